@@ -26,7 +26,7 @@ use super::paths::{make_parents, relative_path};
 use super::progress::Progress;
 use super::typed;
 use super::verify::verify;
-use super::{MEMORY_BYTES, Outcome, Summary, label};
+use super::{MEMORY_BYTES, Outcome, Summary, label, text_of};
 
 /// Keys a page of the listing.
 const PAGE: usize = 1000;
@@ -195,7 +195,7 @@ pub(super) async fn fetch<S>(
 
 /// The content type that an answer carries.
 pub(super) fn content_type_of(headers: &HeaderMap) -> Option<String> {
-    headers.get("content-type").and_then(|value| value.to_str().ok()).map(str::to_owned)
+    text_of(headers, "content-type")
 }
 
 async fn to_dir(source: &Arc<Source>, dir: &Path, concurrency: usize) -> Result<Summary, Failure> {
@@ -329,16 +329,16 @@ async fn lines_of(source: &Source, listed: &Listed) -> Result<Vec<Entry>, Failur
         Ok(())
     };
     let Some((headers, value)) = fetch(source, listed.kind, &listed.key, || Ok(Vec::new()), take).await? else { return Ok(Vec::new()) };
-    let entry = |value: Vec<u8>, content_type| {
+    let entry = |value: Vec<u8>, content_type, content_encoding| {
         let (kind, key, ttl) = (listed.kind, listed.key.clone(), listed.ttl);
-        Entry { kind, key, value: value.into(), content_type, ttl }
+        Entry { kind, key, value: value.into(), content_type, content_encoding, ttl }
     };
     if listed.kind == Kind::Value {
-        return Ok(vec![entry(value, content_type_of(&headers))]);
+        return Ok(vec![entry(value, content_type_of(&headers), text_of(&headers, "content-encoding"))]);
     }
     let updates = typed::updates(listed.kind, &value);
     let updates = updates.map_err(|error| Failure::failed("the daemon's answer is of another form", error.to_string()))?;
-    Ok(updates.into_iter().map(|body| entry(body, None)).collect())
+    Ok(updates.into_iter().map(|body| entry(body, None, None)).collect())
 }
 
 fn write_lines(sink: &mut impl Write, lines: Result<Vec<Entry>, Failure>, namespace: &Namespace, path: &Path) -> Result<Outcome, Failure> {

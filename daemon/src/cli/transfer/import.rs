@@ -29,7 +29,7 @@ use super::progress::Progress;
 use super::restore::{Begun, Wanted, restore};
 use super::source::lines_of;
 use super::walk::{FoundFile, Met, Walk};
-use super::{MEMORY_BYTES, Outcome, Summary, etag_of, label};
+use super::{MEMORY_BYTES, Outcome, Summary, label, text_of};
 
 /// Files up to this size are read at once, larger ones as they are sent.
 const WHOLE_BYTES_MAX: u64 = 256 << 10;
@@ -342,12 +342,14 @@ async fn put(run: &Run, item: &Item, number: u64) -> Result<Option<String>, Fail
         return restore(&run.client, &run.begun, &Wanted { kind: *kind, address, body: value, query: &query, name: &name }).await;
     }
     let (payload, kind) = load(item)?;
-    let ask = Ask::new(Method::PUT, format!("{}{query}", kv_path(&address)?))
-        .header("content-type", &kind)?
-        .header("idempotency-key", &name)?
-        .payload(payload);
+    let ask = Ask::new(Method::PUT, format!("{}{query}", kv_path(&address)?));
+    let ask = match &item.value {
+        Value::Line(Entry { content_encoding: Some(coding), .. }) => ask.header("content-encoding", coding)?,
+        _ => ask,
+    };
+    let ask = ask.header("content-type", &kind)?.header("idempotency-key", &name)?.payload(payload);
     let (headers, _) = run.client.document(&ask).await?;
-    Ok(etag_of(&headers))
+    Ok(text_of(&headers, "etag"))
 }
 
 /// A value, and its content type.

@@ -35,6 +35,8 @@ pub(super) struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     body: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
@@ -77,6 +79,8 @@ pub(super) struct Entry {
     pub(super) value: Bytes,
     /// What the value is; `None` leaves it to the key's ending.
     pub(super) content_type: Option<String>,
+    /// How the value is coded, such as `gzip`; `None`: it is as it is.
+    pub(super) content_encoding: Option<String>,
     /// How long it lives from the import on; `None` leaves it to the command line or the namespace.
     pub(super) ttl: Option<Duration>,
 }
@@ -99,7 +103,14 @@ impl Entry {
             _ => one_of(("text", line.text), ("base64", line.base64))?,
         };
         let ttl = line.ttl_ms.map(Duration::from_millis);
-        Ok(Self { kind, key: Key::new(key)?, value: value.into(), content_type: line.content_type, ttl })
+        Ok(Self {
+            kind,
+            key: Key::new(key)?,
+            value: value.into(),
+            content_type: line.content_type,
+            content_encoding: line.content_encoding,
+            ttl,
+        })
     }
 
     /// The line, without its end.
@@ -112,6 +123,7 @@ impl Entry {
             kind: (self.kind != Kind::Value).then(|| self.kind.to_string()),
             ns: Some(namespace.clone()),
             content_type: self.content_type.clone(),
+            content_encoding: self.content_encoding.clone(),
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             ..Line::default()
         };
@@ -150,9 +162,11 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn a_line_is_read_back_as_it_was(
-            key in proptest::collection::vec(proptest::prelude::any::<u8>(), 1..50), value: Vec<u8>, kind: Option<String>, ttl: Option<u64>,
+            key in proptest::collection::vec(proptest::prelude::any::<u8>(), 1..50),
+            value: Vec<u8>, content_type: Option<String>, content_encoding: Option<String>, ttl: Option<u64>,
         ) {
-            let entry = Entry { kind: Kind::Value, key: Key::new(key).expect("a key"), value: value.into(), content_type: kind, ttl: ttl.map(Duration::from_millis) };
+            let (key, ttl) = (Key::new(key).expect("a key"), ttl.map(Duration::from_millis));
+            let entry = Entry { kind: Kind::Value, key, value: value.into(), content_type, content_encoding, ttl };
             let line = entry.format(&Namespace::new("data").expect("a name")).expect("JSON");
             proptest::prop_assert!(!line.contains(&b'\n'));
             proptest::prop_assert_eq!(Entry::parse(&line).expect("parses"), entry);

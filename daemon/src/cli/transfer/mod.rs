@@ -157,9 +157,9 @@ impl Summary {
     }
 }
 
-/// The `ETag` that an answer carries.
-fn etag_of(headers: &HeaderMap) -> Option<String> {
-    headers.get("etag").and_then(|etag| etag.to_str().ok()).map(str::to_owned)
+/// A field that an answer carries.
+fn text_of(headers: &HeaderMap, name: &str) -> Option<String> {
+    headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
 }
 
 /// How journals and messages write a key. The kinds share no names: a counter and a value of one name are two keys.

@@ -11,7 +11,7 @@ use super::super::address::KeyAddress;
 use super::super::client::{Ask, Client, Payload};
 use super::super::failure::{Exit, Failure};
 use super::super::keys::path_of;
-use super::etag_of;
+use super::text_of;
 use super::typed::{query, update};
 
 /// So many updates bring a key to its line where nobody else changes it.
@@ -48,7 +48,7 @@ pub(super) async fn restore(client: &Client, begun: &Begun, wanted: &Wanted<'_>)
         };
         let update = update(wanted.kind, wanted.body, answer.as_ref().map(|(_, body)| &body[..]), is_first);
         let update = update.map_err(|error| Failure::failed(format!("the line's body is none of a {}", wanted.kind), error.to_string()))?;
-        let Some(update) = update else { return Ok(answer.and_then(|(headers, _)| etag_of(&headers))) };
+        let Some(update) = update else { return Ok(answer.and_then(|(headers, _)| text_of(&headers, "etag"))) };
         let method = if wanted.kind == Kind::Register { Method::PUT } else { Method::POST };
         let ask = Ask::new(method, format!("{path}{}", wanted.query))
             .header("content-type", "application/json")?
@@ -57,7 +57,7 @@ pub(super) async fn restore(client: &Client, begun: &Begun, wanted: &Wanted<'_>)
             .payload(Payload::Bytes(update.body.into()));
         let (headers, _) = client.document(&ask).await?;
         if !update.is_partial {
-            return Ok(etag_of(&headers));
+            return Ok(text_of(&headers, "etag"));
         }
     }
     Err(Failure::new(Exit::Failed, "the key is being changed by others", format!("{UPDATES_MAX} updates did not bring it to its line")))
