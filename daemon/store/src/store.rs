@@ -6,7 +6,7 @@ use std::thread;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::{DigestKey, Record, Sequence};
+use isochrone_replica::{Causes, DigestKey, Record, Sequence};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::codec::{Stored, StoredAnswer, StoredFact, record_row, unseal};
@@ -194,6 +194,20 @@ impl Store {
             memory.fill(ticket, name, record.as_ref());
         }
         Ok(record)
+    }
+
+    /// What the writes in a key's record depend on (E9), without a look at what it holds: that of a large set takes milliseconds.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn causes(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Arc<Causes>>, ReadError> {
+        let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
+        record_row(slot, ns, kind, key, &mut row);
+        self.shared.read(|layers| {
+            let found = layers.get(Table::Records, &row).map_err(|error| self.disk_error(&error))?;
+            let causes = found.map(|found| Stored::unseal(&row, found.value()).map(|stored| stored.causes)).transpose();
+            causes.map(Option::flatten).map_err(|_| self.corrupt_record(ns, kind, key))
+        })
     }
 
     /// What the tables have of a key, unless memory alone has something later; and whether that is so.

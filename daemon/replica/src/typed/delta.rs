@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Typed;
 use super::change::Actor;
 use super::counter::{Bases, Part};
+use super::dots::Member;
 use super::map::Element;
 use super::register::Sibling;
 
@@ -39,14 +40,14 @@ pub(crate) enum Body {
 impl Body {
     /// Bytes of what it adds, and of what it takes away.
     pub(crate) fn weight(&self) -> (usize, usize) {
-        fn of<M>(write: &Write<M>, bytes: impl Fn(&M) -> usize) -> (usize, usize) {
-            (write.added.iter().map(&bytes).sum(), write.removed.iter().map(|removed| bytes(&removed.member)).sum())
+        fn of<M: Member>(write: &Write<M>) -> (usize, usize) {
+            (write.added.iter().map(M::bytes).sum(), write.removed.iter().map(|removed| removed.member.bytes()).sum())
         }
         match self {
             Self::Counter(_) => (0, 0),
-            Self::Set(write) => of(write, Bytes::len),
-            Self::Map(write, _) => of(write, Element::bytes),
-            Self::Register(write) => of(write, |sibling| sibling.value.len()),
+            Self::Set(write) => of(write),
+            Self::Map(write, _) => of(write),
+            Self::Register(write) => of(write),
         }
     }
 }

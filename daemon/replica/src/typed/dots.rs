@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::hash::Hash;
 
+use bytes::Bytes;
 use crdts::orswot::Op;
 use crdts::{CmRDT, CvRDT, Dot, Orswot, VClock};
 use isochrone_ident::Hlc;
@@ -12,8 +13,21 @@ use super::change::Actor;
 use super::delta::{Clash, Fit, Removed, Write};
 
 /// What a member of a [`Dots`] must be.
-pub(crate) trait Member: Clone + Ord + Hash + Debug {}
-impl<M: Clone + Ord + Hash + Debug> Member for M {}
+pub(crate) trait Member: Clone + Ord + Hash + Debug {
+    /// About how many bytes it takes up, encoded, without its dots.
+    fn bytes(&self) -> usize;
+}
+
+/// What a member's dots take, mostly.
+pub(crate) const DOT_BYTES: usize = 6;
+/// What the version in a member takes.
+pub(crate) const VERSION_BYTES: usize = 40;
+
+impl Member for Bytes {
+    fn bytes(&self) -> usize {
+        DOT_BYTES + self.len()
+    }
+}
 
 /// How far an actor has come in one life of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,11 +44,13 @@ pub(crate) struct Dots<M: Member> {
     set: Orswot<M, Actor>,
     /// The set's clock, and the time of each actor's latest write.
     heads: BTreeMap<Actor, Head>,
+    /// What the members take up together: asked for with every write and every copy in memory, and each look at a member costs two clocks.
+    bytes: usize,
 }
 
 impl<M: Member> Default for Dots<M> {
     fn default() -> Self {
-        Self { set: Orswot::new(), heads: BTreeMap::new() }
+        Self { set: Orswot::new(), heads: BTreeMap::new(), bytes: 0 }
     }
 }
 
@@ -44,6 +60,7 @@ impl<M: Member> Dots<M> {
     /// # Errors
     /// [`Clash`] when a member has no dot, a dot two members, or a dot is beyond its actor's head.
     pub(crate) fn new(heads: BTreeMap<Actor, Head>, members: Vec<(M, Vec<(Actor, u64)>)>) -> Result<Self, Clash> {
+        let bytes = members.iter().map(|(member, _)| member.bytes()).sum();
         let mut dots = Vec::with_capacity(members.len());
         for (member, of_member) in members {
             if of_member.is_empty() {
@@ -64,7 +81,7 @@ impl<M: Member> Dots<M> {
         for (actor, head) in &heads {
             set.apply(Op::Add { dot: Dot::new(*actor, head.dots), members: Vec::new() });
         }
-        Ok(Self { set, heads })
+        Ok(Self { set, heads, bytes })
     }
 
     pub(crate) const fn heads(&self) -> &BTreeMap<Actor, Head> {
@@ -83,6 +100,11 @@ impl<M: Member> Dots<M> {
     /// How many members there are.
     pub(crate) fn len(&self) -> usize {
         self.set.iter().size_hint().0
+    }
+
+    /// About how many bytes the members take up, encoded.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Each member with its dots, in no order.
@@ -118,7 +140,20 @@ impl<M: Member> Dots<M> {
 
     /// Removes what a removal has seen of a member.
     pub(crate) fn remove(&mut self, removed: &Removed<M>) {
-        self.set.apply(Op::Rm { clock: removed.dots.clone(), members: vec![removed.member.clone()] });
+        self.apply(Op::Rm { clock: removed.dots.clone(), members: vec![removed.member.clone()] }, Some(&removed.member));
+    }
+
+    /// Carries out an operation on one member at most.
+    fn apply(&mut self, op: Op<M, Actor>, member: Option<&M>) {
+        let is_there = |set: &Orswot<M, Actor>| member.is_some_and(|member| set.contains(member).val);
+        let before = is_there(&self.set);
+        self.set.apply(op);
+        let bytes = member.map_or(0, Member::bytes);
+        match (before, is_there(&self.set)) {
+            (false, true) => self.bytes += bytes,
+            (true, false) => self.bytes -= bytes,
+            _ => {}
+        }
     }
 
     /// Takes a write's dots and members; its removals were carried out before. Only for one that [fits](Self::fit) as the next.
@@ -126,19 +161,19 @@ impl<M: Member> Dots<M> {
     /// # Errors
     /// [`Clash`] when a dot is out of order after all; the state must be thrown away.
     pub(crate) fn add(&mut self, write: &Write<M>) -> Result<(), Clash> {
-        self.take(Dot::new(write.actor, write.first), Vec::new())?;
+        self.take(Dot::new(write.actor, write.first), None)?;
         for (place, member) in (1..).zip(&write.added) {
-            self.take(Dot::new(write.actor, write.first.saturating_add(place)), vec![member.clone()])?;
+            self.take(Dot::new(write.actor, write.first.saturating_add(place)), Some(member))?;
         }
         let latest = self.heads.get(&write.actor).map_or(write.at, |head| head.latest.max(write.at));
         self.heads.insert(write.actor, Head { dots: write.last().ok_or(Clash)?, latest });
         Ok(())
     }
 
-    fn take(&mut self, dot: Dot<Actor>, members: Vec<M>) -> Result<(), Clash> {
-        let op = Op::Add { dot, members };
+    fn take(&mut self, dot: Dot<Actor>, member: Option<&M>) -> Result<(), Clash> {
+        let op = Op::Add { dot, members: member.cloned().into_iter().collect() };
         self.set.validate_op(&op).map_err(|_| Clash)?;
-        self.set.apply(op);
+        self.apply(op, member);
         Ok(())
     }
 
@@ -153,6 +188,7 @@ impl<M: Member> Dots<M> {
         }
         self.validate(other)?;
         self.set.merge(other.set.clone());
+        self.bytes = self.members().map(|(member, _)| member.bytes()).sum();
         for (actor, theirs) in &other.heads {
             let head = self.heads.entry(*actor).or_insert(*theirs);
             *head = Head { dots: head.dots.max(theirs.dots), latest: head.latest.max(theirs.latest) };

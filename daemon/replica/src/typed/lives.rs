@@ -119,19 +119,11 @@ impl Life {
     /// About how many bytes it holds, dots included.
     pub(crate) fn bytes(&self) -> usize {
         const ACTOR_BYTES: usize = 40;
-        const MEMBER_BYTES: usize = 6;
         let members = match &self.content {
             Content::Counter(_) => 0,
-            Content::Set(set) => set.members().map(|(member, _)| MEMBER_BYTES + member.len()).sum(),
-            Content::Map(fields) => {
-                let of_element = |element: &super::map::Element| match element {
-                    super::map::Element::Counter(name) => name.len(),
-                    super::map::Element::Value { name, value, .. } => name.len() + value.len() + ACTOR_BYTES,
-                };
-                let elements: usize = fields.elements.members().map(|(element, _)| MEMBER_BYTES + of_element(element)).sum();
-                elements + fields.counters.keys().map(|name| name.len() + ACTOR_BYTES).sum::<usize>()
-            }
-            Content::Register(values) => values.members().map(|(sibling, _)| ACTOR_BYTES + sibling.value.len()).sum(),
+            Content::Set(set) => set.bytes(),
+            Content::Map(fields) => fields.elements.bytes() + fields.counters.keys().map(|name| name.len() + ACTOR_BYTES).sum::<usize>(),
+            Content::Register(values) => values.bytes(),
         };
         members + ACTOR_BYTES * (1 + self.latest().len())
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::counter::{Bases, Counter};
 use super::delta::{Clash, FieldPart};
-use super::dots::Dots;
+use super::dots::{DOT_BYTES, Dots, Member, VERSION_BYTES};
 
 /// A member of the set under a map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -30,12 +30,13 @@ impl Element {
             Self::Counter(name) | Self::Value { name, .. } => name,
         }
     }
+}
 
-    /// Bytes of its name and value.
-    pub(crate) fn bytes(&self) -> usize {
+impl Member for Element {
+    fn bytes(&self) -> usize {
         match self {
-            Self::Counter(name) => name.len(),
-            Self::Value { name, value, .. } => name.len() + value.len(),
+            Self::Counter(name) => DOT_BYTES + name.len(),
+            Self::Value { name, value, .. } => DOT_BYTES + VERSION_BYTES + name.len() + value.len(),
         }
     }
 }

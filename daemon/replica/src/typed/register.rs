@@ -9,6 +9,7 @@ use isochrone_ident::Version;
 use serde::{Deserialize, Serialize};
 
 use super::change::Actor;
+use super::dots::{Member, VERSION_BYTES};
 
 /// One value of a register, made unique by the version of its write.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -16,6 +17,12 @@ pub(crate) struct Sibling {
     pub(crate) version: Version,
     pub(crate) content_type: Option<Arc<str>>,
     pub(crate) value: Bytes,
+}
+
+impl Member for Sibling {
+    fn bytes(&self) -> usize {
+        VERSION_BYTES + self.value.len()
+    }
 }
 
 /// What a reader of a register has seen: the dots of each life of the key. Opaque to clients, who hand it back with the write that replaces what they
