@@ -1,0 +1,4 @@
+{{- define "isochrone.labels" -}}
+app.kubernetes.io/name: isochrone
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}

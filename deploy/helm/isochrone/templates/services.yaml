@@ -1,0 +1,37 @@
+{{- $services := dict "admin" (dict "type" "ClusterIP") "peer" .Values.peer.service "http" .Values.http.service }}
+{{- if .Values.proxy.enabled }}{{ $_ := set $services "proxy" .Values.proxy.service }}{{ end }}
+{{- range $name, $service := $services }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-{{ $name }}
+  labels: {{- include "isochrone.labels" $ | nindent 4 }}
+  {{- with $service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ $service.type }}
+  selector: {{- include "isochrone.labels" $ | nindent 4 }}
+  {{- if eq $service.type "LoadBalancer" }}
+  externalTrafficPolicy: Local # keeps the sender's address
+  {{- end }}
+  {{- if eq $name "admin" }}
+  clusterIP: None
+  publishNotReadyAddresses: true
+  ports:
+    - {name: admin, port: 9090}
+  {{- else if eq $name "peer" }}
+  publishNotReadyAddresses: true # a daemon is ready only after its peers have reached it
+  ports:
+    - {name: peer, port: 7946, protocol: UDP}
+  {{- else }}
+  {{- $tls := (index $.Values $name).tlsSecret }}
+  {{- $port := eq $name "http" | ternary 8080 (empty $tls | ternary 80 443) }}
+  ports:
+    - {name: tcp, port: {{ $port }}}
+    {{- if $tls }}
+    - {name: quic, port: {{ $port }}, protocol: UDP}
+    {{- end }}
+  {{- end }}
+{{- end }}

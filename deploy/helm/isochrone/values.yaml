@@ -1,0 +1,52 @@
+# One release is one daemon, since each has its own certificate, address and disk. See docs/kubernetes.md.
+
+# Required. Built from deploy/container/Containerfile, with its tag.
+image: ""
+imagePullSecrets: []
+
+# Cluster and region must be those of the certificate. The region is required.
+cluster: isochrone
+region: ""
+zone: ""
+
+peer:
+  # Required. A Secret with ca.crt, node.crt and node.key, as `isochrone certs node` writes them.
+  secret: ""
+  # host:port at which other daemons reach the peer Service. Required unless that is a ClusterIP.
+  advertise: ""
+  # The advertised addresses of the cluster's daemons. Required unless `found` is set.
+  join: []
+  # True for the first start of the first daemon only.
+  found: false
+  service: {type: LoadBalancer, annotations: {}}
+
+auth:
+  # "tokens", or "none" to let everybody who reaches the pod do everything.
+  mode: tokens
+  # Required with tokens: the output of `isochrone config hash-token` for a token that may do everything.
+  adminTokenSha256: ""
+
+# The client API. A tlsSecret, of type kubernetes.io/tls, turns on HTTPS and HTTP/3.
+http:
+  tlsSecret: ""
+  service: {type: ClusterIP, annotations: {}}
+
+# The caching proxy, on port 80 of its Service, or on 443 with a tlsSecret.
+proxy:
+  enabled: false
+  tlsSecret: ""
+  service: {type: LoadBalancer, annotations: {}}
+
+# Further settings, as the text of a node file. The values above override it.
+settings: ""
+
+# More than twice store.disk_bytes.
+storage: {size: 50Gi, className: ""}
+
+resources:
+  requests: {cpu: 500m, memory: 1536Mi}
+nodeSelector: {}
+tolerations: []
+
+# For the Prometheus Operator.
+serviceMonitor: {enabled: false, labels: {}}

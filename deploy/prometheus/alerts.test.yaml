@@ -1,0 +1,120 @@
+# Each alert fires for a failing daemon and not for a healthy one: promtool test rules alerts.test.yaml
+rule_files: [alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{instance="healthy", job="isochrone"}', values: 1+0x40}
+      - {series: 'up{instance="failing", job="isochrone"}', values: 0+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneDown", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_gossip_members{instance="healthy", liveness="alive"}', values: 1+0x40}
+      - {series: 'isochrone_council_members{instance="healthy"}', values: 3+0x40}
+      - {series: 'isochrone_gossip_members{instance="failing", liveness="alive"}', values: 0+0x40}
+      - {series: 'isochrone_council_members{instance="failing"}', values: 3+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneCutOff", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_council_away_seconds_max{instance="healthy"}', values: 30+0x40}
+      - {series: 'isochrone_council_away_seconds_max{instance="failing"}', values: 0+60x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneMemberAway", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_council_has_leader{instance="healthy"}', values: 1+0x40}
+      - {series: 'isochrone_council_has_leader{instance="failing"}', values: 0+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneNoLeader", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_http_requests_total{instance="healthy", route="kv", status="200"}', values: 0+100x40}
+      - {series: 'isochrone_http_requests_total{instance="healthy", route="kv", status="503"}', values: 0+1x40}
+      - {series: 'isochrone_http_requests_total{instance="healthy", route="readyz", status="503"}', values: 0+60x40}
+      - {series: 'isochrone_http_requests_total{instance="failing", route="kv", status="200"}', values: 0+100x40}
+      - {series: 'isochrone_http_requests_total{instance="failing", route="kv", status="503"}', values: 0+10x40}
+      - {series: 'isochrone_http_requests_total{instance="failing", route="readyz", status="503"}', values: 0+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneRequestsFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_node_read_age_seconds{instance="healthy"}', values: 0.2+0x40}
+      - {series: 'isochrone_node_read_age_seconds{instance="failing"}', values: 0+60x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneReplicationBehind", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_strong_slots_moving{instance="healthy"}', values: 400-10x40}
+      - {series: 'isochrone_strong_slots_moving{instance="failing"}', values: 7+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneMoveStuck", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_gossip_clock_offset_seconds{instance="healthy", peer="a"}', values: 0.3+0x40}
+      - {series: 'isochrone_gossip_clock_offset_seconds{instance="healthy", peer="b"}', values: 0+0x40}
+      - {series: 'isochrone_gossip_clock_offset_seconds{instance="failing", peer="a"}', values: -0.3+0x40}
+      - {series: 'isochrone_gossip_clock_offset_seconds{instance="failing", peer="b"}', values: -0.3+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneClockSkew", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_store_refused_full_total{instance="healthy"}', values: 5+0x40}
+      - {series: 'isochrone_store_refused_full_total{instance="failing"}', values: 0+1x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneStoreFull", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_store_corrupt_total{instance="healthy"}', values: 0+0x40}
+      - {series: 'isochrone_store_corrupt_total{instance="failing"}', values: 0+0x10 1+0x30}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneDiskFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_gossip_certificate_expiry_timestamp_seconds{instance="healthy"}', values: 7776000+0x40}
+      - {series: 'isochrone_gossip_certificate_expiry_timestamp_seconds{instance="failing"}', values: 864000+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneCertificateExpiring", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_upstream_failures_total{instance="healthy", kind="connect"}', values: 0+1x40}
+      - {series: 'isochrone_upstream_tries_total{instance="healthy"}', values: 0+100x40}
+      - {series: 'isochrone_upstream_failures_total{instance="failing", kind="connect"}', values: 0+20x40}
+      - {series: 'isochrone_upstream_tries_total{instance="failing"}', values: 0+100x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneOriginFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]

@@ -1,0 +1,102 @@
+# Alerts for daemons that Prometheus scrapes as the job "isochrone". See docs/monitoring.md.
+groups:
+  - name: isochrone
+    rules:
+      - alert: IsochroneDown
+        expr: up{job="isochrone"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape this daemon.
+          description: Read its log, and start it again.
+
+      - alert: IsochroneCutOff
+        expr: 2 * (isochrone_gossip_members{liveness="alive"} + 1) <= ignoring (liveness) isochrone_council_members
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: This daemon reaches no majority of the members, so strong keys and locks may be refused.
+          description: Check the other daemons and the peer port (UDP).
+
+      - alert: IsochroneMemberAway
+        expr: isochrone_council_away_seconds_max > 600
+        labels: {severity: warning}
+        annotations:
+          summary: A member has been away for ten minutes.
+          description: Find it with isochrone members. Bring it back or replace it.
+
+      - alert: IsochroneNoLeader
+        expr: isochrone_council_has_leader == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The council has no leader, so the cluster cannot be changed.
+          description: Bring back a majority of the voters.
+
+      - alert: IsochroneRequestsFailing
+        expr: |
+          sum without (route, method, status) (rate(isochrone_http_requests_total{status=~"5..", route!~"admin_.*|metrics|livez|readyz|page"}[5m]))
+          / sum without (route, method, status) (rate(isochrone_http_requests_total{route!~"admin_.*|metrics|livez|readyz|page"}[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: More than 5 % of API requests end with a 5xx status.
+          description: Run isochrone status, and read the problem type in the answers.
+
+      - alert: IsochroneReplicationBehind
+        expr: isochrone_node_read_age_seconds > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Local reads may be more than a minute old.
+          description: Look for a member with a backlog in isochrone members.
+
+      - alert: IsochroneMoveStuck
+        expr: |
+          (isochrone_strong_slots_moving > 0 and changes(isochrone_strong_slots_moving[15m]) == 0)
+          or (isochrone_node_slots_waiting_to_move > 0 and changes(isochrone_node_slots_waiting_to_move[15m]) == 0 and isochrone_council_is_leader == 1)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Slots are waiting to move, and none has moved lately.
+          description: Run isochrone placement, and bring back or remove the members that are away.
+
+      - alert: IsochroneClockSkew
+        expr: min without (peer) (abs(isochrone_gossip_clock_offset_seconds)) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: This clock is more than 100 ms from that of every peer.
+          description: Repair the time service before writes are refused.
+
+      - alert: IsochroneStoreFull
+        expr: |
+          increase(isochrone_store_refused_full_total[5m]) > 0
+          or sum without (reason) (increase(isochrone_node_refused_total{reason=~"log|strong_store"}[5m])) > 0
+          or isochrone_strong_store_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Writes are refused for lack of room.
+          description: Delete keys, or raise the budget that the 507 answers name.
+
+      - alert: IsochroneDiskFailing
+        expr: increase(isochrone_store_corrupt_total[1h]) > 0 or isochrone_strong_store_failed == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The disk has failed or returned damaged records.
+          description: Replace this member.
+
+      - alert: IsochroneCertificateExpiring
+        expr: isochrone_gossip_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The peer certificate ends within 14 days.
+          description: Renew it with isochrone certs node.
+
+      - alert: IsochroneOriginFailing
+        expr: sum without (kind) (rate(isochrone_upstream_failures_total[5m])) / rate(isochrone_upstream_tries_total[5m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 10 % of the tries at an origin get no answer.
+          description: Look at its upstreams on the status page.

@@ -1,0 +1,41 @@
+variable "name" {
+  description = "The name of the machine and of what belongs to it."
+  type        = string
+}
+
+variable "region" {
+  description = "The daemon's region, as in its certificate."
+  type        = string
+}
+
+variable "cluster" {
+  description = "What all daemons share; ../node has its type."
+  type        = any
+}
+
+variable "location" {
+  description = "Azure's location, such as japaneast."
+  type        = string
+}
+
+variable "resource_group" {
+  description = "The name of a resource group."
+  type        = string
+}
+
+variable "subnet_id" {
+  description = "A subnet in that location."
+  type        = string
+}
+
+variable "machine_type" {
+  description = "An x86-64 machine type."
+  type        = string
+  default     = "Standard_D2s_v5"
+}
+
+variable "disk_gb" {
+  description = "The disk's size: more than twice store.disk_bytes, and room for the system."
+  type        = number
+  default     = 64
+}
