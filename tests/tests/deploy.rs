@@ -3,7 +3,9 @@
 //! ```text
 //! systemd/    unit ──> systemd-analyze verify, security        container/  Containerfile ──> instructions, sources, versions
 //! compose/    YAML ──> services, volumes, ports; each daemon's file and environment ──> NodeSettings
-//! README.md   the two commands, which .ci/run takes from there
+//! helm/, terraform/       golden renders ──> NodeSettings; `deploy/check` compares them with what the tools render
+//! prometheus/, grafana/   metrics ──> the sources that record them
+//! README.md   the two commands, which .ci/run takes from there; its links and the manual's
 //! ```
 
 use std::collections::BTreeSet;
@@ -21,6 +23,14 @@ fn root() -> PathBuf {
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The files with that extension in a folder and below, without folders of tests.
+fn files_under(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+    let wanted = paths.filter(|path| !path.ends_with("tests"));
+    let files = wanted.flat_map(|path| if path.is_dir() { files_under(&path, extension) } else { vec![path] });
+    files.filter(|file| file.extension().is_some_and(|found| found == extension)).collect()
 }
 
 // --- systemd ---------------------------------------------------------------------------------------------------------
@@ -377,6 +387,65 @@ fn yaml_is_read_strictly() {
     }
 }
 
+// --- Helm and Terraform ----------------------------------------------------------------------------------------------
+
+fn node_settings(text: &str, flags: &[(String, String)]) -> NodeSettings {
+    let loaded = NodeSettings::parse(text, Path::new("/etc/isochrone/isochrone.toml"), std::iter::empty(), flags);
+    loaded.unwrap_or_else(|problems| panic!("{problems}")).settings
+}
+
+#[test]
+fn the_chart_renders_valid_settings() {
+    for (case, seeds, has_token) in [("founder", 0, false), ("edge", 3, true)] {
+        let render = read(&format!("deploy/helm/golden/{case}.yaml"));
+        let (_, rest) = render.split_once("isochrone.toml: |\n").expect("a node file");
+        let (file, _) = rest.split_once("---").expect("its end");
+        let flags = render.lines().filter_map(|line| line.trim().strip_prefix("- --set=")?.split_once('='));
+        let settings = node_settings(file, &flags.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<Vec<_>>());
+        assert_eq!((settings.peer.join.len(), file.contains("[[auth.token]]")), (seeds, has_token), "{case}");
+        let certificate = settings.peer.identity().expect("a certificate").cert;
+        for folder in [certificate.parent().expect("a folder"), &settings.node.data_dir] {
+            assert!(render.contains(&format!("mountPath: {}}}", folder.display())), "{case}: {folder:?} is not mounted");
+        }
+    }
+}
+
+#[test]
+fn terraform_writes_valid_settings_and_opens_their_ports() {
+    let settings = node_settings(&read("deploy/terraform/node/golden.toml"), &[]);
+    let rules = read("deploy/terraform/node/main.tf");
+    for (protocol, address) in [("udp", settings.peer.listen), ("tcp", settings.http.listen), ("tcp", settings.admin.listen)] {
+        assert!(rules.contains(&format!("protocol = \"{protocol}\", port = {},", address.port())), "no rule for {address}");
+    }
+}
+
+// --- alerts and dashboard --------------------------------------------------------------------------------------------
+
+/// The metrics in a text that no string of the code names. Buckets count only for what is described as a histogram.
+fn unknown_metrics<'a>(text: &'a str, code: &str) -> BTreeSet<&'a str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let is_known = |name: &str| match name.strip_suffix("_bucket") {
+        Some(histogram) => code.contains(&format!("describe_histogram!(\"{histogram}\"")),
+        None => code.contains(&format!("\"{name}\"")),
+    };
+    words.filter(|word| word.starts_with("isochrone_") && !is_known(word)).collect()
+}
+
+#[test]
+fn every_metric_of_alerts_and_dashboard_exists() {
+    let sources = ["daemon", "gossip"].into_iter().flat_map(|folder| files_under(&root().join(folder), "rs"));
+    let texts = sources.map(|file| fs::read_to_string(file).expect("a source"));
+    let code: String =
+        texts.map(|text| text.lines().take_while(|line| *line != "mod tests {").map(str::trim).collect::<String>()).collect();
+    let dashboard: Value = serde_json::from_str(&read("deploy/grafana/isochrone.json")).expect("JSON");
+    for text in [read("deploy/prometheus/alerts.yaml"), dashboard.to_string()] {
+        assert!(unknown_metrics(&text, "").len() > 10, "few metrics are named");
+        assert_eq!(unknown_metrics(&text, &code), BTreeSet::new());
+    }
+    let planted = "isochrone_store_key + rate(isochrone_store_keys_bucket[5m]) + isochrone_store_keys";
+    assert_eq!(unknown_metrics(planted, &code), BTreeSet::from(["isochrone_store_key", "isochrone_store_keys_bucket"]));
+}
+
 // --- scripts and README ----------------------------------------------------------------------------------------------
 
 /// Lines in the README's blocks of shell commands.
@@ -398,19 +467,24 @@ fn the_readme_begins_with_the_two_commands() {
 }
 
 #[test]
-fn paths_that_the_readme_names_exist() {
-    let readme = read("README.md");
-    let links = readme.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    let local: Vec<&str> = links.filter(|link| !link.contains("://") && !link.starts_with('#')).collect();
-    assert!(local.len() > 5);
-    for link in local {
-        assert!(root().join(link).exists(), "{link}");
+fn files_that_the_manual_links_to_exist() {
+    let pages = files_under(&root().join("docs"), "md");
+    assert!(pages.len() > 5);
+    for page in pages.into_iter().chain(["README.md", "CHANGELOG.md"].map(|name| root().join(name))) {
+        let text = fs::read_to_string(&page).expect("a page");
+        let prose: String = text.split('`').step_by(2).collect();
+        let links = prose.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+        for link in links.filter(|link| !link.contains("://")) {
+            assert!(page.with_file_name(link).exists(), "{}: {link}", page.display());
+        }
     }
 }
 
 #[test]
 fn scripts_are_sound_and_can_be_run() {
-    for (shell, script) in [("bash", ".ci/run"), ("sh", "deploy/compose/make-certs.sh")] {
+    let bash = [".ci/run", "deploy/check", "deploy/package/build"].map(|script| ("bash", script));
+    let sh = ["deploy/compose/make-certs.sh", "deploy/package/debian/postinst", "deploy/package/debian/prerm"].map(|script| ("sh", script));
+    for (shell, script) in bash.into_iter().chain(sh) {
         let path = root().join(script);
         let checked = Command::new(shell).arg("-n").arg(&path).output().expect("a shell");
         assert!(checked.status.success(), "{script}: {}", String::from_utf8_lossy(&checked.stderr));
