@@ -273,6 +273,7 @@ pub(crate) struct Committer {
     tables_health: Arc<DiskHealth>,
     log_syncs: u64,
     standing: Standing,
+    logged: frames::LoggedRecords,
     counting: Counting,
     /// When the oldest commit was made that is not synced.
     unsynced_since: Option<Instant>,
@@ -309,6 +310,7 @@ impl Committer {
             tables_health,
             log_syncs: 0,
             standing,
+            logged: frames::LoggedRecords::default(),
             counting: Counting::new(options.digest_key),
             options,
             unsynced_since: None,
@@ -634,7 +636,9 @@ impl Committer {
             self.make_room().await?;
         }
         self.log_syncs += 1;
-        self.redo.append(&mut self.frame).map_err(|error| {
+        let mut shortened = self.logged.shorten(&self.frame, self.options.memory_bytes_max);
+        self.redo.append(shortened.as_mut().unwrap_or(&mut self.frame)).map_err(|error| {
+            self.logged = frames::LoggedRecords::default();
             if is_full(&error) {
                 Spoiled::Full(error.to_string())
             } else {
@@ -675,6 +679,7 @@ impl Committer {
     /// Ends the round and sends it on its way into the tables.
     fn turn(&mut self, large: Option<(Layer, Vec<Changed>)>) -> Result<(), String> {
         self.fresh_since = None;
+        self.logged = frames::LoggedRecords::default();
         let mark = self.redo.turn(self.options.seed);
         let slots = self.standing.slots.take_changed();
         let settling = {

@@ -159,6 +159,11 @@ impl Layer {
         }
     }
 
+    /// The value that it has given a row.
+    pub(crate) fn value<'v>(&'v self, table: Table, name: &'v [u8]) -> Option<&'v [u8]> {
+        self.get(table, &Name::of(name)).flatten()
+    }
+
     /// What it says of a row: its value, its absence, or nothing.
     fn get<'v>(&'v self, table: Table, name: &Name<'v>) -> Option<Option<&'v [u8]>> {
         let rows: &BTreeMap<Name<'v>, Row> = &self.tables[table as usize];

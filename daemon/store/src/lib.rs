@@ -87,6 +87,7 @@ mod memory;
 mod meters;
 mod options;
 mod pages;
+mod patch;
 mod redo;
 mod shape;
 mod shared;

@@ -2,6 +2,7 @@
 //! whole and in the log.
 
 mod answers;
+mod decoded;
 mod plan;
 mod rows;
 mod tidy;
@@ -20,6 +21,7 @@ use crate::{StoreOptions, WriteError};
 use bytes::Bytes;
 use isochrone_ident::{Slot, WallMicros};
 
+use decoded::DecodedStates;
 pub(crate) use unwritten::Note;
 
 /// Most rows that one commit spends on each kind of tidying (eviction, trimming, expired answers), so that a commit's time is bounded.
@@ -41,6 +43,7 @@ pub(crate) struct Work<'t> {
     ledger: Ledger,
     fronts: Fronts,
     slots: &'t SlotLedger,
+    decoded: &'t DecodedStates,
     changed_slots: BTreeMap<Slot, SlotTotals>,
     /// Facts as the last set left them, written once at the end.
     changed_facts: BTreeMap<&'t FactKey, Option<&'t Bytes>>,
@@ -70,13 +73,14 @@ pub(crate) struct Standing {
     pub(crate) ledger: Ledger,
     pub(crate) fronts: Fronts,
     pub(crate) slots: SlotLedger,
+    decoded: DecodedStates,
 }
 
 impl Standing {
     /// As the last commit left them.
     pub(crate) fn read(layers: &Layers) -> Result<Result<Self, Corrupt>, redb::Error> {
         let (ledger, slots) = (Ledger::read(layers)?, SlotLedger::read(layers)?);
-        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts: Fronts::default(), slots: slots? })))
+        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts: Fronts::default(), slots: slots?, decoded: DecodedStates::default() })))
     }
 }
 
@@ -111,6 +115,7 @@ impl<'t> Work<'t> {
             ledger: standing.ledger,
             fronts: standing.fronts.clone(),
             slots: &standing.slots,
+            decoded: &standing.decoded,
             changed_slots: BTreeMap::new(),
             changed_facts: BTreeMap::new(),
             touched: Vec::new(),

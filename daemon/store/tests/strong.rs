@@ -401,3 +401,25 @@ fn a_state_that_was_replaced_is_not_shown_from_memory() {
         assert_eq!((store.key(slot(1), &name("hot")), store.stats().keys), (None, 0));
     });
 }
+
+#[test]
+fn pages_of_a_listing_have_every_key_once_while_many_are_in_the_log_alone() {
+    run(async {
+        let world = World::default();
+        let store = world.open();
+        let text = |n: u32| format!("k{n:04}");
+        store.write(Place(1), (0..1500).step_by(2).map(|n| put(&text(n), 1)).collect());
+        world.synced(1).await;
+        settled().await;
+        let erased = (0..700).step_by(2).map(|n| Row::Erase(slot_of(&text(n)), name(&text(n))));
+        store.write(Place(2), (701..1500).step_by(2).map(|n| put(&text(n), 1)).chain(erased).collect());
+        world.synced(2).await;
+        let (mut listed, mut after) = (Vec::new(), Some(name("a").key));
+        while let Some(key) = after {
+            let page = store.list(&name("k").namespace, b"k", Some(key.as_bytes()), 100, &|_| true).expect("lists");
+            listed.extend(page.items.into_iter().map(|item| item.name));
+            after = page.next;
+        }
+        assert_eq!(listed, (700..1500).map(|n| name(&text(n))).collect::<Vec<_>>());
+    });
+}

@@ -319,3 +319,26 @@ fn e8_pruning_drops_what_has_expired_and_leaves_the_version() {
         assert!(!store.commit(prune()).await.expect("commits").outcomes[0].taken, "once");
     });
 }
+
+#[test]
+fn a_large_set_has_every_acknowledged_member_after_a_loss_of_power() {
+    run(async {
+        let world = World::default();
+        // So little memory that rounds of the log end on the way.
+        let store = world.open_with(StoreOptions { memory_bytes_max: 4 << 20, ..world.options() });
+        let mut added = Vec::new();
+        for hlc in 1..=120 {
+            let member = Bytes::from(format!("{}-{hlc}-", hlc * 37 % 101).repeat(20));
+            added.push(member.clone());
+            let change = Change::UpdateSet { add: vec![member], remove: Vec::new() };
+            let change = Write::Change { change, stamp: stamp(hlc), limits: TypedLimits::default(), causes: None };
+            store.commit(one(write("data", Kind::Set, "s", change))).await.expect("commits");
+            store.commit(put(&format!("filler-{hlc}"), hlc, vec![0; 32 << 10])).await.expect("commits");
+            if hlc % 15 == 0 {
+                added.sort();
+                let after = World { disk: world.disk.after_power_loss(hlc), ..World::default() };
+                assert_eq!(members(&after.open(), "s"), added);
+            }
+        }
+    });
+}

@@ -1,5 +1,6 @@
 //! Members that are there as long as one of the dots they were added with has not been seen by a removal.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -11,6 +12,7 @@ use isochrone_ident::Hlc;
 
 use super::change::Actor;
 use super::delta::{Clash, Fit, Removed, Write};
+use super::shared_map::SharedMap;
 
 /// What a member of a [`Dots`] must be.
 pub(crate) trait Member: Clone + Ord + Hash + Debug {
@@ -38,19 +40,23 @@ pub(crate) struct Head {
     pub(crate) latest: Hlc,
 }
 
-/// An observed-remove set of `crdts`. Each added member takes a dot of its own, and each write takes one more before them, so that a lost removal shows as a gap too.
+/// The dots of one member: the latest of each actor that has added it, in the order of the actors.
+pub(crate) type MemberDots = Vec<(Actor, u64)>;
+
+/// An observed-remove set, joined as an `Orswot` of `crdts` and kept in order, so that a write touches only its own members.
+/// Each added member takes a dot of its own, and each write takes one more before them, so that a lost removal shows as a gap too.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Dots<M: Member> {
-    set: Orswot<M, Actor>,
+    members: SharedMap<M, MemberDots>,
     /// The set's clock, and the time of each actor's latest write.
     heads: BTreeMap<Actor, Head>,
-    /// What the members take up together: asked for with every write and every copy in memory, and each look at a member costs two clocks.
+    /// What the members take up together: asked for with every write and every copy in memory.
     bytes: usize,
 }
 
 impl<M: Member> Default for Dots<M> {
     fn default() -> Self {
-        Self { set: Orswot::new(), heads: BTreeMap::new(), bytes: 0 }
+        Self { members: SharedMap::default(), heads: BTreeMap::new(), bytes: 0 }
     }
 }
 
@@ -59,29 +65,17 @@ impl<M: Member> Dots<M> {
     ///
     /// # Errors
     /// [`Clash`] when a member has no dot, a dot two members, or a dot is beyond its actor's head.
-    pub(crate) fn new(heads: BTreeMap<Actor, Head>, members: Vec<(M, Vec<(Actor, u64)>)>) -> Result<Self, Clash> {
-        let bytes = members.iter().map(|(member, _)| member.bytes()).sum();
-        let mut dots = Vec::with_capacity(members.len());
-        for (member, of_member) in members {
-            if of_member.is_empty() {
-                return Err(Clash);
-            }
-            dots.extend(of_member.into_iter().map(|(actor, counter)| (actor, counter, member.clone())));
-        }
-        dots.sort_unstable();
-        let twice = dots.windows(2).any(|pair| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1));
-        let beyond = dots.iter().any(|(actor, counter, _)| *counter == 0 || heads.get(actor).is_none_or(|head| head.dots < *counter));
-        if twice || beyond || heads.values().any(|head| head.dots == 0) {
+    pub(crate) fn new(heads: BTreeMap<Actor, Head>, members: Vec<(M, MemberDots)>) -> Result<Self, Clash> {
+        let mut spent: Vec<(u64, &Actor)> = members.iter().flat_map(|(_, dots)| dots).map(|(actor, counter)| (*counter, actor)).collect();
+        spent.sort_unstable();
+        let twice = spent.windows(2).any(|pair| pair[0] == pair[1]);
+        let beyond = spent.iter().any(|(counter, actor)| *counter == 0 || heads.get(actor).is_none_or(|head| head.dots < *counter));
+        if twice || beyond || heads.values().any(|head| head.dots == 0) || members.iter().any(|(_, dots)| dots.is_empty()) {
             return Err(Clash);
         }
-        let mut set = Orswot::new();
-        for (actor, counter, member) in dots {
-            set.apply(Op::Add { dot: Dot::new(actor, counter), members: vec![member] });
-        }
-        for (actor, head) in &heads {
-            set.apply(Op::Add { dot: Dot::new(*actor, head.dots), members: Vec::new() });
-        }
-        Ok(Self { set, heads, bytes })
+        let mut built = Self { heads, ..Self::default() };
+        members.into_iter().for_each(|(member, dots)| built.put(member, dots));
+        Ok(built)
     }
 
     pub(crate) const fn heads(&self) -> &BTreeMap<Actor, Head> {
@@ -89,7 +83,7 @@ impl<M: Member> Dots<M> {
     }
 
     pub(crate) fn clock(&self) -> VClock<Actor> {
-        self.set.clock()
+        self.heads.iter().map(|(actor, head)| Dot::new(*actor, head.dots)).collect()
     }
 
     /// Each actor with its latest write.
@@ -99,7 +93,7 @@ impl<M: Member> Dots<M> {
 
     /// How many members there are.
     pub(crate) fn len(&self) -> usize {
-        self.set.iter().size_hint().0
+        self.members.len()
     }
 
     /// About how many bytes the members take up, encoded.
@@ -107,15 +101,19 @@ impl<M: Member> Dots<M> {
         self.bytes
     }
 
-    /// Each member with its dots, in no order.
-    pub(crate) fn members(&self) -> impl Iterator<Item = (&M, VClock<Actor>)> {
-        self.set.iter().map(|entry| (entry.val, entry.rm_clock))
+    /// The members, in order.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &M> {
+        self.members.iter().map(|(member, _)| member)
+    }
+
+    /// Each member with its dots.
+    pub(crate) const fn dotted(&self) -> &SharedMap<M, MemberDots> {
+        &self.members
     }
 
     /// The dots of a member; `None` if it is not there.
     pub(crate) fn dots_of(&self, member: &M) -> Option<VClock<Actor>> {
-        let found = self.set.contains(member);
-        found.val.then_some(found.rm_clock)
+        self.members.get(member).map(|dots| clock_of(dots))
     }
 
     /// The actor's next dot; `None` once all are used up.
@@ -140,20 +138,23 @@ impl<M: Member> Dots<M> {
 
     /// Removes what a removal has seen of a member.
     pub(crate) fn remove(&mut self, removed: &Removed<M>) {
-        self.apply(Op::Rm { clock: removed.dots.clone(), members: vec![removed.member.clone()] }, Some(&removed.member));
+        let Some(mut dots) = self.members.remove(&removed.member) else { return };
+        self.bytes -= removed.member.bytes();
+        dots.retain(|(actor, counter)| *counter > removed.dots.get(actor));
+        if !dots.is_empty() {
+            self.put(removed.member.clone(), dots);
+        }
     }
 
-    /// Carries out an operation on one member at most.
-    fn apply(&mut self, op: Op<M, Actor>, member: Option<&M>) {
-        let is_there = |set: &Orswot<M, Actor>| member.is_some_and(|member| set.contains(member).val);
-        let before = is_there(&self.set);
-        self.set.apply(op);
-        let bytes = member.map_or(0, Member::bytes);
-        match (before, is_there(&self.set)) {
-            (false, true) => self.bytes += bytes,
-            (true, false) => self.bytes -= bytes,
-            _ => {}
+    /// Gives a member these dots beside those that it has.
+    fn put(&mut self, member: M, mut dots: MemberDots) {
+        match self.members.get(&member) {
+            Some(held) => dots.extend_from_slice(held),
+            None => self.bytes += member.bytes(),
         }
+        dots.sort_unstable_by_key(|(actor, counter)| (*actor, Reverse(*counter)));
+        dots.dedup_by_key(|(actor, _)| *actor);
+        self.members.insert(member, dots);
     }
 
     /// Takes a write's dots and members; its removals were carried out before. Only for one that [fits](Self::fit) as the next.
@@ -161,19 +162,14 @@ impl<M: Member> Dots<M> {
     /// # Errors
     /// [`Clash`] when a dot is out of order after all; the state must be thrown away.
     pub(crate) fn add(&mut self, write: &Write<M>) -> Result<(), Clash> {
-        self.take(Dot::new(write.actor, write.first), None)?;
+        if !matches!(self.fit(write), Fit::Next) {
+            return Err(Clash);
+        }
         for (place, member) in (1..).zip(&write.added) {
-            self.take(Dot::new(write.actor, write.first.saturating_add(place)), Some(member))?;
+            self.put(member.clone(), vec![(write.actor, write.first.saturating_add(place))]);
         }
         let latest = self.heads.get(&write.actor).map_or(write.at, |head| head.latest.max(write.at));
         self.heads.insert(write.actor, Head { dots: write.last().ok_or(Clash)?, latest });
-        Ok(())
-    }
-
-    fn take(&mut self, dot: Dot<Actor>, member: Option<&M>) -> Result<(), Clash> {
-        let op = Op::Add { dot, members: member.cloned().into_iter().collect() };
-        self.set.validate_op(&op).map_err(|_| Clash)?;
-        self.apply(op, member);
         Ok(())
     }
 
@@ -187,13 +183,34 @@ impl<M: Member> Dots<M> {
             return Ok(());
         }
         self.validate(other)?;
-        self.set.merge(other.set.clone());
-        self.bytes = self.members().map(|(member, _)| member.bytes()).sum();
+        let (mut joined, theirs) = (self.differing_from(other), other.differing_from(self));
+        for ours in joined.iter() {
+            self.members.remove(ours.val);
+            self.bytes -= ours.val.bytes();
+        }
+        joined.merge(theirs);
+        for entry in joined.iter() {
+            self.put(entry.val.clone(), entry.rm_clock.into_iter().map(|dot| (dot.actor, dot.counter)).collect());
+        }
         for (actor, theirs) in &other.heads {
             let head = self.heads.entry(*actor).or_insert(*theirs);
             *head = Head { dots: head.dots.max(theirs.dots), latest: head.latest.max(theirs.latest) };
         }
         Ok(())
+    }
+
+    /// This set without the members that have the same dots in `other`: a join leaves those as they are.
+    fn differing_from(&self, other: &Self) -> Orswot<M, Actor> {
+        let differing = self.members.iter().filter(|(member, dots)| other.members.get(member) != Some(dots));
+        let mut adds: Vec<_> = differing.flat_map(|(member, dots)| dots.iter().map(|dot| (*dot, vec![member.clone()]))).collect();
+        // The crate takes an actor's dots only in their order.
+        adds.sort_unstable();
+        adds.extend(self.heads.iter().map(|(actor, head)| ((*actor, head.dots), Vec::new())));
+        let mut set = Orswot::new();
+        for ((actor, counter), members) in adds {
+            set.apply(Op::Add { dot: Dot::new(actor, counter), members });
+        }
+        set
     }
 
     /// What the crate's `validate_merge` checks, in linear instead of quadratic time (1,000 members took it 6 ms).
@@ -204,6 +221,11 @@ impl<M: Member> Dots<M> {
     }
 
     fn spent(&self) -> impl Iterator<Item = ((Actor, u64), &M)> {
-        self.members().flat_map(|(member, dots)| dots.into_iter().map(move |dot| ((dot.actor, dot.counter), member)))
+        self.members.iter().flat_map(|(member, dots)| dots.iter().map(move |dot| (*dot, member)))
     }
+}
+
+/// A member's dots as a removal names them.
+pub(crate) fn clock_of(dots: &[(Actor, u64)]) -> VClock<Actor> {
+    dots.iter().map(|(actor, counter)| Dot::new(*actor, *counter)).collect()
 }

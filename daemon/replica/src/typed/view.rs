@@ -113,8 +113,13 @@ pub(super) fn registers<'a>(open: &Open<'a>) -> impl Iterator<Item = (Version, &
     })
 }
 
-pub(super) fn members<'a>(open: &Open<'a>) -> BTreeSet<&'a Bytes> {
-    sets(open).flat_map(|(_, set)| set.members().map(|(member, _)| member)).collect()
+pub(super) fn members<'a>(open: &Open<'a>) -> Vec<&'a Bytes> {
+    let mut members: Vec<_> = sets(open).flat_map(|(_, set)| set.members()).collect();
+    if open.len() > 1 {
+        members.sort();
+        members.dedup();
+    }
+    members
 }
 
 /// The lives of one counter of a map.
@@ -124,26 +129,18 @@ pub(super) fn field_counters<'a>(open: &Open<'a>, name: &Bytes) -> Vec<(&'a Coun
 }
 
 fn fields(open: &Open<'_>) -> BTreeMap<Bytes, FieldView> {
-    let elements = || maps(open).flat_map(|(_, fields)| fields.elements.members().map(|(element, _)| element));
-    let mut latest: BTreeMap<&Bytes, (Version, &Bytes)> = BTreeMap::new();
-    let mut shown = BTreeMap::new();
-    for element in elements() {
-        match element {
-            Element::Counter(name) => {
-                shown.entry(name.clone()).or_insert_with(|| FieldView::Counter(saturated(sum(&field_counters(open, name)))));
-            }
-            Element::Value { name, version, value } => {
-                let winner = latest.entry(name).or_insert((*version, value));
-                *winner = (*winner).max((*version, value));
-            }
-        }
-    }
-    shown.extend(latest.into_iter().map(|(name, (_, value))| (name.clone(), FieldView::Value(value.clone()))));
-    shown
+    let mut elements: Vec<_> = maps(open).flat_map(|(_, fields)| fields.elements.members()).collect();
+    // Of a name the last one stays: counters come before values, and values in the order of their versions.
+    elements.sort_by_key(|element| (element.name(), *element));
+    let shown = |element: &Element| match element {
+        Element::Counter(name) => (name.clone(), FieldView::Counter(saturated(sum(&field_counters(open, name))))),
+        Element::Value { name, value, .. } => (name.clone(), FieldView::Value(value.clone())),
+    };
+    elements.chunk_by(|one, other| one.name() == other.name()).filter_map(|of_name| of_name.last().copied()).map(shown).collect()
 }
 
 fn register(open: &Open<'_>) -> View {
-    let siblings: BTreeSet<&Sibling> = registers(open).flat_map(|(_, values)| values.members().map(|(sibling, _)| sibling)).collect();
+    let siblings: BTreeSet<&Sibling> = registers(open).flat_map(|(_, values)| values.members()).collect();
     let context = RegisterContext(registers(open).map(|(life, values)| (life, values.clock())).collect());
     View::Register { values: siblings.into_iter().map(RegisterValue::from).collect(), context }
 }

@@ -1,5 +1,4 @@
-//! The bytes of a typed state: for one state one sequence of bytes, so that replicas can compare sums of them (E6). The crate's types hold hash maps, whose
-//! bytes differ from run to run.
+//! The bytes of a typed state: for one state one sequence of bytes, so that replicas can compare sums of them (E6).
 //!
 //! ```text
 //!   kind, floor, nodes (16 bytes each), actors (node's place, life), lives, oldest first, each:
@@ -17,16 +16,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, Kind, NodeId, Version, WallMicros};
+use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Typed;
 use super::change::{Actor, ClaimId};
 use super::counter::{Base, Bases, Claim, Counter, Part};
 use super::delta::Clash;
-use super::dots::{Dots, Head, Member};
+use super::dots::{Dots, Head, Member, MemberDots};
 use super::lives::{Content, Life};
 use super::map::{Element, Field, Fields};
 use super::register::Sibling;
+use super::shared_map::SharedMap;
 
 #[derive(Serialize, Deserialize)]
 struct Whole {
@@ -67,7 +68,40 @@ struct PlainPart {
 #[derive(Serialize, Deserialize)]
 struct PlainDots<M> {
     heads: Vec<(u32, u64, i64)>,
-    members: Vec<(M, Vec<(u32, u64)>)>,
+    members: PlainMembers<M>,
+}
+
+/// Members in order, each with its dots.
+#[derive(Deserialize)]
+#[serde(from = "Vec<(M, Vec<(u32, u64)>)>")]
+enum PlainMembers<M> {
+    Read(Vec<(M, Vec<(u32, u64)>)>),
+    /// To be written from where they are, without a copy of each; with the state's actors.
+    #[serde(skip)]
+    Held(SharedMap<M, MemberDots>, Vec<Actor>),
+}
+
+impl<M> From<Vec<(M, Vec<(u32, u64)>)>> for PlainMembers<M> {
+    fn from(members: Vec<(M, Vec<(u32, u64)>)>) -> Self {
+        Self::Read(members)
+    }
+}
+
+impl<M: Serialize> Serialize for PlainMembers<M> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (members, actors) = match self {
+            Self::Read(members) => return members.serialize(serializer),
+            Self::Held(members, actors) => (members, actors),
+        };
+        let mut sequence = serializer.serialize_seq(Some(members.len()))?;
+        let mut plain = Vec::new();
+        for (member, dots) in members.iter() {
+            plain.clear();
+            plain.extend(dots.iter().map(|(actor, counter)| (place(actors, actor), *counter)));
+            sequence.serialize_element(&(member, &plain))?;
+        }
+        sequence.end()
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -176,12 +210,7 @@ fn flat_counter(counter: &Counter, places: &Places) -> Vec<PlainPart> {
 
 fn flat_dots<M: Member>(dots: &Dots<M>, places: &Places) -> PlainDots<M> {
     let heads = dots.heads().iter().map(|(actor, head)| (places.actor(actor), head.dots, places.since(head.latest))).collect();
-    let of_member = |(member, dots): (&M, crdts::VClock<Actor>)| {
-        (member.clone(), dots.iter().map(|dot| (places.actor(dot.actor), dot.counter)).collect())
-    };
-    let mut members: Vec<(M, Vec<(u32, u64)>)> = dots.members().map(of_member).collect();
-    members.sort_unstable();
-    PlainDots { heads, members }
+    PlainDots { heads, members: PlainMembers::Held(dots.dotted().clone(), places.actors.clone()) }
 }
 
 fn flat_field(name: &Bytes, field: &Field, places: &Places) -> PlainField {
@@ -242,10 +271,14 @@ fn build_dots<M: Member>(plain: PlainDots<M>, places: &Places) -> Result<Dots<M>
     for (actor, dots, latest) in plain.heads {
         heads.insert(places.actor_at(actor)?, Head { dots, latest: places.after(latest) });
     }
-    let mut members = Vec::new();
-    for (member, of_member) in plain.members {
-        let dots: Result<Vec<_>, Clash> = of_member.into_iter().map(|(actor, counter)| Ok((places.actor_at(actor)?, counter))).collect();
-        members.push((member, dots?));
+    let PlainMembers::Read(read) = plain.members else { return Err(Clash) };
+    let mut members = Vec::with_capacity(read.len());
+    for (member, of_member) in read {
+        let mut dots = Vec::with_capacity(of_member.len());
+        for (actor, counter) in of_member {
+            dots.push((places.actor_at(actor)?, counter));
+        }
+        members.push((member, dots));
     }
     Dots::new(heads, members)
 }

@@ -11,7 +11,7 @@ use super::Typed;
 use super::change::{Actor, Change, ChangeRefused, ClaimId, Stamp, TypedLimits};
 use super::counter::{Bases, Counter, sum};
 use super::delta::{Body, FieldPart, LifePart, Removed, Write};
-use super::dots::{Dots, Member};
+use super::dots::{Dots, Member, clock_of};
 use super::lives::{Content, Life};
 use super::map::{Element, Fields};
 use super::register::{RegisterContext, Sibling};
@@ -100,7 +100,7 @@ impl<'a> Writing<'a> {
         let remove: BTreeSet<&Bytes> = remove.iter().collect();
         self.refuse_long(set.keys().copied().chain(add.iter().map(|(name, _)| name)))?;
         let sums = added_up(add, &set)?;
-        let shown = Shown::of(&self.open);
+        let shown = Shown::of(&self.open, |name| set.contains_key(name) || remove.contains(name) || sums.contains_key(name));
         shown.refuse_other_type(&set, &remove, &sums)?;
         self.refuse_fields(&shown, &set, &remove, &sums)?;
         let mut changes = self.uncounted(&remove);
@@ -127,7 +127,10 @@ impl<'a> Writing<'a> {
         let has_read = |life: &Version, dots: &VClock<_>| {
             context.0.get(life).is_some_and(|clock| dots.iter().all(|dot| clock.get(dot.actor) >= dot.counter))
         };
-        let siblings = || registers(&self.open).flat_map(|(life, values)| values.members().map(move |(member, dots)| (life, member, dots)));
+        let siblings = || {
+            registers(&self.open)
+                .flat_map(|(life, values)| values.dotted().iter().map(move |(member, dots)| (life, member, clock_of(dots))))
+        };
         let replaced = |(life, member, dots): (Version, &Sibling, VClock<_>)| {
             has_read(&life, &dots).then(|| Removed { life, member: member.clone(), dots })
         };
@@ -177,7 +180,7 @@ impl<'a> Writing<'a> {
         let fresh = wanted.iter().filter(|name| !shown.names.contains_key(*name)).count();
         let left = remove.iter().filter(|name| shown.names.contains_key(*name) && !wanted.contains(*name)).count();
         let max = self.limits.map_fields;
-        if fresh > 0 && shown.names.len() + fresh - left > max {
+        if fresh > 0 && shown.count + fresh - left > max {
             return Err(ChangeRefused::TooManyFields { max });
         }
         let counters: BTreeSet<&Bytes> = maps(&self.open).flat_map(|(_, fields)| fields.counters.keys()).collect();
@@ -258,8 +261,10 @@ fn added_up<'m>(add: &'m [(Bytes, i64)], set: &BTreeMap<&Bytes, &Bytes>) -> Resu
     Ok(sums)
 }
 
-/// The fields that a writer sees, each with its elements.
+/// The fields that a writer sees.
 struct Shown<'a> {
+    count: usize,
+    /// Those that the write names, each with its elements.
     names: BTreeMap<&'a Bytes, Vec<ShownElement<'a>>>,
 }
 
@@ -267,14 +272,17 @@ struct Shown<'a> {
 type ShownElement<'a> = (Version, &'a Element, VClock<Actor>);
 
 impl<'a> Shown<'a> {
-    fn of(open: &Open<'a>) -> Self {
+    fn of(open: &Open<'a>, is_named: impl Fn(&Bytes) -> bool) -> Self {
         let mut names: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (life, fields) in maps(open) {
-            for (element, dots) in fields.elements.members() {
-                names.entry(element.name()).or_default().push((life, element, dots));
+            for (element, dots) in fields.elements.dotted().iter().filter(|(element, _)| is_named(element.name())) {
+                names.entry(element.name()).or_default().push((life, element, clock_of(dots)));
             }
         }
-        Self { names }
+        let mut all: Vec<_> = maps(open).flat_map(|(_, fields)| fields.elements.members().map(Element::name)).collect();
+        all.sort();
+        all.dedup();
+        Self { count: all.len(), names }
     }
 
     fn holds(&self, name: &Bytes, is: fn(&Element) -> bool) -> bool {

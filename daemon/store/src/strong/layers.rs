@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use isochrone_ident::{Namespace, Slot};
+use isochrone_ident::{Key, Slot};
 use isochrone_quorum::{KeyName, KeyState, Row, SlotState};
 
 use super::memory::state_bytes;
@@ -74,14 +74,23 @@ impl Layer {
     }
 
     /// The same for a listing across slots.
-    pub(super) fn cover_names(&self, ns: &Namespace, prefix: &[u8], names: &mut Names) {
+    pub(super) fn cover_names(&self, range: &NameRange<'_>, names: &mut Names) {
         for (slot, layer) in &self.slots {
             if layer.is_wiped {
                 names.wiped.insert(*slot);
                 names.keys.retain(|_, (held, _)| held != slot);
             }
-            let wanted = layer.keys.iter().filter(|(name, _)| name.namespace == *ns && name.key.as_bytes().starts_with(prefix));
-            names.keys.extend(wanted.map(|(name, state)| (name.clone(), (*slot, state.as_ref().map(Head::of)))));
+            for (name, state) in layer.keys.range(&range.from..) {
+                let is_beyond = names.through.as_ref().is_some_and(|through| name.key > *through);
+                if is_beyond || name.namespace != range.from.namespace || !name.key.as_bytes().starts_with(range.prefix) {
+                    break;
+                }
+                names.keys.insert(name.clone(), (*slot, state.as_ref().map(Head::of)));
+                if names.keys.len() > range.count_max {
+                    names.keys.pop_last();
+                    names.through = names.keys.last_key_value().map(|(last, _)| last.key.clone());
+                }
+            }
         }
     }
 
@@ -106,6 +115,17 @@ impl Layer {
 pub(super) struct Names {
     pub(super) keys: BTreeMap<KeyName, (Slot, Option<Head>)>,
     pub(super) wiped: BTreeSet<Slot>,
+    /// Later names are left out, since there are too many. `None`: none is.
+    pub(super) through: Option<Key>,
+}
+
+/// The names that one page of a listing needs.
+pub(super) struct NameRange<'a> {
+    /// None before this one, and only of its namespace.
+    pub(super) from: KeyName,
+    pub(super) prefix: &'a [u8],
+    /// At least 2, since `from` may be among them.
+    pub(super) count_max: usize,
 }
 
 fn bytes(name: &KeyName, state: Option<&KeyState>) -> u64 {

@@ -19,10 +19,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use foldhash::SharedSeed;
 use foldhash::fast::SeedableRandomState;
-use isochrone_ident::{Namespace, Slot};
+use isochrone_ident::Slot;
 use isochrone_quorum::{Intent, KeyName, KeyState, Row, SlotState};
 
-use super::layers::{Layer, Names, Said};
+use super::layers::{Layer, NameRange, Names, Said};
 
 /// Number of shards; a slot's keys are all in one.
 const SHARDS: usize = 64;
@@ -131,13 +131,13 @@ impl Memory {
         (keys, below || above)
     }
 
-    /// What is not in the tables yet of the names of a namespace that begin with `prefix`. Walks over all of it.
-    pub(super) fn names(&self, ns: &Namespace, prefix: &[u8]) -> Names {
+    /// What is not in the tables yet of the names in a range.
+    pub(super) fn names(&self, range: &NameRange<'_>) -> Names {
         let mut names = Names::default();
         for shard in &self.shards {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-            shard.settling.cover_names(ns, prefix, &mut names);
-            shard.fresh.cover_names(ns, prefix, &mut names);
+            shard.settling.cover_names(range, &mut names);
+            shard.fresh.cover_names(range, &mut names);
         }
         names
     }
@@ -304,7 +304,7 @@ mod tests {
     const SHARD_BYTES: usize = 100 << 10;
 
     fn key(number: u32) -> KeyName {
-        KeyName { namespace: Namespace::new("strong").expect("a name"), key: Key::new(number.to_string()).expect("a key") }
+        KeyName { namespace: isochrone_ident::Namespace::new("strong").expect("a name"), key: Key::new(number.to_string()).expect("a key") }
     }
 
     fn state() -> KeyState {

@@ -7,13 +7,16 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_quorum::KeyName;
 
 use super::gate::Unread;
-use super::layers::Names;
+use super::layers::{NameRange, Names};
 use super::rows::{Generation, Head, Standing, key_row, parse_key_row, parse_name, prefix, unseal_head};
 use super::store::{corrupt, rows_after};
 use super::tables::Snapshot;
 use super::words::{Expiring, StrongListed, StrongListing};
 use crate::codec::name_row;
 use crate::{LIST_EXAMINED_MAX, ReadError, StrongStore};
+
+/// So many names that the tables don't have yet are looked at for a page at least: not all of them are wanted.
+const FRESH_NAMES_MIN: usize = 256;
 
 /// What a listing is asked for.
 struct Asked<'a> {
@@ -39,8 +42,17 @@ impl StrongStore {
         want: &dyn Fn(Slot) -> bool,
     ) -> Result<StrongListing, ReadError> {
         let asked = Asked { ns, prefix, after, limit: limit.max(1), want };
+        let least = after.unwrap_or_default().max(prefix).max(&[0]);
+        let Ok(key) = Key::new(least[..least.len().min(Key::BYTES_MAX)].to_vec()) else {
+            return Ok(StrongListing { items: Vec::new(), next: None });
+        };
+        let range = NameRange {
+            from: KeyName { namespace: ns.clone(), key },
+            prefix,
+            count_max: asked.limit.max(FRESH_NAMES_MIN).saturating_add(1),
+        };
         // Before the tables: what leaves memory in between is in the tables by then.
-        let fresh = self.shared.memory.names(ns, prefix);
+        let fresh = self.shared.memory.names(&range);
         self.read(|snapshot| asked.page(snapshot, &fresh))
     }
 
@@ -107,7 +119,7 @@ impl StrongStore {
 impl Asked<'_> {
     fn page(&self, snapshot: &Snapshot, fresh: &Names) -> Result<StrongListing, Unread> {
         let mut items = self.fresh(fresh);
-        let through = self.settled(snapshot, fresh, &mut items)?;
+        let through = self.settled(snapshot, fresh, &mut items)?.into_iter().chain(fresh.through.clone()).min();
         let is_in_page = |key: &Key| through.as_ref().is_none_or(|through| key <= through);
         let mut page: Vec<StrongListed> = items.into_iter().filter(|(key, _)| is_in_page(key)).map(|(_, item)| item).collect();
         if page.len() <= self.limit {
@@ -146,7 +158,7 @@ impl Asked<'_> {
                 items.insert(key.clone(), item);
                 found += 1;
             }
-            if found >= self.limit || examined >= LIST_EXAMINED_MAX {
+            if found >= self.limit || examined >= LIST_EXAMINED_MAX || fresh.through.as_ref().is_some_and(|through| key >= *through) {
                 return Ok(Some(key));
             }
         }

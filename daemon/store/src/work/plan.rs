@@ -8,6 +8,7 @@ use isochrone_ident::{Kind, Version};
 use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep};
 
 use super::Work;
+use super::decoded::DecodedStates;
 use super::rows::Held;
 use crate::codec::{Stored, StoredOperation, StoredState, encode};
 use crate::words::{Outcome, Placed, Write, WriteSet};
@@ -81,10 +82,14 @@ impl Work<'_> {
             return Ok(Ok(Plan { held: None, follows: false, verdict: Verdict::Keep }));
         }
         let (held, follows, verdict) = match overlay.get(&self.row) {
-            Some(record) => (None, true, decide(placed, Some(&Stored::of(record, None)))),
-            None => match self.look(|stored| decide(placed, stored.as_ref()))? {
+            Some(record) => {
+                let stored = Stored::of(record, None);
+                self.decoded.keep(&stored, record, self.options.memory_bytes_max);
+                (None, true, decide(placed, Some(&stored), self.decoded))
+            }
+            None => match self.look(|stored| decide(placed, stored.as_ref(), self.decoded))? {
                 Some((held, verdict)) => (Some(held), false, verdict),
-                None => (None, false, decide(placed, None)),
+                None => (None, false, decide(placed, None, self.decoded)),
             },
         };
         Ok(verdict.map(|verdict| Plan { held, follows, verdict }))
@@ -136,15 +141,16 @@ impl Work<'_> {
 }
 
 /// Decides on one entry, given what its key holds: nothing, too, when that is corrupt.
-fn decide<'s>(placed: &'s Placed, held: Option<&Stored<'_>>) -> Result<Verdict<'s>, ChangeRefused> {
+fn decide<'s>(placed: &'s Placed, held: Option<&Stored<'_>>, decoded: &DecodedStates) -> Result<Verdict<'s>, ChangeRefused> {
+    let typed = || held.and_then(|held| Some((held.version, decoded.take(held)?)));
     let verdict = match &placed.write {
         Write::Merge(record) if is_of_another_kind(record, placed.kind) => Verdict::Contradicts(Conflict(record.version)),
         Write::Merge(record) => merge(record, held),
         Write::Apply { version, delta, .. } if delta.kind() != placed.kind => Verdict::Contradicts(Conflict(*version)),
-        Write::Apply { version, delta, causes } => apply(*version, delta, held).caused_by(held, causes.as_ref()),
-        Write::Prune(upkeep) => prune(*upkeep, held).caused_by(held, None),
+        Write::Apply { version, delta, causes } => apply(*version, delta, &typed()).caused_by(held, causes.as_ref()),
+        Write::Prune(upkeep) => prune(*upkeep, typed()).caused_by(held, None),
         Write::Change { change: asked, stamp, limits, causes } => {
-            let verdict = change(placed.kind, asked, *stamp, limits, held)?;
+            let verdict = change(placed.kind, asked, *stamp, limits, &typed())?;
             return Ok(verdict.caused_by(held, causes.as_ref()));
         }
     };
@@ -174,20 +180,13 @@ fn merge<'s>(record: &'s Record, held: Option<&Stored<'_>>) -> Verdict<'s> {
 }
 
 /// The typed state that is held, with its version.
-fn typed(held: Option<&Stored<'_>>) -> Option<(Version, Arc<Typed>)> {
-    let record = held?.to_record().ok()?;
-    match record.state {
-        State::Typed(typed) => Some((record.version, typed)),
-        State::Live(_) | State::Tombstone => None,
-    }
-}
+type HeldState = Option<(Version, Arc<Typed>)>;
 
 /// Applies another daemon's write (E2). What is covered may still bring a later version, which replicas that joined the same writes have as well.
-fn apply(version: Version, delta: &Delta, held: Option<&Stored<'_>>) -> Verdict<'static> {
-    let held = typed(held);
+fn apply(version: Version, delta: &Delta, held: &HeldState) -> Verdict<'static> {
     let state = held.as_ref().map(|(_, state)| state.as_ref());
     let later = held.as_ref().map_or(version, |(held, _)| version.max(*held));
-    match (Typed::apply(state, delta), &held) {
+    match (Typed::apply(state, delta), held) {
         (Ok(Applied::Changed(next)), _) => Verdict::put(Record::typed(later, next)),
         (Ok(Applied::Covered), Some((known, state))) if later > *known => {
             Verdict::put(Record { version: later, state: State::Typed(Arc::clone(state)), causes: None })
@@ -199,22 +198,15 @@ fn apply(version: Version, delta: &Delta, held: Option<&Stored<'_>>) -> Verdict<
 }
 
 /// Carries out a client's write on what is held. The log needs its delta but for a counter, of which the record tells all.
-fn change(
-    kind: Kind,
-    change: &Change,
-    stamp: Stamp,
-    limits: &TypedLimits,
-    held: Option<&Stored<'_>>,
-) -> Result<Verdict<'static>, ChangeRefused> {
-    let held = typed(held);
+fn change(kind: Kind, change: &Change, stamp: Stamp, limits: &TypedLimits, held: &HeldState) -> Result<Verdict<'static>, ChangeRefused> {
     let state = held.as_ref().map(|(_, state)| state.as_ref());
     let (next, delta) = Typed::change(state, kind, change, &stamp, limits)?;
     let version = held.as_ref().map_or(stamp.version, |(held, _)| stamp.version.max(*held));
     Ok(Verdict::Put { record: Cow::Owned(Record::typed(version, next)), delta: (kind != Kind::Counter).then_some(delta) })
 }
 
-fn prune(upkeep: Upkeep, held: Option<&Stored<'_>>) -> Verdict<'static> {
-    let Some((version, state)) = typed(held) else { return Verdict::Keep };
+fn prune(upkeep: Upkeep, held: HeldState) -> Verdict<'static> {
+    let Some((version, state)) = held else { return Verdict::Keep };
     let mut pruned = (*state).clone();
     if pruned.prune(&upkeep) { Verdict::put(Record::typed(version, pruned)) } else { Verdict::Keep }
 }

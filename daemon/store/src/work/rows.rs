@@ -65,6 +65,7 @@ impl Work<'_> {
         let insertion = placed.evictable.then(|| self.insert_evictable());
         let stored = Stored::of(record, insertion);
         let live = stored.is_live();
+        self.decoded.keep(&stored, record, self.options.memory_bytes_max);
         stored.seal(&self.row, &mut self.sealed);
         self.batch.insert(Table::Records, &self.row, &self.sealed, held.is_none());
         if held.is_none() {
