@@ -429,8 +429,9 @@ const LIMITS: &[KeySpec] = &[
     KeySpec::new(
         "limits.body_bytes_in_flight",
         bytes(ByteSize::mib(1), ByteSize::gib(1024)),
-        "Memory for the request bodies of all clients together, from their Content-Length, or first byte where there is none, to their answer; beyond \
-         it requests are refused with 503 until some are done.",
+        "Memory for the request bodies of all clients together, from their first byte to their answer; beyond it requests are refused with 503 until some \
+         are done. One token takes three quarters of what the others leave at most, and small requests and locks have parts of their own. Large answers that \
+         wait for slow readers may take twice as much besides.",
     )
     .default("256MiB"),
     KeySpec::new(

@@ -135,10 +135,10 @@ pub(crate) fn read_override(schema: &Schema, path: &str, text: &str, origin: Ori
     reader.out
 }
 
-/// The text of a settings file: UTF-8, at most [`FILE_BYTES_MAX`] bytes.
+/// The text of a settings file, however it was saved or pasted: at most [`FILE_BYTES_MAX`] bytes.
 pub(crate) fn read_text(path: &Path) -> Result<String, Problem> {
     let why = match read_bounded(path, FILE_BYTES_MAX) {
-        Ok(text) => return Ok(text),
+        Ok(text) => return Ok(isochrone_text::plain_syntax(&text)),
         Err(error) => error.to_string(),
     };
     let origin = Origin::File { path: path.to_owned(), line: None };
@@ -151,10 +151,7 @@ fn read_bounded(path: &Path, bytes_max: u64) -> io::Result<String> {
     if bytes.len() as u64 > bytes_max {
         return Err(io::Error::other(format!("it is longer than {bytes_max} bytes")));
     }
-    String::from_utf8(bytes).map_err(|error| {
-        let line = 1 + error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|b| **b == b'\n').count();
-        io::Error::other(format!("line {line} is not UTF-8"))
-    })
+    isochrone_text::decode(&bytes).map_err(io::Error::other)
 }
 
 fn one_line(text: &str) -> String {
@@ -271,8 +268,8 @@ impl Reader<'_> {
     /// The secret that the file of that name holds, white space around it left away.
     fn secret(&mut self, key: &KeySpec, path: String, span: &Range<usize>, file: &str) -> Option<(Value, String)> {
         let text = self.follow(&path, span, file, SECRET_BYTES_MAX)?;
-        if let Some(value) = from_text(&key.kind, text.trim(), &self.base) {
-            return Some((value.sealed(true), text.trim().to_owned()));
+        if let Some(value) = from_text(&key.kind, isochrone_text::trim(&text), &self.base) {
+            return Some((value.sealed(true), isochrone_text::trim(&text).to_owned()));
         }
         let rule = format!("what {} holds must be {}", self.base.join(file).display(), key.kind.allowed());
         self.problem(span, path, Some(snippet(&format!("{file:?}"))), Fault::Rule(rule));

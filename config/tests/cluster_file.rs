@@ -173,3 +173,12 @@ fn a_hash_named_by_a_file_is_filled_in_before_the_council_gets_the_text() {
     let refused = complaint(&text);
     assert!(refused.contains("cluster.toml:7: token[1].sha256_file = \"b.sum\": this text is read by every daemon"), "{refused}");
 }
+
+#[test]
+fn a_file_that_was_pasted_and_saved_as_utf_16_is_applied_as_plain_toml() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let pasted = "\u{feff}```toml\r\n[[namespace]]\r\nname\u{a0}= \u{201c}shop\u{201d}\r\nmode = \"strong\"\r\n```";
+    std::fs::write(&file, pasted.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).expect("writes");
+    let (_, text) = ClusterSpec::read(file.path()).expect("reads");
+    assert_eq!(text, "\r\n[[namespace]]\r\nname = \"shop\"\r\nmode = \"strong\"\r\n");
+}

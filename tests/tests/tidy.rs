@@ -59,7 +59,8 @@ const ROOMS: &[Room] = &[
         crates: Some(&["bytes", "futures-util", "serde", "thiserror"]),
         barred: &[],
     },
-    Room { path: "config", package: "isochrone-config", imports: &[], crates: None, barred: &["tokio"] },
+    Room { path: "daemon/text", package: "isochrone-text", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
+    Room { path: "config", package: "isochrone-config", imports: &["isochrone-text"], crates: None, barred: &["tokio"] },
     Room { path: "gossip", package: "isochrone-gossip", imports: &["isochrone-pem"], crates: None, barred: HTTP },
     Room { path: "daemon/council", package: "isochrone-council", imports: &["isochrone-placement"], crates: None, barred: HTTP },
     Room {
@@ -69,7 +70,7 @@ const ROOMS: &[Room] = &[
         crates: None,
         barred: HTTP,
     },
-    Room { path: "daemon/edge", package: "isochrone-edge", imports: &["isochrone-pem"], crates: None, barred: QUIC },
+    Room { path: "daemon/edge", package: "isochrone-edge", imports: &["isochrone-pem", "isochrone-text"], crates: None, barred: QUIC },
     Room {
         path: "daemon/freshness",
         package: "isochrone-freshness",
@@ -102,6 +103,7 @@ const EVERY_ROOM: &[&str] = &[
     "isochrone-quorum",
     "isochrone-replica",
     "isochrone-store",
+    "isochrone-text",
 ];
 
 /// What the top level may hold besides dotfiles and Cargo's own `target`.
@@ -131,9 +133,10 @@ const OUTSIDE_TYPES: &[&str] = &["Instant", "SystemTime", "OsRng", "ThreadRng", 
 /// Folders of shells that run in virtual time and from one seed, and the files in them that meet the real world instead.
 const SEEDED: &[&str] = &["gossip/src", "daemon/council/src", "daemon/store/src", "daemon/edge/src", "daemon/proxy/src", "daemon/src/node"];
 const REAL_WORLD: &[&str] = &[
-    "daemon/src/node/run.rs",   // gives the node its clock and its seed
-    "gossip/src/congestion.rs", // is told the time by quinn, in quinn's type
-    "gossip/src/emulation.rs",  // delays real packets, on a thread of its own
+    "daemon/edge/src/system_clock.rs", // for callers that give no clock
+    "daemon/src/node/run.rs",          // gives the node its clock and its seed
+    "gossip/src/congestion.rs",        // is told the time by quinn, in quinn's type
+    "gossip/src/emulation.rs",         // delays real packets, on a thread of its own
 ];
 /// What breaks a replay: the machine's clocks and its randomness.
 const UNSEEDED: &[&str] = &["std::time::Instant", "std::time::SystemTime", "rand::rng", "rand::random", "rand::thread_rng"];

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::descriptors::{self, DescriptorsLeft};
 use crate::meter::{ConnectionMeter, refused};
 use crate::seats::{Seat, Seats};
 use crate::sockets::{ListenError, Sockets, let_nobody_in};
@@ -80,7 +81,7 @@ impl Listener {
     /// # Errors
     /// [`ListenError::Thread`]; nothing is left open.
     pub fn start<S: ConnectionServer>(name: &str, sockets: Sockets, server: S) -> Result<Self, ListenError> {
-        let (listener, acceptors) = prepare(&sockets, server);
+        let (listener, acceptors) = prepare(&sockets, server, descriptors::limit());
         for (socket, acceptor) in sockets.into_each().zip(acceptors) {
             let name = format!("{name}-{}", acceptor.thread);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(ListenError::Thread)?;
@@ -97,12 +98,12 @@ impl Listener {
         Ok(listener)
     }
 
-    /// Accepts on the caller's own runtime. Must be called inside it.
+    /// Accepts on the caller's own runtime, and may use the file descriptors that other listeners leave. Must be called inside it.
     ///
     /// # Errors
     /// [`ListenError`] when a socket cannot be watched; nothing is left open.
     pub fn start_here<S: ConnectionServer>(sockets: Sockets, server: S) -> Result<Self, ListenError> {
-        let (listener, acceptors) = prepare(&sockets, server);
+        let (listener, acceptors) = prepare(&sockets, server, None);
         for (socket, acceptor) in sockets.into_each().zip(acceptors) {
             let socket = TcpListener::from_std(socket).map_err(|reason| ListenError::Bind { address: listener.address, reason })?;
             tokio::spawn(acceptor.run(socket));
@@ -148,6 +149,8 @@ struct Shared<S> {
     threads: Vec<mpsc::Sender<HandedOver>>,
     /// Whether the sockets stay open when this listener closes them, so that what the kernel holds is somebody else's.
     leaves_sockets: bool,
+    /// The limit of open files that it stays clear of; `None`: it may use them all.
+    descriptors_max: Option<u64>,
 }
 
 /// One acceptor: what it needs to run.
@@ -161,7 +164,7 @@ struct Acceptor<S> {
 }
 
 /// Makes the acceptors of a listener, one for each socket, and what controls them.
-fn prepare<S: ConnectionServer>(sockets: &Sockets, server: S) -> (Listener, Vec<Acceptor<S>>) {
+fn prepare<S: ConnectionServer>(sockets: &Sockets, server: S, descriptors_max: Option<u64>) -> (Listener, Vec<Acceptor<S>>) {
     let (phase_sender, phase) = watch::channel(Phase::Serving);
     let (running, ended) = mpsc::channel(1);
     let open = Arc::new(AtomicUsize::new(0));
@@ -173,6 +176,7 @@ fn prepare<S: ConnectionServer>(sockets: &Sockets, server: S) -> (Listener, Vec<
         seats: Seats::new(threads.len()),
         threads,
         leaves_sockets: sockets.are_inherited(),
+        descriptors_max,
     });
     let acceptor = |(thread, handed_over)| Acceptor { shared: Arc::clone(&shared), thread, handed_over, _running: running.clone() };
     let acceptors = receivers.into_iter().enumerate().map(acceptor).collect();
@@ -226,10 +230,13 @@ impl<S: ConnectionServer> Acceptor<S> {
     }
 
     async fn take(&self, accepted: io::Result<(TcpStream, SocketAddr)>, connections: &mut JoinSet<()>, turned_away: &mut JoinSet<()>) {
+        let left = |stream: &TcpStream| {
+            self.shared.descriptors_max.map_or(DescriptorsLeft::ToServe, |limit| descriptors::left_beside(stream, limit))
+        };
         match accepted {
-            Ok((stream, peer)) => match self.admit() {
+            Ok((stream, peer)) => match self.admit(left(&stream)) {
                 Some(counted) => self.place(stream, peer, counted, connections),
-                None if turned_away.len() < TURNED_AWAY_MAX => {
+                None if turned_away.len() < TURNED_AWAY_MAX && left(&stream) != DescriptorsLeft::None => {
                     if let Some(words) = self.shared.server.turned_away() {
                         turned_away.spawn(turn_away(stream, words));
                     }
@@ -279,7 +286,7 @@ impl<S: ConnectionServer> Acceptor<S> {
         });
     }
 
-    fn admit(&self) -> Option<Counted> {
+    fn admit(&self, left: DescriptorsLeft) -> Option<Counted> {
         let Shared { server, phase, open, seats, .. } = &*self.shared;
         let meter = server.meter();
         meter.accepted.increment(1);
@@ -289,6 +296,10 @@ impl<S: ConnectionServer> Acceptor<S> {
         let is_serving = *phase.borrow() == Phase::Serving;
         let seat = if is_serving { seats.take(self.thread) } else { seats.sit(self.thread) };
         let counted = Counted { open: Arc::clone(open), gauge: meter.open.clone(), seat };
+        if left != DescriptorsLeft::ToServe {
+            refused("open_files");
+            return None;
+        }
         if before < server.connections_max() {
             return Some(counted);
         }

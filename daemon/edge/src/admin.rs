@@ -147,13 +147,13 @@ impl Place {
 }
 
 impl Admin {
-    /// The operator's API in front of a daemon.
+    /// The operator's API in front of a daemon, dated by the machine's clock.
     #[must_use]
-    pub fn new(operator: Arc<dyn Operator>, auth: Arc<Auth>, limits: EdgeLimits, metrics: RenderMetrics, wall: WallClock) -> Self {
-        Self::with_sites(operator, None, auth, limits, metrics, wall)
+    pub fn new(operator: Arc<dyn Operator>, auth: Arc<Auth>, limits: EdgeLimits, metrics: RenderMetrics) -> Self {
+        Self::with_sites(operator, None, auth, limits, metrics, Arc::new(crate::system_clock::now))
     }
 
-    /// The same where the daemon is a caching proxy as well.
+    /// The same with a given clock, and where the daemon may be a caching proxy as well.
     #[must_use]
     pub fn with_sites(
         operator: Arc<dyn Operator>,
@@ -284,8 +284,11 @@ impl Admin {
         }
     }
 
+    /// A body of TOML or JSON as parsers take it, however it was saved or pasted.
     async fn document<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Upload, Problem> {
-        upload::whole(&parts.headers, body, DOCUMENT_BYTES_MAX, &self.0.limits, &self.0.bodies).await
+        let Upload { bytes, held } = upload::whole(&parts.headers, body, DOCUMENT_BYTES_MAX, &self.0.limits, &self.0.bodies).await?;
+        let text = isochrone_text::decode(&bytes).map_err(|error| Problem::malformed(format!("the body's {error}")))?;
+        Ok(Upload { bytes: isochrone_text::plain_syntax(&text).into(), held })
     }
 
     /// Begins a repair, and tells how far it is until it is done.

@@ -33,18 +33,19 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::auth::{Auth, Identity, Right, Unknown};
 use crate::body::ResponseBody;
-use crate::budget::BodyBudget;
+use crate::budget::{BodyBudget, SMALL_BYTES};
 use crate::command::{Backend, Level, Mode, NamespaceView, Refusal};
 use crate::fields::{self, ISOCHRONE_SESSION};
 use crate::host::{host_name, is_called_possibly, is_own_name};
 use crate::limits::EdgeLimits;
 use crate::meter::{InFlight, Meter, refused};
+use crate::outgoing::OutgoingBudget;
 use crate::problem::{Kind, Problem, explain};
 use crate::route::{Operation, ROUTES, Route, RouteId, resolve};
 use crate::sendfile::Files;
 use crate::session::SessionToken;
 use crate::upload::RequestBody;
-use crate::{cors, openapi, path::Query};
+use crate::{cors, fragment, openapi, path::Query};
 
 /// The wall clock, given at start: never read otherwise.
 pub type WallClock = Arc<dyn Fn() -> WallMicros + Send + Sync>;
@@ -71,6 +72,9 @@ struct Inner {
     auth: Arc<Auth>,
     limits: EdgeLimits,
     bodies: BodyBudget,
+    /// Apart from the others: a lease is renewed whatever is being uploaded.
+    lock_bodies: BodyBudget,
+    outgoing: OutgoingBudget,
     /// `None`: large values are sent from memory alone.
     files: Option<Arc<Files<Box<str>>>>,
     wall: WallClock,
@@ -97,8 +101,22 @@ impl Api {
     pub fn new(backend: Arc<dyn Backend>, auth: Arc<Auth>, limits: EdgeLimits, wall: WallClock) -> Self {
         let openapi = Bytes::from(format!("{}\n", openapi::document(ROUTES)));
         let bodies = BodyBudget::new(limits.bodies_bytes);
+        let lock_bodies = BodyBudget::new((limits.bodies_bytes / 16).max(SMALL_BYTES));
+        let outgoing = OutgoingBudget::new(limits.bodies_bytes.saturating_mul(2));
         let files = limits.files.clone().map(|options| Files::new("client", options));
-        Self(Arc::new(Inner { backend, auth, limits, bodies, files, wall, meter: Meter::of_api(), at_work: AtomicUsize::new(0), openapi }))
+        Self(Arc::new(Inner {
+            backend,
+            auth,
+            limits,
+            bodies,
+            lock_bodies,
+            outgoing,
+            files,
+            wall,
+            meter: Meter::of_api(),
+            at_work: AtomicUsize::new(0),
+            openapi,
+        }))
     }
 
     /// Answers a request. Every request gets an answer; those that are refused get a problem.
@@ -107,6 +125,9 @@ impl Api {
     pub async fn handle<B: RequestBody>(&self, mut request: Request<B>) -> Response<ResponseBody> {
         if !is_called_possibly(&request) {
             return impossible_host().into_response();
+        }
+        if fragment::is_marked(request.headers()) {
+            return fragment::refusal().into_response();
         }
         match self.glance(&mut request) {
             Some(response) => response,
@@ -167,7 +188,8 @@ impl Api {
         check_origin(&parts, &identity, &self.0.limits.cors_origins)?;
         let session = fields::session(&parts.headers)?;
         let asked = Asked { parts, identity, query, session, tail };
-        match (route.id, &asked.parts.method) {
+        let reader = (asked.parts.method == Method::GET).then(|| asked.identity.clone());
+        let answer = match (route.id, &asked.parts.method) {
             (RouteId::Kv, &Method::PUT) => self.put(asked, body).await,
             (RouteId::Kv, &Method::DELETE) => self.delete(asked).await,
             (RouteId::Kv, _) => self.read(asked).await,
@@ -187,7 +209,19 @@ impl Api {
             (RouteId::Watch, _) => self.watch(asked).await,
             (RouteId::Problems, _) => explanation(&asked.tail),
             _ => Ok(whole("application/json", self.0.openapi.clone())),
+        }?;
+        match reader {
+            Some(reader) => self.counted(&reader, answer),
+            None => Ok(answer),
         }
+    }
+
+    /// The answer to a read, which counts until its reader has taken it.
+    fn counted(&self, reader: &Identity, mut answer: Response<ResponseBody>) -> Result<Response<ResponseBody>, Problem> {
+        if let Some(bytes) = answer.body_mut().take_whole() {
+            *answer.body_mut() = ResponseBody::whole(self.0.outgoing.count(reader, bytes)?);
+        }
+        Ok(answer)
     }
 
     /// What a path takes. Browsers ask so before they send what a page of another origin wants, and show no token.

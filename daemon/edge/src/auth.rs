@@ -8,6 +8,8 @@ use http::header::AUTHORIZATION;
 use isochrone_ident::Namespace;
 use sha2::{Digest, Sha256};
 
+use crate::command::IdempotencyKey;
+
 /// The namespace whose rights are those on locks: `read` to see who holds one, `write` for all else. There is none of that name, as names that begin
 /// with `isochrone-` are reserved.
 pub const LOCKS: &str = "isochrone-locks";
@@ -131,6 +133,13 @@ impl Auth {
         self.tokens.is_none()
     }
 
+    /// The sender of a request that lasts, with the rights of now: none once its token was removed.
+    pub(crate) fn renewed(&self, identity: &Identity) -> Identity {
+        let (Some(tokens), Identity::Bearer(shown)) = (&self.tokens, identity) else { return identity.clone() };
+        let in_force = tokens.load().iter().rfind(|token| token.sha256 == shown.sha256).cloned();
+        Identity::Bearer(in_force.unwrap_or_else(|| Arc::new(Token { grants: Vec::new(), ..Token::clone(shown) })))
+    }
+
     /// Who sent these header fields.
     pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<Identity, Unknown> {
         let Some(tokens) = &self.tokens else { return Ok(Identity::Anyone) };
@@ -156,6 +165,18 @@ impl Identity {
         }
     }
 
+    /// An `Idempotency-Key` as this sender's alone. A token that gets a new text under its name keeps its keys.
+    pub(crate) fn own(&self, key: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
+        let Self::Bearer(token) = self else { return key };
+        Some(key?.of(token.name.as_bytes()))
+    }
+
+    /// The same so that no other client can work it out: a lock's lease is made of it.
+    pub(crate) fn own_in_secret(&self, key: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
+        let Self::Bearer(token) = self else { return key };
+        Some(key?.of(&token.sha256))
+    }
+
     /// What logs call it.
     pub(crate) fn name(&self) -> &str {
         match self {
@@ -165,12 +186,12 @@ impl Identity {
     }
 }
 
-/// The token of `Authorization: Bearer <token>` (RFC 6750 section 2.1). Two such fields are none.
+/// The token of `Authorization: Bearer <token>` (RFC 6750 section 2.1). Two such fields are none, and so is an empty token.
 fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
     let (field, None) = (fields.next()?, fields.next()) else { return None };
     let (scheme, token) = field.as_bytes().split_at_checked(7)?;
-    scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii())
+    scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii()).filter(|token| !token.is_empty())
 }
 
 /// Compares in a time that does not depend on where the two differ.

@@ -1,33 +1,56 @@
 //! The memory that the bodies of all requests may take together: had at once, or refused.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::auth::Identity;
 use crate::meter::refused;
 use crate::problem::{Kind, Problem};
 
 /// When a refused client should try again: by then some bodies are done.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Bodies up to this size find room where larger ones no longer do: a write of a few bytes, or a lock's renewal, does not wait for uploads.
-const SMALL_BYTES: u64 = 64 << 10;
+/// Bodies up to this size find room where larger ones no longer do: a write of a few bytes does not wait for uploads.
+pub(crate) const SMALL_BYTES: u64 = 64 << 10;
 /// The part that is kept for them: one in 16.
 const SMALL_SHARE: u64 = 16;
 
+/// A token holds at most so many times what it leaves to the others: three quarters, the next one three quarters of the rest, and so on.
+const HELD_PER_LEFT: u64 = 3;
+/// The same for its small bodies, which so find room beside its own uploads.
+const SMALL_HELD_PER_LEFT: u64 = 31;
+
 /// A number of bytes that holders share. Cloning shares it.
 #[derive(Debug, Clone)]
-pub(crate) struct BodyBudget(Arc<Account>);
+pub(crate) struct BodyBudget {
+    all: Arc<Account>,
+    /// What the token holds for which this is used; `None` where nobody is asked for one.
+    own: Option<Arc<AtomicU64>>,
+}
 
 #[derive(Debug)]
 struct Account {
     bytes_max: u64,
     left: AtomicU64,
+    /// What each token holds, by its name.
+    tokens: Mutex<BTreeMap<Arc<str>, Arc<AtomicU64>>>,
 }
 
 impl BodyBudget {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self(Arc::new(Account { bytes_max, left: AtomicU64::new(bytes_max) }))
+        Self { all: Arc::new(Account { bytes_max, left: AtomicU64::new(bytes_max), tokens: Mutex::default() }), own: None }
+    }
+
+    /// The same budget as that sender may use it.
+    pub(crate) fn of(&self, sender: &Identity) -> Self {
+        let Identity::Bearer(token) = sender else { return self.clone() };
+        let mut tokens = self.all.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        if !tokens.contains_key(&token.name) {
+            tokens.retain(|_, held| Arc::strong_count(held) > 1);
+        }
+        Self { all: Arc::clone(&self.all), own: Some(Arc::clone(tokens.entry(Arc::clone(&token.name)).or_default())) }
     }
 
     /// Takes so many bytes, all or none.
@@ -39,22 +62,37 @@ impl BodyBudget {
 
     /// Takes so many bytes more for a holder who then has `all`.
     fn take(&self, bytes: u64, all: u64) -> Result<(), Problem> {
-        let kept = if all <= SMALL_BYTES { 0 } else { self.0.bytes_max / SMALL_SHARE };
+        let Account { bytes_max, left, .. } = &*self.all;
+        let (kept, held_per_left) = if all <= SMALL_BYTES { (0, SMALL_HELD_PER_LEFT) } else { (bytes_max / SMALL_SHARE, HELD_PER_LEFT) };
+        let of_token = self.own.as_ref().map_or(0, |own| own.fetch_add(bytes, Ordering::Relaxed) + bytes);
+        // A token's only body is not held to its share.
+        let kept = if of_token > all { kept.max(of_token / held_per_left) } else { kept };
         // Whoever is alone may have everything: one body is never larger than that.
-        let is_alone = |left: u64| left + all - bytes == self.0.bytes_max;
+        let is_alone = |left: u64| left + all - bytes == *bytes_max;
         let take = |left: u64| left.checked_sub(bytes).filter(|after| *after >= kept || is_alone(left));
-        let taken = self.0.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
-        taken.map(drop).map_err(|_| too_busy(self.0.bytes_max))
+        left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map(drop).map_err(|_| {
+            self.disown(bytes);
+            too_busy(*bytes_max)
+        })
     }
 
     fn give_back(&self, bytes: u64) {
-        self.0.left.fetch_add(bytes, Ordering::Relaxed);
+        self.disown(bytes);
+        self.all.left.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn disown(&self, bytes: u64) {
+        if let Some(own) = &self.own {
+            own.fetch_sub(bytes, Ordering::Relaxed);
+        }
     }
 }
 
 fn too_busy(bytes_max: u64) -> Problem {
     refused("body_bytes_in_flight");
-    let detail = format!("the bodies of all requests may take {bytes_max} bytes of memory (`limits.body_bytes_in_flight`), and they do");
+    let detail = format!(
+        "the bodies of all requests may take {bytes_max} bytes of memory (`limits.body_bytes_in_flight`), and they do, or those of this token take its share"
+    );
     Problem { retry_after: Some(RETRY_AFTER), ..Kind::TooBusy.because(detail) }
 }
 
@@ -100,7 +138,7 @@ mod tests {
         drop(second);
         let all = budget.hold(90).expect("all that was given back");
         drop((first, all));
-        assert_eq!(budget.0.left.load(Ordering::Relaxed), 100);
+        assert_eq!(budget.all.left.load(Ordering::Relaxed), 100);
     }
 
     #[test]
@@ -113,5 +151,18 @@ mod tests {
         drop((large, small));
         let mut alone = budget.hold(1 << 20).expect("nobody else is there");
         alone.hold(16 << 20).expect("all of it");
+    }
+
+    #[test]
+    fn a_token_leaves_room_for_others_and_for_its_own_small_bodies() {
+        let budget = BodyBudget::new(64 << 20);
+        let of =
+            |name: &str| budget.of(&Identity::Bearer(Arc::new(crate::Token { name: name.into(), sha256: [0; 32], grants: Vec::new() })));
+        let fill = |name| std::iter::from_fn(|| of(name).hold(1 << 20).ok()).collect::<Vec<Held>>();
+        let (first, second) = (fill("first"), fill("second"));
+        assert_eq!((first.len(), second.len()), (48, 12));
+        assert!(of("first").hold(100).is_ok());
+        drop((first, second));
+        assert_eq!(fill("second").len(), 48);
     }
 }

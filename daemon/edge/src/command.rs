@@ -9,10 +9,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_ident::{Hlc, Incarnation, Key, Kind, Namespace, NodeId, Region, Version, WallMicros};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use crate::lock::{LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState};
@@ -247,7 +250,7 @@ impl Preconditions {
     }
 }
 
-/// A client's name for one write: 1 to 128 visible ASCII characters. Unique in the whole cluster, not per key.
+/// A client's name for one write: 1 to 128 visible ASCII characters. Unique among all requests of its token, not per key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct IdempotencyKey(Arc<str>);
@@ -269,6 +272,12 @@ impl IdempotencyKey {
         let bare = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
         let fits = (1..=Self::CHARS_MAX).contains(&bare.len()) && bare.bytes().all(|b| b.is_ascii_graphic());
         if fits { Ok(Self(bare.into())) } else { Err(InvalidIdempotencyKey) }
+    }
+
+    /// The key that stands for this one of that owner's, and of nobody else's.
+    pub(crate) fn of(&self, owner: &[u8]) -> Self {
+        let sum = Sha256::new().chain_update(self.as_str()).chain_update([0]).chain_update(owner).finalize();
+        Self(STANDARD.encode(&sum[..24]).into())
     }
 
     /// The key as text, without quotes.

@@ -24,6 +24,7 @@ use crate::accept::Phase;
 use crate::activity::{Activity, Owed, Watched, Working};
 use crate::api::{Api, impossible_host};
 use crate::body::ResponseBody;
+use crate::fragment::{self, MarkFragments};
 use crate::guard::{Conduct, End, Guard, last_word};
 use crate::host::is_called_possibly;
 use crate::limits::EdgeLimits;
@@ -33,7 +34,7 @@ use crate::plain::{self, Left};
 use crate::problem::{Kind, PROBLEM_JSON, Problem};
 use crate::protocol::{Protocol, tell};
 use crate::transport::Transport;
-use crate::unread::{Lent, lend};
+use crate::unread::{Lent, discard, lend};
 
 /// Who answers the requests of a listener.
 pub(crate) trait Handler: Clone + Send + Sync + 'static {
@@ -165,12 +166,7 @@ impl Conversation<'_> {
                     ),
                 )
             }
-            End::Done(Err(_)) if has_fragment => {
-                refused("malformed");
-                let detail =
-                    "a request's target has no `#` (RFC 9112 section 3.2): write `%23` for one that belongs to a name; nothing was applied";
-                (None, Some(Kind::Malformed.because(detail)))
-            }
+            End::Done(Err(_)) if has_fragment => (None, Some(fragment::refusal())),
             End::Done(Err(error)) if error.is_parse() => {
                 refused("malformed");
                 (
@@ -208,7 +204,7 @@ impl Conversation<'_> {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         let header_bytes = u32::try_from(self.limits.header_bytes_hard()).unwrap_or(u32::MAX);
         builder.timer(TokioTimer::new()).max_concurrent_streams(self.limits.h2_streams).max_header_list_size(header_bytes);
-        let connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+        let connection = pin!(builder.serve_connection(TokioIo::new(MarkFragments::new(io, header_bytes)), service));
         if let End::Done(Err(error)) = self.guard.watch(connection).await {
             tracing::debug!(%error, "an HTTP/2 connection broke");
         }
@@ -247,15 +243,24 @@ impl<H: Handler> Service<Request<Incoming>> for Answerer<H> {
     fn call(&self, mut request: Request<Incoming>) -> Answering {
         let working = self.activity.work();
         let is_http1 = request.version() < Version::HTTP_2;
-        let state = match hostless(&request) {
-            Some(problem) => State::Ready(Some(problem.into_response())),
+        let state = match misaddressed(&request) {
+            Some(problem) => {
+                if !is_http1 {
+                    discard(request.into_body());
+                }
+                State::Ready(Some(problem.into_response()))
+            }
             None => match self.handler.glance(&mut request) {
                 Some(response) => State::Ready(Some(response)),
                 None => {
                     self.activity.allow(self.handler.patience(&request));
                     let (request, unread) = lend(request);
                     let answer = self.handler.answer(request.map(|body| body.counts(&self.activity)));
-                    State::Boxed(if is_http1 { Box::pin(async move { unread.settle(answer.await).await }) } else { answer })
+                    State::Boxed(if is_http1 {
+                        Box::pin(async move { unread.settle(answer.await).await })
+                    } else {
+                        Box::pin(async move { unread.settle_stream(answer.await) })
+                    })
                 }
             },
         };
@@ -265,8 +270,8 @@ impl<H: Handler> Service<Request<Incoming>> for Answerer<H> {
     }
 }
 
-/// RFC 9112 section 3.2: a request of HTTP/1.1 has exactly one `Host`, and it can be one.
-fn hostless<B>(request: &Request<B>) -> Option<Problem> {
+/// RFC 9112 section 3.2: a request of HTTP/1.1 has exactly one `Host`, it can be one, and no target has a `#`.
+fn misaddressed<B>(request: &Request<B>) -> Option<Problem> {
     let mut hosts = request.headers().get_all(HOST).iter();
     let is_called = request.version() != Version::HTTP_11 || (hosts.next().is_some() && hosts.next().is_none());
     let problem = if !is_called {
@@ -274,6 +279,8 @@ fn hostless<B>(request: &Request<B>) -> Option<Problem> {
         Problem::malformed("a request of HTTP/1.1 has exactly one `Host` field")
     } else if !is_called_possibly(request) {
         impossible_host()
+    } else if fragment::is_marked(request.headers()) {
+        fragment::refusal()
     } else {
         return None;
     };

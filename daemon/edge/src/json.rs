@@ -2,11 +2,22 @@
 
 use serde::de::{DeserializeOwned, Error as _};
 
-/// An object, and nothing else: serde's own reading of a struct would take an array of its members, too.
-pub(crate) fn object<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
+/// Reads an object, and nothing else: serde's own reading of a struct would take an array of its members, too. It may be saved as UTF-16, or pasted from a page.
+///
+/// # Errors
+/// What it is instead, or what in it does not fit.
+pub fn object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_json::Error> {
+    strict(bytes).or_else(|_| {
+        let text = isochrone_text::decode(bytes).map_err(|_| serde_json::Error::custom("it is not UTF-8: save it as UTF-8"))?;
+        strict(isochrone_text::plain_syntax(&text).as_bytes())
+    })
+}
+
+fn strict<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
     match text.trim_ascii_start().first() {
         Some(b'{') => serde_json::from_slice(text),
-        Some(_) => Err(serde_json::Error::custom("it is no object")),
+        Some(b'[') => Err(serde_json::Error::custom("it is no object but a JSON array")),
+        Some(_) => Err(serde_json::Error::custom("it is no object: it does not begin with `{`")),
         None => Err(serde_json::Error::custom("it is empty")),
     }
 }

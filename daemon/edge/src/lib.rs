@@ -75,6 +75,7 @@
 //!   who reads too slowly gets a `gap` and goes on with what comes next; the end of a watch says why in a comment line.
 //! - A value's `Content-Encoding` is given back whatever `Accept-Encoding` says, as object stores do. Where a body has to be understood, a coded one is 415.
 //! - A browser's `EventSource` gets an empty stream with `retry` in the place of a 429 or 503, at which it would give up for good.
+//! - An `Idempotency-Key` belongs to the token that sends it. A watch or a batch has the rights that its token has at each event or line.
 //! - A misspelt query parameter is an error.
 //! - HTTP/3 is served by the daemon's own crate, since this one knows no QUIC: over [`Api::handle`], with the certificate of [`Tls::config`] and the limits
 //!   of [`EdgeLimits`]. Its connections are counted with [`ConnectionMeter`], and [`ClientListener::advertise_http3`] tells clients of it.
@@ -89,7 +90,9 @@ mod budget;
 mod command;
 mod connection;
 mod cors;
+mod descriptors;
 mod fields;
+mod fragment;
 mod guard;
 mod host;
 mod json;
@@ -100,6 +103,7 @@ mod meter;
 mod mute;
 mod openapi;
 mod operator;
+mod outgoing;
 mod path;
 mod plain;
 mod problem;
@@ -115,6 +119,7 @@ mod session;
 mod sites;
 mod sockets;
 mod strong;
+mod system_clock;
 mod tls;
 mod transaction;
 mod transport;
@@ -132,6 +137,7 @@ pub use command::{
     Backend, Fence, Glance, IdempotencyKey, InvalidIdempotencyKey, InvalidLevel, Level, ListCommand, ListPage, Listed, Matcher, Mode,
     NamespaceView, Object, Preconditions, ReadCommand, Receipt, Refusal, Served, Source, WriteCommand, WriteOp, Written, revision_version,
 };
+pub use json::object as json_object;
 pub use limits::EdgeLimits;
 pub use listener::{AdminListener, ClientListener, ListenerOptions};
 pub use lock::{InvalidLockName, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView};
@@ -163,6 +169,7 @@ pub use watch::{Happened, Told, WatchBounds, WatchCommand, WatchEvent, WatchNews
 pub mod serving {
     pub use crate::accept::{ConnectionServer, Listener, Phase};
     pub use crate::activity::{Activity, Verdict, Watched, Working};
+    pub use crate::fragment::{MarkFragments, is_marked as has_fragment, mark_of_http3};
     pub use crate::guard::{Conduct, End, Guard, drained, last_word};
     pub use crate::limits::ConnectionLimits;
     pub use crate::plain::{Content, Left, Outbox, Wire, begin, put_field};
@@ -171,5 +178,5 @@ pub mod serving {
     pub use crate::sockets::Sockets;
     pub use crate::tls::{Written, greet, read_pair, written_at};
     pub use crate::transport::Transport;
-    pub use crate::unread::{Lent, Unread, lend};
+    pub use crate::unread::{Lent, Unread, discard, lend};
 }

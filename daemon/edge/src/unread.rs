@@ -1,5 +1,6 @@
 //! What is left of a request's body when its answer is there already. Over HTTP/1.1 the next request comes behind it: so what is short is read away, and else the client is
-//! told that the connection ends, or it would lose that request (RFC 9112 section 9.6).
+//! told that the connection ends, or it would lose that request (RFC 9112 section 9.6). Over HTTP/2 it is read away while the answer is sent: a stream that is dropped is reset, and many clients
+//! then report the reset and not the answer.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,6 +20,10 @@ use crate::activity::{Activity, Owed};
 const SHORT_BYTES_MAX: u64 = 64 << 10;
 /// How long that may take.
 const READ_AWAY_MAX: Duration = Duration::from_secs(1);
+
+/// What is read away of a stream of HTTP/2 at most, and for how long.
+const STREAM_BYTES_MAX: usize = 128 << 20;
+const STREAM_TIME_MAX: Duration = Duration::from_secs(10);
 
 type Left = Arc<Mutex<Option<Incoming>>>;
 
@@ -53,7 +58,31 @@ pub fn lend(request: Request<Incoming>) -> (Request<Lent>, Unread) {
     (request.map(|body| Lent { body: Some(body), left, upload: None }), unread)
 }
 
+/// Takes what still comes of a body of HTTP/2 that nobody wants, in a task of its own, so that its client comes to read the answer.
+pub fn discard(mut body: impl Body<Data = Bytes> + Send + Unpin + 'static) {
+    let read_away = async move {
+        let mut bytes = 0;
+        while bytes < STREAM_BYTES_MAX
+            && let Some(Ok(frame)) = body.frame().await
+        {
+            bytes += frame.data_ref().map_or(0, Bytes::len);
+        }
+    };
+    // Without a runtime the connection is gone as well.
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(async { timeout(STREAM_TIME_MAX, read_away).await });
+    }
+}
+
 impl Unread {
+    /// Makes sure that this answer of HTTP/2 is not lost to a reset.
+    pub(crate) fn settle_stream<B>(self, answer: Response<B>) -> Response<B> {
+        if let Some(body) = self.left.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            discard(body);
+        }
+        answer
+    }
+
     /// Makes sure that the client's next request is not lost behind this answer.
     pub async fn settle<B>(self, mut answer: Response<B>) -> Response<B> {
         let left = self.left.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -89,9 +89,9 @@ impl Bearer {
         let token = match self {
             Self::Nobody => return Ok(None),
             Self::Token(token) => token.clone(),
-            Self::File(path) => std::fs::read_to_string(path).map_err(|error| Failure::file("read the token in", path, &error))?,
+            Self::File(path) => super::text_file::read(path).map_err(|error| Failure::file("read the token in", path, &error))?,
         };
-        let token = token.trim_start_matches('\u{feff}').trim();
+        let token = isochrone_text::trim(&token);
         if token.is_empty() {
             return Ok(None);
         }

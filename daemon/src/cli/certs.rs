@@ -3,9 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{CertificatePem, IssueError, create_ca_for_clients, issue_client, issue_node};
 use isochrone_ident::NodeId;
+use isochrone_pem::PemFault;
 use rand::Rng;
 use serde_json::json;
 
@@ -100,13 +103,26 @@ fn make_way(dir: &Path, names: &[&str], is_forced: bool) -> Result<Vec<PathBuf>,
     }
 }
 
+/// Finds what is wanted of a PEM file.
+type DerSections = fn(&[u8]) -> Result<Vec<Vec<u8>>, PemFault>;
+
+/// The authority in the strict form of PEM, however its files were saved.
 fn read_ca(dir: &Path) -> Result<CertificatePem, Failure> {
-    let read = |name: &str| {
+    let read = |name: &str, label: &str, der_of: DerSections| {
         let path = dir.join(name);
-        fs::read_to_string(&path)
-            .map_err(|error| Failure::file("read", &path, &error).advise("Make it first: isochrone certs ca --dir DIR"))
+        let file =
+            fs::read(&path).map_err(|error| Failure::file("read", &path, &error).advise("Make it first: isochrone certs ca --dir DIR"))?;
+        let sections = der_of(&file).map_err(|fault| Failure::failed(format!("{} cannot be used", path.display()), fault.to_string()))?;
+        let strict = |der: &Vec<u8>| {
+            let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+            format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+        };
+        Ok::<String, Failure>(sections.iter().map(strict).collect())
     };
-    Ok(CertificatePem { certificate: read("ca.crt")?, key: read("ca.key")? })
+    Ok(CertificatePem {
+        certificate: read("ca.crt", "CERTIFICATE", |file| Ok(isochrone_pem::certificates(file)?.iter().map(|der| der.to_vec()).collect()))?,
+        key: read("ca.key", "PRIVATE KEY", |file| Ok(vec![isochrone_pem::private_key(file)?.secret_der().to_vec()]))?,
+    })
 }
 
 fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), Failure> {

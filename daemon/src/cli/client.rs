@@ -301,9 +301,9 @@ async fn with_file(request: reqwest::RequestBuilder, path: &Path) -> Result<reqw
 
 fn certificates(path: &Path) -> Result<Vec<reqwest::Certificate>, Failure> {
     let pem = std::fs::read(path).map_err(|error| Failure::file("read the CA certificates in", path, &error))?;
-    let wrong = || Failure::new(Exit::Usage, format!("{} has no CA certificate", path.display()), "PEM is wanted");
-    let found = reqwest::Certificate::from_pem_bundle(&pem).map_err(|_| wrong())?;
-    if found.is_empty() { Err(wrong()) } else { Ok(found) }
+    let wrong = |why: String| Failure::new(Exit::Usage, format!("{} has no CA certificate", path.display()), why);
+    let found = isochrone_pem::certificates(&pem).map_err(|fault| wrong(fault.to_string()))?;
+    found.iter().map(|der| reqwest::Certificate::from_der(der).map_err(|error| wrong(chain(&error)))).collect()
 }
 
 /// An error with all its causes; reqwest's own text often is but the least of it.

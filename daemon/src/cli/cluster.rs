@@ -45,7 +45,7 @@ fn apply_ask(text: String, is_dry_run: bool, expected: Option<u64>) -> Result<As
 /// The text to apply. A file is checked here first, where its lines and the secrets that it names are.
 fn read_cluster_file(path: &Path) -> Result<String, Failure> {
     if path == Path::new("-") {
-        return std::io::read_to_string(std::io::stdin()).map_err(|error| Failure::file("read", path, &error));
+        return super::text_file::read_from(std::io::stdin()).map_err(|error| Failure::file("read", path, &error));
     }
     is_there(path)?;
     ClusterSpec::read(path).map(|(_, text)| text).map_err(|problems| invalid(&problems))

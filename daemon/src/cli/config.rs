@@ -67,7 +67,8 @@ impl Kind {
 
     /// What a file is, by its first keys; a file of comments alone by its name.
     fn of(path: &Path, text: &str) -> Self {
-        let keys: Vec<String> = text.parse::<toml::Table>().map(|table| table.keys().cloned().collect()).unwrap_or_default();
+        let keys: Vec<String> =
+            toml::de::DeTable::parse_recoverable(text).0.get_ref().keys().map(|key| key.get_ref().to_string()).collect();
         let is_of_cluster = |key: &String| CLUSTER.keys().any(|known| known.path == key);
         let is_cluster = match keys.is_empty() {
             true => path.file_name().is_some_and(|name| name.to_string_lossy().contains("cluster")),
@@ -104,7 +105,7 @@ struct Checked {
 }
 
 fn check_file(path: &Path) -> Result<Checked, Failure> {
-    let text = std::fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
+    let text = isochrone_text::plain_syntax(&super::text_file::read(path).map_err(|error| Failure::file("read", path, &error))?);
     let kind = Kind::of(path, &text);
     let list = |problems: Problems| problems.list().iter().map(ToString::to_string).collect();
     let (problems, notes) = match kind {
@@ -140,7 +141,8 @@ fn checked_text(checked: &Value) -> String {
 }
 
 fn hash_token(format: OutputFormat) -> Result<(), Failure> {
-    let typed = std::io::read_to_string(std::io::stdin()).map_err(|error| Failure::failed("cannot read the token", error.to_string()))?;
+    let typed =
+        super::text_file::read_from(std::io::stdin()).map_err(|error| Failure::failed("cannot read the token", error.to_string()))?;
     let hash = hash(&typed)?;
     show(format, &json!({"sha256": hash}), |_| hash.clone())?;
     Ok(())
@@ -148,7 +150,7 @@ fn hash_token(format: OutputFormat) -> Result<(), Failure> {
 
 /// The hash of a token as files want it: SHA-256 in hexadecimal, white space around the token left off.
 fn hash(typed: &str) -> Result<String, Failure> {
-    let token = typed.trim();
+    let token = isochrone_text::trim(typed);
     if token.is_empty() || token.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(Failure::new(Exit::Usage, "that is no token", "one line without blanks is wanted on stdin")
             .advise("Make one: `openssl rand -hex 32 | tee token | isochrone config hash-token`"));

@@ -34,6 +34,7 @@ mod replication;
 mod serve;
 mod sites;
 mod strong;
+mod text_file;
 mod transfer;
 mod units;
 mod watch;

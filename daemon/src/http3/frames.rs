@@ -140,7 +140,7 @@ impl Sieve {
 }
 
 /// The integer at the beginning, and how many bytes it takes; `None`: it is not whole yet.
-fn integer(bytes: &[u8]) -> Option<(u64, usize)> {
+pub(super) fn integer(bytes: &[u8]) -> Option<(u64, usize)> {
     let width = 1 << (bytes.first()? >> 6);
     let first = u64::from(bytes[0] & 0x3f);
     Some((bytes.get(1..width)?.iter().fold(first, |value, byte| value << 8 | u64::from(*byte)), width))

@@ -17,6 +17,7 @@
 
 mod answerer;
 mod connection;
+mod first_frame;
 mod frames;
 mod listener;
 mod request;

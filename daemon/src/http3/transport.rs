@@ -15,6 +15,7 @@ use h3::error::Code;
 use h3::quic::{self, ConnectionErrorIncoming, StreamErrorIncoming, StreamId, WriteBuf};
 use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 
+use super::first_frame::FirstFrame;
 use super::frames::Sieve;
 
 /// What all frames of a client's control stream may take, as long as it lasts: one SETTINGS, and at most a few GOAWAYs.
@@ -85,7 +86,7 @@ impl quic::Connection<Bytes> for Transport {
 
     fn poll_accept_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receiver, ConnectionErrorIncoming>> {
         let stream = accepted(ready!(self.others.poll_next_unpin(cx)))?;
-        Poll::Ready(Ok(Receiver { stream, sieve: Sieve::of_unidirectional(CONTROL_BYTES_MAX) }))
+        Poll::Ready(Ok(Receiver { stream, sieve: Sieve::of_unidirectional(CONTROL_BYTES_MAX), first: FirstFrame::default() }))
     }
 
     fn poll_accept_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<Exchange, ConnectionErrorIncoming>> {
@@ -94,7 +95,10 @@ impl quic::Connection<Bytes> for Transport {
             let stopped = send.stopped();
             let is_welcome = self.arrivals.announce(Box::pin(async move { drop(stopped.await) }));
             let sender = Sender { stream: send, writing: None, is_silent: true };
-            let mut exchange = Exchange { sender, receiver: Receiver { stream, sieve: Sieve::of_request(self.header_bytes) } };
+            let mut exchange = Exchange {
+                sender,
+                receiver: Receiver { stream, sieve: Sieve::of_request(self.header_bytes), first: FirstFrame::of_request() },
+            };
             if is_welcome {
                 return Poll::Ready(Ok(exchange));
             }
@@ -220,6 +224,7 @@ impl quic::SendStream<Bytes> for Exchange {
 pub(super) struct Receiver {
     stream: quinn::RecvStream,
     sieve: Sieve,
+    first: FirstFrame,
 }
 
 impl quic::RecvStream for Receiver {
@@ -228,7 +233,10 @@ impl quic::RecvStream for Receiver {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
         loop {
             match self.sieve.give() {
-                Ok(Some(bytes)) => return Poll::Ready(Ok(Some(bytes))),
+                Ok(Some(bytes)) => match self.first.pass(bytes) {
+                    None => continue,
+                    shown => return Poll::Ready(Ok(shown)),
+                },
                 Ok(None) => {}
                 Err(_too_long) => {
                     isochrone_edge::refused("header_bytes");

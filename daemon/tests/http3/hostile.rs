@@ -44,7 +44,10 @@ async fn check(server: &Server) {
 
 /// `GET https://localhost/v1/kv/data/a` as a HEADERS frame, by the static table and plain literals (RFC 9204).
 fn get() -> Vec<u8> {
-    let path = b"/v1/kv/data/a";
+    get_of(b"/v1/kv/data/a")
+}
+
+fn get_of(path: &[u8]) -> Vec<u8> {
     let block = [&[0, 0, 0xc0 | 17, 0xc0 | 23, 0x50, 9][..], b"localhost", &[0x51, path.len() as u8], path].concat();
     [&[0x1, block.len() as u8][..], &block].concat()
 }
@@ -191,4 +194,11 @@ async fn a_client_that_does_not_answer_is_asked_for_proof_before_it_costs_memory
         packet[0] = 0;
     }
     check(&server).await;
+}
+
+#[tokio::test]
+async fn a_target_with_a_hash_is_refused_with_advice() {
+    let server = Server::with(EdgeLimits::default());
+    let answer = exchange(&raw(&server).await, &get_of(b"/v1/kv/data/a#1"), true).await.unwrap();
+    assert!(answer.windows(5).any(|part| part == b"`%23`"), "{answer:?}");
 }

@@ -37,7 +37,7 @@ use self::answers::Answers;
 use self::large::LargeValue;
 pub(super) use self::line::text_or_base64;
 use self::line::{LineAnswer, LineRequest, Place, Worker, parse};
-use self::lines::{Line, Lines, Memory};
+use self::lines::{Line, Lines};
 use super::typed::check_uncoded;
 use super::{Api, Asked};
 use crate::body::ResponseBody;
@@ -75,10 +75,11 @@ impl Api {
         upload::check_coding(&asked.parts.headers)?;
         let announced = upload::announced(&asked.parts.headers).or(body.size_hint().exact());
         upload::check_length(announced, limits.batch_bytes)?;
-        // No more of a batch is in memory at a time than what is worked on and one line.
-        let least = announced.unwrap_or(0).min(limits.batch_ahead_bytes as u64);
-        let memory = Memory { held: self.0.bodies.hold(least)?, least };
-        let answers = Answers::new(usize::try_from(limits.batch_bytes).unwrap_or(usize::MAX), self.0.bodies.hold(0)?);
+        // No more of a batch is in memory at a time than what is worked on and one line. There must be room for that now; it is taken as it comes.
+        let budget = self.0.bodies.of(&asked.identity);
+        let mut memory = budget.hold(announced.unwrap_or(0).min(limits.batch_ahead_bytes as u64))?;
+        memory.hold(0)?;
+        let answers = Answers::new(usize::try_from(limits.batch_bytes).unwrap_or(usize::MAX), budget.hold(0)?);
         let batch = Batch {
             worker: Worker { api: self.clone(), identity: asked.identity, level, session: asked.session },
             idempotency_key,
@@ -143,7 +144,12 @@ impl<B: RequestBody> Batch<B> {
         let mut line = Vec::with_capacity(256);
         while let Some(mut answer) = self.next_answer(&answers).await {
             line.clear();
-            let large = answer.large.take().map(LargeValue::new);
+            let counted = answer.large.take().map(|value| self.worker.api.0.outgoing.count(&self.worker.identity, value));
+            let large = counted.transpose().unwrap_or_else(|problem| {
+                answer.refuse(&problem);
+                None
+            });
+            let large = large.map(LargeValue::new);
             put_answer(&mut line, &answer);
             match &large {
                 Some(large) => large.begin(&mut line),
@@ -212,6 +218,7 @@ impl<B: RequestBody> Batch<B> {
         let place = request.place();
         let (end, ended) = oneshot::channel();
         let before = self.last_of_key.insert(place.clone(), (number, ended)).map(|(_, ended)| ended);
+        self.worker.identity = self.worker.api.0.auth.renewed(&self.worker.identity);
         let worker = self.worker.clone();
         let work = async move {
             let seen = match before {

@@ -10,11 +10,13 @@ use tokio::time::Instant;
 
 use super::Api;
 use super::read::{ABSENT, KV, PREFIX, put_kind, put_source, put_validity, session_text};
+use crate::auth::Identity;
+use crate::budget::SMALL_BYTES;
 use crate::command::{Object, Served};
 use crate::cors;
 use crate::fields::{self, Sink};
 use crate::plain::{Content, Look, begin, end_with_length, put_field};
-use crate::problem::Kind;
+use crate::problem::{Kind, Problem};
 use crate::sendfile::FILE_BYTES_MIN;
 
 /// What a read of an absent key is told.
@@ -93,12 +95,25 @@ impl Api {
         cors::told(&self.0.limits.cors_origins, None).iter().for_each(|(name, value)| put_field(out, name.as_str(), value.as_bytes()));
     }
 
+    /// What was read, with a value that counts until it is sent, if it is to be sent.
+    pub(super) fn counted_plainly(&self, mut served: Served, is_head: bool, if_none_match: Option<&[u8]>) -> Result<Served, Problem> {
+        if let Some(object) = &mut served.object
+            && object.value.len() as u64 > SMALL_BYTES
+            && !is_head
+            && !if_none_match.is_some_and(|tags| names(tags, object))
+        {
+            object.value = self.0.outgoing.count(&Identity::Anyone, std::mem::take(&mut object.value))?;
+        }
+        Ok(served)
+    }
+
     /// Answers from memory, if it can, where no tokens are asked for. `sends_files`: the body may lie in a file.
     pub(crate) fn hit(&self, look: &Look<'_>, alternative: Option<&HeaderValue>, sends_files: bool, out: &mut Vec<u8>) -> Hit {
         let started = Instant::now();
         let name = name_in(look.target).filter(|_| self.0.auth.is_none());
         let (Some((ns, key)), Some(session)) = (name, session_in(look)) else { return Hit::NotPlain };
-        let Some(served) = self.at_hand(ns, key, session) else { return Hit::NotAtHand };
+        let served = self.at_hand(ns, key, session).map(|served| self.counted_plainly(served, look.is_head, look.if_none_match));
+        let Some(Ok(served)) = served else { return Hit::NotAtHand };
         let (status, now) = (status_of(&served, look.if_none_match), self.now());
         begin(out, status, now, alternative);
         self.put_shared(out);

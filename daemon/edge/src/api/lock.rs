@@ -65,8 +65,8 @@ impl Api {
     }
 
     async fn acquire_lock<B: RequestBody>(&self, name: LockName, asked: &Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
-        let idempotency_key = fields::idempotency_key(&asked.parts.headers)?;
-        let AcquireBody { owner, ttl_ms, wait_ms } = self.lock_body(&asked.parts.headers, body, ACQUIRE).await?;
+        let idempotency_key = asked.identity.own_in_secret(fields::idempotency_key(&asked.parts.headers)?);
+        let AcquireBody { owner, ttl_ms, wait_ms } = self.lock_body(asked, body, ACQUIRE).await?;
         let owner = owner.unwrap_or_else(|| unnamed(&asked.identity).to_owned());
         if owner.len() > LockAcquire::OWNER_BYTES_MAX {
             return Err(Problem::malformed(format!("`owner` has at most {} bytes", LockAcquire::OWNER_BYTES_MAX)));
@@ -85,7 +85,7 @@ impl Api {
     }
 
     async fn renew_lock<B: RequestBody>(&self, name: LockName, asked: &Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
-        let RenewBody { lease, ttl_ms, above } = self.lock_body(&asked.parts.headers, body, RENEW).await?;
+        let RenewBody { lease, ttl_ms, above } = self.lock_body(asked, body, RENEW).await?;
         if let Some(above) = above.filter(|above| *above > ABOVE_MAX) {
             return Err(Problem::malformed(format!("`above` is {above}; it must be at most {ABOVE_MAX}")));
         }
@@ -120,9 +120,10 @@ impl Api {
         }
     }
 
-    async fn lock_body<B: RequestBody, T: DeserializeOwned>(&self, headers: &HeaderMap, body: B, form: &'static str) -> Result<T, Problem> {
+    async fn lock_body<B: RequestBody, T: DeserializeOwned>(&self, asked: &Asked, body: B, form: &'static str) -> Result<T, Problem> {
+        let headers = &asked.parts.headers;
         check_json(headers, "a lock", form)?;
-        let upload = upload::whole(headers, body, BODY_BYTES_MAX, &self.0.limits, &self.0.bodies).await;
+        let upload = upload::whole(headers, body, BODY_BYTES_MAX, &self.0.limits, &self.0.lock_bodies.of(&asked.identity)).await;
         let upload = upload.map_err(|problem| match problem.kind {
             Kind::TooLarge => Kind::TooLarge.because(format!("a lock takes {form}, of at most {BODY_BYTES_MAX} bytes")),
             _ => problem,

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use http::header::{
     ACCEPT_RANGES, AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH,
     IF_RANGE, ORIGIN, RANGE, VARY,
@@ -77,16 +77,14 @@ impl Api {
         if key.is_empty() || key.len() > Key::BYTES_MAX || key.contains('%') {
             return None;
         }
-        let may = self.0.auth.is_none() || self.0.auth.identify(request.headers()).is_ok_and(|who| who.may(Right::Read, Some(ns)));
-        if !may {
-            return None;
-        }
+        let reader = self.0.auth.identify(request.headers()).ok().filter(|who| who.may(Right::Read, Some(ns)))?;
         let served = self.at_hand(ns, key, glanced_session(request.headers())?)?;
         let (method, origin) = (request.method().clone(), request.headers().get(ORIGIN).cloned());
         let conditions = Conditions::of(&method, request.headers());
         let mut headers = std::mem::take(request.headers_mut());
         headers.clear();
-        let response = self.share(render(&method, &conditions, served, self.now(), headers), origin.as_ref());
+        let response = self.counted(&reader, render(&method, &conditions, served, self.now(), headers));
+        let response = self.share(response.unwrap_or_else(Problem::into_response), origin.as_ref());
         self.0.meter.count(self.0.meter.index(Some(KV)), &method, response.status(), started.elapsed());
         Some(response)
     }
@@ -229,7 +227,8 @@ fn present(method: &Method, conditions: &Conditions, object: &Object, mut header
         Wanted::Whole => (StatusCode::OK, object.value.clone()),
         Wanted::Part { from, to } => {
             headers.insert(CONTENT_RANGE, content_range(Some((from, to)), length));
-            (StatusCode::PARTIAL_CONTENT, object.value.slice(from..to))
+            // A slice would keep the whole value in memory, and count for its own length.
+            (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&object.value[from..to]))
         }
         Wanted::Outside => {
             headers.insert(CONTENT_RANGE, content_range(None, length));

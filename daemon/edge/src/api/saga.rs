@@ -56,8 +56,9 @@ impl Api {
     async fn begin_saga<B: RequestBody>(&self, asked: &Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
         let headers = &asked.parts.headers;
         check_json(headers, "a saga", FORM)?;
-        let idempotency_key = fields::idempotency_key(headers)?;
-        let upload = upload::whole(headers, body, self.0.limits.saga_body_bytes(), &self.0.limits, &self.0.bodies).await;
+        let idempotency_key = asked.identity.own(fields::idempotency_key(headers)?);
+        let upload =
+            upload::whole(headers, body, self.0.limits.saga_body_bytes(), &self.0.limits, &self.0.bodies.of(&asked.identity)).await;
         let Upload { bytes, held } = upload.map_err(|problem| match problem.kind {
             Kind::TooLarge => {
                 Refusal::SagaTooLarge { what: "bytes".into(), max: self.0.limits.saga_bytes, setting: "sagas.bytes_max".into() }.into()

@@ -104,8 +104,8 @@ impl Api {
             return Err(Problem::malformed("what a transaction compares stands in its `if`, not in `If-Match` or `If-None-Match`"));
         }
         check_json(headers, "a transaction", FORM)?;
-        let (fence, idempotency_key) = (fields::fence(headers)?, fields::idempotency_key(headers)?);
-        let Upload { bytes, held } = self.transaction_body(headers, body).await?;
+        let (fence, idempotency_key) = (fields::fence(headers)?, asked.identity.own(fields::idempotency_key(headers)?));
+        let Upload { bytes, held } = self.transaction_body(&asked, body).await?;
         let TransactionBody { conditions, then, or_else } = json::object(&bytes)
             .map_err(|e| Problem::malformed(format!("a transaction looks like {FORM}; this body does not fit: {e}")))?;
         drop(bytes);
@@ -133,9 +133,10 @@ impl Api {
         present(&done, answers)
     }
 
-    async fn transaction_body<B: RequestBody>(&self, headers: &http::HeaderMap, body: B) -> Result<Upload, Problem> {
+    async fn transaction_body<B: RequestBody>(&self, asked: &Asked, body: B) -> Result<Upload, Problem> {
         let limits = &self.0.limits;
-        let upload = upload::whole(headers, body, limits.transaction_body_bytes(), limits, &self.0.bodies).await;
+        let upload =
+            upload::whole(&asked.parts.headers, body, limits.transaction_body_bytes(), limits, &self.0.bodies.of(&asked.identity)).await;
         upload.map_err(|problem| if problem.kind == Kind::TooLarge { self.too_many_bytes() } else { problem })
     }
 

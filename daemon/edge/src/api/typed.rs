@@ -54,11 +54,11 @@ impl Api {
         let (view, level) = self.enter_typed(&asked.identity, Right::Write, &ns, kind, level)?;
         let may_read = asked.identity.may(Right::Read, Some(ns.as_str()));
         preconditions_in(&ns, &view, fields::preconditions(headers)?)?;
-        let idempotency_key = fields::idempotency_key(headers)?;
+        let idempotency_key = asked.identity.own(fields::idempotency_key(headers)?);
         check_json(headers, a_kind(kind), update::form(kind))?;
         let ttl = fields::effective_ttl(fields::requested_ttl(headers, asked.query.text("ttl")?)?, &view)?;
         let bytes_max = self.0.limits.batch_line_bytes as u64;
-        let Upload { bytes, held } = upload::whole(headers, body, bytes_max, &self.0.limits, &self.0.bodies).await?;
+        let Upload { bytes, held } = upload::whole(headers, body, bytes_max, &self.0.limits, &self.0.bodies.of(&asked.identity)).await?;
         let op = self.understand(kind, &bytes, &view)?;
         let written = self.change(Change { ns, key, op, ttl, idempotency_key, level, session: asked.session }).await?;
         drop(held);

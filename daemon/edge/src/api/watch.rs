@@ -3,6 +3,7 @@
 //! The answer begins with where to go on, so that a client which is cut off before the first event loses nothing either. `Last-Event-ID` wins over `from`: a
 //! browser that reconnects repeats the address that it was given, and adds what it has learned since.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,9 +44,11 @@ impl Api {
         let from = cursor(&asked)?.map(Into::into);
         let prefix = Bytes::copy_from_slice(asked.query.bytes("prefix").unwrap_or_default());
         let deadline = self.deadline();
+        let (auth, identity, watched) = (Arc::clone(&self.0.auth), asked.identity.clone(), ns.clone());
+        let may_read = move || auth.renewed(&identity).may(Right::Read, Some(watched.as_str()));
         let command = WatchCommand { ns, prefix, from, session: asked.session.clone(), deadline };
         let watching = self.work(deadline, self.0.backend.watch(command), Refusal::DeadlineBefore).await?;
-        let mut response = stream(ResponseBody::stream(watching.news.into_frames(has_values)));
+        let mut response = stream(ResponseBody::stream(watching.news.into_frames(has_values, may_read)));
         fields::put_receipt(response.headers_mut(), &watching.receipt);
         Ok(response)
     }

@@ -39,11 +39,12 @@ impl Api {
         let headers = &asked.parts.headers;
         let (ns, key, view, level) = self.target(&asked)?;
         let preconditions = preconditions_in(&ns, &view, fields::preconditions(headers)?)?;
-        let idempotency_key = fields::idempotency_key(headers)?;
+        let idempotency_key = asked.identity.own(fields::idempotency_key(headers)?);
         check_range(headers)?;
         let content_type = coding::kept(content_type(headers)?, headers)?;
         let ttl = fields::effective_ttl(fields::requested_ttl(headers, asked.query.text("ttl")?)?, &view)?;
-        let Upload { bytes: value, held } = upload::whole(headers, body, view.value_bytes, &self.0.limits, &self.0.bodies).await?;
+        let Upload { bytes: value, held } =
+            upload::whole(headers, body, view.value_bytes, &self.0.limits, &self.0.bodies.of(&asked.identity)).await?;
         let op = WriteOp::Put { value, content_type, ttl };
         let written = self.write(Intent { ns, key, op, preconditions, idempotency_key, level, session: asked.session }).await?;
         drop(held);
@@ -57,7 +58,7 @@ impl Api {
         let headers = &asked.parts.headers;
         let (ns, key, view, level) = self.target(&asked)?;
         let preconditions = preconditions_in(&ns, &view, fields::preconditions(headers)?)?;
-        let idempotency_key = fields::idempotency_key(headers)?;
+        let idempotency_key = asked.identity.own(fields::idempotency_key(headers)?);
         let (op, session) = (WriteOp::Delete, asked.session);
         let written = self.write(Intent { ns, key, op, preconditions, idempotency_key, level, session }).await?;
         Ok(empty(StatusCode::NO_CONTENT, written_headers(&written.receipt, written.repeated)))

@@ -1,7 +1,6 @@
 //! What waits for one watcher, between the backend, which never waits, and the client's connection.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
@@ -213,9 +212,17 @@ impl WatchReceiver {
         Poll::Ready(Some(news))
     }
 
-    /// The same as the lines of an event stream, with or without the values.
-    pub(crate) fn into_frames(self, has_values: bool) -> Frames {
-        Frames { news: self, has_values }
+    /// The same as the lines of an event stream, with or without the values. `may_read` is asked before each event and beat, and ends it.
+    pub(crate) fn into_frames(self, has_values: bool, may_read: impl Fn() -> bool) -> impl Stream<Item = Bytes> {
+        let mut receiver = Some(self);
+        futures_util::stream::poll_fn(move |cx| {
+            let Some(open) = &mut receiver else { return Poll::Ready(None) };
+            let mut news = std::task::ready!(open.poll_news(cx));
+            if !may_read() {
+                (receiver, news) = (None, Some(WatchNews::End("the token may no longer read this namespace".into())));
+            }
+            Poll::Ready(news.map(|news| news.frame(has_values)))
+        })
     }
 }
 
@@ -223,21 +230,6 @@ impl Drop for WatchReceiver {
     fn drop(&mut self) {
         *self.0.lock() = Queue { is_gone: true, ..Queue::default() };
         self.0.room.notify_one();
-    }
-}
-
-/// A watch as the body of an answer.
-pub(crate) struct Frames {
-    news: WatchReceiver,
-    has_values: bool,
-}
-
-impl Stream for Frames {
-    type Item = Bytes;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let has_values = self.has_values;
-        self.news.poll_news(cx).map(|news| news.map(|news| news.frame(has_values)))
     }
 }
 

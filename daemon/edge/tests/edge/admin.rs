@@ -196,7 +196,7 @@ impl Operator for Daemon {
 
 fn admin_of(daemon: &Arc<Daemon>, auth: Auth) -> Admin {
     let metrics = Arc::new(|| "isochrone_up 1\n".to_owned());
-    Admin::new(Arc::clone(daemon) as Arc<dyn Operator>, Arc::new(auth), EdgeLimits::default(), metrics, Arc::new(|| WallMicros(START)))
+    Admin::new(Arc::clone(daemon) as Arc<dyn Operator>, Arc::new(auth), EdgeLimits::default(), metrics)
 }
 
 async fn ask(admin: &Admin, method: &str, path: &str, fields: &[(&str, &str)], body: &'static str) -> Answer {

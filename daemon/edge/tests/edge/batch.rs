@@ -236,3 +236,19 @@ async fn a_batch_that_finds_no_room_is_503_and_what_was_held_comes_back() {
         assert_eq!(client.ask("POST", "/v1/batch", &[], line.repeat(3)).await.status, 200);
     }
 }
+
+#[tokio::test]
+async fn bodies_are_read_as_they_were_saved_or_pasted() {
+    let line = "{\"op\":\u{a0}\"put\",\"ns\":\"data\",\"key\":\"a\",\"text\":\"1\u{a0}km\"}";
+    let forms: [fn(&str) -> Vec<u8>; 3] = [
+        |text| format!("\u{feff}{text}\r\n").into(),
+        |text| format!("```json\n{text}\n```\n").into(),
+        |text| format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+    ];
+    for saved in forms {
+        let client = Client::new();
+        assert_eq!(client.ask("POST", "/v1/batch", &[], saved(line)).await.json()["status"], 204);
+        assert_eq!(client.get("/v1/kv/data/a").await.text(), "1\u{a0}km");
+        assert_eq!(client.ask("POST", "/v1/counters/data/c", &[], saved(r#"{"add": 2}"#)).await.json()["value"], 2);
+    }
+}

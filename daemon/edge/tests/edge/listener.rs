@@ -501,3 +501,21 @@ async fn every_answer_tells_of_http3_as_long_as_it_is_advertised() {
         }
     }
 }
+
+/// A frame of HTTP/2 on the first stream.
+fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, 1], payload].concat()
+}
+
+#[tokio::test]
+async fn over_http2_a_target_with_a_hash_is_refused_and_its_upload_is_not_reset() {
+    let (listener, model) = start(&EdgeLimits::default());
+    let mut stream = TcpStream::connect(listener.address()).await.unwrap();
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    stream.write_all(&frame(1, 4, b"\x02\x03PUT\x86\x01\x01x\x04\x0e/v1/kv/data/a#")).await.unwrap();
+    let mut heard = read_until(&mut stream, "%23").await;
+    stream.write_all(&[&frame(0, 1, b"value")[..], b"\0\0\x08\x06\0\0\0\0\0pingpong"].concat()).await.unwrap();
+    heard += &read_until(&mut stream, "pingpong").await;
+    assert!(heard.contains("\"status\":400") && !heard.contains("\0\0\x04\x03\0\0\0\0\x01"), "{heard:?}");
+    assert_eq!(model.writes(), 0);
+}

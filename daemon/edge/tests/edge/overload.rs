@@ -32,3 +32,25 @@ async fn what_would_only_wait_is_turned_away_and_memory_still_answers() {
     assert_eq!(client.put("/v1/kv/data/c", "1").await.status, 204, "there is room again");
     assert_eq!(client.model.writes(), 3, "nothing of what was refused was applied");
 }
+
+#[tokio::test]
+async fn answers_that_nobody_takes_are_bounded_and_readers_of_one_value_count_once() {
+    let model = Model::new();
+    let client = Client { api: api(&model, Auth::none(), EdgeLimits { bodies_bytes: 1 << 20, ..EdgeLimits::default() }), model };
+    for key in 1..=3 {
+        assert_eq!(client.ask("PUT", &format!("/v1/kv/data/{key}"), &[], vec![key; 900 << 10]).await.status, 204);
+    }
+    let mut waiting = Vec::new();
+    for key in [1, 2, 1, 2, 1] {
+        let request = http::Request::get(format!("/v1/kv/data/{key}")).body(http_body_util::Empty::new()).unwrap();
+        waiting.push(client.api.handle(request).await);
+    }
+    assert!(waiting.iter().all(|answer| answer.status() == 200));
+    for path in ["/v1/kv/data/3", "/v1/kv/data/3?consistency=quorum"] {
+        assert_eq!(client.get(path).await.problem(), "too-busy");
+    }
+    assert_eq!(client.ask("POST", "/v1/batch", &[], r#"{"op":"get","ns":"data","key":"3"}"#).await.json()["status"], 503);
+    assert_eq!((client.status("HEAD", "/v1/kv/data/3").await, client.put("/v1/kv/data/a", "1").await.status), (200, 204));
+    drop(waiting);
+    assert_eq!(client.get("/v1/kv/data/3").await.status, 200);
+}

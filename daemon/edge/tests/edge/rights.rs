@@ -1,6 +1,9 @@
 //! Tokens and what they allow.
 
-use isochrone_edge::{Auth, EdgeLimits, Grant, Right, Scope, Token};
+use std::sync::Arc;
+
+use http_body_util::{BodyExt, Empty};
+use isochrone_edge::{Api, Auth, EdgeLimits, Grant, Right, Scope, Token};
 use isochrone_ident::Namespace;
 
 use crate::model::{Client, Model, api};
@@ -16,6 +19,8 @@ fn client() -> Client {
         token("reader", Some("data"), &[Right::Read]),
         token("writer", Some("data"), &[Right::Write]),
         token("root", None, &[Right::Admin]),
+        token("other-root", None, &[Right::Admin]),
+        token("", None, &[Right::Admin]),
     ];
     let model = Model::new();
     Client { api: api(&model, Auth::tokens(tokens), EdgeLimits::default()), model }
@@ -79,4 +84,48 @@ async fn a_batch_checks_each_line() {
     let statuses: Vec<_> =
         answer.text().lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()["status"].clone()).collect();
     assert_eq!(statuses, [404, 403]);
+}
+
+#[tokio::test]
+async fn an_empty_token_is_none_even_where_its_hash_was_configured() {
+    assert_eq!(status(&client(), "", "GET", "/v1/kv/data/a").await, 401);
+}
+
+#[tokio::test]
+async fn an_idempotency_key_belongs_to_whoever_sends_it() {
+    for (method, path, body) in [
+        ("PUT", "/v1/kv/data/a", "1"),
+        ("POST", "/v1/counters/data/c", r#"{"add":1}"#),
+        ("POST", "/v1/batch", r#"{"op":"put","ns":"data","key":"a","text":"1"}"#),
+        ("POST", "/v1/txn", r#"{"then":[{"put":{"ns":"strong","key":"a","text":"1"}}]}"#),
+        ("POST", "/v1/locks/l", r#"{"owner":"o","ttl_ms":10000}"#),
+    ] {
+        let client = client();
+        let send = async |bearer| {
+            let answer = client.ask(method, path, &[("authorization", bearer), ("idempotency-key", "1")], body).await;
+            (answer.status, client.model.writes())
+        };
+        let first = send("Bearer root").await;
+        assert_eq!(send("Bearer root").await, first, "{path}");
+        assert_ne!(send("Bearer other-root").await, first, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_watch_ends_when_its_token_is_removed_or_loses_the_right() {
+    let reader = |right| vec![token("reader", Some("data"), &[right])];
+    for later in [Vec::new(), reader(Right::Write)] {
+        let (model, auth) = (Model::new(), Arc::new(Auth::tokens(reader(Right::Read))));
+        let api = Api::new(Arc::clone(&model) as _, Arc::clone(&auth), EdgeLimits::default(), Arc::new(|| isochrone_ident::WallMicros(0)));
+        let request = http::Request::get("/v1/watch/data").header("authorization", "Bearer reader").body(Empty::new()).unwrap();
+        let mut events = api.handle(request).await.into_body();
+        let mut next = async || events.frame().await.map(|frame| frame.unwrap().into_data().unwrap());
+        auth.set(reader(Right::Read));
+        assert_eq!(next().await.unwrap(), ": beat\nid: c0\n\n");
+        auth.set(later);
+        let sender = model.watches.lock().unwrap()[0].1.clone();
+        sender.beat(None);
+        assert_eq!(next().await.unwrap(), ": the token may no longer read this namespace\n\n");
+        assert!(next().await.is_none() && sender.is_gone());
+    }
 }

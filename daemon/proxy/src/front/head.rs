@@ -80,7 +80,7 @@ impl<'a> Line<'a> {
         }
         if self.target.contains('#') {
             // Some would cut it off there, and some would not.
-            return Err(Refusal::Malformed("a request's target has no `#`; one that belongs to the path is written `%23`"));
+            return Err(Refusal::FRAGMENT);
         }
         let mut seen = Seen::default();
         for field in fields {

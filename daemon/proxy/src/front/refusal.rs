@@ -33,6 +33,8 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
+    pub(super) const FRAGMENT: Self = Self::Malformed("a request's target has no `#`; one that belongs to the path is written `%23`");
+
     const fn parts(self) -> (StatusCode, &'static str, &'static str) {
         match self {
             Self::Malformed(why) => (StatusCode::BAD_REQUEST, "malformed", why),

@@ -49,6 +49,9 @@ pub(super) fn check<B>(request: &mut Request<B>, certificate: Option<&Certificat
     if fields.len() > limits.fields || bytes > limits.head_bytes {
         return Err(Refusal::HeadTooLarge);
     }
+    if isochrone_edge::serving::has_fragment(fields) {
+        return Err(Refusal::FRAGMENT);
+    }
     let mut hosts = fields.get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
         (Some(host), None) if covers(certificate, host.as_bytes()) => Ok(()),

@@ -182,7 +182,7 @@ fn feed_lines(
         let read = source.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line);
         let (fed, is_last) = match read {
             Ok(0) => return,
-            Ok(_) if line.trim_ascii().is_empty() => continue,
+            Ok(_) if isochrone_text::is_blank(&line) => continue,
             Ok(count) if count as u64 == LINE_BYTES_MAX => (Err(bad_line(number, "longer than 96 MiB; the rest is not read")), true),
             Ok(_) => (line_item(&line, prefix, number), false),
             Err(error) => (Err(bad_line(number, &error.to_string())), true),

@@ -11,9 +11,6 @@ use serde_json::value::RawValue;
 
 use super::super::keys::{key_member, value_member};
 
-/// What editors put before UTF-8 text. It may stand before any line, since files are joined.
-pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-
 /// The line as it is written. Members that are absent are left out.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -91,7 +88,7 @@ impl Entry {
     /// # Errors
     /// See [`InvalidLine`].
     pub(super) fn parse(line: &[u8]) -> Result<Self, InvalidLine> {
-        let line: Line = serde_json::from_slice(line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line))?;
+        let line: Line = isochrone_edge::json_object(line)?;
         let kind = line.kind.map_or(Ok(Kind::Value), |kind| kind.parse())?;
         if let Some(op) = line.op.filter(|op| op != op_of(kind)) {
             return Err(InvalidLine::Op(op));

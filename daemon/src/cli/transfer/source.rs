@@ -1,8 +1,10 @@
 //! The lines that `isochrone import --ndjson` reads: a file's or stdin's.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
+
+use isochrone_text::Transcoder;
 
 use super::super::failure::Failure;
 
@@ -12,11 +14,9 @@ use super::super::failure::Failure;
 /// When it cannot be read, or is of another form.
 pub(super) fn lines_of(path: &Path) -> Result<Box<dyn BufRead + Send>, Failure> {
     let unusable = |error| Failure::file("import", path, &error);
-    let mut source: Box<dyn BufRead + Send> = if path == Path::new("-") {
-        Box::new(BufReader::new(io::stdin()))
-    } else {
-        Box::new(BufReader::with_capacity(1 << 20, File::open(path).map_err(unusable)?))
-    };
+    let saved: Box<dyn Read + Send> =
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(unusable)?) };
+    let mut source = Box::new(BufReader::with_capacity(1 << 20, Utf8Reader::new(saved)));
     match other_form(source.fill_buf().map_err(unusable)?) {
         None => Ok(source),
         Some((form, advice)) => {
@@ -25,14 +25,51 @@ pub(super) fn lines_of(path: &Path) -> Result<Box<dyn BufRead + Send>, Failure> 
     }
 }
 
+/// Gives UTF-8, also of what was saved as UTF-16.
+struct Utf8Reader<R> {
+    saved: R,
+    transcoder: Transcoder,
+    ready: Cursor<Vec<u8>>,
+}
+
+impl<R> Utf8Reader<R> {
+    fn new(saved: R) -> Self {
+        Self { saved, transcoder: Transcoder::default(), ready: Cursor::default() }
+    }
+}
+
+impl<R: Read> Read for Utf8Reader<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let mut is_over = out.is_empty();
+        while !is_over && self.ready.fill_buf()?.is_empty() {
+            let count = self.saved.read(out)?;
+            is_over = count == 0;
+            self.ready = Cursor::new(if is_over { self.transcoder.finish() } else { self.transcoder.push(&out[..count]).into_owned() });
+        }
+        self.ready.read(out)
+    }
+}
+
 /// What a file is that begins like this, and how it is made NDJSON; `None`: it may be NDJSON.
 fn other_form(beginning: &[u8]) -> Option<(&'static str, &'static str)> {
-    if beginning.starts_with(b"\xff\xfe") || beginning.starts_with(b"\xfe\xff") {
-        return Some(("UTF-16 text", "Save it as UTF-8."));
+    if beginning.starts_with(b"\x1f\x8b") {
+        return Some(("compressed with gzip", "`gzip -dc FILE | isochrone import --ndjson -` reads it."));
     }
-    let text = beginning.strip_prefix(super::line::BYTE_ORDER_MARK).unwrap_or(beginning).trim_ascii_start();
-    text.starts_with(b"[")
-        .then_some(("a JSON array", "`jq -c '.[]' FILE | isochrone import --ndjson -` makes a line of each of its members."))
+    if beginning.starts_with(b"PK\x03\x04") {
+        return Some(("a ZIP archive or a workbook", "Unpack it, or export it with a JSON object on each line."));
+    }
+    let text = String::from_utf8_lossy(beginning);
+    let mut lines = text.lines().map(isochrone_text::trim).filter(|line| !isochrone_text::is_blank(line.as_bytes()));
+    let first = lines.next()?;
+    if first.starts_with('[') {
+        Some(("a JSON array", "`jq -c '.[]' FILE | isochrone import --ndjson -` makes a line of each of its members."))
+    } else if (first == "{" && lines.next().is_some()) || first.contains("}\r{") {
+        Some(("JSON that is not one object a line", "`jq -c . FILE | isochrone import --ndjson -` makes a line of each object."))
+    } else if !first.starts_with('{') && first.contains([',', ';', '\t']) && !lines.any(|line| line.starts_with('{')) {
+        Some(("a table (CSV)", r#"Make a line like {"key":"a","text":"b"} of each row."#))
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -42,12 +79,20 @@ mod tests {
     #[test]
     fn other_forms_are_told_by_their_beginning() {
         let form = |beginning: &[u8]| other_form(beginning).map(|(form, _)| form);
-        for lines in [&b""[..], b"{\"key\":\"a\"}", b"\xef\xbb\xbf{\"key\":\"a\"}", b"\r\n {", b"nonsense"] {
+        for lines in [&b""[..], b"{\"key\":\"a\"}", b"\xef\xbb\xbf{\"key\":\"a\"}", b"\r\n {", b"nonsense", b"Keys, May\n{}"] {
             assert_eq!(form(lines), None, "{lines:?}");
         }
-        for array in [&b"[{\"key\":\"a\"}]"[..], b"\xef\xbb\xbf[", b" \r\n\t[\n"] {
+        for array in [&b"[{\"key\":\"a\"}]"[..], b"\xef\xbb\xbf[", b" \r\n\t[\n", b"```json\n["] {
             assert_eq!(form(array), Some("a JSON array"), "{array:?}");
         }
-        assert_eq!((form(b"\xff\xfe{\0"), form(b"\xfe\xff\0{")), (Some("UTF-16 text"), Some("UTF-16 text")));
+        assert_eq!(form(b"key;text\r\na;b\r\n"), Some("a table (CSV)"));
+        assert_eq!(form(b"{\n  \"key\": \"a\"\n}"), Some("JSON that is not one object a line"));
+    }
+
+    #[test]
+    fn lines_that_were_saved_as_utf_16_are_read() {
+        let text = "{\"key\":\"K\u{f6}ln \u{1f30d}\"}\r\n".repeat(1000);
+        let saved: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(io::read_to_string(Utf8Reader::new(saved.as_slice())).expect("text"), text);
     }
 }

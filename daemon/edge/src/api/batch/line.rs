@@ -118,9 +118,9 @@ impl LineRequest {
         self
     }
 
-    fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, Problem> {
+    fn idempotency_key(&self, asker: &Identity) -> Result<Option<IdempotencyKey>, Problem> {
         let key = self.idempotency_key.as_deref().map(IdempotencyKey::new).transpose();
-        key.map_err(|e| Problem::malformed(e.to_string()))
+        key.map(|key| asker.own(key)).map_err(|e| Problem::malformed(e.to_string()))
     }
 
     /// The key that the line is about, in whichever way it is written.
@@ -187,6 +187,11 @@ pub(super) struct LineAnswer {
 impl LineAnswer {
     fn of(status: u16, etag: Option<String>, receipt: Receipt) -> Self {
         Self { status, etag, session: receipt.session, ..Self::default() }
+    }
+
+    /// Puts a problem in the place of a value that cannot be sent.
+    pub(super) fn refuse(&mut self, problem: &Problem) {
+        *self = Self { session: self.session.take(), ..Self::refused("get", problem) };
     }
 
     /// A line that is refused before it is known what it is about, or afterwards.
@@ -266,7 +271,7 @@ impl Worker {
         let view = self.api.enter(&self.identity, Right::Write, &ns)?;
         let level = level_in(&ns, &view, self.level)?;
         let preconditions = preconditions_in(&ns, &view, request.preconditions())?;
-        let idempotency_key = request.idempotency_key()?;
+        let idempotency_key = request.idempotency_key(&self.identity)?;
         if request.op == Op::Delete {
             let op = WriteOp::Delete;
             let written = self.api.write(Intent { ns, key, op, preconditions, idempotency_key, level, session }).await?;
@@ -303,7 +308,7 @@ impl Worker {
         let Target { ns, key, session } = target;
         let (view, level) = self.api.enter_typed(&self.identity, Right::Write, &ns, kind, self.level)?;
         preconditions_in(&ns, &view, request.preconditions())?;
-        let idempotency_key = request.idempotency_key()?;
+        let idempotency_key = request.idempotency_key(&self.identity)?;
         let body = request.body.as_deref().ok_or_else(|| no_body(kind))?;
         let op = self.api.understand(kind, body.get().as_bytes(), &view)?;
         let ttl = fields::effective_ttl(request.ttl_ms.map(Duration::from_millis), &view)?;

@@ -1,30 +1,20 @@
 //! Cuts the body of a batch into lines.
 
 use bytes::{Buf, Bytes, BytesMut};
+use isochrone_text::Transcoder;
 
 use crate::budget::Held;
 use crate::limits::EdgeLimits;
 use crate::problem::Problem;
 use crate::upload::{self, Pace, RequestBody};
 
-/// A batch's part of the memory for bodies.
-pub(super) struct Memory {
-    pub(super) held: Held,
-    /// Never less than this, so that what was announced finds its room.
-    pub(super) least: u64,
-}
-
-impl Memory {
-    fn hold(&mut self, bytes: usize) -> Result<(), Problem> {
-        self.held.hold(self.least.max(bytes as u64))
-    }
-}
-
 /// Cuts a body into lines.
 pub(super) struct Lines<B> {
     body: B,
     pace: Pace,
-    memory: Memory,
+    /// Its part of the memory for bodies.
+    memory: Held,
+    transcoder: Transcoder,
     /// So many bytes may still come.
     body_bytes_left: u64,
     body_bytes_max: u64,
@@ -51,11 +41,12 @@ pub(super) enum Line {
 }
 
 impl<B: RequestBody> Lines<B> {
-    pub(super) fn new(body: B, limits: &EdgeLimits, memory: Memory) -> Self {
+    pub(super) fn new(body: B, limits: &EdgeLimits, memory: Held) -> Self {
         Self {
             body,
             pace: Pace::of_stream(limits),
             memory,
+            transcoder: Transcoder::default(),
             body_bytes_left: limits.batch_bytes,
             body_bytes_max: limits.batch_bytes,
             buffer: BytesMut::new(),
@@ -89,12 +80,14 @@ impl<B: RequestBody> Lines<B> {
 
     /// Reads on, as far as the body's bounds allow.
     async fn read(&mut self, ahead_bytes: usize) -> Result<(), Problem> {
-        self.memory.hold(self.buffer.len() + ahead_bytes)?;
+        self.memory.hold((self.buffer.len() + ahead_bytes) as u64)?;
         let Some(bytes) = self.take_in().await? else {
             self.is_over = true;
+            self.buffer.extend_from_slice(&self.transcoder.finish());
             return Ok(());
         };
-        self.memory.hold(self.buffer.len() + bytes.len() + ahead_bytes)?;
+        let bytes = self.transcoder.push(&bytes);
+        self.memory.hold((self.buffer.len() + bytes.len() + ahead_bytes) as u64)?;
         self.buffer.extend_from_slice(&bytes);
         Ok(())
     }
@@ -150,7 +143,7 @@ impl<B: RequestBody> Lines<B> {
         if std::mem::take(&mut self.is_skipping) || text.len() > self.bytes_max {
             return Some(Line::TooLong);
         }
-        let is_blank = text.trim_ascii().is_empty();
+        let is_blank = isochrone_text::is_blank(&text);
         (!is_blank).then_some(Line::Text(text))
     }
 
@@ -179,8 +172,8 @@ mod tests {
         EdgeLimits { batch_line_bytes: line, ..EdgeLimits::default() }
     }
 
-    fn memory(bytes: u64) -> Memory {
-        Memory { held: BodyBudget::new(bytes).hold(0).expect("nothing is held"), least: 0 }
+    fn memory(bytes: u64) -> Held {
+        BodyBudget::new(bytes).hold(0).expect("nothing is held")
     }
 
     fn lines_of(chunks: Vec<Vec<u8>>, line_max: usize) -> Vec<Line> {

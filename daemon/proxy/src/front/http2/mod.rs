@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::server::{Builder, Connection};
-use isochrone_edge::serving::{Conduct, End, Guard, Transport, Watched};
+use isochrone_edge::serving::{Conduct, End, Guard, MarkFragments, Transport, Watched};
 use tokio::time::timeout;
 
 use super::answerer::Answerer;
@@ -46,7 +46,7 @@ pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Ar
         .max_header_list_size(head_bytes)
         .max_local_error_reset_streams(Some(ERRORS_MAX))
         .enable_connect_protocol();
-    let Ok(Ok(connection)) = timeout(limits.handshake, builder.handshake(io)).await else { return };
+    let Ok(Ok(connection)) = timeout(limits.handshake, builder.handshake(MarkFragments::new(io, head_bytes))).await else { return };
     let grace = limits.drain_idle;
     let mut conversation = pin!(Conversation { connection, session, begun: Vec::new() });
     match guard.watch(conversation.as_mut()).await {
@@ -65,7 +65,7 @@ async fn say_goodbye<T: Transport, A: Answerer>(mut conversation: Pin<&mut Conve
 
 /// One connection with its requests.
 struct Conversation<T, A> {
-    connection: Connection<Watched<T>, Bytes>,
+    connection: Connection<MarkFragments<Watched<T>>, Bytes>,
     session: Arc<Session<A>>,
     /// Requests that have come and were not looked at.
     begun: Vec<BoxFuture<'static, ()>>,

@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::reply::{Reply, strip};
 use super::tunnel::Tunnel;
-use super::upload::Received;
+use super::upload::{DiscardRest, Received};
 use crate::body::{RequestBody, ResponseBody, empty};
 use crate::front::answerer::Answerer;
 use crate::front::refusal::Refusal;
@@ -85,14 +85,17 @@ fn enter<A>(
 ) -> Result<(Request<RequestBody>, Option<Change>), Refusal> {
     let (parts, receiver) = request.into_parts();
     let mut request = Request::from_parts(parts, ());
-    session.check(&mut request)?;
+    if let Err(refusal) = session.check(&mut request) {
+        drop(DiscardRest::of(Received::new(receiver, request.headers(), reply)));
+        return Err(refusal);
+    }
     let protocol = request.extensions_mut().remove::<Protocol>();
     if *request.method() != Method::CONNECT {
         let upload = if receiver.is_end_stream() {
             empty()
         } else {
             let received = Received::new(receiver, request.headers(), reply);
-            Upload::new(received, session.front.limits.body_idle, Arc::default()).boxed_unsync()
+            Upload::new(DiscardRest::of(received), session.front.limits.body_idle, Arc::default()).boxed_unsync()
         };
         return Ok((request.map(|()| upload), None));
     }

@@ -63,3 +63,37 @@ impl Body for Received {
         self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
+
+/// A body whose rest is read away when nobody wants it, so that an early answer is not lost to a reset.
+pub(super) struct DiscardRest(Option<Received>);
+
+impl DiscardRest {
+    pub(super) const fn of(body: Received) -> Self {
+        Self(Some(body))
+    }
+}
+
+impl Body for DiscardRest {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        self.0.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.as_ref().map_or_else(SizeHint::default, Body::size_hint)
+    }
+}
+
+impl Drop for DiscardRest {
+    fn drop(&mut self) {
+        if let Some(body) = self.0.take().filter(|body| !body.is_end_stream()) {
+            isochrone_edge::serving::discard(Received { waiting: None, ..body });
+        }
+    }
+}
