@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::activity::Activity;
+use crate::fragment::RequestScan;
 
 /// How such an answer begins. None of ours does, as an error of ours has a body; but a value may hold the same words.
 const BARE_REFUSALS: [&[u8]; 3] = [
@@ -27,47 +28,12 @@ pub(crate) struct Mute<T> {
     activity: Arc<Activity>,
     /// Whether every answer so far is on its way to its end, so that the next bytes begin another.
     is_between: bool,
-    line: RequestLine,
-    /// Whether something was written since the last request began.
-    has_written: bool,
-}
-
-/// How far the line is read with which the next request begins. Hyper drops what stands behind a `#` in its target, and would so take one key for another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RequestLine {
-    /// The next bytes may be its first ones. They may also go on with a request that began behind the one before: then no method stands there.
-    Start,
-    Target,
-    /// It is read, or had a `#`.
-    Over,
-}
-
-const METHODS: [&[u8]; 7] = [b"GET ", b"HEAD ", b"PUT ", b"POST ", b"DELETE ", b"PATCH ", b"OPTIONS "];
-
-impl RequestLine {
-    /// Makes a `#` in the target something that hyper refuses. Tells whether there was one.
-    fn bar_fragment(&mut self, mut bytes: &mut [u8]) -> bool {
-        if *self == Self::Start && !bytes.is_empty() {
-            let method = METHODS.into_iter().find(|method| bytes.starts_with(method));
-            *self = if method.is_some() { Self::Target } else { Self::Over };
-            bytes = &mut bytes[method.map_or(0, <[u8]>::len)..];
-        }
-        if *self != Self::Target {
-            return false;
-        }
-        let Some(end) = bytes.iter().position(|byte| matches!(byte, b' ' | b'\n' | b'#')) else { return false };
-        *self = Self::Over;
-        let is_fragment = bytes[end] == b'#';
-        if is_fragment {
-            bytes[end] = 0;
-        }
-        is_fragment
-    }
+    requests: RequestScan,
 }
 
 impl<T> Mute<T> {
-    pub(crate) const fn new(io: T, activity: Arc<Activity>) -> Self {
-        Self { io, has_refused: false, has_fragment: false, activity, is_between: true, line: RequestLine::Start, has_written: false }
+    pub(crate) fn new(io: T, activity: Arc<Activity>) -> Self {
+        Self { io, has_refused: false, has_fragment: false, activity, is_between: true, requests: RequestScan::default() }
     }
 
     fn keeps_back(&mut self, bytes: &[u8]) -> bool {
@@ -80,10 +46,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for Mute<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-        if self.line != RequestLine::Over {
-            let is_barred = self.line.bar_fragment(&mut buffer.filled_mut()[before..]);
-            self.has_fragment |= is_barred;
-        }
+        let is_barred = self.requests.bar_fragment(&mut buffer.filled_mut()[before..]);
+        self.has_fragment |= is_barred;
         let is_end = buffer.filled().len() == before && buffer.remaining() > 0;
         // Hyper looks again once the answer is there, since it makes that in the same task.
         if is_end && self.activity.outlives_end() { Poll::Pending } else { Poll::Ready(Ok(())) }
@@ -96,7 +60,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Mute<T> {
             return Poll::Ready(Ok(bytes.len()));
         }
         let count = ready!(Pin::new(&mut self.io).poll_write(cx, bytes))?;
-        (self.is_between, self.has_written) = (false, true);
+        self.is_between = false;
         Poll::Ready(Ok(count))
     }
 
@@ -105,7 +69,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Mute<T> {
             return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
         }
         let count = ready!(Pin::new(&mut self.io).poll_write_vectored(cx, slices))?;
-        (self.is_between, self.has_written) = (false, true);
+        self.is_between = false;
         Poll::Ready(Ok(count))
     }
 
@@ -117,9 +81,6 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Mute<T> {
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
         // Hyper has nothing left to write now. While a request is worked on, more of its answer may follow.
         self.is_between = !self.activity.is_working();
-        if self.is_between && std::mem::take(&mut self.has_written) {
-            self.line = RequestLine::Start;
-        }
         Poll::Ready(Ok(()))
     }
 
@@ -133,26 +94,6 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
-
-    #[test]
-    fn a_fragment_is_barred_and_nothing_else_is_touched() {
-        let bar = |text: &str, size: usize| {
-            let (mut bytes, mut line) = (text.as_bytes().to_vec(), RequestLine::Start);
-            let mut found = false;
-            for part in bytes.chunks_mut(size) {
-                found |= line.bar_fragment(part);
-            }
-            (found, String::from_utf8(bytes).expect("text"))
-        };
-        let text = "PUT /v1/kv/data/issue#12 HTTP/1.1\r\nHost: #\r\n\r\n #";
-        for size in 4..60 {
-            assert_eq!(bar(text, size), (true, text.replacen('#', "\0", 1)), "{size}");
-            let plain = text.replacen('#', "%23", 1);
-            assert_eq!(bar(&plain, size), (false, plain.clone()), "{size}");
-        }
-        let rest = "x: y #z\r\n\r\n";
-        assert_eq!(bar(rest, 100), (false, rest.to_owned()), "the end of a header that began earlier");
-    }
 
     #[tokio::test]
     async fn a_value_that_reads_like_a_refusal_is_sent_and_a_refusal_between_answers_is_not() {

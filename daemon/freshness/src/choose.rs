@@ -73,7 +73,7 @@ pub(crate) fn select(asked: &Asked<'_>, candidates: &[Candidate<'_>]) -> Result<
     }
     let mut selected: Result<usize, ForwardReason> = Err(ForwardReason::UriMiss);
     for (index, candidate) in candidates.iter().enumerate() {
-        let obstacle = if !is_match(&candidate.stored.vary, asked.fields, candidate.asked_fields) {
+        let obstacle = if !is_match(asked.fields, candidate) {
             Some(ForwardReason::VaryMiss)
         } else if !holds_asked_part(asked, candidate) {
             Some(ForwardReason::Partial)

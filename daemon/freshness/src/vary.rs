@@ -4,10 +4,12 @@
 //! what they mean: order and case do not count there. Everything is compared in place: a hit allocates nothing.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::fmt::Write;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
+use crate::choose::Candidate;
 use crate::list::{field_members, members};
 
 /// Fields that a `Vary` may name. With more of them an answer is for one request only.
@@ -32,8 +34,23 @@ pub fn selecting_fields(asked: &HeaderMap, vary: &[HeaderName]) -> HeaderMap {
 }
 
 /// Whether a request has the same selecting fields as the one that brought an answer.
-pub(crate) fn is_match(vary: &[HeaderName], asked: &HeaderMap, stored: &HeaderMap) -> bool {
-    vary.iter().all(|name| is_same_field(name, asked, stored))
+pub(crate) fn is_match(asked: &HeaderMap, candidate: &Candidate<'_>) -> bool {
+    let is_alike =
+        |name| is_same_field(name, asked, candidate.asked_fields) || (name == header::ACCEPT_LANGUAGE && is_first_choice(asked, candidate));
+    candidate.stored.vary.iter().all(is_alike)
+}
+
+/// Whether the answer is in the one language that a request prefers to all others, and was made for a request that preferred none to it. What they would have taken
+/// otherwise then makes no difference.
+fn is_first_choice(asked: &HeaderMap, candidate: &Candidate<'_>) -> bool {
+    let Some(language) = line(candidate.fields, &header::CONTENT_LANGUAGE) else { return false };
+    let rank = |fields| {
+        let line = line(fields, &header::ACCEPT_LANGUAGE)?;
+        let weight =
+            |is_it| preferences(&line).filter(|each| each.name.eq_ignore_ascii_case(&language) == is_it).map(|each| each.weight).max();
+        Some(weight(true).filter(|weight| *weight > 0)?.cmp(&weight(false).unwrap_or(0)))
+    };
+    rank(asked).is_some_and(Ordering::is_gt) && rank(candidate.asked_fields).is_some_and(Ordering::is_ge)
 }
 
 fn is_same_field(name: &HeaderName, one: &HeaderMap, other: &HeaderMap) -> bool {

@@ -1,13 +1,15 @@
-//! Finds a `#` in the `:path` of HTTP/2 and HTTP/3. The libraries drop it with all that follows before anybody sees the request, which would then name another key.
+//! Finds a `#` in the target of a request. The libraries drop it with all that follows before anybody sees the request, which would then name another key.
 //!
-//! So the compressed fields are looked at on their way in. A request with such a path gets one field more, the mark, and is refused by whoever answers it. A client that sends the
+//! Over HTTP/1.1 it is made a byte that hyper refuses. Over HTTP/2 and HTTP/3 the compressed fields are looked at on their way in. A request with such a path gets one field more, the mark, and is refused by whoever answers it. A client that sends the
 //! mark itself is refused likewise. What cannot be understood here is passed on as it is, for the library to refuse.
 
 mod compression;
+mod http1;
 mod http2;
 
 use http::{HeaderMap, HeaderName};
 
+pub(crate) use http1::RequestScan;
 pub use http2::MarkFragments;
 
 use crate::meter::refused;

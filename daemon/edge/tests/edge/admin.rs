@@ -12,11 +12,11 @@ use isochrone_edge::{
     ListenerOptions, MemberView, Operator, OperatorRefusal, PeerReplication, PlacementSummary, Reloaded, RepairProgress, RepairRequest,
     ReplicaView, ReplicationReport, ReplicationView, Right, RoundTripsView, Status, StoreView, StrongOperations, StrongReport,
 };
-use isochrone_ident::{Key, Namespace, NodeId, WallMicros};
+use isochrone_ident::{Key, Namespace, NodeId};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::model::{Answer, START};
+use crate::model::Answer;
 use crate::rights::token;
 
 #[derive(Default)]

@@ -519,3 +519,12 @@ async fn over_http2_a_target_with_a_hash_is_refused_and_its_upload_is_not_reset(
     assert!(heard.contains("\"status\":400") && !heard.contains("\0\0\x04\x03\0\0\0\0\x01"), "{heard:?}");
     assert_eq!(model.writes(), 0);
 }
+
+#[tokio::test]
+async fn a_target_with_a_hash_is_refused_behind_a_pipelined_upload_too() {
+    let (listener, model) = start(&EdgeLimits::default());
+    let chunked = "PUT /v1/kv/data/a HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n1\r\n#\r\n0\r\n\r\n";
+    let answer = exchange(listener.address(), [chunked, &put("a#1", "other")].concat().as_bytes()).await;
+    assert!(answer.starts_with("HTTP/1.1 204") && answer.contains("HTTP/1.1 400"), "{answer}");
+    assert_eq!(model.writes(), 1);
+}

@@ -38,8 +38,9 @@ async fn answers_that_nobody_takes_are_bounded_and_readers_of_one_value_count_on
     let model = Model::new();
     let client = Client { api: api(&model, Auth::none(), EdgeLimits { bodies_bytes: 1 << 20, ..EdgeLimits::default() }), model };
     for key in 1..=3 {
-        assert_eq!(client.ask("PUT", &format!("/v1/kv/data/{key}"), &[], vec![key; 900 << 10]).await.status, 204);
+        assert_eq!(client.ask("PUT", &format!("/v1/kv/data/{key}"), &[], vec![key]).await.status, 204);
     }
+    client.model.keys.lock().unwrap().values_mut().for_each(|object| object.value = object.value.repeat(900 << 10).into());
     let mut waiting = Vec::new();
     for key in [1, 2, 1, 2, 1] {
         let request = http::Request::get(format!("/v1/kv/data/{key}")).body(http_body_util::Empty::new()).unwrap();

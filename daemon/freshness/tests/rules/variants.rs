@@ -126,3 +126,18 @@ fn of_several_answers_the_best_is_chosen() {
     assert_eq!(index(choice("foo: 3", 4)), 3);
     assert_eq!(choice("foo: 3", 3), Choice::Fetch(ForwardReason::VaryMiss));
 }
+
+#[test]
+fn an_answer_in_a_requests_first_choice_of_language_is_for_it() {
+    for (first, second, expected) in [
+        ("pt, es", "PT, it;q=0.8", true),
+        ("pt, es", "pt, it", false),
+        ("pt, es", "it, pt;q=0.8", false),
+        ("pt, es", "pt;q=0", false),
+        ("pt-BR, pt;q=0.9", "pt", false),
+    ] {
+        let (first, second) = (format!("accept-language: {first}"), format!("accept-language: {second}"));
+        let stored = got("cache-control: max-age=60|vary: accept-language|content-language: pt").asked_with(&first);
+        assert_eq!(stored.is_reused(1, &second), expected, "{first}, {second}");
+    }
+}

@@ -1,0 +1,93 @@
+//! Follows where the requests of HTTP/1.1 begin and end (RFC 9112 sections 6.3 and 7.1), so that a `#` is found in pipelined ones too, and no body is taken for a request.
+
+/// So much of a line is kept to be read.
+const LINE_BYTES_MAX: usize = 128;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum ExpectedLine {
+    #[default]
+    Request,
+    /// With the length of the body so far as it was told; `None`: it comes in chunks.
+    Field(Option<u64>),
+    ChunkSize,
+    Trailer,
+    /// The framing was not understood: nothing is touched any more.
+    Unknown,
+}
+
+/// Looks at all bytes of a connection, from the beginning of a request on.
+#[derive(Debug, Default)]
+pub(crate) struct RequestScan {
+    /// Bytes of a body that come before the next line.
+    passing: u64,
+    expected: ExpectedLine,
+    /// The line so far, in lower case and without white space.
+    line: Vec<u8>,
+}
+
+impl RequestScan {
+    /// Makes a `#` in a request line something that hyper refuses. Tells whether there was one.
+    pub(crate) fn bar_fragment(&mut self, bytes: &mut [u8]) -> bool {
+        let mut at = 0;
+        while self.expected != ExpectedLine::Unknown {
+            let passed = self.passing.min((bytes.len() - at) as u64);
+            (at, self.passing) = (at + passed as usize, self.passing - passed);
+            match bytes.get_mut(at) {
+                None => break,
+                Some(b'\n') => {
+                    (self.passing, self.expected) = self.after_line().unwrap_or((0, ExpectedLine::Unknown));
+                    self.line.clear();
+                }
+                Some(byte @ b'#') if self.expected == ExpectedLine::Request => {
+                    (*byte, self.expected) = (0, ExpectedLine::Unknown);
+                    return true;
+                }
+                Some(byte) if self.line.len() < LINE_BYTES_MAX && !byte.is_ascii_whitespace() => self.line.push(byte.to_ascii_lowercase()),
+                Some(_) => {}
+            }
+            at += 1;
+        }
+        false
+    }
+
+    /// How many bytes follow the line that has ended, and which line then.
+    fn after_line(&self) -> Option<(u64, ExpectedLine)> {
+        use ExpectedLine::{ChunkSize, Field, Request, Trailer};
+        let number = |digits: &[u8], radix| {
+            let digits = digits.split(|byte| *byte == b';').next().filter(|digits| digits.len() < LINE_BYTES_MAX / 2)?;
+            u64::from_str_radix(std::str::from_utf8(digits).ok()?, radix).ok()
+        };
+        Some(match (self.expected, self.line.as_slice()) {
+            (Request | Trailer, []) => (0, Request),
+            (Request, _) => (0, Field(Some(0))),
+            (Field(Some(length)), []) => (length, Request),
+            (Field(None), []) => (0, ChunkSize),
+            (Field(_), line) if line.starts_with(b"transfer-encoding:") => (0, Field(None)),
+            (Field(Some(_)), line) => match line.strip_prefix(b"content-length:") {
+                Some(digits) => (0, Field(Some(number(digits, 10)?))),
+                None => (0, self.expected),
+            },
+            (ChunkSize, line) => match number(line, 16)? {
+                0 => (0, Trailer),
+                size => (size.checked_add(2)?, ChunkSize),
+            },
+            (same, _) => (0, same),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fragment_is_barred_and_nothing_else_is_touched() {
+        let before = "PUT /a HTTP/1.1\r\nX: #\r\nContent-Length: 10\r\n\r\n\r\n\r\nGET /#\r\n\
+            PUT /b HTTP/1.1\nTransfer-Encoding: chunked\n\nA;x=#\r\n\r\n\r\nGET /#\r\n0\r\nY: #\r\n\r\n";
+        for size in 1..200 {
+            let (mut bytes, mut scan) = (format!("{before}DELETE /order#1 HTTP/1.1\r\n").into_bytes(), RequestScan::default());
+            assert!(bytes.chunks_mut(size).any(|piece| scan.bar_fragment(piece)));
+            assert_eq!(bytes, format!("{before}DELETE /order\u{0}1 HTTP/1.1\r\n").as_bytes(), "{size}");
+        }
+    }
+}
