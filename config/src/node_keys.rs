@@ -247,10 +247,17 @@ const PEER: &[KeySpec] = &[
     KeySpec::new(
         "peer.join",
         Kind::List { item: &HOST_PORT, max: 64 },
-        "Daemons to join through, any of them and in any order; tried until one answers. Empty begins a cluster of its own. Not looked at \
-         once this daemon is a member.",
+        "Daemons to join through, any of them and in any order; tried until one answers. It may name this daemon too, so that every daemon has the same \
+         list. Empty founds a cluster of its own. A member only checks that they are of its cluster.",
     )
     .default(""),
+    KeySpec::new(
+        "peer.found",
+        Kind::Bool,
+        "Whether a daemon with an empty data directory founds the cluster, unless somebody in peer.join already has one. For the first start of one \
+         daemon only: `isochrone serve --found`.",
+    )
+    .default("false"),
     KeySpec::new("peer.ca", PATH, "The CA bundle that other daemons' certificates must come from, PEM. Old and new may overlap in it. Reloaded.")
         .needs(&["peer.cert", "peer.key"])
         .example("/etc/isochrone/ca.pem"),
@@ -508,6 +515,13 @@ const REPLICATION: &[KeySpec] = &[
         "Writes are sent to a replica in batches of about this size, sooner when the link is free.",
     )
     .default("1MiB"),
+    KeySpec::new(
+        "replication.recent_writes_bytes",
+        bytes(ByteSize::kib(0), ByteSize::mib(4096)),
+        "Memory for the last durable values that this daemon took. One of them is put back if an earlier write, repeated under its Idempotency-Key in a \
+         region that had not heard of it, has replaced it (rule E13).",
+    )
+    .default("8MiB"),
     KeySpec::new(
         "replication.resend_min",
         span(Span::millis(10), Span::secs(600)),

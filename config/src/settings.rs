@@ -253,6 +253,8 @@ pub struct Peer {
     pub advertise: Option<String>,
     /// Daemons to join through, `host:port` each.
     pub join: Vec<String>,
+    /// Whether an empty store founds the cluster although there are daemons to join through.
+    pub found: bool,
     /// The CA bundle; given if and only if `cert` and `key` are.
     pub ca: Option<PathBuf>,
     /// This daemon's certificate.
@@ -392,6 +394,8 @@ pub struct Replication {
     pub window: usize,
     /// Size of a batch.
     pub batch_bytes: ByteSize,
+    /// Memory for the last values taken here (E13).
+    pub recent_writes_bytes: ByteSize,
     /// First pause before sending again.
     pub resend_min: Span,
     /// Longest such pause; at least `resend_min`.
@@ -454,6 +458,8 @@ pub struct Strong {
     pub deadline: Span,
     /// Longest round of messages; at most `deadline`.
     pub step: Span,
+    /// The slowest pace at which large values cross.
+    pub bytes_per_second_min: ByteSize,
     /// Requests that wait for one key.
     pub queue: usize,
     /// Answered requests that one key remembers (Q11).

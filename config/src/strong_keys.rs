@@ -10,16 +10,22 @@ pub(crate) const STRONG: &[KeySpec] = &[
         "strong.deadline",
         span(Span::millis(10), Span::secs(600)),
         "How long a strong read or write may take: after it, it is answered with 503 if nothing happened, or 504 if that is unknown (rule Q10). Many \
-         round trips across the Earth, so that only a cut meets it.",
+         round trips across the Earth, so that only a cut meets it. It grows as strong.step does, up to http.request_timeout.",
     )
     .default("2s"),
     KeySpec::new(
         "strong.step",
         span(Span::millis(10), Span::secs(60)),
-        "How long one round of messages waits for a quorum before it is begun again with a new ballot. Above the longest round trip, or rounds that \
-         are still under way are given up.",
+        "How long one round of messages waits for a quorum before it is begun again with a new ballot. This is the least: it grows to twice the \
+         measured round trip, and with the size of the value.",
     )
     .default("500ms"),
+    KeySpec::new(
+        "strong.bytes_per_second_min",
+        bytes(ByteSize::kib(1), ByteSize::mib(4096)),
+        "The slowest pace at which a large value is expected to cross between daemons. Its round and its deadline get that much more time.",
+    )
+    .default("256KiB"),
     KeySpec::new(
         "strong.queue",
         count(1, 1_000_000),

@@ -89,6 +89,12 @@ fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     fs::rename(&beside, path)
 }
 
+/// From when until when the first certificate of a PEM text is valid, in seconds since 1970; `None` where there is none.
+#[must_use]
+pub fn validity(pem: &[u8]) -> Option<(i64, i64)> {
+    crate::tls::validity_of(isochrone_pem::certificates(pem).ok()?.first()?).ok()
+}
+
 /// A new authority for daemons alone, valid from [`BACKDATED`] before `now` until `validity` after it.
 ///
 /// # Errors

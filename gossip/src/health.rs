@@ -357,6 +357,7 @@ impl Links {
     pub(crate) fn path(&mut self, now: Duration, node: NodeId, sample: PathSample, round_trip: Option<Duration>) {
         if let Some(link) = self.links.get_mut(&node) {
             link.observe_path(sample);
+            link.offsets.set_queued(sample.rtt.saturating_sub(round_trip.unwrap_or(sample.rtt)));
             self.evaluate(now, node, round_trip);
         }
     }

@@ -74,3 +74,6 @@ pub use round_trips::*;
 pub use sockets::{RealSockets, Sockets};
 pub use tls::{Credentials, TlsError};
 pub use wire::{CloseCode, FrameError, Profile, ServiceId, Traffic, VERSIONS, WireVersion};
+
+/// The reason with which a call is refused whose answer does not fit a frame. The call has been carried out.
+pub const ANSWER_TOO_LONG: &str = "the answer is longer than a frame may be";

@@ -315,6 +315,7 @@ impl Peers {
             liveness: fact.liveness,
             gateway,
             round_trip,
+            round_trip_now: self.round_trips.latest(node),
             link: self.links.health(node),
             clock_offset_ms: self.links.clock_offset_ms(node),
             hedge_after: self.links.hedge_after(node, round_trip),

@@ -28,10 +28,12 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 struct Window {
     buckets: VecDeque<(Duration, Duration, Duration)>,
+    latest: Duration,
 }
 
 impl Window {
     fn push(&mut self, now: Duration, rtt: Duration) {
+        self.latest = rtt;
         match self.buckets.back_mut() {
             Some((start, min, max)) if now.saturating_sub(*start) < BUCKET => {
                 *min = rtt.min(*min);
@@ -92,6 +94,11 @@ impl RoundTrips {
     /// The distance to that node: the minimum over the window.
     pub(crate) fn min(&self, node: NodeId) -> Option<Duration> {
         self.windows.get(&node)?.min()
+    }
+
+    /// The smoothed round trip as it was measured last.
+    pub(crate) fn latest(&self, node: NodeId) -> Option<Duration> {
+        self.windows.get(&node).map(|window| window.latest)
     }
 
     /// The longest of late: for timers.

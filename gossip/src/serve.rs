@@ -129,7 +129,7 @@ impl Inbox<'_> {
         let bytes_max = self.core.options.bounds.frame_bytes_max;
         let (header, body, outcome) = match answer {
             Ok(body) if body.len() <= bytes_max => (Answer::Done, Some(body), "answered"),
-            Ok(_) => (Answer::Refused("the answer is longer than a frame may be".to_owned()), None, "refused"),
+            Ok(_) => (Answer::Refused(crate::ANSWER_TOO_LONG.to_owned()), None, "refused"),
             Err(refused) => (Answer::Refused(clipped(&refused.0).to_owned()), None, "refused"),
         };
         let mut chunks = vec![frame_of(&header)];

@@ -184,7 +184,7 @@ fn check_chain(chain: &[CertificateDer<'_>], roots: &RootCertStore, provider: &C
     verify_server_cert_signed_by_trust_anchor(&certificate, roots, &chain[1..], unix_time(now), algorithms).map_err(refused)
 }
 
-fn validity_of(certificate: &CertificateDer<'_>) -> Result<(i64, i64), TlsError> {
+pub(crate) fn validity_of(certificate: &CertificateDer<'_>) -> Result<(i64, i64), TlsError> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| TlsError::Identity(InvalidIdentity::Certificate))?;
     let validity = parsed.validity();
     Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone::node::{Environment, Hooks, Node, NodeOptions, NodeParts};
+use isochrone::node::{Environment, Hooks, Node, NodeOptions, NodeParts, SteadyClock, WallClock};
 use isochrone_config::ClusterSpec;
 use isochrone_edge::{Api, Auth, Backend, EdgeLimits, Operator};
 use isochrone_gossip::certs::{self, CA_VALIDITY, CertificatePem, LEAF_VALIDITY};
@@ -100,7 +100,8 @@ fn give_up(shared: &Shared, me: usize, reason: String) {
 pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
     let sockets = TurmoilSockets::bind(shared, me).await.map_err(|e| format!("the socket: {e}"))?;
     let disks = lock(&shared.disks)[me].clone();
-    let environment = environment(shared, me);
+    let clock = SteadyClock::new(shared.wall(me));
+    let environment = environment(shared, me, clock.wall());
     let store = Store::open(Medium::Simulated(disks.store), store_options(&environment, &shared.shape.cluster))
         .map_err(|e| format!("the store: {e}"))?;
     let mut builder = redb::Builder::new();
@@ -114,9 +115,9 @@ pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
         store,
         strong: Box::new(move |member| StrongStore::open(Medium::Simulated(disks.strong), member, strong)),
         council,
-        mesh: mesh(shared, me, environment.clone()),
+        mesh: mesh(shared, me, environment.seed),
         sockets: Arc::new(sockets),
-        hooks: Hooks::default(),
+        hooks: Hooks { clock: Some(clock), ..Hooks::default() },
         council_options: Box::new(|options| options.snapshot_every = 16),
         options: options(shared, me),
         environment,
@@ -124,11 +125,11 @@ pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
     Box::pin(Node::start(parts)).await.map_err(|e| e.to_string())
 }
 
-fn environment(shared: &Arc<Shared>, me: usize) -> Environment {
+fn environment(shared: &Arc<Shared>, me: usize, wall: WallClock) -> Environment {
     let told = Arc::clone(shared);
     Environment {
-        wall: shared.wall(me),
-        seed: shared.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ me as u64 ^ (shared.life(me) as u64) << 32,
+        wall,
+        seed: shared.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ me as u64 ^ (shared.life(me) as u64) << 32 ^ lock(&shared.wipes)[me] << 40,
         on_fatal: Arc::new(move |reason| give_up(&told, me, reason)),
     }
 }
@@ -156,17 +157,19 @@ fn store_options(environment: &Environment, cluster: &ClusterName) -> StoreOptio
 
 type MakeMesh = Box<dyn FnOnce(isochrone_ident::StoreId, isochrone_ident::Incarnation) -> MeshOptions + Send>;
 
-fn mesh(shared: &Arc<Shared>, me: usize, environment: Environment) -> MakeMesh {
+fn mesh(shared: &Arc<Shared>, me: usize, seed: u64) -> MakeMesh {
     let (shared, seeds) = (Arc::clone(shared), seeds(shared, me));
     Box::new(move |store, incarnation| {
         let life = shared.life(me);
         let credentials = Credentials::Memory { own: shared.certificates[me][life].clone(), authorities: shared.authority.clone() };
         let identity = identity(&shared.shape, me, life);
-        MeshOptions {
+        let mut mesh = MeshOptions {
             advertise: Some(address(&shared.shape, me)),
             seeds,
-            ..MeshOptions::new(identity, credentials, store, incarnation, environment.wall, environment.seed)
-        }
+            ..MeshOptions::new(identity, credentials, store, incarnation, shared.wall(me), seed)
+        };
+        mesh.bounds.frame_bytes_max = options(&shared, me).frame_bytes;
+        mesh
     })
 }
 
@@ -181,6 +184,7 @@ fn seeds(shared: &Shared, me: usize) -> Vec<String> {
         (_, 0) => vec![0, me - 1],
         _ => (0..shared.shape.nodes.len()).filter(|&n| n != me).collect(),
     };
+    let through = lock(&shared.joins).get(&me).cloned().unwrap_or(through);
     through.into_iter().map(|n| address(&shared.shape, n)).collect()
 }
 
@@ -204,7 +208,7 @@ fn options(shared: &Shared, me: usize) -> NodeOptions {
     options
 }
 
-fn api_of(shared: &Arc<Shared>, me: usize, node: &Node) -> Api {
+pub(crate) fn api_of(shared: &Arc<Shared>, me: usize, node: &Node) -> Api {
     Api::new(Arc::new(node.clone()) as Arc<dyn Backend>, Arc::new(Auth::none()), EdgeLimits::default(), shared.wall(me))
 }
 

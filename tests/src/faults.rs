@@ -10,6 +10,9 @@ use crate::shape::Shape;
 /// Seeds from here on also lose disks, and keep so little for replicas that are away that they lapse (E5): those are for long runs.
 pub const HARDER: u64 = 100;
 
+/// Seeds from here on also slow a daemon's links down by up to a second, and set a clock an hour ahead.
+pub const HARDEST: u64 = 2_000;
+
 /// One fault. Those that last end after their time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
@@ -37,6 +40,13 @@ pub enum Fault {
         to: usize,
         /// Bytes of the largest packet that passes.
         bytes_max: usize,
+    },
+    /// Every way to and from a node takes longer.
+    SlowLinks {
+        /// The node.
+        node: usize,
+        /// By so many milliseconds.
+        millis: u64,
     },
     /// A region is cut off from all others.
     CutRegion {
@@ -112,6 +122,11 @@ pub fn draw(seed: u64, shape: &Shape, time: Duration) -> Vec<Planned> {
         let initial = (0..shape.nodes.len()).filter(|&n| shape.is_initial(n)).count();
         let (at, lasts) = (time.mul_f64(rng.random_range(0.1..0.7)), Duration::from_millis(rng.random_range(500..4_000)));
         planned.push(Planned { at, lasts, fault: Fault::LoseDisk { node: rng.random_range(0..initial) } });
+    }
+    if seed >= HARDEST {
+        let (node, millis) = (rng.random_range(0..shape.nodes.len()), rng.random_range(200..1_000));
+        let fault = if rng.random() { Fault::SlowLinks { node, millis } } else { Fault::ClockStep { node, millis: 3_600_000 } };
+        planned.push(Planned { at: time.mul_f64(rng.random_range(0.1..0.5)), lasts: time / 3, fault });
     }
     planned.sort_by_key(|p| p.at);
     planned

@@ -25,6 +25,7 @@ pub mod net;
 pub mod oracle;
 pub mod process;
 pub mod run;
+pub mod scenario;
 pub mod shape;
 pub mod shared;
 pub mod trace;

@@ -160,7 +160,8 @@ pub struct Daemon {
     pub peer: SocketAddr,
     /// Where clients reach it.
     pub http: SocketAddr,
-    admin: SocketAddr,
+    /// Where operators reach it.
+    pub admin: SocketAddr,
     process: Option<Child>,
     disk_mib: Option<u32>,
 }

@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(1);
 const RESTART: Duration = Duration::from_millis(700);
 
 /// Whether a run follows from its seed alone. Tokio wakes the tasks that wait on one `watch` in a random order, and lets a seed decide it only when it
-/// is built with `--cfg tokio_unstable`, as `cargo sim` does. Without it, a run takes one of the orders that are possible.
+/// is built with `--cfg tokio_unstable`, which `.cargo/config.toml` sets. Without it, a run takes one of the orders that are possible.
 #[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
 pub const EXACT: bool = cfg!(tokio_unstable);
 
@@ -232,6 +232,7 @@ impl Run {
     fn heal(&mut self) -> Result<(), String> {
         self.agenda.retain(|(_, action)| matches!(action, Action::Start(_)));
         lock(&self.shared.net).heal();
+        set_links(&self.sim, &self.shared.shape);
         for clock in lock(&self.shared.clocks).iter_mut() {
             clock.stepped_us = 0;
         }
@@ -319,6 +320,7 @@ impl Run {
             Fault::CutOneWay { from, to } => lock(&self.shared.net).cut(from, to, true),
             Fault::LoseLarge { from, to, bytes_max } => lock(&self.shared.net).limit(from, to, bytes_max),
             Fault::CutRegion { of } => self.cut_region(of, true),
+            Fault::SlowLinks { node, millis } => slow_links(&self.sim, &self.shared.shape, node, Duration::from_millis(millis)),
             Fault::Crash { node, after_writes: 0 } => self.crash(node),
             Fault::Crash { node, after_writes } => {
                 let disks = &mut lock(&self.shared.disks)[node];
@@ -349,6 +351,7 @@ impl Run {
             Fault::CutOneWay { from, to } => lock(&self.shared.net).cut(from, to, false),
             Fault::LoseLarge { from, to, .. } => lock(&self.shared.net).limit(from, to, usize::MAX),
             Fault::CutRegion { of } => self.cut_region(of, false),
+            Fault::SlowLinks { .. } => set_links(&self.sim, &self.shared.shape),
             Fault::Crash { node, .. } => {
                 if !self.down[node] && lock(&self.shared.disks)[node].store.is_off() {
                     self.crash(node);
@@ -451,7 +454,7 @@ impl Run {
     }
 }
 
-fn set_links(sim: &Sim<'_>, shape: &Shape) {
+pub(crate) fn set_links(sim: &Sim<'_>, shape: &Shape) {
     for a in 0..shape.nodes.len() {
         for b in 0..a {
             let (name, other, delay) = (shape.nodes[a].name.as_str(), shape.nodes[b].name.as_str(), shape.delay(a, b));
@@ -461,8 +464,15 @@ fn set_links(sim: &Sim<'_>, shape: &Shape) {
     }
 }
 
+/// Makes every way to and from a node so much longer.
+pub(crate) fn slow_links(sim: &Sim<'_>, shape: &Shape, node: usize, by: Duration) {
+    for other in (0..shape.nodes.len()).filter(|&other| other != node) {
+        sim.set_link_latency(shape.nodes[node].name.as_str(), shape.nodes[other].name.as_str(), shape.delay(node, other) + by);
+    }
+}
+
 /// Clocks that differ by some tens of milliseconds and drift by up to 100 parts in a million.
-fn set_clocks(shared: &Shared, rng: &mut StdRng) {
+pub(crate) fn set_clocks(shared: &Shared, rng: &mut StdRng) {
     for clock in lock(&shared.clocks).iter_mut() {
         *clock = Clock { offset_us: rng.random_range(-40_000..40_000), drift_ppm: rng.random_range(-100..100), stepped_us: 0 };
     }

@@ -128,6 +128,10 @@ pub struct Shared {
     pub hint_bytes: Option<u64>,
     /// How many disks each node has lost.
     pub lives: Mutex<Vec<usize>>,
+    /// Through whom nodes are told to join, where that is not as usual.
+    pub joins: Mutex<BTreeMap<usize, Vec<usize>>>,
+    /// How often each node's disks were emptied while it kept its certificate.
+    pub wipes: Mutex<Vec<u64>>,
     /// When every replica had all that a node had taken, as it was seen last.
     pub clean: Mutex<Vec<Duration>>,
     /// Members that an operator is to remove.
@@ -199,6 +203,8 @@ impl Shared {
             certificates,
             hint_bytes: hint_bytes(seed),
             lives: Mutex::new(vec![0; nodes]),
+            joins: Mutex::default(),
+            wipes: Mutex::new(vec![0; nodes]),
             clean: Mutex::new(vec![Duration::ZERO; nodes]),
             errands: Mutex::default(),
             trace: Mutex::new(Trace::new(plan.shown)),

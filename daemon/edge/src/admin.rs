@@ -221,7 +221,7 @@ impl Admin {
                 let text = explain(tail).ok_or_else(|| Kind::NoSuchRoute.because("there is no such problem type"))?;
                 Ok(whole("text/plain; charset=utf-8", Bytes::from(text)))
             }
-            Place::Status => json(&operator.status()),
+            Place::Status => json(&StatusDocument { health: operator.health(), status: operator.status() }),
             Place::Members => json(&serde_json::json!({ "members": operator.members() })),
             Place::Placement => match query.text("plan")? {
                 None => json(&operator.placement()),
@@ -335,6 +335,10 @@ impl Admin {
             format!("[{mark}]{} {word}: {}\n", check.name, check.detail)
         };
         let mut text: String = checks.iter().filter(|check| verbose || !check.ok).map(line).collect();
+        if let Some(health) = verbose.then(|| self.0.operator.health()).flatten().filter(|health| health.level != crate::HealthLevel::Good)
+        {
+            text.insert_str(0, &format!("[!]{}\n", health.sentence));
+        }
         text.push_str(if is_ready { "ok\n" } else { "not ready\n" });
         if is_ready { whole("text/plain; charset=utf-8", Bytes::from(text)) } else { unavailable(text) }
     }
@@ -344,6 +348,15 @@ impl Admin {
         response.headers_mut().extend(self.0.page.headers().clone());
         response
     }
+}
+
+/// What `/v1/admin/status` answers.
+#[derive(serde::Serialize)]
+struct StatusDocument {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    health: Option<crate::HealthSummary>,
+    #[serde(flatten)]
+    status: crate::Status,
 }
 
 /// The page's header: its one script is allowed by its hash, and nothing may be loaded from anywhere else.

@@ -143,8 +143,8 @@ pub use listener::{AdminListener, ClientListener, ListenerOptions};
 pub use lock::{InvalidLockName, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView};
 pub use meter::{ConnectionMeter, describe, refused};
 pub use operator::{
-    Applied, ApplyRequest, Check, CouncilView, KeyPlacement, MemberView, Operator, OperatorRefusal, PlacementSummary, Reloaded,
-    ReplicaView, ReplicationView, RoundTripsView, Status, StoreView,
+    Applied, ApplyRequest, Check, CouncilView, HealthLevel, HealthSummary, KeyPlacement, MemberView, Operator, OperatorRefusal,
+    PlacementSummary, Reloaded, ReplicaView, ReplicationView, RoundTripsView, Status, StoreView,
 };
 pub use replication::{
     Away, CopiesView, CopyStream, Divergence, PeerReplication, RepairFailure, RepairProgress, RepairRequest, ReplicationReport,

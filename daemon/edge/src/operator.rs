@@ -23,6 +23,27 @@ pub struct Check {
     pub detail: String,
 }
 
+/// How bad the worst is that a daemon knows of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HealthLevel {
+    /// Nothing is wrong.
+    Good,
+    /// Everything is served, and somebody should look.
+    Warn,
+    /// Some requests are refused.
+    Bad,
+}
+
+/// What stands on top of the status page, `isochrone status` and `/readyz?verbose`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthSummary {
+    /// How bad it is.
+    pub level: HealthLevel,
+    /// What is wrong, and what to do.
+    pub sentence: String,
+}
+
 /// A member as this daemon sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberView {
@@ -255,6 +276,11 @@ pub trait Operator: Send + Sync + 'static {
 
     /// The readiness checks (`/readyz`).
     fn checks(&self) -> Vec<Check>;
+
+    /// The worst that is wrong. A daemon may be ready all the same: one that is cut off still serves eventual namespaces.
+    fn health(&self) -> Option<HealthSummary> {
+        None
+    }
 
     /// Everything at a glance.
     fn status(&self) -> Status;

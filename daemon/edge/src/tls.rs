@@ -89,6 +89,12 @@ impl Tls {
         self.config.load_full()
     }
 
+    /// The file that the certificate is read from.
+    #[must_use]
+    pub fn certificate_path(&self) -> &Path {
+        &self.certificate
+    }
+
     pub(crate) fn acceptor(&self) -> tokio_rustls::TlsAcceptor {
         self.config().into()
     }

@@ -195,7 +195,7 @@ impl Next {
 pub fn decide(register: &mut Option<Arc<Envelope>>, change: &Change, setting: &Setting) -> (Verdict, bool) {
     match &change.act {
         Act::Lay(mark) => lay(register, change, mark, setting),
-        Act::Settle(mark) => settle(register, mark, setting),
+        Act::Settle(mark) => settle(register, change.id, mark, setting),
         Act::Bar(by) => bar(register, by, setting),
         _ => match judge(register.as_deref(), change, setting) {
             Ok(next) => (write(register, change, next, setting), true),
@@ -269,6 +269,16 @@ fn repeated(answered: &Answered, id: RequestId, setting: &Setting) -> Verdict {
 }
 
 impl Expect {
+    /// Whether it can never hold again once the key has reached that revision (Q7: revisions only grow).
+    #[must_use]
+    pub fn is_past(&self, reached: Revision) -> bool {
+        match self {
+            Self::Revision(revision) => *revision < reached,
+            Self::AnyOf(revisions) => revisions.iter().all(|revision| *revision < reached),
+            _ => false,
+        }
+    }
+
     pub(crate) fn holds(&self, found: Option<Revision>) -> bool {
         match self {
             Self::Anything => true,

@@ -103,13 +103,15 @@ pub use envelope::{
 };
 pub use lock::{
     Grant, Holder, Lock, LockAct, LockOptions, LockRequest, NotGranted, Party, Session, SessionAct, SessionId, abandon, acquire,
-    evict_when_silent, lock_register, locks_namespace, release, renew, sessions_namespace,
+    acquire_on_time, evict_when_silent, lock_register, locks_namespace, release, renew, sessions_namespace,
 };
 pub use message::{Answer, Ask, Asker, Nack, Request, RoundId, Tag, Told, Why};
 pub use mover::{MoveOutput, MoveProgress, Mover, MoverOptions};
 #[doc(hidden)]
 pub use mutation::Mutation;
-pub use proposer::{Because, Began, Course, Failure, Left, OperationId, Outcome, Output, Proposer, ProposerOptions, Timer, Want, Wish};
+pub use proposer::{
+    Because, Began, Course, Failure, Left, OperationId, Outcome, Output, Proposer, ProposerOptions, Timer, Want, Wish, transfer_micros,
+};
 pub use registers::Registers;
 pub use saga::{
     Driven, Saga, SagaAct, SagaId, SagaOptions, SagaStanding, SagaStep, StepOutcome, StepRequest, StepStanding, StepWay, Steps, begin_saga,
@@ -117,7 +119,7 @@ pub use saga::{
 };
 pub use transaction::{
     Age, Attempt, Committed, Condition, Deed, Given, Intent, KeptAnswer, Lay, Operation, Rest, Settle, Standing, TransactionAnswer,
-    TransactionFailure, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest, clear, retire, snapshot, transact,
-    transactions_namespace, view,
+    TransactionFailure, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest, clear, foregone, retire, settled_max,
+    snapshot, transact, transactions_namespace, view,
 };
 pub use way::{Choice, Estimates, QUORUM_MICROS, Way, nearest_quorum_micros};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::select;
 use isochrone_ident::WallMicros;
 
-use crate::{Change, Envelope, Failure, KeyName, Left, Outcome, RequestId, Revision, SessionId, Verdict, Want, Wish};
+use crate::{Change, Content, Envelope, Failure, KeyName, Left, Outcome, RequestId, Revision, SessionId, Verdict, Want, Wish};
 
 /// What a procedure may ask of the world. It holds no clock, network or randomness of its own: all of that is behind these, so that a checker runs it in virtual time, from
 /// a seed. A procedure is a future: dropped at any point it is a daemon that dies there, and whoever meets what it left goes on with it.
@@ -41,6 +41,34 @@ pub trait Registers: Sync {
     fn last_renewal(&self, session: SessionId) -> Option<(Revision, u64)> {
         let _ = session;
         None
+    }
+
+    /// When this daemon's own replica first held a session as it is shown here, by the clock that never jumps; `None` if it does not know. Its holder sent that renewal earlier (L2).
+    fn accepted_micros(&self, key: &KeyName, held: &Envelope) -> Option<u64> {
+        let _ = (key, held);
+        None
+    }
+
+    /// A snapshot has shown this state of a key: it may be recalled (T6).
+    fn note_state(&self, key: &KeyName, revision: Revision, content: &Content) {
+        let _ = (key, revision, content);
+    }
+
+    /// A transaction that arrived here at `began` has committed this state of a key: it may be recalled (T6).
+    fn note_commit(&self, key: &KeyName, revision: Revision, content: &Content, began: WallMicros) {
+        let _ = began;
+        self.note_state(key, revision, content);
+    }
+
+    /// Any state of the key that was noted here before. An old one costs time, never an answer.
+    fn recall(&self, key: &KeyName) -> Option<(Revision, Content)> {
+        let _ = key;
+        None
+    }
+
+    /// Somebody else was in a transaction's way at this key.
+    fn note_contest(&self, key: &KeyName) {
+        let _ = key;
     }
 
     /// A random number that was never drawn before, such that the key that `name` makes of it is quick to write from here (Q18).

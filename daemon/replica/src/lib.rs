@@ -38,7 +38,9 @@ mod digest;
 mod frontier;
 mod horizon;
 mod record;
+mod repeat;
 mod session;
+mod steady;
 mod typed;
 mod watch;
 
@@ -52,7 +54,9 @@ pub use digest::{
 pub use frontier::Frontier;
 pub use horizon::{Heard, Horizon};
 pub use record::{Conflict, Entry, Live, Record, State};
+pub use repeat::{DoubleWrite, is_put_back};
 pub use session::{BadToken, Causes, ClusterTag, Lack, Session};
+pub use steady::{ClockJudge, ClockSample, ClockStanding};
 pub use typed::{
     Actor, Applied, Change, ChangeRefused, ClaimId, Delta, FieldView, RegisterContext, RegisterValue, Stamp, Typed, TypedLimits, Upkeep,
     View,

@@ -193,6 +193,9 @@ pub(crate) struct ServeArgs {
     /// Daemons to join through, host:port of their peer listeners. Any one that answers is enough.
     #[arg(long, value_name = "SEED", value_delimiter = ',')]
     pub(crate) join: Vec<String>,
+    /// Found the cluster, unless a daemon to join through already has one. For the first start of one daemon only.
+    #[arg(long)]
+    pub(crate) found: bool,
     /// Setting that overrides file and environment, such as `--set log.filter=debug`.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     pub(crate) settings: Vec<(String, String)>,
@@ -305,8 +308,15 @@ pub(crate) struct ClientCertArgs {
 /// `isochrone apply`.
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
-    /// The cluster file (TOML); `-` reads stdin.
-    pub(crate) file: PathBuf,
+    /// The cluster file (TOML); `-` reads stdin. It replaces the one in force.
+    #[arg(required_unless_present = "show")]
+    pub(crate) file: Option<PathBuf>,
+    /// Print the cluster file in force, and change nothing.
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "expect", "yes"])]
+    pub(crate) show: bool,
+    /// Remove the tokens and origins that the file leaves out, without being asked.
+    #[arg(long)]
+    pub(crate) yes: bool,
     /// Only tell what would change and what it would move.
     #[arg(long)]
     pub(crate) dry_run: bool,

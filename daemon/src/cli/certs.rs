@@ -50,7 +50,11 @@ fn ca(args: &CaArgs, format: OutputFormat) -> Result<(), Failure> {
 fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), Failure> {
     let files = make_way(&args.dir, &["node.crt", "node.key", "ca.crt"], args.force)?;
     let ca = read_ca(&args.ca_dir)?;
-    let node = args.node.as_ref().map_or_else(|| Ok(NodeId(rand::rng().random())), |node| renewed(node, &files[0]))?;
+    let held = identity_in(&files[0]).filter(|held| held.cluster == args.cluster && held.region == args.region);
+    let node = args
+        .node
+        .as_ref()
+        .map_or_else(|| Ok(held.map_or_else(|| NodeId(rand::rng().random()), |held| held.node)), |node| renewed(node, &files[0]))?;
     let identity = PeerIdentity { cluster: args.cluster.clone(), region: args.region.clone(), node };
     let issued = issue_node(&ca, &identity, &args.host, wall_now(), args.valid_for).map_err(|error| not_made(&error))?;
     write(&issued, &args.dir, "node")?;
@@ -58,7 +62,7 @@ fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), Failure> {
     fs::write(&bundle, &ca.certificate).map_err(|error| Failure::file("write", &bundle, &error))?;
     let mut next = format!(
         "The daemon is {node}. Its node file says:\n  [node]\n  cluster = \"{}\"\n  region = \"{}\"\n  [peer]\n  ca = {:?}\n  cert = {:?}\n  key = {:?}\n\
-         Renew it before it ends with the same command, --node {node} and --force: the daemon takes up the new one by itself.",
+         Renew it before it ends with the same command and --force: the id stays, and the daemon takes up the new files by itself.",
         args.cluster, args.region, files[2], files[0], files[1],
     );
     let mut members = json!({"cluster": args.cluster, "region": args.region, "node": node.to_string()});
@@ -69,14 +73,16 @@ fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), Failure> {
     tell(format, &files, members, &next)
 }
 
+fn identity_in(certificate: &Path) -> Option<PeerIdentity> {
+    PeerIdentity::of_certificate(isochrone_pem::certificates(&fs::read(certificate).ok()?).ok()?.first()?).ok()
+}
+
 /// The node of the certificate that is renewed may be named by the first digits of its id.
 fn renewed(node: &NodeDigits, certificate: &Path) -> Result<NodeId, Failure> {
     if let Some(whole) = node.whole() {
         return Ok(whole);
     }
-    let held = fs::read(certificate).ok().and_then(|pem| isochrone_pem::certificates(&pem).ok());
-    let held = held.and_then(|chain| PeerIdentity::of_certificate(&chain[0]).ok()).map(|identity| identity.node);
-    node.among(held).map_err(|failure| {
+    node.among(identity_in(certificate).map(|held| held.node)).map_err(|failure| {
         failure.advise(format!("Give all 32 digits: fewer are enough only to renew the certificate that is in {}.", certificate.display()))
     })
 }
@@ -137,7 +143,10 @@ fn not_made(error: &IssueError) -> Failure {
 fn tell(format: OutputFormat, files: &[PathBuf], mut members: serde_json::Value, next: &str) -> Result<(), Failure> {
     let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
     members["files"] = json!(names);
-    show(format, &members, |_| format!("wrote {}\n{next}", names.join(", ")))?;
+    let (_, ends) = fs::read(&files[0]).ok().and_then(|pem| isochrone_gossip::certs::validity(&pem)).unwrap_or_default();
+    let date = httpdate::fmt_http_date(std::time::UNIX_EPOCH + std::time::Duration::from_secs(ends.unsigned_abs()));
+    members["expires_at"] = json!(ends);
+    show(format, &members, |_| format!("wrote {}\nThe certificate ends on {date}.\n{next}", names.join(", ")))?;
     Ok(())
 }
 
@@ -184,6 +193,7 @@ mod tests {
         assert_eq!(run(&format!("{node} 0001")).expect_err("there is none yet").exit, Exit::Absent);
         run(&format!("{node} 000102030405060708090a0b0c0d0e0f")).expect("made");
         run(&format!("{node} 0001")).expect("renewed");
+        run(node.trim_end_matches(" --node")).expect("renewed under the id that is there");
         assert_eq!(id(), "000102030405060708090a0b0c0d0e0f");
         assert!(run(&format!("{node} 0002")).expect_err("another").to_string().contains("32 digits"));
     }

@@ -27,9 +27,27 @@ pub(super) fn admin(access: &AdminAccess) -> Result<Client, Failure> {
 /// # Errors
 /// When the file cannot be read, or the daemon refuses it.
 pub(crate) async fn apply(args: &ApplyArgs, format: OutputFormat) -> Result<(), Failure> {
-    let text = read_cluster_file(&args.file)?;
-    let answer = admin(&args.admin)?.json(&apply_ask(text, args.dry_run, args.expect)?).await?;
-    show(format, &answer, applied_text)?;
+    let Some(file) = &args.file else { return show_in_force(&admin(&args.admin)?, format).await };
+    let (text, client) = (read_cluster_file(file)?, admin(&args.admin)?);
+    let mut expected = args.expect;
+    if !args.dry_run && !args.yes {
+        let tried = client.json(&apply_ask(text.clone(), true, expected)?).await?;
+        let changes = tried["changes"].as_array().into_iter().flatten().map(cell);
+        let removed: Vec<String> = changes.filter(|change| change.starts_with("- ")).collect();
+        if !removed.is_empty() {
+            ask(&format!("The file replaces the one in force (`isochrone apply --show`), and leaves out:\n  {}", removed.join("\n  ")))?;
+            expected = tried["revision"].as_u64();
+        }
+    }
+    show(format, &client.json(&apply_ask(text, args.dry_run, expected)?).await?, applied_text)?;
+    Ok(())
+}
+
+async fn show_in_force(client: &Client, format: OutputFormat) -> Result<(), Failure> {
+    let (headers, body) = client.document(&Ask::new(Method::GET, "/v1/admin/apply")).await?;
+    let revision = headers.get("etag").and_then(|etag| etag.to_str().ok()?.trim_matches('"').parse::<u64>().ok());
+    let text = String::from_utf8_lossy(&body).into_owned();
+    show(format, &json!({"revision": revision, "text": text}), |_| text)?;
     Ok(())
 }
 
@@ -98,6 +116,9 @@ fn status_text(status: &Value) -> String {
         cell(&status["version"]),
         status["watches"].as_u64().unwrap_or(0),
     );
+    if let Some(level @ ("warn" | "bad")) = status["health"]["level"].as_str() {
+        text.insert_str(0, &format!("{}: {}\n", if level == "bad" { "PROBLEM" } else { "WARNING" }, cell(&status["health"]["sentence"])));
+    }
     for check in status["checks"].as_array().into_iter().flatten() {
         let mark = if check["ok"] == true { "ok  " } else { "FAIL" };
         text.push_str(&format!("  {mark} {}: {}\n", cell(&check["name"]), cell(&check["detail"])));

@@ -30,6 +30,9 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), Failure> {
     if !args.join.is_empty() {
         flags.push(("peer.join".to_owned(), args.join.join(",")));
     }
+    if args.found {
+        flags.push(("peer.found".to_owned(), "true".to_owned()));
+    }
     let config = args.config;
     is_there(&config)?;
     let load = move || NodeSettings::load(Some(&config), environment(), &flags);

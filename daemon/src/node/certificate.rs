@@ -30,7 +30,21 @@ fn told((begins, ends): Validity, now: WallMicros) -> String {
     }
 }
 
+/// Tells when the certificate in a listener's file ends.
+pub(crate) fn measure(file: &std::path::Path) {
+    const EXPIRY: &str = "isochrone_http_certificate_expiry_timestamp_seconds";
+    if let Some((_, ends)) = std::fs::read(file).ok().and_then(|pem| isochrone_gossip::certs::validity(&pem)) {
+        metrics::describe_gauge!(EXPIRY, "When the certificate in a listener's file ends, in seconds since 1970");
+        metrics::gauge!(EXPIRY, "file" => file.display().to_string()).set(ends as f64);
+    }
+}
+
 impl Core {
+    /// Whether it is time to renew it.
+    pub(super) fn is_certificate_due(&self) -> bool {
+        is_due(self.mesh.certificate_validity(), self.now())
+    }
+
     /// How long the certificate is good for, for a person.
     pub(super) fn certificate_text(&self) -> String {
         told(self.mesh.certificate_validity(), self.now())

@@ -30,7 +30,9 @@ pub(crate) struct Core {
     pub(crate) council: Council,
     pub(crate) view: ArcSwap<View>,
     pub(crate) view_changed: watch::Sender<u64>,
+    pub(crate) clock: Arc<super::clock::SteadyClock>,
     pub(crate) stamps: Stamps,
+    pub(crate) repeats: super::repeats::RepeatedWrites,
     pub(crate) actors: Actors,
     pub(crate) delivery: Mutex<Delivery>,
     pub(crate) horizon: Mutex<Horizon>,
@@ -66,13 +68,6 @@ pub(crate) type Doomed = (Slot, Namespace, Kind, Key, Version);
 /// Locks without giving up when another thread panicked while it held the lock: the values behind our locks are valid between any two statements.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The middle one; of two in the middle the one nearer to 0.
-fn median(mut offsets: Vec<i64>) -> i64 {
-    offsets.sort_unstable();
-    let middle = [offsets.len().saturating_sub(1) / 2, offsets.len() / 2].map(|at| offsets.get(at).copied().unwrap_or_default());
-    middle.into_iter().min_by_key(|offset| offset.unsigned_abs()).unwrap_or_default()
 }
 
 /// Waits until the node is told to stop.
@@ -139,31 +134,6 @@ impl Core {
         });
     }
 
-    /// How far this node's clock is from the cluster's, in milliseconds (positive: ahead), when that is more than is allowed for a write (E4). After a clock that was ahead was put right, that is how
-    /// far it is behind the times that writes were given: others would not take later ones yet. Without others nobody minds.
-    pub(crate) fn clock_off_ms(&self) -> Option<i64> {
-        let ahead = self.stamps.ahead_ms(self.now());
-        if ahead > self.options.clock.ahead_ms_max && self.view.load().members.len() > 1 {
-            return Some(i64::try_from(ahead).map_or(i64::MIN, |ahead| -ahead));
-        }
-        self.wall_off_ms()
-    }
-
-    /// The same of the wall clock as it is now: all that matters where times are given by nobody (Q11).
-    /// The cluster's clock is the lower median of all members', our own included: with two members nobody can tell who is right.
-    pub(crate) fn wall_off_ms(&self) -> Option<i64> {
-        let max = i64::try_from(self.options.clock.ahead_ms_max).unwrap_or(i64::MAX);
-        let peers = self.mesh.peers();
-        // The median is no further off than the furthest. This is asked for with every write.
-        if peers.peers.values().filter_map(|peer| peer.clock_offset_ms).all(|offset| offset.abs() <= max) {
-            return None;
-        }
-        let mut offsets: Vec<i64> = peers.peers.values().filter_map(|peer| peer.clock_offset_ms).collect();
-        offsets.push(0);
-        let median = median(offsets);
-        (median.abs() > max).then_some(-median)
-    }
-
     /// Whether this node is a member by the council's word.
     pub(crate) fn is_member(&self) -> bool {
         self.view.load().members.contains_key(&self.me.node)
@@ -197,19 +167,5 @@ impl Core {
                 () = task => {}
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn e4_the_clusters_clock_is_the_median_and_of_two_nobody_is_right() {
-        assert_eq!(median(vec![0, 900, -900]), 0, "two that are wrong in opposite ways");
-        assert_eq!(median(vec![0, 900, 950]), 900);
-        assert_eq!((median(vec![0, 900]), median(vec![0, -900])), (0, 0));
-        assert_eq!(median(vec![0, 10, 900, 950]), 10);
-        assert_eq!(median(vec![0]), 0);
     }
 }

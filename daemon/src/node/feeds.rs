@@ -69,6 +69,8 @@ enum Work {
     InTurn(BoxFuture<'static, Done>),
     /// To compare with the sender, which has trimmed its log up to there.
     CatchUp(Sequence),
+    /// Nothing before the next piece has come.
+    Nothing,
 }
 
 /// What comes out of a frame once everything before it on the stream has come out.
@@ -84,6 +86,7 @@ impl Core {
         let (mut answers, frames) = channel.split();
         let mut frames = Frames::of(frames);
         let mut waiting: FuturesOrdered<BoxFuture<'static, Done>> = FuturesOrdered::new();
+        let mut pieces = Vec::new();
         let mut catching_up = FuturesUnordered::new();
         let (mut changed, mut stopping) = (self.feeds.changed.subscribe(), self.stopping());
         while !self.feeds.is_superseded(peer.node, &turn) {
@@ -97,7 +100,8 @@ impl Core {
                 }
                 Some(answer) = catching_up.next(), if !catching_up.is_empty() => if answers.send(wire::encode(&answer)).await.is_err() { break },
                 frame = frames.next(), if waiting.len() < self.options.window => match frame {
-                    Some(Ok(bytes)) => match self.frame(&peer, &bytes) {
+                    Some(Ok(bytes)) => match self.frame(&peer, &bytes, &mut pieces) {
+                        Ok(Work::Nothing) => {}
                         Ok(Work::InTurn(work)) => waiting.push_back(work),
                         // Beside the writes that come in: it may take minutes.
                         Ok(Work::CatchUp(through)) => {
@@ -117,8 +121,16 @@ impl Core {
         while waiting.next().await.is_some() {}
     }
 
-    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &[u8]) -> Result<Work, String> {
-        match wire::decode(bytes)? {
+    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &[u8], pieces: &mut Vec<u8>) -> Result<Work, String> {
+        let mut feed = wire::decode(bytes)?;
+        if let Feed::Piece { bytes, is_last } = &feed {
+            super::pieces::gather(pieces, bytes, self.options.frame_bytes)?;
+            if *is_last {
+                feed = wire::decode(&std::mem::take(pieces))?;
+            }
+        }
+        match feed {
+            Feed::Piece { .. } => Ok(Work::Nothing),
             Feed::Heartbeat { heard, epoch, requests } => {
                 self.traffic.heard(peer.node, &peer.region, requests);
                 Ok(Work::InTurn(Box::pin(std::future::ready(Done::Heard(heard, epoch)))))
@@ -169,7 +181,7 @@ impl Core {
         }
     }
 
-    async fn try_take(&self, peer: NodeId, items: Vec<Item>, answers: Vec<Answered>) -> Result<(), (&'static str, String)> {
+    async fn try_take(&self, peer: NodeId, mut items: Vec<Item>, answers: Vec<Answered>) -> Result<(), (&'static str, String)> {
         self.observe_latest(items.iter().map(Item::latest).max()).map_err(|reason| ("clock", reason))?;
         if items.is_empty() {
             return Ok(());
@@ -177,6 +189,7 @@ impl Core {
         if let Some(item) = items.iter().find(|item| !item.has_credible_causes()) {
             return Err(("causes", format!("the write of `{}` names causes that are later than itself", item.key)));
         }
+        self.undo_repeats(&mut items, &answers).await.map_err(|reason| ("store", reason))?;
         let names: Vec<Name> = items.iter().map(|item| (item.ns.clone(), item.kind, item.key.clone())).collect();
         let set = self.batch_set(items, answers).map_err(|reason| ("namespace", reason))?;
         let Err(set) = self.store.commit_in_memory(set, || Box::new(|_| ())) else { return Ok(()) };

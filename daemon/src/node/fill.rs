@@ -227,7 +227,7 @@ async fn take_pages(core: &Core, slots: &mut VecDeque<Slot>, after: Place, answe
 async fn fetch(core: &Core, source: NodeId, request: FetchRequest) -> Result<FetchAnswer, String> {
     let body = wire::encode(&request);
     let call = Call { service: wire::FETCH, class: Traffic::Bulk, deadline: core.options.read_deadline, body, retries: true };
-    let bytes = core.mesh.call(source, call).await.map_err(|e| e.to_string())?;
+    let bytes = core.call_for_states(source, call).await?;
     wire::decode(&bytes)
 }
 

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_config::NamespaceSpec;
 use isochrone_edge::{Level, Refusal, Source};
-use isochrone_gossip::{Call, CallError, Traffic};
+use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Slot};
 use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
@@ -238,7 +238,7 @@ impl Core {
         let asked = Instant::now();
         let budget = deadline.saturating_duration_since(asked);
         let call = Call { service: wire::READ, class: Traffic::Foreground, deadline: budget, body, retries: false };
-        let bytes = self.mesh.call(node, call).await.map_err(|e: CallError| format!("{node}: {e}"))?;
+        let bytes = self.call_for_states(node, call).await.map_err(|e| format!("{node}: {e}"))?;
         let mut answer: ReadAnswer = wire::decode(&bytes)?;
         let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
         answer.age_ms = answer.age_ms.map(|age| age.saturating_add(spent_ms));

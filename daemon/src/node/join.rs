@@ -62,7 +62,7 @@ pub(crate) async fn join(core: Arc<Core>, hooks: Arc<Hooks>) {
     let (shortest, longest) = core.options.backoff;
     let mut pause = shortest;
     loop {
-        match try_join(&core).await {
+        match try_join(&core, &hooks).await {
             Ok(()) => return,
             Err(NotJoined::Refused(Refusal::Retired(..))) => return start_over(&core, &hooks, "the council refuses its store"),
             Err(NotJoined::Refused(refusal)) => return refused(&core, &refusal),
@@ -90,7 +90,7 @@ impl From<Refusal> for NotJoined {
     }
 }
 
-async fn try_join(core: &Core) -> Result<(), NotJoined> {
+async fn try_join(core: &Core, hooks: &Hooks) -> Result<(), NotJoined> {
     let not_now = |reason: String| NotJoined::NotNow(reason);
     if core.council.is_initialised() {
         return match core.council.propose(Command::Join(core.me.clone()), core.options.propose_deadline).await {
@@ -98,8 +98,9 @@ async fn try_join(core: &Core) -> Result<(), NotJoined> {
             other => other.map(|_| ()).map_err(|e| not_now(e.to_string())),
         };
     }
-    if core.options.join.is_empty() {
-        let text = core.options.cluster_file.clone();
+    if core.options.join.is_empty() || core.options.found && !has_seed_a_cluster(core).await {
+        let more = (hooks.founding)().map_err(|error| not_now(format!("the first token cannot be written: {error}")))?;
+        let text = core.options.cluster_file.clone() + &more;
         let width = core.options.cluster_width;
         return core.council.bootstrap(text, width).await.map_err(|e| not_now(e.to_string()));
     }
@@ -114,7 +115,12 @@ async fn try_join(core: &Core) -> Result<(), NotJoined> {
             Err(e) => failures.push(format!("{seed}: {e}")),
         }
     }
-    Err(not_now(failures.join("; ")))
+    Err(not_now(format!("{}. If there is no cluster yet, start one daemon once with --found", failures.join("; "))))
+}
+
+async fn has_seed_a_cluster(core: &Core) -> bool {
+    let asked = core.options.join.iter().map(|seed| super::rivals::state_behind(core, seed));
+    futures_util::future::join_all(asked).await.iter().flatten().any(isochrone_council::ClusterState::is_founded)
 }
 
 /// The council will never take this node in as it is: the process ends, and says what to do.
@@ -150,7 +156,7 @@ pub(crate) async fn heed_removal(core: Arc<Core>) {
 fn removed(core: &Core) {
     if !core.is_removed.swap(true, Ordering::AcqRel) {
         (core.environment.on_fatal)(
-            "this node was removed from the cluster; empty its data directory and issue a new certificate to let it join anew".to_owned(),
+            "this node was removed from the cluster; empty its data directory and issue a certificate into an empty directory, which gives it a new id, to let it join anew".to_owned(),
         );
     }
 }

@@ -18,13 +18,16 @@
 
 mod actors;
 mod certificate;
+mod clock;
 mod copies;
 mod core;
 mod emulate;
 mod feeds;
 mod fill;
 mod find;
+mod first_token;
 mod frames;
+mod health;
 mod identity;
 mod join;
 mod list;
@@ -35,11 +38,13 @@ mod operator;
 mod options;
 mod part;
 mod peer_gauges;
+mod pieces;
 mod plan;
 mod pull;
 mod read;
 mod recorder;
 mod repair;
+mod repeats;
 mod rivals;
 mod run;
 mod sender;
@@ -58,6 +63,7 @@ mod view;
 mod watch;
 mod wire;
 
+pub use clock::SteadyClock;
 pub use emulate::EmulatedNetwork;
 pub use identity::IdentityError;
 #[doc(hidden)]

@@ -115,60 +115,6 @@ impl Core {
         }
     }
 
-    fn readiness(&self) -> Vec<Check> {
-        let check = |name: &str, ok: bool, detail: String| Check { name: name.to_owned(), ok, detail };
-        let (leader, view) = (self.council.status().leader, self.view.load_full());
-        let seconds = |ms: u64| ms as f64 / 1e3;
-        let member = view.members.contains_key(&self.id());
-        let member_text = match (member, self.is_parting()) {
-            (false, _) => "not a member yet: asking the seeds",
-            (true, true) => super::part::WHY,
-            (true, false) => "in the cluster",
-        };
-        let placed = !view.placement.eventual.read_set(Slot::of_hash(0)).is_empty();
-        let clock = self.clock_off_ms();
-        let clock_text = match clock {
-            None => "agrees with the members".to_owned(),
-            Some(off_ms) => format!(
-                "{} s {} the cluster's, so no writes are taken: see to this machine's time service",
-                seconds(off_ms.unsigned_abs()),
-                if off_ms > 0 { "ahead of" } else { "behind" }
-            ),
-        };
-        let council_text = leader.map_or_else(
-            || "no leader heard: data is served, the cluster can't be changed".to_owned(),
-            |leader| format!("led by {leader}"),
-        );
-        vec![
-            check("member", member && !self.is_parting(), member_text.to_owned()),
-            check("placement", placed, format!("epoch {}", view.epoch())),
-            check("clock", clock.is_none(), clock_text),
-            // Information, never a failure: no read or write of data waits for the council, and who is cut off goes on with its own.
-            check("council", true, council_text),
-            check("peers", true, self.peers_text()),
-            check("certificate", true, self.certificate_text()),
-        ]
-    }
-
-    /// Which members do not answer, and what that means.
-    fn peers_text(&self) -> String {
-        let view = self.view.load_full();
-        let others = view.members.values().filter(|member| member.node != self.id());
-        let away: Vec<String> = others
-            .filter(|member| !self.mesh.is_connected(member.node))
-            .map(|member| format!("{} ({})", member.region, member.node))
-            .collect();
-        if away.is_empty() {
-            return "all members answer".to_owned();
-        }
-        let consequence = if 2 * away.len() >= view.members.len() {
-            "strong keys and locks are refused here"
-        } else {
-            "strong keys go on where a majority of their replicas is left"
-        };
-        format!("{} of {} members do not answer: {}; {consequence}", away.len(), view.members.len(), away.join(", "))
-    }
-
     /// Judges a cluster file against the one in force.
     fn judge_file(&self, request: &ApplyRequest) -> Result<(ClusterSpec, Vec<Change>), OperatorRefusal> {
         let state = self.council.state();
@@ -301,6 +247,10 @@ impl Operator for Node {
 
     fn checks(&self) -> Vec<Check> {
         self.core.readiness()
+    }
+
+    fn health(&self) -> Option<isochrone_edge::HealthSummary> {
+        Some(self.core.health())
     }
 
     fn status(&self) -> Status {

@@ -104,6 +104,8 @@ pub struct StrongOptions {
     pub deadline: Duration,
     /// How long a round of messages may take before it is begun again (`strong.step`).
     pub step: Duration,
+    /// The slowest pace at which large values cross (`strong.bytes_per_second_min`).
+    pub bytes_per_second_min: u64,
     /// Reads and writes that may wait for one key (`strong.queue`).
     pub queue: usize,
     /// Answered requests that a key remembers (`strong.ring`, Q11).
@@ -149,6 +151,7 @@ impl Default for StrongOptions {
         Self {
             deadline: Duration::from_secs(2),
             step: Duration::from_millis(500),
+            bytes_per_second_min: 256 << 10,
             queue: 1024,
             ring: 1024,
             fences: 16,
@@ -261,6 +264,12 @@ pub struct NodeOptions {
     pub page_bytes: usize,
     /// Seeds to join through; empty: a new data directory becomes a cluster of its own (`peer.join`).
     pub join: Vec<String>,
+    /// Whether a new data directory founds the cluster unless a seed has one (`peer.found`).
+    pub found: bool,
+    /// Memory for the last values taken here (`replication.recent_writes_bytes`, E13).
+    pub recent_writes_bytes: usize,
+    /// Bytes of the longest frame between daemons (`peer.frame_bytes_max`); what is longer travels in pieces.
+    pub frame_bytes: usize,
     /// The cluster file that a cluster founded by this node begins with; checked.
     pub cluster_file: String,
     /// Replicas of a slot that this file asks for.
@@ -306,6 +315,22 @@ pub enum Mutation {
     SplitSnapshots,
     /// E10: takes a copy for fresh until an invalidation comes, whether or not the stream lives that would bring it.
     TrustBrokenStream,
+    /// E4: goes by the machine's clock wherever that jumps, and before any other was heard.
+    TrustSystemClock,
+    /// E13: a write that is repeated in another region replaces those that came after its first try.
+    RepeatsWin,
+    /// Q10: rounds have a fixed time, however long the way is.
+    FixedStep,
+    /// Q18: a daemon that was out of reach is not told who owns slots now.
+    TellOwnersOnce,
+    /// T6: transactions on contested keys are coordinated wherever they arrive.
+    NoArbiter,
+    /// A watch of a strong namespace is told only what a key holds when it is read.
+    TellOnlyNewest,
+    /// M9: another cluster of the same name is ignored.
+    IgnoreRivals,
+    /// A member is removed without handing over what it took.
+    RemoveAtOnce,
 }
 
 impl NodeOptions {
@@ -357,6 +382,9 @@ impl Default for NodeOptions {
             sweep: (Duration::from_secs(1), 64),
             page_bytes: 256 << 10,
             join: Vec::new(),
+            found: false,
+            recent_writes_bytes: 8 << 20,
+            frame_bytes: 20 << 20,
             cluster_file: String::new(),
             cluster_width: 3,
             mutation: None,

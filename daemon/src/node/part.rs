@@ -58,6 +58,9 @@ impl Core {
 
     /// Prepares a member's removal, so that nothing is lost by it.
     pub(super) async fn see_off(self: &Arc<Self>, node: NodeId) -> Result<(), OperatorRefusal> {
+        if self.options.breaks(super::options::Mutation::RemoveAtOnce) {
+            return Ok(());
+        }
         let until = Instant::now() + self.options.propose_deadline * PATIENCE_TIMES;
         while node == self.id() || self.mesh.is_connected(node) {
             let state = self.council.state();

@@ -66,7 +66,7 @@ impl Core {
         let body = wire::encode(&PullRequest { names: asked.to_vec() });
         let sent = body.len();
         let call = Call { service: wire::PULL, class, deadline: self.options.read_deadline, body, retries: true };
-        let bytes = self.mesh.call(node, call).await.map_err(|e| format!("{node}: {e}"))?;
+        let bytes = self.call_for_states(node, call).await.map_err(|e| format!("{node}: {e}"))?;
         let PullAnswer { entries, looked_at, stable_through } = wire::decode(&bytes)?;
         let looked_at = usize::try_from(looked_at).unwrap_or(usize::MAX);
         if looked_at == 0 || looked_at > asked.len() {

@@ -57,7 +57,7 @@ impl Core {
     }
 
     /// Reads a key in an eventual namespace.
-    pub(crate) async fn read(&self, command: ReadCommand) -> Result<Served, Refusal> {
+    pub(crate) async fn read(self: &std::sync::Arc<Self>, command: ReadCommand) -> Result<Served, Refusal> {
         let view = self.view.load_full();
         let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
         if spec.mode == NamespaceMode::Strong {

@@ -1,4 +1,4 @@
-//! Two clusters under one name: `peer.join` was forgotten at a daemon's first start, or whoever founded the cluster has lost its disk. Both would take writes, and call themselves ready.
+//! M9. Two clusters under one name: `peer.join` was forgotten at a daemon's first start, or whoever founded the cluster has lost its disk. Both would take writes, and call themselves ready.
 //!
 //! The smaller one gives way: its daemons end, and say what to do. Of two that are as large, the one whose daemon was told to join the other; it takes no writes from the moment
 //! on at which it sees the other. Where each was told to join the other, the council's number decides, and who would stay waits for a while.
@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join, join_all};
 use isochrone_council::{ClusterState, WireError};
 use isochrone_gossip::Call;
 use isochrone_ident::NodeId;
@@ -17,11 +17,14 @@ use tokio::time::{Instant, sleep};
 
 use super::core::Core;
 use super::join::call_seed;
+use super::options::Mutation;
 use super::service::wire_error;
 use super::wire;
 
 /// Between two looks at who is there.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Between two questions to a seed that does not answer, at most.
+const SEED_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// So long somebody who was told to join waits for the other to give way.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -39,7 +42,10 @@ enum Ruling {
 }
 
 fn judge(own: &ClusterState, other: &ClusterState, is_told_to_join: bool) -> Ruling {
-    if !other.is_founded() || other.council == own.council {
+    // A council that was recovered has a new id, and some of the same stores.
+    let shares_a_store =
+        own.members.values().any(|member| other.members.get(&member.node).is_some_and(|there| there.store == member.store));
+    if !other.is_founded() || other.council == own.council || shares_a_store {
         return Ruling::Same;
     }
     match (own.members.len().cmp(&other.members.len()), is_told_to_join) {
@@ -50,21 +56,24 @@ fn judge(own: &ClusterState, other: &ClusterState, is_told_to_join: bool) -> Rul
     }
 }
 
-/// Looks for them, for ever.
+/// Looks for them, for ever: behind the seeds, and among those who connect.
 pub(crate) async fn watch(core: Arc<Core>) {
-    let mut told = BTreeSet::new();
-    for seed in core.options.join.clone() {
-        while !core.council.is_initialised() {
-            sleep(LOOK_EVERY).await;
-        }
-        settle(&core, &seed).await;
+    if core.options.breaks(Mutation::IgnoreRivals) {
+        return;
     }
+    let mut view = core.view_changed.subscribe();
+    while !core.is_member() && view.changed().await.is_ok() {}
+    join(join_all(core.options.join.iter().map(|seed| settle(&core, seed))), watch_strangers(&core)).await;
+}
+
+async fn watch_strangers(core: &Core) {
+    let (mut told, mut changed) = (BTreeSet::new(), core.mesh.changed());
     loop {
-        sleep(LOOK_EVERY).await;
-        for stranger in strangers(&core) {
-            let Some(other) = state_of(&core, stranger).await else { continue };
+        let _ = tokio::time::timeout(LOOK_EVERY, changed.changed()).await;
+        for stranger in strangers(core) {
+            let Some(other) = state_of(core, stranger).await else { continue };
             match judge(&core.council.state(), &other, false) {
-                Ruling::GiveWay => return give_way(&core, &stranger.to_string(), &other),
+                Ruling::GiveWay => return give_way(core, &stranger.to_string(), &other),
                 Ruling::Stay | Ruling::Wait if told.insert(stranger) => tracing::warn!(
                     node = %stranger, members = other.members.len(),
                     "another cluster has this one's name: its daemons have to begin with an empty data directory to join"
@@ -77,12 +86,18 @@ pub(crate) async fn watch(core: Arc<Core>) {
 
 /// Whether the cluster behind a seed is this one; if not, until one of them has given way.
 async fn settle(core: &Core, seed: &str) {
-    let deadline = core.options.propose_deadline;
-    let ask = || core.council.state_via(|body, deadline| call_seed(&core.mesh, seed, body, deadline), deadline);
     let mut since: Option<Instant> = None;
+    let mut pause = LOOK_EVERY / 5;
     loop {
-        // Who cannot be reached may be this cluster's as well.
-        let Ok(other) = ask().await else { break };
+        let Some(other) = state_behind(core, seed).await.filter(ClusterState::is_founded) else {
+            // It has given way, or is a member's address. Anybody else may come up later.
+            if since.is_some() || core.view.load().members.values().any(|member| member.address == seed) {
+                break;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(SEED_PAUSE_MAX);
+            continue;
+        };
         match judge(&core.council.state(), &other, true) {
             Ruling::Same | Ruling::Stay => break,
             Ruling::Wait if since.is_none_or(|since| since.elapsed() < PATIENCE) => {
@@ -98,6 +113,11 @@ async fn settle(core: &Core, seed: &str) {
     if since.is_some() {
         core.parting.fetch_sub(1, Ordering::AcqRel);
     }
+}
+
+/// The cluster as a seed knows it.
+pub(super) async fn state_behind(core: &Core, seed: &str) -> Option<ClusterState> {
+    core.council.state_via(|body, deadline| call_seed(&core.mesh, seed, body, deadline), core.options.propose_deadline).await.ok()
 }
 
 fn give_way(core: &Core, who: &str, other: &ClusterState) {
@@ -139,7 +159,7 @@ mod tests {
     fn cluster(council: u64, members: u128) -> ClusterState {
         let mut state = ClusterState::new(ClusterName::new("c").expect("a name"));
         state.council = CouncilId(council);
-        state.members = (1..=members).map(|node| (NodeId(node), member(node))).collect();
+        state.members = (1..=members).map(|node| node + 100 * u128::from(council)).map(|node| (NodeId(node), member(node))).collect();
         state
     }
 

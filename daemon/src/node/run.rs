@@ -30,7 +30,7 @@ use super::recorder::Metrics;
 use super::settings;
 use super::start::{Hooks, Node, NodeParts};
 use super::start_over::{self, Marker};
-use super::{Environment, WallClock};
+use super::{Environment, SteadyClock, WallClock};
 use crate::http3::{Http3Listener, Http3Options};
 use crate::sites::{SiteListeners, Sites};
 
@@ -128,6 +128,7 @@ struct Live {
     emulation: Option<super::EmulatedNetwork>,
     tls: Vec<Arc<Tls>>,
     sites: Option<Arc<Sites>>,
+    clock: Arc<SteadyClock>,
 }
 
 impl Live {
@@ -158,7 +159,8 @@ impl Live {
 async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics: Metrics) -> anyhow::Result<()> {
     let settings = loaded.settings.clone();
     let (end, ended) = watch::channel(None);
-    let environment = environment(&end);
+    let clock = SteadyClock::new(wall_clock());
+    let environment = environment(&end, clock.wall());
     let (http_tls, admin_tls) = (tls(settings.http.tls.as_ref())?, tls(settings.admin.tls.as_ref())?);
     let (sockets, emulation) = settings::sockets(&settings, environment.seed);
     let open = settings.auth.mode == Some(isochrone_config::AuthMode::None) || settings.auth.mode.is_none();
@@ -173,6 +175,7 @@ async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics:
         emulation: emulation.clone(),
         tls: [&http_tls, &admin_tls].into_iter().flatten().cloned().collect(),
         sites: sites.clone(),
+        clock,
     });
     tokio::spawn(follow_certificates(live.tls.clone()));
     let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end).await?;
@@ -232,6 +235,7 @@ fn inherited() -> Vec<std::net::TcpListener> {
 /// Takes up certificates of the listeners that were renewed on the disk. A bad one is said once, and the one in force stays.
 async fn follow_certificates(listeners: Vec<Arc<Tls>>) {
     loop {
+        listeners.iter().for_each(|tls| super::certificate::measure(tls.certificate_path()));
         tokio::time::sleep(CERTIFICATES).await;
         for tls in &listeners {
             match tls.follow() {
@@ -283,13 +287,13 @@ fn finish(data_dir: &Path, marker: Option<&Marker>) {
     }
 }
 
-fn environment(end: &Ender) -> Environment {
+fn environment(end: &Ender, wall: WallClock) -> Environment {
     let end = end.clone();
     let on_fatal = move |reason: String| {
         tracing::error!(reason, "the daemon cannot go on");
         end.send_replace(Some(End::Fatal(reason)));
     };
-    Environment { wall: wall_clock(), seed: rand::rng().random(), on_fatal: Arc::new(on_fatal) }
+    Environment { wall, seed: rand::rng().random(), on_fatal: Arc::new(on_fatal) }
 }
 
 fn tls(files: Option<&TlsFiles>) -> anyhow::Result<Option<Arc<Tls>>> {
@@ -349,6 +353,7 @@ fn succeeding(settings: &NodeSettings, node: NodeId, marker: Option<&Marker>) ->
     let data_dir = &settings.node.data_dir;
     marker.set_aside(data_dir)?;
     tracing::warn!(retired = %start_over.store, kept = %marker.folder(data_dir).display(), "starting over with an empty store");
+    settings.peer.found = false;
     for seed in start_over.seeds {
         if !settings.peer.join.contains(&seed) {
             settings.peer.join.push(seed);
@@ -369,13 +374,15 @@ fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Cr
         zone: settings.node.zone.clone(),
         seeds: settings.peer.join.clone(),
         bounds: settings::mesh_bounds(&settings),
-        ..MeshOptions::new(identity, credentials, store, incarnation, environment.wall, environment.seed)
+        // Members compare the clocks of their machines.
+        ..MeshOptions::new(identity, credentials, store, incarnation, wall_clock(), environment.seed)
     })
 }
 
 fn hooks(live: &Arc<Live>, end: &Ender) -> Hooks {
     let (for_config, for_reload, for_tokens) = (Arc::clone(live), Arc::clone(live), Arc::clone(live));
     let (for_leave, for_start_over, for_origins) = (end.clone(), end.clone(), live.sites.clone());
+    let settings = lock(&live.loaded).settings.clone();
     Hooks {
         config: Box::new(move || lock(&for_config.loaded).effective().to_json()),
         reload: Box::new(move || for_reload.reload()),
@@ -395,6 +402,8 @@ fn hooks(live: &Arc<Live>, end: &Ender) -> Hooks {
             }
         }),
         emulation: live.emulation.clone(),
+        clock: Some(Arc::clone(&live.clock)),
+        founding: Box::new(move || super::first_token::issue(&settings, rand::rng().random())),
     }
 }
 

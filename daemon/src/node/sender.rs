@@ -211,7 +211,9 @@ impl Stream<'_> {
             self.outstanding.push_back((through, batch.len()));
             self.outstanding_bytes += batch.len();
             self.sent_at = Instant::now();
-            self.out.send(batch).await.map_err(|e| e.to_string())?;
+            for frame in super::pieces::feed_frames(batch, self.core.options.frame_bytes) {
+                self.out.send(frame).await.map_err(|e| e.to_string())?;
+            }
         }
         Ok(())
     }
@@ -305,10 +307,9 @@ impl Stream<'_> {
     }
 
     async fn heartbeat(&mut self) -> Result<(), String> {
-        let now = self.core.now();
         self.told = (self.sent, Instant::now());
         // In this order: a write that settles in between is at or before the head.
-        let floor = self.core.stamps.floor(now);
+        let floor = self.core.stamp_floor();
         self.frontier.checkpoint(floor, *self.core.head.borrow());
         // A lapsed peer lacks what went from the log unsent, whatever it was sent since.
         let lapse = lock(&self.core.delivery).lapsed(self.peer);

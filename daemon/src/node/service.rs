@@ -68,6 +68,8 @@ impl Service for Router {
                 wire::STRONG => core.answer_strong(from, &body),
                 wire::WATCH => core.answer_watch(&body),
                 wire::PART => core.answer_part(&body).await,
+                wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
+                wire::JOURNAL => core.watches.journal.answer(&body),
                 other => Err(format!("this version has no service {other:?}")),
             };
             answer.map_err(Refused)
@@ -87,6 +89,9 @@ impl Service for Router {
             }
             Ok(core) if service == wire::WATCH => {
                 tokio::spawn(core.tell_hub(from, channel));
+            }
+            Ok(core) if service == wire::PIECES => {
+                tokio::spawn(core.answer_in_pieces(from.node, channel));
             }
             // Dropping the channel tells the peer, which tries again later.
             _ => drop(channel),

@@ -54,6 +54,9 @@ pub(crate) fn node_options(settings: &NodeSettings) -> NodeOptions {
         typed: typed_bounds(settings),
         propose_deadline: settings.council.propose_deadline.duration(),
         join: settings.peer.join.clone(),
+        found: settings.peer.found,
+        recent_writes_bytes: replication.recent_writes_bytes.as_usize(),
+        frame_bytes: settings.peer.frame_bytes_max.as_usize(),
         cluster_file: String::new(),
         cluster_width: ClusterSpec::default().replica_width(),
         ..NodeOptions::default()
@@ -90,6 +93,7 @@ fn strong_options(settings: &NodeSettings) -> StrongOptions {
     StrongOptions {
         deadline: strong.deadline.duration(),
         step: strong.step.duration(),
+        bytes_per_second_min: strong.bytes_per_second_min.as_u64(),
         queue: strong.queue,
         ring: strong.ring,
         fences: strong.fences,
@@ -369,6 +373,9 @@ mod tests {
         ("watch.heartbeat", "\"7s\""),
         ("watch.watchers_max", "77"),
         ("strong.deadline", "\"700ms\""),
+        ("peer.found", "true"),
+        ("replication.recent_writes_bytes", "\"7MiB\""),
+        ("strong.bytes_per_second_min", "\"7MiB\""),
         ("strong.step", "\"700ms\""),
         ("strong.queue", "77"),
         ("strong.ring", "77"),

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::actors::Actors;
 use super::certificate;
+use super::clock::{self, SteadyClock};
 use super::copies::{self, Copies};
 use super::core::{Core, lock};
 use super::emulate::EmulatedNetwork;
@@ -65,6 +66,10 @@ pub struct Hooks {
     pub start_over: Box<dyn Fn(StartOver) + Send + Sync>,
     /// The network beneath the node's sockets, where it is emulated.
     pub emulation: Option<EmulatedNetwork>,
+    /// The clock that the node is to keep, where the process reads it too. Without one the node makes its own from [`Environment::wall`].
+    pub clock: Option<Arc<SteadyClock>>,
+    /// Asked when the node founds a cluster: text to add to the first cluster file.
+    pub founding: Box<dyn Fn() -> std::io::Result<String> + Send + Sync>,
 }
 
 impl Default for Hooks {
@@ -77,6 +82,8 @@ impl Default for Hooks {
             origins: Box::new(|_| {}),
             start_over: Box::new(|_| {}),
             emulation: None,
+            clock: None,
+            founding: Box::new(|| Ok(String::new())),
         }
     }
 }
@@ -145,7 +152,9 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError`]; nothing runs then.
-    pub async fn start(parts: NodeParts) -> Result<Self, StartError> {
+    pub async fn start(mut parts: NodeParts) -> Result<Self, StartError> {
+        let clock = parts.hooks.clock.take().unwrap_or_else(|| SteadyClock::new(parts.environment.wall));
+        parts.environment.wall = clock.wall();
         let recalled = identity::recall(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors =
             Actors::recall(&parts.store, parts.identity.node, parts.environment.seed, recalled.incarnation, &parts.options).await?;
@@ -183,17 +192,8 @@ impl Node {
             environment: &parts.environment,
             options: &parts.options,
         });
-        let shared = Shared {
-            me,
-            traffic,
-            mesh,
-            council,
-            store: parts.store,
-            strong,
-            actors,
-            options: parts.options,
-            environment: parts.environment,
-        };
+        let (store, options, environment) = (parts.store, parts.options, parts.environment);
+        let shared = Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock };
         let core = assemble(shared, parts.identity.cluster, &recalled)?;
         let hooks = Arc::new(parts.hooks);
         join::adopt(&core, &doorkeeper, &hooks);
@@ -256,10 +256,11 @@ struct Shared {
     actors: Actors,
     options: NodeOptions,
     environment: Environment,
+    clock: Arc<SteadyClock>,
 }
 
 fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Recalled) -> Result<Arc<Core>, StartError> {
-    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment } = shared;
+    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock } = shared;
     let view = View::of(&council.state(), me.node);
     store.trim_log(recalled.trimmed);
     let delivery = Delivery::new(recalled.trimmed, view.phase_number());
@@ -270,6 +271,8 @@ fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Re
     Ok(Arc::new(Core {
         stamps: Stamps::new(me.node, recalled.incarnation, recalled.last, options.clock),
         actors,
+        clock,
+        repeats: super::repeats::RepeatedWrites::new(options.recent_writes_bytes),
         empty_token: Session::default().encode(ClusterTag::of(&cluster)).into(),
         cluster,
         me,
@@ -319,6 +322,7 @@ fn spawn_tasks(core: &Arc<Core>, doorkeeper: &Arc<Doorkeeper>, hooks: &Arc<Hooks
     core.spawn(join::join(Arc::clone(core), Arc::clone(hooks)));
     core.spawn(join::heed(Arc::clone(core), Arc::clone(hooks)));
     core.spawn(join::heed_removal(Arc::clone(core)));
+    core.spawn(clock::keep(Arc::clone(core)));
     core.spawn(certificate::remind(Arc::clone(core)));
     core.spawn(rivals::watch(Arc::clone(core)));
     core.spawn(upkeep::watermarks(Arc::clone(core)));

@@ -83,8 +83,13 @@ impl Core {
                 Err(declined) => set = declined,
             }
         }
+        let copy = match set.entries.first().map(|placed| &placed.write) {
+            Some(Write::Merge(record)) if view.members.len() > 1 => self.repeats.copy_of(&ns, &key, record),
+            _ => None,
+        };
         let committed = self.carry_out(set, version, deadline).await?.map_err(|error| refusal_of(&error))?;
         let first = committed.earlier.as_deref().map(|earlier| first_answer(earlier, fingerprint)).transpose()?;
+        copy.into_iter().filter(|_| first.is_none()).for_each(|copy| self.repeats.remember(copy));
         let logged = committed.outcomes.first().and_then(|outcome| outcome.logged);
         Ok(Taken { version: first.unwrap_or(version), is_repeat: first.is_some(), logged, session })
     }
@@ -150,10 +155,7 @@ impl Core {
         if self.is_parting() || self.is_removed.load(Ordering::Acquire) {
             return Err(Refusal::NotReady { detail: super::part::WHY.into() });
         }
-        if let Some(off_ms) = self.clock_off_ms() {
-            metrics::counter!("isochrone_node_refused_total", "reason" => "clock").increment(1);
-            return Err(Refusal::ClockSkew { off_ms, max_ms: self.options.clock.ahead_ms_max });
-        }
+        self.check_stamps().inspect_err(super::clock::count_refusal)?;
         if self.store.log_bytes() >= self.options.log_bytes_max {
             metrics::counter!("isochrone_node_refused_total", "reason" => "log").increment(1);
             return Err(Refusal::StoreFull { detail: Cow::Owned(self.log_full()) });

@@ -29,7 +29,7 @@ pub(crate) async fn watermarks(core: Arc<Core>) {
     let beats_per_promise = (STABLE_PERIOD.as_millis() / core.options.heartbeat.as_millis().max(1)).max(1);
     for number in 1u128.. {
         beat.tick().await;
-        let floor = core.stamps.floor(core.now());
+        let floor = core.stamp_floor();
         let head = *core.head.borrow();
         frontier.checkpoint(floor, head);
         core.with_horizon(|horizon| horizon.hear(core.id(), Heard { sent_through: floor, stable_through: Hlc::ZERO }));

@@ -38,6 +38,12 @@ pub(crate) const STRONG: ServiceId = ServiceId(12);
 
 /// A member is about to be removed: it is to take no more writes, and to hand over the last.
 pub(crate) const PART: ServiceId = ServiceId(16);
+/// A transaction for its arbiter (T6).
+pub(crate) const ARBITER: ServiceId = ServiceId(17);
+/// Strong writes that a daemon's clients made, for a watch that has not seen them.
+pub(crate) const JOURNAL: ServiceId = ServiceId(18);
+/// The stream on which a call is answered whose answer is longer than a frame.
+pub(crate) const PIECES: ServiceId = ServiceId(19);
 /// Which keys have changed at a daemon: the stream that it tells another one's hub on, and the call that asks what was missed.
 pub(crate) const WATCH: ServiceId = ServiceId(15);
 
@@ -67,6 +73,13 @@ pub(crate) enum Feed {
     Lapsed {
         /// The last operation that may be missing.
         through: Sequence,
+    },
+    /// A part of a batch that is longer than a frame.
+    Piece {
+        /// The next bytes of the encoded batch.
+        bytes: Bytes,
+        /// Whether it is whole with them.
+        is_last: bool,
     },
 }
 

@@ -16,6 +16,8 @@ pub const CLOCK_ALARM_MS: i64 = 100;
 pub(crate) struct Offsets {
     micros: Vec<i64>,
     next: usize,
+    /// By how much the round trip exceeds its minimum at the moment, in microseconds.
+    queued_micros: i64,
 }
 
 impl Offsets {
@@ -32,6 +34,11 @@ impl Offsets {
         self.next = (self.next + 1) % SAMPLES;
     }
 
+    /// The round trip now exceeds its minimum by so much. Heartbeats may be late by all of it, which says nothing about a clock.
+    pub(crate) fn set_queued(&mut self, queued: Duration) {
+        self.queued_micros = i64::try_from(queued.as_micros()).unwrap_or(i64::MAX);
+    }
+
     /// The offset in milliseconds: positive when the peer's clock is ahead of ours.
     ///
     /// A heartbeat that was held up, by a full path or because one of the two processes stood still, makes the peer seem behind, and nothing makes it seem ahead: so the one that
@@ -39,7 +46,8 @@ impl Offsets {
     pub(crate) fn offset_ms(&self) -> Option<i64> {
         let mut micros = self.micros.clone();
         micros.sort_unstable_by(|one, other| other.cmp(one));
-        micros.get(1).or(micros.first()).map(|micros| micros / 1000)
+        let seen = *micros.get(1).or(micros.first())?;
+        Some(if seen < 0 { (seen + self.queued_micros).min(0) } else { seen } / 1000)
     }
 }
 
@@ -99,6 +107,17 @@ mod tests {
         let mut offsets = Offsets::default();
         offsets.push(WallMicros(1_000_000), WallMicros(1_050_000), Duration::from_millis(100));
         assert_eq!(offsets.offset_ms(), Some(0));
+    }
+
+    #[test]
+    fn a_link_that_has_become_slow_makes_no_clock_wrong_and_hides_none_that_is() {
+        let offset = |theirs| {
+            let mut offsets = Offsets::default();
+            offsets.push(WallMicros(theirs), WallMicros(10_700_000), Duration::from_millis(100));
+            offsets.set_queued(Duration::from_millis(1300));
+            offsets.offset_ms()
+        };
+        assert_eq!([10_000_000, 5_000_000, 15_000_000].map(offset), [Some(0), Some(-4350), Some(4350)]);
     }
 
     #[test]

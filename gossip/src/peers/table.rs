@@ -58,6 +58,9 @@ pub struct Peer {
     /// The minimum round trip of the last minute, if there is a connection that measured it.
     #[serde(rename = "round_trip_micros", serialize_with = "as_micros")]
     pub round_trip: Option<Duration>,
+    /// The smoothed round trip as it is now, queues included.
+    #[serde(skip)]
+    pub round_trip_now: Option<Duration>,
     /// How well the link to it works.
     pub link: LinkHealth,
     /// How far its wall clock is ahead of ours, in milliseconds; negative when it is behind.

@@ -1,6 +1,9 @@
 //! What a lock's holder does: take it, wait for it, keep it, give it back.
 
-use futures_util::future::join;
+use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
+
+use futures_util::future::{Either, join, select};
 use isochrone_ident::WallMicros;
 
 use super::vigil::{Vigil, begin_request, end_change, evict};
@@ -61,6 +64,18 @@ pub enum NotGranted {
 /// # Errors
 /// [`NotGranted`]; the line is left then.
 pub async fn acquire(registers: &impl Registers, options: &LockOptions, request: &LockRequest) -> Result<Grant, NotGranted> {
+    let result = acquire_on_time(registers, options, request).await;
+    if matches!(result, Err(NotGranted::Held(_))) {
+        abandon(registers, options, request).await;
+    }
+    result
+}
+
+/// As [`acquire`], but says that the lock is held as soon as the time to wait is over.
+///
+/// # Errors
+/// [`NotGranted`]. After [`NotGranted::Held`] the caller has to [`abandon`] the request, once its client is answered.
+pub async fn acquire_on_time(registers: &impl Registers, options: &LockOptions, request: &LockRequest) -> Result<Grant, NotGranted> {
     let this = Acquiring { registers, options, request, take: take_request(request) };
     let sent = registers.elapsed_micros();
     let result = match join(this.begin(), this.take()).await {
@@ -71,6 +86,7 @@ pub async fn acquire(registers: &impl Registers, options: &LockOptions, request:
     match result {
         // The session is another request's.
         Err(NotGranted::Reused) => Err(NotGranted::Reused),
+        Err(held @ NotGranted::Held(_)) => Err(held),
         Ok(_) if request.name.is_some() => this.verify().await,
         Ok(grant) => Ok(grant),
         Err(stop) => Err(this.give_up(stop).await),
@@ -86,6 +102,10 @@ pub async fn abandon(registers: &impl Registers, options: &LockOptions, request:
 /// The request that takes the lock: another one than the session's, of the same request of a client.
 fn take_request(request: &LockRequest) -> RequestId {
     RequestId { nonce: request.party.session.0 ^ 1, print: request.name.unwrap_or(0), until: request.until }
+}
+
+fn swap(seen: &Mutex<Option<Holder>>, holder: Option<Holder>) -> Option<Holder> {
+    std::mem::replace(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner), holder)
 }
 
 struct Acquiring<'a, R> {
@@ -140,14 +160,28 @@ impl<R: Registers> Acquiring<'_, R> {
         Grant { token, valid_until_micros: from.saturating_add(self.options.held_micros(self.request.party.ttl_micros)) }
     }
 
+    /// Waits in line. Where another holder has been seen, it ends on time, whatever it is asking then.
+    async fn wait(&self, sent: u64) -> Result<Grant, NotGranted> {
+        let other = Mutex::new(None);
+        let left = sent.saturating_add(self.request.wait_micros).saturating_sub(self.registers.elapsed_micros());
+        match select(pin!(self.stand_in_line(sent, &other)), pin!(self.registers.pause(left))).await {
+            Either::Left((ended, _)) => ended,
+            Either::Right(((), in_line)) => match swap(&other, None) {
+                Some(holder) => Err(NotGranted::Held(holder)),
+                None => in_line.await,
+            },
+        }
+    }
+
     /// L6. It keeps its session, watches the holder and whoever is before it, and looks at the lock when that may have changed.
-    async fn wait(&self, mut renewed: u64) -> Result<Grant, NotGranted> {
+    async fn stand_in_line(&self, mut renewed: u64, other: &Mutex<Option<Holder>>) -> Result<Grant, NotGranted> {
         let (until, ttl_micros) = (renewed.saturating_add(self.request.wait_micros), self.request.party.ttl_micros);
         let mut vigil = Vigil::default();
         loop {
             let changed = self.registers.changed(&self.request.lock);
             let (kept, held) = join(self.keep(renewed, ttl_micros / 3), read(self.registers, &self.request.lock, Want::Read)).await;
             renewed = kept?;
+            swap(other, None);
             let Ok(held) = held else {
                 self.rest(changed, &vigil, renewed, until).await?;
                 continue;
@@ -161,6 +195,7 @@ impl<R: Registers> Acquiring<'_, R> {
             if self.registers.elapsed_micros() >= until {
                 return Err(NotGranted::Held(lock.holder.clone()));
             }
+            swap(other, Some(lock.holder.clone()));
             if !self.watch(&mut vigil, lock).await {
                 self.rest(changed, &vigil, renewed, until).await?;
             }

@@ -27,7 +27,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use isochrone_ident::{Key, Namespace};
 
-pub use acquire::{Grant, LockRequest, NotGranted, abandon, acquire, release, renew};
+pub use acquire::{Grant, LockRequest, NotGranted, abandon, acquire, acquire_on_time, release, renew};
 pub use steps::{Holder, Lock, LockAct, Party, Session, SessionAct, SessionId};
 pub use vigil::evict_when_silent;
 

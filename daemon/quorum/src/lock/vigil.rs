@@ -8,6 +8,9 @@ use super::{LockAct, LockOptions, Party, SessionAct, SessionId};
 use crate::registers::{fresh_request, insist, read};
 use crate::{Act, Change, Envelope, Expect, Failure, KeyName, Mutation, Registers, RequestId, Revision, Verdict, Want};
 
+/// A session is read so often in its time to live by who waits for its lock: its silence counts from the first sight of its last renewal.
+const SIGHTS: u64 = 8;
+
 /// How a session was seen.
 #[derive(Debug, Clone, Copy)]
 struct Sight {
@@ -15,6 +18,8 @@ struct Sight {
     revision: Option<Revision>,
     /// From when on it is silent, by the clock that never jumps.
     since_micros: u64,
+    /// When it was read last.
+    seen_micros: u64,
     ttl_micros: u64,
 }
 
@@ -30,7 +35,10 @@ impl Vigil {
     pub(super) async fn has_ended(&mut self, registers: &impl Registers, options: &LockOptions, party: &Party) -> Result<bool, Failure> {
         match self.0.get(&party.session).copied() {
             None => self.see(registers, options, party).await,
-            Some(sight) if registers.elapsed_micros() < sight.ends_micros(options) => Ok(false),
+            Some(sight) if registers.elapsed_micros() < sight.ends_micros(options) => {
+                let is_due = registers.elapsed_micros() >= sight.seen_micros.saturating_add(sight.ttl_micros / SIGHTS);
+                if is_due { self.see(registers, options, party).await } else { Ok(false) }
+            }
             Some(sight) => {
                 self.0.remove(&party.session);
                 match end(registers, options, party.session, sight.revision).await? {
@@ -58,7 +66,10 @@ impl Vigil {
             Some((renewed, known_micros)) if Some(renewed) == revision => known_micros,
             _ => registers.elapsed_micros(),
         };
-        self.0.insert(party.session, Sight { revision, since_micros, ttl_micros });
+        let seen_before = self.0.get(&party.session).filter(|sight| sight.revision == revision).map(|sight| sight.since_micros);
+        let accepted = held.as_deref().and_then(|held| registers.accepted_micros(&party.session.register(), held));
+        let since_micros = seen_before.into_iter().chain(accepted).fold(since_micros, u64::min);
+        self.0.insert(party.session, Sight { revision, since_micros, seen_micros: registers.elapsed_micros(), ttl_micros });
         Ok(false)
     }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Act, Change, Expect, RequestId};
+use crate::{Act, Change, Content, Expect, RequestId};
 
 /// Whether an accept has left for a wish, in this daemon or in one that had it before. Once it has, nothing takes that back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +87,19 @@ impl Wish {
         let change = Change { id, expect: Expect::Anything, fence: None, act: Act::Expire };
         // What is refused as a repeat is confirmed by proposing alone (Q7).
         Self { is_repeat: true, handed_over: true, ..Self::from(Want::Change(change)) }
+    }
+
+    /// About how many bytes of values it carries.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let Want::Change(change) = &self.want else { return 0 };
+        match &change.act {
+            Act::Put(value) => value.bytes.len(),
+            Act::Lay(lay) => lay.write.as_ref().map_or(0, Content::bytes),
+            Act::Record(record) => record.bytes(),
+            Act::Saga(saga) => saga.bytes(),
+            Act::Delete | Act::Expire | Act::Lock(_) | Act::Session(_) | Act::Settle(_) | Act::Bar(_) => 0,
+        }
     }
 
     /// Whether an accept of an earlier try may be somewhere.

@@ -153,6 +153,8 @@ pub struct ProposerOptions {
     pub bounds: Bounds,
     /// How long a step may last before it is begun again with a new ballot, in microseconds.
     pub step_micros: u64,
+    /// The slowest pace at which large values cross, in bytes a second: their steps last that much longer.
+    pub bytes_per_second_min: u64,
     /// The round trip to a majority from here, in microseconds: the unit of back-off (Q13).
     pub round_trip_micros: u64,
     /// Wishes that may wait for one key.
@@ -177,6 +179,7 @@ impl Default for ProposerOptions {
         Self {
             bounds: Bounds::default(),
             step_micros: 500_000,
+            bytes_per_second_min: 256 << 10,
             round_trip_micros: 100_000,
             queue: 1024,
             warm_keys: 65_536,
@@ -187,6 +190,12 @@ impl Default for ProposerOptions {
             mutation: None,
         }
     }
+}
+
+/// How much longer than a small message one of so many bytes may take, in microseconds. The first 16 KiB leave at once.
+#[must_use]
+pub fn transfer_micros(bytes: usize, bytes_per_second_min: u64) -> u64 {
+    (bytes.saturating_sub(16 << 10) as u64).saturating_mul(1_000_000) / bytes_per_second_min.max(1)
 }
 
 /// The proposer of one life of a daemon. It keeps nothing on disk: what it knows it has from acceptors, and forgetting it costs a round trip.
@@ -258,6 +267,11 @@ impl Proposer {
         self.options.round_trip_micros = micros;
     }
 
+    /// Links have become slower or faster: how long later steps may last.
+    pub fn set_step_micros(&mut self, micros: u64) {
+        self.options.step_micros = micros;
+    }
+
     /// The council has told a slot's configuration. What rested on an earlier phase is dropped (Q8, Q18e), and rounds begin again.
     pub fn configure(&mut self, now: WallMicros, configuration: Arc<Configuration>) -> Vec<Output> {
         let slot = configuration.slot;
@@ -308,7 +322,8 @@ impl Proposer {
         own: Option<Accepted>,
     ) -> Vec<Output> {
         let mut out = Vec::new();
-        let running = Running { operation, wish, before: Course::default() };
+        let bytes = wish.bytes().max(own.as_ref().map_or(0, |own| own.envelope.bytes()));
+        let running = Running { operation, wish, bytes, before: Course::default() };
         // Handed over, it lost against writes that this proposer makes: it is answered with the next of them.
         let is_among_writes = running.wish.handed_over && self.writing.contains_key(&key);
         match running.wish.want {
@@ -349,6 +364,7 @@ impl Proposer {
             return out;
         }
         self.with_round(tag.round, |this, round| {
+            round.note_size(&answer.told);
             if round.step != tag.step {
                 return true;
             }
@@ -367,6 +383,9 @@ impl Proposer {
         self.acquire_late(tag, &mut out);
         self.with_round(tag.round, |this, round| {
             if round.step != tag.step {
+                return true;
+            }
+            if this.read_on(round, &mut out) {
                 return true;
             }
             // Some refused and the others were silent: it was lost as much as if all had refused.
@@ -429,5 +448,42 @@ impl Proposer {
         if self.operations.remove(&operation).is_some() {
             out.push(Output::Done { operation, result, course });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Incarnation, Key, Namespace, StoreId};
+
+    use super::*;
+    use crate::{Act, Change, Expect, RequestId, TableHash, Value};
+
+    const NOW: WallMicros = WallMicros(0);
+
+    /// A proposer that has begun on a wish, and how long its first step may last.
+    fn begun(want: Want) -> (Proposer, u64, Tag) {
+        let (slot, members) = (Slot::of_hash(1), [1, 2, 3].map(|n| Member { node: NodeId(n), store: StoreId(n) }));
+        let mut proposer = Proposer::new(ProposerId { node: NodeId(9), incarnation: Incarnation(1) }, ProposerOptions::default(), 1);
+        proposer.configure(NOW, Arc::new(Configuration::first(slot, TableHash(1), members)));
+        let key = KeyName { namespace: Namespace::new("n").expect("a name"), key: Key::new("k").expect("a key") };
+        let last = proposer.submit(NOW, OperationId(1), slot, key, want.into()).pop();
+        let Some(Output::After { micros, timer: Timer::Step(tag) }) = last else { panic!("{last:?}") };
+        (proposer, micros, tag)
+    }
+
+    #[test]
+    fn q10_a_large_value_gets_the_time_that_it_needs_to_cross() {
+        let step = |bytes| {
+            let act = Act::Put(Value { bytes: vec![0; bytes].into(), content_type: None, expires: None, written: NOW });
+            begun(Want::Change(Change { id: RequestId { nonce: 1, print: 0, until: NOW }, expect: Expect::Anything, fence: None, act })).1
+        };
+        assert_eq!([100, 16 << 10, (1 << 20) + (16 << 10)].map(step), [500_000, 500_000, 4_500_000]);
+    }
+
+    #[test]
+    fn q9_a_read_that_is_late_still_takes_the_answers_that_are_on_their_way() {
+        let (mut proposer, _, tag) = begun(Want::Read);
+        assert_eq!(proposer.timer(NOW, Timer::Step(tag)).len(), 4, "all three are asked again, and a timer is set");
+        assert!(proposer.awaits(tag));
     }
 }

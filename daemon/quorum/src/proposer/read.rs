@@ -22,6 +22,19 @@ impl Proposer {
         self.ask_all(configuration, round, &ask, out)
     }
 
+    /// A read that is only late asks those again who are silent, and still takes what is on its way: a large value may need more than a step. False for any other round.
+    pub(super) fn read_on(&self, round: &mut Round, out: &mut Vec<Output>) -> bool {
+        let (Stage::Reading { views }, Some(configuration)) = (&round.stage, self.configuration(round.slot)) else { return false };
+        if round.refused != Votes::NOBODY {
+            return false;
+        }
+        let ask = Ask::Read { key: round.key.clone(), known: accepted_ballot(round.own.as_ref()) };
+        Self::send(&configuration, round, configuration.everybody().without(views.answered()), &ask, out);
+        round.trip(Began::Read);
+        self.watch(round, out);
+        true
+    }
+
     /// An identity round in place of a read that never found replicas agreed: it takes its turn among the key's writes.
     fn escalate(&mut self, now: WallMicros, round: &mut Round, out: &mut Vec<Output>) -> bool {
         debug_assert_eq!(round.kind, Kind::Read);

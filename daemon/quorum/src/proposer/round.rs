@@ -6,13 +6,15 @@ use std::sync::Arc;
 use isochrone_ident::Slot;
 
 use super::{Began, Course, Failure, Left, OperationId, Outcome, Want, Wish};
-use crate::{Accepted, Ballot, Configuration, Envelope, KeyName, RoundId, Tag, Votes, accepted_ballot};
+use crate::{Accepted, Ballot, Configuration, Envelope, KeyName, KeyState, RoundId, Tag, Told, Votes, accepted_ballot};
 
 /// A wish under way.
 #[derive(Debug, Clone)]
 pub(super) struct Running {
     pub(super) operation: OperationId,
     pub(super) wish: Wish,
+    /// The size of its value or of the one that it replaces, as far as known.
+    pub(super) bytes: usize,
     /// What an earlier round has done for it.
     pub(super) before: Course,
 }
@@ -61,6 +63,8 @@ pub(super) struct Round {
     /// Of a read: what the acceptor of this daemon held when it began.
     pub(super) own: Option<Accepted>,
     pub(super) refused: Votes,
+    /// The size of the register, as it was shown or proposed last.
+    pub(super) bytes: usize,
     /// Times that a quorum was refused since the wishes began: the exponent of the back-off (Q13).
     pub(super) losses: u32,
     /// What it has done since its wishes began.
@@ -85,6 +89,7 @@ impl Round {
             own: None,
             refused: Votes::NOBODY,
             losses: 0,
+            bytes: 0,
             course: Course::default(),
         }
     }
@@ -104,6 +109,13 @@ impl Round {
     pub(super) fn trip(&mut self, began: Began) {
         self.course.began.get_or_insert(began);
         self.course.trips += 1;
+    }
+
+    /// An answer tells how large the register is, even one that comes too late.
+    pub(super) fn note_size(&mut self, told: &Told) {
+        if let Told::Promised { accepted: Some(held), .. } | Told::Shown { state: KeyState { accepted: Some(held), .. }, .. } = told {
+            self.bytes = self.bytes.max(held.envelope.bytes());
+        }
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -160,6 +172,10 @@ impl Views {
 
     pub(super) fn best(&self) -> Option<&Accepted> {
         self.best.as_ref()
+    }
+
+    pub(super) const fn answered(&self) -> Votes {
+        self.answered
     }
 
     pub(super) const fn holders(&self) -> Votes {

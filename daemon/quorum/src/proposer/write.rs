@@ -165,6 +165,7 @@ impl Proposer {
         let Proposal { record, began, ends } = proposal;
         self.seen = self.seen.max(record.ballot.counter).max(record.envelope.revision.0);
         let next = self.fresh_ballot();
+        round.bytes = record.envelope.bytes();
         let ask = Ask::Accept { key: round.key.clone(), record: record.clone(), next: Some(next) };
         round.enter(Stage::Accepting { record, next, acknowledged: Votes::NOBODY, promised_next: Votes::NOBODY, ends });
         round.trip(began);
@@ -223,7 +224,7 @@ impl Proposer {
         }
         round.refused |= vote;
         if configuration.can_do_without(round.refused) {
-            let micros = self.options.round_trip_micros.saturating_mul(2).min(self.options.step_micros);
+            let micros = self.options.round_trip_micros.saturating_mul(2).min(self.options.step_micros) + self.transfer_micros(round);
             out.push(Output::After { micros, timer: Timer::Step(round.tag()) });
             return true;
         }
@@ -275,7 +276,13 @@ impl Proposer {
     }
 
     pub(super) fn watch(&self, round: &Round, out: &mut Vec<Output>) {
-        out.push(Output::After { micros: self.options.step_micros, timer: Timer::Step(round.tag()) });
+        let micros = self.options.step_micros.saturating_add(self.transfer_micros(round));
+        out.push(Output::After { micros, timer: Timer::Step(round.tag()) });
+    }
+
+    fn transfer_micros(&self, round: &Round) -> u64 {
+        let bytes = round.running.iter().map(|running| running.bytes).fold(round.bytes, usize::max);
+        super::transfer_micros(bytes, self.options.bytes_per_second_min)
     }
 
     /// A floor was seen: ballots must exceed it (Q2, Q18c), and one at or above the slot's ballot ends the grants (Q18g).
@@ -311,7 +318,7 @@ struct Applied {
 fn apply(running: &[Running], known: Option<&Arc<Envelope>>, setting: &Setting) -> Applied {
     let mut register = known.map(Arc::clone);
     let (mut ends, mut is_changed, mut lingers) = (Vec::with_capacity(running.len()), false, false);
-    for Running { operation, wish, before } in running {
+    for Running { operation, wish, before, .. } in running {
         let result = match &wish.want {
             Want::Read | Want::ReadForUpdate => Ok(read_outcome(register.as_ref())),
             Want::Change(change) => {

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::{Either, join, join_all, select, try_join_all};
+use serde::{Deserialize, Serialize};
 
 use super::meet::{Fate, Met, Word, abort, clear, fate, settle, word, write_down};
 use super::plan::{Plan, Reads, plan};
+use super::recall::{foregone, recalled, refusal};
 use super::record::KeptAnswer;
 use super::snapshot::{collect, settled_since};
 use super::{
-    Age, Attempt, Intent, Lay, Standing, TransactionAnswer, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest,
+    Age, Attempt, Deed, Intent, Lay, Standing, TransactionAnswer, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest,
 };
 use crate::registers::{fresh_request, insist, read};
 use crate::{
@@ -35,13 +37,21 @@ pub struct Committed {
 
 /// Intents of a transaction that has committed. Until they are settled, others who meet them are slower.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Rest(Option<(Attempt, Vec<KeyName>)>);
+pub struct Rest(Option<Unsettled>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Unsettled {
+    by: Attempt,
+    keys: Vec<KeyName>,
+    /// The record's revision, while it does not say yet that the transaction has committed.
+    staged: Option<Revision>,
+}
 
 /// How often a commit is written down at most: whoever else has changed the record meanwhile has most likely done the same.
 const WRITTEN_DOWN_MAX: u32 = 3;
 
 /// Why a transaction was not carried out.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TransactionFailure {
     /// Nothing was applied, and nothing will be: no quorum answered, or others were in the way until the time was over.
     #[error("nothing happened: {0}")]
@@ -97,9 +107,13 @@ impl From<Failure> for Stop {
 impl Rest {
     /// Writes the commit down, where that was not its own round trip (T4), and carries the intents out. What fails is left to whoever meets it.
     pub async fn settle(self, registers: &impl Registers, until_micros: u64) {
-        let Some((by, keys)) = self.0 else { return };
-        if !is_written_down(registers, &by, until_micros).await {
-            return;
+        let Some(Unsettled { by, keys, staged }) = self.0 else { return };
+        if let Some(seen) = staged {
+            let change = write_down(registers, &by, seen, &keys, Standing::Committed);
+            let written = insist(registers, &by.transaction.record(), change, until_micros).await;
+            if !matches!(written, Ok(Verdict::Applied { .. })) && !is_written_down(registers, &by, until_micros).await {
+                return;
+            }
         }
         let each = keys.iter().map(|key| settle(registers, key, &by, Fate::Committed, until_micros));
         join_all(each).await;
@@ -135,11 +149,16 @@ pub async fn transact(
     request: &TransactionRequest,
     until_micros: u64,
 ) -> Result<Committed, TransactionFailure> {
+    if let Some(refused) = foregone(registers, request) {
+        return Ok(refused);
+    }
     let age = Age { since: registers.now(), tie: registers.draw() as u64 };
     let coordinator = Coordinator { registers, options, request, age, until_micros };
     let mut number = 0;
+    // A named request has to look for its earlier tries, and reads its keys meanwhile.
+    let mut known = recalled(registers, &request.keys()).filter(|known| request.name.is_none() && coordinator.plan(known).is_ok());
     loop {
-        match coordinator.run(&mut number).await {
+        match coordinator.run(&mut number, known.take()).await {
             Ok(committed) => return Ok(committed),
             Err(Stop::Failed(failure)) => return Err(*failure),
             Err(Stop::Again) if registers.elapsed_micros() >= until_micros => {
@@ -171,25 +190,31 @@ struct Try<'a, R> {
 
 impl<R: Registers> Coordinator<'_, R> {
     /// Tries once. `number` is the first of a named request's tries that is not known to be aborted.
-    async fn run(&self, number: &mut u32) -> Result<Committed, Stop> {
+    async fn run(&self, number: &mut u32, known: Option<Reads>) -> Result<Committed, Stop> {
         let keys = self.request.keys();
         let want = if self.is_marking() { Want::ReadForUpdate } else { Want::Read };
-        let (reads, earlier) = join(collect(self.registers, &keys, &want), self.earlier(number)).await;
+        let (reads, earlier) = match known {
+            Some(known) => (Ok(known), Ok(None)),
+            None => join(collect(self.registers, &keys, &want), self.earlier(number)).await,
+        };
         if let Some(committed) = earlier? {
             return Ok(committed);
         }
-        if !self.is_marking() {
-            return self.only_read(reads?).await;
+        let reads = if self.is_marking() { self.unmarked(reads?).await? } else { reads? };
+        if let Some(key) = self.only_refused_at(&reads) {
+            self.registers.note_contest(key);
+            return if self.request.or_else.is_empty() { Ok(refusal()) } else { self.only_read(reads).await };
         }
-        let reads = self.unmarked(reads?).await?;
+        if !self.is_marking() {
+            return self.only_read(reads).await;
+        }
         let plan = self.plan(&reads)?;
         if plan.writes.is_empty() && self.request.name.is_none() {
             return self.only_read(reads).await;
         }
         let this = self.begin_try(*number, keys);
         let result = match this.mark(&plan, &reads).await {
-            Ok(becomes) if this.standing() == Standing::Staged => Ok(this.committed(Arc::new(plan.answer(&becomes)))),
-            Ok(becomes) => this.commit(plan.answer(&becomes)).await,
+            Ok(becomes) => this.conclude(&plan, &becomes).await,
             Err(stop) => Err(stop),
         };
         let may_have_committed = match &result {
@@ -201,6 +226,12 @@ impl<R: Registers> Coordinator<'_, R> {
             this.take_back().await?;
         }
         result
+    }
+
+    /// A key at which somebody else was first, where that leaves nothing to write: then no other transaction has to be waited for.
+    fn only_refused_at(&self, reads: &Reads) -> Option<&KeyName> {
+        let only_reads = self.request.or_else.iter().all(|operation| operation.deed == Deed::Get);
+        self.request.outdated_key(|key| Some(reads.get(key)?.as_ref()?.revision)).filter(|_| only_reads)
     }
 
     fn plan(&self, reads: &Reads) -> Result<Plan, Stop> {
@@ -250,7 +281,7 @@ impl<R: Registers> Coordinator<'_, R> {
                 _ => None,
             };
             let marked: Vec<_> = reads.iter().filter_map(|(key, held)| Some((key.clone(), writer(held.as_ref()?)?))).collect();
-            if marked.is_empty() {
+            if marked.is_empty() || self.only_refused_at(&reads).is_some() {
                 return Ok(reads);
             }
             try_join_all(marked.iter().map(|(key, by)| self.clear(key, std::slice::from_ref(by)))).await?;
@@ -260,6 +291,7 @@ impl<R: Registers> Coordinator<'_, R> {
     }
 
     async fn clear(&self, key: &KeyName, blockers: &[Attempt]) -> Result<(), Failure> {
+        self.registers.note_contest(key);
         clear(self.registers, self.options, key, blockers, self.age, self.until_micros).await
     }
 
@@ -322,7 +354,20 @@ impl<R: Registers> Try<'_, R> {
     }
 
     fn committed(&self, answer: Arc<TransactionAnswer>) -> Committed {
-        Committed { answer, is_repeat: false, rest: Rest(Some((self.by, self.keys.clone()))) }
+        let staged = (self.standing() == Standing::Staged).then(|| Revision(self.revision.load(Ordering::Acquire)));
+        Committed { answer, is_repeat: false, rest: Rest(Some(Unsettled { by: self.by, keys: self.keys.clone(), staged })) }
+    }
+
+    /// Every key is marked: commits, unless that was the commit already (T4).
+    async fn conclude(&self, plan: &Plan, becomes: &BTreeMap<KeyName, Revision>) -> Result<Committed, Stop> {
+        let answer = plan.answer(becomes);
+        let committed = if self.standing() == Standing::Staged { self.committed(Arc::new(answer)) } else { self.commit(answer).await? };
+        for (key, revision) in becomes {
+            if let Some(content) = plan.writes.get(key) {
+                self.of.registers.note_commit(key, *revision, content, self.by.age.since);
+            }
+        }
+        Ok(committed)
     }
 
     fn record(&self, standing: Standing, answer: Option<KeptAnswer>) -> TransactionRecord {
@@ -375,7 +420,10 @@ impl<R: Registers> Try<'_, R> {
             match insist(of.registers, key, change.clone(), of.until_micros).await? {
                 Verdict::Applied { revision, .. } => return Ok((key.clone(), revision)),
                 Verdict::Refused(Refusal::Blocked(blockers)) => of.clear(key, &blockers).await?,
-                Verdict::Refused(Refusal::Precondition { .. }) | Verdict::NothingThere => return Err(Stop::Again),
+                Verdict::Refused(Refusal::Precondition { .. }) | Verdict::NothingThere => {
+                    of.registers.note_contest(key);
+                    return Err(Stop::Again);
+                }
                 Verdict::Refused(Refusal::TooOld) => return Err(Failure::NothingHappened(Because::Busy).into()),
                 Verdict::Refused(refusal) => {
                     return Err(Stop::from(TransactionFailure::Refused { key: key.clone(), refusal }));

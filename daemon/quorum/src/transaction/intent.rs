@@ -5,7 +5,7 @@ use std::sync::Arc;
 use isochrone_ident::WallMicros;
 use serde::{Deserialize, Serialize};
 
-use crate::change::{Change, Expect, Refusal, Setting, Verdict, admit_fence, admit_time, next_revision, unborn};
+use crate::change::{Change, Expect, Refusal, Setting, Verdict, admit_fence, admit_time, forget_answers, next_revision, unborn};
 use crate::envelope::NUMBER_BYTES;
 use crate::{Answered, Content, Effect, Envelope, Mutation, RequestId, Revision};
 
@@ -203,8 +203,25 @@ pub(crate) fn bar(register: &mut Option<Arc<Envelope>>, by: &Attempt, setting: &
     (Verdict::Applied { revision, effect }, false)
 }
 
+/// How many writes of transactions a register lists in its ring at most. They are there for watches, which must know of every revision, and take little room from requests.
+#[must_use]
+pub const fn settled_max(ring: usize) -> usize {
+    ring.div_ceil(8)
+}
+
+fn list_settled(envelope: &mut Envelope, id: RequestId, setting: &Setting) {
+    forget_answers(&mut envelope.ring, setting);
+    let is_settled = |answered: &Answered| answered.effect == Effect::Settled;
+    if envelope.ring.iter().filter(|answered| is_settled(answered)).count() >= settled_max(setting.bounds.ring)
+        && let Some(oldest) = envelope.ring.iter().position(is_settled)
+    {
+        envelope.ring.remove(oldest);
+    }
+    envelope.ring.push(Answered { id, revision: envelope.revision, effect: Effect::Settled });
+}
+
 /// Carries out a [`Settle`]. Laying and taking back leave the revision alone; carrying out raises it (T1).
-pub(crate) fn settle(register: &mut Option<Arc<Envelope>>, mark: &Settle, setting: &Setting) -> (Verdict, bool) {
+pub(crate) fn settle(register: &mut Option<Arc<Envelope>>, id: RequestId, mark: &Settle, setting: &Setting) -> (Verdict, bool) {
     let is_there = |envelope: &Arc<Envelope>| {
         let mut attempts = envelope.intent.iter().flat_map(Intent::attempts);
         attempts.any(|by| by.is(&mark.by) || setting.mutation == Some(Mutation::SettleAnybody))
@@ -215,6 +232,7 @@ pub(crate) fn settle(register: &mut Option<Arc<Envelope>>, mark: &Settle, settin
         Some(Intent::Write { content, becomes, .. }) => {
             if mark.forward {
                 (envelope.content, envelope.revision) = (content, becomes);
+                list_settled(envelope, id, setting);
             }
             None
         }

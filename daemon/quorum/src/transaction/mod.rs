@@ -30,6 +30,8 @@
 //!   commit down before it shows what it wrote. A coordinator that has not answered may abort its own.
 //! - **T3** The older transaction ends the younger; the younger waits, and keeps its record's pulse. Writes of single keys take part, and hold nothing.
 //! - **T3a** What is only read is collected twice ([`snapshot`]); an intent that was there in the second time must still be pending afterwards.
+//! - **T6** A coordinator may begin from states that it [recalls](crate::Registers::recall): laying checks the revision anyway, and a snapshot needs only a lower bound for its first
+//!   collection. A condition on a revision that is past has failed for good ([`foregone`]), whatever is under way.
 //! - A request that its client has named is looked for under the same name in every region: its tries are numbered, and a later one is begun only when the one before is known
 //!   to be aborted, so that at most one of them commits. It always writes a record, even when it only reads, since another try may be under way.
 
@@ -37,15 +39,17 @@ mod coordinator;
 mod intent;
 mod meet;
 mod plan;
+mod recall;
 mod record;
 mod retire;
 mod snapshot;
 
 pub use coordinator::{Committed, Rest, TransactionFailure, transact};
-pub use intent::{Age, Attempt, Intent, Lay, Settle, TransactionId};
+pub use intent::{Age, Attempt, Intent, Lay, Settle, TransactionId, settled_max};
 pub(crate) use intent::{bar, lay, settle, stand_in_the_way};
 pub use meet::{clear, view};
 pub use plan::{Condition, Deed, Operation, TransactionRequest};
+pub use recall::foregone;
 pub use record::{Given, KeptAnswer, Standing, TransactionAnswer, TransactionRecord, transactions_namespace};
 pub use retire::retire;
 pub use snapshot::snapshot;

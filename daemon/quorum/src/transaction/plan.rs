@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isochrone_ident::WallMicros;
+use serde::{Deserialize, Serialize};
 
 use super::{Given, TransactionAnswer};
 use crate::{Content, Envelope, Expect, Fence, KeyName, Revision, Saga, Value};
 
 /// What must hold of a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     /// The key.
     pub key: KeyName,
@@ -18,7 +19,7 @@ pub struct Condition {
 }
 
 /// What is done with a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deed {
     /// Its value is read, as it is after the operations before this one.
     Get,
@@ -31,7 +32,7 @@ pub enum Deed {
 }
 
 /// One operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     /// The key.
     pub key: KeyName,
@@ -40,7 +41,7 @@ pub struct Operation {
 }
 
 /// A transaction, as a client asks for it: if all conditions hold `then`, else `or_else`; all of it at one moment, or nothing.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionRequest {
     /// What the client called it, as a number and a digest of what it asks; `None`: it cannot be repeated.
     pub name: Option<(u128, u64)>,
@@ -81,7 +82,8 @@ enum Draft {
 
 impl TransactionRequest {
     /// Every key that it may look at or write, once each.
-    pub(super) fn keys(&self) -> Vec<KeyName> {
+    #[must_use]
+    pub fn keys(&self) -> Vec<KeyName> {
         let conditions = self.conditions.iter().map(|condition| &condition.key);
         let mut keys: Vec<KeyName> =
             conditions.chain(self.then.iter().chain(&self.or_else).map(|operation| &operation.key)).cloned().collect();
@@ -90,8 +92,16 @@ impl TransactionRequest {
         keys
     }
 
+    /// A key of which a revision is expected that never comes back, given revisions that keys have reached. None for a request with a name: an earlier try of it may be what
+    /// has changed the key.
+    pub(super) fn outdated_key(&self, reached: impl Fn(&KeyName) -> Option<Revision>) -> Option<&KeyName> {
+        let is_past = |condition: &&Condition| reached(&condition.key).is_some_and(|revision| condition.expect.is_past(revision));
+        self.conditions.iter().find(is_past).map(|condition| &condition.key).filter(|_| self.name.is_none())
+    }
+
     /// Whether it can write anything at all.
-    pub(super) fn may_write(&self) -> bool {
+    #[must_use]
+    pub fn may_write(&self) -> bool {
         self.then.iter().chain(&self.or_else).any(|operation| operation.deed != Deed::Get)
     }
 }

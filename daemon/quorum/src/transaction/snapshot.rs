@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 
 use super::meet::{Word, is_committed, settle, word};
 use super::plan::Reads;
+use super::recall::with_known_commit;
 use super::{Attempt, Intent, TransactionOptions};
 use crate::registers::read;
 use crate::{Because, Envelope, Failure, KeyName, Mutation, Registers, Revision, Want};
@@ -15,6 +16,16 @@ use crate::{Because, Envelope, Failure, KeyName, Mutation, Registers, Revision, 
 pub(super) async fn collect(registers: &impl Registers, keys: &[KeyName], want: &Want) -> Result<Reads, Failure> {
     let each = keys.iter().map(|key| async { Ok((key.clone(), read(registers, key, want.clone()).await?)) });
     Ok(try_join_all(each).await?.into_iter().collect())
+}
+
+/// Reads keys side by side, with the commits that are known here carried out.
+async fn collect_committed(registers: &impl Registers, keys: &[KeyName]) -> Result<Reads, Failure> {
+    let known: Vec<_> = keys.iter().map(|key| registers.recall(key)).collect();
+    let mut reads = collect(registers, keys, &Want::Read).await?;
+    for (key, known) in keys.iter().zip(known) {
+        reads.entry(key.clone()).and_modify(|held| *held = held.take().map(|held| with_known_commit(held, known)));
+    }
+    Ok(reads)
 }
 
 fn revisions(reads: &Reads) -> impl Iterator<Item = Revision> + '_ {
@@ -47,7 +58,12 @@ pub(super) async fn settled_since(
         return Ok(first);
     }
     loop {
-        let second = collect(registers, &keys, &Want::Read).await?;
+        let second = collect_committed(registers, &keys).await?;
+        for (key, held) in &second {
+            if let Some(held) = held.as_ref().filter(|held| held.revision > Revision(0)) {
+                registers.note_state(key, held.revision, &held.content);
+            }
+        }
         let is_same = revisions(&first).eq(revisions(&second));
         if is_same && are_pending(registers, options, &second, until_micros).await? {
             return Ok(second);
@@ -76,6 +92,7 @@ async fn is_pending(
     by: &Attempt,
     until_micros: u64,
 ) -> Result<bool, Failure> {
+    registers.note_contest(key);
     let record = read(registers, &by.transaction.record(), Want::Read).await?;
     match word(record.as_deref(), by, options.mutation) {
         Word::Open(Some(_)) => Ok(true),

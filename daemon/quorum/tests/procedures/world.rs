@@ -88,6 +88,8 @@ struct State {
     /// How many changes each site has asked for that have reached their registers.
     changes: BTreeMap<u64, u64>,
     /// The last renewal of a session that a site has noted.
+    /// What any daemon has noted last of a key, which need not be its newest state (T6).
+    recalled: BTreeMap<KeyName, (Revision, isochrone_quorum::Content)>,
     renewals: BTreeMap<(u64, SessionId), (Revision, u64)>,
 }
 
@@ -125,6 +127,7 @@ impl World {
             trouble,
             deaf: BTreeMap::new(),
             renewals: BTreeMap::new(),
+            recalled: BTreeMap::new(),
             slow: BTreeMap::new(),
             changes: BTreeMap::new(),
         }))
@@ -349,6 +352,16 @@ impl Registers for Site<'_> {
 
     fn last_renewal(&self, session: SessionId) -> Option<(Revision, u64)> {
         self.world.state().renewals.get(&(self.id, session)).copied()
+    }
+
+    fn note_state(&self, key: &KeyName, revision: Revision, content: &isochrone_quorum::Content) {
+        if !self.id.is_multiple_of(3) {
+            self.world.state().recalled.insert(key.clone(), (revision, content.clone()));
+        }
+    }
+
+    fn recall(&self, key: &KeyName) -> Option<(Revision, isochrone_quorum::Content)> {
+        self.world.state().recalled.get(key).cloned().filter(|_| self.id.is_multiple_of(2))
     }
 
     fn draw(&self) -> u128 {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use isochrone_ident::{Hlc, Key, WallMicros};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Writes that are told apart; with more, it is no longer known which they were.
 const KEYS_MAX: usize = 32;
@@ -12,6 +12,8 @@ const ALONE_MICROS: u64 = 2_000_000;
 
 /// What a daemon has taken itself and told at once, before any other had it. Should it die then, its watchers have seen what nobody else knows of until it is back:
 /// no reason to read everything anew, unless others have written the very same keys meanwhile.
+///
+/// In a strong namespace it lists the revisions that were told last, so that a watch goes on exactly behind them.
 ///
 /// Keys are kept as 4 bytes of their hash: two with the same cost a gap that was not needed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -25,13 +27,21 @@ fn hash(key: &Key) -> u32 {
     xxh3_64(key.as_bytes()) as u32
 }
 
+fn revision_hash(key: &Key, revision: u64) -> u32 {
+    xxh3_64_with_seed(key.as_bytes(), revision) as u32
+}
+
 impl Lone {
     /// A write that this daemon took at that time is told.
     pub fn note(&mut self, key: &Key, at: Hlc) {
+        self.push(at, hash(key));
+    }
+
+    fn push(&mut self, at: Hlc, hash: u32) {
         if self.keys.len() == KEYS_MAX {
             self.drop_oldest();
         }
-        self.keys.push_back((at, hash(key)));
+        self.keys.push_back((at, hash));
     }
 
     /// Leaves out what is old enough.
@@ -51,7 +61,29 @@ impl Lone {
     /// Whether a write of that key may be missing at a daemon that has everything which was taken up to `has`.
     #[must_use]
     pub fn may_have(&self, key: &Key, has: Hlc) -> bool {
-        has < self.since || self.keys.iter().any(|(_, known)| *known == hash(key))
+        !self.is_whole_after(has) || self.keys.iter().any(|(_, known)| *known == hash(key))
+    }
+
+    /// Whether it lists everything that was told after that time.
+    #[must_use]
+    pub fn is_whole_after(&self, time: Hlc) -> bool {
+        time >= self.since
+    }
+
+    /// Up to that time things may have been told that it does not list.
+    pub fn doubt_until(&mut self, time: Hlc) {
+        self.since = self.since.max(time);
+    }
+
+    /// In a strong namespace: this revision of a key is told at that time.
+    pub fn note_revision(&mut self, key: &Key, revision: u64, at: Hlc) {
+        self.push(at, revision_hash(key, revision));
+    }
+
+    /// Whether it lists that revision of a key.
+    #[must_use]
+    pub fn has_revision(&self, key: &Key, revision: u64) -> bool {
+        self.keys.iter().any(|(_, known)| *known == revision_hash(key, revision))
     }
 
     /// Its parts, as a cursor carries them: the times of the writes are of no more use.

@@ -190,9 +190,17 @@ impl Recent {
     /// # Errors
     /// [`Missed`] when some of it was dropped, or may have been written before the list began.
     pub fn resume(&self, ns: &Namespace, since: &Since) -> Result<Vec<Noted>, Missed> {
+        Ok(last_of_each(self.resume_every(ns, since)?.into_iter()))
+    }
+
+    /// The same with every change of each key.
+    ///
+    /// # Errors
+    /// As [`Recent::resume`].
+    pub fn resume_every(&self, ns: &Namespace, since: &Since) -> Result<Vec<Noted>, Missed> {
         if since.life == self.life && since.place <= self.head && self.anew.is_none_or(|anew| since.place > anew) {
             let page = self.after(ns, since.place, usize::MAX)?;
-            return Ok(last_of_each(page.changes.into_iter().map(|(_, change)| change)));
+            return Ok(page.changes.into_iter().map(|(_, change)| change).collect());
         }
         let coverage = &since.coverage;
         let has = |node: NodeId, at: Hlc| at <= coverage.of_node(node);
@@ -208,7 +216,7 @@ impl Recent {
             .map(|entry| entry.change.clone())
             .collect();
         untold.reverse();
-        Ok(last_of_each(self.expired_since(ns, covered).chain(untold)))
+        Ok(self.expired_since(ns, covered).chain(untold).collect())
     }
 
     /// Values of a namespace that have expired and were not written since, as far back as they may not have been told elsewhere.

@@ -97,7 +97,7 @@ impl Strong {
 pub(crate) async fn forget(core: Arc<Core>) {
     loop {
         tokio::time::sleep(core.options.strong.forget_every).await;
-        if core.wall_off_ms().is_some() {
+        if core.check_clock().is_err() {
             continue;
         }
         expire(&core).await;

@@ -1,6 +1,5 @@
 //! Who writes which key, as far as was seen of late. Advice: it says by which way a write goes, and a wrong guess costs a round trip.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -10,12 +9,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::Strong;
+use super::latest::Latest;
 use crate::node::core::lock;
 
 /// For so long it is remembered who writes a key.
 const HABIT: Duration = Duration::from_secs(10);
-/// Keys of which that is remembered, at least half as many of them the latest.
-const KEYS_MAX: usize = 4096;
 /// Writes in a row after which a key counts as one daemon's.
 const ALONE: u32 = 2;
 
@@ -47,32 +45,6 @@ struct Writer {
     other: Option<Instant>,
 }
 
-/// What was put in last of each key, in two halves: once the young one is full it becomes the old one, and what was there goes.
-#[derive(Debug)]
-struct Latest<T> {
-    young: BTreeMap<KeyName, T>,
-    old: BTreeMap<KeyName, T>,
-}
-
-impl<T> Default for Latest<T> {
-    fn default() -> Self {
-        Self { young: BTreeMap::new(), old: BTreeMap::new() }
-    }
-}
-
-impl<T> Latest<T> {
-    fn get(&self, key: &KeyName) -> Option<&T> {
-        self.young.get(key).or_else(|| self.old.get(key))
-    }
-
-    fn put(&mut self, key: &KeyName, value: T) {
-        if self.young.len() >= KEYS_MAX / 2 {
-            self.old = std::mem::take(&mut self.young);
-        }
-        self.young.insert(key.clone(), value);
-    }
-}
-
 impl Strong {
     /// This daemon has learned who writes a key whose slot another one owns.
     pub(crate) fn note_habit(&self, key: &KeyName, habit: Habit) {
@@ -96,30 +68,5 @@ impl Strong {
         // Where several clients of each of several daemons write, one daemon's writes come in a row again and again.
         let is_shared = now.other.is_some_and(|at| at.elapsed() < HABIT);
         if now.times >= ALONE && !is_shared { Habit::Alone } else { Habit::Shared }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use isochrone_ident::{Key, Namespace};
-
-    use super::*;
-
-    #[test]
-    fn of_many_keys_the_latest_are_known_and_no_more_than_the_bound() {
-        let key = |number: usize| {
-            let key = Key::new(number.to_be_bytes().to_vec()).expect("a key");
-            KeyName { namespace: Namespace::new("strong").expect("a name"), key }
-        };
-        let mut latest = Latest::default();
-        for number in 0..3 * KEYS_MAX {
-            latest.put(&key(number), number);
-            latest.put(&key(7), number);
-            assert!(latest.young.len() + latest.old.len() <= KEYS_MAX);
-            assert_eq!(latest.get(&key(7)), Some(&number));
-            let before = number.saturating_sub(KEYS_MAX / 2 - 2);
-            assert!(before <= 7 || latest.get(&key(before)) == Some(&before), "{before} of {number}");
-        }
-        assert_eq!(latest.get(&key(8)), None);
     }
 }

@@ -87,13 +87,21 @@ impl Wishes {
 }
 
 /// A wish that is under way at another daemon.
-struct Pending {
+pub(super) struct Pending {
     link: Arc<Link>,
     number: u64,
     back: oneshot::Receiver<HandedBack>,
 }
 
 impl Pending {
+    /// How it ended there after all, if that is heard in time.
+    pub(super) async fn result(mut self, until: Instant) -> Option<Result<Outcome, Failure>> {
+        if self.back.is_terminated() {
+            return None;
+        }
+        Some(timeout_at(until, &mut self.back).await.ok()?.ok()?.result)
+    }
+
     /// Sends a wish. `None` where it cannot leave.
     fn new(link: Arc<Link>, number: u64, message: Bytes) -> Option<Self> {
         let (tell, back) = oneshot::channel();
@@ -116,7 +124,7 @@ pub(super) enum Hand {
     /// It is to go on here, for nothing happened there. It stays here from now on.
     Back(Wish),
     /// It is to go on here, and may still be under way there.
-    Lost(Wish),
+    Lost(Wish, Pending),
 }
 
 impl Core {
@@ -128,7 +136,7 @@ impl Core {
         let back = tokio::select! {
             biased;
             back = timeout_at(until, &mut pending.back) => back.ok().and_then(Result::ok),
-            () = self.silence(to, key) => None,
+            () = self.silence(to, key, wish.bytes()) => None,
         };
         if let Some(back) = &back {
             lock(&self.strong.proposer).exceed_counter(back.counter);
@@ -141,20 +149,22 @@ impl Core {
             Some(HandedBack { result: Err(Failure::NothingHappened(_)), .. }) => self.came_back(Hand::Back(wish)),
             // It has ended there, though nobody knows how.
             Some(HandedBack { result: Err(Failure::OutcomeUnknown), .. }) => self.came_back(Hand::Back(wish.lost())),
-            None => self.came_back(Hand::Lost(wish.lost())),
+            None => self.came_back(Hand::Lost(wish.lost(), pending)),
         }
     }
 
     /// Ends once a daemon that carries out a wish gives no sign of life any more. Where many write one key, a wish may take long there; where the daemon has died, it is to go on
     /// here soon: by the time at which it should have ended there, and a little more.
-    async fn silence(&self, of: NodeId, key: &KeyName) {
+    async fn silence(&self, of: NodeId, key: &KeyName, bytes: usize) {
         let late = |micros: u64| Duration::from_micros(micros + micros / 4);
         let configuration = self.strong.configuration(slot_of(&key.namespace, key.key.as_bytes()));
         let quorum_micros = configuration.and_then(|configuration| self.majority_micros_of(&configuration, of)).unwrap_or(0);
         let mut pause = late(quorum_micros).max(SIGN_AFTER);
         while let Some(trip) = self.strong.micros_to(of) {
             tokio::time::sleep(pause).await;
-            if self.tell_strong(of, &StrongAsk::Sign, Instant::now() + late(trip) + GRACE).await.is_err() {
+            // The sign shares its way with the value.
+            let patience = late(trip) + GRACE + self.strong.transfer_time_of(key, bytes);
+            if self.tell_strong(of, &StrongAsk::Sign, Instant::now() + patience).await.is_err() {
                 return;
             }
             pause = SIGN_EVERY;
@@ -169,7 +179,7 @@ impl Core {
     /// Carries out a wish of another daemon, and says there how it ended.
     pub(super) async fn take_over(self: Arc<Self>, from: NodeId, handover: Handover, outbox: Arc<Outbox>) {
         let Handover { number, key, wish, patience_ms } = handover;
-        let patience = Duration::from_millis(patience_ms).min(self.options.strong.deadline);
+        let patience = Duration::from_millis(patience_ms).min(self.strong.deadline_for(&key, wish.bytes()));
         let (result, course, habit) = self.operate_for(from, key, wish, Instant::now() + patience).await;
         let counter = lock(&self.strong.proposer).counter();
         self.strong.hand_back(&outbox, HandedBack { number, result, course, habit, counter });
@@ -184,7 +194,7 @@ impl Core {
     ) -> (Result<Outcome, Failure>, Course, Option<Habit>) {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
         self.strong.meters.handed.increment(1);
-        if self.wall_off_ms().is_some() {
+        if self.check_clock().is_err() {
             // What has expired, and which requests are too old, is judged by the clock.
             return (Err(Failure::NothingHappened(Because::NoQuorum)), Course::default(), None);
         }

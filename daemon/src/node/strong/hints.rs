@@ -21,8 +21,8 @@ pub(crate) type OnAccepted = Box<dyn Fn(&KeyName, Revision) + Send + Sync>;
 pub(super) struct Wanted {
     key: KeyName,
     ballot: Ballot,
-    revision: Revision,
-    is_write: bool,
+    /// The writes in it that are new here, in order.
+    writes: Vec<Revision>,
 }
 
 /// Who waits for which key. As many as there are requests that wait: those are bounded where they are taken.
@@ -81,8 +81,13 @@ impl Drop for Waiting {
 pub(super) fn wanted(request: &Request, held: impl Fn(&KeyName) -> Revision) -> Option<Wanted> {
     let Ask::Accept { key, record, .. } = &request.ask else { return None };
     let revision = record.envelope.revision;
-    let is_write = revision.0 >= record.ballot.counter || revision > held(key);
-    Some(Wanted { key: key.clone(), ballot: record.ballot, revision, is_write })
+    let held = held(key);
+    // Several writes may have run in one round, or have passed this replica by.
+    let listed = record.envelope.ring.iter().rev().map(|answered| answered.revision).take_while(|listed| *listed > held);
+    let mut writes: Vec<Revision> = listed.filter(|listed| *listed < revision).collect();
+    writes.reverse();
+    writes.extend((revision.0 >= record.ballot.counter || revision > held).then_some(revision));
+    Some(Wanted { key: key.clone(), ballot: record.ballot, writes })
 }
 
 impl Strong {
@@ -105,14 +110,14 @@ impl Strong {
 
     /// Tells who waits for the key, where the acceptor has taken what it was asked to accept.
     pub(super) fn hint(&self, wanted: Option<&Wanted>, rows: &[Row]) {
-        let Some(Wanted { key, ballot, revision, is_write }) = wanted else { return };
+        let Some(Wanted { key, ballot, writes }) = wanted else { return };
         let is_taken = |row: &Row| matches!(row, Row::Key(_, name, state) if name == key && state.ballot() == *ballot);
         if !rows.iter().any(is_taken) {
             return;
         }
         self.hints.tell(key);
-        if let Some(observer) = self.hints.observer.get().filter(|_| *is_write) {
-            observer(key, *revision);
+        if let Some(observer) = self.hints.observer.get() {
+            writes.iter().for_each(|revision| observer(key, *revision));
         }
     }
 }

@@ -98,7 +98,7 @@ impl Core {
     /// Lists keys of a strong namespace.
     pub(crate) async fn list_strong(&self, command: ListCommand) -> Result<ListPage, Refusal> {
         let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
-        let deadline = command.deadline.min(Instant::now() + self.options.strong.deadline);
+        let deadline = command.deadline.min(Instant::now() + self.strong.deadline());
         if command.kind != Kind::Value {
             return Err(super::values::only_values(&command.ns, command.kind));
         }

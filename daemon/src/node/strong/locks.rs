@@ -13,7 +13,7 @@ use isochrone_ident::Key;
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
     Because, Envelope, Failure, Grant, Holder, KeyName, LockRequest, NotGranted, Party, Registers, Revision, SessionId, Token, View as _,
-    Want, Wish, abandon, acquire, evict_when_silent, lock_register, release, renew,
+    Want, Wish, abandon, acquire_on_time, evict_when_silent, lock_register, release, renew,
 };
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -100,9 +100,10 @@ impl Core {
         let request = self.lock_request(&command)?;
         let mut waiting = Waiting { core: Arc::clone(self), request: Some(request.clone()) };
         let options = self.lock_options();
-        let ended = tokio::time::timeout_at(command.deadline, acquire(&**self, &options, &request)).await;
+        let ended = tokio::time::timeout_at(command.deadline, acquire_on_time(&**self, &options, &request)).await;
         let Ok(ended) = ended else { return Err(Refusal::DeadlineBefore) };
-        waiting.request = None;
+        // Who is refused leaves the line after the answer.
+        waiting.request.take_if(|_| !matches!(ended, Err(NotGranted::Held(_))));
         metrics::histogram!("isochrone_locks_wait_seconds").record(began.elapsed().as_secs_f64());
         match ended {
             Ok(grant) => {
@@ -191,7 +192,7 @@ impl Core {
     }
 
     async fn read_register(&self, key: &KeyName, deadline: Instant) -> Result<Option<Arc<Envelope>>, Refusal> {
-        let deadline = deadline.min(Instant::now() + self.options.strong.deadline);
+        let deadline = deadline.min(Instant::now() + self.strong.deadline());
         match Self::operate(self, key.clone(), Wish::from(Want::Read), deadline).await.result {
             Ok(isochrone_quorum::Outcome::Read(envelope)) => Ok(envelope),
             Ok(_) | Err(_) => Err(refusal_of_lock(Failure::NothingHappened(Because::NoQuorum))),
@@ -229,7 +230,7 @@ impl Core {
         loop {
             let changed = self.strong.changed(register);
             if !self.strong.is_still_warm(slot, register) {
-                let deadline = Instant::now() + self.options.strong.deadline;
+                let deadline = Instant::now() + self.strong.deadline();
                 // Where it fails, giving back takes a round trip more.
                 let _ = Self::operate(self, register.clone(), Wish::from(Want::ReadForUpdate), deadline).await;
             }

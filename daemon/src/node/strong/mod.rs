@@ -14,6 +14,7 @@
 //! so that requests' tasks, channels' readers and the store's committer drive them from wherever they are. What is held back until it is synced
 //! leaves from the store's callback (Q3).
 
+mod arbiter;
 mod chosen;
 mod configurations;
 mod fences;
@@ -21,6 +22,7 @@ mod forget;
 mod habits;
 mod handover;
 mod hints;
+mod latest;
 mod links;
 mod list;
 mod locks;
@@ -28,13 +30,17 @@ mod moves;
 mod operate;
 mod outbox;
 mod owner;
+mod owner_news;
+mod pace;
 mod prefetch;
+mod recall;
 mod registers;
 mod report;
 mod sagas;
 mod standing;
 mod timers;
 mod transactions;
+mod turns;
 mod values;
 mod way;
 
@@ -58,7 +64,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::core::lock;
-use super::options::{Environment, NodeOptions, StrongOptions, WallClock};
+use super::options::{Environment, Mutation, NodeOptions, StrongOptions, WallClock};
 use chosen::Chosen;
 use configurations::Configurations;
 use forget::Delays;
@@ -128,6 +134,12 @@ pub(crate) struct Strong {
     timers: Timers,
     owners: Owners,
     habits: Habits,
+    contests: arbiter::Contests,
+    turns: Arc<turns::Turns>,
+    recalled: recall::RecalledStates,
+    /// How long a round of small messages may take at the moment.
+    step_micros: AtomicU64,
+    mutation: Option<Mutation>,
     hints: Arc<Hints>,
     chosen: Chosen,
     moves: Moves,
@@ -184,6 +196,7 @@ impl Strong {
         let for_proposer = ProposerOptions {
             bounds,
             step_micros: micros(strong.step),
+            bytes_per_second_min: strong.bytes_per_second_min,
             queue: strong.queue,
             warm_keys: strong.warm_keys,
             grant_keys: strong.grant_keys,
@@ -204,6 +217,11 @@ impl Strong {
             timers: Timers::default(),
             owners: Owners::default(),
             habits: Habits::default(),
+            contests: arbiter::Contests::default(),
+            turns: Arc::default(),
+            recalled: recall::RecalledStates::default(),
+            step_micros: AtomicU64::new(micros(strong.step)),
+            mutation: options.mutation,
             hints: Arc::default(),
             chosen: Chosen::new(strong.copies_bytes),
             moves: Moves::default(),
@@ -276,6 +294,9 @@ impl Strong {
         if !self.has_room_for(&request.ask) {
             self.meters.dropped_for_disk.increment(1);
             return;
+        }
+        if let Ask::Accept { key, record, .. } = &request.ask {
+            self.recalled.note_session(key, &record.envelope, || micros(self.began.elapsed()));
         }
         let (known, wanted) = (self.configuration(request.scope.slot), hints::wanted(&request, |key| self.held(request.scope.slot, key)));
         let effects = {
@@ -396,6 +417,7 @@ impl Strong {
             drop(acceptor);
             effects.answers.into_iter().for_each(|(to, answer)| self.answer(to, answer, &mut work));
         }
+        self.owners.forget_tries(slot);
         let mut proposer = lock(&self.proposer);
         if proposer.phase(slot).is_some() {
             let outputs = proposer.configure(self.now(), Arc::clone(configuration));

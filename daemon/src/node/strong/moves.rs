@@ -21,8 +21,6 @@ use crate::node::options::StrongOptions;
 
 /// How often the leader looks at what moves, and tells the council what has moved.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long an identity round may take (Q14d).
-const IDENTITY_DEADLINE: Duration = Duration::from_secs(2);
 /// A move that no answer has brought on for so long begins anew. One of the majority that it sealed may have lost its disk since, and would be asked for its keys for ever, while others
 /// could take its place.
 const STILL_MAX: Duration = Duration::from_secs(8);
@@ -82,6 +80,7 @@ async fn drive_slot(core: &Core, configuration: Arc<Configuration>, progress: &P
     let mut line = Line::open(strong, Asker::Mover);
     let options = MoverOptions { window: move_window(&core.options.strong), ..MoverOptions::default() };
     let slot = configuration.slot;
+    let transfer = strong.slot_transfer_time(slot);
     let mut mover = Mover::new(line.number, options, configuration);
     let mut identities = FuturesUnordered::new();
     let mut outputs = mover.start();
@@ -90,14 +89,16 @@ async fn drive_slot(core: &Core, configuration: Arc<Configuration>, progress: &P
         for output in outputs {
             match output {
                 MoveOutput::Send { to, request } => strong.ask_in_bulk(to, request),
-                MoveOutput::After { micros } => late_at = Some(Instant::now() + Duration::from_micros(micros)),
+                MoveOutput::After { micros } => {
+                    late_at = Some(Instant::now() + Duration::from_micros(micros).max(strong.step()) + transfer)
+                }
                 MoveOutput::Identify(key) => identities.push(identify(strong, slot, key)),
                 MoveOutput::Certified => return true,
                 MoveOutput::Superseded => return false,
             }
         }
         let is_stale = strong.configuration(slot).is_none_or(|known| !known.phase.is_joint());
-        if is_stale || moved_at.elapsed() > STILL_MAX {
+        if is_stale || moved_at.elapsed() > STILL_MAX.max(strong.deadline()) + transfer {
             return false;
         }
         let late = async {
@@ -127,7 +128,7 @@ async fn drive_slot(core: &Core, configuration: Arc<Configuration>, progress: &P
 /// Has the key's value chosen under the JOINT configuration.
 async fn identify(strong: &Strong, slot: Slot, key: KeyName) -> (KeyName, bool) {
     let wish = Wish { handed_over: true, ..Wish::from(Want::ReadForUpdate) };
-    let ended = strong.propose(slot, key.clone(), wish, Instant::now() + IDENTITY_DEADLINE).await;
+    let ended = strong.propose(slot, key.clone(), wish, Instant::now() + strong.deadline_for(&key, 0)).await;
     (key, matches!(ended, Ended::Done { result: Ok(_), .. }))
 }
 

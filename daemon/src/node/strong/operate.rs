@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use isochrone_ident::{NodeId, Slot, WallMicros};
 use isochrone_placement::slot_of;
-use isochrone_quorum::{
-    Act, Course, Expect, Failure, KeyName, KeyState, OperationId, Outcome, Refusal, Revision, Verdict, Want, Way, Wish,
-};
+use isochrone_quorum::{Act, Course, Expect, Failure, KeyName, KeyState, OperationId, Outcome, Refusal, Verdict, Want, Way, Wish};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::habits::Habit;
-use super::handover::Hand;
+use super::handover::{Hand, Pending};
 use super::list::{StrongKeys, StrongList};
 use super::{Strong, Work};
 use crate::node::core::{Core, lock};
@@ -133,7 +131,7 @@ impl Strong {
     }
 
     /// What this daemon's own acceptor holds of a key, where it is a replica. What it has promised was for somebody else's last write, perhaps.
-    fn own(&self, slot: Slot, key: &KeyName) -> Option<KeyState> {
+    pub(super) fn own(&self, slot: Slot, key: &KeyName) -> Option<KeyState> {
         self.configuration(slot)?.joined(self.me)?;
         isochrone_quorum::View::key(&self.store, slot, key)
     }
@@ -178,18 +176,28 @@ impl Strong {
 /// none yet: the other daemon may propose it when its precondition holds again, after the client was told that it does not. But a revision that is past never comes back.
 fn settled(result: Result<Outcome, Failure>, is_lost: bool, expect: &Expect) -> Result<Outcome, Failure> {
     match result {
-        Ok(Outcome::Written(Verdict::Refused(Refusal::Precondition { found: Some(found) }))) if is_past(expect, found) => result,
+        Ok(Outcome::Written(Verdict::Refused(Refusal::Precondition { found: Some(found) }))) if expect.is_past(found) => result,
         Ok(Outcome::Written(Verdict::Refused(_) | Verdict::NothingThere)) if is_lost => Err(Failure::OutcomeUnknown),
         result => result,
     }
 }
 
-/// Whether all that is expected was there before that revision (Q7: they only grow).
-fn is_past(expect: &Expect, found: Revision) -> bool {
-    match expect {
-        Expect::Revision(revision) => *revision < found,
-        Expect::AnyOf(revisions) => revisions.iter().all(|revision| *revision < found),
-        _ => false,
+/// The same, once the other daemon has been given until the deadline to say how the wish ended there: it may only have been slow.
+async fn concluded(
+    result: Result<Outcome, Failure>,
+    lost: Option<Pending>,
+    expect: &Expect,
+    deadline: Instant,
+) -> Result<Outcome, Failure> {
+    let Some(pending) = lost else { return result };
+    let certain = settled(result.clone(), true, expect);
+    if certain.is_ok() {
+        return certain;
+    }
+    match pending.result(deadline).await {
+        Some(applied @ Ok(Outcome::Written(Verdict::Applied { .. }))) => applied,
+        Some(Ok(_) | Err(Failure::NothingHappened(_))) => result,
+        Some(Err(Failure::OutcomeUnknown)) | None => certain,
     }
 }
 
@@ -197,7 +205,7 @@ impl Core {
     /// Carries out a wish, the cheapest way first (Q12).
     pub(crate) async fn operate(&self, key: KeyName, mut wish: Wish, deadline: Instant) -> Finished {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
-        let (mut estimate_micros, mut is_lost) = (None, false);
+        let (mut estimate_micros, mut lost) = (None, None);
         if let (Want::Change(change), Some(configuration)) = (&wish.want, self.strong.configuration(slot)) {
             self.strong.note_write(slot);
             let owner = self.strong.owner(&configuration);
@@ -209,9 +217,11 @@ impl Core {
             // Locks are there to be shared, and their line keeps their writes apart: whoever takes one from here gives it back in one round trip. Once others are in the way, its
             // wishes go to the owner as all do.
             let is_lock = matches!(change.act, Act::Lock(_));
+            // Transactions that share keys meet at their arbiter (T6), which keeps the keys warm.
+            let is_intent = matches!(change.act, Act::Lay(_)) || matches!(change.act, Act::Settle(_)) && estimates.is_warm;
             let choice = match habit {
-                Some(Habit::Shared) if !is_lock => estimates.of(Way::Owner),
-                _ if is_lock => estimates.of(Way::Here),
+                _ if is_lock || is_intent => estimates.of(Way::Here),
+                Some(Habit::Shared) => estimates.of(Way::Owner),
                 Some(Habit::Alone) if estimates.is_worth_taking() => estimates.of(Way::Here),
                 _ => estimates.cheapest(),
             };
@@ -221,18 +231,18 @@ impl Core {
                 match self.hand(owner, &key, wish, halfway(deadline)).await {
                     Hand::Ended(finished) => return Finished { estimate_micros, ..finished },
                     Hand::Back(back) => wish = back,
-                    Hand::Lost(lost) => (wish, is_lost) = (lost, true),
+                    Hand::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
                 }
             } else if owner == self.id() {
                 self.strong.acquire(slot);
             }
         }
-        Finished { estimate_micros, ..self.operate_here(slot, key, wish, is_lost, deadline).await }
+        Finished { estimate_micros, ..self.operate_here(slot, key, wish, lost, deadline).await }
     }
 
     /// With this daemon's proposer. A contest that it loses goes on at the slot's owner and not at the winner, as Q13 has it: winners take turns, and would go on
     /// handing wishes to each other, while the owner is the same for everybody, so that all that contend run in its rounds together.
-    async fn operate_here(&self, slot: Slot, key: KeyName, mut wish: Wish, mut is_lost: bool, deadline: Instant) -> Finished {
+    async fn operate_here(&self, slot: Slot, key: KeyName, mut wish: Wish, mut lost: Option<Pending>, deadline: Instant) -> Finished {
         let expect = if let Want::Change(change) = &wish.want { change.expect.clone() } else { Expect::Anything };
         loop {
             match self.strong.propose(slot, key.clone(), wish, deadline).await {
@@ -240,7 +250,7 @@ impl Core {
                     if course.was_disturbed() {
                         self.strong.note_habit(&key, Habit::Shared);
                     }
-                    return Finished { result: settled(result, is_lost, &expect), course, by: None, estimate_micros: None };
+                    return Finished { result: concluded(result, lost, &expect, deadline).await, course, by: None, estimate_micros: None };
                 }
                 Ended::HandedOver { to, wish: left } => {
                     self.strong.note_habit(&key, Habit::Shared);
@@ -251,9 +261,11 @@ impl Core {
                         continue;
                     }
                     match self.hand(owner, &key, left, deadline).await {
-                        Hand::Ended(finished) => return Finished { result: settled(finished.result, is_lost, &expect), ..finished },
+                        Hand::Ended(finished) => {
+                            return Finished { result: concluded(finished.result, lost, &expect, deadline).await, ..finished };
+                        }
                         Hand::Back(back) => wish = back,
-                        Hand::Lost(lost) => (wish, is_lost) = (lost, true),
+                        Hand::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
                     }
                 }
             }
@@ -287,7 +299,7 @@ fn halfway(deadline: Instant) -> Instant {
 
 #[cfg(test)]
 mod tests {
-    use isochrone_quorum::Effect;
+    use isochrone_quorum::{Effect, Revision};
 
     use super::*;
 

@@ -13,16 +13,18 @@ use std::time::Duration;
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{NodeId, SLOTS, Slot};
 use isochrone_placement::slot_of;
-use isochrone_quorum::{Configuration, KeyName};
+use isochrone_quorum::{Configuration, KeyName, Output};
 use tokio::time::Instant;
 
 use super::operate::{Handed, StrongAsk};
+use super::owner_news::OwnerNews;
 use super::{Strong, Work};
 use crate::node::core::{Core, lock};
 use crate::node::wire;
 
-/// A promise that was refused, or taken away, is not asked for again before this.
+/// A promise that was refused, or taken away, is not asked for again before this. The pause doubles with each try that fails, so many times.
 const ACQUIRE_PAUSE: Duration = Duration::from_secs(1);
+const ACQUIRE_DOUBLINGS: u32 = 6;
 /// Slots whose promise is asked for at a time, before anybody writes them.
 const ACQUIRE_AT_A_TIME: usize = 64;
 /// Slots that are looked at for that at a time.
@@ -32,7 +34,7 @@ const WRITES_MIN: u32 = 8;
 /// Windows in a row in which another daemon must have written most.
 const WINDOWS: u32 = 2;
 /// How long peers are waited for when they are told of writes and owners.
-const TELL_DEADLINE: Duration = Duration::from_secs(2);
+pub(super) const TELL_DEADLINE: Duration = Duration::from_secs(2);
 
 /// What is known of owners.
 #[derive(Debug, Default)]
@@ -50,8 +52,26 @@ struct State {
     wrote_before: BTreeMap<Slot, u32>,
     /// Who wrote most of a slot that this daemon owns, and in how many windows in a row.
     leads: BTreeMap<Slot, (NodeId, u32)>,
-    tried: BTreeMap<Slot, Instant>,
+    /// When the promise was asked for last, and how often in vain before that.
+    tried: BTreeMap<Slot, (Instant, u32)>,
     acquired: Vec<Slot>,
+}
+
+impl Owners {
+    /// The slot has other replicas: earlier failures say nothing about them.
+    pub(super) fn forget_tries(&self, slot: Slot) {
+        lock(&self.state).tried.entry(slot).and_modify(|(_, failures)| *failures = 0);
+    }
+
+    /// That daemon has started again, and knows nothing of what it owned.
+    pub(super) fn forget_owner(&self, node: NodeId) {
+        lock(&self.state).known.retain(|_, (_, owner)| *owner != node);
+    }
+
+    /// The slots that this daemon is known to own, with the counters of their ballots.
+    pub(super) fn owned_by(&self, node: NodeId) -> Vec<(Slot, u64)> {
+        lock(&self.state).known.iter().filter(|(_, (_, owner))| *owner == node).map(|(slot, (counter, _))| (*slot, *counter)).collect()
+    }
 }
 
 impl Strong {
@@ -90,17 +110,19 @@ impl Strong {
 
     /// Asks for the slot's promise, unless it is had, or was asked for a moment ago. Nobody waits for it.
     pub(crate) fn acquire(&self, slot: Slot) {
-        let outputs = {
+        let mut outputs = {
             let mut proposer = lock(&self.proposer);
-            if proposer.holds(slot) {
+            // Without a quorum only the own replica would promise, and refuse the real owner later.
+            if proposer.holds(slot) || self.patience(slot).is_none() {
                 return;
             }
             let mut state = lock(&self.owners.state);
             let now = Instant::now();
-            if state.tried.get(&slot).is_some_and(|tried| now - *tried < ACQUIRE_PAUSE) {
+            let tried = state.tried.get(&slot).copied();
+            if tried.is_some_and(|(at, failures)| now - at < ACQUIRE_PAUSE * (1 << failures.saturating_sub(1).min(ACQUIRE_DOUBLINGS))) {
                 return;
             }
-            state.tried.insert(slot, now);
+            state.tried.insert(slot, (now, tried.map_or(0, |(_, failures)| failures)));
             drop(state);
             let mut outputs = Vec::new();
             if proposer.phase(slot).is_none()
@@ -111,6 +133,10 @@ impl Strong {
             outputs.extend(proposer.acquire(slot));
             outputs
         };
+        // The promise comes with all that the slot holds.
+        if let Some(Output::After { micros, .. }) = outputs.last_mut() {
+            *micros += super::micros(self.slot_transfer_time(slot));
+        }
         self.run(outputs.into_iter().map(Work::Out));
     }
 
@@ -131,8 +157,10 @@ impl Strong {
     /// The proposer says what came of asking.
     pub(crate) fn acquired(&self, slot: Slot, granted: bool) {
         self.meters.acquired(granted);
+        let mut state = lock(&self.owners.state);
+        state.tried.entry(slot).and_modify(|(_, failures)| *failures = if granted { 0 } else { failures.saturating_add(1) });
         if granted {
-            lock(&self.owners.state).acquired.push(slot);
+            state.acquired.push(slot);
         }
     }
 
@@ -140,7 +168,7 @@ impl Strong {
     pub(crate) fn note_owner(&self, slot: Slot, owner: NodeId, counter: u64) {
         let mut state = lock(&self.owners.state);
         let known = state.known.entry(slot).or_insert((counter, owner));
-        if counter < known.0 {
+        if (counter, owner) < *known {
             return;
         }
         *known = (counter, owner);
@@ -179,7 +207,6 @@ impl Strong {
     fn end_window(&self) -> BTreeMap<NodeId, Vec<(Slot, u32)>> {
         let wrote = {
             let mut state = lock(&self.owners.state);
-            state.tried.retain(|_, tried| tried.elapsed() < ACQUIRE_PAUSE);
             state.wrote_before = std::mem::take(&mut state.wrote);
             state.wrote_before.clone()
         };
@@ -207,12 +234,14 @@ impl Core {
     pub(crate) async fn follow_writers(self: Arc<Self>) {
         let window = self.options.strong.own_window;
         let mut next = Instant::now() + window;
-        let mut from = 0;
+        let (mut from, mut news) = (0, OwnerNews::default());
         loop {
             tokio::time::sleep_until(next.min(Instant::now() + Duration::from_millis(100))).await;
             from = self.strong.acquire_own(from);
-            self.strong.measure_majority();
-            self.announce_owned().await;
+            self.strong.follow_round_trips();
+            let acquired = self.strong.newly_acquired();
+            acquired.iter().for_each(|&(slot, counter)| self.strong.note_owner(slot, self.id(), counter));
+            news.spread(&self, &acquired);
             if Instant::now() < next {
                 continue;
             }
@@ -224,17 +253,6 @@ impl Core {
                 }
             }
         }
-    }
-
-    async fn announce_owned(&self) {
-        let slots = self.strong.newly_acquired();
-        if slots.is_empty() {
-            return;
-        }
-        slots.iter().for_each(|&(slot, counter)| self.strong.note_owner(slot, self.id(), counter));
-        let ask = StrongAsk::Owns { slots };
-        let told = self.others().into_iter().map(|peer| self.tell_strong(peer, &ask, Instant::now() + TELL_DEADLINE));
-        futures_util::future::join_all(told).await;
     }
 
     /// Asks another daemon's quorum path something that may be asked twice.

@@ -77,7 +77,7 @@ impl Core {
     /// Reads a key for its copy. Where that fails, or a transaction is in the way, the next pass tries again.
     async fn prefetch_key(&self, key: &KeyName) {
         let begun = Begun { at: Instant::now(), wall: self.now() };
-        let finished = self.operate(key.clone(), Wish::from(Want::Read), begun.at + self.options.strong.deadline).await;
+        let finished = self.operate(key.clone(), Wish::from(Want::Read), begun.at + self.strong.deadline_for(key, 0)).await;
         if let Ok(Outcome::Read(envelope)) = finished.result
             && self.see(key, envelope, "prefetch", begun).await.is_ok()
         {

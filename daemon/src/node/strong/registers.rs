@@ -5,7 +5,8 @@ use std::time::Duration;
 use isochrone_ident::WallMicros;
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
-    Age, Attempt, Failure, KeyName, LockOptions, Outcome, Registers, Revision, SessionId, TransactionOptions, Wish, clear,
+    Age, Attempt, Content, Envelope, Failure, KeyName, LockOptions, Outcome, Registers, Revision, SessionId, TransactionOptions, Wish,
+    clear,
 };
 use rand::Rng;
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ const PATIENCE_TRIPS: u32 = 3;
 
 impl Registers for Core {
     async fn operate(&self, key: &KeyName, wish: Wish) -> Result<Outcome, Failure> {
-        let deadline = Instant::now() + self.options.strong.deadline;
+        let deadline = Instant::now() + self.strong.deadline_for(key, wish.bytes());
         Self::operate(self, key.clone(), wish, deadline).await.result
     }
 
@@ -47,6 +48,31 @@ impl Registers for Core {
 
     fn last_renewal(&self, session: SessionId) -> Option<(Revision, u64)> {
         self.strong.watched.renewal(session)
+    }
+
+    fn accepted_micros(&self, key: &KeyName, held: &Envelope) -> Option<u64> {
+        self.strong.recalled.renewed_micros(key, held)
+    }
+
+    fn note_state(&self, key: &KeyName, revision: Revision, content: &Content) {
+        self.strong.recalled.note(key, revision, content);
+    }
+
+    fn note_commit(&self, key: &KeyName, revision: Revision, content: &Content, began: WallMicros) {
+        self.note_state(key, revision, content);
+        match content {
+            Content::Live(value) => self.watches.journal.note(key, revision, Some(value.bytes.clone()), began),
+            Content::Tombstone => self.watches.journal.note(key, revision, None, began),
+            _ => {}
+        }
+    }
+
+    fn recall(&self, key: &KeyName) -> Option<(Revision, Content)> {
+        self.strong.recall(key)
+    }
+
+    fn note_contest(&self, key: &KeyName) {
+        self.strong.contests.note(key);
     }
 
     fn draw(&self) -> u128 {

@@ -9,15 +9,17 @@ use std::time::Duration;
 use isochrone_edge::{
     Demand, Level, Object, Refusal, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult,
 };
-use isochrone_ident::{Hlc, Key, Namespace};
+use isochrone_ident::{Hlc, Key, Namespace, NodeId};
 use isochrone_quorum::{
     Because, Committed, Condition, Deed, Envelope, Expect, Fence, Given, KeyName, Operation, Revision, TransactionFailure, TransactionId,
-    TransactionRequest, Value, retire, transact,
+    TransactionRequest, Value, foregone, retire, transact,
 };
-use tokio::time::Instant;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::fences::Shown;
+use super::turns::Ticket;
 use super::values::{revision_of, version_of};
 use crate::node::core::Core;
 use crate::node::take::millis;
@@ -38,15 +40,7 @@ impl Core {
         let deadline = command.deadline;
         let shown = self.judge_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
         let request = self.transaction_request(command, shown.as_ref().map(Shown::fence), deadline);
-        let core = Arc::clone(self);
-        let ended = tokio::spawn(async move {
-            let ended = transact(&*core, &core.transaction_options(), &request, core.elapsed_at(deadline)).await;
-            if let Ok(committed) = &ended {
-                core.settle_later(committed);
-            }
-            ended
-        });
-        let ended = ended.await.map_err(|_| Refusal::OutcomeUnknown { detail: "the daemon is stopping".into() })?;
+        let ended = self.dispatch(request, deadline).await;
         let how = match &ended {
             Ok(committed) if committed.answer.held => "then",
             Ok(_) => "else",
@@ -70,9 +64,57 @@ impl Core {
         })
     }
 
-    fn settle_later(self: &Arc<Self>, committed: &Committed) {
-        let (core, rest) = (Arc::clone(self), committed.rest.clone());
-        self.spawn(async move { rest.settle(&*core, core.elapsed_at(Instant::now() + SETTLE)).await });
+    /// Coordinates a transaction here, in its turn, for a client of that daemon.
+    pub(super) async fn coordinate(
+        self: &Arc<Self>,
+        asker: NodeId,
+        request: TransactionRequest,
+        deadline: Instant,
+    ) -> Result<Committed, TransactionFailure> {
+        let (keys, marks) = (request.keys(), request.may_write() || request.name.is_some());
+        keys.iter().filter(|_| request.may_write()).for_each(|key| self.strong.contests.note_asker(key, asker));
+        let busy = || TransactionFailure::NothingHappened(Because::Busy);
+        let (turn, ahead) = self.strong.turns.join(keys, marks, self.options.strong.queue).ok_or_else(busy)?;
+        // What is begun at the last moment ends with an unknown outcome.
+        let last_start = deadline.checked_sub(self.strong.step()).unwrap_or(deadline);
+        timeout_at(last_start, self.wait_for_turn(&request, marks, ahead)).await.map_err(|_| busy())?;
+        let (core, (tell, ended)) = (Arc::clone(self), oneshot::channel());
+        self.spawn(async move {
+            let mut ended = transact(&*core, &core.transaction_options(), &request, core.elapsed_at(deadline)).await;
+            let rest = ended.as_mut().map(|committed| std::mem::take(&mut committed.rest)).unwrap_or_default();
+            turn.decide();
+            // The client may have gone.
+            let _ = tell.send(ended);
+            rest.settle(&*core, core.elapsed_at(Instant::now() + SETTLE)).await;
+        });
+        ended.await.unwrap_or(Err(TransactionFailure::OutcomeUnknown))
+    }
+
+    /// Waits until those ahead are decided and, for who marks keys, gone. It ends early once the request is sure to be refused, or when one of them is stuck.
+    async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, mut ahead: Vec<Ticket>) {
+        for until_gone in [false, marks] {
+            for ticket in &mut ahead {
+                let passed = ticket.is_decided.wait_for(|is_decided| *is_decided && !until_gone);
+                if foregone(self, request).is_some() || timeout(self.strong.deadline(), passed).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Reads a key that transactions contend for where they are coordinated, which knows how they stand. `None`: that has failed.
+    pub(super) async fn read_contested(self: &Arc<Self>, key: &KeyName, deadline: Instant) -> Option<Option<(Revision, Value)>> {
+        let request = TransactionRequest {
+            name: None,
+            until: self.now().plus_millis(millis(ANONYMOUS_MARGIN)),
+            conditions: Vec::new(),
+            then: vec![Operation { key: key.clone(), deed: Deed::Get }],
+            or_else: Vec::new(),
+            fence: None,
+            read_bytes_max: self.options.transaction_bytes,
+        };
+        let read = timeout_at(deadline, Box::pin(self.dispatch(request, deadline))).await.ok()?.ok()?;
+        if let Some(Given::Got(value)) = read.answer.given.first() { Some(value.clone()) } else { None }
     }
 
     fn transaction_request(&self, command: TransactionCommand, fence: Option<Fence>, deadline: Instant) -> TransactionRequest {
@@ -138,7 +180,7 @@ impl Core {
     /// T2d: a record whose window is over goes, and its keys are settled once more before.
     pub(super) async fn look_after_transaction(&self, name: &KeyName, held: &Envelope) {
         let Ok(id) = name.key.as_bytes().try_into().map(u128::from_be_bytes) else { return };
-        let until = self.elapsed_at(Instant::now() + self.options.strong.deadline);
+        let until = self.elapsed_at(Instant::now() + self.strong.deadline());
         match retire(self, &self.transaction_options(), TransactionId(id), held, until).await {
             Ok(true) => metrics::counter!("isochrone_transactions_retired_total").increment(1),
             Ok(false) => {}

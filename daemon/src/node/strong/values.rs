@@ -117,12 +117,13 @@ impl Core {
         }
         let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let (began, since) = (Instant::now(), self.now());
-        let deadline = command.deadline.min(began + self.options.strong.deadline);
+        let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
+        let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
+        let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
         let shown = self.judge_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
         let change = self.change(&command, shown.as_ref().map(Shown::fence), deadline);
         let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
         let wish = Wish { is_repeat, ..Wish::from(Want::Change(change)) };
-        let key = KeyName { namespace: command.ns, key: command.key };
         let finished = self.operate_past_transactions(key.clone(), wish, deadline).await;
         self.strong.meters.ended(&finished, began.elapsed());
         let path = self.path(&finished, began);
@@ -138,6 +139,9 @@ impl Core {
         session.note_strong(Hlc::at(self.now()));
         let receipt = self.strong_receipt(Level::Strong, None, session, Some(path));
         let (revision, effect) = ruling.map_err(|refusal| refusal.resting_on(&receipt))?;
+        if effect.is_some() {
+            self.watches.journal.note(&key, revision, written.as_ref().map(|value| value.bytes.clone()), since);
+        }
         self.strong.chosen.keep(key, revision, written, (!is_repeat).then_some(Begun { at: began, wall: since }));
         Ok(Written { version: version_of(revision), created: Some(effect == Some(Effect::Created)), receipt, repeated: false })
     }
@@ -166,19 +170,15 @@ impl Core {
         if self.is_parting() {
             return Err(Refusal::NotReady { detail: crate::node::part::WHY.into() });
         }
-        if let Some(off_ms) = self.wall_off_ms() {
-            metrics::counter!("isochrone_node_refused_total", "reason" => "clock").increment(1);
-            return Err(Refusal::ClockSkew { off_ms, max_ms: self.options.clock.ahead_ms_max });
-        }
-        Ok(())
+        self.check_clock().inspect_err(crate::node::clock::count_refusal)
     }
 
     /// Reads a key in a strong namespace.
-    pub(crate) async fn read_strong(&self, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
-        let session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+    pub(crate) async fn read_strong(self: &Arc<Self>, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
+        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let key = KeyName { namespace: command.ns, key: command.key };
         let (began, since) = (Instant::now(), self.now());
-        let mut deadline = command.deadline.min(began + self.options.strong.deadline);
+        let mut deadline = command.deadline.min(began + self.strong.deadline_for(&key, 0));
         if command.level == Level::Local {
             match self.at_hand(spec, &key, &session) {
                 AtHand::Copy(served) => return Ok(served),
@@ -189,6 +189,16 @@ impl Core {
         if !self.is_member() {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
+        if command.level != Level::Local && self.strong.contests.has(&key) {
+            if let Some(value) = self.read_contested(&key, deadline).await {
+                session.note_strong(Hlc::at(since));
+                let path =
+                    format!("way=arbiter; began=read; trips=1; estimate-ms=unknown; took-ms={:.1}", began.elapsed().as_secs_f64() * 1e3);
+                let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path.into()));
+                return Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest });
+            }
+            deadline = command.deadline.min(deadline + began.elapsed());
+        }
         let want = if command.for_update { Want::ReadForUpdate } else { Want::Read };
         let finished = self.operate(key.clone(), Wish::from(want), deadline).await;
         self.strong.meters.ended(&finished, began.elapsed());
@@ -198,7 +208,6 @@ impl Core {
             Ok(Outcome::Written(_)) => return Err(Refusal::Internal { detail: "a read was answered as a write".into() }),
             Err(failure) => return self.without_quorum(spec, command.level, &key, &session, refusal_of_read(failure, &path)),
         };
-        let mut session = session;
         session.note_strong(Hlc::at(since));
         let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path));
         Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest })

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use isochrone_gossip::LinkState;
 use isochrone_ident::{NodeId, Region, Slot};
 use isochrone_quorum::{Ask, Asker, Configuration, Estimates, Member, QUORUM_MICROS, Request, nearest_quorum_micros};
 
 use super::Strong;
-use crate::node::core::{Core, lock};
+use crate::node::core::Core;
 
 /// What a read from a quorum may take beside its round trips.
 const READ_MARGIN: Duration = Duration::from_millis(50);
+/// A link counts as slowed down once its round trip exceeds the least by more than this.
+const JITTER: Duration = Duration::from_millis(50);
 /// A round trip inside a region of which nothing was measured, in microseconds.
 const NEAR_MICROS: u64 = 500;
 
@@ -18,22 +21,20 @@ fn micros(trip: Duration) -> u64 {
 }
 
 impl Strong {
-    /// The round trip to a daemon, in microseconds; `None` while nobody answers there.
+    /// The round trip to a daemon, in microseconds, doubled where much is lost; `None` while nobody answers there.
     pub(crate) fn micros_to(&self, node: NodeId) -> Option<u64> {
         if node == self.me.node {
             return Some(0);
         }
         let peers = self.mesh.peers();
         let peer = peers.get(node)?;
-        let is_up = peer.link.is_healthy() && self.mesh.is_connected(node);
-        peer.round_trip.filter(|_| is_up).map(micros)
-    }
-
-    /// Tells the proposer how far the nearest quorum is: the farthest of some slots', since they differ (Q13).
-    pub(crate) fn measure_majority(&self) {
-        let farthest = self.quorum_micros();
-        if farthest > 0 {
-            lock(&self.proposer).set_round_trip_micros(farthest);
+        let least = peer.round_trip.filter(|_| self.mesh.is_connected(node))?;
+        let trip = micros(peer.round_trip_now.filter(|now| *now > least + JITTER).unwrap_or(least));
+        match peer.link.state {
+            LinkState::Healthy => Some(trip),
+            // So a link looks for some seconds after a cut. Whoever took it for broken would take over the slots of those behind it.
+            LinkState::Lossy | LinkState::Failing => Some(2 * trip),
+            LinkState::Disconnected | LinkState::Silent | LinkState::Unheard => None,
         }
     }
 

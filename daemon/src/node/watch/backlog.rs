@@ -10,11 +10,13 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use isochrone_edge::WatchSender;
 use isochrone_gossip::{Call, Traffic};
-use isochrone_ident::{Hlc, Key, Namespace, NodeId, Version, WallMicros};
+use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId, Version, WallMicros};
 use isochrone_replica::{Coverage, Cursor, Lack, Missed, Noted, Session, Since};
 use tokio::time::Instant;
 
+use super::history::UntoldWrites;
 use super::needs::Needs;
+use super::replay::is_covered;
 use super::serve::{WatchAsk, WatchMissed};
 use super::shown::{Shown, Unheard};
 use crate::node::core::{Core, lock};
@@ -34,7 +36,7 @@ pub(super) struct Backlog {
     pub(super) out: WatchSender,
     /// Where it came from.
     pub(super) from: Arc<Cursor>,
-    pub(super) keys: VecDeque<Noted>,
+    pub(super) keys: VecDeque<(Noted, UntoldWrites)>,
 }
 
 /// How far that has come.
@@ -70,7 +72,7 @@ impl From {
 /// Finds out which keys the watcher missed. It is told of later changes meanwhile.
 pub(super) async fn find_out(core: Arc<Core>, ns: Namespace, needs: Arc<Needs>, from: From, mut backlog: Backlog) -> Step {
     match core.missed(&ns, &needs, &from).await {
-        Ok(missed) => backlog.keys = missed.into_iter().filter(|noted| noted.key.as_bytes().starts_with(&backlog.prefix)).collect(),
+        Ok(missed) => backlog.keys = missed.into_iter().filter(|(noted, _)| noted.key.as_bytes().starts_with(&backlog.prefix)).collect(),
         Err(Missed) => return Step::Missed(backlog),
     }
     read_some(core, ns, backlog).await
@@ -81,9 +83,9 @@ pub(super) async fn read_some(core: Arc<Core>, ns: Namespace, mut backlog: Backl
     backlog.out.room().await;
     let count = backlog.keys.len().min(KEYS_MAX);
     let brought = Arc::new(backlog.from.shown.clone());
-    let reads = backlog.keys.drain(..count).map(|noted| {
+    let reads = backlog.keys.drain(..count).map(|(noted, untold)| {
         let (core, ns, brought) = (Arc::clone(&core), ns.clone(), Arc::clone(&brought));
-        async move { (noted.key.clone(), core.show(ns, noted, brought).await) }
+        async move { (noted.key.clone(), core.show(ns, noted, untold, brought).await) }
     });
     let read = join_all(reads).await;
     // A change that is still on its way to a replica may have been told to others before, and is not told again: this watcher would miss it in silence.
@@ -113,8 +115,11 @@ impl Core {
     /// What has changed since somebody was told, by this daemon's own list and those of the others that are needed. All who can be reached are waited for: one may
     /// not have yet what another has told this daemon's hub already, which does not tell it twice. Of the slots that are this daemon's its own list tells alone, for
     /// what others have of them may still be on its way.
-    async fn missed(&self, ns: &Namespace, needs: &Needs, from: &From) -> Result<Vec<Noted>, Missed> {
+    async fn missed(&self, ns: &Namespace, needs: &Needs, from: &From) -> Result<Vec<(Noted, UntoldWrites)>, Missed> {
         let Some((log, is_strong)) = self.log_of(ns) else { return Err(Missed) };
+        if self.is_of_former_cluster(&from.cursor.since) {
+            return Err(Missed);
+        }
         let since = if is_strong { self.earlier(&from.cursor.since) } else { from.cursor.since.clone() };
         let mut lists: BTreeMap<NodeId, Vec<Noted>> = BTreeMap::new();
         if let Ok(own) = log.resume(ns, &since) {
@@ -130,8 +135,29 @@ impl Core {
                 lists.insert(peer, missed.into_iter().filter(is_elsewhere).collect());
             }
         }
+        let mut untold: BTreeMap<Key, UntoldWrites> = BTreeMap::new();
+        for noted in lists.values().flatten().filter(|_| is_strong) {
+            untold.entry(noted.key.clone()).or_default().note(noted);
+        }
+        let with_untold = |noted: Noted| {
+            let mut untold = untold.remove(&noted.key).unwrap_or_default();
+            let is_told = |(_, at): &(_, &Hlc)| is_covered(&from.cursor, **at, self.options.clock.ahead_ms_max);
+            untold.after = untold.accepted.iter().rfind(is_told).map(|(revision, _)| *revision);
+            (noted, untold)
+        };
         let missed = last_of_each(lists.into_values());
-        if missed.iter().any(|noted| from.may_know_later(&noted.key, noted.version, false)) { Err(Missed) } else { Ok(missed) }
+        if missed.iter().any(|noted| from.may_know_later(&noted.key, noted.version, false)) {
+            Err(Missed)
+        } else {
+            Ok(missed.into_iter().map(with_untold).collect())
+        }
+    }
+
+    /// Whether a cursor was given by a daemon that this cluster never had, or by this one before its store was made.
+    fn is_of_former_cluster(&self, since: &Since) -> bool {
+        let (view, (teller, _), given) = (self.view.load(), since.life, since.coverage.latest());
+        let is_early = given > Hlc::ZERO && given < self.watches.started && self.me.incarnation == Incarnation(1);
+        !(view.members.contains_key(&teller) || view.removed.contains(&teller)) || teller == self.id() && is_early
     }
 
     async fn missed_at(&self, peer: NodeId, ns: &Namespace, since: &Since) -> (NodeId, WatchMissed) {

@@ -8,17 +8,19 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use isochrone_edge::{Happened, Refusal, WatchEvent, WatchReceiver, watch_queue};
-use isochrone_ident::{Incarnation, Key, Namespace, NodeId};
+use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId};
 use isochrone_replica::{ClusterTag, Coverage, Cursor, Lone, Noted, Place, Session, Since};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::backlog::{Backlog, From, Step, find_out, read_some};
 use super::expiries::Expiries;
+use super::history::RING_MS;
 use super::log::Log;
 use super::needs::Needs;
 use super::peers::{Heard, Peers};
 use super::reading::{Found, Reading};
+use super::replay::{KeyEvents, ReplayState};
 use super::shown::Shown;
 use super::told::Told;
 use super::watchers::Watchers;
@@ -67,6 +69,8 @@ pub(super) struct Hub {
     brought: Arc<Session>,
     /// Of these, what this daemon took a moment ago.
     lone: Lone,
+    /// Of a strong namespace: whether it has fallen further behind than rings reach, and has said so.
+    is_past_rings: bool,
     turn: u64,
     used: Instant,
 }
@@ -98,6 +102,7 @@ impl Hub {
             seen: Session::default(),
             brought: Arc::default(),
             lone: Lone::default(),
+            is_past_rings: false,
             turn: 0,
             used: Instant::now(),
         })
@@ -124,7 +129,7 @@ impl Hub {
             }
             self.look_through();
             self.let_in();
-            self.reading.begin(&self.core, &self.ns, &self.brought);
+            self.reading.begin(&self.core, &self.ns, &self.brought, &self.told);
         }
     }
 
@@ -165,7 +170,16 @@ impl Hub {
         if join.reply.send(Ok(news)).is_err() {
             return;
         }
-        let number = self.watchers.add(join.prefix.clone(), out.clone(), join.from.as_ref());
+        let (watch, skew_ms) = (self.core.options.watch, self.core.options.clock.ahead_ms_max);
+        let from = join.from.as_ref();
+        let replay = from
+            .filter(|_| self.is_strong)
+            .map(|from| ReplayState::new(Arc::clone(&from.cursor), skew_ms, watch.recent, watch.queue.events));
+        if self.is_strong && self.watchers.len() == 0 {
+            // What was written while nobody watched is owed to nobody.
+            self.told = Told::new(watch.recent);
+        }
+        let number = self.watchers.add(join.prefix.clone(), out.clone(), from, replay);
         let Some(from) = join.from else {
             out.beat(Some(self.cursor()));
             return;
@@ -192,8 +206,10 @@ impl Hub {
             Step::Read(backlog, read) => (backlog, read),
         };
         for (key, shown) in read {
-            // What was told since the state was read is later, and this watcher was told it too.
-            if self.told.later(&key, shown.version).is_none() {
+            if self.is_strong {
+                self.owe_writes(&backlog, &key, shown);
+            } else if self.told.later(&key, shown.version).is_none() {
+                // Else something later was told since the state was read, to this watcher too.
                 self.ahead.note(&key, &shown);
                 self.note_told(&key, &shown);
                 let cursor = again(&self.core, &self.ns, &self.seen, &backlog.from);
@@ -208,6 +224,30 @@ impl Hub {
             return self.watchers.caught_up(&backlog.prefix, backlog.number, &self.cursor());
         }
         self.backlogs.push(Box::pin(read_some(Arc::clone(&self.core), self.ns.clone(), backlog)));
+    }
+
+    /// Tells one watcher what it missed of a strong key. No cursor lists that, so none may claim to list all that was told up to now.
+    fn owe_writes(&mut self, backlog: &Backlog, key: &Key, shown: Shown) {
+        let (now, mut from) = (Hlc::at(self.core.now()), Cursor::clone(&backlog.from));
+        from.lone.doubt_until(now);
+        self.lone.doubt_until(now);
+        self.note_told(key, &shown);
+        let cursor = again(&self.core, &self.ns, &self.seen, &from);
+        self.watchers.owe_writes(&backlog.prefix, backlog.number, &KeyEvents::new(key, shown, |_| Arc::clone(&cursor)));
+    }
+
+    /// Tells all of the writes of a strong key. Gives how many read too slowly.
+    fn tell_writes(&mut self, key: &Key, shown: Shown) -> u64 {
+        let now = self.core.now();
+        let is_past_rings = self.coverage.of_all().wall().plus_millis(RING_MS) < now;
+        if !std::mem::replace(&mut self.is_past_rings, is_past_rings) && is_past_rings {
+            self.gap("unheard", "no quorum was heard for so long that some writes may not be known any more; read the keys anew");
+        }
+        let events = KeyEvents::new(key, shown, |version| {
+            self.lone.note_revision(key, version.hlc.0, Hlc::at(now));
+            self.cursor()
+        });
+        self.watchers.tell_writes(&Arc::new(events))
     }
 
     /// What this daemon has noted since the last time.
@@ -289,8 +329,12 @@ impl Hub {
             Happened::Expire => "expire",
         };
         metrics::counter!("isochrone_watch_events_total", "event" => what).increment(1);
-        let event = Arc::new(WatchEvent::new(key.clone(), shown.version, shown.happened, self.cursor()));
-        let overflowed = self.watchers.tell(&event, shown.is_doubtful, |from| again(&self.core, &self.ns, &self.seen, from));
+        let overflowed = if self.is_strong {
+            self.tell_writes(key, shown)
+        } else {
+            let event = Arc::new(WatchEvent::new(key.clone(), shown.version, shown.happened, self.cursor()));
+            self.watchers.tell(&event, shown.is_doubtful, |from| again(&self.core, &self.ns, &self.seen, from))
+        };
         if overflowed > 0 {
             metrics::counter!("isochrone_watch_gaps_total", "reason" => "slow").increment(overflowed);
         }
@@ -329,6 +373,7 @@ impl Hub {
         self.turn += 1;
         self.expire();
         self.cover();
+        self.is_past_rings &= self.coverage.of_all().wall().plus_millis(RING_MS) < self.core.now();
         self.lone.prune(self.core.now());
         let turns = self.core.options.watch.heartbeat.as_millis() / self.core.options.heartbeat.as_millis().max(1);
         let turns = u64::try_from(turns).unwrap_or(u64::MAX).max(1);

@@ -14,11 +14,13 @@ use crate::node::options::WallClock;
 pub(super) struct Log {
     recent: Mutex<Recent>,
     noted: watch::Sender<Place>,
+    /// Whether every change counts, and not only the last of each key.
+    is_strong: bool,
 }
 
 impl Log {
-    pub(super) fn new(recent: Recent) -> Self {
-        Self { recent: Mutex::new(recent), noted: watch::Sender::new(Place::default()) }
+    pub(super) fn new(recent: Recent, is_strong: bool) -> Self {
+        Self { recent: Mutex::new(recent), noted: watch::Sender::new(Place::default()), is_strong }
     }
 
     /// Changes when something is noted.
@@ -59,7 +61,8 @@ impl Log {
 
     /// See [`Recent::resume`].
     pub(super) fn resume(&self, ns: &Namespace, since: &Since) -> Result<Vec<Noted>, Missed> {
-        lock(&self.recent).resume(ns, since)
+        let recent = lock(&self.recent);
+        if self.is_strong { recent.resume_every(ns, since) } else { recent.resume(ns, since) }
     }
 
     /// How far somebody was told who has `coverage`, which was taken before, and all that is in the list now.

@@ -10,7 +10,8 @@
 //!
 //! - **A change is a hint.** The hub then looks what the key holds and tells that: its own store's record; a replica's, where this daemon is none; what a
 //!   quorum has chosen, in a strong namespace, since an acceptor knows what was accepted and not what was chosen. One task does it, a key at a time, so that
-//!   no watcher sees an older state of a key after a newer one. Of writes that follow each other faster than that, the last is told.
+//!   no watcher sees an older state of a key after a newer one. In an eventual namespace, of writes that follow each other faster than that the last is told.
+//! - **In a strong namespace every chosen write is told**, or a gap: those that the read passed over are fetched ([`history`]), and who comes back is told those that it lacks ([`replay`]).
 //! - **Who must be listened to** ([`Needs`](needs::Needs)). In an eventual namespace every slot's changes come from this daemon if it is a replica, else
 //!   from any replica; all of them are followed, so that the loss of one is no loss. In a strong one a quorum of each slot's replicas must be heard, or a write
 //!   that none of those had accepted would be missed.
@@ -22,11 +23,14 @@
 mod backlog;
 mod begin;
 mod expiries;
+mod history;
 mod hub;
+mod journal;
 mod log;
 mod needs;
 mod peers;
 mod reading;
+mod replay;
 mod serve;
 mod shown;
 mod told;
@@ -51,6 +55,9 @@ use log::Log;
 pub(crate) struct Watches {
     eventual: Log,
     strong: Log,
+    pub(crate) journal: journal::WriteJournal,
+    /// When this daemon started.
+    started: Hlc,
     hubs: Mutex<BTreeMap<Namespace, mpsc::Sender<Join>>>,
     /// Watches of all hubs.
     count: Arc<AtomicUsize>,
@@ -71,10 +78,12 @@ impl Drop for Beginning {
 impl Watches {
     /// No watches yet. Everything in the store was written at or before `last`, and everything accepted was at or before `now`.
     pub(crate) fn new(options: &WatchOptions, life: (NodeId, Incarnation), last: Hlc, now: Hlc) -> Self {
-        let log = |began| Log::new(Recent::new(life, began, options.recent, options.recent_bytes));
+        let log = |began, is_strong| Log::new(Recent::new(life, began, options.recent, options.recent_bytes), is_strong);
         Self {
-            eventual: log(last),
-            strong: log(now),
+            eventual: log(last, false),
+            strong: log(now, true),
+            journal: journal::WriteJournal::new(options.recent_bytes),
+            started: now,
             hubs: Mutex::default(),
             count: Arc::default(),
             beginning: Arc::default(),
@@ -89,7 +98,7 @@ impl Watches {
     /// Slots have moved to this daemon, with writes that it has not noted: everything that it holds was written at or before `last`, and accepted at or before `now`. Who comes
     /// back is told of a gap.
     pub(crate) fn begin_anew(&self, last: Hlc, now: Hlc) {
-        self.eventual.begin_anew(last);
+        self.eventual.begin_anew(last.max(self.started));
         self.strong.begin_anew(now);
     }
 

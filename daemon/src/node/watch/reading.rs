@@ -7,9 +7,12 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use isochrone_ident::{Key, Namespace};
+use isochrone_quorum::Revision;
 use isochrone_replica::{Noted, Session};
 
+use super::history::UntoldWrites;
 use super::shown::Shown;
+use super::told::Told;
 use crate::node::core::Core;
 
 /// Reads side by side.
@@ -23,6 +26,9 @@ struct Wanted {
     is_again: bool,
     /// Since which turn it is wanted.
     turn: u64,
+    /// The turn at which its read began.
+    read_at: u64,
+    untold: UntoldWrites,
 }
 
 /// What was found of a key.
@@ -48,6 +54,10 @@ impl Reading {
     pub(super) fn want(&mut self, noted: Noted) {
         self.turn += 1;
         if let Some(wanted) = self.wanted.get_mut(&noted.key) {
+            // The first says where untold writes begin; the register's ring lists the others.
+            if wanted.untold.accepted.is_empty() && !noted.is_expiry {
+                wanted.untold.note(&noted);
+            }
             if noted.version > wanted.noted.version || noted.is_expiry {
                 wanted.noted = noted;
                 wanted.is_again = true;
@@ -55,19 +65,24 @@ impl Reading {
             return;
         }
         self.waiting.push_back(noted.key.clone());
-        self.wanted.insert(noted.key.clone(), Wanted { noted, is_again: false, turn: self.turn });
+        let mut untold = UntoldWrites::default();
+        if !noted.is_expiry {
+            untold.note(&noted);
+        }
+        self.wanted.insert(noted.key.clone(), Wanted { noted, is_again: false, turn: self.turn, read_at: 0, untold });
     }
 
     /// Begins as many reads as may run. `brought` is what watchers were shown elsewhere.
-    pub(super) fn begin(&mut self, core: &Arc<Core>, ns: &Namespace, brought: &Arc<Session>) {
+    pub(super) fn begin(&mut self, core: &Arc<Core>, ns: &Namespace, brought: &Arc<Session>, told: &Told) {
         while self.asked.len() < READS_MAX
             && let Some(key) = self.waiting.pop_front()
         {
             let Some(wanted) = self.wanted.get_mut(&key) else { continue };
-            wanted.is_again = false;
+            (wanted.is_again, wanted.read_at) = (false, self.turn);
+            let untold = UntoldWrites { after: told.version(&key).map(|told| Revision(told.hlc.0)), ..std::mem::take(&mut wanted.untold) };
             let (core, ns, noted, brought) = (Arc::clone(core), ns.clone(), wanted.noted.clone(), Arc::clone(brought));
             self.asked.push(Box::pin(async move {
-                let shown = core.show(ns, noted, Arc::clone(&brought)).await.unwrap_or_default();
+                let shown = core.show(ns, noted, untold, Arc::clone(&brought)).await.unwrap_or_default();
                 Found { key, brought, shown }
             }));
         }
@@ -89,6 +104,10 @@ impl Reading {
         let Some(wanted) = self.wanted.get_mut(&found.key) else { return };
         let is_shown = found.shown.as_ref().is_some_and(|shown| shown.version >= wanted.noted.version) && !wanted.noted.is_expiry;
         if wanted.is_again && !is_shown {
+            // What was wanted before the read began is told now: a key that is written without pause holds no cursor back.
+            if found.shown.as_ref().is_some_and(Shown::is_strong) {
+                wanted.turn = wanted.read_at + 1;
+            }
             self.waiting.push_back(found.key.clone());
         } else {
             self.wanted.remove(&found.key);

@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use isochrone_config::{Keeping, Mode};
 use isochrone_edge::{Happened, Refusal, revision_version};
-use isochrone_ident::{Key, Kind, Namespace, Version, WallMicros};
-use isochrone_quorum::{Content, Effect, Envelope, KeyName, Outcome, Want, Wish};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
+use isochrone_quorum::{Content, Effect, Envelope, KeyName, Outcome, Revision, Want, Wish};
 use isochrone_replica::{Noted, Record, Session, State};
 use tokio::time::Instant;
 
+use super::history::{EarlierWrite, UntoldWrites};
 use crate::node::core::Core;
 use crate::node::find::Wanted;
+use crate::node::options::Mutation;
 use crate::node::view::View;
 
 /// Answers from before a change that are not taken for the last word.
@@ -28,11 +30,18 @@ pub(super) struct Shown {
     pub(super) expires: Option<WallMicros>,
     /// Whether whoever told it may lack something later that a watcher was shown at another daemon.
     pub(super) is_doubtful: bool,
+    /// Of a strong key: the writes before this one that were not told.
+    pub(super) earlier: Vec<EarlierWrite>,
 }
 
 impl Shown {
     fn new(version: Version, happened: Happened) -> Self {
-        Self { version, happened, expires: None, is_doubtful: false }
+        Self { version, happened, expires: None, is_doubtful: false, earlier: Vec::new() }
+    }
+
+    /// Whether it is of a strong key.
+    pub(super) fn is_strong(&self) -> bool {
+        self.version == revision_version(self.version.hlc.0)
     }
 
     /// Of a record; `None` for one that is no value's.
@@ -96,11 +105,17 @@ impl Core {
     ///
     /// Where others keep the key, the answer may still be from before the change. Then it is asked again, a few times. After that nothing is told: whoever answers has yet
     /// to hear of the change, and will tell of it then. `brought` is what watchers were shown elsewhere.
-    pub(super) async fn show(self: Arc<Self>, ns: Namespace, noted: Noted, brought: Arc<Session>) -> Result<Option<Shown>, Unheard> {
+    pub(super) async fn show(
+        self: Arc<Self>,
+        ns: Namespace,
+        noted: Noted,
+        untold: UntoldWrites,
+        brought: Arc<Session>,
+    ) -> Result<Option<Shown>, Unheard> {
         let (mut pause, longest) = self.options.backoff;
         let mut early = 0;
         loop {
-            match self.try_show(&ns, &noted).await {
+            match self.try_show(&ns, &noted, &untold).await {
                 Ok(shown) if is_there(shown.as_ref(), &noted) => {
                     let Some(shown) = shown else { return Ok(None) };
                     return Ok(self.make_sure(&ns, &noted, shown, &brought).await);
@@ -132,12 +147,12 @@ impl Core {
         }
     }
 
-    async fn try_show(&self, ns: &Namespace, noted: &Noted) -> Result<Option<Shown>, Refusal> {
+    async fn try_show(&self, ns: &Namespace, noted: &Noted, untold: &UntoldWrites) -> Result<Option<Shown>, Refusal> {
         let view = self.view.load_full();
         let Some(spec) = view.namespace(ns) else { return Ok(None) };
         let slot = View::slot(ns, noted.key.as_bytes());
         if spec.mode == Mode::Strong {
-            return self.show_chosen(ns, &noted.key).await;
+            return self.show_chosen(ns, &noted.key, untold).await;
         }
         if view.reads_here(spec, slot) {
             return self.show_here(ns, noted).map_err(|detail| Refusal::Internal { detail: detail.into() });
@@ -154,12 +169,18 @@ impl Core {
     }
 
     /// What a quorum has chosen.
-    async fn show_chosen(&self, ns: &Namespace, key: &Key) -> Result<Option<Shown>, Refusal> {
+    async fn show_chosen(&self, ns: &Namespace, key: &Key, untold: &UntoldWrites) -> Result<Option<Shown>, Refusal> {
         let name = KeyName { namespace: ns.clone(), key: key.clone() };
-        let finished = self.operate(name, Wish::from(Want::Read), Instant::now() + self.options.strong.deadline).await;
+        let deadline = Instant::now() + self.strong.deadline_for(&name, 0);
+        let finished = self.operate(name.clone(), Wish::from(Want::Read), deadline).await;
         match finished.result {
             Ok(Outcome::Read(envelope)) => {
-                Ok(envelope.and_then(|envelope| Shown::of_envelope(&envelope, self.now(), self.options.clock.ahead_ms_max)))
+                let Some(envelope) = envelope.or_else(|| untold.forgotten(Hlc::at(self.now())).map(Arc::new)) else { return Ok(None) };
+                let mut shown = Shown::of_envelope(&envelope, self.now(), self.options.clock.ahead_ms_max);
+                if let Some(shown) = shown.as_mut().filter(|_| !self.options.breaks(Mutation::TellOnlyNewest)) {
+                    shown.earlier = self.earlier_writes(name, &envelope, Revision(shown.version.hlc.0), untold).await;
+                }
+                Ok(shown)
             }
             other => Err(Refusal::NoQuorum { detail: format!("{other:?}").into() }),
         }

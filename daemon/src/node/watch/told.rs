@@ -40,14 +40,24 @@ impl Told {
         self.last(key).map(|last| last.version).filter(|&last| last > version)
     }
 
-    /// Notes what is told; `false` when it is no news: it was told, or something later was, or the key's value had expired before and is now gone for good.
-    pub(super) fn note(&mut self, key: &Key, shown: &Shown) -> bool {
+    /// The last version that was told of the key.
+    pub(super) fn version(&self, key: &Key) -> Option<Version> {
+        self.last(key).map(|last| last.version)
+    }
+
+    /// `false` when it is no news: it was told, or something later was, or the key's value had expired before and is now gone for good.
+    pub(super) fn is_news(&self, key: &Key, shown: &Shown) -> bool {
         let is_expired = shown.happened == Happened::Expire;
-        let is_news = self.last(key).is_none_or(|last| match shown.version.cmp(&last.version) {
+        self.last(key).is_none_or(|last| match shown.version.cmp(&last.version) {
             std::cmp::Ordering::Less => false,
             std::cmp::Ordering::Equal => is_expired && !last.is_expired,
             std::cmp::Ordering::Greater => !(is_expired && last.is_expired),
-        });
+        })
+    }
+
+    /// Notes what is told, and says whether it is news.
+    pub(super) fn note(&mut self, key: &Key, shown: &Shown) -> bool {
+        let (is_news, is_expired) = (self.is_news(key, shown), shown.happened == Happened::Expire);
         if self.last(key).is_none_or(|last| last.version <= shown.version) {
             self.newer.insert(key.clone(), Last { version: shown.version, is_expired });
         }
@@ -70,7 +80,7 @@ mod tests {
     }
 
     fn shown(revision: u64, happened: Happened) -> Shown {
-        Shown { version: revision_version(revision), happened, expires: None, is_doubtful: false }
+        Shown { version: revision_version(revision), happened, expires: None, is_doubtful: false, earlier: Vec::new() }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use isochrone_ident::Hlc;
 use isochrone_replica::Cursor;
 
 use super::backlog::From;
+use super::replay::{KeyEvents, ReplayState, passed_over};
 
 /// Why a watcher gets a gap who was told later things elsewhere.
 const DOUBT: &str = "a daemon that is gone had told of writes that nobody else has, maybe of this key; read the keys anew";
@@ -22,6 +23,29 @@ struct Watcher {
     behind: Option<Arc<Cursor>>,
     /// Where it came from, until every replica has all that it was shown there.
     doubt: Option<From>,
+    /// Of a strong namespace, where it has come back.
+    replay: Option<Box<ReplayState>>,
+}
+
+impl Watcher {
+    /// Tells of a strong key's writes, or holds them back while it is catching up. Gives whether it reads too slowly.
+    fn tell_writes(&mut self, events: &Arc<KeyEvents>) -> Told {
+        if let Some(replay) = self.replay.as_mut().filter(|_| self.behind.is_some()) {
+            if replay.held.len() >= replay.held_max {
+                replay.held.clear();
+                passed_over(&self.out, events.last.cursor());
+            }
+            replay.held.push(Arc::clone(events));
+            return Told::Queued;
+        }
+        let mut worst = Told::Queued;
+        events.deliver(&self.out, self.replay.as_deref(), |event| match self.out.tell(event, true) {
+            Told::Queued => {}
+            other => worst = other,
+        });
+        self.replay.iter_mut().for_each(|replay| replay.note(events, false));
+        worst
+    }
 }
 
 /// All of a hub's. A change costs a look for each length of prefix that somebody wants, whatever the number of watchers.
@@ -43,7 +67,7 @@ impl Watchers {
     }
 
     /// One more; its number.
-    pub(super) fn add(&mut self, prefix: Bytes, out: WatchSender, from: Option<&From>) -> u64 {
+    pub(super) fn add(&mut self, prefix: Bytes, out: WatchSender, from: Option<&From>, replay: Option<ReplayState>) -> u64 {
         self.last += 1;
         self.set_count(self.count + 1);
         let length = prefix.len();
@@ -53,7 +77,7 @@ impl Watchers {
         }
         let behind = from.map(|from| Arc::clone(&from.cursor));
         let doubt = from.cloned();
-        watchers.push(Watcher { number: self.last, out, behind, doubt });
+        watchers.push(Watcher { number: self.last, out, behind, doubt, replay: replay.map(Box::new) });
         self.last
     }
 
@@ -64,19 +88,42 @@ impl Watchers {
     /// Tells all whose prefix the key has. Gives how many read too slowly. `again` gives the cursor of one that is behind: it is told everything since again, by
     /// somebody who has what was told now. Who may know something later than a doubtful event gets a gap.
     pub(super) fn tell(&mut self, event: &Arc<WatchEvent>, is_doubtful: bool, again: impl Fn(&Cursor) -> Arc<str>) -> u64 {
-        let key = event.key().as_bytes();
+        self.each_of(event.key().as_bytes(), |watcher| {
+            if watcher.doubt.take_if(|from| from.may_know_later(event.key(), event.version(), is_doubtful)).is_some() {
+                return watcher.out.gap(DOUBT.into(), Arc::clone(event.cursor()));
+            }
+            let told = watcher.out.tell(event, watcher.behind.is_none());
+            if let Some(from) = &watcher.behind {
+                watcher.out.beat(Some(again(from)));
+            }
+            told
+        })
+    }
+
+    /// The same for the writes of a strong key.
+    pub(super) fn tell_writes(&mut self, events: &Arc<KeyEvents>) -> u64 {
+        self.each_of(events.last.key().as_bytes(), |watcher| watcher.tell_writes(events))
+    }
+
+    /// Tells one watcher of writes of a strong key that it missed before it came.
+    pub(super) fn owe_writes(&mut self, prefix: &[u8], number: u64, events: &KeyEvents) {
+        let Some(Watcher { out, replay: Some(replay), .. }) = self.find(prefix, number) else { return };
+        events.deliver(out, Some(replay), |event| {
+            out.owe(event);
+        });
+        replay.note(events, true);
+    }
+
+    fn find(&mut self, prefix: &[u8], number: u64) -> Option<&mut Watcher> {
+        self.by_prefix.get_mut(prefix)?.iter_mut().find(|watcher| watcher.number == number)
+    }
+
+    fn each_of(&mut self, key: &[u8], mut tell: impl FnMut(&mut Watcher) -> Told) -> u64 {
         let mut overflowed = 0;
         let mut is_gone = false;
         for &length in self.lengths.keys().take_while(|&&length| length <= key.len()) {
             for watcher in self.by_prefix.get_mut(&key[..length]).into_iter().flatten() {
-                if watcher.doubt.take_if(|from| from.may_know_later(event.key(), event.version(), is_doubtful)).is_some() {
-                    watcher.out.gap(DOUBT.into(), Arc::clone(event.cursor()));
-                    continue;
-                }
-                let told = watcher.out.tell(event, watcher.behind.is_none());
-                if let Some(from) = &watcher.behind {
-                    watcher.out.beat(Some(again(from)));
-                }
+                let told = tell(watcher);
                 overflowed += u64::from(told == Told::Overflowed);
                 is_gone |= told == Told::Gone;
             }
@@ -115,9 +162,11 @@ impl Watchers {
 
     /// A watcher has what it had missed: from now on it may go on from anywhere.
     pub(super) fn caught_up(&mut self, prefix: &[u8], number: u64, cursor: &Arc<str>) {
-        let mut there = self.by_prefix.get_mut(prefix).into_iter().flatten();
-        if let Some(watcher) = there.find(|watcher| watcher.number == number) {
+        if let Some(watcher) = self.find(prefix, number) {
             watcher.behind = None;
+            for events in watcher.replay.as_mut().map(|replay| std::mem::take(&mut replay.held)).unwrap_or_default() {
+                watcher.tell_writes(&events);
+            }
             watcher.out.beat(Some(Arc::clone(cursor)));
         }
     }
@@ -168,7 +217,7 @@ mod tests {
             let since = Since { life: (NodeId(1), Incarnation(1)), place: Place(1), coverage: Coverage::default() };
             From { cursor: Arc::new(Cursor { since, shown: Session::default(), lone: Lone::default() }), lack: None, has_others: false }
         });
-        (watchers.add(Bytes::from_static(prefix.as_bytes()), out, behind.as_ref()), news)
+        (watchers.add(Bytes::from_static(prefix.as_bytes()), out, behind.as_ref(), None), news)
     }
 
     fn event(key: &str) -> Arc<WatchEvent> {

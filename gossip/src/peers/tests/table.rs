@@ -16,6 +16,7 @@ fn peer(node: u128, liveness: Liveness, state: LinkState, round_trip_ms: Option<
         round_trip,
         link,
         clock_offset_ms: None,
+        round_trip_now: None,
         hedge_after: ms(9),
     };
     (NodeId(node), peer)

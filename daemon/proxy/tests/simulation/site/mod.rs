@@ -49,7 +49,7 @@ const BEGINNING: u64 = 1_767_225_600_000_000;
 const HEALED_AFTER: Duration = Duration::from_secs(200);
 
 /// Whether a run follows from its seed alone. Tokio wakes the tasks that wait on one `watch` in a random order, and lets a seed decide it only when it is built with
-/// `--cfg tokio_unstable`, as `cargo sim-proxy` does. Without it a run takes one of the orders that are possible, unless it has one visitor alone.
+/// `--cfg tokio_unstable`, which `.cargo/config.toml` sets. Without it a run takes one of the orders that are possible, unless it has one visitor alone.
 #[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
 pub(crate) const EXACT: bool = cfg!(tokio_unstable);
 

@@ -140,7 +140,7 @@ impl Core {
     /// Lists sagas.
     pub(crate) async fn list_sagas(&self, list: SagaList) -> Result<SagaPage, Refusal> {
         let after = list.after.map(|id| SagaId(id.0).record().key);
-        let deadline = list.deadline.min(Instant::now() + self.options.strong.deadline);
+        let deadline = list.deadline.min(Instant::now() + self.strong.deadline());
         let (keys, next) = self.names_in(sagas_namespace(), after, list.limit, deadline).await?;
         let (id_of, options) = (|key: &Key| SagaId::of(key), self.saga_options());
         let reads = keys.iter().filter_map(id_of).map(async |id| (id, look_at_saga(self, &options, id).await));
@@ -194,7 +194,7 @@ impl Core {
             let until = Self::now(self).plus_millis(millis(LEASE));
             let id = RequestId { nonce: self.draw(), print: 0, until };
             let change = Change { id, expect: Expect::Revision(held.revision), fence: None, act: Act::Delete };
-            let deadline = Instant::now() + self.options.strong.deadline;
+            let deadline = Instant::now() + self.strong.deadline();
             Self::operate(self, name, Wish::from(Want::Change(change)), deadline).await;
         } else if let Some(driving) = Driving::begin(self, id) {
             counter!("isochrone_sagas_found_total").increment(1);

@@ -1,5 +1,10 @@
 //! Whole clusters in virtual time, each from one seed. The long form is `cargo sim --help`.
 
+mod accidents;
+mod contention;
+mod membership;
+mod strong_watch;
+
 use std::thread;
 use std::time::Duration;
 
@@ -18,6 +23,11 @@ fn run_alone(plan: Plan) -> Outcome {
     let name = format!("seed {}", plan.seed);
     let thread = thread::Builder::new().name(name).stack_size(8 << 20).spawn(move || run(&plan)).expect("a thread");
     thread.join().expect("the simulator does not panic")
+}
+
+/// The plan of a script beside three regions, with a planted bug or without.
+fn scripted(mutation: Option<Mutation>) -> Plan {
+    Plan { mutation, ..Plan::new(1, Duration::from_secs(120)) }
 }
 
 fn check(seed: u64) -> Result<(), String> {
@@ -141,13 +151,11 @@ fn e7_forgetting_a_delete_before_it_is_stable_is_caught() {
 }
 
 #[test]
-fn e4_a_clock_an_hour_ahead_takes_no_writes_and_loses_none() {
+fn e4_a_clock_an_hour_ahead_for_some_seconds_harms_nobody() {
     let hour = 3_600_000;
     let faults = [at(3_000, 4_000, Fault::ClockStep { node: 2, millis: hour })];
     let plan = Plan { shape: Some(Shape::of(3, 1, false, 5)), faults: Some(faults.to_vec()), ..Plan::new(5, TIME) };
-    let outcome = run_alone(plan);
-    // Healed only once its own clock has caught up with the writes that it took while it was the one to be wrong.
-    assert!(outcome.violations.iter().all(|v| !v.contains("acknowledged it")), "{:?}", outcome.violations);
+    assert_eq!(run_alone(plan).violations, Vec::<String>::new());
 }
 
 fn ask(millis: u64, daemon: usize, quorum: bool, ask: Ask) -> Line {

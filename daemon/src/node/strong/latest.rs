@@ -1,0 +1,59 @@
+//! A bounded memory of the keys that were met last.
+
+use std::collections::BTreeMap;
+
+use isochrone_quorum::KeyName;
+
+/// Keys that are remembered, at least half as many of them the latest.
+const KEYS_MAX: usize = 4096;
+
+/// What was put in last of each key, in two halves: once the young one is full it becomes the old one, and what was there goes.
+#[derive(Debug)]
+pub(super) struct Latest<T> {
+    young: BTreeMap<KeyName, T>,
+    old: BTreeMap<KeyName, T>,
+}
+
+impl<T> Default for Latest<T> {
+    fn default() -> Self {
+        Self { young: BTreeMap::new(), old: BTreeMap::new() }
+    }
+}
+
+impl<T> Latest<T> {
+    pub(super) fn get(&self, key: &KeyName) -> Option<&T> {
+        self.young.get(key).or_else(|| self.old.get(key))
+    }
+
+    pub(super) fn put(&mut self, key: &KeyName, value: T) {
+        if self.young.len() >= KEYS_MAX / 2 {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(key.clone(), value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Key, Namespace};
+
+    use super::*;
+
+    #[test]
+    fn of_many_keys_the_latest_are_known_and_no_more_than_the_bound() {
+        let key = |number: usize| {
+            let key = Key::new(number.to_be_bytes().to_vec()).expect("a key");
+            KeyName { namespace: Namespace::new("strong").expect("a name"), key }
+        };
+        let mut latest = Latest::default();
+        for number in 0..3 * KEYS_MAX {
+            latest.put(&key(number), number);
+            latest.put(&key(7), number);
+            assert!(latest.young.len() + latest.old.len() <= KEYS_MAX);
+            assert_eq!(latest.get(&key(7)), Some(&number));
+            let before = number.saturating_sub(KEYS_MAX / 2 - 2);
+            assert!(before <= 7 || latest.get(&key(before)) == Some(&before), "{before} of {number}");
+        }
+        assert_eq!(latest.get(&key(8)), None);
+    }
+}

@@ -1,0 +1,98 @@
+//! What one watcher of a strong namespace is told of a key's writes: each once and in order, also where it has come back with a cursor; else a gap.
+
+use std::sync::Arc;
+
+use isochrone_edge::{Happened, WatchEvent, WatchSender, revision_version};
+use isochrone_ident::{Hlc, Key, Version, WallMicros};
+use isochrone_replica::Cursor;
+
+use super::history::EarlierWrite;
+use super::shown::Shown;
+use super::told::Told;
+
+const PASSED_OVER: &str = "some writes of a key were replaced before they could be told; read the keys anew";
+
+/// The events of one read of a strong key.
+pub(super) struct KeyEvents {
+    shown: Shown,
+    /// One for each of `shown.earlier`, where the write is known.
+    earlier: Vec<Option<Arc<WatchEvent>>>,
+    pub(super) last: Arc<WatchEvent>,
+}
+
+/// Where a watcher has come back from, and what it was told to catch up.
+pub(super) struct ReplayState {
+    from: Arc<Cursor>,
+    skew_ms: u64,
+    told: Told,
+    /// What has happened since it came: that waits until it has caught up.
+    pub(super) held: Vec<Arc<KeyEvents>>,
+    pub(super) held_max: usize,
+}
+
+impl KeyEvents {
+    /// `cursor_after` gives the cursor of each event, in their order.
+    pub(super) fn new(key: &Key, shown: Shown, mut cursor_after: impl FnMut(Version) -> Arc<str>) -> Self {
+        let mut event = |version, happened| Arc::new(WatchEvent::new(key.clone(), version, happened, cursor_after(version)));
+        let of_earlier = |earlier: &EarlierWrite| {
+            Some(event(revision_version(earlier.revision.0), earlier.write.as_ref()?.value.clone().map_or(Happened::Delete, Happened::Put)))
+        };
+        let earlier = shown.earlier.iter().map(of_earlier).collect();
+        Self { last: event(shown.version, shown.happened.clone()), earlier, shown }
+    }
+
+    /// Gives `send` the events that a watcher lacks. Where some of them cannot be told, it gets a gap and the last one.
+    pub(super) fn deliver(&self, out: &WatchSender, replay: Option<&ReplayState>, mut send: impl FnMut(&Arc<WatchEvent>)) {
+        let key = self.last.key();
+        if replay.is_some_and(|replay| !replay.told.is_news(key, &self.shown)) {
+            return;
+        }
+        let first = replay.map_or(0, |replay| replay.first_untold(key, &self.shown));
+        let is_tellable = |earlier: &EarlierWrite| {
+            earlier.write.as_ref().is_some_and(|write| replay.is_none_or(|replay| replay.would_know_of(key, write.began)))
+        };
+        if self.shown.earlier[first..].iter().all(is_tellable) {
+            self.earlier[first..].iter().flatten().for_each(&mut send);
+        } else {
+            passed_over(out, self.last.cursor());
+        }
+        send(&self.last);
+    }
+}
+
+/// Tells a watcher that writes are missing.
+pub(super) fn passed_over(out: &WatchSender, cursor: &Arc<str>) {
+    metrics::counter!("isochrone_watch_gaps_total", "reason" => "passed_over").increment(1);
+    out.gap(PASSED_OVER.into(), Arc::clone(cursor));
+}
+
+/// Whether what was accepted at that time had been told when the cursor was given, whichever clock took the time.
+pub(super) fn is_covered(cursor: &Cursor, accepted: Hlc, skew_ms: u64) -> bool {
+    accepted.wall().plus_millis(skew_ms) <= cursor.since.coverage.of_all().wall()
+}
+
+impl ReplayState {
+    pub(super) fn new(from: Arc<Cursor>, skew_ms: u64, keys_max: usize, held_max: usize) -> Self {
+        Self { from, skew_ms, told: Told::new(keys_max), held: Vec::new(), held_max }
+    }
+
+    /// The watcher was told this. Of events that all are told, only keys with which it caught up are followed.
+    pub(super) fn note(&mut self, events: &KeyEvents, is_catching_up: bool) {
+        if is_catching_up || self.told.version(events.last.key()).is_some() {
+            self.told.note(events.last.key(), &events.shown);
+        }
+    }
+
+    /// How many of the earlier writes it is known to have.
+    fn first_untold(&self, key: &Key, shown: &Shown) -> usize {
+        let has = |revision: u64| self.from.lone.has_revision(key, revision) || self.told.has(key, revision_version(revision));
+        let is_told = |earlier: &EarlierWrite| has(earlier.revision.0) || is_covered(&self.from, earlier.at, self.skew_ms);
+        if has(shown.version.hlc.0) { shown.earlier.len() } else { shown.earlier.iter().rposition(is_told).map_or(0, |last| last + 1) }
+    }
+
+    /// Whether it would be known here, had the watcher been told of a write that began then.
+    fn would_know_of(&self, key: &Key, began: WallMicros) -> bool {
+        let earliest = WallMicros(began.0.saturating_sub(self.skew_ms.saturating_mul(1000)));
+        self.told.version(key).is_some() || self.from.lone.is_whole_after(Hlc::at(earliest))
+    }
+}

@@ -1,0 +1,161 @@
+//! A simulated cluster that a script drives step by step: it asks, breaks something, and asks again.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use isochrone::node::Node;
+use isochrone_edge::{Api, Operator};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::sync::{mpsc, oneshot};
+use turmoil::Sim;
+
+use crate::clients::calls::{Answer, request, send};
+use crate::cluster;
+use crate::run::{Plan, set_clocks, set_links, slow_links};
+use crate::shape::Shape;
+use crate::shared::{Disks, Shared, lock};
+
+/// Work for a daemon's host.
+type HostJob = Box<dyn FnOnce(Node, Api)>;
+/// What can only be done between two steps of the simulation.
+type SimOrder = Box<dyn FnOnce(&mut Sim<'_>)>;
+
+/// The script's hold on the cluster. Daemons are numbered as in its [`Shape`].
+#[derive(Clone)]
+pub struct Scenario {
+    /// Disks, clocks and network.
+    pub shared: Arc<Shared>,
+    hosts: Rc<RefCell<Vec<Option<mpsc::UnboundedSender<HostJob>>>>>,
+    orders: Rc<RefCell<Vec<SimOrder>>>,
+}
+
+/// Waits so many virtual milliseconds.
+pub async fn pause(millis: u64) {
+    tokio::time::sleep(Duration::from_millis(millis)).await;
+}
+
+/// Runs a script beside a cluster of the plan's shape, which is just starting, and gives what the script gives.
+///
+/// # Panics
+/// When the script does, or takes longer than the plan's time.
+pub fn play<T: 'static>(plan: &Plan, script: impl AsyncFnOnce(Scenario) -> T + 'static) -> T {
+    let shared = Arc::new(Shared::new(plan, plan.shape.clone().unwrap_or_else(|| Shape::of(3, 1, false, plan.seed))));
+    let hosts = Rc::new(RefCell::new(vec![None; shared.shape.nodes.len()]));
+    let scenario = Scenario { shared: Arc::clone(&shared), hosts, orders: Rc::default() };
+    let mut sim = turmoil::Builder::new().rng_seed(plan.seed).simulation_duration(plan.time).udp_capacity(65_536).build();
+    for (n, place) in shared.shape.nodes.iter().enumerate() {
+        let scenario = scenario.clone();
+        sim.host(place.name.as_str(), move || scenario.clone().host(n));
+        shared.address(sim.lookup(place.name.as_str()), n);
+    }
+    set_links(&sim, &shared.shape);
+    set_clocks(&shared, &mut StdRng::seed_from_u64(plan.seed));
+    let ((tell, mut result), orders) = (oneshot::channel(), Rc::clone(&scenario.orders));
+    sim.client("script", async move { tell.send(Box::pin(script(scenario)).await).map_err(|_| "nobody waits for the script".into()) });
+    while !sim.step().expect("the script ends in time") {
+        orders.take().into_iter().for_each(|order| order(&mut sim));
+    }
+    result.try_recv().expect("the script has ended")
+}
+
+impl Scenario {
+    async fn host(self, me: usize) -> turmoil::Result {
+        let (put, mut jobs) = mpsc::unbounded_channel::<HostJob>();
+        self.hosts.borrow_mut()[me] = Some(put);
+        // The script may change how it starts.
+        pause(2).await;
+        let node = cluster::start(&self.shared, me).await?;
+        let api = cluster::api_of(&self.shared, me, &node);
+        while let Some(job) = jobs.recv().await {
+            job(node.clone(), api.clone());
+        }
+        Ok(())
+    }
+
+    /// Does something on a daemon's host.
+    ///
+    /// # Panics
+    /// When the daemon is down.
+    pub async fn at<T: 'static>(&self, daemon: usize, work: impl AsyncFnOnce(Node, Api) -> T + 'static) -> T {
+        let (tell, done) = oneshot::channel();
+        let job: HostJob = Box::new(move |node, api| drop(tokio::task::spawn_local(async move { drop(tell.send(work(node, api).await)) })));
+        assert!(self.hosts.borrow()[daemon].as_ref().is_some_and(|host| host.send(job).is_ok()), "daemon {daemon} is down");
+        done.await.expect("the daemon lives")
+    }
+
+    /// Sends a request to a daemon's API.
+    pub async fn ask(&self, daemon: usize, method: Method, path: &str, fields: &[(&str, &str)], body: &str) -> Answer {
+        let fields: Vec<_> = fields.iter().map(|&(name, value)| (name, value.to_owned())).collect();
+        let call = request(method, path, &fields, body.to_owned().into());
+        self.at(daemon, async move |_, api| send(&api, call).await).await
+    }
+
+    /// Puts a value at `namespace/key`; the status.
+    pub async fn put(&self, daemon: usize, key: &str, value: &str) -> u16 {
+        self.ask(daemon, Method::PUT, &format!("/v1/kv/{key}"), &[], value).await.status.as_u16()
+    }
+
+    /// The value at `namespace/key`, or the status where there is none.
+    pub async fn value(&self, daemon: usize, key: &str) -> String {
+        let answer = self.ask(daemon, Method::GET, &format!("/v1/kv/{key}"), &[], "").await;
+        if answer.status.is_success() { String::from_utf8_lossy(&answer.body).into_owned() } else { answer.status.as_u16().to_string() }
+    }
+
+    /// Waits until the first so many daemons are ready in one cluster, and no slot moves.
+    pub async fn settle(&self, daemons: usize) {
+        for daemon in 0..daemons {
+            loop {
+                pause(50).await;
+                let status = self.at(daemon, async |node, _| node.status()).await;
+                if status.ready && status.members.len() == daemons && status.placement.slots_moving == 0 {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Cuts a daemon off from all others, or undoes that.
+    pub fn cut(&self, daemon: usize, is_cut: bool) {
+        for other in (0..self.shared.shape.nodes.len()).filter(|&other| other != daemon) {
+            lock(&self.shared.net).cut(daemon, other, is_cut);
+            lock(&self.shared.net).cut(other, daemon, is_cut);
+        }
+    }
+
+    /// From now on every way to and from a daemon takes so much longer.
+    pub fn slow_down(&self, daemon: usize, by: Duration) {
+        let shape = self.shared.shape.clone();
+        self.orders.borrow_mut().push(Box::new(move |sim| slow_links(sim, &shape, daemon, by)));
+    }
+
+    /// Sets a machine's clock so many milliseconds ahead of the right time.
+    pub fn set_clock(&self, daemon: usize, ahead_ms: i64) {
+        lock(&self.shared.clocks)[daemon].stepped_us = ahead_ms * 1000;
+    }
+
+    /// A machine loses its power and starts again, with its disks or with empty ones.
+    pub async fn restart(&self, daemon: usize, keeps_disks: bool) {
+        let shared = Arc::clone(&self.shared);
+        self.orders.borrow_mut().push(Box::new(move |sim| {
+            let disks = lock(&shared.disks)[daemon].clone();
+            [disks.store, disks.council, disks.strong].iter().for_each(|disk| disk.crash(shared.seed));
+            sim.bounce(shared.shape.nodes[daemon].name.as_str());
+            lock(&shared.fatal)[daemon] = None;
+            if !keeps_disks {
+                lock(&shared.disks)[daemon] = Disks::default();
+                lock(&shared.wipes)[daemon] += 1;
+            }
+        }));
+        pause(5).await;
+    }
+
+    /// Why a daemon has ended, if it has.
+    #[must_use]
+    pub fn last_words(&self, daemon: usize) -> Option<String> {
+        lock(&self.shared.fatal)[daemon].clone()
+    }
+}

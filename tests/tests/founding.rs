@@ -1,0 +1,44 @@
+//! Founding a cluster: its first token, and a second cluster under its name.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
+
+use tests::process::{Authority, Daemon, Spec, binary, until};
+
+#[test]
+fn a_daemon_that_was_not_told_to_join_at_its_first_start_gives_way_once_it_is() {
+    let authority = Authority::new();
+    let first = Daemon::ready(&authority, &Spec::new("us-east", 1));
+    let mut second = Daemon::ready(&authority, &Spec::new("eu-west", 2));
+    assert_eq!(second.put("/v1/kv/data/mine", b"v"), 204);
+    second.kill();
+    let file = second.dir.path().join("node.toml");
+    let text = fs::read_to_string(&file).expect("read").replace("join = []", &format!("join = [\"{}\"]", first.peer));
+    fs::write(&file, text).expect("written");
+    second.start_again();
+    assert!(!second.wait_end().success());
+    assert!(second.log().contains("two clusters are called `tests`"), "{}", second.log());
+    assert_eq!(first.put("/v1/kv/data/k", b"v"), 204);
+    assert_eq!(first.members(), 1);
+}
+
+#[test]
+fn a_cluster_that_asks_for_tokens_is_founded_with_one_and_apply_does_not_remove_it_unasked() {
+    let daemon = Daemon::ready(&Authority::new(), &Spec::new("us-east", 1).with("[auth]\nmode = \"tokens\"\n"));
+    let token = daemon.dir.path().join("data/first-token");
+    assert_eq!(fs::metadata(&token).expect("it is there").permissions().mode() & 0o777, 0o600);
+    fs::write(daemon.dir.path().join("small.toml"), "[[namespace]]\nname = \"n\"\nmode = \"strong\"\n").expect("written");
+    let apply = |args: &[&str]| {
+        let mut command = Command::new(binary());
+        command.arg("apply").args(args).args(["--admin-url", &format!("http://{}", daemon.admin), "--token-file"]).arg(&token);
+        let output = command.current_dir(daemon.dir.path()).stdin(Stdio::null()).output().expect("it runs");
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    until("the token is in force", || apply(&["--show"]).0);
+    let (is_applied, said) = apply(&["small.toml"]);
+    assert!(!is_applied && said.contains("- token first"), "{said}");
+    assert!(apply(&["--show"]).1.contains("name = \"first\""));
+    assert!(apply(&["small.toml", "--yes"]).0);
+    until("the token is gone", || !apply(&["--show"]).0);
+}
