@@ -9,10 +9,12 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_keys::CLUSTER;
+use crate::hidden_origins::reveal_origins;
 use crate::layers::merge;
 use crate::node::unfilled;
 use crate::origin::OriginSpec;
 use crate::origin_rules::origin_problems;
+use crate::presets::with_preset;
 use crate::problem::{Fault, Origin, Problem, Problems};
 use crate::strict::{FILE_BYTES_MAX, Reading, SecretFiles, read_file, read_text};
 use crate::token::Token;
@@ -207,7 +209,7 @@ impl ClusterSpec {
     /// [`Problems`]: everything that is wrong, each with its line.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Problems> {
         let path = Path::new(file_name);
-        finish(read_file(&CLUSTER, text, path, SecretFiles::Refuse), path)
+        finish(read_file(&CLUSTER, &reveal_origins(text), path, SecretFiles::Refuse), path)
     }
 
     /// Reads a cluster file from where an operator keeps it. The second result is its text with every `sha256_file` replaced by the
@@ -244,6 +246,12 @@ impl ClusterSpec {
     #[must_use]
     pub fn origins(&self) -> &[OriginSpec] {
         &self.origins
+    }
+
+    /// The same as tables of the file, with defaults and presets filled in. Their `Display` shows no secret.
+    #[must_use]
+    pub fn origin_tables(&self) -> &[Row] {
+        &self.written_origins
     }
 
     /// How many replicas the placement has to rank: the most that any namespace asks for, 1 to [`REPLICAS_MAX`]. A namespace that asks for
@@ -283,7 +291,8 @@ fn finish(reading: Reading, path: &Path) -> Result<ClusterSpec, Problems> {
     }
     Problems::none_of(problems)?;
     let spec = written.map(specify).ok_or_else(|| Problems::one(unfilled()))?;
-    Ok(ClusterSpec { origins: origins.iter().map(origin_of).collect(), written_origins: origins.to_vec(), ..spec })
+    let origins: Vec<Row> = origins.iter().map(with_preset).collect();
+    Ok(ClusterSpec { origins: origins.iter().map(origin_of).collect(), written_origins: origins, ..spec })
 }
 
 fn built_in(name: &Namespace) -> Option<(Mode, Keeping)> {

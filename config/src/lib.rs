@@ -39,6 +39,7 @@ mod changes;
 mod cluster;
 mod cluster_keys;
 mod example;
+mod hidden_origins;
 mod kind;
 mod layers;
 mod nearest;
@@ -48,6 +49,7 @@ mod node_keys;
 mod origin;
 mod origin_keys;
 mod origin_rules;
+mod presets;
 mod problem;
 mod proxy_keys;
 mod ranges;
@@ -69,19 +71,20 @@ mod written_origin;
 pub use changes::{Change, diff};
 pub use cluster::{ClusterSpec, Keeping, Mode, NamespaceSpec, REPLICAS_MAX, RESERVED};
 pub use cluster_keys::CLUSTER;
+pub use hidden_origins::{hide_origins, reveal_origins};
 pub use kind::Kind;
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};
 pub use node_keys::NODE;
 pub use origin::{
-    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, OriginSpec, QueryKeySpec, RouteSpec, RuleMatch, RuleSpec, SetCookieSpec,
-    TransferSpec, UpstreamSpec,
+    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, OriginSpec, PurgeSpec, QueryKeySpec, RateLimitSpec, RouteSpec,
+    RuleMatch, RuleSpec, SetCookieSpec, TransferSpec, UpstreamSpec,
 };
 pub use problem::{Fault, Origin, Problem, Problems};
 pub use ranges::{AddressRanges, PRIVATE_RANGES};
 pub use schema::{KeySpec, Reload, Schema, Section};
 pub use settings::{
     AccessLog, AccessLogFormat, Admin, Auth, AuthMode, Council, Emulation, FRAME_EXTRA, Http, IdentityFiles, Limits, Link, Log, LogFormat,
-    Node, NodeSettings, Peer, Proxy, ProxyTls, Replication, SampleShares, Store, TlsFiles,
+    Node, NodeSettings, Peer, Proxy, ProxyCluster, ProxyTls, Replication, SampleShares, Store, TlsFiles,
 };
 pub use shape::Shape;
 pub use show::{Effective, Setting};

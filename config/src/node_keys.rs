@@ -1,7 +1,7 @@
 //! The table of the node file: one block a key.
 
 use crate::kind::Kind;
-use crate::proxy_keys::{PROXY, PROXY_LOG, PROXY_LOG_SAMPLE, PROXY_TLS};
+use crate::proxy_keys::{PROXY, PROXY_CLUSTER, PROXY_LOG, PROXY_LOG_SAMPLE, PROXY_TLS};
 use crate::schema::{KeySpec, Schema, Section};
 use crate::shape::Shape;
 use crate::strong_keys::{LOCKS, SAGAS, STRONG, TRANSACTIONS};
@@ -50,6 +50,7 @@ Sizes and times are written in quotes with their unit: \"16MiB\", \"500ms\", \"1
             keys: PROXY,
         },
         Section { name: "proxy.tls", doc: "HTTPS for visitors: HTTP/1.1, HTTP/2 and HTTP/3. Plain HTTP where it is left out.", keys: PROXY_TLS },
+        Section { name: "proxy.cluster", doc: "How the caches of all daemons work as one: purges, home daemons, hot pages.", keys: PROXY_CLUSTER },
         Section { name: "proxy.log", doc: "The access log: a line for each request of a visitor.", keys: PROXY_LOG },
         Section { name: "proxy.log.sample", doc: "The share of requests that the access log tells of, by what became of them.", keys: PROXY_LOG_SAMPLE },
         Section { name: "admin", doc: "The listener for operators: metrics, health, members, placement.", keys: ADMIN },

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use crate::token::TokenHash;
 use crate::units::ByteSize;
 
 /// One site and where it comes from.
@@ -35,6 +36,52 @@ pub struct OriginSpec {
     pub maintenance_allow: Vec<String>,
     /// Clients that may purge with `PURGE`: ranges of addresses.
     pub purge_clients: Vec<String>,
+    /// How its CMS purges.
+    pub purge: PurgeSpec,
+    /// What a daemon does while it may have missed purges.
+    pub isolation: Isolation,
+    /// Clients that get 403: ranges of addresses.
+    pub deny: Vec<String>,
+    /// Sets of the cluster that hold more of them, each as `namespace/key`.
+    pub deny_sets: Vec<String>,
+}
+
+/// How the CMS of an origin purges, beside the requests that are understood of all.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PurgeSpec {
+    /// The sum of a key that lets its bearer purge this origin from any address.
+    pub key: Option<TokenHash>,
+    /// A GET below this path purges the page that follows it.
+    pub path: Option<String>,
+    /// Whether a client that may purge does so by a GET with `Cache-Control: no-cache` or `X-Refresh`.
+    pub refresh: bool,
+    /// Whether a purge's path stands for that page on every host, and `/` for all pages.
+    pub hostless: bool,
+}
+
+/// What a daemon does with cacheable requests while it is cut off from the majority, and may have missed purges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Isolation {
+    /// It answers, and says so in `Cache-Status`.
+    #[default]
+    Serve,
+    /// It answers 503.
+    Refuse,
+}
+
+/// How many requests one client may send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RateLimitSpec {
+    /// So many in `per`; 0: no limit.
+    pub requests: u32,
+    /// See `requests`.
+    pub per: Duration,
+    /// So many at once, after a pause; `None`: as many as `requests`.
+    pub burst: Option<u32>,
+    /// Whether requests at all daemons count together.
+    pub is_cluster_wide: bool,
+    /// Whether requests beyond the limit are only counted.
+    pub dry_run: bool,
 }
 
 /// Who decides what is stored.
@@ -160,6 +207,10 @@ pub struct RouteSpec {
     pub min_uses: Option<u32>,
     /// Whether answers are compressed.
     pub compress: Option<bool>,
+    /// Whether a miss asks the page's home daemon in another region; `None`: where that is quicker than the origin.
+    pub shield: Option<bool>,
+    /// How many requests one client may send.
+    pub rate_limit: Option<RateLimitSpec>,
     /// Whether scheme, query, cookies and fields are part of the cache key.
     pub key: CacheKeySpec,
     /// Requests with one of these cookies (globs) bypass the cache.
@@ -198,6 +249,8 @@ impl fmt::Debug for RouteSpec {
             object_bytes,
             min_uses,
             compress,
+            shield,
+            rate_limit,
             key,
             bypass_cookies,
             strip_prefix,
@@ -223,6 +276,8 @@ impl fmt::Debug for RouteSpec {
             .field("object_bytes", object_bytes)
             .field("min_uses", min_uses)
             .field("compress", compress)
+            .field("shield", shield)
+            .field("rate_limit", rate_limit)
             .field("key", key)
             .field("bypass_cookies", bypass_cookies)
             .field("strip_prefix", strip_prefix)
@@ -329,6 +384,10 @@ impl Default for OriginSpec {
             maintenance: false,
             maintenance_allow: Vec::new(),
             purge_clients: Vec::new(),
+            purge: PurgeSpec::default(),
+            isolation: Isolation::Serve,
+            deny: Vec::new(),
+            deny_sets: Vec::new(),
         }
     }
 }

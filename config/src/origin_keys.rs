@@ -2,6 +2,7 @@
 
 use crate::kind::Kind;
 use crate::node_keys::{HOUR, count, span};
+use crate::presets::PRESET_NAMES;
 use crate::route_keys::{PATTERNS, RANGES, ROUTE};
 use crate::schema::{KeySpec, joined};
 use crate::shape::Shape;
@@ -10,6 +11,7 @@ use crate::units::Span;
 const WAIT: Kind = span(Span::millis(1), Span::secs(86_400));
 const FILE: Kind = Kind::Text(Shape::AbsolutePath);
 static HOST_PATTERN: Kind = Kind::Text(Shape::HostPattern);
+static ADDRESS_SOURCE: Kind = Kind::Text(Shape::AddressSource);
 static METHOD: Kind = Kind::Text(Shape::Method);
 static PATH_PATTERN: Kind = Kind::Text(Shape::PathPattern);
 static PATTERN: Kind = Kind::Text(Shape::Pattern);
@@ -49,8 +51,20 @@ static TLS: &[KeySpec] = &[
         .default("false"),
 ];
 
-static PURGE: &[KeySpec] =
-    &[KeySpec::new("clients", RANGES, "Who may purge this origin's pages, beside proxy.purge_clients of the daemons.").default("")];
+static PURGE: &[KeySpec] = &[
+    KeySpec::new("clients", RANGES, "Who may purge this origin's pages, beside proxy.purge_clients of the daemons.").default(""),
+    KeySpec::new(
+        "key_sha256",
+        Kind::Text(Shape::Sha256),
+        "The SHA-256 sum of a key with which this origin, and no other, is purged from any address: in X-Purge-Key, Fastly-Key, X-Auth-Key or as a bearer token.",
+    )
+    .secret()
+    .example("9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"),
+    KeySpec::new("path", Kind::Text(Shape::PathPrefix), "A GET below this path purges the page that follows it, as with nginx.").example("/purge"),
+    KeySpec::new("refresh", Kind::Bool, "Whether a GET with Cache-Control: no-cache or X-Refresh from those clients purges its page first.").default("false"),
+    KeySpec::new("hostless", Kind::Bool, "Whether a purge's path stands for that page on all hosts of the origin, and / for all pages, as Shopware means it.")
+        .default("false"),
+];
 
 static MAINTENANCE: &[KeySpec] = &[
     KeySpec::new("on", Kind::Bool, "Whether visitors get 503, with the page for it in errors.").default("true"),
@@ -98,6 +112,12 @@ const OWN: &[KeySpec] = &[
         "\"safe\": no answer that sets a cookie is cached, and what the origin says nothing about is not guessed for visitors with cookies. \"rfc9111\": the RFC alone decides.",
     )
     .default("safe"),
+    KeySpec::new(
+        "preset",
+        Kind::Choice(&PRESET_NAMES),
+        "Settings and rules that suit a CMS. What the origin says itself comes first; `isochrone config show --config` with this file spells them out.",
+    )
+    .example("symfony"),
     KeySpec::new("health", Kind::Table { fields: HEALTH, short: Some("path") }, "How its servers are asked whether they are well. Unset, only visitors' requests tell.")
         .example("\"/health\""),
     KeySpec::new(
@@ -128,6 +148,14 @@ const OWN: &[KeySpec] = &[
     )
     .example("{ 503 = \"<h1>Back soon</h1>\", 5xx = \"<h1>That went wrong</h1>\" }"),
     KeySpec::new("purge", Kind::Table { fields: PURGE, short: None }, "Purges with PURGE and its like.").example("{ clients = [\"10.0.0.0/16\"] }"),
+    KeySpec::new(
+        "isolation",
+        Kind::Choice(&["serve", "refuse"]),
+        "What a daemon does with cacheable requests while it is cut off from the majority and may miss purges: \"serve\" answers with detail=isolated in Cache-Status, \"refuse\" with 503.",
+    )
+    .default("serve"),
+    KeySpec::new("deny", Kind::OneOrMore { item: &ADDRESS_SOURCE, max: 4096 }, "Clients that get 403. \"kv:data/blocked\" stands for the members of that set, as it changes.")
+        .example("192.0.2.0/24, kv:data/blocked"),
     KeySpec::new("maintenance", Kind::Table { fields: MAINTENANCE, short: Some("on") }, "Closes the site. Nothing is cached meanwhile.")
         .example("{ on = false, allow = [\"192.0.2.7\"] }"),
 ];

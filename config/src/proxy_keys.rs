@@ -129,6 +129,45 @@ pub(crate) const PROXY: &[KeySpec] = &[
     .default(""),
 ];
 
+pub(crate) const PROXY_CLUSTER: &[KeySpec] = &[
+    KeySpec::new(
+        "proxy.cluster.lease",
+        span(Span::secs(1), Span::secs(30)),
+        "A daemon that has not compared its purges with a majority for so long counts as cut off. A purge waits as long for a daemon that has just fallen silent.",
+    )
+    .default("3s"),
+    KeySpec::new(
+        "proxy.cluster.heartbeat",
+        span(Span::millis(20), Span::millis(500)),
+        "How often purges are compared with each other daemon, counts of rate limits are sent, and sets of denied addresses are read.",
+    )
+    .default("250ms"),
+    KeySpec::new(
+        "proxy.cluster.plugin_wait",
+        span(Span::millis(10), Span::secs(60)),
+        "The longest that the purge request of a CMS waits for the regions; some give up after 1s. The purge goes on afterwards.",
+    )
+    .default("800ms"),
+    KeySpec::new(
+        "proxy.cluster.journal_bytes",
+        bytes(ByteSize::kib(64), ByteSize::gib(1)),
+        "Memory for recent purges, about 250 bytes each, from which a daemon that was away catches up. One that has missed more empties its cache.",
+    )
+    .default("16MiB"),
+    KeySpec::new("proxy.cluster.home_wait", span(Span::millis(10), HOUR), "The longest that a miss waits for the page's home daemon before it asks the origin itself.")
+        .default("5s"),
+    KeySpec::new("proxy.cluster.fills", count(0, 512), "Misses that this daemon sends to others at a time, and that it takes from others. Further ones go to the origin.")
+        .default("256"),
+    KeySpec::new(
+        "proxy.cluster.refreshes",
+        count(1, 10_000),
+        "Pages that this daemon refreshes in the background at a time: stale ones, as after a soft purge, and hot ones.",
+    )
+    .default("64"),
+    KeySpec::new("proxy.cluster.hot_hits", count(0, 1_000_000), "A page with so many hits in the last tenth of its lifetime is refreshed before it expires. 0: none is.")
+        .default("8"),
+];
+
 static CERTIFICATE: &[KeySpec] = &[
     KeySpec::new("cert", PATH, "The certificate chain, PEM, leaf first.").required().example("/etc/isochrone/shop.pem"),
     KeySpec::new("key", PATH, "The private key of that certificate, PEM.").required().example("/etc/isochrone/shop.key"),

@@ -107,6 +107,15 @@ static RESPONSE: &[KeySpec] = &[
     KeySpec::new("remove", Kind::OneOrMore { item: &FREE_FIELD_NAME, max: 64 }, "Fields to remove.").default(""),
 ];
 
+static RATE_LIMIT: &[KeySpec] = &[
+    KeySpec::new("requests", count(0, 1_000_000), "So many of one client in each period. 0 is no limit.").required().example("100"),
+    KeySpec::new("per", span(Span::millis(100), Span::secs(86_400)), "That period.").default("1s"),
+    KeySpec::new("burst", count(1, 1_000_000), "So many may come at once after a pause. Unset is as many as requests.").example("20"),
+    KeySpec::new("scope", Kind::Choice(&["daemon", "cluster"]), "Whether each daemon counts for itself, or all count together.")
+        .default("daemon"),
+    KeySpec::new("dry_run", Kind::Bool, "Whether requests beyond the limit pass, and are only counted.").default("false"),
+];
+
 const fn table(fields: &'static [KeySpec]) -> Kind {
     Kind::Table { fields, short: None }
 }
@@ -123,6 +132,14 @@ pub(crate) const ROUTE: &[KeySpec] = &[
     .example("{ query = { only = [\"v\", \"w\"] }, cookies = [] }"),
     KeySpec::new("bypass", table(BYPASS), "Requests that the cache is not for.").example("{ cookies = [\"SESS*\"] }"),
     KeySpec::new("compress", Kind::Bool, "Whether texts are compressed where the origin has not done it. Unset is true.").example("false"),
+    KeySpec::new(
+        "shield",
+        Kind::Bool,
+        "Whether a miss asks the page's home daemon in another region, so that the origin is asked once for all regions. Unset, it does where that is quicker than the origin.",
+    )
+    .example("true"),
+    KeySpec::new("rate_limit", table(RATE_LIMIT), "Requests of one client, by its IPv4 address or IPv6 /64; further ones get 429.")
+        .example("{ requests = 100, scope = \"cluster\" }"),
     KeySpec::new("strip_prefix", Kind::Text(Shape::PathPrefix), "Removed from the front of the path before the origin sees it.").example("/shop"),
     KeySpec::new("rewrite", Kind::Text(Shape::PathTemplate), "The path that the origin sees. Its redirects are turned back for visitors.").example("/new{path}"),
     KeySpec::new(

@@ -166,6 +166,30 @@ pub struct Proxy {
     pub tls: ProxyTls,
     /// What is told of requests.
     pub log: AccessLog,
+    /// How the caches of all daemons work as one.
+    pub cluster: ProxyCluster,
+}
+
+/// `[proxy.cluster]`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProxyCluster {
+    /// How long a comparison of purges holds.
+    pub lease: Span,
+    /// Between two comparisons.
+    pub heartbeat: Span,
+    /// Longest wait of a CMS's purge request.
+    pub plugin_wait: Span,
+    /// Memory for recent purges.
+    pub journal_bytes: ByteSize,
+    /// Longest wait for a home daemon's answer.
+    pub home_wait: Span,
+    /// Misses at other daemons at a time, and of other daemons here.
+    pub fills: usize,
+    /// Refreshes in the background at a time.
+    pub refreshes: usize,
+    /// Hits near its end that make a page hot; 0: none is.
+    pub hot_hits: u64,
 }
 
 /// `[proxy.tls]`.

@@ -3,10 +3,13 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use isochrone_ident::{ClusterName, Namespace, Region, Zone};
+use isochrone_ident::{ClusterName, Key, Namespace, Region, Zone};
 
 use crate::ranges::{RANGE_ALLOWED, canonical_range};
 use crate::web;
+
+/// What the name of a set of the cluster begins with, where it stands among addresses.
+pub(crate) const SET_SCHEME: &str = "kv:";
 
 /// The rule that a text keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +32,8 @@ pub enum Shape {
     HostPort,
     /// A range of IP addresses, a single one, or `@private`.
     AddressRange,
+    /// The same, or a set of the cluster that holds such: `kv:namespace/key`.
+    AddressSource,
     /// A host that an origin answers for: a name, `*.` and a domain, or `*`.
     HostPattern,
     /// A host name or address, maybe with a port.
@@ -85,6 +90,7 @@ impl Shape {
             Self::Address => "an IP address and a port, such as \"127.0.0.1:8080\" or \"[::1]:8080\"",
             Self::HostPort => "a host name or IP address and a port from 1 to 65535, such as \"eu.example.net:7946\"",
             Self::AddressRange => RANGE_ALLOWED,
+            Self::AddressSource => "an address, a range such as \"192.0.2.0/24\", or a set that holds such, as in \"kv:data/blocked\"",
             Self::HostPattern => {
                 "a host such as \"shop.example\", \"*.shop.example\", or \"*\" for all that no other origin has, without a port"
             }
@@ -131,6 +137,10 @@ impl Shape {
             Self::Address => Some(text.parse::<SocketAddr>().ok()?.to_string()),
             Self::HostPort => same(is_host_port(text)),
             Self::AddressRange => canonical_range(text),
+            Self::AddressSource => match text.strip_prefix(SET_SCHEME).and_then(|set| set.split_once('/')) {
+                Some((ns, key)) => same(Namespace::new(ns).is_ok() && Key::new(key.to_owned()).is_ok()),
+                None => canonical_range(text),
+            },
             Self::HostPattern => web::host_pattern(text),
             Self::Host => web::host(text),
             Self::Origin => web::origin(text),

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::origin::{
-    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, OriginSpec, QueryKeySpec, RouteSpec, RuleMatch, RuleSpec, SetCookieSpec,
-    TransferSpec, UpstreamSpec,
+    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, OriginSpec, PurgeSpec, QueryKeySpec, RateLimitSpec, RouteSpec,
+    RuleMatch, RuleSpec, SetCookieSpec, TransferSpec, UpstreamSpec,
 };
+use crate::shape::SET_SCHEME;
 use crate::value::Row;
 
 /// The settings of an origin. Where it has no name, its first host is it.
@@ -25,6 +26,29 @@ pub(crate) fn origin_of(row: &Row) -> OriginSpec {
         maintenance: row.table("maintenance").and_then(|table| table.truth("on")).unwrap_or_default(),
         maintenance_allow: own("maintenance", "allow"),
         purge_clients: own("purge", "clients"),
+        purge: row.table("purge").map(purge_of).unwrap_or_default(),
+        isolation: if row.text("isolation") == Some("refuse") { Isolation::Refuse } else { Isolation::Serve },
+        deny: row.texts("deny").into_iter().filter(|text| !text.starts_with(SET_SCHEME)).collect(),
+        deny_sets: row.texts("deny").iter().filter_map(|text| text.strip_prefix(SET_SCHEME)).map(str::to_owned).collect(),
+    }
+}
+
+fn purge_of(row: &Row) -> PurgeSpec {
+    PurgeSpec {
+        key: row.text("key_sha256").and_then(|sum| sum.parse().ok()),
+        path: row.text("path").map(|path| path.trim_end_matches('/').to_owned()).filter(|path| !path.is_empty()),
+        refresh: row.truth("refresh").unwrap_or_default(),
+        hostless: row.truth("hostless").unwrap_or_default(),
+    }
+}
+
+fn rate_limit_of(row: &Row) -> RateLimitSpec {
+    RateLimitSpec {
+        requests: row.count("requests").unwrap_or_default(),
+        per: row.time("per").unwrap_or_default(),
+        burst: row.count("burst"),
+        is_cluster_wide: row.text("scope") == Some("cluster"),
+        dry_run: row.truth("dry_run").unwrap_or_default(),
     }
 }
 
@@ -120,6 +144,8 @@ fn route_of(row: &Row) -> RouteSpec {
         object_bytes: cache.size("object_bytes"),
         min_uses: cache.count("min_uses"),
         compress: row.truth("compress"),
+        shield: row.truth("shield"),
+        rate_limit: row.table("rate_limit").map(rate_limit_of),
         key: key_of(table("key")),
         bypass_cookies: table("bypass").list("cookies"),
         strip_prefix: row.text("strip_prefix").map(str::to_owned),

@@ -96,6 +96,23 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// A page is warmed through one region and purged through another; the third tells of all.
+fn the_proxies_are_one_cache(dev: &Dev, state: &Path) {
+    let (page, list) = ("http://site.example/", state.with_extension("pages"));
+    fs::write(&list, page).expect("written");
+    let regions_with = |region, command: &[&str], name: &str, value: Value| {
+        let output = run(&[command, &["-o", "json", "--admin-url", &dev.region(region, "admin")]].concat(), state);
+        let told: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        told["regions"].as_array().into_iter().flatten().filter(|one| one[name] == value).count()
+    };
+    until("all regions have the page", || {
+        run(&["warm", "--from", list.to_str().expect("text"), "--admin-url", &dev.region(0, "admin")], state);
+        regions_with(2, &["why", page], "next", "hit".into()) == 3
+    });
+    until("all regions confirm", || regions_with(1, &["purge", "--tag", "front"], "applied", true.into()) == 3);
+    until("no region has the page", || regions_with(2, &["why", page], "variants", Value::Array(Vec::new())) == 3);
+}
+
 #[test]
 fn three_regions_share_what_one_took_and_survive_the_loss_of_one() {
     let scratch = tempfile::tempdir().expect("a directory");
@@ -108,6 +125,8 @@ fn three_regions_share_what_one_took_and_survive_the_loss_of_one() {
     let second = run(&["dev", "--data-dir", dir.to_str().expect("text"), "--port-base", "0"], &state);
     let told = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(!second.status.success() && told.contains(&format!("process {}", dev.process.id())), "{told}");
+
+    the_proxies_are_one_cache(&dev, &state);
 
     // Files go in through one region, and are the same in another.
     let files = scratch.path().join("files");

@@ -3,6 +3,8 @@
 //! `/metrics`, `/livez`, `/readyz`, `/healthz` and the page itself are open: they hold no data and change nothing. Everything under
 //! `/v1/admin` needs the right `admin` on `*`, unless no tokens are asked for.
 
+mod purging;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,6 +88,8 @@ enum Place {
     Sites,
     Why,
     Purge,
+    Warm,
+    Compat,
     Problem,
 }
 
@@ -118,6 +122,11 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(Place::Sites, "admin_sites", "/v1/admin/sites", false, GET),
     AdminRoute(Place::Why, "admin_why", "/v1/admin/why", false, POST),
     AdminRoute(Place::Purge, "admin_purge", "/v1/admin/purge", false, POST),
+    AdminRoute(Place::Warm, "admin_warm", "/v1/admin/warm", false, POST),
+    AdminRoute(Place::Compat, "compat", "/compat/", true, &[]),
+    // For plugins that can be told a host, but no path.
+    AdminRoute(Place::Compat, "compat", "/client/v4/", true, &[]),
+    AdminRoute(Place::Compat, "compat", "/service/", true, &[]),
     AdminRoute(Place::Emulation, "admin_emulation", "/v1/admin/emulation", false, &[Method::GET, Method::HEAD, Method::PUT]),
 ];
 
@@ -191,6 +200,9 @@ impl Admin {
         let Some((_, route, tail)) = resolve(parts.uri.path()) else {
             return Err(Kind::NoSuchRoute.because("there is nothing at this path of the admin listener"));
         };
+        if route.0 == Place::Compat {
+            return self.compat(parts, body).await;
+        }
         self.check(route.0, &parts)?;
         if !route.4.contains(&parts.method) {
             let allow: Vec<&str> = route.4.iter().map(Method::as_str).collect();
@@ -238,7 +250,7 @@ impl Admin {
             Place::Replication => json(&operator.replication()?.with_concerns()),
             Place::Strong => json(&operator.strong()?.with_concerns()),
             Place::Sites => json(&self.sites()?.sites()),
-            Place::Member | Place::Reload | Place::Leave | Place::Repair | Place::Why | Place::Purge => {
+            Place::Member | Place::Reload | Place::Leave | Place::Repair | Place::Why | Place::Purge | Place::Warm | Place::Compat => {
                 Err(Problem::method_not_allowed("POST"))
             }
         }
@@ -274,12 +286,13 @@ impl Admin {
             Place::Repair => self.repair(parts, body).await,
             Place::Why => {
                 let sites = self.sites()?;
-                json(&sites.why(&self.document(parts, body).await?.bytes)?)
+                json(&sites.why(&self.document(parts, body).await?.bytes).await?)
             }
-            Place::Purge => {
+            Place::Warm => {
                 let sites = self.sites()?;
-                json(&sites.purge(&self.document(parts, body).await?.bytes).await?)
+                json(&sites.warm(&self.document(parts, body).await?.bytes).await?)
             }
+            Place::Purge => self.purge(parts, body).await,
             _ => Err(Problem::method_not_allowed("GET, HEAD")),
         }
     }

@@ -3,6 +3,8 @@
 //! The proxy has rooms of its own, which this one does not know, so questions and answers travel as JSON.
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use http::{HeaderMap, Response, request};
 use serde_json::Value;
 
 use crate::operator::OperatorRefusal;
@@ -16,8 +18,23 @@ pub trait SiteOperator: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`OperatorRefusal::Invalid`] when it is no such question, [`OperatorRefusal::NotFound`] when no origin has the host.
-    fn why(&self, question: &[u8]) -> Result<Value, OperatorRefusal>;
+    fn why<'a>(&'a self, question: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>>;
 
-    /// Purges: `{"url" | "tag" | "prefix" | "host" | "all": ..., "soft": false}`. Answers once every live region has applied it.
-    fn purge(&self, purge: &[u8]) -> BoxFuture<'_, Result<Value, OperatorRefusal>>;
+    /// Has every region fetch a page: `{"url": ...}`.
+    ///
+    /// # Errors
+    /// As [`SiteOperator::why`].
+    fn warm<'a>(&'a self, page: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>>;
+
+    /// Purges: `{"url" | "tag" | "prefix" | "host" | "all": ..., "soft": false}`. Tells each region as it confirms, and the receipt last.
+    ///
+    /// # Errors
+    /// As [`SiteOperator::why`].
+    fn purge(&self, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal>;
+
+    /// Whether these fields have the purge key of an origin.
+    fn has_purge_key(&self, fields: &HeaderMap) -> bool;
+
+    /// Answers a call of Fastly's or Cloudflare's API: an operator's, or else one with a purge key.
+    fn compat<'a>(&'a self, head: &'a request::Parts, body: &'a [u8], is_operator: bool) -> BoxFuture<'a, Response<Value>>;
 }

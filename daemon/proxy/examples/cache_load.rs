@@ -111,6 +111,7 @@ fn ask(cache: &Cache, page: u64, length: usize) -> bool {
             stored: Stored { received: WallMicros(1_000_000), lifetime: Duration::from_secs(3600), ..Stored::default() },
             tags: Arc::default(),
             epoch: cache.epoch(),
+            origin: isochrone_proxy::cache::OriginId::default(),
             body: StoredBody::whole(vec![b'x'; length].into()),
         };
         let _ = cache.store(&key, object);

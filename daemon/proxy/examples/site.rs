@@ -10,7 +10,7 @@ use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::front::{CertificateSource, Certificates, FrontLimits, ProxyListener, ProxyListenerOptions};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::SystemNet;
-use isochrone_proxy::{Alone, NoObserver, Proxy, ProxyParts};
+use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
 use tokio::runtime::Handle;
 
 const USAGE: &str = "site --to URL --listen ADDRESS [--tls FOLDER] [--rfc9111] [--memory-mib NUMBER]";
@@ -35,7 +35,6 @@ async fn main() {
         net: Arc::new(SystemNet::from_system()),
         seed: 1,
         background: Handle::current(),
-        cluster: Arc::new(Alone),
         cache: CacheOptions { memory_bytes: memory_mib << 20, ..CacheOptions::default() },
         table: TableSettings { own_name: format!("isochrone-{listen}"), ..TableSettings::default() },
         observer: Arc::new(NoObserver),

@@ -12,25 +12,27 @@
 //! - What is decided: the route, by an immutable table that `apply` replaces whole; whether a stored answer is given, by the freshness room.
 //! - What goes out: an answer with `Cache-Status`, whose words are closed lists.
 //!
-//! What other daemons have to do with it is behind [`Cluster`]; a daemon by itself is [`Alone`].
+//! What other daemons have to do with it is in [`cluster`]; a proxy is by itself until [`Proxy::join`].
 
 pub mod account;
 pub mod body;
 pub mod cache;
 pub mod cluster;
+pub mod compat;
 mod exchange;
 pub mod front;
+mod planted;
 pub mod route;
 pub mod upstream;
 pub mod visitor;
 
 pub use body::{BodyError, RequestBody, ResponseBody};
-pub use cluster::{Alone, Cluster};
-pub use exchange::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome, Proxy, ProxyParts, PurgeReport, Why, WhyNotStored, WhyVariant};
+pub use exchange::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
 pub use visitor::{Interim, NoInterim, NotUpgraded, UpgradeEnd, Visitor};
 
 /// Describes this room's metrics to the recorder that is installed.
 pub fn describe() {
     upstream::describe();
     account::describe();
+    cluster::describe();
 }

@@ -64,7 +64,8 @@ fn cache_with(host: &str, path: &str, mut fields: HeaderMap) -> (Cache, PageKey)
     let tags = take_tags(&mut fields);
     let stored = Stored { received: NOW, lifetime: Duration::from_secs(60), ..Stored::default() };
     let (epoch, body) = (cache.epoch(), StoredBody::whole("hello".into()));
-    let object = Object { status: StatusCode::OK, fields, asked_fields: HeaderMap::new(), stored, tags, epoch, body };
+    let object =
+        Object { status: StatusCode::OK, fields, asked_fields: HeaderMap::new(), stored, tags, epoch, origin: Default::default(), body };
     cache.store(&key, object).expect("there is room");
     (cache, key)
 }
@@ -72,7 +73,7 @@ fn cache_with(host: &str, path: &str, mut fields: HeaderMap) -> (Cache, PageKey)
 /// The rule by which a purge concerns a page, in one line for each kind.
 fn concerns(what: &PurgeWhat, page: &str) -> bool {
     let normal = |url: &str| {
-        let url = url.split_once("://").map_or(url, |(_, rest)| rest);
+        let url = url.split_once("://").filter(|(scheme, _)| !scheme.contains('/')).map_or(url, |(_, rest)| rest);
         let (host, path) = url.split_at(url.find('/').unwrap_or(url.len()));
         host.to_ascii_lowercase() + path
     };

@@ -12,7 +12,7 @@ use super::address::{KeyAddress, KeyAddressParser};
 use super::bearer::Bearer;
 use super::lock::LockArgs;
 use super::node_digits::NodeDigits;
-use super::sites::{ProxyArgs, PurgeArgs, WhyArgs};
+use super::sites::{ProxyArgs, PurgeArgs, WarmArgs, WhyArgs};
 use super::units;
 
 /// What every command's help ends with.
@@ -63,8 +63,10 @@ pub(crate) enum Command {
     Proxy(ProxyArgs),
     /// Tell why a page is answered as it is: its key, the rule that holds, what is stored of it.
     Why(WhyArgs),
-    /// Remove pages from the cache, by URL, tag, prefix or host.
+    /// Remove pages from the caches of all regions, by URL, tag, prefix or host.
     Purge(PurgeArgs),
+    /// Fetch the pages of a sitemap or an access log into the caches of all regions.
+    Warm(WarmArgs),
     /// Check and show settings.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -215,7 +217,7 @@ pub(crate) enum ConfigCommand {
     },
     /// Show the settings in effect, each with where its value came from. Secrets are not shown.
     Show {
-        /// The node file (TOML). Without it: the defaults and the environment.
+        /// The node file (TOML), or a cluster file for its origins and their presets. Without it: the defaults and the environment.
         #[arg(short, long, env = "ISOCHRONE_CONFIG")]
         config: Option<PathBuf>,
         /// Setting that overrides file and environment.

@@ -20,6 +20,11 @@ pub(crate) fn config(command: &ConfigCommand, format: OutputFormat) -> Result<()
         ConfigCommand::Check { files } => check(files, format),
         ConfigCommand::Show { config, settings } => {
             config.as_deref().map_or(Ok(()), is_there)?;
+            if let Some(path) = config
+                && Kind::of(path, &isochrone_text::plain_syntax(&super::text_file::read(path).unwrap_or_default())) == Kind::Cluster
+            {
+                return super::sites::show_origins(&ClusterSpec::read(path).map_err(|problems| invalid(&problems))?.0, format);
+            }
             let loaded = NodeSettings::load(config.as_deref(), environment(), settings).map_err(|problems| invalid(&problems))?;
             let effective = loaded.effective();
             show(format, &effective.to_json(), |_| effective.to_string())?;

@@ -73,6 +73,7 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Serve(args) => serve::serve(args),
         Command::Proxy(args) => sites::proxy(&args, format),
         Command::Why(args) => wait(sites::why(&args, format)),
+        Command::Warm(args) => wait(sites::warm(&args, format)),
         Command::Purge(args) => wait(sites::purge(&args, format)),
         Command::Config(args) => config::config(&args, format),
         Command::Certs(args) => certs::certs(&args, format),

@@ -89,13 +89,13 @@ fn read(line: &[u8]) -> Result<(Value, Progress), Failure> {
 
 /// Cuts what arrives into lines, each of at most [`LINE_BYTES_MAX`].
 #[derive(Debug, Default)]
-struct Lines {
+pub(super) struct Lines {
     rest: Vec<u8>,
 }
 
 impl Lines {
     /// The lines that are whole now, empty ones left out.
-    fn take(&mut self, piece: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
+    pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
         let mut whole = Vec::new();
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             self.rest.extend_from_slice(part);

@@ -17,6 +17,7 @@
 //! Time, randomness, sockets and disks come in with [`NodeParts`], so that a whole cluster of nodes runs in one thread in virtual time.
 
 mod actors;
+mod caches;
 mod certificate;
 mod clock;
 mod copies;

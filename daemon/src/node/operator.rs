@@ -143,7 +143,8 @@ impl Core {
             return Ok(Applied { revision, changed, dry_run: request.dry_run, changes, plan });
         }
         let expected_revision = request.expected_revision;
-        let command = Command::ApplyFile { text: request.text, expected_revision, width: spec.replica_width() };
+        let command =
+            Command::ApplyFile { text: isochrone_config::hide_origins(&request.text), expected_revision, width: spec.replica_width() };
         self.council.propose(command, self.options.propose_deadline).await.map_err(operator_refusal)?;
         Ok(Applied { revision: self.council.state().file.revision, changed, dry_run: false, changes, plan })
     }
@@ -301,7 +302,7 @@ impl Operator for Node {
 
     fn cluster_file(&self) -> (String, u64) {
         let file = &self.core.council.state().file;
-        (file.text.to_string(), file.revision)
+        (isochrone_config::reveal_origins(&file.text), file.revision)
     }
 
     fn apply(&self, request: ApplyRequest) -> BoxFuture<'_, Result<Applied, OperatorRefusal>> {

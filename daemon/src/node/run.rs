@@ -338,7 +338,11 @@ async fn start_node(
         options: settings::node_options(settings),
         environment,
     };
-    Ok((Box::pin(Node::start(parts)).await?, marker))
+    let node = Box::pin(Node::start_beside(parts, live.sites.as_ref().map(|sites| &sites.proxy))).await?;
+    if let Some(sites) = &live.sites {
+        sites.proxy.join(super::caches::parts(&node.core, crate::sites::cluster_options(&settings.proxy))?);
+    }
+    Ok((node, marker))
 }
 
 /// The settings of a daemon that may be about to start over: then its stores are moved aside, and it joins through whom they knew as well, for the

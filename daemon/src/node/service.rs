@@ -10,10 +10,14 @@ use futures_util::future::BoxFuture;
 use isochrone_council::{ClusterState, Council, Retired, Wire, WireError};
 use isochrone_gossip::{Admission, Call, CallError, Channel, Mesh, PeerIdentity, Refused, Service, ServiceId};
 use isochrone_ident::{NodeId, StoreId};
+use isochrone_proxy::Proxy;
 use tokio::time::Instant;
 
 use super::core::{Core, lock};
-use super::wire;
+use super::{caches, wire};
+
+/// How every version refuses a service that it does not run. Callers know a daemon without a proxy by it.
+pub(crate) const NO_SERVICE: &str = "this version has no service";
 
 /// Hands requests to the node once there is one. The mesh has to run before the council can, and the council before the node. In the end it
 /// holds neither: both hold the mesh, which holds this.
@@ -21,9 +25,15 @@ use super::wire;
 pub(crate) struct Router {
     core: OnceLock<Weak<Core>>,
     council: Mutex<Option<Council>>,
+    /// The proxy, where there is one.
+    cache: Option<Weak<Proxy>>,
 }
 
 impl Router {
+    pub(crate) fn new(cache: Option<&Arc<Proxy>>) -> Self {
+        Self { cache: cache.map(Arc::downgrade), ..Self::default() }
+    }
+
     /// The council runs: its messages are answered from now on.
     pub(crate) fn council_is(&self, council: Council) {
         *lock(&self.council) = Some(council);
@@ -54,6 +64,9 @@ impl Service for Router {
             let from = from.node;
             return Box::pin(async move { council.handle(from, body).await.map_err(Refused) });
         }
+        if let Some(cache) = self.cache.as_ref().filter(|_| service == wire::CACHES) {
+            return Box::pin(caches::answer_call(cache.upgrade(), from.node, body));
+        }
         let (core, from) = (self.core(), from.node);
         Box::pin(async move {
             let core = core?;
@@ -70,7 +83,7 @@ impl Service for Router {
                 wire::PART => core.answer_part(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
                 wire::JOURNAL => core.watches.journal.answer(&body),
-                other => Err(format!("this version has no service {other:?}")),
+                other => Err(format!("{NO_SERVICE} {other:?}")),
             };
             answer.map_err(Refused)
         })
@@ -93,6 +106,7 @@ impl Service for Router {
             Ok(core) if service == wire::PIECES => {
                 tokio::spawn(core.answer_in_pieces(from.node, channel));
             }
+            _ if service == wire::CACHES => caches::answer_channel(self.cache.as_ref().and_then(Weak::upgrade), channel),
             // Dropping the channel tells the peer, which tries again later.
             _ => drop(channel),
         }

@@ -152,7 +152,12 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError`]; nothing runs then.
-    pub async fn start(mut parts: NodeParts) -> Result<Self, StartError> {
+    pub async fn start(parts: NodeParts) -> Result<Self, StartError> {
+        Box::pin(Self::start_beside(parts, None)).await
+    }
+
+    /// The same beside a proxy, which is handed what other caches say.
+    pub(crate) async fn start_beside(mut parts: NodeParts, cache: Option<&Arc<isochrone_proxy::Proxy>>) -> Result<Self, StartError> {
         let clock = parts.hooks.clock.take().unwrap_or_else(|| SteadyClock::new(parts.environment.wall));
         parts.environment.wall = clock.wall();
         let recalled = identity::recall(&parts.store, parts.identity.node, parts.environment.seed).await?;
@@ -161,7 +166,7 @@ impl Node {
         let acceptor = isochrone_quorum::Member { node: parts.identity.node, store: recalled.store };
         let strong = (parts.strong)(acceptor)?;
         identity::recall_strong(&parts.store, strong.is_new()).await?;
-        let router = Arc::new(Router::default());
+        let router = Arc::new(Router::new(cache));
         let doorkeeper = Arc::new(Doorkeeper::default());
         let options = (parts.mesh)(recalled.store, recalled.incarnation);
         let mesh = Mesh::start(options, Arc::clone(&parts.sockets), Arc::clone(&router) as _, Arc::clone(&doorkeeper) as _).await?;

@@ -46,6 +46,8 @@ pub(crate) const JOURNAL: ServiceId = ServiceId(18);
 pub(crate) const PIECES: ServiceId = ServiceId(19);
 /// Which keys have changed at a daemon: the stream that it tells another one's hub on, and the call that asks what was missed.
 pub(crate) const WATCH: ServiceId = ServiceId(15);
+/// What the caches of the proxy say to each other: calls about purges, channels for misses.
+pub(crate) const CACHES: ServiceId = ServiceId(40);
 
 /// On the replication stream, from the daemon that took the writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]

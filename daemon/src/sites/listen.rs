@@ -56,13 +56,13 @@ impl SiteListeners {
                 wall: Arc::clone(wall),
             };
             let listener = match key {
-                "proxy.purge_listen" => ProxyListener::start(options, PurgesAlone(sites.proxy.clone())),
-                _ => ProxyListener::start(options, sites.proxy.clone()),
+                "proxy.purge_listen" => ProxyListener::start(options, PurgesAlone(Proxy::clone(&sites.proxy))),
+                _ => ProxyListener::start(options, Proxy::clone(&sites.proxy)),
             };
             let listener = listener.context(key)?;
             tracing::info!(address = %listener.address(), key, "sites are served");
             if let Some(tls) = tls.filter(|_| proxy.http3) {
-                let gate = Gate::new(sites.proxy.clone(), Arc::clone(&tls), limits(settings));
+                let gate = Gate::new(Proxy::clone(&sites.proxy), Arc::clone(&tls), limits(settings));
                 let options = Http3Options { address: listener.address(), threads: proxy.threads, tls, limits: http3_limits(proxy) };
                 let over_udp = Http3Listener::start(options, gate);
                 http3 = Some(over_udp.context("proxy.listen over UDP, for HTTP/3 (`proxy.http3 = false` does without)")?);
@@ -94,12 +94,13 @@ struct PurgesAlone(Proxy);
 
 impl Answerer for PurgesAlone {
     fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>> {
-        if request.method().as_str() == "PURGE" {
-            return Answerer::answer(&self.0, request, visitor);
+        let (head, body) = request.into_parts();
+        if self.0.is_purge(&head, &visitor) {
+            return Answerer::answer(&self.0, Request::from_parts(head, body), visitor);
         }
-        let mut response = Response::new(isochrone_proxy::body::whole("this listener takes PURGE alone\n".into()));
+        let mut response = Response::new(isochrone_proxy::body::whole("this listener takes purges alone\n".into()));
         *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("PURGE"));
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("PURGE, BAN"));
         Box::pin(std::future::ready(response))
     }
 }

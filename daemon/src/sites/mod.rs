@@ -3,7 +3,7 @@
 //! ```text
 //!   cluster file ──(council)──> Sites ──> Proxy <── listeners <── visitors
 //!   node file ─────proxy.to─────┘  └─ Ledger: totals, the last hour, the access log
-//!   admin listener ── sites, why, purge ──> SiteOperator
+//!   admin listener ── sites, why, purge, warm, /compat ──> SiteOperator
 //! ```
 
 mod listen;
@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use isochrone_config::{
-    AccessLogFormat, CacheProfile, ClusterSpec, NodeSettings, OriginSpec, Proxy as ProxySettings, TransferSpec, UpstreamSpec,
+    AccessLogFormat, CacheProfile, ClusterSpec, Mode, NodeSettings, OriginSpec, Proxy as ProxySettings, TransferSpec, UpstreamSpec,
 };
 use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, POINT_EVERY, Samples};
 use isochrone_proxy::cache::{CacheOptions, DiskOptions};
+use isochrone_proxy::cluster::ClusterOptions;
 use isochrone_proxy::route::{Table, TableFault, TableSettings};
 use isochrone_proxy::upstream::SystemNet;
-use isochrone_proxy::{Alone, Proxy, ProxyParts};
+use isochrone_proxy::{Proxy, ProxyParts};
 use tokio::runtime::Handle;
 
 use crate::node::Environment;
@@ -32,10 +33,12 @@ const OWN_SITE: &str = "site";
 
 /// So often does what nobody can be given any more leave the cache.
 const SWEEP_EVERY: Duration = Duration::from_mins(5);
+/// So often is it asked whether many purges call for that sooner.
+const SWEEP_LOOK: Duration = Duration::from_millis(250);
 
 /// All sites of this daemon.
 pub(crate) struct Sites {
-    proxy: Proxy,
+    pub(crate) proxy: Arc<Proxy>,
     ledger: Arc<Ledger>,
     region: String,
     memory_bytes: u64,
@@ -64,11 +67,11 @@ impl Sites {
                 net: Arc::new(SystemNet::from_system()),
                 seed: environment.seed,
                 background: Handle::current(),
-                cluster: Arc::new(Alone),
                 cache: cache_options(proxy),
                 table: table_settings(settings, environment.seed),
                 observer: Arc::clone(&ledger) as Arc<dyn isochrone_proxy::Observer>,
-            }),
+            })
+            .into(),
             ledger,
             region,
             memory_bytes: proxy.memory_bytes.as_u64(),
@@ -117,6 +120,12 @@ pub(crate) fn warnings(spec: &ClusterSpec) -> Result<Vec<String>, String> {
         Some(line) => format!("line {line}: {fault}"),
         None => fault.to_string(),
     };
+    for (origin, set) in spec.origins().iter().flat_map(|origin| origin.deny_sets.iter().map(move |set| (origin, set))) {
+        let name = set.split('/').next().unwrap_or_default();
+        if !spec.namespaces().any(|ns| ns.name.as_str() == name && ns.mode == Mode::Eventual) {
+            return Err(format!("origin {}: deny names the set {set}, but there is no eventual namespace `{name}`", origin.name));
+        }
+    }
     match Table::compile(spec.origins(), TableSettings::default()) {
         Ok(table) => Ok(table.warnings().iter().map(|fault| format!("note: {}", line(fault))).collect()),
         Err(faults) => Err(faults.iter().map(line).collect::<Vec<_>>().join("\n")),
@@ -135,11 +144,12 @@ async fn note_the_hour(sites: Arc<Sites>) {
 }
 
 /// Removes what was purged and what is too old from the cache, for ever.
-async fn sweep(proxy: Proxy) {
-    let mut rounds = tokio::time::interval(SWEEP_EVERY);
-    rounds.tick().await;
+async fn sweep(proxy: Arc<Proxy>) {
     loop {
-        rounds.tick().await;
+        let due = tokio::time::Instant::now() + SWEEP_EVERY;
+        while tokio::time::Instant::now() < due && !proxy.wants_sweep() {
+            tokio::time::sleep(SWEEP_LOOK).await;
+        }
         let proxy = proxy.clone();
         if let Err(error) = tokio::task::spawn_blocking(move || proxy.sweep()).await {
             tracing::error!(%error, "the cache could not be swept");
@@ -166,6 +176,20 @@ fn table_settings(settings: &NodeSettings, seed: u64) -> TableSettings {
         purge_clients: settings.proxy.purge_clients.nets().to_vec(),
         own_name: format!("isochrone-{}-{:08x}", settings.node.region, seed >> 32),
         uses_forwarded: settings.proxy.forwarded,
+    }
+}
+
+/// How this cache works with the others.
+pub(crate) fn cluster_options(proxy: &ProxySettings) -> ClusterOptions {
+    ClusterOptions {
+        lease: proxy.cluster.lease.duration(),
+        heartbeat: proxy.cluster.heartbeat.duration(),
+        plugin_wait: proxy.cluster.plugin_wait.duration(),
+        journal_bytes: proxy.cluster.journal_bytes.as_usize(),
+        home_wait: proxy.cluster.home_wait.duration(),
+        fills: proxy.cluster.fills,
+        refreshes: proxy.cluster.refreshes,
+        hot_hits: proxy.cluster.hot_hits,
     }
 }
 

@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use futures_util::stream::{self, BoxStream};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, Uri, request};
 use isochrone_edge::{OperatorRefusal, SiteOperator};
 use isochrone_proxy::account::POINT_EVERY;
 use isochrone_proxy::cache::Purge;
+use isochrone_proxy::cluster::RegionPurged;
+use isochrone_proxy::route::PurgeFault;
+use percent_encoding::{CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::Sites;
 
@@ -36,6 +39,40 @@ fn millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
 }
 
+fn region_json(region: &RegionPurged) -> Value {
+    json!({
+        "region": region.region, "applied": region.is_applied(), "ms": millis(region.took),
+        "daemons": region.daemons, "confirmed": region.confirmed,
+    })
+}
+
+/// One thing to purge, and nothing that would be passed over in silence.
+fn read_purge(text: &[u8]) -> Result<Purge, String> {
+    let written: serde_json::Map<String, Value> = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    let names: Vec<_> = written.keys().filter(|name| *name != "soft").collect();
+    if !matches!(names[..], [name] if ["url", "tag", "prefix", "host", "all"].contains(&name.as_str())) {
+        return Err(format!("this one has {names:?}"));
+    }
+    serde_json::from_value(written.into()).map_err(|error| error.to_string())
+}
+
+impl Sites {
+    /// The request that a question is about, and what is known of its page here.
+    fn read_question(&self, question: &[u8]) -> Result<(Uri, HeaderMap, Value), OperatorRefusal> {
+        let question: Question = serde_json::from_slice(question)
+            .map_err(|error| OperatorRefusal::Invalid(format!("a question is {{\"url\": ..., \"fields\": {{...}}}}: {error}")))?;
+        let url = utf8_percent_encode(question.url.trim(), CONTROLS).to_string().replace(' ', "%20");
+        let url: Uri = url.parse().map_err(|error| OperatorRefusal::Invalid(format!("{:?} is no URL: {error}", question.url)))?;
+        if url.host().is_none() || url.scheme().is_none() {
+            return Err(OperatorRefusal::Invalid(format!("{:?} has no scheme and host", question.url)));
+        }
+        let fields = question.fields()?;
+        let why = self.proxy.why(&url, &fields);
+        let why = why.ok_or_else(|| OperatorRefusal::NotFound(format!("no origin answers for {}", url.host().unwrap_or_default())))?;
+        Ok((url, fields, json!(why)))
+    }
+}
+
 impl SiteOperator for Sites {
     fn sites(&self) -> Value {
         let (health, cache) = (self.proxy.upstream_health(), self.proxy.report());
@@ -55,37 +92,57 @@ impl SiteOperator for Sites {
         };
         json!({
             "region": self.region,
+            "isolated": self.proxy.is_isolated(),
             "point_seconds": POINT_EVERY.as_secs(),
             "cache": { "memory_bytes": cache.memory_bytes, "memory_bytes_max": self.memory_bytes, "objects": cache.objects },
             "origins": self.origins().iter().map(origin).collect::<Vec<_>>(),
         })
     }
 
-    fn why(&self, question: &[u8]) -> Result<Value, OperatorRefusal> {
-        let question: Question = serde_json::from_slice(question)
-            .map_err(|error| OperatorRefusal::Invalid(format!("a question is {{\"url\": ..., \"fields\": {{...}}}}: {error}")))?;
-        let url: Uri = question.url.parse().map_err(|error| OperatorRefusal::Invalid(format!("{:?} is no URL: {error}", question.url)))?;
-        if url.host().is_none() || url.scheme().is_none() {
-            return Err(OperatorRefusal::Invalid(format!("{:?} has no scheme and host", question.url)));
-        }
-        let why = self.proxy.why(&url, &question.fields()?);
-        let why = why.ok_or_else(|| OperatorRefusal::NotFound(format!("no origin answers for {}", url.host().unwrap_or_default())))?;
-        serde_json::to_value(why).map_err(|error| OperatorRefusal::Internal(error.to_string()))
+    fn why<'a>(&'a self, question: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>> {
+        Box::pin(async {
+            let (url, fields, mut why) = self.read_question(question)?;
+            why["regions"] = self.proxy.why_everywhere(&url, &fields).await.into();
+            Ok(why)
+        })
     }
 
-    fn purge(&self, purge: &[u8]) -> BoxFuture<'_, Result<Value, OperatorRefusal>> {
-        let purge = serde_json::from_slice::<Purge>(purge).map_err(|error| {
+    fn warm<'a>(&'a self, page: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>> {
+        Box::pin(async {
+            let (url, ..) = self.read_question(page)?;
+            let regions = self.proxy.warm_everywhere(&url).await;
+            Ok(json!({ "regions": regions }))
+        })
+    }
+
+    fn purge(&self, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
+        let purge = read_purge(purge).map_err(|error| {
             OperatorRefusal::Invalid(format!(
                 "a purge has one of \"url\", \"tag\", \"prefix\", \"host\" and \"all\", and maybe \"soft\": {error}"
             ))
-        });
-        Box::pin(async move {
-            let begin = Instant::now();
-            let report = self.proxy.purge_as_written(&purge?).await;
-            let report = report.ok_or_else(|| OperatorRefusal::NotFound("no origin answers for the URL's host".to_owned()))?;
-            let own = json!({ "region": self.region, "applied": true, "ms": millis(begin.elapsed()) });
-            let others = report.regions.iter().map(|one| json!({ "region": one.region, "applied": one.applied, "ms": millis(one.took) }));
-            Ok(json!({ "epoch": report.epoch.0, "regions": std::iter::once(own).chain(others).collect::<Vec<_>>() }))
-        })
+        })?;
+        let table = self.proxy.table();
+        let batch = table.resolve_purge(vec![purge.what], purge.soft, &table.all_rights()).map_err(|fault| match fault {
+            PurgeFault::UnknownHost(_) => OperatorRefusal::NotFound(fault.to_string()),
+            _ => OperatorRefusal::Invalid(fault.to_string()),
+        })?;
+        let progress = self.proxy.begin_purge(batch).ok_or_else(|| OperatorRefusal::Conflict("the proxy is starting".to_owned()))?;
+        Ok(Box::pin(stream::unfold(Some(progress), |progress| async {
+            let mut progress = progress?;
+            if let Some(region) = progress.next_region().await {
+                return Some((region_json(&region), Some(progress)));
+            }
+            let receipt = progress.receipt();
+            let regions: Vec<_> = receipt.regions.iter().map(region_json).collect();
+            Some((json!({ "epoch": receipt.epoch.0, "settled": receipt.is_settled, "regions": regions }), None))
+        })))
+    }
+
+    fn has_purge_key(&self, fields: &HeaderMap) -> bool {
+        self.proxy.table().rights_of_key(fields).is_some()
+    }
+
+    fn compat<'a>(&'a self, head: &'a request::Parts, body: &'a [u8], is_operator: bool) -> BoxFuture<'a, Response<Value>> {
+        Box::pin(isochrone_proxy::compat::answer(&self.proxy, head, body, is_operator))
     }
 }

@@ -12,7 +12,7 @@ use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::front::{FrontLimits, Gate};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::SystemNet;
-use isochrone_proxy::{Alone, NoObserver, Proxy, ProxyParts};
+use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -45,7 +45,6 @@ async fn proxy() -> Proxy {
         net: Arc::new(SystemNet::from_system()),
         seed: 1,
         background: tokio::runtime::Handle::current(),
-        cluster: Arc::new(Alone),
         cache: CacheOptions::default(),
         table: TableSettings::default(),
         observer: Arc::new(NoObserver),

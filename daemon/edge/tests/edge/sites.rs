@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::Request;
+use futures_util::stream::{self, BoxStream};
+use http::{HeaderMap, Request, Response, request};
 use http_body_util::Full;
 use isochrone_edge::{Admin, Auth, EdgeLimits, Operator, OperatorRefusal, Right, SiteOperator};
 use isochrone_ident::WallMicros;
@@ -21,14 +22,25 @@ impl SiteOperator for Shop {
         json!({ "origins": [{ "name": "shop" }] })
     }
 
-    fn why(&self, question: &[u8]) -> Result<Value, OperatorRefusal> {
-        let question: Value = serde_json::from_slice(question).map_err(|error| OperatorRefusal::Invalid(error.to_string()))?;
-        Ok(json!({ "key": question["url"] }))
+    fn why<'a>(&'a self, question: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>> {
+        let question = serde_json::from_slice::<Value>(question).map_err(|error| OperatorRefusal::Invalid(error.to_string()));
+        Box::pin(async { Ok(json!({ "key": question?["url"] })) })
     }
 
-    fn purge(&self, purge: &[u8]) -> BoxFuture<'_, Result<Value, OperatorRefusal>> {
-        let bytes = purge.len();
-        Box::pin(async move { Ok(json!({ "epoch": bytes })) })
+    fn warm<'a>(&'a self, page: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>> {
+        self.why(page)
+    }
+
+    fn purge(&self, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
+        Ok(Box::pin(stream::iter([json!({ "region": "here" }), json!({ "epoch": purge.len() })])))
+    }
+
+    fn has_purge_key(&self, fields: &HeaderMap) -> bool {
+        fields.get("fastly-key").is_some_and(|key| key == "shop")
+    }
+
+    fn compat<'a>(&'a self, _: &'a request::Parts, _: &'a [u8], is_operator: bool) -> BoxFuture<'a, Response<Value>> {
+        Box::pin(async move { Response::new(json!({ "is_operator": is_operator })) })
     }
 }
 
@@ -50,7 +62,7 @@ async fn an_operator_sees_sites_asks_why_and_purges() {
     assert_eq!(ask(&admin, "POST", "/v1/admin/why", "root", r#"{"url": "/a"}"#).await.json()["key"], "/a");
     assert_eq!(ask(&admin, "POST", "/v1/admin/why", "root", "{").await.problem(), "invalid-document");
     assert_eq!(ask(&admin, "POST", "/v1/admin/purge", "root", r#"{"all": true}"#).await.json()["epoch"], 13);
-    for (method, path) in [("GET", "/v1/admin/sites"), ("POST", "/v1/admin/why"), ("POST", "/v1/admin/purge")] {
+    for (method, path) in [("GET", "/v1/admin/sites"), ("POST", "/v1/admin/why"), ("POST", "/v1/admin/warm"), ("POST", "/v1/admin/purge")] {
         assert_eq!(ask(&admin, method, path, "reader", "{}").await.status, 403, "{path}");
     }
 }
@@ -60,4 +72,15 @@ async fn a_daemon_without_sites_says_which_setting_makes_it_a_proxy() {
     let answer = ask(&admin(None), "POST", "/v1/admin/purge", "root", r#"{"all": true}"#).await;
     assert_eq!(answer.problem(), "no-such-thing");
     assert!(answer.text().contains("proxy.listen"), "{}", answer.text());
+}
+
+#[tokio::test]
+async fn a_plugin_needs_a_purge_key_or_an_operators_token() {
+    let admin = admin(Some(Arc::new(Shop)));
+    for (key, status, is_operator) in [("shop", 200, Some(false)), ("root", 200, Some(true)), ("reader", 403, None), ("other", 401, None)] {
+        let request = Request::post("/compat/fastly/service/1/purge_all").header("fastly-key", key);
+        let answer = Answer::of(admin.handle(request.body(Full::new(Bytes::new())).unwrap()).await).await;
+        assert_eq!(answer.status, status, "{key}");
+        assert_eq!(answer.json()["is_operator"].as_bool(), is_operator, "{key}");
+    }
 }

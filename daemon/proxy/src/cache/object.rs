@@ -6,7 +6,7 @@ use http::{HeaderMap, StatusCode};
 use isochrone_freshness::Stored;
 
 use super::encode::{Encoding, describe};
-use super::{PurgeEpoch, StoredBody, Tag};
+use super::{OriginId, PurgeEpoch, StoredBody, Tag};
 
 /// A stored answer. Never changes; a 304 of the origin makes another one that shares the body. Memory keeps it as a [`super::PackedObject`].
 #[derive(Debug, Clone)]
@@ -23,6 +23,8 @@ pub struct Object {
     pub tags: Arc<[Tag]>,
     /// The purges that were applied when its request left.
     pub epoch: PurgeEpoch,
+    /// The origin that it came from.
+    pub origin: OriginId,
     /// Its body.
     pub body: StoredBody,
 }

@@ -12,7 +12,7 @@ use isochrone_ident::WallMicros;
 use super::encode::{Encoding, describe};
 use super::packed_freshness::PackedFreshness;
 use super::weight::{SHARED_BYTES, allocated};
-use super::{Content, Object, PurgeEpoch, StoredBody, Tag};
+use super::{Content, Object, OriginId, PurgeEpoch, StoredBody, Tag};
 use crate::route::PageKey;
 
 /// Bodies up to here lie behind the fields, in the same allocation.
@@ -72,6 +72,7 @@ pub struct PackedObject {
     status: StatusCode,
     freshness: PackedFreshness,
     tags: Arc<[Tag]>,
+    pub(super) origin: OriginId,
     epoch: PurgeEpoch,
     /// None of the purges up to that one concerns it.
     checked: AtomicU64,
@@ -88,6 +89,7 @@ pub(super) struct ObjectRecord {
     status: u16,
     freshness: PackedFreshness,
     tags: Vec<Tag>,
+    origin: OriginId,
     epoch: PurgeEpoch,
     checked: PurgeEpoch,
 }
@@ -149,6 +151,7 @@ impl PackedObject {
             freshness: PackedFreshness::pack(&object.stored),
             tags: if object.tags.is_empty() { Arc::default() } else { object.tags.clone() },
             epoch: object.epoch,
+            origin: object.origin,
             checked: AtomicU64::new(object.epoch.0),
             body,
         }
@@ -162,6 +165,7 @@ impl PackedObject {
             status: self.status.as_u16(),
             freshness: self.freshness.clone(),
             tags: self.tags.to_vec(),
+            origin: self.origin,
             epoch: self.epoch,
             checked: self.checked(),
         }
@@ -169,14 +173,14 @@ impl PackedObject {
 
     /// The answer that was written so, with its body. `None`: no answer was ever written so.
     pub(super) fn restore(record: ObjectRecord, mut body: StoredBody) -> Option<Self> {
-        let ObjectRecord { text, ends, status, freshness, tags, epoch, checked } = record;
+        let ObjectRecord { text, ends, status, freshness, tags, origin, epoch, checked } = record;
         if !ends.is_sorted() || ends[PARTS - 1] as usize != text.len() {
             return None;
         }
         let text = with_short_body(&mut text.into(), &mut body);
         let (tags, checked) = (if tags.is_empty() { Arc::default() } else { tags.into() }, AtomicU64::new(checked.0));
         let status = StatusCode::from_u16(status).ok()?;
-        Some(Self { text, ends, status, freshness, tags, epoch, checked, body, encoded_fields: Box::default() })
+        Some(Self { text, ends, status, freshness, tags, origin, epoch, checked, body, encoded_fields: Box::default() })
     }
 
     /// The answer with its fields as maps.
@@ -189,6 +193,7 @@ impl PackedObject {
             asked_fields: self.read_fields(Part::AskedFields),
             stored: self.freshness.unpack(vary, self.read_fields(Part::SurrogateFields)),
             tags: self.tags.clone(),
+            origin: self.origin,
             epoch: self.epoch,
             body: self.body.clone(),
         }

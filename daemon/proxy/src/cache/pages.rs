@@ -11,10 +11,11 @@ use isochrone_ident::WallMicros;
 use super::disk::{CacheFiles, Disk, FolderFiles, Written};
 use super::markers::Markers;
 use super::memory::{Memory, Refused};
-use super::purge::{PurgeLog, Verdict};
+use super::purge::{PurgeLog, Purgeable, Verdict};
 use super::tally::{Fate, Tally};
 use super::{
-    CacheReport, EncodedBody, Marker, Object, PackedObject, PackedPage, Purge, PurgeEpoch, Purged, Reservation, SliceSet, StoredBody,
+    CacheReport, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged, Reservation,
+    SliceSet, StoredBody, Tag,
 };
 use crate::route::PageKey;
 
@@ -98,6 +99,14 @@ impl Cache {
         let mut cache = Self::sharing(options, index_bytes_max);
         cache.disk = Some(Disk::open(files, bytes_max, index_bytes_max, &cache.purges)?);
         Ok(cache)
+    }
+
+    /// One whose disk tier has no threads, for virtual time.
+    #[cfg(test)]
+    pub(crate) fn simulated(options: CacheOptions, files: Arc<dyn CacheFiles>) -> Self {
+        let mut cache = Self::in_memory(options);
+        cache.disk = Disk::without_threads(files, &cache.purges).ok();
+        cache
     }
 
     fn in_memory(options: CacheOptions) -> Self {
@@ -214,23 +223,41 @@ impl Cache {
 
     /// Applies a purge: what it concerns is not given out from the moment this returns.
     pub fn purge(&self, purge: &Purge, now: WallMicros) -> Purged {
-        self.purge_numbered(purge, PurgeEpoch::default(), now)
+        self.purge_numbered(&purge.clone().into(), PurgeEpoch::default(), now)
     }
 
     /// Applies a purge that has a number already: the epoch is at least that high afterwards.
-    pub fn purge_numbered(&self, purge: &Purge, number: PurgeEpoch, now: WallMicros) -> Purged {
+    pub fn purge_numbered(&self, purge: &PurgeBatch, number: PurgeEpoch, now: WallMicros) -> Purged {
         self.tally.hear(now);
-        let (epoch, record) = self.purges.apply(purge, number, now);
+        let (epoch, records) = self.purges.apply(purge, number, now);
         if let Some(disk) = &self.disk {
-            disk.purge(record);
+            disk.purge(records);
         }
         Purged { epoch }
+    }
+
+    /// Whether no purge concerns a stored answer.
+    pub(crate) fn passes(&self, object: &PackedObject) -> bool {
+        self.purges.pass(object)
+    }
+
+    /// Whether a purge after `checked` concerns an answer with these tags that is on its way.
+    pub(crate) fn is_overtaken(&self, key: &PageKey, origin: OriginId, tags: &[Tag], checked: PurgeEpoch) -> bool {
+        let page = [key.host.as_bytes(), key.path.as_bytes()].concat();
+        self.purges.concerns(&Purgeable { page: &page, origin, tags, object: None, checked })
+    }
+
+    /// Whether so many purges have come that, without a sweep soon, answers which nobody asks for would go with them.
+    #[must_use]
+    pub fn wants_sweep(&self) -> bool {
+        self.purges.wants_sweep()
     }
 
     /// Removes what was purged, and what nobody can be given any more; otherwise that goes when it is asked for or its room is needed. Gives the number of answers that went. It goes
     /// through all pages: not for a thread that serves.
     pub fn sweep(&self, now: WallMicros) -> usize {
         self.tally.hear(now);
+        self.purges.begin_sweep();
         let mut gone = 0;
         for (hash, page) in self.memory.pages() {
             let is_gone = |object: &Arc<PackedObject>| object.is_useless(now) || !self.purges.pass(object);

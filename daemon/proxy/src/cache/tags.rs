@@ -5,10 +5,10 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// So many tags of an answer count; those beyond are lost, and it is not purged by them.
-const TAGS_MAX: usize = 10_000;
+/// So many tags of an answer count. One with more is not stored: a purge could miss it.
+pub(crate) const TAGS_MAX: usize = 10_000;
 /// Longer tags are no tags.
-const TAG_BYTES_MAX: usize = 10 << 10;
+pub(crate) const TAG_BYTES_MAX: usize = 10 << 10;
 
 /// The fields that name tags. Some separate them by spaces, some by commas, and `Cache-Groups` has them in quotes (RFC 9875): no tag has any of these in it.
 const TAG_FIELDS: [HeaderName; 8] = [
@@ -51,11 +51,7 @@ pub fn typo3_tag(page: &str, site: Option<&str>) -> String {
 pub fn take_tags(fields: &mut HeaderMap) -> Arc<[Tag]> {
     let mut tags = Vec::new();
     for name in TAG_FIELDS {
-        for line in fields.get_all(&name) {
-            let words = line.as_bytes().split(|byte| matches!(byte, b' ' | b'\t' | b',' | b'"'));
-            let words = words.filter(|word| !word.is_empty() && word.len() <= TAG_BYTES_MAX);
-            tags.extend(words.take(TAGS_MAX - tags.len()).map(|word| Tag(xxh3_64(word))));
-        }
+        tags.extend(words(fields, &name).take(TAGS_MAX - tags.len()).map(|word| Tag(xxh3_64(word))));
         fields.remove(&name);
     }
     let site = fields.remove(SITE_FIELD);
@@ -66,8 +62,25 @@ pub fn take_tags(fields: &mut HeaderMap) -> Arc<[Tag]> {
     }
     tags.sort_unstable();
     tags.dedup();
-    tags.truncate(TAGS_MAX);
     if tags.is_empty() { Arc::default() } else { tags.into() }
+}
+
+/// Whether an answer names more tags than count.
+pub(crate) fn has_too_many_tags(fields: &HeaderMap) -> bool {
+    TAG_FIELDS.iter().flat_map(|name| words(fields, name)).nth(TAGS_MAX).is_some()
+}
+
+/// The tags of an answer whose validation named further ones. Where that makes too many, the newer ones stand alone.
+pub(crate) fn joined_tags(older: &[Tag], newer: Arc<[Tag]>) -> Arc<[Tag]> {
+    let mut tags = [older, &newer].concat();
+    tags.sort_unstable();
+    tags.dedup();
+    if tags.len() > TAGS_MAX.max(older.len()) { newer } else { tags.into() }
+}
+
+fn words<'a>(fields: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let words = fields.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| matches!(byte, b' ' | b'\t' | b',' | b'"')));
+    words.filter(|word| !word.is_empty() && word.len() <= TAG_BYTES_MAX)
 }
 
 fn text(value: &HeaderValue) -> Option<&str> {

@@ -47,6 +47,7 @@ fn object(cache: &Cache, language: &'static str, text: &str) -> Object {
         stored: Stored { received: RECEIVED, lifetime: Duration::from_secs(60), vary: vec![ACCEPT_LANGUAGE], ..Stored::default() },
         tags: Arc::from([Tag::new("front")]),
         epoch: cache.epoch(),
+        origin: crate::cache::OriginId::default(),
         body: StoredBody::whole(Bytes::copy_from_slice(text.as_bytes())),
     }
 }
@@ -156,6 +157,7 @@ fn a_soft_purge_makes_an_answer_stale_from_then_on() {
     let renewed = Object {
         stored: Stored { lifetime: Duration::from_secs(60), ..found.stored.clone() },
         epoch: cache.epoch(),
+        origin: crate::cache::OriginId::default(),
         ..Object::clone(found)
     };
     cache.store(&key, renewed).expect("there is room");
@@ -169,9 +171,9 @@ fn a_soft_purge_makes_an_answer_stale_from_then_on() {
 #[test]
 fn a_purge_with_a_number_of_its_own_raises_the_epoch() {
     let cache = cache();
-    assert_eq!(cache.purge_numbered(&hard(PurgeWhat::All(true)), PurgeEpoch(7), later(0)).epoch, PurgeEpoch(7));
+    assert_eq!(cache.purge_numbered(&hard(PurgeWhat::All(true)).into(), PurgeEpoch(7), later(0)).epoch, PurgeEpoch(7));
     assert_eq!(
-        cache.purge_numbered(&hard(PurgeWhat::All(true)), PurgeEpoch(7), later(0)).epoch,
+        cache.purge_numbered(&hard(PurgeWhat::All(true)).into(), PurgeEpoch(7), later(0)).epoch,
         PurgeEpoch(8),
         "one that comes again counts again"
     );
@@ -375,6 +377,7 @@ proptest! {
             },
             tags: Arc::from([]),
             epoch: PurgeEpoch(3),
+            origin: crate::cache::OriginId::default(),
             body: StoredBody::whole(vec![b'\n'; length].into()),
             fields,
         };

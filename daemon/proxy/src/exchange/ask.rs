@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG};
-use http::{HeaderMap, Response, StatusCode, response};
+use http::{HeaderMap, Request, Response, StatusCode, response};
 use hyper::body::Body;
 use isochrone_freshness::{
     Answered, Candidate, Confirmed, NotStored, Stored, asker_fields, confirmed, refresh, selecting_fields, stored_fields, storing,
@@ -19,7 +19,9 @@ use super::keep::{Departure, Held};
 use super::quest::Quest;
 use super::slices::{Progress, SLICED_FROM_BYTES, SlicedFile};
 use crate::body::ResponseBody;
-use crate::cache::{Content, Object, SLICE_BYTES, SliceSet, StoredBody, take_tags};
+use crate::cache::{Content, Object, SLICE_BYTES, SliceSet, StoredBody, Tag, has_too_many_tags, joined_tags, take_tags};
+use crate::cluster::wire::HomeCopy;
+use crate::planted::PlantedBug;
 use crate::upstream::{Fetched, Try};
 
 /// So many requests may one question take: each answer can show that another request is the right one.
@@ -90,6 +92,8 @@ struct Times {
     requested: WallMicros,
     received: WallMicros,
     departure: Departure,
+    /// Whether a home daemon gave it, which has received it from the origin already.
+    is_from_home: bool,
 }
 
 /// The stored answers, as the freshness room looks at them.
@@ -163,10 +167,26 @@ impl Inner {
             Wanted::Anew => quest.request(HeaderMap::new()),
             Wanted::AsAsked => quest.request_in_private(),
         };
-        let (requested, departure) = ((self.wall)(), self.departure(&quest.errand.key));
-        match self.upstreams.pool(&quest.errand.origin.spec).send(request, sending).await {
+        let departure = self.departure(&quest.errand.key);
+        let (request, upload) = request.into_parts();
+        let is_refresh = question.asker == Asker::Background || quest.role.is_refresh;
+        // What nobody else may wait for is nothing for a home either.
+        let from_home = match wanted == Wanted::Whole && lead.is_some() && self.cluster.get().is_some() {
+            true => Box::pin(self.ask_home(quest, &request, 0, is_refresh)).await,
+            false => None,
+        };
+        let (is_from_home, requested, fetched) = match from_home {
+            // The home's `Age` has the time that the origin took.
+            Some(fetched) => (true, (self.wall)(), Ok(fetched)),
+            None => (
+                false,
+                (self.wall)(),
+                self.upstreams.pool(&quest.errand.origin.spec).send(Request::from_parts(request, upload), sending).await,
+            ),
+        };
+        match fetched {
             Ok(Fetched { response, tries }) => {
-                let times = Times { requested, received: (self.wall)(), departure };
+                let times = Times { requested, received: (self.wall)(), departure, is_from_home };
                 (self.judge(question, wanted, times, response, lead), tries)
             }
             Err(failure) => (Judgement::plain(Reply::Failed(OriginFailure::NoAnswer(failure.error))), failure.tries),
@@ -191,14 +211,17 @@ impl Inner {
         if is_covered {
             return Judgement::plain(Reply::Failed(failure));
         }
-        quest.errand.receive(&mut head);
+        if !times.is_from_home {
+            quest.errand.receive(&mut head);
+        }
         let answered = times.answered(&head);
         let own_fields = || asker_fields(&answered, &quest.errand.policy.freshness);
         if head.status == StatusCode::NOT_MODIFIED {
             return match confirmed(&quest.asked(), &candidates(held), &answered) {
-                Confirmed::Stored(index) => {
-                    Judgement::Done(Reply::Valid(self.renew(quest, &held[index], held.since, &answered)), own_fields())
-                }
+                Confirmed::Stored(index) => Judgement::Done(
+                    Reply::Valid(self.renew(quest, &held[index], held.since, &answered, head.extensions.get())),
+                    own_fields(),
+                ),
                 Confirmed::Client => Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), None)),
                 Confirmed::Nothing if wanted == Wanted::AsAsked => {
                     Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), None))
@@ -221,14 +244,7 @@ impl Inner {
             Ok(stored) => {
                 let own_fields = own_fields();
                 head.headers = stored_fields(&answered, &quest.errand.policy.freshness);
-                let reply = match sliced(quest, &head, length, times.departure) {
-                    Some(file) => {
-                        let object = self.keep_sliced(quest, times.departure, stored, head, file.set);
-                        Reply::Sliced(object, Some(self.begin_feed(file, body)))
-                    }
-                    None => self.arrive(quest, times.departure, stored, head, body, lead.take()),
-                };
-                Judgement::Done(reply, own_fields)
+                Judgement::Done(self.take_answer(quest, times.departure, stored, head, body, lead), own_fields)
             }
             Err(reason) => {
                 self.note_not_stored(quest, reason, times.received);
@@ -241,6 +257,30 @@ impl Inner {
                 Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), Some(reason)))
             }
         }
+    }
+
+    /// Begins to store a whole answer: in one, or in slices.
+    fn take_answer(
+        self: &Arc<Self>,
+        quest: &Arc<Quest>,
+        departure: Departure,
+        mut stored: Stored,
+        head: response::Parts,
+        body: ResponseBody,
+        lead: &mut Option<FillLead>,
+    ) -> Reply {
+        if let Some(copy) = head.extensions.get::<HomeCopy>() {
+            copy.date(&mut stored);
+        }
+        let Some(file) = sliced(quest, &head, body.size_hint().exact(), departure) else {
+            return self.arrive(quest, departure, stored, head, body, lead.take());
+        };
+        let object = self.keep_sliced(quest, departure, stored, head, file.set);
+        if self.shares_slices(quest) {
+            self.take_slice(file, 0, body);
+            return Reply::Sliced(object, None);
+        }
+        Reply::Sliced(object, Some(self.begin_feed(file, body)))
     }
 
     /// Judges the answer to a request for one slice. What is no large file is asked for as a whole.
@@ -277,18 +317,25 @@ impl Inner {
     }
 
     /// The stored answer with its fields and its lifetime renewed by a 304. Where other requests had brought it, it is this one's as well from now on.
-    fn renew(&self, quest: &Quest, object: &Object, since: Departure, answered: &Answered<'_>) -> Arc<Object> {
+    fn renew(&self, quest: &Quest, object: &Object, since: Departure, answered: &Answered<'_>, copy: Option<&HomeCopy>) -> Arc<Object> {
         let mut fields = object.fields.clone();
-        let stored = refresh(&quest.asked_whole(), &mut fields, answered, &object.stored, &quest.errand.policy.freshness);
+        let mut stored = refresh(&quest.asked_whole(), &mut fields, answered, &object.stored, &quest.errand.policy.freshness);
         let asked_fields = selecting_fields(&quest.whole_fields, &stored.vary);
-        self.keep_object(quest, Object { fields, asked_fields, stored, epoch: since.epoch, ..object.clone() }, since)
+        if let Some(copy) = copy {
+            copy.date(&mut stored);
+        }
+        stored.must_validate |= has_too_many_tags(&fields);
+        let newer = tags_of(&mut fields, copy);
+        let tags = if PlantedBug::NewerTagsIgnored.is_planted() { object.tags.clone() } else { joined_tags(&object.tags, newer) };
+        let epoch = if PlantedBug::RevalidationDatedAtItsEnd.is_planted() { self.cache.epoch() } else { since.epoch };
+        self.keep_object(quest, Object { fields, asked_fields, stored, tags, epoch, ..object.clone() }, since)
     }
 
     fn keep_sliced(&self, quest: &Quest, departure: Departure, stored: Stored, mut head: response::Parts, set: SliceSet) -> Arc<Object> {
-        let tags = take_tags(&mut head.headers);
+        let tags = tags_of(&mut head.headers, head.extensions.get());
         let asked_fields = selecting_fields(&quest.whole_fields, &stored.vary);
-        let body = StoredBody::sliced(set);
-        let object = Object { status: head.status, fields: head.headers, asked_fields, stored, tags, epoch: departure.epoch, body };
+        let (body, origin) = (StoredBody::sliced(set), quest.errand.origin.id);
+        let object = Object { status: head.status, fields: head.headers, asked_fields, stored, tags, epoch: departure.epoch, origin, body };
         self.keep_object(quest, object, departure)
     }
 
@@ -306,7 +353,7 @@ impl Inner {
         body: ResponseBody,
         lead: Option<FillLead>,
     ) -> Reply {
-        let tags = take_tags(&mut head.headers);
+        let tags = tags_of(&mut head.headers, head.extensions.get());
         let arrival = Arc::new(Arrival {
             status: head.status,
             fields: head.headers,
@@ -357,10 +404,15 @@ fn supersedes(reason: NotStored, status: StatusCode) -> bool {
     is_about_page && (status.is_success() || status.is_redirection() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE))
 }
 
+/// The tags of an answer: a home daemon has taken them out of its fields already.
+fn tags_of(fields: &mut HeaderMap, copy: Option<&HomeCopy>) -> Arc<[Tag]> {
+    copy.map_or_else(|| take_tags(fields), |copy| copy.tags.clone())
+}
+
 fn storable(quest: &Quest, answered: &Answered<'_>, length: Option<u64>) -> Result<Stored, NotStored> {
     let policy = &quest.errand.policy;
     let stored = storing(&quest.asked_whole(), answered, &policy.freshness)?;
-    if length.is_some_and(|length| length > policy.object_bytes) {
+    if length.is_some_and(|length| length > policy.object_bytes) || has_too_many_tags(answered.fields) {
         return Err(NotStored::TooLarge);
     }
     // Who joins a stream of events wants those to come, not those that were.

@@ -22,8 +22,10 @@ use super::keep::Held;
 use super::notes::{Notes, ttl};
 use super::outcome::AnsweredBy;
 use super::quest::Quest;
+use super::refresh::is_near_its_end;
 use crate::body::ResponseBody;
-use crate::cache::Object;
+use crate::cache::{Object, PurgeEpoch, Tag};
+use crate::planted::PlantedBug;
 
 /// So often does a request look at the cache anew, when what it waited for was not for it.
 const ROUNDS_MAX: usize = 3;
@@ -47,6 +49,11 @@ impl Inner {
         let mut last_reason = ForwardReason::UriMiss;
         for _ in 0..ROUNDS_MAX {
             let held = self.recall(&quest.errand.key).await;
+            if held.iter().any(|object| object.origin != quest.errand.origin.id) {
+                // The host is another origin's by now, whose purges would miss these.
+                self.forget(&quest.errand.key);
+                continue;
+            }
             let reason = match self.look(&quest, &held) {
                 Look::Refuse(noted) => return *noted,
                 Look::Give(object, notes) => match self.give(&quest, &object, notes).await {
@@ -78,9 +85,15 @@ impl Inner {
         match choose(&quest.asked(), &candidates(held), now, &quest.errand.policy.freshness) {
             Choice::Reuse { index, refresh, .. } => {
                 let object = &held[index];
+                // Another daemon has stale answers of its own to give.
+                if quest.role.is_for_daemon && (refresh || quest.role.is_refresh && is_near_its_end(&object.stored, now)) {
+                    return Look::Ask(ForwardReason::Stale);
+                }
                 let mut notes = Notes { ttl: Some(ttl(&object.stored, now)), ..Notes::of(AnsweredBy::Hit) };
                 if refresh {
                     (notes.answered_by, notes.detail) = (AnsweredBy::Updating, Some("updating"));
+                }
+                if refresh || self.is_hot(quest, &object.stored, now) {
                     self.refresh_behind(quest, held);
                 }
                 Look::Give(object.clone(), notes)
@@ -110,7 +123,8 @@ impl Inner {
     /// Joins the fill of the page, or begins it. `None`: what came was not for this request.
     async fn answer_together(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason) -> Option<Noted> {
         let vary = held.first().map_or(&[][..], |object| &object.stored.vary);
-        match self.fills.place(quest.errand.key.hash, &quest.whole_fields, vary, self.cache.epoch(), (self.wall)()) {
+        let is_overtaken = |tags: &[Tag], epoch| self.is_overtaken(quest, held, tags, epoch);
+        match self.fills.place(quest.errand.key.hash, &quest.whole_fields, vary, self.cache.epoch(), (self.wall)(), is_overtaken) {
             FillPlace::Alone => Some(self.ask_alone(quest, held, reason).await),
             FillPlace::Wait(wait) => self.wait_for(quest, held, reason, wait).await,
             FillPlace::Lead(lead) => {
@@ -120,7 +134,7 @@ impl Inner {
                     drop(lead);
                     return self.give(quest, &object, notes).await;
                 }
-                match self.begin_fill(quest, held, Asker::Visitor, lead).await {
+                match self.begin_fill(quest, held, lead).await {
                     Ok(replied) => Some(self.answer_reply(quest, held, reason, replied).await),
                     // Its task is gone without a word: a fault of this daemon.
                     Err(_) => Some(self.fail(quest, held, &OriginFailure::Status(StatusCode::BAD_GATEWAY), reason, Vec::new())),
@@ -129,8 +143,16 @@ impl Inner {
         }
     }
 
+    /// Whether a purge that may have come before this request concerns an answer that was asked for under that epoch.
+    fn is_overtaken(&self, quest: &Quest, held: &Held, tags: &[Tag], epoch: PurgeEpoch) -> bool {
+        let is_older = epoch < held.since.epoch && !PlantedBug::JoinsOvertakenFill.is_planted();
+        is_older && self.cache.is_overtaken(&quest.errand.key, quest.errand.origin.id, tags, epoch)
+    }
+
     async fn wait_for(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason, wait: FillWait) -> Option<Noted> {
         match wait.head().await {
+            FillHead::Arrived(arrival) if self.is_overtaken(quest, held, &arrival.tags, arrival.departure.epoch) => None,
+            FillHead::Valid(object) if self.is_overtaken(quest, held, &object.tags, object.epoch) => None,
             FillHead::Arrived(arrival) => {
                 let suits = arrival.suits(&quest.whole_fields);
                 let notes = Notes { is_collapsed: true, ..Notes::forwarded(AnsweredBy::Miss, reason) };
@@ -149,27 +171,15 @@ impl Inner {
     }
 
     /// Asks the origin in a task of its own, which goes on when the visitor leaves.
-    fn begin_fill(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, asker: Asker, lead: FillLead) -> oneshot::Receiver<Replied> {
+    fn begin_fill(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, lead: FillLead) -> oneshot::Receiver<Replied> {
         let (sender, receiver) = oneshot::channel();
         let (inner, quest, held) = (self.clone(), quest.clone(), held.clone());
         tokio::spawn(async move {
-            let question = Question { quest: &quest, held: &held, asker };
+            let question = Question { quest: &quest, held: &held, asker: Asker::Visitor };
             // The visitor may have left, and its answer with it.
             drop(sender.send(inner.ask(question, Some(lead)).await));
         });
         receiver
-    }
-
-    /// Refreshes a page whose stale answer was given, unless somebody does, or it failed just now.
-    fn refresh_behind(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held) {
-        let page = quest.errand.key.hash;
-        if self.pauses.failure(page).is_some() {
-            return;
-        }
-        let vary = held.first().map_or(&[][..], |object| &object.stored.vary);
-        if let Some(lead) = self.fills.lead(page, &quest.whole_fields, vary, self.cache.epoch()) {
-            drop(self.begin_fill(quest, held, Asker::Background, lead));
-        }
     }
 
     pub(crate) async fn answer_reply(

@@ -13,7 +13,7 @@ use super::keep::{Departure, Held};
 use super::notes::Notes;
 use super::outcome::AnsweredBy;
 use super::quest::Quest;
-use crate::cache::Object;
+use crate::cache::{Object, joined_tags, take_tags};
 use crate::upstream::Fetched;
 
 impl Inner {
@@ -47,6 +47,7 @@ impl Inner {
             HeadEffect::Refresh => {
                 object.stored =
                     refresh(&quest.asked_whole(), &mut object.fields, &answered, &object.stored, &quest.errand.policy.freshness);
+                object.tags = joined_tags(&object.tags, take_tags(&mut object.fields));
             }
             HeadEffect::Expire => object.stored.expire(received),
         }

@@ -1,5 +1,6 @@
 //! A request from its arrival to its answer: route, cache, fill, origin.
 
+mod access;
 mod ask;
 mod cached;
 mod encodings;
@@ -8,6 +9,8 @@ mod fill;
 mod give;
 mod glance;
 mod head;
+mod home;
+mod joined;
 mod keep;
 mod notes;
 mod outcome;
@@ -15,7 +18,9 @@ mod past;
 mod pump;
 mod purging;
 mod quest;
+mod rate;
 mod record;
+mod refresh;
 mod slices;
 mod uses;
 mod visit;
@@ -23,8 +28,8 @@ mod why;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, Method, Request, Response, Uri, Version};
@@ -35,25 +40,26 @@ use tokio::runtime::Handle;
 
 use crate::body::{RequestBody, ResponseBody};
 use crate::cache::{Cache, CacheOptions, CacheReport};
-use crate::cluster::Cluster;
+use crate::cluster::CacheCluster;
 use crate::route::{Errand, Prepared, Table, TableFault, TableSettings};
 use crate::upstream::{Net, UpstreamHealth, Upstreams};
 use crate::visitor::{NoInterim, Visitor};
 
+use access::DeniedSets;
 use encodings::CopyJobs;
 use failure::Pauses;
 use fill::Fills;
 use glance::{PageChanges, Sent};
+use joined::ChangedPages;
 use notes::Notes;
-use purging::PURGE;
 use quest::Quest;
+use rate::RateTable;
 use record::Record;
 use slices::SliceFills;
 use uses::Uses;
 use why::RefusedPages;
 
 pub use outcome::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome};
-pub use purging::PurgeReport;
 pub use why::{Why, WhyNotStored, WhyVariant};
 
 /// What a proxy is made of.
@@ -66,8 +72,6 @@ pub struct ProxyParts {
     pub seed: u64,
     /// Runs what belongs to no request: the origins' names and their health.
     pub background: Handle,
-    /// The other daemons.
-    pub cluster: Arc<dyn Cluster>,
     /// The bounds of the cache.
     pub cache: CacheOptions,
     /// What the daemon's own settings say about requests.
@@ -86,9 +90,15 @@ pub struct Proxy(Arc<Inner>);
 struct Inner {
     table: ArcSwap<Table>,
     settings: TableSettings,
-    cache: Cache,
+    cache: Arc<Cache>,
     upstreams: Upstreams,
-    cluster: Arc<dyn Cluster>,
+    cluster: OnceLock<Arc<CacheCluster>>,
+    changed: ChangedPages,
+    denied: DeniedSets,
+    /// Made for the first request with a limit.
+    rates: OnceLock<RateTable>,
+    /// Refreshes under way in the background.
+    refreshes: AtomicUsize,
     wall: WallClock,
     observer: Arc<dyn Observer>,
     fills: Arc<Fills>,
@@ -110,12 +120,20 @@ impl Proxy {
     /// A proxy without origins.
     #[must_use]
     pub fn new(parts: ProxyParts) -> Self {
+        Self::with_cache(Cache::new(parts.cache.clone()), parts)
+    }
+
+    pub(crate) fn with_cache(cache: Cache, parts: ProxyParts) -> Self {
         Self(Arc::new(Inner {
             table: ArcSwap::from_pointee(Table::default()),
             settings: parts.table,
-            cache: Cache::new(parts.cache),
+            cache: Arc::new(cache),
             upstreams: Upstreams::new(parts.net, parts.seed, parts.background.clone()),
-            cluster: parts.cluster,
+            cluster: OnceLock::new(),
+            changed: ChangedPages::default(),
+            denied: DeniedSets::default(),
+            rates: OnceLock::new(),
+            refreshes: AtomicUsize::new(0),
             wall: parts.wall,
             observer: parts.observer,
             fills: Arc::default(),
@@ -150,8 +168,10 @@ impl Proxy {
         }
         let inner = &self.0;
         let mut record = Record::begin(inner.observer.clone(), (inner.wall)(), &head, &visitor);
-        if head.method.as_str() == PURGE {
-            let (response, notes) = self.answer_purge(&head, &visitor).await;
+        let purge = inner.table.load().purge_form(&head, &visitor);
+        if let Some(form) = purge
+            && let Some((response, notes)) = Box::pin(self.answer_purge(form, &head, &visitor)).await
+        {
             return record.answer(response, notes);
         }
         let sent = Sent::of(inner, &head, &visitor);
@@ -164,9 +184,11 @@ impl Proxy {
             Prepared::Errand(errand) => {
                 record.routed(&errand);
                 let is_cached = errand.uses_cache && matches!(errand.head.method, Method::GET | Method::HEAD) && body.is_end_stream();
-                if is_cached {
+                if let Some(refusal) = inner.turn_away(&errand) {
+                    refusal
+                } else if is_cached {
                     let quest = Quest::new(*errand, visitor.interim);
-                    let noted = inner.answer_cached(quest.clone()).await;
+                    let noted = inner.answer_in_touch(quest.clone()).await;
                     if let Some(sent) = sent.filter(|_| noted.1.answered_by == AnsweredBy::Hit) {
                         sent.remember(inner, &quest);
                     }
@@ -179,11 +201,28 @@ impl Proxy {
         record.answer(response, notes)
     }
 
+    /// The origins in force.
+    #[must_use]
+    pub fn table(&self) -> Arc<Table> {
+        self.0.table.load_full()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn cache(&self) -> &Cache {
+        &self.0.cache
+    }
+
     /// How the upstreams of all origins are, by the origin's name.
     #[must_use]
     pub fn upstream_health(&self) -> BTreeMap<Arc<str>, Vec<UpstreamHealth>> {
         let table = self.0.table.load();
         table.origins().iter().map(|origin| (Arc::clone(&origin.name), self.0.upstreams.pool(&origin.spec).health())).collect()
+    }
+
+    /// As [`Cache::wants_sweep`].
+    #[must_use]
+    pub fn wants_sweep(&self) -> bool {
+        self.0.cache.wants_sweep()
     }
 
     /// As [`Cache::sweep`].

@@ -7,7 +7,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use isochrone_freshness::{ForwardReason, NotStored, Stored};
 use isochrone_ident::WallMicros;
 
+use super::home::HOME_SCHEME;
 use super::outcome::AnsweredBy;
+use crate::cluster::wire::HomeCopy;
 use crate::upstream::Try;
 
 pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
@@ -35,6 +37,8 @@ pub(crate) struct Notes {
     pub(crate) own_fields: HeaderMap,
     /// The tries to reach an upstream.
     pub(crate) tries: Vec<Try>,
+    /// What another daemon needs to store it.
+    pub(crate) copy: Option<Box<HomeCopy>>,
 }
 
 impl Notes {
@@ -51,6 +55,7 @@ impl Notes {
             detail: None,
             own_fields: HeaderMap::new(),
             tries: Vec::new(),
+            copy: None,
         }
     }
 
@@ -85,7 +90,8 @@ impl Notes {
             text.push_str("; collapsed");
         }
         let detail = self.detail.or_else(|| self.not_stored.map(NotStored::as_str)).or_else(|| self.forwarded?.detail());
-        if let Some(detail) = detail {
+        let is_from_home = self.tries.last().is_some_and(|last| last.upstream.starts_with(HOME_SCHEME));
+        if let Some(detail) = detail.or(is_from_home.then_some("home")) {
             text.extend(["; detail=", detail]);
         }
         text

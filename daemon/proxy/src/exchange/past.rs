@@ -76,7 +76,7 @@ impl Inner {
             Some(Some(other)) => &other.key,
             Some(None) => return,
         };
-        self.forget(key);
+        self.forget_changed_page(key, true);
     }
 }
 
@@ -89,7 +89,7 @@ struct Unanswered<'a> {
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if !self.errand.head.method.is_safe() {
-            self.inner.forget(&self.errand.key);
+            self.inner.forget_changed_page(&self.errand.key, true);
         }
     }
 }

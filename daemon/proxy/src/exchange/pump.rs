@@ -12,6 +12,7 @@ use super::fill::{Arrival, FillLead};
 use super::quest::Quest;
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::{Object, Reservation, StoredBody};
+use crate::planted::PlantedBug;
 
 /// The memory of a fill grows in such steps: what an answer announces may never come.
 const GROWTH_BYTES: u64 = 256 << 10;
@@ -72,7 +73,8 @@ impl Inner {
             asked_fields: arrival.asked_fields.clone(),
             stored: arrival.stored.clone(),
             tags: arrival.tags.clone(),
-            epoch: arrival.departure.epoch,
+            epoch: if PlantedBug::FillDatedAtItsEnd.is_planted() { self.cache.epoch() } else { arrival.departure.epoch },
+            origin: quest.errand.origin.id,
             body: StoredBody::of_pieces(arrival.body.pieces()),
         };
         let object = match came.stored.part {

@@ -1,81 +1,81 @@
-//! Purges: applied here at once, and then by every other region.
+//! Purges: applied here at once, and then by every other cache.
 
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, header};
+use metrics::counter;
+use tokio::time::timeout;
 
 use super::Proxy;
 use super::cached::Noted;
 use super::notes::Notes;
 use super::outcome::AnsweredBy;
-use crate::body::{self, ResponseBody};
-use crate::cache::{Purge, PurgeEpoch, PurgeWhat, Purged};
-use crate::cluster::RegionPurged;
+use crate::body;
+use crate::cache::{Purge, PurgeBatch, PurgeEpoch};
+use crate::cluster::{PurgeProgress, PurgeReceipt};
+use crate::route::PurgeForm;
 use crate::visitor::Visitor;
 
-/// The method by which content management systems purge a page.
-pub(super) const PURGE: &str = "PURGE";
-
-/// Tells the purge's number, and how many regions have applied it.
-const ISOCHRONE_PURGE: HeaderName = HeaderName::from_static("isochrone-purge");
-
-/// A purge that was applied here and told to the other regions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PurgeReport {
-    /// Its number here.
-    pub epoch: PurgeEpoch,
-    /// How the other regions took it, in the order of their names.
-    pub regions: Vec<RegionPurged>,
+impl PurgeReceipt {
+    /// The field that tells a CMS the purge's number, and how many regions have applied it.
+    #[must_use]
+    pub fn field(&self) -> (HeaderName, HeaderValue) {
+        let lacking = self.regions.iter().filter(|region| !region.is_applied()).count();
+        let all = self.regions.len().max(1);
+        let text = format!("epoch={}; regions={}/{all}", self.epoch.0, all - lacking);
+        (HeaderName::from_static("isochrone-purge"), HeaderValue::try_from(text).expect("digits and signs"))
+    }
 }
 
 impl Proxy {
-    /// Applies a purge here, and has the other regions apply it. Where answers outlive the process, so does the purge once this resolves.
-    pub async fn purge(&self, purge: &Purge) -> PurgeReport {
-        let epoch = self.purge_here(purge).epoch;
-        let text = serde_json::to_string(purge).expect("a purge is text and booleans");
-        let (regions, ()) = tokio::join!(self.0.cluster.spread_purge(&text), self.0.cache.purges_kept());
-        PurgeReport { epoch, regions }
+    /// Applies a purge here and sends it to all other caches. `None` before [`Proxy::join`]; nothing is purged then.
+    #[must_use]
+    pub fn begin_purge(&self, batch: PurgeBatch) -> Option<PurgeProgress> {
+        Some(self.0.cluster.get()?.purge(batch))
     }
 
-    /// The same for a purge as people write it: a URL stands for every page that its origin's key makes of it. `None` where no origin has its host.
-    pub async fn purge_as_written(&self, purge: &Purge) -> Option<PurgeReport> {
-        let PurgeWhat::Url(url) = &purge.what else { return Some(self.purge(purge).await) };
-        // Both schemes are purged, so that it need not be written.
-        let url = if url.contains("://") { url.parse() } else { format!("http://{url}").parse() };
-        let pages = self.0.table.load().pages_of(&url.ok()?);
-        let mut last = None;
-        for page in pages {
-            last = Some(self.purge(&Purge { what: PurgeWhat::Url(page), soft: purge.soft }).await);
-        }
-        last
+    /// Purges in all caches, and waits until that is settled. Where answers outlive the process, so does the purge.
+    pub async fn purge(&self, purge: &Purge) -> PurgeReceipt {
+        let Some(mut progress) = self.begin_purge(purge.clone().into()) else { return self.purge_alone(&purge.clone().into()).await };
+        progress.settle().await;
+        progress.receipt()
     }
 
-    /// Applies a purge here alone: one that another region spreads. What it concerns is not given out from the moment this returns.
-    pub fn purge_here(&self, purge: &Purge) -> Purged {
-        self.0.cache.purge(purge, (self.0.wall)())
+    /// The same for a CMS, which waits no longer than [`crate::cluster::ClusterOptions::plugin_wait`].
+    pub async fn purge_for_plugin(&self, batch: PurgeBatch) -> PurgeReceipt {
+        let Some(cluster) = self.0.cluster.get() else { return self.purge_alone(&batch).await };
+        let mut progress = cluster.purge(batch);
+        // The receipt tells how far it came.
+        let _ = timeout(cluster.options.plugin_wait, progress.settle()).await;
+        progress.receipt()
     }
 
-    /// Answers a `PURGE`, which never goes to an origin.
-    pub(super) async fn answer_purge(&self, head: &Parts, visitor: &Visitor) -> Noted {
+    async fn purge_alone(&self, batch: &PurgeBatch) -> PurgeReceipt {
+        let epoch = self.0.cache.purge_numbered(batch, PurgeEpoch::default(), (self.0.wall)()).epoch;
+        self.0.cache.purges_kept().await;
+        PurgeReceipt { epoch, is_settled: true, regions: Vec::new() }
+    }
+
+    /// Whether a request asks for a purge, in any of the forms that plugins use.
+    #[must_use]
+    pub fn is_purge(&self, head: &Parts, visitor: &Visitor) -> bool {
+        self.0.table.load().purge_form(head, visitor).is_some()
+    }
+
+    /// Answers a purge request, which never goes to an origin. `None`: it was a refresh, and goes on as a GET.
+    pub(super) async fn answer_purge(&self, form: PurgeForm, head: &Parts, visitor: &Visitor) -> Option<Noted> {
         let notes = Notes { detail: Some("purge"), ..Notes::of(AnsweredBy::Daemon) };
-        let request = match self.0.table.load().purge_request(head, visitor) {
-            Ok(request) => request,
-            Err(refusal) => return (*refusal, notes),
+        let batch = match self.0.table.load().purge_request(head, visitor) {
+            Ok(batch) => batch,
+            Err(refusal) => {
+                counter!("isochrone_proxy_purges_refused_total", "status" => refusal.status().as_str().to_owned()).increment(1);
+                return Some((*refusal, notes));
+            }
         };
-        let mut last = None;
-        for url in request.urls {
-            last = Some(self.purge(&Purge { what: PurgeWhat::Url(url), soft: false }).await);
-        }
-        (purged(last.as_ref()), notes)
+        let receipt = self.purge_for_plugin(batch).await;
+        let mut response = Response::new(body::whole("purged\n".into()));
+        let fields = [(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")];
+        response.headers_mut().extend(fields.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        response.headers_mut().extend([receipt.field()]);
+        (form == PurgeForm::Purge).then_some((response, notes))
     }
-}
-
-fn purged(report: Option<&PurgeReport>) -> Response<ResponseBody> {
-    let mut response = Response::new(body::whole("purged\n".into()));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-    if let Some(PurgeReport { epoch, regions }) = report {
-        let applied = 1 + regions.iter().filter(|region| region.applied).count();
-        let text = format!("epoch={}; regions={applied}/{}", epoch.0, 1 + regions.len());
-        response.headers_mut().insert(ISOCHRONE_PURGE, HeaderValue::try_from(text).expect("digits and signs"));
-    }
-    response
 }

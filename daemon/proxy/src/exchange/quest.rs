@@ -16,21 +16,42 @@ use crate::visitor::{Interim, NoInterim};
 /// What makes an answer one for a part or a condition.
 const CONDITIONS: [http::HeaderName; 6] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE, RANGE];
 
+/// What a request is among daemons. A visitor's is none of it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TierRole {
+    /// It is the miss of another daemon, which stores the answer and makes it ready for visitors.
+    pub(crate) is_for_daemon: bool,
+    /// That daemon has an answer near its end, and wants a newer one.
+    pub(crate) is_refresh: bool,
+    /// It goes to its home however far that is.
+    pub(crate) is_shielded: bool,
+}
+
 /// An errand with what its fill needs of the visitor. Shared by the visitor and the fill, whoever lives longer.
 pub(crate) struct Quest {
     /// What the route made of the request.
     pub(crate) errand: Errand,
     /// The same without conditions and ranges: what a fill asks.
     pub(crate) whole_fields: HeaderMap,
+    pub(crate) role: TierRole,
     interim: Arc<dyn Interim>,
 }
 
 impl Quest {
     /// For that visitor.
     pub(crate) fn new(errand: Errand, interim: Arc<dyn Interim>) -> Arc<Self> {
+        Self::of(errand, interim, TierRole::default())
+    }
+
+    /// For no visitor of this daemon.
+    pub(crate) fn in_tier(errand: Errand, role: TierRole) -> Arc<Self> {
+        Self::of(errand, Arc::new(NoInterim), role)
+    }
+
+    fn of(errand: Errand, interim: Arc<dyn Interim>, role: TierRole) -> Arc<Self> {
         let mut whole_fields = errand.head.headers.clone();
         CONDITIONS.iter().for_each(|name| drop(whole_fields.remove(name)));
-        Arc::new(Self { errand, whole_fields, interim })
+        Arc::new(Self { errand, whole_fields, role, interim })
     }
 
     /// The visitor's request, as caching looks at it.

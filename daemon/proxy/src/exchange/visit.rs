@@ -44,6 +44,7 @@ impl Inner {
     ) -> Option<Noted> {
         let (Content::Slices(set), Some(tag)) = (&object.body.content, object.fields.get(ETAG)) else { return None };
         let response = Given::of(object).give(&quest.asked(), (self.wall)())?;
+        self.note_copy(quest, &object.stored, &object.tags, &mut notes);
         let range = match response.body() {
             None => return Some(self.pass_on(quest, response.map(|_| body::empty()), notes)),
             Some(ReadRange::Whole { .. }) => 0..set.length,
@@ -67,7 +68,8 @@ impl Inner {
     }
 
     /// Gives a stored answer.
-    pub(crate) fn give_object(self: &Arc<Self>, quest: &Quest, object: &Object, now: WallMicros, notes: Notes) -> Option<Noted> {
+    pub(crate) fn give_object(self: &Arc<Self>, quest: &Quest, object: &Object, now: WallMicros, mut notes: Notes) -> Option<Noted> {
+        self.note_copy(quest, &object.stored, &object.tags, &mut notes);
         let (response, stored) = self.give_encoded(quest, object, now)?;
         let response = response.map(|bytes| match bytes {
             None => body::empty(),
@@ -86,6 +88,7 @@ impl Inner {
         mut notes: Notes,
     ) -> Option<Noted> {
         (notes.is_stored, notes.not_stored) = (arrival.not_stored.is_none(), arrival.not_stored);
+        self.note_copy(quest, &arrival.stored, &arrival.tags, &mut notes);
         let given = Given { status: arrival.status, fields: &arrival.fields, stored: &arrival.stored, length: arrival.length };
         let mut response = given.give(&quest.asked(), (self.wall)())?;
         if quest.errand.policy.is_compressed && may_be_compressed(&arrival.fields, arrival.length) {
@@ -107,7 +110,9 @@ impl Inner {
     pub(crate) fn pass_on(&self, quest: &Quest, response: Response<ResponseBody>, mut notes: Notes) -> Noted {
         let (mut head, body) = response.into_parts();
         head.headers.extend(std::mem::take(&mut notes.own_fields));
-        quest.errand.finish(&mut head);
+        if !quest.role.is_for_daemon {
+            quest.errand.finish(&mut head);
+        }
         (Response::from_parts(head, body), notes)
     }
 

@@ -26,6 +26,8 @@ pub struct Why {
     pub next: String,
     /// The purges that were applied.
     pub epoch: u64,
+    /// Whether the daemon is cut off from the majority, and may miss purges.
+    pub isolated: bool,
     /// The stored answers, newest first.
     pub variants: Vec<WhyVariant>,
     /// The page is known not to be cacheable.
@@ -75,6 +77,7 @@ impl Proxy {
             route: table.trace(&head, &visitor),
             next: "answered here".to_owned(),
             epoch: inner.cache.epoch().0,
+            isolated: self.is_isolated(),
             variants: Vec::new(),
             uncacheable: None,
             not_stored: Vec::new(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
 use isochrone_config::{OriginSpec, RuleSpec};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::compiled::{OwnUrl, Route};
 use super::host::Host;
@@ -17,6 +18,7 @@ use super::refusal::{RefusalForm, refuse, word_of};
 use super::rules::{Conditions, RuleFound, RuleInput, RuleList};
 use super::table::TableFault;
 use crate::body::ResponseBody;
+use crate::cache::OriginId;
 
 /// An origin in force.
 #[derive(Debug)]
@@ -25,6 +27,12 @@ pub struct Origin {
     pub name: Arc<str>,
     /// Its settings.
     pub spec: OriginSpec,
+    /// What its stored answers are known by.
+    pub id: OriginId,
+    /// Stands for all its settings: daemons share answers only where it is the same.
+    pub(super) settings: u64,
+    /// Clients that get 403, beside those in its sets.
+    pub(crate) denied: AddressSet,
     /// What holds where no rule does.
     pub(super) base: Arc<Route>,
     /// What holds with each rule.
@@ -55,6 +63,7 @@ impl Origin {
         let pages = pages(&spec.errors, &mut fault);
         let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut fault);
         let own_purge_clients = AddressSet::parse(&spec.purge_clients, &mut fault);
+        let denied = AddressSet::parse(&spec.deny, &mut fault);
         let (mut conditions, mut routes) = (Vec::new(), Vec::new());
         for rule in &spec.rules {
             let mut reasons = Vec::new();
@@ -70,6 +79,9 @@ impl Origin {
         Self {
             name: spec.name.as_str().into(),
             spec: spec.clone(),
+            id: OriginId::of(&spec.name),
+            settings: digest(spec),
+            denied,
             base,
             routes,
             rules: RuleList::new(conditions),
@@ -124,6 +136,13 @@ impl Origin {
     pub(super) fn route(&self, rule: Option<usize>) -> &Arc<Route> {
         rule.map_or(&self.base, |place| &self.routes[place])
     }
+}
+
+/// A hash of settings, wherever they stand in their file.
+fn digest(spec: &OriginSpec) -> u64 {
+    let mut spec = spec.clone();
+    spec.rules.iter_mut().for_each(|rule| rule.line = None);
+    xxh3_64(format!("{spec:?}").as_bytes())
 }
 
 fn told_host(spec: &OriginSpec, fault: &mut impl FnMut(String)) -> Option<HeaderValue> {

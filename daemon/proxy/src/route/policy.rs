@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use isochrone_config::{CacheKeySpec, CacheProfile, RouteSpec, SetCookieSpec};
+use isochrone_config::{CacheKeySpec, CacheProfile, RateLimitSpec, RouteSpec, SetCookieSpec};
 use isochrone_freshness::{ClientDirectives, FreshnessOptions, SetCookie};
 
 /// The settings that hold for a request, worked out when the table was compiled.
@@ -26,6 +26,10 @@ pub struct Policy {
     pub min_uses: u32,
     /// Whether answers are compressed here. The origin is then asked for `identity`.
     pub is_compressed: bool,
+    /// Whether a miss asks a home daemon in another region; `None`: where that is quicker than the origin.
+    pub shield: Option<bool>,
+    /// How many requests one client may send.
+    pub rate_limit: Option<RateLimitSpec>,
     /// Set on answers to visitors; `None` removes the field.
     pub response_fields: Vec<(HeaderName, Option<HeaderValue>)>,
 }
@@ -42,6 +46,8 @@ impl Default for Policy {
             object_bytes: 1 << 30,
             min_uses: 1,
             is_compressed: true,
+            shield: None,
+            rate_limit: None,
             response_fields: Vec::new(),
         }
     }
@@ -74,6 +80,8 @@ impl Policy {
             object_bytes: spec.object_bytes.map_or(default.object_bytes, isochrone_config::ByteSize::as_u64),
             min_uses: spec.min_uses.unwrap_or(default.min_uses),
             is_compressed: spec.compress.unwrap_or(default.is_compressed),
+            shield: spec.shield,
+            rate_limit: spec.rate_limit.filter(|limit| limit.requests > 0),
             response_fields: field_changes(&spec.response_fields, fault),
             ..default
         }
@@ -178,6 +186,8 @@ pub(super) fn overlay(base: &RouteSpec, rule: &RouteSpec) -> RouteSpec {
         object_bytes: rule.object_bytes.or(base.object_bytes),
         min_uses: rule.min_uses.or(base.min_uses),
         compress: rule.compress.or(base.compress),
+        shield: rule.shield.or(base.shield),
+        rate_limit: rule.rate_limit.or(base.rate_limit),
         key: overlay_key(&base.key, &rule.key),
         bypass_cookies: rule.bypass_cookies.as_ref().or(base.bypass_cookies.as_ref()).cloned(),
         strip_prefix: rule.strip_prefix.as_ref().or(base.strip_prefix.as_ref()).cloned(),

@@ -1,55 +1,166 @@
-//! Which pages a purge by URL is about.
+//! Who may purge what, and which pages a purge is about as people write it.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use http::request::Parts;
-use http::uri::PathAndQuery;
-use http::{Response, Uri};
+use http::HeaderMap;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use sha2::{Digest, Sha256};
 
-use super::client::Approach;
 use super::host::Host;
-use super::prepare::{refused, with_query};
-use super::refusal::Refusal;
+use super::prepare::with_query;
 use super::target::TargetPath;
-use super::{Origin, PurgeRequest, Table};
-use crate::body::ResponseBody;
-use crate::visitor::Visitor;
+use super::{Origin, Table};
+use crate::cache::{PurgeBatch, PurgeWhat, TAG_BYTES_MAX, TAGS_MAX};
 
-impl Table {
-    /// The pages that a purge request is about.
-    ///
-    /// # Errors
-    /// The refusal: 405 for clients that may not, 421 for a host that no origin has. It never goes to an origin.
-    pub fn purge_request(&self, head: &Parts, visitor: &Visitor) -> Result<PurgeRequest, Box<Response<ResponseBody>>> {
-        let client = Approach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded).client;
-        let refuse = |refusal, origin| Box::new(refused(refusal, origin, client, &head.headers).response);
-        let host = self.host_of(head, visitor).map_err(|refusal| refuse(refusal, None))?;
-        let origin = self.origin_of(&host.name).ok_or_else(|| refuse(Refusal::UnknownHost, None))?;
-        if !origin.may_purge(client) {
-            return Err(refuse(Refusal::Purge, Some(origin)));
-        }
-        let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-        pages(origin, &host, &target).map_err(|refusal| refuse(refusal, Some(origin)))
+/// Where plugins send their key.
+const KEY_FIELDS: [&str; 4] = ["x-purge-key", "fastly-key", "x-auth-key", "authorization"];
+/// What browsers encode of a URL that is typed, beside all that is not ASCII.
+const UNTYPED: &AsciiSet = &CONTROLS.add(b' ');
+
+/// Why a purge is refused. Nothing was purged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PurgeFault {
+    /// It cannot be understood, or is past a limit.
+    #[error("{0}")]
+    Malformed(String),
+    /// No origin has that host.
+    #[error("no origin answers for the host {0}")]
+    UnknownHost(String),
+    /// The host is another origin's.
+    #[error("this key may not purge {0}")]
+    Forbidden(String),
+}
+
+/// The origins that somebody may purge.
+#[derive(Debug, Clone)]
+pub struct PurgeRights {
+    /// Never empty, but for an operator of a daemon without origins.
+    pub(super) origins: Vec<Arc<Origin>>,
+    /// Also those that only other daemons know.
+    is_for_all: bool,
+}
+
+impl PurgeRights {
+    /// Those origins; `None` where there is none.
+    pub(super) fn of<'a>(origins: impl Iterator<Item = &'a Arc<Origin>>) -> Option<Self> {
+        let origins: Vec<_> = origins.cloned().collect();
+        (!origins.is_empty()).then_some(Self { origins, is_for_all: false })
     }
 
-    /// The pages that an absolute URL can stand for.
-    pub(super) fn pages_at(&self, url: &Uri) -> Option<PurgeRequest> {
-        let host = Host::parse(url.authority()?.as_str().as_bytes())?;
-        let target = url.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-        pages(self.origin_of(&host.name)?, &host, &target).ok()
+    /// The origins.
+    #[must_use]
+    pub fn origins(&self) -> &[Arc<Origin>] {
+        &self.origins
+    }
+
+    /// The same for the origin of that name alone, if it is among them.
+    #[must_use]
+    pub fn confined_to(&self, name: &str) -> Option<Self> {
+        Self::of(self.origins.iter().filter(|origin| *origin.name == *name))
     }
 }
 
-/// Which parameters count depends on the rule, and that may depend on what a purge does not tell: cookies, say. So each rule's answer is one of the pages.
-fn pages(origin: &Arc<Origin>, host: &Host, target: &PathAndQuery) -> Result<PurgeRequest, Refusal> {
-    let path = TargetPath::parse(target.path())?;
-    let query = target.query().unwrap_or_default();
-    let mut urls: Vec<String> = Vec::new();
-    for route in std::iter::once(&origin.base).chain(&origin.routes) {
-        let url = format!("{}{}", host.name, with_query(&path.text, &route.recipe.query.choose(query).key));
-        if !urls.contains(&url) {
-            urls.push(url);
-        }
+impl Origin {
+    /// Whether a request has its key. Sums are compared, so that the time tells nothing of the key.
+    fn has_key_in(&self, fields: &HeaderMap) -> bool {
+        let Some(sum) = &self.spec.purge.key else { return false };
+        let mut keys = KEY_FIELDS.iter().filter_map(|name| fields.get(*name)?.to_str().ok());
+        keys.any(|key| Sha256::digest(key.strip_prefix("Bearer ").unwrap_or(key).trim())[..] == sum.as_bytes()[..])
     }
-    Ok(PurgeRequest { origin: Arc::clone(origin), urls })
+
+    pub(super) fn takes_purges_of(&self, client: IpAddr, fields: &HeaderMap) -> bool {
+        self.may_purge(client) || self.has_key_in(fields)
+    }
+}
+
+impl Table {
+    /// What an operator may purge.
+    #[must_use]
+    pub fn all_rights(&self) -> PurgeRights {
+        PurgeRights { origins: self.origins().to_vec(), is_for_all: true }
+    }
+
+    /// What the key in these fields may purge; `None`: nothing.
+    #[must_use]
+    pub fn rights_of_key(&self, fields: &HeaderMap) -> Option<PurgeRights> {
+        PurgeRights::of(self.origins().iter().filter(|origin| origin.has_key_in(fields)))
+    }
+
+    /// A purge as people write it, in the names that pages are stored under. Tags and "everything" end where the rights do.
+    ///
+    /// # Errors
+    /// [`PurgeFault`].
+    pub fn resolve_purge(&self, written: Vec<PurgeWhat>, soft: bool, rights: &PurgeRights) -> Result<PurgeBatch, PurgeFault> {
+        if written.len() > TAGS_MAX {
+            return Err(PurgeFault::Malformed(format!("a purge names {TAGS_MAX} things at most; this one has {}", written.len())));
+        }
+        let mut targets = Vec::new();
+        for what in written {
+            match what {
+                PurgeWhat::All(false) => return Err(PurgeFault::Malformed("\"all\": false purges nothing".to_owned())),
+                PurgeWhat::All(true) => targets.push(what),
+                PurgeWhat::Tag(tag) => targets.push(checked_tag(tag)?),
+                PurgeWhat::Host(host) => targets.push(PurgeWhat::Host(self.place_of(&host, rights)?.host.into())),
+                PurgeWhat::Prefix(prefix) => targets.push(PurgeWhat::Prefix(self.place_of(&prefix, rights)?.prefix())),
+                PurgeWhat::Url(url) => targets.extend(self.place_of(&url, rights)?.pages().into_iter().map(PurgeWhat::Url)),
+            }
+        }
+        let origins = rights.origins.iter().filter(|_| !rights.is_for_all).map(|origin| origin.id).collect();
+        Ok(PurgeBatch { origins, targets, pattern: None, soft })
+    }
+
+    /// Reads a URL with or without its scheme.
+    fn place_of(&self, url: &str, rights: &PurgeRights) -> Result<PurgePlace<'_>, PurgeFault> {
+        let rest = url.trim().split('#').next().unwrap_or_default();
+        let rest = rest.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])).map_or(rest, |(_, rest)| rest);
+        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let lacks_host = || PurgeFault::Malformed(format!("{url:?} does not begin with a host, as shop.example/news does"));
+        let host = Host::parse(authority.as_bytes()).ok_or_else(lacks_host)?.name;
+        let origin = self.origin_of(&host).ok_or_else(|| PurgeFault::UnknownHost(host.to_string()))?;
+        if !rights.is_for_all && !rights.origins.iter().any(|allowed| allowed.name == origin.name) {
+            return Err(PurgeFault::Forbidden(host.into()));
+        }
+        let target = utf8_percent_encode(target, UNTYPED).to_string();
+        let (path, query) = target.split_once('?').map_or((target.as_str(), None), |(path, query)| (path, Some(query.to_owned())));
+        let path = TargetPath::parse(path).map_err(|fault| PurgeFault::Malformed(fault.to_string()))?.text.into_owned();
+        Ok(PurgePlace { origin, host, path, query })
+    }
+}
+
+fn checked_tag(tag: String) -> Result<PurgeWhat, PurgeFault> {
+    if tag.len() > TAG_BYTES_MAX {
+        return Err(PurgeFault::Malformed(format!("a tag has {TAG_BYTES_MAX} bytes at most; this one has {}", tag.len())));
+    }
+    // The name of a TYPO3 site is a part of its tags, and free text.
+    if tag.is_empty() || tag.contains([' ', '\t', ',', '"']) && !tag.starts_with("typo3:") {
+        return Err(PurgeFault::Malformed(format!("{tag:?} is no tag: spaces, commas and quotes separate tags")));
+    }
+    Ok(PurgeWhat::Tag(tag))
+}
+
+/// A URL in its normal form.
+struct PurgePlace<'a> {
+    origin: &'a Origin,
+    host: Box<str>,
+    path: String,
+    query: Option<String>,
+}
+
+impl PurgePlace<'_> {
+    fn prefix(&self) -> String {
+        format!("{}{}{}", self.host, self.path, self.query.as_ref().map(|query| format!("?{query}")).unwrap_or_default())
+    }
+
+    /// Which parameters count depends on the rule, and that may depend on what a purge does not tell: cookies, say. So each rule's answer is one of the pages.
+    fn pages(&self) -> Vec<String> {
+        let (query, mut urls) = (self.query.as_deref().unwrap_or_default(), Vec::new());
+        for route in std::iter::once(&self.origin.base).chain(&self.origin.routes) {
+            let url = format!("{}{}", self.host, with_query(&self.path, &route.recipe.query.choose(query).key));
+            if !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        urls
+    }
 }

@@ -7,14 +7,14 @@ use isochrone_config::{AddressRanges, PRIVATE_RANGES};
 
 /// A set of addresses. IPv4 addresses are the same whether they are written as such or mapped into IPv6.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct AddressSet {
+pub(crate) struct AddressSet {
     /// First and last address of each range, in order and apart from one another.
     ranges: Box<[(u128, u128)]>,
 }
 
 impl AddressSet {
     /// Those ranges: networks, single addresses, `@private`. Each bad one is told to `fault`, and left out.
-    pub(super) fn parse(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
+    pub(crate) fn parse(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
         let mut nets = Vec::new();
         for text in texts {
             match AddressRanges::try_from(vec![text.clone()]) {
@@ -25,11 +25,11 @@ impl AddressSet {
         nets.into_iter().collect()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    pub(super) fn contains(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         let number = number_of(address);
         let next = self.ranges.partition_point(|(first, _)| *first <= number);
         next > 0 && number <= self.ranges[next - 1].1

@@ -10,7 +10,7 @@ use super::target::PathFault;
 use crate::body::{ResponseBody, empty, whole};
 
 /// Methods by which caches are purged. They are meant for this daemon, and never reach an origin.
-const PURGES: [&str; 7] = ["PURGE", "BAN", "URIBAN", "PURGEKEYS", "PURGETAGS", "REFRESH", "SOFTPURGE"];
+pub(super) const PURGES: [&str; 7] = ["PURGE", "BAN", "URIBAN", "PURGEKEYS", "PURGETAGS", "REFRESH", "SOFTPURGE"];
 /// What a refused method could have been.
 pub(super) const ALLOWED: HeaderValue = HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS");
 /// When a visitor may try again, in seconds.

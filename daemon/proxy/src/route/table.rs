@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use http::Response;
 use http::request::Parts;
-use http::{Response, Uri};
 use ipnet::IpNet;
-use isochrone_config::OriginSpec;
+use isochrone_config::{OriginSpec, PurgeSpec};
 
 use super::Origin;
 use super::client::OwnMark;
@@ -76,15 +76,6 @@ pub enum Prepared {
     Answer(Box<DirectAnswer>),
 }
 
-/// A purge that a client may ask for.
-#[derive(Debug, Clone)]
-pub struct PurgeRequest {
-    /// Whose pages.
-    pub origin: Arc<Origin>,
-    /// The pages that its target can stand for, as [`crate::cache::PurgeWhat::Url`] names them: mostly one.
-    pub urls: Vec<String>,
-}
-
 /// All origins.
 #[derive(Debug)]
 pub struct Table {
@@ -93,6 +84,8 @@ pub struct Table {
     hosts: HostIndex,
     pub(super) trusted: AddressSet,
     pub(super) uses_forwarded: bool,
+    /// Whether some origin takes purges as GET or POST.
+    pub(super) has_plain_purges: bool,
     pub(super) own_mark: Arc<OwnMark>,
 }
 
@@ -135,7 +128,16 @@ impl Table {
         if faults.iter().any(|fault| !fault.is_warning) {
             return Err(faults);
         }
-        Ok(Self { origins, warnings: faults, hosts, trusted, uses_forwarded, own_mark: Arc::new(OwnMark::new(&own_name)) })
+        let has_plain_purges = origins.iter().any(|origin| origin.spec.purge != PurgeSpec::default());
+        Ok(Self {
+            has_plain_purges,
+            origins,
+            warnings: faults,
+            hosts,
+            trusted,
+            uses_forwarded,
+            own_mark: Arc::new(OwnMark::new(&own_name)),
+        })
     }
 
     /// The origins.
@@ -157,8 +159,13 @@ impl Table {
     }
 
     /// The origin of a host's name in lower case.
-    pub(super) fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
+    pub(crate) fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
         self.hosts.find(name).map(|place| &self.origins[place])
+    }
+
+    /// The same where it is not just the one that takes all hosts.
+    pub(super) fn named_origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
+        self.hosts.find(name).filter(|place| Some(*place) != self.hosts.any()).map(|place| &self.origins[place])
     }
 
     /// The origin that answers for whatever no other one has.
@@ -173,11 +180,5 @@ impl Table {
             Ok(errand) => Prepared::Errand(errand),
             Err(answer) => Prepared::Answer(answer),
         }
-    }
-
-    /// The pages that an absolute URL can stand for, as [`crate::cache::PurgeWhat::Url`] names them: mostly one, none where no origin has the host.
-    #[must_use]
-    pub fn pages_of(&self, url: &Uri) -> Vec<String> {
-        self.pages_at(url).map_or_else(Vec::new, |purge| purge.urls)
     }
 }

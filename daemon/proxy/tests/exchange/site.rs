@@ -10,9 +10,7 @@ use isochrone_config::{OriginSpec, UpstreamSpec};
 use isochrone_ident::WallMicros;
 use isochrone_proxy::cache::{CacheOptions, Purge, PurgeWhat};
 use isochrone_proxy::route::TableSettings;
-use isochrone_proxy::{
-    Alone, BodyError, Interim, NoInterim, Observer, Outcome, Proxy, ProxyParts, RequestBody, ResponseBody, Visitor, body,
-};
+use isochrone_proxy::{BodyError, Interim, NoInterim, Observer, Outcome, Proxy, ProxyParts, RequestBody, ResponseBody, Visitor, body};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -85,7 +83,6 @@ impl Site {
             net: Arc::new(origin.clone()),
             seed: 1,
             background: Handle::current(),
-            cluster: Arc::new(Alone),
             cache: CacheOptions::default(),
             table: TableSettings::default(),
             observer: reports.clone(),

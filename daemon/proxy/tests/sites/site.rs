@@ -12,7 +12,7 @@ use isochrone_proxy::cache::{CacheOptions, DiskOptions};
 use isochrone_proxy::front::{Certificates, FrontLimits, ProxyListener, ProxyListenerOptions};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::{Net, SystemNet};
-use isochrone_proxy::{Alone, NoObserver, Proxy, ProxyParts};
+use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
 use tokio::runtime::Handle;
 
 use crate::origin::Origin;
@@ -61,7 +61,6 @@ impl Site {
             net,
             seed: 1,
             background: Handle::current(),
-            cluster: Arc::new(Alone),
             cache: CacheOptions { memory_bytes: 64 << 20, disk, ..CacheOptions::default() },
             table: TableSettings { own_name: "isochrone-test".to_owned(), ..TableSettings::default() },
             observer: Arc::new(NoObserver),

@@ -1,6 +1,7 @@
-//! What is typed after `isochrone proxy`, `why` and `purge`.
+//! What is typed after `isochrone proxy`, `why`, `purge` and `warm`.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args, ValueEnum};
 
@@ -83,4 +84,37 @@ pub(crate) struct PurgeArgs {
     /// Which daemon.
     #[command(flatten)]
     pub(crate) admin: AdminAccess,
+}
+
+/// `isochrone warm`.
+#[derive(Debug, Args)]
+pub(crate) struct WarmArgs {
+    /// A sitemap or an index of sitemaps, an access log (JSON lines or combined), or a list of URLs: a file or a URL, gzipped or not.
+    #[arg(long, value_name = "FILE_OR_URL")]
+    pub(crate) from: String,
+    /// The site of lines that name a path alone, as combined logs do: https://shop.example.
+    #[arg(long, value_name = "URL")]
+    pub(crate) site: Option<String>,
+    /// Pages that are begun at most: 20/s, 300/min.
+    #[arg(long = "rate", value_name = "RATE", default_value = "20/s", value_parser = pause)]
+    pub(crate) pause: Duration,
+    /// Pages that are fetched at a time.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=32))]
+    pub(crate) parallel: u16,
+    /// Only so many pages: of a log, those that were asked for most.
+    #[arg(long)]
+    pub(crate) limit: Option<usize>,
+    /// Which daemon.
+    #[command(flatten)]
+    pub(crate) admin: AdminAccess,
+}
+
+/// The time between two pages at that rate.
+fn pause(rate: &str) -> Result<Duration, String> {
+    let (count, unit) = rate.split_once('/').unwrap_or((rate, "s"));
+    match (count.trim().parse::<u32>(), unit.trim()) {
+        (Ok(count @ 1..=100_000), "s") => Ok(Duration::from_secs(1) / count),
+        (Ok(count @ 1..=100_000), "m" | "min") => Ok(Duration::from_secs(60) / count),
+        _ => Err("a rate is written 20/s or 300/min, from 1 to 100000".to_owned()),
+    }
 }

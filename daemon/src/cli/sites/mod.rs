@@ -1,19 +1,24 @@
-//! The commands of the caching proxy: one for a single site, and two for operators.
+//! The commands of the caching proxy: one for a single site, and those for operators.
 
 mod args;
+mod page_list;
 mod proxy;
+mod warm;
 
 use http::Method;
+use isochrone_config::{ClusterSpec, Row};
 use serde_json::{Map, Value, json};
 
 use super::args::OutputFormat;
 use super::client::{Ask, Payload};
 use super::cluster::admin;
 use super::failure::{Exit, Failure};
-use super::output::{cell, outline, show, table};
+use super::output::{cell, line, outline, show, table};
+use super::repair::Lines;
 
-pub(crate) use args::{ProxyArgs, PurgeArgs, WhyArgs};
+pub(crate) use args::{ProxyArgs, PurgeArgs, WarmArgs, WhyArgs};
 pub(crate) use proxy::proxy;
+pub(crate) use warm::warm;
 
 fn ask(path: &str, question: &Value) -> Result<Ask, Failure> {
     Ok(Ask::new(Method::POST, path).header("content-type", "application/json")?.payload(Payload::Bytes(question.to_string().into())))
@@ -37,14 +42,55 @@ pub(crate) async fn why(args: &WhyArgs, format: OutputFormat) -> Result<(), Fail
         fields.insert(name.trim().to_owned(), value.trim().into());
     }
     let answer = admin(&args.admin)?.json(&ask("/v1/admin/why", &json!({ "url": whole_url(&args.url), "fields": fields }))?).await?;
-    show(format, &answer, outline)?;
+    show(format, &answer, why_text)?;
     Ok(())
+}
+
+/// All that the daemon knows which was asked, and a line for each of the cluster.
+fn why_text(answer: &Value) -> String {
+    let mut own = answer.clone();
+    let regions = own.as_object_mut().and_then(|own| own.remove("regions")).unwrap_or_default();
+    let row = |one: &Value| {
+        let (newest, node) = (&one["variants"][0], cell(&one["node"]).chars().take(8).collect::<String>().into());
+        let (next, variants) = (one.get("error").unwrap_or(&one["next"]), json!(one["variants"].as_array().map(Vec::len)));
+        let reason = &one["not_stored"][0]["reason"];
+        [&one["region"], &node, next, &variants, &newest["age_s"], &newest["ttl_s"], &one["epoch"], &one["isolated"], reason]
+            .map(cell)
+            .to_vec()
+    };
+    let rows: Vec<_> = regions.as_array().into_iter().flatten().map(row).collect();
+    format!(
+        "{}\n{}",
+        outline(&own),
+        table(&["region", "node", "next", "variants", "age_s", "ttl_s", "epoch", "isolated", "not stored"], &rows)
+    )
+}
+
+/// `isochrone config show` for a cluster file: its origins with defaults and presets spelled out.
+///
+/// # Errors
+/// When nothing can be printed.
+pub(crate) fn show_origins(spec: &ClusterSpec, format: OutputFormat) -> Result<(), Failure> {
+    let text: String = spec.origin_tables().iter().map(|origin| table_text("origin", origin)).collect();
+    let tables = text.replace(" = (hidden)", " = '(hidden)'").parse::<toml::Table>().unwrap_or_default();
+    Ok(show(format, &json!(tables), |_| if text.is_empty() { "# the file has no origins\n".to_owned() } else { text })?)
+}
+
+fn table_text(name: &str, table: &Row) -> String {
+    let (mut text, mut below) = (format!("[[{name}]]\n"), String::new());
+    for (key, field) in &table.fields {
+        match &field.value {
+            isochrone_config::Value::Tables(rows) => below.extend(rows.iter().map(|row| table_text(&format!("{name}.{key}"), row))),
+            value => text.push_str(&format!("{key} = {value}\n")),
+        }
+    }
+    format!("{text}\n{below}")
 }
 
 /// `isochrone purge`.
 ///
 /// # Errors
-/// When the daemon cannot be asked, or refuses.
+/// When the daemon cannot be asked, or refuses; exit code 7 when the purge has reached no majority.
 pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), Failure> {
     let what = match args {
         PurgeArgs { url: Some(url), .. } => ("url", whole_url(url).into()),
@@ -53,18 +99,34 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
         PurgeArgs { host: Some(host), .. } => ("host", host.as_str().into()),
         _ => ("all", Value::Bool(true)),
     };
-    let answer = admin(&args.admin)?.json(&ask("/v1/admin/purge", &json!({ what.0: what.1, "soft": args.soft }))?).await?;
-    show(format, &answer, purged_text)?;
-    Ok(())
+    let client = admin(&args.admin)?;
+    let ask = ask("/v1/admin/purge", &json!({ what.0: what.1, "soft": args.soft }))?.header("accept", "application/x-ndjson")?;
+    let (mut answer, mut lines, mut told) = (client.send(&ask).await?, Lines::default(), Value::Null);
+    while let Some(piece) = answer.chunk().await.map_err(|error| client.broke_off(&error))? {
+        for text in lines.take(&piece)? {
+            told = serde_json::from_slice(&text).unwrap_or_default();
+            if told["applied"] == true && format != OutputFormat::Json {
+                line(&format!("{:<16} applied after {:.1} ms", cell(&told["region"]), told["ms"].as_f64().unwrap_or_default()))?;
+            }
+        }
+    }
+    let is_settled = told["settled"].as_bool();
+    let is_settled = is_settled.ok_or_else(|| Failure::new(Exit::OutcomeUnknown, "the answer ended before its receipt", "purge again"))?;
+    show(format, &told, receipt_text)?;
+    let detail = "regions that lack it may go on serving these pages until they hear from this daemon";
+    is_settled
+        .then_some(())
+        .ok_or_else(|| Failure::new(Exit::Partly, "no majority has the purge on disk", detail).advise("send it to another region too"))
 }
 
-fn purged_text(answer: &Value) -> String {
-    let regions = answer["regions"].as_array().into_iter().flatten();
-    let row = |region: &Value| {
-        let applied = if region["applied"] == true { "yes" } else { "NO" };
-        vec![cell(&region["region"]), applied.to_owned(), cell(&region["ms"])]
+/// What is left to say after the regions that have confirmed.
+fn receipt_text(receipt: &Value) -> String {
+    let regions = receipt["regions"].as_array().map_or(&[][..], Vec::as_slice);
+    let lacks = |one: &Value| {
+        format!("{:<16} NOT confirmed: {} of {} daemons; the rest catch up\n", cell(&one["region"]), one["confirmed"], one["daemons"])
     };
-    format!("purged, epoch {}\n{}", cell(&answer["epoch"]), table(&["region", "applied", "ms"], &regions.map(row).collect::<Vec<_>>()))
+    let lacking: Vec<_> = regions.iter().filter(|one| one["applied"] != true).map(lacks).collect();
+    format!("{}purged in {} of {} regions, epoch {}\n", lacking.concat(), regions.len() - lacking.len(), regions.len(), receipt["epoch"])
 }
 
 #[cfg(test)]
@@ -74,8 +136,8 @@ mod tests {
     #[test]
     fn a_purge_is_told_region_by_region() {
         let answer = json!({ "epoch": 7, "regions": [{ "region": "us-east", "applied": true, "ms": 0.2 }, { "region": "eu-west", "applied": false, "ms": 800.0 }] });
-        let text = purged_text(&answer);
-        assert!(text.starts_with("purged, epoch 7\n") && text.contains("eu-west  NO"), "{text}");
+        let text = receipt_text(&answer);
+        assert!(text.starts_with("eu-west          NOT") && text.ends_with("purged in 1 of 2 regions, epoch 7\n"), "{text}");
     }
 
     #[test]

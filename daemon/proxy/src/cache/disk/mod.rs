@@ -20,7 +20,7 @@ mod reader;
 mod record;
 mod segments;
 #[cfg(test)]
-mod simulated;
+pub(super) mod simulated;
 #[cfg(test)]
 mod tests;
 
@@ -62,6 +62,9 @@ pub(super) struct Disk {
     reads: Option<SyncSender<(u128, oneshot::Sender<Recalled>)>>,
     threads: Vec<JoinHandle<()>>,
     bytes_max: u64,
+    /// In virtual time: works when somebody waits for it.
+    #[cfg(test)]
+    inline: Option<Mutex<DiskWriter>>,
 }
 
 enum DiskJob {
@@ -71,7 +74,7 @@ enum DiskJob {
         written: Written,
         bytes: u64,
     },
-    Purge(PurgeRecord),
+    Purge(Vec<PurgeRecord>),
     /// Tells when all before it is synced.
     Sync(oneshot::Sender<()>),
 }
@@ -112,7 +115,22 @@ impl Disk {
             std::thread::Builder::new().name("cache-writer".to_owned()).spawn(move || writer.run(&waiting))?,
             std::thread::Builder::new().name("cache-reader".to_owned()).spawn(move || answer(&reader, &asked))?,
         ];
-        Ok(Self { queue, index, reads: Some(reads), threads, bytes_max })
+        Ok(Self {
+            queue,
+            index,
+            reads: Some(reads),
+            threads,
+            bytes_max,
+            #[cfg(test)]
+            inline: None,
+        })
+    }
+
+    #[cfg(test)]
+    pub(super) fn without_threads(files: Arc<dyn CacheFiles>, log: &Arc<PurgeLog>) -> io::Result<Self> {
+        let writer = DiskWriter::open(files, QUEUE_BYTES_MAX, 1 << 20, log)?;
+        let (index, inline) = (writer.log.reader().index.clone(), Some(Mutex::new(writer)));
+        Ok(Self { queue: Arc::default(), index, reads: None, threads: Vec::new(), bytes_max: QUEUE_BYTES_MAX, inline })
     }
 
     /// Has what is stored under a hash written. `bytes`: those of its bodies.
@@ -129,7 +147,7 @@ impl Disk {
     }
 
     /// Has a purge written.
-    pub(super) fn purge(&self, purge: PurgeRecord) {
+    pub(super) fn purge(&self, purge: Vec<PurgeRecord>) {
         self.queue.push(self.queue.state(), DiskJob::Purge(purge));
     }
 
@@ -137,6 +155,11 @@ impl Disk {
     pub(super) fn synced(&self) -> oneshot::Receiver<()> {
         let (done, synced) = oneshot::channel();
         self.queue.push(self.queue.state(), DiskJob::Sync(done));
+        #[cfg(test)]
+        if let Some(writer) = &self.inline {
+            let jobs = std::mem::take(&mut self.queue.state().jobs);
+            writer.lock().expect("one thread").work(jobs, &self.queue).expect("simulated files have room");
+        }
         synced
     }
 
@@ -160,6 +183,10 @@ impl Disk {
     pub(super) fn read(&self, hash: u128) -> Option<oneshot::Receiver<Recalled>> {
         self.index.place(hash)?;
         let (found, recalled) = oneshot::channel();
+        #[cfg(test)]
+        if let Some(writer) = &self.inline {
+            return found.send(writer.lock().expect("one thread").log.reader().recall(hash)?).ok().map(|()| recalled);
+        }
         self.reads.as_ref()?.try_send((hash, found)).ok()?;
         Some(recalled)
     }
@@ -253,7 +280,8 @@ impl DiskWriter {
     /// Does some jobs in their order.
     fn work(&mut self, jobs: VecDeque<DiskJob>, queue: &WriteQueue) -> io::Result<()> {
         // Purges first: what is written after them was judged by them.
-        let purges: Vec<_> = jobs.iter().filter_map(|job| if let DiskJob::Purge(purge) = job { Some(*purge) } else { None }).collect();
+        let purges: Vec<_> =
+            jobs.iter().filter_map(|job| if let DiskJob::Purge(purge) = job { Some(purge) } else { None }).flatten().copied().collect();
         if !purges.is_empty() {
             self.purge_file.write(&purges, &self.purges)?;
         }

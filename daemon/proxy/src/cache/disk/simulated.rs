@@ -12,12 +12,12 @@ use super::CacheFiles;
 
 /// Simulated files.
 #[derive(Debug, Default)]
-pub(super) struct SimulatedFiles {
+pub(crate) struct SimulatedFiles {
     files: Mutex<BTreeMap<String, SimulatedFile>>,
     /// Bytes that were ever written.
-    pub(super) written: AtomicU64,
+    pub(crate) written: AtomicU64,
     /// Whether writing fails.
-    pub(super) is_full: AtomicBool,
+    pub(crate) is_full: AtomicBool,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -32,12 +32,12 @@ impl SimulatedFiles {
     }
 
     /// The same files after the process was killed: all that was written is there.
-    pub(super) fn after_kill(&self) -> Arc<Self> {
+    pub(crate) fn after_kill(&self) -> Arc<Self> {
         Arc::new(Self { files: Mutex::new(self.files().clone()), ..Self::default() })
     }
 
     /// The same files after a loss of power: of what was not synced, some is there, and the end of that may be anything.
-    pub(super) fn after_power_loss(&self, chance: &mut impl Rng) -> Arc<Self> {
+    pub(crate) fn after_power_loss(&self, chance: &mut impl Rng) -> Arc<Self> {
         let after = self.after_kill();
         for file in after.files().values_mut() {
             let torn = chance.random_range(file.synced..=file.bytes.len());
@@ -51,7 +51,7 @@ impl SimulatedFiles {
     }
 
     /// Changes one byte of a file whose name has `part` in it.
-    pub(super) fn damage(&self, part: &str, chance: &mut impl Rng) {
+    pub(crate) fn damage(&self, part: &str, chance: &mut impl Rng) {
         let mut files = self.files();
         let mut named: Vec<_> = files.iter_mut().filter(|(name, file)| name.contains(part) && !file.bytes.is_empty()).collect();
         let which = chance.random_range(0..named.len());
@@ -60,7 +60,7 @@ impl SimulatedFiles {
         bytes[at] ^= 1 << chance.random_range(0..8);
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.files().values().map(|file| file.bytes.len() as u64).sum()
     }
 }

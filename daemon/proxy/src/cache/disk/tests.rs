@@ -45,6 +45,7 @@ fn object(cache: &Cache, body: Vec<u8>) -> Object {
         stored: Stored { received: NOW, lifetime: Duration::from_secs(60), ..Stored::default() },
         tags: Arc::from([Tag::new("front")]),
         epoch: cache.epoch(),
+        origin: crate::cache::OriginId::default(),
         body: StoredBody::of_pieces(vec![body.into()]),
     }
 }

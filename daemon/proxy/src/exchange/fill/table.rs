@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::FillHead;
-use crate::cache::PurgeEpoch;
+use crate::cache::{PurgeEpoch, Tag};
 
 /// So long does anybody wait for the head of an answer to somebody else's request.
 const HEAD_WAIT: Duration = Duration::from_secs(5);
@@ -68,6 +68,7 @@ pub(crate) struct FillWait {
 
 impl Fills {
     /// Joins the fill that suits the request, or begins one. `vary` names the fields that told the page's answers apart so far.
+    /// `is_overtaken` tells whether a purge rules out an answer with those tags that was asked for under that epoch.
     pub(crate) fn place(
         self: &Arc<Self>,
         page: u128,
@@ -75,10 +76,15 @@ impl Fills {
         vary: &[HeaderName],
         epoch: PurgeEpoch,
         now: WallMicros,
+        is_overtaken: impl Fn(&[Tag], PurgeEpoch) -> bool,
     ) -> FillPlace {
         let mut pages = self.pages();
         let fills = pages.entry(page).or_default();
-        if let Some(fill) = fills.iter().find(|fill| fill.epoch == epoch && fill.suits(fields, now)) {
+        let is_current = |fill: &Fill| match &*fill.head.borrow() {
+            FillHead::Arrived(arrival) => !is_overtaken(&arrival.tags, fill.epoch),
+            _ => !is_overtaken(&[], fill.epoch),
+        };
+        if let Some(fill) = fills.iter().rev().find(|fill| is_current(fill) && fill.suits(fields, now)) {
             return self.wait(fill);
         }
         if fills.len() >= FILLS_OF_A_PAGE_MAX {

@@ -95,7 +95,7 @@ impl Proxy {
             let place = places.get_mut(name.place())?;
             let page = place.as_mut().filter(|page| page.has(&name))?;
             // What such a peer says of its visitors decides as well.
-            if inner.table.load().is_trusted(visitor.peer.ip()) {
+            if inner.table.load().is_trusted(visitor.peer.ip()) || !inner.may_glance(page.origin(), visitor.client) {
                 return None;
             }
             let now = (inner.wall)();
@@ -157,7 +157,7 @@ impl Sent {
 
     /// Makes the page of a hit ready for those who ask the same over this thread's connections.
     pub(super) fn remember(&self, inner: &Arc<Inner>, quest: &Quest) {
-        if !quest.errand.is_by_target {
+        if !quest.errand.is_by_target || quest.errand.policy.rate_limit.is_some() {
             return;
         }
         let name = SentName { proxy: inner.number, is_tls: self.is_tls, host: self.host.as_bytes(), target: self.target.as_str() };

@@ -86,6 +86,8 @@ impl ReadyPage {
             return None;
         }
         let object = packed.unpack();
+        // Hits are counted on the long way.
+        let hot_from = Some(inner.hot_from(quest, &object.stored).unwrap_or(WallMicros(u64::MAX))).filter(|from| now < *from)?;
         let is_compressed = quest.errand.policy.is_compressed && is_compressible(&object.fields, &object.body);
         let copy = |encoding| object.encoded(encoding).and_then(|copy| ReadyAnswer::new(quest, &copy, is_compressed, now));
         let holds = quest.errand.policy.browser_ttl.map(|_| TIMED_FIELDS_HOLD);
@@ -98,7 +100,7 @@ impl ReadyPage {
             basis,
             object: Arc::downgrade(packed),
             lifetime: object.stored.lifetime,
-            until: holds.map_or(WallMicros(u64::MAX), |holds| now.plus_millis(holds.as_millis() as u64)),
+            until: holds.map_or(hot_from, |holds| now.plus_millis(holds.as_millis() as u64).min(hot_from)),
             original: ReadyAnswer::new(quest, &object, is_compressed, now)?,
             copies: is_compressed.then(|| Encoding::ALL.map(copy)),
             outcome: plain_outcome(quest),
@@ -116,6 +118,9 @@ impl ReadyPage {
         let object = self.object.upgrade()?;
         let basis = Basis::now(inner, inner.table_version.load(std::sync::atomic::Ordering::Acquire), self.key.hash);
         self.looks = self.looks.wrapping_add(1);
+        if basis.epoch != self.basis.epoch && inner.cache.passes(&object) {
+            self.basis.epoch = basis.epoch;
+        }
         if basis != self.basis || self.looks.is_multiple_of(TOLD_EVERY) {
             let page = inner.cache.packed(&self.key).filter(|_| basis.table == self.basis.table)?;
             if !matches!(page.variants(), [only] if Arc::ptr_eq(only, &object)) {

@@ -1,10 +1,10 @@
-//! Brings single slices from the origin.
+//! Brings single slices from their homes, or from the origin.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{CONTENT_RANGE, ETAG};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt;
 
 use super::super::Inner;
@@ -14,19 +14,19 @@ use crate::body::{BodyError, ResponseBody};
 use crate::cache::StoredBody;
 
 /// A body from which slices are cut.
-pub(super) struct SliceSource {
+pub(crate) struct SliceSource {
     body: ResponseBody,
     /// What came with the slice before.
     rest: Bytes,
 }
 
 impl SliceSource {
-    pub(super) fn new(body: ResponseBody) -> Self {
+    pub(crate) fn new(body: ResponseBody) -> Self {
         Self { body, rest: Bytes::new() }
     }
 
     /// The next bytes, at most so many; `None` at the end.
-    async fn next(&mut self, bytes_max: u64) -> Result<Option<Bytes>, BodyError> {
+    pub(crate) async fn next(&mut self, bytes_max: u64) -> Result<Option<Bytes>, BodyError> {
         while self.rest.is_empty() {
             match self.body.frame().await.transpose()?.map(|frame| frame.into_data()) {
                 Some(Ok(data)) => self.rest = data,
@@ -65,10 +65,15 @@ impl Inner {
         });
     }
 
-    async fn open_slice(&self, file: &SlicedFile, index: u64) -> Result<SliceSource, BodyError> {
+    async fn open_slice(self: &Arc<Self>, file: &SlicedFile, index: u64) -> Result<SliceSource, BodyError> {
         let pool = self.upstreams.pool(&file.quest.errand.origin.spec);
-        let request = file.quest.request_part(&file.set.range(index));
-        let fetched = pool.send(request, file.quest.sending_behind()).await;
+        let (request, upload) = file.quest.request_part(&file.set.range(index)).into_parts();
+        if let Some(fetched) = Box::pin(self.ask_home(&file.quest, &request, index, false)).await
+            && is_slice(fetched.response.headers(), file, index)
+        {
+            return Ok(SliceSource::new(fetched.response.into_body()));
+        }
+        let fetched = pool.send(Request::from_parts(request, upload), file.quest.sending_behind()).await;
         let (head, body) = fetched.map_err(|failure| BodyError::Origin(failure.error.to_string()))?.response.into_parts();
         if head.status.is_server_error() {
             return Err(BodyError::Origin(format!("it answered with {}", head.status)));

@@ -25,7 +25,8 @@ use crate::body::BodyError;
 use crate::cache::SliceSet;
 
 pub(crate) use feed::Progress;
-pub(crate) use read::SliceReader;
+pub(crate) use fetch::SliceSource;
+pub(crate) use read::{SliceReader, sized_body};
 
 /// Files from this length on are kept in slices.
 pub(crate) const SLICED_FROM_BYTES: u64 = 8 << 20;

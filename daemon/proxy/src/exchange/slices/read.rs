@@ -17,6 +17,9 @@ use super::{Progress, SlicedFile};
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::SlicePart;
 
+/// So many slices are fetched ahead where each may take a round trip to another region.
+const AHEAD_FROM_HOMES: usize = 6;
+
 /// Reads the slices of a range in their order, and has the next one fetched meanwhile.
 pub(crate) struct SliceReader {
     inner: Arc<Inner>,
@@ -82,7 +85,7 @@ impl SliceReader {
     pub(crate) fn into_body(self, first: Option<Bytes>, length: u64) -> ResponseBody {
         let rest = stream::unfold(self, |mut reader| async move { reader.next().await.map(|next| (next, reader)) });
         let stream = stream::iter(first.map(Ok)).chain(rest).boxed();
-        SliceBody { stream, left: length }.boxed_unsync()
+        sized_body(stream, length)
     }
 
     fn begin(&mut self, part: SlicePart) {
@@ -91,9 +94,9 @@ impl SliceReader {
         }
         let body = self.open(part.index, part.bytes.clone());
         self.current = Some(OpenPart { index: part.index, left: part.bytes, body, is_second_try: false });
-        if let Some(next) = self.parts.front()
-            && self.inner.cache.slice(&self.file.set, next.index).is_none()
-        {
+        let is_lacking = |next: &&SlicePart| self.inner.cache.slice(&self.file.set, next.index).is_none();
+        let is_far = self.parts.front().filter(is_lacking).is_some() && self.inner.shares_slices(&self.file.quest);
+        for next in self.parts.iter().take(if is_far { AHEAD_FROM_HOMES } else { 1 }).filter(is_lacking) {
             self.ensure(next.index);
         }
     }
@@ -126,6 +129,11 @@ fn broken() -> ResponseBody {
     http_body_util::StreamBody::new(stream::iter([Err(error)])).boxed_unsync()
 }
 
+/// A body of so many bytes.
+pub(crate) fn sized_body(stream: BoxStream<'static, Result<Bytes, BodyError>>, length: u64) -> ResponseBody {
+    SliceBody { stream, left: length }.boxed_unsync()
+}
+
 /// A body of known length made of slices.
 struct SliceBody {
     stream: BoxStream<'static, Result<Bytes, BodyError>>,
@@ -142,7 +150,7 @@ impl Body for SliceBody {
         }
         let next = ready!(self.stream.poll_next_unpin(cx));
         if let Some(Ok(data)) = &next {
-            self.left -= data.len() as u64;
+            self.left = self.left.saturating_sub(data.len() as u64);
         }
         Poll::Ready(next.map(|data| data.map(Frame::data)))
     }

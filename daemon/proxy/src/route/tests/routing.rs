@@ -160,16 +160,18 @@ fn a_purge_reaches_the_page_under_every_rule_s_key() {
     let table = table(&[origin]);
     let request = head("PURGE", "/x/../page?b=1&a=2&gclid=3", &[("host", "SHOP.example:8080")]);
     let purge = table.purge_request(&request, &visitor(VISITOR)).expect("an allowed client");
-    assert_eq!(purge.urls, ["shop.example/page?a=2&b=1&gclid=3", "shop.example/page?a=2&b=1"]);
-    assert_eq!(table.pages_of(&"https://shop.example/page".parse().expect("a URL")), ["shop.example/page"]);
-    assert!(table.pages_of(&"https://other.example/page".parse().expect("a URL")).is_empty());
+    let url = |url: &str| crate::cache::PurgeWhat::Url(url.to_owned());
+    assert_eq!(purge.targets, ["shop.example/page?a=2&b=1&gclid=3", "shop.example/page?a=2&b=1"].map(url));
+    let resolved = |written| table.resolve_purge(vec![url(written)], false, &table.all_rights()).map(|purge| purge.targets);
+    assert_eq!(resolved("https://shop.example:8443/café#top"), Ok(vec![url("shop.example/caf%C3%A9")]));
+    assert_eq!(resolved("shop.example"), Ok(vec![url("shop.example/")]));
+    assert!(resolved("https://other.example/page").is_err());
 
     let page = get(&table, "/page?gclid=3&b=1&a=2", &[("cookie", "a=1")]).key;
-    assert!(purge.urls.contains(&format!("{}{}", page.host, page.path)));
+    assert!(purge.targets.contains(&url(&format!("{}{}", page.host, page.path))));
 
     // Behind a trusted balancer it is the visitor that counts, not the balancer.
-    let through =
-        |client| table.purge_request(&head("PURGE", "/", &[("x-forwarded-for", client)]), &visitor(BALANCER)).map(|purge| purge.urls);
+    let through = |client| table.purge_request(&head("PURGE", "/", &[("x-forwarded-for", client)]), &visitor(BALANCER));
     assert!(through(VISITOR).is_ok());
     assert_eq!(through("198.51.100.1").expect_err("a stranger").status(), 405);
     assert_eq!(refusal(&table, "PURGE", "/page", &[]), (405, "method"), "never sent to an origin");

@@ -27,7 +27,7 @@ use isochrone_config::{OriginSpec, RouteSpec, UpstreamSpec};
 use isochrone_ident::WallMicros;
 use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::route::TableSettings;
-use isochrone_proxy::{Alone, NoObserver, Proxy, ProxyParts};
+use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
 use rand::Rng;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
@@ -171,7 +171,6 @@ impl Site {
             net: Arc::new(origin.clone()),
             seed: plan.seed,
             background: Handle::current(),
-            cluster: Arc::new(Alone),
             cache: CacheOptions { memory_bytes, variants_max: 8, ..CacheOptions::default() },
             table: TableSettings::default(),
             observer: Arc::new(NoObserver),

@@ -1,0 +1,76 @@
+//! The cluster file as the council keeps it: with its origins behind comment signs.
+//!
+//! A daemon of a version without the proxy refuses a file with `[[origin]]` as a whole, and would lose its namespaces and tokens. It reads past comments.
+
+use std::collections::BTreeMap;
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+/// What each line of an origin begins with.
+const MARK: &str = "#origin>";
+
+/// The text with every line of its origins as a comment, which [`crate::ClusterSpec::parse`] reads all the same. What is no TOML stays as it is.
+#[must_use]
+pub fn hide_origins(text: &str) -> String {
+    let text = reveal_origins(text.trim_start_matches('\u{feff}'));
+    let Ok(file) = DeTable::parse(&text) else { return text.clone() };
+    let mut starts = BTreeMap::new();
+    for (key, value) in file.get_ref() {
+        let is_origin = key.get_ref() == "origin";
+        starts.insert(key.span().start, is_origin);
+        note_starts(value, is_origin, &mut starts);
+    }
+    let (mut hidden, mut end) = (String::new(), 0);
+    for line in text.split_inclusive('\n') {
+        end += line.len();
+        // A line belongs to what began last.
+        let is_origin = starts.range(..end).next_back().is_some_and(|(_, is_origin)| *is_origin);
+        hidden.extend([if is_origin { MARK } else { "" }, line]);
+    }
+    hidden
+}
+
+/// The text as it was before [`hide_origins`].
+#[must_use]
+pub fn reveal_origins(text: &str) -> String {
+    text.split_inclusive('\n').map(|line| line.strip_prefix(MARK).unwrap_or(line)).collect()
+}
+
+fn note_starts(value: &Spanned<DeValue<'_>>, is_origin: bool, starts: &mut BTreeMap<usize, bool>) {
+    starts.insert(value.span().start, is_origin);
+    match value.get_ref() {
+        DeValue::Table(table) => table.values().for_each(|value| note_starts(value, is_origin, starts)),
+        DeValue::Array(items) => items.iter().for_each(|item| note_starts(item, is_origin, starts)),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ClusterSpec;
+
+    #[test]
+    fn a_reader_without_origins_gets_all_else_however_they_are_written() {
+        let namespace = |name| format!("[[namespace]]\nname = \"{name}\"\nmode = \"strong\"\n");
+        let origin = |host| format!("  [[ origin ]] # a site\nhosts = [\n  \"{host}\",\n]\nupstreams = \"http://app\"\n");
+        let page = "[origin.errors]\n503 = \"\"\"<p>\n[[namespace]]\n</p>\"\"\"\n";
+        let files = [
+            format!("{}{}{page}{}[[origin.rule]]\n{}{}", namespace("a"), origin("a"), namespace("b"), namespace("c"), origin("b")),
+            format!("{}{}[origin.key.query]\nonly = \"v\"", origin("a"), namespace("a")).replace('\n', "\r\n"),
+            format!("origin = [\n{{ hosts = \"a\", upstreams = \"http://app\" }},\n]\ncluster = \"c\"\n{}", namespace("a")),
+        ];
+        for text in files {
+            let (hidden, mut rest) = (hide_origins(&text), text.parse::<toml::Table>().expect("it is well-formed"));
+            assert!(rest.remove("origin").is_some());
+            assert_eq!(hidden.parse::<toml::Table>().expect("it is well-formed"), rest, "{hidden}");
+            assert_eq!((&reveal_origins(&hidden), &hide_origins(&hidden)), (&text, &hidden));
+            assert_eq!(
+                ClusterSpec::parse(&hidden, "kept").expect("it is well-formed"),
+                ClusterSpec::parse(&text, "written").expect("it is well-formed")
+            );
+        }
+        assert_eq!(hide_origins(&namespace("a")), namespace("a"));
+    }
+}

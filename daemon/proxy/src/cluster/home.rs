@@ -1,0 +1,35 @@
+//! Which daemon a miss asks before the origin: rendezvous ranking over the caches that answer (U7).
+
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{CacheCluster, CacheMember, OtherCache};
+
+impl CacheCluster {
+    /// The home of a page, or of a later slice of it: the first in rank of this region; for that one, the first of the cluster, if the round trip to it is below `reach`.
+    /// `None`: this daemon asks the origin.
+    pub(crate) fn home(&self, page: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
+        let rank = |member: &&CacheMember| xxh3_64_with_seed(&(page ^ member.node.0).to_le_bytes(), slice);
+        let state = self.state();
+        let higher =
+            || state.caches().filter(|other| self.answers(other)).map(|other| &other.member).filter(|other| rank(other) > rank(&&self.me));
+        let in_region = higher().filter(|other| other.region == self.me.region).max_by_key(rank);
+        in_region.or_else(|| higher().max_by_key(rank).filter(|home| self.is_within(home, reach))).cloned()
+    }
+
+    /// Whether any page could have another home than this daemon.
+    pub(crate) fn has_homes(&self, reach: Duration) -> bool {
+        self.state().caches().any(|other| self.answers(other) && self.is_within(&other.member, reach))
+    }
+
+    fn is_within(&self, other: &CacheMember, reach: Duration) -> bool {
+        other.region == self.me.region || other.round_trip.unwrap_or(self.options.lease) < reach
+    }
+
+    /// Whether it has missed no more than a heartbeat or two.
+    fn answers(&self, other: &OtherCache) -> bool {
+        let patience = 3 * self.options.heartbeat + 2 * other.member.round_trip.unwrap_or_default();
+        other.synced_at.is_some_and(|at| at.elapsed() < patience)
+    }
+}

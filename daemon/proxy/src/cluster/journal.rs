@@ -1,0 +1,88 @@
+//! Which purges a cache has applied, and the recent ones among them for those who missed them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use isochrone_ident::StoreId;
+use serde::{Deserialize, Serialize};
+
+use super::wire::PurgeEntry;
+use crate::cache::PurgeWhat;
+
+/// An answer to a heartbeat ends with the purge that passes so many bytes.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// For each taker, the number up to which its purges are applied. It only grows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PurgeVector(BTreeMap<StoreId, u64>);
+
+impl PurgeVector {
+    pub(super) fn of(&self, taker: StoreId) -> u64 {
+        self.0.get(&taker).copied().unwrap_or_default()
+    }
+
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        other.0.iter().all(|(taker, number)| self.of(*taker) >= *number)
+    }
+
+    pub(super) fn join(&mut self, other: &Self) {
+        for (taker, number) in &other.0 {
+            self.0.insert(*taker, self.of(*taker).max(*number));
+        }
+    }
+}
+
+/// The last purges of all takers, in memory.
+pub(super) struct PurgeJournal {
+    pub(super) applied: PurgeVector,
+    entries: BTreeMap<StoreId, VecDeque<Arc<PurgeEntry>>>,
+    /// The taker of each entry, in the order in which they go.
+    takers: VecDeque<StoreId>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl PurgeJournal {
+    pub(super) fn new(applied: PurgeVector, bytes_max: usize) -> Self {
+        Self { applied, entries: BTreeMap::new(), takers: VecDeque::new(), bytes: 0, bytes_max }
+    }
+
+    /// Adds a purge that is later than all of its taker.
+    pub(super) fn add(&mut self, entry: Arc<PurgeEntry>) {
+        self.applied.0.insert(entry.taker, entry.number);
+        self.bytes += weight(&entry);
+        self.takers.push_back(entry.taker);
+        self.entries.entry(entry.taker).or_default().push_back(entry);
+        while self.bytes > self.bytes_max
+            && let Some(taker) = self.takers.pop_front()
+        {
+            self.bytes -= self.entries.get_mut(&taker).and_then(VecDeque::pop_front).map_or(0, |oldest| weight(&oldest));
+        }
+    }
+
+    /// A page of what it has beyond that vector, and whether that is all.
+    pub(super) fn after(&self, known: &PurgeVector) -> (Vec<Arc<PurgeEntry>>, bool) {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for (taker, entries) in &self.entries {
+            for entry in entries.range(entries.partition_point(|entry| entry.number <= known.of(*taker))..) {
+                if bytes > PAGE_BYTES {
+                    return (page, false);
+                }
+                bytes += weight(entry);
+                page.push(entry.clone());
+            }
+        }
+        (page, true)
+    }
+}
+
+/// About the memory that an entry takes.
+fn weight(entry: &PurgeEntry) -> usize {
+    let batch = &entry.batch;
+    let texts = batch.targets.iter().map(|what| match what {
+        PurgeWhat::Url(text) | PurgeWhat::Prefix(text) | PurgeWhat::Host(text) | PurgeWhat::Tag(text) => text.len(),
+        PurgeWhat::All(_) => 0,
+    });
+    let pattern = batch.pattern.as_ref().map_or(0, |pattern| pattern.host.len() + pattern.path.len() + pattern.content_type.len());
+    size_of::<(PurgeEntry, StoreId)>() + size_of_val(&*batch.targets) + size_of_val(&*batch.origins) + texts.sum::<usize>() + pattern
+}

@@ -1,0 +1,239 @@
+//! How purges travel: pushed by their taker, fetched by heartbeats, written to the disk (U1 to U4).
+
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use isochrone_ident::{NodeId, WallMicros};
+use metrics::{counter, gauge};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::journal::PurgeVector;
+use super::wire::{CacheCall, CatchUp, FlushReport, PurgeEntry, decode, encode};
+use super::{CacheCluster, OtherCache, PeerFault, SyncState};
+use crate::cache::{Cache, Purge, PurgeEpoch, PurgeWhat};
+use crate::planted::PlantedBug;
+
+/// Purges that follow a push within this time share the next one.
+const PUSH_PAUSE: Duration = Duration::from_millis(3);
+/// No daemon asks for a longer lease.
+const LEASE_MAX: Duration = Duration::from_secs(60);
+
+const EVERYTHING: Purge = Purge { what: PurgeWhat::All(true), soft: false };
+
+/// The purges that were applied before this start. A cache that does not know all of them is emptied (U2).
+pub(super) fn recall(kept: Option<&[u8]>, cache: &Cache, now: WallMicros) -> PurgeVector {
+    let kept = kept.filter(|_| !PlantedBug::VectorNotKept.is_planted());
+    let (vector, epoch): (PurgeVector, PurgeEpoch) = kept.and_then(decode).unwrap_or_default();
+    if cache.epoch() < epoch && !PlantedBug::DiskTierNotSynced.is_planted() {
+        cache.purge_numbered(&EVERYTHING.into(), epoch, now);
+    }
+    vector
+}
+
+/// When a lease that begins now is over by every clock.
+pub(super) fn end_of(lease: Duration) -> Instant {
+    Instant::now() + lease.min(LEASE_MAX) * 21 / 20
+}
+
+impl CacheCluster {
+    /// Follows the council's list of members.
+    pub(crate) fn adopt_members(self: &Arc<Self>) {
+        let mut guard = self.state();
+        let (state, members) = (&mut *guard, self.peers.members());
+        state.is_member = members.iter().any(|member| member.node == self.me.node);
+        state.others.retain(|node, _| members.iter().any(|member| member.node == *node));
+        for member in members.into_iter().filter(|member| member.node != self.me.node) {
+            match state.others.entry(member.node) {
+                Entry::Occupied(known) => known.into_mut().member = member,
+                Entry::Vacant(place) => {
+                    // It may hold a lease of the start before.
+                    state.granted.entry(member.node).or_insert_with(|| end_of(self.options.lease));
+                    self.background.spawn(self.clone().follow(member.node));
+                    place.insert(OtherCache { member, has_cache: true, synced_at: None });
+                }
+            }
+        }
+        self.renew_lease(state);
+    }
+
+    /// U4.
+    fn renew_lease(&self, state: &SyncState) {
+        let mut synced: Vec<_> = state.caches().map(|other| other.synced_at).collect();
+        synced.sort_unstable();
+        let end = |from: Instant| (from + self.options.lease - self.started).as_micros() as u64;
+        let held = self.lease_micros.load(Ordering::Acquire).min(end(Instant::now()));
+        let lease = match synced.get(synced.len() / 2) {
+            _ if !state.is_member => held,
+            None => u64::MAX,
+            Some(majority) => majority.map_or(0, end).max(held),
+        };
+        self.lease_micros.store(lease, Ordering::Release);
+        self.has_caught_up.send_if_modified(|has| lease > 0 && !std::mem::replace(has, true));
+    }
+
+    /// Tells operators when the daemon has been cut off, or is back. Gives whether it is.
+    pub(crate) fn tell_isolation(&self, was_isolated: bool) -> bool {
+        let is_isolated = self.is_isolated() && self.started.elapsed() > self.options.lease;
+        gauge!("isochrone_proxy_isolated").set(u8::from(is_isolated));
+        match (was_isolated, is_isolated) {
+            (false, true) => tracing::warn!("the proxy reaches no majority of the caches, and may miss purges"),
+            (true, false) => tracing::info!("the proxy has caught up with the purges of the other caches"),
+            _ => {}
+        }
+        is_isolated
+    }
+
+    /// Sends heartbeats to a daemon for as long as it is a member (U3).
+    async fn follow(self: Arc<Self>, node: NodeId) {
+        loop {
+            let (sent, lease) = (Instant::now(), self.options.lease);
+            let call = encode(&CacheCall::Heartbeat { applied: self.applied(), lease });
+            let answer = self.peers.call(node, call, lease / 2, false).await.and_then(|bytes| decode(&bytes).ok_or(PeerFault::Unanswered));
+            let Some(pause) = self.take_catch_up(node, sent, answer) else { return };
+            sleep_until(sent + pause).await;
+        }
+    }
+
+    /// Gives the time until the next heartbeat; `None` where the daemon is no member any more.
+    fn take_catch_up(&self, node: NodeId, sent: Instant, answer: Result<CatchUp, PeerFault>) -> Option<Duration> {
+        let mut state = self.state();
+        let other = state.others.get_mut(&node)?;
+        let pause = match answer {
+            Err(PeerFault::Unanswered) => self.options.heartbeat,
+            Err(PeerFault::NoCache) => {
+                other.has_cache = false;
+                state.granted.remove(&node);
+                self.options.lease
+            }
+            Ok(CatchUp { missed, applied, report }) => {
+                other.has_cache = true;
+                other.synced_at = other.synced_at.max(applied.is_some().then_some(sent));
+                self.apply(&mut state, missed, applied.as_ref());
+                self.confirm(&mut state, node, &report);
+                if applied.is_some() { self.options.heartbeat } else { Duration::ZERO }
+            }
+        };
+        self.renew_lease(&state);
+        Some(pause)
+    }
+
+    /// Applies those purges that are new. Where others are missing before them, or up to `reach`, everything is purged (U3).
+    fn apply(&self, state: &mut SyncState, entries: Vec<Arc<PurgeEntry>>, reach: Option<&PurgeVector>) {
+        let (now, mut has_gap) = ((self.wall)(), false);
+        for entry in entries {
+            let known = state.journal.applied.of(entry.taker);
+            if entry.number > known {
+                has_gap |= entry.previous > known;
+                self.cache.purge_numbered(&entry.batch, entry.epoch, now);
+                state.journal.add(entry);
+                counter!("isochrone_proxy_purges_total").increment(1);
+            }
+        }
+        if let Some(reach) = reach {
+            has_gap |= !state.journal.applied.covers(reach);
+            state.journal.applied.join(reach);
+        }
+        if has_gap && !PlantedBug::GapIgnored.is_planted() {
+            tracing::warn!("the cache is emptied: it has missed purges that the other daemon no longer has (proxy.cluster.journal_bytes)");
+            counter!("isochrone_proxy_purge_gaps_total").increment(1);
+            self.cache.purge(&EVERYTHING, now);
+        }
+        if *self.applied.borrow() != state.journal.applied {
+            self.applied.send_replace(state.journal.applied.clone());
+        }
+    }
+
+    /// Applies a purge that is taken here, and has it sent (U1).
+    pub(super) fn take(&self, state: &mut SyncState, entry: Arc<PurgeEntry>) {
+        self.apply(state, vec![entry.clone()], None);
+        state.unsent.push(entry);
+        self.has_unsent.notify_one();
+    }
+
+    /// Every purge that the cache has applied by now.
+    pub(crate) fn applied(&self) -> PurgeVector {
+        self.state().journal.applied.clone()
+    }
+
+    /// Waits a heartbeat long for those purges to come, and tells whether they have (U6).
+    pub(crate) async fn reaches(&self, wanted: &PurgeVector) -> bool {
+        let mut applied = self.applied.subscribe();
+        PlantedBug::HomeLagsBehind.is_planted()
+            || timeout(self.options.heartbeat, applied.wait_for(|applied| applied.covers(wanted))).await.is_ok()
+    }
+
+    /// Sends what is taken here to all others, once: heartbeats make up for what is lost.
+    pub(super) async fn push(self: Arc<Self>) {
+        loop {
+            self.has_unsent.notified().await;
+            self.push_unsent();
+            sleep(PUSH_PAUSE).await;
+        }
+    }
+
+    fn push_unsent(self: &Arc<Self>) {
+        let mut state = self.state();
+        if state.unsent.is_empty() {
+            return;
+        }
+        let body = encode(&CacheCall::Push(std::mem::take(&mut state.unsent)));
+        for node in state.caches().map(|other| other.member.node) {
+            let (cluster, body) = (self.clone(), body.clone());
+            self.background.spawn(async move {
+                let answer = cluster.peers.call(node, body, cluster.options.lease / 2, false).await;
+                if let Some(report) = answer.ok().and_then(|bytes| decode(&bytes)) {
+                    cluster.confirm(&mut cluster.state(), node, &report);
+                }
+            });
+        }
+    }
+
+    /// Writes what was applied to the disk, many purges at a time (U2).
+    pub(super) async fn flush(self: Arc<Self>, mut applied: watch::Receiver<PurgeVector>) {
+        while applied.changed().await.is_ok() {
+            let kept = {
+                let state = self.state();
+                (state.journal.applied.clone(), self.cache.epoch())
+            };
+            if !PlantedBug::DiskTierNotSynced.is_planted() {
+                self.cache.purges_kept().await;
+            }
+            let is_kept = self.peers.keep(encode(&kept)).await;
+            self.flushed.send_replace((kept.0, is_kept));
+            let mut state = self.state();
+            let report = self.report(&mut state);
+            self.confirm(&mut state, self.me.node, &report);
+        }
+    }
+
+    fn report(&self, state: &mut SyncState) -> FlushReport {
+        let (now, (flushed, is_kept)) = (Instant::now(), self.flushed.borrow().clone());
+        state.granted.retain(|_, until| *until > now);
+        FlushReport { flushed, is_kept, leases: state.granted.iter().map(|(node, until)| (*node, *until - now)).collect() }
+    }
+
+    /// Answers a push. Pushes overtake one another, so that it waits a little for those before it.
+    pub(crate) async fn answer_push(&self, entries: Vec<Arc<PurgeEntry>>) -> Option<FlushReport> {
+        let (first, last) = (entries.first()?.clone(), entries.last()?.number);
+        let (mut applied, mut flushed) = (self.applied.subscribe(), self.flushed.subscribe());
+        if timeout(self.options.heartbeat, applied.wait_for(|applied| applied.of(first.taker) >= first.previous)).await.is_ok() {
+            self.apply(&mut self.state(), entries, None);
+            drop(timeout(self.options.heartbeat, flushed.wait_for(|(flushed, _)| flushed.of(first.taker) >= last)).await);
+        }
+        Some(self.report(&mut self.state()))
+    }
+
+    /// Answers a heartbeat, which grants a lease (U4).
+    pub(crate) fn answer_heartbeat(&self, from: NodeId, known: &PurgeVector, lease: Duration) -> CatchUp {
+        let mut state = self.state();
+        state.granted.insert(from, end_of(lease));
+        if let Some(other) = state.others.get_mut(&from) {
+            other.has_cache = true;
+        }
+        let (missed, is_all) = state.journal.after(known);
+        CatchUp { missed, applied: is_all.then(|| state.journal.applied.clone()), report: self.report(&mut state) }
+    }
+}

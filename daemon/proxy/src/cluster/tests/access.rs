@@ -1,0 +1,44 @@
+//! Rate limits and denied addresses.
+
+use tokio::time::sleep;
+
+use super::ms;
+use super::world::{World, numbered};
+
+const REQUEST: &str = "GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n";
+
+#[tokio::test(start_paused = true)]
+async fn a_rate_limit_counts_in_each_daemon_or_in_all_together() {
+    // For 20 s, each daemon is sent a request every 10 ms, or every 100 ms.
+    let cases = [
+        ("", 10, 3100..=3150),
+        (", scope = \"cluster\"", 10, 1000..=1150),
+        (", scope = \"cluster\"", 100, 600..=600),
+        (", dry_run = true", 10, 6000..=6000),
+    ];
+    for (more, pause_ms, expected) in cases {
+        let (world, mut passed) = (World::new(3, &format!("rate_limit = {{ requests = 50{more} }}"), numbered).await, 0);
+        for _ in 0..20_000 / pause_ms {
+            for daemon in 0..3 {
+                let got = world.get(daemon, "/").await;
+                passed += u32::from(got.status == 200);
+                assert!(got.status == 200 || got.status == 429 && got.fields.contains_key("retry-after"));
+            }
+            sleep(ms(pause_ms)).await;
+        }
+        assert!(expected.contains(&passed), "{more}: {passed}");
+        assert_eq!(world.send(0, "203.0.113.2", REQUEST).await.status, 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_addresses_get_no_hit_and_a_set_holds_as_it_was_read_last() {
+    let world = World::new(1, "deny = [\"198.51.100.0/24\", \"kv:data/blocked\"]", numbered).await;
+    let sets =
+        [(None, 200), (Some(vec![]), 200), (Some(vec!["nonsense".into(), "203.0.113.0/30".into()]), 403), (None, 403), (Some(vec![]), 200)];
+    for (set, status) in sets {
+        world.state().denied = set;
+        sleep(ms(300)).await;
+        assert_eq!((world.get(0, "/").await.status, world.send(0, "198.51.100.7", REQUEST).await.status), (status, 403));
+    }
+}

@@ -1,0 +1,66 @@
+//! The origin of a simulated cluster.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use http::request::Parts;
+use http::{Request, Response};
+use http_body_util::StreamBody;
+use hyper::body::{Frame, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::time::sleep;
+
+use super::ms;
+use crate::upstream::MemoryNet;
+
+/// An answer as it is when its request comes, and how long it takes.
+#[derive(Clone)]
+pub(super) struct SiteAnswer {
+    pub(super) status: u16,
+    pub(super) fields: Vec<(&'static str, String)>,
+    pub(super) body: Bytes,
+    /// Before the head, and before each half of the body.
+    pub(super) head_ms: u64,
+    pub(super) half_ms: u64,
+}
+
+impl SiteAnswer {
+    pub(super) fn new(cache_control: &str, body: impl Into<Bytes>) -> Self {
+        Self { status: 200, fields: vec![("cache-control", cache_control.to_owned())], body: body.into(), head_ms: 5, half_ms: 0 }
+    }
+
+    pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.fields.push((name, value.into()));
+        self
+    }
+}
+
+/// A network with an origin at `192.0.2.80`.
+pub(super) fn serve(answers: impl Fn(&Parts) -> SiteAnswer + Send + Sync + 'static) -> MemoryNet {
+    let (net, answers) = (MemoryNet::default(), Arc::new(answers));
+    let mut connections = net.listen(([192, 0, 2, 80], 80).into());
+    let service = service_fn(move |request: Request<Incoming>| {
+        let SiteAnswer { status, fields, mut body, head_ms, half_ms } = answers(&request.into_parts().0);
+        let head = Response::builder().status(status).header("content-length", body.len());
+        let head = fields.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        let halves = stream::iter([body.split_to(body.len() / 2), body]).then(move |half| async move {
+            sleep(ms(half_ms)).await;
+            Ok::<_, Infallible>(Frame::data(half))
+        });
+        let response = head.body(StreamBody::new(halves.boxed()));
+        async move {
+            sleep(ms(head_ms)).await;
+            response
+        }
+    });
+    tokio::spawn(async move {
+        while let Some(connection) = connections.recv().await {
+            tokio::spawn(http1::Builder::new().auto_date_header(false).serve_connection(TokioIo::new(connection), service.clone()));
+        }
+    });
+    net
+}

@@ -1,0 +1,221 @@
+//! A cluster of proxies, what can break in it, and its visitors.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderMap, Request, Version};
+use http_body_util::BodyExt;
+use isochrone_config::ClusterSpec;
+use isochrone_ident::{Incarnation, StoreId, WallMicros};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use super::ms;
+use super::network::{Life, member};
+use super::site::{SiteAnswer, serve};
+use crate::cache::{Cache, CacheOptions, Purge, PurgeWhat, SimulatedFiles};
+use crate::cluster::{ClusterOptions, ClusterParts, PurgeReceipt};
+use crate::route::TableSettings;
+use crate::upstream::MemoryNet;
+use crate::{NoInterim, NoObserver, Proxy, ProxyParts, Visitor, body};
+
+pub(super) const VISITOR: &str = "203.0.113.1";
+
+pub(super) const OPTIONS: ClusterOptions = ClusterOptions {
+    lease: ms(3000),
+    heartbeat: ms(250),
+    plugin_wait: ms(800),
+    journal_bytes: 1 << 20,
+    home_wait: ms(5000),
+    fills: 256,
+    refreshes: 4,
+    hot_hits: 8,
+};
+
+/// The text of an origin with that host.
+pub(super) fn origin(host: &str, more: &str) -> String {
+    format!("[[origin]]\nhosts = {host:?}\nupstreams = \"http://192.0.2.80\"\n{more}\n")
+}
+
+#[derive(Default)]
+pub(super) struct Machine {
+    pub(super) proxy: Option<Proxy>,
+    pub(super) starts: u64,
+    pub(super) has_no_cache: bool,
+    /// Its store: what it holds, how long a sync takes, whether it takes nothing.
+    pub(super) kept: Option<Bytes>,
+    pub(super) sync_ms: u64,
+    pub(super) is_full: bool,
+    /// Its disk tier.
+    pub(super) files: Arc<SimulatedFiles>,
+    pub(super) clock_ahead_ms: Arc<AtomicU64>,
+}
+
+pub(super) struct WorldState {
+    pub(super) daemons: Vec<Machine>,
+    pub(super) chance: SmallRng,
+    /// From whom to whom nothing gets through.
+    pub(super) cuts: BTreeSet<(usize, usize)>,
+    pub(super) loss: f64,
+    pub(super) jitter_ms: u64,
+    /// What every set holds.
+    pub(super) denied: Option<Vec<Bytes>>,
+}
+
+pub(super) struct World {
+    state: Mutex<WorldState>,
+    options: ClusterOptions,
+    spec: ClusterSpec,
+    net: MemoryNet,
+    asked: Arc<AtomicUsize>,
+    began: Instant,
+}
+
+/// What a visitor got.
+#[derive(Debug)]
+pub(super) struct Visited {
+    pub(super) status: u16,
+    pub(super) fields: HeaderMap,
+    /// `None`: it broke off.
+    pub(super) body: Option<Bytes>,
+}
+
+impl Visited {
+    pub(super) fn text(&self) -> &str {
+        std::str::from_utf8(self.body.as_ref().expect("a whole body")).unwrap()
+    }
+
+    /// Whether `Cache-Status` has that in it.
+    pub(super) fn says(&self, word: &str) -> bool {
+        self.fields["cache-status"].to_str().unwrap().contains(word)
+    }
+}
+
+/// Head and body of a request as HTTP/1.1 writes it.
+pub(super) fn parsed(text: &str) -> (Parts, &[u8]) {
+    let mut fields = [httparse::EMPTY_HEADER; 16];
+    let mut read = httparse::Request::new(&mut fields);
+    let end = read.parse(text.as_bytes()).unwrap().unwrap();
+    let head = Request::builder().method(read.method.unwrap()).uri(read.path.unwrap());
+    let head = read.headers.iter().fold(head, |head, field| head.header(field.name, field.value));
+    (head.body(()).unwrap().into_parts().0, &text.as_bytes()[end..])
+}
+
+impl World {
+    /// So many daemons before `shop.example`, which is told the number of each request, from 1.
+    pub(super) async fn new(
+        daemons: usize,
+        more: &str,
+        answers: impl Fn(&Parts, usize) -> SiteAnswer + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Self::with(OPTIONS, daemons, more, answers).await
+    }
+
+    pub(super) async fn with(
+        options: ClusterOptions,
+        daemons: usize,
+        more: &str,
+        answers: impl Fn(&Parts, usize) -> SiteAnswer + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let (machines, chance) = ((0..daemons).map(|_| Machine::default()).collect(), SmallRng::seed_from_u64(1));
+        let asked = Arc::new(AtomicUsize::new(0));
+        let world = Arc::new(Self {
+            state: Mutex::new(WorldState { daemons: machines, chance, cuts: BTreeSet::new(), loss: 0.0, jitter_ms: 0, denied: None }),
+            options,
+            spec: ClusterSpec::parse(&origin("shop.example", more), "cluster.toml").unwrap(),
+            asked: asked.clone(),
+            net: serve(move |head| answers(head, asked.fetch_add(1, Ordering::Relaxed) + 1)),
+            began: Instant::now(),
+        });
+        (0..daemons).for_each(|daemon| world.start(daemon));
+        sleep(ms(500)).await;
+        world
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, WorldState> {
+        self.state.lock().unwrap()
+    }
+
+    /// Requests at the origin so far.
+    pub(super) fn asked(&self) -> usize {
+        self.asked.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn start(self: &Arc<Self>, me: usize) {
+        let mut state = self.state();
+        let machine = &mut state.daemons[me];
+        let (began, ahead) = (self.began, machine.clock_ahead_ms.clone());
+        let parts = ProxyParts {
+            wall: Arc::new(move || WallMicros(1 << 50).plus_millis(began.elapsed().as_millis() as u64 + ahead.load(Ordering::Relaxed))),
+            net: Arc::new(self.net.clone()),
+            seed: 1,
+            background: Handle::current(),
+            cache: CacheOptions { memory_bytes: 64 << 20, ..CacheOptions::default() },
+            table: TableSettings { own_name: format!("daemon-{me}"), ..TableSettings::default() },
+            observer: Arc::new(NoObserver),
+        };
+        let proxy = Proxy::with_cache(Cache::simulated(parts.cache.clone(), machine.files.clone()), parts);
+        proxy.apply(self.spec.origins()).unwrap();
+        (machine.proxy, machine.starts) = (Some(proxy.clone()), machine.starts + 1);
+        let (start, kept, options) = (machine.starts, machine.kept.clone(), self.options);
+        drop(state);
+        let peers = Arc::new(Life { world: self.clone(), me, start });
+        proxy.join(ClusterParts { me: member(me, me), store: StoreId(me as u128), incarnation: Incarnation(start), kept, peers, options });
+    }
+
+    /// A loss of power.
+    pub(super) fn crash(&self, daemon: usize) {
+        let state = &mut *self.state();
+        let machine = &mut state.daemons[daemon];
+        (machine.proxy, machine.files) = (None, machine.files.after_power_loss(&mut state.chance));
+    }
+
+    pub(super) fn cut_off(&self, daemon: usize) {
+        let state = &mut *self.state();
+        state.cuts.extend((0..state.daemons.len()).flat_map(|other| [(daemon, other), (other, daemon)]));
+    }
+
+    pub(super) async fn heal(&self) {
+        self.state().cuts.clear();
+        sleep(self.options.lease).await;
+    }
+
+    pub(super) fn running(self: &Arc<Self>, me: usize) -> Option<(Life, Proxy)> {
+        let machine = &self.state().daemons[me];
+        Some((Life { world: self.clone(), me, start: machine.starts }, machine.proxy.clone()?))
+    }
+
+    pub(super) fn proxy(&self, daemon: usize) -> Proxy {
+        self.state().daemons[daemon].proxy.clone().expect("it runs")
+    }
+
+    pub(super) async fn purge_tag(&self, daemon: usize, tag: &str) -> PurgeReceipt {
+        self.proxy(daemon).purge(&Purge { what: PurgeWhat::Tag(tag.to_owned()), soft: false }).await
+    }
+
+    /// A path of the shop, or a host and a path.
+    pub(super) async fn get(&self, daemon: usize, page: &str) -> Visited {
+        let (host, path) = page.split_at(page.find('/').unwrap());
+        let host = if host.is_empty() { "shop.example" } else { host };
+        self.send(daemon, VISITOR, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await
+    }
+
+    pub(super) async fn send(&self, daemon: usize, client: &str, request: &str) -> Visited {
+        let (client, interim): (IpAddr, _) = (client.parse().unwrap(), Arc::new(NoInterim));
+        let visitor = Visitor { peer: (client, 1).into(), client, is_tls: false, server_name: None, version: Version::HTTP_11, interim };
+        let (head, body) =
+            Box::pin(self.proxy(daemon).answer(Request::from_parts(parsed(request).0, body::empty()), visitor)).await.into_parts();
+        Visited { status: head.status.as_u16(), fields: head.headers, body: body.collect().await.ok().map(|body| body.to_bytes()) }
+    }
+}
+
+/// A page that tells the number of its request, and has its path for a tag.
+pub(super) fn numbered(head: &Parts, number: usize) -> SiteAnswer {
+    SiteAnswer::new("max-age=3600", number.to_string()).with("surrogate-key", head.uri.path())
+}

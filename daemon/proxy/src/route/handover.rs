@@ -1,0 +1,61 @@
+//! An errand on its way to the page's home daemon, which takes it as it is: who the visitor is and which rule holds is decided once.
+
+use http::Request;
+use http::header::ACCEPT_ENCODING;
+use http::request::Parts;
+
+use super::{Errand, PageKey, Policy, Table, Upgrade};
+use crate::cluster::wire::{WireErrand, WireFields, WireKey};
+
+impl PageKey {
+    pub(crate) fn to_wire(&self) -> WireKey {
+        [self.host.clone(), self.path.clone(), self.rest.clone()]
+    }
+
+    pub(crate) fn from_wire([host, path, rest]: WireKey) -> Self {
+        Self::of_parts(host, path, rest)
+    }
+}
+
+impl Errand {
+    /// This errand with that GET for the origin.
+    pub(crate) fn to_wire(&self, head: &Parts) -> WireErrand {
+        WireErrand {
+            settings: self.origin.settings,
+            rule: self.rule,
+            key: self.key.to_wire(),
+            target: self.target.to_string(),
+            origin_target: head.uri.to_string(),
+            fields: WireFields::of(&head.headers),
+            client: self.client,
+            port: self.port,
+        }
+    }
+}
+
+impl Table {
+    /// The errand of another daemon, which compresses the answer itself. `None` where its origin has other settings here.
+    pub(crate) fn take_over(&self, errand: WireErrand) -> Option<Errand> {
+        let key = PageKey::from_wire(errand.key);
+        let origin = self.origin_of(&key.host).filter(|origin| origin.settings == errand.settings)?;
+        let route = errand.rule.map_or(Some(&origin.base), |place| origin.routes.get(place))?;
+        let (mut head, ()) = Request::get(errand.origin_target).body(()).ok()?.into_parts();
+        head.headers = errand.fields.read()?;
+        Some(Errand {
+            origin: origin.clone(),
+            rule: errand.rule,
+            policy: Policy { is_compressed: false, ..Policy::clone(&route.policy) }.into(),
+            uses_cache: true,
+            key,
+            target: errand.target.parse().ok()?,
+            client: errand.client,
+            upgrade: Upgrade::None,
+            is_by_target: false,
+            accept_encoding: head.headers.get(ACCEPT_ENCODING).cloned(),
+            head,
+            route: route.clone(),
+            port: errand.port,
+            mark: self.own_mark.clone(),
+        })
+    }
+}

@@ -1,0 +1,204 @@
+//! The purge requests that plugins of content management systems send to Varnish, nginx and Fastly, as what they mean.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::header::CACHE_CONTROL;
+use http::request::Parts;
+use http::{HeaderMap, Method, Response, StatusCode};
+
+use super::client::Approach;
+use super::fields::words;
+use super::prepare::refused;
+use super::purge_regex::{matches_all, prefix_of, tags_of};
+use super::refusal::{PURGES, Refusal, refuse};
+use super::{Origin, PurgeFault, PurgeRights, RefusalForm, Table};
+use crate::body::ResponseBody;
+use crate::cache::{PagePattern, PurgeBatch, PurgeWhat, typo3_tag};
+use crate::visitor::Visitor;
+
+/// Fields with tags between spaces or commas.
+const TAG_LISTS: [&str; 6] = ["xkey", "xkey-purge", "xkey-softpurge", "surrogate-key", "x-ban-tags", "x-cache-tags"];
+/// Drupal's, which may have bars between them too.
+const DRUPAL_TAG_LISTS: [&str; 2] = ["cache-tags", "purge-cache-tags"];
+/// Fields with a regular expression over tags.
+const TAG_REGEXES: [&str; 2] = ["x-magento-tags-pattern", "apiplatform-ban-regex"];
+/// Fields that ask for everything.
+const EVERYTHING: [&str; 4] = ["varnish-ban-all", "x-ban-all", "clear-cache", "x-pool"];
+
+/// How a request asks for a purge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PurgeForm {
+    /// It is a purge and nothing else.
+    Purge,
+    /// It is a GET whose page is to be purged first.
+    Refresh,
+}
+
+/// What a request names, before hosts are known.
+enum PurgeAim {
+    Everything,
+    Tags(Vec<String>),
+    Page(String),
+    Prefix(String),
+    Pattern(PagePattern),
+}
+
+impl Table {
+    fn client_of(&self, head: &Parts, visitor: &Visitor) -> IpAddr {
+        Approach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded).client
+    }
+
+    /// Whether a request asks for a purge.
+    pub(crate) fn purge_form(&self, head: &Parts, visitor: &Visitor) -> Option<PurgeForm> {
+        if !matches!(head.method, Method::GET | Method::POST) || !self.has_plain_purges {
+            return PURGES.contains(&head.method.as_str()).then_some(PurgeForm::Purge);
+        }
+        let (origin, fields) = (self.origin_of(&self.host_of(head, visitor).ok()?.name)?, &head.headers);
+        if head.method == Method::POST {
+            return (origin.spec.purge.key.is_some() && fields.contains_key("fastly-key")).then_some(PurgeForm::Purge);
+        }
+        if below_purge_path(origin, head.uri.path()).is_some() {
+            return Some(PurgeForm::Purge);
+        }
+        let asks = || fields.contains_key("x-refresh") || words(fields, &CACHE_CONTROL).any(|word| word == "no-cache");
+        (origin.spec.purge.refresh && asks() && origin.may_purge(self.client_of(head, visitor))).then_some(PurgeForm::Refresh)
+    }
+
+    /// What a purge request is about. Its host names the origin; where it names this daemon instead, it is for every origin that its sender may purge.
+    ///
+    /// # Errors
+    /// The refusal: 405 for clients that may not, 400 with the reason for what cannot be understood. It never goes to an origin.
+    pub fn purge_request(&self, head: &Parts, visitor: &Visitor) -> Result<PurgeBatch, Box<Response<ResponseBody>>> {
+        let (client, fields) = (self.client_of(head, visitor), &head.headers);
+        let turn_away = |refusal, origin| Box::new(refused(refusal, origin, client, fields).response);
+        let host = self.host_of(head, visitor).map_err(|refusal| turn_away(refusal, None))?.name;
+        let named = self.named_origin_of(&host);
+        let origins = named.map_or(self.origins(), std::slice::from_ref).iter().filter(|origin| origin.takes_purges_of(client, fields));
+        let rights = PurgeRights::of(origins).ok_or_else(|| turn_away(Refusal::Purge, named))?;
+        self.read_purge(head, &host, &rights).map_err(|fault| match fault {
+            PurgeFault::Forbidden(_) => turn_away(Refusal::Purge, named),
+            fault => Box::new(refuse(StatusCode::BAD_REQUEST, "bad-purge", &fault.to_string(), RefusalForm::Problem, None)),
+        })
+    }
+
+    fn read_purge(&self, head: &Parts, host: &str, rights: &PurgeRights) -> Result<PurgeBatch, PurgeFault> {
+        let (method, fields) = (head.method.as_str(), &head.headers);
+        let soft = matches!(method, "REFRESH" | "SOFTPURGE")
+            || fields.contains_key("xkey-softpurge")
+            || text(fields, "fastly-soft-purge") == Some("1");
+        let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
+        let target = self.origin_of(host).and_then(|origin| below_purge_path(origin, target)).unwrap_or(target);
+        let aim = match aim_of_fields(method, fields)? {
+            Some(aim) => aim,
+            None => aim_of_target(method, target, host, fields)?,
+        };
+        let is_hostless = |origin: &&Arc<Origin>| origin.spec.purge.hostless || method == "URIBAN" && self.named_origin_of(host).is_none();
+        let hostless = PurgeRights::of(rights.origins.iter().filter(is_hostless)).filter(|_| matches!(aim, PurgeAim::Page(_)));
+        let rights = hostless.as_ref().unwrap_or(rights);
+        let (targets, pattern) = match aim {
+            PurgeAim::Everything => (vec![PurgeWhat::All(true)], None),
+            PurgeAim::Tags(tags) => (tags.into_iter().map(PurgeWhat::Tag).collect(), None),
+            PurgeAim::Page(target) if hostless.is_some() => on_all_hosts(&target, rights),
+            PurgeAim::Page(target) => (vec![PurgeWhat::Url(format!("{host}{target}"))], None),
+            PurgeAim::Prefix(prefix) if prefix == "/" && self.origin_of(host).is_none() => (vec![PurgeWhat::All(true)], None),
+            PurgeAim::Prefix(prefix) => (vec![PurgeWhat::Prefix(format!("{host}{prefix}"))], None),
+            PurgeAim::Pattern(pattern) => simplified(pattern, rights)?,
+        };
+        Ok(PurgeBatch { pattern, ..self.resolve_purge(targets, soft, rights)? })
+    }
+}
+
+fn text<'a>(fields: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    std::str::from_utf8(fields.get(name)?.as_bytes()).ok()
+}
+
+/// What follows the origin's path for purges.
+fn below_purge_path<'a>(origin: &Origin, target: &'a str) -> Option<&'a str> {
+    target.strip_prefix(origin.spec.purge.path.as_deref()?).filter(|rest| rest.starts_with('/'))
+}
+
+/// What the fields name; `None` where the target does.
+fn aim_of_fields(method: &str, fields: &HeaderMap) -> Result<Option<PurgeAim>, PurgeFault> {
+    let regexes = TAG_REGEXES.into_iter().chain((method == "BAN").then_some("x-cache-tags"));
+    if let Some((name, regex)) = regexes.filter_map(|name| Some((name, text(fields, name)?))).next() {
+        let fault = || PurgeFault::Malformed(format!("{name} is neither `.*` nor alternatives of whole tags, such as `(^|,)(a|b)(,|$)`"));
+        let is_for_all = !regex.is_empty() && matches_all(regex);
+        return Ok(Some(if is_for_all { PurgeAim::Everything } else { PurgeAim::Tags(tags_of(regex).ok_or_else(fault)?) }));
+    }
+    let (mut tags, mut has_list) = (Vec::new(), false);
+    for name in TAG_LISTS.into_iter().chain(DRUPAL_TAG_LISTS) {
+        let separates = |sign| matches!(sign, ' ' | '\t' | ',') || sign == '|' && DRUPAL_TAG_LISTS.contains(&name);
+        for line in fields.get_all(name) {
+            has_list = true;
+            tags.extend(String::from_utf8_lossy(line.as_bytes()).split(separates).filter(|tag| !tag.is_empty()).map(str::to_owned));
+        }
+    }
+    tags.extend(text(fields, "varnish-ban-typo3-pid").map(|page| typo3_tag(page, text(fields, "varnish-ban-typo3-sitename"))));
+    let regexes = [text(fields, "x-host"), text(fields, "x-url").or_else(|| text(fields, "x-ban-regex")), text(fields, "x-content-type")];
+    let [host, path, content_type] = regexes.map(|regex| regex.unwrap_or_default().to_owned());
+    match () {
+        () if EVERYTHING.iter().any(|name| fields.contains_key(*name)) => Ok(Some(PurgeAim::Everything)),
+        () if !tags.is_empty() => Ok(Some(PurgeAim::Tags(tags))),
+        () if has_list => Err(PurgeFault::Malformed("the list of tags is empty".to_owned())),
+        () if method == "BAN" && regexes != [None; 3] => Ok(Some(PurgeAim::Pattern(PagePattern { host, path, content_type }))),
+        () => Ok(None),
+    }
+}
+
+fn aim_of_target(method: &str, target: &str, host: &str, fields: &HeaderMap) -> Result<PurgeAim, PurgeFault> {
+    let path = target.split('?').next().unwrap_or_default();
+    let on_host = |path: &str| PurgeAim::Pattern(PagePattern { host: whole(host), path: format!("^{path}"), ..PagePattern::default() });
+    if matches!(method, "PURGEKEYS" | "PURGETAGS") || method == "BAN" && target == "/" {
+        return Err(PurgeFault::Malformed(format!(
+            "{method} names what to purge in a header, such as Cache-Tags, X-Cache-Tags, xkey or X-Url"
+        )));
+    }
+    if text(fields, "x-purge-method") == Some("regex") || path.ends_with(".*") {
+        let regex = if path.ends_with(".*") { path } else { target };
+        return Ok(prefix_of(regex).map_or_else(|| on_host(regex), PurgeAim::Prefix));
+    }
+    Ok(match target.split_once('*') {
+        Some((prefix, "")) => PurgeAim::Prefix(prefix.to_owned()),
+        Some(_) if method == "BAN" => on_host(&target.split('*').map(regex::escape).collect::<Vec<_>>().join(".*")),
+        _ => PurgeAim::Page(target.to_owned()),
+    })
+}
+
+/// An expression for just that text.
+fn whole(text: &str) -> String {
+    format!("^{}$", regex::escape(text))
+}
+
+/// All hosts of these origins, unless a wildcard is among them.
+fn hosts_of(rights: &PurgeRights) -> Option<Vec<&String>> {
+    rights.origins.iter().flat_map(|origin| &origin.spec.hosts).map(|host| (!host.starts_with('*')).then_some(host)).collect()
+}
+
+fn on_all_hosts(target: &str, rights: &PurgeRights) -> (Vec<PurgeWhat>, Option<PagePattern>) {
+    // A page's name may have its query in another order, so that the pattern takes every query.
+    let path = || format!(r"^{}(\?|$)", regex::escape(target.split('?').next().unwrap_or_default()));
+    match hosts_of(rights) {
+        _ if target == "/" => (vec![PurgeWhat::All(true)], None),
+        Some(hosts) => (hosts.iter().map(|host| PurgeWhat::Url(format!("{host}{target}"))).collect(), None),
+        None => (Vec::new(), Some(PagePattern { path: path(), ..PagePattern::default() })),
+    }
+}
+
+/// Prefixes in place of a pattern, where it stands for some.
+fn simplified(pattern: PagePattern, rights: &PurgeRights) -> Result<(Vec<PurgeWhat>, Option<PagePattern>), PurgeFault> {
+    let matcher = pattern.compile().map_err(|error| PurgeFault::Malformed(format!("the pattern cannot be used: {error}")))?;
+    let prefix = if matches_all(&pattern.path) { Some("/".to_owned()) } else { pattern.path.strip_prefix('^').and_then(prefix_of) };
+    Ok(match (prefix.filter(|_| matches_all(&pattern.content_type)), hosts_of(rights)) {
+        (Some(prefix), _) if prefix == "/" && matches_all(&pattern.host) => (vec![PurgeWhat::All(true)], None),
+        (Some(prefix), Some(hosts)) => {
+            let hosts = hosts.iter().filter(|host| matcher.host.is_match(host.as_bytes()));
+            let prefixes: Vec<_> = hosts.map(|host| PurgeWhat::Prefix(format!("{host}{prefix}"))).collect();
+            if prefixes.is_empty() {
+                return Err(PurgeFault::UnknownHost(pattern.host));
+            }
+            (prefixes, None)
+        }
+        _ => (Vec::new(), Some(pattern)),
+    })
+}

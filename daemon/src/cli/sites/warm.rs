@@ -1,0 +1,88 @@
+//! `isochrone warm`: has all regions fetch a list of pages, at a bounded rate.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Cursor};
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+use tokio::time::MissedTickBehavior;
+
+use super::super::args::OutputFormat;
+use super::super::client::{Client, Patience};
+use super::super::failure::{Exit, Failure};
+use super::super::output::{cell, show, tell};
+use super::page_list::{DOCUMENT_BYTES_MAX, PageList};
+use super::{WarmArgs, ask, whole_url};
+
+/// `isochrone warm`.
+///
+/// # Errors
+/// When the source cannot be read or the daemon not be asked; exit code 7 when some page is not cached everywhere.
+pub(crate) async fn warm(args: &WarmArgs, format: OutputFormat) -> Result<(), Failure> {
+    let client = &Client::new(&args.admin.admin_url, &args.admin.access, Patience::NONE, args.parallel.into())?;
+    let urls = pages(args).await?;
+    let mut pace = tokio::time::interval(args.pause);
+    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let paced = stream::iter(&urls).zip(stream::poll_fn(|context| pace.poll_tick(context).map(Some)));
+    let mut answers = paced.map(|(url, _)| async move { (url, warm_page(client, url).await) }).buffer_unordered(args.parallel.into());
+    let (bar, mut cached) = (ProgressBar::new(urls.len() as u64), 0);
+    while let Some((url, lack)) = answers.next().await {
+        match lack? {
+            Some(reason) => bar.suspend(|| tell(&format!("{}: {reason}", url.escape_debug()))),
+            None => cached += 1,
+        }
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    let pages = urls.len();
+    show(format, &json!({ "pages": pages, "cached": cached }), |_| format!("{cached} of {pages} pages are cached in every region\n"))?;
+    (cached == pages).then_some(()).ok_or_else(|| Failure::new(Exit::Partly, "not all pages are cached", "the reasons are above"))
+}
+
+/// Why a page is not cached everywhere afterwards.
+async fn warm_page(client: &Client, url: &str) -> Result<Option<String>, Failure> {
+    let answer = match client.json(&ask("/v1/admin/warm", &json!({ "url": url }))?).await {
+        Err(failure) if matches!(failure.kind(), Some("no-such-thing" | "invalid-document")) => return Ok(Some(failure.detail)),
+        answer => answer?,
+    };
+    let reason = |one: &Value| one.get("error").map_or_else(|| format!("status {}, {}", one["status"], cell(&one["reason"])), cell);
+    let lacking = answer["regions"].as_array().into_iter().flatten().find(|one| one["cached"] != true);
+    Ok(lacking.map(|one| format!("not cached in {}: {}", cell(&one["region"]), reason(one))))
+}
+
+async fn pages(args: &WarmArgs) -> Result<Vec<String>, Failure> {
+    let (mut list, site) = (PageList::default(), args.site.as_deref().map(whole_url));
+    let mut read = async |source: &str, is_url: bool| {
+        let sitemaps = async {
+            let reader: Box<dyn BufRead> = match is_url {
+                true => Box::new(Cursor::new(download(source, args.admin.access.timeout).await?)),
+                false => Box::new(BufReader::new(File::open(source)?)),
+            };
+            anyhow::Ok(list.read(reader, site.as_deref())?)
+        };
+        sitemaps.await.map_err(|error| Failure::failed(format!("cannot read {}", source.escape_debug()), format!("{error:#}")))
+    };
+    // An index names sitemaps, and no further index.
+    for sitemap in read(&args.from, args.from.contains("://")).await? {
+        read(&sitemap, true).await?;
+    }
+    if list.is_cut {
+        tell("only the first million pages are taken");
+    }
+    let urls: Vec<_> = list.into_urls().into_iter().take(args.limit.unwrap_or(usize::MAX)).collect();
+    let detail = "it is to be a sitemap, an access log in JSON lines or the combined format, or a URL on each line";
+    if urls.is_empty() { Err(Failure::failed(format!("{} names no page", args.from), detail)) } else { Ok(urls) }
+}
+
+/// By a client of its own: the daemon's token is not for the site.
+async fn download(url: &str, timeout: Duration) -> anyhow::Result<Vec<u8>> {
+    let mut answer = reqwest::Client::builder().timeout(timeout).build()?.get(url).send().await?.error_for_status()?;
+    let mut bytes = Vec::new();
+    while let Some(piece) = answer.chunk().await? {
+        bytes.extend_from_slice(&piece);
+        anyhow::ensure!(bytes.len() as u64 <= DOCUMENT_BYTES_MAX, "it has more than 50 MiB");
+    }
+    Ok(bytes)
+}

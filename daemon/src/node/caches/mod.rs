@@ -1,0 +1,110 @@
+//! What the node does for the proxy's cache: it names the members, carries messages over the mesh, and keeps a fact in its store.
+
+mod channel;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use isochrone_edge::{Datum, Level, TypedRead};
+use isochrone_gossip::{Call, CallError, Refused, Traffic};
+use isochrone_ident::{Key, Kind, Namespace, NodeId};
+use isochrone_proxy::Proxy;
+use isochrone_proxy::cluster::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
+use isochrone_store::{Durability, FactKey, ReadError, WriteSet};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::core::Core;
+use super::service::NO_SERVICE;
+use super::wire::CACHES;
+use channel::MeshChannel;
+
+pub(crate) use channel::answer_channel;
+
+/// Which purges the cache has applied.
+const PURGES: FactKey = FactKey::fixed("purges");
+
+/// What a proxy joins this node's cluster with.
+///
+/// # Errors
+/// When the store cannot be read.
+pub(crate) fn parts(core: &Arc<Core>, options: ClusterOptions) -> Result<ClusterParts, ReadError> {
+    Ok(ClusterParts {
+        me: CacheMember { node: core.id(), region: core.me.region.as_str().into(), round_trip: None },
+        store: core.me.store,
+        incarnation: core.me.incarnation,
+        kept: core.store.fact(&PURGES)?,
+        peers: Arc::new(MeshPeers { core: Arc::downgrade(core), background: Handle::current(), read_wait: options.lease }),
+        options,
+    })
+}
+
+/// Answers the call of another cache.
+pub(crate) async fn answer_call(proxy: Option<Arc<Proxy>>, from: NodeId, body: Bytes) -> Result<Bytes, Refused> {
+    let answer = async { proxy?.answer_call(from, &body).await };
+    answer.await.ok_or_else(|| Refused("the proxy is starting, or does not know this message".to_owned()))
+}
+
+struct MeshPeers {
+    core: Weak<Core>,
+    background: Handle,
+    read_wait: Duration,
+}
+
+impl MeshPeers {
+    /// Runs where the mesh does: a connection that is made for it must not live on a thread that serves visitors. `None` once the node is gone.
+    fn run<F>(&self, work: impl FnOnce(Arc<Core>) -> F) -> BoxFuture<'static, Option<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let task = self.core.upgrade().map(|core| self.background.spawn(work(core)));
+        Box::pin(async { task?.await.ok() })
+    }
+}
+
+impl CachePeers for MeshPeers {
+    fn members(&self) -> Vec<CacheMember> {
+        let Some(core) = self.core.upgrade() else { return Vec::new() };
+        let (view, peers) = (core.view.load(), core.mesh.peers());
+        let round_trip = |node| peers.get(node).and_then(|peer| peer.round_trip);
+        view.members
+            .values()
+            .map(|one| CacheMember { node: one.node, region: one.region.as_str().into(), round_trip: round_trip(one.node) })
+            .collect()
+    }
+
+    fn call(&self, to: NodeId, body: Bytes, deadline: Duration, is_bulk: bool) -> BoxFuture<'static, Result<Bytes, PeerFault>> {
+        let call = Call::new(CACHES, body, deadline);
+        let answer = self.run(|core| async move { core.mesh.call(to, if is_bulk { call.bulk() } else { call }).await });
+        Box::pin(async {
+            match answer.await {
+                Some(Ok(answer)) => Ok(answer),
+                Some(Err(CallError::Refused(reason))) if reason.starts_with(NO_SERVICE) => Err(PeerFault::NoCache),
+                _ => Err(PeerFault::Unanswered),
+            }
+        })
+    }
+
+    fn open(&self, to: NodeId) -> BoxFuture<'static, Option<Box<dyn PeerChannel>>> {
+        let opened = self.run(|core| async move { core.mesh.open(to, CACHES, Traffic::Bulk).await });
+        Box::pin(async { Some(Box::new(MeshChannel(opened.await?.ok()?)) as Box<dyn PeerChannel>) })
+    }
+
+    fn keep(&self, kept: Bytes) -> BoxFuture<'static, bool> {
+        let write = WriteSet { facts: vec![(PURGES, Some(kept))], durability: Durability::AtOnce, ..WriteSet::default() };
+        let is_kept = self.run(|core| async move { core.store.commit(write).await.is_ok() });
+        Box::pin(async { is_kept.await == Some(true) })
+    }
+
+    fn read_set(&self, name: &str) -> BoxFuture<'static, Option<Vec<Bytes>>> {
+        let place = name.split_once('/').and_then(|(ns, key)| Namespace::new(ns).ok().zip(Key::new(key.to_owned()).ok()));
+        let (core, deadline) = (self.core.upgrade(), Instant::now() + self.read_wait);
+        Box::pin(async move {
+            let (ns, key) = place?;
+            let read = TypedRead { ns, kind: Kind::Set, key, level: Level::Local, session: None, deadline };
+            Some(if let Some(Datum::Set(members)) = core?.read_typed(read).await.ok()?.datum { members } else { Vec::new() })
+        })
+    }
+}
