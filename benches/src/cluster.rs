@@ -37,6 +37,8 @@ pub struct Region {
     pub http: SocketAddr,
     /// Its admin listener.
     pub admin: SocketAddr,
+    /// Where visitors of its proxy connect.
+    pub proxy: Option<SocketAddr>,
     /// Its process.
     pub pid: u32,
     /// Its directory, which has its `node.toml`.
@@ -70,6 +72,7 @@ struct RegionLine {
     region: String,
     http: String,
     admin: String,
+    proxy: Option<String>,
     pid: u32,
     data: PathBuf,
 }
@@ -303,7 +306,8 @@ fn understood(line: &str) -> Result<(Vec<Region>, OneWayMs), Failure> {
     let line: ReadyLine = serde_json::from_str(line).map_err(|error| format!("`dev` said {line:?}: {error}"))?;
     let regions = line.regions.into_iter().map(|region| {
         let (http, admin) = (address(&region.http)?, address(&region.admin)?);
-        Ok(Region { name: region.region, http, admin, pid: region.pid, data: region.data })
+        let proxy = region.proxy.as_deref().map(address).transpose()?;
+        Ok(Region { name: region.region, http, admin, proxy, pid: region.pid, data: region.data })
     });
     Ok((regions.collect::<Result<_, Failure>>()?, line.one_way_ms))
 }

@@ -17,6 +17,7 @@ mod crowd;
 mod origin;
 mod passing;
 mod proxies;
+pub mod regions;
 mod small;
 
 use std::path::Path;

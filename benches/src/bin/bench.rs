@@ -69,6 +69,8 @@ enum What {
     Forget(forget::ForgetArgs),
     /// The caching proxy beside nginx's and Varnish.
     Proxy(proxy::ProxyArgs),
+    /// The proxies of three regions as one cache: purges, and requests at the origin.
+    Purge(proxy::regions::RegionsArgs),
     /// Beside nginx, Varnish, Redis and memcached, each at what it does best.
     Servers(servers::ServersArgs),
     /// What an idle watch costs, and how soon an event arrives beside ten thousand of them.
@@ -95,7 +97,7 @@ enum What {
 }
 
 /// What `all` runs: each with the bounds of a short run; those of a long one are the defaults and what stands in [`LONG`].
-const SHORT: [&[&str]; 25] = [
+const SHORT: [&[&str]; 26] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -117,6 +119,7 @@ const SHORT: [&[&str]; 25] = [
     &["strong", "--rounds", "1", "--seconds", "2"],
     &["servers", "--only", "hit,http2,put", "--rounds", "1", "--seconds", "1", "--warm-up", "0", "--keys", "2000"],
     &["proxy", "--only", "hit,miss,crowd", "--rounds", "1", "--seconds", "1", "--crowd", "100"],
+    &["purge", "--seconds", "1", "--rate", "100", "--requests", "1000"],
     &["watch", "--idle", "200", "--writes", "100"],
     &["overload", "--idle", "100", "--writers", "100", "--seconds", "2"],
     &["mix", "--seconds", "1"],
@@ -157,6 +160,7 @@ fn measure(setup: &Setup, what: &What) -> Result<(), Failure> {
         What::Forget(args) => forget::run(setup, *args),
         What::Strong(args) => strong::run(setup, args),
         What::Proxy(args) => proxy::run(setup, args),
+        What::Purge(args) => proxy::regions::run(setup, *args),
         What::Servers(args) => servers::run(setup, args),
         What::Watch(args) => watch::run(setup, *args),
         What::Overload(args) => overload::run(setup, *args),

@@ -1,0 +1,161 @@
+//! `purge`: the proxies of three regions as one cache, over the published delays.
+//!
+//! Purges by tag fall due on a schedule, a third in each region: few of them first, then at the full rate while one connection asks for hits. A region has applied a purge
+//! before its confirmation leaves, so that its time in the receipt, less the way back, is an upper bound. One cache alone asks the origin once for each different page.
+
+use std::collections::BTreeSet;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use serde_json::Value;
+
+use super::origin::Script;
+use crate::cluster::{Cluster, PATIENCE, Region};
+use crate::latency::Latencies;
+use crate::pace::{Schedule, wait_until};
+use crate::setup::Setup;
+use crate::table::{Table, time};
+use crate::wire::{self, Wire};
+use crate::zipf::Zipf;
+use crate::{Failure, admin};
+
+const ORIGINS: u64 = 10;
+const PAGES: u64 = 10_000;
+/// Connections of visitors, in all regions together.
+const VISITORS: u32 = 96;
+/// Purges a second that keep no processor busy.
+const FEW: u32 = 30;
+
+/// The bounds of a run.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct RegionsArgs {
+    /// Seconds of purges at the full rate.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+    /// Purges a second.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=2000))]
+    pub rate: u32,
+    /// Requests of the Zipf load.
+    #[arg(long, default_value_t = 30_000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    pub requests: u32,
+}
+
+/// Runs it.
+///
+/// # Errors
+/// When the regions do not start, or a request is not answered.
+pub fn run(setup: &Setup, args: RegionsArgs) -> Result<(), Failure> {
+    let origin = Script::start(Duration::from_millis(20), |_| vec![b'p'; 1 << 10])?;
+    let cluster = Cluster::settled_with(setup, &["proxy.purge_clients=127.0.0.1".to_owned()])?;
+    let site = |name: String, more| format!("[[origin]]\nhosts = \"{name}\"\nupstreams = \"http://{}\"\n{more}\n", origin.address);
+    let sites = (0..ORIGINS).map(|number| site(format!("shielded-{number}"), "shield = true") + &site(format!("plain-{number}"), ""));
+    admin::apply(cluster.region(0), &sites.collect::<String>())?;
+    cluster.await_strong()?;
+
+    let mut table = Table::of_targets("Three regions as one cache");
+    let shielded = origin_load(&cluster, &origin, "shielded", args.requests)?;
+    table.judge("requests at the origin / one cache's, shield = true", "<= 1.10", format!("{shielded:.2}"), shielded <= 1.1);
+    table.note("the same without, the origin 20 ms away", format!("{:.2}", origin_load(&cluster, &origin, "plain", args.requests)?));
+
+    let (long, short) = (Duration::from_secs(args.seconds), Duration::from_secs(args.seconds.div_ceil(6)));
+    purges(&cluster, FEW, short, &mut table)?;
+    let mut calm = hits(cluster.region(0), short)?;
+    let busy = thread::scope(|scope| {
+        let busy = scope.spawn(|| hits(cluster.region(0), long));
+        purges(&cluster, args.rate, long, &mut table)?;
+        busy.join().map_err(|_| "a visitor panicked")?
+    })?;
+    calm.add(&hits(cluster.region(0), short)?);
+    table.note("a hit before and after, p50", time(calm.quantile(0.5)));
+    table.at_most("a hit meanwhile, p50", calm.quantile(0.5).mul_f64(1.05), busy.quantile(0.5));
+
+    admin::cut_off(&cluster, &cluster.region(2).name, true)?;
+    let plugins = lanes(3, |lane| timed(&mut visit(cluster.region(lane))?, b"BAN / HTTP/1.1\r\nHost: plain-0\r\nCache-Tags: a|b\r\n\r\n"))?;
+    table.at_most("a plugin's request in each region, one cut off", Duration::from_secs(1), plugins.into_iter().max().unwrap_or_default());
+    println!("{table}");
+    Ok(())
+}
+
+/// Runs so many threads.
+fn lanes<T: Send>(count: u32, lane: impl Fn(u32) -> Result<T, Failure> + Sync) -> Result<Vec<T>, Failure> {
+    let lane = &lane;
+    thread::scope(|scope| {
+        let all: Vec<_> = (0..count).map(|number| scope.spawn(move || lane(number))).collect();
+        all.into_iter().map(|one| one.join().map_err(|_| "a client panicked")?).collect()
+    })
+}
+
+fn visit(region: &Region) -> Result<Wire, Failure> {
+    Ok(Wire::connect(region.proxy.ok_or("this binary has no proxy")?, PATIENCE)?)
+}
+
+fn timed(wire: &mut Wire, request: &[u8]) -> Result<Duration, Failure> {
+    let began = Instant::now();
+    let status = wire.ask(request)?.status;
+    if status == 200 { Ok(began.elapsed()) } else { Err(format!("the proxy answered {status}").into()) }
+}
+
+/// Requests at the origin for each different page.
+fn origin_load(cluster: &Cluster, origin: &Script, sites: &str, requests: u32) -> Result<f64, Failure> {
+    let (zipf, before) = (Zipf::new(PAGES, 0.99), origin.asked());
+    let asked = lanes(VISITORS, |lane| {
+        let (mut wire, mut chance) = (visit(cluster.region(lane))?, SmallRng::seed_from_u64(lane.into()));
+        let pages: Vec<_> = (0..requests / VISITORS).map(|_| zipf.sample(&mut chance)).collect();
+        for page in &pages {
+            timed(&mut wire, format!("GET /{page} HTTP/1.1\r\nHost: {sites}-{}\r\n\r\n", page % ORIGINS).as_bytes())?;
+        }
+        Ok(pages)
+    })?;
+    Ok((origin.asked() - before) as f64 / asked.iter().flatten().collect::<BTreeSet<_>>().len() as f64)
+}
+
+/// A hit every half millisecond, which leaves the processors to the daemons.
+fn hits(region: &Region, time: Duration) -> Result<Latencies, Failure> {
+    let (mut wire, mut times, start) = (visit(region)?, Latencies::default(), Instant::now());
+    for due in Schedule::of_lane(start, 2000, 0, 1).until(start + time) {
+        wait_until(due);
+        times.record(timed(&mut wire, b"GET /0 HTTP/1.1\r\nHost: plain-0\r\n\r\n")?);
+    }
+    Ok(times)
+}
+
+/// Sends purges, and tells by how much they took longer than the network does.
+fn purges(cluster: &Cluster, rate: u32, time: Duration, table: &mut Table) -> Result<(), Failure> {
+    let (count, start) = (rate.div_ceil(9) * 3, Instant::now() + Duration::from_millis(300));
+    let seen = lanes(count, |lane| {
+        let from = cluster.region(lane);
+        let round_trip = |to: &str| 2 * cluster.one_way(&from.name, to);
+        let longest = cluster.regions.iter().map(|to| round_trip(&to.name)).max().unwrap_or_default();
+        let (mut wire, mut seen) = (Wire::connect(from.admin, PATIENCE)?, Vec::new());
+        for (number, due) in Schedule::of_lane(start, rate, lane, count).until(start + time).enumerate() {
+            wait_until(due);
+            let request = wire::with_body("POST", "/v1/admin/purge", "", format!(r#"{{"tag": "{lane}-{number}"}}"#).as_bytes());
+            let receipt: Value = serde_json::from_slice(wire.ask(&request)?.body)?;
+            let beyond =
+                |one: &Value| Some(Duration::from_secs_f64(one["ms"].as_f64()? / 1e3).saturating_sub(round_trip(one["region"].as_str()?)));
+            let applied: Vec<_> =
+                receipt["regions"].as_array().into_iter().flatten().filter(|one| one["applied"] == true).filter_map(beyond).collect();
+            seen.push((due.elapsed().saturating_sub(longest), applied));
+        }
+        Ok(seen)
+    })?;
+    let (mut answered, mut applied) = (Latencies::default(), Latencies::default());
+    for (whole, regions) in seen.iter().flatten() {
+        answered.record(*whole);
+        regions.iter().for_each(|took| applied.record(*took));
+    }
+    table.at_most(
+        format!("{rate} purges/s: answered, beyond the longest round trip, p99"),
+        Duration::from_millis(20),
+        answered.quantile(0.99),
+    );
+    table.at_most(
+        format!("{rate} purges/s: applied and on disk, beyond the one-way delay, p99"),
+        Duration::from_millis(10),
+        applied.quantile(0.99),
+    );
+    table.none(format!("{rate} purges/s: confirmations lacking, of {} purges", answered.count()), 3 * answered.count() - applied.count());
+    Ok(())
+}
