@@ -17,6 +17,7 @@ fn strict<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
     match text.trim_ascii_start().first() {
         Some(b'{') => serde_json::from_slice(text),
         Some(b'[') => Err(serde_json::Error::custom("it is no object but a JSON array")),
+        Some(b'/' | b'#') => Err(serde_json::Error::custom("it begins with a comment, which JSON does not have")),
         Some(_) => Err(serde_json::Error::custom("it is no object: it does not begin with `{`")),
         None => Err(serde_json::Error::custom("it is empty")),
     }

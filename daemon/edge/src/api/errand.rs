@@ -121,7 +121,9 @@ impl Api {
         let outcome = match task {
             Task::Read { command, if_none_match } => {
                 let read = self.work(command.deadline, self.0.backend.read(command), Refusal::DeadlineBefore).await;
-                let read = read.and_then(|served| self.counted_plainly(served, method == Method::HEAD, if_none_match.as_deref()));
+                let read = read.and_then(|mut served| {
+                    self.count_plainly(&mut served, method == Method::HEAD, if_none_match.as_deref()).map(|()| served)
+                });
                 read.map(|served| Outcome::Served(served, if_none_match))
             }
             Task::Write { command, held } => {

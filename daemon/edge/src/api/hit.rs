@@ -95,8 +95,8 @@ impl Api {
         cors::told(&self.0.limits.cors_origins, None).iter().for_each(|(name, value)| put_field(out, name.as_str(), value.as_bytes()));
     }
 
-    /// What was read, with a value that counts until it is sent, if it is to be sent.
-    pub(super) fn counted_plainly(&self, mut served: Served, is_head: bool, if_none_match: Option<&[u8]>) -> Result<Served, Problem> {
+    /// Has the value that was read count until it is sent, if it is to be sent.
+    pub(super) fn count_plainly(&self, served: &mut Served, is_head: bool, if_none_match: Option<&[u8]>) -> Result<(), Problem> {
         if let Some(object) = &mut served.object
             && object.value.len() as u64 > SMALL_BYTES
             && !is_head
@@ -104,7 +104,7 @@ impl Api {
         {
             object.value = self.0.outgoing.count(&Identity::Anyone, std::mem::take(&mut object.value))?;
         }
-        Ok(served)
+        Ok(())
     }
 
     /// Answers from memory, if it can, where no tokens are asked for. `sends_files`: the body may lie in a file.
@@ -112,8 +112,10 @@ impl Api {
         let started = Instant::now();
         let name = name_in(look.target).filter(|_| self.0.auth.is_none());
         let (Some((ns, key)), Some(session)) = (name, session_in(look)) else { return Hit::NotPlain };
-        let served = self.at_hand(ns, key, session).map(|served| self.counted_plainly(served, look.is_head, look.if_none_match));
-        let Some(Ok(served)) = served else { return Hit::NotAtHand };
+        let Some(mut served) = self.at_hand(ns, key, session) else { return Hit::NotAtHand };
+        if self.count_plainly(&mut served, look.is_head, look.if_none_match).is_err() {
+            return Hit::NotAtHand;
+        }
         let (status, now) = (status_of(&served, look.if_none_match), self.now());
         begin(out, status, now, alternative);
         self.put_shared(out);

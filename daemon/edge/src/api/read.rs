@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes};
 use http::header::{
-    ACCEPT_RANGES, AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH,
-    IF_RANGE, ORIGIN, RANGE, VARY,
+    ACCEPT_RANGES, AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
+    IF_MATCH, IF_NONE_MATCH, IF_RANGE, ORIGIN, RANGE, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use isochrone_ident::{Key, Namespace, WallMicros};
@@ -212,6 +212,10 @@ pub(super) fn put_kind(sink: &mut impl Sink, object: &Object) {
         Some(kept) => {
             let (kind, coding) = coding::parts(kept);
             sink.add(CONTENT_TYPE, |out| out.put_slice(kind.as_bytes()));
+            if may_be_a_page(kind) {
+                sink.add_fixed(X_CONTENT_TYPE_OPTIONS, "nosniff");
+                sink.add_fixed(CONTENT_SECURITY_POLICY, "sandbox");
+            }
             if let Some(coding) = coding {
                 sink.add(CONTENT_ENCODING, |out| out.put_slice(coding.as_bytes()));
             }
@@ -219,6 +223,31 @@ pub(super) fn put_kind(sink: &mut impl Sink, object: &Object) {
         None => sink.add_fixed(CONTENT_TYPE, OCTETS),
     }
     sink.add_fixed(ACCEPT_RANGES, "bytes");
+}
+
+/// Whether a browser might run scripts in a value of this type, which could then use the API as the daemon's own. Of a list it takes the last type, and guesses at what it cannot read.
+fn may_be_a_page(kind: &str) -> bool {
+    let is_inert = |essence| {
+        matches!(
+            essence,
+            "text/plain"
+                | "application/json"
+                | OCTETS
+                | "application/pdf"
+                | "text/css"
+                | "text/javascript"
+                | "application/javascript"
+                | "image/png"
+                | "image/jpeg"
+                | "image/gif"
+                | "image/webp"
+                | "video/mp4"
+                | "video/webm"
+                | "audio/mpeg"
+                | "application/x-www-form-urlencoded"
+        )
+    };
+    !is_inert(kind) && !kind.split_once(';').is_some_and(|(essence, parameters)| is_inert(essence) && !parameters.contains(','))
 }
 
 fn present(method: &Method, conditions: &Conditions, object: &Object, mut headers: HeaderMap) -> Response<ResponseBody> {

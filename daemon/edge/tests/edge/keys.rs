@@ -389,3 +389,15 @@ fn every_reference_leads_somewhere(document: &serde_json::Value, part: &serde_js
     let inner = part.as_object().into_iter().flat_map(serde_json::Map::values).chain(part.as_array().into_iter().flatten());
     inner.for_each(|part| every_reference_leads_somewhere(document, part));
 }
+
+#[tokio::test]
+async fn a_stored_page_runs_no_script_in_the_daemons_name() {
+    let client = Client::new();
+    let pages = ["text/html", "Text/HTML; charset=utf-8", "image/svg+xml", "text/plain;a=b, text/html", "nonsense"];
+    for kind in pages.into_iter().chain(["text/plain; charset=utf-8", "application/pdf"]) {
+        client.ask("PUT", "/v1/kv/data/a", &[("content-type", kind)], "<script></script>").await;
+        let answer = client.get("/v1/kv/data/a").await;
+        let expected = if pages.contains(&kind) { ("nosniff", "sandbox") } else { ("", "") };
+        assert_eq!((answer.field("x-content-type-options"), answer.field("content-security-policy")), expected, "{kind}");
+    }
+}

@@ -32,7 +32,7 @@ impl<A: Answerer> ConnectionServer for Front<A> {
     }
 
     fn turned_away(&self) -> Option<Bytes> {
-        self.tls.is_none().then(|| Refusal::Full.bytes())
+        self.tls.is_none().then(|| Refusal::Full.bytes((self.wall)()))
     }
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream, peer: SocketAddr, phase: watch::Receiver<Phase>) {
@@ -128,7 +128,7 @@ async fn alternate<T: Transport, A: Answerer>(mut io: Watched<T>, session: &Arc<
             End::Cut("header_slow") => Refusal::TooSlow,
             End::Cut(_) => return,
         };
-        last_word(&mut io, &refusal.bytes()).await;
+        last_word(&mut io, &refusal.bytes((session.front.wall)())).await;
         return guard.linger(io).await;
     }
 }

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use isochrone_edge::refused;
+use isochrone_edge::serving::{begin, put_field};
+use isochrone_ident::WallMicros;
 
 use crate::body::{ResponseBody, whole};
 
@@ -60,29 +62,43 @@ impl Refusal {
     }
 
     /// The bytes of an HTTP/1.1 answer that ends its connection.
-    pub(super) fn bytes(self) -> Bytes {
+    pub(super) fn bytes(self, now: WallMicros) -> Bytes {
         let (status, _, why) = self.parts();
-        let body = Self::body(status, why);
-        let text = format!(
-            "HTTP/1.1 {} {}\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
-            status.as_u16(),
-            status.canonical_reason().unwrap_or(""),
-            body.len()
-        );
+        let (mut text, body) = (Vec::new(), Self::body(status, why));
+        begin(&mut text, status, now, None);
+        self.response().headers().iter().for_each(|(name, value)| put_field(&mut text, name.as_str(), value.as_bytes()));
+        text.extend_from_slice(format!("content-length: {}\r\nconnection: close\r\n\r\n{body}", body.len()).as_bytes());
         text.into()
     }
 
     /// An answer after which the connection goes on.
     pub(super) fn response(self) -> Response<ResponseBody> {
-        let (status, _, why) = self.parts();
+        let (status, reason, why) = self.parts();
         let mut response = Response::new(whole(Self::body(status, why).into()));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        let told = HeaderValue::try_from(format!("isochrone; detail={}", reason.replace('_', "-"))).expect("reasons are ASCII");
+        response.headers_mut().insert("cache-status", told);
         response
     }
 
-    /// Counts it.
+    /// Counts and logs it.
     pub(super) fn count(self) {
-        refused(self.parts().1);
+        let (status, reason, why) = self.parts();
+        refused(reason);
+        tracing::debug!(status = status.as_u16(), reason, why, "a visitor's request is refused");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_its_date_and_its_reason() {
+        let text = String::from_utf8(Refusal::TooSlow.bytes(WallMicros(1_000_000)).to_vec()).expect("text");
+        for line in ["HTTP/1.1 408 Request Timeout", "date: Thu, 01 Jan 1970 00:00:01 GMT", "cache-status: isochrone; detail=header-slow"] {
+            assert!(text.lines().any(|own| own == line), "{text}");
+        }
     }
 }

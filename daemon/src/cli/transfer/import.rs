@@ -40,6 +40,8 @@ const LOOKED_UP: usize = 8;
 /// After an interrupt, what is under way gets so long.
 const DRAIN: Duration = Duration::from_secs(5);
 
+const BAD_LINE: &str = "the line cannot be imported";
+
 /// One key to write.
 struct Item {
     key: Key,
@@ -102,7 +104,9 @@ pub(crate) async fn import(args: &ImportArgs, format: OutputFormat) -> Result<()
         Arc::new(Run { client, namespace: args.namespace.clone(), ttl: args.ttl, name: random_name("import"), begun: Begun::default() });
     let summary = pump(&run, fed, concurrency, &mut journal, &progress, &stop).await?;
     progress.finish();
-    summary.finish(format, false, "Run it again with --resume: what is done is skipped.")
+    let has_bad_lines = summary.named.iter().any(|failed| failed["title"] == BAD_LINE);
+    let first = if has_bad_lines { "Mend the lines that are named above, then run" } else { "Run" };
+    summary.finish(format, false, &format!("{first} it again with --resume: what is done is skipped."))
 }
 
 /// Whether the daemon has none of some keys that earlier runs have written: then the cluster was set up anew since, or everything was deleted.
@@ -200,7 +204,7 @@ async fn share_of(memory: &Arc<Semaphore>, bytes: u64) -> Option<OwnedSemaphoreP
 }
 
 fn bad_line(number: u64, why: &str) -> Box<(String, Outcome)> {
-    Box::new((format!("line {number}"), Outcome::Failed(Failure::failed("the line cannot be imported", why))))
+    Box::new((format!("line {number}"), Outcome::Failed(Failure::failed(BAD_LINE, why))))
 }
 
 fn line_item(line: &[u8], prefix: &[u8], number: u64) -> Fed {

@@ -28,7 +28,10 @@ use super::layers::{Layer, NameRange, Names, Said};
 const SHARDS: usize = 64;
 
 /// What a state costs beyond its bytes: the entry in its table, the key, the envelope and what holds them.
-const STATE_OVERHEAD_BYTES: usize = 400;
+const STATE_OVERHEAD_BYTES: usize = 900;
+
+/// Keys that were written, and not asked for before, become copies only while copies take less than one in so many bytes: a bulk load is not all kept.
+const UNASKED_SHARE: usize = 4;
 
 type States = std::collections::HashMap<KeyName, Kept, SeedableRandomState>;
 
@@ -183,8 +186,8 @@ impl Memory {
                     shard.forget_slot(slot);
                 }
                 for (name, state) in layer.keys {
-                    shard.forget(&name);
-                    if let Some(state) = state {
+                    let is_kept = shard.forget(&name) || shard.young_bytes + shard.old_bytes < self.shard_bytes_max / UNASKED_SHARE;
+                    if let Some(state) = state.filter(|_| is_kept) {
                         let kept = Kept::of(slot, &name, &state);
                         shard.keep(name, kept, self.shard_bytes_max);
                     }
@@ -223,11 +226,10 @@ impl Shard {
         Some(kept)
     }
 
-    fn forget(&mut self, name: &KeyName) {
-        self.take_old(name);
-        if let Some(kept) = self.young.remove(name) {
-            self.young_bytes -= kept.bytes;
-        }
+    /// Tells whether there was a copy.
+    fn forget(&mut self, name: &KeyName) -> bool {
+        let young = self.young.remove(name).inspect(|kept| self.young_bytes -= kept.bytes);
+        self.take_old(name).or(young).is_some()
     }
 
     fn forget_slot(&mut self, slot: Slot) {
@@ -294,17 +296,17 @@ pub(super) fn state_bytes(name: &KeyName, state: &KeyState) -> usize {
 mod tests {
     use std::sync::Arc;
 
-    use isochrone_ident::{Incarnation, Key, NodeId, WallMicros};
+    use isochrone_ident::{Incarnation, Key, Namespace, NodeId, WallMicros};
     use isochrone_quorum::{Accepted, Ballot, Content, Envelope, ProposerId, Revision, Value};
 
     use super::*;
 
     /// Bytes of a value, and of one shard's states: a hundred or so fit.
-    const VALUE_BYTES: usize = 600;
+    const VALUE_BYTES: usize = 100;
     const SHARD_BYTES: usize = 100 << 10;
 
     fn key(number: u32) -> KeyName {
-        KeyName { namespace: isochrone_ident::Namespace::new("strong").expect("a name"), key: Key::new(number.to_string()).expect("a key") }
+        KeyName { namespace: Namespace::new("strong").expect("a name"), key: Key::new(number.to_string()).expect("a key") }
     }
 
     fn state() -> KeyState {
@@ -331,5 +333,18 @@ mod tests {
             assert!(memory.bytes() <= SHARD_BYTES as u64, "{number}: {}", memory.bytes());
         }
         assert!((1000..1060).all(|number| memory.key(slot, &key(number)).is_ok()), "what is in the log alone stays");
+    }
+
+    #[test]
+    fn a_bulk_load_leaves_few_copies_and_drives_out_none_that_was_asked_for() {
+        let slot = Slot::new(5).expect("a slot");
+        let memory = Memory::new((SHARDS * SHARD_BYTES) as u64, 1, vec![None; usize::from(isochrone_ident::SLOTS)]);
+        memory.fill(memory.key(slot, &key(7)).expect_err("not there yet"), slot, &key(7), &state());
+        for number in 0..500 {
+            memory.commit(&[Row::Key(slot, key(number), state())]);
+            memory.settle();
+            memory.settled();
+        }
+        assert!(memory.bytes() < SHARD_BYTES as u64 / 3 && memory.key(slot, &key(7)).is_ok());
     }
 }
