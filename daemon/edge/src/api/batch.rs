@@ -20,6 +20,7 @@ mod answers;
 mod large;
 mod line;
 mod lines;
+mod patience;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use self::large::LargeValue;
 pub(super) use self::line::text_or_base64;
 use self::line::{LineAnswer, LineRequest, Place, Worker, parse};
 use self::lines::{Line, Lines};
+use self::patience::BatchPatience;
 use super::typed::check_uncoded;
 use super::{Api, Asked};
 use crate::body::ResponseBody;
@@ -81,7 +83,13 @@ impl Api {
         memory.hold(0)?;
         let answers = Answers::new(usize::try_from(limits.batch_bytes).unwrap_or(usize::MAX), budget.hold(0)?);
         let batch = Batch {
-            worker: Worker { api: self.clone(), identity: asked.identity, level, session: asked.session },
+            worker: Worker {
+                api: self.clone(),
+                identity: asked.identity,
+                level,
+                session: asked.session,
+                patience: BatchPatience::new(limits.request_time),
+            },
             idempotency_key,
             lines: Lines::new(body, &limits, memory),
             width: limits.batch_ahead,

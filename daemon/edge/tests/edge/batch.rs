@@ -252,3 +252,16 @@ async fn bodies_are_read_as_they_were_saved_or_pasted() {
         assert_eq!(client.ask("POST", "/v1/counters/data/c", &[], saved(r#"{"add": 2}"#)).await.json()["value"], 2);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_gives_up_a_namespace_that_it_has_waited_for_in_vain_and_no_other() {
+    let client = Client::new();
+    *client.model.delay.lock().unwrap() = Some(Duration::from_secs(2));
+    *client.model.failing.lock().unwrap() = Some(isochrone_edge::Refusal::NoQuorum { detail: "nobody answers".into() });
+    let line = |ns| json!({"op": "put", "ns": ns, "key": "a", "text": "1"}).to_string() + "\n";
+    let started = tokio::time::Instant::now();
+    let answers = batch(&client, &(line("strong").repeat(1000) + &line("data"))).await;
+    let tried: Vec<_> = (0..=1000).filter(|at| answers[*at]["problem"]["type"] == "/problems/no-quorum").collect();
+    assert_eq!(tried, [0, 1, 2, 3, 4, 1000]);
+    assert!(answers.iter().all(|answer| answer["status"] == 503) && started.elapsed() < Duration::from_secs(13));
+}

@@ -528,3 +528,18 @@ async fn a_target_with_a_hash_is_refused_behind_a_pipelined_upload_too() {
     assert!(answer.starts_with("HTTP/1.1 204") && answer.contains("HTTP/1.1 400"), "{answer}");
     assert_eq!(model.writes(), 1);
 }
+
+#[tokio::test]
+async fn a_certificate_is_read_again_when_only_its_rights_have_changed() {
+    let files = Files::new();
+    let tls = files.load();
+    assert!(!tls.follow().unwrap());
+    let noticed = async {
+        // The file system's clock may not have moved on yet.
+        while !tls.follow().unwrap() {
+            sleep(Duration::from_millis(5)).await;
+            std::fs::set_permissions(files.directory.path().join("key.pem"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        }
+    };
+    timeout(PATIENCE, noticed).await.unwrap();
+}

@@ -12,8 +12,10 @@ use metrics::counter;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
+use tokio::time::Instant;
 
 use super::large::LARGE_BYTES;
+use super::patience::BatchPatience;
 use crate::api::read::Look;
 use crate::api::typed::Change;
 use crate::api::write::{Intent, preconditions_in};
@@ -207,6 +209,7 @@ pub(super) struct Worker {
     pub(super) api: Api,
     pub(super) identity: Identity,
     pub(super) level: Option<Level>,
+    pub(super) patience: BatchPatience,
     /// What the client has seen before the batch.
     pub(super) session: Option<SessionToken>,
 }
@@ -221,25 +224,31 @@ struct Target {
 impl Worker {
     /// The line's answer. `before`: what the client has seen by the answer of the batch's line before, for the same key.
     pub(super) async fn answer(&self, request: LineRequest, before: Option<SessionToken>) -> LineAnswer {
-        let op = request.op;
-        match self.carry_out(request, before.or_else(|| self.session.clone())).await {
+        let (op, began) = (request.op, Instant::now());
+        match self.carry_out(&request, before.or_else(|| self.session.clone())).await {
             Ok(answer) => {
                 counter!("isochrone_http_batch_lines_total", "op" => op.as_str(), "outcome" => "ok").increment(1);
                 answer
             }
-            Err(problem) => LineAnswer::refused(op.as_str(), &problem),
+            Err(problem) => {
+                if matches!(problem.kind.status_code(), 503 | 504) {
+                    self.patience.lose(&request.ns, began);
+                }
+                LineAnswer::refused(op.as_str(), &problem)
+            }
         }
     }
 
-    async fn carry_out(&self, request: LineRequest, session: Option<SessionToken>) -> Result<LineAnswer, Problem> {
+    async fn carry_out(&self, request: &LineRequest, session: Option<SessionToken>) -> Result<LineAnswer, Problem> {
         request.check_members()?;
+        self.patience.check(&request.ns)?;
         let ns = Namespace::new(&request.ns).map_err(|e| Problem::malformed(e.to_string()))?;
         let target = Target { ns, key: request.key()?, session };
         match (request.kind.0, request.op) {
-            (KeyKind::Value, Op::Get) => self.get(target, &request).await,
-            (KeyKind::Value, _) => self.write(target, &request).await,
-            (kind, Op::Get) => self.get_typed(kind, target, &request).await,
-            (kind, _) => self.update(kind, target, &request).await,
+            (KeyKind::Value, Op::Get) => self.get(target, request).await,
+            (KeyKind::Value, _) => self.write(target, request).await,
+            (kind, Op::Get) => self.get_typed(kind, target, request).await,
+            (kind, _) => self.update(kind, target, request).await,
         }
     }
 
