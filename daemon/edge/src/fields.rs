@@ -66,10 +66,12 @@ pub(crate) fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
 fn put_hex(out: &mut Vec<u8>, number: u128) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut digits = [0; 32];
-    for (pair, byte) in digits.chunks_exact_mut(2).zip(number.to_be_bytes()) {
-        pair.copy_from_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
-    }
     let zeros = (number.leading_zeros() as usize / 4).min(digits.len() - 1);
+    let mut rest = number;
+    for digit in digits[zeros..].iter_mut().rev() {
+        *digit = DIGITS[(rest & 15) as usize];
+        rest >>= 4;
+    }
     out.put_slice(&digits[zeros..]);
 }
 

@@ -25,8 +25,16 @@ pub(crate) fn tell(text: &str) {
 /// Writes `value` as one line of JSON, or what `text` makes of it.
 ///
 /// # Errors
-/// What the write gave.
+/// What the write gave, but for a closed pipe: the command still has its exit code to give.
 pub(crate) fn show(format: OutputFormat, value: &Value, text: impl FnOnce(&Value) -> String) -> io::Result<()> {
+    show_next(format, value, text).or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+}
+
+/// The same for one of many results, which end when nobody reads them.
+///
+/// # Errors
+/// What the write gave, a closed pipe included.
+pub(crate) fn show_next(format: OutputFormat, value: &Value, text: impl FnOnce(&Value) -> String) -> io::Result<()> {
     match format {
         OutputFormat::Json => line(&value.to_string()),
         OutputFormat::Text => line(text(value).trim_end_matches('\n')),

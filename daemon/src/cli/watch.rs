@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::args::{OutputFormat, WatchArgs};
 use super::client::{Ask, Client};
 use super::failure::{Exit, Failure};
-use super::output::{cell, show, tell};
+use super::output::{cell, show_next, tell};
 
 /// The longest line of an event: the largest value that a daemon can be set to take, in its longest form.
 const LINE_BYTES_MAX: usize = 2 << 30;
@@ -161,7 +161,7 @@ fn print(format: OutputFormat, event: &Event, id: Option<&str>) -> Result<(), Fa
         .map_err(|error| Failure::failed("the daemon told of a change in another way", error.to_string()))?;
     let mut line = Map::from_iter([("event".to_owned(), json!(event.name)), ("id".to_owned(), json!(id))]);
     line.extend(data);
-    show(format, &Value::Object(line), text)?;
+    show_next(format, &Value::Object(line), text)?;
     Ok(())
 }
 
