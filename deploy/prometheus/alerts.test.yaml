@@ -118,3 +118,21 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="IsochroneOriginFailing", alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_proxy_tls_not_after_seconds{instance="healthy"}', values: 7776000+0x40}
+      - {series: 'isochrone_proxy_tls_not_after_seconds{instance="failing"}', values: 864000+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneHttpsCertificateExpiring", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_proxy_isolated{instance="healthy"}', values: 0+0x40}
+      - {series: 'isochrone_proxy_isolated{instance="failing"}', values: 1+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneProxyIsolated", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]

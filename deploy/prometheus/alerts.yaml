@@ -100,3 +100,18 @@ groups:
         annotations:
           summary: More than 10 % of the tries at an origin get no answer.
           description: Look at its upstreams on the status page.
+
+      - alert: IsochroneHttpsCertificateExpiring
+        expr: isochrone_http_certificate_expiry_timestamp_seconds - time() < 14 * 86400 or isochrone_proxy_tls_not_after_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: An HTTPS certificate ends within 14 days.
+          description: Replace its files. The daemon takes them up while it runs.
+
+      - alert: IsochroneProxyIsolated
+        expr: isochrone_proxy_isolated == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: This proxy reaches no majority of the proxies, and may miss purges.
+          description: Check the other daemons and the peer port (UDP).
