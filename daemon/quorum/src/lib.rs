@@ -119,7 +119,7 @@ pub use saga::{
 };
 pub use transaction::{
     Age, Attempt, Committed, Condition, Deed, Given, Intent, KeptAnswer, Lay, Operation, Rest, Settle, Standing, TransactionAnswer,
-    TransactionFailure, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest, clear, foregone, retire, settled_max,
+    TransactionFailure, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest, clear, is_outdated, retire, settled_max,
     snapshot, transact, transactions_namespace, view,
 };
 pub use way::{Choice, Estimates, QUORUM_MICROS, Way, nearest_quorum_micros};

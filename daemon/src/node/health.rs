@@ -23,6 +23,7 @@ impl Core {
             (true, false) => "in the cluster",
         };
         let placed = !view.placement.eventual.read_set(Slot::of_hash(0)).is_empty();
+        let is_linked = member && self.strong.has_met_quorums();
         let clock = self.check_stamps();
         let clock_text = match &clock {
             Ok(()) => "agrees with the members".to_owned(),
@@ -39,7 +40,11 @@ impl Core {
         );
         vec![
             check("member", member && !self.is_parting(), member_text.to_owned()),
-            check("placement", placed, format!("epoch {}", view.epoch())),
+            check(
+                "placement",
+                placed && is_linked,
+                format!("epoch {}{}", view.epoch(), if is_linked { "" } else { ", connecting to replicas" }),
+            ),
             check("clock", clock.is_ok(), clock_text),
             // Information, never a failure: no read or write of data waits for the council, and who is cut off goes on with its own.
             check("council", true, council_text),

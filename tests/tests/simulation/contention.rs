@@ -72,7 +72,7 @@ fn t6_six_clients_on_six_accounts_keep_committing_and_are_refused_quickly() {
     let (commits, errors, refusals) = bank(None, Duration::from_secs(45));
     let [median, p90, longest] = [50, 90, 100].map(|percent| refusals[(refusals.len() - 1) * percent / 100]);
     println!("{commits} commits, {errors} errors; refusals take {median}, {p90} and at most {longest} % of a floor");
-    assert!(commits >= 250 && errors == 0 && median <= 200);
+    assert!(commits >= 280 && errors == 0 && median <= 200);
     assert!(bank(Some(Mutation::NoArbiter), Duration::from_secs(15)).0 < commits / 4);
 }
 
@@ -90,6 +90,19 @@ async fn contend(s: &Scenario, key: &str, until: Duration) -> Vec<(usize, Durati
 }
 
 #[test]
+fn shared_keys_are_written_from_the_moment_at_which_all_say_that_they_are_ready() {
+    let failed = play(&scripted(None), async |s| {
+        pause(10).await;
+        while join_all((0..3).map(|daemon| s.at(daemon, async |node, _| node.is_ready()))).await.contains(&false) {
+            pause(10).await;
+        }
+        let until = elapsed() + Duration::from_secs(8);
+        join_all((0..16).map(async |n| contend(&s, &format!("strong/{}", n / 2), until).await)).await.concat()
+    });
+    assert_eq!(failed, []);
+}
+
+#[test]
 fn q18_after_its_owner_was_cut_off_a_contested_key_has_one_owner_and_no_write_fails() {
     let after_healing = |mutation| {
         play(&scripted(mutation), async |s| {
@@ -98,7 +111,7 @@ fn q18_after_its_owner_was_cut_off_a_contested_key_has_one_owner_and_no_write_fa
                 s.at(daemon, async move |node, _| node.placement_of(&ns, &key).expect("it is placed").owner).await
             };
             s.settle(3).await;
-            assert_eq!(contend(&s, "strong/k", elapsed() + Duration::from_secs(6)).await, [], "ready means ready");
+            assert_eq!(contend(&s, "strong/k", elapsed() + Duration::from_secs(6)).await, []);
             let first = owner(0).await;
             let cut = s.shared.shape.nodes.iter().position(|place| Some(place.node.to_string()) == first).expect("a member");
             s.cut(cut, true);

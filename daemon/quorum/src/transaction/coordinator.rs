@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::meet::{Fate, Met, Word, abort, clear, fate, settle, word, write_down};
 use super::plan::{Plan, Reads, plan};
-use super::recall::{foregone, recalled, refusal};
+use super::recall::{is_outdated, recalled, refusal};
 use super::record::KeptAnswer;
 use super::snapshot::{collect, settled_since};
 use super::{
@@ -149,19 +149,16 @@ pub async fn transact(
     request: &TransactionRequest,
     until_micros: u64,
 ) -> Result<Committed, TransactionFailure> {
-    if let Some(refused) = foregone(registers, request) {
-        return Ok(refused);
-    }
     let age = Age { since: registers.now(), tie: registers.draw() as u64 };
     let coordinator = Coordinator { registers, options, request, age, until_micros };
     let mut number = 0;
-    // A named request has to look for its earlier tries, and reads its keys meanwhile.
-    let mut known = recalled(registers, &request.keys()).filter(|known| request.name.is_none() && coordinator.plan(known).is_ok());
+    // A repeat is found out when its record cannot be begun; but a key might refuse its fence first.
+    let mut known = recalled(registers, &request.keys()).filter(|known| request.fence.is_none() && coordinator.plan(known).is_ok());
     loop {
         match coordinator.run(&mut number, known.take()).await {
             Ok(committed) => return Ok(committed),
             Err(Stop::Failed(failure)) => return Err(*failure),
-            Err(Stop::Again) if registers.elapsed_micros() >= until_micros => {
+            Err(Stop::Again) if options.yields || registers.elapsed_micros() >= until_micros => {
                 return Err(TransactionFailure::NothingHappened(Because::Busy));
             }
             Err(Stop::Again) => {}
@@ -191,6 +188,9 @@ struct Try<'a, R> {
 impl<R: Registers> Coordinator<'_, R> {
     /// Tries once. `number` is the first of a named request's tries that is not known to be aborted.
     async fn run(&self, number: &mut u32, known: Option<Reads>) -> Result<Committed, Stop> {
+        if is_outdated(self.registers, self.request) {
+            return self.refuse(number).await;
+        }
         let keys = self.request.keys();
         let want = if self.is_marking() { Want::ReadForUpdate } else { Want::Read };
         let (reads, earlier) = match known {
@@ -203,7 +203,7 @@ impl<R: Registers> Coordinator<'_, R> {
         let reads = if self.is_marking() { self.unmarked(reads?).await? } else { reads? };
         if let Some(key) = self.only_refused_at(&reads) {
             self.registers.note_contest(key);
-            return if self.request.or_else.is_empty() { Ok(refusal()) } else { self.only_read(reads).await };
+            return if self.request.or_else.is_empty() { self.refuse(number).await } else { self.only_read(reads).await };
         }
         if !self.is_marking() {
             return self.only_read(reads).await;
@@ -228,9 +228,25 @@ impl<R: Registers> Coordinator<'_, R> {
         result
     }
 
+    /// A condition can never hold again, and nothing is to be done then. A request with a name may have been carried out before, which is what changed the key: it is refused only by
+    /// a record that takes the place of its next try.
+    async fn refuse(&self, number: &mut u32) -> Result<Committed, Stop> {
+        let (refused, Some((_, print))) = (refusal(), self.request.name) else { return Ok(refusal()) };
+        loop {
+            let this = self.begin_try(*number, Vec::new());
+            match this.begin_as(this.record(Standing::Committed, Some(KeptAnswer { print, answer: Arc::clone(&refused.answer) }))).await {
+                Err(Stop::Again) if self.registers.elapsed_micros() < self.until_micros => {}
+                begun => return begun.map(|()| refused),
+            }
+            if let Some(committed) = self.earlier(number).await? {
+                return Ok(committed);
+            }
+        }
+    }
+
     /// A key at which somebody else was first, where that leaves nothing to write: then no other transaction has to be waited for.
     fn only_refused_at(&self, reads: &Reads) -> Option<&KeyName> {
-        let only_reads = self.request.or_else.iter().all(|operation| operation.deed == Deed::Get);
+        let only_reads = self.request.or_else.iter().all(|operation| operation.deed == Deed::Get && self.request.name.is_none());
         self.request.outdated_key(|key| Some(reads.get(key)?.as_ref()?.revision)).filter(|_| only_reads)
     }
 
@@ -292,6 +308,9 @@ impl<R: Registers> Coordinator<'_, R> {
 
     async fn clear(&self, key: &KeyName, blockers: &[Attempt]) -> Result<(), Failure> {
         self.registers.note_contest(key);
+        if self.options.yields {
+            return Err(Failure::NothingHappened(Because::Busy));
+        }
         clear(self.registers, self.options, key, blockers, self.age, self.until_micros).await
     }
 
@@ -374,11 +393,15 @@ impl<R: Registers> Try<'_, R> {
         TransactionRecord { nonce: self.by.nonce, standing, until: self.by.until, keys: self.keys.clone(), answer }
     }
 
-    /// T1a: nothing is begun past the request's window.
     async fn begin(&self) -> Result<(), Stop> {
+        self.begin_as(self.record(self.standing(), None)).await
+    }
+
+    /// T1a: nothing is begun past the request's window.
+    async fn begin_as(&self, record: TransactionRecord) -> Result<(), Stop> {
         let id = fresh_request(self.of.registers);
         let id = RequestId { until: id.until.min(self.by.until), ..id };
-        let change = Change { id, expect: Expect::Absent, fence: None, act: Act::Record(self.record(self.standing(), None)) };
+        let change = Change { id, expect: Expect::Absent, fence: None, act: Act::Record(record) };
         self.write_record(change).await?.then_some(()).ok_or(Stop::Again)
     }
 

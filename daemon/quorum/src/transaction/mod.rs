@@ -31,7 +31,7 @@
 //! - **T3** The older transaction ends the younger; the younger waits, and keeps its record's pulse. Writes of single keys take part, and hold nothing.
 //! - **T3a** What is only read is collected twice ([`snapshot`]); an intent that was there in the second time must still be pending afterwards.
 //! - **T6** A coordinator may begin from states that it [recalls](crate::Registers::recall): laying checks the revision anyway, and a snapshot needs only a lower bound for its first
-//!   collection. A condition on a revision that is past has failed for good ([`foregone`]), whatever is under way.
+//!   collection. A condition on a revision that is past has failed for good ([`is_outdated`]), whatever is under way.
 //! - A request that its client has named is looked for under the same name in every region: its tries are numbered, and a later one is begun only when the one before is known
 //!   to be aborted, so that at most one of them commits. It always writes a record, even when it only reads, since another try may be under way.
 
@@ -49,7 +49,7 @@ pub use intent::{Age, Attempt, Intent, Lay, Settle, TransactionId, settled_max};
 pub(crate) use intent::{bar, lay, settle, stand_in_the_way};
 pub use meet::{clear, view};
 pub use plan::{Condition, Deed, Operation, TransactionRequest};
-pub use recall::foregone;
+pub use recall::is_outdated;
 pub use record::{Given, KeptAnswer, Standing, TransactionAnswer, TransactionRecord, transactions_namespace};
 pub use retire::retire;
 pub use snapshot::snapshot;
@@ -67,6 +67,8 @@ pub struct TransactionOptions {
     pub pause_micros: u64,
     /// What two clocks may differ by.
     pub skew_micros: u64,
+    /// Whether the coordinator gives up as busy when others are in its way, since the request can go to an arbiter (T6).
+    pub yields: bool,
     /// A rule that is broken on purpose. `None` in every real daemon.
     #[doc(hidden)]
     pub mutation: Option<Mutation>,
@@ -74,7 +76,7 @@ pub struct TransactionOptions {
 
 impl Default for TransactionOptions {
     fn default() -> Self {
-        Self { patience_micros: 600_000, pulse_micros: 200_000, pause_micros: 50_000, skew_micros: 500_000, mutation: None }
+        Self { patience_micros: 600_000, pulse_micros: 200_000, pause_micros: 50_000, skew_micros: 500_000, yields: false, mutation: None }
     }
 }
 

@@ -92,11 +92,10 @@ impl TransactionRequest {
         keys
     }
 
-    /// A key of which a revision is expected that never comes back, given revisions that keys have reached. None for a request with a name: an earlier try of it may be what
-    /// has changed the key.
+    /// A key of which a revision is expected that never comes back, given revisions that keys have reached.
     pub(super) fn outdated_key(&self, reached: impl Fn(&KeyName) -> Option<Revision>) -> Option<&KeyName> {
         let is_past = |condition: &&Condition| reached(&condition.key).is_some_and(|revision| condition.expect.is_past(revision));
-        self.conditions.iter().find(is_past).map(|condition| &condition.key).filter(|_| self.name.is_none())
+        self.conditions.iter().find(is_past).map(|condition| &condition.key)
     }
 
     /// Whether it can write anything at all.

@@ -26,10 +26,9 @@ pub(super) fn with_known_commit(held: Arc<Envelope>, known: Option<(Revision, Co
     }
 }
 
-/// The answer to a request that needs no round trip: it expects a revision that is known to be past, and does nothing in that case.
-pub fn foregone(registers: &impl Registers, request: &TransactionRequest) -> Option<Committed> {
-    let is_refused = request.outdated_key(|key| Some(registers.recall(key)?.0)).is_some();
-    (is_refused && request.or_else.is_empty()).then(refusal)
+/// Whether a request needs none of its keys: it expects a revision that is known to be past, and does nothing in that case.
+pub fn is_outdated(registers: &impl Registers, request: &TransactionRequest) -> bool {
+    request.or_else.is_empty() && request.outdated_key(|key| Some(registers.recall(key)?.0)).is_some()
 }
 
 /// The conditions do not hold, and there is nothing to do then.

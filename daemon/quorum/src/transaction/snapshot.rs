@@ -57,6 +57,7 @@ pub(super) async fn settled_since(
     if options.breaks(Mutation::CollectOnce) {
         return Ok(first);
     }
+    let mut is_first = true;
     loop {
         let second = collect_committed(registers, &keys).await?;
         for (key, held) in &second {
@@ -68,10 +69,10 @@ pub(super) async fn settled_since(
         if is_same && are_pending(registers, options, &second, until_micros).await? {
             return Ok(second);
         }
-        if registers.elapsed_micros() >= until_micros {
+        if registers.elapsed_micros() >= until_micros || options.yields && !is_first {
             return Err(Failure::NothingHappened(Because::Busy));
         }
-        first = second;
+        (first, is_first) = (second, false);
     }
 }
 

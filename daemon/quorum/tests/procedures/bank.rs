@@ -20,7 +20,14 @@ const END: u64 = 120_000_000;
 const CLIENTS: u64 = 4;
 
 pub(crate) fn options(mutation: Option<Mutation>) -> TransactionOptions {
-    TransactionOptions { patience_micros: 400_000, pulse_micros: 80_000, pause_micros: 10_000, skew_micros: SKEW_MICROS, mutation }
+    TransactionOptions {
+        yields: false,
+        patience_micros: 400_000,
+        pulse_micros: 80_000,
+        pause_micros: 10_000,
+        skew_micros: SKEW_MICROS,
+        mutation,
+    }
 }
 
 pub(crate) fn key(number: u64) -> KeyName {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use isochrone_gossip::{Call, CallError, Traffic};
 use isochrone_ident::{Namespace, NodeId};
 use isochrone_placement::slot_of;
-use isochrone_quorum::{Committed, KeyName, Rest, TransactionAnswer, TransactionFailure, TransactionRequest};
+use isochrone_quorum::{Because, Committed, KeyName, Rest, TransactionAnswer, TransactionFailure, TransactionRequest};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -67,10 +67,16 @@ impl Core {
         deadline: Instant,
     ) -> Result<Committed, TransactionFailure> {
         let keys = request.keys();
-        let contested = keys.iter().find(|key| self.strong.contests.has(key)).filter(|_| !self.options.breaks(Mutation::NoArbiter));
-        let Some(arbiter) = contested.and_then(|key| self.arbiter(&key.namespace)).filter(|&arbiter| arbiter != self.id()) else {
-            return self.coordinate(self.id(), request, deadline).await;
+        let arbiter = keys.first().and_then(|key| self.arbiter(&key.namespace)).filter(|_| !self.options.breaks(Mutation::NoArbiter));
+        let Some(arbiter) = arbiter.filter(|&arbiter| arbiter != self.id()) else {
+            return self.coordinate(self.id(), request, deadline, false).await;
         };
+        if !keys.iter().any(|key| self.strong.contests.has(key)) {
+            match self.coordinate(self.id(), request.clone(), deadline, true).await {
+                Err(TransactionFailure::NothingHappened(Because::Busy)) if Instant::now() + self.strong.step() < deadline => {}
+                ended => return ended,
+            }
+        }
         let may_have_run = match self.ask_arbiter(arbiter, &request, deadline).await {
             Ok(ArbiterAnswer { result, is_contested }) => {
                 keys.iter().filter(|_| is_contested).for_each(|key| self.strong.contests.note(key));
@@ -81,7 +87,7 @@ impl Core {
         if may_have_run && request.name.is_none() {
             return Err(TransactionFailure::OutcomeUnknown);
         }
-        let ended = self.coordinate(self.id(), request, deadline).await;
+        let ended = self.coordinate(self.id(), request, deadline, false).await;
         ended.map_err(|failure| if may_have_run { TransactionFailure::OutcomeUnknown } else { failure })
     }
 
@@ -127,7 +133,7 @@ impl Core {
         let keys = request.keys();
         // The answer has to be back in time.
         let way_back = Duration::from_micros(2 * self.strong.micros_to(from).unwrap_or(0) + EQUAL_MICROS);
-        let ended = self.coordinate(from, request, deadline.checked_sub(way_back).unwrap_or(deadline)).await;
+        let ended = self.coordinate(from, request, deadline.checked_sub(way_back).unwrap_or(deadline), false).await;
         let is_contested = keys.iter().any(|key| self.strong.contests.has(key));
         Ok(wire::encode(&ArbiterAnswer { result: ended.map(|committed| (committed.answer, committed.is_repeat)), is_contested }))
     }

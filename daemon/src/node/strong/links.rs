@@ -2,12 +2,13 @@
 //! ones, so that no answer outlives either of the two processes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerIdentity, Traffic};
 use isochrone_ident::NodeId;
-use isochrone_quorum::{Answer, Request};
+use isochrone_quorum::{Answer, Configuration, Request, nearest_quorum_micros};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -181,6 +182,19 @@ impl Strong {
             link.outbox.close();
             link.wishes.close();
         }
+    }
+
+    /// Whether a quorum of every slot has been in reach since the start. A daemon that is cut off waits for that no longer than an operation would.
+    pub(crate) fn has_met_quorums(&self) -> bool {
+        let is_linked = |node| node == self.me.node || self.link_for(node, false).is_some();
+        let is_in_reach = |set: &Arc<Configuration>| {
+            nearest_quorum_micros(set, |member| self.micros_to(member.node).filter(|_| is_linked(member.node))).is_some()
+        };
+        let has_met = self.began.elapsed() > self.options.deadline || {
+            let sets = self.distinct_configurations();
+            !sets.is_empty() && sets.iter().all(is_in_reach)
+        };
+        self.has_met_quorums.fetch_or(has_met, Ordering::Relaxed) || has_met
     }
 
     /// The channel on which a message goes to a peer, if there is one now.

@@ -45,7 +45,7 @@ mod values;
 mod way;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -140,6 +140,7 @@ pub(crate) struct Strong {
     /// How long a round of small messages may take at the moment.
     step_micros: AtomicU64,
     mutation: Option<Mutation>,
+    has_met_quorums: AtomicBool,
     hints: Arc<Hints>,
     chosen: Chosen,
     moves: Moves,
@@ -222,6 +223,7 @@ impl Strong {
             recalled: recall::RecalledStates::default(),
             step_micros: AtomicU64::new(micros(strong.step)),
             mutation: options.mutation,
+            has_met_quorums: AtomicBool::new(false),
             hints: Arc::default(),
             chosen: Chosen::new(strong.copies_bytes),
             moves: Moves::default(),

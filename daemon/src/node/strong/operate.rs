@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use isochrone_ident::{NodeId, Slot, WallMicros};
 use isochrone_placement::slot_of;
-use isochrone_quorum::{Act, Course, Expect, Failure, KeyName, KeyState, OperationId, Outcome, Refusal, Verdict, Want, Way, Wish};
+use isochrone_quorum::{
+    Act, Course, Expect, Failure, KeyName, KeyState, OperationId, Outcome, Refusal, Standing, TransactionRecord, Verdict, Want, Way, Wish,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -217,8 +219,9 @@ impl Core {
             // Locks are there to be shared, and their line keeps their writes apart: whoever takes one from here gives it back in one round trip. Once others are in the way, its
             // wishes go to the owner as all do.
             let is_lock = matches!(change.act, Act::Lock(_));
-            // Transactions that share keys meet at their arbiter (T6), which keeps the keys warm.
-            let is_intent = matches!(change.act, Act::Lay(_)) || matches!(change.act, Act::Settle(_)) && estimates.is_warm;
+            // Transactions that share keys meet at their arbiter (T6), which keeps their keys and records warm.
+            let is_intent = matches!(change.act, Act::Lay(_) | Act::Record(TransactionRecord { standing: Standing::Pending, .. }))
+                || matches!(change.act, Act::Settle(_)) && estimates.is_warm;
             let choice = match habit {
                 _ if is_lock || is_intent => estimates.of(Way::Here),
                 Some(Habit::Shared) => estimates.of(Way::Owner),

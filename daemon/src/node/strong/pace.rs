@@ -44,7 +44,9 @@ impl Strong {
 
     /// How long an operation may take that writes so many bytes to the key. What the key holds may have to cross as well.
     pub(crate) fn deadline_for(&self, key: &KeyName, bytes: usize) -> Duration {
-        self.deadline() + self.transfer_time_of(key, bytes) * CROSSINGS
+        // A slot that moves needs two majorities, and its rounds begin again with each phase.
+        let is_moving = self.configuration(slot_of(&key.namespace, key.key.as_bytes())).is_some_and(|known| known.phase.is_joint());
+        self.deadline() * (1 + u32::from(is_moving)) + self.transfer_time_of(key, bytes) * CROSSINGS
     }
 
     /// How long so many bytes, or what the key holds here, may take to cross.

@@ -12,14 +12,14 @@ use isochrone_edge::{
 use isochrone_ident::{Hlc, Key, Namespace, NodeId};
 use isochrone_quorum::{
     Because, Committed, Condition, Deed, Envelope, Expect, Fence, Given, KeyName, Operation, Revision, TransactionFailure, TransactionId,
-    TransactionRequest, Value, foregone, retire, transact,
+    TransactionOptions, TransactionRequest, Value, is_outdated, retire, transact,
 };
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::fences::Shown;
-use super::turns::Ticket;
+use super::turns::{KeyTurn, Ticket};
 use super::values::{revision_of, version_of};
 use crate::node::core::Core;
 use crate::node::take::millis;
@@ -64,12 +64,13 @@ impl Core {
         })
     }
 
-    /// Coordinates a transaction here, in its turn, for a client of that daemon.
+    /// Coordinates a transaction here, in its turn, for a client of that daemon. One that `yields` ends as busy where it meets others.
     pub(super) async fn coordinate(
         self: &Arc<Self>,
         asker: NodeId,
         request: TransactionRequest,
         deadline: Instant,
+        yields: bool,
     ) -> Result<Committed, TransactionFailure> {
         let (keys, marks) = (request.keys(), request.may_write() || request.name.is_some());
         keys.iter().filter(|_| request.may_write()).for_each(|key| self.strong.contests.note_asker(key, asker));
@@ -78,11 +79,13 @@ impl Core {
         // What is begun at the last moment ends with an unknown outcome.
         let last_start = deadline.checked_sub(self.strong.step()).unwrap_or(deadline);
         timeout_at(last_start, self.wait_for_turn(&request, marks, ahead)).await.map_err(|_| busy())?;
+        let turn = Some(turn).filter(|_| !is_outdated(&**self, &request));
+        let options = TransactionOptions { yields, ..self.transaction_options() };
         let (core, (tell, ended)) = (Arc::clone(self), oneshot::channel());
         self.spawn(async move {
-            let mut ended = transact(&*core, &core.transaction_options(), &request, core.elapsed_at(deadline)).await;
+            let mut ended = transact(&*core, &options, &request, core.elapsed_at(deadline)).await;
             let rest = ended.as_mut().map(|committed| std::mem::take(&mut committed.rest)).unwrap_or_default();
-            turn.decide();
+            turn.iter().for_each(KeyTurn::decide);
             // The client may have gone.
             let _ = tell.send(ended);
             rest.settle(&*core, core.elapsed_at(Instant::now() + SETTLE)).await;
@@ -95,7 +98,7 @@ impl Core {
         for until_gone in [false, marks] {
             for ticket in &mut ahead {
                 let passed = ticket.is_decided.wait_for(|is_decided| *is_decided && !until_gone);
-                if foregone(self, request).is_some() || timeout(self.strong.deadline(), passed).await.is_err() {
+                if is_outdated(self, request) || timeout(self.strong.deadline(), passed).await.is_err() {
                     return;
                 }
             }
