@@ -68,6 +68,8 @@ fn strong_keys_that_take_all_of_the_store_can_be_deleted_and_then_there_is_room(
     assert!((8..32).contains(&taken), "{taken} were taken");
     let refused = daemon.http("PUT", "/v1/kv/strong/one-more", &value).expect("an answer");
     assert_eq!(refused.0, 507, "{}", String::from_utf8_lossy(&refused.1));
+    let transaction = daemon.http("POST", "/v1/txn", br#"{"then": [{"put": {"ns": "strong", "key": "t", "text": "v"}}]}"#);
+    assert_eq!(transaction.map(|(status, _)| status), Some(507));
     let lock = daemon.http("POST", "/v1/locks/door", br#"{"owner": "a", "ttl_ms": 5000}"#).expect("an answer");
     assert_eq!(lock.0, 200, "{}", String::from_utf8_lossy(&lock.1));
     for key in 0..4 {

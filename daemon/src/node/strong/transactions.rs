@@ -40,6 +40,10 @@ impl Core {
         let deadline = command.deadline;
         let shown = self.judge_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
         let request = self.transaction_request(command, shown.as_ref().map(Shown::fence), deadline);
+        if request.may_write() || request.name.is_some() {
+            // Its record and its intents need room, whatever it writes.
+            self.check_strong_room()?;
+        }
         let ended = self.dispatch(request, deadline).await;
         let how = match &ended {
             Ok(committed) if committed.answer.held => "then",

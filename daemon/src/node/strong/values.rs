@@ -111,9 +111,8 @@ impl Core {
     /// Carries out a write in a strong namespace.
     pub(crate) async fn write_strong(&self, command: WriteCommand) -> Result<Written, Refusal> {
         self.check_strong_write()?;
-        if matches!(command.op, WriteOp::Put { .. }) && self.strong.is_used_up() {
-            metrics::counter!("isochrone_node_refused_total", "reason" => "strong_store").increment(1);
-            return Err(Refusal::StoreFull { detail: "strong keys take all of `store.disk_bytes`".into() });
+        if matches!(command.op, WriteOp::Put { .. }) {
+            self.check_strong_room()?;
         }
         let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let (began, since) = (Instant::now(), self.now());
@@ -158,6 +157,15 @@ impl Core {
                 return Finished { result: Err(Failure::NothingHappened(because)), ..finished };
             }
         }
+    }
+
+    /// Refuses while the store takes only what frees room.
+    pub(super) fn check_strong_room(&self) -> Result<(), Refusal> {
+        if self.strong.is_used_up() {
+            metrics::counter!("isochrone_node_refused_total", "reason" => "strong_store").increment(1);
+            return Err(Refusal::StoreFull { detail: "strong keys take all of `store.disk_bytes`".into() });
+        }
+        Ok(())
     }
 
     pub(super) fn check_strong_write(&self) -> Result<(), Refusal> {
