@@ -137,6 +137,7 @@ impl Committer {
     fn turn(&mut self) -> Result<(), String> {
         self.fresh_since = None;
         let mark = self.redo.turn(self.shared.options.seed);
+        self.shared.count_round();
         let rows = self.shared.memory.settle();
         self.checkpoints.begin(Round { rows, mark })
     }

@@ -127,6 +127,11 @@ impl Shared {
         timeout_at(until, self.queue.until_closed()).await.is_ok()
     }
 
+    /// The round under way goes to the tables: it counts as stored until they say what it takes there.
+    pub(super) fn count_round(&self) {
+        self.stored_bytes.fetch_add(self.memory.fresh_bytes(), Ordering::Relaxed);
+    }
+
     /// Takes note of what the last checkpoint left.
     pub(super) fn publish(&self, engine: &Engine) {
         let sums = engine.sums();
