@@ -234,7 +234,7 @@ mod tests {
         bytes
     }
 
-    /// P26: lengths at which buffers end.
+    /// Lengths at which buffers end.
     #[test]
     fn every_copy_is_the_same_bytes_when_it_is_decoded() {
         let text: Vec<u8> = (0..10_u32 << 20).map(|at| (at.wrapping_mul(2_654_435_761) >> 27) as u8 + b'a').collect();
@@ -296,7 +296,7 @@ mod tests {
         }
     }
 
-    /// P30: a 304 for whichever copy the visitor has, as long as it can read it.
+    /// A 304 for whichever copy the visitor has, as long as it can read it.
     #[test]
     fn tags_of_copies_match_their_original() {
         let (tag, both) = (HeaderValue::from_static("\"v1\""), AcceptedEncodings::parse(b"br, gzip"));

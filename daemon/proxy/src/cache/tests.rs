@@ -390,7 +390,7 @@ proptest! {
         prop_assert_eq!(format!("{:?}", Object { body: object.body.clone(), ..unpacked }), format!("{object:?}"));
     }
 
-    /// P17, P26: any range of a body in any pieces is those bytes.
+    /// Any range of a body in any pieces is those bytes.
     #[test]
     fn a_range_is_those_bytes(lengths in prop::collection::vec(0..70_000_usize, 0..5), from in 0.0..1.0_f64, to in 0.0..1.0_f64) {
         let bytes: Vec<u8> = (0..lengths.iter().sum::<usize>()).map(|at| (at * 31 % 251) as u8).collect();

@@ -44,7 +44,7 @@ async fn a_head_that_tells_of_another_answer_has_the_stored_one_validated() {
     assert_eq!(site.get("/").await.text(), "goodbye");
 }
 
-/// P1: cached `Set-Cookie` logs people in as others.
+/// A known fault of caches: cached `Set-Cookie` logs people in as others.
 #[tokio::test(start_paused = true)]
 async fn everybody_gets_their_own_cookie() {
     let served = AtomicUsize::new(0);
@@ -59,7 +59,7 @@ async fn everybody_gets_their_own_cookie() {
     }
 }
 
-/// P6: the answer to a request with `Authorization` is served to strangers.
+/// A known fault of caches: the answer to a request with `Authorization` is served to strangers.
 #[tokio::test(start_paused = true)]
 async fn what_a_user_was_given_is_not_given_to_strangers() {
     let site = Site::new(|seen| answer(200, "cache-control: max-age=60", seen.field("authorization").unwrap_or("nobody")));

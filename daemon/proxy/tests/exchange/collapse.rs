@@ -24,7 +24,7 @@ async fn a_thousand_visitors_of_a_new_page_are_one_request_at_the_origin() {
     assert_eq!(collapsed, 999);
 }
 
-/// P13: private pages are fetched one after another.
+/// A known fault of caches: private pages are fetched one after another.
 #[tokio::test(start_paused = true)]
 async fn nobody_queues_for_private_pages() {
     let site = Site::new(|_| Script::default().wait(Duration::from_millis(200)).then(answer(200, "cache-control: private", "hello")));
@@ -131,7 +131,7 @@ async fn a_truncated_answer_is_told_as_broken_and_never_stored() {
     assert_eq!(site.get("/").await.text(), "whole");
 }
 
-/// P18: collapsed requests hang until the timeout.
+/// A known fault of caches: collapsed requests hang until the timeout.
 #[tokio::test(start_paused = true)]
 async fn a_short_lived_page_keeps_nobody_waiting_for_more_than_its_fetch() {
     let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=1", "hello")));

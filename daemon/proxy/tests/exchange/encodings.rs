@@ -41,7 +41,7 @@ async fn who_can_read_a_copy_gets_it_and_others_the_original() {
     assert_eq!(site.origin.seen()[0].field("accept-encoding"), Some("identity"));
 }
 
-/// P30: the tag vanishes or never matches after compression.
+/// A known fault of caches: the tag vanishes or never matches after compression.
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_validated_by_its_own_tag() {
     let site = site();

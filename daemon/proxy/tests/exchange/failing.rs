@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::origin::{Script, answer, head};
 use crate::site::Site;
 
-/// P2: stale is served, but every request still goes to the origin.
+/// A known fault of caches: stale is served, but every request still goes to the origin.
 #[tokio::test(start_paused = true)]
 async fn a_failing_origin_is_left_alone() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=1, stale-if-error=600", "good"));
@@ -26,7 +26,7 @@ async fn a_failing_origin_is_left_alone() {
     assert_eq!(got.cache_status(), "isochrone; hit; ttl=-3; detail=origin-error");
 }
 
-/// P11: a 500 in the background refresh replaces the good stale page.
+/// A known fault of caches: a 500 in the background refresh replaces the good stale page.
 #[tokio::test(start_paused = true)]
 async fn an_error_behind_the_scenes_replaces_nothing() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=1, stale-while-revalidate=600", "good"));

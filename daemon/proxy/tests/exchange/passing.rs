@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::origin::{Script, answer, head};
 use crate::site::{Site, request};
 
-/// P8: an event stream arrives in lumps.
+/// A known fault of caches: an event stream arrives in lumps.
 #[tokio::test(start_paused = true)]
 async fn every_event_passes_at_once() {
     for cached in ["", "cache-control: max-age=60\n"] {
@@ -92,7 +92,7 @@ async fn early_hints_pass_and_are_not_stored() {
     }
 }
 
-/// P21: a WebSocket fails on a cached route.
+/// A known fault of caches: a WebSocket fails on a cached route.
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_leaves_http_is_joined() {
     let site = Site::new(|_| {

@@ -54,7 +54,7 @@ async fn ranges_come_from_the_stored_whole() {
     assert_eq!(site.asked(), 1);
 }
 
-/// P29b: clients that only send ranges never fill the cache.
+/// A known fault of caches: clients that only send ranges never fill the cache.
 #[tokio::test(start_paused = true)]
 async fn ranges_alone_fill_the_cache() {
     let length = 5 * MIB;
@@ -68,7 +68,7 @@ async fn ranges_alone_fill_the_cache() {
     assert!(sent <= length + MIB, "{sent}");
 }
 
-/// P17: a 206 is stored and served as the whole file.
+/// A known fault of caches: a 206 is stored and served as the whole file.
 #[tokio::test(start_paused = true)]
 async fn a_part_never_stands_for_the_whole() {
     for length in [3 * MIB, 9 * MIB] {
@@ -106,7 +106,7 @@ async fn a_range_of_a_large_file_touches_its_slices_alone() {
     assert_eq!(asked, ["bytes=52428800-53477375", "bytes=53477376-54525951"]);
 }
 
-/// P4: the background refresh of a slice fetches the whole file.
+/// A known fault of caches: the background refresh of a slice fetches the whole file.
 #[tokio::test(start_paused = true)]
 async fn a_stale_file_is_refreshed_by_slices_too() {
     let length = 20 * MIB;

@@ -79,7 +79,6 @@ async fn found(cache: &Cache) -> usize {
     count
 }
 
-/// P19.
 #[tokio::test]
 async fn a_thousand_answers_outlive_a_restart_and_a_kill() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -144,7 +143,6 @@ async fn a_purge_after_a_restart_takes_what_was_stored_under_a_higher_number() {
     assert_eq!(recalled(&after, &page(1)).await, None);
 }
 
-/// P18c.
 #[tokio::test]
 async fn a_validation_writes_no_body() {
     let files = Arc::new(SimulatedFiles::default());
