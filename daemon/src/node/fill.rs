@@ -271,7 +271,12 @@ impl Core {
         let stable_through: Hlc = lock(&self.horizon).stable_through();
         let (mut after, mut left, mut pages) = (request.after, self.options.page_bytes, Vec::new());
         for slot in request.slots {
-            let page = self.store.scan_slot(slot, after.take().as_ref(), left).map_err(|e| e.to_string())?;
+            let after = after.take();
+            // A look into an empty slot reads its neighbour's record, which may be a large one, and the same for a thousand slots.
+            let page = match self.store.slot_totals(slot).keys {
+                0 => isochrone_store::Page::default(),
+                _ => self.store.scan_slot(slot, after.as_ref(), left).map_err(|e| e.to_string())?,
+            };
             left = left.saturating_sub(page.entries.iter().map(|e| e.record.bytes() + e.key.as_bytes().len()).sum());
             let is_partial = page.next.is_some();
             pages.push(SlotPage { slot, entries: page.entries, next: page.next });
