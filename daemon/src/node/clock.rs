@@ -1,5 +1,6 @@
 //! The wall clock that a daemon goes by (E4): its machine's, without the jumps that the cluster does not confirm. [`ClockJudge`] has the rules.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use isochrone_edge::Refusal;
 use isochrone_gossip::LinkState;
-use isochrone_ident::{Hlc, WallMicros};
+use isochrone_ident::{Hlc, NodeId, WallMicros};
 use isochrone_replica::{ClockJudge, ClockSample, ClockStanding};
 use tokio::time::Instant;
 
@@ -17,6 +18,8 @@ use super::take::millis;
 
 /// Between two looks at the clocks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// A member confirms a jump only once it has been heard for so long: until then its offset may be from before the jump.
+const WITNESS_AFTER: Duration = Duration::from_secs(3);
 
 /// A wall clock that runs evenly, and is set to the machine's by the node that it is given to.
 pub struct SteadyClock {
@@ -56,6 +59,7 @@ impl SteadyClock {
 pub(crate) async fn keep(core: Arc<Core>) {
     let clock = &core.clock;
     let (mut judge, began, mut was_following) = (ClockJudge::new(core.options.clock.ahead_ms_max), Instant::now(), true);
+    let mut heard_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
         let (jump, peers) = (clock.jump_micros(), core.mesh.peers());
         let others = core.others();
@@ -63,7 +67,10 @@ pub(crate) async fn keep(core: Arc<Core>) {
             .iter()
             .filter_map(|&node| peers.get(node))
             .filter(|peer| !matches!(peer.link.state, LinkState::Disconnected | LinkState::Silent));
-        let offsets_ms: Vec<i64> = heard.filter_map(|peer| peer.clock_offset_ms).collect();
+        heard_since =
+            heard.map(|peer| (peer.identity.node, heard_since.get(&peer.identity.node).copied().unwrap_or_else(Instant::now))).collect();
+        let witnesses = heard_since.iter().filter(|(_, since)| was_following || since.elapsed() >= WITNESS_AFTER);
+        let offsets_ms: Vec<i64> = witnesses.filter_map(|(&node, _)| peers.get(node)?.clock_offset_ms).collect();
         let members = if core.is_member() { others.len() + 1 } else { 0 };
         let follows =
             judge.look(ClockSample { elapsed_ms: millis(began.elapsed()), jump_ms: jump / 1000, offsets_ms: &offsets_ms, members });

@@ -55,9 +55,10 @@ fn nothing_acknowledged_is_lost_and_every_replica_agrees_after_healing() {
 }
 
 /// 542: a strong slot never ended its move when a replica that it had sealed lost its disk. 1018, 534: a session was answered from what a daemon that is no replica held. 602: a region held a member for dead for ever, after the gateway that had said so had died. 603: a watcher was told that a key is gone, as of before the delete that it knew.
+/// 2003: a clock's jump was taken for confirmed, by offsets from before a cut.
 #[test]
 fn seeds_that_once_found_something_find_nothing() {
-    check_all(&[542, 534, 603, 602, 1018]);
+    check_all(&[542, 534, 603, 602, 1018, 2003]);
 }
 
 /// To the packet, where tokio's wake-ups are seeded, see [`EXACT`]; otherwise there is no same trace, and the run must be well.
