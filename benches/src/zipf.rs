@@ -2,7 +2,7 @@
 //!
 //! Drawn in constant time after Gray and others, "Quickly generating billion-record synthetic databases" (SIGMOD 1994), as YCSB does.
 
-use rand::Rng;
+use rand::RngExt;
 
 /// A prime above any count of keys that is used, so that popular keys lie all over the key space rather than side by side.
 const STRIDE: u64 = 2_654_435_761;
@@ -28,7 +28,7 @@ impl Zipf {
     }
 
     /// A key at random.
-    pub fn sample(&self, random: &mut impl Rng) -> u64 {
+    pub fn sample(&self, random: &mut impl RngExt) -> u64 {
         self.rank(random.random()) * STRIDE % self.keys
     }
 

@@ -1,13 +1,21 @@
 //! The Isochrone daemon: everything of the binary that tests and benchmarks may want as well.
 //!
 //! ```text
-//!   cli ──serve──> node ──> edge (HTTP)   http3 (edge over QUIC)   gossip (QUIC)   council   store
+//!   cli ──serve──> process (signals, files, listeners) ──> node
 //!                  sites ──> proxy (the caching reverse proxy)
 //!       ──dev────> one `serve` process a region
 //!       ──get, put, import, status ...──> HTTP to a daemon
 //! ```
 
 pub mod cli;
-pub mod http3;
-pub mod node;
+mod process;
 mod sites;
+
+pub use isochrone_edge::http3;
+
+/// The node, and the process that runs one.
+pub mod node {
+    pub use isochrone_node::*;
+
+    pub use crate::process::{LoadAgain, run};
+}

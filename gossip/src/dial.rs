@@ -3,41 +3,36 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::NodeId;
+use isochrone_ident::{NodeId, lock};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
 use crate::greet::{self, GreetError};
 use crate::links::Link;
 use crate::peers::Liveness;
-use crate::shared::{Core, lock};
+use crate::shared::Core;
 use crate::wire::{CloseCode, Traffic};
 
-/// Waits that double, with jitter, between two bounds.
-struct Backoff {
+/// The waits between dials, with jitter.
+struct DialPauses {
     rng: StdRng,
-    next: Duration,
-    min: Duration,
-    max: Duration,
+    backoff: isochrone_ident::Backoff,
 }
 
-impl Backoff {
+impl DialPauses {
     fn new(seed: u64, bounds: &crate::Bounds) -> Self {
-        let min = bounds.backoff_min;
-        Self { rng: StdRng::seed_from_u64(seed), next: min, min, max: bounds.backoff_max.max(min) }
+        Self { rng: StdRng::seed_from_u64(seed), backoff: isochrone_ident::Backoff::new(bounds.backoff_min, bounds.backoff_max) }
     }
 
     fn reset(&mut self) {
-        self.next = self.min;
+        self.backoff.reset();
     }
 
     /// Half to all of the next wait.
     fn wait(&mut self) -> Duration {
-        let wait = self.next.mul_f64(self.rng.random_range(0.5..=1.0));
-        self.next = (self.next * 2).min(self.max);
-        wait
+        self.backoff.next_pause().mul_f64(self.rng.random_range(0.5..=1.0))
     }
 }
 
@@ -72,7 +67,7 @@ pub(crate) fn keep_all(core: &Arc<Core>) {
 
 /// Keeps a peer connected for as long as it is in the table and has not left. A connection that the peer made counts.
 async fn keep(core: Arc<Core>, node: NodeId) {
-    let mut backoff = Backoff::new(seed_for(&core, &node.0.to_le_bytes()), &core.options.bounds);
+    let mut backoff = DialPauses::new(seed_for(&core, &node.0.to_le_bytes()), &core.options.bounds);
     while !core.has_left() {
         let known = core.table.load().get(node).filter(|peer| peer.liveness != Liveness::Left).map(|peer| peer.address.clone());
         let Some(address) = known else { break };
@@ -133,7 +128,7 @@ pub(crate) fn begin_bulk(core: &Arc<Core>, node: NodeId) {
 /// - a peer: then it is in the table, and [`keep`] looks after it; the seed is only looked at again when that has failed for a while;
 /// - ourselves: tried seldom, as a name may come to mean somebody else.
 pub(crate) async fn seed(core: Arc<Core>, name: String) {
-    let mut backoff = Backoff::new(seed_for(&core, name.as_bytes()), &core.options.bounds);
+    let mut backoff = DialPauses::new(seed_for(&core, name.as_bytes()), &core.options.bounds);
     let patience = core.options.bounds.idle_timeout + core.options.bounds.backoff_max;
     let mut told = false;
     // The same list of seeds is often given to all daemons.
@@ -143,7 +138,8 @@ pub(crate) async fn seed(core: Arc<Core>, name: String) {
             Ok(link) => {
                 let node = link.node();
                 drop(link);
-                (told, backoff.next) = (false, backoff.min);
+                told = false;
+                backoff.reset();
                 while let Some(link) = core.best(node, Traffic::Foreground) {
                     link.connection.closed().await;
                     sleep(patience).await;
@@ -167,7 +163,7 @@ mod tests {
     #[test]
     fn waits_double_with_jitter_up_to_the_bound() {
         let bounds = crate::Bounds::default();
-        let mut backoff = Backoff::new(1, &bounds);
+        let mut backoff = DialPauses::new(1, &bounds);
         let waits: Vec<Duration> = (0..10).map(|_| backoff.wait()).collect();
         assert!(waits[0] >= bounds.backoff_min / 2 && waits[0] <= bounds.backoff_min);
         assert!(waits[9] >= bounds.backoff_max / 2 && waits[9] <= bounds.backoff_max);

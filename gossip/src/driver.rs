@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use isochrone_ident::lock;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::health::PathSample;
 use crate::links::Link;
 use crate::peers::Liveness;
-use crate::shared::{Core, lock};
+use crate::shared::Core;
 use crate::wire::Traffic;
 use crate::{dial, greet, metrics};
 

@@ -13,14 +13,15 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use isochrone_ident::lock;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::metrics::dropped_by_emulation;
 use crate::{RealSockets, Sockets};
@@ -38,7 +39,7 @@ pub struct LinkShape {
 
 impl LinkShape {
     /// The delay drawn for one packet, or `None` when it is lost.
-    pub(crate) fn draw(&self, rng: &mut impl Rng) -> Option<Duration> {
+    pub(crate) fn draw(&self, rng: &mut impl RngExt) -> Option<Duration> {
         if self.loss > 0.0 && rng.random::<f64>() < self.loss {
             return None;
         }
@@ -89,11 +90,6 @@ struct Shared {
     links: Mutex<BTreeMap<SocketAddr, EmulatedLink>>,
     rng: Mutex<StdRng>,
     queue_bytes_max: usize,
-}
-
-/// A lock whose holder panicked still guards plain values that are whole between statements.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Emulation {

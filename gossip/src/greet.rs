@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::NodeId;
+use isochrone_ident::{NodeId, lock};
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError};
 use rustls_pki_types::CertificateDer;
@@ -19,7 +19,7 @@ use tracing::debug;
 
 use crate::links::{Claim, Link, Taken};
 use crate::membership::identity::Address;
-use crate::shared::{Core, lock};
+use crate::shared::Core;
 use crate::wire::{CloseCode, FrameError, Greeting, Hello, Traffic, WireVersion, frame_of, read_header};
 use crate::{PeerIdentity, metrics, serve};
 

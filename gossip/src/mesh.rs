@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_ident::{NodeId, Region};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};

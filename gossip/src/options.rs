@@ -1,15 +1,12 @@
 //! What a mesh is told at its start, and every bound that it keeps.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::{Incarnation, StoreId, WallMicros, Zone};
+pub use isochrone_ident::WallClock;
+use isochrone_ident::{Incarnation, StoreId, Zone};
 
 use crate::{Credentials, PeerIdentity};
-
-/// Reads the wall clock. A simulation gives its own.
-pub type WallClock = Arc<dyn Fn() -> WallMicros + Send + Sync>;
 
 /// What a mesh is told at its start.
 #[derive(Clone)]

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_ident::NodeId;
+use isochrone_ident::{NodeId, lock};
 use tokio::time::{Instant, timeout_at};
 
 use crate::channel::Channel;
 use crate::health::CallOutcome;
 use crate::links::Link;
 use crate::peers::Liveness;
-use crate::shared::{Core, lock};
+use crate::shared::Core;
 use crate::wire::{Answer, FrameError, Opening, Traffic, frame_of, length_of, read_frame, read_header};
 use crate::{Call, CallError, PeerIdentity, ServiceId, dial, metrics};
 

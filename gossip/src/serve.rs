@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_ident::lock;
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -12,7 +13,7 @@ use tracing::{debug, info};
 use crate::channel::Channel;
 use crate::links::Link;
 use crate::metrics::served;
-use crate::shared::{Core, Inbound, lock};
+use crate::shared::{Core, Inbound};
 use crate::wire::{Answer, CloseCode, FrameError, Opening, Traffic, clipped, frame_of, length_of, read_body, read_header, read_length};
 use crate::{Refused, ServiceId, metrics};
 

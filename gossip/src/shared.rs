@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use isochrone_ident::{NodeId, Region};
+use isochrone_ident::{NodeId, Region, lock};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
@@ -136,11 +136,6 @@ pub(crate) struct Parts {
     pub(crate) material: Material,
     pub(crate) connection_ids: crate::endpoint::ConnectionIds,
     pub(crate) peers: Peers,
-}
-
-/// A lock whose holder panicked still guards plain values that are whole between statements.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Core {

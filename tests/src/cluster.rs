@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone::node::{Environment, Hooks, Node, NodeOptions, NodeParts, SteadyClock, WallClock};
 use isochrone_config::ClusterSpec;
 use isochrone_edge::{Api, Auth, Backend, EdgeLimits, Operator};
 use isochrone_gossip::certs::{self, CA_VALIDITY, CertificatePem, LEAF_VALIDITY};
 use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity};
 use isochrone_ident::{ClusterName, Namespace, NodeId, Slot};
+use isochrone_node::{Environment, Hooks, Node, NodeOptions, NodeParts, SteadyClock, WallClock};
 use isochrone_placement::Capacity;
 use isochrone_replica::{DigestKey, Record, State};
 use isochrone_store::{Driver, Medium, Store, StoreOptions, StrongOptions, StrongStore};

@@ -13,7 +13,7 @@ use isochrone_gossip::Sockets;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use turmoil::net::UdpSocket;
 
 use crate::shared::{Shared, lock};

@@ -5,9 +5,9 @@ use std::fmt;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use isochrone::node::{Mutation, NodeOptions};
+use isochrone_node::{Mutation, NodeOptions};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use turmoil::Sim;
 
 use crate::clients::roaming;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use isochrone::node::Node;
 use isochrone_edge::{Api, Operator};
+use isochrone_node::Node;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, oneshot};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use isochrone_ident::{ClusterName, NodeId, Region};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// One-way delays between regions in microseconds: half of the round trips that Azure publishes (95th percentile).
 const ONE_WAY_US: [(&str, &str, u64); 10] = [

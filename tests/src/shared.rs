@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use isochrone::node::{Mutation, NodeOptions, WallClock};
 use isochrone_edge::ReplicationReport;
 use isochrone_gossip::certs::CertificatePem;
+pub use isochrone_ident::lock;
 use isochrone_ident::{Namespace, NodeId, Version, WallMicros};
+use isochrone_node::{Mutation, NodeOptions, WallClock};
 use isochrone_replica::Record;
 use isochrone_store::SimDisk;
 
@@ -167,11 +168,6 @@ pub struct Shared {
     /// When the node that joins late does so.
     pub joins_at: Mutex<Option<Duration>>,
     addresses: Mutex<BTreeMap<IpAddr, usize>>,
-}
-
-/// Locks; a panic elsewhere is reported by itself.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// In one of three long runs so little is kept for replicas that are away that a cut soon makes them lapse (E5).

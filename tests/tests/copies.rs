@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone::node::{Mutation, Node};
 use isochrone_edge::{Backend, Glance, Level, Operator, Preconditions, ReadCommand, Refusal, Served, Source, WriteCommand, WriteOp};
 use isochrone_ident::{Key, Namespace};
+use isochrone_node::{Mutation, Node};
 use tests::cluster::{self, node_id};
 use tests::run::Plan;
 use tests::shape::Shape;

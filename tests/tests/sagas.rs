@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone::node::Node;
 use isochrone_edge::{
     Backend, Datum, Demand, Level, LockName, LockRead, LockState, ReadCommand, SagaAct, SagaAsk, SagaBegin, SagaId, SagaList, SagaState,
     SagaStep, SagaView, StepState, TypedRead,
 };
 use isochrone_ident::{Key, Kind, Namespace};
+use isochrone_node::Node;
 use tests::cluster;
 use tests::run::Plan;
 use tests::shape::Shape;

@@ -70,7 +70,13 @@ const ROOMS: &[Room] = &[
         crates: None,
         barred: HTTP,
     },
-    Room { path: "daemon/edge", package: "isochrone-edge", imports: &["isochrone-pem", "isochrone-text"], crates: None, barred: QUIC },
+    Room {
+        path: "daemon/edge",
+        package: "isochrone-edge",
+        imports: &["isochrone-pem", "isochrone-text"],
+        crates: None,
+        barred: &["foca", "openraft", "redb"],
+    },
     Room {
         path: "daemon/freshness",
         package: "isochrone-freshness",
@@ -85,6 +91,7 @@ const ROOMS: &[Room] = &[
         crates: None,
         barred: QUIC,
     },
+    Room { path: "daemon/node", package: "isochrone-node", imports: EVERY_ROOM, crates: None, barred: &["anyhow", "clap", "indicatif"] },
     Room { path: "daemon", package: "isochrone", imports: EVERY_ROOM, crates: None, barred: &[] },
     Room { path: "tests", package: "tests", imports: EVERY_ROOM, crates: None, barred: &[] },
     Room { path: "benches", package: "benches", imports: EVERY_ROOM, crates: None, barred: &[] },
@@ -97,6 +104,7 @@ const EVERY_ROOM: &[&str] = &[
     "isochrone-edge",
     "isochrone-freshness",
     "isochrone-gossip",
+    "isochrone-node",
     "isochrone-pem",
     "isochrone-placement",
     "isochrone-proxy",
@@ -131,10 +139,9 @@ const OUTSIDE: &[&str] =
 const OUTSIDE_TYPES: &[&str] = &["Instant", "SystemTime", "OsRng", "ThreadRng", "thread_rng"];
 
 /// Folders of shells that run in virtual time and from one seed, and the files in them that meet the real world instead.
-const SEEDED: &[&str] = &["gossip/src", "daemon/council/src", "daemon/store/src", "daemon/edge/src", "daemon/proxy/src", "daemon/src/node"];
+const SEEDED: &[&str] = &["gossip/src", "daemon/council/src", "daemon/store/src", "daemon/edge/src", "daemon/proxy/src", "daemon/node/src"];
 const REAL_WORLD: &[&str] = &[
     "daemon/edge/src/system_clock.rs", // for callers that give no clock
-    "daemon/src/node/run.rs",          // gives the node its clock and its seed
     "gossip/src/congestion.rs",        // is told the time by quinn, in quinn's type
     "gossip/src/emulation.rs",         // delays real packets, on a thread of its own
 ];

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone::node::{Node, NodeOptions};
 use isochrone_edge::{Backend, Happened, Level, Preconditions, WatchCommand, WatchNews, Watching, WriteCommand, WriteOp};
 use isochrone_ident::{Key, Namespace, Version};
+use isochrone_node::{Node, NodeOptions};
 use tests::cluster;
 use tests::run::Plan;
 use tests::shape::Shape;

@@ -15,7 +15,7 @@ use isochrone_ident::{ClusterName, Hlc, Key, Kind, Namespace, NodeId, Slot, Vers
 use isochrone_replica::{DigestKey, Live, Record};
 use isochrone_store::{Driver, Medium, Placed, Store, StoreOptions, Write, WriteSet};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redb::{ReadableTable, TableDefinition};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -11,10 +11,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use isochrone_ident::{NodeId, Slot};
+use isochrone_ident::{NodeId, Slot, lock};
 use isochrone_placement::ClassPlacement;
 use tokio::time::Instant;
 
@@ -26,7 +26,7 @@ pub(crate) struct Absences(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
 impl Absences {
     fn since(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Takes note of who is alive among the members; whoever is no member is forgotten.

@@ -1,16 +1,16 @@
 //! The council as a daemon holds it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isochrone_ident::NodeId;
+use isochrone_ident::{NodeId, lock};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{ServerState, SnapshotPolicy};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -329,7 +329,7 @@ impl Council {
     /// Stops, after what is being written is on disk. The state stays readable.
     pub async fn shutdown(&self) {
         self.inner.stop.send_replace(true);
-        let tasks = std::mem::take(&mut *self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let tasks = std::mem::take(&mut *lock(&self.inner.tasks));
         for task in tasks {
             let _ = task.await; // a task that panicked has ended, too
         }
@@ -428,7 +428,7 @@ impl Council {
             return Ok(Answer::Install(Ok(InstallResponse { vote: mine })));
         }
         let bytes_max = self.inner.options.snapshot_bytes_max;
-        let received = self.inner.receiving.lock().unwrap_or_else(PoisonError::into_inner).take(request, bytes_max);
+        let received = lock(&self.inner.receiving).take(request, bytes_max);
         self.inner.heard.candidate();
         match received {
             Received::Part => Ok(Answer::Install(Ok(InstallResponse { vote }))),

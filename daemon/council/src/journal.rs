@@ -368,22 +368,22 @@ mod tests {
     }
 
     impl redb::StorageBackend for FailingDisk {
-        fn len(&self) -> Result<u64, std::io::Error> {
+        fn len(&self) -> Result<u64, redb::BackendError> {
             self.inner.len()
         }
-        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), std::io::Error> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
             self.inner.read(offset, out)
         }
-        fn set_len(&self, len: u64) -> Result<(), std::io::Error> {
+        fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
             self.inner.set_len(len)
         }
-        fn sync_data(&self) -> Result<(), std::io::Error> {
+        fn sync_data(&self) -> Result<(), redb::BackendError> {
             match self.broken.load(std::sync::atomic::Ordering::SeqCst) {
-                true => Err(std::io::Error::other("no sync today")),
+                true => Err(std::io::Error::other("no sync today").into()),
                 false => self.inner.sync_data(),
             }
         }
-        fn write(&self, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
             self.inner.write(offset, data)
         }
     }

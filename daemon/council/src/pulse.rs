@@ -12,15 +12,15 @@
 //! return deposes nobody. Random waits are drawn again each time, from the council's own seed.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isochrone_ident::NodeId;
+use isochrone_ident::{NodeId, lock};
 use openraft::ServerState;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,22 +44,22 @@ struct HeardAt {
 
 impl Heard {
     fn at(&self) -> HeardAt {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.0)
     }
 
     /// A message of the leader was accepted.
     pub(crate) fn leader(&self) {
         let now = Some(Instant::now());
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = HeardAt { leader: now, contact: now, canvassing: None };
+        *lock(&self.0) = HeardAt { leader: now, contact: now, canvassing: None };
     }
 
     /// A candidate got this node's vote: give it time.
     pub(crate) fn candidate(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contact = Some(Instant::now());
+        lock(&self.0).contact = Some(Instant::now());
     }
 
     fn canvass(&self, until: Option<Instant>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).canvassing = until;
+        lock(&self.0).canvassing = until;
     }
 
     fn canvasses(&self) -> bool {

@@ -21,7 +21,7 @@ use isochrone_ident::{NodeId, Slot, StoreId};
 use isochrone_placement::Cut;
 use openraft::CommittedLeaderId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redb::Database;
 use serde::{Deserialize, Serialize};
 

@@ -28,6 +28,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, ORIGIN};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, request};
+pub use isochrone_ident::WallClock;
 use isochrone_ident::{Namespace, WallMicros};
 use tokio::time::{Instant, timeout_at};
 
@@ -46,9 +47,6 @@ use crate::sendfile::Files;
 use crate::session::SessionToken;
 use crate::upload::RequestBody;
 use crate::{cors, fragment, openapi, path::Query};
-
-/// The wall clock, given at start: never read otherwise.
-pub type WallClock = Arc<dyn Fn() -> WallMicros + Send + Sync>;
 
 /// How a browser says where the page is from that makes it send a request.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

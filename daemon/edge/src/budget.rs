@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use isochrone_ident::lock;
 
 use crate::auth::Identity;
 use crate::meter::refused;
@@ -46,7 +48,7 @@ impl BodyBudget {
     /// The same budget as that sender may use it.
     pub(crate) fn of(&self, sender: &Identity) -> Self {
         let Identity::Bearer(token) = sender else { return self.clone() };
-        let mut tokens = self.all.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = lock(&self.all.tokens);
         if !tokens.contains_key(&token.name) {
             tokens.retain(|_, held| Arc::strong_count(held) > 1);
         }

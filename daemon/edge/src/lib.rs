@@ -95,6 +95,7 @@ mod fields;
 mod fragment;
 mod guard;
 mod host;
+pub mod http3;
 mod json;
 mod limits;
 mod listener;

@@ -1,9 +1,10 @@
 //! The memory of large answers that wait for their readers. Readers of the same bytes share them, so a crowd for one value counts once.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use isochrone_ident::lock;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::auth::Identity;
@@ -42,7 +43,7 @@ impl OutgoingBudget {
             return Ok(bytes);
         }
         let sample = xxh3_64_with_seed(&bytes[..SAMPLE_BYTES], xxh3_64(&bytes[bytes.len() - SAMPLE_BYTES..]) ^ bytes.len() as u64);
-        let waiting = || self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = || lock(&self.waiting);
         let alike = waiting().get(&sample).and_then(Weak::upgrade);
         if let Some(same) = alike.filter(|alike| std::ptr::eq(&*alike.bytes, &*bytes) || alike.bytes == bytes) {
             return Ok(Bytes::from_owner(AnswerShare(same)));
@@ -64,7 +65,7 @@ impl AsRef<[u8]> for AnswerShare {
 
 impl Drop for WaitingAnswer {
     fn drop(&mut self) {
-        let mut waiting = self.among.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.among);
         if waiting.get(&self.sample).is_some_and(|answer| answer.strong_count() == 0) {
             waiting.remove(&self.sample);
         }

@@ -12,9 +12,10 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use isochrone_ident::lock;
 use metrics::{Gauge, gauge};
 
 /// Shorter bodies are sent from memory as quickly.
@@ -77,7 +78,7 @@ impl<N: Ord + Clone + Send + 'static> Files<N> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<N>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// The file of a body of so many bytes, if it has one; another ask may then find one. Must be called inside a tokio runtime.

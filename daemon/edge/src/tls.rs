@@ -4,10 +4,11 @@ use std::future::Future;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use isochrone_ident::lock;
 use metrics::counter;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
@@ -78,7 +79,7 @@ impl Tls {
     /// As [`Tls::reload`], once for each time that a file was written.
     pub fn follow(&self) -> Result<bool, TlsError> {
         let now = [&self.certificate, &self.key].map(|file| written_at(file));
-        let before = std::mem::replace(&mut *self.written.lock().unwrap_or_else(PoisonError::into_inner), now);
+        let before = std::mem::replace(&mut *lock(&self.written), now);
         if before == now { Ok(false) } else { self.reload().map(|()| true) }
     }
 

@@ -3,7 +3,7 @@
 //! then report the reset and not the answer.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use http::header::{CONNECTION, EXPECT};
 use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use isochrone_ident::lock;
 use tokio::time::timeout;
 
 use crate::activity::{Activity, Owed};
@@ -77,7 +78,7 @@ pub fn discard(mut body: impl Body<Data = Bytes> + Send + Unpin + 'static) {
 impl Unread {
     /// Makes sure that this answer of HTTP/2 is not lost to a reset.
     pub(crate) fn settle_stream<B>(self, answer: Response<B>) -> Response<B> {
-        if let Some(body) = self.left.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(body) = lock(&self.left).take() {
             discard(body);
         }
         answer
@@ -85,7 +86,7 @@ impl Unread {
 
     /// Makes sure that the client's next request is not lost behind this answer.
     pub async fn settle<B>(self, mut answer: Response<B>) -> Response<B> {
-        let left = self.left.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let left = lock(&self.left).take();
         let Some(mut body) = left.filter(|_| !answer.headers().contains_key(CONNECTION)) else { return answer };
         let is_short = !self.is_held_back && body.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BYTES_MAX);
         let read_away = async { while let Some(Ok(_)) = body.frame().await {} };
@@ -99,7 +100,7 @@ impl Unread {
 impl Drop for Lent {
     fn drop(&mut self) {
         let unread = self.body.take().filter(|body| !body.is_end_stream());
-        *self.left.lock().unwrap_or_else(PoisonError::into_inner) = unread;
+        *lock(&self.left) = unread;
     }
 }
 

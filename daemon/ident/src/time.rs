@@ -101,6 +101,9 @@ impl FromStr for Version {
     }
 }
 
+/// Reads the wall clock. Whoever needs the time is given one, so that a simulation can own it.
+pub type WallClock = std::sync::Arc<dyn Fn() -> WallMicros + Send + Sync>;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@ use isochrone_ident::WallMicros;
 use isochrone_proxy::cache::{BodyWriter, Cache, CacheOptions, Object, SLICE_BYTES, SliceSet, StoredBody};
 use isochrone_proxy::route::PageKey;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 
 #[global_allocator]

@@ -4,11 +4,12 @@ use std::fmt;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, StatusCode, Version};
+use isochrone_ident::lock;
 
 use crate::upstream::Io;
 
@@ -71,7 +72,7 @@ impl Future for UpgradeEnd {
     type Output = Result<Box<dyn Io>, NotUpgraded>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().poll(cx)
+        lock(&self.0).as_mut().poll(cx)
     }
 }
 

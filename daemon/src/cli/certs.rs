@@ -9,7 +9,7 @@ use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{CertificatePem, IssueError, create_ca_for_clients, issue_client, issue_node};
 use isochrone_ident::NodeId;
 use isochrone_pem::PemFault;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::args::{CaArgs, CertsCommand, ClientCertArgs, NodeCertArgs, OutputFormat};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderValue, RETRY_AFTER};
 use http::{Method, StatusCode};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 

@@ -115,7 +115,7 @@ fn check_file(path: &Path) -> Result<Checked, Failure> {
     let list = |problems: Problems| problems.list().iter().map(ToString::to_string).collect();
     let (problems, notes) = match kind {
         Kind::Cluster => match ClusterSpec::read(path) {
-            Ok((spec, _)) => match crate::sites::warnings(&spec) {
+            Ok((spec, _)) => match isochrone_node::check_origins(&spec) {
                 Ok(notes) => (Vec::new(), notes),
                 Err(faults) => (faults.lines().map(str::to_owned).collect(), Vec::new()),
             },

@@ -23,8 +23,9 @@ impl NamedFiles {
         match settings.peer.identity() {
             Some(files) => {
                 let named = [("peer.ca", &files.ca), ("peer.cert", &files.cert), ("peer.key", &files.key)];
-                found
-                    .check(loaded, &named, || crate::node::check_peer_files(settings, files.clone()).map_err(|error| format!("{error:#}")));
+                found.check(loaded, &named, || {
+                    crate::process::check_peer_files(settings, files.clone()).map_err(|error| format!("{error:#}"))
+                });
             }
             None => found.notes.push("peer.ca, peer.cert and peer.key are not set here: `serve` has to be given them".to_owned()),
         }

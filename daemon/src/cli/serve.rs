@@ -4,7 +4,6 @@ use std::fs::Permissions;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use isochrone_config::NodeSettings;
@@ -41,19 +40,18 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), Failure> {
     if args.exit_with_stdin {
         std::thread::spawn(end_with_stdin);
     }
-    crate::node::run(loaded, Box::new(load)).map_err(|error| match error.downcast_ref::<StartsOver>() {
+    crate::process::run(loaded, Box::new(load)).map_err(|error| match error.downcast_ref::<StartsOver>() {
         Some(starts_over) => Failure::new(Exit::StartsOver, "the daemon ends so as to start over", starts_over.to_string()),
         None => error.into(),
     })
 }
 
-/// Waits for the end of stdin, then does what the operator would: sends SIGTERM. The standard library cannot send signals, and a
-/// pipe that closes is the one thing that surely happens when the parent dies, however it dies.
+/// Waits for the end of stdin, then does what the operator would: sends SIGTERM.
+/// A pipe that closes is the one thing that surely happens when the parent dies, however it dies.
 fn end_with_stdin() {
     let mut ignored = [0; 64];
     while std::io::stdin().read(&mut ignored).is_ok_and(|count| count > 0) {}
-    let asked = Command::new("kill").arg("-TERM").arg(std::process::id().to_string()).status();
-    if asked.is_ok_and(|status| status.success()) {
+    if rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM).is_ok() {
         std::thread::sleep(DRAIN_MAX);
     }
     std::process::exit(1);

@@ -9,17 +9,16 @@
 mod listen;
 mod operator;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
-use isochrone_config::{
-    AccessLogFormat, CacheProfile, ClusterSpec, Mode, NodeSettings, OriginSpec, Proxy as ProxySettings, TransferSpec, UpstreamSpec,
-};
+use isochrone_config::{AccessLogFormat, CacheProfile, NodeSettings, OriginSpec, Proxy as ProxySettings, TransferSpec, UpstreamSpec};
+use isochrone_ident::lock;
 use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, POINT_EVERY, Samples};
 use isochrone_proxy::cache::{CacheOptions, DiskOptions};
 use isochrone_proxy::cluster::ClusterOptions;
-use isochrone_proxy::route::{Table, TableFault, TableSettings};
+use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::SystemNet;
 use isochrone_proxy::{Proxy, ProxyParts};
 use tokio::runtime::Handle;
@@ -96,7 +95,7 @@ impl Sites {
         let mut all = origins.to_vec();
         let is_taken = all.iter().any(|origin| origin.hosts.iter().any(|host| host == "*"));
         all.extend(self.own.clone().filter(|_| !is_taken));
-        let mut in_force = self.origins.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_force = lock(&self.origins);
         if *in_force == all && !all.is_empty() {
             return Ok(());
         }
@@ -107,28 +106,7 @@ impl Sites {
     }
 
     fn origins(&self) -> Vec<OriginSpec> {
-        self.origins.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-/// What of a cluster file's origins can never have an effect, a line each.
-///
-/// # Errors
-/// Everything for which they cannot be used.
-pub(crate) fn warnings(spec: &ClusterSpec) -> Result<Vec<String>, String> {
-    let line = |fault: &TableFault| match fault.line {
-        Some(line) => format!("line {line}: {fault}"),
-        None => fault.to_string(),
-    };
-    for (origin, set) in spec.origins().iter().flat_map(|origin| origin.deny_sets.iter().map(move |set| (origin, set))) {
-        let name = set.split('/').next().unwrap_or_default();
-        if !spec.namespaces().any(|ns| ns.name.as_str() == name && ns.mode == Mode::Eventual) {
-            return Err(format!("origin {}: deny names the set {set}, but there is no eventual namespace `{name}`", origin.name));
-        }
-    }
-    match Table::compile(spec.origins(), TableSettings::default()) {
-        Ok(table) => Ok(table.warnings().iter().map(|fault| format!("note: {}", line(fault))).collect()),
-        Err(faults) => Err(faults.iter().map(line).collect::<Vec<_>>().join("\n")),
+        lock(&self.origins).clone()
     }
 }
 

@@ -17,7 +17,7 @@ use isochrone_ident::{ClusterName, Hlc, Incarnation, Key, Kind, Namespace, NodeI
 use isochrone_replica::{DigestKey, Live, Record, State};
 use isochrone_store::{Driver, FactKey, Medium, Placed, Store, StoreOptions, Write, WriteSet};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use support::cpu_seconds;
 
 fn now() -> WallMicros {

@@ -20,7 +20,7 @@ use isochrone_quorum::{
 };
 use isochrone_store::{Driver, Medium, StrongOptions, StrongStore};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use support::cpu_seconds;
 
 struct Load {

@@ -130,14 +130,14 @@ impl DiskHealth {
         self.has_time.store(has_time, Ordering::Relaxed);
     }
 
-    fn note_write(&self, result: &io::Result<()>) {
+    fn note_write(&self, result: &Result<(), BackendError>) {
         if let Err(error) = result {
-            let flag = if is_full(error) { &self.full } else { &self.write_failed };
+            let flag = if matches!(error, BackendError::Io(error) if is_full(error)) { &self.full } else { &self.write_failed };
             flag.store(true, Ordering::Release);
         }
     }
 
-    fn note_sync(&self, result: &io::Result<()>) {
+    fn note_sync(&self, result: &Result<(), BackendError>) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         if result.is_err() {
             self.sync_failed.store(true, Ordering::Release);
@@ -174,28 +174,28 @@ impl<B> Watched<B> {
 }
 
 impl<B: StorageBackend> StorageBackend for Watched<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.inner.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let result = self.inner.set_len(len);
         self.health.note_write(&result);
         result
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.unsynced_bytes.store(0, Ordering::Relaxed);
         let result = self.inner.sync_data();
         self.health.note_sync(&result);
         result
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let result = self.inner.write(offset, data);
         self.health.note_write(&result);
         let (bytes, has_time) = (data.len() as u64, self.health.has_time.load(Ordering::Relaxed));
@@ -211,7 +211,7 @@ impl<B: StorageBackend> StorageBackend for Watched<B> {
         result
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 

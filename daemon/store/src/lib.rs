@@ -71,45 +71,26 @@
 //! where redb by itself, one transaction a batch, did 1,200 to 1,460, 10,000 and 11,100 to 13,300; a `get` takes 0.6 us from the memory tier and 2.7 us from the tables' pages. Opening takes 20 ms
 //! after a clean stop and 2.5 to 2.8 s after a crash, most of it for what the log holds, with 5 and 81 MiB of memory. The file has 1,092 MiB.
 
-mod checkpoint;
 mod codec;
-mod committer;
-mod compare;
-mod digests;
-mod direct;
 mod disk;
-mod engine;
 mod errors;
-mod file;
-mod frames;
-mod layers;
-mod memory;
-mod meters;
+mod eventual;
+mod log;
 mod options;
-mod pages;
-mod patch;
-mod redo;
-mod shape;
-mod shared;
 mod sim_disk;
-mod store;
 mod strong;
-mod tables;
-mod words;
-mod work;
-mod write_back;
 
-pub use compare::{BucketPage, InvalidItemName, item_name, parse_item_name};
 pub use disk::Medium;
 pub use errors::{OpenError, ReadError, WriteError};
-pub use isochrone_replica::Sequence;
-pub use meters::describe;
-pub use options::{Driver, Observer, OnEnded, OnFatal, StoreOptions, WallClock};
-pub use pages::LIST_EXAMINED_MAX;
-pub use sim_disk::SimDisk;
-pub use store::Store;
-pub use strong::{Expiring, OnSynced, StrongListed, StrongListing, StrongOptions, StrongStats, StrongStore, StrongTotals};
-pub use words::{
+pub use eventual::compare::{BucketPage, InvalidItemName, item_name, parse_item_name};
+pub use eventual::meters::describe;
+pub use eventual::pages::LIST_EXAMINED_MAX;
+pub use eventual::store::Store;
+pub use eventual::words::{
     Before, Changed, Committed, Durability, FactKey, InvalidLength, KeptAnswer, Listed, Listing, LogPage, Logged, Outcome, Page, Placed,
     RequestKey, SlotTotals, Stats, Write, WriteSet,
 };
+pub use isochrone_replica::Sequence;
+pub use options::{Driver, Observer, OnEnded, OnFatal, StoreOptions, WallClock};
+pub use sim_disk::SimDisk;
+pub use strong::{Expiring, OnSynced, StrongListed, StrongListing, StrongOptions, StrongStats, StrongStore, StrongTotals};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::WallMicros;
+pub use isochrone_ident::WallClock;
 use isochrone_replica::DigestKey;
 
 use crate::{Changed, Committed, OpenError, WriteError};
@@ -15,9 +15,6 @@ const FRESH_BYTES_MAX: u64 = 32 << 20;
 /// The largest page cache. The system keeps the pages as well, so that more gives little: with 32 MiB a `get` from the tables took 1.1 us, with 8 MiB 1.3 to 1.7, and a daemon took 5 %
 /// more durable writes at random over 400,000 keys (2026-12-22).
 const PAGES_BYTES_MAX: usize = 8 << 20;
-
-/// Reads the wall clock.
-pub type WallClock = Arc<dyn Fn() -> WallMicros + Send + Sync>;
 
 /// Told once, in words, when the disk has failed.
 pub type OnFatal = Arc<dyn Fn(String) + Send + Sync>;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use redb::StorageBackend;
+use isochrone_ident::lock;
+use redb::{BackendError, StorageBackend};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// What a disk writes or doesn't write as a whole.
@@ -135,7 +136,7 @@ impl SimDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 
@@ -333,21 +334,21 @@ pub(crate) struct SimBackend {
 }
 
 impl SimBackend {
-    fn with<T>(&self, act: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
+    fn with<T>(&self, act: impl FnOnce(&mut Disk) -> io::Result<T>) -> Result<T, BackendError> {
         let mut disk = self.disk.lock();
         if disk.generation != self.generation || disk.operations_left == Some(0) {
-            return Err(io::Error::other("the simulated disk lost its power"));
+            return Err(BackendError::Io(io::Error::other("the simulated disk lost its power")));
         }
-        act(&mut disk)
+        Ok(act(&mut disk)?)
     }
 }
 
 impl StorageBackend for SimBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.with(|disk| Ok(disk.seen.len))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.with(|disk| {
             if offset + out.len() as u64 > disk.seen.len {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -357,15 +358,15 @@ impl StorageBackend for SimBackend {
         })
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.with(|disk| disk.set_len(len))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.with(Disk::sync)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.with(|disk| disk.write(offset, data))
     }
 }
@@ -423,7 +424,7 @@ mod tests {
         process.write(0, &[1; 4096]).expect("writes");
         disk.set_capacity(Some(4096));
         assert!(process.write(100, &[2; 10]).is_ok());
-        assert_eq!(process.write(4096, &[2]).expect_err("full").kind(), io::ErrorKind::StorageFull);
+        assert_eq!(io::Error::from(process.write(4096, &[2]).expect_err("full")).kind(), io::ErrorKind::StorageFull);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use isochrone_ident::Kind;
 use isochrone_replica::{Record, Sequence};
 use isochrone_store::{Durability, Medium, Placed, Store, StoreOptions, WriteSet};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use support::{World, live, ns, placed, put, read, run, slot_of, version};
 
 const CASES: u64 = 200;

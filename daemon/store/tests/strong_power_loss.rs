@@ -9,7 +9,7 @@ use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, KeyState, Place, Row, SlotState};
 use isochrone_store::{StrongOptions, StrongStore};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use strong_support::{World, keys, live, name, promise, run, slot, slot_of, slot_state, tombstone};
 
 const CASES: u64 = 100;

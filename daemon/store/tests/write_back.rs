@@ -11,7 +11,7 @@ use isochrone_ident::{Kind, NodeId, Version, WallMicros};
 use isochrone_replica::{Record, Sequence, State};
 use isochrone_store::{Durability, Medium, Store, StoreOptions, WriteSet};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use support::{World, key, live, ns, placed, read, slot_of, version};
 use tokio::time::sleep;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use isochrone_edge::EdgeLimits;
 use quinn::{Connection, VarInt};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 

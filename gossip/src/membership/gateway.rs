@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_ident::{NodeId, Region};
-use rand::Rng;
+use rand::RngExt;
 
 use super::Membership;
 use super::directory::Fact;

@@ -40,7 +40,7 @@ use bytes::Bytes;
 use foca::Member;
 use isochrone_ident::{NodeId, Region};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::directory::{Directory, Fact};
 use self::doubt::{LAG_ALLOWED, LocalHealth};

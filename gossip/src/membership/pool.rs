@@ -7,7 +7,6 @@
 //! timer that would declare a suspect down is put off.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
@@ -16,8 +15,8 @@ use foca::{
     Codec, Foca, Header, Member, Message, NoCustomBroadcast, OwnedNotification, PeriodicParams, PostcardCodec, Runtime, State, Timer,
 };
 use isochrone_ident::{NodeId, Region};
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
 
 use super::doubt::{FORGIVEN_MAX, HELD_MAX, LocalHealth};
 use super::identity::Identity;
@@ -32,26 +31,6 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).expect("three is not 
 
 /// How often a member is asked for those whom we miss.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(30);
-
-/// foca wants the random source of rand 0.10, the rest of the project has 0.9: one seeded source for both.
-struct SeededRng(StdRng);
-
-impl rand010::TryRng for SeededRng {
-    type Error = Infallible;
-
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.0.next_u32())
-    }
-
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.0.next_u64())
-    }
-
-    fn try_fill_bytes(&mut self, dst: &mut [u8]) -> Result<(), Infallible> {
-        self.0.fill_bytes(dst);
-        Ok(())
-    }
-}
 
 /// What foca wants done, in its order.
 #[derive(Default)]
@@ -95,7 +74,7 @@ pub(crate) enum PoolNote {
 /// One pool.
 pub(crate) struct Pool {
     scope: Scope,
-    foca: Foca<Identity, PostcardCodec, SeededRng, NoCustomBroadcast>,
+    foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
     config: foca::Config,
     timing: Timing,
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
@@ -118,7 +97,7 @@ impl Pool {
         let config = foca_config(datagram_bytes_max);
         Self {
             scope,
-            foca: Foca::new(identity, config.clone(), SeededRng(StdRng::seed_from_u64(seed)), PostcardCodec),
+            foca: Foca::new(identity, config.clone(), StdRng::seed_from_u64(seed), PostcardCodec),
             config,
             timing,
             timers: BTreeMap::new(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use isochrone_edge::Api;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::clients::calls::{Answer, Call, request, send};

@@ -10,7 +10,7 @@ use http::Method;
 use isochrone_ident::{Kind, Namespace};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::clients::calls::{Answer, Call, path, request};
 use crate::clients::desks::{Visit, visit};
@@ -414,7 +414,7 @@ impl Roamer {
         let mut names = vec!["f0".to_owned(), "f1".to_owned(), "c0".to_owned(), "c1".to_owned()];
         names.extend([format!("f-own{}", self.number), format!("c-own{}", self.number)]);
         let count = self.rng.random_range(1..=2);
-        let chosen: Vec<String> = names.choose_multiple(&mut self.rng, count).cloned().collect();
+        let chosen: Vec<String> = names.sample(&mut self.rng, count).cloned().collect();
         chosen.into_iter().map(|name| (name.clone(), self.change(&name))).collect()
     }
 

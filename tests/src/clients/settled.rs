@@ -9,7 +9,7 @@ use http::{Method, StatusCode};
 use isochrone_edge::Api;
 use isochrone_ident::{Namespace, Version};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::clients::calls::{Call, fate_of, path, request, send, version_of};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone::node::Node;
 use isochrone_edge::{Backend, Happened, WatchCommand, WatchEvent, WatchNews, WatchReceiver, Watching};
 use isochrone_ident::{Namespace, Version};
+use isochrone_node::Node;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::PAIR;

@@ -2,7 +2,7 @@
 //! check of the check.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Act, Demand, Operation, Revision, Seen, Stored, ValueId, Verdict, check};
 

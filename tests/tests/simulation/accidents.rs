@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use http::Method;
-use isochrone::node::Mutation;
 use isochrone_edge::{HealthLevel, Operator};
+use isochrone_node::Mutation;
 use tests::run::Plan;
 use tests::scenario::{pause, play};
 

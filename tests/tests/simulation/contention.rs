@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::Method;
-use isochrone::node::Mutation;
 use isochrone_edge::Operator;
 use isochrone_ident::{Key, Namespace};
+use isochrone_node::Mutation;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tests::scenario::{Scenario, pause, play};
 use tests::shared::elapsed;

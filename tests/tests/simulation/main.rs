@@ -8,7 +8,7 @@ mod strong_watch;
 use std::thread;
 use std::time::Duration;
 
-use isochrone::node::{Mutation, NodeOptions};
+use isochrone_node::{Mutation, NodeOptions};
 use tests::clients::script::{Ask, Line};
 use tests::faults::{Fault, Planned};
 use tests::model::typed::Deed;

@@ -1,7 +1,7 @@
 //! Founding, two clusters under one name, and the removal of a daemon that works.
 
-use isochrone::node::Mutation;
 use isochrone_edge::Operator;
+use isochrone_node::Mutation;
 use tests::run::Plan;
 use tests::scenario::{pause, play};
 use tests::shape::Shape;

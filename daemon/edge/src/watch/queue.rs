@@ -1,12 +1,13 @@
 //! What waits for one watcher, between the backend, which never waits, and the client's connection.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::task::AtomicWaker;
+use isochrone_ident::lock;
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -91,7 +92,7 @@ pub fn watch_queue(bounds: WatchBounds) -> (WatchSender, WatchReceiver) {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         // Nothing between two statements leaves the queue half changed.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
     fn is_roomy(&self, queue: &Queue) -> bool {

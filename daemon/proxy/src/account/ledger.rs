@@ -1,9 +1,10 @@
 //! The totals of all origins, and who is told what.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
+use isochrone_ident::lock;
 use serde::{Deserialize, Serialize};
 
 use super::hour::{Hour, HourPoints};
@@ -65,12 +66,12 @@ impl Ledger {
             }
             new
         });
-        self.hours.lock().unwrap_or_else(PoisonError::into_inner).retain(|name, _| names.contains(name));
+        lock(&self.hours).retain(|name, _| names.contains(name));
     }
 
     /// Ends a point of every origin's last hour; called every [`super::POINT_EVERY`]. `upstreams_up` tells how many of an origin are well.
     pub fn note(&self, upstreams_up: impl Fn(&str) -> usize) {
-        let mut hours = self.hours.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hours = lock(&self.hours);
         for (name, tally) in self.tallies.load().iter().filter(|(name, _)| name.as_ref() != NO_ORIGIN) {
             hours.entry(Arc::clone(name)).or_default().note(tally.totals(), upstreams_up(name));
         }
@@ -83,7 +84,7 @@ impl Ledger {
         let words = WORDS.iter().enumerate().filter(|(at, _)| totals.requests[*at] > 0);
         let answers =
             words.map(|(at, word)| (word.as_str().to_owned(), WordFigures { requests: totals.requests[at], bytes: totals.bytes[at] }));
-        let hours = self.hours.lock().unwrap_or_else(PoisonError::into_inner);
+        let hours = lock(&self.hours);
         #[expect(clippy::cast_precision_loss, reason = "a ratio")]
         let hit_ratio = (totals.askable() > 0).then(|| totals.hits() as f64 / totals.askable() as f64);
         OriginFigures {

@@ -1,6 +1,8 @@
 //! What the index holds.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use isochrone_ident::lock;
 
 use super::weight::{ENTRY_BYTES, SHARED_BYTES, allocated};
 use super::{PackedPage, StoredBody};
@@ -33,11 +35,11 @@ pub(super) struct LargeHeld {
 
 impl LargeHeld {
     pub(super) fn content(&self) -> Option<Large> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.content).clone()
     }
 
     pub(super) fn take(&self) -> Option<Large> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner).take()
+        lock(&self.content).take()
     }
 }
 

@@ -1,8 +1,8 @@
 //! What is remembered of pages that are not stored: sixteen bytes for each, in a table that never grows. When a place is needed, the note that ends first goes.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 
 /// Locks of the table.
 const SHARDS: usize = 16;
@@ -62,10 +62,6 @@ impl PageNotes {
 
 fn tag(page: u128) -> u64 {
     (page as u64).max(1)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

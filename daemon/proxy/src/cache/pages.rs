@@ -2,11 +2,11 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use isochrone_freshness::{ForwardReason, NotStored};
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 
 use super::disk::{CacheFiles, Disk, FolderFiles, Written};
 use super::markers::Markers;
@@ -372,7 +372,7 @@ impl Cache {
 
     /// Nobody else changes that page as long as this is held.
     pub(super) fn lock(&self, key: &PageKey) -> MutexGuard<'_, ()> {
-        self.changing[key.hash as usize % self.changing.len()].lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.changing[key.hash as usize % self.changing.len()])
     }
 
     /// The answer as the purges leave it.

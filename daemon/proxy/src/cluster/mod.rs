@@ -30,13 +30,13 @@ pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_edge::WallClock;
-use isochrone_ident::{NodeId, StoreId};
+use isochrone_ident::{NodeId, StoreId, lock};
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
@@ -145,7 +145,7 @@ impl CacheCluster {
     }
 
     fn state(&self) -> MutexGuard<'_, SyncState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Whether it may lack a purge that was settled (U4). On the path of every hit: no lock.

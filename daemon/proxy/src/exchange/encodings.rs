@@ -1,7 +1,7 @@
 //! Compressed copies of what is stored: made once, off the threads that serve, and given to those who can read them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use foldhash::fast::FixedState;
 use http::header::{ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use isochrone_freshness::Asked;
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 use tokio::time::Instant;
 
 use super::Inner;
@@ -56,7 +56,7 @@ impl CopyJobs {
     }
 
     fn jobs(&self) -> MutexGuard<'_, HashMap<CopyName, Option<Instant>, FixedState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,12 +1,13 @@
 //! The origin fails: what may stand in for its answer, and for how long nobody tries again.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use foldhash::fast::FixedState;
 use http::StatusCode;
 use isochrone_freshness::Accident;
+use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use crate::upstream::UpstreamError;
@@ -117,7 +118,7 @@ impl Pauses {
     }
 
     fn pages(&self) -> MutexGuard<'_, HashMap<u128, Pause, FixedState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,13 +1,13 @@
 //! A proxy that has joined its cluster: what other daemons ask of it, and what it asks of all of them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Uri};
 use http_body_util::BodyExt;
-use isochrone_ident::NodeId;
+use isochrone_ident::{NodeId, lock};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +35,7 @@ struct RecentChanges {
 
 impl ChangedPages {
     fn lock(&self) -> MutexGuard<'_, RecentChanges> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Whether a page may be among them.

@@ -4,10 +4,11 @@
 //! afterwards: over a long time the rate is exact.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use isochrone_config::RateLimitSpec;
+use isochrone_ident::lock;
 use tokio::time::Instant;
 
 /// The table has so many sets of [`WAYS`] clients. Where one is full, the client that owes least is forgotten.
@@ -45,7 +46,7 @@ impl RateTable {
             Ok(())
         })?;
         if limit.is_cluster_wide {
-            let mut spent = self.spent.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut spent = lock(&self.spent);
             if spent.len() < TOLD_MAX || spent.contains_key(&client) {
                 spent.entry(client).and_modify(|sum| *sum = sum.saturating_add(cost)).or_insert(cost);
             }
@@ -55,7 +56,7 @@ impl RateTable {
 
     /// What was admitted since the last call.
     pub(super) fn take_spent(&self) -> Vec<(u64, u64)> {
-        std::mem::take(&mut *self.spent.lock().unwrap_or_else(PoisonError::into_inner)).into_iter().collect()
+        std::mem::take(&mut *lock(&self.spent)).into_iter().collect()
     }
 
     /// Counts what another daemon has admitted within the last `period`.
@@ -65,7 +66,7 @@ impl RateTable {
     }
 
     fn with_client<T>(&self, client: u64, change: impl FnOnce(&mut u64) -> T) -> T {
-        let mut set = self.sets[client as usize % SETS].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut set = lock(&self.sets[client as usize % SETS]);
         let place = set.iter_mut().min_by_key(|(known, paid_until)| (*known != client, *paid_until)).expect("a set has places");
         if place.0 != client {
             *place = (client, 0);

@@ -1,13 +1,13 @@
 //! Why a page is answered as it is: what `isochrone why` prints.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use http::header::{HOST, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Request, Uri};
 use isochrone_freshness::{Asked, Choice, NotStored, choose};
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 use serde::Serialize;
 
 use super::ask::candidates;
@@ -153,7 +153,7 @@ impl Default for RefusedPages {
 impl RefusedPages {
     /// Notes a reason.
     pub(super) fn note(&self, page: u128, reason: NotStored, now: WallMicros) {
-        let mut place = self.place(page).lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = lock(&self.place(page));
         if place.page != page {
             *place = RefusedPage { page, reasons: [None; REASONS] };
         }
@@ -163,7 +163,7 @@ impl RefusedPages {
 
     /// The reasons of a page, newest first, and when.
     fn of(&self, page: u128) -> impl Iterator<Item = (NotStored, WallMicros)> + use<> {
-        let place = *self.place(page).lock().unwrap_or_else(PoisonError::into_inner);
+        let place = *lock(&self.place(page));
         place.reasons.into_iter().flatten().filter(move |_| place.page == page)
     }
 

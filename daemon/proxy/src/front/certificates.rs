@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use isochrone_edge::TlsError;
 use isochrone_edge::serving::{Written, read_pair, written_at};
+use isochrone_ident::lock;
 use metrics::{counter, gauge};
 use rustls::ServerConfig;
 use rustls::crypto::ring;
@@ -173,7 +174,7 @@ impl Certificates {
     /// Reads all certificates again if a file was written, came or went since the last time. `None`: none did.
     pub fn follow(&self) -> Option<Vec<TlsError>> {
         let now = stamps_of(&pairs_of(&self.sources).unwrap_or_default());
-        let before = std::mem::replace(&mut *self.stamps.lock().unwrap_or_else(PoisonError::into_inner), now.clone());
+        let before = std::mem::replace(&mut *lock(&self.stamps), now.clone());
         (before != now).then(|| self.reload())
     }
 

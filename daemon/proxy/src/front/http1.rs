@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use hyper::service::Service;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use isochrone_edge::serving::{Activity, Conduct, End, Guard, Transport, Watched, Working, lend};
+use isochrone_ident::lock;
 use tokio::sync::oneshot;
 
 use super::answerer::Answerer;
@@ -86,13 +87,13 @@ impl Course {
     /// A request asks for another protocol.
     fn ask(&self) -> UpgradeEnd {
         let (sender, receiver) = oneshot::channel();
-        *self.upgrade.lock().unwrap_or_else(PoisonError::into_inner) = Upgrade::Asked(sender);
+        *lock(&self.upgrade) = Upgrade::Asked(sender);
         UpgradeEnd::new(async { receiver.await.map_err(|_| NotUpgraded) })
     }
 
     /// It is answered. Tells whether the connection changes its protocol.
     fn answer(&self, status: StatusCode) -> bool {
-        let mut upgrade = self.upgrade.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut upgrade = lock(&self.upgrade);
         *upgrade = match std::mem::take(&mut *upgrade) {
             Upgrade::Asked(sender) if status == StatusCode::SWITCHING_PROTOCOLS => Upgrade::Accepted(sender),
             _ => Upgrade::NotAsked,
@@ -101,7 +102,7 @@ impl Course {
     }
 
     fn take_accepted(&self) -> Option<oneshot::Sender<Box<dyn Io>>> {
-        match std::mem::take(&mut *self.upgrade.lock().unwrap_or_else(PoisonError::into_inner)) {
+        match std::mem::take(&mut *lock(&self.upgrade)) {
             Upgrade::Accepted(sender) => Some(sender),
             _ => None,
         }

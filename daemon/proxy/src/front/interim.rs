@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{BufMut, Bytes};
@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, StatusCode};
 use isochrone_edge::serving::put_field;
+use isochrone_ident::lock;
 
 use crate::visitor::Interim;
 
@@ -55,7 +56,7 @@ impl Interims {
 
 impl WriteSide {
     fn lock(&self) -> MutexGuard<'_, Interims> {
-        self.interims.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.interims)
     }
 
     /// The way for interim answers to the request that comes now.

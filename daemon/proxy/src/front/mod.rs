@@ -24,6 +24,7 @@ mod head;
 mod hits;
 mod http1;
 mod http2;
+mod http3;
 mod interim;
 mod limits;
 mod portion;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -25,7 +25,7 @@ pub(super) struct Candidate {
 }
 
 /// Two drawn at random by weight; the second one gets the request if it is clearly the better one. `candidates` has one at least.
-pub(super) fn least(candidates: &[Candidate], rng: &mut impl Rng) -> usize {
+pub(super) fn least(candidates: &[Candidate], rng: &mut impl RngExt) -> usize {
     let first = draw(candidates, None, rng);
     if candidates.len() == 1 {
         return candidates[first].index;
@@ -43,7 +43,7 @@ pub(super) fn least(candidates: &[Candidate], rng: &mut impl Rng) -> usize {
 }
 
 /// The place in `candidates` of one drawn by weight.
-fn draw(candidates: &[Candidate], without: Option<usize>, rng: &mut impl Rng) -> usize {
+fn draw(candidates: &[Candidate], without: Option<usize>, rng: &mut impl RngExt) -> usize {
     let weights = || candidates.iter().enumerate().filter(|(place, _)| Some(*place) != without);
     let mut left = rng.random::<f64>() * weights().map(|(_, candidate)| candidate.weight).sum::<f64>();
     let mut last = 0;

@@ -7,9 +7,10 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use super::http1::Http1Connection;
@@ -127,7 +128,7 @@ impl Connections {
     }
 
     fn lane(&self, lane: usize) -> MutexGuard<'_, Lane> {
-        self.lanes[lane].lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lanes[lane])
     }
 
     /// A connection that is there. `is_scarce` says that no further one can be opened.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::names::Endpoint;
@@ -16,7 +16,7 @@ use super::{Io, Net};
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// The order in which addresses are tried: by priority; within one, at random by weight, so that connections spread; then families in turn (RFC 8305 section 4), `starts_with_v4` telling which one begins.
-pub(super) fn order(endpoints: &[Endpoint], starts_with_v4: bool, rng: &mut impl Rng) -> Vec<SocketAddr> {
+pub(super) fn order(endpoints: &[Endpoint], starts_with_v4: bool, rng: &mut impl RngExt) -> Vec<SocketAddr> {
     let mut ordered = Vec::with_capacity(endpoints.len());
     for group in endpoints.chunk_by(|one, other| one.priority == other.priority) {
         let mut drawn: Vec<(f64, SocketAddr)> = group.iter().map(|endpoint| (draw(endpoint.weight, rng), endpoint.address)).collect();
@@ -33,7 +33,7 @@ pub(super) fn order(endpoints: &[Endpoint], starts_with_v4: bool, rng: &mut impl
 }
 
 /// Sorted by these, elements come in a random order in which each is first as often as its weight says. A weight of 0 is a very small one (RFC 2782).
-fn draw(weight: u16, rng: &mut impl Rng) -> f64 {
+fn draw(weight: u16, rng: &mut impl RngExt) -> f64 {
     let weight = if weight == 0 { 0.01 } else { f64::from(weight) };
     -rng.random::<f64>().max(f64::MIN_POSITIVE).ln() / weight
 }

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Context;
 
 use futures_util::task::AtomicWaker;
 use http::{HeaderMap, Request, StatusCode};
+use isochrone_ident::lock;
 
 /// More of them at a time are dropped: all are optional.
 const WAITING_MAX: usize = 16;
@@ -28,7 +29,7 @@ impl InterimAnswers {
     }
 
     fn waiting(&self) -> MutexGuard<'_, VecDeque<(StatusCode, HeaderMap)>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 
     pub(super) fn push(&self, status: StatusCode, fields: &HeaderMap) {

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use isochrone_ident::lock;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc;
 
@@ -29,7 +30,7 @@ struct Tables {
 
 impl MemoryNet {
     fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// From now on, that name has these addresses. None: it cannot be looked up.

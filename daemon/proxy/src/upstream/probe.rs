@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::{HeaderValue, Request, StatusCode, header};
 use isochrone_config::HealthSpec;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Sending;

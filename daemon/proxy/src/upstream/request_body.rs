@@ -8,13 +8,14 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
+use isochrone_ident::lock;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::body::{BodyError, RequestBody};
@@ -44,10 +45,6 @@ struct Source {
     waker: Option<Waker>,
     /// When the last piece was handed on.
     moved: Instant,
-}
-
-fn lock(source: &Mutex<Source>) -> MutexGuard<'_, Source> {
-    source.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl KeptBody {

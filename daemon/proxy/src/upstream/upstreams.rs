@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use http::HeaderValue;
 use isochrone_config::{HealthSpec, OriginSpec, TransferSpec, UpstreamSpec};
+use isochrone_ident::lock;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -105,7 +106,7 @@ impl Upstreams {
     }
 
     fn add(&self, spec: &OriginSpec) -> Arc<Pool> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&self.changing);
         let old = self.pools.load_full();
         if let Some(pool) = find(&old, spec) {
             return pool;
@@ -224,7 +225,7 @@ async fn sweep(pools: Arc<ArcSwap<Pools>>, changing: Arc<Mutex<()>>) {
         }
         drop(current);
         if is_any_forgotten {
-            let _changing = changing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _changing = lock(&changing);
             let mut left = Pools::clone(&pools.load());
             left.values_mut().for_each(|kept| kept.retain(|kept| !kept.is_forgotten()));
             left.retain(|_, kept| !kept.is_empty());

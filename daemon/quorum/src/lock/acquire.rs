@@ -1,10 +1,10 @@
 //! What a lock's holder does: take it, wait for it, keep it, give it back.
 
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use futures_util::future::{Either, join, select};
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 
 use super::vigil::{Vigil, begin_request, end_change, evict};
 use super::{Holder, Lock, LockAct, LockOptions, Party, SessionAct, SessionId};
@@ -105,7 +105,7 @@ fn take_request(request: &LockRequest) -> RequestId {
 }
 
 fn swap(seen: &Mutex<Option<Holder>>, holder: Option<Holder>) -> Option<Holder> {
-    std::mem::replace(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner), holder)
+    std::mem::replace(&mut *lock(&seen), holder)
 }
 
 struct Acquiring<'a, R> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, LEAF_VALIDITY, create_ca, issue_node};
 use isochrone_ident::{ClusterName, NodeId, Region};
-use rand::Rng;
+use rand::RngExt;
 use serde::Serialize;
 
 use super::super::failure::Failure;

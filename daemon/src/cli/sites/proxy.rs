@@ -9,7 +9,7 @@ use isochrone_config::NodeSettings;
 use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, LEAF_VALIDITY, create_ca, issue_node};
 use isochrone_ident::{ClusterName, NodeId, Region};
-use rand::Rng;
+use rand::RngExt;
 
 use super::super::args::{Access, OutputFormat};
 use super::super::bearer::Bearer;
@@ -46,7 +46,7 @@ pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Failur
             let _ = output::line(&tour.text(format));
         }
     });
-    crate::node::run(loaded, Box::new(load)).map_err(Failure::from)
+    crate::process::run(loaded, Box::new(load)).map_err(Failure::from)
 }
 
 /// What a node file would say. What was typed with `--set` comes last, and wins.

@@ -1,11 +1,11 @@
 //! Brings a counter, a set, a map or a register to what its line says.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use http::Method;
-use isochrone_ident::{Key, Kind};
+use isochrone_ident::{Key, Kind, lock};
 
 use super::super::address::KeyAddress;
 use super::super::client::{Ask, Client, Payload};
@@ -38,7 +38,7 @@ pub(super) struct Wanted<'a> {
 pub(super) async fn restore(client: &Client, begun: &Begun, wanted: &Wanted<'_>) -> Result<Option<String>, Failure> {
     let path = path_of(wanted.kind, &wanted.address)?;
     let key = &wanted.address.key;
-    let is_first = wanted.kind != Kind::Register || begun.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone());
+    let is_first = wanted.kind != Kind::Register || lock(&begun).insert(key.clone());
     for turn in 0..UPDATES_MAX {
         let ask = Ask::new(Method::GET, format!("{path}{}", query(wanted.kind))).header("isochrone-consistency", "quorum")?;
         let answer = match client.document(&ask).await {

@@ -20,9 +20,9 @@ use super::queue::Group;
 use super::settle::{Round, Settling};
 use super::shared::Shared;
 use crate::Driver;
-use crate::checkpoint::Checkpoints;
 use crate::disk::is_full;
-use crate::redo::Redo;
+use crate::log::checkpoint::Checkpoints;
+use crate::log::redo::Redo;
 
 /// How often, at most, the gauges are shown.
 const SHOWN_EVERY: Duration = Duration::from_secs(1);

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use isochrone_quorum::{Member, Row};
-use redb::{Database, ReadableDatabase, TableError};
+use redb::{Database, ReadableDatabase, ReadableTable, TableError};
 
 use super::frames::{EARLIER_SHAPE, rows_of, shape_for};
 use super::gate::Gate;
 use super::tables::{self, FORMAT, FORMAT_ROW, MEMBER_ROW, META, Snapshot, Sums};
 use super::work::{Trouble, Work};
-use crate::checkpoint::Spoiled;
 use crate::codec::unseal;
 use crate::disk::DiskHealth;
-use crate::file::Parts;
-use crate::redo::{Mark, Redo, ReplayError};
+use crate::log::checkpoint::Spoiled;
+use crate::log::file::Parts;
+use crate::log::redo::{Mark, Redo, ReplayError};
 use crate::{Medium, OpenError, StrongOptions};
 
 pub(super) struct Engine {

@@ -4,8 +4,8 @@ use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, KeyState, Row, SlotState};
 use serde::{Deserialize, Serialize};
 
-use crate::redo::new_frame;
-use crate::shape::Shape;
+use crate::log::redo::new_frame;
+use crate::log::shape::Shape;
 
 /// Of files without a first page.
 pub(super) const EARLIER_SHAPE: Shape = Shape { magic: *b"isostrng", log_at: 0, half_bytes: 16 << 20 };

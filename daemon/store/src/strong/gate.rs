@@ -1,10 +1,11 @@
 //! The way readers reach the tables, and how they are kept out while the disk is opened again.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use isochrone_ident::lock;
 
 use super::tables::Snapshot;
 
@@ -56,7 +57,7 @@ impl Gate {
 
     /// The committer's turn begins: until it ends, readers who meet an error wait.
     pub(super) fn turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.turn)
     }
 
     /// Shows a commit.

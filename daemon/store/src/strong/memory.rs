@@ -19,7 +19,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use foldhash::SharedSeed;
 use foldhash::fast::SeedableRandomState;
-use isochrone_ident::Slot;
+use isochrone_ident::{Slot, lock};
 use isochrone_quorum::{Intent, KeyName, KeyState, Row, SlotState};
 
 use super::layers::{Layer, NameRange, Names, Said};
@@ -138,7 +138,7 @@ impl Memory {
     pub(super) fn names(&self, range: &NameRange<'_>) -> Names {
         let mut names = Names::default();
         for shard in &self.shards {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = lock(&shard);
             shard.settling.cover_names(range, &mut names);
             shard.fresh.cover_names(range, &mut names);
         }
@@ -168,7 +168,7 @@ impl Memory {
     pub(super) fn settle(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         for shard in &self.shards {
-            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = lock(&shard);
             shard.settling = mem::take(&mut shard.fresh);
             rows.extend(shard.settling.rows());
         }
@@ -179,7 +179,7 @@ impl Memory {
     /// Readers of the tables see what was settling: it becomes copies.
     pub(super) fn settled(&self) {
         for shard in &self.shards {
-            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = lock(&shard);
             shard.changes += 1;
             for (slot, layer) in mem::take(&mut shard.settling).into_slots() {
                 if layer.is_wiped {
@@ -204,14 +204,14 @@ impl Memory {
     /// Bytes of all states.
     pub(super) fn bytes(&self) -> u64 {
         let bytes = |shard: &Mutex<Shard>| {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = lock(&shard);
             (shard.young_bytes + shard.old_bytes) as u64 + shard.fresh.bytes + shard.settling.bytes
         };
         self.shards.iter().map(bytes).sum()
     }
 
     fn lock(&self, slot: Slot) -> MutexGuard<'_, Shard> {
-        self.shards[slot.index() % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shards[slot.index() % SHARDS])
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use isochrone_ident::{Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_quorum::KeyName;
+use redb::ReadableTable;
 
 use super::gate::Unread;
 use super::layers::{NameRange, Names};
@@ -65,7 +66,7 @@ impl StrongStore {
         self.read(|snapshot| {
             let first = prefix(slot, snapshot.generation(slot));
             let mut names = Vec::new();
-            for row in snapshot.dead.range::<&[u8]>(rows_after(snapshot, slot, after).as_bounds())?.take(max) {
+            for row in snapshot.dead.range(rows_after(snapshot, slot, after).as_bounds())?.take(max) {
                 let (row, _) = row?;
                 if !row.value().starts_with(&first) {
                     break;
@@ -89,7 +90,7 @@ impl StrongStore {
             let from = (after.map_or(0, |after| after.at.0), row.as_slice());
             let from = if after.is_some() { Bound::Excluded(from) } else { Bound::Included(from) };
             let mut expired = Vec::new();
-            for entry in snapshot.expiry.range::<(u64, &[u8])>((from, Bound::Unbounded))?.take(LIST_EXAMINED_MAX) {
+            for entry in snapshot.expiry.range((from, Bound::Unbounded))?.take(LIST_EXAMINED_MAX) {
                 let (entry, _) = entry?;
                 let (at, row) = entry.value();
                 if at > now.0 || expired.len() >= max {
@@ -145,7 +146,7 @@ impl Asked<'_> {
         let is_later = self.after.is_some() && start >= first;
         let from = if is_later { Bound::Excluded(start.as_slice()) } else { Bound::Included(first.as_slice()) };
         let mut found = 0;
-        for (row, examined) in snapshot.names.range::<&[u8]>((from, Bound::Unbounded))?.zip(1..) {
+        for (row, examined) in snapshot.names.range((from, Bound::Unbounded))?.zip(1..) {
             let (row, place) = row?;
             if !row.value().starts_with(&first) {
                 break;

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::engine::Engine;
 use super::shared::Shared;
 use crate::Driver;
-use crate::checkpoint::{Spoiled, Tables};
-use crate::redo::Mark;
+use crate::log::checkpoint::{Spoiled, Tables};
+use crate::log::redo::Mark;
 
 /// What the tables are to take over.
 pub(super) struct Round {

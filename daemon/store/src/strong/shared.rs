@@ -1,9 +1,9 @@
 //! What readers, writers and the committer share.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
-use isochrone_ident::Slot;
+use isochrone_ident::{Slot, lock};
 use isochrone_quorum::Place;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -146,7 +146,7 @@ impl Shared {
             syncs: engine.syncs(),
             ..StrongStats::default()
         };
-        let mut shown = self.sums.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = lock(&self.sums);
         shown.0 = stats;
         shown.1.clone_from(&sums.totals);
         drop(shown);
@@ -159,7 +159,7 @@ impl Shared {
     }
 
     pub(super) fn stats(&self) -> StrongStats {
-        let stats = self.sums.lock().unwrap_or_else(PoisonError::into_inner).0;
+        let stats = lock(&self.sums).0;
         StrongStats {
             queue_rows: self.queue.rows(),
             queue_bytes: self.queue.bytes(),
@@ -174,7 +174,7 @@ impl Shared {
     }
 
     pub(super) fn slot_totals(&self, slot: Slot) -> StrongTotals {
-        self.sums.lock().unwrap_or_else(PoisonError::into_inner).1[slot.index()]
+        lock(&self.sums).1[slot.index()]
     }
 
     /// Whether the queue's bounds and the disk let more rows in.

@@ -8,6 +8,7 @@ use std::thread;
 
 use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, KeyState, Member, Place, Row, SlotState, View};
+use redb::ReadableTable;
 
 use super::committer::Committer;
 use super::engine::Engine;
@@ -154,7 +155,7 @@ impl StrongStore {
         self.shared.gate.read(|snapshot| {
             let first = prefix(slot, snapshot.generation(slot));
             let (mut keys, mut bytes) = (Vec::new(), 0);
-            for row in snapshot.keys.range::<&[u8]>(rows_after(snapshot, slot, after).as_bounds())? {
+            for row in snapshot.keys.range(rows_after(snapshot, slot, after).as_bounds())? {
                 let (row, sealed) = row?;
                 if !row.value().starts_with(&first) {
                     break;

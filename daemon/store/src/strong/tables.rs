@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::rows::Generation;
 use super::words::StrongTotals;
 use crate::codec::{Corrupt, seal, unseal};
-use crate::redo::Mark;
+use crate::log::redo::Mark;
 
 type Rows = TableDefinition<'static, &'static [u8], &'static [u8]>;
 

@@ -7,7 +7,7 @@ use redb::{ReadableTable, Table, WriteTransaction};
 use super::rows::{Generation, Head, key_row, name_of_row, prefix, seal_state, unseal_head};
 use super::tables::{Changed, DEAD, EXPIRY, KEYS, NAMES, STALE, SlotRow, Sums, cost_of};
 use super::words::StrongTotals;
-use crate::redo::Mark;
+use crate::log::redo::Mark;
 
 /// Most rows of wiped slots that one transaction sweeps away.
 const SWEEP_ROWS_MAX: usize = 512;
@@ -188,7 +188,7 @@ impl<'t> Work<'t> {
         let slot = Slot::new(number).map_err(|_| Trouble::Corrupt(format!("slot {number} is said to be stale")))?;
         let first = prefix(slot, generation);
         let mut rows = Vec::new();
-        for row in self.keys.range::<&[u8]>(first.as_slice()..)?.take(SWEEP_ROWS_MAX) {
+        for row in self.keys.range(first.as_slice()..)?.take(SWEEP_ROWS_MAX) {
             let (row, _) = row?;
             if !row.value().starts_with(&first) {
                 break;

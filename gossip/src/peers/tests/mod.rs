@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use isochrone_ident::{ClusterName, Incarnation, NodeId, Region, StoreId, WallMicros};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::health::{LinkHealth, LinkState};

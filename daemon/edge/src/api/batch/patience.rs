@@ -1,9 +1,10 @@
 //! Bounds the time that a batch waits for replicas that do not answer. Lines of other namespaces go on.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use crate::meter::refused;
@@ -24,14 +25,14 @@ impl BatchPatience {
 
     /// Takes note of a line that began then, and has now ended with 503 or 504.
     pub(super) fn lose(&self, ns: &str, began: Instant) {
-        let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lost = lock(&self.lost);
         let (time, until) = lost.entry(ns.to_owned()).or_insert((Duration::ZERO, began));
         (*time, *until) = (*time + began.max(*until).elapsed(), Instant::now());
     }
 
     /// 503 when no further line is begun in that namespace.
     pub(super) fn check(&self, ns: &str) -> Result<(), Problem> {
-        if self.lost.lock().unwrap_or_else(PoisonError::into_inner).get(ns).is_none_or(|(time, _)| *time < self.lost_max) {
+        if lock(&self.lost).get(ns).is_none_or(|(time, _)| *time < self.lost_max) {
             return Ok(());
         }
         refused("request_time");

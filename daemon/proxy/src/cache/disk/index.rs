@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use foldhash::fast::FixedState;
+use isochrone_ident::lock;
 
 const SHARDS: usize = 16;
 /// The memory that an entry takes in a table that has just grown.
@@ -121,8 +122,4 @@ impl DiskIndex {
     fn shard(&self, hash: u128) -> MutexGuard<'_, HashMap<u64, Entry, FixedState>> {
         lock(&self.shards[hash as usize % SHARDS])
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -31,6 +31,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use isochrone_ident::lock;
 use tokio::sync::oneshot;
 
 use super::DiskReport;
@@ -207,7 +208,7 @@ impl Drop for Disk {
 
 impl WriteQueue {
     fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn push(&self, mut state: MutexGuard<'_, QueueState>, job: DiskJob) {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use rand::Rng;
+use isochrone_ident::lock;
+use rand::RngExt;
 
 use super::CacheFiles;
 
@@ -28,7 +29,7 @@ struct SimulatedFile {
 
 impl SimulatedFiles {
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, SimulatedFile>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.files)
     }
 
     /// The same files after the process was killed: all that was written is there.
@@ -37,7 +38,7 @@ impl SimulatedFiles {
     }
 
     /// The same files after a loss of power: of what was not synced, some is there, and the end of that may be anything.
-    pub(crate) fn after_power_loss(&self, chance: &mut impl Rng) -> Arc<Self> {
+    pub(crate) fn after_power_loss(&self, chance: &mut impl RngExt) -> Arc<Self> {
         let after = self.after_kill();
         for file in after.files().values_mut() {
             let torn = chance.random_range(file.synced..=file.bytes.len());
@@ -51,7 +52,7 @@ impl SimulatedFiles {
     }
 
     /// Changes one byte of a file whose name has `part` in it.
-    pub(crate) fn damage(&self, part: &str, chance: &mut impl Rng) {
+    pub(crate) fn damage(&self, part: &str, chance: &mut impl RngExt) {
         let mut files = self.files();
         let mut named: Vec<_> = files.iter_mut().filter(|(name, file)| name.contains(part) && !file.bytes.is_empty()).collect();
         let which = chance.random_range(0..named.len());

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use isochrone_freshness::{ForwardReason, Stored};
 use isochrone_ident::WallMicros;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::{Cache, CacheOptions, DiskOptions, Object, Purge, PurgeWhat, SLICE_BYTES, SliceSet, StoredBody, Tag};
 use super::simulated::SimulatedFiles;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use http::request::Parts;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

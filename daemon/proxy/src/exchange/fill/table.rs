@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use foldhash::fast::FixedState;
 use http::{HeaderMap, HeaderName};
 use isochrone_freshness::selecting_fields;
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -123,7 +123,7 @@ impl Fills {
     }
 
     fn pages(&self) -> MutexGuard<'_, HashMap<u128, Vec<Arc<Fill>>, FixedState>> {
-        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pages)
     }
 }
 

@@ -13,10 +13,11 @@ mod fetch;
 mod read;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use foldhash::fast::FixedState;
 use http::HeaderValue;
+use isochrone_ident::lock;
 
 use super::Inner;
 use super::fill::FillBody;
@@ -77,7 +78,7 @@ impl Inner {
 
 impl SliceFills {
     fn fills(&self) -> MutexGuard<'_, HashMap<SliceName, (SliceSet, Arc<FillBody>), FixedState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The way back to one request.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use h2::SendStream;
 use h2::server::SendResponse;
 use http::header::{CONNECTION, CONTENT_LENGTH, HeaderName, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, Response, StatusCode};
+use isochrone_ident::lock;
 
 use crate::visitor::Interim;
 
@@ -32,7 +33,7 @@ impl Reply {
     }
 
     fn lock(&self) -> MutexGuard<'_, SendResponse<Bytes>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Ready when the visitor has given the request up, or the connection is gone.

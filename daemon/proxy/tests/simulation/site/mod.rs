@@ -20,15 +20,15 @@ mod visitors;
 
 use std::cell::Cell;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use isochrone_config::{OriginSpec, RouteSpec, UpstreamSpec};
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
-use rand::Rng;
+use rand::RngExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -178,7 +178,7 @@ impl Site {
         Self { proxy, origin, records, is_timeless: plan.is_timeless() }
     }
 
-    fn records(&self) -> MutexGuard<'_, Records> {
+    fn records(&self) -> std::sync::MutexGuard<'_, Records> {
         lock(&self.records)
     }
 
@@ -244,8 +244,4 @@ impl Site {
         spec.transfer.between_bytes_timeout = Duration::from_secs(5);
         spec
     }
-}
-
-fn lock(records: &Mutex<Records>) -> MutexGuard<'_, Records> {
-    records.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use isochrone_config::{RouteSpec, RuleMatch, RuleSpec, UpstreamSpec};
 use isochrone_proxy::cache::{Purge, PurgeWhat};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::{Request, Response, Version};
 use http_body_util::BodyExt;
 use isochrone_proxy::{NoInterim, ResponseBody, Visitor, body};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};

@@ -1,0 +1,287 @@
+//! The UDP socket of HTTP/3, and who is let in.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use h3::error::Code;
+use quinn::crypto::rustls::QuicServerConfig;
+use quinn::{Endpoint, EndpointConfig, IdleTimeout, Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::answerer::{Http3Answerer, TlsInForce};
+use super::connection::{self, Phase, Shared};
+use crate::{ConnectionMeter, Drained, EdgeLimits, ListenError, Tls, refused};
+
+/// Handshakes at a time that need no proof that the client is where it says. From then on it has to send a token back first (RFC 9000 section 8.1.2),
+/// which costs it a round trip, and this daemon no memory.
+const UNPROVEN_MAX: usize = 64;
+/// First packets that wait to be looked at, and the bytes that may come behind them.
+const WAITING_MAX: usize = 1024;
+const WAITING_BYTES_MAX: u64 = 8 << 20;
+
+/// What a client may send of one request before any of it is read: a round trip of 100 ms at 80 Mbit/s.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// The same for all its requests together.
+const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
+/// What waits in memory for a client to take it.
+const SEND_WINDOW_BYTES: u64 = 1 << 20;
+/// Streams for control and QPACK are three; what else a client opens is thrown away.
+const CONTROL_STREAMS: u32 = 8;
+
+/// A client that does not even acknowledge is asked whether it is there, and given up half a minute after it went, as over TCP.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+const SILENCE_MAX_MS: u32 = 30_000;
+
+/// Best effort: the system's maximum may be lower, and a smaller buffer only costs speed.
+const SOCKET_BYTES: usize = 2 << 20;
+
+/// How long the thread may take to end once everything is cut, and the last packets to leave.
+const ABORT_TIME: Duration = Duration::from_secs(2);
+const LAST_PACKETS: Duration = Duration::from_millis(200);
+
+/// Where and how to listen.
+pub struct Http3Options<T = Tls> {
+    /// The address: the one where HTTP/1.1 and HTTP/2 are served, so that `Alt-Svc` needs to name no other host.
+    pub address: SocketAddr,
+    /// Threads; 0: one a core.
+    pub threads: usize,
+    /// The certificate, which may be loaded again at any time.
+    pub tls: Arc<T>,
+    /// The bounds; those on streams are `h2_streams`. `connections` counts those of HTTP/3 by themselves.
+    pub limits: EdgeLimits,
+}
+
+/// A listener for HTTP/3, on threads of its own. Dropping it cuts everything.
+pub struct Http3Listener {
+    address: SocketAddr,
+    phase: watch::Sender<Phase>,
+    open: Arc<AtomicUsize>,
+    /// Ends when the thread has ended.
+    ended: mpsc::Receiver<()>,
+}
+
+impl Http3Listener {
+    /// Starts to listen.
+    ///
+    /// # Errors
+    /// [`ListenError`] when the address cannot be had over UDP; nothing is left open.
+    pub fn start<T: TlsInForce>(options: Http3Options<T>, answerer: impl Http3Answerer) -> Result<Self, ListenError> {
+        let bind = |reason: io::Error| match reason.kind() {
+            io::ErrorKind::AddrInUse => ListenError::InUse(options.address),
+            _ => ListenError::Bind { address: options.address, reason },
+        };
+        let socket = listen(options.address).map_err(bind)?;
+        let address = socket.local_addr().map_err(bind)?;
+        let certificate = Certificate::new(options.tls, &options.limits).map_err(|error| bind(io::Error::other(error)))?;
+        let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = if options.threads == 0 { cores() } else { options.threads };
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("edge-http3").enable_all().build();
+        let runtime = runtime.map_err(ListenError::Thread)?;
+
+        let (phase_sender, phase) = watch::channel(Phase::Serving);
+        let (running, ended) = mpsc::channel(1);
+        let open = Arc::new(AtomicUsize::new(0));
+        let shared = Arc::new(Shared { answerer: Box::new(answerer), limits: options.limits, meter: ConnectionMeter::of("client-http3") });
+        let acceptor = Acceptor {
+            shared,
+            certificate,
+            phase,
+            open: Arc::clone(&open),
+            unproven: Arc::new(Semaphore::new(UNPROVEN_MAX)),
+            _running: running,
+        };
+        let body = move || {
+            runtime.block_on(async move {
+                let config = acceptor.certificate.base.clone();
+                match Endpoint::new(EndpointConfig::default(), Some(config), socket, Arc::new(TokioRuntime)) {
+                    Ok(endpoint) => acceptor.run(endpoint).await,
+                    Err(error) => tracing::error!(%error, "the socket of HTTP/3 cannot be used"),
+                }
+            });
+        };
+        std::thread::Builder::new().name("edge-http3".to_owned()).spawn(body).map_err(ListenError::Thread)?;
+        Ok(Self { address, phase: phase_sender, open, ended })
+    }
+
+    /// The address, with the port that was chosen.
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Accepts nothing new, answers every request that was accepted, and ends. What is not done `within` that time is cut.
+    pub async fn drain(mut self, within: Duration) -> Drained {
+        self.phase.send_replace(Phase::Draining);
+        if timeout(within, self.ended.recv()).await.is_ok() {
+            return Drained { cut: 0 };
+        }
+        let cut = self.open.load(Ordering::Relaxed);
+        self.phase.send_replace(Phase::Aborted);
+        if timeout(ABORT_TIME, self.ended.recv()).await.is_err() {
+            tracing::error!(listener = %self.address, "the threads of HTTP/3 do not end");
+        }
+        Drained { cut }
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
+    let _ = socket.set_send_buffer_size(SOCKET_BYTES);
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    Ok(socket.into())
+}
+
+/// The certificate in force, as quinn takes it.
+struct Certificate {
+    tls: Arc<dyn TlsInForce>,
+    seen: Arc<rustls::ServerConfig>,
+    /// What every configuration shares: the bounds, and the key of the tokens that prove an address.
+    base: ServerConfig,
+    newest: Arc<ServerConfig>,
+}
+
+/// The certificate's key exchange cannot protect QUIC's first packets.
+type Unsuitable = quinn::crypto::rustls::NoInitialCipherSuite;
+
+impl Certificate {
+    fn new(tls: Arc<dyn TlsInForce>, limits: &EdgeLimits) -> Result<Self, Unsuitable> {
+        let seen = tls.in_force();
+        let mut base = ServerConfig::with_crypto(crypto(&seen)?);
+        base.transport_config(Arc::new(transport(limits))).max_incoming(WAITING_MAX).incoming_buffer_size_total(WAITING_BYTES_MAX);
+        Ok(Self { tls, seen, newest: Arc::new(base.clone()), base })
+    }
+
+    fn in_force(&mut self) -> Arc<ServerConfig> {
+        let now = self.tls.in_force();
+        if !Arc::ptr_eq(&now, &self.seen) {
+            match crypto(&now) {
+                Ok(crypto) => {
+                    let mut newest = self.base.clone();
+                    newest.crypto = crypto;
+                    self.newest = Arc::new(newest);
+                }
+                Err(error) => tracing::error!(%error, "HTTP/3 keeps the certificate that it had"),
+            }
+            self.seen = now;
+        }
+        Arc::clone(&self.newest)
+    }
+}
+
+/// Without early data: it can be replayed, and a write would be done twice.
+fn crypto(tls: &rustls::ServerConfig) -> Result<Arc<QuicServerConfig>, Unsuitable> {
+    let mut tls = tls.clone();
+    tls.alpn_protocols = vec![b"h3".to_vec()];
+    tls.max_early_data_size = 0;
+    Ok(Arc::new(QuicServerConfig::try_from(tls)?))
+}
+
+fn transport(limits: &EdgeLimits) -> TransportConfig {
+    let mut transport = TransportConfig::default();
+    transport
+        .max_concurrent_bidi_streams(limits.h2_streams.into())
+        .max_concurrent_uni_streams(CONTROL_STREAMS.into())
+        .stream_receive_window(STREAM_WINDOW_BYTES.into())
+        .receive_window(CONNECTION_WINDOW_BYTES.into())
+        .send_window(SEND_WINDOW_BYTES)
+        .datagram_receive_buffer_size(None)
+        .keep_alive_interval(Some(KEEP_ALIVE))
+        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(SILENCE_MAX_MS))));
+    transport
+}
+
+struct Acceptor {
+    shared: Arc<Shared>,
+    certificate: Certificate,
+    phase: watch::Receiver<Phase>,
+    open: Arc<AtomicUsize>,
+    unproven: Arc<Semaphore>,
+    _running: mpsc::Sender<()>,
+}
+
+/// A connection that is counted.
+struct Counted(Arc<AtomicUsize>, metrics::Gauge);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.1.decrement(1.0);
+    }
+}
+
+impl Acceptor {
+    /// Accepts until the listener drains, then refuses whoever comes until all others are done.
+    async fn run(mut self, endpoint: Endpoint) {
+        let mut connections = JoinSet::new();
+        while *self.phase.borrow() == Phase::Serving {
+            tokio::select! {
+                biased;
+                changed = self.phase.changed() => if changed.is_err() { break },
+                Some(_) = connections.join_next(), if !connections.is_empty() => {}
+                Some(incoming) = endpoint.accept() => self.take(incoming, &mut connections),
+            }
+        }
+        while !connections.is_empty() {
+            tokio::select! {
+                biased;
+                Some(_) = connections.join_next() => {}
+                Some(incoming) = endpoint.accept() => incoming.refuse(),
+            }
+        }
+        endpoint.close(VarInt::from_u32(Code::H3_NO_ERROR.value() as u32), b"");
+        let _ = timeout(LAST_PACKETS, endpoint.wait_idle()).await;
+    }
+
+    fn take(&mut self, incoming: Incoming, connections: &mut JoinSet<()>) {
+        let unproven = Arc::clone(&self.unproven).try_acquire_owned().ok();
+        if unproven.is_none() && !incoming.remote_address_validated() {
+            // Without proof there was no retry yet, so there may be one.
+            let _ = incoming.retry();
+            return;
+        }
+        let Some(counted) = self.admit() else { return incoming.refuse() };
+        let (config, shared, phase) = (self.certificate.in_force(), Arc::clone(&self.shared), self.phase.clone());
+        connections.spawn(async move {
+            let _counted = counted;
+            let greeted = greet(incoming, config, &shared).await;
+            drop(unproven);
+            if let Some(connection) = greeted {
+                connection::serve(connection, shared, phase).await;
+            }
+        });
+    }
+
+    fn admit(&self) -> Option<Counted> {
+        let meter = &self.shared.meter;
+        meter.accepted.increment(1);
+        meter.open.increment(1.0);
+        let before = self.open.fetch_add(1, Ordering::Relaxed);
+        let counted = Counted(Arc::clone(&self.open), meter.open.clone());
+        if before < self.shared.limits.connections {
+            return Some(counted);
+        }
+        refused("connections");
+        None
+    }
+}
+
+async fn greet(incoming: Incoming, config: Arc<ServerConfig>, shared: &Shared) -> Option<quinn::Connection> {
+    let handshake = async { incoming.accept_with(config)?.await };
+    match timeout(shared.limits.tls_handshake, handshake).await {
+        Ok(Ok(connection)) => return Some(connection),
+        Ok(Err(error)) => {
+            shared.meter.tls_errors.increment(1);
+            tracing::debug!(%error, "a handshake of HTTP/3 failed");
+        }
+        Err(_) => refused("tls_handshake"),
+    }
+    None
+}

@@ -1,0 +1,358 @@
+//! QUIC as h3 wants it, from quinn.
+//!
+//! h3-quinn does the same, but panics when a stream is to be stopped that is just being waited for, and a panic ends the daemon. Besides, this tells
+//! when a client has given a request up, and holds frames to their length ([`Sieve`]).
+
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use h3::error::Code;
+use h3::quic::{self, ConnectionErrorIncoming, StreamErrorIncoming, StreamId, WriteBuf};
+use isochrone_ident::lock;
+use quinn::{ConnectionError, ReadError, VarInt, WriteError};
+
+use super::first_frame::FirstFrame;
+use super::frames::Sieve;
+
+/// What all frames of a client's control stream may take, as long as it lasts: one SETTINGS, and at most a few GOAWAYs.
+const CONTROL_BYTES_MAX: u64 = 16 << 10;
+
+/// Ends when a request's client has its whole answer, has given it up, or is gone.
+pub(super) type Ended = BoxFuture<'static, ()>;
+
+/// What a connection's task knows of the requests that come in beneath h3. Both sides run on that task.
+#[derive(Default)]
+pub(super) struct Arrivals {
+    newest: Mutex<Option<Ended>>,
+    is_closed: AtomicBool,
+}
+
+impl Arrivals {
+    /// The end of the request that h3 accepted last; `None` when it was taken already.
+    pub(super) fn take_newest(&self) -> Option<Ended> {
+        lock(&self.newest).take()
+    }
+
+    /// Further requests are refused, as ones that were not looked at.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Takes a request's end; `false`: it is to be refused.
+    fn announce(&self, ended: Ended) -> bool {
+        *lock(&self.newest) = Some(ended);
+        !self.is_closed.load(Ordering::Relaxed)
+    }
+}
+
+type Pair = (quinn::SendStream, quinn::RecvStream);
+
+/// A server's side of a connection.
+pub(super) struct Transport {
+    opener: Opener,
+    requests: BoxStream<'static, Result<Pair, ConnectionError>>,
+    others: BoxStream<'static, Result<quinn::RecvStream, ConnectionError>>,
+    arrivals: Arc<Arrivals>,
+    header_bytes: u64,
+}
+
+impl Transport {
+    /// `header_bytes`: what the header and trailer of a request may take, as they are encoded.
+    pub(super) fn new(connection: &quinn::Connection, arrivals: Arc<Arrivals>, header_bytes: u64) -> Self {
+        let next_request = |connection: quinn::Connection| async { Some((connection.accept_bi().await, connection)) };
+        let next_other = |connection: quinn::Connection| async { Some((connection.accept_uni().await, connection)) };
+        Self {
+            opener: Opener { connection: connection.clone(), opening: None },
+            requests: stream::unfold(connection.clone(), next_request).boxed(),
+            others: stream::unfold(connection.clone(), next_other).boxed(),
+            arrivals,
+            header_bytes,
+        }
+    }
+}
+
+/// What an endless stream of accepted streams gives.
+fn accepted<T>(next: Option<Result<T, ConnectionError>>) -> Result<T, ConnectionErrorIncoming> {
+    next.unwrap_or(Err(ConnectionError::LocallyClosed)).map_err(lost)
+}
+
+impl quic::Connection<Bytes> for Transport {
+    type RecvStream = Receiver;
+    type OpenStreams = Opener;
+
+    fn poll_accept_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receiver, ConnectionErrorIncoming>> {
+        let stream = accepted(ready!(self.others.poll_next_unpin(cx)))?;
+        Poll::Ready(Ok(Receiver { stream, sieve: Sieve::of_unidirectional(CONTROL_BYTES_MAX), first: FirstFrame::default() }))
+    }
+
+    fn poll_accept_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<Exchange, ConnectionErrorIncoming>> {
+        loop {
+            let (send, stream) = accepted(ready!(self.requests.poll_next_unpin(cx)))?;
+            let stopped = send.stopped();
+            let is_welcome = self.arrivals.announce(Box::pin(async move { drop(stopped.await) }));
+            let sender = Sender { stream: send, writing: None, is_silent: true };
+            let mut exchange = Exchange {
+                sender,
+                receiver: Receiver { stream, sieve: Sieve::of_request(self.header_bytes), first: FirstFrame::of_request() },
+            };
+            if is_welcome {
+                return Poll::Ready(Ok(exchange));
+            }
+            exchange.refuse(Code::H3_REQUEST_REJECTED);
+        }
+    }
+
+    fn opener(&self) -> Opener {
+        Opener { connection: self.opener.connection.clone(), opening: None }
+    }
+}
+
+impl quic::OpenStreams<Bytes> for Transport {
+    type BidiStream = Exchange;
+    type SendStream = Sender;
+
+    fn poll_open_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<Exchange, StreamErrorIncoming>> {
+        self.opener.poll_open_bidi(cx)
+    }
+
+    fn poll_open_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<Sender, StreamErrorIncoming>> {
+        self.opener.poll_open_send(cx)
+    }
+
+    fn close(&mut self, code: Code, reason: &[u8]) {
+        self.opener.close(code, reason);
+    }
+}
+
+/// Opens the few streams that a server opens: for control and for QPACK.
+pub(super) struct Opener {
+    connection: quinn::Connection,
+    opening: Option<BoxFuture<'static, Result<quinn::SendStream, ConnectionError>>>,
+}
+
+impl quic::OpenStreams<Bytes> for Opener {
+    type BidiStream = Exchange;
+    type SendStream = Sender;
+
+    fn poll_open_bidi(&mut self, _: &mut Context<'_>) -> Poll<Result<Exchange, StreamErrorIncoming>> {
+        let connection_error = ConnectionErrorIncoming::InternalError("a server sends no requests".to_owned());
+        Poll::Ready(Err(StreamErrorIncoming::ConnectionErrorIncoming { connection_error }))
+    }
+
+    fn poll_open_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<Sender, StreamErrorIncoming>> {
+        let connection = &self.connection;
+        let opening = self.opening.get_or_insert_with(|| {
+            let connection = connection.clone();
+            Box::pin(async move { connection.open_uni().await })
+        });
+        let opened = ready!(opening.as_mut().poll(cx));
+        self.opening = None;
+        let stream = opened.map_err(|error| StreamErrorIncoming::ConnectionErrorIncoming { connection_error: lost(error) })?;
+        Poll::Ready(Ok(Sender { stream, writing: None, is_silent: false }))
+    }
+
+    fn close(&mut self, code: Code, reason: &[u8]) {
+        self.connection.close(number(code.value()), reason);
+    }
+}
+
+/// Both directions of a request.
+pub(super) struct Exchange {
+    sender: Sender,
+    receiver: Receiver,
+}
+
+impl Exchange {
+    fn refuse(&mut self, code: Code) {
+        quic::RecvStream::stop_sending(&mut self.receiver, code.value());
+        quic::SendStream::reset(&mut self.sender, code.value());
+    }
+}
+
+impl quic::BidiStream<Bytes> for Exchange {
+    type SendStream = Sender;
+    type RecvStream = Receiver;
+
+    fn split(self) -> (Sender, Receiver) {
+        (self.sender, self.receiver)
+    }
+}
+
+impl quic::RecvStream for Exchange {
+    type Buf = Bytes;
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
+        self.receiver.poll_data(cx)
+    }
+
+    fn stop_sending(&mut self, code: u64) {
+        self.receiver.stop_sending(code);
+    }
+
+    fn recv_id(&self) -> StreamId {
+        self.receiver.recv_id()
+    }
+}
+
+impl quic::SendStream<Bytes> for Exchange {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
+        self.sender.poll_ready(cx)
+    }
+
+    fn send_data<T: Into<WriteBuf<Bytes>>>(&mut self, data: T) -> Result<(), StreamErrorIncoming> {
+        self.sender.send_data(data)
+    }
+
+    fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
+        self.sender.poll_finish(cx)
+    }
+
+    fn reset(&mut self, code: u64) {
+        self.sender.reset(code);
+    }
+
+    fn send_id(&self) -> StreamId {
+        self.sender.send_id()
+    }
+}
+
+/// What a client sends.
+pub(super) struct Receiver {
+    stream: quinn::RecvStream,
+    sieve: Sieve,
+    first: FirstFrame,
+}
+
+impl quic::RecvStream for Receiver {
+    type Buf = Bytes;
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
+        loop {
+            match self.sieve.give() {
+                Ok(Some(bytes)) => match self.first.pass(bytes) {
+                    None => continue,
+                    shown => return Poll::Ready(Ok(shown)),
+                },
+                Ok(None) => {}
+                Err(_too_long) => {
+                    crate::refused("header_bytes");
+                    return Poll::Ready(Err(broken(Code::H3_EXCESSIVE_LOAD)));
+                }
+            }
+            // The future keeps nothing between two polls, so a new one each time will do.
+            match ready!(pin!(self.stream.read_chunk(usize::MAX, true)).poll(cx)).map_err(unreadable)? {
+                Some(chunk) => self.sieve.take(chunk.bytes),
+                None if self.sieve.is_between_frames() => return Poll::Ready(Ok(None)),
+                None => return Poll::Ready(Err(broken(Code::H3_FRAME_ERROR))),
+            }
+        }
+    }
+
+    fn stop_sending(&mut self, code: u64) {
+        // One that has ended already needs no stop.
+        let _ = self.stream.stop(number(code));
+    }
+
+    fn recv_id(&self) -> StreamId {
+        id_of(self.stream.id())
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        // An answer may be there before its request has come in whole: that is no error (RFC 9114 section 4.1).
+        quic::RecvStream::stop_sending(self, Code::H3_NO_ERROR.value());
+    }
+}
+
+/// What a client is sent.
+pub(super) struct Sender {
+    stream: quinn::SendStream,
+    writing: Option<WriteBuf<Bytes>>,
+    /// Nothing was sent of an answer that is owed.
+    is_silent: bool,
+}
+
+impl quic::SendStream<Bytes> for Sender {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
+        while let Some(data) = self.writing.as_mut().filter(|data| data.has_remaining()) {
+            let count = ready!(Pin::new(&mut self.stream).poll_write(cx, data.chunk())).map_err(unwritable)?;
+            data.advance(count);
+            self.is_silent = false;
+        }
+        self.writing = None;
+        Poll::Ready(Ok(()))
+    }
+
+    fn send_data<T: Into<WriteBuf<Bytes>>>(&mut self, data: T) -> Result<(), StreamErrorIncoming> {
+        debug_assert!(self.writing.is_none(), "h3 waits until the stream is ready");
+        self.writing = Some(data.into());
+        Ok(())
+    }
+
+    fn poll_finish(&mut self, _: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
+        Poll::Ready(self.stream.finish().map_err(|error| StreamErrorIncoming::Unknown(Box::new(error))))
+    }
+
+    fn reset(&mut self, code: u64) {
+        // One that has ended already needs no reset.
+        let _ = self.stream.reset(number(code));
+    }
+
+    fn send_id(&self) -> StreamId {
+        id_of(self.stream.id())
+    }
+}
+
+impl Drop for Sender {
+    fn drop(&mut self) {
+        // quinn would end the stream in good order, and nothing at all is no answer.
+        if self.is_silent {
+            quic::SendStream::reset(self, Code::H3_REQUEST_CANCELLED.value());
+        }
+    }
+}
+
+fn number(code: u64) -> VarInt {
+    VarInt::from_u64(code).unwrap_or(VarInt::MAX)
+}
+
+fn id_of(id: quinn::StreamId) -> StreamId {
+    // Invariant: both crates number streams by the integers of RFC 9000, which always fit.
+    StreamId::try_from(u64::from(VarInt::from(id))).expect("an id of QUIC")
+}
+
+fn broken(code: Code) -> StreamErrorIncoming {
+    StreamErrorIncoming::StreamTerminated { error_code: code.value() }
+}
+
+fn lost(error: ConnectionError) -> ConnectionErrorIncoming {
+    match error {
+        ConnectionError::ApplicationClosed(close) => {
+            ConnectionErrorIncoming::ApplicationClose { error_code: close.error_code.into_inner() }
+        }
+        ConnectionError::TimedOut => ConnectionErrorIncoming::Timeout,
+        other => ConnectionErrorIncoming::Undefined(Arc::new(other)),
+    }
+}
+
+fn unreadable(error: ReadError) -> StreamErrorIncoming {
+    match error {
+        ReadError::Reset(code) => StreamErrorIncoming::StreamTerminated { error_code: code.into_inner() },
+        ReadError::ConnectionLost(error) => StreamErrorIncoming::ConnectionErrorIncoming { connection_error: lost(error) },
+        other => StreamErrorIncoming::Unknown(Box::new(other)),
+    }
+}
+
+fn unwritable(error: WriteError) -> StreamErrorIncoming {
+    match error {
+        WriteError::Stopped(code) => StreamErrorIncoming::StreamTerminated { error_code: code.into_inner() },
+        WriteError::ConnectionLost(error) => StreamErrorIncoming::ConnectionErrorIncoming { connection_error: lost(error) },
+        other => StreamErrorIncoming::Unknown(Box::new(other)),
+    }
+}

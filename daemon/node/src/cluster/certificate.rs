@@ -1,0 +1,68 @@
+//! The certificate that this daemon shows its peers ends one day. From then on nobody talks to it any more, so it is told ahead of time.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use isochrone_ident::WallMicros;
+
+use crate::core::Core;
+
+/// How often the log tells that it is time.
+const REMIND_EVERY: Duration = Duration::from_secs(24 * 3600);
+
+/// From when until when a certificate is good, in seconds since 1970.
+type Validity = (i64, i64);
+
+/// Whether less than a third of its life is left.
+fn is_due((begins, ends): Validity, now: WallMicros) -> bool {
+    let now = i64::try_from(now.0 / 1_000_000).unwrap_or(i64::MAX);
+    ends.saturating_sub(now) < ends.saturating_sub(begins) / 3
+}
+
+fn told((begins, ends): Validity, now: WallMicros) -> String {
+    let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(u64::try_from(ends).unwrap_or(0)));
+    if is_due((begins, ends), now) {
+        format!(
+            "this daemon's peer certificate ends on {date}: renew it with `isochrone certs node --force`, or its peers refuse it from then on"
+        )
+    } else {
+        format!("good until {date}")
+    }
+}
+
+impl Core {
+    /// Whether it is time to renew it.
+    pub(crate) fn is_certificate_due(&self) -> bool {
+        is_due(self.mesh.certificate_validity(), self.now())
+    }
+
+    /// How long the certificate is good for, for a person.
+    pub(crate) fn certificate_text(&self) -> String {
+        told(self.mesh.certificate_validity(), self.now())
+    }
+}
+
+/// Warns once a day where it is time, for ever.
+pub(crate) async fn remind(core: Arc<Core>) {
+    loop {
+        let (validity, now) = (core.mesh.certificate_validity(), core.now());
+        if is_due(validity, now) {
+            tracing::warn!("{}", told(validity, now));
+        }
+        tokio::time::sleep(REMIND_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_told_from_a_third_of_its_life_on() {
+        const DAY: i64 = 86_400;
+        let at = |day: i64| WallMicros(u64::try_from(day * DAY).expect("after 1970") * 1_000_000);
+        let ninety_days = (100 * DAY, 190 * DAY);
+        assert_eq!(told(ninety_days, at(159)), "good until Fri, 10 Jul 1970 00:00:00 GMT");
+        assert!(told(ninety_days, at(161)).contains("ends on Fri, 10 Jul 1970") && told(ninety_days, at(200)).contains("ends on"));
+    }
+}

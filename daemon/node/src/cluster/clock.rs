@@ -1,0 +1,140 @@
+//! The wall clock that a daemon goes by (E4): its machine's, without the jumps that the cluster does not confirm. [`ClockJudge`] has the rules.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use isochrone_edge::Refusal;
+use isochrone_gossip::LinkState;
+use isochrone_ident::{Hlc, NodeId, WallMicros};
+use isochrone_replica::{ClockJudge, ClockSample, ClockStanding};
+use tokio::time::Instant;
+
+use crate::core::Core;
+use crate::eventual::take::millis;
+use crate::options::{Mutation, WallClock};
+
+/// Between two looks at the clocks.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// A member confirms a jump only once it has been heard for so long: until then its offset may be from before the jump.
+const WITNESS_AFTER: Duration = Duration::from_secs(3);
+
+/// A wall clock that runs evenly, and is set to the machine's by the node that it is given to.
+pub struct SteadyClock {
+    system: WallClock,
+    began: Instant,
+    /// What it showed at `began`, as it has been set since.
+    origin_micros: AtomicU64,
+    standing: ArcSwap<ClockStanding>,
+}
+
+impl SteadyClock {
+    /// One that begins at the machine's time.
+    #[must_use]
+    pub fn new(system: WallClock) -> Arc<Self> {
+        Arc::new(Self { origin_micros: AtomicU64::new(system().0), began: Instant::now(), system, standing: ArcSwap::default() })
+    }
+
+    /// Reads it.
+    #[must_use]
+    pub fn wall(self: &Arc<Self>) -> WallClock {
+        let clock = Arc::clone(self);
+        Arc::new(move || clock.now())
+    }
+
+    fn now(&self) -> WallMicros {
+        WallMicros(self.origin_micros.load(Ordering::Relaxed).wrapping_add(self.began.elapsed().as_micros() as u64))
+    }
+
+    /// How far the machine's clock is ahead of this one, in microseconds. Time that passes between the readings does not count.
+    pub(crate) fn jump_micros(&self) -> i64 {
+        let (before, system, after) = (self.now(), (self.system)(), self.now());
+        system.0.wrapping_sub(system.0.max(before.0).min(after.0)).cast_signed()
+    }
+}
+
+/// Keeps the steady clock, for ever.
+pub(crate) async fn keep(core: Arc<Core>) {
+    let clock = &core.clock;
+    let (mut judge, began, mut was_following) = (ClockJudge::new(core.options.clock.ahead_ms_max), Instant::now(), true);
+    let mut heard_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    loop {
+        let (jump, peers) = (clock.jump_micros(), core.mesh.peers());
+        let others = core.others();
+        let heard = others
+            .iter()
+            .filter_map(|&node| peers.get(node))
+            .filter(|peer| !matches!(peer.link.state, LinkState::Disconnected | LinkState::Silent));
+        heard_since =
+            heard.map(|peer| (peer.identity.node, heard_since.get(&peer.identity.node).copied().unwrap_or_else(Instant::now))).collect();
+        let witnesses = heard_since.iter().filter(|(_, since)| was_following || since.elapsed() >= WITNESS_AFTER);
+        let offsets_ms: Vec<i64> = witnesses.filter_map(|(&node, _)| peers.get(node)?.clock_offset_ms).collect();
+        let members = if core.is_member() { others.len() + 1 } else { 0 };
+        let follows =
+            judge.look(ClockSample { elapsed_ms: millis(began.elapsed()), jump_ms: jump / 1000, offsets_ms: &offsets_ms, members });
+        if follows || core.options.breaks(Mutation::TrustSystemClock) {
+            clock.origin_micros.fetch_add(jump.cast_unsigned(), Ordering::Relaxed);
+        } else if was_following {
+            tracing::warn!(
+                by_ms = jump / 1000,
+                "this machine's clock has jumped; the daemon keeps its time until most members' clocks agree"
+            );
+        }
+        was_following = follows;
+        if **clock.standing.load() != judge.standing() {
+            clock.standing.store(Arc::new(judge.standing()));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+impl Core {
+    fn clock_standing(&self) -> ClockStanding {
+        match **self.clock.standing.load() {
+            _ if self.options.breaks(Mutation::TrustSystemClock) => ClockStanding::Right,
+            ClockStanding::Uncompared if self.is_member() && self.view.load().members.len() == 1 => ClockStanding::Right,
+            standing => standing,
+        }
+    }
+
+    /// A time up to which every write of this daemon is in its log, and none will be taken. It is never ahead of the cluster's, since it cannot be taken back.
+    pub(crate) fn stamp_floor(&self) -> Hlc {
+        self.stamps.floor(match self.clock_standing() {
+            ClockStanding::Right => self.now(),
+            ClockStanding::Off(ms) => WallMicros(self.now().0.saturating_sub(ms.max(0).unsigned_abs().saturating_mul(1000))),
+            ClockStanding::Uncompared => WallMicros(0),
+        })
+    }
+
+    /// Refuses where this daemon's time cannot be relied on: all that matters where writes are given no times (Q11).
+    pub(crate) fn check_clock(&self) -> Result<(), Refusal> {
+        match self.clock_standing() {
+            ClockStanding::Right => Ok(()),
+            ClockStanding::Off(off_ms) => Err(Refusal::ClockSkew { off_ms, max_ms: self.options.clock.ahead_ms_max }),
+            ClockStanding::Uncompared => {
+                Err(Refusal::NotReady { detail: "it has not compared its clock with another member's yet".into() })
+            }
+        }
+    }
+
+    /// The same, and where it has given out times that have not come yet: other members would refuse later ones.
+    pub(crate) fn check_stamps(&self) -> Result<(), Refusal> {
+        self.check_clock()?;
+        let ahead_ms = self.stamps.ahead_ms(self.now());
+        if ahead_ms <= self.options.clock.ahead_ms_max || self.view.load().members.len() == 1 {
+            return Ok(());
+        }
+        let detail = format!(
+            "its clock is right now, but was ahead when no member could tell it so; eventual writes go on in {} s",
+            ahead_ms.div_ceil(1000)
+        );
+        Err(Refusal::NotReady { detail: detail.into() })
+    }
+}
+
+/// Counts a write that was refused for the clock's sake.
+pub(crate) fn count_refusal(_: &Refusal) {
+    metrics::counter!("isochrone_node_refused_total", "reason" => "clock").increment(1);
+}

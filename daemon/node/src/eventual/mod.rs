@@ -1,0 +1,20 @@
+//! Eventual namespaces: taking writes, replicating, reading and repairing.
+
+pub(crate) mod actors;
+pub(crate) mod copies;
+pub(crate) mod feeds;
+pub(crate) mod fill;
+pub(crate) mod find;
+pub(crate) mod list;
+pub(crate) mod list_majority;
+pub(crate) mod majority;
+pub(crate) mod pull;
+pub(crate) mod read;
+pub(crate) mod repair;
+pub(crate) mod repeats;
+pub(crate) mod sender;
+pub(crate) mod sessions;
+pub(crate) mod stamp;
+pub(crate) mod take;
+pub(crate) mod typed;
+pub(crate) mod upkeep;

@@ -1,0 +1,125 @@
+//! E13: finds requests that two daemons have both applied, and puts back what their repeats replaced. [`DoubleWrite`] has the rule.
+//!
+//! Answers travel with their writes, so a replica sees both versions of such a request. What lay between is in its store or in the batch; where the repeat has replaced it already,
+//! the daemon that took it still has it in memory.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use isochrone_ident::{Key, Kind, Namespace, Version, lock};
+use isochrone_replica::{DoubleWrite, Entry, Record, State, is_put_back};
+use isochrone_store::{RequestKey, WriteSet};
+
+use super::take::FirstAnswer;
+use crate::cluster::view::View;
+use crate::core::Core;
+use crate::options::Mutation;
+use crate::wire::{self, Answered, Item, What};
+
+/// About what a remembered write takes beside its key and value, in bytes.
+const ENTRY_BYTES: usize = 256;
+
+/// What is remembered for that.
+pub(crate) struct RepeatedWrites {
+    /// The version of each repeat with that of its first try, until no write between them can arrive any more.
+    firsts: Mutex<BTreeMap<Version, Version>>,
+    /// The last values that were taken here, and their bytes.
+    taken: Mutex<(VecDeque<Entry>, usize)>,
+    bytes_max: usize,
+}
+
+fn cost(key: &Key, record: &Record) -> usize {
+    ENTRY_BYTES + key.as_bytes().len() + record.bytes()
+}
+
+impl RepeatedWrites {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { firsts: Mutex::default(), taken: Mutex::default(), bytes_max }
+    }
+
+    /// A write as it would be remembered; `None` for one that would push out too many others.
+    pub(crate) fn copy_of(&self, ns: &Namespace, key: &Key, record: &Record) -> Option<Entry> {
+        let mut record = Some(record).filter(|record| cost(key, record) <= self.bytes_max / 8)?.clone();
+        if let State::Live(live) = &mut record.state {
+            // What a client sent is a piece of all that was read from its connection.
+            live.value = Bytes::copy_from_slice(&live.value);
+        }
+        Some(Entry { ns: ns.clone(), kind: Kind::Value, key: key.clone(), record })
+    }
+
+    /// This write was taken here.
+    pub(crate) fn remember(&self, entry: Entry) {
+        let (entries, bytes) = &mut *lock(&self.taken);
+        *bytes += cost(&entry.key, &entry.record);
+        entries.push_back(entry);
+        while let Some(oldest) = entries.pop_front_if(|_| *bytes > self.bytes_max) {
+            *bytes -= cost(&oldest.key, &oldest.record);
+        }
+    }
+
+    /// What a key is to hold in place of the later of two records, if that is a repeat and some write lies between its tries.
+    fn restored(&self, item: &Item, known: [&Record; 2]) -> Option<Record> {
+        let (firsts, taken) = (lock(&self.firsts), lock(&self.taken));
+        let latest = known[0].version.max(known[1].version);
+        let (&repeat, &first) =
+            firsts.range(..=latest).next_back().filter(|(repeat, _)| (repeat.hlc, repeat.node) == (latest.hlc, latest.node))?;
+        let own = taken.0.iter().filter(|entry| entry.key == item.key && entry.ns == item.ns).map(|entry| &entry.record);
+        // Another request's repeat counts at the time of its own first try.
+        let counted = |record: &Record| firsts.get(&record.version).copied().unwrap_or(record.version);
+        let between = own.chain(known).filter_map(|record| Some((DoubleWrite { first, repeat }.put_back(counted(record))?, record)));
+        let (version, record) = between.max_by_key(|(version, _)| *version).filter(|(version, _)| *version > latest)?;
+        Some(Record { version, ..record.clone() })
+    }
+}
+
+impl Core {
+    /// Before a peer's batch is taken: puts back what repeats would replace or have replaced, and sends that to the other replicas.
+    pub(crate) async fn undo_repeats(&self, items: &mut Vec<Item>, answers: &[Answered]) -> Result<(), String> {
+        let held = |item: &Item| {
+            self.store.get(View::slot(&item.ns, item.key.as_bytes()), &item.ns, item.kind, item.key.as_bytes()).ok().flatten()
+        };
+        // What is put back may arrive after its time is stable, when a later delete is forgotten already (E7).
+        let is_late = |record: &Record| is_put_back(record.version) && record.version.hlc <= self.stable();
+        items.retain(|item| !matches!(&item.what, What::State(record) if is_late(record) && held(item).is_none()));
+        if !self.note_repeats(answers) || self.options.breaks(Mutation::RepeatsWin) {
+            return Ok(());
+        }
+        let restore = |item: &Item| {
+            let (What::State(sent), Kind::Value) = (&item.what, item.kind) else { return None };
+            let record = self.repeats.restored(item, [sent, &held(item)?])?;
+            Some(Entry { ns: item.ns.clone(), kind: item.kind, key: item.key.clone(), record })
+        };
+        let restored: Vec<Entry> = items.iter().filter_map(restore).collect();
+        if !restored.is_empty() {
+            tracing::debug!(keys = restored.len(), "writes that the repeat of an earlier request had replaced are put back");
+            let committed =
+                self.store.commit(WriteSet { log: true, ..self.merge_set(restored) }).await.map_err(|error| error.to_string())?;
+            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.logged(sequence));
+        }
+        Ok(())
+    }
+
+    /// Compares a peer's answers with those that are kept here. Says whether any repeat is known.
+    fn note_repeats(&self, answers: &[Answered]) -> bool {
+        let double = |told: &Answered| {
+            let (kept, _) = self.store.kept_answer(&RequestKey::new(told.request.clone()).ok()?).ok()??;
+            let (here, there): (FirstAnswer, FirstAnswer) = (wire::decode(&kept).ok()?, wire::decode(&told.answer).ok()?);
+            let (first, repeat) = (here.version.min(there.version), here.version.max(there.version));
+            let is_in_time = repeat.hlc.wall() < first.hlc.wall().plus_millis(super::take::millis(self.options.idempotency_ttl));
+            (here.fingerprint == there.fingerprint && first != repeat && is_in_time).then_some(DoubleWrite { first, repeat })
+        };
+        let doubles: Vec<DoubleWrite> = answers.iter().filter_map(double).collect();
+        let mut firsts = lock(&self.repeats.firsts);
+        while firsts
+            .first_key_value()
+            .is_some_and(|(repeat, _)| repeat.hlc < self.stable() || firsts.len() * ENTRY_BYTES > self.repeats.bytes_max)
+        {
+            firsts.pop_first();
+        }
+        for DoubleWrite { first, repeat } in doubles {
+            firsts.entry(repeat).and_modify(|known| *known = first.min(*known)).or_insert(first);
+        }
+        !firsts.is_empty()
+    }
+}

@@ -1,0 +1,6 @@
+//! Joining a cluster, following its council, and leaving it.
+
+pub(crate) mod join;
+pub(crate) mod part;
+pub(crate) mod rivals;
+pub mod start_over;

@@ -1,0 +1,188 @@
+//! M9. Two clusters under one name: `peer.join` was forgotten at a daemon's first start, or whoever founded the cluster has lost its disk. Both would take writes, and call themselves ready.
+//!
+//! The smaller one gives way: its daemons end, and say what to do. Of two that are as large, the one whose daemon was told to join the other; it takes no writes from the moment
+//! on at which it sees the other. Where each was told to join the other, the council's number decides, and who would stay waits for a while.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join, join_all};
+use isochrone_council::{ClusterState, WireError};
+use isochrone_gossip::Call;
+use isochrone_ident::NodeId;
+use tokio::time::{Instant, sleep};
+
+use super::join::call_seed;
+use crate::core::Core;
+use crate::options::Mutation;
+use crate::service::wire_error;
+use crate::wire;
+
+/// Between two looks at who is there.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Between two questions to a seed that does not answer, at most.
+const SEED_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// So long somebody who was told to join waits for the other to give way.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What is to be done about another cluster of the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ruling {
+    /// It is this one.
+    Same,
+    /// It has to give way.
+    Stay,
+    /// This one has to.
+    GiveWay,
+    /// It gives way if this one does not within [`PATIENCE`].
+    Wait,
+}
+
+fn judge(own: &ClusterState, other: &ClusterState, is_told_to_join: bool) -> Ruling {
+    // A council that was recovered has a new id, and some of the same stores.
+    let shares_a_store =
+        own.members.values().any(|member| other.members.get(&member.node).is_some_and(|there| there.store == member.store));
+    if !other.is_founded() || other.council == own.council || shares_a_store {
+        return Ruling::Same;
+    }
+    match (own.members.len().cmp(&other.members.len()), is_told_to_join) {
+        (std::cmp::Ordering::Less, _) => Ruling::GiveWay,
+        (std::cmp::Ordering::Greater, _) | (std::cmp::Ordering::Equal, false) => Ruling::Stay,
+        (std::cmp::Ordering::Equal, true) if own.council > other.council => Ruling::GiveWay,
+        (std::cmp::Ordering::Equal, true) => Ruling::Wait,
+    }
+}
+
+/// Looks for them, for ever: behind the seeds, and among those who connect.
+pub(crate) async fn watch(core: Arc<Core>) {
+    if core.options.breaks(Mutation::IgnoreRivals) {
+        return;
+    }
+    let mut view = core.view_changed.subscribe();
+    while !core.is_member() && view.changed().await.is_ok() {}
+    join(join_all(core.options.join.iter().map(|seed| settle(&core, seed))), watch_strangers(&core)).await;
+}
+
+async fn watch_strangers(core: &Core) {
+    let (mut told, mut changed) = (BTreeSet::new(), core.mesh.changed());
+    loop {
+        let _ = tokio::time::timeout(LOOK_EVERY, changed.changed()).await;
+        for stranger in strangers(core) {
+            let Some(other) = state_of(core, stranger).await else { continue };
+            match judge(&core.council.state(), &other, false) {
+                Ruling::GiveWay => return give_way(core, &stranger.to_string(), &other),
+                Ruling::Stay | Ruling::Wait if told.insert(stranger) => tracing::warn!(
+                    node = %stranger, members = other.members.len(),
+                    "another cluster has this one's name: its daemons have to begin with an empty data directory to join"
+                ),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Whether the cluster behind a seed is this one; if not, until one of them has given way.
+async fn settle(core: &Core, seed: &str) {
+    let mut since: Option<Instant> = None;
+    let mut pause = LOOK_EVERY / 5;
+    loop {
+        let Some(other) = state_behind(core, seed).await.filter(ClusterState::is_founded) else {
+            // It has given way, or is a member's address. Anybody else may come up later.
+            if since.is_some() || core.view.load().members.values().any(|member| member.address == seed) {
+                break;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(SEED_PAUSE_MAX);
+            continue;
+        };
+        match judge(&core.council.state(), &other, true) {
+            Ruling::Same | Ruling::Stay => break,
+            Ruling::Wait if since.is_none_or(|since| since.elapsed() < PATIENCE) => {
+                if since.is_none() {
+                    since = Some(Instant::now());
+                    core.parting.fetch_add(1, Ordering::AcqRel);
+                }
+                sleep(LOOK_EVERY / 5).await;
+            }
+            Ruling::Wait | Ruling::GiveWay => return give_way(core, seed, &other),
+        }
+    }
+    if since.is_some() {
+        core.parting.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// The cluster as a seed knows it.
+pub(crate) async fn state_behind(core: &Core, seed: &str) -> Option<ClusterState> {
+    core.council.state_via(|body, deadline| call_seed(&core.mesh, seed, body, deadline), core.options.propose_deadline).await.ok()
+}
+
+fn give_way(core: &Core, who: &str, other: &ClusterState) {
+    core.parting.fetch_add(1, Ordering::AcqRel);
+    let (own, theirs) = (core.view.load().members.len(), other.members.len());
+    (core.environment.on_fatal)(format!(
+        "two clusters are called `{}`: this daemon's has {own} member{}, and {who} is of another one with {theirs}. Move this daemon's data directory away and start it again with \
+         `peer.join`, and it joins them; what only it has can be exported before, from a start without `peer.join`",
+        core.cluster,
+        if own == 1 { "" } else { "s" },
+    ));
+}
+
+/// Peers that this cluster's council does not know.
+fn strangers(core: &Core) -> Vec<NodeId> {
+    let view = core.view.load();
+    let is_known = |node: &NodeId| view.members.contains_key(node) || view.removed.contains(node);
+    let peers = core.mesh.peers();
+    let strangers = peers.peers.keys().copied().filter(|node| !is_known(node) && core.mesh.is_connected(*node));
+    if view.members.contains_key(&core.id()) { strangers.collect() } else { Vec::new() }
+}
+
+async fn state_of(core: &Core, node: NodeId) -> Option<ClusterState> {
+    let mesh = core.mesh.clone();
+    let call = move |body: Bytes, deadline: Duration| -> BoxFuture<'static, Result<Bytes, WireError>> {
+        Box::pin(async move { mesh.call(node, Call::new(wire::COUNCIL, body, deadline)).await.map_err(wire_error) })
+    };
+    core.council.state_via(call, core.options.propose_deadline).await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_council::CouncilId;
+    use isochrone_ident::{ClusterName, Incarnation, Region, StoreId};
+    use isochrone_placement::Capacity;
+
+    use super::*;
+
+    fn cluster(council: u64, members: u128) -> ClusterState {
+        let mut state = ClusterState::new(ClusterName::new("c").expect("a name"));
+        state.council = CouncilId(council);
+        state.members = (1..=members).map(|node| node + 100 * u128::from(council)).map(|node| (NodeId(node), member(node))).collect();
+        state
+    }
+
+    fn member(node: u128) -> isochrone_council::Member {
+        isochrone_council::Member {
+            node: NodeId(node),
+            store: StoreId(node),
+            region: Region::new("r").expect("a name"),
+            zone: None,
+            address: "there:1".into(),
+            capacity: Capacity::ONE,
+            incarnation: Incarnation(1),
+        }
+    }
+
+    #[test]
+    fn the_smaller_cluster_gives_way_and_of_two_as_large_exactly_one() {
+        let (small, large) = (cluster(1, 1), cluster(2, 3));
+        assert_eq!((judge(&small, &large, false), judge(&large, &small, true)), (Ruling::GiveWay, Ruling::Stay));
+        assert_eq!(judge(&small, &cluster(1, 4), true), Ruling::Same);
+        assert_eq!(judge(&small, &cluster(0, 0), true), Ruling::Same, "who has not founded anything is about to join");
+        let other = cluster(2, 1);
+        assert_eq!((judge(&small, &other, true), judge(&other, &small, true)), (Ruling::Wait, Ruling::GiveWay));
+        assert_eq!((judge(&small, &other, false), judge(&other, &small, false)), (Ruling::Stay, Ruling::Stay));
+    }
+}

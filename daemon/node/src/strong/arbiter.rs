@@ -1,0 +1,140 @@
+//! T6: transactions on keys that several daemons contend for go to one of them, the arbiter, where they take [turns](super::turns).
+//!
+//! Nobody is elected: each daemon picks the arbiter from the gossiped round trips. Two that pick differently lose time, and nothing else.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_gossip::{Call, CallError, Traffic};
+use isochrone_ident::{Namespace, NodeId, lock};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{Because, Committed, KeyName, Rest, TransactionAnswer, TransactionFailure, TransactionRequest};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::latest::Latest;
+use super::micros;
+use crate::core::Core;
+use crate::options::Mutation;
+use crate::wire;
+
+/// A key counts as contested for so long after the last sign of it.
+const CONTESTED_FOR: Duration = Duration::from_secs(5);
+/// Daemons whose cost is within a sixteenth of the best and this much more are equally good, in microseconds.
+const EQUAL_MICROS: u64 = 5_000;
+
+/// Which keys are contested.
+#[derive(Debug, Default)]
+pub(super) struct Contests {
+    noted: Mutex<Latest<Instant>>,
+    /// Through which daemon the last transaction on a key came here, and when.
+    askers: Mutex<Latest<(NodeId, Instant)>>,
+}
+
+impl Contests {
+    pub(super) fn note(&self, key: &KeyName) {
+        lock(&self.noted).put(key, Instant::now());
+    }
+
+    pub(super) fn has(&self, key: &KeyName) -> bool {
+        lock(&self.noted).get(key).is_some_and(|at| at.elapsed() < CONTESTED_FOR)
+    }
+
+    /// A transaction on the key is coordinated here for that daemon. The key stays contested for as long as they alternate.
+    pub(super) fn note_asker(&self, key: &KeyName, asker: NodeId) {
+        let mut askers = lock(&self.askers);
+        if askers.get(key).is_some_and(|(last, at)| *last != asker && at.elapsed() < CONTESTED_FOR) {
+            self.note(key);
+        }
+        askers.put(key, (asker, Instant::now()));
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ArbiterAnswer {
+    /// What the client is told, and whether an earlier request was told the same.
+    result: Result<(Arc<TransactionAnswer>, bool), TransactionFailure>,
+    is_contested: bool,
+}
+
+impl Core {
+    /// Has a transaction carried out: by the arbiter where one of its keys is contested, else here.
+    pub(super) async fn dispatch(
+        self: &Arc<Self>,
+        request: TransactionRequest,
+        deadline: Instant,
+    ) -> Result<Committed, TransactionFailure> {
+        let keys = request.keys();
+        let arbiter = keys.first().and_then(|key| self.arbiter(&key.namespace)).filter(|_| !self.options.breaks(Mutation::NoArbiter));
+        let Some(arbiter) = arbiter.filter(|&arbiter| arbiter != self.id()) else {
+            return self.coordinate(self.id(), request, deadline, false).await;
+        };
+        if !keys.iter().any(|key| self.strong.contests.has(key)) {
+            match self.coordinate(self.id(), request.clone(), deadline, true).await {
+                Err(TransactionFailure::NothingHappened(Because::Busy)) if Instant::now() + self.strong.step() < deadline => {}
+                ended => return ended,
+            }
+        }
+        let may_have_run = match self.ask_arbiter(arbiter, &request, deadline).await {
+            Ok(ArbiterAnswer { result, is_contested }) => {
+                keys.iter().filter(|_| is_contested).for_each(|key| self.strong.contests.note(key));
+                return result.map(|(answer, is_repeat)| Committed { answer, is_repeat, rest: Rest::default() });
+            }
+            Err(may_have_run) => may_have_run && request.may_write(),
+        };
+        if may_have_run && request.name.is_none() {
+            return Err(TransactionFailure::OutcomeUnknown);
+        }
+        let ended = self.coordinate(self.id(), request, deadline, false).await;
+        ended.map_err(|failure| if may_have_run { TransactionFailure::OutcomeUnknown } else { failure })
+    }
+
+    /// The daemon through which transactions of a namespace are quickest, for clients in all regions. Namespaces are spread over those that are equally good.
+    fn arbiter(&self, ns: &Namespace) -> Option<NodeId> {
+        let configuration = self.strong.configuration(slot_of(ns, b""))?;
+        let (view, matrix) = (self.view.load(), self.mesh.round_trips());
+        let cost = |node: NodeId| {
+            self.strong.micros_to(node)?;
+            let region = &view.members.get(&node)?.region;
+            let ways =
+                view.members.values().filter(|member| member.region != *region).filter_map(|member| matrix.get(&member.region, region));
+            Some((micros(ways.sum()) / view.members.len() as u64 + 2 * self.majority_micros_of(&configuration, node)?, node))
+        };
+        let costs: Vec<(u64, NodeId)> = configuration.members().filter_map(|member| cost(member.node)).collect();
+        let best = costs.iter().min()?.0;
+        let good = costs.into_iter().filter(|(cost, _)| *cost <= best + best / 16 + EQUAL_MICROS).map(|(_, node)| node);
+        good.max_by_key(|node| xxh3_64_with_seed(ns.as_str().as_bytes(), node.0 as u64))
+    }
+
+    /// The arbiter's answer; without one, whether it may have carried the request out.
+    async fn ask_arbiter(&self, arbiter: NodeId, request: &TransactionRequest, until: Instant) -> Result<ArbiterAnswer, bool> {
+        let (body, deadline) = (wire::encode(request), until.saturating_duration_since(Instant::now()));
+        let call = Call { service: wire::ARBITER, class: Traffic::Foreground, deadline, body, retries: false };
+        let mut changed = self.mesh.changed();
+        let gone = async { while self.strong.micros_to(arbiter).is_some() && changed.changed().await.is_ok() {} };
+        tokio::select! {
+            biased;
+            answer = self.mesh.call(arbiter, call) => match answer {
+                Ok(bytes) => wire::decode(&bytes).map_err(|_| true),
+                // A daemon of an earlier release, or one that takes no writes.
+                Err(CallError::Refused(reason)) => Err(reason == isochrone_gossip::ANSWER_TOO_LONG),
+                Err(error) => Err(!error.is_unsent()),
+            },
+            () = gone => Err(true),
+        }
+    }
+
+    /// Coordinates a transaction for another daemon. An error promises that nothing was done.
+    pub(crate) async fn answer_as_arbiter(self: &Arc<Self>, from: NodeId, body: &[u8], deadline: Instant) -> Result<Bytes, String> {
+        self.check_strong_write().map_err(|refusal| refusal.to_string())?;
+        let request: TransactionRequest = wire::decode(body)?;
+        let keys = request.keys();
+        // The answer has to be back in time.
+        let way_back = Duration::from_micros(2 * self.strong.micros_to(from).unwrap_or(0) + EQUAL_MICROS);
+        let ended = self.coordinate(from, request, deadline.checked_sub(way_back).unwrap_or(deadline), false).await;
+        let is_contested = keys.iter().any(|key| self.strong.contests.has(key));
+        Ok(wire::encode(&ArbiterAnswer { result: ended.map(|committed| (committed.answer, committed.is_repeat)), is_contested }))
+    }
+}

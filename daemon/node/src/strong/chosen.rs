@@ -1,0 +1,323 @@
+//! Q17: copies of chosen values, for reads at level `local` in strong namespaces: maybe old, never unchosen.
+//!
+//! What a read of this daemon at a quorum has shown was chosen, and what a write has written; it was the newest at some moment after that had begun: so old a copy is at
+//! most. It is served for as long as `strong.local_age_max` and the namespace's `max_staleness` allow; where no quorum can be reached, for as long as the latter does.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use foldhash::fast::RandomState;
+use isochrone_config::NamespaceSpec;
+use isochrone_edge::{Level, Refusal, Served, Source};
+use isochrone_ident::{Hlc, WallMicros};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{Envelope, KeyName, Revision, Value};
+use isochrone_replica::Session;
+use moka::ops::compute::Op;
+use moka::policy::EvictionPolicy;
+use moka::sync::Cache;
+use tokio::time::Instant;
+
+use super::micros;
+use super::values::value_in;
+use crate::core::Core;
+
+/// When a read began: by the clock that never jumps, for its age, and by the wall clock, for sessions.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Begun {
+    pub(crate) at: Instant,
+    pub(crate) wall: WallMicros,
+}
+
+/// What a key held at a revision, and since when that may be old: micros by the clock that never jumps, since there are copies, and the wall clock's. Each is
+/// true by itself, whichever read it came from.
+#[derive(Debug)]
+struct Copied {
+    /// 0 where nothing was ever written, or that is forgotten.
+    revision: Revision,
+    value: Option<Value>,
+    at: AtomicU64,
+    wall: AtomicU64,
+}
+
+impl Copied {
+    fn at(&self) -> u64 {
+        self.at.load(Ordering::Relaxed)
+    }
+
+    fn wall(&self) -> WallMicros {
+        WallMicros(self.wall.load(Ordering::Relaxed))
+    }
+
+    /// The same was seen again.
+    fn renew(&self, at: u64, wall: WallMicros) {
+        if self.at.fetch_max(at, Ordering::Relaxed) < at {
+            self.wall.store(wall.0, Ordering::Relaxed);
+        }
+    }
+
+    /// What it takes up with its key, about.
+    fn bytes(&self, key: &KeyName) -> usize {
+        let value = self.value.as_ref().map_or(0, |value| value.bytes.len() + value.content_type.as_ref().map_or(0, |text| text.len()));
+        COPY_BYTES + key.key.as_bytes().len() + value
+    }
+}
+
+/// What a read at level `local` finds in memory.
+pub(crate) enum AtHand {
+    /// A copy that is young enough, or the best that can be had: no quorum is within reach.
+    Copy(Served),
+    /// A copy that will do if no quorum answers within that time.
+    Older(Duration),
+    Nothing,
+}
+
+/// What a copy takes beyond its key and its value: itself, its place in the cache, and the allocator's rounding.
+const COPY_BYTES: usize = 350;
+
+/// Copies of chosen values, within `strong.copies_bytes`.
+pub(crate) struct Chosen {
+    copies: Cache<KeyName, Arc<Copied>, RandomState>,
+    bytes_max: usize,
+    began: Instant,
+}
+
+impl Chosen {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        // Not by how often it was used: whoever looks for copies that are behind uses them all, and what a client reads for the first time would never come in.
+        let policy = EvictionPolicy::lru();
+        let weigh = |key: &KeyName, copy: &Arc<Copied>| u32::try_from(copy.bytes(key)).unwrap_or(u32::MAX);
+        Self {
+            copies: Cache::builder()
+                .max_capacity(bytes_max as u64)
+                .eviction_policy(policy)
+                .weigher(weigh)
+                .build_with_hasher(RandomState::default()),
+            bytes_max,
+            began: Instant::now(),
+        }
+    }
+
+    /// Keeps what a read that began at `since` has shown, or a write has left, unless there is something newer. `None`: a write that may have been applied long ago, by an earlier
+    /// try of its request.
+    ///
+    /// The higher revision is the newer one, whichever was asked for first, and was the newest at some moment after either had begun. Most reads show what is here already: to note
+    /// that it is younger costs far less than to put it in anew.
+    pub(crate) fn keep(&self, key: KeyName, revision: Revision, value: Option<Value>, since: Option<Begun>) {
+        let (at, wall) = since.map_or((0, WallMicros(0)), |since| (self.micros(since.at), since.wall));
+        if let Some(held) = self.copies.get(&key).filter(|held| held.revision == revision) {
+            return held.renew(at, wall);
+        }
+        self.copies.entry(key).and_compute_with(|held| {
+            let held = held.map(moka::Entry::into_value);
+            match &held {
+                None if since.is_none() => return Op::Nop,
+                // It is forgotten, or was not there yet when this read began: the next one finds out.
+                Some(held) if revision == Revision(0) && held.at() < at => return Op::Remove,
+                Some(held) if held.revision >= revision => {
+                    held.renew(at, wall);
+                    return Op::Nop;
+                }
+                _ => {}
+            }
+            let copy = Copied { revision, value, at: AtomicU64::new(at), wall: AtomicU64::new(wall.0) };
+            if let Some(held) = held {
+                copy.renew(held.at(), held.wall());
+            }
+            Op::Put(Arc::new(copy))
+        });
+    }
+
+    /// Whether a key that this daemon's store holds so is worth a read for its copy: that is behind, or will soon be too old to be served, or is missing while there is room for it.
+    pub(crate) fn wants(&self, key: &KeyName, held: &Envelope, spec: &NamespaceSpec) -> bool {
+        if let Some(copy) = self.copies.get(key) {
+            let renewed_after = spec.max_staleness.map_or(u64::MAX, |max| micros(max.duration()) / 2);
+            return copy.revision < held.revision || self.micros(Instant::now()).saturating_sub(copy.at()) > renewed_after;
+        }
+        let Some((revision, value)) = value_in(held) else { return false };
+        let copy = Copied { revision, value: Some(value), at: AtomicU64::new(0), wall: AtomicU64::new(0) };
+        copy.bytes(key) <= self.room()
+    }
+
+    /// Bytes that may come in without displacing what was asked for, with a tenth to spare.
+    fn room(&self) -> usize {
+        let used = usize::try_from(self.copies.weighted_size()).unwrap_or(usize::MAX);
+        (self.bytes_max / 10 * 9).saturating_sub(used)
+    }
+
+    /// That moment, as copies have it.
+    fn micros(&self, at: Instant) -> u64 {
+        micros(at.saturating_duration_since(self.began))
+    }
+
+    fn get(&self, key: &KeyName) -> Option<Arc<Copied>> {
+        self.copies.get(key)
+    }
+}
+
+impl Core {
+    /// What a read at level `local` may be answered from.
+    pub(crate) fn at_hand(&self, spec: &NamespaceSpec, key: &KeyName, session: &Session) -> AtHand {
+        let max_ms = u64::try_from(self.options.strong.local_age_max.as_millis()).unwrap_or(u64::MAX);
+        let oldest_ms = oldest_ms(spec);
+        if let Some(copy) = self.copy_within(max_ms.min(oldest_ms), key, session) {
+            return AtHand::Copy(copy);
+        }
+        let Some(copy) = self.copy_within(oldest_ms, key, session) else { return AtHand::Nothing };
+        self.strong.patience(slot_of(&key.namespace, key.key.as_bytes())).map_or(AtHand::Copy(copy), AtHand::Older)
+    }
+
+    /// No quorum could be reached: at level `local` the copy with its growing age, as far as the namespace allows.
+    ///
+    /// # Errors
+    /// `refusal`, at another level or without such a copy.
+    pub(crate) fn without_quorum(
+        &self,
+        spec: &NamespaceSpec,
+        level: Level,
+        key: &KeyName,
+        session: &Session,
+        refusal: Refusal,
+    ) -> Result<Served, Refusal> {
+        let copy = if level == Level::Local { self.copy_within(oldest_ms(spec), key, session) } else { None };
+        copy.ok_or(refusal)
+    }
+
+    fn copy_within(&self, max_ms: u64, key: &KeyName, session: &Session) -> Option<Served> {
+        let chosen = &self.strong.chosen;
+        let copy = chosen.get(key)?;
+        let wall = copy.wall();
+        // What the session has seen may be by a clock that is behind this one's.
+        let seen = session.strong();
+        if seen > Hlc::ZERO && wall < seen.wall().plus_millis(self.options.clock.ahead_ms_max) {
+            return None;
+        }
+        let age_ms = chosen.micros(Instant::now()).saturating_sub(copy.at()).div_ceil(1000);
+        if age_ms > max_ms {
+            return None;
+        }
+        let mut session = session.clone();
+        session.note_strong(Hlc::at(wall));
+        let receipt = self.strong_receipt(Level::Local, Some(age_ms), session, None);
+        Some(Served { object: self.strong_object(copy.value.clone().map(|value| (copy.revision, value))), receipt, source: Source::Hit })
+    }
+}
+
+/// How old a copy may be at most, in milliseconds, whoever can be reached.
+fn oldest_ms(spec: &NamespaceSpec) -> u64 {
+    spec.max_staleness.map_or(u64::MAX, isochrone_config::Span::as_millis)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
+    use isochrone_config::{ClusterSpec, Span};
+    use isochrone_ident::{Key, Namespace};
+    use isochrone_quorum::Content;
+
+    use super::*;
+
+    fn key(name: impl Into<Vec<u8>>) -> KeyName {
+        KeyName { namespace: Namespace::new("strong").expect("a name"), key: Key::new(name.into()).expect("a key") }
+    }
+
+    fn value(bytes: impl Into<Vec<u8>>) -> Value {
+        Value { bytes: Bytes::from(bytes.into()), content_type: None, expires: None, written: WallMicros(0) }
+    }
+
+    fn begun(chosen: &Chosen, millis: u64) -> Option<Begun> {
+        Some(Begun { at: chosen.began + Duration::from_millis(millis), wall: WallMicros(millis) })
+    }
+
+    /// Revision, value, and since when that may be old.
+    fn seen(chosen: &Chosen) -> Option<(u64, Option<Bytes>, u64, u64)> {
+        let copy = chosen.get(&key("a"))?;
+        Some((copy.revision.0, copy.value.as_ref().map(|value| value.bytes.clone()), copy.at() / 1000, copy.wall().0))
+    }
+
+    #[test]
+    fn the_higher_revision_stays_whichever_was_asked_for_first() {
+        let chosen = Chosen::new(1 << 20);
+        let keep = |revision, text: &str, at| chosen.keep(key("a"), Revision(revision), Some(value(text)), begun(&chosen, at));
+        let is = |revision, text: &'static str, at| assert_eq!(seen(&chosen), Some((revision, Some(Bytes::from(text)), at, at)));
+        keep(3, "x", 10);
+        keep(3, "x", 30);
+        is(3, "x", 30);
+        keep(3, "x", 20);
+        is(3, "x", 30);
+        keep(5, "written", 25);
+        is(5, "written", 30);
+        keep(3, "x", 40);
+        is(5, "written", 40);
+        chosen.keep(key("a"), Revision(6), None, begun(&chosen, 45));
+        assert_eq!(seen(&chosen), Some((6, None, 45, 45)), "deleted");
+        chosen.keep(key("a"), Revision(0), None, begun(&chosen, 50));
+        assert_eq!(seen(&chosen), None, "forgotten, or a read that began before the write");
+    }
+
+    #[test]
+    fn a_request_that_may_be_a_repeat_makes_copies_newer_and_never_younger() {
+        let chosen = Chosen::new(1 << 20);
+        let repeat = |revision, text: &str| chosen.keep(key("a"), Revision(revision), Some(value(text)), None);
+        let is = |revision, text: &'static str| assert_eq!(seen(&chosen), Some((revision, Some(Bytes::from(text)), 5, 5)));
+        repeat(9, "never read");
+        assert_eq!(seen(&chosen), None);
+        chosen.keep(key("a"), Revision(0), None, begun(&chosen, 5));
+        repeat(12, "new");
+        is(12, "new");
+        repeat(11, "between");
+        is(12, "new");
+    }
+
+    #[test]
+    fn a_key_is_worth_a_read_where_its_copy_is_behind_or_old_or_missing_and_small_enough() {
+        let chosen = Chosen::new(1 << 20);
+        let mut spec = ClusterSpec::default().namespace(&key("a").namespace).expect("it is built in").clone();
+        let held = |revision, content| {
+            let (fences, ring) = (BTreeMap::new(), Vec::new());
+            Envelope { revision: Revision(revision), content, fences, floor: 0, ring, intent: None }
+        };
+        let small = held(3, Content::Live(value("x")));
+        assert!(chosen.wants(&key("a"), &small, &spec));
+        assert!(!chosen.wants(&key("a"), &held(3, Content::Live(value(vec![7; 1 << 20]))), &spec));
+        assert!(!chosen.wants(&key("a"), &held(3, Content::Tombstone), &spec));
+        chosen.keep(key("a"), Revision(3), Some(value("x")), begun(&chosen, 0));
+        assert!(!chosen.wants(&key("a"), &small, &spec));
+        assert!(chosen.wants(&key("a"), &held(4, Content::Tombstone), &spec), "deleted elsewhere");
+        spec.max_staleness = Some(Span::secs(0));
+        assert!(chosen.wants(&key("a"), &small, &spec));
+    }
+
+    #[test]
+    fn what_is_read_for_the_first_time_comes_in_however_often_the_others_were_looked_at() {
+        let chosen = Chosen::new(1 << 20);
+        let spec = ClusterSpec::default().namespace(&key("a").namespace).expect("it is built in").clone();
+        let keep = |number: u32| chosen.keep(key(number.to_be_bytes()), Revision(1), Some(value("x")), begun(&chosen, 0));
+        (0..4000).for_each(keep);
+        chosen.copies.run_pending_tasks();
+        let (fences, ring) = (BTreeMap::new(), Vec::new());
+        let held = Envelope { revision: Revision(1), content: Content::Tombstone, fences, floor: 0, ring, intent: None };
+        for number in (0..4000_u32).cycle().take(40_000) {
+            chosen.wants(&key(number.to_be_bytes()), &held, &spec);
+        }
+        chosen.copies.run_pending_tasks();
+        keep(9999);
+        chosen.copies.run_pending_tasks();
+        assert!(chosen.get(&key(9999_u32.to_be_bytes())).is_some());
+    }
+
+    #[test]
+    fn copies_of_large_values_stay_within_their_memory() {
+        let chosen = Chosen::new(1 << 20);
+        let since = begun(&chosen, 0);
+        for number in 0..100_u32 {
+            chosen.keep(key(number.to_be_bytes()), Revision(1), Some(value(vec![7; 100 << 10])), since);
+        }
+        chosen.copies.run_pending_tasks();
+        let held: usize = chosen.copies.iter().map(|(key, copy)| copy.bytes(&key)).sum();
+        assert!((500 << 10..=1 << 20).contains(&held), "{held} bytes");
+    }
+}

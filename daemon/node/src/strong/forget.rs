@@ -1,0 +1,203 @@
+//! Q16: forgetting tombstones, keys of which only a promise is left, and values that have expired (E8). Each slot is looked after by one of its replicas that can be
+//! reached, and soon by the next one: what a replica has missed it can't look after. Two that think it is their turn only do the same twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use isochrone_ident::{NodeId, Slot, lock};
+use isochrone_quorum::{
+    Act, Asker, Bounds, COLLECTION_KEYS_MAX, Change, CollectOutput, Collector, CollectorOptions, Configuration, Expect, KeyName, Member,
+    RequestId, View, Want, Wish, sagas_namespace, sessions_namespace, transactions_namespace,
+};
+use isochrone_store::Expiring;
+use rand::RngExt;
+use tokio::time::Instant;
+
+use super::Strong;
+use super::moves::Line;
+use crate::core::Core;
+
+/// Expired values that are turned into tombstones in one round.
+const EXPIRED_MAX: usize = 256;
+/// So many of them side by side.
+const EXPIRED_AT_A_TIME: usize = 32;
+/// How long one of them may take.
+const EXPIRE_DEADLINE: Duration = Duration::from_secs(2);
+/// After this a request of ours can no longer be repeated, beside the clocks' skew.
+const OWN_REQUEST_MS: u64 = 3000;
+/// Slots whose dead keys are forgotten side by side: each takes some round trips to its farthest replica.
+const SLOTS_AT_A_TIME: usize = 32;
+
+/// How long a replica looks after a slot before it is the next one's turn.
+const TURN_MICROS: u64 = 10_000_000;
+
+/// What stands in the way of forgetting, for operators.
+#[derive(Debug, Default)]
+pub(crate) struct Delays {
+    missing: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+/// A replica counts as a cause of delay for so long after a collection missed it.
+const MISSED: Duration = Duration::from_secs(60);
+
+impl Delays {
+    fn note(&self, missing: impl IntoIterator<Item = NodeId>) {
+        let now = Instant::now();
+        let mut held = lock(&self.missing);
+        held.extend(missing.into_iter().map(|node| (node, now)));
+        held.retain(|_, at| now - *at < MISSED);
+    }
+
+    /// The replicas that collections have waited for in vain within the last minute.
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+        let now = Instant::now();
+        lock(&self.missing).iter().filter(|(_, at)| now - **at < MISSED).map(|(node, _)| *node).collect()
+    }
+
+    fn measure(&self, peers: &[NodeId]) {
+        let missing = self.nodes();
+        for peer in peers {
+            let waits = f64::from(u8::from(missing.contains(peer)));
+            metrics::gauge!("isochrone_strong_forgetting_waits", "peer" => peer.to_string()).set(waits);
+        }
+    }
+}
+
+impl Strong {
+    /// Whether it is this daemon's turn to look after the slot.
+    fn tends(&self, configuration: &Configuration) -> bool {
+        let replicas = configuration.current.iter().map(|replica| replica.member.node);
+        let reachable: Vec<NodeId> = replicas.filter(|&node| self.micros_to(node).is_some()).collect();
+        let turn = self.now().0 / TURN_MICROS + u64::from(configuration.slot.number());
+        let at = turn.checked_rem(reachable.len() as u64).and_then(|at| reachable.get(usize::try_from(at).ok()?));
+        !configuration.phase.is_joint() && at == Some(&self.me.node)
+    }
+
+    /// An id for a request that this daemon makes for nobody else.
+    fn own_request(&self) -> RequestId {
+        let until = self.now().plus_millis(self.bounds.skew_micros / 1000 + OWN_REQUEST_MS);
+        RequestId { nonce: lock(&self.random).random(), print: 0, until }
+    }
+
+    /// The dead keys of a slot that nobody can need any more, as far as this store knows.
+    fn forgettable(&self, slot: Slot, bounds: &Bounds) -> Vec<KeyName> {
+        let now = self.now();
+        let dead = self.store.dead(slot, None, COLLECTION_KEYS_MAX * 4).unwrap_or_default();
+        let is_over = |key: &KeyName| {
+            let state = self.store.key(slot, key);
+            state.is_some_and(|state| state.accepted.is_none_or(|accepted| accepted.envelope.is_forgettable(now, bounds.skew_micros)))
+        };
+        dead.into_iter().filter(is_over).take(COLLECTION_KEYS_MAX).collect()
+    }
+}
+
+/// Forgets what can be forgotten, for ever: every slot in turn.
+pub(crate) async fn forget(core: Arc<Core>) {
+    loop {
+        tokio::time::sleep(core.options.strong.forget_every).await;
+        if core.check_clock().is_err() {
+            continue;
+        }
+        expire(&core).await;
+        core.strong.delays.measure(&core.others());
+        let dead = Slot::all().filter(|&slot| core.strong.store.slot_totals(slot).dead > 0);
+        let tended = dead.filter_map(|slot| core.strong.configuration(slot)).filter(|configuration| core.strong.tends(configuration));
+        let each = tended.map(|configuration| collect(&core, configuration));
+        futures_util::stream::iter(each).for_each_concurrent(SLOTS_AT_A_TIME, |collected| collected).await;
+    }
+}
+
+/// A slot's dead keys, some at a time, until none is left that can go now.
+async fn collect(core: &Core, configuration: Arc<Configuration>) {
+    let bounds = core.strong.bounds;
+    let replicas = configuration.current.iter().map(|replica| replica.member.node);
+    let away: Vec<NodeId> = replicas.filter(|&node| core.strong.micros_to(node).is_none()).collect();
+    if !away.is_empty() {
+        // Nothing is forgotten without it: the slot's turn comes again.
+        core.strong.delays.note(away);
+        return;
+    }
+    loop {
+        let keys = core.strong.forgettable(configuration.slot, &bounds);
+        if keys.is_empty() {
+            return;
+        }
+        let Collected { forgotten, missing, apart } = collect_keys(core, Arc::clone(&configuration), keys, bounds).await;
+        metrics::counter!("isochrone_strong_forgotten_total").increment(forgotten as u64);
+        core.strong.delays.note(missing.into_iter().map(|member| member.node));
+        let slot = configuration.slot;
+        futures_util::stream::iter(apart).for_each_concurrent(EXPIRED_AT_A_TIME, |key| rewrite(core, slot, key)).await;
+        if forgotten == 0 {
+            return;
+        }
+    }
+}
+
+/// How a collection ended.
+struct Collected {
+    forgotten: usize,
+    missing: BTreeSet<Member>,
+    apart: Vec<KeyName>,
+}
+
+/// Gives a dead key, or an expired one, to every replica as it is; the slot's next collection finds it dead everywhere.
+async fn rewrite(core: &Core, slot: Slot, key: KeyName) {
+    let wish = Wish::rewrite(core.strong.own_request());
+    // If it fails, a later collection finds the key as it is now.
+    let _ = core.strong.propose(slot, key, wish, Instant::now() + EXPIRE_DEADLINE).await;
+}
+
+async fn collect_keys(core: &Core, configuration: Arc<Configuration>, keys: Vec<KeyName>, bounds: Bounds) -> Collected {
+    let strong = &core.strong;
+    let mut line = Line::open(strong, Asker::Collector);
+    let options = CollectorOptions { bounds, ..CollectorOptions::default() };
+    let mut collector = Collector::new(line.number, options, configuration, keys, core.now());
+    let mut outputs = collector.start();
+    let mut late_at = Instant::now();
+    loop {
+        for output in outputs {
+            match output {
+                CollectOutput::Send { to, request } => strong.ask_in_bulk(to, request),
+                CollectOutput::After { micros } => late_at = Instant::now() + Duration::from_micros(micros),
+                CollectOutput::Ended { forgotten, missing, apart } => return Collected { forgotten, missing, apart },
+            }
+        }
+        outputs = tokio::select! {
+            biased;
+            Some(answer) = line.answers.recv() => collector.answer(answer),
+            () = tokio::time::sleep_until(late_at) => collector.late(),
+        };
+    }
+}
+
+/// Looks after what is due: values that have expired become tombstones (E8), sessions that nobody watches end (L3), transactions' records go (T2d),
+/// sagas without a driver go on here (T5).
+async fn expire(core: &Arc<Core>) {
+    let due = core.strong.store.expired(core.now(), None, EXPIRED_MAX).unwrap_or_default().into_iter();
+    let is_tended = |due: &Expiring| core.strong.configuration(due.slot).is_some_and(|configuration| core.strong.tends(&configuration));
+    let each = due.filter(is_tended).map(|due| look_after(core, due));
+    futures_util::stream::iter(each).for_each_concurrent(EXPIRED_AT_A_TIME, |look| look).await;
+}
+
+async fn look_after(core: &Arc<Core>, Expiring { slot, name, .. }: Expiring) {
+    let held = || core.strong.store.key(slot, &name)?.accepted.map(|accepted| accepted.envelope);
+    if name.namespace == *transactions_namespace() {
+        if let Some(held) = held() {
+            core.look_after_transaction(&name, &held).await;
+        }
+    } else if name.namespace == *sagas_namespace() {
+        if let Some(held) = held() {
+            core.look_after_saga(name, &held).await;
+        }
+    } else if name.namespace == *sessions_namespace() {
+        if let Some(held) = held() {
+            core.look_after_session(&name, &held).await;
+        }
+    } else {
+        let change = Change { id: core.strong.own_request(), expect: Expect::Anything, fence: None, act: Act::Expire };
+        let wish = Wish { handed_over: true, ..Wish::from(Want::Change(change)) };
+        let _ = core.strong.propose(slot, name, wish, Instant::now() + EXPIRE_DEADLINE).await;
+    }
+}

@@ -1,0 +1,267 @@
+//! A wish goes to another daemon, to be carried out there (Q12, Q13). It travels on the channel on which the two ask each other's acceptors, many messages to a
+//! frame; a channel that breaks ends what was handed over on it, at both of its ends.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_ident::{NodeId, lock};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{Because, Course, Failure, KeyName, Outcome, Want, Wish};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::Strong;
+use super::habits::Habit;
+use super::links::{BULK_BYTES, Link, Message};
+use super::operate::{Ended, Finished, StrongAsk};
+use super::outbox::Outbox;
+use crate::core::Core;
+use crate::wire;
+
+/// An owner that gives no sign of life for this much longer than it should take is not waited for: the wish goes on here.
+const GRACE: Duration = Duration::from_millis(60);
+/// A daemon that carries out a wish is asked for a sign of life after this at the earliest, and then so often.
+const SIGN_AFTER: Duration = Duration::from_millis(25);
+const SIGN_EVERY: Duration = Duration::from_millis(50);
+
+/// A wish on its way to the daemon that is to carry it out.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    /// Tells its end from those of others on the same channel.
+    number: u64,
+    /// The key.
+    key: KeyName,
+    /// What is wanted of it.
+    wish: Wish,
+    /// How long the asker waits, in milliseconds.
+    patience_ms: u64,
+}
+
+/// How a wish ended that was handed over.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct HandedBack {
+    /// Which.
+    number: u64,
+    result: Result<Outcome, Failure>,
+    /// What was done for it there.
+    course: Course,
+    /// Who writes the key, as far as the owner knows.
+    habit: Option<Habit>,
+    /// The highest counter of a ballot that was seen there: a later write of the key from elsewhere has to exceed it.
+    counter: u64,
+}
+
+impl HandedBack {
+    /// The answer where too many wishes are being carried out here for one daemon: nothing has happened.
+    pub(super) fn refused(handover: &Handover) -> Self {
+        Self {
+            number: handover.number,
+            result: Err(Failure::NothingHappened(Because::Busy)),
+            course: Course::default(),
+            habit: None,
+            counter: 0,
+        }
+    }
+}
+
+/// Who waits for wishes that were handed over on one channel.
+#[derive(Debug, Default)]
+pub(crate) struct Wishes(Mutex<BTreeMap<u64, oneshot::Sender<HandedBack>>>);
+
+impl Wishes {
+    /// A wish has ended. Who asked for it may have gone.
+    pub(crate) fn end(&self, back: HandedBack) {
+        if let Some(waiting) = lock(&self.0).remove(&back.number) {
+            let _ = waiting.send(back);
+        }
+    }
+
+    /// The channel is gone: nobody will hear how they end.
+    pub(crate) fn close(&self) {
+        lock(&self.0).clear();
+    }
+}
+
+/// A wish that is under way at another daemon.
+pub(super) struct Pending {
+    link: Arc<Link>,
+    number: u64,
+    back: oneshot::Receiver<HandedBack>,
+}
+
+impl Pending {
+    /// How it ended there after all, if that is heard in time.
+    pub(super) async fn result(mut self, until: Instant) -> Option<Result<Outcome, Failure>> {
+        if self.back.is_terminated() {
+            return None;
+        }
+        Some(timeout_at(until, &mut self.back).await.ok()?.ok()?.result)
+    }
+
+    /// Sends a wish. `None` where it cannot leave.
+    fn new(link: Arc<Link>, number: u64, message: Bytes) -> Option<Self> {
+        let (tell, back) = oneshot::channel();
+        lock(&link.wishes.0).insert(number, tell);
+        let pending = Self { link, number, back };
+        pending.link.outbox.push(message).then_some(pending)
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        lock(&self.link.wishes.0).remove(&self.number);
+    }
+}
+
+/// What came of handing a wish to another daemon.
+pub(super) enum Hand {
+    /// It has ended there.
+    Ended(Finished),
+    /// It is to go on here, for nothing happened there. It stays here from now on.
+    Back(Wish),
+    /// It is to go on here, and may still be under way there.
+    Lost(Wish, Pending),
+}
+
+impl Core {
+    /// Has another daemon carry out a wish. Where nothing comes of it, it comes back, and knows whether something of it may linger (Q10).
+    pub(super) async fn hand(&self, to: NodeId, key: &KeyName, mut wish: Wish, until: Instant) -> Hand {
+        wish.handed_over = true;
+        lock(&self.strong.proposer).cool(key);
+        let Some(mut pending) = self.strong.hand_over(to, key, &wish, until) else { return self.came_back(Hand::Back(wish)) };
+        let back = tokio::select! {
+            biased;
+            back = timeout_at(until, &mut pending.back) => back.ok().and_then(Result::ok),
+            () = self.silence(to, key, wish.bytes()) => None,
+        };
+        if let Some(back) = &back {
+            lock(&self.strong.proposer).exceed_counter(back.counter);
+        }
+        match back {
+            Some(HandedBack { result: Ok(outcome), course, habit, .. }) => {
+                habit.into_iter().for_each(|habit| self.strong.note_habit(key, habit));
+                Hand::Ended(Finished { result: Ok(outcome), course, by: Some(to), estimate_micros: None })
+            }
+            Some(HandedBack { result: Err(Failure::NothingHappened(_)), .. }) => self.came_back(Hand::Back(wish)),
+            // It has ended there, though nobody knows how.
+            Some(HandedBack { result: Err(Failure::OutcomeUnknown), .. }) => self.came_back(Hand::Back(wish.lost())),
+            None => self.came_back(Hand::Lost(wish.lost(), pending)),
+        }
+    }
+
+    /// Ends once a daemon that carries out a wish gives no sign of life any more. Where many write one key, a wish may take long there; where the daemon has died, it is to go on
+    /// here soon: by the time at which it should have ended there, and a little more.
+    async fn silence(&self, of: NodeId, key: &KeyName, bytes: usize) {
+        let late = |micros: u64| Duration::from_micros(micros + micros / 4);
+        let configuration = self.strong.configuration(slot_of(&key.namespace, key.key.as_bytes()));
+        let quorum_micros = configuration.and_then(|configuration| self.majority_micros_of(&configuration, of)).unwrap_or(0);
+        let mut pause = late(quorum_micros).max(SIGN_AFTER);
+        while let Some(trip) = self.strong.micros_to(of) {
+            tokio::time::sleep(pause).await;
+            // The sign shares its way with the value.
+            let patience = late(trip) + GRACE + self.strong.transfer_time_of(key, bytes);
+            if self.tell_strong(of, &StrongAsk::Sign, Instant::now() + patience).await.is_err() {
+                return;
+            }
+            pause = SIGN_EVERY;
+        }
+    }
+
+    fn came_back(&self, hand: Hand) -> Hand {
+        self.strong.meters.came_back.increment(1);
+        hand
+    }
+
+    /// Carries out a wish of another daemon, and says there how it ended.
+    pub(super) async fn take_over(self: Arc<Self>, from: NodeId, handover: Handover, outbox: Arc<Outbox>) {
+        let Handover { number, key, wish, patience_ms } = handover;
+        let patience = Duration::from_millis(patience_ms).min(self.strong.deadline_for(&key, wish.bytes()));
+        let (result, course, habit) = self.operate_for(from, key, wish, Instant::now() + patience).await;
+        let counter = lock(&self.strong.proposer).counter();
+        self.strong.hand_back(&outbox, HandedBack { number, result, course, habit, counter });
+    }
+
+    async fn operate_for(
+        &self,
+        from: NodeId,
+        key: KeyName,
+        mut wish: Wish,
+        deadline: Instant,
+    ) -> (Result<Outcome, Failure>, Course, Option<Habit>) {
+        let slot = slot_of(&key.namespace, key.key.as_bytes());
+        self.strong.meters.handed.increment(1);
+        if self.check_clock().is_err() {
+            // What has expired, and which requests are too old, is judged by the clock.
+            return (Err(Failure::NothingHappened(Because::NoQuorum)), Course::default(), None);
+        }
+        let mut habit = None;
+        if let (Want::Change(_), Some(configuration)) = (&wish.want, self.strong.configuration(slot)) {
+            habit = Some(self.strong.note_writer(&key, from));
+            if self.strong.owner(&configuration) == self.id() {
+                self.strong.acquire(slot);
+            }
+        }
+        wish.handed_over = true;
+        match self.strong.propose(slot, key, wish, deadline).await {
+            Ended::Done { result, course } => (result, course, habit),
+            // It was handed over once, so it is not again.
+            Ended::HandedOver { wish, .. } => (Err(wish.left.failure(Because::NoQuorum)), Course::default(), None),
+        }
+    }
+}
+
+impl Strong {
+    /// Puts a wish on its way to another daemon. `None` where it cannot leave: nothing has happened.
+    fn hand_over(&self, to: NodeId, key: &KeyName, wish: &Wish, until: Instant) -> Option<Pending> {
+        let number = self.last_operation.fetch_add(1, Ordering::Relaxed);
+        let patience = until.saturating_duration_since(Instant::now());
+        let patience_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+        let message = wire::encode(&Message::<(), _>::Wish(Handover { number, key: key.clone(), wish: wish.clone(), patience_ms }));
+        let pending = self.link_for(to, message.len() > BULK_BYTES).and_then(|link| Pending::new(link, number, message));
+        self.meters.sent(pending.is_some());
+        pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(messages_max: usize) -> Arc<Link> {
+        Arc::new(Link { outbox: Outbox::new(messages_max, 1000), wishes: Wishes::default() })
+    }
+
+    fn pending(link: &Arc<Link>, number: u64) -> Option<Pending> {
+        Pending::new(Arc::clone(link), number, Bytes::from_static(b"a wish"))
+    }
+
+    fn back(number: u64) -> HandedBack {
+        HandedBack { number, result: Ok(Outcome::Read(None)), course: Course::default(), habit: None, counter: 0 }
+    }
+
+    #[tokio::test]
+    async fn each_asker_hears_of_its_own_wish_and_a_channel_that_breaks_ends_the_others() {
+        let link = link(2);
+        let (mut first, mut second) = (pending(&link, 1).expect("there is room"), pending(&link, 2).expect("there is room"));
+        assert!(pending(&link, 3).is_none(), "there is no room");
+        link.wishes.end(back(2));
+        assert_eq!((&mut second.back).await.map(|back| back.number), Ok(2));
+        link.outbox.close();
+        link.wishes.close();
+        assert!((&mut first.back).await.is_err());
+        assert!(pending(&link, 4).is_none(), "it is closed");
+        assert!(lock(&link.wishes.0).is_empty());
+    }
+
+    #[test]
+    fn of_a_wish_whose_asker_has_gone_nothing_is_kept_and_its_end_is_passed_over() {
+        let link = link(2);
+        drop(pending(&link, 1));
+        assert!(lock(&link.wishes.0).is_empty());
+        link.wishes.end(back(1));
+    }
+}

@@ -1,0 +1,317 @@
+//! Locks, as the API asks for them (L1 to L6).
+//!
+//! A lease is the id of a session, with a few digits that tie it to its lock. The daemon that granted one watches it, so that the lock is free again soon after
+//! its holder has gone silent; where that daemon has died as well, whoever wants the lock does, or the sweep that finds sessions which nobody renews.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use isochrone_edge::{Level, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView, Receipt, Refusal};
+use isochrone_ident::{Key, lock};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{
+    Because, Envelope, Failure, Grant, Holder, KeyName, LockRequest, NotGranted, Party, Registers, Revision, SessionId, Token, View as _,
+    Want, Wish, abandon, acquire_on_time, evict_when_silent, lock_register, release, renew,
+};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use super::micros;
+use crate::core::Core;
+use crate::eventual::take::millis;
+
+/// What a client named its acquisition by is told apart from everything else that sessions are called.
+const NAMED: &[u8] = b"lock\0";
+/// Sessions that this daemon watches at a time. Others are watched by whoever wants their locks.
+const WATCHED_MAX: usize = 16_384;
+/// Renewals that somebody else's session is watched for after it was in a client's way.
+const WATCHED_RENEWALS: u32 = 1;
+/// The session of a client of this daemon is watched for as long as it lives.
+const OWN: u32 = u32::MAX;
+/// A request that the client did not name may be tried for this long.
+const ANONYMOUS_WINDOW: Duration = Duration::from_secs(10);
+
+/// The sessions that this daemon watches.
+#[derive(Debug, Default)]
+pub(crate) struct Watched(Mutex<BTreeMap<SessionId, Watching>>);
+
+#[derive(Debug)]
+struct Watching {
+    task: AbortHandle,
+    /// The last renewal by way of this daemon.
+    renewal: Option<(Revision, u64)>,
+}
+
+impl Watched {
+    pub(super) fn note(&self, session: SessionId, revision: Revision, known_micros: u64) {
+        if let Some(watching) = lock(&self.0).get_mut(&session) {
+            watching.renewal = Some((revision, known_micros));
+        }
+    }
+
+    pub(super) fn renewal(&self, session: SessionId) -> Option<(Revision, u64)> {
+        lock(&self.0).get(&session)?.renewal
+    }
+}
+
+/// The text of a lease.
+fn lease_of(name: &LockName, session: SessionId) -> Arc<str> {
+    format!("{:032x}{:08x}", session.0, tie(name, session)).into()
+}
+
+/// What ties a session to its lock.
+fn tie(name: &LockName, session: SessionId) -> u32 {
+    xxh3_64(&[&session.0.to_be_bytes(), name.as_str().as_bytes()].concat()) as u32
+}
+
+/// The session of a lease; `None` where it is none of that lock.
+fn session_of(name: &LockName, lease: &str) -> Option<SessionId> {
+    let session = SessionId(u128::from_str_radix(lease.get(..32)?, 16).ok()?);
+    (*lease_of(name, session) == *lease).then_some(session)
+}
+
+fn register_of(name: &LockName) -> Result<KeyName, Refusal> {
+    let key = Key::new(name.as_str().as_bytes().to_vec());
+    key.map(lock_register).map_err(|error| Refusal::Internal { detail: Cow::Owned(error.to_string()) })
+}
+
+/// A client may go away while it waits: then its place in the line goes, too.
+struct Waiting {
+    core: Arc<Core>,
+    request: Option<LockRequest>,
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        let Some(request) = self.request.take() else { return };
+        let core = Arc::clone(&self.core);
+        self.core.spawn(async move { abandon(&*core, &core.lock_options(), &request).await });
+    }
+}
+
+impl Core {
+    /// Acquires a lock, or waits in line for it.
+    pub(crate) async fn acquire_lock(self: &Arc<Self>, command: LockAcquire) -> Result<LockHeld, Refusal> {
+        self.check_strong_write()?;
+        let began = Instant::now();
+        let request = self.lock_request(&command)?;
+        let mut waiting = Waiting { core: Arc::clone(self), request: Some(request.clone()) };
+        let options = self.lock_options();
+        let ended = tokio::time::timeout_at(command.deadline, acquire_on_time(&**self, &options, &request)).await;
+        let Ok(ended) = ended else { return Err(Refusal::DeadlineBefore) };
+        // Who is refused leaves the line after the answer.
+        waiting.request.take_if(|_| !matches!(ended, Err(NotGranted::Held(_))));
+        metrics::histogram!("isochrone_locks_wait_seconds").record(began.elapsed().as_secs_f64());
+        match ended {
+            Ok(grant) => {
+                metrics::counter!("isochrone_locks_total", "op" => "acquire", "how" => "granted").increment(1);
+                self.watch_session(&request.lock, &request.party, OWN);
+                Ok(self.held(&command.name, &request.party, grant))
+            }
+            Err(stop) => {
+                metrics::counter!("isochrone_locks_total", "op" => "acquire", "how" => "refused").increment(1);
+                Err(self.not_granted(&command.name, &request.lock, stop))
+            }
+        }
+    }
+
+    fn lock_request(&self, command: &LockAcquire) -> Result<LockRequest, Refusal> {
+        let (session, window) = match &command.idempotency_key {
+            Some(key) => {
+                let name = [NAMED, command.name.as_str().as_bytes(), b"\0", key.as_str().as_bytes()].concat();
+                (SessionId(xxh3_128(&name)), self.options.idempotency_ttl)
+            }
+            None => (SessionId(self.draw_near(|id| SessionId(id).register())), ANONYMOUS_WINDOW),
+        };
+        Ok(LockRequest {
+            lock: register_of(&command.name)?,
+            party: Party { session, owner: Arc::clone(&command.owner), ttl_micros: micros(command.ttl) },
+            wait_micros: micros(command.wait),
+            until: Self::now(self).plus_millis(millis(window)),
+            name: command.idempotency_key.as_ref().map(|_| command.fingerprint as u64),
+        })
+    }
+
+    /// Renews a lease.
+    pub(crate) async fn renew_lock(self: &Arc<Self>, command: LockRenew) -> Result<LockHeld, Refusal> {
+        self.check_strong_write()?;
+        let lost = || Refusal::LeaseLost { name: command.name.clone().into() };
+        let session = session_of(&command.name, &command.lease).ok_or_else(lost)?;
+        let register = register_of(&command.name)?;
+        let lease = (session, micros(command.ttl));
+        let renewed = renew(&**self, &self.lock_options(), &register, lease, command.above).await;
+        metrics::counter!("isochrone_locks_total", "op" => "renew", "how" => if matches!(renewed, Ok(Some(_))) { "granted" } else { "refused" })
+            .increment(1);
+        let (holder, grant) = renewed.map_err(refusal_of_lock)?.ok_or_else(lost)?;
+        self.watch_session(&register, &holder.party, OWN);
+        Ok(self.held(&command.name, &holder.party, grant))
+    }
+
+    /// Gives a lock back: whoever is next in line has it at once.
+    pub(crate) async fn release_lock(&self, command: LockRelease) -> Result<Receipt, Refusal> {
+        self.check_strong_write()?;
+        let lost = || Refusal::LeaseLost { name: command.name.clone().into() };
+        let session = session_of(&command.name, &command.lease).ok_or_else(lost)?;
+        let released = release(self, &self.lock_options(), &register_of(&command.name)?, session).await;
+        if released == Ok(true)
+            && let Some(watching) = lock(&self.strong.watched.0).remove(&session)
+        {
+            watching.task.abort();
+        }
+        metrics::counter!("isochrone_locks_total", "op" => "release", "how" => if released == Ok(true) { "granted" } else { "refused" })
+            .increment(1);
+        if released.map_err(refusal_of_lock)? { Ok(self.lock_receipt()) } else { Err(lost()) }
+    }
+
+    /// Tells who holds a lock.
+    pub(crate) async fn read_lock(self: &Arc<Self>, command: LockRead) -> Result<LockState, Refusal> {
+        let register = register_of(&command.name)?;
+        let Some(held) = self.read_register(&register, command.deadline).await? else { return Ok(LockState::Free(self.lock_receipt())) };
+        let Some(lock) = held.lock() else { return Ok(LockState::Free(self.lock_receipt())) };
+        let Holder { party, token, .. } = &lock.holder;
+        let session = self.read_register(&party.session.register(), command.deadline).await?;
+        let ends = session.as_deref().and_then(Envelope::session).map_or(0, |session| session.renewed.0.saturating_add(session.ttl_micros));
+        self.watch_session(&register, party, WATCHED_RENEWALS);
+        Ok(LockState::Held(LockView {
+            owner: Arc::clone(&party.owner),
+            token: token.0,
+            expires_in: Duration::from_micros(ends.saturating_sub(Self::now(self).0)),
+            waiting: lock.line.len(),
+            receipt: self.lock_receipt(),
+        }))
+    }
+
+    /// The token of a lock's holder; `None`: nobody holds it.
+    pub(super) async fn holder_of(&self, lock: &str, deadline: Instant) -> Result<Option<Token>, Refusal> {
+        let name = LockName::new(lock).map_err(|error| Refusal::Internal { detail: Cow::Owned(error.to_string()) })?;
+        let held = self.read_register(&register_of(&name)?, deadline).await?;
+        Ok(held.as_deref().and_then(Envelope::lock).map(|lock| lock.holder.token))
+    }
+
+    async fn read_register(&self, key: &KeyName, deadline: Instant) -> Result<Option<Arc<Envelope>>, Refusal> {
+        let deadline = deadline.min(Instant::now() + self.strong.deadline());
+        match Self::operate(self, key.clone(), Wish::from(Want::Read), deadline).await.result {
+            Ok(isochrone_quorum::Outcome::Read(envelope)) => Ok(envelope),
+            Ok(_) | Err(_) => Err(refusal_of_lock(Failure::NothingHappened(Because::NoQuorum))),
+        }
+    }
+
+    /// Watches a session, so that its lock is free soon after it has gone silent (L3).
+    pub(super) fn watch_session(self: &Arc<Self>, register: &KeyName, party: &Party, renewals: u32) {
+        let mut watched = lock(&self.strong.watched.0);
+        watched.retain(|_, watching| !watching.task.is_finished());
+        if watched.len() >= WATCHED_MAX || watched.contains_key(&party.session) {
+            return;
+        }
+        let (core, register, session, party) = (Arc::clone(self), register.clone(), party.session, party.clone());
+        let mut stopping = self.stopping();
+        let watching = tokio::spawn(async move {
+            let options = core.lock_options();
+            let gone = tokio::select! {
+                biased;
+                () = crate::core::stopped(&mut stopping) => false,
+                gone = evict_when_silent(&*core, &options, &register, &party, renewals) => gone,
+                () = core.keep_warm(&register), if renewals == OWN => false,
+            };
+            if gone {
+                metrics::counter!("isochrone_locks_expired_total").increment(1);
+            }
+        });
+        watched.insert(session, Watching { task: watching.abort_handle(), renewal: None });
+    }
+
+    /// Keeps a lock's register promised to this daemon although others join its line, so that its holder gives it back in one round trip, and whoever waits has it sooner (Q8).
+    /// It never ends.
+    async fn keep_warm(&self, register: &KeyName) {
+        let slot = slot_of(&register.namespace, register.key.as_bytes());
+        loop {
+            let changed = self.strong.changed(register);
+            if !self.strong.is_still_warm(slot, register) {
+                let deadline = Instant::now() + self.strong.deadline();
+                // Where it fails, giving back takes a round trip more.
+                let _ = Self::operate(self, register.clone(), Wish::from(Want::ReadForUpdate), deadline).await;
+            }
+            changed.await;
+            // Whoever joins the line next would be in the way of the promise, and the promise in theirs: first the line comes to rest.
+            let rest = Duration::from_micros(self.strong.quorum_micros());
+            while tokio::time::timeout(rest, self.strong.changed(register)).await.is_ok() {}
+        }
+    }
+
+    fn held(&self, name: &LockName, party: &Party, grant: Grant) -> LockHeld {
+        LockHeld {
+            owner: Arc::clone(&party.owner),
+            token: grant.token.0,
+            lease: lease_of(name, party.session),
+            expires_in: Duration::from_micros(grant.valid_until_micros.saturating_sub(self.elapsed_micros())),
+            receipt: self.lock_receipt(),
+        }
+    }
+
+    fn lock_receipt(&self) -> Receipt {
+        self.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None)
+    }
+
+    /// For how long a session still holds its locks, as far as this daemon's own copy knows; `None`: it has none.
+    fn left_of(&self, party: &Party) -> Option<Duration> {
+        let register = party.session.register();
+        let state = self.strong.store.key(slot_of(&register.namespace, register.key.as_bytes()), &register)?;
+        let session = state.accepted.as_ref()?.envelope.session()?;
+        Some(Duration::from_micros(session.renewed.0.saturating_add(session.ttl_micros).saturating_sub(self.now().0)))
+    }
+
+    fn not_granted(self: &Arc<Self>, name: &LockName, register: &KeyName, stop: NotGranted) -> Refusal {
+        match stop {
+            NotGranted::Held(holder) => {
+                self.watch_session(register, &holder.party, WATCHED_RENEWALS);
+                let Holder { party, token: Token(token), .. } = holder;
+                let retry_after = self.left_of(&party).unwrap_or(Duration::from_micros(party.ttl_micros));
+                Refusal::LockHeld { name: name.clone().into(), owner: party.owner, token, retry_after }
+            }
+            NotGranted::LineFull => Refusal::LockQueueFull { max: self.strong.bounds.line as u64, retry_after: Duration::from_secs(1) },
+            NotGranted::Ended => Refusal::LeaseLost { name: name.clone().into() },
+            NotGranted::Reused => Refusal::IdempotencyKeyReused,
+            NotGranted::Failed(failure) => refusal_of_lock(failure),
+        }
+    }
+
+    /// Sessions that nobody watches: their daemon has died, and nobody has asked for their locks since.
+    pub(super) async fn look_after_session(&self, name: &KeyName, held: &Envelope) {
+        let (Some(session), Ok(id)) = (held.session(), name.key.as_bytes().try_into().map(u128::from_be_bytes)) else { return };
+        let party = Party { session: SessionId(id), owner: Arc::from(""), ttl_micros: session.ttl_micros };
+        evict_when_silent(self, &self.lock_options(), &lock_register(session.lock.clone()), &party, 0).await;
+    }
+}
+
+fn refusal_of_lock(failure: Failure) -> Refusal {
+    match failure {
+        Failure::NothingHappened(Because::NoQuorum) => Refusal::NoQuorum { detail: "too few replicas of the lock answered in time".into() },
+        Failure::NothingHappened(Because::Busy) => {
+            Refusal::Overloaded { queue: "requests for this lock".into(), retry_after: Duration::from_millis(100) }
+        }
+        Failure::OutcomeUnknown => Refusal::OutcomeUnknown {
+            detail:
+                "too few replicas of the lock answered in time; if it was applied, the lock is free again once its time to live is over"
+                    .into(),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_is_of_one_lock() {
+        let name = |text| LockName::new(text).expect("a name");
+        let lease = lease_of(&name("door"), SessionId(7));
+        assert_eq!(session_of(&name("door"), &lease), Some(SessionId(7)));
+        assert_eq!(session_of(&name("gate"), &lease), None);
+        for damaged in ["", "7", &lease[1..], &format!("{lease}0"), &"é".repeat(20), &lease.to_uppercase().replace('0', "O")] {
+            assert_eq!(session_of(&name("door"), damaged), None, "{damaged}");
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Every daemon hears who owns which slot (Q18), however long it was out of reach. Two that each took themselves for the owner would keep defeating each other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use isochrone_ident::{Incarnation, NodeId, Slot};
+use tokio::time::Instant;
+
+use super::operate::StrongAsk;
+use super::owner::TELL_DEADLINE;
+use crate::core::Core;
+use crate::options::Mutation;
+
+/// Of each member its start, and whether that has been sent all that this daemon owns.
+#[derive(Debug, Default)]
+pub(super) struct OwnerNews(BTreeMap<NodeId, (Incarnation, Arc<AtomicBool>)>);
+
+impl OwnerNews {
+    /// Tells every member of the slots that were just acquired, and of all that are owned here if it has missed something.
+    pub(super) fn spread(&mut self, core: &Arc<Core>, acquired: &[(Slot, u64)]) {
+        let (peers, view) = (core.mesh.peers(), core.view.load());
+        self.0.retain(|node, _| view.members.contains_key(node));
+        for (&node, peer) in peers.peers.iter().filter(|(node, _)| view.members.contains_key(node)) {
+            let (incarnation, is_told) = self.0.entry(node).or_default();
+            if *incarnation < peer.incarnation {
+                if *incarnation != Incarnation::default() {
+                    core.strong.owners.forget_owner(node);
+                }
+                (*incarnation, *is_told) = (peer.incarnation, Arc::default());
+            }
+            if core.strong.micros_to(node).is_none() {
+                is_told.fetch_and(acquired.is_empty(), Ordering::AcqRel);
+                continue;
+            }
+            let has_the_rest = is_told.swap(true, Ordering::AcqRel) || core.options.breaks(Mutation::TellOwnersOnce);
+            let slots = if has_the_rest { acquired.to_vec() } else { core.strong.owners.owned_by(core.id()) };
+            if !slots.is_empty() {
+                core.spawn(tell(Arc::clone(core), node, slots, Arc::clone(is_told)));
+            }
+        }
+    }
+}
+
+async fn tell(core: Arc<Core>, peer: NodeId, slots: Vec<(Slot, u64)>, is_told: Arc<AtomicBool>) {
+    let until = Instant::now() + TELL_DEADLINE.max(core.strong.deadline());
+    if core.tell_strong(peer, &StrongAsk::Owns { slots }, until).await.is_err() {
+        is_told.store(false, Ordering::Release);
+    }
+}

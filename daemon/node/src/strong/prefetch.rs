@@ -1,0 +1,87 @@
+//! Copies of strong keys before anybody asks for them (Q17): a region that is cut off answers reads at level `local` of what its replica holds, and not only of what happened
+//! to be read there.
+//!
+//! This daemon's own store says which keys there are, and which copies are behind. What it holds may not be chosen, so a quorum is read, which sends no value that is here already.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isochrone_config::Mode;
+use isochrone_ident::Slot;
+use isochrone_quorum::{KeyName, Outcome, View as _, Want, Wish};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::chosen::Begun;
+use crate::cluster::view::View;
+use crate::core::Core;
+
+/// Between two passes over all slots.
+const REST: Duration = Duration::from_secs(5);
+/// It rests a hundred times as long as it looks, and looks through so many bytes a microsecond at most: a hundredth of a processor, and 4 MB/s of the disk.
+const REST_FOR_LOOKING: u32 = 100;
+const BYTES_A_MICRO: u64 = 4;
+/// Shorter rests are taken together.
+const REST_MIN: Duration = Duration::from_millis(20);
+/// Keys that are read side by side.
+const AT_A_TIME: usize = 16;
+
+/// Keeps copies of what this daemon's store holds, for ever.
+pub(crate) async fn prefetch(core: Arc<Core>) {
+    let options = &core.options.strong;
+    if options.prefetch_rate == 0 || options.copies_bytes == 0 {
+        return;
+    }
+    loop {
+        sleep(REST).await;
+        core.prefetch_all().await;
+    }
+}
+
+impl Core {
+    async fn prefetch_all(&self) {
+        let mut rest = Duration::ZERO;
+        // Some slots may have a quorum within reach while others have none.
+        for slot in Slot::all().filter(|&slot| !self.strong.store.is_empty(slot) && self.strong.patience(slot).is_some()) {
+            let started = Instant::now();
+            let wanted = self.wanted_copies(&self.view.load_full(), slot);
+            rest += (started.elapsed() * REST_FOR_LOOKING)
+                .max(Duration::from_micros(self.strong.store.slot_totals(slot).bytes / BYTES_A_MICRO));
+            for some in wanted.chunks(AT_A_TIME) {
+                let next = Instant::now() + Duration::from_secs(1) * some.len() as u32 / self.options.strong.prefetch_rate;
+                join_all(some.iter().map(|key| self.prefetch_key(key))).await;
+                sleep_until(next).await;
+            }
+            if rest >= REST_MIN {
+                sleep(std::mem::take(&mut rest)).await;
+            }
+        }
+    }
+
+    /// The keys of a slot, as far as this daemon is a replica, that are worth a read for their copies.
+    fn wanted_copies(&self, view: &View, slot: Slot) -> Vec<KeyName> {
+        let mut wanted = Vec::new();
+        if self.strong.configuration(slot).is_none_or(|configuration| configuration.joined(self.strong.me).is_none()) {
+            return wanted;
+        }
+        self.strong.store.walk(slot, None, &mut |name, held| {
+            let spec = view.namespace(&name.namespace).filter(|spec| spec.mode == Mode::Strong);
+            if spec.zip(held.accepted).is_some_and(|(spec, accepted)| self.strong.chosen.wants(&name, &accepted.envelope, spec)) {
+                wanted.push(name);
+            }
+            true
+        });
+        wanted
+    }
+
+    /// Reads a key for its copy. Where that fails, or a transaction is in the way, the next pass tries again.
+    async fn prefetch_key(&self, key: &KeyName) {
+        let begun = Begun { at: Instant::now(), wall: self.now() };
+        let finished = self.operate(key.clone(), Wish::from(Want::Read), begun.at + self.strong.deadline_for(key, 0)).await;
+        if let Ok(Outcome::Read(envelope)) = finished.result
+            && self.see(key, envelope, "prefetch", begun).await.is_ok()
+        {
+            metrics::counter!("isochrone_strong_prefetched_total").increment(1);
+        }
+    }
+}

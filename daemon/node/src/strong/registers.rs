@@ -1,0 +1,131 @@
+//! The cluster's registers as the procedures of `isochrone_quorum` see them: locks and transactions run over this daemon's quorum path.
+
+use std::time::Duration;
+
+use isochrone_ident::{WallMicros, lock};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{
+    Age, Attempt, Content, Envelope, Failure, KeyName, LockOptions, Outcome, Registers, Revision, SessionId, TransactionOptions, Wish,
+    clear,
+};
+use rand::RngExt;
+use tokio::time::Instant;
+
+use super::micros;
+use crate::core::Core;
+use crate::options::Mutation;
+
+/// Names that are drawn at most until one lies in a slot whose promise is here. With a third of the slots owned, all miss once in a thousand times.
+const DRAWS: usize = 17;
+/// A transaction's record is taken for abandoned after so many round trips to a quorum without a pulse, where that is longer than the usual time.
+const PATIENCE_TRIPS: u32 = 3;
+
+impl Registers for Core {
+    async fn operate(&self, key: &KeyName, wish: Wish) -> Result<Outcome, Failure> {
+        let deadline = Instant::now() + self.strong.deadline_for(key, wish.bytes());
+        Self::operate(self, key.clone(), wish, deadline).await.result
+    }
+
+    fn now(&self) -> WallMicros {
+        Self::now(self)
+    }
+
+    fn elapsed_micros(&self) -> u64 {
+        micros(self.strong.began.elapsed())
+    }
+
+    async fn pause(&self, micros: u64) {
+        tokio::time::sleep(Duration::from_micros(micros)).await;
+    }
+
+    fn changed(&self, key: &KeyName) -> impl Future<Output = ()> + Send {
+        self.strong.changed(key)
+    }
+
+    fn note_renewal(&self, session: SessionId, revision: Revision, known_micros: u64) {
+        self.strong.watched.note(session, revision, known_micros);
+    }
+
+    fn last_renewal(&self, session: SessionId) -> Option<(Revision, u64)> {
+        self.strong.watched.renewal(session)
+    }
+
+    fn accepted_micros(&self, key: &KeyName, held: &Envelope) -> Option<u64> {
+        self.strong.recalled.renewed_micros(key, held)
+    }
+
+    fn note_state(&self, key: &KeyName, revision: Revision, content: &Content) {
+        self.strong.recalled.note(key, revision, content);
+    }
+
+    fn note_commit(&self, key: &KeyName, revision: Revision, content: &Content, began: WallMicros) {
+        self.note_state(key, revision, content);
+        match content {
+            Content::Live(value) => self.watches.journal.note(key, revision, Some(value.bytes.clone()), began),
+            Content::Tombstone => self.watches.journal.note(key, revision, None, began),
+            _ => {}
+        }
+    }
+
+    fn recall(&self, key: &KeyName) -> Option<(Revision, Content)> {
+        self.strong.recall(key)
+    }
+
+    fn note_contest(&self, key: &KeyName) {
+        self.strong.contests.note(key);
+    }
+
+    fn draw(&self) -> u128 {
+        lock(&self.strong.random).random()
+    }
+
+    fn draw_near(&self, name: impl Fn(u128) -> KeyName + Send) -> u128 {
+        let mut drawn = self.draw();
+        for _ in 1..DRAWS {
+            let key = name(drawn);
+            if self.strong.is_warm(slot_of(&key.namespace, key.key.as_bytes()), &key) {
+                break;
+            }
+            drawn = self.draw();
+        }
+        drawn
+    }
+}
+
+impl Core {
+    /// That moment, by the clock that procedures go by.
+    pub(super) fn elapsed_at(&self, at: Instant) -> u64 {
+        micros(at.saturating_duration_since(self.strong.began))
+    }
+
+    /// Times of transactions.
+    pub(super) fn transaction_options(&self) -> TransactionOptions {
+        let usual = TransactionOptions::default();
+        let trips = self.strong.quorum_micros().saturating_mul(u64::from(PATIENCE_TRIPS));
+        TransactionOptions {
+            patience_micros: usual.patience_micros.max(trips),
+            skew_micros: self.strong.bounds.skew_micros,
+            mutation: self.options.breaks(Mutation::SplitSnapshots).then_some(isochrone_quorum::Mutation::CollectOnce),
+            ..usual
+        }
+    }
+
+    /// Times of locks.
+    pub(super) fn lock_options(&self) -> LockOptions {
+        LockOptions { window_micros: self.strong.bounds.window_micros, ..LockOptions::default() }
+    }
+
+    /// An age for a write that arrives now (T3).
+    pub(super) fn age(&self) -> Age {
+        Age { since: Self::now(self), tie: lock(&self.strong.random).random() }
+    }
+
+    /// A write has met transactions: finds out how they stand, and clears its way (T2b).
+    ///
+    /// # Errors
+    /// They were still there at the deadline, or no quorum answered.
+    pub(super) async fn make_way(&self, key: &KeyName, by: &[Attempt], age: Age, deadline: Instant) -> Result<(), Failure> {
+        metrics::counter!("isochrone_transactions_met_total", "by" => "write").increment(1);
+        clear(self, &self.transaction_options(), key, by, age, self.elapsed_at(deadline)).await
+    }
+}

@@ -1,0 +1,189 @@
+//! Calls over HTTP, as steps of sagas.
+
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use http::StatusCode;
+use http::header::RETRY_AFTER;
+use isochrone_edge::{HttpCall, StepResult};
+use isochrone_quorum::StepOutcome;
+use reqwest::{Client, Method, Response, Url};
+
+use crate::options::SagaOptions;
+use crate::wire;
+
+/// The longest answer that is kept.
+const ANSWER_BYTES_MAX: usize = 4 << 10;
+
+/// Makes the calls. A client is made with the first one: it reads the machine's certificates.
+#[derive(Debug, Default)]
+pub(super) struct Caller {
+    plain: OnceLock<Result<Client, String>>,
+    tls: OnceLock<Result<Client, String>>,
+}
+
+impl Caller {
+    fn client(&self, is_tls: bool) -> Result<&Client, String> {
+        let held = if is_tls { &self.tls } else { &self.plain };
+        let made = held.get_or_init(|| {
+            // An error means that one is installed already, which is as good.
+            let _ = rustls::crypto::ring::default_provider().install_default();
+            let builder = Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(4);
+            // Without TLS no roots are needed, and a machine without any is no reason to refuse.
+            let builder = if is_tls { builder } else { builder.tls_certs_only([]) };
+            builder.build().map_err(|error| format!("the HTTP client cannot be set up: {error}"))
+        });
+        made.as_ref().map_err(Clone::clone)
+    }
+
+    /// Calls once. `key` is the same in every try, so that whoever is called can tell a repeat.
+    pub(super) async fn call(&self, call: &HttpCall, key: &str, options: &SagaOptions) -> StepOutcome {
+        let refused = |why: String| StepOutcome::Refused(why.into());
+        let (Ok(url), Ok(method)) = (Url::parse(&call.url), Method::from_bytes(call.method.as_bytes())) else {
+            return refused("it is no call that can be made".to_owned());
+        };
+        // Both readings of the URL must lead to the same place.
+        let place = url.host_str().zip(url.port_or_known_default()).map(|(host, port)| format!("{host}:{port}"));
+        if !call.is_allowed(&options.http_hosts) || place != call.host() {
+            return refused(format!(
+                "`sagas.http_hosts` of the daemon that drives the saga does not list `{}`",
+                call.host().unwrap_or_default()
+            ));
+        }
+        let client = match self.client(url.scheme() == "https") {
+            Ok(client) => client,
+            Err(why) => return StepOutcome::Later(why.into()),
+        };
+        let key = if options.http_key_quoted { format!("\"{key}\"") } else { key.to_owned() };
+        let mut request = client.request(method, url).timeout(options.http_timeout).header("idempotency-key", key).body(call.body.clone());
+        for (name, value) in &call.headers {
+            request = request.header(name.as_ref(), value.as_ref());
+        }
+        match request.send().await {
+            Ok(answer) => judge(answer).await,
+            Err(error) if error.is_connect() => StepOutcome::Later(format!("no connection: {}", chain(&error)).into()),
+            Err(error) => StepOutcome::Unknown(chain(&error).into()),
+        }
+    }
+}
+
+/// Success is done. What may pass is tried again: 408, 425, 429, a 409 that says when (such as while the first try is still worked on), and
+/// what is the server's fault. Anything
+/// else is a refusal.
+async fn judge(answer: Response) -> StepOutcome {
+    let status = answer.status();
+    let may_pass = match status {
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => true,
+        StatusCode::CONFLICT => answer.headers().contains_key(RETRY_AFTER),
+        status => status.is_server_error(),
+    };
+    if status.is_success() {
+        let result = StepResult::Answer { status: status.as_u16(), body: short_body(answer).await };
+        return StepOutcome::Done(wire::encode(&result));
+    }
+    let why = format!("the answer was {status}").into();
+    if may_pass { StepOutcome::Unknown(why) } else { StepOutcome::Refused(why) }
+}
+
+/// The answer's body, if it is short. What came of the call is known by its status, whatever becomes of the rest.
+async fn short_body(mut answer: Response) -> Option<Bytes> {
+    let mut body = Vec::new();
+    while let Some(piece) = answer.chunk().await.ok()? {
+        if body.len() + piece.len() > ANSWER_BYTES_MAX {
+            return None;
+        }
+        body.extend_from_slice(&piece);
+    }
+    Some(body.into())
+}
+
+/// An error with its causes.
+fn chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const SOON: Duration = Duration::from_secs(20);
+
+    /// Answers each connection with this, and keeps what was asked.
+    async fn server(answer: &'static str) -> (String, Arc<Mutex<String>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let (address, asked) = (listener.local_addr().expect("it listens").to_string(), Arc::new(Mutex::new(String::new())));
+        let heard = Arc::clone(&asked);
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut head = vec![0; 4096];
+                let count = stream.read(&mut head).await.unwrap_or(0);
+                heard.lock().expect("no panic").push_str(&String::from_utf8_lossy(&head[..count]));
+                let _ = stream.write_all(answer.as_bytes()).await;
+            }
+        });
+        (address, asked)
+    }
+
+    fn to(host: &str) -> HttpCall {
+        let headers = vec![("x-a".into(), "b".into())];
+        HttpCall { method: "POST".into(), url: format!("http://{host}/pay?c").into(), headers, body: Bytes::from_static(b"ten") }
+    }
+
+    fn calling(host: &str) -> SagaOptions {
+        SagaOptions { http_hosts: vec![host.to_owned()], http_timeout: SOON, ..SagaOptions::default() }
+    }
+
+    async fn outcome(answer: &'static str) -> StepOutcome {
+        let (host, _) = server(answer).await;
+        Caller::default().call(&to(&host), "k", &calling(&host)).await
+    }
+
+    #[tokio::test]
+    async fn a_call_carries_its_key_and_its_answer_is_kept() {
+        let (host, asked) = server("HTTP/1.1 201 Created\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok").await;
+        let done = Caller::default().call(&to(&host), "saga-7-0-do", &calling(&host)).await;
+        let expected = StepResult::Answer { status: 201, body: Some(Bytes::from_static(b"ok")) };
+        assert_eq!(done, StepOutcome::Done(wire::encode(&expected)));
+        let asked = asked.lock().expect("no panic").to_ascii_lowercase();
+        assert!(asked.starts_with("post /pay?c http/1.1\r\n") && asked.ends_with("ten"), "{asked}");
+        assert!(asked.contains("idempotency-key: saga-7-0-do\r\n") && asked.contains("x-a: b\r\n"), "{asked}");
+    }
+
+    #[tokio::test]
+    async fn the_key_is_quoted_where_that_is_asked_for() {
+        let (host, asked) = server("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await;
+        let quoted = SagaOptions { http_key_quoted: true, ..calling(&host) };
+        assert!(matches!(Caller::default().call(&to(&host), "saga-7-0-do", &quoted).await, StepOutcome::Done(_)));
+        let asked = asked.lock().expect("no panic").to_ascii_lowercase();
+        assert!(asked.contains("idempotency-key: \"saga-7-0-do\"\r\n"), "{asked}");
+    }
+
+    #[tokio::test]
+    async fn what_may_pass_is_tried_again_and_anything_else_is_a_refusal() {
+        for passing in ["503 Busy", "429 Wait", "408 Late", "409 Conflict\r\nretry-after: 1"] {
+            let answer = format!("HTTP/1.1 {passing}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").leak();
+            assert!(matches!(outcome(answer).await, StepOutcome::Unknown(_)), "{passing}");
+        }
+        for refused in ["402 Pay", "409 Conflict", "302 Found\r\nlocation: http://127.0.0.1:1/"] {
+            let answer = format!("HTTP/1.1 {refused}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").leak();
+            assert!(matches!(outcome(answer).await, StepOutcome::Refused(_)), "{refused}");
+        }
+        assert!(matches!(outcome("").await, StepOutcome::Unknown(_)), "a connection that breaks off");
+    }
+
+    #[tokio::test]
+    async fn a_host_that_is_not_listed_here_is_not_called_and_nobody_there_is_not_an_answer() {
+        let (host, asked) = server("").await;
+        assert!(matches!(Caller::default().call(&to(&host), "k", &SagaOptions::default()).await, StepOutcome::Refused(_)));
+        assert!(asked.lock().expect("no panic").is_empty());
+        let nobody = "127.0.0.1:1".to_owned();
+        assert!(matches!(Caller::default().call(&to(&nobody), "k", &calling(&nobody)).await, StepOutcome::Later(_)));
+    }
+}

@@ -1,0 +1,213 @@
+//! Steps that are no writes of strong keys (T5b). Each carries a name that is the same in every try, at whichever daemon, so that it counts
+//! once: those who carry steps out
+//! remember it for `limits.idempotency_ttl`.
+//!
+//! In eventual namespaces they are done at level `quorum`: a step that counts as done outlives the daemon that did it.
+//!
+//! A put in an eventual namespace that is repeated by *another* daemon is a later write of the same value: nobody but the key's replicas
+//! could tell it from the first.
+
+use std::sync::Arc;
+
+use isochrone_edge::{
+    HttpCall, IdempotencyKey, Level, LockName, Preconditions, Refusal, SagaAct as Asked, StepResult, TypedOp, TypedWrite, WriteCommand,
+    WriteOp,
+};
+use isochrone_ident::{Key, Namespace};
+use isochrone_quorum::{
+    Act, Change, Expect, KeyName, LockAct, LockRequest, NotGranted, Outcome, Party, Registers, RequestId, Saga, SagaId, SessionId,
+    StepOutcome, StepRequest, StepStanding, StepWay, Steps, Verdict, Want, Wish, acquire, lock_register, release, renew,
+};
+use metrics::counter;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{LEASE, words};
+use crate::core::Core;
+use crate::eventual::take::millis;
+use crate::strong::micros;
+use crate::wire;
+
+/// How long a lock outlives the driver's last sign: long enough for another daemon to find the saga.
+const LOCK_TTL_LEASES: u32 = 2;
+
+/// Carries steps out, at this daemon.
+pub(super) struct Errands<'a> {
+    core: &'a Arc<Core>,
+}
+
+/// What a step is called by everybody else.
+fn name_of(request: StepRequest) -> String {
+    let way = if request.way == StepWay::Do { "do" } else { "undo" };
+    format!("saga-{}-{}-{way}", request.saga, request.step)
+}
+
+/// The session under which a step holds a lock.
+fn session_of(saga: SagaId, step: u32) -> SessionId {
+    SessionId(xxh3_128(format!("{}\0lock", name_of(StepRequest { saga, step, way: StepWay::Do })).as_bytes()))
+}
+
+fn register_of(name: &LockName) -> Option<KeyName> {
+    Key::new(name.as_str().as_bytes().to_vec()).ok().map(lock_register)
+}
+
+impl<'a> Errands<'a> {
+    pub(super) const fn new(core: &'a Arc<Core>) -> Self {
+        Self { core }
+    }
+
+    async fn write(&self, (ns, key): (Namespace, Key), op: WriteOp, name: IdempotencyKey) -> StepOutcome {
+        let command = WriteCommand {
+            ns,
+            key,
+            op,
+            preconditions: Preconditions::default(),
+            idempotency_key: Some(name),
+            fingerprint: 0,
+            level: Level::Quorum,
+            session: None,
+            deadline: Instant::now() + self.core.options.write_deadline,
+        };
+        self.core.take(command).await.map_or_else(|refusal| outcome_of(&refusal), |_| done(&StepResult::Nothing))
+    }
+
+    async fn add(&self, (ns, key): (Namespace, Key), by: i64, ttl: Option<std::time::Duration>, name: IdempotencyKey) -> StepOutcome {
+        let command = TypedWrite {
+            ns,
+            key,
+            op: TypedOp::CounterAdd(by),
+            ttl,
+            idempotency_key: Some(name),
+            fingerprint: 0,
+            level: Level::Quorum,
+            session: None,
+            deadline: Instant::now() + self.core.options.write_deadline,
+        };
+        self.core.write_typed(command).await.map_or_else(
+            |refusal| outcome_of(&refusal),
+            |written| match written.datum {
+                isochrone_edge::Datum::Counter(value) => done(&StepResult::Counter(value)),
+                _ => done(&StepResult::Nothing),
+            },
+        )
+    }
+
+    /// The lock is the saga's, whoever drives it: the session follows from the step.
+    async fn lock(&self, name: &LockName, wait: std::time::Duration, request: StepRequest) -> StepOutcome {
+        let Some(lock) = register_of(name) else { return StepOutcome::Refused("it is no name of a lock".into()) };
+        let core = self.core;
+        let owner = format!("saga {}", request.saga);
+        let party =
+            Party { session: session_of(request.saga, request.step), owner: owner.into(), ttl_micros: micros(LEASE * LOCK_TTL_LEASES) };
+        let until = Core::now(core).plus_millis(millis(core.options.idempotency_ttl));
+        let asked = LockRequest { lock, party, wait_micros: micros(wait), until, name: Some(0) };
+        match acquire(&**core, &core.lock_options(), &asked).await {
+            Ok(grant) => {
+                core.watch_session(&asked.lock, &asked.party, u32::MAX);
+                done(&StepResult::Token(grant.token.0))
+            }
+            // Whoever gives up leaves nothing behind that could still be granted (L6).
+            Err(NotGranted::Held(holder)) => StepOutcome::Refused(format!("the lock is held by `{}`", holder.party.owner).into()),
+            Err(stop) => StepOutcome::Refused(format!("the lock was not acquired: {stop}").into()),
+        }
+    }
+
+    /// Gives a lock back. A repeat is told what the first try was.
+    async fn unlock(&self, name: &LockName, step: u32, request: StepRequest) -> StepOutcome {
+        let Some(lock) = register_of(name) else { return StepOutcome::Refused("it is no name of a lock".into()) };
+        let (core, session) = (self.core, session_of(request.saga, step));
+        let until = Core::now(core).plus_millis(millis(core.options.idempotency_ttl));
+        let id = RequestId { nonce: xxh3_128(name_of(request).as_bytes()), print: 0, until };
+        let act = Act::Lock(LockAct::Leave { session, ended: Vec::new(), forgo: None });
+        let wish = Wish { is_repeat: true, ..Wish::from(Want::Change(Change { id, expect: Expect::Anything, fence: None, act })) };
+        let left = Registers::operate(&**core, &lock, wish).await;
+        // The session has nothing left to hold; should this fail, it ends by itself.
+        let _ = release(&**core, &core.lock_options(), &lock, session).await;
+        match left {
+            Ok(Outcome::Written(Verdict::Applied { .. })) => done(&StepResult::Nothing),
+            Ok(_) if request.way == StepWay::Undo => done(&StepResult::Nothing),
+            Ok(_) => StepOutcome::Refused("the lock was lost before it was given back; others may have held it meanwhile".into()),
+            Err(failure) => StepOutcome::Unknown(failure.to_string().into()),
+        }
+    }
+
+    #[cfg(not(feature = "saga-calls"))]
+    async fn call(&self, _: &HttpCall, _: &str) -> StepOutcome {
+        StepOutcome::Refused("this build makes no calls over HTTP".into())
+    }
+
+    #[cfg(feature = "saga-calls")]
+    async fn call(&self, call: &HttpCall, name: &str) -> StepOutcome {
+        self.core.strong.sagas.caller.call(call, name, &self.core.options.sagas).await
+    }
+
+    async fn carry_out(&self, act: &[u8], request: StepRequest) -> StepOutcome {
+        let text = name_of(request);
+        let (Some(act), Ok(name)) = (words::decode(act), IdempotencyKey::new(&text)) else {
+            return StepOutcome::Refused("this version of the daemon does not know such a step".into());
+        };
+        match act {
+            Asked::Put { ns, key, value, content_type, ttl, .. } => {
+                self.write((ns, key), WriteOp::Put { value, content_type, ttl }, name).await
+            }
+            Asked::Delete { ns, key, .. } => self.write((ns, key), WriteOp::Delete, name).await,
+            Asked::Add { ns, key, by, ttl } => self.add((ns, key), by, ttl, name).await,
+            Asked::Lock { name, .. } if request.way == StepWay::Undo => self.unlock(&name, request.step, request).await,
+            Asked::Lock { name, wait } => self.lock(&name, wait, request).await,
+            Asked::Unlock { name, step } => self.unlock(&name, u32::try_from(step).unwrap_or(u32::MAX), request).await,
+            Asked::Call(call) => self.call(&call, &text).await,
+        }
+    }
+}
+
+impl Steps for Errands<'_> {
+    async fn perform(&self, act: &[u8], request: StepRequest) -> StepOutcome {
+        let outcome = self.carry_out(act, request).await;
+        let how = match outcome {
+            StepOutcome::Done(_) => "done",
+            StepOutcome::Refused(_) => "refused",
+            StepOutcome::Later(_) => "later",
+            StepOutcome::Unknown(_) => "unknown",
+        };
+        counter!("isochrone_sagas_steps_total", "how" => how).increment(1);
+        outcome
+    }
+
+    /// Renews the locks that the saga holds.
+    async fn keep(&self, id: SagaId, saga: &Saga) {
+        let acts = saga.steps.iter().map(|step| match &step.act {
+            isochrone_quorum::SagaAct::Other(act) if step.standing == StepStanding::Done => words::decode(act),
+            _ => None,
+        });
+        let acts: Vec<Option<Asked>> = acts.collect();
+        let is_given_back = |number: usize| acts.iter().flatten().any(|act| matches!(act, Asked::Unlock { step, .. } if *step == number));
+        let options = self.core.lock_options();
+        let renewals = acts.iter().enumerate().filter_map(|(number, act)| match act {
+            Some(Asked::Lock { name, .. }) if !is_given_back(number) => Some((register_of(name)?, u32::try_from(number).ok()?)),
+            _ => None,
+        });
+        let lease = |step| (session_of(id, step), micros(LEASE * LOCK_TTL_LEASES));
+        let each = renewals.map(async |(lock, step)| renew(&**self.core, &options, &lock, lease(step), None).await.map(drop));
+        // A lock that cannot be renewed is found lost when it is given back.
+        futures_util::future::join_all(each).await;
+    }
+}
+
+fn done(result: &StepResult) -> StepOutcome {
+    StepOutcome::Done(wire::encode(result))
+}
+
+/// What a refused write says of its step: that it never will be done, that it may be at another time, or nothing.
+fn outcome_of(refusal: &Refusal) -> StepOutcome {
+    let why = refusal.to_string().into();
+    match refusal {
+        Refusal::OutcomeUnknown { .. } => StepOutcome::Unknown(why),
+        Refusal::NoSuchNamespace(_)
+        | Refusal::WrongMode { .. }
+        | Refusal::ValueTooLarge { .. }
+        | Refusal::CounterOverflow
+        | Refusal::IdempotencyKeyReused
+        | Refusal::Internal { .. } => StepOutcome::Refused(why),
+        _ => StepOutcome::Later(why),
+    }
+}

@@ -1,0 +1,229 @@
+//! Sagas, as the API asks for them (T5).
+//!
+//! ```text
+//!   begin ──> the record, durable ──> answered; this daemon drives it in a task of its own
+//!   the sweep for what is due (`forget`) ──> a record whose driver is silent ──> driven here from now on
+//!                                        └─> one that ended long ago ──> removed
+//! ```
+//!
+//! Writes of strong keys are the procedure's own; everything else is an errand (`errands`), among them calls over HTTP (`call`).
+
+#[cfg(feature = "saga-calls")]
+mod call;
+mod errands;
+mod words;
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use isochrone_edge::{Level, Refusal, SagaAsk, SagaBegin, SagaId as ClientsId, SagaList, SagaPage, SagaTold};
+use isochrone_ident::{Key, lock};
+use isochrone_quorum::{
+    Act, Because, Change, Driven, Envelope, Expect, Failure, KeyName, Registers, RequestId, Saga, SagaId, SagaOptions, SagaStanding, Want,
+    Wish, begin_saga, cancel_saga, drive_saga, look_at_saga, sagas_namespace,
+};
+use metrics::{counter, describe_counter, describe_gauge, gauge};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_128;
+
+use self::errands::Errands;
+use super::micros;
+use crate::core::Core;
+use crate::eventual::take::millis;
+
+/// What a client named its saga by is told apart from everything else that sagas are called.
+const NAMED: &[u8] = b"saga\0";
+/// A saga whose driver has been silent for so long is driven by another daemon.
+const LEASE: Duration = Duration::from_secs(15);
+/// Sagas that are read side by side for a listing.
+const READ_AT_A_TIME: usize = 32;
+
+/// What this daemon does for sagas.
+#[derive(Debug, Default)]
+pub(crate) struct Sagas {
+    driven: Mutex<BTreeSet<SagaId>>,
+    #[cfg(feature = "saga-calls")]
+    caller: call::Caller,
+}
+
+/// A saga that this daemon drives. Dropped, it does not any more.
+struct Driving {
+    core: Arc<Core>,
+    id: SagaId,
+}
+
+impl Driving {
+    /// `None`: it is driven here already, or as many are as may be.
+    fn begin(core: &Arc<Core>, id: SagaId) -> Option<Self> {
+        let mut driven = lock(&core.strong.sagas.driven);
+        if driven.len() >= core.options.sagas.driven_max || !driven.insert(id) {
+            return None;
+        }
+        gauge!("isochrone_sagas_driven").set(driven.len() as f64);
+        Some(Self { core: Arc::clone(core), id })
+    }
+}
+
+impl Drop for Driving {
+    fn drop(&mut self) {
+        let mut driven = lock(&self.core.strong.sagas.driven);
+        driven.remove(&self.id);
+        gauge!("isochrone_sagas_driven").set(driven.len() as f64);
+    }
+}
+
+impl Core {
+    fn saga_options(&self) -> SagaOptions {
+        let sagas = &self.options.sagas;
+        SagaOptions {
+            lease_micros: micros(LEASE),
+            step_micros: micros(sagas.step_time.min(self.options.idempotency_ttl)),
+            window_micros: micros(self.options.idempotency_ttl),
+            keep_micros: micros(sagas.keep),
+            transactions: self.transaction_options(),
+            ..SagaOptions::default()
+        }
+    }
+
+    /// Begins a saga, and drives it from now on.
+    pub(crate) async fn begin_saga(self: &Arc<Self>, command: SagaBegin) -> Result<SagaTold, Refusal> {
+        self.check_strong_write()?;
+        let options = self.saga_options();
+        let print = command.fingerprint as u64;
+        let id = match &command.idempotency_key {
+            Some(key) => {
+                let id = SagaId(xxh3_128(&[NAMED, key.as_str().as_bytes()].concat()));
+                if let Some(saga) = look_at_saga(&**self, &options, id).await.map_err(refusal_of_read)? {
+                    return if saga.print == print { Ok(self.told(id, Some(&saga), true)) } else { Err(Refusal::IdempotencyKeyReused) };
+                }
+                id
+            }
+            None => SagaId(self.draw_near(|id| SagaId(id).record())),
+        };
+        let driving = Driving::begin(self, id)
+            .ok_or_else(|| Refusal::Overloaded { queue: "sagas.driven_max".into(), retry_after: Duration::from_secs(1) })?;
+        let saga = Saga::new(self.steps_of(command.steps)?, print, Self::now(self));
+        let driver = self.draw();
+        let core = Arc::clone(self);
+        // A client that goes away does not keep the saga from being driven that it has begun.
+        let begun = tokio::spawn(async move {
+            let begun = begin_saga(&*core, &options, id, saga, driver).await;
+            if matches!(begun, Ok(Some(_)) | Err(Failure::OutcomeUnknown)) {
+                core.drive(driving, driver);
+            }
+            begun
+        });
+        let begun = begun.await.map_err(|_| Refusal::OutcomeUnknown { detail: "the daemon is stopping".into() })?;
+        match begun.map_err(refusal_of_write)? {
+            Some(saga) => Ok(self.told(id, Some(&saga), saga.driver != driver)),
+            None => Err(Refusal::IdempotencyKeyReused),
+        }
+    }
+
+    /// Tells how far a saga is.
+    pub(crate) async fn read_saga(&self, ask: SagaAsk) -> Result<SagaTold, Refusal> {
+        let id = SagaId(ask.id.0);
+        let saga = look_at_saga(self, &self.saga_options(), id).await.map_err(refusal_of_read)?;
+        Ok(self.told(id, saga.as_deref(), false))
+    }
+
+    /// Has a saga turn back.
+    pub(crate) async fn cancel_saga(&self, ask: SagaAsk) -> Result<SagaTold, Refusal> {
+        self.check_strong_write()?;
+        let (id, why) = (SagaId(ask.id.0), format!("cancelled by {}", ask.by));
+        let saga = cancel_saga(self, &self.saga_options(), id, why.into()).await.map_err(refusal_of_write)?;
+        Ok(self.told(id, saga.as_deref(), false))
+    }
+
+    /// Lists sagas.
+    pub(crate) async fn list_sagas(&self, list: SagaList) -> Result<SagaPage, Refusal> {
+        let after = list.after.map(|id| SagaId(id.0).record().key);
+        let deadline = list.deadline.min(Instant::now() + self.strong.deadline());
+        let (keys, next) = self.names_in(sagas_namespace(), after, list.limit, deadline).await?;
+        let (id_of, options) = (|key: &Key| SagaId::of(key), self.saga_options());
+        let reads = keys.iter().filter_map(id_of).map(async |id| (id, look_at_saga(self, &options, id).await));
+        let read: Vec<_> = futures_util::stream::iter(reads).buffered(READ_AT_A_TIME).collect().await;
+        let mut sagas = Vec::with_capacity(read.len());
+        for (id, saga) in read {
+            sagas.extend(saga.map_err(refusal_of_read)?.map(|saga| words::view_of(id, &saga)));
+        }
+        let receipt = self.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None);
+        Ok(SagaPage { sagas, next: next.as_ref().and_then(id_of).map(|id| ClientsId(id.0)), receipt })
+    }
+
+    fn told(&self, id: SagaId, saga: Option<&Saga>, repeated: bool) -> SagaTold {
+        let receipt = self.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None);
+        SagaTold { saga: saga.map(|saga| words::view_of(id, saga)), receipt, repeated }
+    }
+
+    /// Drives a saga in a task of its own, until it has ended or somebody else does.
+    fn drive(self: &Arc<Self>, driving: Driving, driver: u128) {
+        let core = Arc::clone(self);
+        self.spawn(async move {
+            let id = driving.id;
+            let (errands, options) = (Errands::new(&core), core.saga_options());
+            match Box::pin(drive_saga(&*core, &errands, &options, id, driver)).await {
+                Ok(Driven::Ended(standing)) => {
+                    let how = match standing {
+                        SagaStanding::Undone => "undone",
+                        SagaStanding::Failed => "failed",
+                        _ => "done",
+                    };
+                    counter!("isochrone_sagas_total", "how" => how).increment(1);
+                    if standing == SagaStanding::Failed {
+                        tracing::warn!(%id, "a saga has ended, and not all of it is done or undone; `GET /v1/sagas/{id}` says which steps");
+                    }
+                }
+                Ok(Driven::Elsewhere | Driven::Gone) => {}
+                Err(failure) => tracing::debug!(%id, %failure, "a saga is left to whoever finds it"),
+            }
+            drop(driving);
+        });
+    }
+
+    /// A saga is due: its driver is silent, or it has ended and was kept for long enough.
+    pub(in crate::strong) async fn look_after_saga(self: &Arc<Self>, name: KeyName, held: &Envelope) {
+        let (Some(saga), Some(id)) = (held.saga(), SagaId::of(&name.key)) else { return };
+        // The store's list of what is due lags behind what it holds.
+        if saga.due >= Self::now(self) {
+            return;
+        }
+        if saga.standing.has_ended() {
+            let until = Self::now(self).plus_millis(millis(LEASE));
+            let id = RequestId { nonce: self.draw(), print: 0, until };
+            let change = Change { id, expect: Expect::Revision(held.revision), fence: None, act: Act::Delete };
+            let deadline = Instant::now() + self.strong.deadline();
+            Self::operate(self, name, Wish::from(Want::Change(change)), deadline).await;
+        } else if let Some(driving) = Driving::begin(self, id) {
+            counter!("isochrone_sagas_found_total").increment(1);
+            tracing::info!(%id, "a saga has lost its driver, and goes on here");
+            self.drive(driving, self.draw());
+        }
+    }
+}
+
+fn refusal_of_read(_: Failure) -> Refusal {
+    Refusal::NoQuorum { detail: "too few replicas of the saga's record answered in time".into() }
+}
+
+fn refusal_of_write(failure: Failure) -> Refusal {
+    let detail = Cow::Borrowed("too few replicas of the saga's record answered in time");
+    match failure {
+        Failure::NothingHappened(Because::NoQuorum) => Refusal::NoQuorum { detail },
+        Failure::NothingHappened(Because::Busy) => {
+            Refusal::Overloaded { queue: "requests for this saga".into(), retry_after: Duration::from_millis(100) }
+        }
+        Failure::OutcomeUnknown => Refusal::OutcomeUnknown { detail },
+    }
+}
+
+/// Describes what is counted to the recorder in force.
+pub(crate) fn describe() {
+    describe_counter!("isochrone_sagas_total", "Sagas that this daemon drove to their end, by how they ended: done, undone, failed");
+    describe_counter!("isochrone_sagas_found_total", "Sagas whose driver was silent, and that went on at this daemon");
+    describe_counter!("isochrone_sagas_steps_total", "Tries of steps that are no writes of strong keys, by how they went");
+    describe_gauge!("isochrone_sagas_driven", "Sagas that this daemon drives");
+}

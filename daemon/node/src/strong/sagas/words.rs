@@ -1,0 +1,109 @@
+//! What clients ask of a saga and are told of it, in the words of its record.
+
+use isochrone_config::Mode;
+use isochrone_edge::{
+    Demand, Refusal, SagaAct as Asked, SagaId as ClientsId, SagaState, SagaStep as AskedStep, SagaView, StepResult, StepState, StepView,
+};
+use isochrone_ident::Namespace;
+use isochrone_quorum::{Expect, KeyName, Saga, SagaAct, SagaId, SagaStanding, SagaStep, StepStanding};
+
+use super::micros;
+use crate::core::Core;
+use crate::strong::values::revision_of;
+use crate::wire;
+
+impl Core {
+    /// The steps of a new saga.
+    pub(super) fn steps_of(&self, steps: Vec<AskedStep>) -> Result<Vec<SagaStep>, Refusal> {
+        let step = |AskedStep { act, undo }: AskedStep| {
+            // A lock that was acquired is given back.
+            let undo = if matches!(act, Asked::Lock { .. }) { Some(act.clone()) } else { undo };
+            Ok(SagaStep::new(self.act_of(act)?, undo.map(|undo| self.act_of(undo)).transpose()?))
+        };
+        steps.into_iter().map(step).collect()
+    }
+
+    /// Writes of strong keys are the driver's own; everything else stands in the record as it was asked for.
+    fn act_of(&self, asked: Asked) -> Result<SagaAct, Refusal> {
+        let view = self.view.load();
+        let is_strong = |ns: &Namespace| match view.namespace(ns) {
+            Some(spec) => Ok(spec.mode == Mode::Strong),
+            None => Err(Refusal::NoSuchNamespace(ns.clone())),
+        };
+        Ok(match asked {
+            Asked::Put { ns, key, demand, value, content_type, ttl } if is_strong(&ns)? => SagaAct::Put {
+                key: KeyName { namespace: ns, key },
+                expect: expect_of(demand),
+                bytes: value,
+                content_type,
+                ttl_micros: ttl.map(micros),
+            },
+            Asked::Delete { ns, key, demand } if is_strong(&ns)? => {
+                SagaAct::Delete { key: KeyName { namespace: ns, key }, expect: expect_of(demand) }
+            }
+            other => SagaAct::Other(wire::encode(&other)),
+        })
+    }
+}
+
+fn expect_of(demand: Option<Demand>) -> Expect {
+    match demand {
+        None => Expect::Anything,
+        Some(Demand::Absent) => Expect::Absent,
+        Some(Demand::Exists) => Expect::Present,
+        Some(Demand::Version(version)) => version.as_ref().and_then(revision_of).map_or(Expect::AnyOf(Vec::new()), Expect::Revision),
+    }
+}
+
+/// A saga as clients see it.
+pub(super) fn view_of(id: SagaId, saga: &Saga) -> SagaView {
+    SagaView {
+        id: ClientsId(id.0),
+        state: match saga.standing {
+            SagaStanding::Doing => SagaState::Doing,
+            SagaStanding::Undoing => SagaState::Undoing,
+            SagaStanding::Done => SagaState::Done,
+            SagaStanding::Undone => SagaState::Undone,
+            SagaStanding::Failed => SagaState::Failed,
+        },
+        at: saga.under_way().map(|_| saga.at as usize),
+        why: saga.turned.clone().or_else(|| saga.cancelled.clone()),
+        began: saga.began,
+        steps: saga.steps.iter().filter_map(step_view).collect(),
+    }
+}
+
+fn step_view(step: &SagaStep) -> Option<StepView> {
+    let act = asked_of(&step.act)?;
+    // That a lock is given back was not asked for.
+    let undo = step.undo.as_ref().filter(|_| !matches!(act, Asked::Lock { .. })).and_then(asked_of);
+    Some(StepView {
+        step: AskedStep { act, undo },
+        state: match step.standing {
+            StepStanding::Waiting => StepState::Waiting,
+            StepStanding::Done => StepState::Done,
+            StepStanding::Refused => StepState::Refused,
+            StepStanding::Unsure => StepState::Unsure,
+            StepStanding::Undone => StepState::Undone,
+            StepStanding::Stuck => StepState::Stuck,
+        },
+        result: if step.result.is_empty() { StepResult::Nothing } else { wire::decode(&step.result).unwrap_or(StepResult::Nothing) },
+        why: step.why.clone(),
+    })
+}
+
+/// What a client has asked for, without preconditions and times to live, which nobody is told.
+fn asked_of(act: &SagaAct) -> Option<Asked> {
+    match act.clone() {
+        SagaAct::Put { key: KeyName { namespace: ns, key }, bytes: value, content_type, .. } => {
+            Some(Asked::Put { ns, key, demand: None, value, content_type, ttl: None })
+        }
+        SagaAct::Delete { key: KeyName { namespace: ns, key }, .. } => Some(Asked::Delete { ns, key, demand: None }),
+        SagaAct::Other(act) => decode(&act),
+    }
+}
+
+/// An act that stands in the record as it was asked for; `None`: another version has written it.
+pub(super) fn decode(act: &[u8]) -> Option<Asked> {
+    wire::decode(act).map_err(|reason| tracing::error!(reason, "a step of a saga cannot be understood by this version")).ok()
+}

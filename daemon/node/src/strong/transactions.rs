@@ -1,0 +1,215 @@
+//! Transactions, as the API asks for them (T1 to T3).
+//!
+//! Each is carried out by a task of its own: a client that goes away neither stops it half way nor keeps its keys marked. A daemon that dies does, until
+//! the next visitor finds its record still.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_edge::{
+    Demand, Level, Object, Refusal, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult,
+};
+use isochrone_ident::{Hlc, Key, Namespace, NodeId};
+use isochrone_quorum::{
+    Because, Committed, Condition, Deed, Envelope, Expect, Fence, Given, KeyName, Operation, Revision, TransactionFailure, TransactionId,
+    TransactionOptions, TransactionRequest, Value, is_outdated, retire, transact,
+};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::fences::Shown;
+use super::turns::{KeyTurn, Ticket};
+use super::values::{revision_of, version_of};
+use crate::core::Core;
+use crate::eventual::take::millis;
+
+/// What a client named its transaction by is told apart from everything else that transactions are called.
+const NAMED: &[u8] = b"transaction\0";
+/// A request that the client did not name may be carried out for its deadline and this much longer.
+const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
+/// How long intents are settled after a commit. What is left then is settled by whoever meets it.
+const SETTLE: Duration = Duration::from_secs(10);
+
+impl Core {
+    /// Carries out a transaction.
+    pub(crate) async fn transact(self: &Arc<Self>, command: TransactionCommand) -> Result<TransactionDone, Refusal> {
+        self.check_strong_write()?;
+        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let began = Instant::now();
+        let deadline = command.deadline;
+        let shown = self.judge_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
+        let request = self.transaction_request(command, shown.as_ref().map(Shown::fence), deadline);
+        if request.may_write() || request.name.is_some() {
+            // Its record and its intents need room, whatever it writes.
+            self.check_strong_room()?;
+        }
+        let ended = self.dispatch(request, deadline).await;
+        let how = match &ended {
+            Ok(committed) if committed.answer.held => "then",
+            Ok(_) => "else",
+            Err(TransactionFailure::NothingHappened(_)) => "nothing_happened",
+            Err(TransactionFailure::OutcomeUnknown) => "outcome_unknown",
+            Err(TransactionFailure::TooLarge { .. } | TransactionFailure::Refused { .. }) => "refused",
+        };
+        metrics::counter!("isochrone_transactions_total", "how" => how).increment(1);
+        metrics::histogram!("isochrone_transactions_seconds").record(began.elapsed().as_secs_f64());
+        let committed = ended.map_err(|failure| self.refusal_of_transaction(failure, shown.as_ref()))?;
+        // Where nothing was written, no register has judged the token.
+        if let Some(stale) = shown.as_ref().and_then(Shown::stale).filter(|_| !committed.is_repeat) {
+            return Err(stale);
+        }
+        session.note_strong(Hlc::at(self.now()));
+        Ok(TransactionDone {
+            committed: committed.answer.held,
+            results: committed.answer.given.iter().map(result_of).collect(),
+            receipt: self.strong_receipt(Level::Strong, None, session, None),
+            repeated: committed.is_repeat,
+        })
+    }
+
+    /// Coordinates a transaction here, in its turn, for a client of that daemon. One that `yields` ends as busy where it meets others.
+    pub(super) async fn coordinate(
+        self: &Arc<Self>,
+        asker: NodeId,
+        request: TransactionRequest,
+        deadline: Instant,
+        yields: bool,
+    ) -> Result<Committed, TransactionFailure> {
+        let (keys, marks) = (request.keys(), request.may_write() || request.name.is_some());
+        keys.iter().filter(|_| request.may_write()).for_each(|key| self.strong.contests.note_asker(key, asker));
+        let busy = || TransactionFailure::NothingHappened(Because::Busy);
+        let (turn, ahead) = self.strong.turns.join(keys, marks, self.options.strong.queue).ok_or_else(busy)?;
+        // What is begun at the last moment ends with an unknown outcome.
+        let last_start = deadline.checked_sub(self.strong.step()).unwrap_or(deadline);
+        timeout_at(last_start, self.wait_for_turn(&request, marks, ahead)).await.map_err(|_| busy())?;
+        let turn = Some(turn).filter(|_| !is_outdated(&**self, &request));
+        let options = TransactionOptions { yields, ..self.transaction_options() };
+        let (core, (tell, ended)) = (Arc::clone(self), oneshot::channel());
+        self.spawn(async move {
+            let mut ended = transact(&*core, &options, &request, core.elapsed_at(deadline)).await;
+            let rest = ended.as_mut().map(|committed| std::mem::take(&mut committed.rest)).unwrap_or_default();
+            turn.iter().for_each(KeyTurn::decide);
+            // The client may have gone.
+            let _ = tell.send(ended);
+            rest.settle(&*core, core.elapsed_at(Instant::now() + SETTLE)).await;
+        });
+        ended.await.unwrap_or(Err(TransactionFailure::OutcomeUnknown))
+    }
+
+    /// Waits until those ahead are decided and, for who marks keys, gone. It ends early once the request is sure to be refused, or when one of them is stuck.
+    async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, mut ahead: Vec<Ticket>) {
+        for until_gone in [false, marks] {
+            for ticket in &mut ahead {
+                let passed = ticket.is_decided.wait_for(|is_decided| *is_decided && !until_gone);
+                if is_outdated(self, request) || timeout(self.strong.deadline(), passed).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Reads a key that transactions contend for where they are coordinated, which knows how they stand. `None`: that has failed.
+    pub(super) async fn read_contested(self: &Arc<Self>, key: &KeyName, deadline: Instant) -> Option<Option<(Revision, Value)>> {
+        let request = TransactionRequest {
+            name: None,
+            until: self.now().plus_millis(millis(ANONYMOUS_MARGIN)),
+            conditions: Vec::new(),
+            then: vec![Operation { key: key.clone(), deed: Deed::Get }],
+            or_else: Vec::new(),
+            fence: None,
+            read_bytes_max: self.options.transaction_bytes,
+        };
+        let read = timeout_at(deadline, Box::pin(self.dispatch(request, deadline))).await.ok()?.ok()?;
+        if let Some(Given::Got(value)) = read.answer.given.first() { Some(value.clone()) } else { None }
+    }
+
+    fn transaction_request(&self, command: TransactionCommand, fence: Option<Fence>, deadline: Instant) -> TransactionRequest {
+        let now = self.now();
+        let name = command.idempotency_key.as_ref().map(|key| xxh3_128(&[NAMED, key.as_str().as_bytes()].concat()));
+        let window = match name {
+            Some(_) => self.options.idempotency_ttl,
+            None => deadline.saturating_duration_since(Instant::now()) + ANONYMOUS_MARGIN,
+        };
+        let operations = |ops: Vec<TransactionOp>| ops.into_iter().map(|op| self.operation(op)).collect();
+        let condition = |condition: isochrone_edge::Condition| Condition {
+            key: name_of(condition.ns, condition.key),
+            expect: match condition.demand {
+                Demand::Absent => Expect::Absent,
+                Demand::Exists => Expect::Present,
+                Demand::Version(version) => version.as_ref().and_then(revision_of).map_or(Expect::AnyOf(Vec::new()), Expect::Revision),
+            },
+        };
+        TransactionRequest {
+            name: name.map(|name| (name, command.fingerprint as u64)),
+            until: now.plus_millis(millis(window)),
+            conditions: command.conditions.into_iter().map(condition).collect(),
+            then: operations(command.then),
+            or_else: operations(command.or_else),
+            fence,
+            read_bytes_max: self.options.transaction_bytes,
+        }
+    }
+
+    fn operation(&self, op: TransactionOp) -> Operation {
+        let now = self.now();
+        let deed = match op.act {
+            TransactionAct::Get => Deed::Get,
+            TransactionAct::Delete => Deed::Delete,
+            TransactionAct::Put { value, content_type, ttl } => {
+                Deed::Put(Value { bytes: value, content_type, expires: ttl.map(|ttl| now.plus_millis(millis(ttl))), written: now })
+            }
+        };
+        Operation { key: name_of(op.ns, op.key), deed }
+    }
+
+    fn refusal_of_transaction(&self, failure: TransactionFailure, shown: Option<&Shown>) -> Refusal {
+        match failure {
+            TransactionFailure::NothingHappened(Because::NoQuorum) => {
+                Refusal::NoQuorum { detail: "too few replicas of its keys answered in time".into() }
+            }
+            TransactionFailure::NothingHappened(Because::Busy) => Refusal::TransactionConflict {
+                detail: "they were older, or faster, until its time ran out".into(),
+                retry_after: Duration::from_millis(100),
+            },
+            TransactionFailure::OutcomeUnknown => {
+                Refusal::OutcomeUnknown { detail: "the commit was sent, and not confirmed in time".into() }
+            }
+            TransactionFailure::TooLarge { .. } => Refusal::TransactionTooLarge {
+                what: "bytes of values to read".into(),
+                max: self.options.transaction_bytes,
+                setting: "transactions.bytes_max".into(),
+            },
+            TransactionFailure::Refused { refusal, .. } => self.refusal_of_register(&refusal, shown),
+        }
+    }
+
+    /// T2d: a record whose window is over goes, and its keys are settled once more before.
+    pub(super) async fn look_after_transaction(&self, name: &KeyName, held: &Envelope) {
+        let Ok(id) = name.key.as_bytes().try_into().map(u128::from_be_bytes) else { return };
+        let until = self.elapsed_at(Instant::now() + self.strong.deadline());
+        match retire(self, &self.transaction_options(), TransactionId(id), held, until).await {
+            Ok(true) => metrics::counter!("isochrone_transactions_retired_total").increment(1),
+            Ok(false) => {}
+            Err(failure) => tracing::debug!(%failure, "a transaction's record stays until its keys can be reached"),
+        }
+    }
+}
+
+const fn name_of(namespace: Namespace, key: Key) -> KeyName {
+    KeyName { namespace, key }
+}
+
+fn result_of(given: &Given) -> TransactionResult {
+    let object = |(revision, value): &(Revision, Value)| Object {
+        value: value.bytes.clone(),
+        content_type: value.content_type.clone(),
+        version: version_of(*revision),
+        expires_at: value.expires,
+    };
+    match given {
+        Given::Got(got) => TransactionResult::Got(got.as_ref().map(object)),
+        Given::Put(revision) => TransactionResult::Put(version_of(*revision)),
+        Given::Deleted => TransactionResult::Deleted,
+    }
+}

@@ -1,0 +1,86 @@
+//! T6: the transactions that one daemon coordinates take turns on their keys, in the order of their arrival. Waiting here costs no message; meeting at the key costs many round trips.
+//!
+//! Turns are advice. A transaction that runs out of turn is as correct as any.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use isochrone_ident::lock;
+use isochrone_quorum::KeyName;
+use tokio::sync::watch;
+
+/// A transaction in a key's line. Its channel says whether it is decided, and closes when it has left its keys.
+#[derive(Debug, Clone)]
+pub(super) struct Ticket {
+    pub(super) writes: bool,
+    pub(super) is_decided: watch::Receiver<bool>,
+}
+
+/// The lines of all keys.
+#[derive(Debug, Default)]
+pub(super) struct Turns(Mutex<BTreeMap<KeyName, VecDeque<Ticket>>>);
+
+/// A transaction's place in the lines of all its keys, until it is dropped.
+#[derive(Debug)]
+pub(super) struct KeyTurn {
+    turns: Arc<Turns>,
+    keys: Vec<KeyName>,
+    is_decided: watch::Sender<bool>,
+}
+
+impl Turns {
+    /// Joins all lines at once, so that no two wait for each other, and says whom to wait for. `None`: a line has `line_max` in it.
+    pub(super) fn join(self: &Arc<Self>, keys: Vec<KeyName>, writes: bool, line_max: usize) -> Option<(KeyTurn, Vec<Ticket>)> {
+        let mut lines = lock(&self.0);
+        if keys.iter().any(|key| lines.get(key).is_some_and(|line| line.len() >= line_max)) {
+            return None;
+        }
+        let (is_decided, mut ahead) = (watch::Sender::new(false), Vec::new());
+        for key in &keys {
+            let line = lines.entry(key.clone()).or_default();
+            ahead.extend(line.iter().filter(|other| writes || other.writes).cloned());
+            line.push_back(Ticket { writes, is_decided: is_decided.subscribe() });
+        }
+        Some((KeyTurn { turns: Arc::clone(self), keys, is_decided }, ahead))
+    }
+}
+
+impl KeyTurn {
+    /// It has committed: readers may go on, while writers wait until its intents are gone.
+    pub(super) fn decide(&self) {
+        self.is_decided.send_replace(true);
+    }
+}
+
+impl Drop for KeyTurn {
+    fn drop(&mut self) {
+        let (mut lines, own) = (lock(&self.turns.0), self.is_decided.subscribe());
+        for key in &self.keys {
+            let Some(line) = lines.get_mut(key) else { continue };
+            line.retain(|ticket| !ticket.is_decided.same_channel(&own));
+            if line.is_empty() {
+                lines.remove(key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Key, Namespace};
+
+    use super::*;
+
+    #[test]
+    fn t6_readers_wait_for_writers_and_writers_for_everybody_and_lines_are_bounded() {
+        let turns = Arc::new(Turns::default());
+        let key = |name: char| KeyName { namespace: Namespace::new("n").expect("a name"), key: Key::new(name.to_string()).expect("a key") };
+        let join = |names: &str, writes| turns.join(names.chars().map(key).collect(), writes, 4);
+        let joined =
+            [("ab", true), ("b", false), ("b", false), ("bc", true), ("d", true)].map(|(names, writes)| join(names, writes).expect("room"));
+        assert_eq!(joined.each_ref().map(|(_, ahead)| ahead.len()), [0, 1, 1, 3, 0]);
+        assert!(join("be", false).is_none());
+        drop(joined);
+        assert!(lock(&turns.0).is_empty());
+    }
+}

@@ -1,0 +1,334 @@
+//! Reads and writes of values in strong namespaces, as the API asks for them.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_config::NamespaceSpec;
+use isochrone_edge::{
+    Level, Matcher, Object, Preconditions, ReadCommand, Receipt, Refusal, Served, Source, WriteCommand, WriteOp, Written, revision_version,
+};
+use isochrone_ident::{Hlc, Kind, Namespace, Version, lock};
+use isochrone_quorum::{
+    Act, Because, Began, Change, Content, Effect, Envelope, Expect, Failure, Fence, Intent, KeyName, Outcome, RequestId, Revision, Value,
+    Verdict, Want, Wish, view,
+};
+use rand::RngExt;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::chosen::{AtHand, Begun};
+use super::fences::Shown;
+use super::operate::Finished;
+use crate::core::Core;
+use crate::eventual::take::millis;
+
+/// What a client named its own request by is told apart from what this daemon drew.
+const NAMED: &[u8] = b"named\0";
+/// A request that the client did not name may be tried for its deadline and this much longer, by this daemon and those that it hands it to.
+const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
+
+/// The `ETag` of a revision.
+pub(super) const fn version_of(revision: Revision) -> Version {
+    revision_version(revision.0)
+}
+
+/// The revision that an `ETag` names; `None` for one that no strong key ever had.
+pub(super) fn revision_of(version: &Version) -> Option<Revision> {
+    (revision_version(version.hlc.0) == *version).then_some(Revision(version.hlc.0))
+}
+
+/// Counters, sets, maps and registers are eventual.
+pub(super) fn only_values(ns: &Namespace, kind: Kind) -> Refusal {
+    Refusal::WrongMode { ns: ns.clone(), asked: format!("a {kind}").into(), allowed_by: "mode = \"eventual\"".into() }
+}
+
+/// What the preconditions ask of the register.
+fn expected(preconditions: &Preconditions) -> Expect {
+    let revisions = |versions: &[Version]| versions.iter().filter_map(revision_of).collect();
+    // Both must hold (RFC 9110 section 13.2.2).
+    match (&preconditions.if_match, &preconditions.if_none_match) {
+        (None, None) => Expect::Anything,
+        (None, Some(Matcher::Any)) => Expect::Absent,
+        (None, Some(Matcher::Versions(none))) => Expect::NoneOf(revisions(none)),
+        (Some(Matcher::Any), None) => Expect::Present,
+        (Some(Matcher::Versions(any)), None) => Expect::AnyOf(revisions(any)),
+        (Some(_), Some(Matcher::Any)) => Expect::AnyOf(Vec::new()),
+        (Some(Matcher::Any), Some(Matcher::Versions(none))) => Expect::Another(revisions(none)),
+        (Some(Matcher::Versions(any)), Some(none)) => {
+            Expect::AnyOf(any.iter().filter(|version| !none.matches(Some(version))).filter_map(revision_of).collect())
+        }
+    }
+}
+
+/// What a write leaves, in memory of its own: what a client sent is a piece of all that was read from its connection.
+fn value_of(act: &Act) -> Option<Value> {
+    let Act::Put(value) = act else { return None };
+    Some(Value { bytes: Bytes::copy_from_slice(&value.bytes), ..value.clone() })
+}
+
+/// The value of a register, whether it is over or not.
+pub(super) fn value_in(envelope: &Envelope) -> Option<(Revision, Value)> {
+    match &envelope.content {
+        Content::Live(value) => Some((envelope.revision, value.clone())),
+        _ => None,
+    }
+}
+
+impl Core {
+    /// The request's identity (Q11): of what the client called it, or drawn.
+    fn request_id(&self, command: &WriteCommand, deadline: Instant) -> RequestId {
+        let now = self.now();
+        match &command.idempotency_key {
+            Some(key) => {
+                let nonce = xxh3_128(&[NAMED, key.as_str().as_bytes()].concat());
+                let until = now.plus_millis(millis(self.options.idempotency_ttl));
+                RequestId { nonce, print: command.fingerprint as u64, until }
+            }
+            None => {
+                let nonce = lock(&self.strong.random).random();
+                let patience = deadline.saturating_duration_since(Instant::now()) + ANONYMOUS_MARGIN;
+                RequestId { nonce, print: 0, until: now.plus_millis(millis(patience)) }
+            }
+        }
+    }
+
+    fn change(&self, command: &WriteCommand, fence: Option<Fence>, deadline: Instant) -> Change {
+        let now = self.now();
+        let act = match &command.op {
+            WriteOp::Delete => Act::Delete,
+            WriteOp::Put { value, content_type, ttl } => Act::Put(Value {
+                bytes: value.clone(),
+                content_type: content_type.clone(),
+                expires: ttl.map(|ttl| now.plus_millis(millis(ttl))),
+                written: now,
+            }),
+        };
+        Change { id: self.request_id(command, deadline), expect: expected(&command.preconditions), fence, act }
+    }
+
+    /// Carries out a write in a strong namespace.
+    pub(crate) async fn write_strong(&self, command: WriteCommand) -> Result<Written, Refusal> {
+        self.check_strong_write()?;
+        if matches!(command.op, WriteOp::Put { .. }) {
+            self.check_strong_room()?;
+        }
+        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let (began, since) = (Instant::now(), self.now());
+        let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
+        let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
+        let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
+        let shown = self.judge_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
+        let change = self.change(&command, shown.as_ref().map(Shown::fence), deadline);
+        let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
+        let wish = Wish { is_repeat, ..Wish::from(Want::Change(change)) };
+        let finished = self.operate_past_transactions(key.clone(), wish, deadline).await;
+        self.strong.meters.ended(&finished, began.elapsed());
+        let path = self.path(&finished, began);
+        let ruling = match finished.result.map_err(|failure| refusal_of_failure(failure, &path))? {
+            Outcome::Written(Verdict::Applied { revision, effect }) => Ok((revision, Some(effect))),
+            Outcome::Written(Verdict::NothingThere) => Ok((Revision::default(), None)),
+            Outcome::Written(Verdict::Refused(isochrone_quorum::Refusal::RingFull)) => {
+                Err(Refusal::RingFull { max: self.options.strong.ring as u64, retry_after: self.strong.has_room_after(&key, until) })
+            }
+            Outcome::Written(Verdict::Refused(refusal)) => Err(self.refusal_of_register(&refusal, shown.as_ref())),
+            Outcome::Read(_) => return Err(Refusal::Internal { detail: "a write was answered as a read".into() }),
+        };
+        session.note_strong(Hlc::at(self.now()));
+        let receipt = self.strong_receipt(Level::Strong, None, session, Some(path));
+        let (revision, effect) = ruling.map_err(|refusal| refusal.resting_on(&receipt))?;
+        if effect.is_some() {
+            self.watches.journal.note(&key, revision, written.as_ref().map(|value| value.bytes.clone()), since);
+        }
+        self.strong.chosen.keep(key, revision, written, (!is_repeat).then_some(Begun { at: began, wall: since }));
+        Ok(Written { version: version_of(revision), created: Some(effect == Some(Effect::Created)), receipt, repeated: false })
+    }
+
+    /// Carries out a write, and clears its way of transactions that have marked the key (T2b). Where they are still there at the deadline, nothing has happened: the write
+    /// was refused each time, and whatever an earlier try of it had left was overtaken by that.
+    async fn operate_past_transactions(&self, key: KeyName, wish: Wish, deadline: Instant) -> Finished {
+        let age = self.age();
+        loop {
+            let finished = self.operate(key.clone(), wish.clone(), deadline).await;
+            let Ok(Outcome::Written(Verdict::Refused(isochrone_quorum::Refusal::Blocked(by)))) = &finished.result else { return finished };
+            if let Err(failure) = self.make_way(&key, by, age, deadline).await {
+                let because = if failure == Failure::NothingHappened(Because::Busy) { Because::Busy } else { Because::NoQuorum };
+                return Finished { result: Err(Failure::NothingHappened(because)), ..finished };
+            }
+        }
+    }
+
+    /// Refuses while the store takes only what frees room.
+    pub(super) fn check_strong_room(&self) -> Result<(), Refusal> {
+        if self.strong.is_used_up() {
+            metrics::counter!("isochrone_node_refused_total", "reason" => "strong_store").increment(1);
+            return Err(Refusal::StoreFull { detail: "strong keys take all of `store.disk_bytes`".into() });
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_strong_write(&self) -> Result<(), Refusal> {
+        if *self.stop.borrow() {
+            return Err(Refusal::NotReady { detail: "it is stopping".into() });
+        }
+        if !self.is_member() {
+            return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
+        }
+        if self.is_parting() {
+            return Err(Refusal::NotReady { detail: crate::membership::part::WHY.into() });
+        }
+        self.check_clock().inspect_err(crate::cluster::clock::count_refusal)
+    }
+
+    /// Reads a key in a strong namespace.
+    pub(crate) async fn read_strong(self: &Arc<Self>, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
+        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let key = KeyName { namespace: command.ns, key: command.key };
+        let (began, since) = (Instant::now(), self.now());
+        let mut deadline = command.deadline.min(began + self.strong.deadline_for(&key, 0));
+        if command.level == Level::Local {
+            match self.at_hand(spec, &key, &session) {
+                AtHand::Copy(served) => return Ok(served),
+                AtHand::Older(patience) => deadline = deadline.min(began + patience),
+                AtHand::Nothing => {}
+            }
+        }
+        if !self.is_member() {
+            return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
+        }
+        if command.level != Level::Local && self.strong.contests.has(&key) {
+            if let Some(value) = self.read_contested(&key, deadline).await {
+                session.note_strong(Hlc::at(since));
+                let path =
+                    format!("way=arbiter; began=read; trips=1; estimate-ms=unknown; took-ms={:.1}", began.elapsed().as_secs_f64() * 1e3);
+                let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path.into()));
+                return Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest });
+            }
+            deadline = command.deadline.min(deadline + began.elapsed());
+        }
+        let want = if command.for_update { Want::ReadForUpdate } else { Want::Read };
+        let finished = self.operate(key.clone(), Wish::from(want), deadline).await;
+        self.strong.meters.ended(&finished, began.elapsed());
+        let path = self.path(&finished, began);
+        let value = match finished.result {
+            Ok(Outcome::Read(envelope)) => self.see(&key, envelope, &path, Begun { at: began, wall: since }).await?,
+            Ok(Outcome::Written(_)) => return Err(Refusal::Internal { detail: "a read was answered as a write".into() }),
+            Err(failure) => return self.without_quorum(spec, command.level, &key, &session, refusal_of_read(failure, &path)),
+        };
+        session.note_strong(Hlc::at(since));
+        let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path));
+        Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest })
+    }
+
+    /// The value of a register that a quorum has just shown, for who asked and for those who will ask at level `local`.
+    pub(super) async fn see(
+        &self,
+        key: &KeyName,
+        envelope: Option<Arc<Envelope>>,
+        path: &str,
+        begun: Begun,
+    ) -> Result<Option<(Revision, Value)>, Refusal> {
+        let envelope = self.seen_past_transactions(key, envelope, path).await?;
+        let value = envelope.as_deref().and_then(value_in);
+        let revision = envelope.map_or(Revision(0), |envelope| envelope.revision);
+        self.strong.chosen.keep(key.clone(), revision, value.as_ref().map(|(_, value)| value.clone()), Some(begun));
+        Ok(value)
+    }
+
+    /// What a reader is shown of a register on which a transaction may have left its mark (T2a).
+    pub(super) async fn seen_past_transactions(
+        &self,
+        key: &KeyName,
+        envelope: Option<Arc<Envelope>>,
+        path: &str,
+    ) -> Result<Option<Arc<Envelope>>, Refusal> {
+        if !matches!(envelope.as_ref().and_then(|envelope| envelope.intent.as_ref()), Some(Intent::Write { .. })) {
+            return Ok(envelope);
+        }
+        metrics::counter!("isochrone_transactions_met_total", "by" => "read").increment(1);
+        view(self, &self.transaction_options(), key, envelope).await.map_err(|failure| refusal_of_read(failure, path))
+    }
+
+    /// What a reader sees of a value: nothing once it is over.
+    pub(crate) fn strong_object(&self, held: Option<(Revision, Value)>) -> Option<Object> {
+        let (revision, value) = held?;
+        let is_there = value.is_live(self.now(), self.options.clock.ahead_ms_max.saturating_mul(1000));
+        is_there.then(|| Object {
+            value: value.bytes,
+            content_type: value.content_type,
+            version: version_of(revision),
+            expires_at: value.expires,
+        })
+    }
+
+    pub(crate) fn strong_receipt(
+        &self,
+        consistency: Level,
+        age_ms: Option<u64>,
+        session: isochrone_replica::Session,
+        path: Option<Arc<str>>,
+    ) -> Receipt {
+        Receipt { consistency, region: self.me.region.clone(), age_ms, session: Some(self.token(session)), path }
+    }
+
+    /// What was done, and what had been expected, for `Isochrone-Path`.
+    fn path(&self, finished: &Finished, began: Instant) -> Arc<str> {
+        let tenths = |micros: u64| (micros.saturating_add(50) / 1000, micros.saturating_add(50) % 1000 / 100);
+        let (took, took_tenths) = tenths(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
+        let way = if finished.by.is_some() { "owner" } else { "here" };
+        let (how, trips) = (began_text(finished.course.began), finished.course.trips);
+        match finished.estimate_micros.map(tenths) {
+            Some((ms, tenths)) => {
+                format!("way={way}; began={how}; trips={trips}; estimate-ms={ms}.{tenths}; took-ms={took}.{took_tenths}").into()
+            }
+            None => format!("way={way}; began={how}; trips={trips}; estimate-ms=unknown; took-ms={took}.{took_tenths}").into(),
+        }
+    }
+
+    pub(super) fn refusal_of_register(&self, refusal: &isochrone_quorum::Refusal, shown: Option<&Shown>) -> Refusal {
+        use isochrone_quorum::Refusal as Of;
+        let stale = shown.and_then(Shown::stale);
+        let (lock, token) = shown.map_or_else(|| (Arc::from(""), 0), Shown::said);
+        let retry_after = Duration::from_secs(1);
+        match refusal {
+            &Of::Precondition { found } => Refusal::PreconditionFailed { current: found.map(version_of), receipt: None },
+            &Of::Fenced(highest) => stale.unwrap_or(Refusal::FenceStale { lock, token, newer: Some(highest.0) }),
+            &Of::BelowFloor(floor) => stale.unwrap_or(Refusal::FenceBelowFloor { lock, token, floor }),
+            Of::Reused => Refusal::IdempotencyKeyReused,
+            Of::RingFull => Refusal::RingFull { max: self.options.strong.ring as u64, retry_after },
+            Of::FencesFull => Refusal::FencesFull { max: self.options.strong.fences as u64, retry_after },
+            // This daemon has made the window, within its bounds, a moment ago; it has cleared the way of transactions; and no client's write is one of a lock.
+            Of::TooOld | Of::TooLong | Of::Blocked(_) | Of::Held(_) | Of::LineFull => Refusal::DeadlineBefore,
+        }
+    }
+}
+
+const fn began_text(began: Option<Began>) -> &'static str {
+    match began {
+        Some(Began::Read) => "read",
+        Some(Began::Prepared) => "prepare",
+        Some(Began::Warm) => "warm",
+        Some(Began::Granted) => "granted",
+        None => "nothing",
+    }
+}
+
+/// What a client is told of a write that failed (Q10).
+fn refusal_of_failure(failure: Failure, path: &str) -> Refusal {
+    match failure {
+        Failure::NothingHappened(Because::NoQuorum) => Refusal::NoQuorum { detail: Cow::Owned(path.to_owned()) },
+        Failure::NothingHappened(Because::Busy) => {
+            Refusal::Overloaded { queue: "strong.queue".into(), retry_after: Duration::from_millis(100) }
+        }
+        Failure::OutcomeUnknown => Refusal::OutcomeUnknown { detail: Cow::Owned(format!("too few replicas answered in time ({path})")) },
+    }
+}
+
+/// A read changes nothing, whatever has left for it.
+fn refusal_of_read(failure: Failure, path: &str) -> Refusal {
+    match failure {
+        Failure::OutcomeUnknown => refusal_of_failure(Failure::NothingHappened(Because::NoQuorum), path),
+        other => refusal_of_failure(other, path),
+    }
+}

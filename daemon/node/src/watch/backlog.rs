@@ -1,0 +1,198 @@
+//! What a watcher missed before it came back: found out here and at the other daemons, and told as fast as it reads.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use isochrone_edge::WatchSender;
+use isochrone_gossip::{Call, Traffic};
+use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId, Version, WallMicros, lock};
+use isochrone_replica::{Coverage, Cursor, Lack, Missed, Noted, Session, Since};
+use tokio::time::Instant;
+
+use super::history::UntoldWrites;
+use super::needs::Needs;
+use super::replay::is_covered;
+use super::serve::{WatchAsk, WatchMissed};
+use super::shown::{Shown, Unheard};
+use crate::cluster::view::View;
+use crate::core::Core;
+use crate::wire;
+
+/// Keys that are read at a time for one watcher.
+const KEYS_MAX: usize = 16;
+
+/// Where a daemon whose writes are missing is gone, the others are still waited for: some heartbeats and the longest way.
+const FOR_THE_GONE: Duration = Duration::from_millis(500);
+
+/// Who missed something, and the keys that it has not been told of yet.
+pub(super) struct Backlog {
+    pub(super) number: u64,
+    pub(super) prefix: Bytes,
+    pub(super) out: WatchSender,
+    /// Where it came from.
+    pub(super) from: Arc<Cursor>,
+    pub(super) keys: VecDeque<(Noted, UntoldWrites)>,
+}
+
+/// How far that has come.
+pub(super) enum Step {
+    /// Some of it is not known any more.
+    Missed(Backlog),
+    /// Some keys were read.
+    Read(Backlog, Vec<(Key, Shown)>),
+}
+
+/// Where a watch goes on, and whose writes are missing here of those that it was shown.
+#[derive(Clone)]
+pub(super) struct From {
+    pub(super) cursor: Arc<Cursor>,
+    pub(super) lack: Option<Lack>,
+    /// Whether everything that the others took is here.
+    pub(super) has_others: bool,
+}
+
+impl From {
+    /// Whether the watcher may have been shown something later of that key, which is missing here, or at the replica that told of it if that is doubtful. Of the writes
+    /// that only the daemon that told them had, it is known which keys they were of.
+    pub(super) fn may_know_later(&self, key: &Key, version: Version, is_doubtful: bool) -> bool {
+        if is_doubtful && version.hlc <= self.cursor.shown.latest() {
+            return true;
+        }
+        let Some(lack) = &self.lack else { return false };
+        let is_of_teller = self.has_others && lack.node == self.cursor.since.life.0;
+        version.hlc <= self.cursor.shown.latest() && (!is_of_teller || self.cursor.lone.may_have(key, lack.has))
+    }
+}
+
+/// Finds out which keys the watcher missed. It is told of later changes meanwhile.
+pub(super) async fn find_out(core: Arc<Core>, ns: Namespace, needs: Arc<Needs>, from: From, mut backlog: Backlog) -> Step {
+    match core.missed(&ns, &needs, &from).await {
+        Ok(missed) => backlog.keys = missed.into_iter().filter(|(noted, _)| noted.key.as_bytes().starts_with(&backlog.prefix)).collect(),
+        Err(Missed) => return Step::Missed(backlog),
+    }
+    read_some(core, ns, backlog).await
+}
+
+/// Reads the next keys, once the watcher has taken most of what waits for it.
+pub(super) async fn read_some(core: Arc<Core>, ns: Namespace, mut backlog: Backlog) -> Step {
+    backlog.out.room().await;
+    let count = backlog.keys.len().min(KEYS_MAX);
+    let brought = Arc::new(backlog.from.shown.clone());
+    let reads = backlog.keys.drain(..count).map(|(noted, untold)| {
+        let (core, ns, brought) = (Arc::clone(&core), ns.clone(), Arc::clone(&brought));
+        async move { (noted.key.clone(), core.show(ns, noted, untold, brought).await) }
+    });
+    let read = join_all(reads).await;
+    // A change that is still on its way to a replica may have been told to others before, and is not told again: this watcher would miss it in silence.
+    let is_known =
+        |shown: &Result<Option<Shown>, Unheard>| shown.as_ref().is_ok_and(|shown| shown.as_ref().is_none_or(|shown| !shown.is_doubtful));
+    if !read.iter().all(|(_, shown)| is_known(shown)) {
+        return Step::Missed(backlog);
+    }
+    Step::Read(backlog, read.into_iter().filter_map(|(key, shown)| Some((key, shown.ok()??))).collect())
+}
+
+/// The last that is noted of each key, in the order in which they came.
+fn last_of_each(lists: impl Iterator<Item = Vec<Noted>>) -> Vec<Noted> {
+    let mut last: BTreeMap<Key, Noted> = BTreeMap::new();
+    for noted in lists.flatten() {
+        let is_later = last.get(&noted.key).is_none_or(|known| known.version < noted.version);
+        if is_later {
+            last.insert(noted.key.clone(), noted);
+        }
+    }
+    let mut all: Vec<Noted> = last.into_values().collect();
+    all.sort_by_key(|noted| noted.at);
+    all
+}
+
+impl Core {
+    /// What has changed since somebody was told, by this daemon's own list and those of the others that are needed. All who can be reached are waited for: one may
+    /// not have yet what another has told this daemon's hub already, which does not tell it twice. Of the slots that are this daemon's its own list tells alone, for
+    /// what others have of them may still be on its way.
+    async fn missed(&self, ns: &Namespace, needs: &Needs, from: &From) -> Result<Vec<(Noted, UntoldWrites)>, Missed> {
+        let Some((log, is_strong)) = self.log_of(ns) else { return Err(Missed) };
+        if self.is_of_former_cluster(&from.cursor.since) {
+            return Err(Missed);
+        }
+        let since = if is_strong { self.earlier(&from.cursor.since) } else { from.cursor.since.clone() };
+        let mut lists: BTreeMap<NodeId, Vec<Noted>> = BTreeMap::new();
+        if let Ok(own) = log.resume(ns, &since) {
+            lists.insert(self.id(), own);
+        }
+        let is_elsewhere = |noted: &Noted| !needs.here.contains(View::slot(ns, noted.key.as_bytes()));
+        let mut silent = needs.peers();
+        let mut asked: FuturesUnordered<_> = silent.iter().map(|&peer| self.missed_at(peer, ns, &since)).collect();
+        while !needs.are_met(|node| lists.contains_key(&node)) || silent.iter().any(|&peer| self.mesh.is_connected(peer)) {
+            let Some((peer, missed)) = asked.next().await else { return Err(Missed) };
+            silent.remove(&peer);
+            if let Some(missed) = missed {
+                lists.insert(peer, missed.into_iter().filter(is_elsewhere).collect());
+            }
+        }
+        let mut untold: BTreeMap<Key, UntoldWrites> = BTreeMap::new();
+        for noted in lists.values().flatten().filter(|_| is_strong) {
+            untold.entry(noted.key.clone()).or_default().note(noted);
+        }
+        let with_untold = |noted: Noted| {
+            let mut untold = untold.remove(&noted.key).unwrap_or_default();
+            let is_told = |(_, at): &(_, &Hlc)| is_covered(&from.cursor, **at, self.options.clock.ahead_ms_max);
+            untold.after = untold.accepted.iter().rfind(is_told).map(|(revision, _)| *revision);
+            (noted, untold)
+        };
+        let missed = last_of_each(lists.into_values());
+        if missed.iter().any(|noted| from.may_know_later(&noted.key, noted.version, false)) {
+            Err(Missed)
+        } else {
+            Ok(missed.into_iter().map(with_untold).collect())
+        }
+    }
+
+    /// Whether a cursor was given by a daemon that this cluster never had, or by this one before its store was made.
+    fn is_of_former_cluster(&self, since: &Since) -> bool {
+        let (view, (teller, _), given) = (self.view.load(), since.life, since.coverage.latest());
+        let is_early = given > Hlc::ZERO && given < self.watches.started && self.me.incarnation == Incarnation(1);
+        !(view.members.contains_key(&teller) || view.removed.contains(&teller)) || teller == self.id() && is_early
+    }
+
+    async fn missed_at(&self, peer: NodeId, ns: &Namespace, since: &Since) -> (NodeId, WatchMissed) {
+        let body = wire::encode(&WatchAsk { ns: ns.clone(), since: Some(since.clone()) });
+        let deadline = self.options.read_deadline;
+        let answer = self.mesh.call(peer, Call { service: wire::WATCH, class: Traffic::Foreground, deadline, body, retries: true }).await;
+        (peer, answer.ok().and_then(|bytes| wire::decode::<WatchMissed>(&bytes).ok()).flatten())
+    }
+
+    /// A write is accepted by one replica after the other, and may be chosen as late as its deadline: who saw the first accept and not the last goes back by that
+    /// much. Each replica judges by its own clock.
+    fn earlier(&self, since: &Since) -> Since {
+        let spread_ms = u64::try_from(self.options.strong.deadline.as_millis()).unwrap_or(u64::MAX);
+        let back_micros = spread_ms.saturating_add(2 * self.options.clock.ahead_ms_max).saturating_mul(1000);
+        let through = since.coverage.latest().wall().0.saturating_sub(back_micros);
+        Since { coverage: Coverage::up_to(Hlc::at(WallMicros(through))), ..since.clone() }
+    }
+
+    /// Whether this daemon has all that every other one took up to a time, but for one that is gone.
+    pub(super) fn has_heard_all_but(&self, gone: NodeId, through: Hlc) -> bool {
+        let horizon = lock(&self.horizon);
+        let mut others = horizon.members().filter(|&node| node != gone && node != self.id());
+        others.all(|node| horizon.heard(node).sent_through >= through)
+    }
+
+    /// Waits until this daemon has what a watcher was shown elsewhere; what it still lacks after that.
+    pub(super) async fn catch_up_watch(&self, shown: &Session, deadline: Instant) -> Option<Lack> {
+        let (began, mut heard) = (Instant::now(), self.heard.subscribe());
+        while let Some(lack) = self.lacks(shown) {
+            let patience =
+                if self.mesh.is_connected(lack.node) { self.options.session_wait } else { self.options.session_wait.min(FOR_THE_GONE) };
+            if tokio::time::timeout_at(deadline.min(began + patience), heard.changed()).await.is_err() {
+                return Some(lack);
+            }
+        }
+        None
+    }
+}

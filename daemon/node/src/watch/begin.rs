@@ -1,0 +1,80 @@
+//! How a watch begins: its cursor is understood, what it was shown elsewhere has arrived, and the namespace's hub takes it on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_edge::{Level, Receipt, Refusal, WatchCommand, Watching};
+use isochrone_ident::{Namespace, lock};
+use isochrone_replica::{ClusterTag, Cursor};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::backlog::From;
+use super::hub::{self, Join};
+use crate::core::Core;
+
+/// A hub may end just when somebody comes: then a new one begins.
+const TRIES: usize = 3;
+
+impl Core {
+    /// Begins a watch.
+    pub(crate) async fn watch(self: &Arc<Self>, command: WatchCommand) -> Result<Watching, Refusal> {
+        let WatchCommand { ns, prefix, from, session, deadline } = command;
+        self.check_watch(&ns)?;
+        let full = || Refusal::Overloaded { queue: "`watch.watchers_max`".into(), retry_after: Duration::from_secs(1) };
+        let _beginning = self.watches.begin(self.options.watch.watchers_max).ok_or_else(full)?;
+        let session = self.session_of(session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        self.catch_up(&session, deadline).await.map_err(|lack| self.behind(&lack, "a watch is told here or not at all"))?;
+        let from = match from {
+            Some(text) => Some(self.go_on(&ns, &text, deadline).await?),
+            None => None,
+        };
+        for _ in 0..TRIES {
+            let (reply, begun) = oneshot::channel();
+            let join = Join { prefix: prefix.clone(), from: from.clone(), until: deadline, reply };
+            if self.hub(&ns)?.send(join).await.is_ok()
+                && let Ok(begun) = begun.await
+            {
+                let region = self.me.region.clone();
+                let receipt = Receipt { consistency: Level::Local, region, age_ms: None, session: None, path: None };
+                return begun.map(|news| Watching { receipt, news });
+            }
+        }
+        Err(Refusal::NotReady { detail: "its watches are ending".into() })
+    }
+
+    fn check_watch(&self, ns: &Namespace) -> Result<(), Refusal> {
+        if *self.watches.closing.borrow() || *self.stop.borrow() {
+            return Err(Refusal::NotReady { detail: "it is stopping".into() });
+        }
+        if !self.is_member() {
+            return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
+        }
+        if self.view.load().namespace(ns).is_none() {
+            return Err(Refusal::NoSuchNamespace(ns.clone()));
+        }
+        Ok(())
+    }
+
+    /// Where a watch goes on, once this daemon has what it was shown.
+    async fn go_on(&self, ns: &Namespace, text: &str, deadline: Instant) -> Result<From, Refusal> {
+        let (cluster, ahead_ms_max) = (ClusterTag::of(&self.cluster), self.options.clock.ahead_ms_max);
+        let cursor = Cursor::decode(text, cluster, ns, self.now(), ahead_ms_max)
+            .map_err(|bad| Refusal::CursorInvalid { detail: bad.to_string().into() })?;
+        let lack = self.catch_up_watch(&cursor.shown, deadline).await;
+        let has_others = lack.is_some_and(|lack| self.has_heard_all_but(lack.node, cursor.shown.latest()));
+        Ok(From { cursor: Arc::new(cursor), lack, has_others })
+    }
+
+    /// The way to a namespace's hub, which begins with the first who watches.
+    fn hub(self: &Arc<Self>, ns: &Namespace) -> Result<mpsc::Sender<Join>, Refusal> {
+        let mut hubs = lock(&self.watches.hubs);
+        hubs.retain(|_, hub| !hub.is_closed());
+        if let Some(hub) = hubs.get(ns) {
+            return Ok(hub.clone());
+        }
+        let hub = hub::start(self, ns).ok_or_else(|| Refusal::NoSuchNamespace(ns.clone()))?;
+        hubs.insert(ns.clone(), hub.clone());
+        Ok(hub)
+    }
+}

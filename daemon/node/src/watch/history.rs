@@ -1,0 +1,114 @@
+//! The writes of a strong key that lie between two reads of it. The register's ring says which revisions were chosen; the journals of the daemons that took them have the values.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use isochrone_gossip::{Call, Traffic};
+use isochrone_ident::{Hlc, NodeId};
+use isochrone_quorum::{Content, Effect, Envelope, KeyName, Revision, settled_max};
+use isochrone_replica::Noted;
+
+use super::journal::{ChosenWrite, JournalAsk};
+use crate::core::Core;
+use crate::wire;
+
+/// A register's ring lists every write of at least so many milliseconds: a request without a name is remembered for six seconds past its deadline.
+pub(super) const RING_MS: u64 = 5_000;
+/// Pauses before the journals are asked: the daemon that took a write may hear that it was chosen after this one.
+const PAUSES_MS: [u64; 4] = [0, 20, 100, 400];
+
+/// What is known of a strong key's writes that were not told yet.
+#[derive(Debug, Clone, Default)]
+pub(super) struct UntoldWrites {
+    /// The last revision that was told.
+    pub(super) after: Option<Revision>,
+    /// Revisions that some replica has accepted, and when first.
+    pub(super) accepted: BTreeMap<Revision, Hlc>,
+}
+
+/// A write before the one that a read has shown.
+#[derive(Debug, Clone)]
+pub(super) struct EarlierWrite {
+    pub(super) revision: Revision,
+    /// It had been accepted by then.
+    pub(super) at: Hlc,
+    /// `None`: nobody in reach knows it any more.
+    pub(super) write: Option<ChosenWrite>,
+}
+
+impl UntoldWrites {
+    pub(super) fn note(&mut self, noted: &Noted) {
+        self.accepted.entry(Revision(noted.version.hlc.0)).and_modify(|at| *at = noted.at.min(*at)).or_insert(noted.at);
+    }
+
+    /// What the key held last, now that no replica has it: a tombstone that was forgotten (Q16). `None` where that was told, or was accepted too recently to be forgotten.
+    pub(super) fn forgotten(&self, now: Hlc) -> Option<Envelope> {
+        let (&revision, at) = self.accepted.last_key_value()?;
+        let is_untold = Some(revision) > self.after && at.wall().plus_millis(RING_MS) < now.wall();
+        is_untold.then(|| Envelope {
+            revision,
+            content: Content::Tombstone,
+            fences: BTreeMap::new(),
+            floor: 0,
+            ring: Vec::new(),
+            intent: None,
+        })
+    }
+
+    /// The revisions below `shown` that were chosen, or may have been.
+    fn passed_over(&self, envelope: &Envelope, shown: Revision, now: Hlc, ring: usize) -> BTreeMap<Revision, Hlc> {
+        let first = self.after.map(|told| Revision(told.0 + 1)).or(self.accepted.keys().next().copied()).unwrap_or(shown);
+        let is_write = |effect| matches!(effect, Effect::Created | Effect::Replaced | Effect::Deleted | Effect::Settled);
+        let chosen = envelope.ring.iter().filter(|listed| is_write(listed.effect)).map(|listed| listed.revision);
+        let is_expiry = |revision| envelope.ring.iter().any(|listed| listed.revision == revision && listed.effect == Effect::Expired);
+        let aged = self.accepted.iter().filter(|(revision, at)| at.wall().plus_millis(RING_MS) < now.wall() && !is_expiry(**revision));
+        // Of transactions only the last are listed: where all of those are new, there may have been more.
+        let mut settled = envelope.ring.iter().rev().filter(|listed| listed.effect == Effect::Settled);
+        let crowded_out = settled.nth(settled_max(ring) - 1).map(|oldest| Revision(oldest.revision.0.saturating_sub(1)));
+        let all = chosen.chain(aged.map(|(revision, _)| *revision)).chain(crowded_out).filter(|revision| (first..shown).contains(revision));
+        all.map(|revision| (revision, self.accepted.get(&revision).copied().unwrap_or(now))).collect()
+    }
+}
+
+impl Core {
+    /// The untold writes of a key before revision `shown`, in order.
+    pub(super) async fn earlier_writes(
+        &self,
+        key: KeyName,
+        envelope: &Envelope,
+        shown: Revision,
+        untold: &UntoldWrites,
+    ) -> Vec<EarlierWrite> {
+        let passed = untold.passed_over(envelope, shown, Hlc::at(self.now()), self.options.strong.ring);
+        let (mut ask, mut found) = (JournalAsk { key, revisions: passed.keys().copied().collect() }, BTreeMap::new());
+        for pause_ms in PAUSES_MS {
+            found.extend(self.watches.journal.find(&ask));
+            ask.revisions.retain(|revision| !found.contains_key(revision));
+            if ask.revisions.is_empty() {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            let in_reach = self.others().into_iter().filter(|&peer| self.strong.micros_to(peer).is_some());
+            let mut answers: FuturesUnordered<_> = in_reach.map(|peer| self.journal_of(peer, &ask)).collect();
+            while found.len() < passed.len()
+                && let Some(answer) = answers.next().await
+            {
+                found.extend(answer.unwrap_or_default());
+            }
+        }
+        passed.into_iter().map(|(revision, at)| EarlierWrite { revision, at, write: found.remove(&revision) }).collect()
+    }
+
+    async fn journal_of(&self, peer: NodeId, ask: &JournalAsk) -> Option<Vec<(Revision, ChosenWrite)>> {
+        let call = Call {
+            service: wire::JOURNAL,
+            class: Traffic::Foreground,
+            deadline: self.strong.deadline(),
+            body: wire::encode(ask),
+            retries: false,
+        };
+        wire::decode(&self.mesh.call(peer, call).await.ok()?).ok()
+    }
+}

@@ -1,0 +1,441 @@
+//! All watches of one namespace: one task that learns of changes, looks what the keys hold, and tells it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use isochrone_edge::{Happened, Refusal, WatchEvent, WatchReceiver, watch_queue};
+use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId};
+use isochrone_replica::{ClusterTag, Coverage, Cursor, Lone, Noted, Place, Session, Since};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::backlog::{Backlog, From, Step, find_out, read_some};
+use super::expiries::Expiries;
+use super::history::RING_MS;
+use super::log::Log;
+use super::needs::Needs;
+use super::peers::{Heard, Peers};
+use super::reading::{Found, Reading};
+use super::replay::{KeyEvents, ReplayState};
+use super::shown::Shown;
+use super::told::Told;
+use super::watchers::Watchers;
+use crate::cluster::view::View;
+use crate::core::{Core, stopped};
+
+/// Without watchers a hub goes on for so long, since many of them come back.
+const LINGER: Duration = Duration::from_secs(30);
+/// Changes that are looked at before anything else has its turn.
+const PAGE: usize = 256;
+
+/// A watch that is to begin.
+pub(super) struct Join {
+    pub(super) prefix: Bytes,
+    pub(super) from: Option<From>,
+    /// Until when it waits for those who must be listened to.
+    pub(super) until: Instant,
+    pub(super) reply: oneshot::Sender<Result<WatchReceiver, Refusal>>,
+}
+
+/// The watches of one namespace.
+pub(super) struct Hub {
+    core: Arc<Core>,
+    ns: Namespace,
+    is_strong: bool,
+    needs: Arc<Needs>,
+    peers: Peers,
+    /// This daemon's list was looked through up to here.
+    place: Place,
+    watchers: Watchers,
+    joins: Vec<Join>,
+    /// What was told to all.
+    told: Told,
+    /// What was told to some who came back, which may be later.
+    ahead: Told,
+    reading: Reading,
+    backlogs: FuturesUnordered<BoxFuture<'static, Step>>,
+    expiries: Expiries,
+    /// Everything in it was told.
+    coverage: Coverage,
+    /// What will be covered once everything was told that was wanted up to that turn.
+    covers: Option<(Coverage, u64)>,
+    /// The writes that were told.
+    seen: Session,
+    /// Of these, what watchers were shown elsewhere, as far as not every replica has it.
+    brought: Arc<Session>,
+    /// Of these, what this daemon took a moment ago.
+    lone: Lone,
+    /// Of a strong namespace: whether it has fallen further behind than rings reach, and has said so.
+    is_past_rings: bool,
+    turn: u64,
+    used: Instant,
+}
+
+impl Hub {
+    /// A hub without watchers; `None` when there is no such namespace.
+    pub(super) fn new(core: &Arc<Core>, ns: &Namespace) -> Option<Self> {
+        let needs = Needs::of(core, ns)?;
+        let (log, is_strong) = core.log_of(ns)?;
+        let mut peers = Peers::new();
+        peers.follow(core, ns, &needs.peers());
+        let keys_max = core.options.watch.recent.max(1);
+        Some(Self {
+            coverage: core.covered_here(is_strong),
+            place: log.head(),
+            core: Arc::clone(core),
+            ns: ns.clone(),
+            is_strong,
+            needs: Arc::new(needs),
+            peers,
+            watchers: Watchers::new(Arc::clone(&core.watches.count)),
+            joins: Vec::new(),
+            told: Told::new(keys_max),
+            ahead: Told::new(keys_max),
+            reading: Reading::default(),
+            backlogs: FuturesUnordered::new(),
+            expiries: Expiries::new(keys_max),
+            covers: None,
+            seen: Session::default(),
+            brought: Arc::default(),
+            lone: Lone::default(),
+            is_past_rings: false,
+            turn: 0,
+            used: Instant::now(),
+        })
+    }
+
+    /// Runs for as long as somebody watches, and a little longer.
+    pub(super) async fn run(mut self, mut joins: mpsc::Receiver<Join>) {
+        let (mut closing, mut stopping) = (self.core.watches.closing.subscribe(), self.core.stopping());
+        let (mut noted, mut view) = (self.log().subscribe(), self.core.view_changed.subscribe());
+        let mut tick = interval(self.core.options.heartbeat);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while self.used.elapsed() < LINGER {
+            tokio::select! {
+                biased;
+                () = stopped(&mut closing) => break,
+                () = stopped(&mut stopping) => break,
+                _ = view.changed() => if !self.place_anew() { break },
+                _ = tick.tick() => self.tick(),
+                Some(join) = joins.recv() => self.joins.push(join),
+                (peer, heard) = self.peers.next() => self.hear(peer, heard),
+                found = self.reading.next() => self.found(found),
+                Some(step) = self.backlogs.next(), if !self.backlogs.is_empty() => self.caught_up(step),
+                _ = noted.changed() => {}
+            }
+            self.look_through();
+            self.let_in();
+            self.reading.begin(&self.core, &self.ns, &self.brought, &self.told);
+        }
+    }
+
+    fn log(&self) -> &Log {
+        self.core.watches.log(self.is_strong)
+    }
+
+    /// Who must be listened to may have changed. `false` when the namespace is gone.
+    fn place_anew(&mut self) -> bool {
+        let Some(needs) = Needs::of(&self.core, &self.ns) else { return false };
+        if needs.here != self.needs.here {
+            self.gap("moved", "slots of this namespace have moved to or from this daemon; read the keys anew");
+        }
+        self.peers.follow(&self.core, &self.ns, &needs.peers());
+        self.needs = Arc::new(needs);
+        true
+    }
+
+    /// Takes on those who wait, once nothing would be missed.
+    fn let_in(&mut self) {
+        if self.joins.is_empty() {
+            return;
+        }
+        let (me, peers) = (self.core.id(), &self.peers);
+        if self.needs.are_met(|node| node == me || peers.is_up(node)) {
+            std::mem::take(&mut self.joins).into_iter().for_each(|join| self.join(join));
+        }
+        let now = Instant::now();
+        for join in self.joins.extract_if(.., |join| join.until <= now) {
+            let detail = "too few of the daemons that know of this namespace's changes are heard".into();
+            // Whoever asked may have gone.
+            let _ = join.reply.send(Err(Refusal::NoReplica { detail }));
+        }
+    }
+
+    fn join(&mut self, join: Join) {
+        let (out, news) = watch_queue(self.core.options.watch.queue);
+        if join.reply.send(Ok(news)).is_err() {
+            return;
+        }
+        let (watch, skew_ms) = (self.core.options.watch, self.core.options.clock.ahead_ms_max);
+        let from = join.from.as_ref();
+        let replay = from
+            .filter(|_| self.is_strong)
+            .map(|from| ReplayState::new(Arc::clone(&from.cursor), skew_ms, watch.recent, watch.queue.events));
+        if self.is_strong && self.watchers.len() == 0 {
+            // What was written while nobody watched is owed to nobody.
+            self.told = Told::new(watch.recent);
+        }
+        let number = self.watchers.add(join.prefix.clone(), out.clone(), from, replay);
+        let Some(from) = join.from else {
+            out.beat(Some(self.cursor()));
+            return;
+        };
+        // Whoever goes on from here has seen that, too.
+        self.seen.join(&from.cursor.shown);
+        Arc::make_mut(&mut self.brought).join(&from.cursor.shown);
+        out.beat(None);
+        let backlog = Backlog { number, prefix: join.prefix, out, from: Arc::clone(&from.cursor), keys: std::collections::VecDeque::new() };
+        let (core, ns, needs) = (Arc::clone(&self.core), self.ns.clone(), Arc::clone(&self.needs));
+        self.backlogs.push(Box::pin(find_out(core, ns, needs, from, backlog)));
+    }
+
+    /// A watcher that came back has been told more of what it had missed, or can't be.
+    fn caught_up(&mut self, step: Step) {
+        let (backlog, read) = match step {
+            Step::Missed(backlog) => {
+                metrics::counter!("isochrone_watch_resumed_total", "whole" => "false").increment(1);
+                metrics::counter!("isochrone_watch_gaps_total", "reason" => "too_old").increment(1);
+                let reason = "some of the changes since then are no longer known here; read the keys anew";
+                backlog.out.gap(reason.into(), self.cursor());
+                return self.watchers.caught_up(&backlog.prefix, backlog.number, &self.cursor());
+            }
+            Step::Read(backlog, read) => (backlog, read),
+        };
+        for (key, shown) in read {
+            if self.is_strong {
+                self.owe_writes(&backlog, &key, shown);
+            } else if self.told.later(&key, shown.version).is_none() {
+                // Else something later was told since the state was read, to this watcher too.
+                self.ahead.note(&key, &shown);
+                self.note_told(&key, &shown);
+                let cursor = again(&self.core, &self.ns, &self.seen, &backlog.from);
+                backlog.out.owe(&Arc::new(WatchEvent::new(key, shown.version, shown.happened, cursor)));
+            }
+        }
+        if backlog.out.is_gone() {
+            return;
+        }
+        if backlog.keys.is_empty() {
+            metrics::counter!("isochrone_watch_resumed_total", "whole" => "true").increment(1);
+            return self.watchers.caught_up(&backlog.prefix, backlog.number, &self.cursor());
+        }
+        self.backlogs.push(Box::pin(read_some(Arc::clone(&self.core), self.ns.clone(), backlog)));
+    }
+
+    /// Tells one watcher what it missed of a strong key. No cursor lists that, so none may claim to list all that was told up to now.
+    fn owe_writes(&mut self, backlog: &Backlog, key: &Key, shown: Shown) {
+        let (now, mut from) = (Hlc::at(self.core.now()), Cursor::clone(&backlog.from));
+        from.lone.doubt_until(now);
+        self.lone.doubt_until(now);
+        self.note_told(key, &shown);
+        let cursor = again(&self.core, &self.ns, &self.seen, &from);
+        self.watchers.owe_writes(&backlog.prefix, backlog.number, &KeyEvents::new(key, shown, |_| Arc::clone(&cursor)));
+    }
+
+    /// Tells all of the writes of a strong key. Gives how many read too slowly.
+    fn tell_writes(&mut self, key: &Key, shown: Shown) -> u64 {
+        let now = self.core.now();
+        let is_past_rings = self.coverage.of_all().wall().plus_millis(RING_MS) < now;
+        if !std::mem::replace(&mut self.is_past_rings, is_past_rings) && is_past_rings {
+            self.gap("unheard", "no quorum was heard for so long that some writes may not be known any more; read the keys anew");
+        }
+        let events = KeyEvents::new(key, shown, |version| {
+            self.lone.note_revision(key, version.hlc.0, Hlc::at(now));
+            self.cursor()
+        });
+        self.watchers.tell_writes(&Arc::new(events))
+    }
+
+    /// What this daemon has noted since the last time.
+    fn look_through(&mut self) {
+        loop {
+            let Ok(page) = self.log().after(&self.ns, self.place, PAGE) else {
+                self.place = self.log().head();
+                return self.gap("behind", "more has changed than this daemon remembers (`watch.recent`); read the keys anew");
+            };
+            let is_last = page.changes.len() < PAGE;
+            for (place, noted) in page.changes {
+                self.place = place;
+                self.changed(noted);
+            }
+            self.place = page.through;
+            if is_last {
+                return;
+            }
+        }
+    }
+
+    /// A key has changed. What this daemon's own store holds is told at once, anything else is asked for.
+    fn changed(&mut self, noted: Noted) {
+        if self.watchers.len() == 0 || (self.told.has(&noted.key, noted.version) && !noted.is_expiry) {
+            return;
+        }
+        let slot = View::slot(&self.ns, noted.key.as_bytes());
+        if self.is_strong || !self.needs.here.contains(slot) {
+            self.reading.want(noted);
+            if self.reading.len() > self.core.options.watch.recent {
+                self.reading.clear();
+                self.gap("unread", "more keys have changed than could be read; read them anew");
+            }
+            return;
+        }
+        match self.core.show_here(&self.ns, &noted) {
+            Ok(shown) => shown.into_iter().for_each(|shown| self.tell(&noted.key, shown)),
+            Err(error) => {
+                tracing::error!(error, ns = %self.ns, key = %noted.key, "a watched key cannot be read");
+                self.gap("unread", "a key that has changed cannot be read; read the keys anew");
+            }
+        }
+    }
+
+    /// A key was read. Should somebody who came back have been told something later meanwhile, the word of that change is on its way, and it is read again then. Whoever came since
+    /// the read began may have been shown something later elsewhere, which the read did not ask for: then it is read again at once.
+    fn found(&mut self, found: Found) {
+        self.reading.ended(&found);
+        let Found { key, brought, shown: Some(shown) } = found else { return };
+        if shown.version.hlc <= self.brought.latest() && self.brought.latest() > brought.latest() {
+            return self.reading.want(Noted { key, version: shown.version, at: shown.version.hlc, is_expiry: false });
+        }
+        if self.ahead.later(&key, shown.version).is_none() {
+            self.tell(&key, shown);
+        }
+    }
+
+    /// A state is told: its expiry will be, too, and whoever goes on elsewhere must find it there.
+    fn note_told(&mut self, key: &Key, shown: &Shown) {
+        if let Some(expires) = shown.expires {
+            self.expiries.add(expires, key, shown.version);
+        }
+        if !self.is_strong {
+            self.seen.note(shown.version.node, shown.version.hlc);
+            if shown.version.node == self.core.id() {
+                self.lone.note(key, shown.version.hlc);
+            }
+        }
+    }
+
+    fn tell(&mut self, key: &Key, shown: Shown) {
+        if !self.told.note(key, &shown) {
+            return;
+        }
+        self.note_told(key, &shown);
+        let what = match shown.happened {
+            Happened::Put(_) => "put",
+            Happened::Delete => "delete",
+            Happened::Expire => "expire",
+        };
+        metrics::counter!("isochrone_watch_events_total", "event" => what).increment(1);
+        let overflowed = if self.is_strong {
+            self.tell_writes(key, shown)
+        } else {
+            let event = Arc::new(WatchEvent::new(key.clone(), shown.version, shown.happened, self.cursor()));
+            self.watchers.tell(&event, shown.is_doubtful, |from| again(&self.core, &self.ns, &self.seen, from))
+        };
+        if overflowed > 0 {
+            metrics::counter!("isochrone_watch_gaps_total", "reason" => "slow").increment(overflowed);
+        }
+    }
+
+    /// Where to go on for one who was told everything up to now. The place in this daemon's list is exact, and counts only where nobody else is needed.
+    fn cursor(&self) -> Arc<str> {
+        let start = if self.needs.is_own() { self.core.me.incarnation } else { Incarnation(0) };
+        let since = Since { life: (self.core.id(), start), place: self.place, coverage: self.coverage.clone() };
+        Cursor { since, shown: self.seen.clone(), lone: self.lone.clone() }.encode(ClusterTag::of(&self.core.cluster), &self.ns).into()
+    }
+
+    /// Every watcher is told that changes may be missing.
+    fn gap(&mut self, label: &'static str, reason: &'static str) {
+        metrics::counter!("isochrone_watch_gaps_total", "reason" => label).increment(self.watchers.len() as u64);
+        self.watchers.gap(&reason.into(), &self.cursor());
+    }
+
+    fn hear(&mut self, peer: NodeId, heard: Heard) {
+        let missed_from = self.peers.note(peer, &heard);
+        if let Heard::Changed(changes) = heard {
+            // Of the slots that are this daemon's its own list tells.
+            let here = |noted: &Noted| self.needs.here.contains(View::slot(&self.ns, noted.key.as_bytes()));
+            let elsewhere: Vec<Noted> = changes.into_iter().filter(|noted| !here(noted)).collect();
+            elsewhere.into_iter().for_each(|noted| self.changed(noted));
+        }
+        let (me, peers) = (self.core.id(), &self.peers);
+        let is_missing = |then: Instant| !self.needs.are_met(|node| node == me || peers.is_whole_since(node, then));
+        if missed_from.is_some_and(is_missing) {
+            self.gap("unheard", "the daemons that know of some changes were out of reach for too long; read the keys anew");
+        }
+    }
+
+    /// Ten times a second or so.
+    fn tick(&mut self) {
+        self.turn += 1;
+        self.expire();
+        self.cover();
+        self.is_past_rings &= self.coverage.of_all().wall().plus_millis(RING_MS) < self.core.now();
+        self.lone.prune(self.core.now());
+        let turns = self.core.options.watch.heartbeat.as_millis() / self.core.options.heartbeat.as_millis().max(1);
+        let turns = u64::try_from(turns).unwrap_or(u64::MAX).max(1);
+        let cursor = self.cursor();
+        self.watchers.beat(self.turn, turns, &cursor);
+        if self.watchers.len() > 0 || !self.joins.is_empty() {
+            self.used = Instant::now();
+        }
+    }
+
+    /// Values whose deadline has passed are looked at as if they had changed.
+    fn expire(&mut self) {
+        let skew_ms = self.core.options.clock.ahead_ms_max;
+        while let Some((key, version)) = self.expiries.next(self.core.now(), skew_ms) {
+            if self.told.later(&key, version).is_none() {
+                self.changed(Noted { key, version, at: version.hlc, is_expiry: true });
+            }
+        }
+    }
+
+    /// Raises what is covered. It is taken before the list is looked through and before peers' changes are told, so it holds once those are.
+    fn cover(&mut self) {
+        if let Some((coverage, turn)) = self.covers.take() {
+            if !self.reading.is_done(turn) {
+                self.covers = Some((coverage, turn));
+                return;
+            }
+            self.coverage = self.coverage.join(&coverage);
+            let stable = self.core.stable();
+            self.seen.prune(stable);
+            if !self.brought.is_empty() {
+                Arc::make_mut(&mut self.brought).prune(stable);
+                self.watchers.settle(stable);
+            }
+        }
+        let (me, peers) = (self.core.id(), &self.peers);
+        if self.needs.are_met(|node| node == me || peers.is_up(node)) {
+            let own = self.core.covered_here(self.is_strong);
+            let coverage = self.peers.covered(own);
+            self.look_through();
+            self.covers = Some((coverage, self.reading.turn()));
+        }
+    }
+}
+
+/// The cursor of a watcher that is behind, and has been told `seen` beside: everything since it came is told again, by a daemon that has that.
+fn again(core: &Core, ns: &Namespace, seen: &Session, from: &Cursor) -> Arc<str> {
+    let mut cursor = from.clone();
+    cursor.shown.join(seen);
+    cursor.encode(ClusterTag::of(&core.cluster), ns).into()
+}
+
+impl Drop for Hub {
+    fn drop(&mut self) {
+        self.watchers.end(&"this daemon takes no more part in the watch; go on at another one, or here a little later".into());
+    }
+}
+
+/// A hub's task, and the way to it.
+pub(super) fn start(core: &Arc<Core>, ns: &Namespace) -> Option<mpsc::Sender<Join>> {
+    let hub = Hub::new(core, ns)?;
+    let (join, joins) = mpsc::channel(64);
+    tokio::spawn(hub.run(joins));
+    Some(join)
+}

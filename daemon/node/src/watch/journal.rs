@@ -1,0 +1,74 @@
+//! The strong writes that this daemon's clients made last. A register keeps only its newest value, so watches get those before it from here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use isochrone_ident::{WallMicros, lock};
+use isochrone_quorum::{KeyName, Revision};
+use serde::{Deserialize, Serialize};
+
+use crate::wire;
+
+/// About what an entry takes beside its key and value, in bytes.
+const ENTRY_BYTES: usize = 256;
+
+/// A write that was chosen.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ChosenWrite {
+    /// `None` for a delete.
+    pub(super) value: Option<Bytes>,
+    /// When its request arrived: nobody was told of it before.
+    pub(super) began: WallMicros,
+}
+
+/// Asks for writes of a key. The answer lists those that are known.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct JournalAsk {
+    pub(super) key: KeyName,
+    pub(super) revisions: Vec<Revision>,
+}
+
+/// Bounded by `watch.recent_bytes`; the oldest go first.
+pub(crate) struct WriteJournal {
+    entries: Mutex<JournalEntries>,
+    bytes_max: usize,
+}
+
+#[derive(Default)]
+struct JournalEntries {
+    writes: BTreeMap<(Revision, KeyName), ChosenWrite>,
+    order: VecDeque<((Revision, KeyName), usize)>,
+    bytes: usize,
+}
+
+impl WriteJournal {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { entries: Mutex::default(), bytes_max }
+    }
+
+    /// A write was chosen: a put of that value, or a delete.
+    pub(crate) fn note(&self, key: &KeyName, revision: Revision, value: Option<Bytes>, began: WallMicros) {
+        let (name, bytes) = ((revision, key.clone()), ENTRY_BYTES + key.key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len));
+        let mut entries = lock(&self.entries);
+        entries.writes.entry(name.clone()).or_insert(ChosenWrite { value, began });
+        entries.order.push_back((name, bytes));
+        entries.bytes += bytes;
+        while entries.bytes > self.bytes_max
+            && let Some((oldest, bytes)) = entries.order.pop_front()
+        {
+            entries.writes.remove(&oldest);
+            entries.bytes -= bytes;
+        }
+    }
+
+    pub(super) fn find(&self, ask: &JournalAsk) -> Vec<(Revision, ChosenWrite)> {
+        let entries = lock(&self.entries);
+        ask.revisions.iter().filter_map(|&revision| Some((revision, entries.writes.get(&(revision, ask.key.clone()))?.clone()))).collect()
+    }
+
+    /// Answers another daemon's hub.
+    pub(crate) fn answer(&self, body: &[u8]) -> Result<Bytes, String> {
+        Ok(wire::encode(&self.find(&wire::decode(body)?)))
+    }
+}

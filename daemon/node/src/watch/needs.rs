@@ -1,0 +1,97 @@
+//! Who must be listened to, so that no change of a namespace is missed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use isochrone_config::Mode;
+use isochrone_ident::{Namespace, NodeId, Slot};
+use isochrone_placement::SlotSet;
+use isochrone_quorum::{Configuration, Votes};
+
+use crate::core::Core;
+
+/// Who tells of which slots' changes.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    /// Of an eventual namespace: the slots of which this daemon is a replica.
+    pub(super) here: SlotSet,
+    /// The replicas of its other slots, each set once: any one of a set will do.
+    elsewhere: BTreeSet<Vec<NodeId>>,
+    /// Of a strong namespace: the different sets of replicas, of each of which a quorum is needed.
+    quorums: Vec<Arc<Configuration>>,
+    me: NodeId,
+}
+
+impl Needs {
+    /// As the cluster is now; `None` when there is no such namespace any more.
+    pub(super) fn of(core: &Core, ns: &Namespace) -> Option<Self> {
+        let view = core.view.load_full();
+        let spec = view.namespace(ns)?;
+        let mut needs = Self { me: core.id(), ..Self::default() };
+        if spec.mode == Mode::Strong {
+            needs.quorums = core.strong.distinct_configurations();
+            if needs.quorums.is_empty() {
+                // Nobody knows yet who the replicas are.
+                needs.elsewhere.insert(Vec::new());
+            }
+            return Some(needs);
+        }
+        needs.here = Slot::all().filter(|&slot| view.reads_here(spec, slot)).collect();
+        needs.elsewhere = Slot::all().filter(|&slot| !needs.here.contains(slot)).map(|slot| view.replicas(ns, slot).read).collect();
+        Some(needs)
+    }
+
+    /// The daemons to follow, this one left out.
+    pub(super) fn peers(&self) -> BTreeSet<NodeId> {
+        let members = self.quorums.iter().flat_map(|configuration| configuration.members().map(|member| member.node));
+        let all: BTreeSet<NodeId> = self.elsewhere.iter().flatten().copied().chain(members).collect();
+        all.into_iter().filter(|&node| node != self.me).collect()
+    }
+
+    /// Whether this daemon alone knows of every change.
+    pub(super) fn is_own(&self) -> bool {
+        self.elsewhere.is_empty() && self.quorums.is_empty()
+    }
+
+    /// Whether those who tell everything are enough for no change to be missed. `tells` is asked of this daemon as well.
+    pub(super) fn are_met(&self, tells: impl Fn(NodeId) -> bool) -> bool {
+        let is_quorum = |configuration: &Arc<Configuration>| {
+            let heard = configuration.members().filter(|member| tells(member.node)).map(|member| configuration.vote_of(member));
+            configuration.is_quorum(heard.fold(Votes::NOBODY, std::ops::BitOr::bitor))
+        };
+        let has_own = self.here.is_empty() || tells(self.me);
+        has_own && self.elsewhere.iter().all(|replicas| replicas.iter().any(|&node| tells(node))) && self.quorums.iter().all(is_quorum)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::StoreId;
+    use isochrone_quorum::{Member, TableHash};
+
+    use super::*;
+
+    const ME: NodeId = NodeId(1);
+
+    fn tellers(nodes: &'static [u128]) -> impl Fn(NodeId) -> bool {
+        |node| nodes.contains(&node.0)
+    }
+
+    #[test]
+    fn any_replica_of_a_slot_will_do_and_own_slots_need_nobody_else() {
+        let mut needs = Needs { me: ME, here: [Slot::of_hash(1)].into_iter().collect(), ..Needs::default() };
+        assert!(needs.is_own() && needs.are_met(tellers(&[1])) && !needs.are_met(tellers(&[2])));
+        needs.elsewhere = BTreeSet::from([vec![NodeId(2), NodeId(3)], vec![NodeId(3), NodeId(4)]]);
+        assert!(needs.are_met(tellers(&[1, 3])) && needs.are_met(tellers(&[1, 2, 4])) && !needs.are_met(tellers(&[1, 2])));
+        assert_eq!(needs.peers(), BTreeSet::from([NodeId(2), NodeId(3), NodeId(4)]));
+    }
+
+    #[test]
+    fn of_a_strong_slot_a_quorum_must_be_heard() {
+        let members = (1..=3).map(|node| Member { node: NodeId(node), store: StoreId(node) });
+        let configuration = Arc::new(Configuration::first(Slot::of_hash(1), TableHash(1), members));
+        let needs = Needs { me: ME, quorums: vec![configuration], ..Needs::default() };
+        assert!(needs.are_met(tellers(&[1, 3])) && needs.are_met(tellers(&[2, 3])) && !needs.are_met(tellers(&[1])));
+        assert!(!needs.is_own());
+    }
+}

@@ -1,0 +1,157 @@
+//! What other daemons' hubs are told by this one: which keys have changed here, and how far that is everything.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use isochrone_config::Mode;
+use isochrone_gossip::{Channel, ChannelSender, PeerIdentity};
+use isochrone_ident::{Hlc, Namespace, lock};
+use isochrone_replica::{Coverage, Noted, Place, Since};
+use serde::{Deserialize, Serialize};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::log::Log;
+use crate::core::{Core, stopped};
+use crate::wire;
+use crate::wire::frames::Frames;
+
+/// Changes in one frame, at most.
+const FRAME_MAX: usize = 256;
+
+/// What a hub asks, as a stream's first frame or as a call.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct WatchAsk {
+    /// The namespace.
+    pub(crate) ns: Namespace,
+    /// How far the asker was told; `None`: it begins now.
+    pub(crate) since: Option<Since>,
+}
+
+/// What a hub is told on a stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum WatchTold {
+    /// Everything since what was asked follows. When not, some of it is no longer known, and everything from now on follows.
+    Begun {
+        /// Whether it is everything.
+        is_whole: bool,
+    },
+    /// Keys have changed.
+    Changed(Vec<Noted>),
+    /// Everything up to here was told.
+    Heard(Since),
+}
+
+/// The answer to a call: what has changed since. `None`: some of it is no longer known.
+pub(crate) type WatchMissed = Option<Vec<Noted>>;
+
+impl Core {
+    /// Which list a namespace's changes are in; `None`: there is no such namespace.
+    pub(super) fn log_of(&self, ns: &Namespace) -> Option<(&Log, bool)> {
+        let is_strong = self.view.load().namespace(ns)?.mode == Mode::Strong;
+        Some((self.watches.log(is_strong), is_strong))
+    }
+
+    /// What this daemon's list covers that is read from now on.
+    pub(super) fn covered_here(&self, is_strong: bool) -> Coverage {
+        if is_strong { Coverage::up_to(Hlc::at(self.now())) } else { Coverage::of(&lock(&self.horizon)) }
+    }
+
+    /// Answers what has changed here since a hub was told.
+    pub(crate) fn answer_watch(&self, body: &[u8]) -> Result<Bytes, String> {
+        let WatchAsk { ns, since } = wire::decode(body)?;
+        let (log, _) = self.log_of(&ns).ok_or_else(|| format!("namespace `{ns}` is not known here yet"))?;
+        let missed: WatchMissed = since.and_then(|since| log.resume(&ns, &since).ok());
+        Ok(wire::encode(&missed))
+    }
+
+    /// Tells a hub of changes until its stream ends.
+    pub(crate) async fn tell_hub(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
+        let (out, asked) = channel.split();
+        let mut asked = Frames::of(asked);
+        let first = tokio::time::timeout(self.options.read_deadline, asked.next()).await;
+        let Ok(Some(Ok(bytes))) = first else { return };
+        let Ok(ask) = wire::decode::<WatchAsk>(&bytes) else {
+            tracing::warn!(peer = %peer.node, region = %peer.region, "a stream of changes was not opened as it should be");
+            return;
+        };
+        let Some((log, is_strong)) = self.log_of(&ask.ns) else { return };
+        let mut teller = Teller { core: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
+        if teller.begin(ask.since).await.is_ok() {
+            teller.run(asked).await;
+        }
+    }
+}
+
+/// A stream to one hub.
+struct Teller<'a> {
+    core: &'a Core,
+    log: &'a Log,
+    is_strong: bool,
+    ns: Namespace,
+    /// Everything up to here was told.
+    place: Place,
+    out: ChannelSender,
+}
+
+impl Teller<'_> {
+    /// What the hub has missed. Some of it may be told again behind it, since the place was taken before.
+    async fn begin(&mut self, since: Option<Since>) -> Result<(), String> {
+        let missed = since.map_or(Ok(Vec::new()), |since| self.log.resume(&self.ns, &since));
+        self.send(&WatchTold::Begun { is_whole: missed.is_ok() }).await?;
+        for changes in missed.unwrap_or_default().chunks(FRAME_MAX) {
+            self.send(&WatchTold::Changed(changes.to_vec())).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&mut self, mut asked: Frames) {
+        let (mut noted, mut stopping) = (self.log.subscribe(), self.core.stopping());
+        let mut beat = interval(self.core.options.heartbeat);
+        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let told = tokio::select! {
+                biased;
+                () = stopped(&mut stopping) => return,
+                // It says nothing more, so this is its end.
+                _ = asked.next() => return,
+                _ = beat.tick() => self.beat().await,
+                _ = noted.changed() => self.tell().await,
+            };
+            if told.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Tells everything that is in the list. A hub that is so slow that the list has gone on without it is told so.
+    async fn tell(&mut self) -> Result<(), String> {
+        loop {
+            let Ok(page) = self.log.after(&self.ns, self.place, FRAME_MAX) else {
+                self.place = self.log.head();
+                return self.send(&WatchTold::Begun { is_whole: false }).await;
+            };
+            let is_last = page.changes.len() < FRAME_MAX;
+            self.place = page.through;
+            if !page.changes.is_empty() {
+                self.send(&WatchTold::Changed(page.changes.into_iter().map(|(_, noted)| noted).collect())).await?;
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// What is covered is taken first, and told behind all that it covers.
+    async fn beat(&mut self) -> Result<(), String> {
+        let coverage = self.core.covered_here(self.is_strong);
+        let since = self.log.since(coverage);
+        while self.place < since.place {
+            self.tell().await?;
+        }
+        self.send(&WatchTold::Heard(since)).await
+    }
+
+    async fn send(&mut self, told: &WatchTold) -> Result<(), String> {
+        self.out.send(wire::encode(told)).await.map_err(|e| e.to_string())
+    }
+}

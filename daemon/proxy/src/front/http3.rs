@@ -1,0 +1,33 @@
+//! Visitors over HTTP/3, whom the edge's listener hands to the gate.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, Request, Response, StatusCode, Version};
+use http_body_util::BodyExt;
+use isochrone_edge::http3::{AnswerBody, AnswerError, Http3Answerer, InterimAnswers, Peer, TlsInForce, Upload};
+use rustls::ServerConfig;
+
+use super::{Answerer, Certificates, Gate};
+use crate::{Interim, Visitor};
+
+impl Interim for InterimAnswers {
+    fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()> {
+        InterimAnswers::send(self, status, fields)
+    }
+}
+
+impl<A: Answerer> Http3Answerer for Gate<A> {
+    fn answer(&self, request: Request<Upload>, peer: Peer) -> BoxFuture<'_, Response<AnswerBody>> {
+        let Peer { address, server_name, interim } = peer;
+        let (client, interim) = (address.ip(), Arc::new(interim));
+        let visitor = Visitor { peer: address, client, is_tls: true, server_name, version: Version::HTTP_3, interim };
+        Box::pin(async move { Gate::answer(self, request, visitor).await.map(|body| body.map_err(AnswerError::from).boxed_unsync()) })
+    }
+}
+
+impl TlsInForce for Certificates {
+    fn in_force(&self) -> Arc<ServerConfig> {
+        self.config()
+    }
+}

@@ -1,0 +1,577 @@
+//! The daemon in the real world: its process, runtimes, listeners and signals.
+
+mod first_token;
+mod peer_gauges;
+mod recorder;
+mod settings;
+
+use std::io::IsTerminal;
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, anyhow};
+use isochrone_config::{IdentityFiles, Loaded, LogFormat, NodeSettings, Problems, TlsFiles};
+use isochrone_edge::http3::{Http3Listener, Http3Options};
+use isochrone_edge::{
+    Admin, AdminListener, Api, Auth, Backend, ClientListener, EdgeLimits, ListenerOptions, Operator, Reloaded, SiteOperator, Tls,
+};
+use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity, Sockets};
+use isochrone_ident::{NodeId, WallMicros, lock};
+use isochrone_node::start_over::{self, Marker};
+use isochrone_node::{EmulatedNetwork, Environment, Hooks, MakeStrong, Node, NodeOptions, NodeParts, StartsOver, SteadyClock, WallClock};
+use isochrone_placement::Capacity;
+use isochrone_store::{Medium, Store, StrongStore};
+use listenfd::ListenFd;
+use rand::RngExt;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+use self::recorder::Metrics;
+use crate::sites::{SiteListeners, Sites};
+
+/// Loads the settings again, as they were loaded at the start.
+pub type LoadAgain = Box<dyn Fn() -> Result<Loaded, Problems> + Send + Sync>;
+
+/// How often the files of certificates are looked at.
+const CERTIFICATES: Duration = Duration::from_secs(10);
+/// How often metrics are tidied and the watchdog is fed.
+const CHORES: Duration = Duration::from_secs(5);
+
+type FilterHandle = tracing_subscriber::reload::Handle<EnvFilter, tracing_subscriber::Registry>;
+
+/// Why a daemon ends.
+#[derive(Debug, Clone)]
+enum End {
+    /// A signal, or an operator's request.
+    Asked,
+    /// It cannot go on.
+    Fatal(String),
+    /// Its store was retired (E7): run again, it begins with an empty one.
+    StartOver,
+}
+
+/// Tells the daemon to end.
+type Ender = watch::Sender<Option<End>>;
+
+/// Runs a daemon until it is told to end.
+///
+/// # Errors
+/// When it cannot start, has to stop because its disk failed or the council refuses it, or is to be run again ([`StartsOver`]).
+pub fn run(loaded: Loaded, again: LoadAgain) -> anyhow::Result<()> {
+    let filter = start_logging(&loaded.settings)?;
+    let metrics = start_metrics()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(background_threads(loaded.settings.peer.threads))
+        .thread_name("background")
+        .enable_all()
+        .build()
+        .context("the runtime could not be started")?;
+    let outcome = runtime.block_on(Box::pin(daemon(loaded, again, filter, metrics)));
+    if let Err(error) = &outcome {
+        tracing::error!(error = format!("{error:#}"), "the daemon ends");
+    }
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    outcome
+}
+
+/// Threads for peers and background work: so many as were asked for, or one for two cores.
+fn background_threads(asked: usize) -> usize {
+    let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+    if asked > 0 { asked } else { (cores() / 2).max(1) }
+}
+
+fn start_logging(settings: &NodeSettings) -> anyhow::Result<FilterHandle> {
+    let filter = EnvFilter::try_new(&settings.log.filter).context("log.filter")?;
+    let (filter, handle) = tracing_subscriber::reload::Layer::new(filter);
+    let registry = tracing_subscriber::registry().with(filter);
+    let layer =
+        tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
+    match settings.log.format {
+        LogFormat::Text => registry.with(layer).try_init(),
+        LogFormat::Json => registry.with(layer.json()).try_init(),
+    }
+    .map_err(|e| anyhow!("logging could not be started: {e}"))?;
+    Ok(handle)
+}
+
+fn start_metrics() -> anyhow::Result<Metrics> {
+    let metrics = Metrics::install()?;
+    isochrone_gossip::describe();
+    isochrone_council::describe();
+    isochrone_store::describe();
+    isochrone_edge::describe();
+    isochrone_node::describe();
+    isochrone_proxy::describe();
+    metrics::gauge!("isochrone_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    Ok(metrics)
+}
+
+fn wall_clock() -> WallClock {
+    Arc::new(|| {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        WallMicros(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
+    })
+}
+
+/// The settings in force, and what takes them when they are loaded again.
+struct Live {
+    loaded: Mutex<Loaded>,
+    again: LoadAgain,
+    filter: FilterHandle,
+    auth: Arc<Auth>,
+    cluster_tokens: Mutex<Vec<isochrone_config::Token>>,
+    emulation: Option<EmulatedNetwork>,
+    tls: Vec<Arc<Tls>>,
+    sites: Option<Arc<Sites>>,
+    clock: Arc<SteadyClock>,
+}
+
+impl Live {
+    fn publish_tokens(&self) {
+        let mut all = lock(&self.loaded).settings.auth.token.clone();
+        all.extend(lock(&self.cluster_tokens).iter().cloned());
+        self.auth.set(settings::tokens(&all));
+    }
+
+    fn reload(&self) -> Result<Reloaded, String> {
+        let new = (self.again)().map_err(|problems| problems.to_string())?;
+        for tls in &self.tls {
+            tls.reload().map_err(|e| e.to_string())?;
+        }
+        let diff = isochrone_config::reload_diff(&lock(&self.loaded), &new);
+        let filter = EnvFilter::try_new(&new.settings.log.filter).map_err(|e| format!("log.filter: {e}"))?;
+        self.filter.reload(filter).map_err(|e| e.to_string())?;
+        if let Some(network) = self.emulation.as_ref().filter(|_| diff.live.iter().any(|change| change.key == "emulation.links")) {
+            network.lay(settings::links(&new.settings));
+        }
+        *lock(&self.loaded) = new;
+        self.publish_tokens();
+        let keys = |changes: &[isochrone_config::KeyChange]| changes.iter().map(|c| c.key.to_owned()).collect();
+        Ok(Reloaded { changed: keys(&diff.live), restart_needed: keys(&diff.restart) })
+    }
+}
+
+async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics: Metrics) -> anyhow::Result<()> {
+    let settings = loaded.settings.clone();
+    let (end, ended) = watch::channel(None);
+    let clock = SteadyClock::new(wall_clock());
+    let environment = environment(&end, clock.wall());
+    let (http_tls, admin_tls) = (tls(settings.http.tls.as_ref())?, tls(settings.admin.tls.as_ref())?);
+    let (sockets, emulation) = settings::sockets(&settings, environment.seed);
+    let open = settings.auth.mode == Some(isochrone_config::AuthMode::None) || settings.auth.mode.is_none();
+    let auth = Arc::new(if open { Auth::none() } else { Auth::tokens(settings::tokens(&settings.auth.token)) });
+    let sites = Sites::new(&settings, &environment)?;
+    let live = Arc::new(Live {
+        loaded: Mutex::new(loaded),
+        again,
+        filter,
+        auth: Arc::clone(&auth),
+        cluster_tokens: Mutex::default(),
+        emulation: emulation.clone(),
+        tls: [&http_tls, &admin_tls].into_iter().flatten().cloned().collect(),
+        sites: sites.clone(),
+        clock,
+    });
+    tokio::spawn(follow_certificates(live.tls.clone()));
+    let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end).await?;
+    let limits = settings::edge_limits(&settings);
+    let api = Api::new(Arc::new(node.clone()) as Arc<dyn Backend>, Arc::clone(&auth), limits.clone(), Arc::clone(&environment.wall));
+    let rendered = metrics.clone();
+    let render = Arc::new(move || rendered.render());
+    let for_sites = sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
+    let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits.clone() };
+    let wall = Arc::clone(&environment.wall);
+    let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
+    let options = |address, tls, threads| ListenerOptions { address, threads, tls, limits: limits.clone() };
+    let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
+    let listener =
+        ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
+    let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
+    let visitors = sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &environment.wall, inherited())).transpose()?;
+    // After the clients' listener: who is told that the daemon is ready may come at once.
+    let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
+    tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");
+    let data_dir = settings.node.data_dir.clone();
+    let reason = attend(&node, ended, &metrics, || finish(&data_dir, marker.as_ref())).await;
+    let drain = settings::drain_timeout(&settings);
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    node.end_watches();
+    let (clients, visitors) = tokio::join!(drain_clients(listener, http3, drain), async {
+        match visitors {
+            Some(visitors) => visitors.drain(drain).await,
+            None => 0,
+        }
+    });
+    let cut = clients + visitors;
+    tracing::info!(cut, "connections are drained");
+    // After draining: the last writes that were taken are laid out with the others.
+    let decided = if matches!(reason, End::StartOver) { Some(decide(&node, data_dir.clone()).await?) } else { None };
+    if node.is_removed() {
+        let (node, data_dir) = (node.clone(), data_dir);
+        tokio::task::spawn_blocking(move || start_over::keep_unacknowledged(&node, &data_dir))
+            .await
+            .context("listing what was taken last")?;
+    }
+    node.stop().await;
+    admin_listener.drain(Duration::from_secs(1)).await;
+    match (reason, decided) {
+        (_, Some(starts_over)) => Err(starts_over.into()),
+        (End::Fatal(reason), _) => Err(anyhow!(reason)),
+        (End::Asked | End::StartOver, None) => Ok(()),
+    }
+}
+
+/// Sockets that the service manager has opened for the daemon, and keeps open while it is restarted.
+fn inherited() -> Vec<std::net::TcpListener> {
+    let mut sockets = ListenFd::from_env();
+    (0..sockets.len()).filter_map(|index| sockets.take_tcp_listener(index).ok().flatten()).collect()
+}
+
+/// Takes up certificates of the listeners that were renewed on the disk. A bad one is said once, and the one in force stays.
+async fn follow_certificates(listeners: Vec<Arc<Tls>>) {
+    loop {
+        listeners.iter().for_each(|tls| measure_certificate(tls.certificate_path()));
+        tokio::time::sleep(CERTIFICATES).await;
+        for tls in &listeners {
+            match tls.follow() {
+                Ok(true) => tracing::info!("a listener's certificate was reloaded"),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "a listener's new certificate is not taken; the old one stays in use"),
+            }
+        }
+    }
+}
+
+/// HTTP/3 beside the clients' listener, whose answers tell of it from now on.
+fn start_http3(listener: &ClientListener, tls: Arc<Tls>, settings: &NodeSettings, api: Api) -> anyhow::Result<Http3Listener> {
+    // The port may have been chosen by the system.
+    let address = listener.address();
+    let options = Http3Options { address, threads: settings.http.threads, tls, limits: settings::edge_limits(settings) };
+    let http3 = Http3Listener::start(options, api).context("http.listen over UDP, for HTTP/3 (`http.http3 = false` does without)")?;
+    listener.advertise_http3(Some(address.port()));
+    Ok(http3)
+}
+
+/// Answers what was accepted, and says how many connections were cut because the time was over.
+async fn drain_clients(listener: ClientListener, http3: Option<Http3Listener>, within: Duration) -> usize {
+    listener.advertise_http3(None);
+    let http3 = async {
+        match http3 {
+            Some(http3) => http3.drain(within).await.cut,
+            None => 0,
+        }
+    };
+    let (drained, cut) = tokio::join!(listener.drain(within), http3);
+    drained.cut + cut
+}
+
+/// Reads the whole store, off the runtime.
+async fn decide(node: &Node, data_dir: PathBuf) -> anyhow::Result<StartsOver> {
+    let node = node.clone();
+    Ok(tokio::task::spawn_blocking(move || start_over::decide(&node, &data_dir)).await.context("starting over")??)
+}
+
+/// The node is ready, so its new store is a member's: what it followed is history.
+fn finish(data_dir: &Path, marker: Option<&Marker>) {
+    let Some(marker) = marker else { return };
+    match marker.finish(data_dir) {
+        Ok(()) => {
+            tracing::info!(kept = %marker.folder(data_dir).display(), "this daemon has started over; delete what is kept when it is of no more use")
+        }
+        Err(error) => tracing::warn!(%error, "it is done, and will be tidied up at the next start"),
+    }
+}
+
+fn environment(end: &Ender, wall: WallClock) -> Environment {
+    let end = end.clone();
+    let on_fatal = move |reason: String| {
+        tracing::error!(reason, "the daemon cannot go on");
+        end.send_replace(Some(End::Fatal(reason)));
+    };
+    Environment { wall, seed: rand::rng().random(), on_fatal: Arc::new(on_fatal) }
+}
+
+fn tls(files: Option<&TlsFiles>) -> anyhow::Result<Option<Arc<Tls>>> {
+    files.map(|files| Tls::load(&files.cert, &files.key).map(Arc::new).context("tls")).transpose()
+}
+
+async fn start_node(
+    settings: &NodeSettings,
+    environment: Environment,
+    sockets: Arc<dyn Sockets>,
+    live: &Arc<Live>,
+    end: &Ender,
+) -> anyhow::Result<(Node, Option<Marker>)> {
+    let files = settings.peer.identity().ok_or_else(|| {
+        anyhow!("peer.ca, peer.cert and peer.key are not set: make them with `isochrone certs ca` and `isochrone certs node`")
+    })?;
+    let identity = identity_of(&files.cert)?;
+    check_identity(settings, &identity)?;
+    std::fs::create_dir_all(&settings.node.data_dir).with_context(|| format!("node.data_dir {}", settings.node.data_dir.display()))?;
+    let marker = Marker::read(&settings.node.data_dir)?;
+    let settings = &succeeding(settings, identity.node, marker.as_ref())?;
+    let store = open_store(settings, &environment).await?;
+    if let Some(marker) = &marker {
+        marker.start_over()?.hand_on(&store).await?;
+    }
+    let council = open_council(&settings.node.data_dir)?;
+    let credentials = credentials(files);
+    let parts = NodeParts {
+        mesh: mesh_options(settings, identity.clone(), credentials, &environment),
+        identity,
+        zone: settings.node.zone.clone(),
+        capacity: Capacity::new(settings.node.capacity).context("node.capacity")?,
+        store,
+        strong: strong_store(settings, &environment),
+        council,
+        sockets,
+        hooks: hooks(live, end),
+        council_options: {
+            let settings = settings.clone();
+            Box::new(move |options| settings::council_options(&settings, options))
+        },
+        options: NodeOptions::from(settings),
+        environment,
+    };
+    let node = Box::pin(Node::start_beside(parts, live.sites.as_ref().map(|sites| &sites.proxy))).await?;
+    if let Some(sites) = &live.sites {
+        sites.proxy.join(node.cache_parts(crate::sites::cluster_options(&settings.proxy))?);
+    }
+    Ok((node, marker))
+}
+
+/// The settings of a daemon that may be about to start over: then its stores are moved aside, and it joins through whom they knew as well, for the
+/// first daemon of a cluster has nobody else to join and would found another one.
+fn succeeding(settings: &NodeSettings, node: NodeId, marker: Option<&Marker>) -> anyhow::Result<NodeSettings> {
+    let mut settings = settings.clone();
+    let Some(marker) = marker else { return Ok(settings) };
+    let start_over = marker.start_over()?;
+    if start_over.node != node {
+        return Err(anyhow!("the data directory belongs to node {}, the certificate to node {node}", start_over.node));
+    }
+    let data_dir = &settings.node.data_dir;
+    marker.set_aside(data_dir)?;
+    tracing::warn!(retired = %start_over.store, kept = %marker.folder(data_dir).display(), "starting over with an empty store");
+    settings.peer.found = false;
+    for seed in start_over.seeds {
+        if !settings.peer.join.contains(&seed) {
+            settings.peer.join.push(seed);
+        }
+    }
+    Ok(settings)
+}
+
+/// What the mesh is told, once the store has said who the node is.
+type MakeMesh = Box<dyn FnOnce(isochrone_ident::StoreId, isochrone_ident::Incarnation) -> MeshOptions + Send>;
+
+fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Credentials, environment: &Environment) -> MakeMesh {
+    let (settings, environment) = (settings.clone(), environment.clone());
+    Box::new(move |store, incarnation| MeshOptions {
+        listen: settings.peer.listen,
+        advertise: settings.peer.advertise.clone().or_else(|| interface_address(settings.peer.listen, &settings.peer.join)),
+        watch: true,
+        zone: settings.node.zone.clone(),
+        seeds: settings.peer.join.clone(),
+        bounds: settings::mesh_bounds(&settings),
+        // Members compare the clocks of their machines.
+        ..MeshOptions::new(identity, credentials, store, incarnation, wall_clock(), environment.seed)
+    })
+}
+
+fn hooks(live: &Arc<Live>, end: &Ender) -> Hooks {
+    let (for_config, for_reload, for_tokens) = (Arc::clone(live), Arc::clone(live), Arc::clone(live));
+    let (for_leave, for_start_over, for_origins) = (end.clone(), end.clone(), live.sites.clone());
+    let settings = lock(&live.loaded).settings.clone();
+    Hooks {
+        config: Box::new(move || lock(&for_config.loaded).effective().to_json()),
+        reload: Box::new(move || for_reload.reload()),
+        leave: Box::new(move || {
+            for_leave.send_replace(Some(End::Asked));
+        }),
+        start_over: Box::new(move |_| {
+            for_start_over.send_replace(Some(End::StartOver));
+        }),
+        tokens: Box::new(move |tokens| {
+            *lock(&for_tokens.cluster_tokens) = tokens.to_vec();
+            for_tokens.publish_tokens();
+        }),
+        origins: Box::new(move |origins| {
+            if let Some(sites) = &for_origins {
+                sites.adopt(origins);
+            }
+        }),
+        emulation: live.emulation.clone(),
+        clock: Some(Arc::clone(&live.clock)),
+        founding: Box::new(move || first_token::issue(&settings, rand::rng().random())),
+    }
+}
+
+/// How others reach a listener on all interfaces, where the settings don't say: by the address of the interface that leads to the first
+/// seed, or to anywhere. No packet is sent for it.
+fn interface_address(listen: SocketAddr, seeds: &[String]) -> Option<String> {
+    if !listen.ip().is_unspecified() || listen.port() == 0 {
+        return None;
+    }
+    // Addresses kept free for examples (RFC 5737, RFC 3849) are as far away as any other.
+    let anywhere = if listen.is_ipv4() { "192.0.2.1:1" } else { "[2001:db8::1]:1" };
+    let names = seeds.iter().map(String::as_str).chain([anywhere]);
+    let mut targets = names.filter_map(|name| name.to_socket_addrs().ok()?.find(|address| address.is_ipv4() == listen.is_ipv4()));
+    let own = targets.find_map(|target| {
+        let socket = UdpSocket::bind(SocketAddr::new(listen.ip(), 0)).ok()?;
+        socket.connect(target).ok()?;
+        socket.local_addr().ok()
+    });
+    let address = SocketAddr::new(own?.ip(), listen.port()).to_string();
+    tracing::info!(address, "peer.advertise is not set: other daemons are told this address");
+    Some(address)
+}
+
+fn identity_of(certificate: &Path) -> anyhow::Result<PeerIdentity> {
+    let text = std::fs::read(certificate).with_context(|| format!("peer.cert {}", certificate.display()))?;
+    let chain = isochrone_pem::certificates(&text).with_context(|| format!("peer.cert {}", certificate.display()))?;
+    PeerIdentity::of_certificate(&chain[0]).with_context(|| format!("peer.cert {}", certificate.display()))
+}
+
+fn credentials(files: IdentityFiles) -> Credentials {
+    Credentials::Files { certificate: files.cert, key: files.key, authorities: files.ca }
+}
+
+/// Whether a daemon can prove with these files who it is.
+pub(crate) fn check_peer_files(settings: &NodeSettings, files: IdentityFiles) -> anyhow::Result<()> {
+    let identity = identity_of(&files.cert)?;
+    check_identity(settings, &identity)?;
+    credentials(files).check(&identity, &wall_clock()).map_err(anyhow::Error::from)
+}
+
+fn check_identity(settings: &NodeSettings, identity: &PeerIdentity) -> anyhow::Result<()> {
+    let node = &settings.node;
+    if node.cluster != identity.cluster || node.region != identity.region {
+        return Err(anyhow!(
+            "the certificate is for cluster {}, region {}; node.cluster is {} and node.region {}: use the right certificate, or correct the settings",
+            identity.cluster,
+            identity.region,
+            node.cluster,
+            node.region
+        ));
+    }
+    Ok(())
+}
+
+async fn open_store(settings: &NodeSettings, environment: &Environment) -> anyhow::Result<Store> {
+    let (path, options) = (settings.node.data_dir.join("data.redb"), settings::store_options(settings, environment));
+    let open = move || Store::open(Medium::File(path), options).context("opening the store");
+    let runtime = tokio::runtime::Handle::current();
+    let opened = tokio::task::spawn_blocking(move || {
+        let _in_runtime = runtime.enter();
+        open()
+    });
+    opened.await.context("opening the store")?
+}
+
+fn strong_store(settings: &NodeSettings, environment: &Environment) -> MakeStrong {
+    let (path, options) = (settings.node.data_dir.join("strong.redb"), settings::strong_store_options(settings, environment));
+    Box::new(move |member| StrongStore::open(Medium::File(path), member, options))
+}
+
+fn open_council(data_dir: &Path) -> anyhow::Result<redb::Database> {
+    let path = data_dir.join("council.redb");
+    create_whole(&path)?;
+    redb::Database::create(&path).with_context(|| {
+        format!("{}: if it is damaged, move it and data.redb away and let the node join anew with a new certificate", path.display())
+    })
+}
+
+/// Makes a database that is not there yet under another name first, so that a loss of power never leaves half of one.
+fn create_whole(path: &Path) -> anyhow::Result<()> {
+    if path.exists() {
+        return Ok(());
+    }
+    let new = path.with_extension("new");
+    let made = || -> anyhow::Result<()> {
+        if new.exists() {
+            std::fs::remove_file(&new)?;
+        }
+        drop(redb::Database::create(&new)?);
+        std::fs::File::open(&new)?.sync_all()?;
+        std::fs::rename(&new, path)?;
+        if let Some(directory) = path.parent() {
+            std::fs::File::open(directory)?.sync_all()?;
+        }
+        Ok(())
+    };
+    made().with_context(|| format!("creating {}", path.display()))
+}
+
+/// Stays until the daemon is to end: a signal, an operator's request, or a reason that forces it. Returns the reason. When the node is ready,
+/// `on_ready` is called once.
+async fn attend(node: &Node, mut ended: watch::Receiver<Option<End>>, metrics: &Metrics, on_ready: impl Fn()) -> End {
+    let (Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)) =
+        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()), signal(SignalKind::hangup()))
+    else {
+        return End::Fatal("signals cannot be handled here".to_owned());
+    };
+    let mut chores = tokio::time::interval(CHORES);
+    let mut ready = tokio::time::interval(Duration::from_millis(20));
+    let mut announced = false;
+    loop {
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => return End::Asked,
+            _ = interrupt.recv() => return End::Asked,
+            changed = ended.changed() => {
+                let reason = ended.borrow_and_update().clone();
+                match (changed, reason) {
+                    (Ok(()), Some(reason)) => return reason,
+                    (Ok(()), None) => {}
+                    (Err(_), _) => return End::Asked,
+                }
+            }
+            _ = hangup.recv() => reload(node, announced).await,
+            _ = chores.tick() => {
+                forget_peers(node, metrics);
+                let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+            }
+            _ = ready.tick(), if !announced => {
+                announced = node.is_ready();
+                if announced {
+                    tracing::info!("ready");
+                    on_ready();
+                    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+                }
+            }
+        }
+    }
+}
+
+/// The metrics of daemons that were removed go. One that has not joined yet knows of no members.
+fn forget_peers(node: &Node, metrics: &Metrics) {
+    let named = node.member_names();
+    if !named.is_empty() {
+        metrics.keep_peers(|peer| named.contains(peer));
+    }
+}
+
+/// Reloads the settings. The service manager is told of it if it knows the daemon to be ready: it would take the end of the reload for that.
+async fn reload(node: &Node, announced: bool) {
+    let notify = |states: &[sd_notify::NotifyState<'_>]| announced.then(|| sd_notify::notify(states));
+    notify(&[sd_notify::NotifyState::Reloading, sd_notify::NotifyState::monotonic_usec_now().unwrap_or(sd_notify::NotifyState::Reloading)]);
+    match Operator::reload(node).await {
+        Ok(done) => tracing::info!(changed = ?done.changed, restart_needed = ?done.restart_needed, "reloaded"),
+        Err(error) => tracing::error!(%error, "nothing was reloaded"),
+    }
+    notify(&[sd_notify::NotifyState::Ready]);
+}
+
+/// Tells when the certificate in a listener's file ends.
+fn measure_certificate(file: &Path) {
+    const EXPIRY: &str = "isochrone_http_certificate_expiry_timestamp_seconds";
+    if let Some((_, ends)) = std::fs::read(file).ok().and_then(|pem| isochrone_gossip::certs::validity(&pem)) {
+        metrics::describe_gauge!(EXPIRY, "When the certificate in a listener's file ends, in seconds since 1970");
+        metrics::gauge!(EXPIRY, "file" => file.display().to_string()).set(ends as f64);
+    }
+}

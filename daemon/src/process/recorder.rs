@@ -1,0 +1,256 @@
+//! Where metrics go: counters and gauges to the exporter, histograms to buckets of our own, and apart from them the gauges of other daemons.
+//!
+//! The exporter keeps each value of a histogram, and when it was noted, until somebody collects them: under load tens of megabytes within seconds. Here a value is counted in
+//! its bucket at once, and takes no memory.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use isochrone_ident::lock;
+use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, SharedString, Unit};
+use metrics_exporter_prometheus::formatting::{sanitize_label_value, write_help_line, write_type_line};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+
+use super::peer_gauges::PeerGauges;
+
+/// The upper ends of buckets for times, in seconds. Their metrics are named after that unit.
+const SECONDS: [f64; 16] = [0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+/// Likewise for numbers of things.
+const COUNTS: [f64; 10] = [1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0, 16_384.0, 65_536.0, 262_144.0];
+
+/// What was recorded since the start. Cloning shares it.
+#[derive(Clone)]
+pub(super) struct Metrics {
+    others: PrometheusHandle,
+    own: Arc<Own>,
+}
+
+/// What the exporter does not keep.
+#[derive(Default)]
+struct Own {
+    /// By name.
+    described: Mutex<BTreeMap<String, SharedString>>,
+    peers: PeerGauges,
+    /// Those of one name lie side by side.
+    buckets: Mutex<BTreeMap<Key, Arc<Buckets>>>,
+}
+
+/// Takes what the process records.
+struct Recorder {
+    others: PrometheusRecorder,
+    own: Arc<Own>,
+}
+
+impl Metrics {
+    /// Has the whole process record here, from now on.
+    ///
+    /// # Errors
+    /// When it records elsewhere already.
+    pub(super) fn install() -> anyhow::Result<Self> {
+        let (recorder, metrics) = new();
+        metrics::set_global_recorder(recorder).map_err(|error| anyhow::anyhow!("the metrics recorder: {error}"))?;
+        Ok(metrics)
+    }
+
+    /// All of it in the text format of Prometheus.
+    pub(super) fn render(&self) -> String {
+        let mut text = self.others.render();
+        self.own.render(&mut text);
+        text
+    }
+
+    /// Forgets what was recorded of other daemons, and of their regions, that are gone.
+    pub(super) fn keep_peers(&self, is_there: impl Fn(&str) -> bool) {
+        self.own.peers.keep(is_there);
+    }
+}
+
+fn new() -> (Recorder, Metrics) {
+    let (others, own) = (PrometheusBuilder::new().build_recorder(), Arc::<Own>::default());
+    let metrics = Metrics { others: others.handle(), own: Arc::clone(&own) };
+    (Recorder { others, own }, metrics)
+}
+
+impl metrics::Recorder for Recorder {
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.others.describe_counter(name, unit, description);
+    }
+
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, description: SharedString) {
+        lock(&self.own.described).insert(name.as_str().to_owned(), description.clone());
+        self.others.describe_gauge(name, unit, description);
+    }
+
+    fn describe_histogram(&self, name: KeyName, _: Option<Unit>, description: SharedString) {
+        lock(&self.own.described).insert(name.as_str().to_owned(), description);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        self.others.register_counter(key, metadata)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        self.own.peers.register(key).unwrap_or_else(|| self.others.register_gauge(key, metadata))
+    }
+
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+        let bounds: &[f64] = if key.name().ends_with("_seconds") { &SECONDS } else { &COUNTS };
+        Histogram::from_arc(Arc::<Buckets>::clone(
+            lock(&self.own.buckets).entry(key.clone()).or_insert_with(|| Arc::new(Buckets::new(bounds))),
+        ))
+    }
+}
+
+/// A metric's labels as they stand between braces.
+pub(super) fn labels(key: &Key) -> String {
+    let labels: Vec<String> = key.labels().map(|label| format!("{}=\"{}\"", label.key(), sanitize_label_value(label.value()))).collect();
+    labels.join(",")
+}
+
+impl Own {
+    fn render(&self, text: &mut String) {
+        let (described, buckets) = (lock(&self.described), lock(&self.buckets));
+        self.peers.render(&described, text);
+        let mut last = "";
+        for (key, buckets) in &*buckets {
+            if key.name() != last {
+                last = key.name();
+                if let Some(description) = described.get(last) {
+                    write_help_line(text, last, None, None, description);
+                }
+                write_type_line(text, last, None, None, "histogram");
+            }
+            buckets.render(last, &labels(key), text);
+        }
+    }
+}
+
+/// Threads that count side by side: else each would wait for the cache line that the last one has written to.
+const SHARES: usize = 4;
+
+thread_local! {
+    static SHARE: usize = {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        THREADS.fetch_add(1, Ordering::Relaxed) % SHARES
+    };
+}
+
+/// The values of one histogram, by size.
+struct Buckets {
+    bounds: &'static [f64],
+    shares: [Share; SHARES],
+}
+
+/// What some of the threads have counted.
+#[repr(align(64))]
+struct Share {
+    /// The last one is for what is beyond all bounds.
+    counts: Box<[AtomicU64]>,
+    /// The bits of the values' sum.
+    sum: AtomicU64,
+}
+
+impl Buckets {
+    fn new(bounds: &'static [f64]) -> Self {
+        let counts = || (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
+        Self { bounds, shares: std::array::from_fn(|_| Share { counts: counts(), sum: AtomicU64::new(0) }) }
+    }
+
+    /// Each bucket with all that are below it, as Prometheus wants them.
+    fn render(&self, name: &str, labels: &str, text: &mut String) {
+        let separator = if labels.is_empty() { "" } else { "," };
+        let ends = self.bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+        let mut count = 0;
+        for (bucket, end) in ends.enumerate() {
+            count += self.shares.iter().map(|share| share.counts[bucket].load(Ordering::Relaxed)).sum::<u64>();
+            let _ = writeln!(text, "{name}_bucket{{{labels}{separator}le=\"{end}\"}} {count}");
+        }
+        let sum: f64 = self.shares.iter().map(|share| f64::from_bits(share.sum.load(Ordering::Relaxed))).sum();
+        let labels = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
+        let _ = writeln!(text, "{name}_sum{labels} {sum}\n{name}_count{labels} {count}\n");
+    }
+}
+
+impl HistogramFn for Buckets {
+    fn record(&self, value: f64) {
+        let share = &self.shares[SHARE.with(|share| *share)];
+        share.counts[self.bounds.partition_point(|bound| *bound < value)].fetch_add(1, Ordering::Relaxed);
+        let with_it = |sum| Some((f64::from_bits(sum) + value).to_bits());
+        // Goes on until it has added.
+        let _ = share.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_it);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metrics::{counter, describe_gauge, describe_histogram, gauge, histogram};
+
+    use super::*;
+
+    #[test]
+    fn values_are_told_by_the_buckets_that_they_are_within() {
+        let (recorder, metrics) = new();
+        metrics::with_local_recorder(&recorder, || {
+            describe_histogram!("took_seconds", "How long it took");
+            let read = histogram!("took_seconds", "op" => "a \"read\"");
+            [0.000_05, 0.3, 0.5, 11.0].into_iter().for_each(|value| read.record(value));
+            histogram!("took_seconds", "op" => "write").record(0.1);
+            histogram!("rows").record(5.0);
+            counter!("answers").increment(2);
+        });
+        let text = metrics.render();
+        for line in [
+            "# HELP took_seconds How long it took\n# TYPE took_seconds histogram\n",
+            "took_seconds_bucket{op=\"a \\\"read\\\"\",le=\"0.00005\"} 1\n",
+            "took_seconds_bucket{op=\"a \\\"read\\\"\",le=\"0.25\"} 1\n",
+            "took_seconds_bucket{op=\"a \\\"read\\\"\",le=\"0.5\"} 3\n",
+            "took_seconds_bucket{op=\"a \\\"read\\\"\",le=\"+Inf\"} 4\n",
+            "took_seconds_sum{op=\"a \\\"read\\\"\"} 11.80005\ntook_seconds_count{op=\"a \\\"read\\\"\"} 4\n",
+            "took_seconds_count{op=\"write\"} 1\n",
+            "rows_bucket{le=\"4\"} 0\nrows_bucket{le=\"16\"} 1\n",
+            "rows_sum 5\nrows_count 1\n",
+            "answers 2\n",
+        ] {
+            assert!(text.contains(line), "{line} is not in\n{text}");
+        }
+        assert_eq!(text.matches("# TYPE took_seconds").count(), 1, "{text}");
+    }
+
+    #[test]
+    fn the_gauges_of_a_daemon_go_with_it() {
+        let (recorder, metrics) = new();
+        metrics::with_local_recorder(&recorder, || {
+            describe_gauge!("trip_seconds", "The round trip");
+            gauge!("members").set(2.0);
+            for peer in ["aa", "bb"] {
+                gauge!("trip_seconds", "peer" => peer, "traffic" => "bulk").set(0.25);
+            }
+            gauge!("divergent", "region" => "us-east", "peer_region" => "eu-west").set(3.0);
+        });
+        let text = metrics.render();
+        let one = "# HELP trip_seconds The round trip\n# TYPE trip_seconds gauge\ntrip_seconds{peer=\"aa\",traffic=\"bulk\"} 0.25\n";
+        assert!(text.contains(one) && text.contains("\ntrip_seconds{peer=\"bb\"") && text.contains("members 2\n"), "{text}");
+        assert!(text.contains("\ndivergent{region=\"us-east\",peer_region=\"eu-west\"} 3\n"), "{text}");
+        metrics.keep_peers(|peer| peer == "aa");
+        let text = metrics.render();
+        assert!(text.contains(one) && text.contains("members 2\n"), "{text}");
+        assert!(!text.contains("bb") && !text.contains("divergent"), "{text}");
+    }
+
+    #[test]
+    fn no_value_is_lost_between_threads() {
+        let buckets = Buckets::new(&COUNTS);
+        // More threads than have a share of their own, at the same time.
+        let (threads, start) = (2 * SHARES, std::sync::Barrier::new(2 * SHARES));
+        let record = || {
+            start.wait();
+            (0..500_000).for_each(|_| buckets.record(1.0));
+        };
+        std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(record))));
+        let mut text = String::new();
+        buckets.render("all", "", &mut text);
+        assert!(text.contains("all_sum 4000000\nall_count 4000000\n"), "{text}");
+    }
+}

@@ -1,0 +1,72 @@
+//! The names that copies lie under.
+
+use std::hash::{Hash, Hasher};
+
+use bytes::Bytes;
+use isochrone_ident::{Key, Kind, Namespace};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::eventual::words::Changed;
+
+/// The name of a record, borrowed: a look-up allocates nothing. Names have the order of their rows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name<'a> {
+    pub(super) ns: &'a [u8],
+    pub(super) kind: u8,
+    pub(super) key: &'a [u8],
+}
+
+impl<'a> Name<'a> {
+    pub(crate) fn new(ns: &'a Namespace, kind: Kind, key: &'a [u8]) -> Self {
+        Self { ns: ns.as_str().as_bytes(), kind: kind.number(), key }
+    }
+
+    pub(crate) fn of(changed: &'a Changed) -> Self {
+        Self::new(&changed.ns, changed.kind, changed.key.as_bytes())
+    }
+
+    pub(crate) const fn ns(self) -> &'a [u8] {
+        self.ns
+    }
+
+    /// The key, if it is of that namespace and kind.
+    pub(crate) fn key_in(self, ns: &Namespace, kind: Kind) -> Option<&'a [u8]> {
+        (self.ns == ns.as_str().as_bytes() && self.kind == kind.number()).then_some(self.key)
+    }
+
+    /// Its parts. `None` for what no record lies under.
+    pub(crate) fn parse(self) -> Option<(Namespace, Kind, Key)> {
+        let ns = Namespace::new(std::str::from_utf8(self.ns).ok()?).ok()?;
+        Some((ns, Kind::of_number(self.kind)?, Key::new(Bytes::copy_from_slice(self.key)).ok()?))
+    }
+
+    /// A few bytes by which most names differ.
+    pub(crate) fn tag(self) -> u16 {
+        (xxh3_64(self.key) & u64::from(u16::MAX)) as u16
+    }
+
+    pub(super) const fn bytes(self) -> usize {
+        self.ns.len() + self.key.len()
+    }
+
+    /// Its bytes, with the length of the namespace in front, by which [`Name::read`] tells its parts apart. `None` for what is too long to be a name.
+    pub(super) fn write(self) -> Option<Box<[u8]>> {
+        let head = [u8::try_from(self.ns.len()).ok()?, self.kind];
+        (self.key.len() <= Key::BYTES_MAX).then(|| [head.as_slice(), self.ns, self.key].concat().into())
+    }
+
+    /// The name that [`Name::write`] wrote.
+    pub(super) fn read(bytes: &'a [u8]) -> Self {
+        let (&[ns_bytes, kind], rest) = bytes.split_first_chunk().unwrap_or((&[0; 2], &[]));
+        let (ns, key) = rest.split_at(usize::from(ns_bytes));
+        Self { ns, kind, key }
+    }
+}
+
+impl Hash for Name<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write(self.ns);
+        state.write_u8(self.kind);
+        state.write(self.key);
+    }
+}

@@ -1,0 +1,192 @@
+//! Reading many records at a time: listings, slots, the operation log.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use isochrone_ident::{Key, Kind, Namespace, Slot};
+use isochrone_replica::{Entry, Sequence};
+
+use super::memory::Name;
+use super::tables::{Table, number_of};
+use super::words::{Listed, Listing, LogPage, Logged, Page, RequestKey};
+use crate::codec::{Stored, StoredOperation, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
+use crate::{ReadError, Store};
+
+/// Most keys looked at for one page of a listing, wanted or not, so that a call's time is bounded.
+pub const LIST_EXAMINED_MAX: usize = 10_000;
+
+/// Names read at a time.
+const NAMES_AT_ONCE: usize = 512;
+
+impl Store {
+    /// One page of a namespace's keys of one kind that begin with `prefix` and come after `after`: at most `limit` of those that `want` takes, and at most
+    /// [`LIST_EXAMINED_MAX`] looked at. Corrupt records are left out and counted.
+    ///
+    /// # Errors
+    /// [`ReadError::Disk`] and [`ReadError::Closed`].
+    pub fn list(
+        &self,
+        ns: &Namespace,
+        kind: Kind,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+        want: &dyn Fn(&Key) -> bool,
+    ) -> Result<Listing, ReadError> {
+        let mut after = after.filter(|after| *after >= prefix).map(<[u8]>::to_vec);
+        let (mut listing, mut examined) = (Listing::default(), 0);
+        loop {
+            let names = self.names(ns, kind, prefix, after.as_deref())?;
+            let is_last = names.len() < NAMES_AT_ONCE;
+            after = names.last().map(|(key, _)| key.as_bytes().to_vec());
+            for (key, slot) in names {
+                examined += 1;
+                if want(&key) {
+                    listing.items.extend(self.listed(slot, (ns, kind), &key)?);
+                }
+                if listing.items.len() >= limit || examined >= LIST_EXAMINED_MAX {
+                    listing.next = Some(key);
+                    return Ok(listing);
+                }
+            }
+            if is_last {
+                return Ok(listing);
+            }
+        }
+    }
+
+    /// The next keys that begin with `prefix`, at most [`NAMES_AT_ONCE`]: whoever commits waits for no more than that.
+    fn names(&self, ns: &Namespace, kind: Kind, prefix: &[u8], after: Option<&[u8]>) -> Result<Vec<(Key, Slot)>, ReadError> {
+        let (mut first, mut start) = (Vec::new(), Vec::new());
+        name_row(ns, kind, prefix, &mut first);
+        name_row(ns, kind, after.unwrap_or_default(), &mut start);
+        let from = if after.is_some() { Bound::Excluded(start.as_slice()) } else { Bound::Included(first.as_slice()) };
+        self.shared.read(|layers| {
+            let mut names = self.shared.write_back.keys(ns, kind, prefix, after, NAMES_AT_ONCE);
+            let unwritten = names.len();
+            for row in layers.range(Table::Names, (from, Bound::Unbounded)).map_err(|error| self.disk_error(&error))? {
+                let (name, slot) = row.map_err(|error| self.disk_error(&error))?;
+                if names.len() == unwritten + NAMES_AT_ONCE || !name.value().starts_with(&first) {
+                    break;
+                }
+                if let (Ok((_, _, key)), Ok(slot)) = (parse_name_row(name.value()), slot_of_row(slot.value())) {
+                    names.push((key, slot));
+                }
+            }
+            if unwritten > 0 {
+                names.sort_unstable();
+                names.dedup();
+                names.truncate(NAMES_AT_ONCE);
+            }
+            Ok(names)
+        })
+    }
+
+    fn listed(&self, slot: Slot, (ns, kind): (&Namespace, Kind), key: &Key) -> Result<Option<Listed>, ReadError> {
+        let mut row = Vec::new();
+        record_row(slot, ns, kind, key.as_bytes(), &mut row);
+        let listed = |stored: &Stored<'_>| {
+            let (bytes, live) = (stored.value_bytes(), stored.is_live());
+            Listed { key: key.clone(), version: stored.version, bytes, expires_at: stored.expires_at(), live }
+        };
+        self.shared.read(|layers| {
+            let unwritten = self.shared.write_back.get(slot, Name::new(ns, kind, key.as_bytes()));
+            let unwritten = unwritten.map(|record| listed(&Stored::of(&record, None)));
+            let Some(found) = layers.get(Table::Records, &row).map_err(|error| self.disk_error(&error))? else { return Ok(unwritten) };
+            let Ok(stored) = Stored::unseal(&row, found.value()) else {
+                self.corrupt_record(ns, kind, key.as_bytes());
+                return Ok(unwritten);
+            };
+            Ok(unwritten.filter(|unwritten| unwritten.version > stored.version).or_else(|| Some(listed(&stored))))
+        })
+    }
+
+    /// One page of a slot's records after `after`: until their keys and values have `bytes_max` bytes, and one at least. Corrupt records are
+    /// left out and counted.
+    ///
+    /// # Errors
+    /// [`ReadError::Disk`] and [`ReadError::Closed`].
+    pub fn scan_slot(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize) -> Result<Page, ReadError> {
+        let (first, end) = slot_range(slot);
+        let mut start = first.to_vec();
+        if let Some((ns, kind, key)) = after {
+            record_row(slot, ns, *kind, key.as_bytes(), &mut start);
+        }
+        self.shared.read(|layers| {
+            let after = after.map(|(ns, kind, key)| Name::new(ns, *kind, key.as_bytes()));
+            let (unwritten, is_all) = self.shared.write_back.scan(slot, after, bytes_max);
+            let mut page = Page::default();
+            let mut bytes = 0;
+            let range = (Bound::Excluded(start.as_slice()), Bound::Excluded(end.as_slice()));
+            for row in layers.range(Table::Records, range).map_err(|error| self.disk_error(&error))? {
+                let (name, sealed) = row.map_err(|error| self.disk_error(&error))?;
+                let Ok((_, ns, kind, key)) = parse_record_row(name.value()) else { continue };
+                let at = (ns.clone(), kind, key.clone());
+                match Stored::unseal(name.value(), sealed.value()).and_then(|stored| stored.to_record()) {
+                    Ok(record) => page.entries.push(Entry { ns, kind, key, record }),
+                    Err(_) => drop(self.corrupt_record(&ns, kind, key.as_bytes())),
+                }
+                bytes += name.value().len() + sealed.value().len();
+                if bytes >= bytes_max {
+                    page.next = Some(at);
+                    break;
+                }
+            }
+            Ok(if unwritten.is_empty() { page } else { joined(page, unwritten, is_all) })
+        })
+    }
+
+    /// Operations of the log after `after`, in order, at most `count_max`. A corrupt one is left out, counted and reported: anti-entropy (E6) finds what it was.
+    ///
+    /// # Errors
+    /// [`ReadError::Disk`] and [`ReadError::Closed`].
+    pub fn log_after(&self, after: Sequence, count_max: usize) -> Result<LogPage, ReadError> {
+        let first = LogPage { through: after, ..LogPage::default() };
+        let after = after.0.to_be_bytes();
+        self.shared.read(|layers| {
+            let mut page = first.clone();
+            let rows = layers.range(Table::Log, (Bound::Excluded(&after), Bound::Unbounded)).map_err(|error| self.disk_error(&error))?;
+            for row in rows.take(count_max) {
+                let (sequence, sealed) = row.map_err(|error| self.disk_error(&error))?;
+                let sequence = number_of(sequence.value());
+                page.through = Sequence(sequence);
+                match parse_operation(sequence, sealed.value()) {
+                    Some(operation) => page.operations.push(operation),
+                    None => {
+                        page.skipped += 1;
+                        self.shared.meters.corrupt.add(1);
+                        tracing::error!(sequence, "an operation of the log fails its checksum");
+                    }
+                }
+            }
+            Ok(page)
+        })
+    }
+}
+
+/// A page of the tables with what memory alone has, up to where both of them are known. Of a key that both have, the later record.
+fn joined(page: Page, unwritten: Vec<Entry>, is_all: bool) -> Page {
+    let place = |entry: &Entry| (entry.ns.clone(), entry.kind, entry.key.clone());
+    let ends = [page.next, unwritten.last().filter(|_| !is_all).map(place)];
+    let next = ends.into_iter().flatten().min();
+    let mut entries = page.entries;
+    entries.extend(unwritten);
+    entries.retain(|entry| next.as_ref().is_none_or(|next| place(entry) <= *next));
+    entries.sort_by(|one, other| place(one).cmp(&place(other)).then(other.record.version.cmp(&one.record.version)));
+    entries.dedup_by(|one, other| place(one) == place(other));
+    Page { entries, next }
+}
+
+fn parse_operation(sequence: u64, sealed: &[u8]) -> Option<Logged> {
+    let stored = StoredOperation::unseal(sequence, sealed).ok()?;
+    Some(Logged {
+        sequence: Sequence(sequence),
+        slot: stored.slot,
+        ns: Namespace::new(stored.ns).ok()?,
+        kind: stored.kind,
+        key: Key::new(Bytes::copy_from_slice(stored.key)).ok()?,
+        version: stored.version,
+        delta: stored.delta.and_then(|bytes| postcard::from_bytes(bytes).ok()),
+        request: stored.request.and_then(|key| RequestKey::new(Bytes::copy_from_slice(key)).ok()),
+    })
+}

@@ -1,0 +1,182 @@
+//! The tables of the durable tier, the names of their rows, and the sums over them.
+
+use std::collections::BTreeMap;
+
+use isochrone_ident::{SLOTS, Slot};
+use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition};
+use serde::{Deserialize, Serialize};
+
+use super::layers::Layers;
+use super::words::SlotTotals;
+use crate::codec::{Corrupt, seal, unseal};
+
+/// How many tables there are.
+pub(crate) const TABLES: usize = 8;
+
+/// A table: names of rows in the order of their bytes, and a value each. Numbered in order in the log's frames. Numbers in names are big endian.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Table {
+    /// Slot, namespace, kind, key -> sealed record.
+    Records,
+    /// Namespace, kind, key -> slot: the order of listings. Written when a key appears and when it is forgotten.
+    Names,
+    /// Sequence -> sealed operation.
+    Log,
+    /// Insertion -> the record's row: the order of eviction (E11).
+    Evictable,
+    /// Request key -> sealed answer.
+    Answers,
+    /// Wall time and request key -> nothing: the order in which answers expire.
+    Expiry,
+    /// Name -> sealed fact.
+    Facts,
+    /// Slot -> sealed totals; `ledger` -> the sealed sums over everything.
+    Sums,
+}
+
+impl Table {
+    pub(crate) const ALL: [Self; TABLES] =
+        [Self::Records, Self::Names, Self::Log, Self::Evictable, Self::Answers, Self::Expiry, Self::Facts, Self::Sums];
+
+    pub(crate) const fn definition(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
+        TableDefinition::new(match self {
+            Self::Records => "records",
+            Self::Names => "names",
+            Self::Log => "log",
+            Self::Evictable => "evictable",
+            Self::Answers => "answers",
+            Self::Expiry => "expiry",
+            Self::Facts => "facts",
+            Self::Sums => "sums",
+        })
+    }
+}
+
+/// The format, and up to where the log has been taken over.
+pub(crate) const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinition::new("meta");
+
+/// The only format that this version reads and writes.
+pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT_ROW: &str = "format";
+pub(crate) const MARK_ROW: &str = "mark";
+const LEDGER_ROW: &[u8] = b"ledger";
+
+/// The number that the name of a row of the log, or of the order of eviction, stands for.
+pub(crate) fn number_of(name: &[u8]) -> u64 {
+    name.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+/// What a row costs beyond its key and value: its share of the tree's offsets and branch pages.
+const ROW_OVERHEAD_BYTES: u64 = 16;
+
+/// Bytes that a record takes up by the store's count: its row, and its name's.
+pub(crate) fn record_cost(row: &[u8], sealed_bytes: usize) -> u64 {
+    let names = row.len().saturating_sub(2);
+    (row.len() + sealed_bytes + names + 2) as u64 + 2 * ROW_OVERHEAD_BYTES
+}
+
+/// Bytes that a row of the log takes up.
+pub(crate) fn log_cost(sealed_bytes: usize) -> u64 {
+    8 + sealed_bytes as u64 + ROW_OVERHEAD_BYTES
+}
+
+/// Bytes that a kept answer takes up, its place in the order of expiry included.
+pub(crate) fn answer_cost(row: &[u8], sealed_bytes: usize) -> u64 {
+    (2 * row.len() + 8 + sealed_bytes) as u64 + 2 * ROW_OVERHEAD_BYTES
+}
+
+/// The sums over all tables, and the counters that only grow. Written by every commit that changes them, so always true of what is there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct Ledger {
+    pub(crate) last_sequence: u64,
+    pub(crate) last_insertion: u64,
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    pub(crate) evictable_keys: u64,
+    pub(crate) evictable_bytes: u64,
+    pub(crate) log_entries: u64,
+    pub(crate) log_bytes: u64,
+    pub(crate) answers: u64,
+    pub(crate) answers_bytes: u64,
+}
+
+impl Ledger {
+    /// Bytes counted against the durable budget.
+    pub(crate) fn durable_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.evictable_bytes) + self.log_bytes + self.answers_bytes
+    }
+
+    pub(crate) fn read(layers: &Layers) -> Result<Result<Self, Corrupt>, redb::Error> {
+        Ok(layers.get(Table::Sums, LEDGER_ROW)?.map_or(Ok(Self::default()), |row| unseal(LEDGER_ROW, row.value())))
+    }
+}
+
+/// What each slot holds, and whether that has changed since the tables were last given it.
+#[derive(Debug, Clone)]
+pub(crate) struct SlotLedger(Vec<(SlotTotals, bool)>);
+
+impl SlotLedger {
+    pub(crate) fn totals(&self, slot: Slot) -> SlotTotals {
+        self.0[slot.index()].0
+    }
+
+    /// What was written has been committed.
+    pub(crate) fn adopt(&mut self, changed: &BTreeMap<Slot, SlotTotals>) {
+        for (slot, totals) in changed {
+            self.0[slot.index()] = (*totals, true);
+        }
+    }
+
+    /// What has changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeMap<Slot, SlotTotals> {
+        let changed = Slot::all().zip(&mut self.0).filter(|(_, (_, changed))| *changed);
+        changed
+            .map(|(slot, (totals, changed))| {
+                *changed = false;
+                (slot, *totals)
+            })
+            .collect()
+    }
+
+    pub(crate) fn read(layers: &Layers) -> Result<Result<Self, Corrupt>, redb::Error> {
+        let mut all = vec![(SlotTotals::default(), false); usize::from(SLOTS)];
+        for (slot, (place, _)) in Slot::all().zip(&mut all) {
+            let name = slot.number().to_be_bytes();
+            let Some(row) = layers.get(Table::Sums, &name)? else { continue };
+            let Ok((keys, bytes)) = unseal(&name, row.value()) else { return Ok(Err(Corrupt)) };
+            *place = SlotTotals { keys, bytes };
+        }
+        Ok(Ok(Self(all)))
+    }
+}
+
+/// The sums over everything, and those of slots that have changed.
+pub(crate) type Sums<'s> = (&'s Ledger, &'s BTreeMap<Slot, SlotTotals>);
+
+/// Gives the rows of sums to `write`, one after the other.
+pub(crate) fn write_sums((ledger, slots): Sums<'_>, mut write: impl FnMut(&[u8], &[u8])) {
+    let mut sealed = Vec::new();
+    for (slot, totals) in slots {
+        let name = slot.number().to_be_bytes();
+        seal(&name, &(totals.keys, totals.bytes), &mut sealed);
+        write(&name, &sealed);
+    }
+    seal(LEDGER_ROW, ledger, &mut sealed);
+    write(LEDGER_ROW, &sealed);
+}
+
+/// The tables as the last checkpoint left them.
+pub(crate) struct Base(Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>);
+
+impl Base {
+    pub(crate) fn read(database: &Database) -> Result<Self, redb::Error> {
+        let read = database.begin_read()?;
+        let tables = Table::ALL.iter().map(|table| read.open_table(table.definition()));
+        Ok(Self(tables.collect::<Result<_, _>>()?))
+    }
+
+    pub(crate) fn of(&self, table: Table) -> &ReadOnlyTable<&'static [u8], &'static [u8]> {
+        &self.0[table as usize]
+    }
+}

@@ -1,0 +1,156 @@
+//! Single rows: what a record's row holds, writing it and removing it with all that belongs to it, and the sums.
+
+use isochrone_ident::{Namespace, Slot, Version};
+use isochrone_replica::{Fingerprint, Record, Sequence};
+
+use super::Work;
+use crate::codec::{Stored, StoredOperation, fingerprint};
+use crate::eventual::digests::Difference;
+use crate::eventual::tables::{Table, log_cost, record_cost};
+use crate::eventual::words::{Before, Changed, Placed, SlotTotals};
+
+/// What a record's row holds at the moment, without the record.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Held {
+    cost: u64,
+    /// Its place in the order of eviction.
+    pub(super) insertion: Option<u64>,
+    /// What stands for it in its slot's digest; `None` where it isn't counted, or is corrupt.
+    print: Option<Fingerprint>,
+    /// `None` when the row is corrupt.
+    pub(super) before: Option<Before>,
+}
+
+impl Held {
+    pub(super) fn version(&self) -> Option<Version> {
+        self.before.map(|before| before.version)
+    }
+}
+
+impl Work<'_> {
+    /// What the row at `self.row` holds.
+    pub(super) fn held(&self) -> Result<Option<Held>, redb::Error> {
+        Ok(self.look(|_| ())?.map(|(held, ())| held))
+    }
+
+    /// What the row at `self.row` holds, and what `see` makes of it; of `None` when it is corrupt.
+    pub(super) fn look<T>(&self, see: impl FnOnce(Option<Stored<'_>>) -> T) -> Result<Option<(Held, T)>, redb::Error> {
+        let Some(found) = self.seen().get(Table::Records, &self.row)? else { return Ok(None) };
+        let cost = record_cost(&self.row, found.value().len());
+        let Ok(stored) = Stored::unseal(&self.row, found.value()) else {
+            return Ok(Some((Held { cost, insertion: None, print: None, before: None }, see(None))));
+        };
+        let before = Before { version: stored.version, live: stored.is_live(), expires_at: stored.expires_at() };
+        let held = Held { cost, insertion: stored.insertion, print: self.print(found.value()), before: Some(before) };
+        Ok(Some((held, see(Some(stored)))))
+    }
+
+    /// What stands for the row at `self.row` in its slot's digest.
+    fn print(&self, sealed: &[u8]) -> Option<Fingerprint> {
+        fingerprint(self.counting.key_for(&self.row)?, &self.row, sealed)
+    }
+
+    /// Writes `record` into the row at `self.row`, which holds `held` now, and notes that it has changed.
+    pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&Held>) {
+        let live = self.put_row(placed, record, held);
+        let Placed { slot, ns, kind, key, .. } = placed;
+        self.touch(Changed { slot: *slot, ns: ns.clone(), kind: *kind, key: key.clone(), version: record.version, live, removed: false });
+    }
+
+    /// Writes `record` into the row at `self.row`, which holds `held` now. Tells whether it is live.
+    pub(super) fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&Held>) -> bool {
+        if let Some(insertion) = held.and_then(|held| held.insertion) {
+            self.batch.remove(Table::Evictable, &insertion.to_be_bytes());
+        }
+        let insertion = placed.evictable.then(|| self.insert_evictable());
+        let stored = Stored::of(record, insertion);
+        let live = stored.is_live();
+        self.decoded.keep(&stored, record, self.options.memory_bytes_max);
+        stored.seal(&self.row, &mut self.sealed);
+        self.batch.insert(Table::Records, &self.row, &self.sealed, held.is_none());
+        if held.is_none() {
+            self.batch.insert(Table::Names, &self.row[2..], &placed.slot.number().to_be_bytes(), true);
+        }
+        let cost = record_cost(&self.row, self.sealed.len());
+        if let Some(held) = held {
+            self.account_gone(placed.slot, held);
+        }
+        self.account_held(placed.slot, cost, placed.evictable);
+        self.count(placed.slot, &placed.ns, held, self.print(&self.sealed));
+        live
+    }
+
+    fn insert_evictable(&mut self) -> u64 {
+        self.ledger.last_insertion += 1;
+        self.batch.insert(Table::Evictable, &self.ledger.last_insertion.to_be_bytes(), &self.row, true);
+        self.ledger.last_insertion
+    }
+
+    /// Notes what the change of the row at `self.row` does to its slot's digest (E6).
+    fn count(&mut self, slot: Slot, ns: &Namespace, held: Option<&Held>, new: Option<Fingerprint>) {
+        if self.counting.key_for(&self.row).is_none() {
+            return;
+        }
+        if held.is_some_and(|held| held.before.is_none()) {
+            self.recount.insert(slot);
+        }
+        let old = held.and_then(|held| held.print);
+        if old != new {
+            self.differences.push(Difference::of(slot, ns.clone(), &self.row, old, new));
+        }
+    }
+
+    pub(super) fn touch(&mut self, changed: Changed) {
+        self.touched.push(changed);
+    }
+
+    /// Removes the row at `self.row`, which holds `held`, and its name.
+    pub(super) fn remove(&mut self, slot: Slot, ns: &Namespace, held: &Held) {
+        self.batch.remove(Table::Records, &self.row);
+        self.batch.remove(Table::Names, &self.row[2..]);
+        if let Some(insertion) = held.insertion {
+            self.batch.remove(Table::Evictable, &insertion.to_be_bytes());
+        }
+        self.account_gone(slot, held);
+        self.count(slot, ns, Some(held), None);
+    }
+
+    fn slot_totals(&mut self, slot: Slot) -> &mut SlotTotals {
+        self.changed_slots.entry(slot).or_insert_with(|| self.slots.totals(slot))
+    }
+
+    fn account_held(&mut self, slot: Slot, cost: u64, evictable: bool) {
+        self.ledger.keys += 1;
+        self.ledger.bytes += cost;
+        if evictable {
+            self.ledger.evictable_keys += 1;
+            self.ledger.evictable_bytes += cost;
+        }
+        let totals = self.slot_totals(slot);
+        totals.keys += 1;
+        totals.bytes += cost;
+    }
+
+    fn account_gone(&mut self, slot: Slot, held: &Held) {
+        self.ledger.keys = self.ledger.keys.saturating_sub(1);
+        self.ledger.bytes = self.ledger.bytes.saturating_sub(held.cost);
+        if held.insertion.is_some() {
+            self.ledger.evictable_keys = self.ledger.evictable_keys.saturating_sub(1);
+            self.ledger.evictable_bytes = self.ledger.evictable_bytes.saturating_sub(held.cost);
+        }
+        let totals = self.slot_totals(slot);
+        totals.keys = totals.keys.saturating_sub(1);
+        totals.bytes = totals.bytes.saturating_sub(held.cost);
+    }
+
+    /// Appends to the operation log.
+    pub(super) fn append(&mut self, operation: &StoredOperation<'_>) -> Sequence {
+        let sequence = self.ledger.last_sequence + 1;
+        operation.seal(sequence, &mut self.sealed);
+        self.batch.insert(Table::Log, &sequence.to_be_bytes(), &self.sealed, true);
+        self.ledger.last_sequence = sequence;
+        self.ledger.log_entries += 1;
+        self.ledger.log_bytes += log_cost(self.sealed.len());
+        Sequence(sequence)
+    }
+}

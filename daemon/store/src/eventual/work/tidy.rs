@@ -1,0 +1,126 @@
+//! What goes away: forgotten and dropped records, what is over its budget, what has been delivered, what has expired.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
+use isochrone_replica::Sequence;
+
+use super::rows::Held;
+use super::{TIDY_ROWS_MAX, Work};
+use crate::codec::{parse_record_row, record_row, slot_range};
+use crate::eventual::tables::{Table, log_cost, number_of};
+use crate::eventual::words::Changed;
+
+impl Work<'_> {
+    /// Removes a record if it has exactly that version still (E7). Tells whether it did.
+    pub(crate) fn forget(&mut self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key, version: Version) -> Result<bool, redb::Error> {
+        record_row(slot, ns, kind, key.as_bytes(), &mut self.row);
+        // Under a value that memory alone has, the tables may have an older delete.
+        let is_in_memory = self.is_in_memory(slot, ns, kind, key, version);
+        let is_to_go = |held: &Held| held.version() == Some(version) || is_in_memory && held.version().is_none_or(|held| held < version);
+        match self.held()?.filter(is_to_go) {
+            Some(held) => self.remove(slot, ns, &held),
+            None if is_in_memory => {}
+            None => return Ok(false),
+        }
+        self.touch(Changed { slot, ns: ns.clone(), kind, key: key.clone(), version, live: false, removed: true });
+        Ok(true)
+    }
+
+    /// Removes records of a slot, [`TIDY_ROWS_MAX`] at most. Tells how many.
+    pub(crate) fn drop_of_slot(&mut self, slot: Slot) -> Result<u64, redb::Error> {
+        let (from, to) = slot_range(slot);
+        let mut rows = Vec::new();
+        for row in self.seen().range(Table::Records, (Included(&from), Excluded(&to)))?.take(TIDY_ROWS_MAX) {
+            rows.push(row?.0.value().to_vec());
+        }
+        let count = rows.len() as u64 + self.drop_from_memory(slot);
+        for row in rows {
+            self.row = row;
+            self.remove_row()?;
+        }
+        Ok(count)
+    }
+
+    /// Removes the row at `self.row`, whatever it holds.
+    fn remove_row(&mut self) -> Result<(), redb::Error> {
+        let Some(held) = self.held()? else { return Ok(()) };
+        match parse_record_row(&self.row) {
+            Ok((slot, ns, kind, key)) => {
+                self.remove(slot, &ns, &held);
+                let version = held.version().unwrap_or_default();
+                self.touch(Changed { slot, ns, kind, key, version, live: false, removed: true });
+            }
+            Err(_) => self.batch.remove(Table::Records, &self.row),
+        }
+        Ok(())
+    }
+
+    /// Drops the oldest evictable records while they are over their budget (E11), trims the log, and drops answers that have expired or are too many;
+    /// each bounded. Tells whether some of it is left to do.
+    pub(crate) fn tidy(&mut self, trim_through: Sequence, now: WallMicros) -> Result<bool, redb::Error> {
+        let evicting = self.evict()?;
+        let trimming = self.trim(trim_through)?;
+        let expiring = self.expire_answers(now)?;
+        Ok(evicting || trimming || expiring)
+    }
+
+    fn evict(&mut self) -> Result<bool, redb::Error> {
+        for _ in 0..TIDY_ROWS_MAX {
+            if self.ledger.evictable_bytes <= self.options.evictable_bytes_max {
+                return Ok(false);
+            }
+            let front = self.fronts.evictable.to_be_bytes();
+            let oldest = self
+                .seen()
+                .range(Table::Evictable, (Included(&front), Unbounded))?
+                .next()
+                .transpose()?
+                .map(|(name, row)| (number_of(name.value()), row.value().to_vec()));
+            let Some((insertion, row)) = oldest else { return Ok(false) };
+            self.batch.remove(Table::Evictable, &insertion.to_be_bytes());
+            self.fronts.evictable = insertion + 1;
+            self.row = row;
+            if self.held()?.is_some_and(|held| held.insertion == Some(insertion)) {
+                self.remove_row()?;
+                self.meters.evicted.add(1);
+            }
+        }
+        Ok(true)
+    }
+
+    fn trim(&mut self, through: Sequence) -> Result<bool, redb::Error> {
+        let bounds = (self.fronts.log.to_be_bytes(), through.0.to_be_bytes());
+        let mut trimmed = Vec::new();
+        for row in self.seen().range(Table::Log, (Included(&bounds.0), Included(&bounds.1)))?.take(TIDY_ROWS_MAX) {
+            let (name, sealed) = row?;
+            trimmed.push((number_of(name.value()), log_cost(sealed.value().len())));
+        }
+        for (sequence, cost) in &trimmed {
+            self.batch.remove(Table::Log, &sequence.to_be_bytes());
+            self.fronts.log = sequence + 1;
+            self.ledger.log_entries = self.ledger.log_entries.saturating_sub(1);
+            self.ledger.log_bytes = self.ledger.log_bytes.saturating_sub(*cost);
+        }
+        Ok(trimmed.len() == TIDY_ROWS_MAX)
+    }
+
+    fn expire_answers(&mut self, now: WallMicros) -> Result<bool, redb::Error> {
+        for _ in 0..TIDY_ROWS_MAX {
+            if self.ledger.answers == 0 {
+                return Ok(false);
+            }
+            let Some(first) = self.seen().range(Table::Expiry, (Included(&self.fronts.expiry), Unbounded))?.next() else {
+                return Ok(false);
+            };
+            let due = first?.0.value().to_vec();
+            if number_of(&due) > now.0 && self.ledger.answers <= self.options.answers_max {
+                return Ok(false);
+            }
+            self.batch.remove(Table::Expiry, &due);
+            self.drop_answer(due.get(size_of::<u64>()..).unwrap_or_default())?;
+            self.fronts.expiry = due;
+        }
+        Ok(true)
+    }
+}
