@@ -18,6 +18,10 @@ use crate::limits::EdgeLimits;
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// Requests with more fields are no plain ones, whatever the limits allow.
 const FIELDS_MAX: usize = 64;
+/// What clients and balancers commonly send, and what changes no simple answer. A request with any field that is neither listed here nor
+/// understood below is handled in full.
+const WITHOUT_MEANING: &[&str] =
+    &["accept", "user-agent", "accept-encoding", "accept-language", "x-forwarded-for", "x-forwarded-proto", "x-real-ip", "x-request-id"];
 
 /// What the first bytes of a connection, or those after the last request, are.
 #[derive(Debug, PartialEq, Eq)]
@@ -101,24 +105,18 @@ impl<'a> Fields<'a> {
                 self.hosts += 1;
                 self.is_special |= self.checks_host && !is_own_name(host_name(header.value));
             }
-            5 if is("range") => self.is_special = true,
             6 if is("expect") => return None,
             6 if is("origin") => (self.is_special, self.is_special_write) = (self.is_special || self.tells_origins, true),
             7 if is("upgrade") || is("trailer") => return None,
-            8 if is("if-match") || is("if-range") => self.is_special = true,
-            10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => return None,
+            10 if is("connection") => return header.value.eq_ignore_ascii_case(b"keep-alive").then_some(()),
             12 if is("content-type") => self.is_special_write |= self.content_type.replace(header.value).is_some(),
             13 if is("if-none-match") => self.is_special |= self.if_none_match.replace(header.value).is_some(),
-            13 if is("authorization") => self.is_special = true,
-            13 if is("cache-control") || is("content-range") => self.is_special_write = true,
+            13 if is("cache-control") => self.is_special_write = true,
             14 if is("content-length") => return self.length.replace(length(header.value)?).is_none().then_some(()),
             14 if is("http2-settings") => return None,
-            15 if is("idempotency-key") || is("isochrone-fence") => self.is_special_write = true,
-            16 if is("content-encoding") => self.is_special_write = true,
             17 if is("transfer-encoding") => return None,
             17 if is("isochrone-session") => self.is_special |= self.session.replace(header.value).is_some(),
-            21 if is("isochrone-consistency") => self.is_special = true,
-            _ => {}
+            _ => self.is_special |= !WITHOUT_MEANING.iter().any(|name| is(name)),
         }
         Some(())
     }
@@ -203,7 +201,9 @@ mod tests {
         let expected = Look { is_head: false, target: "/v1/kv/data/a", if_none_match: Some(b"\"1\""), session: None };
         let simple = Some(Simple::Look(expected));
         assert_eq!(look(text), Head::Plain(Plain { head_bytes: text.len() - 3, body_bytes: 0, simple }));
-        for field in ["Range: bytes=0-1", "If-Match: \"1\"", "Authorization: Bearer x", "Isochrone-Consistency: quorum"] {
+        for field in
+            ["Range: bytes=0-1", "If-Match: \"1\"", "Authorization: Bearer x", "Isochrone-Consistency: quorum", "Not-Invented-Yet: 1"]
+        {
             let text = format!("GET /a HTTP/1.1\r\nHost: x\r\n{field}\r\n\r\n");
             assert!(matches!(look(&text), Head::Plain(Plain { simple: None, .. })), "{field}");
         }
@@ -233,6 +233,7 @@ mod tests {
             "Idempotency-Key: 1",
             "Isochrone-Consistency: quorum",
             "Isochrone-Fence: a=1",
+            "Not-Invented-Yet: 1",
         ] {
             assert!(!is_simple("PUT", field) && !is_simple("DELETE", field), "{field}");
         }
