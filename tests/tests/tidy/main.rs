@@ -7,6 +7,9 @@
 //!
 //! Each check is shown a planted violation first, since a check that has never failed proves nothing.
 
+mod node_parts;
+mod type_names;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
