@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderValue, RETRY_AFTER};
 use http::{Method, StatusCode};
+use isochrone_ident::Backoff;
 use rand::RngExt;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
@@ -45,7 +46,7 @@ impl Patience {
     }
 
     fn pause(&self, attempt: u8, asked: Option<Duration>) -> Duration {
-        let doubled = self.pause_first.saturating_mul(1 << attempt.min(16));
+        let doubled = Backoff::new(self.pause_first, self.pause_max).after(attempt.into());
         let whole = doubled.max(asked.unwrap_or_default()).min(self.pause_max);
         whole.mul_f64(rand::rng().random_range(0.5..=1.0))
     }

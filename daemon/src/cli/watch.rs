@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::Method;
+use isochrone_ident::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Map, Value, json};
 
@@ -89,13 +90,14 @@ enum Ended {
 pub(crate) async fn watch(args: &WatchArgs, format: OutputFormat) -> Result<(), Failure> {
     let clients = args.url.iter().map(|url| Client::following(url, &args.access)).collect::<Result<Vec<_>, _>>()?;
     let mut cursor = args.from.clone();
-    let (mut has_begun, mut pause, mut failed) = (false, PAUSE_FIRST, 0);
+    let (mut has_begun, mut backoff, mut failed) = (false, Backoff::new(PAUSE_FIRST, PAUSE_MAX), 0);
     for n in (0..clients.len()).cycle() {
         match follow(&clients[n], args, format, &mut cursor).await {
             Ended::Failed(failure) => return Err(failure),
             Ended::Lost { was_open: true, .. } => {
-                (has_begun, failed, pause) = (true, 0, PAUSE_FIRST);
-                tokio::time::sleep(pause).await;
+                (has_begun, failed) = (true, 0);
+                backoff.reset();
+                tokio::time::sleep(PAUSE_FIRST).await;
             }
             Ended::Lost { was_open: false, failure } => {
                 failed += 1;
@@ -106,8 +108,7 @@ pub(crate) async fn watch(args: &WatchArgs, format: OutputFormat) -> Result<(), 
                     tell(&format!("{failure}\nStill trying; the watch goes on where it was."));
                 }
                 if failed >= clients.len() {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
+                    tokio::time::sleep(backoff.next_pause()).await;
                 }
             }
         }
