@@ -6,12 +6,17 @@ use std::time::SystemTime;
 
 use isochrone_config::{CacheProfile, OriginSpec, UpstreamSpec};
 use isochrone_ident::WallMicros;
+use isochrone_proxy::account::Ledger;
 use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::front::{CertificateSource, Certificates, FrontLimits, ProxyListener, ProxyListenerOptions};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::SystemNet;
-use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
+use isochrone_proxy::{Proxy, ProxyParts};
 use tokio::runtime::Handle;
+
+/// The daemon's, so that a profile of this is one of the daemon.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "site --to URL --listen ADDRESS [--tls FOLDER] [--rfc9111] [--memory-mib NUMBER]";
 
@@ -37,7 +42,7 @@ async fn main() {
         background: Handle::current(),
         cache: CacheOptions { memory_bytes: memory_mib << 20, ..CacheOptions::default() },
         table: TableSettings { own_name: format!("isochrone-{listen}"), ..TableSettings::default() },
-        observer: Arc::new(NoObserver),
+        observer: Arc::new(Ledger::new(None)),
     });
     if let Err(faults) = proxy.apply(&[origin]) {
         faults.iter().for_each(|fault| eprintln!("{fault}"));

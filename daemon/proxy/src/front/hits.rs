@@ -1,5 +1,5 @@
-//! The short way: requests that are answered at a glance are read out of the connection's buffer and answered into it, those that come together in one write. Any other
-//! request leaves it, from its first byte on, and the connection comes back afterwards.
+//! The short way: requests that are answered at a glance are read out of the connection's buffer and answered into it, those that come together in one write. Others that are all
+//! there are relayed. Any other request leaves it, from its first byte on, and the connection comes back afterwards.
 
 use std::cmp::Ordering;
 use std::future::Future;
@@ -16,12 +16,13 @@ use super::answerer::{Answerer, GlanceBody};
 use super::head::{self, Head, Message};
 use super::limits::FrontLimits;
 use super::refusal::Refusal;
+use super::relay::RelayedRequest;
 use super::session::Session;
 
 /// Why the short way was left.
 #[derive(Debug)]
 pub(super) enum Turn {
-    /// The visitor is gone.
+    /// The visitor is gone, or has had the last answer.
     End,
     /// A request that takes the long way, and what has come behind it. No bytes: the listener drains, and one may still be on its way.
     Long(Bytes, Message),
@@ -79,7 +80,14 @@ impl<T: Transport, A: Answerer> Hits<'_, T, A> {
                 Step::Read if self.wire.read().await? => continue,
                 Step::Read if !self.session.activity.is_draining() => return Ok(Turn::End),
                 Step::Read => Message::Open,
-                Step::Long(message) => message,
+                Step::Long(message) => match self.relay(message) {
+                    // An idle connection does without what that needs.
+                    Some(request) => match Box::pin(request.finish(&mut self.wire, self.session)).await? {
+                        true => continue,
+                        false => return Ok(Turn::End),
+                    },
+                    None => message,
+                },
                 Step::Refuse(refusal) => return Ok(Turn::Refuse(refusal)),
             };
             return Ok(match self.wire.leave() {
@@ -87,6 +95,15 @@ impl<T: Transport, A: Answerer> Hits<'_, T, A> {
                 Left::Done => Turn::End,
             });
         }
+    }
+
+    /// Takes the next message out of the buffer, where all of it is there.
+    fn relay(&mut self, message: Message) -> Option<RelayedRequest> {
+        let Message::Bytes(bytes) = message else { return None };
+        let bytes = usize::try_from(bytes).ok()?;
+        let request = RelayedRequest::begin(self.wire.parts().0.get(..bytes)?, self.session)?;
+        self.wire.take(bytes);
+        Some(request)
     }
 
     /// Answers hits for as long as there are any.

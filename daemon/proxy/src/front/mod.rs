@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   TCP ──> PROXY header ──> TLS ──┬─ HTTP/1.1 ──> hits: Answerer::glance, out of the buffer and into it
-//!           (from balancers)  SNI  │                │  ^ one request of any other kind at a time
-//!                                  │                v  │
-//!                                  │               hyper ───────────┐
-//!                                  └─ HTTP/2 ────> h2, by stream ───┴──> Answerer::answer
+//!           (from balancers)  SNI  │                ├─ other requests that are all there: relay
+//!                                  │                │                │
+//!                                  │                └─ rest: hyper ──┤
+//!                                  └─ HTTP/2 ────> h2, by stream ────┴──> Answerer::answer
 //! ```
 //!
 //! - What comes in: connections, accepted, shared out among threads and drained by the same parts as those of the API ([`isochrone_edge::serving`]).
@@ -30,6 +30,7 @@ mod limits;
 mod portion;
 mod proxy_header;
 mod refusal;
+mod relay;
 mod session;
 #[cfg(test)]
 mod tests;

@@ -42,6 +42,7 @@ mod tests;
 mod trace;
 
 pub use errand::{Errand, Upgrade};
+pub(crate) use prepare::ADDED_FIELDS;
 pub use key::PageKey;
 pub use origin::Origin;
 pub use policy::Policy;

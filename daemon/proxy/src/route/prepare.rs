@@ -25,7 +25,7 @@ use crate::visitor::Visitor;
 
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// How many fields every request gets on its way.
-const ADDED_FIELDS: usize = 6;
+pub(crate) const ADDED_FIELDS: usize = 6;
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
 /// A request whose site and page are known.

@@ -242,3 +242,32 @@ async fn a_large_page_is_the_same_from_memory_and_from_its_file() {
         sleep(Duration::from_millis(5)).await;
     }
 }
+
+#[tokio::test]
+async fn a_relayed_request_gets_the_bytes_that_hyper_would_send() {
+    let (listener, _site) = start();
+    let mut visitor = Raw::connect(&listener).await;
+    for method in ["GET", "HEAD", "DELETE"] {
+        for target in ["/a?b", "/refuse", "/echo", "/hints", "/unchanged", "/pieces", "/pieces?6"] {
+            let mut heard = Vec::new();
+            for way in ["", "TE: trailers\r\n"] {
+                visitor.send(&format!("{method} {target} HTTP/1.1\r\nHost: a\r\n{way}\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
+                let text = visitor.until("\r\n\r\nhit").await;
+                assert_eq!(text.matches("date: ").count(), 1, "{text}");
+                heard.push(text.split_inclusive('\n').filter(|line| !line.starts_with("date: ")).collect::<String>());
+            }
+            assert_eq!(heard[0], heard[1], "{method} {target}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_body_of_another_length_than_was_said_ends_its_connection() {
+    let (listener, _site) = start();
+    for (said, sent) in [(4, "\r\n\r\nabc"), (9, "\r\n\r\nabcdef")] {
+        let mut visitor = Raw::connect(&listener).await;
+        visitor.send(&format!("GET /pieces?{said} HTTP/1.1\r\nHost: a\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
+        let heard = visitor.end().await;
+        assert!(heard.ends_with(sent), "{heard}");
+    }
+}

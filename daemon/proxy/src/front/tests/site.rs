@@ -86,6 +86,8 @@ impl Site {
             }
             "/events" => Response::new(self.events()),
             "/broken" => Response::new(self.broken()),
+            "/unchanged" => with_status(StatusCode::NOT_MODIFIED, "never sent".to_owned()),
+            "/pieces" => pieces(request.uri().query()),
             "/hit" => text("hit".to_owned()),
             "/hints" => {
                 let link = HeaderMap::from_iter([(http::header::LINK, HeaderValue::from_static("</a.css>; rel=preload"))]);
@@ -178,6 +180,14 @@ fn switch(mut request: Request<RequestBody>) -> Response<ResponseBody> {
             let _ = writer.shutdown().await;
         });
     }
+    response
+}
+
+/// Six bytes in pieces, under that `Content-Length`.
+fn pieces(length: Option<&str>) -> Response<ResponseBody> {
+    let frames = ["abc", "", "def"].map(|piece| Ok(Frame::data(Bytes::from(piece))));
+    let mut response = Response::new(StreamBody::new(stream::iter(frames)).boxed_unsync());
+    response.headers_mut().extend(length.map(|length| (http::header::CONTENT_LENGTH, length.parse().expect("text"))));
     response
 }
 
