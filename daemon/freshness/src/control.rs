@@ -67,6 +67,7 @@ fn cache_control(answered: &Answered<'_>) -> OriginControl {
 /// `CDN-Cache-Control`: a dictionary of structured fields. An empty or malformed one is not there, and a duration that is no integer is left out
 /// (RFC 9213 section 2.1).
 fn targeted(fields: &HeaderMap) -> Option<AnswerDirectives> {
+    fields.get(CDN_CACHE_CONTROL)?;
     let lines: Vec<&[u8]> = fields.get_all(CDN_CACHE_CONTROL).iter().map(http::HeaderValue::as_bytes).collect();
     let members = Parser::new(&lines.join(&b", "[..])).parse::<Dictionary>().ok().filter(|members| !members.is_empty())?;
     let mut says = AnswerDirectives::default();

@@ -9,7 +9,7 @@ use crate::options::{FreshnessOptions, SetCookie};
 use crate::stored::Answered;
 
 /// About one connection only (RFC 9110 section 7.6.1).
-const HOP_BY_HOP: [HeaderName; 6] = [
+static HOP_BY_HOP: [HeaderName; 6] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -18,10 +18,10 @@ const HOP_BY_HOP: [HeaderName; 6] = [
     header::UPGRADE,
 ];
 /// For every recipient, so that `Connection` may not name them. Without these a message would be read or cached as another one.
-const END_TO_END: [HeaderName; 6] =
+static END_TO_END: [HeaderName; 6] =
     [header::CACHE_CONTROL, header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE, header::HOST, header::VARY];
 /// Never stored: about another proxy (RFC 9111 section 3.1), the answer's way here, or trailers that are not kept.
-const UNSTORED: [HeaderName; 5] = [
+static UNSTORED: [HeaderName; 5] = [
     header::AGE,
     header::PROXY_AUTHENTICATE,
     HeaderName::from_static("proxy-authentication-info"),
@@ -35,10 +35,15 @@ const OF_STORED_BYTES: [HeaderName; 3] = [header::CONTENT_ENCODING, header::CONT
 /// Removes what concerns one connection only: `Connection`, the fields that it names, and those that are always hop-by-hop (RFC 9110 section 7.6.1). For requests
 /// and answers alike; whoever upgrades a connection, or wants `TE: trailers` on the next one, sets these fields again.
 pub fn remove_hop_by_hop(fields: &mut HeaderMap) {
-    let named = field_members(fields, header::CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
+    if !fields.keys().any(|name| HOP_BY_HOP.contains(name)) {
+        return;
+    }
+    let named = field_members(fields, header::CONNECTION).filter(|name| *name != b"keep-alive").filter_map(|name| HeaderName::from_bytes(name).ok());
     let named: Vec<HeaderName> = named.filter(|name| !END_TO_END.contains(name)).collect();
     remove(fields, &named);
-    remove(fields, &HOP_BY_HOP);
+    while let Some(name) = fields.keys().find(|name| HOP_BY_HOP.contains(name)).cloned() {
+        fields.remove(name);
+    }
 }
 
 /// Removes the fields that speak to this cache alone: `Surrogate-Control` and `X-Accel-Expires`. For answers on their way to visitors; `CDN-Cache-Control` stays.
@@ -64,6 +69,9 @@ pub fn asker_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Head
         names.push(header::SET_COOKIE);
     }
     names.retain(|name| options.set_cookie != SetCookie::Strip || name != header::SET_COOKIE);
+    if !names.iter().any(|name| answered.fields.contains_key(name)) {
+        return HeaderMap::new();
+    }
     let mut fields = answered.fields.clone();
     remove_hop_by_hop(&mut fields);
     remove_surrogate_fields(&mut fields);

@@ -320,7 +320,7 @@ impl Inner {
     fn renew(&self, quest: &Quest, object: &Object, since: Departure, answered: &Answered<'_>, copy: Option<&HomeCopy>) -> Arc<Object> {
         let mut fields = object.fields.clone();
         let mut stored = refresh(&quest.asked_whole(), &mut fields, answered, &object.stored, &quest.errand.policy.freshness);
-        let asked_fields = selecting_fields(&quest.whole_fields, &stored.vary);
+        let asked_fields = selecting_fields(quest.whole_fields(), &stored.vary);
         if let Some(copy) = copy {
             copy.date(&mut stored);
         }
@@ -333,7 +333,7 @@ impl Inner {
 
     fn keep_sliced(&self, quest: &Quest, departure: Departure, stored: Stored, mut head: response::Parts, set: SliceSet) -> Arc<Object> {
         let tags = tags_of(&mut head.headers, head.extensions.get());
-        let asked_fields = selecting_fields(&quest.whole_fields, &stored.vary);
+        let asked_fields = selecting_fields(quest.whole_fields(), &stored.vary);
         let (body, origin) = (StoredBody::sliced(set), quest.errand.origin.id);
         let object = Object { status: head.status, fields: head.headers, asked_fields, stored, tags, epoch: departure.epoch, origin, body };
         self.keep_object(quest, object, departure)
@@ -357,7 +357,7 @@ impl Inner {
         let arrival = Arc::new(Arrival {
             status: head.status,
             fields: head.headers,
-            asked_fields: selecting_fields(&quest.whole_fields, &stored.vary),
+            asked_fields: selecting_fields(quest.whole_fields(), &stored.vary),
             stored,
             not_stored: (self.uses.count(quest.errand.key.hash) < quest.errand.policy.min_uses.into()).then_some(NotStored::MinUses),
             tags,

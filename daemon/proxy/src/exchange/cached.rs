@@ -67,12 +67,12 @@ impl Inner {
                 return noted;
             }
             if quest.errand.head.method == Method::HEAD || quest.has_preconditions() {
-                return self.answer_as_asked(&quest, &held, reason).await;
+                return Box::pin(self.answer_as_asked(&quest, &held, reason)).await;
             }
             if self.is_asked_alone(&quest, &held) {
                 return self.ask_alone(&quest, &held, reason).await;
             }
-            if let Some(noted) = self.answer_together(&quest, &held, reason).await {
+            if let Some(noted) = Box::pin(self.answer_together(&quest, &held, reason)).await {
                 return noted;
             }
         }
@@ -124,9 +124,9 @@ impl Inner {
     async fn answer_together(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason) -> Option<Noted> {
         let vary = held.first().map_or(&[][..], |object| &object.stored.vary);
         let is_overtaken = |tags: &[Tag], epoch| self.is_overtaken(quest, held, tags, epoch);
-        match self.fills.place(quest.errand.key.hash, &quest.whole_fields, vary, self.cache.epoch(), (self.wall)(), is_overtaken) {
+        match self.fills.place(quest.errand.key.hash, quest.whole_fields(), vary, self.cache.epoch(), (self.wall)(), is_overtaken) {
             FillPlace::Alone => Some(self.ask_alone(quest, held, reason).await),
-            FillPlace::Wait(wait) => self.wait_for(quest, held, reason, wait).await,
+            FillPlace::Wait(wait) => Box::pin(self.wait_for(quest, held, reason, wait)).await,
             FillPlace::Lead(lead) => {
                 // The fill before this one may have ended after the cache was looked at.
                 let held = &self.held(&quest.errand.key);
@@ -154,12 +154,12 @@ impl Inner {
             FillHead::Arrived(arrival) if self.is_overtaken(quest, held, &arrival.tags, arrival.departure.epoch) => None,
             FillHead::Valid(object) if self.is_overtaken(quest, held, &object.tags, object.epoch) => None,
             FillHead::Arrived(arrival) => {
-                let suits = arrival.suits(&quest.whole_fields);
+                let suits = arrival.suits(quest.whole_fields());
                 let notes = Notes { is_collapsed: true, ..Notes::forwarded(AnsweredBy::Miss, reason) };
                 suits.then(|| self.give_arrival(quest, &arrival, None, notes)).flatten()
             }
             FillHead::Valid(object) => {
-                if selecting_fields(&quest.whole_fields, &object.stored.vary) != object.asked_fields {
+                if selecting_fields(quest.whole_fields(), &object.stored.vary) != object.asked_fields {
                     return None;
                 }
                 let answered_by = if held.is_empty() { AnsweredBy::Miss } else { AnsweredBy::Revalidated };
@@ -177,7 +177,7 @@ impl Inner {
         tokio::spawn(async move {
             let question = Question { quest: &quest, held: &held, asker: Asker::Visitor };
             // The visitor may have left, and its answer with it.
-            drop(sender.send(inner.ask(question, Some(lead)).await));
+            drop(sender.send(Box::pin(inner.ask(question, Some(lead))).await));
         });
         receiver
     }
@@ -201,7 +201,7 @@ impl Inner {
             }
             Reply::Sliced(object, progress) => {
                 let notes = Notes { is_stored: true, ..notes };
-                match self.give_sliced(quest, &object, notes.clone(), progress).await {
+                match Box::pin(self.give_sliced(quest, &object, notes.clone(), progress)).await {
                     Some(noted) => noted,
                     None => self.fail(quest, &[], &OriginFailure::Status(StatusCode::BAD_GATEWAY), reason, notes.tries),
                 }

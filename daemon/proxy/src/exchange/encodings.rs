@@ -99,7 +99,7 @@ impl Inner {
         } else if !quest.has_range()
             && let Some(copy) = self.copy_for(quest, object, accepted)
         {
-            let plain = Asked { fields: &quest.whole_fields, ..quest.asked() };
+            let plain = Asked { fields: quest.whole_fields(), ..quest.asked() };
             return Some((Given::of(&copy).give(&plain, now)?, copy.body));
         }
         Some((response, object.body.clone()))

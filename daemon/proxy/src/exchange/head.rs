@@ -26,7 +26,7 @@ impl Inner {
                 let (mut head, body) = response.into_parts();
                 quest.errand.receive(&mut head);
                 let is_head = quest.errand.head.method == Method::HEAD;
-                let selected = |object: &&Arc<Object>| selecting_fields(&quest.whole_fields, &object.stored.vary) == object.asked_fields;
+                let selected = |object: &&Arc<Object>| selecting_fields(quest.whole_fields(), &object.stored.vary) == object.asked_fields;
                 if let Some(object) = held.iter().find(selected).filter(|_| is_head) {
                     self.compare(quest, object, requested, held.since, &head);
                 }

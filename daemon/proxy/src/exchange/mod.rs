@@ -194,7 +194,7 @@ impl Proxy {
                     }
                     noted
                 } else {
-                    inner.answer_past(*errand, body, &visitor).await
+                    Box::pin(inner.answer_past(*errand, body, &visitor)).await
                 }
             }
         };

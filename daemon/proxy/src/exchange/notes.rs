@@ -71,7 +71,8 @@ impl Notes {
     }
 
     fn cache_status(&self) -> String {
-        let mut text = "isochrone".to_owned();
+        let mut text = String::with_capacity(96);
+        text.push_str("isochrone");
         match self.forwarded {
             None if self.answered_by == AnsweredBy::Daemon => {}
             None => text.push_str("; hit"),

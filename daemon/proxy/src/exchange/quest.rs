@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
+use http::header::{ACCEPT_ENCODING, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Request};
 use isochrone_freshness::Asked;
 
@@ -14,7 +14,7 @@ use crate::upstream::Sending;
 use crate::visitor::{Interim, NoInterim};
 
 /// What makes an answer one for a part or a condition.
-const CONDITIONS: [http::HeaderName; 6] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE, RANGE];
+static CONDITIONS: [http::HeaderName; 6] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE, RANGE];
 
 /// What a request is among daemons. A visitor's is none of it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -31,8 +31,8 @@ pub(crate) struct TierRole {
 pub(crate) struct Quest {
     /// What the route made of the request.
     pub(crate) errand: Errand,
-    /// The same without conditions and ranges: what a fill asks.
-    pub(crate) whole_fields: HeaderMap,
+    /// Its fields without conditions and ranges: `None` where it has none.
+    unconditional: Option<HeaderMap>,
     pub(crate) role: TierRole,
     interim: Arc<dyn Interim>,
 }
@@ -49,9 +49,17 @@ impl Quest {
     }
 
     fn of(errand: Errand, interim: Arc<dyn Interim>, role: TierRole) -> Arc<Self> {
-        let mut whole_fields = errand.head.headers.clone();
-        CONDITIONS.iter().for_each(|name| drop(whole_fields.remove(name)));
-        Arc::new(Self { errand, whole_fields, role, interim })
+        let unconditional = errand.head.headers.keys().any(|name| CONDITIONS.contains(name)).then(|| {
+            let mut fields = errand.head.headers.clone();
+            CONDITIONS.iter().for_each(|name| drop(fields.remove(name)));
+            fields
+        });
+        Arc::new(Self { errand, unconditional, role, interim })
+    }
+
+    /// The fields without conditions and ranges: what a fill asks.
+    pub(crate) fn whole_fields(&self) -> &HeaderMap {
+        self.unconditional.as_ref().unwrap_or(&self.errand.head.headers)
     }
 
     /// The visitor's request, as caching looks at it.
@@ -61,14 +69,16 @@ impl Quest {
 
     /// What a fill asks in its place.
     pub(crate) fn asked_whole(&self) -> Asked<'_> {
-        Asked { method: &Method::GET, target: &self.errand.target, fields: &self.whole_fields }
+        Asked { method: &Method::GET, target: &self.errand.target, fields: self.whole_fields() }
     }
 
     /// A GET for the whole page, with these conditions besides.
     pub(crate) fn request(&self, conditions: HeaderMap) -> Request<RequestBody> {
         let mut head = self.errand.head.clone();
         head.method = Method::GET;
-        head.headers = self.whole_fields.clone();
+        if let Some(fields) = &self.unconditional {
+            head.headers.clone_from(fields);
+        }
         head.headers.extend(conditions);
         Request::from_parts(head, body::empty())
     }
@@ -94,13 +104,13 @@ impl Quest {
 
     /// Whether only a part is asked for.
     pub(crate) fn has_range(&self) -> bool {
-        self.errand.head.headers.contains_key(RANGE)
+        self.unconditional.is_some() && self.errand.head.headers.contains_key(RANGE)
     }
 
     /// Whether it depends on what the origin has: `If-Match` and `If-Unmodified-Since` are not for caches (RFC 9111 section 4.3.2).
     pub(crate) fn has_preconditions(&self) -> bool {
         let fields = &self.errand.head.headers;
-        fields.contains_key(IF_MATCH) || fields.contains_key(IF_UNMODIFIED_SINCE)
+        self.unconditional.is_some() && (fields.contains_key(IF_MATCH) || fields.contains_key(IF_UNMODIFIED_SINCE))
     }
 
     /// The visitor's own request, which has no body.
@@ -110,9 +120,12 @@ impl Quest {
 
     /// The same for an answer that nobody else will get: the origin compresses it as the visitor asks for.
     pub(crate) fn request_in_private(&self) -> Request<RequestBody> {
-        let mut errand = self.errand.clone();
-        errand.pass_accept_encoding();
-        Request::from_parts(errand.head, body::empty())
+        let mut request = self.request_as_asked();
+        match self.errand.accept_encoding.clone() {
+            Some(value) => request.headers_mut().insert(ACCEPT_ENCODING, value),
+            None => request.headers_mut().remove(ACCEPT_ENCODING),
+        };
+        request
     }
 
     /// Beside the request: interim answers go to its visitor.

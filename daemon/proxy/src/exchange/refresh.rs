@@ -46,7 +46,7 @@ impl Inner {
             return;
         }
         let vary = held.first().map_or(&[][..], |object| &object.stored.vary);
-        let Some(lead) = self.fills.lead(page, &quest.whole_fields, vary, held.since.epoch) else { return };
+        let Some(lead) = self.fills.lead(page, quest.whole_fields(), vary, held.since.epoch) else { return };
         let (quest, held) = (quest.clone(), held.clone());
         tokio::spawn(
             async move { drop(counted.0.ask(Question { quest: &quest, held: &held, asker: Asker::Background }, Some(lead)).await) },

@@ -29,7 +29,7 @@ impl Inner {
     /// Gives a stored answer. `None`: it turns out that the origin has another one by now.
     pub(crate) async fn give(self: &Arc<Self>, quest: &Arc<Quest>, object: &Object, notes: Notes) -> Option<Noted> {
         match object.body.content {
-            Content::Slices(_) => self.give_sliced(quest, object, notes, None).await,
+            Content::Slices(_) => Box::pin(self.give_sliced(quest, object, notes, None)).await,
             _ => self.give_object(quest, object, (self.wall)(), notes),
         }
     }
@@ -109,7 +109,9 @@ impl Inner {
     /// Gives an answer as it is.
     pub(crate) fn pass_on(&self, quest: &Quest, response: Response<ResponseBody>, mut notes: Notes) -> Noted {
         let (mut head, body) = response.into_parts();
-        head.headers.extend(std::mem::take(&mut notes.own_fields));
+        if !notes.own_fields.is_empty() {
+            head.headers.extend(std::mem::take(&mut notes.own_fields));
+        }
         if !quest.role.is_for_daemon {
             quest.errand.finish(&mut head);
         }
@@ -130,6 +132,7 @@ impl Inner {
 
     /// Gives a stale answer while its page is left alone after a failure.
     pub(crate) fn stand_in_while_paused(self: &Arc<Self>, quest: &Quest, held: &[Arc<Object>]) -> Option<Noted> {
+        held.first()?;
         let failure = self.pauses.failure(quest.errand.key.hash)?;
         self.give_stale(quest, held, &failure, Notes::of(AnsweredBy::Stale))
     }

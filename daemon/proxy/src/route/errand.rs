@@ -20,7 +20,7 @@ use super::{Origin, PageKey, Policy, RefusalForm};
 use crate::body::ResponseBody;
 
 /// What origins tell caches alone: tags, and lifetimes in the words of one product.
-const FOR_CACHES: [HeaderName; 13] = [
+static FOR_CACHES: [HeaderName; 13] = [
     HeaderName::from_static("surrogate-key"),
     HeaderName::from_static("surrogate-control"),
     HeaderName::from_static("xkey"),
@@ -112,6 +112,9 @@ impl Errand {
             set_upgrade(fields, protocol);
         }
         self.mark.sign(fields, answer.version);
+        if !fields.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
+            return;
+        }
         let own = Host { name: self.key.host.clone(), port: self.port };
         for name in [LOCATION, CONTENT_LOCATION] {
             let public = fields.get(&name).and_then(|value| self.route.paths.location(value.to_str().ok()?, &own, &self.origin.inner));
@@ -160,7 +163,8 @@ impl Errand {
     /// The stored fields stay as the origin sent them, so that a 304 can renew them.
     pub fn finish(&self, answer: &mut response::Parts) {
         let fields = &mut answer.headers;
-        for name in FOR_CACHES.iter().filter(|name| !self.policy.is_pure_rfc || **name != CACHE_GROUPS) {
+        let is_for_caches = |name: &&HeaderName| FOR_CACHES.contains(name) && !(self.policy.is_pure_rfc && **name == CACHE_GROUPS);
+        while let Some(name) = fields.keys().find(is_for_caches).cloned() {
             fields.remove(name);
         }
         self.tell_browsers(answer);

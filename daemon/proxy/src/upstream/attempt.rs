@@ -49,7 +49,7 @@ pub(super) async fn try_once(
     let began = Instant::now();
     server.meter.tries.increment(1);
     let need = outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after);
-    let lease = match server.connect(&need).await {
+    let mut lease = match server.connect(&need).await {
         Ok(lease) => lease,
         Err(fault) => {
             if let NoConnection::Unreachable(reason) = &fault {
@@ -62,7 +62,13 @@ pub(super) async fn try_once(
     };
     let was_used = lease.was_used;
     let connected = if was_used { Duration::ZERO } else { began.elapsed() };
-    let result = exchange(lease, transfer, outgoing).await;
+    let result = match lease.direct().filter(|_| outgoing.has_answer_alone()) {
+        Some((connection, notes, url)) => {
+            let asked = wait(pin!(connection.ask(outgoing, url, notes)), outgoing, transfer.first_byte_timeout).await;
+            asked.flatten().map(|response| answer(response.map(AnswerSource::Direct), lease, transfer.between_bytes_timeout))
+        }
+        None => Box::pin(exchange(lease, transfer, outgoing)).await,
+    };
     let now = Instant::now();
     let took = now - began;
     match &result {
@@ -91,7 +97,7 @@ fn note(server: &UpstreamServer, fault: &ExchangeFault, was_used: bool) {
     }
 }
 
-/// Sends the request over that connection, and gives the answer with its body still to come.
+/// Sends the request over a connection that a task of its own drives, and gives the answer with its body still to come.
 async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outgoing) -> Result<Response<ResponseBody>, ExchangeFault> {
     let server = lease.server();
     let was_used = lease.was_used;
@@ -101,17 +107,8 @@ async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outg
         Connection::Http1(connection) => {
             let may_be_repeated = outgoing.is_idempotent() && (was_used || transfer.retry_on_5xx);
             let mut request = outgoing.http1(&server.opener.url, may_be_repeated).map_err(unsent)?;
-            if outgoing.has_answer_alone() && connection.direct().is_some() {
-                let (head, _) = request.into_parts();
-                let interim = Arc::clone(&outgoing.interim);
-                let asked = wait(connection.ask(&head, &interim), outgoing, limit).await?;
-                if matches!(asked, Err(ExchangeFault::Unsent(_))) {
-                    outgoing.restore(head);
-                }
-                return Ok(answer(asked?.map(AnswerSource::Direct), lease, transfer.between_bytes_timeout));
-            }
             outgoing.interim.listen(&mut request);
-            let sent = wait(connection.send(request), outgoing, limit).await?;
+            let sent = wait(pin!(connection.send(request)), outgoing, limit).await?;
             sent.map(|response| response.map(AnswerSource::Http1)).map_err(|(fault, head)| {
                 if let Some(head) = head {
                     outgoing.restore(head);
@@ -122,14 +119,14 @@ async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outg
         Connection::Http2(connection) => {
             let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
             let interim = Arc::clone(&outgoing.interim);
-            let sent = wait(connection.send(request, &interim), outgoing, limit).await??;
+            let sent = wait(pin!(connection.send(request, &interim)), outgoing, limit).await??;
             AnswerSource::http2(sent.response, sent.upload)
         }
         Connection::Dedicated(wire, _) => {
             let protocol = outgoing.upgrade.clone().ok_or_else(|| ExchangeFault::Garbage("no protocol was asked for".to_owned()))?;
             let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
             let wire = wire.take().ok_or_else(|| ExchangeFault::Unsent("the connection was used before".to_owned()))?;
-            wait(upgrade(wire, request, &protocol), outgoing, limit).await??.map(AnswerSource::Http1)
+            wait(pin!(upgrade(wire, request, &protocol)), outgoing, limit).await??.map(AnswerSource::Http1)
         }
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -140,8 +137,7 @@ async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outg
 }
 
 /// Waits for the head of an answer, and passes interim ones on meanwhile. An upload that moves is no silence.
-async fn wait<T>(answer: impl Future<Output = T>, outgoing: &Outgoing, limit: Duration) -> Result<T, ExchangeFault> {
-    let mut answer = pin!(answer);
+async fn wait<T>(mut answer: Pin<&mut impl Future<Output = T>>, outgoing: &Outgoing, limit: Duration) -> Result<T, ExchangeFault> {
     let mut silence = pin!(sleep(limit));
     let mut heard = Instant::now();
     loop {

@@ -2,25 +2,28 @@
 //! at the same time.
 
 use std::future::{Future, poll_fn};
+use std::mem::MaybeUninit;
 use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Version};
 use httparse::{EMPTY_HEADER, Header, Status};
 use hyper::body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 
 use super::fault::ExchangeFault;
-use super::interim::InterimAnswers;
+use super::outgoing::Outgoing;
+use super::url::UpstreamUrl;
 use super::wire::{Wire, WireNotes};
 use super::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
 
 /// What is read at a time, at least and at most.
 const READ_BYTES: (usize, usize) = (8 << 10, 64 << 10);
+/// Fields that an answer gets on its way: `Via`, `Cache-Status`.
+const ADDED_FIELDS: usize = 2;
 /// The longest line that tells a chunk's size, its extensions included.
 const CHUNK_LINE_MAX: usize = 4 << 10;
 
@@ -87,9 +90,7 @@ impl DirectConnection {
     /// Sends a request without a body, and reads the head of its answer. The fault says whether any of it left.
     pub(super) async fn ask(
         &mut self,
-        request: &Parts,
-        notes: &WireNotes,
-        interim: &InterimAnswers,
+request: &Outgoing, url: &UpstreamUrl, notes: &WireNotes,
     ) -> Result<Response<Framing>, ExchangeFault> {
         notes.listen();
         if self.is_closed() {
@@ -97,7 +98,7 @@ impl DirectConnection {
         }
         // Until the answer is read to its end.
         self.is_over = true;
-        let mut left = &head_of(request)[..];
+        let mut left = &request.written(url)[..];
         let length = left.len();
         while !left.is_empty() {
             match self.wire.write(left).await {
@@ -116,7 +117,7 @@ impl DirectConnection {
                     return Err(ExchangeFault::Garbage("it changed to another protocol, which was not asked for".to_owned()));
                 }
                 ControlFlow::Break(Head { response, .. }) if response.status().is_informational() => {
-                    interim.push(response.status(), response.headers());
+                    request.interim.push(response.status(), response.headers());
                 }
                 ControlFlow::Break(Head { response, framing, is_last }) => {
                     self.is_over = is_last;
@@ -275,31 +276,14 @@ fn chunk_size(line: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok().filter(|_| is_number)?, 16).ok()
 }
 
-/// A request's head as it is sent.
-fn head_of(request: &Parts) -> Vec<u8> {
-    let fields = &request.headers;
-    let mut head = Vec::with_capacity(64 + request.uri.path().len() + fields.len() * 48);
-    let target = request.uri.path_and_query().map_or("/", |target| target.as_str());
-    for part in [request.method.as_str(), " ", target, " HTTP/1.1\r\n"] {
-        head.extend_from_slice(part.as_bytes());
-    }
-    for (name, value) in fields.iter().filter(|(name, _)| **name != TRANSFER_ENCODING) {
-        for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
-            head.extend_from_slice(part);
-        }
-    }
-    head.extend_from_slice(b"\r\n");
-    head
-}
-
 /// Takes the head of an answer out of what has come, once all of it is there.
 fn read_head(input: &mut BytesMut, method: &Method) -> Result<ControlFlow<Head>, String> {
     if input.is_empty() {
         return Ok(ControlFlow::Continue(()));
     }
-    let mut lines = [EMPTY_HEADER; HEAD_LINES_MAX];
-    let mut parsed = httparse::Response::new(&mut lines);
-    let length = match parsed.parse(input) {
+    let mut lines = [const { MaybeUninit::uninit() }; HEAD_LINES_MAX];
+    let mut parsed = httparse::Response::new(&mut []);
+    let length = match httparse::ParserConfig::default().parse_response_with_uninit_headers(&mut parsed, input, &mut lines) {
         Ok(Status::Complete(length)) if length <= HEAD_BYTES_MAX => length,
         Ok(Status::Partial) if input.len() <= HEAD_BYTES_MAX => return Ok(ControlFlow::Continue(())),
         Ok(_) => return Err("the head of the answer is too large".to_owned()),
@@ -307,20 +291,16 @@ fn read_head(input: &mut BytesMut, method: &Method) -> Result<ControlFlow<Head>,
     };
     let is_http11 = parsed.version == Some(1);
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or("the answer has no status code")?;
-    // Values stay where they are: their places are known before the head is cut off, and share its memory afterwards.
-    let start = input.as_ptr() as usize;
-    let places: Vec<(HeaderName, usize, usize)> = parsed
-        .headers
-        .iter()
-        .map(|line| Some((HeaderName::from_bytes(line.name.as_bytes()).ok()?, line.value.as_ptr() as usize - start, line.value.len())))
-        .collect::<Option<_>>()
-        .ok_or("the answer has a field without a name")?;
-    let head = input.split_to(length).freeze();
-    let mut fields = HeaderMap::with_capacity(places.len());
-    for (name, at, length) in places {
-        let value = if length == 0 { Bytes::new() } else { head.slice(at..at + length) };
-        fields.append(name, HeaderValue::from_maybe_shared(value).map_err(|_| "a field of the answer is no text")?);
+    // Values share a copy of the head, and leave the connection's buffer free for the next answer.
+    let (head, start) = (Bytes::copy_from_slice(&input[..length]), input.as_ptr().addr());
+    let mut fields = HeaderMap::with_capacity(parsed.headers.len() + ADDED_FIELDS);
+    for line in &*parsed.headers {
+        let name = HeaderName::from_bytes(line.name.as_bytes()).map_err(|_| "the answer has a field without a name")?;
+        let at = if line.value.is_empty() { 0 } else { line.value.as_ptr().addr() - start };
+        let value = HeaderValue::from_maybe_shared(head.slice(at..at + line.value.len()));
+        fields.append(name, value.map_err(|_| "a field of the answer is no text")?);
     }
+    input.advance(length);
     let framing = framing_of(method, status, &mut fields)?;
     let is_last = framing == Framing::Close || !is_kept(is_http11, &fields);
     let mut response = Response::new(());

@@ -9,9 +9,8 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
 
-use super::direct::{DirectConnection, Framing};
+use super::direct::DirectConnection;
 use super::fault::{ExchangeFault, describe};
-use super::interim::InterimAnswers;
 use super::request_body::SentBody;
 use super::server::InFlight;
 use super::wire::{Wire, WireNotes};
@@ -57,14 +56,6 @@ impl Http1Connection {
     /// The connection itself, where whoever asks can speak over it.
     pub(super) fn direct(&mut self) -> Option<(&mut DirectConnection, &WireNotes)> {
         if let Way::Direct(connection) = &mut self.way { Some((connection, &self.notes)) } else { None }
-    }
-
-    /// Sends a request without a body, and waits for the head of its answer.
-    pub(super) async fn ask(&mut self, request: &Parts, interim: &InterimAnswers) -> Result<Response<Framing>, ExchangeFault> {
-        match self.direct() {
-            Some((connection, notes)) => connection.ask(request, notes, interim).await,
-            None => Err(ExchangeFault::Unsent("somebody else speaks over the connection".to_owned())),
-        }
     }
 
     /// Sends a request and waits for the head of its answer. Where the request never left, its head comes back with the fault.

@@ -6,6 +6,7 @@ use http::request::Parts;
 use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, Version, header};
 use hyper::body::Body;
+use isochrone_edge::serving::put_field;
 use tokio::time::Instant;
 
 use super::connections::{Identity, Need};
@@ -99,6 +100,26 @@ impl Outgoing {
     /// A head that was not sent after all.
     pub(super) fn restore(&mut self, head: Parts) {
         self.fields = Some(head.headers);
+    }
+
+    /// The bytes of HTTP/1.1 for one without a body.
+    pub(super) fn written(&self, url: &UpstreamUrl) -> Vec<u8> {
+        let target = self.path.as_str();
+        let prefix = if target == "*" { "" } else { &url.prefix[..] };
+        let mut head = Vec::with_capacity(64 + target.len() + self.fields.as_ref().map_or(0, HeaderMap::len) * 48);
+        for part in [self.method.as_str(), " ", prefix, target, " HTTP/1.1\r\n"] {
+            head.extend_from_slice(part.as_bytes());
+        }
+        let mut has_host = false;
+        for (name, value) in self.fields.iter().flatten().filter(|(name, _)| **name != header::TRANSFER_ENCODING) {
+            has_host |= name == header::HOST;
+            put_field(&mut head, name.as_str(), value.as_bytes());
+        }
+        if !has_host {
+            put_field(&mut head, "host", url.authority.as_str().as_bytes());
+        }
+        head.extend_from_slice(b"\r\n");
+        head
     }
 
     /// The request for HTTP/1.1.

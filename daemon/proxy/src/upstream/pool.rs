@@ -68,17 +68,18 @@ impl Pool {
         self.budget.earn();
         let mut outgoing = Outgoing::new(request, sending, Instant::now());
         let mut course = Course { tries: Vec::with_capacity(1), renewals: 0, again: None };
-        let mut error = UpstreamError::Unreachable(self.without_upstream());
+        let mut error = None;
         loop {
             let again = course.again.take();
             let Some(index) = again.map(|(index, _)| index).or_else(|| self.choose(&outgoing, &course.tries)) else {
+                let error = error.unwrap_or_else(|| UpstreamError::Unreachable(self.without_upstream()));
                 return Err(FetchFailure { error, tries: course.tries });
             };
             let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(&outgoing));
             let tried = try_once(&self.members[index].server, &self.transfer, &mut outgoing, opened_after).await;
             match self.judge(tried, index, &outgoing, &mut course) {
                 Verdict::Answer(response) => return Ok(Fetched { response: *response, tries: course.tries }),
-                Verdict::Again(because) => error = because,
+                Verdict::Again(because) => error = Some(because),
                 Verdict::GiveUp(error) => return Err(FetchFailure { error, tries: course.tries }),
             }
         }
@@ -121,8 +122,8 @@ impl Pool {
 
     /// Idle connections died too often of late: idempotent requests do without them for a while, and so need no retries.
     fn avoids_idle(&self, outgoing: &Outgoing) -> Option<Instant> {
-        let now = Instant::now();
-        (outgoing.is_idempotent() && self.budget.is_in_debt()).then(|| now.checked_sub(SHARED_AGE_MAX).unwrap_or(now))
+        let now = (outgoing.is_idempotent() && self.budget.is_in_debt()).then(Instant::now)?;
+        Some(now.checked_sub(SHARED_AGE_MAX).unwrap_or(now))
     }
 
     /// An upstream that was not tried yet, by the place in the pool.

@@ -14,7 +14,9 @@ use super::health::Health;
 use super::meter::Meter;
 use super::open::Opener;
 use super::task::Task;
-use super::url::Speech;
+use super::url::{Speech, UpstreamUrl};
+use super::wire::WireNotes;
+use super::direct::DirectConnection;
 
 /// An upstream of an origin. Outlives changes of settings that do not concern its connections.
 pub(super) struct UpstreamServer {
@@ -69,6 +71,12 @@ pub(super) struct Lease {
 impl Lease {
     pub(super) fn connection(&mut self) -> &mut Connection {
         &mut self.connection.as_mut().expect("it is given back by value").0
+    }
+
+    /// The connection where whoever asks can speak over it, and the upstream's URL.
+    pub(super) fn direct(&mut self) -> Option<(&mut DirectConnection, &WireNotes, &UpstreamUrl)> {
+        let Some((Connection::Http1(connection), _)) = &mut self.connection else { return None };
+        connection.direct().map(|(connection, notes)| (connection, notes, &self.server.opener.url))
     }
 
     /// Whose connection it is.
@@ -134,7 +142,7 @@ impl UpstreamServer {
 
     async fn obtain(&self, need: &Need) -> Result<((Connection, About), bool), NoConnection> {
         if self.capacity.is_bounded() {
-            let connection = timeout(self.patience, self.queue(need)).await;
+            let connection = Box::pin(timeout(self.patience, self.queue(need))).await;
             connection.unwrap_or_else(|_| Err(NoConnection::Full(self.capacity.exhausted())))
         } else if let Some(taken) = self.connections.take(need, &self.opener.names, false) {
             Ok((taken, true))
@@ -171,7 +179,8 @@ impl UpstreamServer {
 
     /// Opens a connection, unless another request has just opened one that both can share.
     async fn open(&self, need: &Need, slot: Slot) -> Result<((Connection, About), bool), NoConnection> {
-        let opened = timeout(self.opener.connect_timeout, async {
+        // Apart: the state of a TLS handshake would else be part of every request's future, and be copied with it.
+        let opened = Box::pin(timeout(self.opener.connect_timeout, async {
             let opening = self.wait_for_shared(need).await;
             if opening.is_some()
                 && let Some(taken) = self.connections.take(need, &self.opener.names, false)
@@ -185,7 +194,7 @@ impl UpstreamServer {
                 Connection::Http2(shared) => self.connections.share(shared, &about),
             }
             Ok(((connection, about), false))
-        });
+        }));
         let late = || format!("no connection within connect_timeout = {:?}", self.opener.connect_timeout);
         opened.await.unwrap_or_else(|_| Err(late())).map_err(NoConnection::Unreachable)
     }

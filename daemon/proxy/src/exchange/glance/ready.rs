@@ -168,7 +168,7 @@ impl ReadyPage {
 
 impl ReadyAnswer {
     fn new(quest: &Quest, object: &Object, is_compressed: bool, now: WallMicros) -> Option<Self> {
-        let asked = Asked { method: &Method::GET, target: &quest.errand.target, fields: &quest.whole_fields };
+        let asked = Asked { method: &Method::GET, target: &quest.errand.target, fields: quest.whole_fields() };
         let mut response = Given::of(object).give(&asked, now)?;
         if is_compressed {
             vary_by_encoding(response.headers_mut());
