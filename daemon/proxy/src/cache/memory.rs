@@ -75,6 +75,11 @@ impl Memory {
         }
     }
 
+    /// Counts as no use of it.
+    pub(super) fn has_slice(&self, slot: u128) -> bool {
+        self.large.index.contains_key(&slot)
+    }
+
     /// Whoever is replaced while it is looked at is empty, and then its successor is there.
     fn large(&self, hash: u128) -> Option<Large> {
         let look = || match self.large.index.get(&hash)? {

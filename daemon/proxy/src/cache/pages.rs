@@ -297,10 +297,10 @@ impl Cache {
         }
         let (slot, bytes) = (set.slot(index), body.length);
         let slice = Arc::new(body);
-        self.memory.put_slice(slot, slice.clone()).map_err(reason)?;
-        if let Some(disk) = &self.disk {
-            disk.write(slot, Written::Slice(slice), bytes);
-        }
+        let put = self.memory.put_slice(slot, slice.clone()).map_err(reason);
+        // A file may be larger than memory. The disk lets in what memory does, and anything while it has room.
+        let Some(disk) = self.disk.as_ref().filter(|disk| put.is_ok() || disk.has_room(bytes)) else { return put };
+        disk.write(slot, Written::Slice(slice), bytes);
         Ok(())
     }
 

@@ -38,6 +38,18 @@ impl Cache {
         Some(Page { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() })
     }
 
+    /// Whether a slice is stored, in memory or on the disk.
+    pub(crate) fn has_slice(&self, set: &SliceSet, index: u64) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.has(set.slot(index))) || self.memory.has_slice(set.slot(index))
+    }
+
+    /// Waits a moment where the disk is behind with its writes.
+    pub(crate) async fn keep_pace(&self) {
+        if let Some(disk) = &self.disk {
+            disk.keep_pace().await;
+        }
+    }
+
     /// Looks on the disk for a slice that is not in memory. `None` at once where nothing is known of it there.
     pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
         let slot = set.slot(index);

@@ -230,6 +230,11 @@ impl Proxy {
         self.0.cache.sweep((self.0.wall)())
     }
 
+    /// Resolves once the disk tier has all that waited for it; at once where there is none. For a daemon that stops.
+    pub async fn flush(&self) {
+        self.0.cache.purges_kept().await;
+    }
+
     /// How full the cache is.
     #[must_use]
     pub fn report(&self) -> CacheReport {

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 
@@ -23,30 +22,21 @@ fn copy(folder: &Path) -> tempfile::TempDir {
     copy
 }
 
-/// Waits until nothing has to be written any more.
-async fn written(site: &Site) {
-    while site.proxy.report().disk.unwrap().waiting > 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    // What the writer has taken from its queue is on its way.
-    tokio::time::sleep(Duration::from_millis(200)).await;
-}
-
 #[tokio::test]
 async fn pages_return_after_a_kill_and_what_was_purged_does_not() {
     let origin = Origin::start(|asked| Answer::fresh(format!("edition {}", asked.number))).await;
     let folder = tempfile::tempdir().unwrap();
-    let site = Site::on_disk(folder.path(), &origin);
+    let site = Site::on_disk(folder.path(), &origin, 64 << 20);
     let mut kept = Vec::new();
     for page in 0..20 {
         let target = format!("/{page}");
         kept.push((target.clone(), site.get(&target).await.text()));
     }
-    written(&site).await;
+    site.proxy.flush().await;
     while let Some((target, text)) = kept.pop() {
         site.proxy.purge(&Purge { what: PurgeWhat::Url(format!("http://site.example{target}")), soft: false }).await;
         let copy = copy(folder.path());
-        let after = Site::on_disk(copy.path(), &origin);
+        let after = Site::on_disk(copy.path(), &origin, 64 << 20);
         assert_ne!(after.get(&target).await.text(), text, "{target} was purged");
         if let Some((target, text)) = kept.last() {
             let got = after.get(target).await;
@@ -56,19 +46,30 @@ async fn pages_return_after_a_kill_and_what_was_purged_does_not() {
 }
 
 #[tokio::test]
-async fn a_large_file_returns_slice_by_slice() {
-    let content: Vec<u8> = (0..9 * MIB).map(|place| (place / 1000) as u8).collect();
+async fn a_large_file_returns_whole_as_a_hit() {
+    large_file_returns(64 << 20).await;
+}
+
+#[tokio::test]
+async fn a_file_that_is_larger_than_memory_returns_whole() {
+    large_file_returns(12 << 20).await;
+}
+
+async fn large_file_returns(memory_bytes: u64) {
+    let content = (0..251).collect::<Vec<u8>>().repeat(20 * MIB / 251);
     let served = content.clone();
     let origin = Origin::start(move |_| Answer::fresh(served.clone()).field("ETag", "\"a\"").field("Accept-Ranges", "bytes")).await;
     let folder = tempfile::tempdir().unwrap();
-    let site = Site::on_disk(folder.path(), &origin);
+    let site = Site::on_disk(folder.path(), &origin, memory_bytes);
     assert!(site.get("/film").await.body == content);
     let asked = origin.count("/film");
-    written(&site).await;
+    site.proxy.flush().await;
     let copy = copy(folder.path());
-    let after = Site::on_disk(copy.path(), &origin);
+    let after = Site::on_disk(copy.path(), &origin, memory_bytes);
     let part = after.ask(Ask::get("/film").field("Range", "bytes=5000000-7000000")).await;
     assert!(part.body == content[5_000_000..=7_000_000]);
-    assert!(after.get("/film").await.body == content);
+    let whole = after.get("/film").await;
+    assert!(whole.body == content);
+    assert!(part.is_hit() && whole.is_hit(), "{}", whole.field("cache-status"));
     assert_eq!(origin.count("/film"), asked, "the origin is not asked again");
 }

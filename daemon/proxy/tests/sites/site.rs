@@ -39,16 +39,16 @@ impl Site {
 
     /// Over another network than the machine's.
     pub(crate) async fn over(net: Arc<dyn Net>, url: &str, change: impl FnOnce(&mut OriginSpec)) -> Self {
-        Self::start(net, None, url, change)
+        Self::start(net, None, 64 << 20, url, change)
     }
 
     /// With answers that outlive it in a folder.
-    pub(crate) fn on_disk(folder: &Path, origin: &Origin) -> Self {
+    pub(crate) fn on_disk(folder: &Path, origin: &Origin, memory_bytes: u64) -> Self {
         let disk = DiskOptions { folder: folder.to_owned(), bytes_max: 256 << 20 };
-        Self::start(Arc::new(SystemNet::from_system()), Some(disk), &origin.url(), |_| {})
+        Self::start(Arc::new(SystemNet::from_system()), Some(disk), memory_bytes, &origin.url(), |_| {})
     }
 
-    fn start(net: Arc<dyn Net>, disk: Option<DiskOptions>, url: &str, change: impl FnOnce(&mut OriginSpec)) -> Self {
+    fn start(net: Arc<dyn Net>, disk: Option<DiskOptions>, memory_bytes: u64, url: &str, change: impl FnOnce(&mut OriginSpec)) -> Self {
         let mut spec = OriginSpec {
             name: "site".to_owned(),
             hosts: vec!["*".to_owned()],
@@ -61,7 +61,7 @@ impl Site {
             net,
             seed: 1,
             background: Handle::current(),
-            cache: CacheOptions { memory_bytes: 64 << 20, disk, ..CacheOptions::default() },
+            cache: CacheOptions { memory_bytes, disk, ..CacheOptions::default() },
             table: TableSettings { own_name: "isochrone-test".to_owned(), ..TableSettings::default() },
             observer: Arc::new(NoObserver),
         });

@@ -49,6 +49,9 @@ pub(super) use reader::Recalled;
 const BODY_BYTES_MAX: u64 = 64 << 20;
 /// Answers that wait to be written take at most so many bytes.
 const QUEUE_BYTES_MAX: u64 = 64 << 20;
+/// A large file that comes faster than the disk takes it is held back from here on, and for so long a slice: down to 20 MiB/s.
+const PACED_FROM_BYTES: u64 = 4 << 20;
+const PACE: Duration = Duration::from_millis(50);
 /// So many changes may wait, those without a body too. Beyond them the disk is given up until the next start.
 const QUEUE_JOBS_MAX: usize = 100_000;
 /// So many pages may wait to be read.
@@ -78,6 +81,8 @@ enum DiskJob {
     Purge(Vec<PurgeRecord>),
     /// Tells when all before it is synced.
     Sync(oneshot::Sender<()>),
+    /// Tells when all before it is written.
+    Mark(oneshot::Sender<()>),
 }
 
 #[derive(Default)]
@@ -145,6 +150,22 @@ impl Disk {
         let ticket = self.index.expect(hash);
         state.bytes += bytes;
         self.queue.push(state, DiskJob::Write { hash, ticket, written, bytes });
+    }
+
+    /// Whether so many more bytes displace nothing.
+    pub(super) fn has_room(&self, bytes: u64) -> bool {
+        let state = self.queue.state();
+        state.written_bytes + state.bytes + bytes < self.bytes_max
+    }
+
+    /// Gives the writer a moment to catch up, where much waits for it.
+    pub(super) async fn keep_pace(&self) {
+        if self.queue.state().bytes > PACED_FROM_BYTES {
+            let (mark, reached) = oneshot::channel();
+            self.queue.push(self.queue.state(), DiskJob::Mark(mark));
+            // A disk that stands still holds no visitor: its queue fills, and then it is passed by.
+            drop(tokio::time::timeout(PACE, reached).await);
+        }
     }
 
     /// Has a purge written.
@@ -298,6 +319,7 @@ impl DiskWriter {
                     state.written_bytes = self.log.bytes();
                 }
                 DiskJob::Purge(_) => {}
+                DiskJob::Mark(reached) => drop(reached),
                 DiskJob::Sync(done) => {
                     self.log.sync()?;
                     // Who asked may have gone.

@@ -95,6 +95,7 @@ impl Inner {
     ) -> Result<(), BodyError> {
         let range = file.set.range(index);
         let mut left = range.end - range.start;
+        self.cache.keep_pace().await;
         // Slices are short enough to go on where memory is.
         let _reservation = self.cache.reserve(left);
         while left > 0 {

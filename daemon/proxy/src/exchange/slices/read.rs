@@ -45,9 +45,9 @@ impl SliceReader {
         Self { inner, file, parts, current: None, progress }
     }
 
-    /// Whether the first slice is stored.
+    /// Whether all its slices are stored.
     pub(crate) fn is_at_hand(&self) -> bool {
-        self.parts.front().is_none_or(|part| self.inner.cache.slice(&self.file.set, part.index).is_some())
+        self.parts.iter().all(|part| self.inner.cache.has_slice(&self.file.set, part.index))
     }
 
     /// What comes next. After an error nothing does.
