@@ -44,6 +44,10 @@ struct JsonLine<'a> {
     reason: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     not_stored: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trace_id: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     collapsed: bool,
     end: &'static str,
@@ -89,6 +93,8 @@ fn json(outcome: &Outcome, region: &str) -> String {
         cache: outcome.answered_by.as_str(),
         reason: outcome.forwarded.map(|reason| reason.detail().unwrap_or(reason.fwd())),
         not_stored: outcome.not_stored.map(|reason| reason.as_str()),
+        detail: outcome.detail,
+        trace_id: outcome.trace_id.map(|id| format!("{id:032x}")),
         collapsed: outcome.is_collapsed,
         end: match outcome.end {
             BodyEnd::Whole => "whole",
@@ -222,6 +228,8 @@ pub(super) mod tests {
             answered_by: AnsweredBy::Miss,
             forwarded: Some(ForwardReason::UriMiss),
             not_stored: Some(NotStored::SetCookie),
+            detail: None,
+            trace_id: None,
             is_collapsed: false,
             tries: vec![Try {
                 upstream: Arc::from("http://10.0.0.1"),

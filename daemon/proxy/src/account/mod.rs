@@ -10,6 +10,7 @@ mod ledger;
 mod line;
 mod log;
 mod tally;
+mod trouble;
 
 use metrics::{Unit, describe_counter, describe_histogram};
 
@@ -17,6 +18,7 @@ pub use hour::{HourPoints, POINT_EVERY};
 pub use ledger::{Ledger, OriginFigures, WordFigures};
 pub use line::{LogFormat, line};
 pub use log::{AccessLog, LogError, LogOptions, LogSink, Samples};
+pub(crate) use trouble::{log_failed, log_refused};
 
 /// Describes this part's metrics to the recorder that is installed.
 pub fn describe() {

@@ -175,10 +175,11 @@ impl Proxy {
             return record.answer(response, notes);
         }
         let sent = Sent::of(inner, &head, &visitor);
+        let host = head.headers.get(http::header::HOST).cloned();
         let prepared = inner.table.load().prepare(head, &visitor);
         let (response, notes) = match prepared {
             Prepared::Answer(answer) => {
-                record.answered_by_route(&answer);
+                record.answered_by_route(&answer, host.as_ref());
                 (answer.response, Notes { detail: Some(answer.reason), ..Notes::of(AnsweredBy::Daemon) })
             }
             Prepared::Errand(errand) => {

@@ -114,6 +114,10 @@ pub struct Outcome {
     pub forwarded: Option<ForwardReason>,
     /// Why the origin's answer was not stored, as far as that was known when it was over.
     pub not_stored: Option<NotStored>,
+    /// The `detail` of its `Cache-Status` where that tells more than the two above: why it was refused, how the origin failed.
+    pub detail: Option<&'static str>,
+    /// The trace that its `traceparent` names (W3C Trace Context).
+    pub trace_id: Option<u128>,
     /// Whether it shared the origin's answer to somebody else's request.
     pub is_collapsed: bool,
     /// All tries to reach an upstream; the last one gave the answer.
@@ -122,4 +126,10 @@ pub struct Outcome {
     pub head_took: Duration,
     /// From the request's head to the end of the answer's body.
     pub took: Duration,
+}
+
+/// The trace in a `traceparent`: `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
+pub(super) fn trace_id(traceparent: &[u8]) -> Option<u128> {
+    let digits = traceparent.split(|byte| *byte == b'-').nth(1).filter(|id| id.len() == 32 && id.iter().all(u8::is_ascii_hexdigit))?;
+    u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().filter(|id| *id != 0)
 }

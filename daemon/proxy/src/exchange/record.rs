@@ -7,17 +7,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 use isochrone_ident::WallMicros;
 use tokio::time::Instant;
 
 use super::notes::Notes;
-use super::outcome::{AnsweredBy, BodyEnd, Observer, Outcome};
+use super::outcome::{AnsweredBy, BodyEnd, Observer, Outcome, trace_id};
+use crate::account::log_failed;
 use crate::body::{BodyError, ResponseBody};
 use crate::route::{DirectAnswer, Errand};
 use crate::visitor::Visitor;
+
+pub(super) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
+/// Refusals that neither a setting nor the visitor has asked for.
+const BAD_INPUT: [&str; 5] = ["bad-host", "host-conflict", "bad-target", "unknown-host", "loop"];
 
 /// What is known of a request so far. The observer has it when this is dropped: with the answer's body, or before there was an answer.
 pub(crate) struct Record {
@@ -45,6 +51,8 @@ impl Record {
             answered_by: AnsweredBy::Daemon,
             forwarded: None,
             not_stored: None,
+            detail: None,
+            trace_id: head.headers.get(&TRACEPARENT).and_then(|value| trace_id(value.as_bytes())),
             is_collapsed: false,
             tries: Vec::new(),
             head_took: Duration::ZERO,
@@ -64,8 +72,14 @@ impl Record {
     }
 
     /// Adds what is known of a request that its route answered.
-    pub(crate) fn answered_by_route(&mut self, answer: &DirectAnswer) {
+    pub(crate) fn answered_by_route(&mut self, answer: &DirectAnswer, host: Option<&HeaderValue>) {
         if let Some(outcome) = &mut self.outcome {
+            if let Some(host) = host.filter(|_| outcome.target.host().is_none()) {
+                let target = Uri::builder().scheme(if outcome.is_tls { "https" } else { "http" }).authority(host.as_bytes());
+                if let Ok(target) = target.path_and_query(outcome.target.path()).build() {
+                    outcome.target = target;
+                }
+            }
             outcome.client = answer.client;
             outcome.origin.clone_from(&answer.origin);
             outcome.rule = answer.rule;
@@ -83,6 +97,10 @@ impl Record {
             outcome.is_collapsed = notes.is_collapsed;
             outcome.tries = notes.tries;
             outcome.head_took = self.began.elapsed();
+            outcome.detail = notes.detail;
+            if let Some(reason) = notes.detail.filter(|detail| detail.starts_with("origin-") || BAD_INPUT.contains(detail)) {
+                log_failed(outcome, reason, outcome.tries.last().and_then(|last| last.failure.as_deref()));
+            }
         }
         response.map(|body| RecordedBody { body, record: self }.boxed_unsync())
     }
@@ -125,7 +143,12 @@ impl Body for RecordedBody {
                     outcome.bytes += data.len() as u64;
                 }
             }
-            Poll::Ready(Some(Err(_))) => self.record.end(BodyEnd::Broken),
+            Poll::Ready(Some(Err(error))) => {
+                if let Some(outcome) = &self.record.outcome {
+                    log_failed(outcome, "truncated", Some(&error.to_string()));
+                }
+                self.record.end(BodyEnd::Broken);
+            }
             Poll::Ready(None) => self.record.end(BodyEnd::Whole),
             Poll::Pending => {}
         }

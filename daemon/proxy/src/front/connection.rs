@@ -1,10 +1,12 @@
 //! One connection of a visitor, from its first byte to its last.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use http::Version;
 use isochrone_edge::ConnectionMeter;
 use isochrone_edge::refused;
@@ -20,6 +22,7 @@ use super::hits::{self, ShortWay, Turn};
 use super::refusal::Refusal;
 use super::session::Session;
 use super::{Front, http1, http2, proxy_header};
+use crate::account::log_refused;
 use crate::visitor::{NoInterim, Visitor};
 
 impl<A: Answerer> ConnectionServer for Front<A> {
@@ -63,8 +66,10 @@ impl<A: Answerer> Front<A> {
         }
         match timeout(self.limits.handshake, proxy_header::read(stream)).await {
             Ok(Ok(named)) => return Some(named.unwrap_or(peer)),
-            Ok(Err(error)) => tracing::debug!(%peer, %error, "a connection is refused"),
-            Err(_) => {}
+            // Health checks connect and leave.
+            Ok(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => {}
+            Ok(Err(error)) => log_refused(peer.ip(), "proxy_protocol", &error),
+            Err(_) => log_refused(peer.ip(), "proxy_protocol", &"its header did not come in time"),
         }
         refused("proxy_protocol");
         None
@@ -77,7 +82,11 @@ impl<A: Answerer> Front<A> {
         mut visitor: Visitor,
         phase: watch::Receiver<Phase>,
     ) {
-        let handshake = TlsAcceptor::from(certificates.config()).accept(stream);
+        let handshake = TlsAcceptor::from(certificates.config()).accept(stream).inspect_err(|error| {
+            if error.kind() == ErrorKind::InvalidData {
+                log_refused(visitor.client, "tls_handshake", error);
+            }
+        });
         let Some(stream) = greet(handshake, self.limits.handshake, &self.meter).await else { return };
         let (_, tls) = stream.get_ref();
         let protocol = if tls.alpn_protocol() == Some(b"h2") { Protocol::Http2 } else { Protocol::Http1 };
@@ -122,10 +131,13 @@ async fn alternate<T: Transport, A: Answerer>(mut io: Watched<T>, session: &Arc<
             }
             End::Done(Turn::End) => return guard.linger(io).await,
             End::Done(Turn::Refuse(refusal)) => {
-                refusal.count();
+                refusal.count(session.visitor.client);
                 refusal
             }
-            End::Cut("header_slow") => Refusal::TooSlow,
+            End::Cut("header_slow") => {
+                Refusal::TooSlow.log(session.visitor.client);
+                Refusal::TooSlow
+            }
             End::Cut(_) => return,
         };
         last_word(&mut io, &refusal.bytes((session.front.wall)())).await;

@@ -42,7 +42,7 @@ impl<A: Answerer> Gate<A> {
         let is_tunnel = *request.method() == Method::CONNECT;
         let checked = if is_tunnel { Err(Refusal::Tunnel) } else { check(&mut request, certificate.as_deref(), &self.limits) };
         if let Err(refusal) = checked {
-            return refuse(refusal);
+            return refuse(refusal, &visitor);
         }
         let may_be_cached = matches!(*request.method(), Method::GET | Method::HEAD);
         let (head, body) = request.into_parts();
@@ -50,14 +50,14 @@ impl<A: Answerer> Gate<A> {
         let body = if may_be_cached { told_whether_empty(body).await } else { Ok(body) };
         let body = match body {
             Ok(body) => body,
-            Err(refusal) => return refuse(refusal),
+            Err(refusal) => return refuse(refusal, &visitor),
         };
         self.answerer.answer(Request::from_parts(head, body), visitor).await
     }
 }
 
-fn refuse(refusal: Refusal) -> Response<ResponseBody> {
-    refusal.count();
+fn refuse(refusal: Refusal, visitor: &Visitor) -> Response<ResponseBody> {
+    refusal.count(visitor.client);
     refusal.response()
 }
 

@@ -29,6 +29,7 @@ use super::refusal::Refusal;
 use super::session::Session;
 use super::tunnel;
 use super::upload::{Upload, UploadEnd};
+use crate::account::log_refused;
 use crate::body::{BodyError, ResponseBody, empty};
 use crate::upstream::Io;
 use crate::visitor::{NoInterim, NotUpgraded, UpgradeEnd, Visitor};
@@ -58,7 +59,10 @@ where
             Some(visitor_end) => tunnel::hand_over(io, visitor_end, guard).await,
             None => guard.linger(io).await,
         },
-        End::Done(Err(error)) if error.is_parse() => guard.linger(io).await,
+        End::Done(Err(error)) if error.is_parse() => {
+            log_refused(session.visitor.client, "malformed", &error);
+            guard.linger(io).await;
+        }
         End::Done(Err(error)) => tracing::debug!(%error, "a visitor's connection broke"),
         End::Cut(_) => {}
     }
@@ -179,7 +183,7 @@ impl<A: Answerer> Service<Request<Incoming>> for Visits<A> {
         let answer = match session.check(&mut request) {
             Ok(()) => self.answer(request),
             Err(refusal) => {
-                refusal.count();
+                refusal.count(session.visitor.client);
                 Box::pin(ready(refusal.response()))
             }
         };

@@ -1,5 +1,7 @@
 //! What visitors are told whose requests get no further than the connection.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
@@ -7,6 +9,7 @@ use isochrone_edge::refused;
 use isochrone_edge::serving::{begin, put_field};
 use isochrone_ident::WallMicros;
 
+use crate::account::log_refused;
 use crate::body::{ResponseBody, whole};
 
 /// Why a request is refused before anybody looks at it.
@@ -83,10 +86,15 @@ impl Refusal {
     }
 
     /// Counts and logs it.
-    pub(super) fn count(self) {
-        let (status, reason, why) = self.parts();
-        refused(reason);
-        tracing::debug!(status = status.as_u16(), reason, why, "a visitor's request is refused");
+    pub(super) fn count(self, client: IpAddr) {
+        refused(self.parts().1);
+        self.log(client);
+    }
+
+    /// Logs one that is counted already.
+    pub(super) fn log(self, client: IpAddr) {
+        let (_, reason, why) = self.parts();
+        log_refused(client, reason, &why);
     }
 }
 

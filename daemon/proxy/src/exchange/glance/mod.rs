@@ -19,7 +19,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, StatusCode, Version};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::outcome::{AnsweredBy, BodyEnd, Outcome};
+use super::outcome::{AnsweredBy, BodyEnd, Outcome, trace_id};
 use super::quest::Quest;
 use super::{Inner, Proxy};
 use crate::cache::{AcceptedEncodings, Reservation};
@@ -113,7 +113,9 @@ impl Proxy {
             let age = object.age(now);
             let given = give(Glanced { text, body, status, age, ttl: page.ttl(age) })?;
             if inner.observer.wants_each_hit() {
+                let traceparent = request.fields.iter().find(|field| field.name.eq_ignore_ascii_case("traceparent"));
                 inner.observer.answered(Outcome {
+                    trace_id: traceparent.and_then(|field| trace_id(field.value)),
                     began: now,
                     client: visitor.client,
                     version: visitor.version,
@@ -194,6 +196,8 @@ fn plain_outcome(quest: &Quest) -> Outcome {
         answered_by: AnsweredBy::Hit,
         forwarded: None,
         not_stored: None,
+        detail: None,
+        trace_id: None,
         is_collapsed: false,
         tries: Vec::new(),
         head_took: std::time::Duration::ZERO,

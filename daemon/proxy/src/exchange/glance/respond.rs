@@ -11,22 +11,24 @@ use hyper::body::Body;
 
 use super::super::Proxy;
 use super::super::notes::CACHE_STATUS;
+use super::super::record::TRACEPARENT;
 use super::Glanced;
 use crate::body::{self, RequestBody, ResponseBody};
 use crate::front::{GlanceBody, SimpleRequest};
 use crate::visitor::Visitor;
 
 /// Requests with one of these ask for something out of the ordinary.
-const UNUSUAL: [HeaderName; 9] = [AUTHORIZATION, CACHE_CONTROL, PRAGMA, RANGE, IF_RANGE, IF_MATCH, IF_UNMODIFIED_SINCE, UPGRADE, EXPECT];
+static UNUSUAL: [HeaderName; 9] = [AUTHORIZATION, CACHE_CONTROL, PRAGMA, RANGE, IF_RANGE, IF_MATCH, IF_UNMODIFIED_SINCE, UPGRADE, EXPECT];
 
 impl Proxy {
     /// Answers a request whose page is ready, and short enough to be sent in one piece.
     pub(in super::super) fn answer_ready(&self, head: &Parts, upload: &RequestBody, visitor: &Visitor) -> Option<Response<ResponseBody>> {
         let is_head = head.method == Method::HEAD;
-        if !(is_head || head.method == Method::GET) || !upload.is_end_stream() || UNUSUAL.iter().any(|name| head.headers.contains_key(name))
+        if !(is_head || head.method == Method::GET) || !upload.is_end_stream() || head.headers.keys().any(|name| UNUSUAL.contains(name))
         {
             return None;
         }
+        let traceparent = head.headers.get(&TRACEPARENT).map(|value| httparse::Header { name: "traceparent", value: value.as_bytes() });
         let request = SimpleRequest {
             is_head,
             target: head.uri.path_and_query()?.as_str(),
@@ -35,7 +37,7 @@ impl Proxy {
             cookie: head.headers.get(COOKIE).map(HeaderValue::as_bytes),
             if_none_match: only(&head.headers, &IF_NONE_MATCH)?,
             if_modified_since: only(&head.headers, &IF_MODIFIED_SINCE)?,
-            fields: &[],
+            fields: traceparent.as_slice(),
         };
         self.with_ready(&request, visitor, |glanced| respond(glanced, is_head))
     }

@@ -63,7 +63,7 @@ pub(super) async fn answer<A: Answerer>(session: Arc<Session<A>>, request: Reque
             (response, change)
         }
         Err(refusal) => {
-            refusal.count();
+            refusal.count(session.visitor.client);
             (refusal.response(), None)
         }
     };
