@@ -8,7 +8,8 @@ use sfv::{BareItem, Dictionary, ListEntry, Parser};
 
 use crate::date::{HttpDate, field_date};
 use crate::delta::delta_seconds;
-use crate::directives::{AnswerDirectives, Argument, directives};
+use crate::directives::{AnswerDirectives, Argument, split_directive};
+use crate::list::field_members;
 use crate::stored::Answered;
 
 const CDN_CACHE_CONTROL: HeaderName = HeaderName::from_static("cdn-cache-control");
@@ -87,13 +88,20 @@ fn targeted(fields: &HeaderMap) -> Option<AnswerDirectives> {
     Some(says)
 }
 
-/// `Surrogate-Control`: `no-store` and `max-age`, which may have a second number, of seconds for stale answers. Directives after a `;` are for a named
-/// surrogate, which we are not. `None`: it says nothing about storing.
+/// `Surrogate-Control`: `no-store` and `max-age`, which may have a second number, of seconds for stale answers. A directive that ends in `;name` is for the
+/// surrogate of that name, and replaces those for all. `None`: it says nothing about storing.
 fn surrogate(fields: &HeaderMap) -> Option<AnswerDirectives> {
+    fields.get(SURROGATE_CONTROL)?;
+    surrogate_named(fields, b"isochrone").or_else(|| surrogate_named(fields, b""))
+}
+
+fn surrogate_named(fields: &HeaderMap, wanted: &[u8]) -> Option<AnswerDirectives> {
     let mut says = AnswerDirectives::default();
-    for (name, argument) in directives(fields, SURROGATE_CONTROL) {
+    for member in field_members(fields, SURROGATE_CONTROL) {
+        let mut parts = member.splitn(2, |&byte| byte == b';').map(<[u8]>::trim_ascii);
+        let (name, argument) = split_directive(parts.next().unwrap_or_default());
         match argument {
-            Argument::Text(text) if text.contains(&b';') => {}
+            _ if !parts.next().unwrap_or_default().eq_ignore_ascii_case(wanted) => {}
             Argument::Text(text) if name.eq_ignore_ascii_case(b"max-age") => {
                 let mut seconds = text.splitn(2, |&byte| byte == b'+');
                 says.add(b"max-age", Argument::Text(seconds.next().unwrap_or_default()));

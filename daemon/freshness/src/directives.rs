@@ -38,7 +38,7 @@ pub(crate) fn directives(fields: &HeaderMap, name: impl AsHeaderName) -> impl It
 }
 
 /// Parts `name=argument`. Blanks are not allowed around the `=`, and make the argument malformed.
-fn split_directive(member: &[u8]) -> (&[u8], Argument<'_>) {
+pub(crate) fn split_directive(member: &[u8]) -> (&[u8], Argument<'_>) {
     let Some(equals) = member.iter().position(|&byte| byte == b'=') else { return (member, Argument::None) };
     let (name, text) = (&member[..equals], &member[equals + 1..]);
     let argument = match text {

@@ -30,7 +30,7 @@ static UNSTORED: [HeaderName; 5] = [
 ];
 const SURROGATE: [HeaderName; 2] = [SURROGATE_CONTROL, X_ACCEL_EXPIRES];
 /// What describes the stored bytes: a validation does not change them.
-const OF_STORED_BYTES: [HeaderName; 3] = [header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE];
+static OF_STORED_BYTES: [HeaderName; 4] = [HeaderName::from_static("content-md5"), header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE];
 
 /// Removes what concerns one connection only: `Connection`, the fields that it names, and those that are always hop-by-hop (RFC 9110 section 7.6.1). For requests
 /// and answers alike; whoever upgrades a connection, or wants `TE: trailers` on the next one, sets these fields again.

@@ -188,6 +188,9 @@ fn older_fields_for_surrogates_come_after_it_and_before_the_others() {
         ("surrogate-control: max-age=60|x-accel-expires: 7|cache-control: max-age=1", 60),
         ("surrogate-control: max-age=60|cdn-cache-control: max-age=5", 5),
         ("surrogate-control: foobar, MaX-aGe=60|expires: 0", 60),
+        ("surrogate-control: max-age=60;isochrone|cache-control: no-store", 60),
+        ("surrogate-control: no-store, max-age=60 ; Isochrone, max-age=5;other", 60),
+        ("surrogate-control: max-age=60, no-store;other", 60),
         ("surrogate-control: max-age=60;other|cache-control: max-age=9", 9),
         ("surrogate-control: content=\"ESI/1.0\"|cache-control: max-age=9", 9),
         ("surrogate-control: max-age=x|cache-control: max-age=9", 0),
@@ -199,7 +202,7 @@ fn older_fields_for_surrogates_come_after_it_and_before_the_others() {
     ] {
         assert_eq!(lifetime(answer), seconds(expected), "{answer}");
     }
-    for answer in ["surrogate-control: no-store", "surrogate-control: no-store-remote", "x-accel-expires: 0", "x-accel-expires: @5"] {
+    for answer in ["surrogate-control: no-store", "surrogate-control: max-age=60, no-store;isochrone", "surrogate-control: no-store-remote", "x-accel-expires: 0", "x-accel-expires: @5"] {
         assert_eq!(got(&format!("{answer}|cache-control: max-age=60")).stored(), Err(NotStored::NoStore), "{answer}");
     }
     let stored = got("surrogate-control: max-age=60+600").stored().unwrap();

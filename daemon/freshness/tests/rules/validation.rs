@@ -130,7 +130,7 @@ fn a_304_replaces_the_fields_that_it_has_and_leaves_the_others() {
         got("cache-control: max-age=60|etag: \"a\"|a: 1|a: 2|b: 1|content-length: 5|content-encoding: br|content-type: text/plain|age: 9");
     let object = refreshed(
         &exchange,
-        "cache-control: max-age=90|a: 3|c: 4|content-length: 0|content-encoding: gzip|content-range: x|content-type: text/html|connection: d|d: 5|age: 7",
+        "cache-control: max-age=90|a: 3|c: 4|content-length: 0|content-encoding: gzip|content-md5: x|content-range: x|content-type: text/html|connection: d|d: 5|age: 7",
         100,
     );
     let expected = "cache-control: max-age=90|etag: \"a\"|a: 3|b: 1|c: 4|content-length: 5|content-encoding: br|content-type: text/html\

@@ -285,6 +285,9 @@ impl OriginRequest<'_> {
         }
         fields.insert(HOST, self.origin.told_host.as_ref().unwrap_or(&self.authority).clone());
         self.table.own_mark.sign_request(fields, self.head.version);
+        if uses_cache && self.route.policy.is_pure_rfc {
+            fields.append("surrogate-capability", HeaderValue::from_static("isochrone=\"Surrogate/1.0\""));
+        }
         apply(&self.route.request_fields, fields);
         accept_encoding
     }
