@@ -33,12 +33,16 @@ pub enum ProxyCase {
     Tls,
     /// One of 1 KiB over HTTP/2, 100 streams on a connection.
     Http2,
+    /// The same over TLS.
+    Http2Tls,
     /// Pages that nobody has asked for.
     Miss,
     /// A private page.
     Private,
     /// A private page at half the rate that nginx can.
     HalfLoad,
+    /// Misses at half the rate that nginx can.
+    HalfLoadMiss,
     /// A thousand visitors for one new page that takes the origin 300 ms.
     Crowd,
     /// Many small objects in 512 MiB.
@@ -47,8 +51,11 @@ pub enum ProxyCase {
     Passing,
 }
 
+/// Those that tell the time that a proxy adds.
+pub(super) const PACED: [ProxyCase; 2] = [ProxyCase::HalfLoad, ProxyCase::HalfLoadMiss];
+
 /// Ours over the other's.
-pub(super) const TARGETS: [(ProxyCase, Figure, Server, Bound); 9] = [
+pub(super) const TARGETS: [(ProxyCase, Figure, Server, Bound); 10] = [
     (ProxyCase::Hit, Figure::Cpu, Server::NginxCache, Bound::AtMost(0.8)),
     (ProxyCase::Hit, Figure::Cpu, Server::Varnish, Bound::AtMost(0.45)),
     (ProxyCase::Hit, Figure::Rate, Server::NginxCache, Bound::AtLeast(1.2)),
@@ -56,6 +63,7 @@ pub(super) const TARGETS: [(ProxyCase, Figure, Server, Bound); 9] = [
     (ProxyCase::Hit1m, Figure::Bytes, Server::NginxCache, Bound::AtLeast(1.0)),
     (ProxyCase::Tls, Figure::Cpu, Server::NginxCache, Bound::AtMost(0.7)),
     (ProxyCase::Http2, Figure::Cpu, Server::NginxCache, Bound::AtMost(0.7)),
+    (ProxyCase::Http2Tls, Figure::Cpu, Server::NginxCache, Bound::AtMost(0.7)),
     (ProxyCase::Miss, Figure::Cpu, Server::NginxCache, Bound::AtMost(1.2)),
     (ProxyCase::Private, Figure::Cpu, Server::NginxCache, Bound::AtMost(1.2)),
 ];
@@ -69,7 +77,9 @@ impl ProxyCase {
             Self::Hit1m => "1 MiB hit",
             Self::Tls => "1 KiB hit, TLS",
             Self::Http2 => "1 KiB hit, HTTP/2",
+            Self::Http2Tls => "1 KiB hit, HTTP/2 over TLS",
             Self::Miss => "miss",
+            Self::HalfLoadMiss => "miss, half load",
             Self::Private => "uncacheable",
             Self::HalfLoad => "uncacheable, half load",
             Self::Crowd => "crowd",
@@ -87,7 +97,7 @@ impl ProxyCase {
         match self {
             Self::Hit64k => "/64k",
             Self::Hit1m => "/1m",
-            Self::Miss => "/new/",
+            Self::Miss | Self::HalfLoadMiss => "/new/",
             Self::Private | Self::HalfLoad => "/private",
             _ => "/1k",
         }
@@ -95,7 +105,7 @@ impl ProxyCase {
 
     /// Those who take part, each asked twice already, so that what can be stored is.
     pub(super) fn sides(self, proxies: &Proxies, args: &ProxyArgs) -> Result<Vec<Side>, Failure> {
-        let rate = if self == Self::HalfLoad { half(proxies)? } else { 0 };
+        let rate = if PACED.contains(&self) { half(proxies, self)? } else { 0 };
         let mut sides = Vec::new();
         for proxy in &proxies.ready {
             let Some(at) = self.listener(proxy) else { continue };
@@ -103,7 +113,7 @@ impl ProxyCase {
             let load = self.load(at, args, rate);
             sides.push(Side { server: proxy.server, at, load, is_pinned: false });
         }
-        if self == Self::HalfLoad {
+        if PACED.contains(&self) {
             let load = self.load(proxies.origin.at, args, rate);
             sides.push(Side { server: Server::Origin, at: proxies.origin.at, load, is_pinned: false });
         }
@@ -112,19 +122,19 @@ impl ProxyCase {
 
     const fn listener(self, proxy: &Proxy) -> Option<Endpoint> {
         match self {
-            Self::Tls => proxy.tls,
+            Self::Tls | Self::Http2Tls => proxy.tls,
             Self::Http2 => proxy.http2,
             _ => Some(proxy.plain),
         }
     }
 
     fn load(self, at: Endpoint, args: &ProxyArgs, rate: u32) -> Load {
-        let scheme = if self == Self::Tls { "https" } else { "http" };
+        let scheme = if matches!(self, Self::Tls | Self::Http2Tls) { "https" } else { "http" };
         let url = format!("{scheme}://{}{}", at.address, self.path());
         let [connections, streams] = HTTP2;
         match self {
-            Self::Http2 => Load::H2load(H2load { url, connections, streams }),
-            Self::HalfLoad => Load::Paced(Paced { address: at.address, path: self.path().to_owned(), connections: LANES, rate }),
+            Self::Http2 | Self::Http2Tls => Load::H2load(H2load { url, connections, streams }),
+            Self::HalfLoad | Self::HalfLoadMiss => Load::Paced(Paced { address: at.address, path: self.path().to_owned(), connections: LANES, rate }),
             _ => Load::Wrk(Wrk {
                 url,
                 field: None,
@@ -139,10 +149,10 @@ impl ProxyCase {
 }
 
 /// Half of what nginx passes on to the same client.
-fn half(proxies: &Proxies) -> Result<u32, Failure> {
+fn half(proxies: &Proxies, case: ProxyCase) -> Result<u32, Failure> {
     let nginx =
         proxies.ready.iter().find(|proxy| proxy.server == Server::NginxCache).ok_or("there is no nginx that tells what the whole is")?;
-    let path = ProxyCase::HalfLoad.path().to_owned();
+    let path = case.path().to_owned();
     let whole = Paced { address: nginx.plain.address, path, connections: LANES, rate: u32::MAX }.run(Duration::from_secs(1))?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss, reason = "rates are far below 2^32")]
     let half = (whole.good as f64 / whole.took.as_secs_f64() / 2.0) as u32;

@@ -31,6 +31,8 @@ pub(super) fn measure(setup: &Setup, dir: &Path, passing_gib: u64) -> Result<Tab
     let proxy = ours(setup, dir, origin.at.address, cache_mib)?;
     let address = proxy.plain.address;
     let (mut wire, pages, mut chance) = (Wire::connect(address, PATIENCE)?, Zipf::new(PAGES, SKEW), SmallRng::seed_from_u64(1));
+    // All are stored first: a ratio that still rises by itself would hide what the films cost.
+    (0..=PAGES).try_for_each(|page| wire.ask(&wire::get(&format!("/page/{page}"))).map(drop))?;
     let mut round = |is_over: &dyn Fn(u32) -> bool| -> Result<f64, Failure> {
         let (mut asked, mut hits) = (0, 0_u32);
         while !is_over(asked) {
@@ -41,7 +43,6 @@ pub(super) fn measure(setup: &Setup, dir: &Path, passing_gib: u64) -> Result<Tab
         Ok(f64::from(hits) / f64::from(asked.max(1)))
     };
     let all = |asked: u32| asked >= ASKED;
-    round(&all)?;
     let before = round(&all)?;
     let is_over = AtomicBool::new(false);
     let (during, films) = thread::scope(|scope| {

@@ -106,7 +106,7 @@ http {{
   server {{ listen {plain} reuseport; location / {{ proxy_pass http://origin; }} }}
   server {{ listen {http2} reuseport http2; location / {{ proxy_pass http://origin; }} }}
   server {{
-    listen {tls} reuseport ssl;
+    listen {tls} reuseport ssl http2;
     ssl_certificate ../bench.crt;
     ssl_certificate_key ../bench.key;
     location / {{ proxy_pass http://origin; }}

@@ -31,15 +31,17 @@ pub(super) fn measure(setup: &Setup, dir: &Path, objects: u64) -> Result<Table, 
     let url = format!("http://{}/small/", proxy.plain.address);
     let wrk = Wrk { url, field: None, at_once: 1, connections: CONNECTIONS, is_absent: false, is_new: true, processors: None };
     let (is_over, began) = (AtomicBool::new(false), Instant::now());
-    let (filled, pauses) = thread::scope(|scope| {
+    let (filled, pauses, returned) = thread::scope(|scope| {
         let watcher = scope.spawn(|| watch(proxy.plain.address, &is_over));
+        let returning = scope.spawn(|| ask_twice(proxy.plain.address, &is_over));
         let filled = fill(&wrk, dir, objects, proxy.plain.pid);
         is_over.store(true, Ordering::Relaxed);
-        (filled, watcher.join().map_err(|_| "the watcher panicked"))
+        (filled, watcher.join().map_err(|_| "the watcher panicked"), returning.join().map_err(|_| "a visitor panicked"))
     });
     let ((stored, most), pauses) = (filled?, pauses??);
     let mut table = Table::of_targets(format!("{stored} objects of 50 bytes, each asked for once, in {BUDGET_MIB} MiB"));
     let bound = (BUDGET_MIB << 20) / 10 * 11;
+    table.note("further objects, asked for twice", returned??.to_string());
     table.note("memory before", bytes(before));
     table.judge("most memory (VmRSS)", format!("<= {}", bytes(bound)), bytes(most), most <= bound);
     table.at_most("longest answer from memory meanwhile", Duration::from_millis(20), pauses.max());
@@ -60,6 +62,18 @@ fn fill(wrk: &Wrk, dir: &Path, objects: u64, pid: u32) -> Result<(u64, u64), Fai
         most = most.max(resident_bytes(pid)?);
     }
     Ok((stored, most))
+}
+
+/// A full cache lets in only what is asked for again: without these nothing would ever be evicted.
+fn ask_twice(address: std::net::SocketAddr, is_over: &AtomicBool) -> Result<u64, Failure> {
+    let (mut wire, mut objects) = (Wire::connect(address, PATIENCE)?, 0);
+    while !is_over.load(Ordering::Relaxed) {
+        let request = wire::get(&format!("/small/twice-{objects}"));
+        wire.ask(&request)?;
+        wire.ask(&request)?;
+        objects += 1;
+    }
+    Ok(objects)
 }
 
 /// Asks for one page again and again, which keeps it stored.

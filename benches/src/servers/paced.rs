@@ -21,6 +21,7 @@ const AHEAD: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone)]
 pub(crate) struct Paced {
     pub(crate) address: SocketAddr,
+    /// One that ends in `/` stands for pages beneath it that nobody has asked for.
     pub(crate) path: String,
     pub(crate) connections: u32,
     /// Requests a second; so many that they are always due give as many as answers allow.
@@ -45,11 +46,14 @@ impl Paced {
 
     fn lane(&self, schedule: Schedule, end: Instant) -> Result<Flooded, Failure> {
         let (mut wire, mut seen) = (Wire::connect(self.address, PATIENCE)?, Flooded::default());
-        let request = wire::get(&self.path);
+        let mut request = wire::get(&self.path);
         for due in schedule.until(end) {
             let now = Instant::now();
             if now >= end {
                 break;
+            }
+            if self.path.ends_with('/') {
+                request = wire::get(&format!("{}{}", self.path, rand::random::<u64>()));
             }
             thread::sleep(due.saturating_duration_since(now));
             seen.failed += u64::from(!wire.ask(&request)?.is_ok());
