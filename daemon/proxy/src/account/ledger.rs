@@ -123,7 +123,11 @@ impl Ledger {
 
 impl Observer for Ledger {
     fn answered(&self, outcome: Outcome) {
-        self.tally(outcome.origin.as_ref().map_or(NO_ORIGIN, |origin| &origin.name)).add(&outcome);
+        let origin = outcome.origin.as_ref().map_or(NO_ORIGIN, |origin| &origin.name);
+        match self.tallies.load().get(origin) {
+            Some(tally) => tally.add(&outcome),
+            None => self.tally(origin).add(&outcome),
+        }
         if let Some(log) = &self.log {
             log.tell(&outcome);
         }

@@ -75,6 +75,11 @@ impl Memory {
         }
     }
 
+    /// Writes nothing that threads share, where moka queues a note of every `get`, also of one in vain.
+    pub(super) fn has_page(&self, hash: u128) -> bool {
+        self.small.index.contains_key(&hash) || self.large.index.contains_key(&hash)
+    }
+
     /// Counts as no use of it.
     pub(super) fn has_slice(&self, slot: u128) -> bool {
         self.large.index.contains_key(&slot)
@@ -91,14 +96,16 @@ impl Memory {
 
     /// Puts a page in its place, or in that of what is there under its hash. Only one at a time for a hash.
     pub(super) fn put_page(&self, hash: u128, page: PackedPage) -> Result<(), Refused> {
-        let is_known = [&self.small, &self.large].into_iter().any(|shelf| shelf.index.contains_key(&hash));
+        let is_known = self.has_page(hash);
         let (shelf, other, held) = if page.bytes() < LARGE_BYTES_MIN {
             (&self.small, &self.large, Held::Small(page))
         } else {
             (&self.large, &self.small, Held::large(Large::Page(page)))
         };
         self.put(shelf, hash, held, is_known)?;
-        other.index.invalidate(&hash);
+        if is_known {
+            other.index.invalidate(&hash);
+        }
         Ok(())
     }
 

@@ -132,7 +132,7 @@ impl Cache {
     /// What is stored for a page. Purged answers are left out; softly purged ones are stale since then.
     #[must_use]
     pub fn page(&self, key: &PageKey) -> Option<Page> {
-        let page = self.packed(key)?;
+        let page = self.memory.has_page(key.hash).then(|| self.packed(key))??;
         Some(Page { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() })
     }
 
@@ -344,7 +344,7 @@ impl Cache {
         change: impl FnOnce(Option<PackedPage>) -> Option<PackedPage>,
     ) -> Result<Option<PackedPage>, NotStored> {
         let _changing = self.lock(key);
-        let old = self.memory.page(key.hash).filter(|page| page.variants()[0].is_of(key));
+        let old = self.memory.has_page(key.hash).then(|| self.memory.page(key.hash)).flatten().filter(|page| page.variants()[0].is_of(key));
         let valid = old.as_ref().and_then(|page| {
             let variants: Vec<_> = page.variants().iter().filter_map(|object| self.still_valid(key, object.clone())).collect();
             self.tally.purge(page.variants().len() - variants.len());
@@ -353,7 +353,7 @@ impl Cache {
         let is_purged = old.is_some() && valid.is_none();
         let new = change(valid);
         let put = new.clone().map_or(Ok(()), |page| self.memory.put_page(key.hash, page));
-        if new.is_none() || put.is_err() {
+        if new.is_none() || put.is_err() && old.is_some() {
             // Where there is no room for the new page, the old one is out of date all the same.
             self.memory.remove(key.hash);
             if is_purged && new.is_none() {

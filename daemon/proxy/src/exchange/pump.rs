@@ -11,7 +11,7 @@ use super::Inner;
 use super::fill::{Arrival, FillLead};
 use super::quest::Quest;
 use crate::body::{BodyError, ResponseBody};
-use crate::cache::{Object, Reservation, StoredBody};
+use crate::cache::{Cache, Object, Reservation, StoredBody};
 use crate::planted::PlantedBug;
 
 /// The memory of a fill grows in such steps: what an answer announces may never come.
@@ -21,7 +21,7 @@ impl Inner {
     /// Runs until the body is over, or nobody wants it any more. The lead is held for as long: who comes meanwhile joins.
     pub(crate) async fn pump(self: Arc<Self>, quest: Arc<Quest>, arrival: Arc<Arrival>, mut body: ResponseBody, _lead: Option<FillLead>) {
         // `None` once it is stored, or known not to be.
-        let mut room = if arrival.not_stored.is_none() { self.cache.reserve(0).map(Room::new) } else { None };
+        let mut room = arrival.not_stored.is_none().then(Room::default);
         if room.is_none() {
             arrival.body.pass();
         }
@@ -41,12 +41,14 @@ impl Inner {
                 },
             };
             come += piece.len() as u64;
-            if room.as_mut().is_some_and(|room| come > quest.errand.policy.object_bytes || !room.holds(come)) {
+            // The last piece needs no room as a body under way: it is stored, and counted so, at once.
+            let is_last = arrival.length == Some(come);
+            if room.as_mut().is_some_and(|room| come > quest.errand.policy.object_bytes || !(is_last || room.holds(&self.cache, come))) {
                 room = None;
                 arrival.body.pass();
             }
             arrival.body.push(piece).await;
-            if arrival.length == Some(come) && room.take().is_some() {
+            if is_last && room.take().is_some() {
                 // Whoever has the last byte may ask again at once, and is to find it stored.
                 self.keep(&quest, &arrival);
             }
@@ -109,23 +111,26 @@ fn with_held(came: &Object, held: &Object) -> Option<Object> {
 }
 
 /// The memory that a fill has.
+#[derive(Default)]
 struct Room {
-    reservation: Reservation,
+    reservation: Option<Reservation>,
     bytes: u64,
 }
 
 impl Room {
-    fn new(reservation: Reservation) -> Self {
-        Self { reservation, bytes: 0 }
-    }
-
     /// Whether so many bytes have room: where they have not, more is asked for.
-    fn holds(&mut self, bytes: u64) -> bool {
+    fn holds(&mut self, cache: &Cache, bytes: u64) -> bool {
         if bytes <= self.bytes {
             return true;
         }
         let more = bytes.saturating_add(GROWTH_BYTES);
-        let is_granted = self.reservation.resize(more);
+        let is_granted = match &mut self.reservation {
+            Some(reservation) => reservation.resize(more),
+            None => {
+                self.reservation = cache.reserve(more);
+                self.reservation.is_some()
+            }
+        };
         if is_granted {
             self.bytes = more;
         }
