@@ -22,6 +22,7 @@ const CERTIFICATES: Duration = Duration::from_secs(10);
 
 /// Where visitors connect.
 pub(crate) struct SiteListeners {
+    proxy: Proxy,
     tcp: Vec<ProxyListener>,
     http3: Option<Http3Listener>,
 }
@@ -70,7 +71,7 @@ impl SiteListeners {
             }
             listeners.push(listener);
         }
-        Ok(Self { tcp: listeners, http3 })
+        Ok(Self { proxy: Proxy::clone(&sites.proxy), tcp: listeners, http3 })
     }
 
     /// Answers what was accepted, and says how many connections were cut because the time was over.
@@ -84,6 +85,9 @@ impl SiteListeners {
             }
         };
         let (tcp, http3) = tokio::join!(tcp, http3);
+        if tokio::time::timeout(within, self.proxy.flush()).await.is_err() {
+            tracing::warn!("the cache's disk tier has not written its last answers; they will be fetched again");
+        }
         tcp.iter().map(|drained| drained.cut).sum::<usize>() + http3
     }
 }

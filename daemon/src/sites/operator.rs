@@ -94,7 +94,10 @@ impl SiteOperator for Sites {
             "region": self.region,
             "isolated": self.proxy.is_isolated(),
             "point_seconds": POINT_EVERY.as_secs(),
-            "cache": { "memory_bytes": cache.memory_bytes, "memory_bytes_max": self.memory_bytes, "objects": cache.objects },
+            "cache": {
+                "memory_bytes": cache.memory_bytes, "memory_bytes_max": self.memory_bytes, "objects": cache.objects,
+                "evictions": cache.evictions, "disk": cache.disk,
+            },
             "origins": self.origins().iter().map(origin).collect::<Vec<_>>(),
         })
     }

@@ -28,7 +28,7 @@ pub struct CacheReport {
 }
 
 /// How full the disk tier is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct DiskReport {
     /// The most that its files may take.
     pub bytes_max: u64,

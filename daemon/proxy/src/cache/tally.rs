@@ -24,7 +24,7 @@ pub const EVICTION_AGES: [Duration; 7] = [
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 
 /// Answers that are no longer there, by why. All of them only grow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Evictions {
     /// They made room for others.
     pub for_room: u64,
