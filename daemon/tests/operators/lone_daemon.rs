@@ -86,6 +86,27 @@ fn crowds_keep_to_their_bounds_and_health_checks_go_on() {
 }
 
 #[test]
+fn the_logs_tell_why_visitors_are_refused() {
+    let origin = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let to = origin.local_addr().expect("bound");
+    std::thread::spawn(move || origin.incoming().for_each(drop));
+    let daemon = LoneDaemon::start(&format!("[proxy]\nlisten = '127.0.0.1:0'\nthreads = 1\nto = 'http://{to}'\nlog.file = 'access'\n"));
+    let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+    for (path, field, told) in [
+        ("/", "content-length: 0\r\ncontent-length: 1", "one `Content-Length` at most"),
+        ("/a%2F..%2Fb?secret", &format!("traceparent: 00-{trace}-00f067aa0ba902b7-01"), "status=400 reason=\"bad-target\""),
+        ("/", "accept: */*", "page=\"shop.example/\" status=502 reason=\"origin-"),
+    ] {
+        let mut stream = daemon.connect("address");
+        write!(stream, "GET {path} HTTP/1.1\r\nhost: shop.example\r\n{field}\r\n\r\n").expect("sent");
+        until(told, || daemon.log().contains(told));
+    }
+    let access = || std::fs::read_to_string(daemon.dir.path().join("access")).unwrap_or_default();
+    until("the access log has it", || access().contains(&format!(r#""detail":"bad-target","trace_id":"{trace}""#)));
+    assert!(!(daemon.log() + &access()).contains("secret"));
+}
+
+#[test]
 fn data_is_private_vain_tokens_are_told_and_commands_outlive_their_readers() {
     let daemon = LoneDaemon::start("");
     for file in ["data", "data/data.redb", "data/strong.redb"] {
