@@ -154,7 +154,8 @@ fn compared(seen: &[Measured]) -> Table {
     for (case, index, name, most) in cases::PACED.into_iter().flat_map(|case| [(case, 0, "p50", 0.2), (case, 1, "p99", 1.0)]) {
         let Some(origin) = of(seen, case, Server::Origin) else { continue };
         let ms = |stretch: &Stretch| stretch.answered.times[index].as_secs_f64() * 1e3;
-        let added = |server| median(of(seen, case, server)?.stretches.iter().zip(&origin.stretches).map(|(own, origin)| ms(own) - ms(origin)));
+        let added =
+            |server| median(of(seen, case, server)?.stretches.iter().zip(&origin.stretches).map(|(own, origin)| ms(own) - ms(origin)));
         Bound::AtMost(most).judge(&mut table, format!("{}: ms added at {name}", case.name()), added(Server::Isochrone));
         if let Some(added) = added(Server::NginxCache) {
             table.note("the same for nginx", format!("{added:.2}"));

@@ -134,7 +134,9 @@ impl ProxyCase {
         let [connections, streams] = HTTP2;
         match self {
             Self::Http2 | Self::Http2Tls => Load::H2load(H2load { url, connections, streams }),
-            Self::HalfLoad | Self::HalfLoadMiss => Load::Paced(Paced { address: at.address, path: self.path().to_owned(), connections: LANES, rate }),
+            Self::HalfLoad | Self::HalfLoadMiss => {
+                Load::Paced(Paced { address: at.address, path: self.path().to_owned(), connections: LANES, rate })
+            }
             _ => Load::Wrk(Wrk {
                 url,
                 field: None,

@@ -30,7 +30,8 @@ static UNSTORED: [HeaderName; 5] = [
 ];
 const SURROGATE: [HeaderName; 2] = [SURROGATE_CONTROL, X_ACCEL_EXPIRES];
 /// What describes the stored bytes: a validation does not change them.
-static OF_STORED_BYTES: [HeaderName; 4] = [HeaderName::from_static("content-md5"), header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE];
+static OF_STORED_BYTES: [HeaderName; 4] =
+    [HeaderName::from_static("content-md5"), header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE];
 
 /// Removes what concerns one connection only: `Connection`, the fields that it names, and those that are always hop-by-hop (RFC 9110 section 7.6.1). For requests
 /// and answers alike; whoever upgrades a connection, or wants `TE: trailers` on the next one, sets these fields again.
@@ -38,7 +39,9 @@ pub fn remove_hop_by_hop(fields: &mut HeaderMap) {
     if !fields.keys().any(|name| HOP_BY_HOP.contains(name)) {
         return;
     }
-    let named = field_members(fields, header::CONNECTION).filter(|name| *name != b"keep-alive").filter_map(|name| HeaderName::from_bytes(name).ok());
+    let named = field_members(fields, header::CONNECTION)
+        .filter(|name| *name != b"keep-alive")
+        .filter_map(|name| HeaderName::from_bytes(name).ok());
     let named: Vec<HeaderName> = named.filter(|name| !END_TO_END.contains(name)).collect();
     remove(fields, &named);
     while let Some(name) = fields.keys().find(|name| HOP_BY_HOP.contains(name)).cloned() {

@@ -202,7 +202,13 @@ fn older_fields_for_surrogates_come_after_it_and_before_the_others() {
     ] {
         assert_eq!(lifetime(answer), seconds(expected), "{answer}");
     }
-    for answer in ["surrogate-control: no-store", "surrogate-control: max-age=60, no-store;isochrone", "surrogate-control: no-store-remote", "x-accel-expires: 0", "x-accel-expires: @5"] {
+    for answer in [
+        "surrogate-control: no-store",
+        "surrogate-control: max-age=60, no-store;isochrone",
+        "surrogate-control: no-store-remote",
+        "x-accel-expires: 0",
+        "x-accel-expires: @5",
+    ] {
         assert_eq!(got(&format!("{answer}|cache-control: max-age=60")).stored(), Err(NotStored::NoStore), "{answer}");
     }
     let stored = got("surrogate-control: max-age=60+600").stored().unwrap();

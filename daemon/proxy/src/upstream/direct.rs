@@ -90,7 +90,9 @@ impl DirectConnection {
     /// Sends a request without a body, and reads the head of its answer. The fault says whether any of it left.
     pub(super) async fn ask(
         &mut self,
-request: &Outgoing, url: &UpstreamUrl, notes: &WireNotes,
+        request: &Outgoing,
+        url: &UpstreamUrl,
+        notes: &WireNotes,
     ) -> Result<Response<Framing>, ExchangeFault> {
         notes.listen();
         if self.is_closed() {

@@ -10,13 +10,13 @@ use tokio::time::{Instant, timeout};
 use super::balance::Latency;
 use super::capacity::{Capacity, Slot};
 use super::connections::{About, Connection, Connections, Need};
+use super::direct::DirectConnection;
 use super::health::Health;
 use super::meter::Meter;
 use super::open::Opener;
 use super::task::Task;
 use super::url::{Speech, UpstreamUrl};
 use super::wire::WireNotes;
-use super::direct::DirectConnection;
 
 /// An upstream of an origin. Outlives changes of settings that do not concern its connections.
 pub(super) struct UpstreamServer {

@@ -24,8 +24,7 @@ impl Proxy {
     /// Answers a request whose page is ready, and short enough to be sent in one piece.
     pub(in super::super) fn answer_ready(&self, head: &Parts, upload: &RequestBody, visitor: &Visitor) -> Option<Response<ResponseBody>> {
         let is_head = head.method == Method::HEAD;
-        if !(is_head || head.method == Method::GET) || !upload.is_end_stream() || head.headers.keys().any(|name| UNUSUAL.contains(name))
-        {
+        if !(is_head || head.method == Method::GET) || !upload.is_end_stream() || head.headers.keys().any(|name| UNUSUAL.contains(name)) {
             return None;
         }
         let traceparent = head.headers.get(&TRACEPARENT).map(|value| httparse::Header { name: "traceparent", value: value.as_bytes() });
