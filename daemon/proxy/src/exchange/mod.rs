@@ -175,10 +175,11 @@ impl Proxy {
             return record.answer(response, notes);
         }
         let sent = Sent::of(inner, &head, &visitor);
+        let host = head.headers.get(http::header::HOST).cloned();
         let prepared = inner.table.load().prepare(head, &visitor);
         let (response, notes) = match prepared {
             Prepared::Answer(answer) => {
-                record.answered_by_route(&answer);
+                record.answered_by_route(&answer, host.as_ref());
                 (answer.response, Notes { detail: Some(answer.reason), ..Notes::of(AnsweredBy::Daemon) })
             }
             Prepared::Errand(errand) => {
@@ -194,7 +195,7 @@ impl Proxy {
                     }
                     noted
                 } else {
-                    inner.answer_past(*errand, body, &visitor).await
+                    Box::pin(inner.answer_past(*errand, body, &visitor)).await
                 }
             }
         };
@@ -228,6 +229,11 @@ impl Proxy {
     /// As [`Cache::sweep`].
     pub fn sweep(&self) -> usize {
         self.0.cache.sweep((self.0.wall)())
+    }
+
+    /// Resolves once the disk tier has all that waited for it; at once where there is none. For a daemon that stops.
+    pub async fn flush(&self) {
+        self.0.cache.purges_kept().await;
     }
 
     /// How full the cache is.

@@ -25,7 +25,7 @@ use crate::visitor::Visitor;
 
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// How many fields every request gets on its way.
-const ADDED_FIELDS: usize = 6;
+pub(crate) const ADDED_FIELDS: usize = 6;
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
 /// A request whose site and page are known.
@@ -285,6 +285,9 @@ impl OriginRequest<'_> {
         }
         fields.insert(HOST, self.origin.told_host.as_ref().unwrap_or(&self.authority).clone());
         self.table.own_mark.sign_request(fields, self.head.version);
+        if uses_cache && self.route.policy.is_pure_rfc {
+            fields.append("surrogate-capability", HeaderValue::from_static("isochrone=\"Surrogate/1.0\""));
+        }
         apply(&self.route.request_fields, fields);
         accept_encoding
     }
