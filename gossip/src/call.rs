@@ -8,7 +8,7 @@ use isochrone_ident::{NodeId, StoreId};
 use tokio::time::Instant;
 
 use crate::channel::Channel;
-use crate::{PeerIdentity, ServiceId, Traffic};
+use crate::{PeerBytes, PeerIdentity, ServiceId, Traffic};
 
 /// One request.
 #[derive(Debug, Clone)]
@@ -137,6 +137,17 @@ pub struct Refused(pub String);
 pub trait Service: Send + Sync {
     /// Answers one request. The future is dropped at the deadline.
     fn call(&self, from: &PeerIdentity, service: ServiceId, body: Bytes, deadline: Instant) -> BoxFuture<'static, Result<Bytes, Refused>>;
+
+    /// The same with the agreed version. The mesh calls this one; a service that decodes by version overrides it.
+    fn answer(
+        &self,
+        from: &PeerIdentity,
+        service: ServiceId,
+        body: PeerBytes,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
+        self.call(from, service, body.bytes, deadline)
+    }
 
     /// Takes a channel that a peer opened. Must not block: spawn what reads it. The channel counts against the bound on inbound
     /// channels until both its halves are dropped.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::wire::{Answer, FrameError, frame_of, length_of, read_frame, read_header};
+use crate::wire::{Answer, FrameError, PeerBytes, WireVersion, frame_of, length_of, read_frame, read_header};
 
 /// A stream of frames both ways. Dropping it ends it: properly if [`ChannelSender::finish`] was called, else as broken.
 #[derive(Debug)]
@@ -27,6 +27,7 @@ pub struct ChannelSender {
 #[derive(Debug)]
 pub struct ChannelReceiver {
     stream: quinn::RecvStream,
+    version: WireVersion,
     frame_bytes_max: usize,
     /// Whether the peer's word that it took the channel has yet to be read.
     answer_due: bool,
@@ -49,31 +50,33 @@ pub enum ChannelError {
 
 impl Channel {
     /// A channel that we opened: the peer's answer comes before its first frame.
-    pub(crate) fn opened(send: quinn::SendStream, receive: quinn::RecvStream, frame_bytes_max: usize) -> Self {
-        Self::new(send, receive, frame_bytes_max, true, None)
+    pub(crate) fn opened(send: quinn::SendStream, receive: quinn::RecvStream, version: WireVersion, frame_bytes_max: usize) -> Self {
+        Self::new(send, receive, version, frame_bytes_max, true, None)
     }
 
     /// A channel that a peer opened; says so to the peer.
     pub(crate) async fn accept(
         mut send: quinn::SendStream,
         receive: quinn::RecvStream,
+        version: WireVersion,
         frame_bytes_max: usize,
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, FrameError> {
         send.write_all(&frame_of(&Answer::Open)).await.map_err(|e| FrameError::Broken(e.to_string()))?;
-        Ok(Self::new(send, receive, frame_bytes_max, false, Some(Arc::new(permit))))
+        Ok(Self::new(send, receive, version, frame_bytes_max, false, Some(Arc::new(permit))))
     }
 
     fn new(
         send: quinn::SendStream,
         receive: quinn::RecvStream,
+        version: WireVersion,
         frame_bytes_max: usize,
         answer_due: bool,
         permit: Option<Arc<OwnedSemaphorePermit>>,
     ) -> Self {
         Self {
             sender: ChannelSender { stream: send, frame_bytes_max, finished: false, _permit: permit.clone() },
-            receiver: ChannelReceiver { stream: receive, frame_bytes_max, answer_due, _permit: permit },
+            receiver: ChannelReceiver { stream: receive, version, frame_bytes_max, answer_due, _permit: permit },
         }
     }
 
@@ -135,6 +138,14 @@ impl Drop for ChannelSender {
 }
 
 impl ChannelReceiver {
+    /// [`ChannelReceiver::recv`], with the version in which the frame is to be decoded (M3).
+    ///
+    /// # Errors
+    /// [`ChannelError`]; the channel is of no more use.
+    pub async fn message(&mut self) -> Result<Option<PeerBytes>, ChannelError> {
+        Ok(self.recv().await?.map(|bytes| PeerBytes { version: self.version, bytes }))
+    }
+
     /// The next frame, or `None` when the peer ended its half properly. Not to be dropped half way.
     ///
     /// # Errors

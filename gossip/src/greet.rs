@@ -250,6 +250,7 @@ fn link_of(core: &Core, connection: &Connection, hello: Hello, dialer: NodeId) -
         claim: Claim { process: hello.process, incarnation: hello.profile.incarnation, dialer, serial: hello.serial, since: core.now() },
         profile: hello.profile,
         traffic: hello.traffic,
+        version: hello.version,
         counted: Default::default(),
     }
 }

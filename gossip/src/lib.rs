@@ -49,6 +49,8 @@ mod mesh;
 mod metrics;
 mod options;
 mod peers;
+#[cfg(test)]
+mod pinned;
 mod reload;
 mod round_trips;
 mod rpc;
@@ -73,7 +75,7 @@ pub use reload::ReloadError;
 pub use round_trips::*;
 pub use sockets::{RealSockets, Sockets};
 pub use tls::{Credentials, TlsError};
-pub use wire::{CloseCode, FrameError, Profile, ServiceId, Traffic, VERSIONS, WireVersion};
+pub use wire::{CloseCode, FrameError, PeerBytes, Profile, ServiceId, Traffic, VERSIONS, WireVersion};
 
 /// The reason with which a call is refused whose answer does not fit a frame. The call has been carried out.
 pub const ANSWER_TOO_LONG: &str = "the answer is longer than a frame may be";

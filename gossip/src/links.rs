@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use isochrone_ident::{Incarnation, NodeId};
 
-use crate::wire::{CloseCode, Profile, Traffic};
+use crate::wire::{CloseCode, Profile, Traffic, WireVersion};
 
 /// A greeted connection to a peer.
 #[derive(Debug)]
@@ -27,6 +27,7 @@ pub(crate) struct Link {
     pub(crate) connection: quinn::Connection,
     pub(crate) profile: Profile,
     pub(crate) traffic: Traffic,
+    pub(crate) version: WireVersion,
     pub(crate) claim: Claim,
     /// What was last counted into metrics: bytes sent, bytes received, packets lost.
     pub(crate) counted: [AtomicU64; 3],

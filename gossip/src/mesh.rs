@@ -20,7 +20,7 @@ use crate::reload::{self, ReloadError};
 use crate::round_trips::RegionMatrix;
 use crate::shared::{Core, Parts};
 use crate::tls::TlsError;
-use crate::wire::Profile;
+use crate::wire::{PeerBytes, Profile};
 use crate::{Admission, Call, CallError, MeshOptions, PeerIdentity, Service, ServiceId, Sockets, Traffic, dial, driver, metrics, rpc};
 
 /// What is waited for a peer of whom nothing is known.
@@ -102,6 +102,14 @@ impl Mesh {
     /// # Errors
     /// [`CallError`], which tells whether the peer may have acted.
     pub async fn call(&self, to: NodeId, call: Call) -> Result<Bytes, CallError> {
+        rpc::call(&self.core, to, &call).await.map(|answer| answer.bytes)
+    }
+
+    /// The same, with the version in which the answer is to be decoded (M3).
+    ///
+    /// # Errors
+    /// As for [`Mesh::call`].
+    pub async fn ask(&self, to: NodeId, call: Call) -> Result<PeerBytes, CallError> {
         rpc::call(&self.core, to, &call).await
     }
 

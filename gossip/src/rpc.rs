@@ -13,13 +13,13 @@ use crate::links::Link;
 use crate::peers::Liveness;
 use crate::shared::Core;
 use crate::wire::{Answer, FrameError, Opening, Traffic, frame_of, length_of, read_frame, read_header};
-use crate::{Call, CallError, PeerIdentity, ServiceId, dial, metrics};
+use crate::{Call, CallError, PeerBytes, PeerIdentity, ServiceId, dial, metrics};
 
 /// The wait before a call is tried again; it doubles with each try.
 const RETRY_WAIT: Duration = Duration::from_millis(10);
 
 /// Calls a peer; tries again if asked to, while deadline and budget allow.
-pub(crate) async fn call(core: &Arc<Core>, to: NodeId, call: &Call) -> Result<Bytes, CallError> {
+pub(crate) async fn call(core: &Arc<Core>, to: NodeId, call: &Call) -> Result<PeerBytes, CallError> {
     let started = Instant::now();
     let deadline = started + call.deadline.min(core.options.bounds.deadline_max);
     core.budget.deposit();
@@ -52,7 +52,7 @@ fn may_retry(core: &Core) -> bool {
     allowed
 }
 
-async fn attempt(core: &Arc<Core>, to: NodeId, call: &Call, deadline: Instant) -> Result<Bytes, CallError> {
+async fn attempt(core: &Arc<Core>, to: NodeId, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
     check_body(core, &call.body)?;
     if to == core.me.identity.node {
         return call_self(core, call, deadline).await;
@@ -69,10 +69,10 @@ fn check_body(core: &Core, body: &Bytes) -> Result<(), CallError> {
     if core.has_left() { Err(CallError::Left) } else { Ok(()) }
 }
 
-async fn call_self(core: &Core, call: &Call, deadline: Instant) -> Result<Bytes, CallError> {
-    let answer = core.service.call(&core.me.identity, call.service, call.body.clone(), deadline);
+async fn call_self(core: &Core, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
+    let answer = core.service.answer(&core.me.identity, call.service, PeerBytes::own(call.body.clone()), deadline);
     match timeout_at(deadline, answer).await {
-        Ok(answer) => answer.map_err(|refused| CallError::Refused(refused.0)),
+        Ok(answer) => answer.map(PeerBytes::own).map_err(|refused| CallError::Refused(refused.0)),
         Err(_) => Err(CallError::Deadline { sent: true }),
     }
 }
@@ -90,7 +90,7 @@ pub(crate) async fn call_addr(core: &Arc<Core>, addr: &str, call: &Call) -> Resu
         },
     };
     let answer = call_over(core, &link, call, deadline).await?;
-    Ok((link.profile.identity.clone(), answer))
+    Ok((link.profile.identity.clone(), answer.bytes))
 }
 
 /// Opens a channel. The peer's refusal, if any, is met at the first receive.
@@ -101,7 +101,7 @@ pub(crate) async fn open(core: &Arc<Core>, to: NodeId, service: ServiceId, class
     let (mut send, receive) = open_stream(&link, deadline).await?;
     let opening = frame_of(&Opening::Channel { service });
     send.write_all(&opening).await.map_err(|e| CallError::Broken { to, reason: e.to_string() })?;
-    Ok(Channel::opened(send, receive, core.options.bounds.frame_bytes_max))
+    Ok(Channel::opened(send, receive, link.version, core.options.bounds.frame_bytes_max))
 }
 
 /// The connection to use; waits a little for one that is being made.
@@ -141,7 +141,7 @@ async fn open_stream(link: &Link, deadline: Instant) -> Result<(quinn::SendStrea
 }
 
 /// One request and its answer on one stream of a connection.
-async fn call_over(core: &Core, link: &Link, call: &Call, deadline: Instant) -> Result<Bytes, CallError> {
+async fn call_over(core: &Core, link: &Link, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
     let started = Instant::now();
     let (send, receive) = open_stream(link, deadline).await?;
     let outcome = match timeout_at(deadline, exchange(core, link, call, deadline, send, receive)).await {
@@ -166,7 +166,7 @@ async fn exchange(
     deadline: Instant,
     mut send: quinn::SendStream,
     mut receive: quinn::RecvStream,
-) -> Result<Bytes, CallError> {
+) -> Result<PeerBytes, CallError> {
     let to = link.node();
     let left = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
@@ -190,5 +190,5 @@ async fn exchange(
         Answer::Open => return Err(broken(FrameError::Malformed("answer"))),
     }
     let body = read_frame(&mut receive, core.options.bounds.frame_bytes_max).await.map_err(broken)?;
-    body.ok_or_else(|| broken(FrameError::Malformed("answer without a body")))
+    body.map(|bytes| PeerBytes { version: link.version, bytes }).ok_or_else(|| broken(FrameError::Malformed("answer without a body")))
 }

@@ -15,7 +15,7 @@ use crate::links::Link;
 use crate::metrics::served;
 use crate::shared::{Core, Inbound};
 use crate::wire::{Answer, CloseCode, FrameError, Opening, Traffic, clipped, frame_of, length_of, read_body, read_header, read_length};
-use crate::{Refused, ServiceId, metrics};
+use crate::{PeerBytes, Refused, ServiceId, metrics};
 
 /// Serves a connection until it ends, then takes it off the books.
 pub(crate) async fn run(core: Arc<Core>, link: Arc<Link>) {
@@ -111,7 +111,8 @@ impl Inbox<'_> {
         if Instant::now() >= deadline {
             return self.answer_early(&Answer::Late, "late").await;
         }
-        let answer = self.core.service.call(&self.link.profile.identity, service, body.bytes.clone(), deadline);
+        let asked = PeerBytes { version: self.link.version, bytes: body.bytes.clone() };
+        let answer = self.core.service.answer(&self.link.profile.identity, service, asked, deadline);
         match timeout_at(deadline, answer).await {
             Ok(answer) => self.answer(answer).await,
             Err(_) => self.answer_early(&Answer::Overran, "overran").await,
@@ -156,7 +157,7 @@ impl Inbox<'_> {
             return self.answer_early(&Answer::Busy, "busy").await;
         };
         let bytes_max = self.core.options.bounds.frame_bytes_max;
-        match Channel::accept(self.send, self.receive, bytes_max, permit).await {
+        match Channel::accept(self.send, self.receive, self.link.version, bytes_max, permit).await {
             Ok(channel) => {
                 self.core.service.stream(self.link.profile.identity.clone(), service, channel);
                 "channel"

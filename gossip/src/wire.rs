@@ -47,6 +47,37 @@ impl WireVersion {
     }
 }
 
+/// What a peer sent, with the version that was agreed on the connection that carried it (M3).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerBytes {
+    /// Tells how the bytes are to be decoded.
+    pub version: WireVersion,
+    /// A request, an answer or a frame.
+    pub bytes: Bytes,
+}
+
+impl PeerBytes {
+    /// What this daemon has encoded for itself.
+    #[must_use]
+    pub const fn own(bytes: Bytes) -> Self {
+        Self { version: VERSIONS[0], bytes }
+    }
+
+    /// Other bytes that came the same way: a part of these, or the whole that they are a piece of.
+    #[must_use]
+    pub const fn with(&self, bytes: Bytes) -> Self {
+        Self { version: self.version, bytes }
+    }
+}
+
+impl std::ops::Deref for PeerBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// What a daemon says of itself, beside what its certificate says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {

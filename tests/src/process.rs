@@ -54,7 +54,7 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 /// An authority with a directory for what it vouches for.
 pub struct Authority {
     cluster: ClusterName,
-    ca: CertificatePem,
+    pub(crate) ca: CertificatePem,
 }
 
 impl Authority {
@@ -64,6 +64,12 @@ impl Authority {
         let cluster = ClusterName::new("tests").expect("a name");
         let ca = certs::create_ca(&cluster, now(), CA_VALIDITY).expect("the system has randomness");
         Self { cluster, ca }
+    }
+
+    /// A node's certificate, which also holds for these hosts.
+    pub(crate) fn issue(&self, region: &str, node: NodeId, hosts: &[String]) -> CertificatePem {
+        let identity = PeerIdentity { cluster: self.cluster.clone(), region: Region::new(region).expect("a region's name"), node };
+        certs::issue_node(&self.ca, &identity, hosts, now(), LEAF_VALIDITY).expect("issued")
     }
 }
 
@@ -162,6 +168,8 @@ pub struct Daemon {
     pub http: SocketAddr,
     /// Where operators reach it.
     pub admin: SocketAddr,
+    /// What its next start runs, instead of [`binary`].
+    pub binary: Option<PathBuf>,
     process: Option<Child>,
     disk_mib: Option<u32>,
 }
@@ -181,10 +189,16 @@ impl Daemon {
     /// Writes a daemon's directory and starts it; it listens for peers at `peer`.
     #[must_use]
     pub fn start_at(authority: &Authority, spec: &Spec<'_>, peer: SocketAddr) -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let mut daemon = Self { dir, peer, http: free_tcp(), admin: free_tcp(), process: None, disk_mib: spec.disk_mib };
-        daemon.write(authority, spec);
+        let mut daemon = Self::prepare(authority, spec, peer);
         daemon.start_again();
+        daemon
+    }
+
+    /// The same without starting it.
+    pub(crate) fn prepare(authority: &Authority, spec: &Spec<'_>, peer: SocketAddr) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let daemon = Self { dir, binary: None, peer, http: free_tcp(), admin: free_tcp(), process: None, disk_mib: spec.disk_mib };
+        daemon.write(authority, spec);
         daemon
     }
 
@@ -203,9 +217,7 @@ impl Daemon {
     }
 
     fn write(&self, authority: &Authority, spec: &Spec<'_>) {
-        let region = Region::new(spec.region).expect("a region's name");
-        let identity = PeerIdentity { cluster: authority.cluster.clone(), region, node: spec.node };
-        let own = certs::issue_node(&authority.ca, &identity, &[], now(), LEAF_VALIDITY).expect("issued");
+        let own = authority.issue(spec.region, spec.node, &[]);
         own.write(self.dir.path(), "node").expect("written");
         fs::write(self.dir.path().join("ca.crt"), &authority.ca.certificate).expect("written");
         let join: Vec<String> = spec.join.iter().map(|address| format!("{:?}", address.to_string())).collect();
@@ -231,7 +243,7 @@ impl Daemon {
     fn command(&self) -> Command {
         let node_file = self.dir.path().join("node.toml");
         let Some(mib) = self.disk_mib else {
-            let mut command = Command::new(binary());
+            let mut command = Command::new(self.binary.clone().unwrap_or_else(binary));
             command.args(["serve", "--config"]).arg(node_file);
             return command;
         };

@@ -94,6 +94,7 @@ const ROOMS: &[Room] = &[
     Room { path: "daemon/node", package: "isochrone-node", imports: EVERY_ROOM, crates: None, barred: &["anyhow", "clap", "indicatif"] },
     Room { path: "daemon", package: "isochrone", imports: EVERY_ROOM, crates: None, barred: &[] },
     Room { path: "tests", package: "tests", imports: EVERY_ROOM, crates: None, barred: &[] },
+    Room { path: "tests/pins", package: "isochrone-pins", imports: &[], crates: None, barred: &[] },
     Room { path: "benches", package: "benches", imports: EVERY_ROOM, crates: None, barred: &[] },
 ];
 
@@ -106,6 +107,7 @@ const EVERY_ROOM: &[&str] = &[
     "isochrone-gossip",
     "isochrone-node",
     "isochrone-pem",
+    "isochrone-pins",
     "isochrone-placement",
     "isochrone-proxy",
     "isochrone-quorum",

@@ -41,6 +41,8 @@ mod message;
 mod meters;
 mod network;
 mod options;
+#[cfg(test)]
+mod pinned;
 mod propose;
 mod pulse;
 mod raft;

@@ -84,6 +84,7 @@ enum Place {
     Emulation,
     Replication,
     Strong,
+    Upgrade,
     Repair,
     Sites,
     Why,
@@ -117,6 +118,8 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(Place::Reload, "admin_reload", "/v1/admin/reload", false, POST),
     AdminRoute(Place::Leave, "admin_leave", "/v1/admin/leave", false, POST),
     AdminRoute(Place::Replication, "admin_replication", "/v1/admin/replication", false, GET),
+    AdminRoute(Place::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
+    AdminRoute(Place::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
     AdminRoute(Place::Strong, "admin_strong", "/v1/admin/strong", false, GET),
     AdminRoute(Place::Repair, "admin_repair", "/v1/admin/repair", false, POST),
     AdminRoute(Place::Sites, "admin_sites", "/v1/admin/sites", false, GET),
@@ -209,6 +212,9 @@ impl Admin {
             return Err(Problem::method_not_allowed(&allow.join(", ")));
         }
         let query = Query::parse(parts.uri.query(), route.0.query())?;
+        if route.0 == Place::Upgrade && parts.method.is_safe() {
+            return json(&self.0.operator.upgrade().await?);
+        }
         if parts.method.is_safe() { self.look(route.0, tail, &query) } else { self.change(route.0, tail, &query, &parts, body).await }
     }
 
@@ -248,6 +254,7 @@ impl Admin {
             Place::Apply => Ok(self.cluster_file()),
             Place::Emulation => json(&operator.emulation().ok_or_else(|| Kind::NoSuchThing.because("this daemon emulates no network"))?),
             Place::Replication => json(&operator.replication()?.with_concerns()),
+            Place::Upgrade => Err(Problem::method_not_allowed("POST")),
             Place::Strong => json(&operator.strong()?.with_concerns()),
             Place::Sites => json(&self.sites()?.sites()),
             Place::Member | Place::Reload | Place::Leave | Place::Repair | Place::Why | Place::Purge | Place::Warm | Place::Compat => {
@@ -272,6 +279,7 @@ impl Admin {
                 Ok(no_content())
             }
             Place::Apply => self.apply(query, parts, body).await,
+            Place::Upgrade => json(&operator.finish_upgrade().await?),
             Place::Reload => json(&operator.reload().await?),
             Place::Leave => {
                 operator.leave().await?;

@@ -253,7 +253,11 @@ impl Preconditions {
 /// A client's name for one write: 1 to 128 visible ASCII characters. Unique among all requests of its token, not per key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct IdempotencyKey(Arc<str>);
+pub struct IdempotencyKey {
+    text: Arc<str>,
+    /// What the client sent, where `text` was made of that and its token.
+    sent: Option<Arc<str>>,
+}
 
 /// A text that is no [`IdempotencyKey`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -271,19 +275,25 @@ impl IdempotencyKey {
     pub fn new(text: &str) -> Result<Self, InvalidIdempotencyKey> {
         let bare = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
         let fits = (1..=Self::CHARS_MAX).contains(&bare.len()) && bare.bytes().all(|b| b.is_ascii_graphic());
-        if fits { Ok(Self(bare.into())) } else { Err(InvalidIdempotencyKey) }
+        if fits { Ok(Self { text: bare.into(), sent: None }) } else { Err(InvalidIdempotencyKey) }
     }
 
     /// The key that stands for this one of that owner's, and of nobody else's.
     pub(crate) fn of(&self, owner: &[u8]) -> Self {
         let sum = Sha256::new().chain_update(self.as_str()).chain_update([0]).chain_update(owner).finalize();
-        Self(STANDARD.encode(&sum[..24]).into())
+        Self { text: STANDARD.encode(&sum[..24]).into(), sent: Some(Arc::clone(&self.text)) }
+    }
+
+    /// The key as the client sent it, where this one is a token's own. The first release remembers requests under that.
+    #[must_use]
+    pub fn as_sent(&self) -> Option<Self> {
+        Some(Self { text: self.sent.clone()?, sent: None })
     }
 
     /// The key as text, without quotes.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 }
 
@@ -297,7 +307,7 @@ impl TryFrom<String> for IdempotencyKey {
 
 impl From<IdempotencyKey> for String {
     fn from(key: IdempotencyKey) -> Self {
-        key.0.as_ref().to_owned()
+        key.as_str().to_owned()
     }
 }
 

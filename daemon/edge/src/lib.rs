@@ -126,6 +126,7 @@ mod transaction;
 mod transport;
 mod typed;
 mod unread;
+mod upgrade;
 mod upload;
 mod watch;
 
@@ -162,6 +163,7 @@ pub use strong::{StrongMoves, StrongOperations, StrongPlacement, StrongReport};
 pub use tls::{Tls, TlsError};
 pub use transaction::{Condition, Demand, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult};
 pub use typed::{Datum, FieldDatum, RegisterDatum, TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten};
+pub use upgrade::{MemberRelease, UpgradeReport, UpgradeState};
 pub use upload::RequestBody;
 pub use watch::{Happened, Told, WatchBounds, WatchCommand, WatchEvent, WatchNews, WatchReceiver, WatchSender, Watching, watch_queue};
 

@@ -335,6 +335,16 @@ pub trait Operator: Send + Sync + 'static {
         Err(OperatorRefusal::NotBuilt("a report on replication".to_owned()))
     }
 
+    /// Asks every member which release it runs.
+    fn upgrade(&self) -> BoxFuture<'_, Result<crate::UpgradeReport, OperatorRefusal>> {
+        Box::pin(std::future::ready(Err(OperatorRefusal::NotBuilt("a report on upgrades".to_owned()))))
+    }
+
+    /// Lets every member write this release's formats. [`OperatorRefusal::Conflict`] while one cannot, or does not answer.
+    fn finish_upgrade(&self) -> BoxFuture<'_, Result<crate::UpgradeReport, OperatorRefusal>> {
+        Box::pin(std::future::ready(Err(OperatorRefusal::NotBuilt("finishing an upgrade".to_owned()))))
+    }
+
     /// How the strong path stands.
     ///
     /// # Errors

@@ -51,7 +51,7 @@ impl CachedFile {
 pub struct Files<N> {
     options: FileOptions,
     state: Mutex<State<N>>,
-    gauge: Gauge,
+    gauges: [Gauge; 2],
 }
 
 struct State<N> {
@@ -74,7 +74,9 @@ impl<N: Ord + Clone + Send + 'static> Files<N> {
     /// None yet. The gauge that counts their bytes has the listener's name.
     #[must_use]
     pub fn new(listener: &'static str, options: FileOptions) -> Arc<Self> {
-        Arc::new(Self { options, state: Mutex::default(), gauge: gauge!("isochrone_http_file_bytes", "listener" => listener) })
+        // The first release has the client listener's series without a label, the second with one: both stay.
+        let bare = if listener == "client" { gauge!("isochrone_http_file_bytes") } else { Gauge::noop() };
+        Arc::new(Self { options, state: Mutex::default(), gauges: [bare, gauge!("isochrone_http_file_bytes", "listener" => listener)] })
     }
 
     fn lock(&self) -> MutexGuard<'_, State<N>> {
@@ -116,7 +118,7 @@ impl<N: Ord + Clone + Send + 'static> Files<N> {
             // It is sent from memory, as before.
             Err(error) => tracing::debug!(%error, folder = %self.options.folder.display(), "a large body was not written into a file"),
         }
-        self.gauge.set(state.bytes as f64);
+        self.gauges.iter().for_each(|gauge| gauge.set(state.bytes as f64));
     }
 }
 

@@ -27,6 +27,7 @@ use crate::eventual::stamp::Stamps;
 /// The shared state of one running node. Everything in it is either immutable, exchanged whole, or behind a lock that is held for
 /// a few instructions and never across an await.
 pub(crate) struct Core {
+    pub(crate) formats: Arc<crate::upgrade::FormatGate>,
     pub(crate) cluster: ClusterName,
     pub(crate) me: Member,
     pub(crate) options: NodeOptions,

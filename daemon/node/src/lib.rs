@@ -28,6 +28,7 @@ mod service;
 mod settings;
 mod start;
 mod strong;
+mod upgrade;
 mod watch;
 mod wire;
 

@@ -23,6 +23,7 @@ pub fn describe() {
     );
     describe_counter!("isochrone_node_fill_bytes_total", Unit::Bytes, "Bytes fetched to become a replica");
     describe_gauge!("isochrone_node_peer_clock_ahead_seconds", Unit::Seconds, "How far ahead of our clock the last batch's time was");
+    describe_gauge!("isochrone_node_cluster_format", "The cluster format that this daemon writes; `isochrone upgrade finish` raises it");
     describe_gauge!("isochrone_node_log_backlog_operations", "Operations that some replica has not acknowledged");
     describe_gauge!("isochrone_node_peer_backlog_operations", "Operations that this peer has not acknowledged");
     describe_gauge!("isochrone_node_read_age_seconds", Unit::Seconds, "Upper bound of the staleness of a local read");

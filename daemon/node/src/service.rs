@@ -16,9 +16,6 @@ use tokio::time::Instant;
 use super::core::Core;
 use super::{caches, wire};
 
-/// How every version refuses a service that it does not run. Callers know a daemon without a proxy by it.
-pub(crate) const NO_SERVICE: &str = "this version has no service";
-
 /// Hands requests to the node once there is one. The mesh has to run before the council can, and the council before the node. In the end it
 /// holds neither: both hold the mesh, which holds this.
 #[derive(Default)]
@@ -80,10 +77,11 @@ impl Service for Router {
                 wire::COMPARE => core.answer_compare(from, &body).await,
                 wire::STRONG => core.answer_strong(from, &body),
                 wire::WATCH => core.answer_watch(&body),
+                wire::UPGRADE => return core.formats.answer(core.council.state().council, &isochrone_gossip::PeerBytes::own(body)).await,
                 wire::PART => core.answer_part(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
                 wire::JOURNAL => core.watches.journal.answer(&body),
-                other => Err(format!("{NO_SERVICE} {other:?}")),
+                other => Err(format!("{} {other:?}", wire::NO_SERVICE)),
             };
             answer.map_err(Refused)
         })

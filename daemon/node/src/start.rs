@@ -41,6 +41,7 @@ use crate::membership::join::{self, Seen};
 use crate::membership::rivals;
 use crate::membership::start_over::StartOver;
 use crate::operator::emulate::EmulatedNetwork;
+use crate::upgrade::{FormatGate, NamedRequest};
 
 /// Is told tokens.
 pub type TakeTokens = Box<dyn Fn(&[isochrone_config::Token]) + Send + Sync>;
@@ -163,6 +164,7 @@ impl Node {
     pub async fn start_beside(mut parts: NodeParts, cache: Option<&Arc<isochrone_proxy::Proxy>>) -> Result<Self, StartError> {
         let clock = parts.hooks.clock.take().unwrap_or_else(|| SteadyClock::new(parts.environment.wall));
         parts.environment.wall = clock.wall();
+        let formats = FormatGate::recall(&parts.store, &parts.environment.wall, &parts.options)?;
         let recalled = identity::recall(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors =
             Actors::recall(&parts.store, parts.identity.node, parts.environment.seed, recalled.incarnation, &parts.options).await?;
@@ -201,7 +203,7 @@ impl Node {
             options: &parts.options,
         });
         let (store, options, environment) = (parts.store, parts.options, parts.environment);
-        let shared = Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock };
+        let shared = Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats };
         let core = assemble(shared, parts.identity.cluster, &recalled)?;
         let hooks = Arc::new(parts.hooks);
         join::adopt(&core, &doorkeeper, &hooks);
@@ -211,6 +213,14 @@ impl Node {
         router.node_is(&core);
         spawn_tasks(&core, &doorkeeper, &hooks);
         Ok(Self { core, hooks, started: Instant::now() })
+    }
+
+    fn named<'a, R: NamedRequest + 'a, T: 'a>(
+        &'a self,
+        request: R,
+        carry_out: impl FnOnce(R) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
+    ) -> BoxFuture<'a, Result<T, Refusal>> {
+        self.core.formats.named(&*self.core, &self.core.view, request, carry_out)
     }
 
     /// Stops: no more writes are taken, peers are told, what was acknowledged is on disk.
@@ -285,13 +295,14 @@ struct Shared {
     store: Store,
     strong: Arc<Strong>,
     actors: Actors,
+    formats: Arc<FormatGate>,
     options: NodeOptions,
     environment: Environment,
     clock: Arc<SteadyClock>,
 }
 
 fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Recalled) -> Result<Arc<Core>, StartError> {
-    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock } = shared;
+    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats } = shared;
     let view = View::of(&council.state(), me.node);
     store.trim_log(recalled.trimmed);
     let delivery = Delivery::new(recalled.trimmed, view.phase_number());
@@ -302,6 +313,7 @@ fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Re
     Ok(Arc::new(Core {
         stamps: Stamps::new(me.node, recalled.incarnation, recalled.last, options.clock),
         actors,
+        formats,
         clock,
         repeats: crate::eventual::repeats::RepeatedWrites::new(options.recent_writes_bytes),
         empty_token: Session::default().encode(ClusterTag::of(&cluster)).into(),
@@ -355,6 +367,7 @@ fn spawn_tasks(core: &Arc<Core>, doorkeeper: &Arc<Doorkeeper>, hooks: &Arc<Hooks
     core.spawn(join::heed_removal(Arc::clone(core)));
     core.spawn(clock::keep(Arc::clone(core)));
     core.spawn(certificate::remind(Arc::clone(core)));
+    core.spawn(Arc::clone(&core.formats).follow(core.mesh.clone(), core.council.clone()));
     core.spawn(rivals::watch(Arc::clone(core)));
     core.spawn(upkeep::watermarks(Arc::clone(core)));
     core.spawn(upkeep::sweep(Arc::clone(core)));
@@ -387,7 +400,7 @@ impl Backend for Node {
 
     fn write(&self, command: WriteCommand) -> BoxFuture<'_, Result<Written, Refusal>> {
         self.core.traffic.count();
-        self.core.take(command)
+        self.named(command, |command| self.core.take(command))
     }
 
     fn list(&self, command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
@@ -402,11 +415,11 @@ impl Backend for Node {
 
     fn write_typed(&self, command: TypedWrite) -> BoxFuture<'_, Result<TypedWritten, Refusal>> {
         self.core.traffic.count();
-        Box::pin(self.core.write_typed(command))
+        self.named(command, |command| Box::pin(self.core.write_typed(command)))
     }
 
     fn acquire_lock(&self, command: LockAcquire) -> BoxFuture<'_, Result<LockHeld, Refusal>> {
-        Box::pin(self.core.acquire_lock(command))
+        self.named(command, |command| Box::pin(self.core.acquire_lock(command)))
     }
 
     fn renew_lock(&self, command: LockRenew) -> BoxFuture<'_, Result<LockHeld, Refusal>> {
@@ -422,11 +435,11 @@ impl Backend for Node {
     }
 
     fn transact(&self, command: TransactionCommand) -> BoxFuture<'_, Result<TransactionDone, Refusal>> {
-        Box::pin(self.core.transact(command))
+        self.named(command, |command| Box::pin(self.core.transact(command)))
     }
 
     fn begin_saga(&self, command: SagaBegin) -> BoxFuture<'_, Result<SagaTold, Refusal>> {
-        Box::pin(self.core.begin_saga(command))
+        self.named(command, |command| Box::pin(self.core.begin_saga(command)))
     }
 
     fn read_saga(&self, ask: SagaAsk) -> BoxFuture<'_, Result<SagaTold, Refusal>> {

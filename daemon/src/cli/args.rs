@@ -82,6 +82,9 @@ pub(crate) enum Command {
     /// Found the council anew after a majority of it was lost for good.
     #[command(subcommand)]
     Council(CouncilCommand),
+    /// Show how far an upgrade is, or finish it.
+    #[command(subcommand)]
+    Upgrade(super::upgrade::UpgradeCommand),
     /// Compare the daemon's keys with every other replica now, and mend what differs.
     Repair(RepairArgs),
     /// Tell where data lives: the whole table, one key, or what a change would move.

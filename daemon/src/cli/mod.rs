@@ -37,6 +37,7 @@ mod strong;
 mod text_file;
 mod transfer;
 mod units;
+mod upgrade;
 mod watch;
 
 use std::future::Future;
@@ -85,6 +86,7 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Repair(args) => wait(repair::repair(&args, format)),
         Command::Members(args) => wait(cluster::members(&args, format)),
         Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),
+        Command::Upgrade(command) => wait(upgrade::upgrade(&command, format)),
         Command::Placement(args) => wait(cluster::placement(&args, format)),
         Command::Get(args) => wait(keys::get(&args, format)),
         Command::Put(args) => wait(keys::put(&args, format)),

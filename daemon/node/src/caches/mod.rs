@@ -17,8 +17,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::core::Core;
-use super::service::NO_SERVICE;
 use super::wire::CACHES;
+use super::wire::NO_SERVICE;
 use channel::MeshChannel;
 
 pub(crate) use channel::answer_channel;

@@ -55,6 +55,9 @@ pub enum IdentityError {
         "the strong store (strong.redb) is missing or new, although this node has had one: a lost disk is a new member, so remove this node with `isochrone members remove`, empty its data directory and issue a new certificate"
     )]
     StrongLost,
+    /// A later release has finished its upgrade on this store.
+    #[error("the data directory has cluster format {0}, which this release does not know: run the newer release again")]
+    NewerFormat(u32),
     /// A fact is there but makes no sense.
     #[error("the store's {0} cannot be understood")]
     Malformed(&'static str),

@@ -61,7 +61,7 @@ impl Core {
                 .await
                 .map_err(|lack| self.behind(&lack, "a listing is answered here or not at all"))?;
             let answer = self.list_here(&request).map_err(|detail| Refusal::Internal { detail: Cow::Owned(detail) })?;
-            let entries = answer.entries.into_iter().map(|entry| entry.listed).collect();
+            let entries = answer.entries.into_iter().map(|entry| Listed::from(entry.listed)).collect();
             let page = Page { entries, next: answer.next, age_ms: answer.age_ms, level: Level::Local, gone: answer.gone };
             return Ok(self.page(request.session, page, command.limit));
         }
@@ -112,7 +112,7 @@ impl Core {
         let mut gone = Session::default();
         answers.iter().for_each(|answer| gone.join(&answer.gone));
         let mut merged: BTreeMap<Key, Listed> = BTreeMap::new();
-        for entry in answers.into_iter().flat_map(|a| a.entries).map(|entry| entry.listed) {
+        for entry in answers.into_iter().flat_map(|a| a.entries).map(|entry| Listed::from(entry.listed)) {
             if complete_to.as_ref().is_none_or(|bound| entry.key <= *bound) {
                 merged.insert(entry.key.clone(), entry);
             }
@@ -154,7 +154,8 @@ impl Core {
                 .map_err(|e| e.to_string())?;
             for item in page.items {
                 let (version, bytes, expires_at) = (item.version, item.bytes, item.expires_at);
-                let mut state = ListedState { listed: Listed { key: item.key, version, etag: None, bytes, expires_at }, live: item.live };
+                let mut state =
+                    ListedState { listed: wire::KeySummary { key: item.key, version, etag: None, bytes, expires_at }, live: item.live };
                 if request.dead || self.is_shown(&state) {
                     state.listed.etag = self.listed_etag(request, &state.listed.key)?;
                     entries.push(state);

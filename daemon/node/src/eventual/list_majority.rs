@@ -118,7 +118,7 @@ impl Core {
         let mut states = nodes.iter().map(told);
         let first = states.next().flatten();
         if states.all(|other| other == first) {
-            return Ok(first.filter(|state| self.is_shown(state)).map(|state| state.listed.clone()));
+            return Ok(first.filter(|state| self.is_shown(state)).map(|state| state.listed.clone().into()));
         }
         let Some(spec) = majority.view.namespace(&request.ns) else { return Ok(None) };
         let (ns, kind) = (&request.ns, request.kind);

@@ -8,6 +8,8 @@ pub(crate) mod find;
 pub(crate) mod list;
 pub(crate) mod list_majority;
 pub(crate) mod majority;
+#[cfg(test)]
+mod pinned;
 pub(crate) mod pull;
 pub(crate) mod read;
 pub(crate) mod repair;

@@ -101,6 +101,7 @@ async fn try_join(core: &Core, hooks: &Hooks) -> Result<(), NotJoined> {
     if core.options.join.is_empty() || core.options.found && !has_seed_a_cluster(core).await {
         let more = (hooks.founding)().map_err(|error| not_now(format!("the first token cannot be written: {error}")))?;
         let text = core.options.cluster_file.clone() + &more;
+        core.formats.found().await.map_err(|error| not_now(error.to_string()))?;
         let width = core.options.cluster_width;
         return core.council.bootstrap(text, width).await.map_err(|e| not_now(e.to_string()));
     }

@@ -2,5 +2,7 @@
 
 pub(crate) mod join;
 pub(crate) mod part;
+#[cfg(test)]
+mod pinned;
 pub(crate) mod rivals;
 pub mod start_over;

@@ -346,6 +346,14 @@ impl Operator for Node {
         })
     }
 
+    fn upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
+        Box::pin(async { Ok(self.core.formats.survey(&self.core.mesh, &self.core.council).await) })
+    }
+
+    fn finish_upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
+        Box::pin(self.core.formats.finish(&self.core.mesh, &self.core.council))
+    }
+
     fn strong(&self) -> Result<StrongReport, OperatorRefusal> {
         Ok(self.core.strong_report())
     }

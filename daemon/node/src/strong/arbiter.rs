@@ -53,7 +53,7 @@ impl Contests {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct ArbiterAnswer {
+pub(super) struct ArbiterAnswer {
     /// What the client is told, and whether an earlier request was told the same.
     result: Result<(Arc<TransactionAnswer>, bool), TransactionFailure>,
     is_contested: bool,

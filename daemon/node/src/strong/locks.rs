@@ -17,14 +17,12 @@ use isochrone_quorum::{
 };
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::micros;
 use crate::core::Core;
 use crate::eventual::take::millis;
 
-/// What a client named its acquisition by is told apart from everything else that sessions are called.
-const NAMED: &[u8] = b"lock\0";
 /// Sessions that this daemon watches at a time. Others are watched by whoever wants their locks.
 const WATCHED_MAX: usize = 16_384;
 /// Renewals that somebody else's session is watched for after it was in a client's way.
@@ -120,10 +118,7 @@ impl Core {
 
     fn lock_request(&self, command: &LockAcquire) -> Result<LockRequest, Refusal> {
         let (session, window) = match &command.idempotency_key {
-            Some(key) => {
-                let name = [NAMED, command.name.as_str().as_bytes(), b"\0", key.as_str().as_bytes()].concat();
-                (SessionId(xxh3_128(&name)), self.options.idempotency_ttl)
-            }
+            Some(key) => (super::request_names::of_lock(&command.name, key), self.options.idempotency_ttl),
             None => (SessionId(self.draw_near(|id| SessionId(id).register())), ANONYMOUS_WINDOW),
         };
         Ok(LockRequest {

@@ -32,10 +32,13 @@ mod outbox;
 mod owner;
 mod owner_news;
 mod pace;
+#[cfg(test)]
+mod pinned;
 mod prefetch;
 mod recall;
 mod registers;
 mod report;
+pub(crate) mod request_names;
 mod sagas;
 mod standing;
 mod timers;

@@ -16,7 +16,6 @@ use isochrone_quorum::{
 };
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::fences::Shown;
 use super::turns::{KeyTurn, Ticket};
@@ -24,8 +23,6 @@ use super::values::{revision_of, version_of};
 use crate::core::Core;
 use crate::eventual::take::millis;
 
-/// What a client named its transaction by is told apart from everything else that transactions are called.
-const NAMED: &[u8] = b"transaction\0";
 /// A request that the client did not name may be carried out for its deadline and this much longer.
 const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
 /// How long intents are settled after a commit. What is left then is settled by whoever meets it.
@@ -126,7 +123,7 @@ impl Core {
 
     fn transaction_request(&self, command: TransactionCommand, fence: Option<Fence>, deadline: Instant) -> TransactionRequest {
         let now = self.now();
-        let name = command.idempotency_key.as_ref().map(|key| xxh3_128(&[NAMED, key.as_str().as_bytes()].concat()));
+        let name = command.idempotency_key.as_ref().map(super::request_names::of_transaction);
         let window = match name {
             Some(_) => self.options.idempotency_ttl,
             None => deadline.saturating_duration_since(Instant::now()) + ANONYMOUS_MARGIN,

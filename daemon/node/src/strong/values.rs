@@ -16,7 +16,6 @@ use isochrone_quorum::{
 };
 use rand::RngExt;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::chosen::{AtHand, Begun};
 use super::fences::Shown;
@@ -24,8 +23,6 @@ use super::operate::Finished;
 use crate::core::Core;
 use crate::eventual::take::millis;
 
-/// What a client named its own request by is told apart from what this daemon drew.
-const NAMED: &[u8] = b"named\0";
 /// A request that the client did not name may be tried for its deadline and this much longer, by this daemon and those that it hands it to.
 const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
 
@@ -82,7 +79,7 @@ impl Core {
         let now = self.now();
         match &command.idempotency_key {
             Some(key) => {
-                let nonce = xxh3_128(&[NAMED, key.as_str().as_bytes()].concat());
+                let nonce = super::request_names::of_write(key);
                 let until = now.plus_millis(millis(self.options.idempotency_ttl));
                 RequestId { nonce, print: command.fingerprint as u64, until }
             }

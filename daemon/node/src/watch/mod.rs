@@ -29,6 +29,8 @@ mod journal;
 mod log;
 mod needs;
 mod peers;
+#[cfg(test)]
+mod pinned;
 mod reading;
 mod replay;
 mod serve;

@@ -7,12 +7,14 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use isochrone_edge::Listed;
-use isochrone_gossip::ServiceId;
+use isochrone_gossip::{PeerBytes, ServiceId, WireVersion};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, Region, Slot, Version, WallMicros};
 use isochrone_placement::SlotSet;
 use isochrone_replica::{Causes, CopyHeartbeat, CopyTicket, Delta, Entry, Heard, KeyHash, Opening, Position, Record, Sequence, Session};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// How every version refuses a service that it does not run. Callers know a daemon without a proxy by it.
+pub(crate) const NO_SERVICE: &str = "this version has no service";
 
 /// Raft messages, joins and forwarded proposals.
 pub(crate) const COUNCIL: ServiceId = ServiceId(1);
@@ -49,6 +51,8 @@ pub(crate) const JOURNAL: ServiceId = ServiceId(18);
 pub(crate) const PIECES: ServiceId = ServiceId(19);
 /// Which keys have changed at a daemon: the stream that it tells another one's hub on, and the call that asks what was missed.
 pub(crate) const WATCH: ServiceId = ServiceId(15);
+/// Which release a member runs, and which cluster format may be written.
+pub(crate) const UPGRADE: ServiceId = ServiceId(25);
 /// What the caches of the proxy say to each other: calls about purges, channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
 
@@ -300,11 +304,32 @@ pub(crate) struct ListRequest {
     pub(crate) session: Session,
 }
 
+/// What a listing tells of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeySummary {
+    /// The key.
+    pub(crate) key: Key,
+    /// Its latest write.
+    pub(crate) version: Version,
+    /// The hash of what a typed key shows.
+    pub(crate) etag: Option<u128>,
+    /// Its size.
+    pub(crate) bytes: u64,
+    /// When it expires.
+    pub(crate) expires_at: Option<WallMicros>,
+}
+
+impl From<KeySummary> for isochrone_edge::Listed {
+    fn from(KeySummary { key, version, etag, bytes, expires_at }: KeySummary) -> Self {
+        Self { key, version, etag, bytes, expires_at }
+    }
+}
+
 /// A key of a [`ListAnswer`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ListedState {
-    /// As a client is shown it.
-    pub(crate) listed: Listed,
+    /// What a client is shown.
+    pub(crate) listed: KeySummary,
     /// Whether it holds something; whether that has expired is for the reader to judge (E8).
     pub(crate) live: bool,
 }
@@ -396,7 +421,15 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
     bytes
 }
 
-/// A message from a peer's bytes.
+/// A message from a peer, in the version that was agreed with it (M3).
+pub(crate) fn read<T: DeserializeOwned>(message: &PeerBytes) -> Result<T, String> {
+    match message.version {
+        WireVersion(0 | 1) => decode(message),
+        WireVersion(other) => Err(format!("no decoder for wire version {other}")),
+    }
+}
+
+/// A value that was stored. What comes from a peer goes through [`read`].
 ///
 /// # Errors
 /// A text for the log when they are not one; nothing was done.

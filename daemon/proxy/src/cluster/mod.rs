@@ -22,6 +22,8 @@
 mod home;
 mod journal;
 mod peers;
+#[cfg(test)]
+mod pinned;
 mod receipt;
 mod sync;
 #[cfg(test)]

@@ -636,7 +636,8 @@ impl Committer {
             self.make_room().await?;
         }
         self.log_syncs += 1;
-        let mut shortened = self.logged.shorten(&self.frame, self.options.memory_bytes_max);
+        let may_patch = self.shared.may_patch.load(Ordering::Relaxed);
+        let mut shortened = self.logged.shorten(&self.frame, self.options.memory_bytes_max).filter(|_| may_patch);
         self.redo.append(shortened.as_mut().unwrap_or(&mut self.frame)).map_err(|error| {
             self.logged = frames::LoggedRecords::default();
             if is_full(&error) {

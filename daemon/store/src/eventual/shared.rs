@@ -29,6 +29,8 @@ pub(crate) struct Shared {
     pub(crate) medium: Medium,
     /// The engine refuses to read since an error of the disk.
     pub(crate) reopen_wanted: AtomicBool,
+    /// Whether the write-ahead log may hold patches.
+    pub(crate) may_patch: AtomicBool,
     /// Up to where the log may be trimmed.
     pub(crate) trim_through: AtomicU64,
     pub(crate) queue_bytes: AtomicU64,
@@ -51,6 +53,7 @@ impl Shared {
             wall,
             medium,
             reopen_wanted: AtomicBool::new(false),
+            may_patch: AtomicBool::new(true),
             trim_through: AtomicU64::new(0),
             queue_bytes: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),

@@ -261,6 +261,11 @@ impl Store {
         })
     }
 
+    /// Whether later commits may log a large set, map or register as a patch, which the first release cannot replay. They may at first.
+    pub fn allow_patches(&self, is_allowed: bool) {
+        self.shared.may_patch.store(is_allowed, Ordering::Relaxed);
+    }
+
     /// Lets operations up to `through` go from the log, because every replica has them. Lazy: rides on later commits. It only grows.
     pub fn trim_log(&self, through: Sequence) {
         self.shared.trim_through.fetch_max(through.0, Ordering::AcqRel);

@@ -21,7 +21,7 @@ mod report;
 mod run;
 mod schedule;
 mod scope;
-mod words;
+pub(super) mod words;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

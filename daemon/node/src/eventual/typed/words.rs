@@ -98,7 +98,38 @@ pub(super) fn empty(kind: Kind) -> Datum {
 
 /// The strong validator of what a client is shown: equal wherever the same is shown.
 pub(crate) fn etag_of(datum: &Datum) -> u128 {
-    xxh3_128(&wire::encode(datum))
+    xxh3_128(&wire::encode(&match datum {
+        Datum::Counter(value) => HashedDatum::Counter(*value),
+        Datum::Set(members) => HashedDatum::Set(members),
+        Datum::Map(fields) => HashedDatum::Map(fields.iter().map(|(name, field)| (name.as_str(), HashedField::of(field))).collect()),
+        Datum::Register { values, context } => {
+            HashedDatum::Register(values.iter().map(|one| (&one.value, one.content_type.as_deref())).collect(), context)
+        }
+    }))
+}
+
+/// What an `ETag` is the hash of. Replicas compare it, so its bytes stay whatever becomes of the API's [`Datum`].
+#[derive(serde::Serialize)]
+enum HashedDatum<'a> {
+    Counter(i64),
+    Set(&'a [Bytes]),
+    Map(Vec<(&'a str, HashedField<'a>)>),
+    Register(Vec<(&'a Bytes, Option<&'a str>)>, &'a Bytes),
+}
+
+#[derive(serde::Serialize)]
+enum HashedField<'a> {
+    Value(&'a Bytes),
+    Counter(i64),
+}
+
+impl<'a> HashedField<'a> {
+    const fn of(field: &'a FieldDatum) -> Self {
+        match field {
+            FieldDatum::Value(value) => Self::Value(value),
+            FieldDatum::Counter(value) => Self::Counter(*value),
+        }
+    }
 }
 
 /// The version that a repeated request was given at first, and for a counter what it stood at then.

@@ -9,8 +9,8 @@ use isochrone_edge::{HttpCall, StepResult};
 use isochrone_quorum::StepOutcome;
 use reqwest::{Client, Method, Response, Url};
 
+use super::stored;
 use crate::options::SagaOptions;
-use crate::wire;
 
 /// The longest answer that is kept.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
@@ -79,7 +79,7 @@ async fn judge(answer: Response) -> StepOutcome {
     };
     if status.is_success() {
         let result = StepResult::Answer { status: status.as_u16(), body: short_body(answer).await };
-        return StepOutcome::Done(wire::encode(&result));
+        return StepOutcome::Done(stored::encode_result(&result));
     }
     let why = format!("the answer was {status}").into();
     if may_pass { StepOutcome::Unknown(why) } else { StepOutcome::Refused(why) }
@@ -150,7 +150,7 @@ mod tests {
         let (host, asked) = server("HTTP/1.1 201 Created\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok").await;
         let done = Caller::default().call(&to(&host), "saga-7-0-do", &calling(&host)).await;
         let expected = StepResult::Answer { status: 201, body: Some(Bytes::from_static(b"ok")) };
-        assert_eq!(done, StepOutcome::Done(wire::encode(&expected)));
+        assert_eq!(done, StepOutcome::Done(stored::encode_result(&expected)));
         let asked = asked.lock().expect("no panic").to_ascii_lowercase();
         assert!(asked.starts_with("post /pay?c http/1.1\r\n") && asked.ends_with("ten"), "{asked}");
         assert!(asked.contains("idempotency-key: saga-7-0-do\r\n") && asked.contains("x-a: b\r\n"), "{asked}");

@@ -22,11 +22,11 @@ use metrics::counter;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{LEASE, words};
+use super::LEASE;
+use super::stored;
 use crate::core::Core;
 use crate::eventual::take::millis;
 use crate::strong::micros;
-use crate::wire;
 
 /// How long a lock outlives the driver's last sign: long enough for another daemon to find the saga.
 const LOCK_TTL_LEASES: u32 = 2;
@@ -143,7 +143,7 @@ impl<'a> Errands<'a> {
 
     async fn carry_out(&self, act: &[u8], request: StepRequest) -> StepOutcome {
         let text = name_of(request);
-        let (Some(act), Ok(name)) = (words::decode(act), IdempotencyKey::new(&text)) else {
+        let (Some(act), Ok(name)) = (stored::decode_act(act), IdempotencyKey::new(&text)) else {
             return StepOutcome::Refused("this version of the daemon does not know such a step".into());
         };
         match act {
@@ -176,7 +176,7 @@ impl Steps for Errands<'_> {
     /// Renews the locks that the saga holds.
     async fn keep(&self, id: SagaId, saga: &Saga) {
         let acts = saga.steps.iter().map(|step| match &step.act {
-            isochrone_quorum::SagaAct::Other(act) if step.standing == StepStanding::Done => words::decode(act),
+            isochrone_quorum::SagaAct::Other(act) if step.standing == StepStanding::Done => stored::decode_act(act),
             _ => None,
         });
         let acts: Vec<Option<Asked>> = acts.collect();
@@ -194,7 +194,7 @@ impl Steps for Errands<'_> {
 }
 
 fn done(result: &StepResult) -> StepOutcome {
-    StepOutcome::Done(wire::encode(result))
+    StepOutcome::Done(stored::encode_result(result))
 }
 
 /// What a refused write says of its step: that it never will be done, that it may be at another time, or nothing.

@@ -11,6 +11,7 @@
 #[cfg(feature = "saga-calls")]
 mod call;
 mod errands;
+mod stored;
 mod words;
 
 use std::borrow::Cow;
@@ -27,15 +28,12 @@ use isochrone_quorum::{
 };
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tokio::time::Instant;
-use xxhash_rust::xxh3::xxh3_128;
 
 use self::errands::Errands;
 use super::micros;
 use crate::core::Core;
 use crate::eventual::take::millis;
 
-/// What a client named its saga by is told apart from everything else that sagas are called.
-const NAMED: &[u8] = b"saga\0";
 /// A saga whose driver has been silent for so long is driven by another daemon.
 const LEASE: Duration = Duration::from_secs(15);
 /// Sagas that are read side by side for a listing.
@@ -95,7 +93,7 @@ impl Core {
         let print = command.fingerprint as u64;
         let id = match &command.idempotency_key {
             Some(key) => {
-                let id = SagaId(xxh3_128(&[NAMED, key.as_str().as_bytes()].concat()));
+                let id = super::request_names::of_saga(key);
                 if let Some(saga) = look_at_saga(&**self, &options, id).await.map_err(refusal_of_read)? {
                     return if saga.print == print { Ok(self.told(id, Some(&saga), true)) } else { Err(Refusal::IdempotencyKeyReused) };
                 }

@@ -2,15 +2,15 @@
 
 use isochrone_config::Mode;
 use isochrone_edge::{
-    Demand, Refusal, SagaAct as Asked, SagaId as ClientsId, SagaState, SagaStep as AskedStep, SagaView, StepResult, StepState, StepView,
+    Demand, Refusal, SagaAct as Asked, SagaId as ClientsId, SagaState, SagaStep as AskedStep, SagaView, StepState, StepView,
 };
 use isochrone_ident::Namespace;
 use isochrone_quorum::{Expect, KeyName, Saga, SagaAct, SagaId, SagaStanding, SagaStep, StepStanding};
 
 use super::micros;
+use super::stored;
 use crate::core::Core;
 use crate::strong::values::revision_of;
-use crate::wire;
 
 impl Core {
     /// The steps of a new saga.
@@ -41,7 +41,7 @@ impl Core {
             Asked::Delete { ns, key, demand } if is_strong(&ns)? => {
                 SagaAct::Delete { key: KeyName { namespace: ns, key }, expect: expect_of(demand) }
             }
-            other => SagaAct::Other(wire::encode(&other)),
+            other => SagaAct::Other(stored::encode_act(other)),
         })
     }
 }
@@ -87,7 +87,7 @@ fn step_view(step: &SagaStep) -> Option<StepView> {
             StepStanding::Undone => StepState::Undone,
             StepStanding::Stuck => StepState::Stuck,
         },
-        result: if step.result.is_empty() { StepResult::Nothing } else { wire::decode(&step.result).unwrap_or(StepResult::Nothing) },
+        result: stored::decode_result(&step.result),
         why: step.why.clone(),
     })
 }
@@ -99,11 +99,6 @@ fn asked_of(act: &SagaAct) -> Option<Asked> {
             Some(Asked::Put { ns, key, demand: None, value, content_type, ttl: None })
         }
         SagaAct::Delete { key: KeyName { namespace: ns, key }, .. } => Some(Asked::Delete { ns, key, demand: None }),
-        SagaAct::Other(act) => decode(&act),
+        SagaAct::Other(act) => stored::decode_act(&act),
     }
-}
-
-/// An act that stands in the record as it was asked for; `None`: another version has written it.
-pub(super) fn decode(act: &[u8]) -> Option<Asked> {
-    wire::decode(act).map_err(|reason| tracing::error!(reason, "a step of a saga cannot be understood by this version")).ok()
 }

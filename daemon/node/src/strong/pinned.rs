@@ -1,0 +1,30 @@
+//! The messages of the strong path keep their bytes (M3), the quorum protocol's among them.
+
+use isochrone_pins::StreamKind::{Call, Channel};
+use isochrone_pins::{MessagePins, RecordedStream, recorded};
+use isochrone_quorum::{Answer, Request, TransactionRequest};
+
+use super::arbiter::ArbiterAnswer;
+use super::handover::{HandedBack, Handover};
+use super::links::Message;
+use super::operate::{Handed, StrongAsk};
+use crate::wire;
+
+#[test]
+fn m3_messages_keep_their_bytes() {
+    let channels = || recorded().filter(|stream| stream.kind == Channel(wire::QUORUM.0));
+    MessagePins::default()
+        .message::<Message<Request, Handover>>("quorum-ask", channels().flat_map(RecordedStream::asks).flat_map(messages_in))
+        .message::<Message<Answer, HandedBack>>("quorum-answer", channels().flat_map(RecordedStream::answers).flat_map(messages_in))
+        .exchange::<StrongAsk, Handed>("strong", Call(wire::STRONG.0))
+        .exchange::<TransactionRequest, ArbiterAnswer>("arbiter", Call(wire::ARBITER.0))
+        .check("strong");
+}
+
+fn messages_in(mut frame: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = frame.split_first_chunk()?;
+        frame = rest;
+        frame.split_off(..u32::from_le_bytes(*length) as usize)
+    })
+}

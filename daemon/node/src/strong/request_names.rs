@@ -1,0 +1,29 @@
+//! What a request with an `Idempotency-Key` is called in the registers. Every release has to arrive at the same numbers.
+
+use isochrone_edge::{IdempotencyKey, LockName};
+use isochrone_quorum::{SagaId, SessionId};
+use xxhash_rust::xxh3::xxh3_128;
+
+fn hashed(parts: &[&str]) -> u128 {
+    xxh3_128(parts.join("\0").as_bytes())
+}
+
+/// The nonce of a write (Q11).
+pub(crate) fn of_write(key: &IdempotencyKey) -> u128 {
+    hashed(&["named", key.as_str()])
+}
+
+/// The id of a transaction's first try.
+pub(crate) fn of_transaction(key: &IdempotencyKey) -> u128 {
+    hashed(&["transaction", key.as_str()])
+}
+
+/// The session that acquires a lock.
+pub(crate) fn of_lock(lock: &LockName, key: &IdempotencyKey) -> SessionId {
+    SessionId(hashed(&["lock", lock.as_str(), key.as_str()]))
+}
+
+/// The id of a saga.
+pub(crate) fn of_saga(key: &IdempotencyKey) -> SagaId {
+    SagaId(hashed(&["saga", key.as_str()]))
+}

@@ -1,0 +1,16 @@
+//! What caches say to each other keeps its bytes (M3).
+
+use isochrone_pins::MessagePins;
+
+use super::wire::{CacheCall, CatchUp, FlushReport, HomeHead, HomeRequest};
+
+#[test]
+fn m3_messages_between_caches_keep_their_bytes() {
+    MessagePins::default()
+        .message::<CacheCall>("call", [])
+        .message::<FlushReport>("push-answer", [])
+        .message::<CatchUp>("heartbeat-answer", [])
+        .message::<HomeRequest>("home-ask", [])
+        .message::<HomeHead>("home-answer", [])
+        .check("proxy");
+}

@@ -1,0 +1,38 @@
+//! The mesh's own messages keep their bytes (M3).
+
+use isochrone_pins::{MessagePins, StreamKind, recorded};
+
+use crate::membership::identity::Identity;
+use crate::membership::wire::{Datagram, Message};
+use crate::wire::{Answer, Greeting, Opening};
+
+#[test]
+fn m3_greetings_headers_and_datagrams_keep_their_bytes() {
+    let of = |kind| recorded().filter(move |stream| stream.kind == kind).flat_map(|stream| stream.sent.iter().chain(&stream.received));
+    let served = || recorded().filter(|stream| matches!(stream.kind, StreamKind::Call(_) | StreamKind::Channel(_)));
+    let (mut messages, mut headers, mut updates) = (Vec::new(), Vec::new(), Vec::new());
+    for datagram in of(StreamKind::Datagram) {
+        match Datagram::decode(datagram).expect("a release's datagram") {
+            Datagram::Message(_) => messages.push(&datagram[1..]),
+            Datagram::Pool(_, mut rest) => {
+                headers.push(take::<foca::Header<Identity>>(&mut rest));
+                let Some((count, mut rest)) = rest.split_first_chunk() else { continue };
+                updates.extend((0..u16::from_be_bytes(*count)).map(|_| take::<foca::Member<Identity>>(&mut rest)));
+            }
+        }
+    }
+    MessagePins::default()
+        .message::<Greeting>("greeting", of(StreamKind::Greeting).map(Vec::as_slice))
+        .message::<Opening>("opening", served().filter_map(|stream| stream.sent.first()).map(Vec::as_slice))
+        .message::<Answer>("answer", served().filter_map(|stream| stream.received.first()).map(Vec::as_slice))
+        .message::<Message>("datagram", messages)
+        .message::<foca::Header<Identity>>("pool-header", headers)
+        .message::<foca::Member<Identity>>("pool-update", updates)
+        .check("gossip");
+}
+
+/// Takes the bytes of one value off the front.
+fn take<'a, T: serde::de::DeserializeOwned>(bytes: &mut &'a [u8]) -> &'a [u8] {
+    let (_, rest) = postcard::take_from_bytes::<T>(bytes).expect("a release's pool datagram");
+    bytes.split_off(..bytes.len() - rest.len()).expect("a part of them")
+}

@@ -1,0 +1,75 @@
+//! Pins the bytes of messages between daemons, for the tests of the crates that define them.
+//!
+//! ```text
+//!   a message's type --> probe --> its layout: every field and variant, in order --> equal to layouts/NAME.txt
+//!   what a release sent (tests/releases) --> decoded as that type --> encoded again --> the same bytes
+//! ```
+//!
+//! Postcard writes no names, so order and types are the whole format. The layout catches a change anywhere, also in a variant that is seldom
+//! sent. The recordings show that today's types read what a release writes, and write what it reads.
+
+mod layout;
+mod probe;
+mod recording;
+
+use std::path::Path;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use layout::LayoutText;
+pub use recording::{RecordedStream, StreamKind, read_packed, recorded, releases, releases_dir, write_packed};
+
+/// With this variable set, layouts are written instead of compared.
+const REWRITE: &str = "REWRITE_LAYOUTS";
+
+/// The messages of one part of the daemon. Every method panics where a pin does not hold.
+#[derive(Default)]
+#[must_use = "nothing is compared before `check`"]
+pub struct MessagePins(LayoutText);
+
+impl MessagePins {
+    /// Pins a type, of which releases have sent `samples`.
+    pub fn message<'a, T: Serialize + DeserializeOwned>(mut self, label: &str, samples: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        let mut count = 0;
+        for sample in samples {
+            let read: T = postcard::from_bytes(sample).unwrap_or_else(|error| panic!("{label}: {error}: {sample:02x?}"));
+            assert_eq!(postcard::to_stdvec(&read).as_deref(), Ok(sample), "{label} is not written as the release wrote it");
+            count += 1;
+        }
+        self.0.text.push_str(&format!("\n# {count} recorded\n"));
+        self.0.add::<T>(label);
+        self
+    }
+
+    /// Pins what is asked (`A`) and answered (`B`) on the calls or channels of a service.
+    pub fn exchange<A, B>(mut self, label: &str, kind: StreamKind) -> Self
+    where
+        A: Serialize + DeserializeOwned,
+        B: Serialize + DeserializeOwned,
+    {
+        let streams = || recorded().filter(move |stream| stream.kind == kind);
+        self.0.text.push_str(&format!("\n# {label}: {kind:?}\n"));
+        self.message::<A>(&format!("{label}-ask"), streams().flat_map(RecordedStream::asks))
+            .message::<B>(&format!("{label}-answer"), streams().flat_map(RecordedStream::answers))
+    }
+
+    /// Compares the layouts with the file of that name, and checks that no type of the HTTP API is in them.
+    pub fn check(self, name: &str) {
+        let of_clients: Vec<_> = self.0.types.take().into_iter().filter(|name| name.contains("isochrone_edge::")).collect();
+        assert!(of_clients.is_empty(), "types of the HTTP API change for clients' sake, and may not travel: {of_clients:?}");
+        let (path, text) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("layouts/{name}.txt")), self.0.text.trim_start());
+        if std::env::var_os(REWRITE).is_some() {
+            std::fs::write(&path, text).expect("the layout can be written");
+        }
+        let pinned = std::fs::read_to_string(&path).unwrap_or_default();
+        let same = pinned.lines().zip(text.lines()).take_while(|(pinned, now)| pinned == now).count();
+        assert_eq!(
+            pinned.lines().nth(same),
+            text.lines().nth(same),
+            "{}:{}: a message has changed. If docs/formats.md allows the change, run this test with {REWRITE}=1",
+            path.display(),
+            same + 1
+        );
+    }
+}

@@ -1,0 +1,81 @@
+//! `cargo roll`: builds a release from the history, and rolls a cluster between it and the working tree.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use clap::Parser;
+use tests::upgrade::record::record;
+use tests::upgrade::roll::{RollPlan, roll};
+
+type RollResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// Rolls a cluster under load from a release to the working tree, back, and forward for good.
+#[derive(Parser)]
+struct RollArgs {
+    /// The release: a commit or a tag.
+    #[arg(default_value = "85aa0eb")]
+    commit: String,
+    /// Take this binary of the release, instead of building it.
+    #[arg(long)]
+    old_binary: Option<PathBuf>,
+    /// Take this binary, instead of building the working tree.
+    #[arg(long, env = "ISOCHRONE_BINARY")]
+    new_binary: Option<PathBuf>,
+    /// Requests that each mix of the two has to answer.
+    #[arg(long, default_value_t = 300)]
+    requests: usize,
+    /// Do not roll: record the release's messages and a data directory into tests/releases.
+    #[arg(long)]
+    record: bool,
+}
+
+fn main() -> ExitCode {
+    let Err(error) = run(RollArgs::parse()) else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+fn run(args: RollArgs) -> RollResult<()> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("the tests lie in no workspace")?;
+    let given = |path: PathBuf| path.canonicalize().map_err(|error| format!("{}: {error}", path.display()).into());
+    let old = args.old_binary.map_or_else(|| build_release(root, &resolve(root, &args.commit)?), given)?;
+    if args.record {
+        return record(&old, &isochrone_pins::releases_dir().join(resolve(root, &args.commit)?));
+    }
+    let new = args.new_binary.map_or_else(|| build(root), given)?;
+    match roll(&RollPlan { old: &old, new: &new, requests: args.requests }) {
+        0 => Ok(()),
+        failed => Err(format!("{failed} requests failed although no daemon had crashed").into()),
+    }
+}
+
+fn resolve(root: &Path, commit: &str) -> RollResult<String> {
+    let found = output(Command::new("git").current_dir(root).args(["rev-parse", "--short=7", "--verify", &format!("{commit}^{{commit}}")]));
+    found
+        .map_err(|error| format!("`{commit}` was not found in the history; a shallow clone needs `git fetch --unshallow` ({error})").into())
+}
+
+/// The files get the commit's date, so a second run builds nothing.
+fn build_release(root: &Path, commit: &str) -> RollResult<PathBuf> {
+    let tree = root.join("target/releases").join(commit);
+    std::fs::create_dir_all(&tree)?;
+    output(Command::new("git").current_dir(root).args(["archive", commit, "--output"]).arg(tree.join("source.tar")))?;
+    output(Command::new("tar").current_dir(&tree).args(["-xf", "source.tar"]))?;
+    build(&tree)
+}
+
+fn build(tree: &Path) -> RollResult<PathBuf> {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    output(cargo.current_dir(tree).args(["build", "--locked", "--package", "isochrone", "--bin", "isochrone", "--target-dir", "target"]))?;
+    Ok(tree.join("target/debug/isochrone"))
+}
+
+fn output(command: &mut Command) -> RollResult<String> {
+    let ended = command.stderr(std::process::Stdio::inherit()).output().map_err(|error| format!("{command:?}: {error}"))?;
+    if ended.status.success() {
+        Ok(String::from_utf8(ended.stdout)?.trim().to_owned())
+    } else {
+        Err(format!("{command:?}: {}", ended.status).into())
+    }
+}

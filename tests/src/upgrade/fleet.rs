@@ -1,0 +1,48 @@
+//! Daemons whose binary and node file change between starts.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use super::client::look;
+use crate::process::{Authority, Daemon, Spec, free_udp, until};
+
+/// The region of node 1, 2, 3 and 4.
+pub(super) const REGIONS: [&str; 4] = ["us-east", "eu-west", "ap-northeast", "sa-east"];
+
+/// The smallest write-ahead logs, and patience for binaries that are not optimised.
+const SETTINGS: &str = "[store]\ndisk_bytes = \"1GiB\"\n[strong]\ndeadline = \"8s\"\n";
+
+/// The directory of a daemon that is yet to start.
+#[must_use]
+pub fn prepare(authority: &Authority, node: usize, seed: Option<SocketAddr>, more: &str) -> Daemon {
+    let spec = Spec { join: seed.into_iter().collect(), ..Spec::new(REGIONS[node - 1], node as u128) };
+    Daemon::prepare(authority, &spec.with(SETTINGS).with(more), free_udp())
+}
+
+/// Starts a daemon with that binary, and waits until it is ready.
+pub fn run(daemon: &mut Daemon, binary: &Path) {
+    daemon.binary = Some(binary.to_owned());
+    daemon.start_again();
+    daemon.wait_ready();
+}
+
+/// Changes a daemon's node file for its next start.
+pub fn edit_settings(daemon: &Daemon, edit: impl FnOnce(String) -> String) {
+    let path = daemon.dir.path().join("node.toml");
+    fs::write(&path, edit(fs::read_to_string(&path).expect("a node file"))).expect("written");
+}
+
+/// Waits until all of them hold slots, and none moves. Unoptimised binaries take long, so only a standstill fails.
+pub(super) fn settle(daemons: &[Daemon]) {
+    for daemon in daemons {
+        let placement = || look(daemon.admin, "/v1/admin/placement");
+        let mut last = placement();
+        while last["slots_moving"] != 0 || last["slots_by_node"].as_object().is_none_or(|holders| holders.len() != daemons.len()) {
+            until("slots move", || {
+                std::thread::sleep(std::time::Duration::from_millis(500));
+                std::mem::replace(&mut last, placement()) != last
+            });
+        }
+    }
+}

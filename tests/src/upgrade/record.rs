@@ -1,0 +1,132 @@
+//! Records a release: the data directory of a founder that was killed, then what it and three that join say to each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use isochrone_ident::lock;
+use isochrone_pins::{RecordedStream, StreamKind, read_packed, write_packed};
+use serde_json::{Value, json};
+
+use super::client::{TokenRequest, content};
+use super::fleet::{self, REGIONS};
+use super::load::{self, LoadBalancer};
+use super::relay::{NodeKeys, QuicResult, RecordingRelay};
+use crate::process::{Authority, Daemon};
+
+const STORES: [&str; 3] = ["data.redb", "strong.redb", "council.redb"];
+const ANSWERS: &str = "answers.json.zst";
+const ROUNDS: usize = 3;
+
+/// Runs a release's binary, and fills its folder.
+///
+/// # Errors
+/// A file or a socket has failed.
+pub fn record(binary: &Path, folder: &Path) -> QuicResult<()> {
+    let (runtime, authority, balancer) = (tokio::runtime::Runtime::new()?, Authority::new(), LoadBalancer::default());
+    let _entered = runtime.enter();
+    let relay = Arc::new(RecordingRelay { keys: NodeKeys::new(&authority)?, streams: Mutex::default() });
+    let (mut daemons, mut seed) = (Vec::new(), None);
+    for node in 1..=REGIONS.len() {
+        let mut daemon = fleet::prepare(&authority, node, seed, "");
+        let address = relay.stand_before(node as u128, daemon.peer)?;
+        relay.keys.install(node, &daemon)?;
+        fleet::edit_settings(&daemon, |text| text.replace(&format!("advertise = \"{}", daemon.peer), &format!("advertise = \"{address}")));
+        fleet::run(&mut daemon, binary);
+        if seed.is_none() {
+            seed = Some(address);
+            record_directory(&mut daemon, binary, &balancer, folder)?;
+        }
+        daemons.push(daemon);
+    }
+    fleet::settle(&daemons);
+    balancer.route_to(daemons.iter().map(|daemon| daemon.http));
+    let mut watch = TcpStream::connect(daemons[1].http)?;
+    watch.write_all(b"GET /v1/watch/data HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
+    for round in 0..ROUNDS {
+        balancer.round("cy", round);
+        daemons.iter().for_each(|daemon| load::verify(daemon.http, "cy", round + 1));
+    }
+    TokenRequest::new("POST /v1/admin/repair", "").succeed(daemons[1].admin);
+    daemons[0].signal("TERM");
+    assert!(daemons[0].wait_end().success());
+    crate::process::until("another daemon leads the council", || {
+        daemons[1..].iter().any(|daemon| super::client::look(daemon.admin, "/v1/admin/status")["council"]["role"] == "leader")
+    });
+    let streams = thin_out(lock(&relay.streams).clone());
+    write_packed(&folder.join(RecordedStream::FILE), &postcard::to_stdvec(&streams)?);
+    Ok(())
+}
+
+/// One client's writes are in the tables, the other's last ones only in the write-ahead logs.
+fn record_directory(daemon: &mut Daemon, binary: &Path, balancer: &LoadBalancer, folder: &Path) -> QuicResult<()> {
+    fs::create_dir_all(folder)?;
+    balancer.route_to([daemon.http]);
+    let mut answers = BTreeMap::new();
+    for (client, signal) in [("ann", "TERM"), ("bo", "KILL")] {
+        (0..ROUNDS).for_each(|round| balancer.round(client, round));
+        load::verify(daemon.http, client, ROUNDS);
+        answers.extend(load::expected(client, ROUNDS).into_iter().map(|(target, ..)| (target.clone(), shown(daemon.http, &target))));
+        daemon.signal(signal);
+        if !daemon.wait_end().success() {
+            for store in STORES {
+                write_packed(&folder.join(format!("{store}.zst")), &fs::read(daemon.dir.path().join("data").join(store))?);
+            }
+        }
+        fleet::run(daemon, binary);
+    }
+    write_packed(&folder.join(ANSWERS), &serde_json::to_vec(&answers)?);
+    Ok(())
+}
+
+fn shown(at: SocketAddr, target: &str) -> Value {
+    let answer = TokenRequest::new(format!("GET {target}"), "").succeed(at);
+    json!({"etag": answer.headers["etag"].to_str().ok(), "content": content(&answer)})
+}
+
+/// Keeps one of the calls, and of the frames of channels, that are of about the same length. What node 2 begins with node 1 is
+/// thinned apart, since it is replayed.
+fn thin_out(mut streams: Vec<RecordedStream>) -> Vec<RecordedStream> {
+    let size = |frame: &Vec<u8>| if frame.len() < 256 { frame.len() } else { 256 + frame.len().pow(2).ilog2() as usize };
+    let mut seen = BTreeSet::new();
+    streams.retain_mut(|stream| {
+        let group = (stream.kind, (stream.from, stream.to) == (2, 1));
+        if !matches!(stream.kind, StreamKind::Channel(_)) {
+            return seen.insert((group, stream.sent.last().map(size), stream.received.last().map(size)));
+        }
+        let asks: Vec<_> = stream.sent.drain(1..).filter(|frame| seen.insert((group, Some(size(frame)), None))).collect();
+        stream.sent.extend(asks);
+        let mut is_header = true;
+        stream.received.retain(|frame| std::mem::take(&mut is_header) || seen.insert((group, None, Some(size(frame)))));
+        stream.sent.len() > 1 || stream.received.len() > 1
+    });
+    streams
+}
+
+/// A daemon that is yet to start on the data directory of a recorded release.
+#[must_use]
+pub fn unpack(authority: &Authority, folder: &Path) -> Daemon {
+    const PAGE: [u8; 4096] = [0; 4096];
+    let daemon = fleet::prepare(authority, 1, None, "");
+    let data = daemon.dir.path().join("data");
+    fs::create_dir(&data).expect("made");
+    for store in STORES {
+        let (bytes, file) = (read_packed(&folder.join(format!("{store}.zst"))), fs::File::create(data.join(store)).expect("made"));
+        file.set_len(bytes.len() as u64).expect("grown");
+        for (at, page) in bytes.chunks(PAGE.len()).enumerate().filter(|(_, page)| *page != PAGE) {
+            file.write_all_at(page, (at * PAGE.len()) as u64).expect("written");
+        }
+    }
+    daemon
+}
+
+/// Panics unless a daemon shows every key with the content and the `ETag` that the release showed.
+pub fn compare_answers(daemon: &Daemon, folder: &Path) {
+    let answers: BTreeMap<String, Value> = serde_json::from_slice(&read_packed(&folder.join(ANSWERS))).expect("JSON");
+    assert!(!answers.is_empty());
+    answers.iter().for_each(|(target, answer)| assert_eq!(shown(daemon.http, target), *answer, "{target}"));
+}

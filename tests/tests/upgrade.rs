@@ -1,0 +1,107 @@
+//! Today's daemon on what releases have stored and said. `cargo roll` runs the releases themselves.
+
+use std::process::Command;
+
+use isochrone_pins::StreamKind::{Call, Channel};
+use isochrone_pins::{releases, releases_dir};
+use serde_json::json;
+use tests::process::{Authority, Daemon, Spec, binary, until};
+use tests::upgrade::client::{TokenRequest, look, token_settings};
+use tests::upgrade::repeats::FirstTries;
+use tests::upgrade::{fleet, record, replay};
+
+fn on_first_release(authority: &Authority) -> Daemon {
+    let mut daemon = record::unpack(authority, &releases_dir().join("85aa0eb"));
+    fleet::run(&mut daemon, &binary());
+    daemon
+}
+
+fn restart(daemon: &mut Daemon) {
+    daemon.kill();
+    fleet::run(daemon, &binary());
+}
+
+/// Whether `isochrone upgrade` succeeds, and what it prints.
+fn upgrade(daemon: &Daemon, action: &str) -> (bool, String) {
+    let ended =
+        Command::new(binary()).args(["upgrade", action, "--admin-url", &format!("http://{}", daemon.admin)]).output().expect("runs");
+    (ended.status.success(), String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned())
+}
+
+#[test]
+fn the_directory_of_a_release_that_crashed_opens_whole() {
+    for release in releases() {
+        let mut daemon = record::unpack(&Authority::new(), &release);
+        fleet::run(&mut daemon, &binary());
+        record::compare_answers(&daemon, &release);
+    }
+}
+
+#[test]
+fn m3_a_recorded_node_joins_and_is_served() {
+    let (replication, quorum, read, list, fetch) = (Channel(2), Channel(11), Call(3), Call(4), Call(5));
+    for release in releases() {
+        assert_eq!(replay::unserved(&release, &[replication, quorum, read, list, fetch]).expect("it joins"), [].into());
+    }
+}
+
+#[test]
+fn a_request_that_is_remembered_as_it_was_sent_is_recognised_before_and_after_the_finish() {
+    // Without tokens a daemon remembers requests as the first release does with them.
+    let mut daemon = on_first_release(&Authority::new());
+    let early = FirstTries::send(daemon.http, "early");
+    fleet::edit_settings(&daemon, |text| text + &token_settings());
+    restart(&mut daemon);
+    early.repeat(daemon.http);
+    let late = FirstTries::send(daemon.http, "late");
+    assert_eq!(daemon.admin("POST", "/v1/admin/upgrade/finish", b"").expect("answers").0, 401);
+    TokenRequest::new("POST /v1/admin/upgrade/finish", "").succeed(daemon.admin);
+    restart(&mut daemon);
+    assert_eq!(look(daemon.admin, "/v1/admin/upgrade")["state"], "finished");
+    early.repeat(daemon.http);
+    late.repeat(daemon.http);
+}
+
+#[test]
+fn an_upgrade_is_finished_only_when_every_member_answers() {
+    let authority = Authority::new();
+    let first = on_first_release(&authority);
+    let mut second = Daemon::ready(&authority, &Spec::new("eu-west", 2).joining(&first));
+    second.signal("TERM");
+    assert!(second.wait_end().success());
+    let (is_done, said) = upgrade(&first, "finish");
+    assert!(!is_done && said.contains("in eu-west does not answer"), "{said}");
+    second.start_again();
+    until("both answer", || look(first.admin, "/v1/admin/upgrade")["state"] == "ready");
+    assert!(upgrade(&first, "status").1.contains("daemons can still go back"));
+    let (is_done, said) = upgrade(&first, "finish");
+    assert!(is_done && said.starts_with("finished"), "{said}");
+}
+
+#[test]
+fn a_new_cluster_has_nothing_to_finish() {
+    let authority = Authority::new();
+    let first = Daemon::ready(&authority, &Spec::new("us-east", 1));
+    let second = Daemon::ready(&authority, &Spec::new("eu-west", 2).joining(&first));
+    // Asking for the status would tell it.
+    until("who joins learns the format by itself", || second.metric("isochrone_node_cluster_format") == 2.0);
+    assert!(upgrade(&second, "status").1.starts_with("finished"));
+}
+
+#[test]
+fn the_write_ahead_log_holds_patches_only_after_the_finish() {
+    let daemon = on_first_release(&Authority::new());
+    // How often a member in the middle of a set is in the file, once the set was written again and again.
+    let copies = |set: &str| {
+        let (mark, filler) = (format!("the-middle-of-{set}"), (0..250).map(|number| number.to_string()).collect::<String>());
+        let add = |members: &[String]| TokenRequest::new(format!("POST /v1/sets/data/{set}"), json!({"add": members})).succeed(daemon.http);
+        add(&["a", "b", &mark, "u", "v"].map(|name| format!("{name}{filler}")));
+        (0..40).for_each(|number| drop(add(&[format!("z{number}")])));
+        let found = Command::new("grep").args(["-aoF", &mark]).arg(daemon.dir.path().join("data/data.redb")).output().expect("runs");
+        found.stdout.len() / (mark.len() + 1)
+    };
+    let before = copies("early");
+    assert!(upgrade(&daemon, "finish").0);
+    let after = copies("late");
+    assert!(before > 2 * after, "the set was logged whole {before} times before the finish, and {after} times after it");
+}
