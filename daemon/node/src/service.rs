@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_council::{ClusterState, Council, Retired, Wire, WireError};
-use isochrone_gossip::{Admission, Call, CallError, Channel, Mesh, PeerIdentity, Refused, Service, ServiceId};
+use isochrone_gossip::{Admission, Call, CallError, Channel, Mesh, PeerBytes, PeerIdentity, Refused, Service, ServiceId};
 use isochrone_ident::{NodeId, StoreId, lock};
 use isochrone_proxy::Proxy;
 use tokio::time::Instant;
@@ -54,15 +54,25 @@ impl Router {
 
 impl Service for Router {
     fn call(&self, from: &PeerIdentity, service: ServiceId, body: Bytes, deadline: Instant) -> BoxFuture<'static, Result<Bytes, Refused>> {
+        self.answer(from, service, PeerBytes::own(body), deadline)
+    }
+
+    fn answer(
+        &self,
+        from: &PeerIdentity,
+        service: ServiceId,
+        body: PeerBytes,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
         if service == wire::COUNCIL {
             let Some(council) = self.council() else {
                 return Box::pin(std::future::ready(Err(Refused("this daemon is starting".to_owned()))));
             };
             let from = from.node;
-            return Box::pin(async move { council.handle(from, body).await.map_err(Refused) });
+            return Box::pin(async move { council.handle(from, body.bytes).await.map_err(Refused) });
         }
         if let Some(cache) = self.cache.as_ref().filter(|_| service == wire::CACHES) {
-            return Box::pin(caches::answer_call(cache.upgrade(), from.node, body));
+            return Box::pin(caches::answer_call(cache.upgrade(), from.node, body.bytes));
         }
         let (core, from) = (self.core(), from.node);
         Box::pin(async move {
@@ -77,7 +87,7 @@ impl Service for Router {
                 wire::COMPARE => core.answer_compare(from, &body).await,
                 wire::STRONG => core.answer_strong(from, &body),
                 wire::WATCH => core.answer_watch(&body),
-                wire::UPGRADE => return core.formats.answer(core.council.state().council, &isochrone_gossip::PeerBytes::own(body)).await,
+                wire::UPGRADE => return core.formats.answer(core.council.state().council, &body).await,
                 wire::PART => core.answer_part(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
                 wire::JOURNAL => core.watches.journal.answer(&body),

@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use isochrone_config::Keeping;
-use isochrone_gossip::{Channel, ChannelSender, PeerIdentity, Traffic};
+use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity, Traffic};
 use isochrone_ident::{Epoch, Hlc, NodeId, lock};
 use isochrone_replica::{Entry, Heard, Sequence};
 use isochrone_store::{Durability, Placed, RequestKey, Write, WriteSet};
@@ -121,12 +121,12 @@ impl Core {
         while waiting.next().await.is_some() {}
     }
 
-    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &[u8], pieces: &mut Vec<u8>) -> Result<Work, String> {
-        let mut feed = wire::decode(bytes)?;
-        if let Feed::Piece { bytes, is_last } = &feed {
-            crate::wire::pieces::gather(pieces, bytes, self.options.frame_bytes)?;
+    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &PeerBytes, pieces: &mut Vec<u8>) -> Result<Work, String> {
+        let mut feed = wire::read(bytes)?;
+        if let Feed::Piece { bytes: piece, is_last } = &feed {
+            crate::wire::pieces::gather(pieces, piece, self.options.frame_bytes)?;
             if *is_last {
-                feed = wire::decode(&std::mem::take(pieces))?;
+                feed = wire::read(&bytes.with(std::mem::take(pieces).into()))?;
             }
         }
         match feed {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use isochrone_council::{Command, Role, SlotClass};
-use isochrone_gossip::{Call, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Entry;
 
@@ -228,7 +228,7 @@ async fn fetch(core: &Core, source: NodeId, request: FetchRequest) -> Result<Fet
     let body = wire::encode(&request);
     let call = Call { service: wire::FETCH, class: Traffic::Bulk, deadline: core.options.read_deadline, body, retries: true };
     let bytes = core.call_for_states(source, call).await?;
-    wire::decode(&bytes)
+    wire::read(&bytes)
 }
 
 /// What this node still holds in the page's range from a time when it was a replica before, and which the source has forgotten since. A typed state goes only
@@ -258,8 +258,8 @@ fn dead_here(core: &Core, after: &Place, page: &SlotPage, stable_through: Hlc) -
 
 impl Core {
     /// Answers a replica that is being filled.
-    pub(crate) fn answer_fetch(&self, body: &[u8]) -> Result<Bytes, String> {
-        let request: FetchRequest = wire::decode(body)?;
+    pub(crate) fn answer_fetch(&self, body: &PeerBytes) -> Result<Bytes, String> {
+        let request: FetchRequest = wire::read(body)?;
         let view = self.view.load();
         if view.epoch() != request.epoch || !view.placement.eventual.is_moving() {
             return Err(format!("this node is at epoch {}, the fetch is of a move away from {}", view.epoch(), request.epoch));
@@ -288,8 +288,8 @@ impl Core {
     }
 
     /// Answers the leader that drives a move.
-    pub(crate) fn answer_filled(&self, body: &[u8]) -> Result<Bytes, String> {
-        let request: FilledRequest = wire::decode(body)?;
+    pub(crate) fn answer_filled(&self, body: &PeerBytes) -> Result<Bytes, String> {
+        let request: FilledRequest = wire::read(body)?;
         let slots = if self.view.load().epoch() == request.epoch {
             lock(&self.filled).at(request.epoch).slots.iter().copied().collect()
         } else {
@@ -301,13 +301,13 @@ impl Core {
     async fn ask_filled(&self, node: NodeId, epoch: Epoch) -> BTreeSet<Slot> {
         let body = wire::encode(&FilledRequest { epoch });
         let answer = if node == self.id() {
-            self.answer_filled(&body)
+            self.answer_filled(&PeerBytes::own(body)).map(PeerBytes::own)
         } else {
             let call =
                 Call { service: wire::FILLED, class: Traffic::Foreground, deadline: self.options.read_deadline, body, retries: false };
-            self.mesh.call(node, call).await.map_err(|e| e.to_string())
+            self.mesh.ask(node, call).await.map_err(|e| e.to_string())
         };
-        let slots = answer.and_then(|bytes| wire::decode::<FilledAnswer>(&bytes)).map(|a| a.slots);
+        let slots = answer.and_then(|bytes| wire::read::<FilledAnswer>(&bytes)).map(|a| a.slots);
         slots.unwrap_or_default().into_iter().collect()
     }
 }

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_config::NamespaceSpec;
 use isochrone_edge::{Level, Refusal, Source};
-use isochrone_gossip::{Call, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Slot};
 use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
@@ -239,15 +239,15 @@ impl Core {
         let budget = deadline.saturating_duration_since(asked);
         let call = Call { service: wire::READ, class: Traffic::Foreground, deadline: budget, body, retries: false };
         let bytes = self.call_for_states(node, call).await.map_err(|e| format!("{node}: {e}"))?;
-        let mut answer: ReadAnswer = wire::decode(&bytes)?;
+        let mut answer: ReadAnswer = wire::read(&bytes)?;
         let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
         answer.age_ms = answer.age_ms.map(|age| age.saturating_add(spent_ms));
         Ok(answer)
     }
 
     /// Answers a peer's read, once this node has all that the session has seen.
-    pub(crate) async fn answer_read(&self, from: NodeId, body: &[u8], deadline: Instant) -> Result<Bytes, String> {
-        let request: ReadRequest = wire::decode(body)?;
+    pub(crate) async fn answer_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, String> {
+        let request: ReadRequest = wire::read(body)?;
         self.catch_up(&request.session, deadline).await.map_err(|lack| lack.to_string())?;
         let slot = View::slot(&request.ns, request.key.as_bytes());
         if let Some(version) = request.copy.and_then(|wish| wish.announced) {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use isochrone_config::Mode;
 use isochrone_edge::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
-use isochrone_gossip::{Call, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot};
 use isochrone_replica::Session;
 use tokio::time::Instant;
@@ -130,13 +130,13 @@ impl Core {
         let budget = deadline.saturating_duration_since(Instant::now()).min(self.options.read_deadline);
         let body = wire::encode(request);
         let call = Call { service: wire::LIST, class: Traffic::Foreground, deadline: budget, body, retries: true };
-        let bytes = self.mesh.call(node, call).await.map_err(|e| e.to_string())?;
-        wire::decode(&bytes)
+        let bytes = self.mesh.ask(node, call).await.map_err(|e| e.to_string())?;
+        wire::read(&bytes)
     }
 
     /// Answers a peer's listing.
-    pub(crate) async fn answer_list(&self, body: &[u8], deadline: Instant) -> Result<Bytes, String> {
-        let request: ListRequest = wire::decode(body)?;
+    pub(crate) async fn answer_list(&self, body: &PeerBytes, deadline: Instant) -> Result<Bytes, String> {
+        let request: ListRequest = wire::read(body)?;
         self.catch_up(&request.session, deadline).await.map_err(|lack| lack.to_string())?;
         Ok(wire::encode(&self.list_here(&request)?))
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_edge::{Level, Refusal, Source};
-use isochrone_gossip::{Call, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Namespace, NodeId, Slot, lock};
 use isochrone_replica::{Entry, Record, Sequence};
 use tokio::time::Instant;
@@ -103,8 +103,8 @@ impl Core {
         if node != self.id() {
             return (node, self.ask(node, request, deadline).await);
         }
-        let own = self.answer_read(node, &request, deadline).await;
-        (node, own.and_then(|bytes| wire::decode(&bytes)).map_err(|e| format!("this node: {e}")))
+        let own = self.answer_read(node, &PeerBytes::own(request), deadline).await;
+        (node, own.and_then(|bytes| wire::read(&PeerBytes::own(bytes))).map_err(|e| format!("this node: {e}")))
     }
 
     /// Sends the newest state to those that were found behind, and waits until a majority has it.
@@ -139,7 +139,7 @@ impl Core {
 
     async fn mend_one(&self, node: NodeId, body: Bytes, deadline: Instant) -> Result<(), String> {
         if node == self.id() {
-            return self.answer_mend(&body).await.map(drop);
+            return self.answer_mend(&PeerBytes::own(body)).await.map(drop);
         }
         let budget = deadline.saturating_duration_since(Instant::now());
         let call = Call { service: wire::MEND, class: Traffic::Foreground, deadline: budget, body, retries: false };
@@ -151,8 +151,8 @@ impl Core {
     /// One that is not later than what is stable here is left alone (E7): this node has had all writes up to there, so what it lacks of them was beaten
     /// by something later, perhaps by a delete that it has forgotten since, and the state may have been on its way for long. The check and the
     /// forgetting are in order: the commit is queued before any later one that forgets.
-    pub(crate) async fn answer_mend(&self, body: &[u8]) -> Result<Bytes, String> {
-        let MendRequest { entry } = wire::decode(body)?;
+    pub(crate) async fn answer_mend(&self, body: &PeerBytes) -> Result<Bytes, String> {
+        let MendRequest { entry } = wire::read(body)?;
         let is_settled = entry.record.version.hlc <= self.stable();
         if is_settled && !self.options.breaks(Mutation::AcceptStaleRepair) {
             return Ok(Bytes::new());

@@ -2,7 +2,7 @@
 //! a node finds that it lacks.
 
 use bytes::Bytes;
-use isochrone_gossip::{Call, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
 use isochrone_replica::Entry;
 
@@ -67,7 +67,7 @@ impl Core {
         let sent = body.len();
         let call = Call { service: wire::PULL, class, deadline: self.options.read_deadline, body, retries: true };
         let bytes = self.call_for_states(node, call).await.map_err(|e| format!("{node}: {e}"))?;
-        let PullAnswer { entries, looked_at, stable_through } = wire::decode(&bytes)?;
+        let PullAnswer { entries, looked_at, stable_through } = wire::read(&bytes)?;
         let looked_at = usize::try_from(looked_at).unwrap_or(usize::MAX);
         if looked_at == 0 || looked_at > asked.len() {
             return Err(format!("{node} answered for {looked_at} of {} keys", asked.len()));
@@ -76,8 +76,8 @@ impl Core {
     }
 
     /// Answers [`Core::pull`], until a page is full, and for one key at least.
-    pub(crate) fn answer_pull(&self, body: &[u8]) -> Result<Bytes, String> {
-        let request: PullRequest = wire::decode(body)?;
+    pub(crate) fn answer_pull(&self, body: &PeerBytes) -> Result<Bytes, String> {
+        let request: PullRequest = wire::read(body)?;
         // Before the store is looked at: what is stable now is in it, or was beaten by something that is.
         let stable_through = lock(&self.horizon).stable_through();
         let (mut entries, mut looked_at, mut bytes) = (Vec::new(), 0, 0);

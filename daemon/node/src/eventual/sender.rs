@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_gossip::{ChannelSender, Traffic};
+use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, Kind, NodeId, Version, lock};
 use isochrone_replica::{Frontier, Heard, Pass, Sequence};
 use isochrone_store::{Logged, RequestKey};
@@ -278,8 +278,8 @@ impl Stream<'_> {
         Ok(kept.map(|(answer, until)| Answered { request: Bytes::copy_from_slice(request.as_bytes()), answer, until }))
     }
 
-    fn answered(&mut self, bytes: &[u8]) -> Result<(), String> {
-        match wire::decode(bytes)? {
+    fn answered(&mut self, bytes: &PeerBytes) -> Result<(), String> {
+        match wire::read(bytes)? {
             FeedAnswer::Refused { reason, .. } => Err(format!("{REFUSED}: {reason}")),
             FeedAnswer::CaughtUp { through } => {
                 if lock(&self.core.delivery).caught_up(self.peer, through) {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use isochrone_config::Keeping;
 use isochrone_council::ProposeError;
 use isochrone_edge::OperatorRefusal;
-use isochrone_gossip::{Call, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{NodeId, Slot, lock};
 use isochrone_store::WriteSet;
 use serde::{Deserialize, Serialize};
@@ -96,7 +96,7 @@ impl Core {
         } else {
             let (body, deadline) = (wire::encode(&request), self.options.propose_deadline * 2);
             let call = Call { service: wire::PART, class: Traffic::Foreground, deadline, body, retries: false };
-            match self.mesh.call(node, call).await.map_err(|error| error.to_string()).and_then(|bytes| wire::decode::<PartAnswer>(&bytes)) {
+            match self.mesh.ask(node, call).await.map_err(|error| error.to_string()).and_then(|bytes| wire::read::<PartAnswer>(&bytes)) {
                 Ok(answer) => answer.left,
                 Err(reason) => {
                     tracing::info!(%node, reason, "the member that is removed could not be asked for its last writes");
@@ -113,8 +113,8 @@ impl Core {
     }
 
     /// Answers whoever is about to remove this daemon.
-    pub(crate) async fn answer_part(self: &Arc<Self>, body: &[u8]) -> Result<bytes::Bytes, String> {
-        let request: PartRequest = wire::decode(body)?;
+    pub(crate) async fn answer_part(self: &Arc<Self>, body: &PeerBytes) -> Result<bytes::Bytes, String> {
+        let request: PartRequest = wire::read(body)?;
         Ok(wire::encode(&self.part(&request).await))
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_gossip::{Call, CallError, Traffic};
+use isochrone_gossip::{Call, CallError, PeerBytes, Traffic};
 use isochrone_ident::{Namespace, NodeId, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Because, Committed, KeyName, Rest, TransactionAnswer, TransactionFailure, TransactionRequest};
@@ -116,8 +116,8 @@ impl Core {
         let gone = async { while self.strong.micros_to(arbiter).is_some() && changed.changed().await.is_ok() {} };
         tokio::select! {
             biased;
-            answer = self.mesh.call(arbiter, call) => match answer {
-                Ok(bytes) => wire::decode(&bytes).map_err(|_| true),
+            answer = self.mesh.ask(arbiter, call) => match answer {
+                Ok(bytes) => wire::read(&bytes).map_err(|_| true),
                 // A daemon of an earlier release, or one that takes no writes.
                 Err(CallError::Refused(reason)) => Err(reason == isochrone_gossip::ANSWER_TOO_LONG),
                 Err(error) => Err(!error.is_unsent()),
@@ -127,9 +127,9 @@ impl Core {
     }
 
     /// Coordinates a transaction for another daemon. An error promises that nothing was done.
-    pub(crate) async fn answer_as_arbiter(self: &Arc<Self>, from: NodeId, body: &[u8], deadline: Instant) -> Result<Bytes, String> {
+    pub(crate) async fn answer_as_arbiter(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, String> {
         self.check_strong_write().map_err(|refusal| refusal.to_string())?;
-        let request: TransactionRequest = wire::decode(body)?;
+        let request: TransactionRequest = wire::read(body)?;
         let keys = request.keys();
         // The answer has to be back in time.
         let way_back = Duration::from_micros(2 * self.strong.micros_to(from).unwrap_or(0) + EQUAL_MICROS);

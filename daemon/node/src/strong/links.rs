@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerIdentity, Traffic};
+use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerBytes, PeerIdentity, Traffic};
 use isochrone_ident::{NodeId, lock};
 use isochrone_quorum::{Answer, Configuration, Request, nearest_quorum_micros};
 use serde::de::DeserializeOwned;
@@ -54,15 +54,15 @@ fn append(frame: &mut BytesMut, message: &Bytes) {
 ///
 /// # Errors
 /// What is wrong with it, in words.
-pub(crate) fn messages<T: DeserializeOwned>(mut frame: Bytes) -> Result<Vec<T>, String> {
+pub(crate) fn messages<T: DeserializeOwned>(mut frame: PeerBytes) -> Result<Vec<T>, String> {
     let mut understood = Vec::new();
     while !frame.is_empty() {
         let length =
             frame.get(..4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes).ok_or("a frame that ends in a length")?;
         let end = 4 + length as usize;
         let message = frame.get(4..end).ok_or("a frame that ends in a message")?;
-        understood.push(wire::decode(message)?);
-        frame = frame.slice(end..);
+        understood.push(wire::read(&frame.with(frame.bytes.slice_ref(message)))?);
+        bytes::Buf::advance(&mut frame.bytes, end);
     }
     Ok(understood)
 }
@@ -98,7 +98,7 @@ async fn converse(core: &Core, peer: NodeId, class: Traffic, channel: Channel) {
     let (out, mut answers) = channel.split();
     let link = core.strong.link(peer, class);
     let hear = async {
-        while let Ok(Some(frame)) = answers.recv().await {
+        while let Ok(Some(frame)) = answers.message().await {
             let Ok(told) = messages::<Message<Answer, HandedBack>>(frame) else {
                 tracing::warn!(%peer, "an answer on the quorum path cannot be understood; its channel is closed");
                 return;
@@ -137,7 +137,7 @@ impl Core {
     async fn hear_asks(self: &Arc<Self>, from: &PeerIdentity, mut asks: ChannelReceiver, outbox: &Arc<Outbox>) {
         // Those that are left when the channel breaks end with it.
         let mut wishes = JoinSet::new();
-        while let Ok(Some(frame)) = asks.recv().await {
+        while let Ok(Some(frame)) = asks.message().await {
             let asked = match messages::<Message<Request, Handover>>(frame) {
                 Ok(asked) => asked,
                 Err(reason) => {

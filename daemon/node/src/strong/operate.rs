@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use isochrone_gossip::PeerBytes;
 use isochrone_ident::{NodeId, Slot, WallMicros, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
@@ -276,8 +277,8 @@ impl Core {
     }
 
     /// Answers what another daemon asks of this one's quorum path.
-    pub(crate) fn answer_strong(&self, from: NodeId, body: &[u8]) -> Result<bytes::Bytes, String> {
-        let answer = match wire::decode(body)? {
+    pub(crate) fn answer_strong(&self, from: NodeId, body: &PeerBytes) -> Result<bytes::Bytes, String> {
+        let answer = match wire::read(body)? {
             StrongAsk::Claim { key } => {
                 self.strong.note_habit(&key, Habit::Shared);
                 Handed::Noted

@@ -259,7 +259,7 @@ impl Core {
     pub(super) async fn tell_strong(&self, peer: NodeId, ask: &StrongAsk, until: Instant) -> Result<Handed, String> {
         let deadline = until.saturating_duration_since(Instant::now());
         let call = Call { service: wire::STRONG, class: Traffic::Foreground, deadline, body: wire::encode(ask), retries: true };
-        let answer = self.mesh.call(peer, call).await.map_err(|e| e.to_string())?;
-        wire::decode(&answer)
+        let answer = self.mesh.ask(peer, call).await.map_err(|e| e.to_string())?;
+        wire::read(&answer)
     }
 }

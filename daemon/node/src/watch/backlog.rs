@@ -163,8 +163,8 @@ impl Core {
     async fn missed_at(&self, peer: NodeId, ns: &Namespace, since: &Since) -> (NodeId, WatchMissed) {
         let body = wire::encode(&WatchAsk { ns: ns.clone(), since: Some(since.clone()) });
         let deadline = self.options.read_deadline;
-        let answer = self.mesh.call(peer, Call { service: wire::WATCH, class: Traffic::Foreground, deadline, body, retries: true }).await;
-        (peer, answer.ok().and_then(|bytes| wire::decode::<WatchMissed>(&bytes).ok()).flatten())
+        let answer = self.mesh.ask(peer, Call { service: wire::WATCH, class: Traffic::Foreground, deadline, body, retries: true }).await;
+        (peer, answer.ok().and_then(|bytes| wire::read::<WatchMissed>(&bytes).ok()).flatten())
     }
 
     /// A write is accepted by one replica after the other, and may be chosen as late as its deadline: who saw the first accept and not the last goes back by that

@@ -109,6 +109,6 @@ impl Core {
             body: wire::encode(ask),
             retries: false,
         };
-        wire::decode(&self.mesh.call(peer, call).await.ok()?).ok()
+        wire::read(&self.mesh.ask(peer, call).await.ok()?).ok()
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use isochrone_gossip::PeerBytes;
 use isochrone_ident::{WallMicros, lock};
 use isochrone_quorum::{KeyName, Revision};
 use serde::{Deserialize, Serialize};
@@ -68,7 +69,7 @@ impl WriteJournal {
     }
 
     /// Answers another daemon's hub.
-    pub(crate) fn answer(&self, body: &[u8]) -> Result<Bytes, String> {
-        Ok(wire::encode(&self.find(&wire::decode(body)?)))
+    pub(crate) fn answer(&self, body: &PeerBytes) -> Result<Bytes, String> {
+        Ok(wire::encode(&self.find(&wire::read(body)?)))
     }
 }

@@ -156,7 +156,7 @@ async fn converse(core: &Core, ns: &Namespace, peer: NodeId, tell: &mpsc::Sender
             Ok(None) => return "the peer closed it".to_owned(),
             Err(_) => return "the peer fell silent".to_owned(),
         };
-        let heard = match wire::decode(&bytes) {
+        let heard = match wire::read(&bytes) {
             Ok(WatchTold::Begun { is_whole }) => Heard::Begun { is_whole },
             Ok(WatchTold::Changed(changes)) => Heard::Changed(changes),
             Ok(WatchTold::Heard(reached)) => {

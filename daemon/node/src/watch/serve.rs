@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_config::Mode;
-use isochrone_gossip::{Channel, ChannelSender, PeerIdentity};
+use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity};
 use isochrone_ident::{Hlc, Namespace, lock};
 use isochrone_replica::{Coverage, Noted, Place, Since};
 use serde::{Deserialize, Serialize};
@@ -57,8 +57,8 @@ impl Core {
     }
 
     /// Answers what has changed here since a hub was told.
-    pub(crate) fn answer_watch(&self, body: &[u8]) -> Result<Bytes, String> {
-        let WatchAsk { ns, since } = wire::decode(body)?;
+    pub(crate) fn answer_watch(&self, body: &PeerBytes) -> Result<Bytes, String> {
+        let WatchAsk { ns, since } = wire::read(body)?;
         let (log, _) = self.log_of(&ns).ok_or_else(|| format!("namespace `{ns}` is not known here yet"))?;
         let missed: WatchMissed = since.and_then(|since| log.resume(&ns, &since).ok());
         Ok(wire::encode(&missed))
@@ -70,7 +70,7 @@ impl Core {
         let mut asked = Frames::of(asked);
         let first = tokio::time::timeout(self.options.read_deadline, asked.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
-        let Ok(ask) = wire::decode::<WatchAsk>(&bytes) else {
+        let Ok(ask) = wire::read::<WatchAsk>(&bytes) else {
             tracing::warn!(peer = %peer.node, region = %peer.region, "a stream of changes was not opened as it should be");
             return;
         };

@@ -1,7 +1,6 @@
 //! A channel's frames as a queue that can be waited on beside other things.
 
-use bytes::Bytes;
-use isochrone_gossip::ChannelReceiver;
+use isochrone_gossip::{ChannelReceiver, PeerBytes};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -10,7 +9,7 @@ const QUEUE: usize = 8;
 
 /// Frames of one channel. Receiving from a channel must not be given up half way, so a task of its own does it.
 pub(crate) struct Frames {
-    queue: mpsc::Receiver<Result<Bytes, String>>,
+    queue: mpsc::Receiver<Result<PeerBytes, String>>,
     task: JoinHandle<()>,
 }
 
@@ -20,7 +19,7 @@ impl Frames {
         let (put, queue) = mpsc::channel(QUEUE);
         let task = tokio::spawn(async move {
             loop {
-                let frame = match receiver.recv().await {
+                let frame = match receiver.message().await {
                     Ok(Some(frame)) => Ok(frame),
                     Ok(None) => return,
                     Err(e) => Err(e.to_string()),
@@ -35,7 +34,7 @@ impl Frames {
     }
 
     /// The next frame, `None` at a proper end, or why the channel broke. May be given up half way.
-    pub(crate) async fn next(&mut self) -> Option<Result<Bytes, String>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<PeerBytes, String>> {
         self.queue.recv().await
     }
 }

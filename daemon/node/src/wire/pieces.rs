@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, Channel, ServiceId, Traffic};
+use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, Channel, PeerBytes, ServiceId, Traffic};
 use isochrone_ident::NodeId;
 use tokio::time::{Instant, timeout};
 
@@ -39,9 +39,9 @@ pub(crate) fn gather(whole: &mut Vec<u8>, piece: &[u8], frame_bytes: usize) -> R
 
 impl Core {
     /// Makes a call that reads states. Where the answer is too long for a frame, or a bulk one for its deadline, it is asked for again in pieces, each with the deadline.
-    pub(crate) async fn call_for_states(&self, peer: NodeId, call: Call) -> Result<Bytes, String> {
+    pub(crate) async fn call_for_states(&self, peer: NodeId, call: Call) -> Result<PeerBytes, String> {
         let (service, body, is_bulk) = (call.service, call.body.clone(), call.class == Traffic::Bulk);
-        match self.mesh.call(peer, call).await {
+        match self.mesh.ask(peer, call).await {
             Err(CallError::Refused(reason)) if reason == ANSWER_TOO_LONG => {}
             Err(CallError::Deadline { sent: true })
                 if is_bulk && self.mesh.peers().get(peer).is_some_and(|peer| peer.link.is_healthy()) => {}
@@ -51,8 +51,8 @@ impl Core {
         out.send(wire::encode(&(service, body))).await.map_err(|error| error.to_string())?;
         let mut whole = Vec::new();
         loop {
-            match timeout(self.options.read_deadline, answer.recv()).await {
-                Ok(Ok(Some(piece))) if piece.is_empty() => return Ok(whole.into()),
+            match timeout(self.options.read_deadline, answer.message()).await {
+                Ok(Ok(Some(piece))) if piece.is_empty() => return Ok(piece.with(whole.into())),
                 Ok(Ok(Some(piece))) => gather(&mut whole, &piece, self.options.frame_bytes)?,
                 _ => return Err("a long answer broke off".to_owned()),
             }
@@ -62,11 +62,11 @@ impl Core {
     /// Answers such a call. An empty piece ends the answer; a stream that ends without one is a refusal.
     pub(crate) async fn answer_in_pieces(self: Arc<Self>, from: NodeId, channel: Channel) -> Option<()> {
         let (mut out, mut asked) = channel.split();
-        let ask = timeout(self.options.read_deadline, asked.recv()).await.ok()?.ok()??;
-        let answer = match wire::decode::<(ServiceId, Bytes)>(&ask).ok()? {
-            (wire::READ, body) => self.answer_read(from, &body, Instant::now() + self.options.read_deadline).await.ok()?,
-            (wire::FETCH, body) => self.answer_fetch(&body).ok()?,
-            (wire::PULL, body) => self.answer_pull(&body).ok()?,
+        let ask = timeout(self.options.read_deadline, asked.message()).await.ok()?.ok()??;
+        let answer = match wire::read::<(ServiceId, Bytes)>(&ask).ok()? {
+            (wire::READ, body) => self.answer_read(from, &ask.with(body), Instant::now() + self.options.read_deadline).await.ok()?,
+            (wire::FETCH, body) => self.answer_fetch(&ask.with(body)).ok()?,
+            (wire::PULL, body) => self.answer_pull(&ask.with(body)).ok()?,
             _ => return None,
         };
         for piece in pieces(&answer).collect::<Vec<_>>().into_iter().chain([Bytes::new()]) {

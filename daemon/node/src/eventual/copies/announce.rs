@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
 
-use isochrone_gossip::{Channel, ChannelSender, PeerIdentity};
+use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity};
 use isochrone_ident::{Hlc, NodeId, Slot, Version, lock};
 use isochrone_placement::SlotSet;
 use isochrone_replica::{CopyHeartbeat, CopyTicket, KeyHash, Opening, Position, Source};
@@ -145,7 +145,7 @@ impl Core {
         let mut asked = Frames::of(asked);
         let first = tokio::time::timeout(self.options.read_deadline, asked.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
-        let (opening, slots) = match wire::decode(&bytes) {
+        let (opening, slots) = match wire::read(&bytes) {
             Ok(CopyAsk::Open { opening, slots }) => (opening, slots),
             Ok(CopyAsk::Add { .. }) | Err(_) => {
                 tracing::warn!(peer = %peer.node, region = %peer.region, "a stream of invalidations was not opened as it should be");
@@ -206,9 +206,9 @@ impl Stream<'_> {
     }
 
     /// More slots.
-    fn take(&self, frame: Option<Result<bytes::Bytes, String>>) -> bool {
+    fn take(&self, frame: Option<Result<PeerBytes, String>>) -> bool {
         let Some(Ok(bytes)) = frame else { return false };
-        let Ok(CopyAsk::Add { slots }) = wire::decode(&bytes) else { return false };
+        let Ok(CopyAsk::Add { slots }) = wire::read(&bytes) else { return false };
         self.core.copies.announcer.add(self.peer, self.opening, &slots);
         true
     }

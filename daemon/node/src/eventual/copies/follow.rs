@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use isochrone_gossip::{ChannelSender, Traffic};
+use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, NodeId, Slot, Version, lock};
 use isochrone_placement::SlotSet;
 use isochrone_replica::{CopyHeartbeat, KeyHash, Opening, Position, Streams};
@@ -251,8 +251,8 @@ impl Stream<'_> {
     }
 
     /// What the replica says, in its order.
-    fn take(&self, bytes: &[u8]) -> Result<(), Ended> {
-        match wire::decode(bytes).map_err(Ended::Broken)? {
+    fn take(&self, bytes: &PeerBytes) -> Result<(), Ended> {
+        match wire::read(bytes).map_err(Ended::Broken)? {
             CopyNews::Changed { first, keys } => self.changed(first, &keys),
             CopyNews::Heartbeat(heartbeat) => self.beat(heartbeat),
             CopyNews::Overflowed => Err(Ended::Broken("more changed than the replica keeps for one stream (`copies.queue`)".to_owned())),

@@ -4,6 +4,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use isochrone_gossip::PeerBytes;
 use isochrone_ident::{Hlc, NodeId, Slot, lock};
 use isochrone_replica::{GROUPS, Marks, Roots, SlotDigest, Sums};
 
@@ -21,8 +22,8 @@ const LOOKED_AT_MAX: usize = 16 * ITEMS_MAX;
 
 impl Core {
     /// Answers a node that compares itself with this one.
-    pub(crate) async fn answer_compare(self: &Arc<Self>, from: NodeId, body: &[u8]) -> Result<Bytes, String> {
-        let request: CompareRequest = wire::decode(body)?;
+    pub(crate) async fn answer_compare(self: &Arc<Self>, from: NodeId, body: &PeerBytes) -> Result<Bytes, String> {
+        let request: CompareRequest = wire::read(body)?;
         let scope = Scope::new(self.view.load_full(), from, self.id(), request.only.clone());
         if scope.phase() != request.phase {
             return Err(format!("this node is in placement phase {}, the comparison is of phase {}", scope.phase(), request.phase));

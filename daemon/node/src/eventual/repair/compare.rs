@@ -72,9 +72,9 @@ impl Core {
         let body = wire::encode(&CompareRequest { phase: asking.scope.phase(), only: asking.only.clone(), ask });
         let sent = body.len();
         let call = Call { service: wire::COMPARE, class: Traffic::Bulk, deadline: CALL_DEADLINE, body, retries: true };
-        let bytes = self.mesh.call(asking.peer, call).await.map_err(|e| e.to_string())?;
+        let bytes = self.mesh.ask(asking.peer, call).await.map_err(|e| e.to_string())?;
         self.account(sent, bytes.len(), tally).await;
-        wire::decode(&bytes)
+        wire::read(&bytes)
     }
 
     /// Counts what went over the wire, and waits as the pace demands.
