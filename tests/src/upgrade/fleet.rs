@@ -11,7 +11,17 @@ use crate::process::{Authority, Daemon, Spec, free_udp, until};
 pub(super) const REGIONS: [&str; 4] = ["us-east", "eu-west", "ap-northeast", "sa-east"];
 
 /// The smallest write-ahead logs, and patience for binaries that are not optimised.
-const SETTINGS: &str = "[store]\ndisk_bytes = \"2GiB\"\nevictable_bytes = \"1GiB\"\n[strong]\ndeadline = \"8s\"\n";
+const SETTINGS: &str = r#"
+[store]
+disk_bytes = "2GiB"
+evictable_bytes = "1GiB"
+[strong]
+deadline = "15s"
+[transactions]
+deadline = "30s"
+[council]
+election_timeout = "3s"
+"#;
 
 /// The directory of a daemon that is yet to start.
 #[must_use]

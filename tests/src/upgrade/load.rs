@@ -54,6 +54,7 @@ impl LoadBalancer {
             assert_eq!(self.send(format!("GET /v1/kv/{ns}/{key}?consistency={level}"), ""), key);
             let listed = self.send(format!("GET /v1/kv/{ns}?prefix={key}&consistency={level}"), "");
             assert!(listed.to_string().contains(&key), "{key} is not in {listed}");
+            self.send(format!("PUT /v1/kv/{ns}/gone-{key}"), "");
             self.send(format!("DELETE /v1/kv/{ns}/gone-{key}"), "");
         }
         self.send(format!("POST /v1/counters/data/{client}"), json!({"add": 1}));
