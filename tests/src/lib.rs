@@ -19,7 +19,6 @@ pub mod clocks;
 pub mod cluster;
 pub mod faults;
 pub mod history;
-pub mod linear;
 pub mod model;
 pub mod net;
 pub mod oracle;
@@ -29,3 +28,5 @@ pub mod scenario;
 pub mod shape;
 pub mod shared;
 pub mod trace;
+
+pub use isochrone_linear as linear;
