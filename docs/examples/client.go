@@ -1,4 +1,4 @@
-// A client with deadlines, retries and a session, as ../clients.md describes. Usage: go run client.go URL...
+// A client that finds the nearest region, with deadlines, retries and a session, as ../clients.md describes. Usage: go run client.go URL...
 package main
 
 import (
@@ -13,6 +13,7 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -32,6 +33,49 @@ type Problem struct {
 }
 
 func (p Problem) Error() string { return p.Type }
+
+// look reads the JSON of a GET without a token, and tells whether that succeeded.
+func look(url string, into any) bool {
+	answer, err := (&http.Client{Timeout: 2 * time.Second}).Get(url)
+	if err != nil {
+		return false
+	}
+	defer answer.Body.Close()
+	return answer.StatusCode == 200 && json.NewDecoder(answer.Body).Decode(into) == nil
+}
+
+// NearestFirst gives the seeds and the daemons that they list, by how soon they pass their health check. HTTPS never leads to HTTP.
+func NearestFirst(seeds []string) []string {
+	urls := map[string]bool{}
+	for _, seed := range seeds {
+		seed = strings.TrimRight(seed, "/")
+		urls[seed] = true
+		var told struct {
+			Regions []struct{ Daemons []struct{ URL string } }
+		}
+		look(seed+"/v1/regions", &told)
+		for _, region := range told.Regions {
+			for _, daemon := range region.Daemons {
+				if strings.HasPrefix(daemon.URL, "https:") || daemon.URL != "" && strings.HasPrefix(seed, "http:") {
+					urls[daemon.URL] = true
+				}
+			}
+		}
+	}
+	type check struct {
+		url    string
+		passed bool
+	}
+	checks, sorted := make(chan check), map[bool][]string{}
+	for url := range urls {
+		go func() { checks <- check{url, look(url+"/v1/health", &struct{}{})} }()
+	}
+	for range urls {
+		next := <-checks
+		sorted[next.passed] = append(sorted[next.passed], next.url)
+	}
+	return append(sorted[true], sorted[false]...)
+}
 
 // Client is one session. Its calls are made one after another.
 type Client struct {
@@ -105,7 +149,7 @@ func main() {
 	if len(os.Args) < 2 {
 		log.Fatal("usage: go run client.go URL...")
 	}
-	client := Client{URLs: os.Args[1:], Header: http.Header{}}
+	client := Client{URLs: NearestFirst(os.Args[1:]), Header: http.Header{}}
 	if token := os.Getenv("ISOCHRONE_TOKEN"); token != "" {
 		client.Header.Set("Authorization", "Bearer "+token)
 	}
@@ -117,5 +161,5 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(string(value))
+	fmt.Printf("%s (%d daemons)\n", value, len(client.URLs))
 }

@@ -1,4 +1,4 @@
-"""A client with deadlines, retries and a session, as ../clients.md describes. Usage: python3 client.py URL..."""
+"""A client that finds the nearest region, with deadlines, retries and a session, as ../clients.md describes. Usage: python3 client.py URL..."""
 
 import http.client
 import json
@@ -9,6 +9,7 @@ import time
 import urllib.error
 import urllib.request
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 TRIES = 5
 
@@ -23,6 +24,29 @@ class OutcomeUnknown(Exception):
     def __init__(self, key):
         super().__init__(f"outcome unknown: {key}")
         self.key = key
+
+
+def look(url):
+    """The seconds that a GET without a token took, and its JSON. Infinity where it failed."""
+    began = time.monotonic()
+    try:
+        with urllib.request.urlopen(url, timeout=2) as answer:
+            return time.monotonic() - began, json.load(answer)
+    except (OSError, http.client.HTTPException, ValueError):
+        return float("inf"), {}
+
+
+def nearest_first(seeds):
+    """The seeds and the daemons that they list, by how soon they pass their health check. HTTPS never leads to HTTP."""
+    urls = [seed.rstrip("/") for seed in seeds]
+    scheme = "https:" if urls[0].startswith("https:") else "http"
+    with ThreadPoolExecutor(32) as pool:
+        for _, told in pool.map(look, [url + "/v1/regions" for url in urls]):
+            listed = (daemon["url"] for region in told.get("regions", []) for daemon in region["daemons"])
+            urls += [url for url in listed if url and url.startswith(scheme)]
+        urls = list(dict.fromkeys(urls))
+        seconds = dict(zip(urls, pool.map(lambda url: look(url + "/v1/health")[0], urls)))
+    return sorted(urls, key=seconds.get)
 
 
 class Client:
@@ -69,7 +93,7 @@ class Client:
 
 
 if __name__ == "__main__":
-    client = Client(sys.argv[1:] or sys.exit(__doc__), os.environ.get("ISOCHRONE_TOKEN"))
+    client = Client(nearest_first(sys.argv[1:] or sys.exit(__doc__)), os.environ.get("ISOCHRONE_TOKEN"))
     client.call("PUT", "/v1/kv/data/python", b"hello from Python")
     client.urls.reverse()  # the session carries the write to another region
-    print(client.call("GET", "/v1/kv/data/python").decode())
+    print(client.call("GET", "/v1/kv/data/python").decode(), f"({len(client.urls)} daemons)")

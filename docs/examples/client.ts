@@ -1,4 +1,4 @@
-// A client with deadlines, retries and a session, as ../clients.md describes. Usage: node client.ts URL...
+// A client that finds the nearest region, with deadlines, retries and a session, as ../clients.md describes. Usage: node client.ts URL...
 
 const TRIES = 5;
 
@@ -10,6 +10,28 @@ export class OutcomeUnknown extends Error {
     super(`outcome unknown: ${key}`);
     this.key = key;
   }
+}
+
+type Looked = { ms: number; regions?: { daemons: { url: string | null }[] }[] };
+
+/** The JSON of a GET without a token, and how long it took: the longest time where it failed. */
+async function look(url: string): Promise<Looked> {
+  const began = performance.now();
+  const told = await fetch(url, { signal: AbortSignal.timeout(2000) })
+    .then((answer) => (answer.ok ? (answer.json() as Promise<object>) : null))
+    .catch(() => null);
+  return { ...told, ms: told ? performance.now() - began : Number.MAX_VALUE };
+}
+
+/** The seeds and the daemons that they list, by how soon they pass their health check. HTTPS never leads to HTTP. */
+export async function nearestFirst(seeds: string[]): Promise<string[]> {
+  const urls = new Set(seeds.map((seed) => seed.replace(/\/+$/, "")));
+  const scheme = seeds[0].startsWith("https:") ? "https:" : "http";
+  for (const { regions = [] } of await Promise.all([...urls].map((url) => look(url + "/v1/regions")))) {
+    for (const { url } of regions.flatMap((region) => region.daemons)) if (url?.startsWith(scheme)) urls.add(url);
+  }
+  const timed = await Promise.all([...urls].map(async (url) => ({ url, ms: (await look(url + "/v1/health")).ms })));
+  return timed.sort((a, b) => a.ms - b.ms).map(({ url }) => url);
 }
 
 /** One session. Its calls are made one after another. */
@@ -58,8 +80,8 @@ export class Client {
 
 if (import.meta.main) {
   if (process.argv.length < 3) throw new Error("usage: node client.ts URL...");
-  const client = new Client(process.argv.slice(2), process.env.ISOCHRONE_TOKEN);
+  const client = new Client(await nearestFirst(process.argv.slice(2)), process.env.ISOCHRONE_TOKEN);
   await client.call("PUT", "/v1/kv/data/typescript", "hello from TypeScript");
   client.urls.reverse(); // the session carries the write to another region
-  console.log(await client.call("GET", "/v1/kv/data/typescript"));
+  console.log(await client.call("GET", "/v1/kv/data/typescript"), `(${client.urls.length} daemons)`);
 }

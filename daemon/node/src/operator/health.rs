@@ -1,9 +1,10 @@
 //! Whether this daemon is ready, and the one sentence that says what is wrong and what to do.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use isochrone_council::Member;
-use isochrone_edge::{Check, HealthLevel, HealthSummary, Refusal};
+use isochrone_edge::{Check, HealthLevel, HealthSummary, Refusal, ServingState};
 use isochrone_ident::{Hlc, Slot, lock};
 
 use crate::core::Core;
@@ -38,7 +39,7 @@ impl Core {
             || "no leader heard: data is served, the cluster can't be changed".to_owned(),
             |leader| format!("led by {leader}"),
         );
-        vec![
+        let mut checks = vec![
             check("member", member && !self.is_parting(), member_text.to_owned()),
             check(
                 "placement",
@@ -50,27 +51,55 @@ impl Core {
             check("council", true, council_text),
             check("peers", true, self.absence().map_or_else(|| ALL_ANSWER.to_owned(), |absence| absence.sentence)),
             check("certificate", true, self.certificate_text()),
-        ]
+        ];
+        if self.survey.is_draining.load(Ordering::Relaxed) {
+            checks.insert(0, check("draining", false, "it is about to stop, so send its clients elsewhere".to_owned()));
+        }
+        checks
     }
 
-    /// The worst that is wrong.
+    /// Whether clients should be sent here. Where a few replica sets have lost their quorum, no other daemon would do better.
+    pub(super) fn serving_state(&self) -> ServingState {
+        if self.survey.is_draining.load(Ordering::Relaxed) || self.is_parting() {
+            return ServingState::Draining;
+        }
+        if self.readiness().iter().any(|check| !check.ok) {
+            return ServingState::NotReady;
+        }
+        let is_anybody_away = self.others().into_iter().any(|node| self.strong.micros_to(node).is_none());
+        match is_anybody_away.then(|| self.lost_quorums()) {
+            Some((lost, sets)) if 2 * lost > sets => ServingState::CutOff,
+            _ => ServingState::Serving,
+        }
+    }
+
+    /// How many replica sets have no quorum within reach, and how many there are.
+    fn lost_quorums(&self) -> (usize, usize) {
+        let sets = self.strong.distinct_configurations();
+        (sets.iter().filter(|set| self.strong.majority_micros(set).is_none()).count(), sets.len())
+    }
+
+    /// The worst that is wrong. Of two that are as bad, the likelier cause is told.
     pub(crate) fn health(&self) -> HealthSummary {
         let say = |level, sentence| HealthSummary { level, sentence };
         if let Some(failed) = self.readiness().into_iter().find(|check| !check.ok) {
             return say(HealthLevel::Bad, format!("not ready ({}): {}", failed.name, failed.detail));
         }
         let jump_ms = self.clock.jump_micros() / 1000;
-        match self.absence() {
-            Some(absence) => absence,
-            None if self.strong.is_used_up() => {
-                say(HealthLevel::Bad, "the strong store is full and refuses writes: delete keys, or raise `store.disk_bytes`".to_owned())
-            }
-            None if jump_ms.unsigned_abs() > self.options.clock.ahead_ms_max => say(
-                HealthLevel::Warn,
-                format!("this machine's clock has jumped by {} s and is not followed: see to its time service", jump_ms / 1000),
-            ),
-            None if self.is_certificate_due() => say(HealthLevel::Warn, self.certificate_text()),
-            None => say(HealthLevel::Good, ALL_ANSWER.to_owned()),
+        let full = "the strong store is full and refuses writes: delete keys, or raise `store.disk_bytes`";
+        let jumped = || format!("this machine's clock has jumped by {} s and is not followed: see to its time service", jump_ms / 1000);
+        let troubles = [
+            self.absence(),
+            self.strong.is_used_up().then(|| say(HealthLevel::Bad, full.to_owned())),
+            (jump_ms.unsigned_abs() > self.options.clock.ahead_ms_max).then(|| say(HealthLevel::Warn, jumped())),
+            self.is_certificate_due().then(|| say(HealthLevel::Warn, self.certificate_text())),
+            lock(&self.survey.concern).clone(),
+        ];
+        match (troubles.iter().flatten().min_by_key(|trouble| trouble.level != HealthLevel::Bad), &troubles[0]) {
+            // Absent members may be the cause of what is worse.
+            (Some(worst), Some(absence)) if worst != absence => say(worst.level, format!("{}; also {}", worst.sentence, absence.sentence)),
+            (Some(worst), _) => worst.clone(),
+            (None, _) => say(HealthLevel::Good, ALL_ANSWER.to_owned()),
         }
     }
 
@@ -88,10 +117,9 @@ impl Core {
         if heard > Hlc::ZERO {
             who += &format!(" for {} s", self.now().millis().saturating_sub(heard.wall().millis()) / 1000);
         }
-        let sets = self.strong.distinct_configurations();
-        let (level, what) = match sets.iter().filter(|set| self.strong.majority_micros(set).is_none()).count() {
-            0 => (HealthLevel::Warn, format!("no answer from {who}: strong keys go on, and writes are kept for the absent")),
-            lost if lost < sets.len() => (HealthLevel::Bad, format!("cut off from {who}: some strong keys and locks are refused here")),
+        let (level, what) = match self.lost_quorums() {
+            (0, _) => (HealthLevel::Warn, format!("no answer from {who}: strong keys go on, and writes are kept for the absent")),
+            (lost, sets) if lost < sets => (HealthLevel::Bad, format!("cut off from {who}: some strong keys and locks are refused here")),
             _ => (HealthLevel::Bad, format!("cut off from {who}: strong keys and locks are refused here")),
         };
         Some(HealthSummary { level, sentence: format!("{what}; check that those daemons run and that UDP reaches their peer port") })

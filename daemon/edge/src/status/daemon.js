@@ -1,104 +1,5 @@
-<!doctype html>
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<title>Isochrone</title>
-<style>
-:root { color-scheme: light dark; --bg: #f6f7f9; --card: #fff; --ink: #14181f; --soft: #5a6472; --line: #dfe3e8; --good: #12704a; --goodbg: #e2f5ec; --bad: #a3231f; --badbg: #fdeae8; --warn: #7d5200; --warnbg: #fdf2dc; --heat: 29, 104, 199; }
-@media (prefers-color-scheme: dark) { :root { --bg: #0f1318; --card: #171c23; --ink: #e8ecf1; --soft: #9aa5b3; --line: #2a323c; --good: #63d3a0; --goodbg: #12301f; --bad: #ff938b; --badbg: #3a1715; --warn: #f0bd5c; --warnbg: #33260d; --heat: 88, 156, 240; } }
-* { box-sizing: border-box; }
-body { margin: 0; background: var(--bg); color: var(--ink); font: 15px/1.5 system-ui, sans-serif; }
-header, main, footer { max-width: 1120px; margin: 0 auto; padding: 0 20px; }
-header { padding-top: 28px; display: flex; flex-wrap: wrap; align-items: center; gap: 6px 16px; }
-h1 { font-size: 22px; margin: 0; letter-spacing: -.01em; }
-h2 { font-size: 15px; margin: 0 0 12px; }
-.mark { width: 30px; height: 30px; flex: none; color: rgb(var(--heat)); }
-.where { color: var(--soft); }
-.state { margin-left: auto; }
-main { display: grid; grid-template-columns: repeat(12, 1fr); gap: 16px; padding-top: 20px; padding-bottom: 20px; }
-section { background: var(--card); border: 1px solid var(--line); border-radius: 10px; padding: 16px 18px; grid-column: span 12; min-width: 0; }
-.figures { display: grid; grid-template-columns: repeat(auto-fit, minmax(132px, 1fr)); gap: 16px; margin: 0; }
-.figures dt { color: var(--soft); font-size: 13px; }
-.figures dd { margin: 0; font-size: 21px; line-height: 1.35; font-variant-numeric: tabular-nums; letter-spacing: -.01em; overflow-wrap: anywhere; }
-.figures small { display: block; font-size: 13px; line-height: 1.4; color: var(--soft); letter-spacing: 0; }
-@media (min-width: 860px) { .half { grid-column: span 6; } }
-@media (max-width: 859px) { .where { order: 1; flex-basis: 100%; } }
-.scroll { overflow-x: auto; }
-table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; }
-th, td { text-align: left; padding: 7px 12px 7px 0; border-top: 1px solid var(--line); white-space: nowrap; }
-thead td { border-top: 0; }
-thead th { border-top: 0; color: var(--soft); font-weight: 500; font-size: 13px; padding-top: 0; }
-tbody th { font-weight: 500; }
-.number { text-align: right; }
-:is(th, td).number:last-child { padding-right: 0; }
-.matrix td { text-align: right; padding: 7px 8px; border-radius: 4px; }
-.matrix thead th.number { padding: 0 8px 7px; }
-.tag { display: inline-block; border-radius: 999px; padding: 1px 10px; font-size: 13px; font-weight: 500; background: var(--line); }
-#health { flex-basis: 100%; margin: 10px 0 0; padding: 12px 16px; border-radius: 10px; font-weight: 600; background: var(--warnbg); color: var(--warn); }
-#health.bad { background: var(--badbg); color: var(--bad); }
-#health::first-letter { text-transform: uppercase; }
-.tag.good { background: var(--goodbg); color: var(--good); }
-.tag.bad { background: var(--badbg); color: var(--bad); }
-.tag.warn { background: var(--warnbg); color: var(--warn); }
-ul { list-style: none; margin: 0; padding: 0; }
-li { padding: 7px 0; border-top: 1px solid var(--line); display: flex; gap: 12px; align-items: baseline; }
-li:first-child { border-top: 0; }
-li span:last-child { color: var(--soft); overflow-wrap: anywhere; min-width: 0; }
-li b { font-weight: 500; min-width: 96px; }
-:is(#replicas, #strong-items) .tag { min-width: 84px; text-align: center; }
-:is(#replicas, #strong-items) b { min-width: 132px; }
-:is(#replicas, #strong-items):not(:first-child) li:first-child { border-top: 1px solid var(--line); }
-.site { display: block; }
-.site > p { margin: 0 0 8px; display: flex; flex-wrap: wrap; gap: 4px 12px; align-items: baseline; }
-.site > p b { min-width: 0; }
-.plots { display: grid; grid-template-columns: repeat(auto-fit, minmax(160px, 1fr)); gap: 14px; margin: 0 0 6px; }
-.plots figure { margin: 0; min-width: 0; }
-.plots figcaption { font-size: 13px; color: var(--soft); display: flex; justify-content: space-between; gap: 8px; }
-.plots figcaption span:last-child { color: var(--ink); font-variant-numeric: tabular-nums; }
-.plots svg { display: block; width: 100%; height: 48px; margin-top: 4px; border-bottom: 1px solid var(--line); color: rgb(var(--heat)); }
-.plots .errors svg { color: var(--bad); }
-code { font: 13px ui-monospace, monospace; }
-.soft { color: var(--soft); }
-form { display: flex; flex-wrap: wrap; gap: 10px; align-items: end; }
-label { display: grid; gap: 4px; font-size: 13px; color: var(--soft); }
-input, button { font: inherit; color: inherit; background: var(--bg); border: 1px solid var(--line); border-radius: 6px; padding: 7px 12px; }
-input { min-width: 260px; }
-button { cursor: pointer; }
-:focus-visible { outline: 2px solid rgb(var(--heat)); outline-offset: 2px; }
-footer { color: var(--soft); font-size: 13px; padding-bottom: 32px; }
-footer a { color: inherit; }
-[hidden], .empty .data { display: none !important; }
-</style>
-</head>
-<body>
-<header>
-<svg class="mark" viewBox="0 0 32 32" aria-hidden="true" fill="none" stroke="currentColor" stroke-width="2"><circle cx="16" cy="16" r="3" fill="currentColor"/><path d="M16 8c6-1 9 4 8 8s-3 8-8 8-9-3-8-8 3-7 8-8Z"/><path d="M15 2c10-1 16 5 15 14s-6 14-14 14S1 24 2 15 7 3 15 2Z" opacity=".5"/></svg>
-<h1>Isochrone</h1>
-<span class="where" id="where"></span>
-<span class="state" role="status" aria-live="polite"><span class="tag" id="state">connecting</span></span>
-<p id="health" role="alert" hidden></p>
-</header>
-<main id="main" class="empty">
-<section id="ask" hidden>
-<h2>A token is needed</h2>
-<form id="token"><label for="secret">Token with the right <code>admin</code> on <code>*</code><input id="secret" type="password" autocomplete="off" required></label><button>Show the status</button></form>
-<p class="soft">It is kept in this tab only, until the tab is closed.</p>
-</section>
-<section class="data" aria-label="Figures"><dl class="figures" id="figures"></dl></section>
-<section class="data"><h2 id="members-title">Members</h2><div class="scroll" tabindex="0" role="region" aria-labelledby="members-title"><table>
-<thead><tr><th scope="col">Region</th><th scope="col">Node</th><th scope="col">State</th><th scope="col">Role</th><th scope="col">Address</th><th scope="col" class="number">Round trip</th><th scope="col" class="number">Backlog</th><th scope="col" class="number">Capacity</th></tr></thead>
-<tbody id="members"></tbody></table></div></section>
-<section class="data" id="sites" hidden><h2>Sites</h2><ul id="site-items"></ul></section>
-<section class="data" id="replication" hidden><h2>Replication</h2><ul id="concerns"></ul><ul id="replicas"></ul></section>
-<section class="data" id="strong" hidden><h2>Strong keys</h2><ul id="strong-concerns"></ul><ul id="strong-items"></ul></section>
-<section class="half data"><h2 id="trips-title">Round trips between regions, in milliseconds</h2><div class="scroll" tabindex="0" role="region" aria-labelledby="trips-title"><table class="matrix" id="trips"></table></div><p class="soft" id="no-trips" hidden>None measured yet.</p></section>
-<section class="half data"><h2>Readiness</h2><ul id="checks"></ul></section>
-</main>
-<footer><p>Asked anew every two seconds. <span id="seen"></span> For machines: <a href="/metrics">/metrics</a>, <a href="/readyz?verbose">/readyz?verbose</a>, <a href="/livez">/livez</a>, <a href="/v1/admin/status">/v1/admin/status</a>, <a href="/v1/admin/replication">/v1/admin/replication</a>, <a href="/v1/admin/strong">/v1/admin/strong</a>, <a href="/v1/admin/sites">/v1/admin/sites</a>.</p></footer>
-<noscript><p>This page needs its own script; /v1/admin/status has the same as JSON.</p></noscript>
-<script>
 "use strict";
+// What the daemon that serves the page tells of itself.
 const at = id => document.getElementById(id);
 const make = (name, text, className) => { const e = document.createElement(name); if (text !== undefined) e.textContent = text; if (className) e.className = className; return e; };
 const tag = (text, kind) => make("span", text, "tag " + kind);
@@ -107,7 +8,6 @@ const ms = n => n == null ? "–" : n < 10 ? n.toFixed(1) : Math.round(n).toStri
 const size = n => { const units = ["B", "KiB", "MiB", "GiB", "TiB"]; let i = 0; while (n >= 1024 && i < 4) { n /= 1024; i++; } return (i && n < 10 ? n.toFixed(1) : Math.round(n)) + " " + units[i]; };
 const time = n => { const s = Math.floor(n / 1000); return s < 60 ? s + " s" : s < 3600 ? Math.floor(s / 60) + " min" : s < 86400 ? Math.floor(s / 3600) + " h " + Math.floor(s % 3600 / 60) + " min" : Math.floor(s / 86400) + " d " + Math.floor(s % 86400 / 3600) + " h"; };
 const short = text => text.replace(/\b[0-9a-f]{32}\b/g, id => id.slice(0, 12));
-let token = sessionStorage.getItem("token");
 
 function figure(name, value, note) {
   const box = make("div"), dd = make("dd", value);
@@ -223,29 +123,9 @@ function showSites(r) {
 function show(s) {
   at("main").classList.remove("empty");
   at("where").textContent = s.cluster + " · " + s.region + (s.zone ? " / " + s.zone : "") + " · node " + short(s.node) + " · " + s.version;
-  document.title = s.region + " – Isochrone";
-  const health = s.health || { level: s.ready ? "good" : "bad", sentence: "" };
-  state(s.ready ? { good: "ready", warn: "needs a look", bad: "degraded" }[health.level] : "not ready", health.level);
-  Object.assign(at("health"), { hidden: health.level === "good" || !health.sentence, className: health.level, textContent: health.sentence + "." });
   showFigures(s);
   at("members").replaceChildren(...s.members.map(memberRow));
   showTrips(s.round_trips.round_trip_ms);
   at("checks").replaceChildren(...s.checks.map(c => { const li = make("li"); li.append(tag(c.ok ? "passes" : "fails", c.ok ? "good" : "bad"), make("b", c.name), make("span", short(c.detail))); li.title = c.detail; return li; }));
   at("seen").textContent = "Last answer " + new Date().toLocaleTimeString() + ".";
 }
-function state(text, kind) { const e = at("state"); if (e.textContent !== text) { e.textContent = text; e.className = "tag " + kind; } }
-function ask(path) { return fetch(path, { headers: token ? { Authorization: "Bearer " + token } : {}, cache: "no-store", signal: AbortSignal.timeout(5000) }); }
-async function poll() {
-  try {
-    const answer = await ask("/v1/admin/status");
-    at("ask").hidden = answer.status !== 401 && answer.status !== 403;
-    if (!at("ask").hidden) at("main").classList.add("empty");
-    if (answer.ok) { show(await answer.json()); const more = await ask("/v1/admin/replication"); showReplication(more.ok ? await more.json() : null); const strong = await ask("/v1/admin/strong"); showStrong(strong.ok ? await strong.json() : null); const sites = await ask("/v1/admin/sites"); showSites(sites.ok ? await sites.json() : null); } else state(at("ask").hidden ? "answers " + answer.status : "locked", "warn");
-  } catch { state("does not answer", "bad"); }
-  setTimeout(poll, document.hidden ? 15000 : 2000);
-}
-at("token").addEventListener("submit", event => { event.preventDefault(); token = at("secret").value.trim(); sessionStorage.setItem("token", token); at("secret").value = ""; });
-poll();
-</script>
-</body>
-</html>

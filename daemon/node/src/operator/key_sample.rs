@@ -1,0 +1,120 @@
+//! A random sample of the requests for keys, from which hot keys are told.
+//!
+//! It is a reservoir that skips: each request that is taken draws the number of the next one. All others cost one comparison of their
+//! number, which is counted anyway. Of a million requests about 2,400 are taken.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use isochrone_ident::{Namespace, lock};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Requests in a sample. Up to so many, it is complete.
+const SAMPLE_SIZE: usize = 256;
+
+/// One request for a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SampledRequest {
+    /// The namespace.
+    pub ns: Namespace,
+    /// The key.
+    pub key: Box<[u8]>,
+    /// Whether it was a write.
+    pub is_write: bool,
+}
+
+/// The sample of one span of time.
+#[derive(Debug, Clone, PartialEq)]
+pub struct KeySample {
+    /// How many requests each one stands for, at least 1.
+    pub weight: f64,
+    /// At most 256.
+    pub requests: Vec<SampledRequest>,
+}
+
+/// Takes nothing until it is first asked for a sample.
+pub(crate) struct KeySampler {
+    /// The number of the next request to take.
+    next: AtomicU64,
+    reservoir: Mutex<RequestReservoir>,
+}
+
+#[derive(Default)]
+struct RequestReservoir {
+    /// The number of the span's first request.
+    first: u64,
+    /// `None` is a request that names no key.
+    held: Vec<Option<SampledRequest>>,
+}
+
+impl KeySampler {
+    pub(crate) fn new() -> Self {
+        Self { next: AtomicU64::new(u64::MAX), reservoir: Mutex::default() }
+    }
+
+    /// Offers the request of that number.
+    #[inline]
+    pub(crate) fn offer(&self, number: u64, request: impl FnOnce() -> Option<SampledRequest>) {
+        if number >= self.next.load(Ordering::Relaxed) {
+            self.keep(number, request);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn keep(&self, number: u64, request: impl FnOnce() -> Option<SampledRequest>) {
+        // No request waits for another.
+        let Ok(mut reservoir) = self.reservoir.try_lock() else { return };
+        if reservoir.held.len() < SAMPLE_SIZE {
+            return reservoir.held.push(request());
+        }
+        let chance = xxh3_64(&number.to_le_bytes());
+        reservoir.held[chance as usize % SAMPLE_SIZE] = request();
+        // The n-th request is taken with the probability SAMPLE_SIZE / n. An even gap would miss keys that are asked for in turn.
+        let share = SAMPLE_SIZE as f64 / number.saturating_sub(reservoir.first).max(SAMPLE_SIZE as u64 + 1) as f64;
+        let uniform = ((chance >> 32) + 1) as f64 / (1_u64 << 32) as f64;
+        self.next.store(number + 1 + (uniform.ln() / (-share).ln_1p()) as u64, Ordering::Relaxed);
+    }
+
+    /// Ends the span before the request of that number, and begins the next.
+    pub(crate) fn take(&self, number: u64) -> KeySample {
+        let mut reservoir = lock(&self.reservoir);
+        let RequestReservoir { first, held } = std::mem::replace(&mut *reservoir, RequestReservoir { first: number, held: Vec::new() });
+        self.next.store(number, Ordering::Relaxed);
+        let weight = if held.len() < SAMPLE_SIZE { 1.0 } else { (number.saturating_sub(first) as f64 / SAMPLE_SIZE as f64).max(1.0) };
+        KeySample { weight, requests: held.into_iter().flatten().collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How often the key `[1]` seems to be asked for, and how many requests were taken.
+    fn estimate(requests: u64, is_hot: impl Fn(u64) -> bool) -> (f64, u64) {
+        let (sampler, ns, mut taken) = (KeySampler::new(), Namespace::new("data").expect("a name"), 0);
+        sampler.take(7000);
+        for number in 0..requests {
+            sampler.offer(7000 + number, || {
+                taken += 1;
+                Some(SampledRequest { ns: ns.clone(), key: [u8::from(is_hot(number))].into(), is_write: false })
+            });
+        }
+        let sample = sampler.take(7000 + requests);
+        (sample.weight * sample.requests.iter().filter(|request| *request.key == [1]).count() as f64, taken)
+    }
+
+    #[test]
+    fn few_requests_are_counted_exactly() {
+        assert_eq!(estimate(200, |number| number % 4 == 0), (50.0, 200));
+    }
+
+    #[test]
+    fn of_many_few_are_taken_and_it_does_not_matter_when_a_key_is_asked_for() {
+        let quarters: [fn(u64) -> bool; 3] = [|number| number % 4 == 1, |number| number < 250_000, |number| number >= 750_000];
+        for is_hot in quarters {
+            let (seen, taken) = estimate(1_000_000, is_hot);
+            assert!((170_000.0..330_000.0).contains(&seen) && (2200..2600).contains(&taken), "{seen} by {taken}");
+        }
+    }
+}

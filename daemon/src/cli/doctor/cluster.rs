@@ -1,0 +1,63 @@
+//! Checks of the cluster as a whole: who answers, whether they agree, how long their certificates last.
+
+use std::collections::BTreeSet;
+
+use isochrone_edge::HealthLevel;
+use isochrone_ident::WallMicros;
+
+use super::finding::FindingLevel::{self, Problem, Warning};
+use super::finding::{CheckOutcome, ExaminedCluster};
+use crate::survey::messages::ReportedView;
+
+pub(super) fn daemons(cluster: &ExaminedCluster) -> CheckOutcome {
+    let mut outcome = CheckOutcome::new("daemons", Some(format!("{} of {} answer", cluster.reports().count(), cluster.0.len())));
+    for daemon in &cluster.0 {
+        let (name, unexamined) = (cluster.name(&daemon.node), format!("not examined: {}", daemon.error.as_deref().unwrap_or("no answer")));
+        match &daemon.report {
+            None if daemon.is_older => outcome.add(Warning, &name, unexamined, "Upgrade it."),
+            None => outcome.add(Problem, &name, unexamined, "Start it. If it runs, name its admin URL with --also."),
+            Some(report) if report.level == "good" => {}
+            Some(report) => outcome.add(FindingLevel::problem_if(report.level == "bad"), &name, report.sentence.clone(), ""),
+        }
+    }
+    outcome
+}
+
+pub(super) fn views(cluster: &ExaminedCluster) -> CheckOutcome {
+    let text = |view: &ReportedView| {
+        let leader = view.leader.as_ref().map_or_else(|| "no leader".to_owned(), |node| format!("leader {}", cluster.name(node)));
+        format!(
+            "{leader}, members {}, cluster file {}, epochs {} and {}",
+            view.members.len(),
+            view.revision,
+            view.epochs[0],
+            view.epochs[1]
+        )
+    };
+    let views: BTreeSet<&ReportedView> = cluster.reports().map(|(_, report)| &report.view).collect();
+    let mut outcome = CheckOutcome::new("views", views.first().map(|view| text(view)));
+    let founded = || views.iter().filter(|view| !view.members.is_empty());
+    let are_strangers = founded().any(|one| founded().any(|other| !one.members.iter().any(|member| other.members.contains(member))));
+    let advice = match views.len() {
+        _ if are_strangers => "These are separate clusters. Keep one; export the other's keys, and join its daemons anew with peer.join.",
+        1 if founded().next().is_none() => "It has not joined. Check peer.join, and that one daemon has founded the cluster.",
+        1 => "The cluster cannot be changed. Bring back a majority of its voters; if they are lost, see `isochrone council recover`.",
+        _ => "The views are split. Mend the links between these daemons, and they catch up by themselves.",
+    };
+    for (name, report) in cluster.reports().filter(|(_, report)| views.len() > 1 || report.view.leader.is_none()) {
+        outcome.add(Problem, &name, text(&report.view), advice);
+    }
+    outcome
+}
+
+pub(super) fn certificates(cluster: &ExaminedCluster, now: WallMicros) -> CheckOutcome {
+    let first = cluster.reports().flat_map(|(_, report)| &report.certificates).min_by_key(|dates| dates.ends);
+    let mut outcome = CheckOutcome::new("certificates", first.map(|dates| format!("the first ends on {}", dates.end_date())));
+    for (name, report) in cluster.reports() {
+        for concern in report.certificates.iter().filter_map(|dates| dates.concern(now)) {
+            let advice = "Replace the file; no restart is needed. `isochrone certs` makes those of the cluster.";
+            outcome.add(FindingLevel::problem_if(concern.level == HealthLevel::Bad), &name, concern.sentence, advice);
+        }
+    }
+    outcome
+}

@@ -1,0 +1,93 @@
+//! What a check is given, and what it gives.
+
+use serde::Serialize;
+
+use crate::survey::SurveyedDaemon;
+use crate::survey::messages::{DaemonReport, MachineFacts};
+
+/// All daemons, with the reports of those that answered.
+pub(super) struct ExaminedCluster(pub(super) Vec<SurveyedDaemon>);
+
+impl ExaminedCluster {
+    /// A daemon's region, with the start of its id where the region has several.
+    pub(super) fn name(&self, node: &str) -> String {
+        match self.0.iter().find(|daemon| daemon.node == node) {
+            Some(daemon) if self.0.iter().filter(|other| other.region == daemon.region).count() == 1 => daemon.region.clone(),
+            Some(daemon) => format!("{}/{node:.8}", daemon.region),
+            None => format!("{node:.8}"),
+        }
+    }
+
+    /// Each with its daemon's name.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (String, &DaemonReport)> {
+        self.0.iter().filter_map(|daemon| Some((self.name(&daemon.node), daemon.report.as_ref()?)))
+    }
+
+    pub(super) fn machines(&self) -> impl Iterator<Item = (String, &MachineFacts)> {
+        self.reports().filter_map(|(name, report)| Some((name, report.machine.as_ref()?)))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum FindingLevel {
+    /// It costs speed, or will be a problem later.
+    Warning,
+    /// Requests fail, or data is at risk.
+    Problem,
+}
+
+impl FindingLevel {
+    pub(super) fn problem_if(is_problem: bool) -> Self {
+        if is_problem { Self::Problem } else { Self::Warning }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct DoctorFinding {
+    pub(super) level: FindingLevel,
+    /// All that found the same.
+    pub(super) daemons: Vec<String>,
+    pub(super) what: String,
+    /// Empty where `what` says it.
+    pub(super) advice: String,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct CheckOutcome {
+    pub(super) check: &'static str,
+    /// `None`: there was nothing to measure.
+    pub(super) measured: Option<String>,
+    pub(super) findings: Vec<DoctorFinding>,
+}
+
+impl CheckOutcome {
+    pub(super) fn new(check: &'static str, measured: Option<String>) -> Self {
+        Self { check, measured, findings: Vec::new() }
+    }
+
+    pub(super) fn add(&mut self, level: FindingLevel, daemon: &str, what: String, advice: &str) {
+        match self.findings.iter_mut().find(|known| known.what == what && known.advice == advice && known.level == level) {
+            Some(known) => known.daemons.push(daemon.to_owned()),
+            None => self.findings.push(DoctorFinding { level, daemons: vec![daemon.to_owned()], what, advice: advice.to_owned() }),
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let line = |mark: &str, check: &str, text: &str| format!("{mark:<8} {check:<13} {text}\n");
+        if self.findings.is_empty() {
+            return self.measured.as_ref().map_or_else(|| line("-", self.check, "nothing to measure"), |seen| line("ok", self.check, seen));
+        }
+        let mut text = String::new();
+        for alike in self.findings.chunk_by(|a, b| a.advice == b.advice) {
+            for finding in alike {
+                let mark = if finding.level == FindingLevel::Problem { "PROBLEM" } else { "WARNING" };
+                text += &line(mark, self.check, &format!("{}: {}", finding.daemons.join(", "), finding.what));
+            }
+            if !alike[0].advice.is_empty() {
+                text += &line("", "", &format!("-> {}", alike[0].advice));
+            }
+        }
+        text
+    }
+}

@@ -1,0 +1,89 @@
+//! `isochrone doctor`: every daemon measures its machine and its ways to the others, and this command judges what they tell.
+
+mod cluster;
+mod finding;
+mod machines;
+mod network;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use clap::Args;
+use http::Method;
+use isochrone_ident::WallMicros;
+use serde_json::json;
+
+use super::args::{AdminAccess, OutputFormat};
+use super::client::{Ask, Client, Patience};
+use super::failure::Failure;
+use super::output::show;
+use super::{units, wall_now};
+use crate::survey::SurveyedDaemon;
+use finding::{CheckOutcome, ExaminedCluster, FindingLevel};
+
+/// `isochrone doctor`.
+#[derive(Debug, Args)]
+pub(crate) struct DoctorArgs {
+    #[command(flatten)]
+    admin: AdminAccess,
+    /// Admin APIs of further daemons, for those that the first one cannot reach.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    also: Vec<String>,
+    /// Where the daemons' views differ, ask once more after this time: a change may be on its way.
+    #[arg(long, default_value = "2s", value_parser = units::duration)]
+    settle: Duration,
+    /// Exit with 1 on warnings too, not only on problems.
+    #[arg(long)]
+    strict: bool,
+}
+
+/// # Errors
+/// When a daemon cannot be asked, or a problem is found.
+pub(crate) async fn doctor(args: &DoctorArgs, format: OutputFormat) -> Result<(), Failure> {
+    let mut examined = examine(args).await?;
+    if !cluster::views(&examined).findings.is_empty() {
+        tokio::time::sleep(args.settle).await;
+        examined = examine(args).await?;
+    }
+    let checks = judge(&examined, wall_now());
+    let count = |level| checks.iter().flat_map(|check| &check.findings).filter(|finding| finding.level == level).count();
+    let (problems, warnings) = (count(FindingLevel::Problem), count(FindingLevel::Warning));
+    let told = json!({ "problems": problems, "warnings": warnings, "checks": checks, "daemons": examined.0 });
+    show(format, &told, |_| checks.iter().map(CheckOutcome::text).collect())?;
+    if problems > 0 || (args.strict && warnings > 0) {
+        return Err(Failure::failed("the cluster needs attention", format!("problems: {problems}, warnings: {warnings}")));
+    }
+    Ok(())
+}
+
+async fn examine(args: &DoctorArgs) -> Result<ExaminedCluster, Failure> {
+    let mut daemons: Vec<SurveyedDaemon> = Vec::new();
+    for url in std::iter::once(&args.admin.admin_url).chain(&args.also) {
+        let client = Client::new(url.trim(), &args.admin.access, Patience::NONE, 1)?;
+        let other = |detail: String| {
+            Failure::failed(format!("{url} cannot be examined"), detail).advise("Give the admin port of a daemon of this release.")
+        };
+        let answer = client.json(&Ask::new(Method::POST, "/v1/admin/examine")).await;
+        let answer = answer.map_err(|failure| if failure.kind() == Some("no-such-route") { other(String::new()) } else { failure })?;
+        daemons.extend(serde_json::from_value::<Vec<_>>(answer["daemons"].clone()).map_err(|error| other(error.to_string()))?);
+    }
+    daemons.sort_by_key(|daemon| (daemon.region.clone(), daemon.node.clone(), daemon.report.is_none()));
+    daemons.dedup_by(|a, b| a.node == b.node);
+    Ok(ExaminedCluster(daemons))
+}
+
+fn judge(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> {
+    vec![
+        cluster::daemons(examined),
+        cluster::views(examined),
+        cluster::certificates(examined, now),
+        network::clocks(examined),
+        network::ports(examined),
+        network::packet_sizes(examined),
+        network::routes(examined),
+        machines::descriptors(examined),
+        machines::buffers(examined),
+        machines::disks(examined),
+    ]
+}

@@ -1,0 +1,74 @@
+//! One fault at a time is planted in the reports of a sound cluster.
+
+use serde_json::Value;
+
+use super::*;
+
+/// The findings for the daemons a, b and c, with these changes to their reports.
+fn findings(changes: &[(&str, Value)]) -> Vec<String> {
+    let report = |others: [&str; 2]| {
+        let mut report: Value = serde_json::from_str(include_str!("../../survey/messages.json")).expect("JSON");
+        report["links"] = json!(others.map(|node| json!({ "node": node, "state": "healthy", "loss_permille": 0, "clock_offset_ms": 0 })));
+        report
+    };
+    let mut all = json!({ "a": report(["b", "c"]), "b": report(["a", "c"]), "c": report(["a", "b"]) });
+    for (place, value) in changes {
+        *all.pointer_mut(place).expect("it is there") = value.clone();
+    }
+    let daemons = json!(["a", "b", "c"].map(|node| json!({ "node": node, "region": node, "report": all[node], "is_older": false })));
+    let checks = judge(&ExaminedCluster(serde_json::from_value(daemons).expect("daemons")), WallMicros(1_000_000));
+    let lines = checks.iter().flat_map(|check| {
+        check.findings.iter().map(|one| format!("{:?} {} {}: {}. {}", one.level, check.check, one.daemons.join(","), one.what, one.advice))
+    });
+    lines.collect()
+}
+
+#[test]
+fn each_fault_is_found_once_and_none_in_a_sound_cluster() {
+    assert_eq!(findings(&[]), [""; 0]);
+    for (place, value, expected) in [
+        ("/b", Value::Null, "Problem daemons b: not examined"),
+        ("/b/level", json!("warn"), "Warning daemons b"),
+        ("/a/certificates/0/due", json!(0), "Warning certificates a"),
+        ("/a/certificates/0", json!({ "ends": 1 }), "Problem certificates a"),
+        ("/a/knocks/0/error", json!("no answer"), "Warning ports a: UDP does not reach b at"),
+        ("/a/knocks/0", json!({ "error": "no answer" }), "Problem ports a: UDP does not reach the seed"),
+        ("/a/knocks/0/payload_bytes", json!(1232), "Warning mtu a"),
+        ("/a/knocks/0/payload_bytes", json!(0), "Problem mtu a"),
+        ("/c/links/0/state", json!("unheard"), "Problem routes c: one way only: hears a"),
+        ("/c/links/1/loss_permille", json!(50), "Warning routes c: 5 %"),
+        ("/c/machine/descriptors_max", json!(1024), "Warning descriptors c"),
+        ("/c/machine/descriptors_open", json!(60_000), "Problem descriptors c"),
+        ("/c/machine/buffer_bytes", json!(212_992), "Warning buffers c"),
+        ("/c/machine/disk/sync_ms", json!(150), "Problem disks c"),
+        ("/c/machine/disk/bytes_per_second", json!(5_000_000), "Warning disks c"),
+        ("/c/machine/disk_error", json!("read-only"), "Problem disks c"),
+        ("/c/machine/is_volatile", json!(true), "Problem disks c"),
+        ("/c/machine/free_bytes", json!(1000), "Problem disks c"),
+        ("/c/disk_bytes", json!(8500), "Warning disks c"),
+    ] {
+        let found = findings(&[(place, value)]);
+        assert!(found.len() == 1 && found[0].starts_with(expected), "{place}: {found:?}");
+    }
+}
+
+#[test]
+fn a_wrong_clock_is_told_from_a_slow_direction() {
+    let offsets = [
+        ("/a/links/1/clock_offset_ms", json!(700)),
+        ("/c/links/0/clock_offset_ms", json!(-700)),
+        ("/b/links/1/clock_offset_ms", json!(700)),
+        ("/c/links/1/clock_offset_ms", json!(-700)),
+    ];
+    let (clock, route) = (findings(&offsets), findings(&offsets[..2]));
+    assert!(clock.len() == 1 && clock[0].starts_with("Problem clocks c: its clock is 700 ms ahead"), "{clock:?}");
+    assert!(route.len() == 1 && route[0].contains("c: asymmetrical: the way over b and a back here takes 1400 ms"), "{route:?}");
+    assert_eq!(findings(&offsets[1..2]), [""; 0], "one end alone has read its heartbeats late");
+}
+
+#[test]
+fn a_daemon_that_lags_is_told_from_one_of_another_cluster() {
+    let lagging = findings(&[("/c/view/revision", json!(0))]);
+    assert!(lagging[0].starts_with("Problem views a,b") && lagging[1].contains("are split"), "{lagging:?}");
+    assert!(findings(&[("/c/view/members", json!(["z"]))])[0].contains("separate clusters"));
+}

@@ -1,0 +1,172 @@
+//! Clients race for one strong key with reads, writes, conditional writes and deletes. Each key's history has to be linearizable.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::{HeaderMap, Method};
+use isochrone_edge::revision_version;
+use isochrone_ident::{Version, lock};
+use isochrone_linear::{Act, Demand, Operation, Revision, Seen, Stored, ValueId, Verdict, Violation};
+use tokio::time::{Instant, sleep};
+
+use super::{BrokenPromise, TryOutcome, VerifyRun, number_in};
+use crate::cli::client::Ask;
+use crate::cli::failure::Failure;
+
+/// Operations of one key, which bounds the checker's time and memory. Refused ones do not count, so a history spans an outage.
+const HISTORY_LENGTH: usize = 300;
+/// More rivals, or rivals that never pause, time each other out over long distances. That proves little and sets off alerts.
+const RIVALS_MAX: usize = 3;
+const REST_MAX: Duration = Duration::from_secs(2);
+
+struct KeyRace<'a> {
+    run: &'a VerifyRun<'a>,
+    name: String,
+    last_value: Cell<u64>,
+    /// The last one that any client was told.
+    revision: Cell<Option<Revision>>,
+    /// Each with its daemon.
+    history: RefCell<Vec<(Operation, usize)>>,
+}
+
+pub(super) async fn check(run: &VerifyRun<'_>) -> Result<(), Failure> {
+    let clients = usize::from(run.args.clients);
+    let teams = clients.div_ceil(RIVALS_MAX);
+    join_all((0..teams).map(|team| races(run, (team..).step_by(teams), (clients + team) / teams))).await.into_iter().collect()
+}
+
+async fn races(run: &VerifyRun<'_>, rounds: impl Iterator<Item = usize>, clients: usize) -> Result<(), Failure> {
+    for round in rounds.take_while(|_| run.goes_on()) {
+        let race = KeyRace { run, name: format!("race-{round}"), last_value: 0.into(), revision: None.into(), history: RefCell::default() };
+        let first = run.any_daemon();
+        let racing = (0..clients).map(|client| race.client((first + client) % run.daemons.len()));
+        join_all(racing).await.into_iter().collect::<Result<(), _>>()?;
+        // The last write has to be there too.
+        for daemon in 0..run.daemons.len() {
+            race.act(daemon, Act::Read(None)).await?;
+        }
+        if race.judge() {
+            run.keys.delete(&run.daemons, &run.args.strong_namespace, std::iter::once(race.name)).await;
+        }
+    }
+    Ok(())
+}
+
+impl KeyRace<'_> {
+    async fn client(&self, daemon: usize) -> Result<(), Failure> {
+        while self.run.goes_on() && self.history.borrow().len() < HISTORY_LENGTH {
+            let value = ValueId(self.last_value.replace(self.last_value.get() + 1));
+            let put = |demand| Act::Put { value, demand, told: None };
+            let wish = match rand::random_range(0..10) {
+                0..4 => Act::Read(None),
+                4..6 => put(Demand::Anything),
+                6..8 => put(self.revision.get().map_or(Demand::Present, Demand::Is)),
+                8 => put(Demand::Absent),
+                _ => Act::Delete { demand: Demand::Anything, told: false },
+            };
+            let began = Instant::now();
+            self.act(daemon, wish).await?;
+            sleep((2 * began.elapsed()).min(REST_MAX).mul_f64(rand::random())).await;
+        }
+        Ok(())
+    }
+
+    fn request(&self, wish: Act) -> Result<Ask, Failure> {
+        let (keys, ns) = (&self.run.keys, &self.run.args.strong_namespace);
+        let ask = match wish {
+            Act::Put { value, demand, .. } => {
+                let put = keys.write(Method::PUT, "kv", ns, &self.name, value.0.to_string());
+                match demand {
+                    Demand::Anything => put,
+                    Demand::Absent => put.header("if-none-match", "*")?,
+                    Demand::Present => put.header("if-match", "*")?,
+                    Demand::Is(revision) => put.header("if-match", &format!("\"{}\"", revision_version(revision.0)))?,
+                }
+            }
+            Act::Delete { .. } => keys.ask(Method::DELETE, "kv", ns, &self.name),
+            _ => keys.ask(Method::GET, "kv", ns, &self.name),
+        };
+        // An eventual namespace refuses this, where it would else be blamed for what it never promised.
+        ask.header("isochrone-consistency", "strong")
+    }
+
+    /// `wish` is the operation as it stands in the history while its outcome is unknown.
+    async fn act(&self, daemon: usize, wish: Act) -> Result<(), Failure> {
+        let now = || self.run.began.elapsed().as_micros() as u64;
+        let asked = now();
+        let act = match (wish, self.run.send(daemon, &self.request(wish)?).await?) {
+            (Act::Read(_), TryOutcome::Done { headers, body, .. }) => {
+                Act::Read(Some(Seen { value: ValueId(number_in(&body)), revision: self.revision_in(&headers)? }))
+            }
+            (Act::Read(_), TryOutcome::Absent) => Act::Read(None),
+            (Act::Read(_), _) | (_, TryOutcome::NotApplied(_)) => return Ok(()),
+            (Act::Put { value, demand, .. }, TryOutcome::Done { is_created, headers, .. }) => {
+                Act::Put { value, demand, told: Some(Stored { revision: self.revision_in(&headers)?, created: is_created }) }
+            }
+            (Act::Delete { demand, .. }, TryOutcome::Done { .. }) => Act::Delete { demand, told: true },
+            (Act::Put { demand, .. } | Act::Delete { demand, .. }, TryOutcome::PreconditionFailed) => Act::Refused { demand },
+            _ => wish,
+        };
+        self.history.borrow_mut().push((Operation { asked, answered: now(), act }, daemon));
+        Ok(())
+    }
+
+    fn revision_in(&self, headers: &HeaderMap) -> Result<Revision, Failure> {
+        let version = headers.get("etag").and_then(|etag| etag.to_str().ok()?.trim_matches('"').parse::<Version>().ok());
+        self.revision.set(version.map(|version| Revision(version.hlc.0)));
+        self.revision.get().ok_or_else(|| {
+            self.run.early.ask();
+            Failure::failed("an answer has no ETag of a daemon", "a proxy in between may remove or change it")
+        })
+    }
+
+    /// Gives whether the key is of no more use.
+    fn judge(&self) -> bool {
+        let (history, key) = (self.history.borrow(), self.run.key_text(&self.run.args.strong_namespace, &self.name));
+        let operations: Vec<Operation> = history.iter().map(|(operation, _)| *operation).collect();
+        let violation = match isochrone_linear::check(&operations) {
+            Verdict::Violated(violation) => violation,
+            Verdict::GaveUp { .. } => {
+                lock(&self.run.report).undecided.push(format!("{key} has too many possible orders"));
+                return true;
+            }
+            Verdict::Linearizable => {
+                let is_known = |one: &&Operation| !matches!(one.act, Act::Put { told: None, .. } | Act::Delete { told: false, .. });
+                let mut report = lock(&self.run.report);
+                report.strong_histories += 1;
+                report.strong_operations += operations.iter().filter(is_known).count() as u64;
+                return true;
+            }
+        };
+        let at = match &violation {
+            Violation::NobodyWrote(at) | Violation::TwoRevisions { at, .. } | Violation::TwoValues { at, .. } => *at,
+            Violation::Stuck { waiting, .. } => waiting.iter().copied().min().unwrap_or(0),
+        };
+        let lines = history.iter().enumerate().map(|(number, (one, daemon))| {
+            let [asked, answered] = [one.asked, one.answered].map(|micros| micros as f64 / 1e6);
+            format!("{number:>3}  {asked:.6} to {answered:.6} s  {}  {}", self.run.daemons[*daemon].url, act_text(one.act))
+        });
+        self.run.violated(BrokenPromise { promise: "linearizability", key, what: violation.to_string(), history: lines.collect(), at });
+        false
+    }
+}
+
+fn act_text(act: Act) -> String {
+    let condition = |demand| match demand {
+        Demand::Anything => String::new(),
+        Demand::Absent => " if absent".to_owned(),
+        Demand::Present => " if present".to_owned(),
+        Demand::Is(Revision(revision)) => format!(" if at revision {revision}"),
+    };
+    match act {
+        Act::Read(None) => "read: absent".to_owned(),
+        Act::Read(Some(seen)) => format!("read: value {}, revision {}", seen.value.0, seen.revision.0),
+        Act::Put { value, demand, told: None } => format!("put {}{}: outcome unknown", value.0, condition(demand)),
+        Act::Put { value, demand, told: Some(Stored { revision, created }) } => {
+            format!("put {}{}: {}, revision {}", value.0, condition(demand), if created { "created" } else { "replaced" }, revision.0)
+        }
+        Act::Delete { told, .. } => format!("delete: {}", if told { "done" } else { "outcome unknown" }),
+        Act::Refused { demand } => format!("write{}: precondition failed", condition(demand)),
+    }
+}

@@ -1,0 +1,54 @@
+//! When the certificates end that a daemon's settings name.
+
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use isochrone_config::NodeSettings;
+use isochrone_edge::{HealthLevel, HealthSummary};
+use isochrone_ident::WallMicros;
+
+use super::messages::CertificateDates;
+
+/// Of more certificates, those are told that end first.
+const TOLD_MAX: usize = 20;
+const NOTICE_SECONDS_MAX: i64 = 30 * 86_400;
+/// The end of the year 9999, after which no date can be written.
+const DATE_MAX: i64 = 253_402_300_799;
+
+impl CertificateDates {
+    /// Renewal is usual when a third of the life is left. At a sixth it is overdue.
+    pub(super) fn new(name: String, (begins, ends): (i64, i64)) -> Self {
+        Self { name, due: ends - ((ends - begins) / 6).min(NOTICE_SECONDS_MAX), ends }
+    }
+
+    pub(crate) fn end_date(&self) -> String {
+        httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(self.ends.clamp(0, DATE_MAX).unsigned_abs()))
+    }
+
+    /// What is wrong with it at that time.
+    pub(crate) fn concern(&self, now: WallMicros) -> Option<HealthSummary> {
+        let now = (now.millis() / 1000).cast_signed();
+        let (level, verb) = if now >= self.ends { (HealthLevel::Bad, "ended") } else { (HealthLevel::Warn, "ends") };
+        (now >= self.due)
+            .then(|| HealthSummary { level, sentence: format!("the certificate in {} {verb} on {}", self.name, self.end_date()) })
+    }
+}
+
+/// The first certificate of each file. A file that cannot be read is left out: whoever uses it logs that.
+pub(super) fn in_files(settings: &NodeSettings) -> Vec<CertificateDates> {
+    let mut files: Vec<(&str, PathBuf)> = Vec::new();
+    files.extend(settings.peer.identity().map(|files| ("peer.ca", files.ca)));
+    files.extend(settings.http.tls.clone().map(|files| ("http.tls", files.cert)));
+    files.extend(settings.admin.tls.clone().map(|files| ("admin.tls", files.cert)));
+    files.extend(settings.proxy.tls.files().into_iter().map(|files| ("proxy.tls", files.cert)));
+    let listed = settings.proxy.tls.directory.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    files.extend(listed.filter(|path| path.extension().is_some_and(|end| end == "pem" || end == "crt")).map(|path| ("proxy.tls", path)));
+    let read = |(setting, path): (&str, PathBuf)| {
+        let validity = isochrone_gossip::certs::validity(&std::fs::read(&path).ok()?)?;
+        Some(CertificateDates::new(format!("{setting} ({})", path.file_name()?.to_string_lossy().escape_debug()), validity))
+    };
+    let mut dates: Vec<CertificateDates> = files.into_iter().filter_map(read).collect();
+    dates.sort_by_key(|dates| dates.ends);
+    dates.truncate(TOLD_MAX);
+    dates
+}

@@ -1,0 +1,188 @@
+//! What daemons tell each other of themselves.
+//!
+//! It is JSON, and operators are shown reports in the same form. A field that the reader does not know is passed over, and one that is missing
+//! has its default. Fields are only ever added: `messages.json` pins them.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "ask", rename_all = "snake_case")]
+pub(crate) enum SurveyQuestion {
+    /// Is answered with a [`DaemonBrief`].
+    Brief,
+    /// With a [`DaemonReport`] that has the points after this time, in seconds since 1970.
+    Report { since: u64 },
+    /// With a [`DaemonReport`] that has measurements instead.
+    Examine,
+}
+
+/// What clients are told.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DaemonBrief {
+    pub(crate) url: Option<String>,
+    /// `serving`, `cut_off`, `draining` or `not_ready`.
+    pub(crate) state: String,
+    pub(crate) requests_per_second: Option<f64>,
+}
+
+/// What operators are told.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DaemonReport {
+    pub(crate) brief: DaemonBrief,
+    /// `good`, `warn` or `bad`.
+    pub(crate) level: String,
+    pub(crate) sentence: String,
+    pub(crate) version: String,
+    pub(crate) uptime_ms: u64,
+    pub(crate) keys: u64,
+    pub(crate) disk_bytes: u64,
+    pub(crate) disk_bytes_max: u64,
+    /// Writes that some replica has not acknowledged.
+    pub(crate) backlog: u64,
+    pub(crate) view: ReportedView,
+    pub(crate) links: Vec<ReportedLink>,
+    pub(crate) certificates: Vec<CertificateDates>,
+    pub(crate) hour: Vec<TrafficPoint>,
+    pub(crate) hot_keys: Vec<HotKeyRate>,
+    pub(crate) machine: Option<MachineFacts>,
+    pub(crate) knocks: Vec<PortKnock>,
+}
+
+/// What all daemons of a cluster come to agree on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReportedView {
+    pub(crate) members: Vec<String>,
+    pub(crate) leader: Option<String>,
+    /// Of the cluster file.
+    pub(crate) revision: u64,
+    /// Of the eventual and of the strong placement.
+    pub(crate) epochs: [u64; 2],
+}
+
+/// The link to another member.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReportedLink {
+    pub(crate) node: String,
+    /// `healthy`, `lossy`, `failing`, `unheard` (it does not hear us), `silent` or `disconnected`.
+    pub(crate) state: String,
+    pub(crate) round_trip_ms: Option<f64>,
+    pub(crate) loss_permille: u16,
+    /// How far its clock seems to be ahead of ours.
+    pub(crate) clock_offset_ms: Option<i64>,
+    /// Over the connections that are open.
+    pub(crate) sent_bytes: u64,
+}
+
+/// Times are in seconds since 1970.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CertificateDates {
+    /// The setting that names it, and its file's name.
+    pub(crate) name: String,
+    /// From when on its renewal is overdue.
+    pub(crate) due: i64,
+    pub(crate) ends: i64,
+}
+
+/// Some seconds of one daemon. All but the times are rates, per second.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TrafficPoint {
+    /// Its end, in seconds since 1970.
+    pub(crate) at: u64,
+    /// Of clients and visitors.
+    pub(crate) requests: f64,
+    /// Answers with 5xx.
+    pub(crate) errors: f64,
+    /// Writes that a full store refused.
+    pub(crate) refused_full: f64,
+    /// Reads of eventual keys from memory.
+    pub(crate) key_hits: f64,
+    /// Those from the disk or from another daemon.
+    pub(crate) key_misses: f64,
+    pub(crate) page_hits: f64,
+    pub(crate) page_misses: f64,
+    /// Of the API's requests.
+    pub(crate) p50_ms: Option<f64>,
+    pub(crate) p99_ms: Option<f64>,
+}
+
+/// A key's estimated requests per second, in the last minute.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct HotKeyRate {
+    /// `NAMESPACE/KEY`, escaped where it is not plain text.
+    pub(crate) key: String,
+    pub(crate) reads: f64,
+    pub(crate) writes: f64,
+}
+
+/// What the daemon's machine gives it. `None`: the system does not tell, or sets no limit.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct MachineFacts {
+    pub(crate) descriptors_max: Option<u64>,
+    pub(crate) descriptors_open: Option<u64>,
+    /// What the daemon's settings can come to.
+    pub(crate) descriptors_wanted: u64,
+    /// The smaller one of a UDP socket's two buffers.
+    pub(crate) buffer_bytes: Option<u64>,
+    pub(crate) buffer_bytes_wanted: u64,
+    pub(crate) free_bytes: Option<u64>,
+    /// Whether the data directory is a tmpfs or ramfs.
+    pub(crate) is_volatile: bool,
+    pub(crate) is_network_emulated: bool,
+    pub(crate) disk: Option<DiskSpeed>,
+    /// Why the disk was not measured.
+    pub(crate) disk_error: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DiskSpeed {
+    /// The median time of a small write with its sync.
+    pub(crate) sync_ms: f64,
+    pub(crate) bytes_per_second: u64,
+}
+
+/// What came of packets from a new socket to another daemon's peer port.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PortKnock {
+    /// `None` for a seed.
+    pub(crate) node: Option<String>,
+    pub(crate) address: String,
+    /// The largest UDP payload that came through unfragmented; 0 where only fragments did.
+    pub(crate) payload_bytes: u16,
+    /// Why nothing came through.
+    pub(crate) error: Option<String>,
+}
+
+pub(super) fn encode(message: &impl Serialize) -> Bytes {
+    // Only maps whose keys are no texts can fail, and there are none.
+    serde_json::to_vec(message).unwrap_or_default().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_every_message_are_pinned() {
+        let questions = [SurveyQuestion::Brief, SurveyQuestion::Report { since: 7 }, SurveyQuestion::Examine];
+        assert_eq!(encode(&questions), r#"[{"ask":"brief"},{"ask":"report","since":7},{"ask":"examine"}]"#);
+        let pinned: String = include_str!("messages.json").split_whitespace().collect();
+        assert_eq!(encode(&serde_json::from_str::<DaemonReport>(&pinned).expect("it is read")), pinned);
+    }
+
+    #[test]
+    fn a_later_release_may_add_fields_and_states() {
+        let brief: DaemonBrief = serde_json::from_str(r#"{"url":"http://a","state":"asleep","weight":3}"#).expect("it is read");
+        assert_eq!((brief.serving_state(), brief.url.as_deref()), (isochrone_edge::ServingState::Unknown, Some("http://a")));
+    }
+}

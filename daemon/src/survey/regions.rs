@@ -1,0 +1,51 @@
+//! The list of regions for clients, from what members last told and how the links to them are now.
+
+use std::collections::BTreeMap;
+
+use isochrone_edge::{PublicDaemon, PublicRegion, RegionList, ServingState};
+use isochrone_ident::NodeId;
+use isochrone_node::Node;
+
+use super::messages::DaemonBrief;
+
+/// The states that a daemon can be in by its own word.
+const STATE_WORDS: [(ServingState, &str); 4] = [
+    (ServingState::Serving, "serving"),
+    (ServingState::CutOff, "cut_off"),
+    (ServingState::Draining, "draining"),
+    (ServingState::NotReady, "not_ready"),
+];
+
+pub(super) fn state_word(state: ServingState) -> &'static str {
+    STATE_WORDS.iter().find(|(known, _)| *known == state).map_or("", |(_, word)| word)
+}
+
+impl DaemonBrief {
+    pub(super) fn serving_state(&self) -> ServingState {
+        STATE_WORDS.iter().find(|(_, word)| *word == self.state).map_or(ServingState::Unknown, |(state, _)| *state)
+    }
+
+    /// The URL stays: a daemon that is cut off still tells clients where the others are.
+    pub(super) fn outdate(&mut self) {
+        *self = Self { url: self.url.take(), ..Self::default() };
+    }
+}
+
+pub(super) fn list(node: &Node, own: &DaemonBrief, briefs: &BTreeMap<NodeId, DaemonBrief>) -> RegionList {
+    let (me, peers, untold) = (&node.mesh().me().identity, node.mesh().peers(), DaemonBrief::default());
+    let mut regions = Vec::new();
+    for members in node.surveyed_members().chunk_by(|a, b| a.region == b.region) {
+        let daemon = |member| {
+            let brief = if member == me.node { own } else { briefs.get(&member).unwrap_or(&untold) };
+            let state = if node.reaches(member) { brief.serving_state() } else { ServingState::Unreachable };
+            PublicDaemon { url: brief.url.clone(), state, requests_per_second: brief.requests_per_second }
+        };
+        let mut daemons: Vec<PublicDaemon> = members.iter().map(|member| daemon(member.node)).collect();
+        daemons.sort_by_key(|daemon| (daemon.state, daemon.requests_per_second.map(|rate| rate as u64)));
+        let trips = members.iter().filter_map(|member| peers.get(member.node)?.round_trip);
+        let round_trip_ms = if members[0].region == me.region { Some(0.0) } else { trips.min().map(|trip| trip.as_micros() as f64 / 1e3) };
+        regions.push(PublicRegion { name: members[0].region.to_string(), state: daemons[0].state, round_trip_ms, daemons });
+    }
+    regions.sort_by_key(|region| (region.state, region.round_trip_ms.map_or(u64::MAX, |ms| (ms * 1e3) as u64)));
+    RegionList { here: me.region.to_string(), regions }
+}

@@ -1,0 +1,90 @@
+//! What this daemon answers when another one asks how it is.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use isochrone_edge::{ClusterSurvey, HealthLevel, Operator};
+use isochrone_ident::lock;
+
+use super::messages::{CertificateDates, DaemonBrief, DaemonReport, ReportedLink, ReportedView, SurveyQuestion, encode};
+use super::{DaemonSurvey, SurveySources, knock, machine, regions};
+
+impl DaemonSurvey {
+    pub(super) async fn answer(&self, question: SurveyQuestion) -> Option<Bytes> {
+        Some(match question {
+            SurveyQuestion::Brief => encode(&self.brief()),
+            SurveyQuestion::Report { since } => {
+                let (hour, hot_keys) = (lock(&self.hour).since(since), lock(&self.hot_keys).hottest());
+                encode(&DaemonReport { hour, hot_keys, ..self.report()? })
+            }
+            SurveyQuestion::Examine => encode(&self.examination().await?),
+        })
+    }
+
+    pub(super) fn brief(&self) -> DaemonBrief {
+        DaemonBrief {
+            url: self.sources.settings.survey.public_url.clone(),
+            state: regions::state_word(self.state()).to_owned(),
+            requests_per_second: lock(&self.hour).newest().map(|point| point.requests),
+        }
+    }
+
+    fn report(&self) -> Option<DaemonReport> {
+        let node = &self.sources.node;
+        let (status, health) = (node.status(), node.health()?);
+        let mut certificates = vec![CertificateDates::new("peer.cert".to_owned(), node.mesh().certificate_validity())];
+        certificates.extend(lock(&self.certificates).iter().cloned());
+        let level = match health.level {
+            HealthLevel::Good => "good",
+            HealthLevel::Warn => "warn",
+            HealthLevel::Bad => "bad",
+        };
+        Some(DaemonReport {
+            brief: self.brief(),
+            level: level.to_owned(),
+            sentence: health.sentence,
+            version: status.version,
+            uptime_ms: status.uptime_ms,
+            keys: status.store.keys,
+            disk_bytes: status.store.disk_bytes,
+            disk_bytes_max: status.store.disk_bytes_max,
+            backlog: status.replication.backlog,
+            view: ReportedView {
+                members: status.members.into_iter().map(|member| member.node).collect(),
+                leader: status.council.leader,
+                revision: status.council.revision,
+                epochs: [status.placement.epoch_eventual, status.placement.epoch_strong],
+            },
+            links: self.links(),
+            certificates,
+            ..DaemonReport::default()
+        })
+    }
+
+    fn links(&self) -> Vec<ReportedLink> {
+        let (mesh, members) = (self.sources.node.mesh(), self.sources.node.surveyed_members());
+        let peers = mesh.peers();
+        let link = |peer: &isochrone_gossip::Peer| ReportedLink {
+            node: peer.identity.node.to_string(),
+            state: peer.link.state.as_str().to_owned(),
+            round_trip_ms: peer.round_trip.map(|trip| trip.as_micros() as f64 / 1e3),
+            loss_permille: peer.link.loss_permille,
+            clock_offset_ms: peer.clock_offset_ms,
+            sent_bytes: mesh.sent_bytes(peer.identity.node),
+        };
+        members.iter().filter_map(|member| peers.get(member.node)).map(link).collect()
+    }
+
+    /// Packets go to the members alone, or to the seeds while it knows no other member.
+    async fn examination(&self) -> Option<DaemonReport> {
+        let SurveySources { node, settings, .. } = &self.sources;
+        let within = settings.survey.timeout.duration() / 2;
+        let others = node.surveyed_members().into_iter().filter(|member| member.node != node.mesh().me().identity.node);
+        let mut ports: Vec<_> = others.map(|member| (Some(member.node.to_string()), member.address)).collect();
+        if ports.is_empty() {
+            ports.extend(settings.peer.join.iter().map(|seed| (None, seed.clone())));
+        }
+        let knocks = join_all(ports.into_iter().map(|(node, address)| knock::knock(settings.peer.listen.ip(), node, address, within)));
+        let (knocks, machine) = tokio::join!(knocks, machine::measure(settings, &self.measuring, within));
+        Some(DaemonReport { machine: Some(machine), knocks, ..self.report()? })
+    }
+}
