@@ -61,6 +61,7 @@ mod shape;
 mod show;
 mod strict;
 mod strong_keys;
+mod survey_keys;
 mod token;
 mod token_keys;
 mod units;
@@ -89,6 +90,7 @@ pub use settings::{
 pub use shape::Shape;
 pub use show::{Effective, Setting};
 pub use strict::FILE_BYTES_MAX;
+pub use survey_keys::SurveySettings;
 pub use token::{Grant, InvalidHash, Right, Scope, Token, TokenHash};
 pub use units::{AutoSpan, ByteSize, InvalidUnit, Span};
 pub use value::{Field, Row, Secret, Value};

@@ -55,6 +55,7 @@ Sizes and times are written in quotes with their unit: \"16MiB\", \"500ms\", \"1
         Section { name: "proxy.log.sample", doc: "The share of requests that the access log tells of, by what became of them.", keys: PROXY_LOG_SAMPLE },
         Section { name: "admin", doc: "The listener for operators: metrics, health, members, placement.", keys: ADMIN },
         Section { name: "admin.tls", doc: "HTTPS for operators. Plain HTTP where it is left out.", keys: ADMIN_TLS },
+        crate::survey_keys::SURVEY,
         Section { name: "peer", doc: "QUIC between daemons, with certificates on both sides.", keys: PEER },
         Section { name: "auth", doc: "Who may do what on the client and admin listeners.", keys: AUTH },
         Section { name: "store", doc: "What this daemon keeps, on disk and in memory.", keys: STORE },

@@ -24,6 +24,8 @@ pub struct NodeSettings {
     pub proxy: Proxy,
     /// The admin listener.
     pub admin: Admin,
+    /// What daemons tell of themselves.
+    pub survey: crate::SurveySettings,
     /// QUIC between daemons.
     pub peer: Peer,
     /// Who may do what.

@@ -42,6 +42,8 @@ pub enum Shape {
     Origin,
     /// Where an origin's server is: `http://`, `https://` or `h2c://`, a host, and maybe a port and a path.
     UpstreamUrl,
+    /// Where clients reach a daemon.
+    PublicUrl,
     /// The path of a URL, maybe with its query.
     UrlPath,
     /// The beginning of paths, or nothing.
@@ -99,6 +101,7 @@ impl Shape {
             Self::UpstreamUrl => {
                 "a URL of http://, https:// or h2c://, a host, and maybe a port and a path, such as \"https://app-1.internal:8443\""
             }
+            Self::PublicUrl => "a URL of http:// or https://, a host, and maybe a port and a path, such as \"https://eu.example.net:8080\"",
             Self::UrlPath => "a path that begins with a slash, such as \"/health\"",
             Self::PathPrefix => "a path that begins with a slash, such as \"/shop\", or \"\" for none",
             Self::Pattern => "a glob such as \"utm_*\", or a regular expression after \"re:\"",
@@ -145,6 +148,7 @@ impl Shape {
             Self::Host => web::host(text),
             Self::Origin => web::origin(text),
             Self::UpstreamUrl => web::upstream_url(text),
+            Self::PublicUrl => web::upstream_url(text.trim().trim_end_matches('/')).filter(|url| url.starts_with("http")),
             Self::UrlPath => web::path(text),
             Self::PathPrefix if text.is_empty() => same(true),
             Self::PathPrefix => web::path(text).filter(|path| !path.contains('?')),

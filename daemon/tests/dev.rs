@@ -1,5 +1,8 @@
 //! `isochrone dev` as a user meets it: real processes, free ports, a directory of its own, everything gone afterwards.
 
+#[path = "dev/survey.rs"]
+mod survey;
+
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -37,9 +40,14 @@ struct Dev {
 
 impl Dev {
     fn start(dir: &Path) -> Self {
+        Self::start_with(dir, &[])
+    }
+
+    fn start_with(dir: &Path, flags: &[&str]) -> Self {
         let mut process = isochrone()
             .args(["dev", "-o", "json", "--port-base", "0", "--delay-scale", "0.1", "--data-dir"])
             .arg(dir)
+            .args(flags)
             .stdout(Stdio::piped())
             .stderr(fs::File::create(dir.with_extension("stderr")).expect("made"))
             .spawn()

@@ -151,6 +151,13 @@ impl Mesh {
         self.core.is_linked(node)
     }
 
+    /// The bytes that were sent to the peer over the connections that are in use.
+    #[must_use]
+    pub fn sent_bytes(&self, node: NodeId) -> u64 {
+        let links = [Traffic::Foreground, Traffic::Bulk].into_iter().filter_map(|class| self.core.best(node, class));
+        links.map(|link| link.connection.stats().udp_tx.bytes).sum()
+    }
+
     /// How long to wait for a peer before the next one is asked as well (M8): the 95th percentile of its recent answers.
     #[must_use]
     pub fn hedge_after(&self, to: NodeId) -> Duration {

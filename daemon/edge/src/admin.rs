@@ -1,6 +1,6 @@
 //! The operator's side: metrics, health, the cluster, and a status page.
 //!
-//! `/metrics`, `/livez`, `/readyz`, `/healthz` and the page itself are open: they hold no data and change nothing. Everything under
+//! `/metrics`, `/livez`, `/readyz`, `/healthz`, `/v1/health` and the page itself are open: they hold no data and change nothing. Everything under
 //! `/v1/admin` needs the right `admin` on `*`, unless no tokens are asked for.
 
 mod purging;
@@ -34,6 +34,7 @@ use crate::problem::{Kind, Problem, explain};
 use crate::replication::{RepairProgress, RepairRequest};
 use crate::route::namespace_and_key;
 use crate::sites::SiteOperator;
+use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::unread::Lent;
 use crate::upload::{self, RequestBody, Upload};
 
@@ -43,7 +44,15 @@ const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 /// The shortest time between two lines of a repair's progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
 
-const PAGE: &str = include_str!("status.html");
+const PAGE: &str = concat!(
+    include_str!("status/page.html"),
+    "<script>\n",
+    include_str!("status/daemon.js"),
+    include_str!("status/cluster.js"),
+    include_str!("status/map.js"),
+    include_str!("status/poll.js"),
+    "</script>\n</body>\n</html>\n"
+);
 
 /// Gives the metrics as text, in the Prometheus exposition format.
 pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
@@ -63,6 +72,7 @@ struct Inner {
     wall: WallClock,
     page: Response<()>,
     meter: Meter,
+    survey: SurveyRoutes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +81,9 @@ enum Place {
     Metrics,
     Live,
     Ready,
+    Health,
+    Daemons,
+    Examine,
     Status,
     Members,
     Member,
@@ -105,6 +118,9 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(Place::Live, "livez", "/livez", false, GET),
     AdminRoute(Place::Ready, "readyz", "/readyz", false, GET),
     AdminRoute(Place::Ready, "readyz", "/healthz", false, GET),
+    AdminRoute(Place::Health, "readyz", "/v1/health", false, GET),
+    AdminRoute(Place::Daemons, "admin_daemons", "/v1/admin/daemons", false, GET),
+    AdminRoute(Place::Examine, "admin_examine", "/v1/admin/examine", false, POST),
     AdminRoute(Place::Problem, "problems", "/problems/", true, GET),
     AdminRoute(Place::Status, "admin_status", "/v1/admin/status", false, GET),
     AdminRoute(Place::Members, "admin_members", "/v1/admin/members", false, GET),
@@ -141,12 +157,14 @@ fn resolve(path: &str) -> Option<(usize, &'static AdminRoute, &str)> {
 impl Place {
     /// Whether no right is needed.
     const fn is_open(self) -> bool {
-        matches!(self, Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Problem)
+        matches!(self, Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Health | Self::Problem)
     }
 
     const fn query(self) -> &'static [&'static str] {
         match self {
             Self::Ready => &["verbose"],
+            Self::Health => &["allow_cut_off"],
+            Self::Daemons => &["since"],
             Self::Apply => &["dry_run"],
             Self::Member => &["lost"],
             Self::Placement => &["plan"],
@@ -174,12 +192,19 @@ impl Admin {
     ) -> Self {
         let meter = Meter::new(ROUTES.iter().map(|route| route.1));
         let bodies = BodyBudget::new(limits.bodies_bytes);
-        Self(Arc::new(Inner { operator, sites, auth, limits, bodies, metrics, wall, page: page(), meter }))
+        Self(Arc::new(Inner { operator, sites, auth, limits, bodies, metrics, wall, page: page(), meter, survey: SurveyRoutes::default() }))
     }
 
     fn sites(&self) -> Result<&dyn SiteOperator, Problem> {
         let nowhere = || Kind::NoSuchThing.because("this daemon is no caching proxy: `proxy.listen` is not set");
         self.0.sites.as_deref().ok_or_else(nowhere)
+    }
+
+    /// The same, with the routes about all daemons answered by a survey. Only the first one counts.
+    #[must_use]
+    pub fn with_survey(self, survey: Arc<dyn ClusterSurvey>) -> Self {
+        let _ = self.0.survey.0.set(survey);
+        self
     }
 
     /// Answers a request. Every request gets an answer; those that are refused get a problem.
@@ -209,7 +234,7 @@ impl Admin {
             return Err(Problem::method_not_allowed(&allow.join(", ")));
         }
         let query = Query::parse(parts.uri.query(), route.0.query())?;
-        if parts.method.is_safe() { self.look(route.0, tail, &query) } else { self.change(route.0, tail, &query, &parts, body).await }
+        if parts.method.is_safe() { self.look(route.0, tail, &query).await } else { self.change(route.0, tail, &query, &parts, body).await }
     }
 
     fn check(&self, place: Place, parts: &request::Parts) -> Result<(), Problem> {
@@ -222,13 +247,16 @@ impl Admin {
         if identity.may(Right::Admin, None) { Ok(()) } else { Err(forbidden(&identity, Right::Admin, "*")) }
     }
 
-    fn look(&self, place: Place, tail: &str, query: &Query) -> Result<Response<ResponseBody>, Problem> {
+    async fn look(&self, place: Place, tail: &str, query: &Query) -> Result<Response<ResponseBody>, Problem> {
         let operator = &self.0.operator;
         match place {
             Place::Page => Ok(self.page()),
             Place::Metrics => Ok(whole("text/plain; version=0.0.4; charset=utf-8", Bytes::from((self.0.metrics)()))),
             Place::Live => Ok(self.live()),
             Place::Ready => Ok(self.ready(query.switch("verbose")?)),
+            Place::Health => self.0.survey.health(query),
+            Place::Daemons => self.0.survey.reports(query).await,
+            Place::Examine => Err(Problem::method_not_allowed("POST")),
             Place::Problem => {
                 let text = explain(tail).ok_or_else(|| Kind::NoSuchRoute.because("there is no such problem type"))?;
                 Ok(whole("text/plain; charset=utf-8", Bytes::from(text)))
@@ -271,6 +299,7 @@ impl Admin {
                 operator.remove_member(node, query.switch("lost")?).await?;
                 Ok(no_content())
             }
+            Place::Examine => self.0.survey.examine().await,
             Place::Apply => self.apply(query, parts, body).await,
             Place::Reload => json(&operator.reload().await?),
             Place::Leave => {
@@ -348,8 +377,7 @@ impl Admin {
             format!("[{mark}]{} {word}: {}\n", check.name, check.detail)
         };
         let mut text: String = checks.iter().filter(|check| verbose || !check.ok).map(line).collect();
-        if let Some(health) = verbose.then(|| self.0.operator.health()).flatten().filter(|health| health.level != crate::HealthLevel::Good)
-        {
+        if let Some(health) = self.0.operator.health().filter(|health| health.level != crate::HealthLevel::Good) {
             text.insert_str(0, &format!("[!]{}\n", health.sentence));
         }
         text.push_str(if is_ready { "ok\n" } else { "not ready\n" });

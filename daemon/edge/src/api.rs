@@ -45,6 +45,7 @@ use crate::problem::{Kind, Problem, explain};
 use crate::route::{Operation, ROUTES, Route, RouteId, resolve};
 use crate::sendfile::Files;
 use crate::session::SessionToken;
+use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::upload::RequestBody;
 use crate::{cors, fragment, openapi, path::Query};
 
@@ -80,6 +81,7 @@ struct Inner {
     /// Commands that the backend works on.
     at_work: AtomicUsize,
     openapi: Bytes,
+    survey: SurveyRoutes,
 }
 
 /// A request's head with what has been found out about it.
@@ -114,7 +116,15 @@ impl Api {
             meter: Meter::of_api(),
             at_work: AtomicUsize::new(0),
             openapi,
+            survey: SurveyRoutes::default(),
         }))
+    }
+
+    /// The same, with `/v1/regions` and `/v1/health` answered by a survey. Only the first one counts.
+    #[must_use]
+    pub fn with_survey(self, survey: Arc<dyn ClusterSurvey>) -> Self {
+        let _ = self.0.survey.0.set(survey);
+        self
     }
 
     /// Answers a request. Every request gets an answer; those that are refused get a problem.
@@ -205,6 +215,8 @@ impl Api {
                 self.saga(route.id, asked, body).await.map(|answer| self.still_having_seen(seen.as_ref(), answer))
             }
             (RouteId::Watch, _) => self.watch(asked).await,
+            (RouteId::Regions, _) => self.0.survey.regions(),
+            (RouteId::Health, _) => self.0.survey.health(&asked.query),
             (RouteId::Problems, _) => explanation(&asked.tail),
             _ => Ok(whole("application/json", self.0.openapi.clone())),
         }?;

@@ -114,6 +114,7 @@ fn media(schema: &str) -> Value {
 
 fn schemas() -> Value {
     let mut all = schemas::of_types();
+    all.insert("Regions".into(), crate::survey::regions_schema());
     all.insert("Problem".into(), problem_schema());
     Value::Object(all)
 }
@@ -121,6 +122,7 @@ fn schemas() -> Value {
 fn about(name: &str) -> &'static str {
     match name {
         "consistency" | "Isochrone-Consistency" => "`local`, `quorum` or `strong`; the namespace's own level where absent",
+        "allow_cut_off" => "`true`: pass while cut off too, for clients that need only pages and eventual keys",
         "for" => "`update`: a write of this key will follow, which is then cheaper; in strong namespaces only",
         "ttl" => "How long the value lives: a number and a unit, as in `60s`",
         "prefix" => "Only keys that begin so",

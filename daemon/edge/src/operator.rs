@@ -35,7 +35,7 @@ pub enum HealthLevel {
     Bad,
 }
 
-/// What stands on top of the status page, `isochrone status` and `/readyz?verbose`.
+/// What stands on top of the status page, `isochrone status` and `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthSummary {
     /// How bad it is.

@@ -19,6 +19,8 @@ pub(crate) enum RouteId {
     Sagas,
     Saga,
     Watch,
+    Regions,
+    Health,
     OpenApi,
     Problems,
 }
@@ -219,6 +221,19 @@ const SAGA: &[Operation] = &[
     },
 ];
 
+const REGIONS: &[Operation] = &[Operation {
+    gives: &[(200, JSON)],
+    gives_schema: "Regions",
+    problems: &[503],
+    ..operation("GET", "listRegions", "All regions, with their daemons' public URLs, states and load")
+}];
+const HEALTH: &[Operation] = &[Operation {
+    query: &["allow_cut_off"],
+    gives: &[(200, JSON)],
+    problems: &[400, 503],
+    ..operation("GET", "health", "Whether clients should come here: 503 while this daemon is draining, cut off or not ready")
+}];
+
 /// Every path of the client listener. Longer ones of a shared prefix come first; the hottest is at the top.
 pub(crate) static ROUTES: &[Route] = &[
     Route {
@@ -309,6 +324,9 @@ pub(crate) static ROUTES: &[Route] = &[
             ..operation("GET", "watch", "What changes in a namespace, as server-sent events `put`, `delete`, `expire` and `gap`")
         }],
     },
+    Route { id: RouteId::Regions, label: "regions", prefix: "/v1/regions", tail: Tail::None, operations: REGIONS },
+    // Alerts on failing requests leave this label out.
+    Route { id: RouteId::Health, label: "readyz", prefix: "/v1/health", tail: Tail::None, operations: HEALTH },
     Route {
         id: RouteId::OpenApi,
         label: "openapi",
@@ -332,7 +350,7 @@ pub(crate) static ROUTES: &[Route] = &[
 impl Route {
     /// Whether a token is needed where tokens are on.
     pub(crate) const fn is_open(&self) -> bool {
-        matches!(self.id, RouteId::OpenApi | RouteId::Problems)
+        matches!(self.id, RouteId::Regions | RouteId::Health | RouteId::OpenApi | RouteId::Problems)
     }
 
     /// The operation for a method; a path that answers GET answers HEAD too (RFC 9110 section 9.3.2).

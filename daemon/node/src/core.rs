@@ -55,6 +55,7 @@ pub(crate) struct Core {
     pub(crate) empty_token: Arc<str>,
     pub(crate) head: watch::Sender<Sequence>,
     pub(crate) traffic: Traffic,
+    pub(crate) survey: crate::operator::survey::SurveyDesk,
     pub(crate) feeds: Feeds,
     pub(crate) filled: Mutex<Filled>,
     pub(crate) repair: Repair,

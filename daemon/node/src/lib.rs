@@ -37,7 +37,9 @@ pub use membership::start_over;
 pub use membership::start_over::{StartOver, StartsOver};
 pub use meters::describe;
 pub use operator::emulate::EmulatedNetwork;
+pub use operator::key_sample::{KeySample, SampledRequest};
 pub use operator::origins::check_origins;
+pub use operator::survey::{SurveyAnswerer, SurveyError};
 #[doc(hidden)]
 pub use options::Mutation;
 pub use options::{Environment, NodeOptions, WallClock};

@@ -71,6 +71,7 @@ impl Service for Router {
         Box::pin(async move {
             let core = core?;
             let answer = match service {
+                crate::operator::survey::SURVEY => return core.survey.answer(body).await,
                 wire::READ => core.answer_read(from, &body, deadline).await,
                 wire::LIST => core.answer_list(&body, deadline).await,
                 wire::FETCH => core.answer_fetch(&body),

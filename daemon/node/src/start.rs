@@ -325,6 +325,7 @@ fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Re
         acknowledged: watch::Sender::new(()),
         head: watch::Sender::new(head),
         traffic,
+        survey: Default::default(),
         feeds: Feeds::new(),
         filled: Mutex::new(Filled::default()),
         repair: Repair::new(),
@@ -377,7 +378,7 @@ impl Backend for Node {
     }
 
     fn glance(&self, ns: &Namespace, key: &[u8], level: Level, session: Option<&str>) -> Glance {
-        self.core.traffic.count();
+        self.core.traffic.count_key(ns, key, false);
         self.core.glance(ns, key, level, session)
     }
 
@@ -386,7 +387,7 @@ impl Backend for Node {
     }
 
     fn write(&self, command: WriteCommand) -> BoxFuture<'_, Result<Written, Refusal>> {
-        self.core.traffic.count();
+        self.core.traffic.count_key(&command.ns, command.key.as_bytes(), true);
         self.core.take(command)
     }
 
@@ -396,12 +397,12 @@ impl Backend for Node {
     }
 
     fn read_typed(&self, command: TypedRead) -> BoxFuture<'_, Result<TypedServed, Refusal>> {
-        self.core.traffic.count();
+        self.core.traffic.count_key(&command.ns, command.key.as_bytes(), false);
         Box::pin(self.core.read_typed(command))
     }
 
     fn write_typed(&self, command: TypedWrite) -> BoxFuture<'_, Result<TypedWritten, Refusal>> {
-        self.core.traffic.count();
+        self.core.traffic.count_key(&command.ns, command.key.as_bytes(), true);
         Box::pin(self.core.write_typed(command))
     }
 

@@ -77,6 +77,12 @@ pub(crate) enum Command {
     Apply(ApplyArgs),
     /// Tell how the daemon and its cluster are.
     Status(StatusArgs),
+    /// Find what is set up wrongly in any daemon (clocks, ports, MTU, limits, disks, certificates), and say what to do.
+    Doctor(crate::cli::doctor::DoctorArgs),
+    /// Measure rates and latencies of a running cluster, with test keys of its own.
+    Bench(crate::cli::trial::BenchArgs),
+    /// Run clients with test keys against a running cluster, and check that their histories keep its promises.
+    Verify(crate::cli::trial::VerifyArgs),
     /// List the cluster's members, or remove one.
     Members(MembersArgs),
     /// Found the council anew after a majority of it was lost for good.

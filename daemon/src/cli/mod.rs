@@ -20,6 +20,7 @@ mod cluster;
 mod config;
 mod content_type;
 mod dev;
+mod doctor;
 mod failure;
 mod generate;
 mod handshake;
@@ -36,6 +37,7 @@ mod sites;
 mod strong;
 mod text_file;
 mod transfer;
+mod trial;
 mod units;
 mod watch;
 
@@ -82,6 +84,9 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Dev(args) => wait(dev::dev(&args, format)),
         Command::Apply(args) => wait(cluster::apply(&args, format)),
         Command::Status(args) => wait(cluster::status(&args, format)),
+        Command::Doctor(args) => wait(doctor::doctor(&args, format)),
+        Command::Bench(args) => wait(trial::bench(&args, format)),
+        Command::Verify(args) => wait(trial::verify(&args, format)),
         Command::Repair(args) => wait(repair::repair(&args, format)),
         Command::Members(args) => wait(cluster::members(&args, format)),
         Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),

@@ -33,6 +33,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use self::recorder::Metrics;
 use crate::sites::{SiteListeners, Sites};
+use crate::survey::{DaemonSurvey, SurveySources};
 
 /// Loads the settings again, as they were loaded at the start.
 pub type LoadAgain = Box<dyn Fn() -> Result<Loaded, Problems> + Send + Sync>;
@@ -186,7 +187,11 @@ async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics:
     let for_sites = sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
     let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits.clone() };
     let wall = Arc::clone(&environment.wall);
+    let (figures, origins) = (render.clone(), for_sites.clone());
+    let sources = SurveySources { node: node.clone(), settings: settings.clone(), metrics: figures, sites: origins, wall: wall.clone() };
+    let survey = DaemonSurvey::start(sources);
     let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
+    let (api, admin) = (api.with_survey(survey.clone()), admin.with_survey(survey.clone()));
     let options = |address, tls, threads| ListenerOptions { address, threads, tls, limits: limits.clone() };
     let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
     let listener =
@@ -200,6 +205,7 @@ async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics:
     let reason = attend(&node, ended, &metrics, || finish(&data_dir, marker.as_ref())).await;
     let drain = settings::drain_timeout(&settings);
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    survey.give_notice(matches!(reason, End::Asked)).await;
     node.end_watches();
     let (clients, visitors) = tokio::join!(drain_clients(listener, http3, drain), async {
         match visitors {

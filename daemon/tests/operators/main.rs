@@ -1,6 +1,7 @@
 //! What the program tells those who run it: the real one, against daemons that do as they are told, and as a daemon that never finds its cluster.
 
 mod fake_daemon;
+mod faulty_store;
 mod lone_daemon;
 
 use std::os::unix::net::UnixDatagram;

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use isochrone_ident::{NodeId, Region, lock};
+use isochrone_ident::{Namespace, NodeId, Region, lock};
+
+use crate::operator::key_sample::{KeySample, KeySampler, SampledRequest};
 
 /// Counts of requests, of this node and of those that it hears. Cloning shares them.
 #[derive(Clone)]
@@ -13,6 +15,7 @@ pub(crate) struct Traffic(Arc<Counts>);
 struct Counts {
     region: Region,
     own: AtomicU64,
+    sampler: KeySampler,
     others: Mutex<BTreeMap<NodeId, Count>>,
 }
 
@@ -26,12 +29,24 @@ struct Count {
 impl Traffic {
     /// Counts of a node in `region`, all zero.
     pub(crate) fn new(region: Region) -> Self {
-        Self(Arc::new(Counts { region, own: AtomicU64::new(0), others: Mutex::default() }))
+        Self(Arc::new(Counts { region, own: AtomicU64::new(0), sampler: KeySampler::new(), others: Mutex::default() }))
     }
 
     /// One more request of a client of this node.
     pub(crate) fn count(&self) {
-        self.0.own.fetch_add(1, Ordering::Relaxed);
+        self.0.sampler.offer(self.0.own.fetch_add(1, Ordering::Relaxed), || None);
+    }
+
+    /// The same for a request that names a key.
+    #[inline]
+    pub(crate) fn count_key(&self, ns: &Namespace, key: &[u8], is_write: bool) {
+        let request = move || Some(SampledRequest { ns: ns.clone(), key: key.into(), is_write });
+        self.0.sampler.offer(self.0.own.fetch_add(1, Ordering::Relaxed), request);
+    }
+
+    /// A sample of this node's requests since the last call.
+    pub(crate) fn take_sample(&self) -> KeySample {
+        self.0.sampler.take(self.own())
     }
 
     /// Requests of this node's clients since it started.

@@ -2,8 +2,10 @@
 
 pub(crate) mod emulate;
 pub(crate) mod health;
+pub(crate) mod key_sample;
 pub(crate) mod origins;
 pub(crate) mod plan;
+pub(crate) mod survey;
 
 use std::collections::BTreeMap;
 

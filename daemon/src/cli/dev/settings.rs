@@ -61,6 +61,7 @@ struct NodeFile<'a> {
     node: NodeSection<'a>,
     http: HttpSection,
     admin: Listen,
+    survey: SurveySection,
     peer: PeerSection,
     proxy: ProxySection<'a>,
     auth: AuthSection,
@@ -79,6 +80,11 @@ struct NodeSection<'a> {
 struct HttpSection {
     listen: String,
     drain_timeout: &'static str,
+}
+
+#[derive(Serialize)]
+struct SurveySection {
+    public_url: String,
 }
 
 #[derive(Serialize)]
@@ -160,6 +166,7 @@ pub(super) fn node_file(regions: &[&str], ports: &[Ports], index: usize, around:
         node: NodeSection { cluster: CLUSTER, region, data_dir: "data" },
         http: HttpSection { listen: loopback(own.http).to_string(), drain_timeout: DRAIN },
         admin: Listen { listen: loopback(own.admin).to_string() },
+        survey: SurveySection { public_url: format!("http://{}", loopback(own.http)) },
         peer: PeerSection {
             listen: address(&own),
             advertise: address(&own),
