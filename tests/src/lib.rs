@@ -19,7 +19,6 @@ pub mod clocks;
 pub mod cluster;
 pub mod faults;
 pub mod history;
-pub mod linear;
 pub mod model;
 pub mod net;
 pub mod oracle;
@@ -30,3 +29,5 @@ pub mod shape;
 pub mod shared;
 pub mod trace;
 pub mod upgrade;
+
+pub use isochrone_linear as linear;
