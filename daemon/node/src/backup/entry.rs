@@ -1,0 +1,139 @@
+//! A key as a backup holds it: what a reader sees, and nothing that belongs to one cluster.
+//! Backups store these types in postcard, so their fields and the order of their variants never change.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use isochrone_ident::{Key, Kind, Slot, WallMicros};
+use isochrone_replica::{FieldView, Record, View};
+use serde::{Deserialize, Serialize};
+
+/// Where a key stands in its namespace. Stores and backups are in this order.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EntryPlace {
+    /// Its slot (P1).
+    pub slot: Slot,
+    /// Its type.
+    pub kind: Kind,
+    /// Its name.
+    pub key: Key,
+}
+
+/// A key and what it holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupEntry {
+    /// Which key.
+    pub place: EntryPlace,
+    /// `None`: it is deleted.
+    pub content: Option<SavedContent>,
+    /// `None`: it persists.
+    pub expires: Option<WallMicros>,
+}
+
+/// What a key holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SavedContent {
+    /// A value, eventual or strong.
+    Value(SavedValue),
+    /// A counter.
+    Counter(i64),
+    /// A set's members, in order.
+    Set(Vec<Bytes>),
+    /// A map's fields, in order.
+    Map {
+        /// Those that hold values.
+        values: Vec<(Bytes, Bytes)>,
+        /// Those that count.
+        counters: Vec<(Bytes, i64)>,
+    },
+    /// A register's concurrent values, oldest first.
+    Register(Vec<SavedValue>),
+}
+
+/// Bytes, and what the client called them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedValue {
+    /// The body.
+    pub bytes: Bytes,
+    /// Its media type and encoding, as stored.
+    pub content_type: Option<Arc<str>>,
+}
+
+impl BackupEntry {
+    /// The delete of a key.
+    #[must_use]
+    pub const fn deleted(place: EntryPlace) -> Self {
+        Self { place, content: None, expires: None }
+    }
+
+    /// Whether a reader finds it at that time.
+    #[must_use]
+    pub fn is_live(&self, at: WallMicros) -> bool {
+        self.content.is_some() && self.expires.is_none_or(|expires| at < expires)
+    }
+
+    /// Its length when encoded.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        postcard::experimental::serialized_size(self).unwrap_or_default()
+    }
+
+    pub(super) fn of_record(place: EntryPlace, record: Record, at: WallMicros) -> Self {
+        let expires = record.expires_at();
+        let content = match record.as_typed() {
+            Some(typed) => typed.view(at, 0).and_then(SavedContent::of_view),
+            None => record
+                .into_visible(at, 0)
+                .map(|live| SavedContent::Value(SavedValue { bytes: live.value, content_type: live.content_type })),
+        };
+        Self { place, content, expires }
+    }
+}
+
+impl SavedContent {
+    /// `None` for an empty set, map or register: that is as near as they come to being deleted.
+    pub(super) fn of_view(view: View) -> Option<Self> {
+        match view {
+            View::Counter(count) => Some(Self::Counter(count)),
+            View::Set(members) => (!members.is_empty()).then_some(Self::Set(members)),
+            View::Map(fields) => {
+                let (mut values, mut counters) = (Vec::new(), Vec::new());
+                for (name, field) in fields {
+                    match field {
+                        FieldView::Value(value) => values.push((name, value)),
+                        FieldView::Counter(count) => counters.push((name, count)),
+                    }
+                }
+                (values.len() + counters.len() > 0).then_some(Self::Map { values, counters })
+            }
+            View::Register { values, .. } => {
+                let values: Vec<_> =
+                    values.into_iter().map(|one| SavedValue { bytes: one.value, content_type: one.content_type }).collect();
+                (!values.is_empty()).then_some(Self::Register(values))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_entries_never_change() {
+        let (x, place) =
+            (Bytes::from_static(b"x"), EntryPlace { slot: Slot::of_hash(5), kind: Kind::Map, key: Key::new("k").expect("a key") });
+        let value = SavedValue { bytes: x.clone(), content_type: Some("t".into()) };
+        let pinned: [(SavedContent, &[u8]); 5] = [
+            (SavedContent::Value(value.clone()), b"\0\x01x\x01\x01t"),
+            (SavedContent::Counter(-2), b"\x01\x03"),
+            (SavedContent::Set(vec![x.clone()]), b"\x02\x01\x01x"),
+            (SavedContent::Map { values: vec![(x.clone(), x.clone())], counters: vec![(x, 1)] }, b"\x03\x01\x01x\x01x\x01\x01x\x02"),
+            (SavedContent::Register(vec![value]), b"\x04\x01\x01x\x01\x01t"),
+        ];
+        for (content, bytes) in pinned {
+            let entry = BackupEntry { place: place.clone(), content: Some(content), expires: Some(WallMicros(9)) };
+            assert_eq!(postcard::to_allocvec(&entry), Ok([b"\x05\x03\x01k\x01", bytes, b"\x01\x09"].concat()));
+        }
+    }
+}

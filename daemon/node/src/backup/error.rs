@@ -1,0 +1,61 @@
+//! Why a step of a backup or a restore failed.
+
+use isochrone_edge::{OperatorRefusal, Refusal};
+use isochrone_gossip::CallError;
+use isochrone_ident::{Key, Namespace, NodeId, Slot};
+use isochrone_store::ReadError;
+
+/// A step that reads has changed nothing. One that writes may be done in part, and can be repeated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    #[error("not a message of this version ({0}); use the daemon's own binary for the command")]
+    Garbled(#[from] postcard::Error),
+    #[error("node {0}: {1}")]
+    Peer(NodeId, CallError),
+    #[error(transparent)]
+    Store(#[from] ReadError),
+    #[error("a record fails its checksum: the daemon's log names it, and `isochrone repair` or a new write mends it")]
+    Corrupt,
+    #[error("too few replicas of slot {0} answer; `isochrone members` shows who is down, and daemons of the first release take no part")]
+    TooFewReplicas(Slot),
+    #[error("strong writes could not be paused everywhere at once: slots are moving, or a round trip takes longer than --pause-max")]
+    NoCut,
+    #[error("slots are moving, or the daemon has not joined yet; `isochrone placement` shows how far that is")]
+    Moving,
+    #[error("the image of the strong keys is gone: the daemon has restarted, or newer backups have taken its place")]
+    ImageGone,
+    #[error("there is no namespace `{0}`")]
+    NoNamespace(Namespace),
+    #[error("the key {0} does not hold what its type and its namespace's mode allow")]
+    Misfit(Key),
+    #[error("the value of {0} is longer than `limits.value_bytes`")]
+    TooLong(Key),
+    #[error("the key {0} could not be written: {1}")]
+    Unwritten(Key, isochrone_quorum::Failure),
+    #[error("the key {0} refuses the write: {1}")]
+    KeyRefuses(Key, isochrone_quorum::Refusal),
+    #[error("node {0} has not acknowledged the restored keys in time")]
+    Undelivered(NodeId),
+    #[error(transparent)]
+    Refused(Box<Refusal>),
+    #[error("the daemon is stopping")]
+    Stopping,
+}
+
+impl From<Refusal> for BackupError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(Box::new(refusal))
+    }
+}
+
+impl From<BackupError> for OperatorRefusal {
+    fn from(error: BackupError) -> Self {
+        let text = error.to_string();
+        match error {
+            BackupError::Garbled(_) | BackupError::Misfit(_) | BackupError::TooLong(_) => Self::Invalid(text),
+            BackupError::ImageGone => Self::Conflict(text),
+            BackupError::Refused(refusal) if matches!(*refusal, Refusal::StoreFull { .. }) => Self::Conflict(text),
+            _ => Self::Unfinished(text),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! The images that this daemon holds for backups under way.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use isochrone_ident::{Slot, lock};
+use isochrone_quorum::{Configuration, KeyName, Member};
+use isochrone_store::StrongImage;
+use tokio::time::Instant;
+
+use super::register::ImagedRegister;
+use super::{BackupError, IMAGE_LEASE};
+
+/// One more takes the place of the one whose lease ends first.
+const IMAGES_MAX: usize = 4;
+
+/// An image, and who counted for each slot when it was taken.
+pub(super) struct HeldImage {
+    pub(super) image: StrongImage,
+    pub(super) slots: Vec<Arc<Configuration>>,
+    pub(super) me: Member,
+}
+
+impl HeldImage {
+    /// Visits what was accepted in a slot, as [`StrongImage::walk`] does.
+    pub(super) fn walk(
+        &self,
+        slot: Slot,
+        from: &KeyName,
+        mut visit: impl FnMut(&KeyName, ImagedRegister) -> bool,
+    ) -> Result<(), BackupError> {
+        let joined = self.slots.get(slot.index()).and_then(|slot| slot.joined(self.me)).ok_or(BackupError::Moving)?;
+        // Q4: what is left of an earlier membership was about to be wiped.
+        if self.image.slot(slot).is_some_and(|state| state.joined == Some(joined)) {
+            self.image
+                .walk(slot, from, &mut |name, state| state.accepted.as_ref().is_none_or(|held| visit(name, ImagedRegister::of(held))))?;
+        }
+        Ok(())
+    }
+}
+
+/// Images by their cut, with the end of their lease.
+#[derive(Default)]
+pub(super) struct HeldImages(Mutex<BTreeMap<u128, (Arc<HeldImage>, Instant)>>);
+
+impl HeldImages {
+    pub(super) fn hold(self: &Arc<Self>, cut: u128, image: HeldImage) {
+        let mut held = lock(&self.0);
+        let idlest = held.iter().min_by_key(|(_, (_, until))| *until).map(|(cut, _)| *cut);
+        if let Some(idlest) = idlest.filter(|_| held.len() >= IMAGES_MAX) {
+            held.remove(&idlest);
+        }
+        held.insert(cut, (Arc::new(image), Instant::now() + IMAGE_LEASE));
+        let this = Arc::downgrade(self);
+        tokio::spawn(async move {
+            while let Some(until) = this.upgrade().and_then(|this| this.expire(cut)) {
+                tokio::time::sleep_until(until).await;
+            }
+        });
+    }
+
+    /// Drops an image whose lease is over, or tells when it will be.
+    fn expire(&self, cut: u128) -> Option<Instant> {
+        let until = lock(&self.0).get(&cut)?.1;
+        if Instant::now() < until {
+            return Some(until);
+        }
+        tracing::warn!("a backup or restore was abandoned; its image of the strong keys is dropped");
+        self.release(cut);
+        None
+    }
+
+    /// An image, whose lease begins anew.
+    pub(super) fn renew(&self, cut: u128) -> Result<Arc<HeldImage>, BackupError> {
+        let mut held = lock(&self.0);
+        let (image, until) = held.get_mut(&cut).ok_or(BackupError::ImageGone)?;
+        *until = Instant::now() + IMAGE_LEASE;
+        Ok(Arc::clone(image))
+    }
+
+    pub(super) fn release(&self, cut: u128) {
+        lock(&self.0).remove(&cut);
+    }
+}

@@ -1,0 +1,143 @@
+//! The daemon's side of backup and restore. The command owns the files and sets the pace; one daemon reads and writes the cluster for it.
+//!
+//! ```text
+//!   command ──Cut──────> moment ══> every member: pause the acceptor ── all have ──> take an image, go on
+//!           ──Survey───> moment ══> every member: have all eventual writes arrived?
+//!           ──Read─────> page   ══> scan: a quorum's images, or the nearest eventual replica ──> entries
+//!           ──Write────> write_strong, write_eventual
+//! ```
+//!
+//! # The rules
+//! - **B1** Every image of a cut is taken during its acceptor's pause, and after all of them have paused. So the images hold all that was answered before that
+//!   moment, and nothing that was sent after it: what a loss of power everywhere would have left. No clock takes part.
+//! - **B2** A cut is read as a recovery would read it. A key is the highest ballot in one fixed quorum. An intent counts if its record is committed, or is
+//!   staged and all its intents are there.
+//! - **B3** Eventual keys are read once the replicas have every write that was acknowledged before. Where that takes too long, all replicas are joined, and the
+//!   backup says since when writes may be missing.
+//! - **B4** Before another cluster takes strong keys, its floors are raised above the revisions and tokens of the one that was backed up.
+//! - **B5** A restore makes new writes, never old versions, dots or ballots. Repeating one leaves the same content.
+
+mod changes;
+mod entry;
+mod error;
+mod images;
+mod moment;
+mod page;
+mod peers;
+mod register;
+mod scan;
+mod steps;
+mod write_eventual;
+mod write_strong;
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use isochrone_config::Mode;
+use isochrone_gossip::Mesh;
+use isochrone_ident::{ClusterName, Hlc, Kind, Namespace, WallClock};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{Member, Registers};
+use isochrone_store::Store;
+
+pub use entry::{BackupEntry, EntryPlace, SavedContent, SavedValue};
+use error::BackupError;
+use peers::BackupAsk;
+pub use steps::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, PageSource, StrongCut};
+
+use crate::cluster::view::View;
+use crate::core::Core;
+use crate::eventual::stamp::Stamps;
+use crate::options::NodeOptions;
+use crate::strong::Strong;
+use crate::wire::encode;
+
+/// What a node keeps between steps.
+#[derive(Default)]
+pub(crate) struct BackupState {
+    images: Arc<images::HeldImages>,
+    /// Held from reading a counter to committing the difference, so that a repeated step does not add it twice.
+    typed_turn: tokio::sync::Mutex<()>,
+}
+
+/// What backups read of a node.
+struct BackupContext<'a> {
+    me: Member,
+    cluster: &'a ClusterName,
+    options: &'a NodeOptions,
+    wall: &'a WallClock,
+    mesh: &'a Mesh,
+    view: &'a ArcSwap<View>,
+    store: &'a Store,
+    stamps: &'a Stamps,
+    shown_through: Box<dyn Fn() -> Hlc + Send + Sync + 'a>,
+    strong: &'a Arc<Strong>,
+    state: &'a BackupState,
+}
+
+fn context(core: &Core) -> BackupContext<'_> {
+    BackupContext {
+        me: Member { node: core.me.node, store: core.me.store },
+        cluster: &core.cluster,
+        options: &core.options,
+        wall: &core.environment.wall,
+        mesh: &core.mesh,
+        view: &core.view,
+        store: &core.store,
+        stamps: &core.stamps,
+        shown_through: Box::new(|| core.shown_through()),
+        strong: &core.strong,
+        state: &core.backups,
+    }
+}
+
+/// Answers another daemon.
+pub(crate) async fn answer_peer(core: &Core, body: &[u8]) -> Result<Bytes, BackupError> {
+    context(core).answer(&postcard::from_bytes(body)?).await
+}
+
+/// Takes a command's step.
+pub(crate) async fn take_step(core: &Arc<Core>, body: &[u8]) -> Result<Bytes, BackupError> {
+    let cx = &context(core);
+    match postcard::from_bytes(body)? {
+        BackupStep::Survey(patience) => return Ok(encode(&moment::survey(cx, &core.council.state(), patience).await?)),
+        BackupStep::Cut(longest) => return Ok(encode(&moment::cut(cx, core.draw(), longest).await?)),
+        BackupStep::Read(ns, source, cursor) => return Ok(encode(&page::PageReading { cx, ns, source, cursor }.read().await?)),
+        BackupStep::Keep(cut) => drop(cx.ask_each::<()>(&cut.nodes, &BackupAsk::Keep(cut.id)).await),
+        BackupStep::Release(cut) => drop(cx.ask_each::<()>(&cut.nodes, &BackupAsk::Release(cut.id)).await),
+        BackupStep::Write(ns, entries) => write(core, ns, entries).await?,
+        BackupStep::Raise(floor) => moment::raise(cx, floor).await?,
+    }
+    Ok(Bytes::new())
+}
+
+async fn write(core: &Arc<Core>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
+    let mode = core.view.load().namespace(&ns).map(|spec| spec.mode).ok_or_else(|| BackupError::NoNamespace(ns.clone()))?;
+    entries.iter().try_for_each(|entry| check_entry(&ns, entry, core.options.value_bytes))?;
+    if mode == Mode::Eventual {
+        return tokio::spawn(write_eventual::write(Arc::clone(core), ns, entries)).await.map_err(|_| BackupError::Stopping)?;
+    }
+    core.check_strong_write()?;
+    if entries.iter().any(|entry| entry.content.is_some()) {
+        core.check_strong_room()?;
+    }
+    let window_micros = u64::try_from(core.options.idempotency_ttl.as_micros()).unwrap_or(u64::MAX);
+    write_strong::write(&**core, &core.transaction_options(), window_micros, &ns, entries).await
+}
+
+fn check_entry(ns: &Namespace, BackupEntry { place, content, .. }: &BackupEntry, value_bytes_max: u64) -> Result<(), BackupError> {
+    let kind = match content {
+        Some(SavedContent::Value(value)) if value.bytes.len() as u64 > value_bytes_max => {
+            return Err(BackupError::TooLong(place.key.clone()));
+        }
+        Some(SavedContent::Value(_)) => Kind::Value,
+        Some(SavedContent::Counter(_)) => Kind::Counter,
+        Some(SavedContent::Set(_)) => Kind::Set,
+        Some(SavedContent::Map { .. }) => Kind::Map,
+        Some(SavedContent::Register(_)) => Kind::Register,
+        None => place.kind,
+    };
+    let fits = kind == place.kind && place.slot == slot_of(ns, place.key.as_bytes());
+    if fits { Ok(()) } else { Err(BackupError::Misfit(place.key.clone())) }
+}

@@ -1,0 +1,133 @@
+//! Puts a page of a namespace together from what its replicas have.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use isochrone_ident::{Key, Kind, Namespace, NodeId, SLOTS, Slot};
+use isochrone_placement::slot_of;
+
+use super::moment::quorum_among;
+use super::peers::BackupAsk;
+use super::register::ImagedRegister;
+use super::scan::{self, ReplicaRow, ScannedRows, SlotScan};
+use super::{BackupContext, BackupEntry, BackupError, EntryPage, EntryPlace, PageCursor, PageSource, SavedContent};
+
+/// Keys whose transactions are looked up side by side.
+const LOOKS_AT_A_TIME: usize = 32;
+
+/// The reading of one page.
+pub(super) struct PageReading<'a> {
+    pub(super) cx: &'a BackupContext<'a>,
+    pub(super) ns: Namespace,
+    pub(super) source: PageSource,
+    pub(super) cursor: PageCursor,
+}
+
+impl PageReading<'_> {
+    pub(super) async fn read(&self) -> Result<EntryPage, BackupError> {
+        let scans = self.scans().await?;
+        let through = scans.iter().filter(|scan| scan.is_full).filter_map(|scan| Some(scan.rows.last()?.0.clone())).min();
+        let (rows, next) = (joined(scans, through.as_ref()), self.next(through));
+        let (mut entries, mut registers) = (Vec::new(), Vec::new());
+        for (place, row) in rows {
+            match row {
+                ReplicaRow::Eventual(record) => entries.push(BackupEntry::of_record(place, record, self.source.at)),
+                ReplicaRow::Strong(register) => registers.push((place, *register)),
+            }
+        }
+        let height = registers.iter().map(|(_, register)| register.height).max().unwrap_or(0);
+        let settling = stream::iter(registers).map(|(place, register)| self.settle(place, register));
+        let mut settled: Vec<_> = settling.buffer_unordered(LOOKS_AT_A_TIME).try_collect().await?;
+        settled.sort_by(|one, other| one.place.cmp(&other.place));
+        entries.append(&mut settled);
+        entries.retain(|entry| entry.is_live(self.source.at));
+        Ok(EntryPage { entries, height, next })
+    }
+
+    fn next(&self, through: Option<EntryPlace>) -> Option<PageCursor> {
+        let PageCursor { slot: first, slots, .. } = self.cursor;
+        let next = match through.as_ref().map(|last| last.slot.number()) {
+            Some(slot) => PageCursor { slot, after: through, slots: slot.saturating_sub(first) + 1 },
+            None => PageCursor { slot: first.saturating_add(slots), after: None, slots: slots.saturating_mul(2) },
+        };
+        (next.slot < SLOTS).then_some(next)
+    }
+
+    /// Where an eventual replica fails, the others stand in. An image has no substitute.
+    async fn scans(&self) -> Result<Vec<ScannedRows>, BackupError> {
+        let (mut nodes, mut failure) = (self.source.nodes.clone(), None);
+        loop {
+            let shares = self.shares(&nodes).map_err(|error| failure.take().unwrap_or(error))?;
+            let (asked, mut scans) = (shares.len(), Vec::new());
+            for (node, scan) in join_all(shares.into_iter().map(|(node, slots)| self.scan_at(node, slots))).await {
+                match scan {
+                    Ok(scan) => scans.push(scan),
+                    Err(error) if self.source.cut.is_some() => return Err(error),
+                    Err(error) => {
+                        nodes.retain(|other| *other != node);
+                        failure = Some(error);
+                    }
+                }
+            }
+            if scans.len() == asked {
+                return Ok(scans);
+            }
+        }
+    }
+
+    /// Who is asked for which slots.
+    fn shares(&self, nodes: &[NodeId]) -> Result<BTreeMap<NodeId, Vec<Slot>>, BackupError> {
+        let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for slot in Slot::all().skip(self.cursor.slot.into()).take(self.cursor.slots.into()) {
+            self.replicas(slot, nodes)?.into_iter().for_each(|node| shares.entry(node).or_default().push(slot));
+        }
+        Ok(shares)
+    }
+
+    fn replicas(&self, slot: Slot, nodes: &[NodeId]) -> Result<Vec<NodeId>, BackupError> {
+        if let Some(cut) = self.source.cut {
+            return quorum_among(self.cx.state.images.renew(cut)?.slots.get(slot.index()).ok_or(BackupError::Moving)?, nodes);
+        }
+        let (view, wanted) = (self.cx.view.load(), if self.source.is_lagging { nodes.len() } else { 1 });
+        let replicas: Vec<_> = nodes.iter().copied().filter(|&node| view.is_full(node, &self.ns, slot)).take(wanted).collect();
+        if replicas.is_empty() { Err(BackupError::TooFewReplicas(slot)) } else { Ok(replicas) }
+    }
+
+    async fn scan_at(&self, node: NodeId, slots: Vec<Slot>) -> (NodeId, Result<ScannedRows, BackupError>) {
+        let asked = SlotScan { cut: self.source.cut, ns: self.ns.clone(), slots, after: self.cursor.after.clone() };
+        (node, if node == self.cx.me.node { scan::scan(self.cx, &asked).await } else { self.cx.ask(node, &BackupAsk::Scan(asked)).await })
+    }
+
+    async fn settle(&self, place: EntryPlace, register: ImagedRegister) -> Result<BackupEntry, BackupError> {
+        Ok(match register.settled(|ns, key| self.look(ns, key)).await? {
+            Some((value, expires)) => BackupEntry { place, content: Some(SavedContent::Value(value)), expires },
+            None => BackupEntry::deleted(place),
+        })
+    }
+
+    async fn look(&self, ns: Namespace, key: Key) -> Result<ImagedRegister, BackupError> {
+        let slot = slot_of(&ns, key.as_bytes());
+        let ask = BackupAsk::Look(self.source.cut, ns, EntryPlace { slot, kind: Kind::Value, key });
+        let asked = self.replicas(slot, &self.source.nodes)?.into_iter().map(|node| self.cx.ask::<Option<ReplicaRow>>(node, &ask));
+        match try_join_all(asked).await?.into_iter().flatten().reduce(ReplicaRow::join) {
+            Some(ReplicaRow::Strong(register)) => Ok(*register),
+            _ => Ok(ImagedRegister::default()),
+        }
+    }
+}
+
+/// One row for each key, as far as all scans have come.
+fn joined(scans: Vec<ScannedRows>, through: Option<&EntryPlace>) -> Vec<(EntryPlace, ReplicaRow)> {
+    let mut rows: Vec<_> =
+        scans.into_iter().flat_map(|scan| scan.rows).filter(|(place, _)| through.is_none_or(|last| place <= last)).collect();
+    rows.sort_by(|one, other| one.0.cmp(&other.0));
+    rows.dedup_by(|later, kept| {
+        let is_same = later.0 == kept.0;
+        if is_same {
+            kept.1 = kept.1.clone().join(later.1.clone());
+        }
+        is_same
+    });
+    rows
+}

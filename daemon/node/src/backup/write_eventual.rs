@@ -1,0 +1,123 @@
+//! Restores eventual keys: many new writes of this daemon in one commit (B5).
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use isochrone_edge::Level;
+use isochrone_ident::{Kind, Namespace, NodeId, Version, lock};
+use isochrone_replica::{Actor, Live, Record, Sequence, Stamp, TypedLimits};
+use isochrone_store::{Placed, Write, WriteSet};
+use tokio::time::{Instant, timeout_at};
+
+use super::changes::changes;
+use super::peers::BackupAsk;
+use super::scan::ReplicaRow;
+use super::{BackupContext, BackupEntry, BackupError, EntryPlace, SavedContent, SavedValue};
+use crate::cluster::identity::HLC_HIGH;
+use crate::core::Core;
+use crate::eventual::find::join;
+use crate::eventual::take::refusal_of;
+use crate::wire;
+
+/// States that are fetched side by side.
+const LOOKS_AT_A_TIME: usize = 64;
+/// Members get so many times the deadline of one write to take a step's writes.
+const DELIVERY_DEADLINES: u32 = 4;
+/// What regions wrote at once is merged past the limits of one write, and has to come back.
+const UNLIMITED: TypedLimits = {
+    let any = u32::MAX as usize;
+    TypedLimits { set_members: any, member_bytes: any, map_fields: any, register_values: any, claims: any, bytes: any }
+};
+
+/// Returns once every replica has them, so that the operation log stays short. It must not be dropped half way.
+pub(super) async fn write(core: Arc<Core>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
+    let (cx, Some(first)) = (super::context(&core), entries.first()) else { return Ok(()) };
+    let evictable = core.check_write(&cx.view.load(), &ns, &first.place.key, Level::Local)?;
+    let (values, typed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.place.kind == Kind::Value);
+    let turn = if typed.is_empty() { None } else { Some(cx.state.typed_turn.lock().await) };
+    let nodes = cx.reachable();
+    let typed: Vec<_> = stream::iter(typed).map(|entry| observe(&cx, &nodes, &ns, entry)).buffered(LOOKS_AT_A_TIME).try_collect().await?;
+    // While this one is in flight, no watermark passes the later ones.
+    let oldest = cx.stamps.issue((cx.wall)());
+    let mut batch = RestoredBatch { cx: &cx, ns, evictable, actor: core.actors.of(evictable), entries: Vec::new() };
+    values.into_iter().for_each(|entry| batch.value(entry));
+    typed.into_iter().for_each(|(entry, held)| batch.typed(entry, held));
+    let facts = vec![(HLC_HIGH, Some(wire::encode(&cx.stamps.last())))];
+    let committed = cx.store.commit(WriteSet { entries: batch.entries, log: true, facts, ..WriteSet::default() }).await;
+    let logged = committed.iter().flat_map(|committed| &committed.outcomes).filter_map(|outcome| outcome.logged).max();
+    logged.into_iter().for_each(|sequence| core.logged(sequence));
+    cx.stamps.settle(oldest);
+    drop(turn);
+    committed.map_err(|error| refusal_of(&error))?;
+    delivered(&core, logged.unwrap_or_default(), Instant::now() + cx.options.write_deadline * DELIVERY_DEADLINES).await
+}
+
+async fn delivered(core: &Core, through: Sequence, deadline: Instant) -> Result<(), BackupError> {
+    let mut acknowledged = core.acknowledged.subscribe();
+    while let Some(behind) = core.others().into_iter().find(|&peer| !lock(&core.delivery).has(peer, through)) {
+        timeout_at(deadline, acknowledged.changed()).await.ok().and_then(Result::ok).ok_or(BackupError::Undelivered(behind))?;
+    }
+    Ok(())
+}
+
+/// The key at its nearest replica, joined with what this daemon has written and may not have delivered.
+async fn observe(
+    cx: &BackupContext<'_>,
+    nodes: &[NodeId],
+    ns: &Namespace,
+    entry: BackupEntry,
+) -> Result<(BackupEntry, Option<Record>), BackupError> {
+    let EntryPlace { slot, kind, key } = &entry.place;
+    let nearest = nodes.iter().copied().find(|&node| cx.view.load().is_full(node, ns, *slot)).ok_or(BackupError::TooFewReplicas(*slot))?;
+    let mut held = cx.store.get(*slot, ns, *kind, key.as_bytes())?;
+    if nearest != cx.me.node
+        && let Some(ReplicaRow::Eventual(theirs)) = cx.ask(nearest, &BackupAsk::Look(None, ns.clone(), entry.place.clone())).await?
+    {
+        held = join(held, Some(theirs));
+    }
+    Ok((entry, held))
+}
+
+/// The writes of one commit.
+struct RestoredBatch<'a> {
+    cx: &'a BackupContext<'a>,
+    ns: Namespace,
+    evictable: bool,
+    actor: Actor,
+    entries: Vec<Placed>,
+}
+
+impl RestoredBatch<'_> {
+    fn version(&self) -> Version {
+        let version = self.cx.stamps.issue((self.cx.wall)());
+        self.cx.stamps.settle(version);
+        version
+    }
+
+    fn push(&mut self, EntryPlace { slot, kind, key }: EntryPlace, write: Write) {
+        self.entries.push(Placed { slot, ns: self.ns.clone(), kind, key, write, evictable: self.evictable });
+    }
+
+    fn value(&mut self, entry: BackupEntry) {
+        let record = match entry.content {
+            Some(SavedContent::Value(SavedValue { bytes, content_type })) => {
+                Record::live(self.version(), Live { value: bytes, content_type, expires_at: entry.expires })
+            }
+            _ => Record::tombstone(self.version()),
+        };
+        self.push(entry.place, Write::Merge(record));
+    }
+
+    fn typed(&mut self, entry: BackupEntry, held: Option<Record>) {
+        let (now, skew_ms) = ((self.cx.wall)(), self.cx.options.clock.ahead_ms_max);
+        let seen = held.as_ref().and_then(|held| held.as_typed()?.view(now, skew_ms));
+        // The longest life wins (E8), and emptying a key is not to prolong it.
+        let (wanted, expires_at) =
+            if entry.is_live(now) { (entry.content, entry.expires) } else { (None, held.as_ref().and_then(Record::expires_at)) };
+        held.into_iter().for_each(|held| self.push(entry.place.clone(), Write::Merge(held)));
+        for change in changes(seen, wanted) {
+            let stamp = Stamp { version: self.version(), actor: self.actor, now, skew_ms, expires_at };
+            self.push(entry.place.clone(), Write::Change { change, stamp, limits: UNLIMITED, causes: None });
+        }
+    }
+}

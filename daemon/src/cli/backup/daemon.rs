@@ -1,0 +1,133 @@
+//! The cluster, through the steps that one of its daemons takes.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::stream;
+use http::Method;
+use isochrone_ident::Namespace;
+use isochrone_node::backup::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, PageSource, StrongCut};
+use serde::de::DeserializeOwned;
+use tokio::task::JoinHandle;
+
+use super::args::StepArgs;
+use super::runs::EntryRun;
+use crate::cli::args::Access;
+use crate::cli::client::{Ask, Client, Patience, Payload};
+use crate::cli::failure::{Exit, Failure};
+
+/// Steps that write are under way side by side.
+pub(super) const STEPS_AT_A_TIME: usize = 4;
+
+/// The daemon at `--admin-url`.
+pub(super) struct BackupDaemon {
+    pub(super) client: Client,
+    /// For what is not worth a second try.
+    hasty: Client,
+    pause_max: Duration,
+    catch_up: Duration,
+    /// The highest revision, token or floor that was read.
+    pub(super) height: Cell<u64>,
+}
+
+/// A cut whose lease is renewed for as long as this lives.
+pub(super) struct KeptCut {
+    cut: StrongCut,
+    keeper: JoinHandle<()>,
+}
+
+impl KeptCut {
+    pub(super) fn source(&self) -> PageSource {
+        PageSource { cut: Some(self.cut.id), nodes: self.cut.nodes.clone(), is_lagging: false, at: self.cut.at }
+    }
+}
+
+impl Drop for KeptCut {
+    fn drop(&mut self) {
+        self.keeper.abort();
+    }
+}
+
+pub(super) fn eventual_source(survey: &ClusterSurvey) -> PageSource {
+    PageSource { cut: None, nodes: survey.nodes.clone(), is_lagging: survey.lags_since.is_some(), at: survey.at }
+}
+
+/// Why replicas lag.
+pub(super) fn lag_cause(survey: &ClusterSurvey) -> String {
+    match survey.silent.as_slice() {
+        [] => "replication did not catch up within --catch-up".to_owned(),
+        silent => format!("no answer from {}", silent.join(", ")),
+    }
+}
+
+async fn take<T: DeserializeOwned>(client: Client, step: BackupStep) -> Result<T, Failure> {
+    let body = postcard::to_allocvec(&step).expect("plain values always encode");
+    let ask =
+        Ask::new(Method::POST, "/v1/admin/backup").header("content-type", "application/octet-stream")?.payload(Payload::Bytes(body.into()));
+    let (_, answer) = client.document(&ask).await.map_err(|failure| match failure.exit {
+        Exit::OutcomeUnknown => {
+            Failure::failed("the cluster could not go on", failure.detail).advise("It is safe to run the command again.")
+        }
+        Exit::Absent => failure.advise("--admin-url has to name the admin listener of a daemon that is new enough to make backups."),
+        _ => failure,
+    })?;
+    postcard::from_bytes(&answer).map_err(|error| Failure::failed("the answer is not one of a daemon of this version", error.to_string()))
+}
+
+/// The outcome of a step that was begun.
+pub(super) async fn outcome<T>(step: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
+    step.await.map_err(|error| Failure::failed("a step broke off", error.to_string()))?
+}
+
+impl BackupDaemon {
+    /// Also tells how the cluster is. A wrong address fails at once.
+    pub(super) async fn connect(args: &StepArgs) -> Result<(Self, ClusterSurvey), Failure> {
+        let access = Access { timeout: args.admin.access.timeout.saturating_add(args.catch_up), ..args.admin.access.clone() };
+        let client = |patience| Client::new(&args.admin.admin_url, &access, patience, STEPS_AT_A_TIME + 1);
+        let (client, hasty) = (client(Patience::of(args.attempts))?, client(Patience::NONE)?);
+        let survey = take(hasty.clone(), BackupStep::Survey(Duration::ZERO)).await?;
+        Ok((Self { client, hasty, pause_max: args.pause_max, catch_up: args.catch_up, height: Cell::new(0) }, survey))
+    }
+
+    pub(super) fn begin<T: DeserializeOwned + Send + 'static>(&self, step: BackupStep) -> JoinHandle<Result<T, Failure>> {
+        tokio::spawn(take(self.client.clone(), step))
+    }
+
+    /// Waits for the eventual writes so far.
+    pub(super) async fn survey(&self) -> Result<ClusterSurvey, Failure> {
+        outcome(self.begin(BackupStep::Survey(self.catch_up))).await
+    }
+
+    pub(super) async fn cut(&self) -> Result<KeptCut, Failure> {
+        let cut: StrongCut = outcome(self.begin(BackupStep::Cut(self.pause_max))).await?;
+        self.height.update(|height| height.max(cut.floor));
+        let (client, keep) = (self.hasty.clone(), BackupStep::Keep(cut.clone()));
+        let keeper = tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(IMAGE_LEASE / 6).await;
+                // The next read tells of an image that is lost.
+                let _ = take::<()>(client.clone(), keep.clone()).await;
+            }
+        });
+        Ok(KeptCut { cut, keeper })
+    }
+
+    /// Where that fails, the lease ends by itself.
+    pub(super) async fn release(&self, kept: Option<KeptCut>) {
+        if let Some(kept) = kept {
+            let _ = take::<()>(self.hasty.clone(), BackupStep::Release(kept.cut.clone())).await;
+        }
+    }
+
+    /// A namespace's keys, read one page ahead.
+    pub(super) fn read(&self, ns: &Namespace, source: PageSource) -> EntryRun<'_> {
+        let ns = ns.clone();
+        let ask = move |cursor| self.begin::<EntryPage>(BackupStep::Read(ns.clone(), source.clone(), cursor));
+        EntryRun::of(stream::try_unfold((Some(ask(PageCursor::default())), ask), move |(asked, ask)| async move {
+            let Some(asked) = asked else { return Ok(None) };
+            let page = outcome(asked).await?;
+            self.height.update(|height| height.max(page.height));
+            Ok(Some((page.entries, (page.next.map(&ask), ask))))
+        }))
+    }
+}

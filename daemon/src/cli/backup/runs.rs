@@ -1,0 +1,103 @@
+//! Sorted runs of entries, read a page at a time: laid over each other, and side by side.
+
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+
+use futures_util::stream::{self, Fuse, LocalBoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use isochrone_node::backup::BackupEntry;
+
+use crate::cli::failure::Failure;
+
+/// Entries in the order of their places.
+pub(super) struct EntryRun<'a> {
+    pages: Fuse<LocalBoxStream<'a, Result<Vec<BackupEntry>, Failure>>>,
+    page: VecDeque<BackupEntry>,
+}
+
+impl<'a> EntryRun<'a> {
+    pub(super) fn of(pages: impl Stream<Item = Result<Vec<BackupEntry>, Failure>> + 'a) -> Self {
+        Self { pages: pages.boxed_local().fuse(), page: VecDeque::new() }
+    }
+
+    pub(super) fn empty() -> Self {
+        Self::of(stream::empty())
+    }
+
+    /// Only some of a run that has not been read yet.
+    pub(super) fn only(self, is_wanted: impl Fn(&BackupEntry) -> bool + 'a) -> Self {
+        Self::of(self.pages.map_ok(move |page| page.into_iter().filter(&is_wanted).collect()))
+    }
+
+    /// This run, but for the keys that a newer one has.
+    pub(super) fn under(self, newer: Self) -> Self {
+        Self::of(stream::try_unfold((self, newer), |(mut older, mut newer)| async {
+            let mut page = Vec::new();
+            while let Some((old, new)) = older.beside(&mut newer).await? {
+                let ends_a_page = old.is_some() && older.page.is_empty() || new.is_some() && newer.page.is_empty();
+                page.extend(new.or(old));
+                if ends_a_page {
+                    break;
+                }
+            }
+            Ok((!page.is_empty()).then_some((page, (older, newer))))
+        }))
+    }
+
+    pub(super) async fn peek(&mut self) -> Result<Option<&BackupEntry>, Failure> {
+        while self.page.is_empty()
+            && let Some(page) = self.pages.try_next().await?
+        {
+            self.page = page.into();
+        }
+        Ok(self.page.front())
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<BackupEntry>, Failure> {
+        self.peek().await?;
+        Ok(self.page.pop_front())
+    }
+
+    /// The next key of either run, as this one has it and as the other does.
+    pub(super) async fn beside(&mut self, other: &mut Self) -> Result<Option<(Option<BackupEntry>, Option<BackupEntry>)>, Failure> {
+        let order = match (self.peek().await?, other.peek().await?) {
+            (None, None) => return Ok(None),
+            (Some(own), Some(other)) => own.place.cmp(&other.place),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+        };
+        Ok(Some((self.page.pop_front_if(|_| order.is_le()), other.page.pop_front_if(|_| order.is_ge()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use futures_util::FutureExt;
+    use isochrone_ident::{Key, Kind, Slot, WallMicros};
+    use isochrone_node::backup::EntryPlace;
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn entries(layer: BTreeMap<u8, u64>) -> Vec<BackupEntry> {
+        let place = |key| EntryPlace { slot: Slot::of_hash(0), kind: Kind::Value, key: Key::new(vec![key]).expect("a key") };
+        layer.into_iter().map(|(key, mark)| BackupEntry { place: place(key), content: None, expires: Some(WallMicros(mark)) }).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn the_newest_layer_wins_wherever_pages_end(layers in vec((btree_map(0..30_u8, any::<u64>(), 0..20), 1..8_usize), 0..5)) {
+            let (mut run, mut model) = (EntryRun::empty(), BTreeMap::new());
+            for (layer, length) in layers {
+                model.extend(layer.clone());
+                let pages: Vec<_> = entries(layer).chunks(length).flat_map(|page| [Ok(Vec::new()), Ok(page.to_vec())]).collect();
+                run = run.under(EntryRun::of(stream::iter(pages)));
+            }
+            let read: Vec<_> = std::iter::from_fn(|| run.next().now_or_never()?.ok()?).collect();
+            prop_assert_eq!(read, entries(model));
+        }
+    }
+}
