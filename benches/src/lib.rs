@@ -27,6 +27,7 @@
 //! The store alone is measured by `--bin store`.
 
 pub mod admin;
+pub mod backup;
 pub mod bare;
 pub mod batch;
 pub mod cluster;

@@ -39,6 +39,8 @@ enum What {
     Read(read::ReadArgs),
     /// One daemon of three killed during writes, and started again.
     Kill(kill::KillArgs),
+    /// What a backup costs clients and memory, and how fast a restore is.
+    Backup(benches::backup::BackupBenchArgs),
     /// One daemon with a million keys: load, memory, disk, start.
     Million(million::MillionArgs),
     /// How soon regions are equal again after a cut, and what that sends.
@@ -123,6 +125,7 @@ const SHORT: [&[&str]; 26] = [
     &["watch", "--idle", "200", "--writes", "100"],
     &["overload", "--idle", "100", "--writers", "100", "--seconds", "2"],
     &["mix", "--seconds", "1"],
+    &["backup", "--keys", "20000", "--seconds", "1"],
     &["million", "--keys", "20000"],
 ];
 
@@ -144,6 +147,7 @@ fn measure(setup: &Setup, what: &What) -> Result<(), Failure> {
         What::Visible(args) => visible::run(setup, *args),
         What::Read(args) => read::run(setup, args),
         What::Kill(args) => kill::run(setup, args),
+        What::Backup(args) => benches::backup::run(setup, args),
         What::Million(args) => million::run(setup, *args),
         What::Heal(args) => heal::run(setup, args),
         What::Diverge(args) => diverge::run(setup, args),

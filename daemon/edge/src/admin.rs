@@ -3,6 +3,7 @@
 //! `/metrics`, `/livez`, `/readyz`, `/healthz` and the page itself are open: they hold no data and change nothing. Everything under
 //! `/v1/admin` needs the right `admin` on `*`, unless no tokens are asked for.
 
+mod backup;
 mod purging;
 
 use std::sync::Arc;
@@ -85,6 +86,7 @@ enum Place {
     Replication,
     Strong,
     Repair,
+    Backup,
     Sites,
     Why,
     Purge,
@@ -119,6 +121,7 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(Place::Replication, "admin_replication", "/v1/admin/replication", false, GET),
     AdminRoute(Place::Strong, "admin_strong", "/v1/admin/strong", false, GET),
     AdminRoute(Place::Repair, "admin_repair", "/v1/admin/repair", false, POST),
+    AdminRoute(Place::Backup, "admin_backup", "/v1/admin/backup", false, POST),
     AdminRoute(Place::Sites, "admin_sites", "/v1/admin/sites", false, GET),
     AdminRoute(Place::Why, "admin_why", "/v1/admin/why", false, POST),
     AdminRoute(Place::Purge, "admin_purge", "/v1/admin/purge", false, POST),
@@ -249,6 +252,7 @@ impl Admin {
             Place::Emulation => json(&operator.emulation().ok_or_else(|| Kind::NoSuchThing.because("this daemon emulates no network"))?),
             Place::Replication => json(&operator.replication()?.with_concerns()),
             Place::Strong => json(&operator.strong()?.with_concerns()),
+            Place::Backup => Err(Problem::method_not_allowed("POST")),
             Place::Sites => json(&self.sites()?.sites()),
             Place::Member | Place::Reload | Place::Leave | Place::Repair | Place::Why | Place::Purge | Place::Warm | Place::Compat => {
                 Err(Problem::method_not_allowed("POST"))
@@ -292,6 +296,7 @@ impl Admin {
                 let sites = self.sites()?;
                 json(&sites.warm(&self.document(parts, body).await?.bytes).await?)
             }
+            Place::Backup => self.backup(parts, body).await,
             Place::Purge => self.purge(parts, body).await,
             _ => Err(Problem::method_not_allowed("GET, HEAD")),
         }

@@ -261,6 +261,9 @@ pub enum OperatorRefusal {
     /// 504: the change may still happen.
     #[error("it is not known whether the change was made: {0}; look before you repeat it")]
     OutcomeUnknown(String),
+    /// 504: a step that may be repeated has not come to its end.
+    #[error("{0}")]
+    Unfinished(String),
     /// 500: something that should not happen.
     #[error("{0}")]
     Internal(String),
@@ -348,6 +351,11 @@ pub trait Operator: Send + Sync + 'static {
     fn repair(&self, request: RepairRequest) -> BoxFuture<'_, Result<watch::Receiver<RepairProgress>, OperatorRefusal>> {
         let _ = request;
         Box::pin(async { Err(OperatorRefusal::NotBuilt("a repair".to_owned())) })
+    }
+
+    /// Takes a step of `isochrone backup` or `restore`, in the node's own encoding.
+    fn backup(&self, _step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
+        Box::pin(async { Err(OperatorRefusal::NotBuilt("a backup".to_owned())) })
     }
 
     /// The emulated network; `None` when none is emulated.

@@ -276,7 +276,7 @@ impl From<OperatorRefusal> for Problem {
             OperatorRefusal::Revision { .. } => Kind::RevisionMismatch,
             OperatorRefusal::StillMoving(_) => Kind::StillMoving,
             OperatorRefusal::NoQuorum(_) => Kind::NoQuorum,
-            OperatorRefusal::OutcomeUnknown(_) => Kind::OutcomeUnknown,
+            OperatorRefusal::OutcomeUnknown(_) | OperatorRefusal::Unfinished(_) => Kind::OutcomeUnknown,
             OperatorRefusal::Internal(_) => Kind::Internal,
             OperatorRefusal::NotBuilt(_) => Kind::NotBuilt,
         };

@@ -60,6 +60,7 @@ pub(crate) struct Core {
     pub(crate) repair: Repair,
     pub(crate) strong: Arc<Strong>,
     pub(crate) watches: Watches,
+    pub(crate) backups: crate::backup::BackupState,
     pub(crate) refusals_of_peers: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) stop: watch::Sender<bool>,
     /// Reasons for which this daemon may have to go: removals that it was told of and that have not come to nothing yet, another cluster of the same name.

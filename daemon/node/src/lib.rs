@@ -16,6 +16,7 @@
 //!
 //! Time, randomness, sockets and disks come in with [`NodeParts`], so that a whole cluster of nodes runs in one thread in virtual time.
 
+pub mod backup;
 mod caches;
 mod cluster;
 mod core;

@@ -82,6 +82,7 @@ impl Service for Router {
                 wire::WATCH => core.answer_watch(&body),
                 wire::PART => core.answer_part(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
+                wire::BACKUP => crate::backup::answer_peer(&core, &body).await.map_err(|error| error.to_string()),
                 wire::JOURNAL => core.watches.journal.answer(&body),
                 other => Err(format!("{NO_SERVICE} {other:?}")),
             };

@@ -330,6 +330,7 @@ fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Re
         repair: Repair::new(),
         strong,
         watches,
+        backups: crate::backup::BackupState::default(),
         refusals_of_peers: Mutex::new(BTreeMap::new()),
         stop: watch::Sender::new(false),
         parting: AtomicU64::new(0),

@@ -84,6 +84,10 @@ pub(crate) enum Command {
     Council(CouncilCommand),
     /// Compare the daemon's keys with every other replica now, and mend what differs.
     Repair(RepairArgs),
+    /// Save all keys and the cluster file to a directory or a bucket, while the cluster serves.
+    Backup(super::backup::BackupArgs),
+    /// Bring a backup into a new cluster, or some of it into a living one.
+    Restore(super::backup::RestoreArgs),
     /// Tell where data lives: the whole table, one key, or what a change would move.
     Placement(PlacementArgs),
     /// Read a key: the value goes to stdout as it is.

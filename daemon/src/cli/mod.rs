@@ -13,6 +13,7 @@
 
 mod address;
 mod args;
+mod backup;
 mod bearer;
 mod certs;
 mod client;
@@ -82,6 +83,8 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Dev(args) => wait(dev::dev(&args, format)),
         Command::Apply(args) => wait(cluster::apply(&args, format)),
         Command::Status(args) => wait(cluster::status(&args, format)),
+        Command::Backup(args) => wait(backup::backup(&args, format)),
+        Command::Restore(args) => wait(backup::restore(&args, format)),
         Command::Repair(args) => wait(repair::repair(&args, format)),
         Command::Members(args) => wait(cluster::members(&args, format)),
         Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),

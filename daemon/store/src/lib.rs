@@ -93,4 +93,4 @@ pub use eventual::words::{
 pub use isochrone_replica::Sequence;
 pub use options::{Driver, Observer, OnEnded, OnFatal, StoreOptions, WallClock};
 pub use sim_disk::SimDisk;
-pub use strong::{Expiring, OnSynced, StrongListed, StrongListing, StrongOptions, StrongStats, StrongStore, StrongTotals};
+pub use strong::{Expiring, OnSynced, StrongImage, StrongListed, StrongListing, StrongOptions, StrongStats, StrongStore, StrongTotals};

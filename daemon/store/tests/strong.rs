@@ -423,3 +423,28 @@ fn pages_of_a_listing_have_every_key_once_while_many_are_in_the_log_alone() {
         assert_eq!(listed, (700..1500).map(|n| name(&text(n))).collect::<Vec<_>>());
     });
 }
+
+#[test]
+fn b1_an_image_stays_as_it_was_and_does_not_keep_the_store_from_closing() {
+    run(async {
+        let world = World::default();
+        let store = world.open();
+        let row = |text, counter| Row::Key(slot(1), name(text), live(counter, "x", None));
+        store.write(Place(1), vec![row("b", 1), row("c", 1), row("d", 1)]);
+        settled().await;
+        store.write(Place(2), vec![row("a", 2), row("b", 2), Row::Erase(slot(1), name("c")), row("e", 2)]);
+        world.synced(2).await;
+        let (image, then) = (store.image(), keys(&store, slot(1), None, 9));
+        store.write(Place(3), vec![Row::Wipe(slot(1)), row("c", 3)]);
+        settled().await;
+        let mut found = Vec::new();
+        let mut note = |name: &KeyName, state: &isochrone_quorum::KeyState| {
+            found.push((name.clone(), state.clone()));
+            true
+        };
+        image.walk(slot(1), &name("a"), &mut note).expect("read");
+        assert_eq!((found.len(), found), (4, then));
+        store.close().await;
+        assert!(image.walk(slot(1), &name("a"), &mut |_, _| true).is_err());
+    });
+}

@@ -346,6 +346,10 @@ impl Operator for Node {
         })
     }
 
+    fn backup(&self, step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
+        Box::pin(async move { Ok(crate::backup::take_step(&self.core, &step).await?) })
+    }
+
     fn strong(&self) -> Result<StrongReport, OperatorRefusal> {
         Ok(self.core.strong_report())
     }

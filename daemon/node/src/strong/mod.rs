@@ -17,6 +17,7 @@
 mod arbiter;
 mod chosen;
 mod configurations;
+mod cut;
 mod fences;
 mod forget;
 mod habits;
@@ -130,6 +131,7 @@ pub(crate) struct Strong {
     /// Where answers to movers and collectors go, by their round.
     askers: Mutex<BTreeMap<RoundId, mpsc::UnboundedSender<Answer>>>,
     parked: Mutex<VecDeque<Parked>>,
+    pause: cut::AcceptorPause,
     timers: Timers,
     owners: Owners,
     habits: Habits,
@@ -214,6 +216,7 @@ impl Strong {
             waiting: Mutex::default(),
             askers: Mutex::default(),
             parked: Mutex::default(),
+            pause: cut::AcceptorPause::default(),
             timers: Timers::default(),
             owners: Owners::default(),
             habits: Habits::default(),
@@ -292,6 +295,7 @@ impl Strong {
 
     /// Gives a request to the acceptor. One that might write is dropped while the disk can take no more: its asker asks again.
     fn accept(&self, to: Reply, request: Request, work: &mut VecDeque<Work>) {
+        let Some((to, request)) = self.pause.pass(to, request) else { return };
         if !self.has_room_for(&request.ask) {
             self.meters.dropped_for_disk.increment(1);
             return;

@@ -99,7 +99,7 @@ impl Core {
     }
 
     /// Times of transactions.
-    pub(super) fn transaction_options(&self) -> TransactionOptions {
+    pub(crate) fn transaction_options(&self) -> TransactionOptions {
         let usual = TransactionOptions::default();
         let trips = self.strong.quorum_micros().saturating_mul(u64::from(PATIENCE_TRIPS));
         TransactionOptions {

@@ -160,7 +160,7 @@ impl Core {
     }
 
     /// Refuses while the store takes only what frees room.
-    pub(super) fn check_strong_room(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_strong_room(&self) -> Result<(), Refusal> {
         if self.strong.is_used_up() {
             metrics::counter!("isochrone_node_refused_total", "reason" => "strong_store").increment(1);
             return Err(Refusal::StoreFull { detail: "strong keys take all of `store.disk_bytes`".into() });
@@ -168,7 +168,7 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn check_strong_write(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_strong_write(&self) -> Result<(), Refusal> {
         if *self.stop.borrow() {
             return Err(Refusal::NotReady { detail: "it is stopping".into() });
         }

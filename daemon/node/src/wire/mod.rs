@@ -49,6 +49,8 @@ pub(crate) const JOURNAL: ServiceId = ServiceId(18);
 pub(crate) const PIECES: ServiceId = ServiceId(19);
 /// Which keys have changed at a daemon: the stream that it tells another one's hub on, and the call that asks what was missed.
 pub(crate) const WATCH: ServiceId = ServiceId(15);
+/// The cut of a backup, and its pages.
+pub(crate) const BACKUP: ServiceId = ServiceId(29);
 /// What the caches of the proxy say to each other: calls about purges, channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
 

@@ -1,6 +1,6 @@
 //! The way readers reach the tables, and how they are kept out while the disk is opened again.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -30,17 +30,21 @@ impl<E: Into<redb::Error>> From<E> for Unread {
     }
 }
 
+/// The tables as some commit left them; `None` once the gate was shut.
+pub(super) type PinnedTables = Arc<ArcSwapOption<Snapshot>>;
+
 /// The tables as the last commit left them, behind a gate.
 pub(super) struct Gate {
     /// `None` while the disk is opened again, and when it is closed.
     snapshot: ArcSwapOption<Snapshot>,
     /// Held by the committer for as long as it works on the disk.
     turn: Mutex<()>,
+    pinned: Mutex<Vec<Weak<ArcSwapOption<Snapshot>>>>,
 }
 
 impl Gate {
     pub(super) fn new(snapshot: Snapshot) -> Self {
-        Self { snapshot: ArcSwapOption::from_pointee(snapshot), turn: Mutex::new(()) }
+        Self { snapshot: ArcSwapOption::from_pointee(snapshot), turn: Mutex::new(()), pinned: Mutex::default() }
     }
 
     /// Reads what the last commit left. After an error of the disk the engine refuses every read until the committer, which had it, has opened the disk again: so whoever
@@ -60,6 +64,15 @@ impl Gate {
         lock(&self.turn)
     }
 
+    /// Keeps what the last commit left readable past later ones.
+    pub(super) fn pin(&self) -> PinnedTables {
+        let mut pinned = lock(&self.pinned);
+        let tables = Arc::new(ArcSwapOption::new(self.snapshot.load_full()));
+        pinned.retain(|earlier| earlier.strong_count() > 0);
+        pinned.push(Arc::downgrade(&tables));
+        tables
+    }
+
     /// Shows a commit.
     pub(super) fn show(&self, snapshot: Snapshot) {
         self.snapshot.store(Some(Arc::new(snapshot)));
@@ -68,8 +81,10 @@ impl Gate {
     /// Takes the tables away and waits until nobody uses them, since the engine holds its file for as long as anybody reads.
     pub(super) fn shut(&self) {
         let Some(old) = self.snapshot.swap(None) else { return };
+        let mut old: Vec<_> = lock(&self.pinned).drain(..).filter_map(|tables| tables.upgrade()?.swap(None)).chain([old]).collect();
+        old.dedup_by(|one, other| Arc::ptr_eq(one, other));
         for _ in 0..READERS_CHECKS_MAX {
-            if Arc::strong_count(&old) == 1 {
+            if old.iter().all(|tables| Arc::strong_count(tables) == 1) {
                 return;
             }
             thread::sleep(READERS_CHECK_EVERY);

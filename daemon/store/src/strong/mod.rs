@@ -32,6 +32,7 @@ mod committer;
 mod engine;
 mod frames;
 mod gate;
+mod image;
 mod layers;
 mod memory;
 mod meters;
@@ -45,6 +46,7 @@ mod tables;
 mod words;
 mod work;
 
+pub use image::StrongImage;
 pub(crate) use meters::describe;
 pub use store::StrongStore;
 pub use words::{Expiring, OnSynced, StrongListed, StrongListing, StrongOptions, StrongStats, StrongTotals};
