@@ -91,6 +91,7 @@ impl Service for Router {
                 wire::UPGRADE => return core.formats.answer(core.council.state().council, &body).await,
                 wire::PART => core.answer_part(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
+                wire::BACKUP => crate::backup::answer_peer(&core, &body).await.map_err(|error| error.to_string()),
                 wire::JOURNAL => core.watches.journal.answer(&body),
                 other => Err(format!("{} {other:?}", wire::NO_SERVICE)),
             };

@@ -13,6 +13,7 @@
 
 mod address;
 mod args;
+mod backup;
 mod bearer;
 mod certs;
 mod client;
@@ -88,6 +89,8 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Doctor(args) => wait(doctor::doctor(&args, format)),
         Command::Bench(args) => wait(trial::bench(&args, format)),
         Command::Verify(args) => wait(trial::verify(&args, format)),
+        Command::Backup(args) => wait(backup::backup(&args, format)),
+        Command::Restore(args) => wait(backup::restore(&args, format)),
         Command::Repair(args) => wait(repair::repair(&args, format)),
         Command::Members(args) => wait(cluster::members(&args, format)),
         Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),

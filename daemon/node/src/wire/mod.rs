@@ -53,6 +53,8 @@ pub(crate) const PIECES: ServiceId = ServiceId(19);
 pub(crate) const WATCH: ServiceId = ServiceId(15);
 /// Which release a member runs, and which cluster format may be written.
 pub(crate) const UPGRADE: ServiceId = ServiceId(25);
+/// The cut of a backup, and its pages.
+pub(crate) const BACKUP: ServiceId = ServiceId(29);
 /// What the caches of the proxy say to each other: calls about purges, channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
 
