@@ -42,6 +42,7 @@ mod example;
 mod hidden_origins;
 mod kind;
 mod layers;
+mod lifecycle_keys;
 mod nearest;
 mod nested;
 mod node;
@@ -73,6 +74,7 @@ pub use cluster::{ClusterSpec, Keeping, Mode, NamespaceSpec, REPLICAS_MAX, RESER
 pub use cluster_keys::CLUSTER;
 pub use hidden_origins::{hide_origins, reveal_origins};
 pub use kind::Kind;
+pub use lifecycle_keys::LifecycleSettings;
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};
 pub use node_keys::NODE;
 pub use origin::{

@@ -70,6 +70,7 @@ Sizes and times are written in quotes with their unit: \"16MiB\", \"500ms\", \"1
         Section { name: "locks", doc: "Locks that clients hold (rules L).", keys: LOCKS },
         Section { name: "transactions", doc: "Transactions over keys of strong namespaces (rules T).", keys: TRANSACTIONS },
         Section { name: "sagas", doc: "Steps that are undone in reverse where one fails (rule T5).", keys: SAGAS },
+        crate::lifecycle_keys::LIFECYCLE,
         Section { name: "council", doc: "The group that orders changes of the cluster. No read or write waits for it.", keys: COUNCIL },
         Section { name: "log", doc: "What the daemon tells about itself, on standard error.", keys: LOG },
         Section {

@@ -46,6 +46,8 @@ pub struct NodeSettings {
     pub transactions: Transactions,
     /// Sagas.
     pub sagas: Sagas,
+    /// Leaving and renewing.
+    pub lifecycle: crate::LifecycleSettings,
     /// The cluster's order.
     pub council: Council,
     /// What is told.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use isochrone_ident::{ClusterName, WallMicros};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, SanType, SerialNumber, SignatureAlgorithm,
+    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
 };
 
 use crate::PeerIdentity;
@@ -66,9 +66,17 @@ impl CertificatePem {
     /// # Errors
     /// What the file system says. The key is written first, so a certificate never stands without its key.
     pub fn write(&self, directory: &Path, stem: &str) -> io::Result<()> {
-        write_file(&directory.join(format!("{stem}.key")), self.key.as_bytes(), 0o600)?;
+        write_secret(&directory.join(format!("{stem}.key")), self.key.as_bytes())?;
         write_file(&directory.join(format!("{stem}.crt")), self.certificate.as_bytes(), 0o644)
     }
+}
+
+/// Writes a file that only its owner can read. After a crash it holds the old bytes or the new ones.
+///
+/// # Errors
+/// What the file system says.
+pub fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write_file(path, bytes, 0o600)
 }
 
 /// Writes a file beside its place, syncs it, and moves it there. The mode is set when the file is made, so a key is
@@ -86,7 +94,8 @@ fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut file = options.open(&beside)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&beside, path)
+    fs::rename(&beside, path)?;
+    fs::File::open(path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// From when until when the first certificate of a PEM text is valid, in seconds since 1970; `None` where there is none.
@@ -121,7 +130,8 @@ fn authority(
     // A name of its own for each authority, so that a bundle of several is searched by name and not by trial.
     let mark = xxhash_rust::xxh3::xxh3_64(key.public_key_raw()) >> 32;
     let mut params = params(&format!("{cluster} authority {mark:08x}"), &key, now, validity);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    // Room for the issuer that renews certificates.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(&key).map_err(|e| IssueError::Signing(e.to_string()))?;
     Ok(CertificatePem { certificate: certificate.pem(), key: key.serialize_pem() })
@@ -138,9 +148,21 @@ pub fn issue_node(
     now: WallMicros,
     validity: Duration,
 ) -> Result<CertificatePem, IssueError> {
+    let key = new_key(if names.is_empty() { &PKCS_ED25519 } else { &PKCS_ECDSA_P256_SHA256 })?;
+    Ok(CertificatePem { certificate: certify_node(ca, identity, names, &key, now, validity)?, key: key.serialize_pem() })
+}
+
+/// The same for a key that is there already.
+pub(crate) fn certify_node(
+    ca: &CertificatePem,
+    identity: &PeerIdentity,
+    names: &[String],
+    key: &impl PublicKeyData,
+    now: WallMicros,
+    validity: Duration,
+) -> Result<String, IssueError> {
     let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let algorithm = if names.is_empty() { &PKCS_ED25519 } else { &PKCS_ECDSA_P256_SHA256 };
-    issue(ca, &Leaf { subject: identity.node.to_string(), uri: identity.uri(), names, usages: &usages, algorithm }, now, validity)
+    certify(ca, &Leaf { subject: identity.node.to_string(), uri: identity.uri(), names, usages: &usages }, key, now, validity)
 }
 
 /// A client's certificate: SAN URI `spiffe://<cluster>/client/<name>`. No daemon takes it for a peer.
@@ -160,7 +182,9 @@ pub fn issue_client(
     }
     let uri = format!("spiffe://{cluster}/client/{name}");
     let usages = [ExtendedKeyUsagePurpose::ClientAuth];
-    issue(ca, &Leaf { subject: name.to_owned(), uri, names: &[], usages: &usages, algorithm: &PKCS_ECDSA_P256_SHA256 }, now, validity)
+    let key = new_key(&PKCS_ECDSA_P256_SHA256)?;
+    let certificate = certify(ca, &Leaf { subject: name.to_owned(), uri, names: &[], usages: &usages }, &key, now, validity)?;
+    Ok(CertificatePem { certificate, key: key.serialize_pem() })
 }
 
 /// What distinguishes one leaf certificate from another.
@@ -169,14 +193,22 @@ struct Leaf<'a> {
     uri: String,
     names: &'a [String],
     usages: &'a [ExtendedKeyUsagePurpose],
-    algorithm: &'static SignatureAlgorithm,
 }
 
-fn issue(ca: &CertificatePem, leaf: &Leaf<'_>, now: WallMicros, validity: Duration) -> Result<CertificatePem, IssueError> {
+pub(crate) fn signer(ca: &CertificatePem) -> Result<Issuer<'static, KeyPair>, IssueError> {
     let authority = |e: rcgen::Error| IssueError::Authority(e.to_string());
-    let issuer = Issuer::from_ca_cert_pem(&ca.certificate, KeyPair::from_pem(&ca.key).map_err(authority)?).map_err(authority)?;
-    let key = new_key(leaf.algorithm)?;
-    let mut params = params(&leaf.subject, &key, now, validity);
+    Issuer::from_ca_cert_pem(&ca.certificate, KeyPair::from_pem(&ca.key).map_err(authority)?).map_err(authority)
+}
+
+fn certify(
+    ca: &CertificatePem,
+    leaf: &Leaf<'_>,
+    key: &impl PublicKeyData,
+    now: WallMicros,
+    validity: Duration,
+) -> Result<String, IssueError> {
+    let issuer = signer(ca)?;
+    let mut params = params(&leaf.subject, key, now, validity);
     params.subject_alt_names.push(SanType::URI(leaf.uri.as_str().try_into().map_err(|_| IssueError::Name(leaf.uri.clone()))?));
     for name in leaf.names {
         params.subject_alt_names.push(san_of(name)?);
@@ -184,8 +216,7 @@ fn issue(ca: &CertificatePem, leaf: &Leaf<'_>, now: WallMicros, validity: Durati
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = leaf.usages.to_vec();
     params.use_authority_key_identifier_extension = true;
-    let certificate = params.signed_by(&key, &issuer).map_err(|e| IssueError::Signing(e.to_string()))?;
-    Ok(CertificatePem { certificate: certificate.pem(), key: key.serialize_pem() })
+    Ok(params.signed_by(key, &issuer).map_err(|e| IssueError::Signing(e.to_string()))?.pem())
 }
 
 fn san_of(name: &str) -> Result<SanType, IssueError> {
@@ -201,12 +232,12 @@ fn san_of(name: &str) -> Result<SanType, IssueError> {
     Ok(SanType::DnsName(name.try_into().map_err(|_| refuse())?))
 }
 
-fn new_key(algorithm: &'static SignatureAlgorithm) -> Result<KeyPair, IssueError> {
+pub(crate) fn new_key(algorithm: &'static SignatureAlgorithm) -> Result<KeyPair, IssueError> {
     KeyPair::generate_for(algorithm).map_err(|e| IssueError::Signing(e.to_string()))
 }
 
 /// What all certificates have in common.
-fn params(subject: &str, key: &KeyPair, now: WallMicros, validity: Duration) -> CertificateParams {
+pub(crate) fn params(subject: &str, key: &impl PublicKeyData, now: WallMicros, validity: Duration) -> CertificateParams {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     // Whole seconds: X.509 has no fractions. The year 9999 is the last that it can tell.
     let seconds = (now.0 / 1_000_000).min(250_000_000_000);
@@ -222,8 +253,8 @@ fn params(subject: &str, key: &KeyPair, now: WallMicros, validity: Duration) -> 
 
 /// A serial number of exactly 16 bytes: a hash of the (random, single-use) public key, its first byte made 0x40 to 0x7f so that
 /// DER neither drops nor adds a byte.
-fn serial_of(key: &KeyPair) -> SerialNumber {
-    let mut serial = xxhash_rust::xxh3::xxh3_128(key.public_key_raw()).to_be_bytes();
+fn serial_of(key: &impl PublicKeyData) -> SerialNumber {
+    let mut serial = xxhash_rust::xxh3::xxh3_128(key.der_bytes()).to_be_bytes();
     serial[0] = serial[0] & 0x3f | 0x40;
     SerialNumber::from_slice(&serial)
 }

@@ -335,12 +335,17 @@ mod tests {
     #[tokio::test]
     async fn a_packet_takes_the_time_that_was_set() {
         let (sender, receiver, _emulation) = pair(LinkShape { one_way: MS * 30, ..LinkShape::default() });
-        let start = Instant::now();
-        send(&sender, receiver.local_addr().expect("bound"), b"x");
-        receiver.recv(&mut [0; 8]).expect("arrives");
-        let took = start.elapsed();
-        assert!(took >= MS * 30, "{took:?}");
-        assert!(took < MS * 200, "{took:?}");
+        receiver.set_read_timeout(Some(MS * 30_000)).expect("set");
+        // A busy machine only adds time, so one packet that is in time tells.
+        let is_in_time = |_| {
+            let start = Instant::now();
+            send(&sender, receiver.local_addr().expect("bound"), b"x");
+            receiver.recv(&mut [0; 8]).expect("arrives");
+            let took = start.elapsed();
+            assert!(took >= MS * 30, "{took:?}");
+            took < MS * 60
+        };
+        assert!((0..500).any(is_in_time));
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@
 //! - **M6** Round trips come from QUIC's path statistics and are gossiped as a matrix; per-link health steers routing.
 //! - **M7** Two connections for each peer, foreground and bulk; datagrams are bounded; CUBIC, which few losses don't concern.
 //! - **M8** Every call carries a deadline and late ones are dropped; hedging after the 95th percentile; retries have a budget.
+//! - **M10** A renewed certificate names only the identity that its daemon has proved, and is on disk before it is shown.
 
 mod budget;
 mod call;
@@ -43,6 +44,7 @@ mod endpoint;
 mod greet;
 mod health;
 mod identity;
+mod issuer;
 mod links;
 mod membership;
 mod mesh;
@@ -50,6 +52,7 @@ mod metrics;
 mod options;
 mod peers;
 mod reload;
+mod renewed;
 mod round_trips;
 mod rpc;
 mod serve;
@@ -65,11 +68,13 @@ pub use channel::{Channel, ChannelError, ChannelReceiver, ChannelSender};
 pub use emulation::{Direction, EmulatedLink, EmulatedSockets, Emulation, LinkShape};
 pub use health::*;
 pub use identity::{InvalidIdentity, PeerIdentity};
+pub use issuer::{SealKey, SealedIssuer, SignError};
 pub use mesh::{Mesh, StartError};
 pub use metrics::describe;
 pub use options::{Bounds, MeshOptions, WallClock};
 pub use peers::*;
 pub use reload::ReloadError;
+pub use renewed::{AdoptError, RenewalKey, RenewalOptions};
 pub use round_trips::*;
 pub use sockets::{RealSockets, Sockets};
 pub use tls::{Credentials, TlsError};

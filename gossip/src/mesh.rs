@@ -48,7 +48,7 @@ pub enum StartError {
 /// This daemon's place among the others. Cheap to clone; lives until [`Mesh::leave`] or the end of its runtime.
 #[derive(Clone)]
 pub struct Mesh {
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
 }
 
 impl std::fmt::Debug for Mesh {
@@ -210,7 +210,7 @@ fn build(
     service: Arc<dyn Service>,
     admission: Arc<dyn Admission>,
 ) -> Result<Core, StartError> {
-    let material = options.credentials.load(&options.identity, &options.wall)?;
+    let material = options.load_material()?;
     metrics::certificate(material.expires_at);
     let mut rng = StdRng::seed_from_u64(start_seed(&options));
     let transport = endpoint::transport_of(&options.bounds);

@@ -17,6 +17,8 @@ pub struct MeshOptions {
     pub advertise: Option<String>,
     /// Certificate, key and authorities.
     pub credentials: Credentials,
+    /// How the cluster renews the certificate; `None`: it never does.
+    pub renewal: Option<crate::RenewalOptions>,
     /// Whether files of [`Credentials::Files`] are watched for changes. Uses a thread, so a simulation says no.
     pub watch: bool,
     /// Who we are; the certificate must say the same.
@@ -52,6 +54,7 @@ impl MeshOptions {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             advertise: None,
             credentials,
+            renewal: None,
             watch: false,
             identity,
             zone: None,

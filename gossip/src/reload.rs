@@ -26,7 +26,7 @@ pub struct ReloadError(#[from] pub TlsError);
 
 /// Reads the certificates again, and uses them for new connections if they are good. Whether they differed from those in use.
 pub(crate) fn reload(core: &Core) -> Result<bool, ReloadError> {
-    let material = core.options.credentials.load(&core.me.identity, &core.options.wall).inspect_err(|_| metrics::reload("refused"))?;
+    let material = core.options.load_material().inspect_err(|_| metrics::reload("refused"))?;
     if material.fingerprint == core.material.load().fingerprint {
         return Ok(false);
     }

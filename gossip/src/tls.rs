@@ -98,21 +98,41 @@ impl std::fmt::Debug for Material {
 }
 
 /// The texts that a material is made of.
-struct Texts {
-    certificate: Vec<u8>,
-    key: Vec<u8>,
-    authorities: Vec<u8>,
+pub(crate) struct CredentialTexts {
+    pub(crate) certificate: Vec<u8>,
+    pub(crate) key: Vec<u8>,
+    pub(crate) authorities: Vec<u8>,
+}
+
+impl CredentialTexts {
+    /// Checks them, and makes a material of them.
+    pub(crate) fn load(self, me: &PeerIdentity, wall: &WallClock) -> Result<Material, TlsError> {
+        let chain = certificates_of(&self.certificate)?;
+        check_identity(&chain, me)?;
+        let roots = roots_of(&self.authorities)?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        check_chain(&chain, &roots, &provider, wall())?;
+        let (begins_at, expires_at) = validity_of(&chain[0])?;
+        let key = isochrone_pem::private_key(&self.key).map_err(|e| TlsError::Pem { what: "private key", error: e.to_string() })?;
+        let clock = Arc::new(RustlsClock(wall.clone()));
+        let server = server_config(&provider, &clock, roots.clone(), chain.clone(), key.clone_key())?;
+        let client = client_config(&provider, &clock, roots, chain, key)?;
+        let mut all = self.certificate;
+        all.extend_from_slice(&self.key);
+        all.extend_from_slice(&self.authorities);
+        Ok(Material { server, client, begins_at, expires_at, fingerprint: xxhash_rust::xxh3::xxh3_128(&all) })
+    }
 }
 
 impl Credentials {
-    fn read(&self) -> Result<Texts, TlsError> {
+    pub(crate) fn read(&self) -> Result<CredentialTexts, TlsError> {
         let file =
             |path: &PathBuf| std::fs::read(path).map_err(|e| TlsError::File { path: path.display().to_string(), error: e.to_string() });
         match self {
             Self::Files { certificate, key, authorities } => {
-                Ok(Texts { certificate: file(certificate)?, key: file(key)?, authorities: file(authorities)? })
+                Ok(CredentialTexts { certificate: file(certificate)?, key: file(key)?, authorities: file(authorities)? })
             }
-            Self::Memory { own, authorities } => Ok(Texts {
+            Self::Memory { own, authorities } => Ok(CredentialTexts {
                 certificate: own.certificate.clone().into_bytes(),
                 key: own.key.clone().into_bytes(),
                 authorities: authorities.clone().into_bytes(),
@@ -122,21 +142,7 @@ impl Credentials {
 
     /// Reads and checks everything; gives it only if all of it is good for `me` at this time.
     pub(crate) fn load(&self, me: &PeerIdentity, wall: &WallClock) -> Result<Material, TlsError> {
-        let texts = self.read()?;
-        let chain = certificates_of(&texts.certificate)?;
-        check_identity(&chain, me)?;
-        let roots = roots_of(&texts.authorities)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        check_chain(&chain, &roots, &provider, wall())?;
-        let (begins_at, expires_at) = validity_of(&chain[0])?;
-        let key = isochrone_pem::private_key(&texts.key).map_err(|e| TlsError::Pem { what: "private key", error: e.to_string() })?;
-        let clock = Arc::new(RustlsClock(wall.clone()));
-        let server = server_config(&provider, &clock, roots.clone(), chain.clone(), key.clone_key())?;
-        let client = client_config(&provider, &clock, roots, chain, key)?;
-        let mut all = texts.certificate;
-        all.extend_from_slice(&texts.key);
-        all.extend_from_slice(&texts.authorities);
-        Ok(Material { server, client, begins_at, expires_at, fingerprint: xxhash_rust::xxh3::xxh3_128(&all) })
+        self.read()?.load(me, wall)
     }
 
     /// Whether a daemon of that identity could start with them now.

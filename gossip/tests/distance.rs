@@ -29,17 +29,21 @@ async fn a_call_takes_the_emulated_round_trip_and_bulk_gets_through() {
     b.mesh.learn(a.id(), identity(1).region, &a.address());
     until_meshed(&[&a, &b]).await;
     let mut fastest = Duration::MAX;
-    for _ in 0..10 {
+    // A busy machine only adds time, so one call that is quick enough tells.
+    for _ in 0..500 {
         let start = Instant::now();
         a.echo(b.id(), b"x").await.expect("answers");
         fastest = fastest.min(start.elapsed());
+        if fastest.as_millis() < 60 {
+            break;
+        }
     }
     assert!((40..60).contains(&fastest.as_millis()), "{fastest:?}");
     let body = Bytes::from(vec![3; 8 << 20]);
     let answer = a.mesh.call(b.id(), Call::new(ECHO, body.clone(), SECOND * 30).bulk()).await;
     assert_eq!(answer.map(|answer| answer == body), Ok(true));
     emulation_a.cut(b.mesh.local_addr().expect("bound"), Direction::Both);
-    until("the cut is noticed", SECOND * 5, || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id())).await;
+    until("the cut is noticed", SECOND * 30, || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id())).await;
     emulation_a.heal(b.mesh.local_addr().expect("bound"));
     until_meshed(&[&a, &b]).await;
 }

@@ -1,12 +1,12 @@
 //! One simulated host: a whole daemon on simulated disks, its clients, and what observes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_config::ClusterSpec;
-use isochrone_edge::{Api, Auth, Backend, EdgeLimits, Operator};
-use isochrone_gossip::certs::{self, CA_VALIDITY, CertificatePem, LEAF_VALIDITY};
+use isochrone_edge::{Api, Auth, Backend, DepartureOrder, EdgeLimits, LifecycleOperator, Operator};
+use isochrone_gossip::certs;
 use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity};
 use isochrone_ident::{ClusterName, Namespace, NodeId, Slot};
 use isochrone_node::{Environment, Hooks, Node, NodeOptions, NodeParts, SteadyClock, WallClock};
@@ -15,36 +15,24 @@ use isochrone_replica::{DigestKey, Record, State};
 use isochrone_store::{Driver, Medium, Store, StoreOptions, StrongOptions, StrongStore};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::clients::{bank, desks, settled, strong, watching};
+use crate::clients::{bank, desks, ledger, settled, strong, watching};
 use crate::clocks::EPOCH;
 use crate::model::typed::Place;
 use crate::net::{PORT, TurmoilSockets};
 use crate::shape::Shape;
-use crate::shared::{Held, Report, Shared, Stage, elapsed, lock};
+use crate::shared::{Held, HostOrder, Report, Shared, Stage, elapsed, lock};
 
 /// A namespace whose keys two daemons keep.
 pub const PAIR: &str = "pair";
 /// The cluster file of every simulated cluster.
 pub const CLUSTER_FILE: &str =
     "[[namespace]]\nname = \"pair\"\nmode = \"eventual\"\nreplicas = 2\n\n[[namespace]]\nname = \"bank\"\nmode = \"strong\"\n";
-/// Disks that a node may have, one after the other.
-pub const LIVES: usize = 2;
 /// How often a host says how it is.
 const OBSERVED: Duration = Duration::from_millis(250);
+/// How long a daemon that stops waits for its requests: so short that some are cut.
+const DRAIN: Duration = Duration::from_millis(200);
 /// How long a simulated sync takes.
 const SYNC: Duration = Duration::from_millis(1);
-
-/// The certificates of a cluster: the authority's, and one for each node and disk. Their keys are random; nothing that can be observed follows from them.
-#[must_use]
-pub fn certificates(shape: &Shape) -> (String, Vec<[CertificatePem; LIVES]>) {
-    let ca = certs::create_ca(&shape.cluster, EPOCH, CA_VALIDITY).expect("the system has randomness");
-    let issue = |n: usize, life: usize| {
-        let identity = identity(shape, n, life);
-        certs::issue_node(&ca, &identity, &[], EPOCH, LEAF_VALIDITY).expect("the authority is good")
-    };
-    let issued = (0..shape.nodes.len()).map(|n| std::array::from_fn(|life| issue(n, life))).collect();
-    (ca.certificate, issued)
-}
 
 fn identity(shape: &Shape, n: usize, life: usize) -> PeerIdentity {
     let place = &shape.nodes[n];
@@ -69,18 +57,42 @@ pub async fn live(shared: Arc<Shared>, me: usize) -> turmoil::Result {
         Ok(node) => {
             lock(&shared.disks)[me].made = true;
             let api = api_of(&shared, me, &node);
-            let incarnation = Operator::status(&node).incarnation;
+            // Clients name their requests by it, and a new machine counts its starts anew.
+            let incarnation = Operator::status(&node).incarnation + ((shared.life(me) as u64) << 16);
             let clients = if shared.is_directed || shared.only_strong { 0 } else { settled::CLIENTS };
             for client in 0..clients {
                 tokio::spawn(settled::client(Arc::clone(&shared), api.clone(), me, incarnation, client));
             }
             desks::open(&shared, me, api.clone());
             tokio::spawn(watching::receive(Arc::clone(&shared), node.clone(), me, incarnation));
-            observe(&shared, me, &node, &api).await;
+            if shared.has_turnover {
+                tokio::spawn(ledger::client(Arc::clone(&shared), api.clone(), me));
+            }
+            tokio::select! {
+                biased;
+                () = observe(&shared, me, &node, &api) => {}
+                () = obey(&shared, me, &node), if shared.has_turnover => {}
+            }
+            node.stop().await;
+            lock(&shared.orders)[me] = HostOrder::Ended;
         }
         Err(reason) => give_up(&shared, me, reason),
     }
     std::future::pending().await
+}
+
+/// Does what the operator orders, as the process would. Returns when the listeners have drained.
+async fn obey(shared: &Shared, me: usize, node: &Node) {
+    while shared.order(me) != HostOrder::Stop {
+        if shared.order(me) == HostOrder::Leave {
+            let progress = node.departure(node_id(&shared.shape, me, shared.life(me)), DepartureOrder::Begin).await;
+            shared.note(format_args!("leaves {me} {progress:?}"));
+        }
+        tokio::time::sleep(OBSERVED).await;
+    }
+    node.end_watches();
+    lock(&shared.desks)[me] = None;
+    tokio::time::sleep(DRAIN).await;
 }
 
 async fn wait_to_join(shared: &Shared) {
@@ -108,6 +120,8 @@ pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
     builder.set_cache_size(4 << 20);
     let council = builder.create_with_backend(disks.council.backend()).map_err(|e| format!("the council's store: {e}"))?;
     let strong = strong_options(&environment);
+    let told = Arc::clone(shared);
+    let leave = Box::new(move || lock(&told.orders)[me] = HostOrder::Stop);
     let parts = NodeParts {
         identity: identity(&shared.shape, me, shared.life(me)),
         zone: None,
@@ -117,7 +131,7 @@ pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
         council,
         mesh: mesh(shared, me, environment.seed),
         sockets: Arc::new(sockets),
-        hooks: Hooks { clock: Some(clock), ..Hooks::default() },
+        hooks: Hooks { clock: Some(clock), leave, ..Hooks::default() },
         council_options: Box::new(|options| options.snapshot_every = 16),
         options: options(shared, me),
         environment,
@@ -161,11 +175,14 @@ fn mesh(shared: &Arc<Shared>, me: usize, seed: u64) -> MakeMesh {
     let (shared, seeds) = (Arc::clone(shared), seeds(shared, me));
     Box::new(move |store, incarnation| {
         let life = shared.life(me);
-        let credentials = Credentials::Memory { own: shared.certificates[me][life].clone(), authorities: shared.authority.clone() };
         let identity = identity(&shared.shape, me, life);
+        let own =
+            certs::issue_node(&shared.authority, &identity, &[], EPOCH, *lock(&shared.certificates_end)).expect("the authority is good");
+        let credentials = Credentials::Memory { own, authorities: shared.authority.certificate.clone() };
         let mut mesh = MeshOptions {
             advertise: Some(address(&shared.shape, me)),
             seeds,
+            renewal: lock(&shared.renewals).get(&me).cloned(),
             ..MeshOptions::new(identity, credentials, store, incarnation, shared.wall(me), seed)
         };
         mesh.bounds.frame_bytes_max = options(&shared, me).frame_bytes;
@@ -257,7 +274,8 @@ async fn run_errand(shared: &Shared, node: &Node) {
     let Some(gone) = lock(&shared.errands).first().copied() else { return };
     let removed = Operator::remove_member(node, gone, false).await;
     shared.note(format_args!("removes {gone} {removed:?}"));
-    if removed.is_ok() {
+    // An earlier try may have done it without being told.
+    if matches!(removed, Ok(()) | Err(isochrone_edge::OperatorRefusal::NotFound(_))) {
         lock(&shared.errands).retain(|&id| id != gone);
     }
 }
@@ -273,6 +291,7 @@ fn report(shared: &Shared, me: usize, node: &Node) -> Report {
         failing,
         backlog: status.replication.backlog,
         slots_moving: status.placement.slots_moving,
+        is_placed: *lock(&shared.awaits_placement) && is_placed(shared, node, &status),
         members: status.members.len(),
         leader: (status.council.leader, status.council.term),
         replication: Operator::replication(node).unwrap_or_default(),
@@ -280,6 +299,13 @@ fn report(shared: &Shared, me: usize, node: &Node) -> Report {
         wrote: before.wrote,
         verified: before.verified,
     }
+}
+
+fn is_placed(shared: &Shared, node: &Node, status: &isochrone_edge::Status) -> bool {
+    let present: BTreeSet<String> = (0..shared.shape.nodes.len()).map(|n| node_id(&shared.shape, n, shared.life(n)).to_string()).collect();
+    status.placement.slots_moving == 0
+        && status.members.iter().filter(|member| member.voter).count() >= 3
+        && node.placement()["slots_by_node"].as_object().is_some_and(|shares| present == shares.keys().cloned().collect())
 }
 
 /// What a store holds, slot by slot; `None` when it can't be read.

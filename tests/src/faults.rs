@@ -132,7 +132,7 @@ pub fn draw(seed: u64, shape: &Shape, time: Duration) -> Vec<Planned> {
     planned
 }
 
-fn one(rng: &mut StdRng, nodes: usize) -> Fault {
+pub(crate) fn one(rng: &mut StdRng, nodes: usize) -> Fault {
     let node = rng.random_range(0..nodes);
     let other = (node + rng.random_range(1..nodes)) % nodes;
     match rng.random_range(0..100) {

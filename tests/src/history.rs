@@ -7,6 +7,7 @@ use bytes::Bytes;
 use isochrone_ident::{Namespace, Version};
 
 use crate::shared::elapsed;
+use crate::violation::{RunViolation, ViolationKind};
 
 /// A namespace and a key.
 pub type Name = (Namespace, String);
@@ -97,7 +98,7 @@ pub struct Shown {
 pub struct History {
     writes: Vec<Write>,
     keys: BTreeMap<Name, Of>,
-    violations: Vec<String>,
+    violations: Vec<RunViolation>,
     /// Answered requests.
     pub answers: u64,
     /// Acknowledged writes.
@@ -146,7 +147,7 @@ impl History {
         match (write.fate, fate) {
             (Fate::Acknowledged(first), Fate::Acknowledged(again)) if first != again => {
                 let text = format!("write {} was acknowledged as {first}, and its repeat as {again}", id.0);
-                self.violations.push(text);
+                self.violate(ViolationKind::TwoVersions, text);
             }
             // A repeat's refusal says nothing of the first try.
             (Fate::Acknowledged(_) | Fate::Done, _) | (Fate::Unknown, Fate::Refused) => {}
@@ -156,7 +157,7 @@ impl History {
             Fate::Acknowledged(version) => self.acknowledge(id, version),
             Fate::Done => self.bury(id),
             Fate::Refused if self.writes[id.0].fate == Fate::Refused && self.writes[id.0].version.is_some() => {
-                self.violate(format!("write {} was refused after it had been read", id.0));
+                self.violate(ViolationKind::PhantomValue, format!("write {} was refused after it had been read", id.0));
             }
             _ => {}
         }
@@ -186,7 +187,7 @@ impl History {
         let write = &mut self.writes[id.0];
         if let Some(known) = write.version.replace(version).filter(|known| *known != version) {
             let text = format!("write {} has the versions {known} and {version}", id.0);
-            self.violations.push(text);
+            self.violate(ViolationKind::TwoVersions, text);
         }
         if let Some(of) = self.keys.get_mut(&self.writes[id.0].name) {
             of.known = of.known.max(Some(version));
@@ -240,7 +241,7 @@ impl History {
     pub fn read(&mut self, node: usize, name: &Name, floor: Option<Version>, shown: Option<&Shown>) {
         self.answers += 1;
         if let Err(text) = self.check_shown(name, shown) {
-            self.violate(format!("daemon {node} shows of {}/{}: {text}", name.0, name.1));
+            self.violate(ViolationKind::PhantomValue, format!("daemon {node} shows of {}/{}: {text}", name.0, name.1));
         }
         let Some(floor) = floor else { return };
         let falls_back = match shown {
@@ -249,10 +250,13 @@ impl History {
         };
         if falls_back {
             let shown = shown.map_or("nothing".to_owned(), |s| s.version.to_string());
-            self.violate(format!(
-                "daemon {node} shows {shown} of {}/{}; {floor} was acknowledged by it or a quorum, or seen by the session",
-                name.0, name.1
-            ));
+            self.violate(
+                ViolationKind::StaleRead,
+                format!(
+                    "daemon {node} shows {shown} of {}/{}; {floor} was acknowledged by it or a quorum, or seen by the session",
+                    name.0, name.1
+                ),
+            );
         }
     }
 
@@ -281,20 +285,29 @@ impl History {
     /// Checks what a key has come to in the end: the write with the highest version, of those that were acknowledged or may have been applied.
     pub fn check_end(&mut self, name: &Name, shown: Option<&Shown>) {
         if let Err(text) = self.check_shown(name, shown) {
-            self.violate(format!("{}/{} ends with {text}", name.0, name.1));
+            self.violate(ViolationKind::PhantomValue, format!("{}/{} ends with {text}", name.0, name.1));
         }
         let Some(of) = self.keys.get(name) else { return };
         let (known, buried) = (of.known, of.buried);
         if let Some(shown) = shown.filter(|shown| Some(shown.version) <= buried) {
-            self.violate(format!("{}/{} ends with {}, which an acknowledged delete had seen", name.0, name.1, shown.version));
+            self.violate(
+                ViolationKind::Resurrection,
+                format!("{}/{} ends with {}, which an acknowledged delete had seen", name.0, name.1, shown.version),
+            );
         }
         let Some(known) = known else { return };
         match shown {
             Some(shown) if shown.version < known => {
-                self.violate(format!("{}/{} ends with {}, and {known} was acknowledged or read", name.0, name.1, shown.version));
+                self.violate(
+                    ViolationKind::LostWrite,
+                    format!("{}/{} ends with {}, and {known} was acknowledged or read", name.0, name.1, shown.version),
+                );
             }
             None if !self.may_be_absent(name, known) => {
-                self.violate(format!("{}/{} ends with nothing, and {known} was acknowledged or read", name.0, name.1));
+                self.violate(
+                    ViolationKind::LostWrite,
+                    format!("{}/{} ends with nothing, and {known} was acknowledged or read", name.0, name.1),
+                );
             }
             _ => {}
         }
@@ -307,13 +320,21 @@ impl History {
     }
 
     /// Notes that something is wrong.
-    pub fn violate(&mut self, text: String) {
-        self.violations.push(text);
+    pub fn violate(&mut self, kind: ViolationKind, detail: impl std::fmt::Display) {
+        self.violations.push(kind.because(detail));
+    }
+
+    /// Adds every write of a key to the last violation.
+    pub fn explain(&mut self, name: &Name) {
+        let story = self.story(name);
+        if let Some(last) = self.violations.last_mut() {
+            last.detail.extend(story.iter().map(|line| format!("\n        {line}")));
+        }
     }
 
     /// What is wrong.
     #[must_use]
-    pub fn violations(&self) -> &[String] {
+    pub fn violations(&self) -> &[RunViolation] {
         &self.violations
     }
 
@@ -424,7 +445,7 @@ mod tests {
         history.check_end(&name(), Some(&shown(3, &second)));
         assert!(history.violations().is_empty(), "{:?}", history.violations());
         history.check_end(&name(), Some(&shown(1, &first)));
-        assert!(history.violations()[0].contains("delete"), "{:?}", history.violations());
+        assert_eq!(history.violations()[0].kind, ViolationKind::Resurrection);
     }
 
     #[test]

@@ -29,3 +29,4 @@ pub mod scenario;
 pub mod shape;
 pub mod shared;
 pub mod trace;
+pub mod violation;

@@ -9,17 +9,21 @@ use isochrone_replica::Record;
 use crate::history::{History, Name, Shown};
 use crate::model::typed::Place;
 use crate::shared::{Held, Report, Shared, lock};
+use crate::violation::{RunViolation, ViolationKind};
 
 /// What keeps the cluster from having come to rest; `None` when it has: every node is ready, has written, and knows all members; no write
 /// waits, no slot moves; every delete and every expired value is forgotten (E7, E8), and every durable key is held by just its replicas, all with
 /// the same version.
 #[must_use]
-pub fn unrest(shared: &Shared) -> Option<String> {
-    let reports = lock(&shared.reports).clone();
+pub fn unrest(shared: &Shared) -> Option<RunViolation> {
+    let reports = lock(&shared.reports);
     if let Some(node) = lock(&shared.errands).first() {
-        return Some(format!("node {node} was not removed yet"));
+        return Some(ViolationKind::NoProgress.because(format!("node {node} was not removed yet")));
     }
-    reports.iter().enumerate().find_map(|(n, report)| unrest_of(n, report, reports.len())).or_else(|| differing(shared, &reports))
+    match reports.iter().enumerate().find_map(|(n, report)| unrest_of(n, report, reports.len())) {
+        Some(why) => Some(ViolationKind::NoProgress.because(why)),
+        None => differing(shared, &reports).map(|why| ViolationKind::Divergence.because(why)),
+    }
 }
 
 fn unrest_of(n: usize, report: &Report, nodes: usize) -> Option<String> {
@@ -101,20 +105,22 @@ fn holders(reports: &[Report], name: &Place) -> BTreeMap<usize, Held> {
     reports.iter().enumerate().filter_map(held).collect()
 }
 
-/// Holds what the stores have come to against the history. Returns the version of every durable key in the end.
+/// Holds what the stores have come to against the history. Returns the version of every durable key that clients are to read once more.
 pub fn check_end(shared: &Shared) -> BTreeMap<Name, Option<Version>> {
     let reports = lock(&shared.reports).clone();
     let mut history = lock(&shared.history);
     let mut names: BTreeSet<Name> = history.names().into_iter().filter(|(ns, _)| crate::cluster::is_durable(ns)).collect();
     let places = all_names(&reports);
-    contradictions(&reports, &places).into_iter().for_each(|text| history.violate(text));
+    contradictions(&reports, &places).into_iter().for_each(|text| history.violate(ViolationKind::Contradiction, text));
     names.extend(places.into_iter().filter(|p| p.kind == Kind::Value && crate::cluster::is_durable(&p.name.0)).map(|place| place.name));
     let mut end = BTreeMap::new();
     for name in names {
         let held = holders(&reports, &Place { kind: Kind::Value, name: name.clone() }).into_values().next();
         let shown = held.map(|held| Shown { version: held.version, value: held.value });
         check_key(&mut history, &name, shown.as_ref());
-        end.insert(name, shown.map(|s| s.version));
+        if !name.1.starts_with(crate::clients::ledger::PREFIX) {
+            end.insert(name, shown.map(|s| s.version));
+        }
     }
     end
 }
@@ -135,8 +141,6 @@ fn check_key(history: &mut History, name: &Name, shown: Option<&Shown>) {
     let before = history.violations().len();
     history.check_end(name, shown);
     if history.violations().len() > before {
-        for line in history.story(name) {
-            history.violate(format!("    {line}"));
-        }
+        history.explain(name);
     }
 }

@@ -65,6 +65,11 @@ impl Authority {
         let ca = certs::create_ca(&cluster, now(), CA_VALIDITY).expect("the system has randomness");
         Self { cluster, ca }
     }
+
+    /// Writes its files into a directory, as `certs ca` does.
+    pub fn write(&self, dir: &Path) {
+        self.ca.write(dir, "ca").expect("written");
+    }
 }
 
 impl Default for Authority {

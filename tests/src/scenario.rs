@@ -17,7 +17,7 @@ use crate::clients::calls::{Answer, request, send};
 use crate::cluster;
 use crate::run::{Plan, set_clocks, set_links, slow_links};
 use crate::shape::Shape;
-use crate::shared::{Disks, Shared, lock};
+use crate::shared::{Disks, Shared, elapsed, lock};
 
 /// Work for a daemon's host.
 type HostJob = Box<dyn FnOnce(Node, Api)>;
@@ -62,7 +62,46 @@ pub fn play<T: 'static>(plan: &Plan, script: impl AsyncFnOnce(Scenario) -> T + '
     result.try_recv().expect("the script has ended")
 }
 
+/// When every daemon knows every other, and the slots have come to rest.
+pub const SETTLED: Duration = Duration::from_secs(20);
+
+/// Waits until so many milliseconds after [`SETTLED`].
+pub async fn after_settling(millis: u64) {
+    tokio::time::sleep((SETTLED + Duration::from_millis(millis)).saturating_sub(elapsed())).await;
+}
+
 impl Scenario {
+    /// Gives every daemon's host its part from [`SETTLED`] on, and returns when all have ended or died. Clocks are exact, so that parts can time
+    /// each other. To be called at the start of a script.
+    pub async fn everywhere(&self, part: impl AsyncFn(usize, Node) + 'static) {
+        lock(&self.shared.clocks).fill(crate::clocks::Clock::default());
+        after_settling(0).await;
+        let part = Rc::new(part);
+        let begin = |daemon| {
+            let part = Rc::clone(&part);
+            self.begin(daemon, async move |node, _| part(daemon, node).await)
+        };
+        let ends = futures_util::future::join_all((0..self.shared.shape.nodes.len()).map(begin)).await;
+        for (daemon, end) in ends.into_iter().enumerate() {
+            assert!(end.is_ok() || self.hosts.borrow()[daemon].is_none(), "the part of daemon {daemon} broke off");
+        }
+    }
+
+    /// A machine dies for good.
+    pub fn kill(&self, daemon: usize) {
+        let (name, hosts) = (self.shared.shape.nodes[daemon].name.clone(), Rc::clone(&self.hosts));
+        self.orders.borrow_mut().push(Box::new(move |sim| {
+            sim.crash(name.as_str());
+            hosts.borrow_mut()[daemon] = None;
+        }));
+    }
+
+    /// From now on the way between two daemons takes so long.
+    pub fn set_delay(&self, between: [usize; 2], one_way: Duration) {
+        let [a, b] = between.map(|daemon| self.shared.shape.nodes[daemon].name.clone());
+        self.orders.borrow_mut().push(Box::new(move |sim| sim.set_link_latency(a.as_str(), b.as_str(), one_way)));
+    }
+
     async fn host(self, me: usize) -> turmoil::Result {
         let (put, mut jobs) = mpsc::unbounded_channel::<HostJob>();
         self.hosts.borrow_mut()[me] = Some(put);
@@ -81,10 +120,14 @@ impl Scenario {
     /// # Panics
     /// When the daemon is down.
     pub async fn at<T: 'static>(&self, daemon: usize, work: impl AsyncFnOnce(Node, Api) -> T + 'static) -> T {
+        self.begin(daemon, work).await.expect("the daemon lives")
+    }
+
+    fn begin<T: 'static>(&self, daemon: usize, work: impl AsyncFnOnce(Node, Api) -> T + 'static) -> oneshot::Receiver<T> {
         let (tell, done) = oneshot::channel();
         let job: HostJob = Box::new(move |node, api| drop(tokio::task::spawn_local(async move { drop(tell.send(work(node, api).await)) })));
         assert!(self.hosts.borrow()[daemon].as_ref().is_some_and(|host| host.send(job).is_ok()), "daemon {daemon} is down");
-        done.await.expect("the daemon lives")
+        done
     }
 
     /// Sends a request to a daemon's API.

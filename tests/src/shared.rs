@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_edge::ReplicationReport;
-use isochrone_gossip::certs::CertificatePem;
+use isochrone_gossip::RenewalOptions;
+use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, LEAF_VALIDITY, create_ca};
 pub use isochrone_ident::lock;
 use isochrone_ident::{Namespace, NodeId, Version, WallMicros};
 use isochrone_node::{Mutation, NodeOptions, WallClock};
@@ -17,8 +18,7 @@ use isochrone_store::SimDisk;
 use crate::clients::bank::Door;
 use crate::clients::desks::Desk;
 use crate::clients::watching::{Luggage, WATCHED};
-use crate::clocks::Clock;
-use crate::cluster::LIVES;
+use crate::clocks::{Clock, EPOCH};
 use crate::history::{History, Name};
 use crate::model::strong::StrongHistory;
 use crate::model::typed::{Place, TypedHistory, View};
@@ -38,6 +38,19 @@ pub enum Stage {
     Heal,
     /// Clients read everything everywhere; it must be this.
     Verify(Arc<BTreeMap<Name, Option<Version>>>),
+}
+
+/// What the operator wants of a host. It outlasts crashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostOrder {
+    /// Nothing.
+    Serve,
+    /// That its daemon leaves the cluster. The daemon itself turns this into `Stop`.
+    Leave,
+    /// That its daemon stops in good order.
+    Stop,
+    /// It has stopped.
+    Ended,
 }
 
 /// What a node's store holds of one key.
@@ -66,6 +79,8 @@ pub struct Report {
     pub backlog: u64,
     /// Slots that are being moved.
     pub slots_moving: u64,
+    /// Whether the present machines hold all slots, none moves, and three or more vote. Only looked at while the operator waits for it.
+    pub is_placed: bool,
     /// Members of the cluster.
     pub members: usize,
     /// The council's leader and election number.
@@ -121,10 +136,18 @@ pub struct Shared {
     pub is_directed: bool,
     /// Whether there are none but clients of strong namespaces.
     pub only_strong: bool,
-    /// The authority, as PEM text.
-    pub authority: String,
-    /// Each node's certificates, one for each of its disks.
-    pub certificates: Vec<[CertificatePem; LIVES]>,
+    /// Whether an operator restarts and replaces daemons.
+    pub has_turnover: bool,
+    /// The authority. Its key is random; nothing that can be observed follows from it.
+    pub authority: CertificatePem,
+    /// When the certificates end that the daemons are given, counted from the beginning.
+    pub certificates_end: Mutex<Duration>,
+    /// Where nodes keep renewed certificates, if they do.
+    pub renewals: Mutex<BTreeMap<usize, RenewalOptions>>,
+    /// Whether the operator waits for placement to settle.
+    pub awaits_placement: Mutex<bool>,
+    /// What the operator wants of each host.
+    pub orders: Mutex<Vec<HostOrder>>,
     /// Bytes that a daemon keeps for replicas that are away; `None`: plenty.
     pub hint_bytes: Option<u64>,
     /// How many disks each node has lost.
@@ -187,16 +210,20 @@ impl Shared {
     pub fn new(plan: &Plan, shape: Shape) -> Self {
         let seed = plan.seed;
         let nodes = shape.nodes.len();
-        let (authority, certificates) = crate::cluster::certificates(&shape);
+        let authority = create_ca(&shape.cluster, EPOCH, CA_VALIDITY).expect("the system has randomness");
         Self {
             seed,
-            cluster_file: crate::cluster::CLUSTER_FILE.to_owned(),
+            cluster_file: plan.cluster_file.to_owned(),
             mutation: plan.mutation,
             tune: plan.tune,
             is_directed: plan.lines.is_some(),
             only_strong: plan.only_strong,
             authority,
-            certificates,
+            has_turnover: plan.turnover.is_some(),
+            certificates_end: Mutex::new(LEAF_VALIDITY),
+            renewals: Mutex::default(),
+            awaits_placement: Mutex::default(),
+            orders: Mutex::new(vec![HostOrder::Serve; nodes]),
             hint_bytes: hint_bytes(seed),
             lives: Mutex::new(vec![0; nodes]),
             joins: Mutex::default(),
@@ -254,6 +281,18 @@ impl Shared {
     #[must_use]
     pub fn life(&self, node: usize) -> usize {
         lock(&self.lives)[node]
+    }
+
+    /// What the operator wants of a host.
+    #[must_use]
+    pub fn order(&self, node: usize) -> HostOrder {
+        lock(&self.orders)[node]
+    }
+
+    /// Whether a daemon that runs takes requests.
+    #[must_use]
+    pub fn is_listening(&self, node: usize) -> bool {
+        lock(&self.desks)[node].is_some()
     }
 
     /// What clients do at the moment.

@@ -1,11 +1,15 @@
-//! Locks of a real daemon: for how long they are held, and that only the holder's token is good, whoever has written the key before (L5).
+//! Locks of one daemon: for how long they are held, and that only the holder's token is good, whoever has written the key before (L5).
 
 use std::time::Duration;
 
+use http::Method;
 use serde_json::{Value, json};
 use tests::clients::calls::Answer;
 use tests::clients::desks::Visit;
 use tests::process::{Authority, Daemon, Spec, ask};
+use tests::run::Plan;
+use tests::scenario::{pause, play};
+use tests::shape::Shape;
 
 const DOOR: &str = "/v1/locks/door";
 
@@ -52,17 +56,21 @@ fn scene() -> Scene {
 
 #[test]
 fn who_gets_a_lock_after_a_wait_has_nearly_all_of_its_time_before_it() {
-    let (scene, gate) = (scene(), "/v1/locks/gate");
-    let held = scene.wait(gate, 60_000);
-    let lease = held["lease"].as_str().expect("a lease");
-    std::thread::scope(|scope| {
-        let waiter = scope.spawn(|| scene.wait(gate, 6_000));
-        // It has renewed itself once meanwhile, and is about to do it again.
-        std::thread::sleep(Duration::from_millis(3_800));
-        assert_eq!(scene.ask("DELETE", &format!("{gate}?lease={lease}"), &[], b"").status, 204);
-        let left = waiter.join().expect("no panic")["expires_in_ms"].as_u64().expect("a time");
-        assert!((5_000..=5_700).contains(&left), "{left} ms of 6000 are left");
+    let left = play(&Plan { shape: Some(Shape::of(1, 1, false, 1)), ..Plan::new(1, Duration::from_secs(60)) }, async |s| {
+        let wait = async |ttl_ms: u64| -> Value {
+            let body = json!({"owner": "x", "ttl_ms": ttl_ms, "wait_ms": 20_000}).to_string();
+            serde_json::from_slice(&s.ask(0, Method::POST, DOOR, &[], &body).await.body).expect("JSON")
+        };
+        s.settle(1).await;
+        let release = format!("{DOOR}?lease={}", wait(60_000).await["lease"].as_str().expect("a lease"));
+        let (got, ()) = tokio::join!(wait(6_000), async {
+            // The waiter has renewed itself once meanwhile, and is about to do it again.
+            pause(3_800).await;
+            assert_eq!(s.ask(0, Method::DELETE, &release, &[], "").await.status, 204);
+        });
+        got["expires_in_ms"].as_u64().expect("a time")
     });
+    assert!((5_000..=5_700).contains(&left), "{left} ms of 6000 are left");
 }
 
 #[test]

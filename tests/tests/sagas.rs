@@ -10,17 +10,14 @@ use isochrone_edge::{
 };
 use isochrone_ident::{Key, Kind, Namespace};
 use isochrone_node::Node;
-use tests::cluster;
 use tests::run::Plan;
-use tests::shape::Shape;
-use tests::shared::{Shared, elapsed, lock};
+use tests::scenario::{SETTLED, after_settling, play};
+use tests::shared::{elapsed, lock};
+use tests::violation::{RunViolation, ViolationKind, ViolationLog};
 use tokio::time::{Instant, sleep};
-use turmoil::Sim;
 
 const DRIVER: usize = 0;
 const WITNESS: usize = 2;
-/// When every daemon knows every other, and the slots have come to rest.
-const SETTLED: Duration = Duration::from_secs(20);
 const SAGAS: usize = 24;
 /// Between two sagas' beginnings.
 const PACE: Duration = Duration::from_millis(60);
@@ -33,18 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 struct Book {
     /// What was answered to each beginning.
     begun: Mutex<Vec<(usize, SagaId)>>,
-    wrong: Mutex<Vec<String>>,
-    /// Sagas that the driver had ended when it died.
-    ended_early: Mutex<usize>,
-    is_over: Mutex<bool>,
-}
-
-impl Book {
-    fn expect(&self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds {
-            lock(&self.wrong).push(format!("at {:.3} s: {}", elapsed().as_secs_f64(), what()));
-        }
-    }
+    log: ViolationLog,
 }
 
 fn namespace(name: &str) -> Namespace {
@@ -86,15 +72,15 @@ fn steps(number: usize) -> Vec<SagaStep> {
     ]
 }
 
-async fn begin(node: Node, book: Arc<Book>) {
+fn begin(node: &Node, book: &Arc<Book>) {
     for number in 0..SAGAS {
-        let (node, book) = (node.clone(), Arc::clone(&book));
+        let (node, book) = (node.clone(), Arc::clone(book));
         tokio::spawn(async move {
             sleep(PACE * u32::try_from(number).expect("few")).await;
             let command = SagaBegin { steps: steps(number), idempotency_key: None, fingerprint: 0, deadline: Instant::now() + PATIENCE };
             match node.begin_saga(command).await {
                 Ok(told) => lock(&book.begun).push((number, told.saga.expect("it was begun").id)),
-                Err(refusal) => book.expect(false, || format!("saga {number}: {refusal}")),
+                Err(refusal) => book.log.note(ViolationKind::Unexpected, &format!("saga {number}: {refusal}")),
             }
         });
     }
@@ -129,95 +115,60 @@ async fn witness(node: Node, book: Arc<Book>) {
         let view = loop {
             match saga(&node, id).await {
                 Some(view) if view.at.is_none() => break view,
-                _ if elapsed() > SETTLED + TAKEN_OVER => return book.expect(false, || format!("saga {number} has not ended")),
+                _ if elapsed() > SETTLED + TAKEN_OVER => {
+                    return book.log.note(ViolationKind::Unexpected, &format!("saga {number} has not ended"));
+                }
                 _ => sleep(Duration::from_millis(200)).await,
             }
         };
         let is_done = number % 2 == 0;
         let state = if is_done { SagaState::Done } else { SagaState::Undone };
-        book.expect(view.state == state, || format!("saga {number} is {:?}: {:?}", view.state, view.why));
+        book.log.expect(view.state == state, &format!("saga {number} is {:?}: {:?}", view.state, view.why));
         let states: Vec<StepState> = view.steps.iter().map(|step| step.state).collect();
         let seat = |ns| is_there(&node, ns, format!("seat-{number}"));
         let there = (seat("strong").await, seat("data").await, is_there(&node, "strong", format!("last-{number}")).await);
-        book.expect(there == (Some(is_done), Some(is_done), Some(is_done)), || format!("saga {number} has left {there:?}: {states:?}"));
+        book.log.expect(there == (Some(is_done), Some(is_done), Some(is_done)), &format!("saga {number} has left {there:?}: {states:?}"));
         let sold = sold(&node, number).await;
-        book.expect(sold == i64::from(is_done), || format!("saga {number} has counted {sold}: {states:?}"));
+        book.log.expect(sold == i64::from(is_done), &format!("saga {number} has counted {sold}: {states:?}"));
         let held = node.read_lock(LockRead { name: lock_name(number), deadline: Instant::now() + PATIENCE }).await;
-        book.expect(matches!(held, Ok(LockState::Free(_))), || format!("saga {number} holds its lock: {held:?}"));
+        book.log.expect(matches!(held, Ok(LockState::Free(_))), &format!("saga {number} holds its lock: {held:?}"));
     }
     let page = node.list_sagas(SagaList { after: None, limit: 1000, deadline: Instant::now() + PATIENCE }).await;
     let listed = page.map(|page| page.sagas.len());
     // The driver may have died before it could answer.
     let least = lock(&book.begun).len();
-    book.expect(listed.as_ref().is_ok_and(|listed| (least..=SAGAS).contains(listed)), || format!("{listed:?} are listed"));
-    *lock(&book.is_over) = true;
+    book.log.expect(listed.as_ref().is_ok_and(|listed| (least..=SAGAS).contains(listed)), &format!("{listed:?} are listed"));
 }
 
-fn host(sim: &mut Sim<'static>, shared: &Arc<Shared>, book: &Arc<Book>, n: usize) {
-    let (hosted, book) = (Arc::clone(shared), Arc::clone(book));
-    sim.host(shared.shape.nodes[n].name.as_str(), move || {
-        let (shared, book) = (Arc::clone(&hosted), Arc::clone(&book));
-        async move {
-            let node = cluster::start(&shared, n).await?;
-            sleep(SETTLED.saturating_sub(elapsed())).await;
-            match n {
-                DRIVER => begin(node.clone(), book).await,
-                WITNESS => {
-                    sleep(PACE * u32::try_from(SAGAS).expect("few") - PACE).await;
-                    let begun = lock(&book.begun).clone();
-                    for (_, id) in begun {
-                        let has_ended = saga(&node, id).await.is_some_and(|view| view.at.is_none());
-                        *lock(&book.ended_early) += usize::from(has_ended);
-                    }
-                    sleep(PACE * 2).await;
-                    witness(node.clone(), book).await;
-                }
-                _ => {}
-            }
-            std::future::pending::<turmoil::Result>().await
-        }
-    });
-    shared.address(sim.lookup(shared.shape.nodes[n].name.as_str()), n);
+/// Most sagas are under way when their driver dies, or nothing would be tested.
+async fn check_are_under_way(node: &Node, book: &Book) {
+    let (begun, mut ended) = (lock(&book.begun).clone(), 0);
+    for (_, id) in &begun {
+        ended += usize::from(saga(node, *id).await.is_some_and(|view| view.at.is_none()));
+    }
+    book.log.expect(begun.len() > SAGAS / 2 && ended < begun.len() / 2, &format!("{ended} of {} had ended", begun.len()));
 }
 
-fn play(seed: u64) -> Vec<String> {
-    let shared = Arc::new(Shared::new(&Plan::new(seed, Duration::ZERO), Shape::of(3, 1, false, seed)));
-    let book = Arc::new(Book::default());
-    let mut builder = turmoil::Builder::new();
-    builder.rng_seed(seed).tick_duration(Duration::from_millis(1)).simulation_duration(Duration::MAX).udp_capacity(65_536);
-    let mut sim: Sim<'static> = builder.build();
-    for n in 0..shared.shape.nodes.len() {
-        host(&mut sim, &shared, &book, n);
-    }
-    for a in 0..shared.shape.nodes.len() {
-        for b in 0..a {
-            let (name, other, delay) = (shared.shape.nodes[a].name.as_str(), shared.shape.nodes[b].name.as_str(), shared.shape.delay(a, b));
-            sim.set_link_latency(name, other, delay);
-            sim.set_link_max_message_latency(name, other, delay + delay / 50);
-        }
-    }
-    let dies_at = SETTLED + PACE * u32::try_from(SAGAS).expect("few");
-    let mut lives = true;
-    while !*lock(&book.is_over) && lock(&book.wrong).is_empty() && sim.elapsed() < SETTLED + TAKEN_OVER * 2 {
-        sim.step().expect("no host fails");
-        if lives && sim.elapsed() >= dies_at {
-            sim.crash(shared.shape.nodes[DRIVER].name.as_str());
-            lives = false;
-        }
-    }
-    let (begun, ended_early) = (lock(&book.begun).len(), *lock(&book.ended_early));
-    book.expect(*lock(&book.is_over), || "the script did not come to its end".to_owned());
-    book.expect(begun > SAGAS / 2 && ended_early < begun / 2, || format!("{ended_early} of {begun} had ended: nothing was tested"));
-    drop(sim);
-    lock(&book.wrong).clone()
+fn orphaned(seed: u64) -> Vec<RunViolation> {
+    play(&Plan::new(seed, SETTLED + TAKEN_OVER * 2), async |s| {
+        let book = Arc::new(Book::default());
+        let (begun, witnessed) = (Arc::clone(&book), Arc::clone(&book));
+        after_settling(0).await;
+        s.at(DRIVER, async move |node, _| begin(&node, &begun)).await;
+        sleep(PACE * u32::try_from(SAGAS).expect("few")).await;
+        s.kill(DRIVER);
+        s.at(WITNESS, async move |node, _| {
+            check_are_under_way(&node, &witnessed).await;
+            witness(node, witnessed).await;
+        })
+        .await;
+        book.log.all()
+    })
 }
-
-const NONE: &[String] = &[];
 
 #[test]
 fn t5_sagas_whose_driver_has_died_go_on_at_others_and_each_step_counts_once() {
     for seed in [1, 4] {
-        let thread = std::thread::Builder::new().name(format!("seed {seed}")).stack_size(8 << 20).spawn(move || play(seed));
-        assert_eq!(thread.expect("a thread").join().expect("no panic"), NONE, "seed {seed}");
+        assert_eq!(orphaned(seed), [], "seed {seed}");
     }
 }

@@ -19,7 +19,7 @@ pub use crate::propose::{Applied, ProposeError};
 
 use crate::away::Absences;
 use crate::command::{Command, CouncilId, Member, Outcome, Refusal};
-use crate::driver::{Driver, giving_up, moving_away, tables_for};
+use crate::driver::{Driver, giving_up, placing_without, tables_for};
 use crate::journal::{Journal, JournalError};
 use crate::message::{Answer, Ask, Header, Proposed, decode_answer, decode_ask, encode_answer, encode_ask};
 use crate::meters::Meters;
@@ -290,8 +290,21 @@ impl Council {
     /// [`ProposeError`]. Refused with [`Refusal::StillMoving`] or [`Refusal::WrongEpoch`] when another epoch began meanwhile: look again.
     pub async fn move_away(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
         let state = self.state();
-        let round_trips = self.inner.proposer.options.observations.round_trips();
-        self.propose(moving_away(&state, node, &round_trips), deadline).await
+        let spared = &state.moved_away() | &BTreeSet::from([node]);
+        if state.members.keys().all(|member| spared.contains(member)) {
+            return Err(Refusal::LastMember(node).into());
+        }
+        self.propose(placing_without(&state, &spared, &self.inner.options.observations.round_trips()), deadline).await
+    }
+
+    /// Undoes [`Council::move_away`].
+    ///
+    /// # Errors
+    /// As that.
+    pub async fn move_back(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
+        let state = self.state();
+        let spared = &state.moved_away() - &BTreeSet::from([node]);
+        self.propose(placing_without(&state, &spared, &self.inner.options.observations.round_trips()), deadline).await
     }
 
     /// The newest state here. Never blocks.

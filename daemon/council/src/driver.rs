@@ -53,11 +53,23 @@ pub(crate) fn giving_up(state: &ClusterState, nodes: &BTreeSet<NodeId>) -> Comma
     Command::GiveUp { nodes, from, strong: Box::new(tables.strong), digest: tables.strong_digest }
 }
 
-/// The command that moves everything from a member to the others. The basis stays, so that the leader finds nothing to place meanwhile, and the member's removal
-/// then changes no table.
-pub(crate) fn moving_away(state: &ClusterState, node: NodeId, round_trips: &RoundTrips) -> Command {
-    let left = state.members.values().filter(|member| member.node != node);
-    let tables = Tables { basis: state.basis, ..tables_for(left, state.file.width, &state.weights, round_trips) };
+impl ClusterState {
+    /// The members that hold nothing and are not about to: their data was moved away for their removal. Once the members change, the leader places
+    /// them again.
+    #[must_use]
+    pub fn moved_away(&self) -> BTreeSet<NodeId> {
+        self.members.keys().copied().filter(|&node| !self.is_placed(node) && self.basis == self.basis_of_members()).collect()
+    }
+
+    fn basis_of_members(&self) -> u64 {
+        basis(&candidates(self.members.values()), &self.weights, self.file.width)
+    }
+}
+
+/// The command that places everything on all members but some. Its basis is that of all members, so that the leader finds nothing to place meanwhile.
+pub(crate) fn placing_without(state: &ClusterState, nodes: &BTreeSet<NodeId>, round_trips: &RoundTrips) -> Command {
+    let left = state.members.values().filter(|member| !nodes.contains(&member.node));
+    let tables = Tables { basis: state.basis_of_members(), ..tables_for(left, state.file.width, &state.weights, round_trips) };
     Command::BeginEpoch { from: (state.placement.eventual.epoch, state.placement.strong.epoch), tables: Box::new(tables) }
 }
 
@@ -233,7 +245,8 @@ impl Driver {
         let sits = |m: &Member| membership.get_node(&m.node).is_some_and(|seat| seat.store == m.store);
         let ready = |node: NodeId| voters.contains(&node) || (has_caught_up(metrics, node) && !down.contains(&node));
         let members: Vec<&Member> = state.members.values().filter(|m| sits(m) && ready(m.node)).collect();
-        choose(&members, Hints { current: voters, leader: Some(me), down: &down })
+        // One that is about to be removed hands over its vote first: it may be the only voter.
+        choose(&members, Hints { current: voters, leader: Some(me), down: &(&down | &state.moved_away()) })
     }
 
     fn down_for_long(&self) -> BTreeSet<NodeId> {

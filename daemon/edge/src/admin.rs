@@ -3,6 +3,7 @@
 //! `/metrics`, `/livez`, `/readyz`, `/healthz` and the page itself are open: they hold no data and change nothing. Everything under
 //! `/v1/admin` needs the right `admin` on `*`, unless no tokens are asked for.
 
+pub(crate) mod lifecycle;
 mod purging;
 
 use std::sync::Arc;
@@ -81,6 +82,7 @@ enum Place {
     Apply,
     Reload,
     Leave,
+    Lifecycle,
     Emulation,
     Replication,
     Strong,
@@ -116,6 +118,8 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(Place::Apply, "admin_apply", "/v1/admin/apply", false, &[Method::GET, Method::HEAD, Method::POST]),
     AdminRoute(Place::Reload, "admin_reload", "/v1/admin/reload", false, POST),
     AdminRoute(Place::Leave, "admin_leave", "/v1/admin/leave", false, POST),
+    AdminRoute(Place::Lifecycle, "admin_departures", "/v1/admin/departures/", true, lifecycle::METHODS),
+    AdminRoute(Place::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
     AdminRoute(Place::Replication, "admin_replication", "/v1/admin/replication", false, GET),
     AdminRoute(Place::Strong, "admin_strong", "/v1/admin/strong", false, GET),
     AdminRoute(Place::Repair, "admin_repair", "/v1/admin/repair", false, POST),
@@ -209,6 +213,9 @@ impl Admin {
             return Err(Problem::method_not_allowed(&allow.join(", ")));
         }
         let query = Query::parse(parts.uri.query(), route.0.query())?;
+        if route.0 == Place::Lifecycle {
+            return self.lifecycle(tail, &parts, body).await;
+        }
         if parts.method.is_safe() { self.look(route.0, tail, &query) } else { self.change(route.0, tail, &query, &parts, body).await }
     }
 
@@ -250,9 +257,7 @@ impl Admin {
             Place::Replication => json(&operator.replication()?.with_concerns()),
             Place::Strong => json(&operator.strong()?.with_concerns()),
             Place::Sites => json(&self.sites()?.sites()),
-            Place::Member | Place::Reload | Place::Leave | Place::Repair | Place::Why | Place::Purge | Place::Warm | Place::Compat => {
-                Err(Problem::method_not_allowed("POST"))
-            }
+            _ => Err(Problem::method_not_allowed("POST")),
         }
     }
 

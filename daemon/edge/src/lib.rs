@@ -130,6 +130,7 @@ mod upload;
 mod watch;
 
 pub use accept::Drained;
+pub use admin::lifecycle::{DepartureOrder, DepartureProgress, LifecycleOperator, RenewalOrder, RenewalReport};
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
 pub use auth::{Auth, Grant, LOCKS, Right, SAGAS, Scope, Token};

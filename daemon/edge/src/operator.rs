@@ -324,7 +324,12 @@ pub trait Operator: Send + Sync + 'static {
     /// Reads configuration and certificates again.
     fn reload(&self) -> BoxFuture<'_, Result<Reloaded, OperatorRefusal>>;
 
-    /// Leaves the cluster gracefully, and ends the daemon afterwards.
+    /// Who lets members leave for good, and renews certificates.
+    fn lifecycle(&self) -> Option<&dyn crate::LifecycleOperator> {
+        None
+    }
+
+    /// Ends the daemon gracefully. It stays a member.
     fn leave(&self) -> BoxFuture<'_, Result<(), OperatorRefusal>>;
 
     /// How the eventual path stands.

@@ -64,6 +64,7 @@ pub(crate) struct Core {
     pub(crate) stop: watch::Sender<bool>,
     /// Reasons for which this daemon may have to go: removals that it was told of and that have not come to nothing yet, another cluster of the same name.
     pub(crate) parting: AtomicU64,
+    pub(crate) departure: Arc<crate::membership::departure::OwnDeparture>,
     /// Whether the council has removed this daemon, or a peer says so.
     pub(crate) is_removed: AtomicBool,
 }

@@ -67,6 +67,10 @@ impl Service for Router {
         if let Some(cache) = self.cache.as_ref().filter(|_| service == wire::CACHES) {
             return Box::pin(caches::answer_call(cache.upgrade(), from.node, body));
         }
+        if service == wire::RENEW {
+            let (core, from) = (self.core(), from.clone());
+            return Box::pin(async move { crate::operator::lifecycle::renewal(&*core?).answer(&from, &body).await });
+        }
         let (core, from) = (self.core(), from.node);
         Box::pin(async move {
             let core = core?;
@@ -81,6 +85,7 @@ impl Service for Router {
                 wire::STRONG => core.answer_strong(from, &body),
                 wire::WATCH => core.answer_watch(&body),
                 wire::PART => core.answer_part(&body).await,
+                wire::DEPARTURE => return core.departure.answer(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
                 wire::JOURNAL => core.watches.journal.answer(&body),
                 other => Err(format!("{NO_SERVICE} {other:?}")),

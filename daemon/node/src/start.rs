@@ -299,6 +299,7 @@ fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Re
     let now = Hlc::at((environment.wall)());
     let watches = Watches::new(&options.watch, (me.node, recalled.incarnation), recalled.last, now);
     let head: Sequence = store.stats().last_sequence.max(recalled.trimmed);
+    let departure = crate::membership::departure::OwnDeparture::recall(&store, &mesh, &council, &options)?;
     Ok(Arc::new(Core {
         stamps: Stamps::new(me.node, recalled.incarnation, recalled.last, options.clock),
         actors,
@@ -332,7 +333,8 @@ fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Re
         watches,
         refusals_of_peers: Mutex::new(BTreeMap::new()),
         stop: watch::Sender::new(false),
-        parting: AtomicU64::new(0),
+        parting: AtomicU64::new(departure.expects_removal().into()),
+        departure,
         is_removed: AtomicBool::new(false),
     }))
 }
@@ -355,6 +357,7 @@ fn spawn_tasks(core: &Arc<Core>, doorkeeper: &Arc<Doorkeeper>, hooks: &Arc<Hooks
     core.spawn(join::heed_removal(Arc::clone(core)));
     core.spawn(clock::keep(Arc::clone(core)));
     core.spawn(certificate::remind(Arc::clone(core)));
+    crate::operator::lifecycle::spawn(core, hooks);
     core.spawn(rivals::watch(Arc::clone(core)));
     core.spawn(upkeep::watermarks(Arc::clone(core)));
     core.spawn(upkeep::sweep(Arc::clone(core)));

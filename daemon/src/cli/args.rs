@@ -79,6 +79,10 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// List the cluster's members, or remove one.
     Members(MembersArgs),
+    /// Have a daemon hand over its data, leave the cluster for good, and end.
+    Leave(super::leave::LeaveArgs),
+    /// Have the daemon that is asked take the place of another member, running or dead.
+    Replace(super::leave::ReplaceArgs),
     /// Found the council anew after a majority of it was lost for good.
     #[command(subcommand)]
     Council(CouncilCommand),
@@ -237,6 +241,8 @@ pub(crate) enum CertsCommand {
     Node(NodeCertArgs),
     /// Make an operator's or client's certificate: NAME.crt, NAME.key.
     Client(ClientCertArgs),
+    #[command(flatten)]
+    Renewal(super::renewal::RenewalCommand),
 }
 
 /// `isochrone certs ca`.

@@ -31,6 +31,7 @@ pub(crate) fn certs(command: &CertsCommand, format: OutputFormat) -> Result<(), 
         CertsCommand::Ca(args) => ca(args, format),
         CertsCommand::Node(args) => node(args, format),
         CertsCommand::Client(args) => client(args, format),
+        CertsCommand::Renewal(command) => super::wait(super::renewal::run(command, format)),
     }
 }
 
@@ -62,7 +63,8 @@ fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), Failure> {
     fs::write(&bundle, &ca.certificate).map_err(|error| Failure::file("write", &bundle, &error))?;
     let mut next = format!(
         "The daemon is {node}. Its node file says:\n  [node]\n  cluster = \"{}\"\n  region = \"{}\"\n  [peer]\n  ca = {:?}\n  cert = {:?}\n  key = {:?}\n\
-         Renew it before it ends with the same command and --force: the id stays, and the daemon takes up the new files by itself.",
+         Renew it before it ends with the same command and --force: the id stays, and the daemon takes up the new files by itself.\n\
+         Or let the cluster renew it: isochrone certs delegate",
         args.cluster, args.region, files[2], files[0], files[1],
     );
     let mut members = json!({"cluster": args.cluster, "region": args.region, "node": node.to_string()});
@@ -113,7 +115,7 @@ fn make_way(dir: &Path, names: &[&str], is_forced: bool) -> Result<Vec<PathBuf>,
 type DerSections = fn(&[u8]) -> Result<Vec<Vec<u8>>, PemFault>;
 
 /// The authority in the strict form of PEM, however its files were saved.
-fn read_ca(dir: &Path) -> Result<CertificatePem, Failure> {
+pub(super) fn read_ca(dir: &Path) -> Result<CertificatePem, Failure> {
     let read = |name: &str, label: &str, der_of: DerSections| {
         let path = dir.join(name);
         let file =
@@ -140,11 +142,16 @@ fn not_made(error: &IssueError) -> Failure {
     Failure::new(exit, "the certificate was not made", error.to_string())
 }
 
+/// Seconds since 1970, for a person.
+pub(super) fn date(seconds: i64) -> String {
+    httpdate::fmt_http_date(std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds.unsigned_abs()))
+}
+
 fn tell(format: OutputFormat, files: &[PathBuf], mut members: serde_json::Value, next: &str) -> Result<(), Failure> {
     let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
     members["files"] = json!(names);
     let (_, ends) = fs::read(&files[0]).ok().and_then(|pem| isochrone_gossip::certs::validity(&pem)).unwrap_or_default();
-    let date = httpdate::fmt_http_date(std::time::UNIX_EPOCH + std::time::Duration::from_secs(ends.unsigned_abs()));
+    let date = date(ends);
     members["expires_at"] = json!(ends);
     show(format, &members, |_| format!("wrote {}\nThe certificate ends on {date}.\n{next}", names.join(", ")))?;
     Ok(())

@@ -24,11 +24,13 @@ mod failure;
 mod generate;
 mod handshake;
 mod keys;
+mod leave;
 mod lock;
 mod named_files;
 mod node_digits;
 mod output;
 mod recover;
+mod renewal;
 mod repair;
 mod replication;
 mod serve;
@@ -84,6 +86,8 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Status(args) => wait(cluster::status(&args, format)),
         Command::Repair(args) => wait(repair::repair(&args, format)),
         Command::Members(args) => wait(cluster::members(&args, format)),
+        Command::Leave(args) => wait(leave::leave(&args, format)),
+        Command::Replace(args) => wait(leave::replace(&args, format)),
         Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),
         Command::Placement(args) => wait(cluster::placement(&args, format)),
         Command::Get(args) => wait(keys::get(&args, format)),

@@ -1,6 +1,7 @@
 //! The daemon in the real world: its process, runtimes, listeners and signals.
 
 mod first_token;
+mod lifecycle;
 mod peer_gauges;
 mod recorder;
 mod settings;
@@ -197,7 +198,7 @@ async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics:
     let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
     tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");
     let data_dir = settings.node.data_dir.clone();
-    let reason = attend(&node, ended, &metrics, || finish(&data_dir, marker.as_ref())).await;
+    let reason = attend(&node, &settings, ended, &metrics, || finish(&data_dir, marker.as_ref())).await;
     let drain = settings::drain_timeout(&settings);
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     node.end_watches();
@@ -375,6 +376,7 @@ fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Cr
         listen: settings.peer.listen,
         advertise: settings.peer.advertise.clone().or_else(|| interface_address(settings.peer.listen, &settings.peer.join)),
         watch: true,
+        renewal: Some(lifecycle::renewal_options(&settings)),
         zone: settings.node.zone.clone(),
         seeds: settings.peer.join.clone(),
         bounds: settings::mesh_bounds(&settings),
@@ -445,7 +447,7 @@ fn credentials(files: IdentityFiles) -> Credentials {
 pub(crate) fn check_peer_files(settings: &NodeSettings, files: IdentityFiles) -> anyhow::Result<()> {
     let identity = identity_of(&files.cert)?;
     check_identity(settings, &identity)?;
-    credentials(files).check(&identity, &wall_clock()).map_err(anyhow::Error::from)
+    credentials(files).check_beside(&lifecycle::renewal_options(settings).file, &identity, &wall_clock()).map_err(anyhow::Error::from)
 }
 
 fn check_identity(settings: &NodeSettings, identity: &PeerIdentity) -> anyhow::Result<()> {
@@ -509,7 +511,13 @@ fn create_whole(path: &Path) -> anyhow::Result<()> {
 
 /// Stays until the daemon is to end: a signal, an operator's request, or a reason that forces it. Returns the reason. When the node is ready,
 /// `on_ready` is called once.
-async fn attend(node: &Node, mut ended: watch::Receiver<Option<End>>, metrics: &Metrics, on_ready: impl Fn()) -> End {
+async fn attend(
+    node: &Node,
+    settings: &NodeSettings,
+    mut ended: watch::Receiver<Option<End>>,
+    metrics: &Metrics,
+    on_ready: impl Fn(),
+) -> End {
     let (Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()), signal(SignalKind::hangup()))
     else {
@@ -521,7 +529,7 @@ async fn attend(node: &Node, mut ended: watch::Receiver<Option<End>>, metrics: &
     loop {
         tokio::select! {
             biased;
-            _ = terminate.recv() => return End::Asked,
+            _ = terminate.recv() => return lifecycle::terminate(node, settings, ended).await,
             _ = interrupt.recv() => return End::Asked,
             changed = ended.changed() => {
                 let reason = ended.borrow_and_update().clone();

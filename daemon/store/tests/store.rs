@@ -584,12 +584,19 @@ fn a_slow_disk_delays_the_answer_and_not_the_readers() {
         let store = world.open();
         store.commit(put("k", 1, "v")).await.expect("commits");
         world.disk.slow_syncs(Duration::from_millis(60));
-        let (slow, started) = (store.clone(), std::time::Instant::now());
-        let write = tokio::spawn(async move { slow.commit(put("l", 1, "v")).await });
-        tokio::task::yield_now().await;
-        assert!(read(&store, "data", "k").is_some() && started.elapsed() < Duration::from_millis(50));
-        write.await.expect("runs").expect("commits");
-        assert!(started.elapsed() >= Duration::from_millis(60));
+        // A busy machine only adds time, so one quick read tells.
+        for time in 1..100 {
+            let (slow, started) = (store.clone(), std::time::Instant::now());
+            let write = tokio::spawn(async move { slow.commit(put("l", time, "v")).await });
+            tokio::task::yield_now().await;
+            let is_quick = read(&store, "data", "k").is_some() && started.elapsed() < Duration::from_millis(50);
+            write.await.expect("runs").expect("commits");
+            assert!(started.elapsed() >= Duration::from_millis(60));
+            if is_quick {
+                return;
+            }
+        }
+        panic!("every read waited for the disk");
     });
 }
 

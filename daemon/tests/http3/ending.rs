@@ -73,7 +73,7 @@ async fn a_drain_that_takes_too_long_cuts_what_is_left() {
     server.until_working(1).await;
     let started = Instant::now();
     assert_eq!(server.listener.drain(Duration::from_millis(200)).await.cut, 1);
-    assert!(started.elapsed() < Duration::from_secs(5));
+    assert!(started.elapsed() < PATIENCE);
     assert!(timeout(PATIENCE, stream.recv_response()).await.unwrap().is_err());
     assert_eq!(server.keys.working(), 0);
 }

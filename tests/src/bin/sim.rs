@@ -2,53 +2,68 @@
 
 use std::ops::Range;
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use tests::run::{EXACT, Outcome, Plan, again, run};
+use tests::violation::ViolationKind;
 
 /// Every so many seeds one runs twice, and must do the same.
 const TWICE: u64 = 20;
 
-/// Runs whole clusters in virtual time, each from one seed, while things break; then heals them and requires progress.
-///
-/// Run as `cargo sim`, the same seed does the same each time, to the packet; otherwise the order in which tokio wakes tasks is left to chance.
-///
-/// A long run: `cargo sim --seeds 1..2000 --minutes 1`.
-#[derive(Debug, Parser)]
-#[command(name = "sim")]
-struct Arguments {
-    /// The seed to run.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Many seeds instead: from the first up to, but without, the last. Every twentieth runs twice and must give the same trace.
-    #[arg(long, value_name = "A..B", value_parser = seeds)]
-    seeds: Option<Range<u64>>,
-    /// How long things break, in minutes of virtual time.
-    #[arg(long, default_value_t = 0.25)]
-    minutes: f64,
-    /// Prints every event: what differs between two runs shows in a diff. With RUST_LOG set, the daemons' logs go to standard error.
-    #[arg(long)]
-    trace: bool,
+const HELP: &str = "\
+Runs whole clusters in virtual time, each from one seed, while things break; then heals them and requires progress.
+
+Usage: cargo sim [OPTIONS]
+
+  --seed N          the seed to run [default: 1]
+  --seeds A..B      the seeds from A up to, but without, B; every twentieth runs twice and must give the same trace
+  --minutes M       how long things break, in virtual time [default: 0.25]
+  --restarts N      instead of --minutes: restart so many daemons in turn, in each seed
+  --replacements N  instead of --minutes: replace so many machines, in each seed
+  --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error";
+
+/// The seeds to run, and the plan for each.
+fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan), String> {
+    let (mut seeds, mut plan) = (1..2, Plan::new(1, Duration::from_secs(15)));
+    while let Some(word) = words.next() {
+        let (flag, attached) = word.split_once('=').map_or((word.as_str(), None), |(flag, value)| (flag, Some(value.to_owned())));
+        let value = || attached.or_else(|| words.next()).ok_or(format!("{flag} needs a value"));
+        match flag {
+            "--seed" => seeds = number(&value()?).map(|seed: u64| seed..seed.saturating_add(1))?,
+            "--seeds" => {
+                let range = value()?;
+                let (first, end) = range.split_once("..").ok_or("--seeds needs two numbers with .. between them")?;
+                seeds = number(first)?..number(end)?;
+            }
+            "--minutes" => plan.time = Duration::try_from_secs_f64(number::<f64>(&value()?)? * 60.0).map_err(|error| error.to_string())?,
+            "--restarts" => plan.turnover.get_or_insert_default().restarts = number(&value()?)?,
+            "--replacements" => plan.turnover.get_or_insert_default().replacements = number(&value()?)?,
+            "--trace" => plan.shown = true,
+            _ => return Err(format!("there is no option {flag}")),
+        }
+    }
+    if seeds.is_empty() { Err(format!("{seeds:?} holds no seed")) } else { Ok((seeds, plan)) }
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| text.parse::<u64>().map_err(|e| format!("{text:?}: {e}"));
-    let (first, last) = text.split_once("..").ok_or("two numbers with .. between them are needed")?;
-    Ok(number(first)?..number(last)?)
+fn number<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("{text:?} is no number that fits here"))
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    if std::env::args().any(|word| word == "--help" || word == "-h") {
+        println!("{HELP}");
+        return ExitCode::SUCCESS;
+    }
+    let Ok((seeds, plan)) = parse(std::env::args().skip(1)).inspect_err(|why| eprintln!("error: {why}; see --help")) else {
+        return ExitCode::from(2);
+    };
     start_logging();
     if !EXACT {
         eprintln!("the order in which tasks wake is left to chance here; `cargo sim` makes runs exact");
     }
-    let seeds = arguments.seeds.clone().unwrap_or(arguments.seed..arguments.seed + 1);
-    let mut failed = 0;
-    for seed in seeds {
-        failed += u64::from(!one(&arguments, seed));
-    }
+    let are_many = seeds.end - seeds.start > 1;
+    let failed = seeds.filter(|&seed| !one(&Plan { seed, ..plan.clone() }, are_many && seed.is_multiple_of(TWICE))).count();
     if failed == 0 {
         return ExitCode::SUCCESS;
     }
@@ -62,19 +77,18 @@ fn start_logging() {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
 }
 
-fn one(arguments: &Arguments, seed: u64) -> bool {
-    let plan = Plan { shown: arguments.trace, ..Plan::new(seed, Duration::from_secs_f64(arguments.minutes * 60.0)) };
-    let started = Instant::now();
-    let mut outcome = run(&plan);
-    if EXACT && seed.is_multiple_of(TWICE) && arguments.seeds.is_some() {
-        check_repeat(&plan, &mut outcome);
+fn one(plan: &Plan, runs_twice: bool) -> bool {
+    let (seed, started) = (plan.seed, Instant::now());
+    let mut outcome = run(plan);
+    if EXACT && runs_twice {
+        check_repeat(plan, &mut outcome);
     }
     eprintln!("seed {seed}: {outcome} in {:.1} s", started.elapsed().as_secs_f64());
     for violation in &outcome.violations {
         eprintln!("    {violation}");
     }
     if !outcome.violations.is_empty() {
-        eprintln!("  again: {}", again(seed, plan.time));
+        eprintln!("  again: {}", again(plan));
     }
     outcome.violations.is_empty()
 }
@@ -82,6 +96,6 @@ fn one(arguments: &Arguments, seed: u64) -> bool {
 fn check_repeat(plan: &Plan, outcome: &mut Outcome) {
     let again = run(plan);
     if (again.trace, again.events) != (outcome.trace, outcome.events) {
-        outcome.violations.push(format!("a second run differs: {again}"));
+        outcome.violations.push(ViolationKind::NotRepeatable.because(again));
     }
 }

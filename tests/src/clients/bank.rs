@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::clients::calls::{Answer, Call, request, send};
 use crate::clients::desks::{Visit, visit};
 use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::violation::ViolationKind;
 
 const CLIENTS: usize = 3;
 const ACCOUNTS: u32 = 4;
@@ -142,10 +143,11 @@ impl Client {
         let mut door = lock(&self.shared.door);
         let other = door.holder.filter(|(_, until)| *until > now);
         if let Some(other) = other {
-            lock(&self.shared.history).violate(format!("the token {token} was given while its holder may act upon {other:?}"));
+            lock(&self.shared.history)
+                .violate(ViolationKind::LockOrder, format!("the token {token} was given while its holder may act upon {other:?}"));
         }
         if token <= door.token {
-            lock(&self.shared.history).violate(format!("the token {token} was given after {}", door.token));
+            lock(&self.shared.history).violate(ViolationKind::LockOrder, format!("the token {token} was given after {}", door.token));
         }
         door.token = token.max(door.token);
         if until > now {
@@ -169,7 +171,8 @@ impl Client {
         let call = request(Method::PUT, "/v1/kv/bank/room", &fields, token.to_string().into());
         if self.ask(call).await.is_some() {
             if token < before {
-                lock(&self.shared.history).violate(format!("a write under the token {token} was taken after one under {before}"));
+                lock(&self.shared.history)
+                    .violate(ViolationKind::LockOrder, format!("a write under the token {token} was taken after one under {before}"));
             }
             let mut door = lock(&self.shared.door);
             door.written = door.written.max(token);
@@ -216,7 +219,8 @@ fn understood(answer: &Answer) -> Option<(Accounts, i64)> {
 
 fn check_sum(shared: &Shared, sum: i64) {
     if sum != 0 && sum != EACH * i64::from(ACCOUNTS) {
-        lock(&shared.history).violate(format!("the bank holds {sum}, and was founded with {}", EACH * i64::from(ACCOUNTS)));
+        lock(&shared.history)
+            .violate(ViolationKind::BankSum, format!("the bank holds {sum}, and was founded with {}", EACH * i64::from(ACCOUNTS)));
     }
 }
 

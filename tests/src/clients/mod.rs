@@ -3,6 +3,7 @@
 pub mod bank;
 pub mod calls;
 pub mod desks;
+pub mod ledger;
 pub mod outside;
 pub mod roaming;
 pub mod script;

@@ -21,6 +21,7 @@ use crate::model::sessions::Session;
 use crate::model::typed::{Deed, Place, View};
 use crate::model::{ActId, Ending, Request, Step};
 use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::violation::ViolationKind;
 
 /// Clients that roam.
 pub const ROAMERS: u64 = 6;
@@ -193,7 +194,7 @@ impl Roamer {
         let good = answer.status.is_success() || answer.is_absence();
         if good && request.quorum && answer.text("isochrone-consistency") != Some("quorum") {
             let given = answer.text("isochrone-consistency").map(str::to_owned);
-            self.violate(&format!("was asked for a quorum at daemon {} and gave {given:?}", request.daemon));
+            self.violate(ViolationKind::BadAnswer, &format!("was asked for a quorum at daemon {} and gave {given:?}", request.daemon));
         }
         self.follow(&answer, good);
         if good { Ended::Answered(answer) } else { ended_badly(&answer) }
@@ -213,8 +214,8 @@ impl Roamer {
         }
     }
 
-    fn violate(&self, text: &str) {
-        lock(&self.shared.history).violate(format!("roamer {} {text}", self.number));
+    fn violate(&self, kind: ViolationKind, text: &str) {
+        lock(&self.shared.history).violate(kind, format!("roamer {} {text}", self.number));
     }
 
     /// Half of the time the key of last time: soon after a write elsewhere it shows whether the session is kept.
@@ -253,7 +254,10 @@ impl Roamer {
             && before == self.sessions
             && let Err(text) = self.session.wrote(&name, version)
         {
-            history.violate(format!("session of roamer {} {text}: what was acknowledged later should be later", self.number));
+            history.violate(
+                ViolationKind::SessionOrder,
+                format!("session of roamer {} {text}: what was acknowledged later should be later", self.number),
+            );
         }
     }
 
@@ -286,7 +290,10 @@ impl Roamer {
         if let Some(shown) = shown.filter(|_| self.carries && before.0 == self.sessions && durable)
             && let Err(text) = self.session.read(&name, shown.version)
         {
-            history.violate(format!("session of roamer {} {text}: it had been acknowledged or read", self.number));
+            history.violate(
+                ViolationKind::SessionOrder,
+                format!("session of roamer {} {text}: it had been acknowledged or read", self.number),
+            );
         }
     }
 
@@ -300,7 +307,7 @@ impl Roamer {
         let lines = answer.lines();
         let keys: Vec<&str> = lines.iter().filter_map(|line| line["key"].as_str()).collect();
         if answer.status.is_success() && (keys.len() != lines.len() || !keys.is_sorted()) {
-            self.violate(&format!("was shown the listing {keys:?} by daemon {}", asked.daemon));
+            self.violate(ViolationKind::BadAnswer, &format!("was shown the listing {keys:?} by daemon {}", asked.daemon));
         }
     }
 
@@ -322,7 +329,10 @@ impl Roamer {
     fn view(&self, place: &Place, answer: &Answer) -> Option<(View, Option<String>)> {
         let view = typed_calls::view_of(place.kind, &answer.body);
         if view.is_none() {
-            self.violate(&format!("was shown {} of {place:?}, which nobody can have written", String::from_utf8_lossy(&answer.body)));
+            self.violate(
+                ViolationKind::PhantomValue,
+                &format!("was shown {} of {place:?}, which nobody can have written", String::from_utf8_lossy(&answer.body)),
+            );
         }
         view
     }
@@ -330,7 +340,10 @@ impl Roamer {
     fn hold(&self, asked: Request, place: &Place, checked: Result<(), Vec<String>>) {
         let Err(why) = checked else { return };
         let (ns, key) = &place.name;
-        self.violate(&format!("was shown the {} {ns}/{key} by daemon {}: {}", place.kind, asked.daemon, why.join("\n        ")));
+        self.violate(
+            ViolationKind::TypedState,
+            &format!("was shown the {} {ns}/{key} by daemon {}: {}", place.kind, asked.daemon, why.join("\n        ")),
+        );
     }
 
     async fn write(&mut self) {

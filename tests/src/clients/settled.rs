@@ -17,6 +17,7 @@ use crate::clients::typed_calls;
 use crate::history::{Deed, Fate, Name, Shown, WriteId, value_of};
 use crate::model::typed::{Place, View};
 use crate::shared::{Shared, Stage, lock};
+use crate::violation::ViolationKind;
 
 /// Clients of each daemon.
 pub const CLIENTS: u64 = 2;
@@ -33,7 +34,7 @@ pub async fn client(shared: Arc<Shared>, api: Api, node: usize, incarnation: u64
     let mut client = Client { rng: StdRng::seed_from_u64(seed), shared, api, node, incarnation, number, requests: 0 };
     loop {
         tokio::time::sleep(Duration::from_millis(client.rng.random_range(1..=PAUSE_MS_MAX))).await;
-        if matches!(client.shared.stage(), Stage::Work) {
+        if matches!(client.shared.stage(), Stage::Work) && client.shared.is_listening(node) {
             client.ask().await;
         }
     }
@@ -144,7 +145,7 @@ impl Client {
         for entry in &entries {
             let (key, version) = (entry["key"].as_str().unwrap_or(""), entry["etag"].as_str().and_then(version_of));
             if version.is_none() || before.is_some_and(|b: &str| b >= key) {
-                history.violate(format!("daemon {} lists {entry} after {before:?}", self.node));
+                history.violate(ViolationKind::BadAnswer, format!("daemon {} lists {entry} after {before:?}", self.node));
             }
             before = Some(key);
         }
@@ -172,7 +173,11 @@ async fn fetch(shared: &Shared, api: &Api, node: usize, name: &Name) -> Result<O
 
 /// Writes a key of this daemon's own; says whether it was acknowledged.
 pub async fn write_once(shared: &Shared, api: &Api, node: usize) -> bool {
-    let name = (Namespace::new("data").expect("a namespace's name"), format!("healed-{node}"));
+    put_once(shared, api, node, "data", format!("healed-{node}")).await
+}
+
+pub(super) async fn put_once(shared: &Shared, api: &Api, node: usize, ns: &str, key: String) -> bool {
+    let name = (Namespace::new(ns).expect("a namespace's name"), key);
     let value = value_of(lock(&shared.history).next_id(), 16);
     let id = lock(&shared.history).begin(node, &name, Deed::Put { value: value.clone(), expires: false });
     let answer = send(api, request(Method::PUT, &path(&name), &[], value)).await;
@@ -198,8 +203,10 @@ pub async fn read_all(shared: &Shared, api: &Api, node: usize, end: &BTreeMap<Na
         history.read(node, name, None, shown.as_ref());
         let version = shown.map(|s| s.version);
         if version != *expected {
-            history
-                .violate(format!("in the end daemon {node} shows {version:?} of {}/{}, and the stores hold {expected:?}", name.0, name.1));
+            history.violate(
+                ViolationKind::Divergence,
+                format!("in the end daemon {node} shows {version:?} of {}/{}, and the stores hold {expected:?}", name.0, name.1),
+            );
         }
     }
     true
@@ -215,15 +222,21 @@ pub async fn read_all_typed(shared: &Shared, api: &Api, node: usize) -> bool {
         let (kind, (ns, key)) = (place.kind, &place.name);
         let mut history = lock(&shared.history);
         if let Err(why) = checked {
-            history.violate(format!("in the end daemon {node} shows of the {kind} {ns}/{key} {}", why.join("\n        ")));
+            history.violate(
+                ViolationKind::TypedState,
+                format!("in the end daemon {node} shows of the {kind} {ns}/{key} {}", why.join("\n        ")),
+            );
         }
         let mut ends = lock(&shared.typed_ends);
         let first = ends.entry(place.clone()).or_insert_with(|| (node, shown.clone()));
         if first.1 != shown {
-            history.violate(format!(
-                "in the end the {kind} {ns}/{key} should be equal everywhere: daemon {} shows {:?}, daemon {node} {shown:?}",
-                first.0, first.1
-            ));
+            history.violate(
+                ViolationKind::Divergence,
+                format!(
+                    "in the end the {kind} {ns}/{key} should be equal everywhere: daemon {} shows {:?}, daemon {node} {shown:?}",
+                    first.0, first.1
+                ),
+            );
         }
     }
     true

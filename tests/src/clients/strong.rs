@@ -17,6 +17,7 @@ use crate::clients::desks::{Visit, visit};
 use crate::linear::{Demand, Revision, Seen, Stored};
 use crate::model::strong::{StrongId, Told, Want, value_of, writer_of};
 use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::violation::ViolationKind;
 
 /// Clients that have a daemon as their own.
 const CLIENTS_EACH: usize = 2;
@@ -128,7 +129,8 @@ impl Client {
         match told_of(want, answer) {
             Ok(told) => told,
             Err(text) => {
-                lock(&self.shared.history).violate(format!("strong client {} was shown by daemon {daemon} {text}", self.number));
+                lock(&self.shared.history)
+                    .violate(ViolationKind::BadAnswer, format!("strong client {} was shown by daemon {daemon} {text}", self.number));
                 Told::Nothing
             }
         }
@@ -216,7 +218,10 @@ impl Client {
         self.shared.note(format_args!("strong {} list at {daemon} {} {}", self.number, answer.status.as_u16(), entries.len()));
         let keys: Vec<&str> = entries.iter().filter_map(|entry| entry["key"].as_str()).collect();
         if keys.len() != entries.len() || !keys.is_sorted_by(|a, b| a < b) {
-            lock(&self.shared.history).violate(format!("strong client {} was shown the listing {keys:?} by daemon {daemon}", self.number));
+            lock(&self.shared.history).violate(
+                ViolationKind::BadAnswer,
+                format!("strong client {} was shown the listing {keys:?} by daemon {daemon}", self.number),
+            );
         }
         for entry in &entries {
             if let (Some(key), Some(revision)) = (entry["key"].as_str(), entry["etag"].as_str().and_then(revision_of)) {
@@ -319,7 +324,7 @@ async fn ask_here(shared: &Shared, api: &Api, node: usize, key: &str, want: Want
     let id = lock(&shared.strong).begin(key, want, asked);
     let answer = send(api, call_of(key, id, want, &[])).await;
     let told = told_of(want, &answer).unwrap_or_else(|text| {
-        lock(&shared.history).violate(format!("daemon {node} shows {text}"));
+        lock(&shared.history).violate(ViolationKind::BadAnswer, format!("daemon {node} shows {text}"));
         Told::Nothing
     });
     shared.note(format_args!("strong end {node} {key} {} {told:?}", id.0));

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::cluster::PAIR;
 use crate::history::Name;
 use crate::shared::{Shared, Stage, lock};
+use crate::violation::ViolationKind;
 
 /// The namespaces that are watched: one that every region keeps in a cluster of three, one that two daemons keep, and one of quorums.
 pub const WATCHED: [&str; 3] = ["data", PAIR, "strong"];
@@ -154,14 +155,14 @@ impl Visit<'_> {
 
     fn violate(&self, text: String, key: &str) {
         let mut history = lock(&self.shared.history);
-        history.violate(text);
-        history.story(&(self.ns(), key.to_owned())).into_iter().for_each(|line| history.violate(format!("    {line}")));
+        history.violate(ViolationKind::WatchOrder, text);
+        history.explain(&(self.ns(), key.to_owned()));
     }
 
     /// Holds what was told last against what the stores have come to. Where a disk was lost, so may be what was told.
     fn check(&mut self, end: &BTreeMap<Name, Option<Version>>) {
         self.luggage.last_stays += 1;
-        let is_lossy = lock(&self.shared.lives).iter().any(|&lost| lost > 0);
+        let is_lossy = lock(&self.shared.history).losses > 0;
         let holds = |key: &String| end.get(&(self.ns(), key.clone()));
         let differing = self.luggage.known.iter().find(|(key, (_, live))| !is_lossy && holds(key).is_some_and(|held| held != live));
         match differing {

@@ -2,6 +2,7 @@
 
 mod accidents;
 mod contention;
+mod lifecycle;
 mod membership;
 mod strong_watch;
 
@@ -14,6 +15,7 @@ use tests::faults::{Fault, Planned};
 use tests::model::typed::Deed;
 use tests::run::{EXACT, Outcome, Plan, again, run};
 use tests::shape::Shape;
+use tests::violation::{RunViolation, ViolationKind};
 
 /// How long things break in one seed.
 const TIME: Duration = Duration::from_secs(12);
@@ -30,18 +32,17 @@ fn scripted(mutation: Option<Mutation>) -> Plan {
     Plan { mutation, ..Plan::new(1, Duration::from_secs(120)) }
 }
 
-fn check(seed: u64) -> Result<(), String> {
-    let outcome = run_alone(Plan::new(seed, TIME));
-    if outcome.violations.is_empty() {
-        return Ok(());
-    }
-    let violations = outcome.violations.join("\n    ");
-    Err(format!("seed {seed}: {outcome}\n    {violations}\n  again: {}", again(seed, TIME)))
+fn check(plan: &Plan) -> Result<(), String> {
+    let outcome = run_alone(plan.clone());
+    assert!(outcome.acknowledged > 0, "seed {}: {outcome:?}", plan.seed);
+    let violations: String = outcome.violations.iter().map(|violation| format!("\n    {violation}")).collect();
+    if violations.is_empty() { Ok(()) } else { Err(format!("seed {}: {outcome}{violations}\n  again: {}", plan.seed, again(plan))) }
 }
 
 /// Runs many seeds, on two threads; each run is still one thread of its own.
 fn check_all(seeds: &[u64]) {
-    let half = |first: usize| seeds.iter().skip(first).step_by(2).filter_map(|&seed| check(seed).err()).collect::<Vec<_>>();
+    let half =
+        |first: usize| seeds.iter().skip(first).step_by(2).filter_map(|&seed| check(&Plan::new(seed, TIME)).err()).collect::<Vec<_>>();
     let failures = thread::scope(|scope| {
         let other = scope.spawn(|| half(1));
         [half(0), other.join().expect("no panic")].concat()
@@ -65,7 +66,7 @@ fn seeds_that_once_found_something_find_nothing() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let first = run_alone(Plan::new(40, TIME));
-    assert_eq!(first.violations, Vec::<String>::new());
+    assert_eq!(first.violations, []);
     if EXACT {
         let again = run_alone(Plan::new(40, TIME));
         assert!(first == again, "{first}, then {again}");
@@ -81,33 +82,24 @@ fn without_repair(options: &mut NodeOptions) {
     options.repair.interval = (Duration::MAX, Duration::MAX);
 }
 
-/// Plants a bug, and says whether one of a few seeds catches it; first those that have caught the most.
-fn is_caught(mutation: Mutation, shape: (usize, usize), faults: &[Planned]) -> bool {
-    [4, 5, 1, 2, 3, 6].into_iter().any(|seed| {
-        let shape = Shape::of(shape.0, shape.1, false, seed);
-        let plan = Plan {
-            shape: Some(shape),
-            faults: Some(faults.to_vec()),
-            mutation: Some(mutation),
-            tune: Some(without_repair),
-            ..Plan::new(seed, TIME)
-        };
-        let outcome = run_alone(plan);
-        outcome.violations.iter().any(|v| ["acknowledged", "equal", "should be", "was shown"].iter().any(|word| v.contains(word)))
-    })
+/// What goes wrong with three daemons under these faults.
+fn violations(seed: u64, mutation: Option<Mutation>, faults: &[Planned]) -> Vec<RunViolation> {
+    let (shape, faults) = (Some(Shape::of(3, 1, false, seed)), Some(faults.to_vec()));
+    run_alone(Plan { shape, faults, mutation, tune: Some(without_repair), ..Plan::new(seed, TIME) }).violations
 }
 
-/// The same faults without the bug: what catches the bug is the bug.
-fn is_clean(shape: (usize, usize), faults: &[Planned]) -> bool {
-    let plan = Plan {
-        shape: Some(Shape::of(shape.0, shape.1, false, 1)),
-        faults: Some(faults.to_vec()),
-        tune: Some(without_repair),
-        ..Plan::new(1, TIME)
-    };
-    let violations = run_alone(plan).violations;
-    violations.iter().for_each(|violation| println!("{violation}"));
-    violations.is_empty()
+/// One of a few seeds shows a planted bug as one of these kinds, and the same seed shows nothing without the bug.
+#[track_caller]
+fn assert_caught(mutation: Mutation, faults: &[Planned], kinds: &[ViolationKind]) {
+    let mut others = Vec::new();
+    for seed in [4, 5, 1, 2, 3, 6] {
+        let found = violations(seed, Some(mutation), faults);
+        if kinds.iter().any(|kind| kind.is_among(&found)) {
+            return assert_eq!(violations(seed, None, faults), []);
+        }
+        others.extend(found);
+    }
+    panic!("no seed shows {kinds:?}, only {others:?}");
 }
 
 #[test]
@@ -117,38 +109,34 @@ fn t3a_reading_accounts_one_by_one_is_caught() {
         let plan = Plan { shape, faults: Some(Vec::new()), only_strong: true, mutation, ..Plan::new(1, TIME * 4) };
         run_alone(plan).violations
     };
-    assert_eq!(outcome(None), Vec::<String>::new());
+    assert_eq!(outcome(None), []);
     let caught = outcome(Some(Mutation::SplitSnapshots));
-    assert!(caught.iter().any(|violation| violation.contains("the bank holds")), "{caught:?}");
+    assert!(ViolationKind::BankSum.is_among(&caught), "{caught:?}");
 }
 
 #[test]
 fn e5_acknowledging_before_the_sync_is_caught() {
     let crashes: Vec<Planned> =
         (0..9).map(|n| at(1_000 + n * 1_100, 500, Fault::Crash { node: n as usize % 3, after_writes: 0 })).collect();
-    assert!(is_clean((3, 1), &crashes));
-    assert!(is_caught(Mutation::AcknowledgeUnsynced, (3, 1), &crashes));
+    assert_caught(Mutation::AcknowledgeUnsynced, &crashes, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
 }
 
 #[test]
 fn e5_trimming_the_log_before_every_replica_has_it_is_caught() {
     let faults = [at(1_000, 9_000, Fault::CutRegion { of: 2 })];
-    assert!(is_clean((3, 1), &faults));
-    assert!(is_caught(Mutation::TrimUndelivered, (3, 1), &faults));
+    assert_caught(Mutation::TrimUndelivered, &faults, &[ViolationKind::Divergence, ViolationKind::StaleRead, ViolationKind::TypedState]);
 }
 
 #[test]
 fn e5_not_sending_again_after_a_reconnection_is_caught() {
     let faults = [at(2_000, 6_000, Fault::CutRegion { of: 1 })];
-    assert!(is_clean((3, 1), &faults));
-    assert!(is_caught(Mutation::SkipUnacknowledged, (3, 1), &faults));
+    assert_caught(Mutation::SkipUnacknowledged, &faults, &[ViolationKind::Divergence, ViolationKind::StaleRead, ViolationKind::TypedState]);
 }
 
 #[test]
 fn e7_forgetting_a_delete_before_it_is_stable_is_caught() {
     let faults = [at(500, 5_000, Fault::CutRegion { of: 2 }), at(6_500, 4_000, Fault::CutRegion { of: 1 })];
-    assert!(is_clean((3, 1), &faults));
-    assert!(is_caught(Mutation::ForgetUnstable, (3, 1), &faults));
+    assert_caught(Mutation::ForgetUnstable, &faults, &[ViolationKind::Divergence, ViolationKind::Resurrection, ViolationKind::StaleRead]);
 }
 
 #[test]
@@ -156,7 +144,7 @@ fn e4_a_clock_an_hour_ahead_for_some_seconds_harms_nobody() {
     let hour = 3_600_000;
     let faults = [at(3_000, 4_000, Fault::ClockStep { node: 2, millis: hour })];
     let plan = Plan { shape: Some(Shape::of(3, 1, false, 5)), faults: Some(faults.to_vec()), ..Plan::new(5, TIME) };
-    assert_eq!(run_alone(plan).violations, Vec::<String>::new());
+    assert_eq!(run_alone(plan).violations, []);
 }
 
 fn ask(millis: u64, daemon: usize, quorum: bool, ask: Ask) -> Line {
@@ -168,16 +156,16 @@ fn update(add: &[&str], remove: &[&str]) -> Ask {
     Ask::Change(Deed::Update { add: names(add), remove: names(remove) }, None)
 }
 
-/// Whether these requests to three daemons under these faults go wrong with the bug, and only with it.
-fn tells(mutation: Mutation, faults: &[Planned], lines: &[Line], tune: fn(&mut NodeOptions)) -> bool {
+/// How these requests to three daemons under these faults go wrong with the bug. Without it they must not.
+fn first_violation(mutation: Mutation, faults: &[Planned], lines: &[Line], tune: fn(&mut NodeOptions)) -> Option<ViolationKind> {
     let violations = |mutation| {
         let plan = Plan::new(1, TIME);
         let shape = Some(Shape::of(3, 1, false, 1));
         let plan = Plan { shape, faults: Some(faults.to_vec()), lines: Some(lines.to_vec()), tune: Some(tune), mutation, ..plan };
         run_alone(plan).violations
     };
-    assert_eq!(violations(None), Vec::<String>::new());
-    !violations(Some(mutation)).is_empty()
+    assert_eq!(violations(None), []);
+    violations(Some(mutation)).first().map(|violation| violation.kind)
 }
 
 /// The repair of a quorum read hangs in the network while a later delete reaches everybody and is forgotten; then it arrives.
@@ -194,7 +182,7 @@ fn e7_a_read_repair_that_comes_after_its_delete_was_forgotten_is_caught() {
         options.read_deadline = Duration::from_secs(5);
         options.sweep = (Duration::from_millis(100), 4_096);
     };
-    assert!(tells(Mutation::AcceptStaleRepair, &faults, &lines, tune));
+    assert_eq!(first_violation(Mutation::AcceptStaleRepair, &faults, &lines, tune), Some(ViolationKind::Divergence));
 }
 
 /// One add, asked for at two daemons that are cut off from each other.
@@ -203,7 +191,7 @@ fn e1_counting_a_request_twice_that_was_repeated_in_another_region_is_caught() {
     let faults = [at(500, 3_000, Fault::CutRegion { of: 2 })];
     let add = || Ask::Change(Deed::Add(5), Some("one"));
     let lines = [ask(1_000, 0, false, add()), ask(1_500, 2, false, add())];
-    assert!(tells(Mutation::CountRepeats, &faults, &lines, without_repair));
+    assert_eq!(first_violation(Mutation::CountRepeats, &faults, &lines, without_repair), Some(ViolationKind::TypedState));
 }
 
 /// Daemon 1 hears of a remove from 0, before it hears from 2 of the add that was removed.
@@ -211,7 +199,7 @@ fn e1_counting_a_request_twice_that_was_repeated_in_another_region_is_caught() {
 fn e2_a_remove_that_comes_before_its_add_and_is_not_followed_up_is_caught() {
     let faults = [at(500, 4_000, Fault::CutOneWay { from: 2, to: 1 })];
     let lines = [ask(1_000, 2, false, update(&["a", "b"], &[])), ask(2_000, 0, false, update(&["c"], &["a"]))];
-    assert!(tells(Mutation::IgnoreGaps, &faults, &lines, without_repair));
+    assert_eq!(first_violation(Mutation::IgnoreGaps, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }
 
 /// A daemon loses its power just after it has told others of an add that was not synced, and adds something else when it is back.
@@ -223,11 +211,10 @@ fn e3_going_on_with_dots_that_peers_may_have_seen_is_caught() {
     let faults: Vec<Planned> = rounds().map(crash).collect();
     let adds = |(begin, _)| [add(begin, format!("lost-{begin}")), add(begin + 1_500, format!("kept-{begin}"))];
     let lines: Vec<Line> = rounds().flat_map(adds).collect();
-    assert!(tells(Mutation::ReuseLife, &faults, &lines, without_repair));
+    assert_eq!(first_violation(Mutation::ReuseLife, &faults, &lines, without_repair), Some(ViolationKind::Contradiction));
 }
 
 #[test]
 fn e9_a_replica_that_answers_a_session_without_waiting_is_caught() {
-    assert!(is_clean((3, 1), &[]));
-    assert!(is_caught(Mutation::NoSessionWait, (3, 1), &[]));
+    assert_caught(Mutation::NoSessionWait, &[], &[ViolationKind::StaleRead, ViolationKind::TypedState]);
 }

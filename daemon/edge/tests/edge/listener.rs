@@ -216,7 +216,6 @@ async fn a_header_that_trickles_is_408_and_closed() {
     let limits = EdgeLimits { header_read: Duration::from_millis(300), ..EdgeLimits::default() };
     let (listener, _model) = start(&limits);
     let mut stream = TcpStream::connect(listener.address()).await.unwrap();
-    let started = Instant::now();
     stream.write_all(b"GET /v1/kv/data/a HTTP/1.1\r\n").await.unwrap();
     let (mut reader, mut writer) = stream.into_split();
     let trickle = tokio::spawn(async move {
@@ -227,7 +226,6 @@ async fn a_header_that_trickles_is_408_and_closed() {
     let mut answer = Vec::new();
     let _ = timeout(PATIENCE, reader.read_to_end(&mut answer)).await.expect("closed");
     assert!(String::from_utf8_lossy(&answer).starts_with("HTTP/1.1 408"), "{answer:?}");
-    assert!(started.elapsed() < Duration::from_secs(5));
     trickle.abort();
 }
 

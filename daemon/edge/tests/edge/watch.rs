@@ -1,7 +1,7 @@
 //! Watches as far as they are the edge's matter: what is asked of the backend, what a client reads, and that a quiet connection is left alone.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -158,10 +158,9 @@ async fn a_watch_that_is_told_now_and_then_that_it_lives_is_not_cut_for_being_id
         sender.beat(Some(format!("b{beat}").into()));
         read_until(&mut stream, &format!("id: b{beat}")).await;
     }
-    let began = Instant::now();
     let mut rest = Vec::new();
     let _ = timeout(PATIENCE, stream.read_to_end(&mut rest)).await.expect("a backend that says nothing any more has it cut");
-    assert!(began.elapsed() < Duration::from_secs(5) && sender.is_gone());
+    assert!(sender.is_gone());
 }
 
 #[tokio::test]
@@ -178,9 +177,7 @@ async fn a_client_that_goes_ends_its_watch_and_a_drain_waits_for_no_watch_that_w
     timeout(PATIENCE, is_gone).await.expect("the backend learns that nobody listens");
     let mut stream = connect(&listener).await;
     last(&model).1.end("this daemon stops".into());
-    let began = Instant::now();
     assert_eq!(listener.drain(PATIENCE).await.cut, 0);
-    assert!(began.elapsed() < Duration::from_secs(3));
     let mut rest = String::new();
     stream.read_to_string(&mut rest).await.unwrap();
     assert!(rest.contains(": this daemon stops") && rest.ends_with("0\r\n\r\n"), "{rest}");

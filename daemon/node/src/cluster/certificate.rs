@@ -23,7 +23,7 @@ fn told((begins, ends): Validity, now: WallMicros) -> String {
     let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(u64::try_from(ends).unwrap_or(0)));
     if is_due((begins, ends), now) {
         format!(
-            "this daemon's peer certificate ends on {date}: renew it with `isochrone certs node --force`, or its peers refuse it from then on"
+            "this daemon's peer certificate ends on {date}: renew it with `isochrone certs node --force` or `isochrone certs renew`, or its peers refuse it from then on"
         )
     } else {
         format!("good until {date}")

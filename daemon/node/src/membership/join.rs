@@ -65,6 +65,7 @@ pub(crate) async fn join(core: Arc<Core>, hooks: Arc<Hooks>) {
         match try_join(&core, &hooks).await {
             Ok(()) => return,
             Err(NotJoined::Refused(Refusal::Retired(..))) => return start_over(&core, &hooks, "the council refuses its store"),
+            Err(NotJoined::Refused(_)) if core.departure.expects_removal() => return,
             Err(NotJoined::Refused(refusal)) => return refused(&core, &refusal),
             Err(NotJoined::NotNow(reason)) => tracing::info!(reason, "not a member yet; trying again"),
         }
@@ -154,7 +155,7 @@ pub(crate) async fn heed_removal(core: Arc<Core>) {
 }
 
 fn removed(core: &Core) {
-    if !core.is_removed.swap(true, Ordering::AcqRel) {
+    if !core.departure.expects_removal() && !core.is_removed.swap(true, Ordering::AcqRel) {
         (core.environment.on_fatal)(
             "this node was removed from the cluster; empty its data directory and issue a certificate into an empty directory, which gives it a new id, to let it join anew".to_owned(),
         );

@@ -1,6 +1,8 @@
 //! Joining a cluster, following its council, and leaving it.
 
+pub(crate) mod departure;
 pub(crate) mod join;
 pub(crate) mod part;
+pub(crate) mod renewal;
 pub(crate) mod rivals;
 pub mod start_over;

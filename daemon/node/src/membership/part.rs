@@ -11,16 +11,17 @@
 //!
 //! Every step may be repeated by whoever is asked next.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_config::Keeping;
-use isochrone_council::ProposeError;
-use isochrone_edge::OperatorRefusal;
-use isochrone_gossip::{Call, Traffic};
+use isochrone_council::{ClusterState, Council, ProposeError};
+use isochrone_edge::{DepartureProgress, OperatorRefusal};
+use isochrone_gossip::{Call, Mesh, Traffic};
 use isochrone_ident::{NodeId, Slot, lock};
-use isochrone_store::WriteSet;
+use isochrone_replica::Delivery;
+use isochrone_store::{Store, WriteSet};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -34,7 +35,7 @@ pub(crate) const WHY: &str = "it is being removed from its cluster, or another c
 /// An operator's request waits so many times as long for data to move as the council may take to decide; then it is to be repeated.
 const PATIENCE_TIMES: u32 = 4;
 /// Between two looks at how far a move is, or how much of the log others have.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Asks a member to take no more writes, and to say when others have those that it took.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -46,7 +47,7 @@ pub(crate) struct PartRequest {
 /// How far the others have what it took.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PartAnswer {
-    /// Its writes that some member which can be reached has not acknowledged.
+    /// Its writes that some member has not acknowledged.
     pub(crate) left: u64,
 }
 
@@ -67,21 +68,19 @@ impl Core {
             if state.members.len() < 2 || !state.members.contains_key(&node) {
                 return Ok(());
             }
-            if !state.is_placed(node) {
-                return self.take_leave(node).await;
-            }
-            let placement = &state.placement;
-            let moving = placement.eventual.moving_slots().count() + placement.strong.moving_slots().count();
-            if moving == 0 {
-                match self.council.move_away(node, self.options.propose_deadline).await {
-                    // Another epoch has begun, or ended: the next look says what is left to do.
-                    Ok(_) | Err(ProposeError::Refused(_)) => {}
-                    Err(error) => return Err(operator_refusal(error)),
+            let progress = match move_out(&self.council, &self.mesh, node, self.options.propose_deadline).await? {
+                Some(progress) => progress,
+                None => {
+                    self.take_leave(node).await?;
+                    // A member that has joined meanwhile has it placed again.
+                    if self.council.state().moved_away().contains(&node) {
+                        return Ok(());
+                    }
+                    DepartureProgress::Moving { slots: 0 }
                 }
-            } else if Instant::now() >= until {
-                return Err(OperatorRefusal::StillMoving(format!(
-                    "what node {node} holds is moving to the others: {moving} slots are left; it is removed after that, so ask again"
-                )));
+            };
+            if Instant::now() >= until {
+                return Err(OperatorRefusal::StillMoving(format!("node {node} {progress}; ask again")));
             }
             sleep(LOOK_EVERY).await;
         }
@@ -98,9 +97,12 @@ impl Core {
             let call = Call { service: wire::PART, class: Traffic::Foreground, deadline, body, retries: false };
             match self.mesh.call(node, call).await.map_err(|error| error.to_string()).and_then(|bytes| wire::decode::<PartAnswer>(&bytes)) {
                 Ok(answer) => answer.left,
+                // The first release has no such service, and writes on to the end.
+                Err(reason) if reason.contains(crate::service::NO_SERVICE) => 0,
                 Err(reason) => {
-                    tracing::info!(%node, reason, "the member that is removed could not be asked for its last writes");
-                    0
+                    return Err(OperatorRefusal::StillMoving(format!(
+                        "node {node} could not be asked for its last writes ({reason}); ask again"
+                    )));
                 }
             }
         };
@@ -126,25 +128,13 @@ impl Core {
             sleep(within * 2).await;
             core.parting.fetch_sub(1, Ordering::AcqRel);
         });
-        // What was let in before is in the log once this has gone the same way.
-        if let Err(error) = self.store.commit(WriteSet::default()).await {
-            tracing::warn!(%error, "the last writes may not be on disk yet");
-        }
         loop {
-            let left = self.unheard();
+            let left = undelivered(&self.store, &self.delivery).await;
             if left == 0 || began.elapsed() >= within {
                 return PartAnswer { left };
             }
             sleep(LOOK_EVERY).await;
         }
-    }
-
-    /// Writes in the log that some member which can be reached has not acknowledged.
-    fn unheard(&self) -> u64 {
-        let head = self.store.stats().last_sequence;
-        let delivery = lock(&self.delivery);
-        let reached = delivery.peers().filter(|(peer, _)| self.mesh.is_connected(*peer));
-        reached.map(|(_, sequence)| head.0.saturating_sub(sequence.0)).max().unwrap_or(0)
     }
 
     /// A member that is away takes with it what nobody else has: only an operator can say that it is lost.
@@ -168,4 +158,42 @@ impl Core {
         }
         Ok(())
     }
+}
+
+pub(super) fn slots_moving(state: &ClusterState) -> u64 {
+    (state.placement.eventual.moving_slots().count() + state.placement.strong.moving_slots().count()) as u64
+}
+
+/// One step towards a cluster that needs neither a member's data nor its vote. Tells what is waited for; `None` when it is so.
+pub(super) async fn move_out(
+    council: &Council,
+    mesh: &Mesh,
+    node: NodeId,
+    deadline: Duration,
+) -> Result<Option<DepartureProgress>, OperatorRefusal> {
+    let state = council.state();
+    if state.moved_away().contains(&node) {
+        let voters = council.status().voters;
+        let stays = |voter: &&NodeId| **voter != node && (**voter == mesh.me().identity.node || mesh.is_connected(**voter));
+        let is_needed = voters.contains(&node) && voters.iter().filter(stays).count() * 2 <= voters.len();
+        return Ok(is_needed.then_some(DepartureProgress::Removing));
+    }
+    if slots_moving(&state) == 0 {
+        match council.move_away(node, deadline).await {
+            // Another epoch has begun, or ended: the next look says what is left to do.
+            Ok(_) | Err(ProposeError::Refused(_)) => {}
+            Err(error) => return Err(operator_refusal(error)),
+        }
+    }
+    Ok(Some(DepartureProgress::Moving { slots: slots_moving(&council.state()) }))
+}
+
+/// Writes of this daemon that some member has not acknowledged. One that is out of reach counts too: it may be a key's only replica.
+pub(super) async fn undelivered(store: &Store, delivery: &Mutex<Delivery>) -> u64 {
+    // What was let in before is in the log once this has gone the same way.
+    if let Err(error) = store.commit(WriteSet::default()).await {
+        tracing::debug!(%error, "the last writes may not be on disk yet");
+    }
+    let head = store.stats().last_sequence;
+    lock(delivery).peers().map(|(_, sequence)| head.0.saturating_sub(sequence.0)).max().unwrap_or(0)
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod emulate;
 pub(crate) mod health;
+pub(crate) mod lifecycle;
 pub(crate) mod origins;
 pub(crate) mod plan;
 
@@ -337,6 +338,10 @@ impl Operator for Node {
             self.core.mesh.reload().map_err(|e| OperatorRefusal::Invalid(e.to_string()))?;
             Ok(reloaded)
         })
+    }
+
+    fn lifecycle(&self) -> Option<&dyn isochrone_edge::LifecycleOperator> {
+        Some(self)
     }
 
     fn leave(&self) -> BoxFuture<'_, Result<(), OperatorRefusal>> {

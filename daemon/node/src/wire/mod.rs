@@ -1,5 +1,6 @@
 //! What nodes say to each other about data. Every message is an enum in `postcard`; the mesh's ALPN carries the version (M3).
 
+pub(crate) mod departure;
 pub(crate) mod frames;
 pub(crate) mod pieces;
 
@@ -49,6 +50,10 @@ pub(crate) const JOURNAL: ServiceId = ServiceId(18);
 pub(crate) const PIECES: ServiceId = ServiceId(19);
 /// Which keys have changed at a daemon: the stream that it tells another one's hub on, and the call that asks what was missed.
 pub(crate) const WATCH: ServiceId = ServiceId(15);
+/// An operator's order about the receiver's departure.
+pub(crate) const DEPARTURE: ServiceId = ServiceId(30);
+/// The sender's next public key, as DER; answered with a chain of certificates, as PEM.
+pub(crate) const RENEW: ServiceId = ServiceId(31);
 /// What the caches of the proxy say to each other: calls about purges, channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
 

@@ -193,6 +193,10 @@ impl Core {
         observed: Option<Record>,
         deadline: Instant,
     ) -> Result<Result<Committed, ChangeRefused>, Refusal> {
+        // It may have waited for a state while the daemon handed over its last writes (M11).
+        if self.is_parting() {
+            return Err(Refusal::NotReady { detail: crate::membership::part::WHY.into() });
+        }
         let (set, version) = self.change_set(changing, observed);
         match self.carry_out(set, version, deadline).await? {
             Ok(committed) => Ok(Ok(committed)),

@@ -1,5 +1,7 @@
 //! Members that are removed for good take nothing with them.
 
+mod commands;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 

@@ -1,5 +1,7 @@
 //! One run: a cluster comes up, works while things break, is healed, and must come to rest.
 
+mod turnover;
+
 use std::cell::RefCell;
 use std::fmt;
 use std::sync::{Arc, Once};
@@ -17,7 +19,10 @@ use crate::clocks::Clock;
 use crate::faults::{self, Fault, Planned};
 use crate::shape::Shape;
 use crate::shared::{Disks, Shared, Stage, lock};
+use crate::violation::{RunViolation, ViolationKind};
 use crate::{cluster, oracle};
+
+pub use turnover::TurnoverPlan;
 
 /// Virtual time in which every daemon must be ready.
 const BOOT_MAX: Duration = Duration::from_secs(20);
@@ -35,8 +40,13 @@ pub const EXACT: bool = cfg!(tokio_unstable);
 
 /// The command that runs a seed again.
 #[must_use]
-pub fn again(seed: u64, time: Duration) -> String {
-    format!("cargo sim --seed {seed} --minutes {}", time.as_secs_f64() / 60.0)
+pub fn again(plan: &Plan) -> String {
+    match plan.turnover {
+        Some(TurnoverPlan { restarts, replacements }) => {
+            format!("cargo sim --seed {} --restarts {restarts} --replacements {replacements}", plan.seed)
+        }
+        None => format!("cargo sim --seed {} --minutes {}", plan.seed, plan.time.as_secs_f64() / 60.0),
+    }
 }
 
 /// What is to be run.
@@ -58,6 +68,10 @@ pub struct Plan {
     pub only_strong: bool,
     /// Changes every daemon's options, so that a directed run tells something.
     pub tune: Option<fn(&mut NodeOptions)>,
+    /// Restarts and replacements, with faults of their own, in place of `time` and `faults`.
+    pub turnover: Option<TurnoverPlan>,
+    /// The cluster file.
+    pub cluster_file: &'static str,
     /// Whether to print the trace.
     pub shown: bool,
 }
@@ -66,7 +80,19 @@ impl Plan {
     /// Everything as the seed says, breaking for that long.
     #[must_use]
     pub fn new(seed: u64, time: Duration) -> Self {
-        Self { seed, time, shape: None, faults: None, mutation: None, lines: None, only_strong: false, tune: None, shown: false }
+        Self {
+            seed,
+            time,
+            shape: None,
+            faults: None,
+            mutation: None,
+            lines: None,
+            only_strong: false,
+            tune: None,
+            turnover: None,
+            cluster_file: cluster::CLUSTER_FILE,
+            shown: false,
+        }
     }
 }
 
@@ -74,7 +100,7 @@ impl Plan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
     /// What was wrong; empty when all was well.
-    pub violations: Vec<String>,
+    pub violations: Vec<RunViolation>,
     /// The hash of all that could be observed.
     pub trace: u64,
     /// How many events that was over.
@@ -124,13 +150,16 @@ pub fn run(plan: &Plan) -> Outcome {
     let shape = plan.shape.clone().unwrap_or_else(|| Shape::draw(plan.seed));
     let shared = Arc::new(Shared::new(plan, shape));
     let mut run = Run::new(plan, Arc::clone(&shared));
-    let ended = run.boot().and_then(|()| run.work()).and_then(|()| run.heal()).and_then(|()| run.verify());
+    let ended = run.boot().and_then(|()| run.work(plan.turnover)).and_then(|()| run.heal()).and_then(|()| run.verify());
     let elapsed = run.sim.elapsed();
     drop(run);
     let (trace, events) = lock(&shared.trace).digest();
     let history = lock(&shared.history);
     let strong = lock(&shared.strong);
-    let violations = history.violations().iter().cloned().chain(strong.check()).chain(ended.err()).collect();
+    let mut violations = history.violations().to_vec();
+    violations.extend(ended.err().filter(|last| !history.violations().contains(last)));
+    let unexplained = strong.check();
+    violations.extend((!unexplained.is_empty()).then(|| ViolationKind::NotLinearizable.because(unexplained.join("\n    "))));
     Outcome {
         violations,
         trace,
@@ -183,21 +212,21 @@ impl Run {
     }
 
     /// One step of virtual time.
-    fn step(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<(), RunViolation> {
         self.act();
-        self.sim.step().map_err(|e| format!("a host failed: {e}"))?;
+        self.sim.step().map_err(|e| ViolationKind::Crash.because(format!("a host failed: {e}")))?;
         if let Some(panic) = PANIC.take() {
-            return Err(format!("a task panicked: {panic}"));
+            return Err(ViolationKind::Crash.because(panic));
         }
         self.attend_failures()?;
         match lock(&self.shared.history).violations() {
             [] => Ok(()),
-            _ => Err(format!("at {:.3} s", self.sim.elapsed().as_secs_f64())),
+            [first, ..] => Err(first.clone()),
         }
     }
 
     /// Steps until `is_done`, at most for `time_max`; says whether it was done.
-    fn until(&mut self, time_max: Duration, is_done: impl Fn(&Self) -> bool) -> Result<bool, String> {
+    fn until(&mut self, time_max: Duration, is_done: impl Fn(&Self) -> bool) -> Result<bool, RunViolation> {
         let end = self.sim.elapsed() + time_max;
         while self.sim.elapsed() < end {
             self.step()?;
@@ -208,16 +237,27 @@ impl Run {
         Ok(false)
     }
 
-    fn boot(&mut self) -> Result<(), String> {
+    /// The same where it has to be done.
+    fn require(&mut self, what: &str, time_max: Duration, is_done: impl Fn(&Self) -> bool) -> Result<(), RunViolation> {
+        if self.until(time_max, is_done)? {
+            return Ok(());
+        }
+        Err(ViolationKind::NoProgress.because(format!("not within {time_max:?}, at {:?}: {what}: {}", self.sim.elapsed(), self.states())))
+    }
+
+    fn boot(&mut self) -> Result<(), RunViolation> {
         let is_up = |run: &Self| {
             let reports = lock(&run.shared.reports);
             let initial = (0..reports.len()).filter(|&n| run.shared.shape.is_initial(n)).count();
             reports[..initial].iter().all(|r| r.ready && r.members == initial && r.slots_moving == 0)
         };
-        if self.until(BOOT_MAX, is_up)? { Ok(()) } else { Err(format!("the cluster was not up after {BOOT_MAX:?}: {}", self.states())) }
+        self.require("the cluster is up", BOOT_MAX, is_up)
     }
 
-    fn work(&mut self) -> Result<(), String> {
+    fn work(&mut self, turnover: Option<TurnoverPlan>) -> Result<(), RunViolation> {
+        if let Some(turnover) = turnover {
+            return self.turn_over(turnover);
+        }
         let begin = self.sim.elapsed();
         for planned in std::mem::take(&mut self.faults) {
             self.agenda.push((begin + planned.at + planned.lasts, Action::End(planned.fault.clone())));
@@ -229,7 +269,7 @@ impl Run {
     }
 
     /// Ends every fault and requires progress.
-    fn heal(&mut self) -> Result<(), String> {
+    fn heal(&mut self) -> Result<(), RunViolation> {
         self.agenda.retain(|(_, action)| matches!(action, Action::Start(_)));
         lock(&self.shared.net).heal();
         set_links(&self.sim, &self.shared.shape);
@@ -245,13 +285,9 @@ impl Run {
                 self.start(n);
             }
         }
-        let rested =
-            self.until(REST_MAX, |run| run.sim.elapsed().subsec_millis().is_multiple_of(50) && oracle::unrest(&run.shared).is_none())?;
-        if rested {
-            return Ok(());
-        }
-        let why = oracle::unrest(&self.shared).unwrap_or_default();
-        Err(format!("{REST_MAX:?} after healing, {why}: {}", self.states()))
+        self.until(REST_MAX, |run| run.sim.elapsed().subsec_millis().is_multiple_of(50) && oracle::unrest(&run.shared).is_none())?;
+        let Some(unrest) = oracle::unrest(&self.shared) else { return Ok(()) };
+        Err(unrest.kind.because(format!("{REST_MAX:?} after healing, {}: {}", unrest.detail, self.states())))
     }
 
     fn heal_disks(&mut self, n: usize) {
@@ -268,12 +304,12 @@ impl Run {
         }
     }
 
-    fn verify(&mut self) -> Result<(), String> {
+    fn verify(&mut self) -> Result<(), RunViolation> {
         let end = oracle::check_end(&self.shared);
         *lock(&self.shared.stage) = Stage::Verify(Arc::new(end));
-        let read =
-            self.until(REST_MAX, |run| lock(&run.shared.reports).iter().all(|r| r.verified) && watching::are_checked(&run.shared))?;
-        if read { Ok(()) } else { Err(format!("not every daemon could read everything: {}", self.states())) }
+        self.require("every daemon reads everything", REST_MAX, |run| {
+            lock(&run.shared.reports).iter().all(|r| r.verified) && watching::are_checked(&run.shared)
+        })
     }
 
     fn states(&self) -> String {
@@ -435,7 +471,7 @@ impl Run {
     }
 
     /// A daemon may give up when its disk fails, and for no other reason; its supervisor starts it again.
-    fn attend_failures(&mut self) -> Result<(), String> {
+    fn attend_failures(&mut self) -> Result<(), RunViolation> {
         for n in 0..self.down.len() {
             let Some(reason) = lock(&self.shared.fatal)[n].take() else { continue };
             lock(&self.shared.trace).note(self.sim.elapsed(), format_args!("gives up {n}"));
@@ -444,7 +480,7 @@ impl Run {
                 disks.failing || disks.full || disks.store.is_off()
             };
             if !excused {
-                return Err(format!("daemon {n} gave up although its disk works: {reason}"));
+                return Err(ViolationKind::Crash.because(format!("daemon {n} gave up although its disk works: {reason}")));
             }
             tracing::info!(n, reason, "gives up");
             self.crash(n);

@@ -1,0 +1,230 @@
+//! A daemon leaves by itself (rule M11): `isochrone leave`.
+//!
+//! ```text
+//!   Staying ──begin──> Leaving: data moves away, writes end, the last are delivered ──> Removing ──council──> the process ends
+//!      ^                  │ cancel
+//!      └──────────── Returning: data moves back
+//! ```
+//!
+//! The intent is on disk, so a daemon that restarts goes on. `Removing` cannot be cancelled and takes no writes: the council may yet apply the proposal.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_council::{Command, Council};
+use isochrone_edge::{DepartureOrder, DepartureProgress, OperatorRefusal};
+use isochrone_gossip::{Call, CallError, Mesh, Refused};
+use isochrone_ident::{NodeId, lock};
+use isochrone_replica::Delivery;
+use isochrone_store::{Durability, FactKey, Store, WriteSet};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::part::{LOOK_EVERY, move_out, slots_moving, undelivered};
+use crate::cluster::identity::{self, IdentityError};
+use crate::options::{Mutation, NodeOptions};
+use crate::service::NO_SERVICE;
+use crate::wire::{self, departure::DepartureAnswer, departure::DepartureRequest};
+
+const INTENT: FactKey = FactKey::fixed("departure");
+
+/// What this daemon is about. Stored: variants are only appended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum DepartureIntent {
+    Staying,
+    Leaving,
+    Removing,
+    Returning,
+}
+
+/// This daemon's own way out of its cluster.
+pub(crate) struct OwnDeparture {
+    me: NodeId,
+    store: Store,
+    mesh: Mesh,
+    council: Council,
+    /// For one decision of the council, or one call.
+    deadline: Duration,
+    skips_delivery: bool,
+    intent: watch::Sender<DepartureIntent>,
+    /// Held while the intent changes.
+    deciding: tokio::sync::Mutex<()>,
+    progress: Mutex<DepartureProgress>,
+    /// Whether the departure counts among the node's reasons to take no writes.
+    is_closed: AtomicBool,
+    /// Somebody has been told that the daemon has left.
+    told: Notify,
+}
+
+impl OwnDeparture {
+    /// Goes on from what the store says.
+    pub(crate) fn recall(store: &Store, mesh: &Mesh, council: &Council, options: &NodeOptions) -> Result<Arc<Self>, IdentityError> {
+        let intent = identity::read(store, &INTENT, "departure")?.unwrap_or(DepartureIntent::Staying);
+        Ok(Arc::new(Self {
+            me: mesh.me().identity.node,
+            store: store.clone(),
+            mesh: mesh.clone(),
+            council: council.clone(),
+            deadline: options.propose_deadline,
+            skips_delivery: options.breaks(Mutation::RemoveAtOnce),
+            intent: watch::Sender::new(intent),
+            deciding: tokio::sync::Mutex::default(),
+            progress: Mutex::new(DepartureProgress::Moving { slots: 0 }),
+            is_closed: AtomicBool::new(intent == DepartureIntent::Removing),
+            told: Notify::new(),
+        }))
+    }
+
+    /// Whether this daemon has handed over everything, so that its removal is no error.
+    pub(crate) fn expects_removal(&self) -> bool {
+        *self.intent.borrow() == DepartureIntent::Removing
+    }
+
+    /// Passes an order to a member, which may be this daemon.
+    pub(crate) async fn order(self: Arc<Self>, node: NodeId, order: DepartureOrder) -> Result<DepartureProgress, OperatorRefusal> {
+        if node == self.me {
+            // A task of its own: disk and memory must agree even if whoever asked goes away.
+            return tokio::spawn(self.obey(order)).await.map_err(|error| OperatorRefusal::Internal(error.to_string()))?;
+        }
+        let state = self.council.state();
+        if !state.members.contains_key(&node) {
+            let unknown = || OperatorRefusal::NotFound(format!("node {node} is no member"));
+            return state.removed.contains_key(&node).then_some(DepartureProgress::Left).ok_or_else(unknown);
+        }
+        match self.mesh.call(node, Call::new(wire::DEPARTURE, wire::encode(&DepartureRequest::from(order)), self.deadline)).await {
+            Ok(bytes) => {
+                postcard::from_bytes::<DepartureAnswer>(&bytes).map_err(|error| OperatorRefusal::Internal(error.to_string()))?.into()
+            }
+            Err(CallError::Refused(reason)) if reason.contains(NO_SERVICE) => {
+                Err(OperatorRefusal::NotBuilt(format!("at node {node}, leaving")))
+            }
+            Err(error) => Err(OperatorRefusal::OutcomeUnknown(format!("node {node} does not answer ({error})"))),
+        }
+    }
+
+    /// Answers a member that passes on an order.
+    pub(crate) async fn answer(self: &Arc<Self>, body: &[u8]) -> Result<Bytes, Refused> {
+        let request: DepartureRequest = postcard::from_bytes(body).map_err(|error| Refused(error.to_string()))?;
+        Ok(wire::encode(&DepartureAnswer::from(Arc::clone(self).order(self.me, request.into()).await)))
+    }
+
+    async fn obey(self: Arc<Self>, order: DepartureOrder) -> Result<DepartureProgress, OperatorRefusal> {
+        use DepartureIntent::{Leaving, Removing, Returning, Staying};
+        let refuse = |why: &str| Err(OperatorRefusal::Conflict(why.to_owned()));
+        let members = &self.council.state().members;
+        match order {
+            DepartureOrder::Look => {}
+            DepartureOrder::Begin if self.expects_removal() => {}
+            DepartureOrder::Begin if !members.contains_key(&self.me) => return refuse("this daemon is no member of a cluster"),
+            DepartureOrder::Begin if members.len() == 1 => return refuse("the last member cannot leave: nobody would take its data"),
+            DepartureOrder::Begin => self.turn(&[Staying, Returning], Leaving).await?,
+            DepartureOrder::Cancel => self.turn(&[Staying, Leaving], Returning).await?,
+        }
+        let (intent, progress) = (*self.intent.borrow(), *lock(&self.progress));
+        if progress == DepartureProgress::Left {
+            self.told.notify_one();
+        }
+        match intent {
+            Staying | Returning => Ok(DepartureProgress::Staying),
+            Removing if order == DepartureOrder::Cancel => refuse("it is too late: the council has been asked to remove this daemon"),
+            Leaving | Removing => Ok(progress),
+        }
+    }
+
+    /// Changes the intent if it is one of `from`, on disk first.
+    async fn turn(&self, from: &[DepartureIntent], to: DepartureIntent) -> Result<(), OperatorRefusal> {
+        let _deciding = self.deciding.lock().await;
+        if from.contains(&self.intent.borrow()) {
+            let set = WriteSet { facts: vec![(INTENT, Some(wire::encode(&to)))], durability: Durability::AtOnce, ..WriteSet::default() };
+            self.store
+                .commit(set)
+                .await
+                .map_err(|error| OperatorRefusal::Internal(format!("the departure cannot be recorded: {error}")))?;
+            self.intent.send_replace(to);
+            tracing::info!(intent = ?to, "departure");
+        }
+        Ok(())
+    }
+
+    /// Follows the intent. Returns when the daemon has left, and whoever follows its progress has had time to see that.
+    ///
+    /// `parting` counts the node's reasons to take no writes; it starts at 1 where [`Self::expects_removal`].
+    pub(crate) async fn run(&self, parting: &AtomicU64, delivery: &Mutex<Delivery>) {
+        let (mut intents, mut expelled) = (self.intent.subscribe(), self.mesh.expelled());
+        // Peers may refuse it before the council's answer arrives.
+        let is_expelled = async {
+            let _ = intents.wait_for(|intent| *intent == DepartureIntent::Removing).await;
+            let _ = expelled.wait_for(Option::is_some).await;
+        };
+        tokio::select! {
+            biased;
+            () = is_expelled => {}
+            () = self.follow_intent(parting, delivery) => {}
+        }
+        *lock(&self.progress) = DepartureProgress::Left;
+        tracing::info!("this daemon has left its cluster; its data directory and certificate are of no more use");
+        let _ = timeout(self.deadline, self.told.notified()).await;
+    }
+
+    async fn follow_intent(&self, parting: &AtomicU64, delivery: &Mutex<Delivery>) {
+        let mut intents = self.intent.subscribe();
+        while !(self.expects_removal() && self.council.state().is_removed(self.me)) {
+            let Ok(intent) = intents.wait_for(|intent| *intent != DepartureIntent::Staying).await.map(|intent| *intent) else { return };
+            let stepped = match intent {
+                DepartureIntent::Returning => self.step_back(parting).await,
+                _ => self.step_out(parting, delivery).await,
+            };
+            if let Err(error) = stepped {
+                tracing::info!(%error, "the departure is held up; trying again");
+                sleep(self.deadline / 4).await;
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn step_out(&self, parting: &AtomicU64, delivery: &Mutex<Delivery>) -> Result<(), OperatorRefusal> {
+        let show = |progress| *lock(&self.progress) = progress;
+        if self.council.state().members.keys().eq([&self.me]) {
+            tracing::warn!("all other members have left, so this daemon stays");
+            return self.turn(&[DepartureIntent::Leaving, DepartureIntent::Removing], DepartureIntent::Returning).await;
+        }
+        if let Some(progress) = move_out(&self.council, &self.mesh, self.me, self.deadline).await? {
+            show(progress);
+            return Ok(());
+        }
+        if self.expects_removal() {
+            show(DepartureProgress::Removing);
+            let removed = self.council.propose(Command::Remove(self.me), self.deadline).await;
+            return removed.map(drop).map_err(crate::operator::operator_refusal);
+        }
+        if !self.skips_delivery {
+            if !self.is_closed.swap(true, Ordering::AcqRel) {
+                parting.fetch_add(1, Ordering::AcqRel);
+            }
+            let writes = undelivered(&self.store, delivery).await;
+            show(DepartureProgress::Delivering { writes });
+            if writes > 0 {
+                return Ok(());
+            }
+        }
+        self.turn(&[DepartureIntent::Leaving], DepartureIntent::Removing).await
+    }
+
+    async fn step_back(&self, parting: &AtomicU64) -> Result<(), OperatorRefusal> {
+        *lock(&self.progress) = DepartureProgress::Moving { slots: 0 };
+        if self.is_closed.swap(false, Ordering::AcqRel) {
+            parting.fetch_sub(1, Ordering::AcqRel);
+        }
+        let state = self.council.state();
+        if slots_moving(&state) > 0 {
+            return Ok(());
+        }
+        if state.moved_away().contains(&self.me) {
+            self.council.move_back(self.me, self.deadline).await.map_err(crate::operator::operator_refusal)?;
+        }
+        self.turn(&[DepartureIntent::Returning], DepartureIntent::Staying).await
+    }
+}

@@ -1,0 +1,176 @@
+//! The cluster renews its daemons' certificates (rule M10).
+//!
+//! ```text
+//!   half of its life is over ──> a new key ──RENEW: the public half──> a member with the seal key ──reads──> the sealed issuer, a strong key
+//!                  on disk, then in use <── a chain for the identity that the connection has proved
+//! ```
+//!
+//! The issuer lies in a namespace that no cluster file can name, so no request of a client reaches it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_council::Council;
+use isochrone_edge::{OperatorRefusal, RenewalOrder, RenewalReport};
+use isochrone_gossip::certs::{self, IssueError};
+use isochrone_gossip::{AdoptError, Call, CallError, Mesh, PeerIdentity, Refused, RenewalKey, SealKey, SealedIssuer, SignError};
+use isochrone_ident::{Key, Namespace, NodeId};
+use isochrone_quorum::{Act, Change, Content, Expect, KeyName, Outcome, Registers, RequestId, Value, Verdict, Want, Wish};
+
+use crate::service::NO_SERVICE;
+use crate::wire;
+
+/// How long the write of an issuer may be under way, in milliseconds (Q11).
+const WRITE_WINDOW_MS: u64 = 10_000;
+
+/// Why no certificate was renewed. The one in use stays.
+#[derive(Debug, thiserror::Error)]
+enum RenewalError {
+    #[error("the cluster may not renew certificates: allow it with `isochrone certs delegate`")]
+    NotDelegated,
+    #[error("the issuer cannot be read, for too few of its replicas answer")]
+    NoQuorum,
+    #[error("this is no sealed issuer: {0}")]
+    Malformed(#[from] serde_json::Error),
+    #[error("the seal key {path} cannot be used: {why}")]
+    NoSeal { path: String, why: String },
+    #[error("node {0} is no member")]
+    NoMember(NodeId),
+    #[error("no daemon could sign; copy seal.key beside the peer key of two or more ({})", .0.join("; "))]
+    NoSigner(Vec<String>),
+    #[error(transparent)]
+    Key(#[from] IssueError),
+    #[error(transparent)]
+    Sign(#[from] SignError),
+    #[error(transparent)]
+    Adopt(#[from] AdoptError),
+}
+
+impl From<RenewalError> for OperatorRefusal {
+    fn from(error: RenewalError) -> Self {
+        match error {
+            RenewalError::NoQuorum => Self::NoQuorum(error.to_string()),
+            RenewalError::Malformed(_) => Self::Invalid(error.to_string()),
+            _ => Self::Conflict(error.to_string()),
+        }
+    }
+}
+
+/// What renewal uses of a node.
+pub(crate) struct RenewalContext<'a, R> {
+    pub(crate) registers: &'a R,
+    pub(crate) mesh: &'a Mesh,
+    pub(crate) council: &'a Council,
+    /// For one call.
+    pub(crate) deadline: Duration,
+}
+
+fn issuer_key() -> KeyName {
+    let namespace = Namespace::new("isochrone-secrets").expect("a name within the rule");
+    KeyName { namespace, key: Key::new("issuer".to_owned()).expect("a short key") }
+}
+
+impl<R: Registers> RenewalContext<'_, R> {
+    /// Renews this daemon's certificate whenever half of its life is over, for ever. Warnings begin later, so they mean that this has failed.
+    pub(crate) async fn keep_renewed(self) {
+        let Some(options) = self.mesh.renewal() else { return };
+        let mut told = String::new();
+        loop {
+            tokio::time::sleep(options.check_every).await;
+            let (begins, ends) = self.mesh.certificate_validity();
+            if i64::try_from(self.registers.now().0 / 1_000_000).is_ok_and(|now| now < begins.midpoint(ends)) {
+                continue;
+            }
+            match self.renew().await {
+                Ok(()) | Err(RenewalError::NotDelegated) => told.clear(),
+                Err(error) if error.to_string() == told => {}
+                Err(error) => {
+                    tracing::warn!(%error, "the peer certificate was not renewed; trying again");
+                    told = error.to_string();
+                }
+            }
+        }
+    }
+
+    /// Carries out an operator's order.
+    pub(crate) async fn obey(self, order: RenewalOrder) -> Result<RenewalReport, OperatorRefusal> {
+        match order {
+            RenewalOrder::Look => {}
+            RenewalOrder::RenewNow => self.renew().await?,
+            RenewalOrder::Withdraw => self.write(Act::Delete).await?,
+            RenewalOrder::Delegate(bytes) => {
+                if !self.mesh.knows_authority_of(&serde_json::from_slice(&bytes).map_err(RenewalError::from)?) {
+                    return Err(OperatorRefusal::Invalid("the issuer was made by an authority that is not in `peer.ca`".to_owned()));
+                }
+                self.write(Act::Put(Value { bytes, content_type: None, expires: None, written: self.registers.now() })).await?;
+            }
+        }
+        let issuer_expires_at =
+            self.issuer().await?.and_then(|issuer| certs::validity(issuer.certificate.as_bytes())).map(|(_, ends)| ends);
+        Ok(RenewalReport { expires_at: self.mesh.certificate_validity().1, issuer_expires_at, has_seal_key: self.seal().is_ok() })
+    }
+
+    /// Answers a member that asks for its next certificate.
+    pub(crate) async fn answer(self, from: &PeerIdentity, public_key: &[u8]) -> Result<Bytes, Refused> {
+        self.sign(from, public_key).await.map(Bytes::from).map_err(|error| Refused(error.to_string()))
+    }
+
+    /// Asks the members in turn, this daemon and the nearest first.
+    async fn renew(&self) -> Result<(), RenewalError> {
+        self.issuer().await?.ok_or(RenewalError::NotDelegated)?;
+        let (key, mut failures) = (RenewalKey::generate()?, Vec::new());
+        for node in self.mesh.rank(&Vec::from_iter(self.council.state().members.keys().copied())) {
+            let why = match self.mesh.call(node, Call::new(wire::RENEW, key.public_der().into(), self.deadline)).await {
+                Ok(chain) => match self.mesh.adopt_renewed(&key, &chain) {
+                    Ok(()) => {
+                        tracing::info!(signer = %node, "the peer certificate was renewed");
+                        return Ok(());
+                    }
+                    Err(error @ AdoptError::Write(..)) => return Err(error.into()),
+                    Err(error) => error.to_string(),
+                },
+                Err(CallError::Refused(why)) if why.contains(NO_SERVICE) => continue,
+                Err(CallError::Refused(why)) => why,
+                Err(error) => error.to_string(),
+            };
+            failures.push(format!("node {:.8}: {why}", node.to_string()));
+        }
+        Err(RenewalError::NoSigner(failures))
+    }
+
+    async fn sign(&self, from: &PeerIdentity, public_key: &[u8]) -> Result<String, RenewalError> {
+        if self.council.state().members.get(&from.node).is_none_or(|member| member.region != from.region) {
+            return Err(RenewalError::NoMember(from.node));
+        }
+        let seal = self.seal()?;
+        let chain = self.issuer().await?.ok_or(RenewalError::NotDelegated)?.sign(&seal, from, public_key, self.registers.now())?;
+        tracing::info!(member = %from, "signed a peer certificate");
+        Ok(chain)
+    }
+
+    /// Read each time, so that the operator can give and take it while the daemon runs.
+    fn seal(&self) -> Result<SealKey, RenewalError> {
+        let path = &self.mesh.renewal().ok_or(AdoptError::NoPlace)?.seal_key;
+        let unusable = |why: String| RenewalError::NoSeal { path: path.display().to_string(), why };
+        SealKey::from_pem(&std::fs::read(path).map_err(|error| unusable(error.to_string()))?).map_err(|fault| unusable(fault.to_string()))
+    }
+
+    async fn issuer(&self) -> Result<Option<SealedIssuer>, RenewalError> {
+        let Ok(Outcome::Read(envelope)) = self.registers.operate(&issuer_key(), Wish::from(Want::Read)).await else {
+            return Err(RenewalError::NoQuorum);
+        };
+        match envelope.as_ref().map(|envelope| &envelope.content) {
+            Some(Content::Live(value)) => Ok(Some(serde_json::from_slice(&value.bytes)?)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn write(&self, act: Act) -> Result<(), OperatorRefusal> {
+        let id = RequestId { nonce: self.registers.draw(), print: 0, until: self.registers.now().plus_millis(WRITE_WINDOW_MS) };
+        let wish = Wish::from(Want::Change(Change { id, expect: Expect::Anything, fence: None, act }));
+        match self.registers.operate(&issuer_key(), wish).await {
+            Ok(Outcome::Written(Verdict::Applied { .. } | Verdict::NothingThere)) => Ok(()),
+            _ => Err(OperatorRefusal::OutcomeUnknown("too few replicas of the issuer have confirmed it".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The messages of [`DEPARTURE`](super::DEPARTURE).
+
+use isochrone_edge::{DepartureOrder, DepartureProgress, OperatorRefusal};
+use serde::{Deserialize, Serialize};
+
+/// An operator's order for the receiver.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum DepartureRequest {
+    Look,
+    Begin,
+    Cancel,
+}
+
+/// How far the receiver's departure is, or why it refuses the order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum DepartureAnswer {
+    Staying,
+    Moving { slots: u64 },
+    Delivering { writes: u64 },
+    Removing,
+    Left,
+    Refused(String),
+}
+
+impl From<DepartureOrder> for DepartureRequest {
+    fn from(order: DepartureOrder) -> Self {
+        match order {
+            DepartureOrder::Look => Self::Look,
+            DepartureOrder::Begin => Self::Begin,
+            DepartureOrder::Cancel => Self::Cancel,
+        }
+    }
+}
+
+impl From<DepartureRequest> for DepartureOrder {
+    fn from(request: DepartureRequest) -> Self {
+        match request {
+            DepartureRequest::Look => Self::Look,
+            DepartureRequest::Begin => Self::Begin,
+            DepartureRequest::Cancel => Self::Cancel,
+        }
+    }
+}
+
+impl From<Result<DepartureProgress, OperatorRefusal>> for DepartureAnswer {
+    fn from(outcome: Result<DepartureProgress, OperatorRefusal>) -> Self {
+        match outcome {
+            Ok(DepartureProgress::Staying) => Self::Staying,
+            Ok(DepartureProgress::Moving { slots }) => Self::Moving { slots },
+            Ok(DepartureProgress::Delivering { writes }) => Self::Delivering { writes },
+            Ok(DepartureProgress::Removing) => Self::Removing,
+            Ok(DepartureProgress::Left) => Self::Left,
+            Err(refusal) => Self::Refused(refusal.to_string()),
+        }
+    }
+}
+
+impl From<DepartureAnswer> for Result<DepartureProgress, OperatorRefusal> {
+    fn from(answer: DepartureAnswer) -> Self {
+        match answer {
+            DepartureAnswer::Staying => Ok(DepartureProgress::Staying),
+            DepartureAnswer::Moving { slots } => Ok(DepartureProgress::Moving { slots }),
+            DepartureAnswer::Delivering { writes } => Ok(DepartureProgress::Delivering { writes }),
+            DepartureAnswer::Removing => Ok(DepartureProgress::Removing),
+            DepartureAnswer::Left => Ok(DepartureProgress::Left),
+            DepartureAnswer::Refused(why) => Err(OperatorRefusal::Conflict(why)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DepartureAnswer::{Delivering, Left, Moving, Refused, Removing, Staying};
+    use super::DepartureRequest::{Begin, Cancel, Look};
+
+    #[test]
+    fn the_bytes_are_pinned() {
+        let answers = [Staying, Moving { slots: 7 }, Delivering { writes: 9 }, Removing, Left, Refused("x".to_owned())];
+        let bytes = postcard::to_stdvec(&([Look, Begin, Cancel], answers)).expect("encodes");
+        assert_eq!(bytes, [0, 1, 2, 0, 1, 7, 2, 9, 3, 4, 5, 1, b'x']);
+    }
+}

@@ -1,0 +1,219 @@
+//! `isochrone leave` and `isochrone replace`. The daemons do the work; a command that is interrupted can be run again.
+
+use std::time::Duration;
+
+use clap::Args;
+use http::Method;
+use isochrone_edge::DepartureProgress;
+use isochrone_ident::NodeId;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::args::{AdminAccess, OutputFormat};
+use super::client::{Ask, Client};
+use super::cluster::admin;
+use super::failure::{Exit, Failure};
+use super::node_digits::NodeDigits;
+use super::output::{cell, show, tell};
+use super::recover::ask;
+use super::units;
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// `isochrone leave`.
+#[derive(Debug, Args)]
+pub(crate) struct LeaveArgs {
+    /// The member's id, or its first four or more digits [default: the daemon that is asked].
+    node: Option<NodeDigits>,
+    /// Let it stay after all, and move its data back.
+    #[arg(long)]
+    cancel: bool,
+    #[command(flatten)]
+    flags: DepartureFlags,
+}
+
+/// `isochrone replace`.
+#[derive(Debug, Args)]
+pub(crate) struct ReplaceArgs {
+    /// The old member's id, or its first four or more digits.
+    old: NodeDigits,
+    /// Go on if the old daemon does not answer. Writes that it had not passed on are lost.
+    #[arg(long)]
+    dead: bool,
+    #[command(flatten)]
+    flags: DepartureFlags,
+}
+
+#[derive(Debug, Args)]
+struct DepartureFlags {
+    /// Don't ask.
+    #[arg(long)]
+    yes: bool,
+    /// How long to follow the progress. The daemons go on afterwards.
+    #[arg(long, default_value = "24h", value_parser = units::duration)]
+    wait: Duration,
+    #[command(flatten)]
+    admin: AdminAccess,
+}
+
+/// `isochrone leave`.
+///
+/// # Errors
+/// When the daemon refuses or cannot be asked, or `--wait` is over.
+pub(crate) async fn leave(args: &LeaveArgs, format: OutputFormat) -> Result<(), Failure> {
+    let mut follower = DepartureFollower::new(&args.flags, format)?;
+    let status = follower.status().await?;
+    let node = match &args.node {
+        Some(digits) => member(&status, digits)?,
+        None => cell(&status["node"]).parse().map_err(|_| Failure::failed("the daemon did not tell its id", ""))?,
+    };
+    let progress = if args.cancel {
+        follower.order(Method::DELETE, node).await?
+    } else {
+        if !args.flags.yes {
+            let staying = members(&status).count().saturating_sub(1);
+            ask(&format!("{} hands over its data and leaves for good. Members that stay: {staying}.", described(&status, node)))?;
+        }
+        follower.order(Method::POST, node).await?;
+        follower.until_left(node).await?
+    };
+    Ok(show(format, &json!({"node": node.to_string(), "stage": json!(progress)["stage"]}), |_| format!("{node} {progress}"))?)
+}
+
+/// `isochrone replace`.
+///
+/// # Errors
+/// As [`leave`].
+pub(crate) async fn replace(args: &ReplaceArgs, format: OutputFormat) -> Result<(), Failure> {
+    let mut follower = DepartureFollower::new(&args.flags, format)?;
+    let mut status = follower.status().await?;
+    while status["ready"] != true {
+        follower.pause("the new daemon is not ready yet; `isochrone status` says why".to_owned()).await?;
+        status = follower.status().await?;
+    }
+    let (old, new) = (member(&status, &args.old)?, cell(&status["node"]));
+    if old.to_string() == new {
+        return Err(Failure::new(Exit::Usage, "a daemon cannot replace itself", "").advise("Give the new daemon's --admin-url."));
+    }
+    if !args.flags.yes {
+        ask(&format!("{} is removed for good, and {new} in {} stays.", described(&status, old), cell(&status["region"])))?;
+    }
+    match follower.order(Method::POST, old).await {
+        Ok(_) => drop(follower.until_left(old).await?),
+        Err(failure) if failure.kind() == Some("not-built") || args.dead && is_passing(&failure) => follower.remove(old).await?,
+        Err(failure) if is_passing(&failure) => return Err(failure.advise("Start the old daemon, or give --dead if its machine is gone.")),
+        Err(failure) => return Err(failure),
+    }
+    follower.until_placed(&new, old).await?;
+    Ok(show(format, &json!({"old": old.to_string(), "new": new}), |_| format!("{new} has replaced {old}, and all data is in place"))?)
+}
+
+fn members(status: &Value) -> impl Iterator<Item = &Value> {
+    status["members"].as_array().into_iter().flatten()
+}
+
+fn member(status: &Value, digits: &NodeDigits) -> Result<NodeId, Failure> {
+    digits.among(members(status).filter_map(|member| member["node"].as_str()?.parse().ok()))
+}
+
+fn described(status: &Value, node: NodeId) -> String {
+    let id = node.to_string();
+    let listed = members(status).find(|member| member["node"] == id);
+    listed.map_or(id, |member| format!("{node} in {} at {}", cell(&member["region"]), cell(&member["address"])))
+}
+
+fn is_passing(failure: &Failure) -> bool {
+    matches!(failure.exit, Exit::NothingApplied | Exit::OutcomeUnknown)
+}
+
+/// Asks one daemon again and again, and tells on stderr what has changed.
+struct DepartureFollower {
+    client: Client,
+    began: Instant,
+    wait: Duration,
+    format: OutputFormat,
+    told: String,
+}
+
+impl DepartureFollower {
+    fn new(flags: &DepartureFlags, format: OutputFormat) -> Result<Self, Failure> {
+        Ok(Self { client: admin(&flags.admin)?, began: Instant::now(), wait: flags.wait, format, told: String::new() })
+    }
+
+    async fn status(&self) -> Result<Value, Failure> {
+        self.client.json(&Ask::new(Method::GET, "/v1/admin/status")).await
+    }
+
+    async fn order(&self, method: Method, node: NodeId) -> Result<DepartureProgress, Failure> {
+        let answer = self.client.json(&Ask::new(method, format!("/v1/admin/departures/{node}"))).await.map_err(|failure| match failure
+            .kind()
+        {
+            Some("no-such-route" | "not-built") => {
+                failure.advise("A daemon of an earlier release is removed with `isochrone members remove`.")
+            }
+            _ if is_passing(&failure) => failure.advise("Run it again. A member that is gone is removed with `isochrone members remove`."),
+            _ => failure,
+        })?;
+        serde_json::from_value(answer).map_err(|error| Failure::failed("the daemon's answer is not understood", error.to_string()))
+    }
+
+    /// Tells what is waited for, and which members may be holding it up.
+    async fn pause(&mut self, mut what: String) -> Result<(), Failure> {
+        let status = self.status().await.unwrap_or_default();
+        for absent in members(&status).filter(|member| matches!(member["liveness"].as_str(), Some("down" | "left"))) {
+            what += &format!("; {:.8} in {} is away", cell(&absent["node"]), cell(&absent["region"]));
+        }
+        if self.began.elapsed() >= self.wait {
+            return Err(Failure::new(Exit::Partly, "--wait is over", what).advise("The daemons go on. Run it again to follow them."));
+        }
+        if what != self.told && self.format == OutputFormat::Text {
+            tell(&what);
+        }
+        self.told = what;
+        sleep(LOOK_EVERY).await;
+        Ok(())
+    }
+
+    async fn until_left(&mut self, node: NodeId) -> Result<DepartureProgress, Failure> {
+        loop {
+            let what = match self.order(Method::GET, node).await {
+                Ok(DepartureProgress::Left) => return Ok(DepartureProgress::Left),
+                Ok(DepartureProgress::Staying) => {
+                    return Err(Failure::failed(format!("{node} stays"), "it was told to, or is the last member"));
+                }
+                Ok(progress) => progress.to_string(),
+                Err(failure) if is_passing(&failure) => "does not answer; waiting".to_owned(),
+                Err(failure) => {
+                    return Err(
+                        failure.advise("If another daemon's `isochrone members` still lists it, it goes on leaving whenever it runs.")
+                    );
+                }
+            };
+            self.pause(format!("{:.8} {what}", node.to_string())).await?;
+        }
+    }
+
+    /// Removes a member that cannot leave by itself.
+    async fn remove(&mut self, node: NodeId) -> Result<(), Failure> {
+        loop {
+            match self.client.json(&Ask::new(Method::DELETE, format!("/v1/admin/members/{node}"))).await {
+                Err(failure) if is_passing(&failure) => self.pause(failure.detail).await?,
+                Err(failure) if failure.exit != Exit::Absent => {
+                    return Err(failure.advise("`isochrone members remove --lost` gives up a member together with what only it has."));
+                }
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    async fn until_placed(&mut self, new: &str, old: NodeId) -> Result<(), Failure> {
+        loop {
+            let placement = self.client.json(&Ask::new(Method::GET, "/v1/admin/placement")).await?;
+            let (moving, shares) = (&placement["slots_moving"], &placement["slots_by_node"]);
+            if *moving == 0 && shares.get(new).is_some() && shares.get(old.to_string()).is_none() {
+                return Ok(());
+            }
+            self.pause(format!("data moves into place: {moving} slots to go")).await?;
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! `isochrone certs delegate`, `renew` and `withdraw`: the cluster renews its daemons' certificates.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use http::Method;
+use isochrone_gossip::certs::write_secret;
+use isochrone_gossip::{SealKey, SealedIssuer};
+use serde_json::json;
+
+use super::args::{AdminAccess, OutputFormat};
+use super::certs::{date, read_ca};
+use super::client::{Ask, Payload};
+use super::cluster::admin;
+use super::failure::{Exit, Failure};
+use super::output::show;
+use super::{units, wall_now};
+
+const PATH: &str = "/v1/admin/renewal";
+/// Certificates are dated back by a day, so a shorter one would be due almost at once.
+const LIFETIME_MIN: Duration = Duration::from_secs(2 * 86_400);
+
+/// The commands under `certs` that talk to a daemon.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RenewalCommand {
+    /// Let the cluster renew its daemons' certificates: gives it a sealed intermediate authority, and makes seal.key.
+    Delegate(DelegateArgs),
+    /// Have the cluster renew one daemon's certificate now.
+    Renew(AdminAccess),
+    /// Undo `delegate`. Certificates that were renewed hold until they end.
+    Withdraw(AdminAccess),
+}
+
+/// `isochrone certs delegate`.
+#[derive(Debug, Args)]
+pub(crate) struct DelegateArgs {
+    /// Directory of ca.crt and ca.key, and of seal.key, which is made when absent. Neither key is sent.
+    #[arg(long, default_value = ".")]
+    ca_dir: PathBuf,
+    /// How long a renewed certificate holds, at least 2d. It is renewed after half of that.
+    #[arg(long, default_value = "90d", value_parser = units::duration)]
+    valid_for: Duration,
+    #[command(flatten)]
+    admin: AdminAccess,
+}
+
+/// Runs one of them.
+///
+/// # Errors
+/// When a file cannot be used, or the daemon refuses or cannot be asked.
+pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Result<(), Failure> {
+    let (access, ask) = match command {
+        RenewalCommand::Delegate(args) => (&args.admin, delegation(args)?),
+        RenewalCommand::Renew(access) => (access, Ask::new(Method::POST, PATH)),
+        RenewalCommand::Withdraw(access) => (access, Ask::new(Method::DELETE, PATH)),
+    };
+    let report = admin(access)?.json(&ask).await?;
+    let date_of = |field: &str| date(report[field].as_i64().unwrap_or(0));
+    let text = match command {
+        RenewalCommand::Delegate(args) => format!(
+            "The cluster may renew its certificates. Its authority ends on {}.\n\
+             Copy {} beside the peer key of two or more daemons, which then sign for all. Check with `isochrone certs renew`.",
+            date_of("issuer_expires_at"),
+            args.ca_dir.join("seal.key").display()
+        ),
+        RenewalCommand::Renew(_) => format!("renewed: this daemon's certificate ends on {}", date_of("expires_at")),
+        RenewalCommand::Withdraw(_) => format!("The cluster renews no more. This daemon's certificate ends on {}.", date_of("expires_at")),
+    };
+    Ok(show(format, &report, |_| text)?)
+}
+
+fn delegation(args: &DelegateArgs) -> Result<Ask, Failure> {
+    if args.valid_for < LIFETIME_MIN {
+        return Err(Failure::new(Exit::Usage, "--valid-for is too short", "give 2d or more"));
+    }
+    let issuer = SealedIssuer::create(&read_ca(&args.ca_dir)?, &seal_key(&args.ca_dir.join("seal.key"))?, wall_now(), args.valid_for)
+        .map_err(|error| Failure::failed("the issuer was not made", error.to_string()))?;
+    Ok(Ask::new(Method::POST, PATH).header("content-type", "application/json")?.payload(Payload::Bytes(json!(issuer).to_string().into())))
+}
+
+/// The one that is there is kept, since daemons have copies of it.
+fn seal_key(path: &Path) -> Result<SealKey, Failure> {
+    let pem = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let pem = SealKey::generate_pem().map_err(|error| Failure::failed("the seal key was not made", error.to_string()))?;
+            write_secret(path, pem.as_bytes()).map_err(|error| Failure::file("write", path, &error))?;
+            pem.into_bytes()
+        }
+        read => read.map_err(|error| Failure::file("read", path, &error))?,
+    };
+    SealKey::from_pem(&pem).map_err(|fault| Failure::failed(format!("{} cannot be used", path.display()), fault.to_string()))
+}

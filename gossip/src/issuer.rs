@@ -1,0 +1,189 @@
+//! The issuer with which a cluster renews its daemons' certificates (rule M10).
+//!
+//! ```text
+//!   authority ──signs──> issuer ──signs──> a daemon's identity and new public key
+//!                          └─ its key, encrypted under the seal key = SealedIssuer, which the cluster stores
+//! ```
+//!
+//! Signing takes both the sealed issuer and the seal key. The seal key is a file that the operator gives to some daemons; it is never stored or sent.
+
+use std::time::Duration;
+
+use isochrone_ident::WallMicros;
+use isochrone_pem::PemFault;
+use rcgen::{BasicConstraints, CidrSubnet, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, PKCS_ED25519, SubjectPublicKeyInfo};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::{SecureRandom, SystemRandom};
+use serde::{Deserialize, Serialize};
+
+use crate::PeerIdentity;
+use crate::certs::{self, CertificatePem, IssueError};
+
+/// The key under which an issuer's key is encrypted. A secret.
+#[derive(Debug)]
+pub struct SealKey(LessSafeKey);
+
+impl SealKey {
+    /// The text of a new seal key's file. It is a PEM private key, so that people and tools treat it as one.
+    ///
+    /// # Errors
+    /// [`IssueError::Signing`] when the system has no randomness to give.
+    pub fn generate_pem() -> Result<String, IssueError> {
+        Ok(certs::new_key(&PKCS_ED25519)?.serialize_pem())
+    }
+
+    /// The key of such a file.
+    ///
+    /// # Errors
+    /// [`PemFault`]: it holds no private key.
+    pub fn from_pem(file: &[u8]) -> Result<Self, PemFault> {
+        let secret = Salt::new(HKDF_SHA256, b"isochrone seal 1").extract(isochrone_pem::private_key(file)?.secret_der());
+        let key = secret.expand(&[], &CHACHA20_POLY1305).expect("32 bytes are within what HKDF gives");
+        Ok(Self(LessSafeKey::new(key.into())))
+    }
+}
+
+/// An intermediate authority with its key sealed. Its JSON form is stored, and part of the format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedIssuer {
+    /// Its certificate, as PEM text. The seal covers it.
+    pub certificate: String,
+    /// How long the certificates last that it signs. The seal covers it.
+    pub lifetime_seconds: u64,
+    nonce: [u8; NONCE_LEN],
+    sealed_key: Vec<u8>,
+}
+
+/// Why an issuer has signed nothing.
+#[derive(Debug, thiserror::Error)]
+pub enum SignError {
+    /// It was sealed under another key, or changed since.
+    #[error("the seal key does not open the issuer: use the seal.key that `isochrone certs delegate` used")]
+    WrongSeal,
+    /// It would end before the certificate.
+    #[error("the cluster's authority ends before a new certificate would: make a new one, and run `isochrone certs delegate` with it")]
+    EndsTooSoon,
+    /// What was to be signed is no public key.
+    #[error("the request holds no public key")]
+    PublicKey,
+    /// Signing failed.
+    #[error(transparent)]
+    Issue(#[from] IssueError),
+}
+
+impl SealedIssuer {
+    /// A new issuer that lasts as long as its authority. It can vouch for no host name, no address and no further authority.
+    ///
+    /// # Errors
+    /// [`SignError`]; nothing was made.
+    pub fn create(ca: &CertificatePem, seal: &SealKey, now: WallMicros, lifetime: Duration) -> Result<Self, SignError> {
+        let signer = certs::signer(ca)?;
+        let key = certs::new_key(&PKCS_ED25519)?;
+        let mut params = certs::params("issuer of daemons", &key, now, life_left(&ca.certificate, now, lifetime)?);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params.use_authority_key_identifier_extension = true;
+        let every_address = [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])];
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: vec![GeneralSubtree::DnsName("invalid".to_owned())],
+            excluded_subtrees: every_address.map(GeneralSubtree::IpAddress).into(),
+        });
+        let certificate = params.signed_by(&key, &signer).map_err(|error| IssueError::Signing(error.to_string()))?.pem();
+        let sealed_key = key.serialize_pem().into_bytes();
+        let mut issuer = Self { certificate, lifetime_seconds: lifetime.as_secs(), nonce: [0; NONCE_LEN], sealed_key };
+        let unsealed = |_| IssueError::Signing("the issuer's key could not be sealed".to_owned());
+        SystemRandom::new().fill(&mut issuer.nonce).map_err(unsealed)?;
+        let nonce = Nonce::assume_unique_for_key(issuer.nonce);
+        seal.0.seal_in_place_append_tag(nonce, issuer.covered(), &mut issuer.sealed_key).map_err(unsealed)?;
+        Ok(issuer)
+    }
+
+    /// The chain, as PEM text, that binds a public key (DER `SubjectPublicKeyInfo`) to a daemon's identity and to nothing else.
+    ///
+    /// # Errors
+    /// [`SignError`].
+    pub fn sign(&self, seal: &SealKey, identity: &PeerIdentity, public_key: &[u8], now: WallMicros) -> Result<String, SignError> {
+        let (opened, lifetime) = (self.open(seal)?, Duration::from_secs(self.lifetime_seconds));
+        life_left(&self.certificate, now, lifetime)?;
+        let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| SignError::PublicKey)?;
+        Ok(certs::certify_node(&opened, identity, &[], &key, now, lifetime)? + &self.certificate)
+    }
+
+    fn open(&self, seal: &SealKey) -> Result<CertificatePem, SignError> {
+        let (nonce, mut bytes) = (Nonce::assume_unique_for_key(self.nonce), self.sealed_key.clone());
+        let key = seal.0.open_in_place(nonce, self.covered(), &mut bytes).map_err(|_| SignError::WrongSeal)?;
+        Ok(CertificatePem { certificate: self.certificate.clone(), key: String::from_utf8_lossy(key).into_owned() })
+    }
+
+    fn covered(&self) -> Aad<String> {
+        Aad::from(format!("{}\n{}", self.lifetime_seconds, self.certificate))
+    }
+}
+
+/// How long an authority still lasts, if that is at least `needed`.
+fn life_left(certificate: &str, now: WallMicros, needed: Duration) -> Result<Duration, SignError> {
+    let ends = certs::validity(certificate.as_bytes()).and_then(|(_, ends)| u64::try_from(ends).ok()).unwrap_or(0);
+    let left = Duration::from_secs(ends.saturating_sub(now.0 / 1_000_000));
+    if left >= needed { Ok(left) } else { Err(SignError::EndsTooSoon) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use isochrone_ident::WallClock;
+
+    use super::*;
+    use crate::certs::{CA_VALIDITY, LEAF_VALIDITY};
+    use crate::{Credentials, RenewalKey, TlsError};
+
+    const NOW: WallMicros = WallMicros(1_700_000_000_000_000);
+
+    fn me() -> PeerIdentity {
+        "spiffe://demo/region/us-east/node/0000000000000000000000000000002a".parse().expect("an identity")
+    }
+
+    fn new_seal() -> SealKey {
+        SealKey::from_pem(SealKey::generate_pem().expect("made").as_bytes()).expect("reads")
+    }
+
+    /// An authority as the first release made them: with a path length of 0, which does not bind a trust anchor.
+    fn delegated() -> (CertificatePem, SealKey, SealedIssuer) {
+        let key = certs::new_key(&PKCS_ED25519).expect("made");
+        let mut params = certs::params("demo authority", &key, NOW, CA_VALIDITY);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        let ca = CertificatePem { certificate: params.self_signed(&key).expect("made").pem(), key: key.serialize_pem() };
+        let seal = new_seal();
+        let issuer = SealedIssuer::create(&ca, &seal, NOW, LEAF_VALIDITY).expect("made");
+        (ca, seal, issuer)
+    }
+
+    #[test]
+    fn m10_an_issuer_vouches_for_daemons_and_for_no_host() {
+        let (ca, seal, issuer) = delegated();
+        let wall: WallClock = Arc::new(|| NOW);
+        let check = |names: &[String]| {
+            let mut own = certs::issue_node(&issuer.open(&seal).expect("opens"), &me(), names, NOW, LEAF_VALIDITY).expect("made");
+            own.certificate += &issuer.certificate;
+            Credentials::Memory { own, authorities: ca.certificate.clone() }.check(&me(), &wall)
+        };
+        assert_eq!(check(&[]), Ok(()));
+        for host in ["shop.example", "127.0.0.1", "::1"] {
+            assert!(matches!(check(&[host.to_owned()]), Err(TlsError::Chain(_))), "{host}");
+        }
+    }
+
+    #[test]
+    fn m10_nothing_is_signed_with_another_seal_a_changed_lifetime_or_past_the_authoritys_end() {
+        let ((_, seal, issuer), key) = (delegated(), RenewalKey::generate().expect("made").public_der());
+        assert!(issuer.sign(&seal, &me(), &key, NOW).is_ok());
+        assert!(!String::from_utf8_lossy(&issuer.sealed_key).contains("PRIVATE"));
+        assert!(matches!(issuer.sign(&new_seal(), &me(), &key, NOW), Err(SignError::WrongSeal)));
+        let longer = SealedIssuer { lifetime_seconds: issuer.lifetime_seconds + 1, ..issuer.clone() };
+        assert!(matches!(longer.sign(&seal, &me(), &key, NOW), Err(SignError::WrongSeal)));
+        assert!(matches!(issuer.sign(&seal, &me(), b"garbage", NOW), Err(SignError::PublicKey)));
+        let late = NOW.plus_millis((CA_VALIDITY - LEAF_VALIDITY / 2).as_secs() * 1000);
+        assert!(matches!(issuer.sign(&seal, &me(), &key, late), Err(SignError::EndsTooSoon)));
+    }
+}

@@ -1,0 +1,24 @@
+//! A client that writes each key once. No later write or delete can hide the loss of one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_edge::Api;
+
+use crate::clients::settled::put_once;
+use crate::cluster::PAIR;
+use crate::shared::{HostOrder, Shared, Stage, lock};
+
+/// How its keys begin. They are many, so in the end they are looked for in the stores alone.
+pub const PREFIX: &str = "once-";
+
+/// Writes at one daemon for as long as that lives, and faster when it is about to end.
+pub async fn client(shared: Arc<Shared>, api: Api, node: usize) {
+    for ns in ["data", PAIR].into_iter().cycle() {
+        tokio::time::sleep(Duration::from_millis(if shared.order(node) == HostOrder::Serve { 400 } else { 50 })).await;
+        if matches!(shared.stage(), Stage::Work) && shared.is_listening(node) {
+            let key = format!("{PREFIX}{}", lock(&shared.history).written());
+            put_once(&shared, &api, node, ns, key).await;
+        }
+    }
+}
