@@ -48,6 +48,8 @@ pub struct NodeSettings {
     pub transactions: Transactions,
     /// Sagas.
     pub sagas: Sagas,
+    /// Leaving and renewing.
+    pub lifecycle: crate::LifecycleSettings,
     /// The cluster's order.
     pub council: Council,
     /// What is told.

@@ -71,6 +71,11 @@ impl Authority {
         let identity = PeerIdentity { cluster: self.cluster.clone(), region: Region::new(region).expect("a region's name"), node };
         certs::issue_node(&self.ca, &identity, hosts, now(), LEAF_VALIDITY).expect("issued")
     }
+
+    /// Writes its files into a directory, as `certs ca` does.
+    pub fn write(&self, dir: &Path) {
+        self.ca.write(dir, "ca").expect("written");
+    }
 }
 
 impl Default for Authority {

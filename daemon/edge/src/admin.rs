@@ -4,6 +4,7 @@
 //! `/v1/admin` needs the right `admin` on `*`, unless no tokens are asked for.
 
 mod backup;
+pub(crate) mod lifecycle;
 mod purging;
 
 use std::sync::Arc;
@@ -95,6 +96,7 @@ enum Place {
     Apply,
     Reload,
     Leave,
+    Lifecycle,
     Emulation,
     Replication,
     Strong,
@@ -135,6 +137,8 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(Place::Apply, "admin_apply", "/v1/admin/apply", false, &[Method::GET, Method::HEAD, Method::POST]),
     AdminRoute(Place::Reload, "admin_reload", "/v1/admin/reload", false, POST),
     AdminRoute(Place::Leave, "admin_leave", "/v1/admin/leave", false, POST),
+    AdminRoute(Place::Lifecycle, "admin_departures", "/v1/admin/departures/", true, lifecycle::METHODS),
+    AdminRoute(Place::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
     AdminRoute(Place::Replication, "admin_replication", "/v1/admin/replication", false, GET),
     AdminRoute(Place::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
     AdminRoute(Place::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
@@ -240,6 +244,9 @@ impl Admin {
             return Err(Problem::method_not_allowed(&allow.join(", ")));
         }
         let query = Query::parse(parts.uri.query(), route.0.query())?;
+        if route.0 == Place::Lifecycle {
+            return self.lifecycle(tail, &parts, body).await;
+        }
         if route.0 == Place::Upgrade && parts.method.is_safe() {
             return json(&self.0.operator.upgrade().await?);
         }
@@ -289,9 +296,7 @@ impl Admin {
             Place::Strong => json(&operator.strong()?.with_concerns()),
             Place::Backup => Err(Problem::method_not_allowed("POST")),
             Place::Sites => json(&self.sites()?.sites()),
-            Place::Member | Place::Reload | Place::Leave | Place::Repair | Place::Why | Place::Purge | Place::Warm | Place::Compat => {
-                Err(Problem::method_not_allowed("POST"))
-            }
+            _ => Err(Problem::method_not_allowed("POST")),
         }
     }
 

@@ -74,6 +74,10 @@ impl Service for Router {
         if let Some(cache) = self.cache.as_ref().filter(|_| service == wire::CACHES) {
             return Box::pin(caches::answer_call(cache.upgrade(), from.node, body.bytes));
         }
+        if service == wire::RENEW {
+            let (core, from) = (self.core(), from.clone());
+            return Box::pin(async move { crate::operator::lifecycle::renewal(&*core?).answer(&from, &body).await });
+        }
         let (core, from) = (self.core(), from.node);
         Box::pin(async move {
             let core = core?;
@@ -90,6 +94,7 @@ impl Service for Router {
                 wire::WATCH => core.answer_watch(&body),
                 wire::UPGRADE => return core.formats.answer(core.council.state().council, &body).await,
                 wire::PART => core.answer_part(&body).await,
+                wire::DEPARTURE => return core.departure.answer(&body).await,
                 wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
                 wire::BACKUP => crate::backup::answer_peer(&core, &body).await.map_err(|error| error.to_string()),
                 wire::JOURNAL => core.watches.journal.answer(&body),

@@ -26,11 +26,13 @@ mod failure;
 mod generate;
 mod handshake;
 mod keys;
+mod leave;
 mod lock;
 mod named_files;
 mod node_digits;
 mod output;
 mod recover;
+mod renewal;
 mod repair;
 mod replication;
 mod serve;
@@ -93,6 +95,8 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Restore(args) => wait(backup::restore(&args, format)),
         Command::Repair(args) => wait(repair::repair(&args, format)),
         Command::Members(args) => wait(cluster::members(&args, format)),
+        Command::Leave(args) => wait(leave::leave(&args, format)),
+        Command::Replace(args) => wait(leave::replace(&args, format)),
         Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),
         Command::Upgrade(command) => wait(upgrade::upgrade(&command, format)),
         Command::Placement(args) => wait(cluster::placement(&args, format)),

@@ -3,6 +3,7 @@
 pub(crate) mod emulate;
 pub(crate) mod health;
 pub(crate) mod key_sample;
+pub(crate) mod lifecycle;
 pub(crate) mod origins;
 pub(crate) mod plan;
 pub(crate) mod survey;
@@ -339,6 +340,10 @@ impl Operator for Node {
             self.core.mesh.reload().map_err(|e| OperatorRefusal::Invalid(e.to_string()))?;
             Ok(reloaded)
         })
+    }
+
+    fn lifecycle(&self) -> Option<&dyn isochrone_edge::LifecycleOperator> {
+        Some(self)
     }
 
     fn leave(&self) -> BoxFuture<'_, Result<(), OperatorRefusal>> {

@@ -1,5 +1,6 @@
 //! What nodes say to each other about data. Every message is an enum in `postcard`; the mesh's ALPN carries the version (M3).
 
+pub(crate) mod departure;
 pub(crate) mod frames;
 pub(crate) mod pieces;
 
@@ -55,6 +56,10 @@ pub(crate) const WATCH: ServiceId = ServiceId(15);
 pub(crate) const UPGRADE: ServiceId = ServiceId(25);
 /// The cut of a backup, and its pages.
 pub(crate) const BACKUP: ServiceId = ServiceId(29);
+/// An operator's order about the receiver's departure.
+pub(crate) const DEPARTURE: ServiceId = ServiceId(30);
+/// The sender's next public key, as DER; answered with a chain of certificates, as PEM.
+pub(crate) const RENEW: ServiceId = ServiceId(31);
 /// What the caches of the proxy say to each other: calls about purges, channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
 
