@@ -28,7 +28,7 @@ pub mod scenario;
 pub mod shape;
 pub mod shared;
 pub mod trace;
-pub mod violation;
 pub mod upgrade;
+pub mod violation;
 
 pub use isochrone_linear as linear;

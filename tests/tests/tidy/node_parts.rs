@@ -13,6 +13,8 @@ const LADDER: &[&str] = &[
     "strong",
     "watch",
     "upkeep",
+    "backup",
+    "upgrade",
     "membership",
     "rooms",
     "operator",
