@@ -132,6 +132,10 @@ impl Memory {
         shelf.counts.add(&held);
         shelf.index.insert(hash, held);
         self.share_out();
+        if std::ptr::eq(shelf, &self.large) {
+            // moka takes writes in batches. One of large objects may exceed their share, and would then evict the room.
+            shelf.index.run_pending_tasks();
+        }
         Ok(())
     }
 
