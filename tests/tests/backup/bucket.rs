@@ -1,4 +1,6 @@
-//! Against a real S3 server on the loopback.
+//! Against a real S3 server on the loopback. It needs `minio` on the PATH, and runs only by name: `--test backup-bucket`.
+
+mod support;
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -7,7 +9,7 @@ use std::time::Duration;
 use tests::clients::desks::Visit;
 use tests::process::{ask, until};
 
-use crate::{command, ends, lone, samples, write_samples};
+use crate::support::{command, ends, lone, read, samples, write_samples};
 
 const SECRET: &str = "of-this-test-only";
 
@@ -20,7 +22,6 @@ impl Drop for BucketServer {
 }
 
 #[test]
-#[ignore = "needs `minio` on the PATH: see docs/backup.md"]
 fn backups_go_to_a_bucket_and_come_back() {
     let (dir, old, new) = (tempfile::tempdir().expect("a directory"), lone(), lone());
     let address = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
@@ -44,6 +45,7 @@ fn backups_go_to_a_bucket_and_come_back() {
     }
     assert_eq!(run(0, &old, SECRET, "backup prune --from s3://vault/für/prod --keep 1")["deleted_files"], 3);
     assert_eq!(run(0, &old, SECRET, "backup verify --from s3://vault/für/prod")["keys"], 9);
+    assert_eq!(read(&new, "kv/data/a"), None);
     run(0, &new, SECRET, "restore --from s3://vault/für/prod");
     assert_eq!(samples(&new), samples(&old));
     run(3, &old, SECRET, "backup list --from s3://vault");

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tests::clients::desks::Visit;
 use tests::process::{Daemon, ask, regions, until};
 
-use crate::{answer, command, ends, read, samples, send, write_samples};
+use crate::support::{answer, command, ends, read, samples, send, write_samples};
 
 const TELLERS: usize = 6;
 /// Of each teller. A transfer takes a coin from each but the first, and gives them to that.
@@ -92,6 +92,7 @@ fn b1_to_b4_a_bank_that_was_backed_up_under_load_survives_the_loss_of_all_region
     }
     let backups = under_load(&old, |daemon| run(0, daemon, "backup --to safe"));
     let (written, old_token) = (samples(&old[0]), token(&old[1]));
+    assert!(run(1, &old[0], "backup --to safe --pause-max 1ms --attempts 1").to_string().contains("--pause-max"));
     old.pop();
     let last = run(7, &old[0], "backup --to safe --catch-up 300ms");
     assert!(last["lags_since"].is_string() && last["keys"] == backups[0].0["keys"], "with a region down: {last}");

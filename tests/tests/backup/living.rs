@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use tests::process::until;
 
-use crate::{command, ends, lone, read, samples, send, write_samples};
+use crate::support::{command, ends, lone, read, samples, send, write_samples};
 
 #[test]
 fn b5_a_living_cluster_is_changed_only_as_far_as_it_was_asked() {
@@ -15,7 +15,9 @@ fn b5_a_living_cluster_is_changed_only_as_far_as_it_was_asked() {
     let saved = samples(&daemon);
     send(&daemon, "PUT", "kv/data/lost", &json!(1));
     send(&daemon, "PUT", "kv/data/brief?ttl=3s", &json!(1));
-    run(0, "backup --to safe");
+    send(&daemon, "POST", "locks/door", &json!({"owner": "ann", "ttl_ms": 60_000}));
+    let saga = send(&daemon, "POST", "sagas", &json!({"steps": [{"do": {"lock": {"name": "door", "wait_ms": 20_000}}}]}));
+    assert_eq!(run(0, "backup --to safe")["sagas_under_way"], json!([saga["id"]]));
     write_samples(&daemon, 7);
     let changed = samples(&daemon);
     send(&daemon, "DELETE", "kv/data/lost", &Value::Null);
