@@ -125,7 +125,6 @@ const SHORT: [&[&str]; 26] = [
     &["watch", "--idle", "200", "--writes", "100"],
     &["overload", "--idle", "100", "--writers", "100", "--seconds", "2"],
     &["mix", "--seconds", "1"],
-    &["backup", "--keys", "20000", "--seconds", "1"],
     &["million", "--keys", "20000"],
 ];
 
