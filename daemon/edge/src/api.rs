@@ -5,11 +5,13 @@ mod coding;
 mod datum;
 mod errand;
 mod fingerprint;
+mod folder;
 mod hit;
 mod list;
 mod lock;
 mod read;
 mod saga;
+mod terraform;
 mod transaction;
 mod typed;
 mod update;
@@ -45,6 +47,7 @@ use crate::problem::{Kind, Problem, explain};
 use crate::route::{Operation, ROUTES, Route, RouteId, resolve};
 use crate::sendfile::Files;
 use crate::session::SessionToken;
+use crate::trace::RequestTracer;
 use crate::upload::RequestBody;
 use crate::{cors, fragment, openapi, path::Query};
 
@@ -68,6 +71,9 @@ pub struct Api(Arc<Inner>);
 struct Inner {
     backend: Arc<dyn Backend>,
     auth: Arc<Auth>,
+    tracer: Option<Arc<dyn RequestTracer>>,
+    /// Whether neither tokens nor traces need a request's header map.
+    takes_simple: bool,
     limits: EdgeLimits,
     bodies: BodyBudget,
     /// Apart from the others: a lease is renewed whatever is being uploaded.
@@ -97,6 +103,18 @@ impl Api {
     /// The API in front of a backend.
     #[must_use]
     pub fn new(backend: Arc<dyn Backend>, auth: Arc<Auth>, limits: EdgeLimits, wall: WallClock) -> Self {
+        Self::traced(backend, auth, limits, wall, None)
+    }
+
+    /// The same, with who is told of its requests.
+    #[must_use]
+    pub fn traced(
+        backend: Arc<dyn Backend>,
+        auth: Arc<Auth>,
+        limits: EdgeLimits,
+        wall: WallClock,
+        tracer: Option<Arc<dyn RequestTracer>>,
+    ) -> Self {
         let openapi = Bytes::from(format!("{}\n", openapi::document(ROUTES)));
         let bodies = BodyBudget::new(limits.bodies_bytes);
         let lock_bodies = BodyBudget::new((limits.bodies_bytes / 16).max(SMALL_BYTES));
@@ -104,7 +122,9 @@ impl Api {
         let files = limits.files.clone().map(|options| Files::new("client", options));
         Self(Arc::new(Inner {
             backend,
+            takes_simple: auth.is_none() && tracer.is_none(),
             auth,
+            tracer,
             limits,
             bodies,
             lock_bodies,
@@ -142,7 +162,11 @@ impl Api {
             let (parts, body) = request.into_parts();
             let (method, origin) = (parts.method.clone(), parts.headers.get(ORIGIN).cloned());
             let position = resolve(parts.uri.path()).and_then(|(route, _)| ROUTES.iter().position(|own| std::ptr::eq(own, route)));
+            let span = api.0.tracer.as_ref().and_then(|tracer| tracer.begin(&parts, position.map(|at| ROUTES[at].template()).as_deref()));
             let response = api.dispatch(parts, body).await.unwrap_or_else(Problem::into_response);
+            if let Some(span) = span {
+                span.answered(response.status(), response.headers());
+            }
             let response = api.share(if method == Method::HEAD { without_body(response) } else { response }, origin.as_ref());
             api.0.meter.count(api.0.meter.index(position), &method, response.status(), started.elapsed());
             response
@@ -180,6 +204,10 @@ impl Api {
         };
         let tail = tail.to_owned();
         let identity = self.identify(route, &parts.headers)?;
+        if folder::is_asked(route.id, &parts) {
+            check_host(&parts, &identity, &self.0.limits)?;
+            return self.folder(&identity, parts.uri.path(), &tail);
+        }
         let operation = check_operation(route, &parts.method)?;
         let query = Query::parse(parts.uri.query(), operation.query)?;
         check_host(&parts, &identity, &self.0.limits)?;
@@ -199,6 +227,7 @@ impl Api {
                 let seen = asked.session.clone();
                 self.lock(asked, body).await.map(|answer| self.still_having_seen(seen.as_ref(), answer))
             }
+            (RouteId::Terraform, _) => Box::pin(self.terraform(asked, body)).await,
             (RouteId::Txn, _) => self.transact(asked, body).await,
             (RouteId::Sagas | RouteId::Saga, _) => {
                 let seen = asked.session.clone();
@@ -302,7 +331,11 @@ async fn within<T>(deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, l
 pub(crate) fn identify(auth: &Auth, headers: &HeaderMap) -> Result<Identity, Problem> {
     auth.identify(headers).map_err(|unknown| {
         refused("unauthenticated");
-        Problem::unauthenticated(unknown == Unknown::Wrong)
+        let mut problem = Problem::unauthenticated(unknown == Unknown::Wrong);
+        if unknown == Unknown::Ambient {
+            problem.detail = "`Basic` is not taken from what looks like a browser: send `Authorization: Bearer <token>`".into();
+        }
+        problem
     })
 }
 

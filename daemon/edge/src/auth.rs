@@ -1,10 +1,12 @@
-//! Who may do what: bearer tokens, kept as hashes, with rights per namespace.
+//! Who may do what: tokens, kept as hashes, with rights per namespace. They come as `Bearer`, or as the password of `Basic`.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::HeaderMap;
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, ORIGIN, USER_AGENT};
 use isochrone_ident::Namespace;
 use sha2::{Digest, Sha256};
 
@@ -105,6 +107,8 @@ pub(crate) enum Unknown {
     Missing,
     /// It showed one that is not in force.
     Wrong,
+    /// It showed `Basic`, and is a browser.
+    Ambient,
 }
 
 impl Auth {
@@ -143,7 +147,7 @@ impl Auth {
     /// Who sent these header fields.
     pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<Identity, Unknown> {
         let Some(tokens) = &self.tokens else { return Ok(Identity::Anyone) };
-        let shown = Sha256::digest(bearer(headers).ok_or(Unknown::Missing)?).into();
+        let shown = shown_hash(headers)?;
         let tokens = tokens.load();
         // Every token is compared, whole, whether or not one was found already: the time tells nothing.
         let mut found = None;
@@ -186,12 +190,32 @@ impl Identity {
     }
 }
 
-/// The token of `Authorization: Bearer <token>` (RFC 6750 section 2.1). Two such fields are none, and so is an empty token.
-fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+/// The hash of the token in `Authorization` (RFC 6750 section 2.1, RFC 7617). Two such fields are none, and so is an empty token.
+fn shown_hash(headers: &HeaderMap) -> Result<[u8; 32], Unknown> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
-    let (field, None) = (fields.next()?, fields.next()) else { return None };
-    let (scheme, token) = field.as_bytes().split_at_checked(7)?;
-    scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii()).filter(|token| !token.is_empty())
+    let (Some(field), None) = (fields.next(), fields.next()) else { return Err(Unknown::Missing) };
+    let after = |scheme: &[u8]| {
+        let (named, rest) = field.as_bytes().split_at_checked(scheme.len())?;
+        named.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii())
+    };
+    let hash = |token: &[u8]| if token.is_empty() { Err(Unknown::Missing) } else { Ok(Sha256::digest(token).into()) };
+    if let Some(token) = after(b"bearer ") {
+        return hash(token);
+    }
+    let pair = after(b"basic ").and_then(|coded| STANDARD.decode(coded).ok()).ok_or(Unknown::Missing)?;
+    if is_browser(headers) {
+        return Err(Unknown::Ambient);
+    }
+    let colon = pair.iter().position(|byte| *byte == b':').ok_or(Unknown::Missing)?;
+    let (user, password) = (&pair[..colon], pair[colon + 1..].trim_ascii());
+    hash(if password.is_empty() { user } else { password })
+}
+
+/// A browser that has learned a password, say from a gateway's challenge, adds it to what any page makes it send. Over plain HTTP a read has neither `Origin` nor
+/// `Sec-Fetch-Site`.
+fn is_browser(headers: &HeaderMap) -> bool {
+    let says_so = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+    says_so || headers.contains_key(ORIGIN) || headers.contains_key("sec-fetch-site")
 }
 
 /// Compares in a time that does not depend on where the two differ.

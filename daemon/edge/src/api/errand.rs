@@ -69,9 +69,9 @@ impl Api {
         Some(Errand { started, method, task })
     }
 
-    /// A place that can be taken from its target as it stands there, in a namespace that was asked for before, where no tokens are asked for.
+    /// A place that can be taken from its target as it stands there, in a namespace that was asked for before, where neither tokens nor traces are on.
     fn simple_place(&self, target: &str, session: Option<&[u8]>) -> Option<Place> {
-        let (ns, key) = name_in(target).filter(|_| self.0.auth.is_none())?;
+        let (ns, key) = name_in(target).filter(|_| self.0.takes_simple)?;
         let ns = remembered(ns)?;
         let view = self.0.backend.namespace(&ns)?;
         let session = match session {

@@ -107,10 +107,10 @@ impl Api {
         Ok(())
     }
 
-    /// Answers from memory, if it can, where no tokens are asked for. `sends_files`: the body may lie in a file.
+    /// Answers from memory, if it can, where neither tokens nor traces are on. `sends_files`: the body may lie in a file.
     pub(crate) fn hit(&self, look: &Look<'_>, alternative: Option<&HeaderValue>, sends_files: bool, out: &mut Vec<u8>) -> Hit {
         let started = Instant::now();
-        let name = name_in(look.target).filter(|_| self.0.auth.is_none());
+        let name = name_in(look.target).filter(|_| self.0.takes_simple);
         let (Some((ns, key)), Some(session)) = (name, session_in(look)) else { return Hit::NotPlain };
         let Some(mut served) = self.at_hand(ns, key, session) else { return Hit::NotAtHand };
         if self.count_plainly(&mut served, look.is_head, look.if_none_match).is_err() {

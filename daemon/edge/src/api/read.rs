@@ -20,6 +20,7 @@ use crate::problem::{Kind, PROBLEM_JSON, Problem};
 use crate::range::{Wanted, wanted};
 use crate::route::namespace_and_key;
 use crate::session::SessionToken;
+use crate::trace::TRACEPARENT;
 
 /// The kv route's place in the table.
 pub(super) const KV: usize = 0;
@@ -107,6 +108,7 @@ impl Api {
         headers.len() <= limits.headers
             && header_bytes(headers, 0) + Key::BYTES_MAX * 3 <= limits.header_bytes
             && !headers.contains_key(ISOCHRONE_CONSISTENCY)
+            && (self.0.tracer.is_none() || !headers.contains_key(TRACEPARENT))
             && (self.0.auth.is_none() || headers.contains_key(AUTHORIZATION))
     }
 

@@ -13,6 +13,7 @@ mod model;
 mod origins;
 mod overload;
 mod plain;
+mod programs;
 mod rights;
 mod sagas;
 mod sessions;

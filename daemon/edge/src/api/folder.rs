@@ -1,0 +1,32 @@
+//! The one answer of WebDAV that sccache needs before it writes: that a key's folder exists. Keys need no folders, so all do.
+
+use http::{Response, StatusCode, request};
+
+use super::{Api, whole};
+use crate::auth::{Identity, Right};
+use crate::body::ResponseBody;
+use crate::problem::Problem;
+use crate::route::{RouteId, namespace};
+
+/// Whether a request asks about a folder itself, and not what is in it (RFC 4918 section 9.1).
+pub(super) fn is_asked(route: RouteId, parts: &request::Parts) -> bool {
+    route == RouteId::Kv
+        && parts.method == "PROPFIND"
+        && parts.uri.path().ends_with('/')
+        && parts.headers.get("depth").is_some_and(|depth| depth == "0")
+}
+
+impl Api {
+    pub(super) fn folder(&self, identity: &Identity, path: &str, tail: &str) -> Result<Response<ResponseBody>, Problem> {
+        self.enter(identity, Right::Read, &namespace(tail.split('/').next().unwrap_or_default())?)?;
+        let path = path.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        let text = format!(
+            "<D:multistatus xmlns:D=\"DAV:\"><D:response><D:href>{path}</D:href><D:propstat><D:prop>\
+             <D:resourcetype><D:collection/></D:resourcetype><D:getlastmodified>Thu, 01 Jan 1970 00:00:00 GMT</D:getlastmodified>\
+             </D:prop><D:status>HTTP/1.1 200 OK</D:status></D:propstat></D:response></D:multistatus>\n"
+        );
+        let mut response = whole("application/xml; charset=utf-8", text.into());
+        *response.status_mut() = StatusCode::MULTI_STATUS;
+        Ok(response)
+    }
+}
