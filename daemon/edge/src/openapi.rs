@@ -17,7 +17,9 @@ pub(crate) fn document(routes: &[Route]) -> Value {
         let mut path = Map::new();
         path.insert("parameters".into(), path_parameters(route.tail));
         for operation in route.operations {
-            path.insert(operation.method.to_ascii_lowercase(), describe(route, operation));
+            // OpenAPI 3.1 has no place for other methods but extensions.
+            let extension = if matches!(operation.method, "LOCK" | "UNLOCK") { "x-" } else { "" };
+            path.insert(format!("{extension}{}", operation.method.to_ascii_lowercase()), describe(route, operation));
         }
         paths.insert(route.template(), Value::Object(path));
     }
@@ -29,10 +31,10 @@ pub(crate) fn document(routes: &[Route]) -> Value {
             "description": "A geo-distributed edge cache: values near their readers, and answers that say how far from now they may be.",
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
         },
-        "security": [{}, { "bearer": [] }],
+        "security": [{}, { "bearer": [] }, { "basic": [] }],
         "paths": paths,
         "components": {
-            "securitySchemes": { "bearer": { "type": "http", "scheme": "bearer" } },
+            "securitySchemes": { "bearer": { "type": "http", "scheme": "bearer" }, "basic": { "type": "http", "scheme": "basic" } },
             "headers": headers(),
             "schemas": schemas(),
         },
@@ -85,7 +87,7 @@ fn responses(route: &Route, operation: &Operation) -> Value {
             response["content"] = json!({ *kind: media(operation.gives_schema) });
         }
         // A batch's lines are answered one by one, long after its header.
-        if !route.is_open() && route.id != RouteId::Batch {
+        if !route.is_open() && !matches!(route.id, RouteId::Batch | RouteId::Terraform) {
             let receipt = ["Isochrone-Consistency", "Isochrone-Region", "Isochrone-Age-Ms", "Isochrone-Session", "Isochrone-Path"];
             response["headers"] =
                 receipt.iter().map(|name| ((*name).to_owned(), json!({ "$ref": format!("#/components/headers/{name}") }))).collect();
@@ -133,6 +135,7 @@ fn about(name: &str) -> &'static str {
         "Idempotency-Key" => "1 to 128 visible characters; a repeat applies once and gives the first answer",
         "If-Match" | "If-None-Match" => "Versions, as `ETag` gives them; on writes in strong namespaces only",
         "Isochrone-Fence" => "`{lock}={token}`, the lock's name percent-encoded; in strong namespaces only",
+        "ID" => "The `ID` under which the state was locked",
         "lease" => "As the lock's acquisition answered it",
         "Cache-Control" => "`max-age` is the TTL where the query names none",
         "Isochrone-Session" => "The newest token that an answer gave: the answer is then no older than what was seen with it",

@@ -16,6 +16,7 @@ pub(crate) enum RouteId {
     Batch,
     Locks,
     Txn,
+    Terraform,
     Sagas,
     Saga,
     Watch,
@@ -187,6 +188,25 @@ const TRANSACTION: &[Operation] = &[Operation {
     ..operation("POST", "transact", "Compares, and then carries out one list of operations or another, all of it or nothing")
 }];
 
+const fn of_state(method: &'static str, id: &'static str, summary: &'static str) -> Operation {
+    Operation {
+        query: &["ID"],
+        takes: JSON,
+        gives: &[(200, ""), (423, JSON)],
+        problems: &[409, 412, 413, 504, 507],
+        ..operation(method, id, summary)
+    }
+}
+
+const TERRAFORM: &[Operation] = &[
+    Operation { gives: &[(200, JSON)], problems: &[404, 409], ..operation("GET", "getState", "A state of Terraform's `http` backend") },
+    of_state("POST", "postState", "Writes the state, unless another run holds its lock"),
+    of_state("PUT", "putState", "The same as POST"),
+    Operation { takes: "", ..of_state("DELETE", "deleteState", "Removes the state, unless another run holds its lock") },
+    Operation { query: &[], ..of_state("LOCK", "lockState", "Locks the state under the body's `ID`; 423 has the holder's body") },
+    Operation { query: &[], ..of_state("UNLOCK", "unlockState", "Ends the lock of the body's `ID`, or without a body any lock") },
+];
+
 const SAGAS: &[Operation] = &[
     Operation {
         headers: &["Idempotency-Key"],
@@ -293,6 +313,7 @@ pub(crate) static ROUTES: &[Route] = &[
     listing(KeyKind::Register, "registers_list", "/v1/registers/", LIST_REGISTERS),
     Route { id: RouteId::Locks, label: "locks", prefix: "/v1/locks/", tail: Tail::Name, operations: LOCK },
     Route { id: RouteId::Txn, label: "txn", prefix: "/v1/txn", tail: Tail::None, operations: TRANSACTION },
+    Route { id: RouteId::Terraform, label: "terraform", prefix: "/v1/terraform/", tail: Tail::Key, operations: TERRAFORM },
     Route { id: RouteId::Sagas, label: "sagas", prefix: "/v1/sagas", tail: Tail::None, operations: SAGAS },
     Route { id: RouteId::Saga, label: "saga", prefix: "/v1/sagas/", tail: Tail::Name, operations: SAGA },
     Route {
