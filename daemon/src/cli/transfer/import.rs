@@ -23,6 +23,7 @@ use super::super::content_type;
 use super::super::failure::{Exit, Failure};
 use super::super::keys::{kv_path, random_name, ttl_text};
 use super::super::state_dir;
+use super::foreign::{self, ForeignKeys};
 use super::journal::{Head, Journal, Stamp};
 use super::line::Entry;
 use super::progress::Progress;
@@ -121,7 +122,12 @@ async fn is_of_former_cluster(client: &Client, namespace: &Namespace, journal: &
 }
 
 fn open_journal(args: &ImportArgs, is_resumed: bool) -> Result<Journal, Failure> {
-    let source = args.dir.as_ref().or(args.ndjson.as_ref()).map(|path| std::fs::canonicalize(path).unwrap_or_else(|_| path.clone()));
+    let source = args.foreign.name()?;
+    let source = source
+        .as_ref()
+        .or(args.dir.as_ref())
+        .or(args.ndjson.as_ref())
+        .map(|path| std::fs::canonicalize(path).unwrap_or_else(|_| path.clone()));
     let source = source.unwrap_or_default().to_string_lossy().into_owned();
     let head = Head::new(source, args.namespace.to_string(), args.prefix.clone(), args.data.url.clone());
     let path = args.state.clone().map_or_else(|| state_dir().map(|dir| head.default_path(&dir)), Ok)?;
@@ -144,6 +150,9 @@ fn feed(args: &ImportArgs, stop: &Arc<AtomicBool>, progress: &Arc<Progress>) -> 
         let source = lines_of(path)?;
         let handle = tokio::runtime::Handle::current();
         std::thread::spawn(move || feed_lines(source, &prefix, &stop, &sender, &handle));
+    } else if let Some(keys) = foreign::keys_of(args)? {
+        let handle = tokio::runtime::Handle::current();
+        std::thread::spawn(move || feed_foreign(keys, &prefix, &stop, &sender, &handle));
     }
     Ok(fed)
 }
@@ -198,6 +207,20 @@ fn feed_lines(
     }
 }
 
+fn feed_foreign(keys: ForeignKeys, prefix: &[u8], stop: &AtomicBool, sender: &mpsc::Sender<Fed>, handle: &tokio::runtime::Handle) {
+    let memory = Arc::new(Semaphore::new(MEMORY_BYTES));
+    for found in keys {
+        let fed = found.and_then(|entry| {
+            let key = entry.key.clone();
+            let item = entry_item(entry, prefix).map_err(|error| foreign::refused(key.as_bytes(), &error.to_string()))?;
+            Ok(Item { permit: handle.block_on(share_of(&memory, item.stamp.bytes)), ..item })
+        });
+        if stop.load(Ordering::Relaxed) || sender.blocking_send(fed).is_err() {
+            return;
+        }
+    }
+}
+
 async fn share_of(memory: &Arc<Semaphore>, bytes: u64) -> Option<OwnedSemaphorePermit> {
     let share = u32::try_from(bytes).unwrap_or(u32::MAX).min(u32::try_from(MEMORY_BYTES).unwrap_or(u32::MAX));
     Arc::clone(memory).acquire_many_owned(share).await.ok()
@@ -209,7 +232,11 @@ fn bad_line(number: u64, why: &str) -> Box<(String, Outcome)> {
 
 fn line_item(line: &[u8], prefix: &[u8], number: u64) -> Fed {
     let entry = Entry::parse(line).map_err(|error| bad_line(number, &error.to_string()))?;
-    let key = key_of(prefix, entry.key.as_bytes()).map_err(|error| bad_line(number, &error.to_string()))?;
+    entry_item(entry, prefix).map_err(|error| bad_line(number, &error.to_string()))
+}
+
+fn entry_item(entry: Entry, prefix: &[u8]) -> Result<Item, InvalidName> {
+    let key = key_of(prefix, entry.key.as_bytes())?;
     let stamp = Stamp { bytes: entry.value.len() as u64, mark: xxh3_64(&entry.value) };
     Ok(Item { key, stamp, value: Value::Line(entry), permit: None })
 }

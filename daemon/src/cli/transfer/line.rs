@@ -144,7 +144,7 @@ const fn op_of(kind: Kind) -> &'static str {
 
 type Member = (&'static str, Option<String>);
 
-fn one_of(text: Member, base64: Member) -> Result<Vec<u8>, InvalidLine> {
+pub(super) fn one_of(text: Member, base64: Member) -> Result<Vec<u8>, InvalidLine> {
     match (text.1, base64.1) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| InvalidLine::Base64(base64.0, error)),

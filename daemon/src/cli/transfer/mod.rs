@@ -2,11 +2,12 @@
 //! stopped.
 //!
 //! ```text
-//! import:  walk or lines --> at most N requests, each repeated under its own Idempotency-Key --> journal, progress, summary
+//! import:  walk, lines or another store --> at most N requests, each repeated under its own Idempotency-Key --> journal, progress, summary
 //! export:  pages of the listing --> at most N reads --> files (never outside the directory), lines, or a comparison
 //! ```
 
 mod export;
+mod foreign;
 mod import;
 mod journal;
 mod line;
@@ -14,6 +15,7 @@ mod paths;
 mod progress;
 mod restore;
 mod source;
+mod sync;
 mod typed;
 mod verify;
 mod walk;
@@ -31,7 +33,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub(crate) use export::export;
+pub(crate) use foreign::ForeignArgs;
 pub(crate) use import::import;
+pub(crate) use sync::{SyncArgs, sync};
 
 use super::address::encoded;
 use super::args::OutputFormat;

@@ -1,0 +1,96 @@
+//! What `consul kv export` and `etcdctl get -w json` write. A dump is read whole first, so that a damaged one writes nothing.
+
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use isochrone_ident::Kind;
+use serde::de::{DeserializeOwned, Error, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+
+use super::{ForeignKeys, cut_short, entry, skipped};
+use crate::cli::failure::Failure;
+use crate::cli::output::tell;
+use crate::cli::text_file;
+
+const CONSUL: &str = "consul kv export";
+const ETCD: &str = "etcdctl get --prefix '' -w json";
+
+/// Consul's HTTP API writes the same with capitals.
+#[derive(Deserialize)]
+#[serde(expecting = "an object with a key and a value")]
+struct ConsulPair {
+    #[serde(alias = "Key")]
+    key: String,
+    #[serde(alias = "Value", deserialize_with = "base64")]
+    value: Vec<u8>,
+    #[serde(alias = "Flags", default)]
+    flags: u64,
+}
+
+/// Members that are empty or zero are left out, here and in each pair.
+#[derive(Deserialize)]
+#[serde(expecting = "an object with a header")]
+struct EtcdRange {
+    #[serde(rename = "header")]
+    _header: IgnoredAny,
+    #[serde(default)]
+    kvs: Vec<EtcdPair>,
+    #[serde(default)]
+    count: usize,
+}
+
+#[derive(Deserialize)]
+struct EtcdPair {
+    #[serde(deserialize_with = "base64")]
+    key: Vec<u8>,
+    #[serde(default, deserialize_with = "base64")]
+    value: Vec<u8>,
+    #[serde(default)]
+    lease: i64,
+}
+
+fn base64<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+    let text = Option::<String>::deserialize(from)?.unwrap_or_default();
+    BASE64.decode(text).map_err(|_| D::Error::custom("a text is not base64"))
+}
+
+pub(super) fn of_consul(path: &Path) -> Result<ForeignKeys, Failure> {
+    let pairs: Vec<ConsulPair> = read(path, CONSUL, '[')?;
+    let flagged = pairs.iter().filter(|pair| pair.flags != 0).count();
+    if flagged > 0 {
+        tell(&format!("Consul's flags are not imported; keys that have some: {flagged}"));
+    }
+    Ok(Box::new(pairs.into_iter().map(|pair| entry(Kind::Value, pair.key.as_bytes(), pair.value, None))))
+}
+
+/// A dump does not say when a lease ends. Without a lifetime, such a key would outlive its owner for good.
+pub(super) fn of_etcd(path: &Path, has_ttl: bool) -> Result<ForeignKeys, Failure> {
+    let EtcdRange { kvs, count, .. } = read(path, ETCD, '{')?;
+    if !kvs.is_empty() && kvs.iter().all(|pair| pair.value.is_empty()) {
+        return Err(unusable(path, ETCD, "no key has a value, as with --keys-only"));
+    }
+    let rest = (count > kvs.len()).then(|| Err(cut_short(format!("the dump has {} of {count} keys: make it without --limit", kvs.len()))));
+    let keys = kvs.into_iter().map(move |pair| {
+        if pair.lease != 0 && !has_ttl {
+            return Err(skipped(&pair.key, Some("it has a lease, and no --ttl is given")));
+        }
+        entry(Kind::Value, &pair.key, pair.value, None)
+    });
+    Ok(Box::new(keys.chain(rest)))
+}
+
+fn read<T: DeserializeOwned>(path: &Path, command: &str, opening: char) -> Result<T, Failure> {
+    let text = if path == Path::new("-") { text_file::read_from(std::io::stdin()) } else { text_file::read(path) };
+    let text = text.map_err(|error| Failure::file("import", path, &error))?;
+    match isochrone_text::trim(&text) {
+        "" => Err(unusable(path, command, "it is empty")),
+        text if !text.starts_with(opening) => Err(unusable(path, command, &format!("it is not JSON that begins with `{opening}`"))),
+        text => serde_json::from_str(text).map_err(|error| unusable(path, command, &error.to_string())),
+    }
+}
+
+fn unusable(path: &Path, command: &str, why: &str) -> Failure {
+    let name = if path == Path::new("-") { Path::new("stdin") } else { path };
+    Failure::failed(format!("{} cannot be imported", name.display()), why).advise(format!("Give what `{command}` writes, as it is."))
+}

@@ -1,0 +1,180 @@
+//! The keys of a running Redis, by SCAN and reads alone: strings as values, sets as sets, hashes as maps.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isochrone_ident::Kind;
+use redis::{Client, Connection, ConnectionInfo, IntoConnectionInfo, RedisResult, Value, cmd, from_redis_value, pipe};
+use serde_json::json;
+
+use super::{ForeignKey, cut_short, entry, refused, skipped};
+use crate::cli::failure::{Exit, Failure};
+use crate::cli::keys::value_member;
+use crate::cli::output::tell;
+
+/// About so many keys are read in three round trips, and are in memory together.
+const PAGE_KEYS: usize = 128;
+/// What PTTL says of a key that does not expire.
+const PERSISTS: i64 = -1;
+
+/// Gives the keys page by page.
+pub(super) struct RedisScan {
+    connection: Connection,
+    pattern: String,
+    /// `None` after the last page.
+    cursor: Option<u64>,
+}
+
+/// The server and its database, without the password.
+pub(super) fn server_name(url: &str) -> Result<String, Failure> {
+    server(url).map(|server| format!("redis://{}/{}", server.addr(), server.redis_settings().db()))
+}
+
+fn server(url: &str) -> Result<ConnectionInfo, Failure> {
+    let url = if url.contains("://") { url.trim().to_owned() } else { format!("redis://{}", url.trim()) };
+    let server = url.into_connection_info().map_err(|error| {
+        Failure::new(Exit::Usage, "--redis is no URL of a Redis", error.to_string())
+            .advise("It looks like redis://host:6379/0. A password with /, ? or # in it goes in REDISCLI_AUTH.")
+    })?;
+    let login = server.redis_settings().clone();
+    Ok(match std::env::var("REDISCLI_AUTH") {
+        Ok(password) if !password.is_empty() && login.password().is_none() => server.set_redis_settings(login.set_password(password)),
+        _ => server,
+    })
+}
+
+impl RedisScan {
+    /// Connects. `timeout` bounds every wait for the server.
+    pub(super) fn begin(url: &str, pattern: &str, timeout: Duration) -> Result<Self, Failure> {
+        let (server, name) = (server(url)?, server_name(url)?);
+        let database = server.redis_settings().db();
+        let mut connection = connect(server, timeout).map_err(|error| {
+            Failure::failed(format!("cannot read {name}"), error.to_string())
+                .advise("Check the address and the password (REDISCLI_AUTH). With TLS the URL begins with rediss://.")
+        })?;
+        // Hosted servers may refuse INFO.
+        let info: String = cmd("INFO").query(&mut connection).unwrap_or_default();
+        info.lines().filter_map(|line| keys_elsewhere(line, database)).for_each(|note| tell(&note));
+        Ok(Self { connection, pattern: pattern.to_owned(), cursor: Some(0) })
+    }
+
+    fn page(&mut self, cursor: u64) -> RedisResult<Vec<ForeignKey>> {
+        let (next, keys): (u64, Vec<Vec<u8>>) =
+            cmd("SCAN").arg(cursor).arg("MATCH").arg(&self.pattern).arg("COUNT").arg(PAGE_KEYS).query(&mut self.connection)?;
+        let page = if keys.is_empty() { Vec::new() } else { self.read(&keys)? };
+        self.cursor = Some(next).filter(|next| *next != 0);
+        Ok(page)
+    }
+
+    fn read(&mut self, keys: &[Vec<u8>]) -> RedisResult<Vec<ForeignKey>> {
+        let (mut types, mut reads) = (pipe(), pipe());
+        for key in keys {
+            types.cmd("TYPE").arg(key);
+        }
+        let types: Vec<String> = types.query(&mut self.connection)?;
+        for (key, name) in keys.iter().zip(&types) {
+            reads.cmd(counterpart(name).map_or("EXISTS", |(_, read)| read)).arg(key).cmd("PTTL").arg(key);
+        }
+        // A key that has changed its type meanwhile fails alone.
+        let mut answers = reads.ignore_errors().query::<Vec<Value>>(&mut self.connection)?.into_iter();
+        let pairs = std::iter::from_fn(|| answers.next().zip(answers.next()));
+        Ok(keys.iter().zip(&types).zip(pairs).map(|((key, name), (held, ttl))| converted(key, name, held, ttl)).collect())
+    }
+}
+
+impl Iterator for RedisScan {
+    type Item = Vec<ForeignKey>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let cursor = self.cursor.take()?;
+        Some(self.page(cursor).unwrap_or_else(|error| vec![Err(cut_short(format!("Redis failed: {error}")))]))
+    }
+}
+
+fn connect(server: ConnectionInfo, timeout: Duration) -> RedisResult<Connection> {
+    let mut connection = Client::open(server)?.get_connection_with_timeout(timeout)?;
+    connection.set_read_timeout(Some(timeout))?;
+    connection.set_write_timeout(Some(timeout))?;
+    cmd("SCAN").arg(0).exec(&mut connection)?;
+    Ok(connection)
+}
+
+/// What a line of INFO says of keys that this scan will not see.
+fn keys_elsewhere(line: &str, database: i64) -> Option<String> {
+    if line == "cluster_enabled:1" {
+        return Some("this server holds only its part of a Redis Cluster: import from each primary".to_owned());
+    }
+    let other: i64 = line.strip_prefix("db")?.split_once(":keys=")?.0.parse().ok()?;
+    (other != database).then(|| format!("database {other} has keys too: a URL that ends in /{other} imports them"))
+}
+
+/// What a type of Redis becomes, and the command that reads it.
+fn counterpart(name: &str) -> Option<(Kind, &'static str)> {
+    match name {
+        "string" => Some((Kind::Value, "GET")),
+        "set" => Some((Kind::Set, "SMEMBERS")),
+        "hash" => Some((Kind::Map, "HGETALL")),
+        _ => None,
+    }
+}
+
+fn converted(key: &[u8], name: &str, held: Value, ttl: Value) -> ForeignKey {
+    let unread = |error: redis::RedisError| refused(key, &error.to_string());
+    let (held, ttl) = (held.extract_error().map_err(unread)?, ttl.extract_error().map_err(unread)?);
+    let ttl = match ttl {
+        _ if name == "none" || held == Value::Nil => return Err(skipped(key, None)),
+        Value::Int(PERSISTS) => None,
+        Value::Int(millis @ 1..) => Some(Duration::from_millis(millis.unsigned_abs())),
+        _ => return Err(skipped(key, None)),
+    };
+    let (kind, _) = counterpart(name).ok_or_else(|| refused(key, &format!("a {} has no counterpart here", name.escape_debug())))?;
+    let value = body(kind, held).ok_or_else(|| refused(key, "it holds bytes that are not UTF-8, which a map cannot"))?;
+    entry(kind, key, value, ttl)
+}
+
+fn body(kind: Kind, held: Value) -> Option<Vec<u8>> {
+    let update = match kind {
+        Kind::Map => json!({ "set": from_redis_value::<BTreeMap<String, String>>(held).ok()? }),
+        Kind::Set => {
+            let mut members: Vec<Vec<u8>> = from_redis_value(held).ok()?;
+            // The journal knows a set by the hash of this text.
+            members.sort();
+            json!({ "add": members.iter().map(|member| BTreeMap::from([value_member(member)])).collect::<Vec<_>>() })
+        }
+        _ => return from_redis_value(held).ok(),
+    };
+    Some(update.to_string().into_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Outcome;
+    use super::*;
+
+    fn list(items: &[&[u8]]) -> Value {
+        Value::Array(items.iter().map(|item| Value::BulkString(item.to_vec())).collect())
+    }
+
+    #[test]
+    fn sets_and_hashes_become_updates_and_keep_their_lifetime() {
+        let set = converted(b"k", "set", list(&[b"\xff", b"a"]), Value::Int(1500)).expect("a set");
+        assert_eq!((&set.value[..], set.ttl), (&br#"{"add":[{"text":"a"},{"base64":"/w=="}]}"#[..], Some(Duration::from_millis(1500))));
+        let map = converted(b"k", "hash", list(&[b"zip", b"007"]), Value::Int(-1)).expect("a map");
+        assert_eq!((&map.value[..], map.ttl), (&br#"{"set":{"zip":"007"}}"#[..], None));
+    }
+
+    #[test]
+    fn what_expired_meanwhile_is_skipped_and_what_has_no_counterpart_fails() {
+        let left = |name, held, ttl| converted(b"k", name, held, Value::Int(ttl)).expect_err("not imported").1;
+        assert!(matches!(left("string", Value::BulkString(vec![1]), -2), Outcome::Skipped { .. }));
+        assert!(matches!(left("string", Value::Nil, -1), Outcome::Skipped { .. }));
+        assert!(matches!(left("list", Value::Int(1), -1), Outcome::Failed(_)));
+        assert!(matches!(left("hash", list(&[b"a", b"\xff"]), -1), Outcome::Failed(_)));
+    }
+
+    #[test]
+    fn a_server_is_named_without_its_password() {
+        assert_eq!(server_name("redis://ann:secret@cache/2").expect("a URL"), "redis://cache:6379/2");
+        assert_eq!(server_name("cache:7000").expect("an address"), "redis://cache:7000/0");
+    }
+}

@@ -1,0 +1,222 @@
+//! `isochrone sync`: keys as files, and a command when they change.
+//!
+//! ```text
+//!   open a watch ──> read all keys ──> stage ──settle──> rename into place ──> command
+//!        ^   └─────── its events ────────^
+//!        └── a gap, or --recheck
+//! ```
+//!
+//! The watch is opened before the keys are read, so that no change falls between the two.
+
+mod args;
+mod folder;
+
+use std::io;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use http::Method;
+use isochrone_ident::Kind;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+pub(crate) use args::SyncArgs;
+use folder::{SyncFolder, SyncTally};
+
+use super::export::{Source, fetch, listing};
+use super::line::one_of;
+use crate::cli::address::url_query;
+use crate::cli::args::OutputFormat;
+use crate::cli::client::{Ask, Client, Patience};
+use crate::cli::failure::{Exit, Failure};
+use crate::cli::output::{show, tell};
+use crate::cli::watch::{Event, Events, is_passing};
+
+/// Before a daemon is asked again; doubled up to `--retry` while none answers.
+const PAUSE_FIRST: Duration = Duration::from_millis(100);
+
+/// The data of a watch's event.
+#[derive(Deserialize)]
+struct ChangedKey {
+    key: Option<String>,
+    key_base64: Option<String>,
+    text: Option<String>,
+    base64: Option<String>,
+}
+
+struct SyncRun<'a> {
+    args: &'a SyncArgs,
+    format: OutputFormat,
+    folder: SyncFolder,
+    /// Up to where changes are staged. `None`: all keys have to be read.
+    cursor: Option<String>,
+    /// When all keys were last read.
+    read_at: Option<Instant>,
+    /// When what is staged is put in place, and the command run if it is owed.
+    due: Option<Instant>,
+    /// Tries in a row at which no daemon could be followed.
+    failures: usize,
+}
+
+/// Keeps the directory until a signal comes.
+///
+/// # Errors
+/// When no daemon answers at the start, one refuses, or the directory cannot be written. With `--once` also when a file or the command fails.
+pub(crate) async fn sync(args: &SyncArgs, format: OutputFormat) -> Result<(), Failure> {
+    let folder = SyncFolder::open(&args.into, format!("{}/{}", args.namespace, args.prefix)).map_err(unwritable(args))?;
+    let mut run = SyncRun { args, format, folder, cursor: None, read_at: None, due: None, failures: 0 };
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    tokio::select! { biased;
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+        ended = run.ask_daemons() => return ended,
+    }
+    if args.once { Err(Failure::new(Exit::Partly, "stopped before the end", "it was interrupted")) } else { Ok(()) }
+}
+
+fn unwritable(args: &SyncArgs) -> impl Fn(io::Error) -> Failure {
+    |error| Failure::file("keep files in", &args.into, &error)
+}
+
+impl SyncRun<'_> {
+    async fn ask_daemons(&mut self) -> Result<(), Failure> {
+        let (urls, mut at) = (&self.args.url, 0);
+        loop {
+            let url = urls[at].trim();
+            match if self.args.once { self.once(url).await } else { self.follow(url).await } {
+                Ok(()) if self.args.once => return Ok(()),
+                Ok(()) => self.cursor = None,
+                Err(failure) if failure.kind() == Some("cursor-invalid") => self.cursor = None,
+                Err(failure) => {
+                    (at, self.failures) = ((at + 1) % urls.len(), self.failures + 1);
+                    if !is_passing(&failure) || (self.read_at.is_none() && self.failures == urls.len()) {
+                        return Err(failure);
+                    }
+                    if self.failures == urls.len() + 1 {
+                        tell(&format!("{failure}\nStill trying; the files stay as they are."));
+                    }
+                }
+            }
+            sleep((PAUSE_FIRST * (1 << (self.failures / urls.len()).min(16))).min(self.args.retry).max(PAUSE_FIRST)).await;
+        }
+    }
+
+    async fn once(&mut self, url: &str) -> Result<(), Failure> {
+        self.read_all(url).await?;
+        let failed = self.commit()?.failed;
+        self.run_command().await?;
+        if failed == 0 { Ok(()) } else { Err(Failure::new(Exit::Partly, "not every key became a file", format!("{failed} failed"))) }
+    }
+
+    /// Follows one daemon until all keys have to be read again.
+    async fn follow(&mut self, url: &str) -> Result<(), Failure> {
+        let args = self.args;
+        let client = Client::following(url, &args.access)?;
+        let ask = Ask::new(Method::GET, format!("/v1/watch/{}?prefix={}", args.namespace, url_query(args.prefix.as_bytes())));
+        let mut answer = client.send(&ask.header("last-event-id", self.cursor.as_deref().unwrap_or_default())?).await?;
+        if self.cursor.is_none() {
+            self.read_all(url).await?;
+            self.publish().await?;
+        }
+        if std::mem::take(&mut self.failures) > args.url.len() {
+            tell(&format!("following {url} again"));
+        }
+        let (mut events, recheck) = (Events::default(), self.read_at.unwrap_or_else(Instant::now) + args.recheck);
+        loop {
+            let piece = tokio::select! { biased;
+                () = sleep_until(recheck) => return Ok(()),
+                () = sleep_until(self.due.unwrap_or(recheck)) => {
+                    self.publish().await?;
+                    continue;
+                }
+                piece = answer.chunk() => piece.map_err(|error| client.broke_off(&error))?,
+            };
+            let piece = piece.ok_or_else(|| Failure::new(Exit::Unreachable, "the daemon ended the watch", url))?;
+            for (event, _) in events.take(&piece)? {
+                match event.name.as_str() {
+                    "gap" => return Ok(()),
+                    "put" | "delete" | "expire" => self.take(&event)?,
+                    _ => {}
+                }
+            }
+            self.cursor = events.cursor.clone().or(self.cursor.take());
+        }
+    }
+
+    async fn read_all(&mut self, url: &str) -> Result<(), Failure> {
+        let (args, concurrency) = (self.args, usize::from(self.args.concurrency));
+        let client = Client::new(url, &args.access, Patience::NONE, concurrency)?;
+        let source = &Arc::new(Source { client, namespace: args.namespace.clone(), prefix: args.prefix.clone().into_bytes() });
+        let values = listing(source, Kind::Value).map_ok(|listed| async move {
+            let gather = |value: &mut Vec<u8>, piece: &[u8]| {
+                value.extend_from_slice(piece);
+                Ok(())
+            };
+            let value = fetch(source, Kind::Value, &listed.key, || Ok(Vec::new()), gather).await?;
+            Ok((listed.key, value.map(|(_, value)| value)))
+        });
+        let (mut values, mut is_empty) = (std::pin::pin!(values.try_buffer_unordered(concurrency)), true);
+        self.folder.begin_anew().map_err(unwritable(args))?;
+        while let Some((key, value)) = values.try_next().await? {
+            is_empty = false;
+            self.stage(key.as_bytes(), value.as_deref())?;
+        }
+        if self.read_at.replace(Instant::now()).is_none() && is_empty {
+            tell(&format!("no key of `{}` starts with {:?} yet", args.namespace, args.prefix));
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, event: &Event) -> Result<(), Failure> {
+        let strange = |why: &dyn ToString| Failure::failed("the daemon told of a change in another way", why.to_string());
+        let data: ChangedKey = serde_json::from_str(&event.data).map_err(|error| strange(&error))?;
+        let key = one_of(("key", data.key), ("key_base64", data.key_base64)).map_err(|error| strange(&error))?;
+        let value = (event.name == "put").then(|| one_of(("text", data.text), ("base64", data.base64)));
+        let settled = Instant::now() + self.args.settle;
+        self.due = Some(self.due.map_or(settled, |due| due.min(settled)));
+        self.stage(&key, value.transpose().map_err(|error| strange(&error))?.as_deref())
+    }
+
+    fn stage(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Failure> {
+        let Some(path) = key.strip_prefix(self.args.prefix.as_bytes()) else { return Ok(()) };
+        self.folder.stage(path, value).map_err(unwritable(self.args))
+    }
+
+    async fn publish(&mut self) -> Result<(), Failure> {
+        self.commit()?;
+        self.due = self.run_command().await.err().map(|failure| {
+            tell(&format!("{failure}; it is run again in {:?}", self.args.retry));
+            Instant::now() + self.args.retry.max(PAUSE_FIRST)
+        });
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result<SyncTally, Failure> {
+        let tally = self.folder.commit().map_err(unwritable(self.args))?;
+        if self.args.once || tally != SyncTally::default() {
+            show(self.format, &json!(tally), |_| format!("{} written, {} removed, {} failed", tally.written, tally.removed, tally.failed))?;
+        }
+        Ok(tally)
+    }
+
+    async fn run_command(&mut self) -> Result<(), Failure> {
+        if !self.folder.is_command_owed() {
+            return Ok(());
+        }
+        if let Some((program, words)) = self.args.command.split_first() {
+            let failed = |why: String| Failure::failed(format!("the command {program:?} failed"), why);
+            let running = tokio::process::Command::new(program).args(words).stdin(Stdio::null()).kill_on_drop(true).status();
+            let ended =
+                timeout(self.args.command_timeout, running).await.map_err(|_| failed("it was killed at --command-timeout".into()))?;
+            let status = ended.map_err(|error| failed(format!("it cannot be started (no shell reads it): {error}")))?;
+            if !status.success() {
+                return Err(failed(status.to_string()));
+            }
+        }
+        self.folder.owe_command(false).map_err(unwritable(self.args))
+    }
+}
