@@ -191,7 +191,11 @@ async fn all_ready(recipes: &[Recipe], ports: &[Ports]) -> Result<(), Failure> {
 /// `Err` has what is being waited for.
 async fn ready(client: &Client, count: usize) -> Result<(), String> {
     client.document(&Ask::new(Method::GET, "/readyz?verbose")).await.map_err(|failure| failure.detail)?;
-    let members = client.json(&Ask::new(Method::GET, "/v1/admin/members")).await.map_err(|failure| failure.to_string())?;
+    let members = match client.json(&Ask::new(Method::GET, "/v1/admin/members")).await {
+        // With `--set auth.mode=tokens`, readiness is all that can be asked.
+        Err(failure) if failure.kind() == Some("unauthenticated") => return Ok(()),
+        members => members.map_err(|failure| failure.to_string())?,
+    };
     let members = members.as_array().or_else(|| members["members"].as_array()).map(Vec::as_slice).unwrap_or_default();
     let is_there = |member: &&Value| member["me"] == true || member["liveness"] == "alive";
     match members.iter().filter(is_there).count() {
