@@ -13,6 +13,7 @@ use super::bearer::Bearer;
 use super::lock::LockArgs;
 use super::node_digits::NodeDigits;
 use super::sites::{ProxyArgs, PurgeArgs, WarmArgs, WhyArgs};
+use super::transfer::{ForeignArgs, SyncArgs};
 use super::units;
 
 /// What every command's help ends with.
@@ -101,7 +102,9 @@ pub(crate) enum Command {
     Watchdog,
     /// Print what changes in a namespace as it happens. Goes on by itself when a connection or a daemon is lost.
     Watch(WatchArgs),
-    /// Write a directory's files, or the lines of an NDJSON file, as keys of a namespace.
+    /// Keep keys as files in a directory, and run a command when they change.
+    Sync(SyncArgs),
+    /// Write a directory's files, the lines of an NDJSON file, or what Redis, Consul or etcd hold, as keys of a namespace.
     Import(ImportArgs),
     /// Write a namespace's keys into a directory or an NDJSON file, or compare them with a directory.
     Export(ExportArgs),
@@ -591,6 +594,9 @@ pub(crate) struct ImportArgs {
     /// File of lines as `export --ndjson` writes them; `-` reads stdin.
     #[arg(long)]
     pub(crate) ndjson: Option<PathBuf>,
+    /// Another store.
+    #[command(flatten)]
+    pub(crate) foreign: ForeignArgs,
     /// What every key starts with, as it is (give the slash, if one is wanted).
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,

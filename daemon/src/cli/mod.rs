@@ -91,6 +91,7 @@ fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
         Command::Del(args) => wait(keys::del(&args, format)),
         Command::Incr(args) => wait(keys::incr(&args, format)),
         Command::Watch(args) => wait(watch::watch(&args, format)),
+        Command::Sync(args) => wait(transfer::sync(&args, format)),
         Command::Import(args) => wait(transfer::import(&args, format)),
         Command::Export(args) => wait(transfer::export(&args, format)),
     };

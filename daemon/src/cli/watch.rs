@@ -19,25 +19,25 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// One server-sent event.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Event {
-    name: String,
-    data: String,
+pub(super) struct Event {
+    pub(super) name: String,
+    pub(super) data: String,
 }
 
 /// Makes events of what arrives (HTML Living Standard, section 9.2.6), as far as daemons use the format: lines end in a line feed.
 #[derive(Debug, Default)]
-struct Events {
+pub(super) struct Events {
     rest: Vec<u8>,
     event: Event,
     /// The last `id`.
     id: Option<String>,
     /// The one behind the last whole event, which may have been one without data: where to go on from.
-    cursor: Option<String>,
+    pub(super) cursor: Option<String>,
 }
 
 impl Events {
     /// The events that are whole now, each with the cursor behind it.
-    fn take(&mut self, piece: &[u8]) -> Result<Vec<(Event, Option<String>)>, Failure> {
+    pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<(Event, Option<String>)>, Failure> {
         let mut whole = Vec::new();
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             self.rest.extend_from_slice(part);
@@ -144,7 +144,7 @@ async fn follow(client: &Client, args: &WatchArgs, format: OutputFormat, cursor:
 }
 
 /// Another daemon may do, or this one later.
-fn is_passing(failure: &Failure) -> bool {
+pub(super) fn is_passing(failure: &Failure) -> bool {
     let says_so = failure.problem.as_ref().and_then(|problem| problem["retryable"].as_bool());
     says_so.unwrap_or(matches!(failure.exit, Exit::Unreachable | Exit::NothingApplied | Exit::OutcomeUnknown))
 }
