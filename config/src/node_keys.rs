@@ -6,6 +6,7 @@ use crate::schema::{KeySpec, Schema, Section};
 use crate::shape::Shape;
 use crate::strong_keys::{LOCKS, SAGAS, STRONG, TRANSACTIONS};
 use crate::token_keys::TOKEN;
+use crate::trace_keys::TRACES;
 use crate::units::{ByteSize, Span};
 
 const PATH: Kind = Kind::Text(Shape::Path);
@@ -72,6 +73,7 @@ Sizes and times are written in quotes with their unit: \"16MiB\", \"500ms\", \"1
         Section { name: "sagas", doc: "Steps that are undone in reverse where one fails (rule T5).", keys: SAGAS },
         Section { name: "council", doc: "The group that orders changes of the cluster. No read or write waits for it.", keys: COUNCIL },
         Section { name: "log", doc: "What the daemon tells about itself, on standard error.", keys: LOG },
+        Section { name: "traces", doc: "Spans of requests, for an OpenTelemetry collector.", keys: TRACES },
         Section {
             name: "emulation",
             doc: "For development only: delays what this daemon sends to others, beneath QUIC, so that one machine feels like several regions.",

@@ -50,6 +50,8 @@ pub struct NodeSettings {
     pub council: Council,
     /// What is told.
     pub log: Log,
+    /// Spans of requests.
+    pub traces: crate::TraceSettings,
     /// Delays for development.
     pub emulation: Emulation,
 }

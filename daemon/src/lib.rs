@@ -10,6 +10,7 @@
 pub mod cli;
 mod process;
 mod sites;
+mod traces;
 
 pub use isochrone_edge::http3;
 

@@ -33,6 +33,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use self::recorder::Metrics;
 use crate::sites::{SiteListeners, Sites};
+use crate::traces::{SpanMaker, TraceExport};
 
 /// Loads the settings again, as they were loaded at the start.
 pub type LoadAgain = Box<dyn Fn() -> Result<Loaded, Problems> + Send + Sync>;
@@ -65,13 +66,14 @@ type Ender = watch::Sender<Option<End>>;
 pub fn run(loaded: Loaded, again: LoadAgain) -> anyhow::Result<()> {
     let filter = start_logging(&loaded.settings)?;
     let metrics = start_metrics()?;
+    let traces = TraceExport::start(&loaded.settings)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(background_threads(loaded.settings.peer.threads))
         .thread_name("background")
         .enable_all()
         .build()
         .context("the runtime could not be started")?;
-    let outcome = runtime.block_on(Box::pin(daemon(loaded, again, filter, metrics)));
+    let outcome = runtime.block_on(Box::pin(daemon(loaded, again, filter, metrics, traces.as_ref().map(TraceExport::spans))));
     if let Err(error) = &outcome {
         tracing::error!(error = format!("{error:#}"), "the daemon ends");
     }
@@ -156,7 +158,13 @@ impl Live {
     }
 }
 
-async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics: Metrics) -> anyhow::Result<()> {
+async fn daemon(
+    loaded: Loaded,
+    again: LoadAgain,
+    filter: FilterHandle,
+    metrics: Metrics,
+    spans: Option<Arc<SpanMaker>>,
+) -> anyhow::Result<()> {
     let settings = loaded.settings.clone();
     let (end, ended) = watch::channel(None);
     let clock = SteadyClock::new(wall_clock());
@@ -180,7 +188,8 @@ async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics:
     tokio::spawn(follow_certificates(live.tls.clone()));
     let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end).await?;
     let limits = settings::edge_limits(&settings);
-    let api = Api::new(Arc::new(node.clone()) as Arc<dyn Backend>, Arc::clone(&auth), limits.clone(), Arc::clone(&environment.wall));
+    let (backend, tracer) = (Arc::new(node.clone()) as Arc<dyn Backend>, spans.clone().map(|spans| spans as _));
+    let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&environment.wall), tracer);
     let rendered = metrics.clone();
     let render = Arc::new(move || rendered.render());
     let for_sites = sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
@@ -192,7 +201,7 @@ async fn daemon(loaded: Loaded, again: LoadAgain, filter: FilterHandle, metrics:
     let listener =
         ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
     let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
-    let visitors = sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &environment.wall, inherited())).transpose()?;
+    let visitors = sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &environment.wall, inherited(), spans)).transpose()?;
     // After the clients' listener: who is told that the daemon is ready may come at once.
     let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
     tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");

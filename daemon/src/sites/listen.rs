@@ -16,6 +16,7 @@ use isochrone_proxy::{Proxy, RequestBody, ResponseBody, Visitor};
 use super::Sites;
 use crate::http3::{Http3Listener, Http3Options};
 use crate::node::WallClock;
+use crate::traces::{SpanMaker, TracedProxy};
 
 /// Between two looks at the certificates' files.
 const CERTIFICATES: Duration = Duration::from_secs(10);
@@ -31,7 +32,27 @@ impl SiteListeners {
     ///
     /// # Errors
     /// When an address cannot be had, or a certificate not be read; nothing is left open.
-    pub(crate) fn start(sites: &Sites, settings: &NodeSettings, wall: &WallClock, inherited: Vec<TcpListener>) -> anyhow::Result<Self> {
+    pub(crate) fn start(
+        sites: &Sites,
+        settings: &NodeSettings,
+        wall: &WallClock,
+        inherited: Vec<TcpListener>,
+        spans: Option<Arc<SpanMaker>>,
+    ) -> anyhow::Result<Self> {
+        let proxy = Proxy::clone(&sites.proxy);
+        match spans {
+            None => Self::open(&proxy, sites, settings, wall, inherited),
+            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, wall, inherited),
+        }
+    }
+
+    fn open(
+        answerer: &impl Answerer,
+        sites: &Sites,
+        settings: &NodeSettings,
+        wall: &WallClock,
+        inherited: Vec<TcpListener>,
+    ) -> anyhow::Result<Self> {
         let proxy = &settings.proxy;
         let tls = proxy.tls.is_on().then(|| certificates(&proxy.tls)).transpose()?;
         if let Some(tls) = &tls {
@@ -57,12 +78,12 @@ impl SiteListeners {
             };
             let listener = match key {
                 "proxy.purge_listen" => ProxyListener::start(options, PurgesAlone(Proxy::clone(&sites.proxy))),
-                _ => ProxyListener::start(options, Proxy::clone(&sites.proxy)),
+                _ => ProxyListener::start(options, answerer.clone()),
             };
             let listener = listener.context(key)?;
             tracing::info!(address = %listener.address(), key, "sites are served");
             if let Some(tls) = tls.filter(|_| proxy.http3) {
-                let gate = Gate::new(Proxy::clone(&sites.proxy), Arc::clone(&tls), limits(settings));
+                let gate = Gate::new(answerer.clone(), Arc::clone(&tls), limits(settings));
                 let options = Http3Options { address: listener.address(), threads: proxy.threads, tls, limits: http3_limits(proxy) };
                 let over_udp = Http3Listener::start(options, gate);
                 http3 = Some(over_udp.context("proxy.listen over UDP, for HTTP/3 (`proxy.http3 = false` does without)")?);
