@@ -8,7 +8,9 @@
 name: isochrone
 
 x-daemon: &daemon
-  image: isochrone
+  build:
+    context: ../..
+    dockerfile: deploy/container/Containerfile
   restart: unless-stopped
   stop_grace_period: 45s
   read_only: true
@@ -30,10 +32,10 @@ x-daemon: &daemon
 services:
   # Runs once: a certificate authority, and a certificate for each daemon, kept in volumes. The authority's key stays here.
   certs:
-    image: isochrone
     build:
       context: ../..
       dockerfile: deploy/container/Containerfile
+      target: with-shell
     user: "0:0"
     network_mode: none
     entrypoint: ["/bin/sh", "/make-certs.sh"]

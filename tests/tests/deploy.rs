@@ -131,7 +131,8 @@ fn container_faults(text: &str, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
                 stages.extend(words.iter().skip_while(|word| **word != "AS").nth(1).map(ToString::to_string));
                 user = "root".to_owned();
                 let image = words.first().copied().unwrap_or_default();
-                faults.extend((!image.contains(':') || image.ends_with(":latest")).then(|| format!("{image} is not pinned")));
+                let is_pinned = image == "scratch" || (image.contains(':') && !image.ends_with(":latest"));
+                faults.extend((!is_pinned).then(|| format!("{image} is not pinned")));
             }
             "COPY" => faults.extend(copy_faults(&words, &stages, exists)),
             "USER" => rest.clone_into(&mut user),
@@ -312,7 +313,7 @@ fn compose_starts_three_regions_that_only_this_machine_can_reach() {
     assert_eq!(names.iter().collect::<BTreeSet<_>>(), BTreeSet::from([&"ap-northeast", &"eu-west", &"us-east"]));
     let mut ports = BTreeSet::new();
     for (name, daemon) in daemons(&compose) {
-        assert_eq!(daemon["image"], compose["services"]["certs"]["image"], "{name}");
+        assert_eq!(daemon["build"]["dockerfile"], compose["services"]["certs"]["build"]["dockerfile"], "{name}");
         assert_eq!(daemon["environment"]["ISOCHRONE__NODE__REGION"], name);
         assert_eq!(daemon["depends_on"]["certs"]["condition"], "service_completed_successfully", "{name}");
         assert_eq!(texts(&daemon["healthcheck"]["test"])[..3], ["CMD", "isochrone", "status"], "{name}");
