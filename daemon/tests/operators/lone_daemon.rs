@@ -9,14 +9,14 @@ use sha2::{Digest, Sha256};
 
 use crate::{SOON, isochrone, run, until, write_joining};
 
-struct LoneDaemon {
+pub(crate) struct LoneDaemon {
     process: Child,
     dir: tempfile::TempDir,
 }
 
 impl LoneDaemon {
     /// With these lines at the end of its file.
-    fn start(settings: &str) -> Self {
+    pub(crate) fn start(settings: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         write_joining(dir.path(), "");
         let file = dir.path().join("node.toml");
@@ -34,7 +34,7 @@ impl LoneDaemon {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    fn address(&self, listener: &str) -> String {
+    pub(crate) fn address(&self, listener: &str) -> String {
         self.log()
             .split_whitespace()
             .rev()
@@ -43,14 +43,14 @@ impl LoneDaemon {
             .to_owned()
     }
 
-    fn connect(&self, listener: &str) -> TcpStream {
+    pub(crate) fn connect(&self, listener: &str) -> TcpStream {
         let stream = TcpStream::connect(self.address(listener)).expect("connects");
         stream.set_read_timeout(Some(SOON)).expect("set");
         stream
     }
 
     /// The whole answer to one request.
-    fn ask(&self, listener: &str, request: &str, token: &str, body: &str) -> String {
+    pub(crate) fn ask(&self, listener: &str, request: &str, token: &str, body: &str) -> String {
         let mut stream = self.connect(listener);
         write!(stream, "{request} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
             .expect("sent");

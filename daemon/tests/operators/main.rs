@@ -2,6 +2,7 @@
 
 mod fake_daemon;
 mod lone_daemon;
+mod ways_in;
 
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
