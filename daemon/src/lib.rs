@@ -11,6 +11,7 @@ pub mod cli;
 mod process;
 mod sites;
 mod survey;
+mod traces;
 
 pub use isochrone_edge::http3;
 
