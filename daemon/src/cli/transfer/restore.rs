@@ -38,7 +38,7 @@ pub(super) struct Wanted<'a> {
 pub(super) async fn restore(client: &Client, begun: &Begun, wanted: &Wanted<'_>) -> Result<Option<String>, Failure> {
     let path = path_of(wanted.kind, &wanted.address)?;
     let key = &wanted.address.key;
-    let is_first = wanted.kind != Kind::Register || lock(&begun).insert(key.clone());
+    let is_first = wanted.kind != Kind::Register || lock(begun).insert(key.clone());
     for turn in 0..UPDATES_MAX {
         let ask = Ask::new(Method::GET, format!("{path}{}", query(wanted.kind))).header("isochrone-consistency", "quorum")?;
         let answer = match client.document(&ask).await {
