@@ -160,7 +160,7 @@ const LEFT_UNDONE: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 /// Files whose names look like settings, by their endings.
 const ENDINGS: &[&str] = &["1", "crt", "key", "md", "pem", "redb", "rs", "toml"];
 /// Settings of other programs.
-const FOREIGN: &[&str] = &["proxy.config", "http.request", "http.response", "http.route"];
+const FOREIGN: &[&str] = &["proxy.config", "http.request.method", "http.response.status_code", "http.route"];
 /// Folders of one machine or one person.
 const HOMES: &[&str] = &["home", "Users", "root", "work", "tmp/target", "tmp/iso"];
 
