@@ -43,7 +43,7 @@ impl Dev {
 fn daemons_tell_how_all_are_and_fail_the_check_for_dns_when_cut_off_or_draining() {
     let scratch = tempfile::tempdir().expect("a directory");
     let state = scratch.path();
-    let dev = Dev::start_with(&state.join("dev"), &["--set", "survey.drain_notice=50s", "--set", "survey.interval=200ms"]);
+    let dev = Dev::start_with(&state.join("dev"), &["--set", "survey.drain_notice=2min", "--set", "survey.interval=200ms"]);
     until("all list all", || (0..3).all(|at| dev.listed_states(at) == ["serving"; 3]));
     for _ in 0..150 {
         dev.ask(1, "http", "GET /v1/kv/data/hot", "");
