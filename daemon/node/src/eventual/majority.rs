@@ -127,10 +127,15 @@ impl Core {
         let body = wire::encode(&MendRequest { entry });
         let mut mending: FuturesUnordered<_> = behind.into_iter().map(|node| self.mend_one(node, body.clone(), deadline)).collect();
         let mut failures = Vec::new();
+        // A replica that stops falls behind first, and is gone before it is mended: one whose answer was not waited for stands in.
+        let mut spare: Vec<NodeId> = replicas.iter().copied().filter(|node| answers.iter().all(|(answered, _)| answered != node)).collect();
         while 2 * have <= replicas.len() {
             match mending.next().await {
                 Some(Ok(())) => have += 1,
-                Some(Err(failure)) => failures.push(failure),
+                Some(Err(failure)) => {
+                    failures.push(failure);
+                    mending.extend(spare.pop().map(|node| self.mend_one(node, body.clone(), deadline)));
+                }
                 None => return Err(Refusal::NoQuorum { detail: Cow::Owned(failures.join("; ")) }),
             }
         }
