@@ -22,7 +22,13 @@ pub(super) struct LoadBalancer {
     targets: RwLock<Vec<SocketAddr>>,
     pub(super) requests: AtomicUsize,
     /// Tries that were answered 429, 503 or 504, or not at all.
-    pub(super) failures: Mutex<Vec<String>>,
+    pub(super) failures: Mutex<Vec<FailedTry>>,
+}
+
+pub(super) struct FailedTry {
+    pub(super) at: SocketAddr,
+    pub(super) line: String,
+    pub(super) answer: Option<bytes::Bytes>,
 }
 
 impl LoadBalancer {
@@ -36,10 +42,11 @@ impl LoadBalancer {
         let (request, mut told) = (TokenRequest::new(line, body).with("idempotency-key", format!("load-{number}")), None);
         until(&request.line, || {
             let targets = self.targets.read().expect("no writer panics");
-            match request.send(targets[number % targets.len()]) {
+            let at = targets[number % targets.len()];
+            match request.send(at) {
                 Some(answer) if answer.status.is_success() => told = Some(content(&answer)),
                 Some(answer) if ![429, 503, 504].contains(&answer.status.as_u16()) => panic!("{}: {answer:?}", request.line),
-                failed => lock(&self.failures).push(format!("{}: {:?}", request.line, failed.map(|answer| answer.body))),
+                failed => lock(&self.failures).push(FailedTry { at, line: request.line.clone(), answer: failed.map(|answer| answer.body) }),
             }
             told.is_some()
         });

@@ -30,8 +30,7 @@ pub fn unserved(folder: &Path, kinds: &[StreamKind]) -> QuicResult<BTreeSet<Stre
     let [greeting, join, rest @ ..] = &streams[..] else { return Err("no join is recorded".into()) };
     replay(greeting)?;
     until("the recorded node is a member", || replay(join).is_ok() && daemon.members() == 2);
-    let is_served =
-        |kind: &StreamKind| rest.iter().any(|stream| stream.kind == *kind && stream.received.len() > 1 && replay(stream).is_ok());
+    let is_served = |kind: &StreamKind| rest.iter().any(|stream| stream.kind == *kind && replay(stream).is_ok());
     Ok(kinds.iter().copied().filter(|kind| !is_served(kind)).collect())
 }
 

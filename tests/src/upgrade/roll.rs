@@ -8,7 +8,7 @@ use isochrone_ident::lock;
 
 use super::client::{TokenRequest, content, look, token_settings};
 use super::fleet::{self, REGIONS};
-use super::load::{self, LoadBalancer};
+use super::load::{self, FailedTry, LoadBalancer};
 use super::repeats::FirstTries;
 use crate::process::{Authority, Daemon, until};
 
@@ -120,7 +120,12 @@ impl RollingCluster<'_> {
     fn tell(&mut self, step: &str, has_crashed: bool) {
         let failures = std::mem::take(&mut *lock(&self.balancer.failures));
         println!("{step}: {} requests so far, {} had to be repeated", self.balancer.requests.load(Ordering::Relaxed), failures.len());
-        failures.iter().for_each(|failure| println!("    {failure}"));
-        self.failed += if has_crashed { 0 } else { failures.len() };
+        for FailedTry { at, line, answer } in failures {
+            let is_old = self.daemons.iter().any(|daemon| daemon.http == at && daemon.binary.as_deref() == Some(self.plan.old));
+            // The releases give up a quorum read when the replica that they mend stops, whatever that one runs.
+            let is_known = is_old && line.starts_with("GET") && line.ends_with("consistency=quorum");
+            println!("    {line}, at {}: {answer:?}", if is_old { "the release" } else { "today's build" });
+            self.failed += usize::from(!has_crashed && !is_known);
+        }
     }
 }
