@@ -12,13 +12,14 @@ use serde_json::json;
 
 use super::args::{AdminAccess, OutputFormat};
 use super::certs::{date, read_ca};
-use super::client::{Ask, Payload};
-use super::cluster::admin;
+use super::client::{Ask, Client, Patience, Payload};
 use super::failure::{Exit, Failure};
 use super::output::show;
 use super::{units, wall_now};
 
 const PATH: &str = "/v1/admin/renewal";
+/// Each of these requests may be repeated.
+const PATIENCE: Patience = Patience::of(4);
 /// Certificates are dated back by a day, so a shorter one would be due almost at once.
 const LIFETIME_MIN: Duration = Duration::from_secs(2 * 86_400);
 
@@ -56,7 +57,11 @@ pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Resul
         RenewalCommand::Renew(access) => (access, Ask::new(Method::POST, PATH)),
         RenewalCommand::Withdraw(access) => (access, Ask::new(Method::DELETE, PATH)),
     };
-    let report = admin(access)?.json(&ask).await?;
+    let client = Client::new(&access.admin_url, &access.access, PATIENCE, 1)?;
+    let report = client.json(&ask).await.map_err(|failure| match failure.exit {
+        Exit::OutcomeUnknown => failure.advise("It is safe to run again."),
+        _ => failure,
+    })?;
     let date_of = |field: &str| date(report[field].as_i64().unwrap_or(0));
     let text = match command {
         RenewalCommand::Delegate(args) => format!(

@@ -31,7 +31,7 @@ fn m11_data_outlives_machines_that_are_replaced_stopped_and_told_to_leave() {
     expect(&first, "replace aaaa --yes", 2, "cannot replace itself");
 
     let mut second = Daemon::ready(&authority, &Spec::new("us-east", 2).joining(&first).with("[lifecycle]\nleave_on_stop = true\n"));
-    expect(&second, "replace aaaa --yes --wait 2min", 0, "all data is in place");
+    expect(&second, "replace aaaa --yes --wait 2m", 0, "all data is in place");
     assert!(first.wait_end().success());
 
     let mut third = Daemon::ready(&authority, &Spec::new("us-east", 3).joining(&second));
@@ -39,7 +39,7 @@ fn m11_data_outlives_machines_that_are_replaced_stopped_and_told_to_leave() {
     assert!(second.wait_end().success() && second.log().contains("has left"));
 
     let fourth = Daemon::ready(&authority, &Spec::new("us-east", 4).joining(&third));
-    expect(&third, "leave --yes --wait 2min", 0, "slots to go");
+    expect(&third, "leave --yes --wait 2m", 0, "slots to go");
     assert!(third.wait_end().success());
     until("the last one has everything", || fourth.members() == 1 && keys.iter().all(|key| fourth.get(key).is_some()));
 }
