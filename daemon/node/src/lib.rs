@@ -1,48 +1,55 @@
 //! The node: the one place that ties the rooms together.
 //!
 //! ```text
-//!   edge ──Command──> take ──commit──> store ──log──> sender ══QUIC══> feeds (a replica) ──commit──> its store
-//!        ──Command──> read ──> store, or the nearest replica (READ)
-//!        ──Command──> list ──> store, or one replica a slot (LIST)
-//!        ──Command──> typed ──> take and read, for counters, sets, maps and registers; actors gives out dots (E3)
-//!
-//!   council ──state──> join::adopt ──> View (placement, namespaces, members), Delivery, Horizon
-//!   view.moving ──> fill (FETCH from a replica) ──> drive (the leader completes slots)
-//!   heartbeats ──> Horizon ──> upkeep: trims the log, tells how far it is stable, forgets tombstones
-//!   edge ──Command──> strong ──> quorums of daemons (QUORUM, STRONG), for strong namespaces
-//!   digests ──> repair (COMPARE with a replica, PULL what is missing) ──> store
-//!   commits and accepts ──> watch (WATCH: what other daemons have noted) ──> edge
+//!   start, assemble            make the parts, and start their tasks
+//!   backend, service           the ways in: commands of clients, calls and streams of peers
+//!   operator                   reports, plans, the cluster file
+//!   membership                 joins, follows the council, leaves
+//!   backup, upgrade            images and restores; which formats may be written
+//!   upkeep                     trims the operation log, forgets tombstones
+//!   watch                      tells of changes
+//!   strong                     quorums: values, locks, transactions, sagas
+//!   eventual                   take ──> store ──> sender ══QUIC══> feeds; read, list, copies, repair, fill
+//!   cluster                    this node, its view, clock, watermarks and sessions
+//!   wire                       messages between daemons
 //! ```
+//!
+//! A module imports only those below it. Each part is a struct that holds what it uses; `assemble.rs` lists them all.
 //!
 //! Time, randomness, sockets and disks come in with [`NodeParts`], so that a whole cluster of nodes runs in one thread in virtual time.
 
+mod assemble;
+mod backend;
 pub mod backup;
 mod caches;
 mod cluster;
-mod core;
 mod eventual;
 mod membership;
 mod meters;
 mod operator;
 mod options;
+mod rooms;
 mod service;
 mod settings;
 mod start;
 mod strong;
 mod upgrade;
+mod upkeep;
 mod watch;
 mod wire;
 
 pub use cluster::clock::SteadyClock;
+pub use cluster::emulate::EmulatedNetwork;
 pub use cluster::identity::IdentityError;
+pub use cluster::key_sample::{KeySample, SampledRequest};
+pub use membership::hooks::{Hooks, TakeOrigins, TakeTokens};
 pub use membership::start_over;
 pub use membership::start_over::{StartOver, StartsOver};
 pub use meters::describe;
-pub use operator::emulate::EmulatedNetwork;
-pub use operator::key_sample::{KeySample, SampledRequest};
 pub use operator::origins::check_origins;
 pub use operator::survey::{SurveyAnswerer, SurveyError};
 #[doc(hidden)]
 pub use options::Mutation;
 pub use options::{Environment, NodeOptions, WallClock};
-pub use start::{Hooks, MakeStrong, Node, NodeParts, StartError, TakeOrigins, TakeTokens};
+pub use rooms::Node;
+pub use start::{MakeStrong, NodeParts, StartError};

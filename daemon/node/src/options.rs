@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_edge::WatchBounds;
+use isochrone_ident::Backoff;
 pub use isochrone_ident::WallClock;
 use isochrone_replica::ClockLimits;
 
@@ -277,6 +278,11 @@ pub enum Mutation {
 }
 
 impl NodeOptions {
+    /// The pauses between tries at a peer.
+    pub(crate) const fn resend_pauses(&self) -> Backoff {
+        Backoff::new(self.backoff.0, self.backoff.1)
+    }
+
     /// Whether a rule is broken on purpose.
     pub(crate) fn breaks(&self, mutation: Mutation) -> bool {
         self.mutation == Some(mutation)

@@ -12,15 +12,20 @@ use isochrone_gossip::{Admission, Call, CallError, Channel, Mesh, PeerBytes, Pee
 use isochrone_ident::{NodeId, StoreId, lock};
 use isochrone_proxy::Proxy;
 use tokio::time::Instant;
+use tokio::time::timeout;
 
-use super::core::Core;
 use super::{caches, wire};
+use crate::cluster::pieces::pieces;
+use crate::membership::doorkeeper::Doorkeeper;
+use crate::rooms::NodeRooms;
+use crate::wire::error::ExchangeError;
+use crate::wire::wire_error;
 
 /// Hands requests to the node once there is one. The mesh has to run before the council can, and the council before the node. In the end it
 /// holds neither: both hold the mesh, which holds this.
 #[derive(Default)]
 pub(crate) struct Router {
-    core: OnceLock<Weak<Core>>,
+    rooms: OnceLock<Weak<NodeRooms>>,
     council: Mutex<Option<Council>>,
     /// The proxy, where there is one.
     cache: Option<Weak<Proxy>>,
@@ -37,18 +42,18 @@ impl Router {
     }
 
     /// The node runs: everything is answered from now on.
-    pub(crate) fn node_is(&self, core: &Arc<Core>) {
-        let _ = self.core.set(Arc::downgrade(core));
+    pub(crate) fn node_is(&self, rooms: &Arc<NodeRooms>) {
+        let _ = self.rooms.set(Arc::downgrade(rooms));
         *lock(&self.council) = None;
     }
 
     fn council(&self) -> Option<Council> {
         let early = lock(&self.council).clone();
-        early.or_else(|| self.core().ok().map(|core| core.council.clone()))
+        early.or_else(|| self.rooms().ok().map(|rooms| rooms.local.council.clone()))
     }
 
-    fn core(&self) -> Result<Arc<Core>, Refused> {
-        self.core.get().and_then(Weak::upgrade).ok_or_else(|| Refused("this daemon is starting".to_owned()))
+    fn rooms(&self) -> Result<Arc<NodeRooms>, Refused> {
+        self.rooms.get().and_then(Weak::upgrade).ok_or_else(|| Refused("this daemon is starting".to_owned()))
     }
 }
 
@@ -75,95 +80,56 @@ impl Service for Router {
             return Box::pin(caches::answer_call(cache.upgrade(), from.node, body.bytes));
         }
         if service == wire::RENEW {
-            let (core, from) = (self.core(), from.clone());
-            return Box::pin(async move { crate::operator::lifecycle::renewal(&*core?).answer(&from, &body).await });
+            let (rooms, from) = (self.rooms(), from.clone());
+            return Box::pin(async move { crate::operator::lifecycle::renewal(&rooms?.membership).answer(&from, &body).await });
         }
-        let (core, from) = (self.core(), from.node);
+        let (rooms, from) = (self.rooms(), from.node);
         Box::pin(async move {
-            let core = core?;
+            let rooms = rooms?;
             let answer = match service {
-                crate::operator::survey::SURVEY => return core.survey.answer(body).await,
-                wire::READ => core.answer_read(from, &body, deadline).await,
-                wire::LIST => core.answer_list(&body, deadline).await,
-                wire::FETCH => core.answer_fetch(&body),
-                wire::FILLED => core.answer_filled(&body),
-                wire::PULL => core.answer_pull(&body),
-                wire::MEND => core.answer_mend(&body).await,
-                wire::COMPARE => core.answer_compare(from, &body).await,
-                wire::STRONG => core.answer_strong(from, &body),
-                wire::WATCH => core.answer_watch(&body),
-                wire::UPGRADE => return core.formats.answer(core.council.state().council, &body).await,
-                wire::PART => core.answer_part(&body).await,
-                wire::DEPARTURE => return core.departure.answer(&body).await,
-                wire::ARBITER => core.answer_as_arbiter(from, &body, deadline).await,
-                wire::BACKUP => crate::backup::answer_peer(&core, &body).await.map_err(|error| error.to_string()),
-                wire::JOURNAL => core.watches.journal.answer(&body),
-                other => Err(format!("{} {other:?}", wire::NO_SERVICE)),
+                crate::operator::survey::SURVEY => return rooms.operator.survey.answer(body.bytes).await,
+                wire::READ => rooms.reads.answer_read(from, &body, deadline).await,
+                wire::LIST => rooms.reads.answer_list(&body, deadline).await,
+                wire::FETCH => rooms.filler.answer_fetch(&body),
+                wire::FILLED => rooms.filler.answer_filled(&body),
+                wire::PULL => rooms.states.answer_pull(&body),
+                wire::MEND => rooms.reads.answer_mend(&body).await,
+                wire::COMPARE => rooms.anti_entropy.answer_compare(from, &body).await,
+                wire::STRONG => rooms.strong_path.answer_strong(from, &body),
+                wire::WATCH => rooms.watching.answer_watch(&body),
+                wire::UPGRADE => return rooms.membership.formats.answer(rooms.local.council.state().council, &body).await,
+                wire::PART => rooms.membership.answer_part(&body).await,
+                wire::DEPARTURE => return rooms.membership.departure.answer(&body).await,
+                wire::ARBITER => rooms.strong_path.answer_as_arbiter(from, &body, deadline).await,
+                wire::BACKUP => return crate::backup::answer_peer(&rooms.backup, &body).await.map_err(|error| Refused(error.to_string())),
+                wire::JOURNAL => rooms.strong_path.journal.answer(&body),
+                other => Err(ExchangeError::NoService(other)),
             };
-            answer.map_err(Refused)
+            answer.map_err(|error| Refused(error.to_string()))
         })
     }
 
     fn stream(&self, from: PeerIdentity, service: ServiceId, channel: Channel) {
-        match self.core() {
-            Ok(core) if service == wire::REPLICATE => {
-                tokio::spawn(core.receive_feed(from, channel));
+        match self.rooms() {
+            Ok(rooms) if service == wire::REPLICATE => {
+                tokio::spawn(Arc::clone(&rooms.receiver).receive_feed(from, channel));
             }
-            Ok(core) if service == wire::COPIES => {
-                tokio::spawn(core.announce_to(from, channel));
+            Ok(rooms) if service == wire::COPIES => {
+                tokio::spawn(Arc::clone(&rooms.reads).announce_to(from, channel));
             }
-            Ok(core) if service == wire::QUORUM => {
-                tokio::spawn(core.serve_quorum(from, channel));
+            Ok(rooms) if service == wire::QUORUM => {
+                tokio::spawn(Arc::clone(&rooms.strong_path).serve_quorum(from, channel));
             }
-            Ok(core) if service == wire::WATCH => {
-                tokio::spawn(core.tell_hub(from, channel));
+            Ok(rooms) if service == wire::WATCH => {
+                tokio::spawn(Arc::clone(&rooms.watching).tell_hub(from, channel));
             }
-            Ok(core) if service == wire::PIECES => {
-                tokio::spawn(core.answer_in_pieces(from.node, channel));
+            Ok(rooms) if service == wire::PIECES => {
+                tokio::spawn(rooms.answer_in_pieces(from.node, channel));
             }
             _ if service == wire::CACHES => caches::answer_channel(self.cache.as_ref().and_then(Weak::upgrade), channel),
             // Dropping the channel tells the peer, which tries again later.
             _ => drop(channel),
         }
-    }
-}
-
-/// Whom the council has removed is kept out (M2): a node that an operator removed, by its id; one that was away for too long, by its store (E7).
-#[derive(Default)]
-pub(crate) struct Doorkeeper {
-    gone: ArcSwap<Gone>,
-}
-
-#[derive(Default)]
-struct Gone {
-    nodes: BTreeSet<NodeId>,
-    retired: Retired,
-}
-
-impl Doorkeeper {
-    /// Takes over what the council has decided.
-    pub(crate) fn adopt(&self, state: &ClusterState) {
-        let nodes = state.removed.keys().copied().filter(|node| !state.retired.contains_key(node)).collect();
-        self.gone.store(Arc::new(Gone { nodes, retired: state.retired.clone() }));
-    }
-}
-
-impl Admission for Doorkeeper {
-    fn admit(&self, peer: &PeerIdentity) -> Result<(), String> {
-        if self.gone.load().nodes.contains(&peer.node) {
-            return Err(format!(
-                "node {} was removed from the cluster; a new data directory and certificate make it a new member",
-                peer.node
-            ));
-        }
-        Ok(())
-    }
-
-    fn admit_store(&self, peer: &PeerIdentity, store: StoreId) -> Result<(), String> {
-        if self.gone.load().retired.get(&peer.node).is_some_and(|stores| stores.contains(&store)) {
-            return Err(format!("node {} was away for too long with store {store}; it starts over with an empty one", peer.node));
-        }
-        Ok(())
     }
 }
 
@@ -177,12 +143,24 @@ impl Wire for MeshWire {
     }
 }
 
-/// What the council makes of a failed call.
-pub(crate) fn wire_error(error: CallError) -> WireError {
-    match error {
-        CallError::Refused(reason) => WireError::Refused(reason),
-        other if other.is_unsent() => WireError::Unsent(other.to_string()),
-        other => WireError::Unknown(other.to_string()),
+impl NodeRooms {
+    /// Answers such a call. An empty piece ends the answer; a stream that ends without one is a refusal.
+    pub(crate) async fn answer_in_pieces(self: Arc<Self>, from: NodeId, channel: Channel) -> Option<()> {
+        let (mut out, mut asked) = channel.split();
+        let ask = timeout(self.local.options.read_deadline, asked.message()).await.ok()?.ok()??;
+        let answer = match wire::read::<(ServiceId, Bytes)>(&ask).ok()? {
+            (wire::READ, body) => {
+                self.reads.answer_read(from, &ask.with(body), Instant::now() + self.local.options.read_deadline).await.ok()?
+            }
+            (wire::FETCH, body) => self.filler.answer_fetch(&ask.with(body)).ok()?,
+            (wire::PULL, body) => self.states.answer_pull(&ask.with(body)).ok()?,
+            _ => return None,
+        };
+        for piece in pieces(&answer).collect::<Vec<_>>().into_iter().chain([Bytes::new()]) {
+            out.send(piece).await.ok()?;
+        }
+        // The stream stays until the asker has all of it.
+        asked.recv().await.ok().map(drop)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Starting and stopping a node.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
@@ -20,74 +21,61 @@ use isochrone_store::{OpenError, Store, StrongStore};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::core::Core;
 use super::options::{Environment, NodeOptions};
-use super::service::{Doorkeeper, MeshWire, Router};
+use super::service::MeshWire;
+use super::service::Router;
 use super::strong::{self, Strong};
 use super::watch::{self as watching, Watches};
+use crate::assemble::Shared;
+use crate::assemble::assemble;
+use crate::backup::BackupService;
+use crate::backup::BackupState;
 use crate::cluster::certificate;
 use crate::cluster::clock::{self, SteadyClock};
+use crate::cluster::emulate::EmulatedNetwork;
 use crate::cluster::identity::{self, IdentityError, Recalled};
+use crate::cluster::local::LocalNode;
+use crate::cluster::sessions::SessionTokens;
+use crate::cluster::stamp::Stamps;
 use crate::cluster::traffic::Traffic;
 use crate::cluster::view::View;
+use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::actors::Actors;
 use crate::eventual::copies::{self, Copies};
+use crate::eventual::feeds::FeedReceiver;
 use crate::eventual::feeds::Feeds;
+use crate::eventual::fill::SlotFiller;
 use crate::eventual::fill::{self, Filled};
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::read::ReadPath;
+use crate::eventual::repair::AntiEntropy;
 use crate::eventual::repair::{self, Repair};
-use crate::eventual::stamp::Stamps;
-use crate::eventual::upkeep;
+use crate::eventual::repeats::RepeatedWrites;
+use crate::eventual::take::WritePath;
+use crate::membership::ClusterMembership;
+use crate::membership::departure::OwnDeparture;
+use crate::membership::doorkeeper::Doorkeeper;
+use crate::membership::hooks::Hooks;
 use crate::membership::join::{self, Seen};
 use crate::membership::rivals;
+use crate::membership::start_over;
+use crate::membership::start_over::MarkerError;
 use crate::membership::start_over::StartOver;
-use crate::operator::emulate::EmulatedNetwork;
+use crate::membership::start_over::StartsOver;
+use crate::operator::OperatorDesk;
+use crate::operator::survey::SurveyDesk;
+use crate::rooms::Node;
+use crate::rooms::NodeRooms;
+use crate::strong::forget::StrongUpkeep;
+use crate::strong::journal::WriteJournal;
+use crate::strong::path::StrongPath;
+use crate::strong::sagas::SagaDriver;
+use crate::strong::sagas::Sagas;
 use crate::upgrade::{FormatGate, NamedRequest};
-
-/// Is told tokens.
-pub type TakeTokens = Box<dyn Fn(&[isochrone_config::Token]) + Send + Sync>;
-
-/// Is told the sites that the caching proxy stands before.
-pub type TakeOrigins = Box<dyn Fn(&[isochrone_config::OriginSpec]) + Send + Sync>;
-
-/// What the process around a node does for it. [`Hooks::default`] does nothing.
-pub struct Hooks {
-    /// The effective configuration, with where each value came from.
-    pub config: Box<dyn Fn() -> serde_json::Value + Send + Sync>,
-    /// Reads the configuration again.
-    pub reload: Box<dyn Fn() -> Result<Reloaded, String> + Send + Sync>,
-    /// Asks the process to end gracefully.
-    pub leave: Box<dyn Fn() + Send + Sync>,
-    /// Told the cluster file's tokens, at the start and whenever they may have changed.
-    pub tokens: TakeTokens,
-    /// Told the cluster file's origins, likewise.
-    pub origins: TakeOrigins,
-    /// Told that the node's store was retired because it was away for too long (E7), perhaps more than once: the process is to stop it, and to start it
-    /// again with an empty store and an empty council, to which [`StartOver::hand_on`] was told the one that is given, or a later
-    /// [`Node::succession`].
-    pub start_over: Box<dyn Fn(StartOver) + Send + Sync>,
-    /// The network beneath the node's sockets, where it is emulated.
-    pub emulation: Option<EmulatedNetwork>,
-    /// The clock that the node is to keep, where the process reads it too. Without one the node makes its own from [`Environment::wall`].
-    pub clock: Option<Arc<SteadyClock>>,
-    /// Asked when the node founds a cluster: text to add to the first cluster file.
-    pub founding: Box<dyn Fn() -> std::io::Result<String> + Send + Sync>,
-}
-
-impl Default for Hooks {
-    fn default() -> Self {
-        Self {
-            config: Box::new(|| serde_json::Value::Null),
-            reload: Box::new(|| Ok(Reloaded::default())),
-            leave: Box::new(|| {}),
-            tokens: Box::new(|_| {}),
-            origins: Box::new(|_| {}),
-            start_over: Box::new(|_| {}),
-            emulation: None,
-            clock: None,
-            founding: Box::new(|| Ok(String::new())),
-        }
-    }
-}
+use crate::upkeep;
+use crate::upkeep::StoreUpkeep;
+use crate::watch::WatchService;
 
 /// What a node is made of.
 pub struct NodeParts {
@@ -138,14 +126,6 @@ pub enum StartError {
     /// The operation log cannot be read.
     #[error(transparent)]
     Log(#[from] isochrone_store::ReadError),
-}
-
-/// A running node. Cloning shares it; dropping the last one does not stop it, [`Node::stop`] does.
-#[derive(Clone)]
-pub struct Node {
-    pub(crate) core: Arc<Core>,
-    pub(crate) hooks: Arc<Hooks>,
-    pub(crate) started: Instant,
 }
 
 impl Node {
@@ -203,39 +183,32 @@ impl Node {
             options: &parts.options,
         });
         let (store, options, environment) = (parts.store, parts.options, parts.environment);
-        let shared = Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats };
-        let core = assemble(shared, parts.identity.cluster, &recalled)?;
+        let departure = OwnDeparture::recall(&store, &mesh, &council, &options)?;
+        let shared = Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure };
+        let rooms = assemble(shared, parts.identity.cluster, &recalled);
         let hooks = Arc::new(parts.hooks);
-        join::adopt(&core, &doorkeeper, &hooks);
-        restore_cursors(&core, recalled.trimmed);
-        copies::observe(&core);
-        watching::observe(&core);
-        router.node_is(&core);
-        spawn_tasks(&core, &doorkeeper, &hooks);
-        Ok(Self { core, hooks, started: Instant::now() })
-    }
-
-    fn named<'a, R: NamedRequest + 'a, T: 'a>(
-        &'a self,
-        request: R,
-        carry_out: impl FnOnce(R) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
-    ) -> BoxFuture<'a, Result<T, Refusal>> {
-        self.core.formats.named(&*self.core, &self.core.view, request, carry_out)
+        join::adopt(&rooms.membership, &doorkeeper, &hooks);
+        restore_cursors(&rooms, recalled.trimmed);
+        observe_commits(&rooms);
+        watching::observe(&rooms.watching);
+        router.node_is(&rooms);
+        spawn_tasks(&rooms, &doorkeeper, &hooks);
+        Ok(Self { rooms, hooks, started: Instant::now() })
     }
 
     /// Stops: no more writes are taken, peers are told, what was acknowledged is on disk.
     pub async fn stop(&self) {
-        self.core.stop.send_replace(true);
-        self.core.council.shutdown().await;
-        self.core.mesh.leave().await;
-        self.core.actors.close(&self.core.store).await;
-        self.core.strong.close().await;
-        self.core.store.clone().close().await;
+        self.rooms.local.stop.send_replace(true);
+        self.rooms.local.council.shutdown().await;
+        self.rooms.local.mesh.leave().await;
+        self.rooms.writes.actors.close(&self.rooms.store).await;
+        self.rooms.strong_path.strong.close().await;
+        self.rooms.store.clone().close().await;
     }
 
     /// Ends all watches and takes no more, before its listeners drain: a watch does not end by itself.
     pub fn end_watches(&self) {
-        self.core.watches.close();
+        self.rooms.watching.watches.close();
     }
 
     /// Whether this node has adopted every slot's place and heard the council: it can serve.
@@ -247,25 +220,25 @@ impl Node {
     /// A receiver that changes when the node's view of the cluster does.
     #[must_use]
     pub fn changed(&self) -> watch::Receiver<u64> {
-        self.core.view_changed.subscribe()
+        self.rooms.local.view_changed.subscribe()
     }
 
     /// What an empty store must know of this node's store to follow it (E7).
     #[must_use]
     pub fn succession(&self) -> StartOver {
-        StartOver::of(&self.core)
+        StartOver::of(&self.rooms.membership)
     }
 
     /// Whether the council has removed this node, or a peer says so.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        self.core.is_removed.load(std::sync::atomic::Ordering::Acquire)
+        self.rooms.local.is_removed.load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// The ids and regions of all members, as metrics label them. Empty until the node has joined.
     #[must_use]
     pub fn member_names(&self) -> std::collections::BTreeSet<String> {
-        self.core.view.load().members.values().flat_map(|member| [member.node.to_string(), member.region.to_string()]).collect()
+        self.rooms.local.view.load().members.values().flat_map(|member| [member.node.to_string(), member.region.to_string()]).collect()
     }
 
     /// What a proxy joins this node's cluster with.
@@ -276,195 +249,79 @@ impl Node {
         &self,
         options: isochrone_proxy::cluster::ClusterOptions,
     ) -> Result<isochrone_proxy::cluster::ClusterParts, isochrone_store::ReadError> {
-        super::caches::parts(&self.core, options)
+        super::caches::parts(&self.rooms.reads, options)
+    }
+
+    /// Lists in `data_dir` what perhaps only this node has, and notes there that the next start begins with an empty store (E7). Blocks.
+    ///
+    /// # Errors
+    /// When the note cannot be written; the store stays as it is.
+    pub fn decide_to_start_over(&self, data_dir: &Path) -> Result<StartsOver, MarkerError> {
+        start_over::decide(&self.rooms.membership, data_dir)
+    }
+
+    /// Lists in `data_dir` what a removed node took and perhaps nobody else has. Blocks.
+    pub fn keep_unacknowledged(&self, data_dir: &Path) {
+        start_over::keep_unacknowledged(&self.rooms.membership, data_dir);
     }
 
     /// The node's store, for checks by a simulation.
     #[doc(hidden)]
     #[must_use]
     pub fn store(&self) -> &Store {
-        &self.core.store
+        &self.rooms.store
     }
-}
-
-struct Shared {
-    me: Member,
-    traffic: Traffic,
-    mesh: Mesh,
-    council: Council,
-    store: Store,
-    strong: Arc<Strong>,
-    actors: Actors,
-    formats: Arc<FormatGate>,
-    options: NodeOptions,
-    environment: Environment,
-    clock: Arc<SteadyClock>,
-}
-
-fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Recalled) -> Result<Arc<Core>, StartError> {
-    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats } = shared;
-    let view = View::of(&council.state(), me.node);
-    store.trim_log(recalled.trimmed);
-    let delivery = Delivery::new(recalled.trimmed, view.phase_number());
-    let copies = Copies::new(options.copies, recalled.incarnation.0, environment.seed);
-    let now = Hlc::at((environment.wall)());
-    let watches = Watches::new(&options.watch, (me.node, recalled.incarnation), recalled.last, now);
-    let head: Sequence = store.stats().last_sequence.max(recalled.trimmed);
-    let departure = crate::membership::departure::OwnDeparture::recall(&store, &mesh, &council, &options)?;
-    Ok(Arc::new(Core {
-        stamps: Stamps::new(me.node, recalled.incarnation, recalled.last, options.clock),
-        actors,
-        formats,
-        clock,
-        repeats: crate::eventual::repeats::RepeatedWrites::new(options.recent_writes_bytes),
-        empty_token: Session::default().encode(ClusterTag::of(&cluster)).into(),
-        cluster,
-        me,
-        options,
-        environment,
-        store,
-        mesh,
-        council,
-        view: ArcSwap::from_pointee(view),
-        view_changed: watch::Sender::new(0),
-        delivery: Mutex::new(delivery),
-        horizon: Mutex::new(Horizon::default()),
-        heard_from_all: AtomicU64::new(0),
-        stable_through: AtomicU64::new(0),
-        // An earlier run has promised no more than this.
-        promised: AtomicU64::new(recalled.last.0),
-        copies,
-        heard: watch::Sender::new(()),
-        acknowledged: watch::Sender::new(()),
-        head: watch::Sender::new(head),
-        traffic,
-        survey: Default::default(),
-        feeds: Feeds::new(),
-        filled: Mutex::new(Filled::default()),
-        repair: Repair::new(),
-        strong,
-        watches,
-        backups: crate::backup::BackupState::default(),
-        refusals_of_peers: Mutex::new(BTreeMap::new()),
-        stop: watch::Sender::new(false),
-        parting: AtomicU64::new(departure.expects_removal().into()),
-        departure,
-        is_removed: AtomicBool::new(false),
-    }))
 }
 
 /// What peers had acknowledged before the restart need not be sent again, unless the placement has changed since: what they had missed of
 /// what has gone from the log (E5) they still miss.
-fn restore_cursors(core: &Core, trimmed: Sequence) {
-    let phase = core.view.load().phase_number();
+fn restore_cursors(rooms: &NodeRooms, trimmed: Sequence) {
+    let phase = rooms.local.view.load().phase_number();
     let place = |(then, sequence): (Epoch, Sequence)| if then == phase { sequence } else { sequence.min(trimmed) };
-    let recall = |peer| identity::recall_cursor(&core.store, peer).map(|cursor| (peer, place(cursor)));
-    let places: BTreeMap<NodeId, Sequence> = core.others().into_iter().filter_map(recall).collect();
-    lock(&core.delivery).restore(&places);
-    repair::recall_lapses(core);
+    let recall = |peer| identity::recall_cursor(&rooms.store, peer).map(|cursor| (peer, place(cursor)));
+    let places: BTreeMap<NodeId, Sequence> = rooms.local.others().into_iter().filter_map(recall).collect();
+    lock(&rooms.operations.delivery).restore(&places);
+    repair::recall_lapses(&rooms.anti_entropy);
 }
 
-fn spawn_tasks(core: &Arc<Core>, doorkeeper: &Arc<Doorkeeper>, hooks: &Arc<Hooks>) {
-    core.spawn(join::follow(Arc::clone(core), Arc::clone(doorkeeper), Arc::clone(hooks)));
-    core.spawn(join::join(Arc::clone(core), Arc::clone(hooks)));
-    core.spawn(join::heed(Arc::clone(core), Arc::clone(hooks)));
-    core.spawn(join::heed_removal(Arc::clone(core)));
-    core.spawn(clock::keep(Arc::clone(core)));
-    core.spawn(certificate::remind(Arc::clone(core)));
-    core.spawn(Arc::clone(&core.formats).follow(core.mesh.clone(), core.council.clone()));
-    crate::operator::lifecycle::spawn(core, hooks);
-    core.spawn(rivals::watch(Arc::clone(core)));
-    core.spawn(upkeep::watermarks(Arc::clone(core)));
-    core.spawn(upkeep::sweep(Arc::clone(core)));
-    core.spawn(copies::follow_all(Arc::clone(core)));
-    core.spawn(fill::fill(Arc::clone(core)));
-    core.spawn(fill::drive(Arc::clone(core)));
-    core.spawn(Arc::clone(&core.strong).tick());
-    core.spawn(strong::drive(Arc::clone(core)));
-    core.spawn(strong::forget(Arc::clone(core)));
-    core.spawn(strong::prefetch(Arc::clone(core)));
-    core.spawn(Arc::clone(core).follow_writers());
-    if core.options.repair.interval.0 < std::time::Duration::MAX {
-        core.spawn(repair::rounds(Arc::clone(core)));
+fn spawn_tasks(rooms: &Arc<NodeRooms>, doorkeeper: &Arc<Doorkeeper>, hooks: &Arc<Hooks>) {
+    // Peers reach the parts through a weak pointer, which has to outlive the last `Node`.
+    let held = Arc::clone(rooms);
+    rooms.local.spawn(async move {
+        let _held = held;
+        std::future::pending().await
+    });
+    rooms.local.spawn(join::follow(Arc::clone(&rooms.membership), Arc::clone(doorkeeper), Arc::clone(hooks)));
+    rooms.local.spawn(join::join(Arc::clone(&rooms.membership), Arc::clone(hooks)));
+    rooms.local.spawn(join::heed(Arc::clone(&rooms.membership), Arc::clone(hooks)));
+    rooms.local.spawn(join::heed_removal(Arc::clone(&rooms.membership)));
+    rooms.local.spawn(clock::keep(Arc::clone(&rooms.local)));
+    rooms.local.spawn(certificate::remind(Arc::clone(&rooms.local)));
+    rooms.local.spawn(Arc::clone(&rooms.membership.formats).follow(rooms.local.mesh.clone(), rooms.local.council.clone()));
+    crate::operator::lifecycle::spawn(&rooms.membership, hooks);
+    rooms.local.spawn(rivals::watch(Arc::clone(&rooms.local)));
+    rooms.local.spawn(upkeep::watermarks(Arc::clone(&rooms.upkeep)));
+    rooms.local.spawn(upkeep::sweep(Arc::clone(&rooms.upkeep)));
+    rooms.local.spawn(copies::follow_all(Arc::clone(&rooms.reads)));
+    rooms.local.spawn(fill::fill(Arc::clone(&rooms.filler)));
+    rooms.local.spawn(fill::drive(Arc::clone(&rooms.filler)));
+    rooms.local.spawn(Arc::clone(&rooms.strong_path.strong).tick());
+    rooms.local.spawn(strong::drive(Arc::clone(&rooms.strong_path)));
+    rooms.local.spawn(strong::forget(Arc::clone(&rooms.strong_upkeep)));
+    rooms.local.spawn(strong::prefetch(Arc::clone(&rooms.strong_path)));
+    rooms.local.spawn(Arc::clone(&rooms.strong_path).follow_writers());
+    if rooms.local.options.repair.interval.0 < std::time::Duration::MAX {
+        rooms.local.spawn(repair::rounds(Arc::clone(&rooms.anti_entropy)));
     }
 }
 
-impl Backend for Node {
-    fn namespace(&self, ns: &Namespace) -> Option<NamespaceView> {
-        self.core.view.load().namespace_view(ns, self.core.options.value_bytes)
-    }
-
-    fn glance(&self, ns: &Namespace, key: &[u8], level: Level, session: Option<&str>) -> Glance {
-        self.core.traffic.count_key(ns, key, false);
-        self.core.glance(ns, key, level, session)
-    }
-
-    fn read(&self, command: ReadCommand) -> BoxFuture<'_, Result<Served, Refusal>> {
-        Box::pin(self.core.read(command))
-    }
-
-    fn write(&self, command: WriteCommand) -> BoxFuture<'_, Result<Written, Refusal>> {
-        self.core.traffic.count_key(&command.ns, command.key.as_bytes(), true);
-        self.named(command, |command| self.core.take(command))
-    }
-
-    fn list(&self, command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
-        self.core.traffic.count();
-        Box::pin(self.core.list(command))
-    }
-
-    fn read_typed(&self, command: TypedRead) -> BoxFuture<'_, Result<TypedServed, Refusal>> {
-        self.core.traffic.count_key(&command.ns, command.key.as_bytes(), false);
-        Box::pin(self.core.read_typed(command))
-    }
-
-    fn write_typed(&self, command: TypedWrite) -> BoxFuture<'_, Result<TypedWritten, Refusal>> {
-        self.core.traffic.count_key(&command.ns, command.key.as_bytes(), true);
-        self.named(command, |command| Box::pin(self.core.write_typed(command)))
-    }
-
-    fn acquire_lock(&self, command: LockAcquire) -> BoxFuture<'_, Result<LockHeld, Refusal>> {
-        self.named(command, |command| Box::pin(self.core.acquire_lock(command)))
-    }
-
-    fn renew_lock(&self, command: LockRenew) -> BoxFuture<'_, Result<LockHeld, Refusal>> {
-        Box::pin(self.core.renew_lock(command))
-    }
-
-    fn release_lock(&self, command: LockRelease) -> BoxFuture<'_, Result<Receipt, Refusal>> {
-        Box::pin(self.core.release_lock(command))
-    }
-
-    fn read_lock(&self, command: LockRead) -> BoxFuture<'_, Result<LockState, Refusal>> {
-        Box::pin(self.core.read_lock(command))
-    }
-
-    fn transact(&self, command: TransactionCommand) -> BoxFuture<'_, Result<TransactionDone, Refusal>> {
-        self.named(command, |command| Box::pin(self.core.transact(command)))
-    }
-
-    fn begin_saga(&self, command: SagaBegin) -> BoxFuture<'_, Result<SagaTold, Refusal>> {
-        self.named(command, |command| Box::pin(self.core.begin_saga(command)))
-    }
-
-    fn read_saga(&self, ask: SagaAsk) -> BoxFuture<'_, Result<SagaTold, Refusal>> {
-        Box::pin(self.core.read_saga(ask))
-    }
-
-    fn cancel_saga(&self, ask: SagaAsk) -> BoxFuture<'_, Result<SagaTold, Refusal>> {
-        Box::pin(self.core.cancel_saga(ask))
-    }
-
-    fn list_sagas(&self, list: SagaList) -> BoxFuture<'_, Result<SagaPage, Refusal>> {
-        Box::pin(self.core.list_sagas(list))
-    }
-
-    fn watch(&self, command: WatchCommand) -> BoxFuture<'_, Result<Watching, Refusal>> {
-        self.core.traffic.count();
-        Box::pin(self.core.watch(command))
-    }
-
-    fn join_sessions(&self, held: &Arc<str>, newer: &Arc<str>) -> Arc<str> {
-        self.core.join_tokens(held, newer)
-    }
+/// Has the store tell of its commits.
+fn observe_commits(rooms: &Arc<NodeRooms>) {
+    let told = Arc::downgrade(rooms);
+    rooms.store.observe(Arc::new(move |changed| {
+        if let Some(rooms) = told.upgrade() {
+            rooms.reads.copies.committed(changed);
+            rooms.watching.note_commit(changed);
+        }
+    }));
 }

@@ -20,7 +20,7 @@ use isochrone_edge::{
 };
 use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity, Sockets};
 use isochrone_ident::{NodeId, WallMicros, lock};
-use isochrone_node::start_over::{self, Marker};
+use isochrone_node::start_over::Marker;
 use isochrone_node::{EmulatedNetwork, Environment, Hooks, MakeStrong, Node, NodeOptions, NodeParts, StartsOver, SteadyClock, WallClock};
 use isochrone_placement::Capacity;
 use isochrone_store::{Medium, Store, StrongStore};
@@ -229,9 +229,7 @@ async fn daemon(
     let decided = if matches!(reason, End::StartOver) { Some(decide(&node, data_dir.clone()).await?) } else { None };
     if node.is_removed() {
         let (node, data_dir) = (node.clone(), data_dir);
-        tokio::task::spawn_blocking(move || start_over::keep_unacknowledged(&node, &data_dir))
-            .await
-            .context("listing what was taken last")?;
+        tokio::task::spawn_blocking(move || node.keep_unacknowledged(&data_dir)).await.context("listing what was taken last")?;
     }
     node.stop().await;
     admin_listener.drain(Duration::from_secs(1)).await;
@@ -289,7 +287,7 @@ async fn drain_clients(listener: ClientListener, http3: Option<Http3Listener>, w
 /// Reads the whole store, off the runtime.
 async fn decide(node: &Node, data_dir: PathBuf) -> anyhow::Result<StartsOver> {
     let node = node.clone();
-    Ok(tokio::task::spawn_blocking(move || start_over::decide(&node, &data_dir)).await.context("starting over")??)
+    Ok(tokio::task::spawn_blocking(move || node.decide_to_start_over(&data_dir)).await.context("starting over")??)
 }
 
 /// The node is ready, so its new store is a member's: what it followed is history.

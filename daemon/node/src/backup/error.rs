@@ -5,11 +5,15 @@ use isochrone_gossip::CallError;
 use isochrone_ident::{Key, Namespace, NodeId, Slot};
 use isochrone_store::ReadError;
 
+use crate::wire::error::ExchangeError;
+
 /// A step that reads has changed nothing. One that writes may be done in part, and can be repeated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     #[error("not a message of this version ({0}); use the daemon's own binary for the command")]
     Garbled(#[from] postcard::Error),
+    #[error(transparent)]
+    Exchange(#[from] ExchangeError),
     #[error("node {0}: {1}")]
     Peer(NodeId, CallError),
     #[error(transparent)]

@@ -46,12 +46,27 @@ use error::BackupError;
 use peers::BackupAsk;
 pub use steps::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, PageSource, StrongCut};
 
+use crate::cluster::local::LocalNode;
+use crate::cluster::stamp::Stamps;
 use crate::cluster::view::View;
-use crate::core::Core;
-use crate::eventual::stamp::Stamps;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::log::OperationLog;
+use crate::eventual::take::WritePath;
 use crate::options::NodeOptions;
 use crate::strong::Strong;
+use crate::strong::path::StrongPath;
 use crate::wire::encode;
+
+/// Reads both stores for a backup, and writes to both for a restore.
+pub(crate) struct BackupService {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) backups: BackupState,
+    pub(crate) store: Store,
+}
 
 /// What a node keeps between steps.
 #[derive(Default)]
@@ -76,54 +91,54 @@ struct BackupContext<'a> {
     state: &'a BackupState,
 }
 
-fn context(core: &Core) -> BackupContext<'_> {
+fn for_reading(context: &BackupService) -> BackupContext<'_> {
     BackupContext {
-        me: Member { node: core.me.node, store: core.me.store },
-        cluster: &core.cluster,
-        options: &core.options,
-        wall: &core.environment.wall,
-        mesh: &core.mesh,
-        view: &core.view,
-        store: &core.store,
-        stamps: &core.stamps,
-        shown_through: Box::new(|| core.shown_through()),
-        strong: &core.strong,
-        state: &core.backups,
+        me: Member { node: context.local.me.node, store: context.local.me.store },
+        cluster: &context.local.cluster,
+        options: &context.local.options,
+        wall: &context.local.environment.wall,
+        mesh: &context.local.mesh,
+        view: &context.local.view,
+        store: &context.store,
+        stamps: &context.local.stamps,
+        shown_through: Box::new(|| context.watermarks.shown_through()),
+        strong: &context.strong_path.strong,
+        state: &context.backups,
     }
 }
 
 /// Answers another daemon.
-pub(crate) async fn answer_peer(core: &Core, body: &[u8]) -> Result<Bytes, BackupError> {
-    context(core).answer(&postcard::from_bytes(body)?).await
+pub(crate) async fn answer_peer(context: &BackupService, body: &isochrone_gossip::PeerBytes) -> Result<Bytes, BackupError> {
+    for_reading(context).answer(&crate::wire::read(body)?).await
 }
 
 /// Takes a command's step.
-pub(crate) async fn take_step(core: &Arc<Core>, body: &[u8]) -> Result<Bytes, BackupError> {
-    let cx = &context(core);
+pub(crate) async fn take_step(context: &Arc<BackupService>, body: &[u8]) -> Result<Bytes, BackupError> {
+    let cx = &for_reading(context);
     match postcard::from_bytes(body)? {
-        BackupStep::Survey(patience) => return Ok(encode(&moment::survey(cx, &core.council.state(), patience).await?)),
-        BackupStep::Cut(longest) => return Ok(encode(&moment::cut(cx, core.draw(), longest).await?)),
+        BackupStep::Survey(patience) => return Ok(encode(&moment::survey(cx, &context.local.council.state(), patience).await?)),
+        BackupStep::Cut(longest) => return Ok(encode(&moment::cut(cx, context.strong_path.draw(), longest).await?)),
         BackupStep::Read(ns, source, cursor) => return Ok(encode(&page::PageReading { cx, ns, source, cursor }.read().await?)),
         BackupStep::Keep(cut) => drop(cx.ask_each::<()>(&cut.nodes, &BackupAsk::Keep(cut.id)).await),
         BackupStep::Release(cut) => drop(cx.ask_each::<()>(&cut.nodes, &BackupAsk::Release(cut.id)).await),
-        BackupStep::Write(ns, entries) => write(core, ns, entries).await?,
+        BackupStep::Write(ns, entries) => write(context, ns, entries).await?,
         BackupStep::Raise(floor) => moment::raise(cx, floor).await?,
     }
     Ok(Bytes::new())
 }
 
-async fn write(core: &Arc<Core>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
-    let mode = core.view.load().namespace(&ns).map(|spec| spec.mode).ok_or_else(|| BackupError::NoNamespace(ns.clone()))?;
-    entries.iter().try_for_each(|entry| check_entry(&ns, entry, core.options.value_bytes))?;
+async fn write(context: &Arc<BackupService>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
+    let mode = context.local.view.load().namespace(&ns).map(|spec| spec.mode).ok_or_else(|| BackupError::NoNamespace(ns.clone()))?;
+    entries.iter().try_for_each(|entry| check_entry(&ns, entry, context.local.options.value_bytes))?;
     if mode == Mode::Eventual {
-        return tokio::spawn(write_eventual::write(Arc::clone(core), ns, entries)).await.map_err(|_| BackupError::Stopping)?;
+        return tokio::spawn(write_eventual::write(Arc::clone(context), ns, entries)).await.map_err(|_| BackupError::Stopping)?;
     }
-    core.check_strong_write()?;
+    context.strong_path.check_strong_write()?;
     if entries.iter().any(|entry| entry.content.is_some()) {
-        core.check_strong_room()?;
+        context.strong_path.check_strong_room()?;
     }
-    let window_micros = u64::try_from(core.options.idempotency_ttl.as_micros()).unwrap_or(u64::MAX);
-    write_strong::write(&**core, &core.transaction_options(), window_micros, &ns, entries).await
+    let window_micros = u64::try_from(context.local.options.idempotency_ttl.as_micros()).unwrap_or(u64::MAX);
+    write_strong::write(&*context.strong_path, &context.strong_path.transaction_options(), window_micros, &ns, entries).await
 }
 
 fn check_entry(ns: &Namespace, BackupEntry { place, content, .. }: &BackupEntry, value_bytes_max: u64) -> Result<(), BackupError> {

@@ -56,7 +56,7 @@ impl BackupContext<'_> {
             BackupAsk::Pause { longest, .. } => call(*longest / 2),
             _ => call(self.options.read_deadline),
         };
-        Ok(postcard::from_bytes(&self.mesh.call(node, call).await.map_err(|error| BackupError::Peer(node, error))?)?)
+        Ok(wire::read(&self.mesh.ask(node, call).await.map_err(|error| BackupError::Peer(node, error))?)?)
     }
 
     /// Asks side by side. Gives those who agreed, in the same order, and their answers.

@@ -13,8 +13,8 @@ use super::changes::changes;
 use super::peers::BackupAsk;
 use super::scan::ReplicaRow;
 use super::{BackupContext, BackupEntry, BackupError, EntryPlace, SavedContent, SavedValue};
+use crate::backup::BackupService;
 use crate::cluster::identity::HLC_HIGH;
-use crate::core::Core;
 use crate::eventual::find::join;
 use crate::eventual::take::refusal_of;
 use crate::wire;
@@ -30,31 +30,31 @@ const UNLIMITED: TypedLimits = {
 };
 
 /// Returns once every replica has them, so that the operation log stays short. It must not be dropped half way.
-pub(super) async fn write(core: Arc<Core>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
-    let (cx, Some(first)) = (super::context(&core), entries.first()) else { return Ok(()) };
-    let evictable = core.check_write(&cx.view.load(), &ns, &first.place.key, Level::Local)?;
+pub(super) async fn write(context: Arc<BackupService>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
+    let (cx, Some(first)) = (super::for_reading(&context), entries.first()) else { return Ok(()) };
+    let evictable = context.writes.check_write(&cx.view.load(), &ns, &first.place.key, Level::Local)?;
     let (values, typed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.place.kind == Kind::Value);
     let turn = if typed.is_empty() { None } else { Some(cx.state.typed_turn.lock().await) };
     let nodes = cx.reachable();
     let typed: Vec<_> = stream::iter(typed).map(|entry| observe(&cx, &nodes, &ns, entry)).buffered(LOOKS_AT_A_TIME).try_collect().await?;
     // While this one is in flight, no watermark passes the later ones.
     let oldest = cx.stamps.issue((cx.wall)());
-    let mut batch = RestoredBatch { cx: &cx, ns, evictable, actor: core.actors.of(evictable), entries: Vec::new() };
+    let mut batch = RestoredBatch { cx: &cx, ns, evictable, actor: context.writes.actors.of(evictable), entries: Vec::new() };
     values.into_iter().for_each(|entry| batch.value(entry));
     typed.into_iter().for_each(|(entry, held)| batch.typed(entry, held));
     let facts = vec![(HLC_HIGH, Some(wire::encode(&cx.stamps.last())))];
     let committed = cx.store.commit(WriteSet { entries: batch.entries, log: true, facts, ..WriteSet::default() }).await;
     let logged = committed.iter().flat_map(|committed| &committed.outcomes).filter_map(|outcome| outcome.logged).max();
-    logged.into_iter().for_each(|sequence| core.logged(sequence));
+    logged.into_iter().for_each(|sequence| context.operations.logged(sequence));
     cx.stamps.settle(oldest);
     drop(turn);
     committed.map_err(|error| refusal_of(&error))?;
-    delivered(&core, logged.unwrap_or_default(), Instant::now() + cx.options.write_deadline * DELIVERY_DEADLINES).await
+    delivered(&context, logged.unwrap_or_default(), Instant::now() + cx.options.write_deadline * DELIVERY_DEADLINES).await
 }
 
-async fn delivered(core: &Core, through: Sequence, deadline: Instant) -> Result<(), BackupError> {
-    let mut acknowledged = core.acknowledged.subscribe();
-    while let Some(behind) = core.others().into_iter().find(|&peer| !lock(&core.delivery).has(peer, through)) {
+async fn delivered(context: &BackupService, through: Sequence, deadline: Instant) -> Result<(), BackupError> {
+    let mut acknowledged = context.operations.acknowledged.subscribe();
+    while let Some(behind) = context.local.others().into_iter().find(|&peer| !lock(&context.operations.delivery).has(peer, through)) {
         timeout_at(deadline, acknowledged.changed()).await.ok().and_then(Result::ok).ok_or(BackupError::Undelivered(behind))?;
     }
     Ok(())

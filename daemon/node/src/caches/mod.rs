@@ -16,9 +16,9 @@ use isochrone_store::{Durability, FactKey, ReadError, WriteSet};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::core::Core;
 use super::wire::CACHES;
 use super::wire::NO_SERVICE;
+use crate::eventual::read::ReadPath;
 use channel::MeshChannel;
 
 pub(crate) use channel::answer_channel;
@@ -30,13 +30,13 @@ const PURGES: FactKey = FactKey::fixed("purges");
 ///
 /// # Errors
 /// When the store cannot be read.
-pub(crate) fn parts(core: &Arc<Core>, options: ClusterOptions) -> Result<ClusterParts, ReadError> {
+pub(crate) fn parts(context: &Arc<ReadPath>, options: ClusterOptions) -> Result<ClusterParts, ReadError> {
     Ok(ClusterParts {
-        me: CacheMember { node: core.id(), region: core.me.region.as_str().into(), round_trip: None },
-        store: core.me.store,
-        incarnation: core.me.incarnation,
-        kept: core.store.fact(&PURGES)?,
-        peers: Arc::new(MeshPeers { core: Arc::downgrade(core), background: Handle::current(), read_wait: options.lease }),
+        me: CacheMember { node: context.local.id(), region: context.local.me.region.as_str().into(), round_trip: None },
+        store: context.local.me.store,
+        incarnation: context.local.me.incarnation,
+        kept: context.store.fact(&PURGES)?,
+        peers: Arc::new(MeshPeers { context: Arc::downgrade(context), background: Handle::current(), read_wait: options.lease }),
         options,
     })
 }
@@ -48,26 +48,26 @@ pub(crate) async fn answer_call(proxy: Option<Arc<Proxy>>, from: NodeId, body: B
 }
 
 struct MeshPeers {
-    core: Weak<Core>,
+    context: Weak<ReadPath>,
     background: Handle,
     read_wait: Duration,
 }
 
 impl MeshPeers {
     /// Runs where the mesh does: a connection that is made for it must not live on a thread that serves visitors. `None` once the node is gone.
-    fn run<F>(&self, work: impl FnOnce(Arc<Core>) -> F) -> BoxFuture<'static, Option<F::Output>>
+    fn run<F>(&self, work: impl FnOnce(Arc<ReadPath>) -> F) -> BoxFuture<'static, Option<F::Output>>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = self.core.upgrade().map(|core| self.background.spawn(work(core)));
+        let task = self.context.upgrade().map(|context| self.background.spawn(work(context)));
         Box::pin(async { task?.await.ok() })
     }
 }
 
 impl CachePeers for MeshPeers {
     fn members(&self) -> Vec<CacheMember> {
-        let Some(core) = self.core.upgrade() else { return Vec::new() };
-        let (view, peers) = (core.view.load(), core.mesh.peers());
+        let Some(context) = self.context.upgrade() else { return Vec::new() };
+        let (view, peers) = (context.local.view.load(), context.local.mesh.peers());
         let round_trip = |node| peers.get(node).and_then(|peer| peer.round_trip);
         view.members
             .values()
@@ -77,7 +77,7 @@ impl CachePeers for MeshPeers {
 
     fn call(&self, to: NodeId, body: Bytes, deadline: Duration, is_bulk: bool) -> BoxFuture<'static, Result<Bytes, PeerFault>> {
         let call = Call::new(CACHES, body, deadline);
-        let answer = self.run(|core| async move { core.mesh.call(to, if is_bulk { call.bulk() } else { call }).await });
+        let answer = self.run(|context| async move { context.local.mesh.call(to, if is_bulk { call.bulk() } else { call }).await });
         Box::pin(async {
             match answer.await {
                 Some(Ok(answer)) => Ok(answer),
@@ -88,23 +88,23 @@ impl CachePeers for MeshPeers {
     }
 
     fn open(&self, to: NodeId) -> BoxFuture<'static, Option<Box<dyn PeerChannel>>> {
-        let opened = self.run(|core| async move { core.mesh.open(to, CACHES, Traffic::Bulk).await });
+        let opened = self.run(|context| async move { context.local.mesh.open(to, CACHES, Traffic::Bulk).await });
         Box::pin(async { Some(Box::new(MeshChannel(opened.await?.ok()?)) as Box<dyn PeerChannel>) })
     }
 
     fn keep(&self, kept: Bytes) -> BoxFuture<'static, bool> {
         let write = WriteSet { facts: vec![(PURGES, Some(kept))], durability: Durability::AtOnce, ..WriteSet::default() };
-        let is_kept = self.run(|core| async move { core.store.commit(write).await.is_ok() });
+        let is_kept = self.run(|context| async move { context.store.commit(write).await.is_ok() });
         Box::pin(async { is_kept.await == Some(true) })
     }
 
     fn read_set(&self, name: &str) -> BoxFuture<'static, Option<Vec<Bytes>>> {
         let place = name.split_once('/').and_then(|(ns, key)| Namespace::new(ns).ok().zip(Key::new(key.to_owned()).ok()));
-        let (core, deadline) = (self.core.upgrade(), Instant::now() + self.read_wait);
+        let (context, deadline) = (self.context.upgrade(), Instant::now() + self.read_wait);
         Box::pin(async move {
             let (ns, key) = place?;
             let read = TypedRead { ns, kind: Kind::Set, key, level: Level::Local, session: None, deadline };
-            Some(if let Some(Datum::Set(members)) = core?.read_typed(read).await.ok()?.datum { members } else { Vec::new() })
+            Some(if let Some(Datum::Set(members)) = context?.read_typed(read).await.ok()?.datum { members } else { Vec::new() })
         })
     }
 }

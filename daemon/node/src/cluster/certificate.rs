@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use isochrone_ident::WallMicros;
 
-use crate::core::Core;
+use crate::cluster::local::LocalNode;
 
 /// How often the log tells that it is time.
 const REMIND_EVERY: Duration = Duration::from_secs(24 * 3600);
@@ -30,7 +30,7 @@ fn told((begins, ends): Validity, now: WallMicros) -> String {
     }
 }
 
-impl Core {
+impl LocalNode {
     /// Whether it is time to renew it.
     pub(crate) fn is_certificate_due(&self) -> bool {
         is_due(self.mesh.certificate_validity(), self.now())
@@ -43,9 +43,9 @@ impl Core {
 }
 
 /// Warns once a day where it is time, for ever.
-pub(crate) async fn remind(core: Arc<Core>) {
+pub(crate) async fn remind(local: Arc<LocalNode>) {
     loop {
-        let (validity, now) = (core.mesh.certificate_validity(), core.now());
+        let (validity, now) = (local.mesh.certificate_validity(), local.now());
         if is_due(validity, now) {
             tracing::warn!("{}", told(validity, now));
         }

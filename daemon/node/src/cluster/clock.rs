@@ -12,8 +12,7 @@ use isochrone_ident::{Hlc, NodeId, WallMicros};
 use isochrone_replica::{ClockJudge, ClockSample, ClockStanding};
 use tokio::time::Instant;
 
-use crate::core::Core;
-use crate::eventual::take::millis;
+use crate::cluster::local::LocalNode;
 use crate::options::{Mutation, WallClock};
 
 /// Between two looks at the clocks.
@@ -56,13 +55,13 @@ impl SteadyClock {
 }
 
 /// Keeps the steady clock, for ever.
-pub(crate) async fn keep(core: Arc<Core>) {
-    let clock = &core.clock;
-    let (mut judge, began, mut was_following) = (ClockJudge::new(core.options.clock.ahead_ms_max), Instant::now(), true);
+pub(crate) async fn keep(local: Arc<LocalNode>) {
+    let clock = &local.clock;
+    let (mut judge, began, mut was_following) = (ClockJudge::new(local.options.clock.ahead_ms_max), Instant::now(), true);
     let mut heard_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
-        let (jump, peers) = (clock.jump_micros(), core.mesh.peers());
-        let others = core.others();
+        let (jump, peers) = (clock.jump_micros(), local.mesh.peers());
+        let others = local.others();
         let heard = others
             .iter()
             .filter_map(|&node| peers.get(node))
@@ -71,10 +70,10 @@ pub(crate) async fn keep(core: Arc<Core>) {
             heard.map(|peer| (peer.identity.node, heard_since.get(&peer.identity.node).copied().unwrap_or_else(Instant::now))).collect();
         let witnesses = heard_since.iter().filter(|(_, since)| was_following || since.elapsed() >= WITNESS_AFTER);
         let offsets_ms: Vec<i64> = witnesses.filter_map(|(&node, _)| peers.get(node)?.clock_offset_ms).collect();
-        let members = if core.is_member() { others.len() + 1 } else { 0 };
+        let members = if local.is_member() { others.len() + 1 } else { 0 };
         let follows =
             judge.look(ClockSample { elapsed_ms: millis(began.elapsed()), jump_ms: jump / 1000, offsets_ms: &offsets_ms, members });
-        if follows || core.options.breaks(Mutation::TrustSystemClock) {
+        if follows || local.options.breaks(Mutation::TrustSystemClock) {
             clock.origin_micros.fetch_add(jump.cast_unsigned(), Ordering::Relaxed);
         } else if was_following {
             tracing::warn!(
@@ -90,7 +89,7 @@ pub(crate) async fn keep(core: Arc<Core>) {
     }
 }
 
-impl Core {
+impl LocalNode {
     fn clock_standing(&self) -> ClockStanding {
         match **self.clock.standing.load() {
             _ if self.options.breaks(Mutation::TrustSystemClock) => ClockStanding::Right,
@@ -137,4 +136,8 @@ impl Core {
 /// Counts a write that was refused for the clock's sake.
 pub(crate) fn count_refusal(_: &Refusal) {
     metrics::counter!("isochrone_node_refused_total", "reason" => "clock").increment(1);
+}
+
+pub(crate) fn millis(span: std::time::Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }

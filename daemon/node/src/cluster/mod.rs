@@ -2,6 +2,14 @@
 
 pub(crate) mod certificate;
 pub(crate) mod clock;
+pub(crate) mod emulate;
 pub(crate) mod identity;
+pub(crate) mod key_sample;
+pub(crate) mod local;
+pub(crate) mod peers;
+pub(crate) mod pieces;
+pub(crate) mod sessions;
+pub(crate) mod stamp;
 pub(crate) mod traffic;
 pub(crate) mod view;
+pub(crate) mod watermarks;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use isochrone_ident::{Namespace, NodeId, Region, lock};
 
-use crate::operator::key_sample::{KeySample, KeySampler, SampledRequest};
+use super::key_sample::{KeySample, KeySampler, SampledRequest};
 
 /// Counts of requests, of this node and of those that it hears. Cloning shares them.
 #[derive(Clone)]

@@ -69,6 +69,11 @@ impl View {
         self.spec.namespace(ns)
     }
 
+    /// Whether there is such a namespace, and it is a strong one.
+    pub(crate) fn is_strong(&self, ns: &Namespace) -> bool {
+        self.namespace(ns).is_some_and(|spec| spec.mode == NamespaceMode::Strong)
+    }
+
     /// What the API must know of a namespace, given this node's own bound on values.
     pub(crate) fn namespace_view(&self, ns: &Namespace, value_bytes_max: u64) -> Option<NamespaceView> {
         let spec = self.namespace(ns)?;

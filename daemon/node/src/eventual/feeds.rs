@@ -10,17 +10,35 @@ use isochrone_config::Keeping;
 use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity, Traffic};
 use isochrone_ident::{Epoch, Hlc, NodeId, lock};
 use isochrone_replica::{Entry, Heard, Sequence};
+use isochrone_store::Store;
 use isochrone_store::{Durability, Placed, RequestKey, Write, WriteSet};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::pull::Name;
-use super::take::millis;
+use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
+use crate::cluster::local::LocalNode;
+use crate::cluster::local::stopped;
 use crate::cluster::view::View;
-use crate::core::{Core, stopped};
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::repair::AntiEntropy;
+use crate::eventual::take::WritePath;
 use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
 use crate::wire::frames::Frames;
 use crate::wire::{self, Answered, Feed, FeedAnswer, Item, What};
+
+/// Merges peers' operation logs into the store, and notes their heartbeats.
+pub(crate) struct FeedReceiver {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) states: Arc<StateExchange>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) feeds: Feeds,
+    pub(crate) store: Store,
+}
 
 #[derive(Default)]
 struct Line {
@@ -79,7 +97,7 @@ enum Done {
     Heard(Heard, Epoch),
 }
 
-impl Core {
+impl FeedReceiver {
     /// Serves a peer's replication stream until it ends or a newer one takes its place.
     pub(crate) async fn receive_feed(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let turn = self.feeds.enter(peer.node).await;
@@ -88,7 +106,7 @@ impl Core {
         let mut waiting: FuturesOrdered<BoxFuture<'static, Done>> = FuturesOrdered::new();
         let mut pieces = Vec::new();
         let mut catching_up = FuturesUnordered::new();
-        let (mut changed, mut stopping) = (self.feeds.changed.subscribe(), self.stopping());
+        let (mut changed, mut stopping) = (self.feeds.changed.subscribe(), self.local.stopping());
         while !self.feeds.is_superseded(peer.node, &turn) {
             tokio::select! {
                 biased;
@@ -99,17 +117,17 @@ impl Core {
                     }
                 }
                 Some(answer) = catching_up.next(), if !catching_up.is_empty() => if answers.send(wire::encode(&answer)).await.is_err() { break },
-                frame = frames.next(), if waiting.len() < self.options.window => match frame {
+                frame = frames.next(), if waiting.len() < self.local.options.window => match frame {
                     Some(Ok(bytes)) => match self.frame(&peer, &bytes, &mut pieces) {
                         Ok(Work::Nothing) => {}
                         Ok(Work::InTurn(work)) => waiting.push_back(work),
                         // Beside the writes that come in: it may take minutes.
                         Ok(Work::CatchUp(through)) => {
                             catching_up.clear();
-                            catching_up.push(Arc::clone(&self).catch_up_after_lapse(peer.node, through));
+                            catching_up.push(Arc::clone(&self.anti_entropy).catch_up_after_lapse(peer.node, through));
                         }
                         Err(reason) => {
-                            tracing::warn!(peer = %peer.node, region = %peer.region, reason, "a replication stream is closed");
+                            tracing::warn!(peer = %peer.node, region = %peer.region, %reason, "a replication stream is closed");
                             break;
                         }
                     },
@@ -121,10 +139,10 @@ impl Core {
         while waiting.next().await.is_some() {}
     }
 
-    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &PeerBytes, pieces: &mut Vec<u8>) -> Result<Work, String> {
+    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &PeerBytes, pieces: &mut Vec<u8>) -> Result<Work, ExchangeError> {
         let mut feed = wire::read(bytes)?;
         if let Feed::Piece { bytes: piece, is_last } = &feed {
-            crate::wire::pieces::gather(pieces, piece, self.options.frame_bytes)?;
+            crate::cluster::pieces::gather(pieces, piece, self.local.options.frame_bytes)?;
             if *is_last {
                 feed = wire::read(&bytes.with(std::mem::take(pieces).into()))?;
             }
@@ -132,14 +150,14 @@ impl Core {
         match feed {
             Feed::Piece { .. } => Ok(Work::Nothing),
             Feed::Heartbeat { heard, epoch, requests } => {
-                self.traffic.heard(peer.node, &peer.region, requests);
+                self.local.traffic.heard(peer.node, &peer.region, requests);
                 Ok(Work::InTurn(Box::pin(std::future::ready(Done::Heard(heard, epoch)))))
             }
             Feed::Lapsed { through } => Ok(Work::CatchUp(through)),
             Feed::Batch { through, items, answers } => {
-                let core = Arc::clone(self);
+                let context = Arc::clone(self);
                 let peer = peer.clone();
-                Ok(Work::InTurn(Box::pin(async move { Done::Answer(core.take_batch(&peer, through, items, answers).await) })))
+                Ok(Work::InTurn(Box::pin(async move { Done::Answer(context.take_batch(&peer, through, items, answers).await) })))
             }
         }
     }
@@ -162,81 +180,62 @@ impl Core {
     /// serve what we are sent no longer, and not know all who write. What it promises to be everywhere is everywhere under its epoch: when ours is earlier, we may take a node
     /// for a replica that is none any more and was not sent it (E7).
     fn hear(&self, peer: NodeId, heard: Heard, epoch: Epoch) {
-        let own = self.view.load().phase_number();
+        let own = self.local.view.load().phase_number();
         let sent_through = if epoch == own { heard.sent_through } else { Hlc::ZERO };
         let stable_through = if epoch <= own { heard.stable_through } else { Hlc::ZERO };
-        self.with_horizon(|horizon| horizon.hear(peer, Heard { sent_through, stable_through }));
+        self.watermarks.with_horizon(|horizon| horizon.hear(peer, Heard { sent_through, stable_through }));
     }
 
     /// Makes a batch durable here, all or nothing.
     async fn take_batch(&self, peer: &PeerIdentity, through: Sequence, items: Vec<Item>, answers: Vec<Answered>) -> FeedAnswer {
-        let epoch = self.view.load().phase_number();
+        let epoch = self.local.view.load().phase_number();
         match self.try_take(peer.node, items, answers).await {
             Ok(()) => FeedAnswer::Acknowledged { through, epoch },
             Err((kind, reason)) => {
                 metrics::counter!("isochrone_node_feed_refused_total", "reason" => kind).increment(1);
-                tracing::warn!(peer = %peer.node, region = %peer.region, reason, "a batch of writes was not taken; the peer keeps it");
-                FeedAnswer::Refused { through, reason }
+                tracing::warn!(peer = %peer.node, region = %peer.region, %reason, "a batch of writes was not taken; the peer keeps it");
+                FeedAnswer::Refused { through, reason: reason.to_string() }
             }
         }
     }
 
-    async fn try_take(&self, peer: NodeId, mut items: Vec<Item>, answers: Vec<Answered>) -> Result<(), (&'static str, String)> {
-        self.observe_latest(items.iter().map(Item::latest).max()).map_err(|reason| ("clock", reason))?;
+    async fn try_take(&self, peer: NodeId, mut items: Vec<Item>, answers: Vec<Answered>) -> Result<(), (&'static str, ExchangeError)> {
+        self.states.observe_latest(items.iter().map(Item::latest).max()).map_err(|reason| ("clock", reason))?;
         if items.is_empty() {
             return Ok(());
         }
         if let Some(item) = items.iter().find(|item| !item.has_credible_causes()) {
-            return Err(("causes", format!("the write of `{}` names causes that are later than itself", item.key)));
+            return Err(("causes", ExchangeError::LateCauses(item.key.clone())));
         }
-        self.undo_repeats(&mut items, &answers).await.map_err(|reason| ("store", reason))?;
+        self.writes.undo_repeats(&mut items, &answers).await.map_err(|reason| ("store", reason))?;
         let names: Vec<Name> = items.iter().map(|item| (item.ns.clone(), item.kind, item.key.clone())).collect();
         let set = self.batch_set(items, answers).map_err(|reason| ("namespace", reason))?;
         let Err(set) = self.store.commit_in_memory(set, || Box::new(|_| ())) else { return Ok(()) };
-        let committed = self.store.commit(set).await.map_err(|e| ("store", e.to_string()))?;
+        let committed = self.store.commit(set).await.map_err(|e| ("store", e.into()))?;
         let gaps: BTreeSet<Name> =
             names.into_iter().zip(&committed.outcomes).filter(|(_, outcome)| outcome.gap).map(|(name, _)| name).collect();
-        if gaps.is_empty() || self.options.breaks(Mutation::IgnoreGaps) {
+        if gaps.is_empty() || self.local.options.breaks(Mutation::IgnoreGaps) {
             return Ok(());
         }
         self.close_gaps(peer, gaps.into_iter().collect()).await.map_err(|reason| ("gap", reason))
     }
 
     /// Takes the states of keys of which some write is missing here from the peer whose write rests on it (E2): its state has both.
-    async fn close_gaps(&self, peer: NodeId, names: Vec<Name>) -> Result<(), String> {
+    async fn close_gaps(&self, peer: NodeId, names: Vec<Name>) -> Result<(), ExchangeError> {
         metrics::counter!("isochrone_node_feed_gaps_total").increment(names.len() as u64);
-        let pulled = self.pull(peer, &names, Traffic::Foreground).await?;
-        self.observe_times(&pulled.entries)?;
-        self.store.commit(self.merge_set(pulled.entries)).await.map(drop).map_err(|e| e.to_string())
-    }
-
-    /// Takes the times of some records into this node's clock; refuses them when one is too far ahead (E4).
-    pub(crate) fn observe_times(&self, entries: &[Entry]) -> Result<(), String> {
-        self.observe_latest(entries.iter().map(|entry| entry.record.latest()).max())
-    }
-
-    fn observe_latest(&self, latest: Option<Hlc>) -> Result<(), String> {
-        let Some(latest) = latest else { return Ok(()) };
-        match self.stamps.observe(latest, self.now()) {
-            Ok(observed) => {
-                metrics::gauge!("isochrone_node_peer_clock_ahead_seconds").set(observed.ahead_ms as f64 / 1e3);
-                if observed.alarming {
-                    metrics::counter!("isochrone_node_clock_alarms_total").increment(1);
-                }
-                Ok(())
-            }
-            Err(ahead) => Err(ahead.to_string()),
-        }
+        let pulled = self.states.pull(peer, &names, Traffic::Foreground).await?;
+        self.states.observe_times(&pulled.entries)?;
+        self.store.commit(self.states.merge_set(pulled.entries)).await.map(drop).map_err(ExchangeError::from)
     }
 
     /// The commit that takes what a peer has sent. A namespace that this node has not heard of yet is refused: the peer tries again, and
     /// the council's word arrives meanwhile.
-    fn batch_set(&self, items: Vec<Item>, answers: Vec<Answered>) -> Result<WriteSet, String> {
-        let view = self.view.load();
+    fn batch_set(&self, items: Vec<Item>, answers: Vec<Answered>) -> Result<WriteSet, ExchangeError> {
+        let view = self.local.view.load();
         let mut relaxed = true;
         let mut entries = Vec::with_capacity(items.len());
         for Item { ns, kind, key, what } in items {
-            let spec = view.namespace(&ns).ok_or_else(|| format!("namespace `{ns}` is not known here yet"))?;
+            let spec = view.namespace(&ns).ok_or_else(|| ExchangeError::UnknownNamespace(ns.clone()))?;
             let evictable = spec.keeping == Keeping::Evictable;
             relaxed &= evictable;
             let write = match what {
@@ -246,42 +245,14 @@ impl Core {
             entries.push(Placed { slot: View::slot(&ns, key.as_bytes()), ns, kind, key, write, evictable });
         }
         // A peer can't have them kept for longer than this node's own.
-        let latest = self.now().plus_millis(millis(self.options.idempotency_ttl) + self.options.clock.ahead_ms_max);
+        let latest = self.local.now().plus_millis(millis(self.local.options.idempotency_ttl) + self.local.options.clock.ahead_ms_max);
         let learned = |told: Answered| Some((RequestKey::new(told.request).ok()?, told.answer, told.until.min(latest)));
         Ok(WriteSet {
             entries,
             learned: answers.into_iter().filter_map(learned).collect(),
-            facts: vec![(HLC_HIGH, Some(wire::encode(&self.stamps.last())))],
+            facts: vec![(HLC_HIGH, Some(wire::encode(&self.local.stamps.last())))],
             durability: if relaxed { Durability::Relaxed } else { Durability::AtOnce },
             ..WriteSet::default()
         })
     }
-
-    /// Refuses records of a namespace that this node has not heard of yet: what they may be evicted for, and who needs them, it does not know.
-    pub(crate) fn check_namespaces(&self, entries: &[Entry]) -> Result<(), String> {
-        let view = self.view.load();
-        let unknown = entries.iter().find(|entry| view.namespace(&entry.ns).is_none());
-        unknown.map_or(Ok(()), |entry| Err(format!("namespace `{}` is not known here yet", entry.ns)))
-    }
-
-    /// The commit that merges other nodes' records.
-    pub(crate) fn merge_set(&self, entries: Vec<Entry>) -> WriteSet {
-        let view = self.view.load();
-        let mut relaxed = true;
-        let entries = entries.into_iter().map(|entry| {
-            let evictable = view.namespace(&entry.ns).is_some_and(|spec| spec.keeping == Keeping::Evictable);
-            relaxed &= evictable;
-            Placed::merging(View::slot(&entry.ns, entry.key.as_bytes()), entry, evictable)
-        });
-        let entries: Vec<Placed> = entries.collect();
-        WriteSet {
-            entries,
-            facts: vec![(HLC_HIGH, Some(wire::encode(&self.stamps.last())))],
-            durability: if relaxed { Durability::Relaxed } else { Durability::AtOnce },
-            ..WriteSet::default()
-        }
-    }
 }
-
-/// Batches sent and not yet acknowledged, oldest first: up to where each goes, and its bytes.
-pub(crate) type Outstanding = VecDeque<(Sequence, usize)>;

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,9 +18,15 @@ use isochrone_council::{Command, Role, SlotClass};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Entry;
+use isochrone_store::Store;
 
+use crate::cluster::local::LocalNode;
 use crate::cluster::view::View;
-use crate::core::{Core, Doomed};
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::merge::Doomed;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::repair::AntiEntropy;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, FetchAnswer, FetchRequest, FilledAnswer, FilledRequest, SlotPage};
 
 /// Slots asked for in one fetch: most slots of a young cluster are empty, and a round trip for each would take minutes.
@@ -31,6 +38,16 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// A place in a slot: the key after which a page begins.
 type Place = Option<(Namespace, Kind, Key)>;
+
+/// Fills the store with the slots that this node gains.
+pub(crate) struct SlotFiller {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) states: Arc<StateExchange>,
+    pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) filled: Mutex<Filled>,
+    pub(crate) store: Store,
+}
 
 /// The slots that this node was filled with in the move away from one epoch. Kept in memory: after a restart it is filled once more.
 #[derive(Default)]
@@ -51,14 +68,14 @@ impl Filled {
 }
 
 /// Fills this node with the slots that it gains, for ever.
-pub(crate) async fn fill(core: Arc<Core>) {
-    let mut changed = core.view_changed.subscribe();
+pub(crate) async fn fill(context: Arc<SlotFiller>) {
+    let mut changed = context.local.view_changed.subscribe();
     loop {
         changed.borrow_and_update();
-        let view = core.view.load_full();
+        let view = context.local.view.load_full();
         let epoch = view.epoch();
         let todo: Vec<Slot> = {
-            let mut filled = lock(&core.filled);
+            let mut filled = lock(&context.filled);
             let done = &filled.at(epoch).slots;
             view.slots_to_fill().into_iter().filter(|slot| !done.contains(slot)).collect()
         };
@@ -68,11 +85,12 @@ pub(crate) async fn fill(core: Arc<Core>) {
             }
             continue;
         }
-        let batches = batches(&core, todo);
-        let outcomes = futures_util::stream::iter(batches).map(|batch| fill_batch(&core, epoch, batch)).buffer_unordered(FETCHES_AT_A_TIME);
-        let failure = outcomes.fold(None, async |failure: Option<String>, outcome| outcome.err().or(failure)).await;
+        let batches = batches(&context, todo);
+        let outcomes =
+            futures_util::stream::iter(batches).map(|batch| fill_batch(&context, epoch, batch)).buffer_unordered(FETCHES_AT_A_TIME);
+        let failure = outcomes.fold(None, async |failure: Option<ExchangeError>, outcome| outcome.err().or(failure)).await;
         if let Some(reason) = failure {
-            tracing::info!(%epoch, reason, "some slots could not be filled yet; trying again");
+            tracing::info!(%epoch, %reason, "some slots could not be filled yet; trying again");
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -84,11 +102,11 @@ struct Batch {
     slots: VecDeque<Slot>,
 }
 
-fn batches(core: &Core, todo: Vec<Slot>) -> Vec<Batch> {
-    let view = core.view.load_full();
+fn batches(context: &SlotFiller, todo: Vec<Slot>) -> Vec<Batch> {
+    let view = context.local.view.load_full();
     let mut by_sources: BTreeMap<Vec<NodeId>, Vec<Slot>> = BTreeMap::new();
     for slot in todo {
-        by_sources.entry(core.mesh.rank(&view.sources(slot))).or_default().push(slot);
+        by_sources.entry(context.local.mesh.rank(&view.sources(slot))).or_default().push(slot);
     }
     let split = |(sources, slots): (Vec<NodeId>, Vec<Slot>)| {
         let batch = |slots: &[Slot]| Batch { sources: sources.clone(), slots: slots.iter().copied().collect() };
@@ -98,10 +116,10 @@ fn batches(core: &Core, todo: Vec<Slot>) -> Vec<Batch> {
 }
 
 /// Fills slots from the nearest replica that answers; what one has delivered is not asked of the next.
-async fn fill_batch(core: &Core, epoch: Epoch, mut batch: Batch) -> Result<(), String> {
-    let mut failure = "no replica of the slots is left".to_owned();
-    for (source, slots) in fetched_before(core, epoch, &mut batch.slots) {
-        see_majority(core, source, epoch, &slots).await?;
+async fn fill_batch(context: &SlotFiller, epoch: Epoch, mut batch: Batch) -> Result<(), ExchangeError> {
+    let mut failure = ExchangeError::NotNow("no replica of the slots is left");
+    for (source, slots) in fetched_before(context, epoch, &mut batch.slots) {
+        see_majority(context, source, epoch, &slots).await?;
     }
     if batch.slots.is_empty() {
         return Ok(());
@@ -109,26 +127,26 @@ async fn fill_batch(core: &Core, epoch: Epoch, mut batch: Batch) -> Result<(), S
     if batch.sources.is_empty() {
         let slots: Vec<u16> = batch.slots.iter().map(|slot| slot.number()).collect();
         tracing::warn!(?slots, "no other member is left that holds these slots: they go on with what is here");
-        lock(&core.filled).at(epoch).slots.extend(batch.slots);
+        lock(&context.filled).at(epoch).slots.extend(batch.slots);
         return Ok(());
     }
     for source in std::mem::take(&mut batch.sources) {
         let all: Vec<Slot> = batch.slots.iter().copied().collect();
-        let outcome = fill_from(core, source, epoch, &mut batch.slots).await;
+        let outcome = fill_from(context, source, epoch, &mut batch.slots).await;
         let full = &all[..all.len() - batch.slots.len()];
-        lock(&core.filled).at(epoch).fetched.extend(full.iter().map(|&slot| (slot, source)));
-        see_majority(core, source, epoch, full).await?;
+        lock(&context.filled).at(epoch).fetched.extend(full.iter().map(|&slot| (slot, source)));
+        see_majority(context, source, epoch, full).await?;
         match outcome {
             Ok(()) => return Ok(()),
-            Err(reason) => failure = format!("{source}: {reason}"),
+            Err(reason) => failure = reason.at(source),
         }
     }
     Err(failure)
 }
 
 /// Takes the slots that an earlier try has fetched out of a batch, by where they came from.
-fn fetched_before(core: &Core, epoch: Epoch, slots: &mut VecDeque<Slot>) -> BTreeMap<NodeId, Vec<Slot>> {
-    let mut filled = lock(&core.filled);
+fn fetched_before(context: &SlotFiller, epoch: Epoch, slots: &mut VecDeque<Slot>) -> BTreeMap<NodeId, Vec<Slot>> {
+    let mut filled = lock(&context.filled);
     let fetched = &filled.at(epoch).fetched;
     let mut by_source: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
     slots.retain(|slot| match fetched.get(slot) {
@@ -142,19 +160,19 @@ fn fetched_before(core: &Core, epoch: Epoch, slots: &mut VecDeque<Slot>) -> BTre
 }
 
 /// Compares slots that were fetched from one replica with others, until a majority of the old replicas is seen: then they are filled.
-async fn see_majority(core: &Core, source: NodeId, epoch: Epoch, slots: &[Slot]) -> Result<(), String> {
-    let view = core.view.load_full();
+async fn see_majority(context: &SlotFiller, source: NodeId, epoch: Epoch, slots: &[Slot]) -> Result<(), ExchangeError> {
+    let view = context.local.view.load_full();
     let mut by_peer: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
     for &slot in slots {
-        for peer in others_to_see(core, &view, source, slot) {
+        for peer in others_to_see(context, &view, source, slot) {
             by_peer.entry(peer).or_default().push(slot);
         }
     }
     for (peer, slots) in by_peer {
-        let asking = core.asking(peer, None, true);
-        core.mend_slots(&asking, &slots).await.map_err(|reason| format!("comparing with {peer}: {reason}"))?;
+        let asking = context.anti_entropy.asking(peer, None, true);
+        context.anti_entropy.mend_slots(&asking, &slots).await.map_err(|reason| reason.at(peer))?;
     }
-    let mut filled = lock(&core.filled);
+    let mut filled = lock(&context.filled);
     let filled = filled.at(epoch);
     for slot in slots {
         filled.fetched.remove(slot);
@@ -164,47 +182,47 @@ async fn see_majority(core: &Core, source: NodeId, epoch: Epoch, slots: &[Slot])
 }
 
 /// The old replicas that make a majority together with `source`, of those that are members still; those that can be reached first, then the nearest.
-fn others_to_see(core: &Core, view: &View, source: NodeId, slot: Slot) -> BTreeSet<NodeId> {
+fn others_to_see(context: &SlotFiller, view: &View, source: NodeId, slot: Slot) -> BTreeSet<NodeId> {
     let mut others = BTreeSet::new();
     for count in view.replica_counts() {
         let old: Vec<NodeId> = view.placement.eventual.read_set(slot).take(count).collect();
-        if old.contains(&core.id()) {
+        if old.contains(&context.local.id()) {
             continue;
         }
         let left: Vec<NodeId> = old.iter().copied().filter(|n| *n != source && view.members.contains_key(n)).collect();
-        let mut ranked = core.mesh.rank(&left);
-        ranked.sort_by_key(|&node| !core.mesh.is_connected(node));
+        let mut ranked = context.local.mesh.rank(&left);
+        ranked.sort_by_key(|&node| !context.local.mesh.is_connected(node));
         others.extend(ranked.into_iter().take(old.len() / 2));
     }
     others
 }
 
 /// Takes pages from one source until no slot is left; those that are filled leave `slots`.
-async fn fill_from(core: &Core, source: NodeId, epoch: Epoch, slots: &mut VecDeque<Slot>) -> Result<(), String> {
+async fn fill_from(context: &SlotFiller, source: NodeId, epoch: Epoch, slots: &mut VecDeque<Slot>) -> Result<(), ExchangeError> {
     let mut after: Place = None;
     while !slots.is_empty() {
-        let answer = fetch(core, source, FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch }).await?;
+        let answer = fetch(context, source, FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch }).await?;
         let bytes: usize = answer.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
-        after = take_pages(core, slots, after, answer).await?;
+        after = take_pages(context, slots, after, answer).await?;
         metrics::counter!("isochrone_node_fill_bytes_total").increment(bytes as u64);
-        let pace = bytes as f64 * FETCHES_AT_A_TIME as f64 / core.options.move_bytes_per_second.max(1) as f64;
+        let pace = bytes as f64 * FETCHES_AT_A_TIME as f64 / context.local.options.move_bytes_per_second.max(1) as f64;
         tokio::time::sleep(Duration::from_secs_f64(pace.min(5.0))).await;
     }
     Ok(())
 }
 
 /// Makes the pages durable. Returns where to go on in the first slot that is left.
-async fn take_pages(core: &Core, slots: &mut VecDeque<Slot>, after: Place, answer: FetchAnswer) -> Result<Place, String> {
+async fn take_pages(context: &SlotFiller, slots: &mut VecDeque<Slot>, after: Place, answer: FetchAnswer) -> Result<Place, ExchangeError> {
     let (mut place, mut full) = (after, 0);
     let (mut entries, mut doomed) = (Vec::new(), Vec::new());
     if answer.pages.is_empty() {
-        return Err("an answer without a page".to_owned());
+        return Err(ExchangeError::Protocol("an answer without a page"));
     }
     for page in answer.pages {
         if slots.get(full) != Some(&page.slot) {
-            return Err("a page of a slot that was not its turn".to_owned());
+            return Err(ExchangeError::Protocol("a page of a slot that was not its turn"));
         }
-        doomed.extend(dead_here(core, &place, &page, answer.stable_through)?);
+        doomed.extend(dead_here(context, &place, &page, answer.stable_through)?);
         entries.extend(page.entries);
         place = page.next;
         if place.is_some() {
@@ -213,40 +231,40 @@ async fn take_pages(core: &Core, slots: &mut VecDeque<Slot>, after: Place, answe
         full += 1;
     }
     if !entries.is_empty() {
-        core.check_namespaces(&entries)?;
-        core.observe_times(&entries)?;
-        core.store.commit(core.merge_set(entries)).await.map_err(|e| e.to_string())?;
+        context.states.check_namespaces(&entries)?;
+        context.states.observe_times(&entries)?;
+        context.store.commit(context.states.merge_set(entries)).await?;
     }
     if !doomed.is_empty() {
-        core.store.forget(doomed).await.map_err(|e| e.to_string())?;
+        context.store.forget(doomed).await?;
     }
     slots.drain(..full);
     Ok(place)
 }
 
-async fn fetch(core: &Core, source: NodeId, request: FetchRequest) -> Result<FetchAnswer, String> {
+async fn fetch(context: &SlotFiller, source: NodeId, request: FetchRequest) -> Result<FetchAnswer, ExchangeError> {
     let body = wire::encode(&request);
-    let call = Call { service: wire::FETCH, class: Traffic::Bulk, deadline: core.options.read_deadline, body, retries: true };
-    let bytes = core.call_for_states(source, call).await?;
+    let call = Call { service: wire::FETCH, class: Traffic::Bulk, deadline: context.local.options.read_deadline, body, retries: true };
+    let bytes = context.local.call_for_states(source, call).await?;
     wire::read(&bytes)
 }
 
 /// What this node still holds in the page's range from a time when it was a replica before, and which the source has forgotten since. A typed state goes only
 /// once it is spent: it is joined and not replaced, so it brings nothing back, and it may be where this node reads which dot comes next (E3).
-fn dead_here(core: &Core, after: &Place, page: &SlotPage, stable_through: Hlc) -> Result<Vec<Doomed>, String> {
+fn dead_here(context: &SlotFiller, after: &Place, page: &SlotPage, stable_through: Hlc) -> Result<Vec<Doomed>, ExchangeError> {
     let slot = page.slot;
-    if core.store.slot_totals(slot).keys == 0 {
+    if context.store.slot_totals(slot).keys == 0 {
         return Ok(Vec::new());
     }
     let there: BTreeSet<(&Namespace, Kind, &Key)> = page.entries.iter().map(|e| (&e.ns, e.kind, &e.key)).collect();
     let in_range = |e: &Entry| page.next.as_ref().is_none_or(|(ns, kind, key)| (&e.ns, e.kind, &e.key) <= (ns, *kind, key));
-    let (now, skew_ms) = (core.now(), core.options.clock.ahead_ms_max);
+    let (now, skew_ms) = (context.local.now(), context.local.options.clock.ahead_ms_max);
     let counts = |e: &Entry| e.record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable_through));
     let is_dead = |e: &Entry| e.record.version.hlc <= stable_through && !there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e);
     let mut doomed = Vec::new();
     let mut place = after.clone();
     loop {
-        let own = core.store.scan_slot(slot, place.as_ref(), core.options.page_bytes).map_err(|e| e.to_string())?;
+        let own = context.store.scan_slot(slot, place.as_ref(), context.local.options.page_bytes)?;
         let forget = |e: &Entry| (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version);
         doomed.extend(own.entries.iter().filter(|e| in_range(e) && is_dead(e)).map(forget));
         match own.next {
@@ -256,26 +274,26 @@ fn dead_here(core: &Core, after: &Place, page: &SlotPage, stable_through: Hlc) -
     }
 }
 
-impl Core {
+impl SlotFiller {
     /// Answers a replica that is being filled.
-    pub(crate) fn answer_fetch(&self, body: &PeerBytes) -> Result<Bytes, String> {
+    pub(crate) fn answer_fetch(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: FetchRequest = wire::read(body)?;
-        let view = self.view.load();
+        let view = self.local.view.load();
         if view.epoch() != request.epoch || !view.placement.eventual.is_moving() {
-            return Err(format!("this node is at epoch {}, the fetch is of a move away from {}", view.epoch(), request.epoch));
+            return Err(ExchangeError::OtherPlacement { here: view.epoch(), asked: request.epoch });
         }
-        if request.slots.iter().any(|&slot| !view.placement.eventual.read_set(slot).any(|n| n == self.id())) {
-            return Err("not a replica of that slot".to_owned());
+        if request.slots.iter().any(|&slot| !view.placement.eventual.read_set(slot).any(|n| n == self.local.id())) {
+            return Err(ExchangeError::NotReplica);
         }
         // Before the scan: what is stable now is in it, or was beaten by something that is.
-        let stable_through: Hlc = lock(&self.horizon).stable_through();
-        let (mut after, mut left, mut pages) = (request.after, self.options.page_bytes, Vec::new());
+        let stable_through: Hlc = lock(&self.watermarks.horizon).stable_through();
+        let (mut after, mut left, mut pages) = (request.after, self.local.options.page_bytes, Vec::new());
         for slot in request.slots {
             let after = after.take();
             // A look into an empty slot reads its neighbour's record, which may be a large one, and the same for a thousand slots.
             let page = match self.store.slot_totals(slot).keys {
                 0 => isochrone_store::Page::default(),
-                _ => self.store.scan_slot(slot, after.as_ref(), left).map_err(|e| e.to_string())?,
+                _ => self.store.scan_slot(slot, after.as_ref(), left)?,
             };
             left = left.saturating_sub(page.entries.iter().map(|e| e.record.bytes() + e.key.as_bytes().len()).sum());
             let is_partial = page.next.is_some();
@@ -288,9 +306,9 @@ impl Core {
     }
 
     /// Answers the leader that drives a move.
-    pub(crate) fn answer_filled(&self, body: &PeerBytes) -> Result<Bytes, String> {
+    pub(crate) fn answer_filled(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: FilledRequest = wire::read(body)?;
-        let slots = if self.view.load().epoch() == request.epoch {
+        let slots = if self.local.view.load().epoch() == request.epoch {
             lock(&self.filled).at(request.epoch).slots.iter().copied().collect()
         } else {
             Vec::new()
@@ -300,12 +318,17 @@ impl Core {
 
     async fn ask_filled(&self, node: NodeId, epoch: Epoch) -> BTreeSet<Slot> {
         let body = wire::encode(&FilledRequest { epoch });
-        let answer = if node == self.id() {
+        let answer = if node == self.local.id() {
             self.answer_filled(&PeerBytes::own(body)).map(PeerBytes::own)
         } else {
-            let call =
-                Call { service: wire::FILLED, class: Traffic::Foreground, deadline: self.options.read_deadline, body, retries: false };
-            self.mesh.ask(node, call).await.map_err(|e| e.to_string())
+            let call = Call {
+                service: wire::FILLED,
+                class: Traffic::Foreground,
+                deadline: self.local.options.read_deadline,
+                body,
+                retries: false,
+            };
+            self.local.mesh.ask(node, call).await.map_err(ExchangeError::from)
         };
         let slots = answer.and_then(|bytes| wire::read::<FilledAnswer>(&bytes)).map(|a| a.slots);
         slots.unwrap_or_default().into_iter().collect()
@@ -313,13 +336,13 @@ impl Core {
 }
 
 /// On the council's leader: completes slots whose new replicas are all filled, for ever.
-pub(crate) async fn drive(core: Arc<Core>) {
-    let mut changed = core.view_changed.subscribe();
+pub(crate) async fn drive(context: Arc<SlotFiller>) {
+    let mut changed = context.local.view_changed.subscribe();
     loop {
         changed.borrow_and_update();
-        let moving = core.view.load().placement.eventual.is_moving();
-        if moving && core.council.status().role == Role::Leader {
-            complete(&core).await;
+        let moving = context.local.view.load().placement.eventual.is_moving();
+        if moving && context.local.council.status().role == Role::Leader {
+            complete(&context).await;
             let _ = tokio::time::timeout(PAUSE, changed.changed()).await;
         } else if tokio::time::timeout(PAUSE * 5, changed.changed()).await.is_ok_and(|c| c.is_err()) {
             return;
@@ -327,8 +350,8 @@ pub(crate) async fn drive(core: Arc<Core>) {
     }
 }
 
-async fn complete(core: &Core) {
-    let view = core.view.load_full();
+async fn complete(context: &SlotFiller) {
+    let view = context.local.view.load_full();
     let from = view.epoch();
     let waiting: Vec<(Slot, Vec<NodeId>)> = view
         .placement
@@ -337,7 +360,7 @@ async fn complete(core: &Core) {
         .map(|slot| (slot, view.joiners(slot).into_iter().filter(|n| view.members.contains_key(n)).collect()))
         .collect();
     let nodes: BTreeSet<NodeId> = waiting.iter().flat_map(|(_, joiners)| joiners.iter().copied()).collect();
-    let asked = nodes.into_iter().map(|node| async move { (node, core.ask_filled(node, from).await) });
+    let asked = nodes.into_iter().map(|node| async move { (node, context.ask_filled(node, from).await) });
     let filled: BTreeMap<NodeId, BTreeSet<Slot>> = futures_util::future::join_all(asked).await.into_iter().collect();
     let is_done = |slot: &Slot, joiners: &[NodeId]| joiners.iter().all(|n| filled.get(n).is_some_and(|f| f.contains(slot)));
     let slots: Vec<Slot> = waiting.iter().filter(|(slot, joiners)| is_done(slot, joiners)).map(|(slot, _)| *slot).collect();
@@ -346,7 +369,7 @@ async fn complete(core: &Core) {
         return;
     }
     let command = Command::Moved { class: SlotClass::Eventual, from, slots };
-    if let Err(error) = core.council.propose(command, core.options.propose_deadline).await {
+    if let Err(error) = context.local.council.propose(command, context.local.options.propose_deadline).await {
         tracing::info!(%error, "slots that have moved could not be completed yet; trying again");
     }
 }

@@ -17,8 +17,10 @@ use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
 
 use super::copies::Name;
+use crate::cluster::sessions::not_caught_up;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::read::ReadPath;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, CopyWish, ReadAnswer, ReadRequest};
 
 /// How long a replica that lags waits for itself before it asks others, or answers a peer with what it has.
@@ -72,7 +74,7 @@ impl Wanted<'_> {
     }
 }
 
-impl Core {
+impl ReadPath {
     /// Finds a key's state at level `local`.
     pub(crate) async fn find(&self, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
         if view.reads_here(wanted.spec, wanted.slot) {
@@ -85,7 +87,7 @@ impl Core {
         let own = self.own_record(wanted)?;
         match self.ask_others(view, wanted, true).await {
             Ok(answer) => Ok(self.joined(own, answer)),
-            Err(detail) => self.without_replica(wanted, detail),
+            Err(detail) => self.without_replica(wanted, detail.to_string()),
         }
     }
 
@@ -98,7 +100,7 @@ impl Core {
         if let Some(copied) = copied {
             return Ok(self.found_here(join(own, copied.record), copied.age_ms));
         }
-        if !wanted.session.is_shown_by(Hlc::ZERO, self.id()) {
+        if !wanted.session.is_shown_by(Hlc::ZERO, self.local.id()) {
             return Err(not_caught_up("this node is no replica of the key, and the session has seen writes of others", &detail));
         }
         if own.is_some() && wanted.is_fresh_enough(None) {
@@ -109,10 +111,10 @@ impl Core {
 
     /// From this node's own store, once it has all that the session has seen; from another replica if that is sooner, or if this one is too old.
     async fn find_here(&self, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
-        let lack = self.lacks(wanted.session);
-        let is_fresh = wanted.is_fresh_enough(self.age_ms());
+        let lack = self.sessions.lacks(wanted.session);
+        let is_fresh = wanted.is_fresh_enough(self.watermarks.age_ms());
         if lack.is_none() && is_fresh {
-            return Ok(self.found_here(self.own_record(wanted)?, self.age_ms()));
+            return Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms()));
         }
         let elsewhere = async {
             if is_fresh {
@@ -121,7 +123,7 @@ impl Core {
             self.ask_others(view, wanted, false).await
         };
         let here = async {
-            match self.catch_up(wanted.session, wanted.deadline).await {
+            match self.sessions.catch_up(wanted.session, wanted.deadline).await {
                 Ok(()) if is_fresh => Ok(()),
                 Ok(()) => std::future::pending().await,
                 Err(lack) => Err(lack),
@@ -131,15 +133,15 @@ impl Core {
         tokio::select! {
             biased;
             caught_up = &mut here => match caught_up {
-                Ok(()) => Ok(self.found_here(self.own_record(wanted)?, self.age_ms())),
-                Err(lack) => Err(self.behind(&lack, "no other replica answered in time")),
+                Ok(()) => Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms())),
+                Err(lack) => Err(self.sessions.behind(&lack, "no other replica answered in time")),
             },
             answer = &mut elsewhere => match answer {
                 Ok(answer) => Ok(self.joined(self.own_record(wanted)?, answer)),
-                Err(detail) if !is_fresh => Err(self.too_stale(wanted, self.age_ms(), &detail)),
+                Err(detail) if !is_fresh => Err(self.too_stale(wanted, self.watermarks.age_ms(), &detail.to_string())),
                 Err(detail) => match here.await {
-                    Ok(()) => Ok(self.found_here(self.own_record(wanted)?, self.age_ms())),
-                    Err(lack) => Err(self.behind(&lack, &detail)),
+                    Ok(()) => Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms())),
+                    Err(lack) => Err(self.sessions.behind(&lack, &detail.to_string())),
                 },
             },
         }
@@ -152,7 +154,7 @@ impl Core {
     }
 
     fn found_here(&self, record: Option<Record>, age_ms: Option<u64>) -> Found {
-        Found { record, age_ms, region: self.me.region.clone(), source: Source::Hit, level: Level::Local }
+        Found { record, age_ms, region: self.local.me.region.clone(), source: Source::Hit, level: Level::Local }
     }
 
     /// What this node's store holds of a key, which is all there is only where it is a replica.
@@ -175,10 +177,10 @@ impl Core {
     }
 
     /// Asks the key's other replicas for what `wanted` asks, and keeps copies of what they say if told so.
-    async fn ask_others(&self, view: &View, wanted: &Wanted<'_>, copies: bool) -> Result<ReadAnswer, String> {
+    async fn ask_others(&self, view: &View, wanted: &Wanted<'_>, copies: bool) -> Result<ReadAnswer, ExchangeError> {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
-        let deadline = wanted.deadline.min(Instant::now() + self.options.read_deadline);
-        let deadline = if wanted.session.is_empty() { deadline } else { deadline.min(Instant::now() + self.options.session_wait) };
+        let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
+        let deadline = if wanted.session.is_empty() { deadline } else { deadline.min(Instant::now() + self.local.options.session_wait) };
         let deadline = match self.patience_with_copy(wanted, &replicas) {
             Some(patience) if copies => deadline.min(Instant::now() + patience),
             _ => deadline,
@@ -187,8 +189,14 @@ impl Core {
     }
 
     /// Asks the nearest replica, the next one too once the first is late or has failed, and takes the first answer that will do (M8).
-    async fn ask_nearest(&self, replicas: &[NodeId], wanted: &Wanted<'_>, copies: bool, deadline: Instant) -> Result<ReadAnswer, String> {
-        let ranked: Vec<NodeId> = self.mesh.rank(replicas).into_iter().filter(|&n| n != self.id()).collect();
+    async fn ask_nearest(
+        &self,
+        replicas: &[NodeId],
+        wanted: &Wanted<'_>,
+        copies: bool,
+        deadline: Instant,
+    ) -> Result<ReadAnswer, ExchangeError> {
+        let ranked: Vec<NodeId> = self.local.mesh.rank(replicas).into_iter().filter(|&n| n != self.local.id()).collect();
         let mut waiting = FuturesUnordered::new();
         let mut failures = Vec::new();
         let mut next = ranked.iter();
@@ -196,15 +204,15 @@ impl Core {
             let patience = match next.next() {
                 Some(&node) => {
                     waiting.push(self.ask_one_of(node, wanted, copies, deadline));
-                    self.mesh.hedge_after(node)
+                    self.local.mesh.hedge_after(node)
                 }
                 None => deadline.saturating_duration_since(Instant::now()),
             };
             match self.first_answer(&mut waiting, patience, &mut failures).await {
                 Some(answer) if wanted.is_fresh_enough(answer.age_ms) => return Ok(answer),
                 Some(answer) => failures.push(format!("the replica in {} is too far behind", answer.region)),
-                None if waiting.is_empty() && next.len() == 0 => return Err(describe(&failures)),
-                None if Instant::now() >= deadline => return Err("the time for this request ran out".to_owned()),
+                None if waiting.is_empty() && next.len() == 0 => return Err(ExchangeError::NobodyAnswered(failures)),
+                None if Instant::now() >= deadline => return Err(ExchangeError::Deadline),
                 None => {}
             }
         }
@@ -213,12 +221,12 @@ impl Core {
     /// Waits until one of the asked answers; `None` when `patience` ends or one fails.
     async fn first_answer<F>(&self, waiting: &mut FuturesUnordered<F>, patience: Duration, failures: &mut Vec<String>) -> Option<ReadAnswer>
     where
-        F: Future<Output = Result<ReadAnswer, String>>,
+        F: Future<Output = Result<ReadAnswer, ExchangeError>>,
     {
         match tokio::time::timeout(patience, waiting.next()).await {
             Ok(Some(Ok(answer))) => Some(answer),
             Ok(Some(Err(failure))) => {
-                failures.push(failure);
+                failures.push(failure.to_string());
                 None
             }
             Ok(None) | Err(_) => None,
@@ -226,7 +234,7 @@ impl Core {
     }
 
     /// Asks a replica for what `wanted` asks, and keeps a copy of what it says if told so.
-    async fn ask_one_of(&self, node: NodeId, wanted: &Wanted<'_>, copies: bool, deadline: Instant) -> Result<ReadAnswer, String> {
+    async fn ask_one_of(&self, node: NodeId, wanted: &Wanted<'_>, copies: bool, deadline: Instant) -> Result<ReadAnswer, ExchangeError> {
         let wish = if copies { self.copy_wish(node, &wanted.name()) } else { None };
         let answer = self.ask(node, wanted.request(wish), deadline).await?;
         self.keep_copy(wanted, node, &answer);
@@ -234,11 +242,11 @@ impl Core {
     }
 
     /// Asks one replica.
-    pub(crate) async fn ask(&self, node: NodeId, body: Bytes, deadline: Instant) -> Result<ReadAnswer, String> {
+    pub(crate) async fn ask(&self, node: NodeId, body: Bytes, deadline: Instant) -> Result<ReadAnswer, ExchangeError> {
         let asked = Instant::now();
         let budget = deadline.saturating_duration_since(asked);
         let call = Call { service: wire::READ, class: Traffic::Foreground, deadline: budget, body, retries: false };
-        let bytes = self.call_for_states(node, call).await.map_err(|e| format!("{node}: {e}"))?;
+        let bytes = self.local.call_for_states(node, call).await.map_err(|e| e.at(node))?;
         let mut answer: ReadAnswer = wire::read(&bytes)?;
         let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
         answer.age_ms = answer.age_ms.map(|age| age.saturating_add(spent_ms));
@@ -246,23 +254,23 @@ impl Core {
     }
 
     /// Answers a peer's read, once this node has all that the session has seen.
-    pub(crate) async fn answer_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, String> {
+    pub(crate) async fn answer_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         let request: ReadRequest = wire::read(body)?;
-        self.catch_up(&request.session, deadline).await.map_err(|lack| lack.to_string())?;
+        self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
         let slot = View::slot(&request.ns, request.key.as_bytes());
         if let Some(version) = request.copy.and_then(|wish| wish.announced) {
             self.await_announced(slot, &request, version, deadline.min(Instant::now() + PATIENCE)).await;
         }
         // In this order (E10): what is shown, what is served, the ticket, the state.
-        let (shown, view) = (self.shown_through(), self.view.load_full());
-        if !view.replicas(&request.ns, slot).read.contains(&self.id()) {
-            return Err("not a replica of this key; the epochs differ".to_owned());
+        let (shown, view) = (self.watermarks.shown_through(), self.local.view.load_full());
+        if !view.replicas(&request.ns, slot).read.contains(&self.local.id()) {
+            return Err(ExchangeError::NotReplica);
         }
         let ticket = request.copy.and_then(|wish| self.copies.ticket(from, wish.opening, slot, shown, view.serves()));
-        let record = self.store.get(slot, &request.ns, request.kind, request.key.as_bytes()).map_err(|e| e.to_string())?;
+        let record = self.store.get(slot, &request.ns, request.kind, request.key.as_bytes())?;
         // What is served no longer may be on its way out of the store.
-        let ticket = ticket.filter(|_| self.view.load().serves() == view.serves());
-        Ok(wire::encode(&ReadAnswer { record, age_ms: self.age_ms(), region: self.me.region.clone(), ticket }))
+        let ticket = ticket.filter(|_| self.local.view.load().serves() == view.serves());
+        Ok(wire::encode(&ReadAnswer { record, age_ms: self.watermarks.age_ms(), region: self.local.me.region.clone(), ticket }))
     }
 }
 
@@ -275,13 +283,4 @@ pub(crate) fn join(own: Option<Record>, theirs: Option<Record>) -> Option<Record
         })),
         (own, theirs) => own.or(theirs),
     }
-}
-
-/// 503: what the session has seen is neither here nor at a replica that answered.
-pub(crate) fn not_caught_up(lack: &str, others: &str) -> Refusal {
-    Refusal::SessionNotCaughtUp { detail: Cow::Owned(format!("{lack}; {others}")), retry_after: super::sessions::RETRY_AFTER }
-}
-
-fn describe(failures: &[String]) -> String {
-    if failures.is_empty() { "none is known to be alive".to_owned() } else { failures.join("; ") }
 }

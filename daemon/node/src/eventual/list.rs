@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use isochrone_config::Mode;
+use isochrone_config::NamespaceSpec;
 use isochrone_edge::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot};
@@ -14,7 +15,8 @@ use tokio::time::Instant;
 use super::read::check_level;
 use super::typed::etag_of;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::read::ReadPath;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, ListAnswer, ListRequest, ListedState};
 
 /// Pages of the store that are read for one page of an answer, at most: keys that are deleted or of other slots fill them, too.
@@ -33,16 +35,11 @@ pub(crate) struct Page {
     pub(crate) gone: Session,
 }
 
-impl Core {
+impl ReadPath {
     /// Lists keys of a namespace: in a strong one its quorums do.
-    pub(crate) async fn list(&self, command: ListCommand) -> Result<ListPage, Refusal> {
-        let view = self.view.load_full();
-        let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
-        if spec.mode == Mode::Strong {
-            return self.list_strong(command).await;
-        }
+    pub(crate) async fn list(&self, view: &View, spec: &NamespaceSpec, command: ListCommand) -> Result<ListPage, Refusal> {
         check_level(spec, command.level)?;
-        let session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let request = ListRequest {
             ns: command.ns.clone(),
             kind: command.kind,
@@ -54,18 +51,19 @@ impl Core {
             session,
         };
         if command.level == Level::Quorum {
-            return self.list_at_majority(&view, request, command.deadline, command.limit).await;
+            return self.list_at_majority(view, request, command.deadline, command.limit).await;
         }
         if Slot::all().all(|slot| view.reads_here(spec, slot)) {
-            self.catch_up(&request.session, command.deadline)
+            self.sessions
+                .catch_up(&request.session, command.deadline)
                 .await
-                .map_err(|lack| self.behind(&lack, "a listing is answered here or not at all"))?;
-            let answer = self.list_here(&request).map_err(|detail| Refusal::Internal { detail: Cow::Owned(detail) })?;
+                .map_err(|lack| self.sessions.behind(&lack, "a listing is answered here or not at all"))?;
+            let answer = self.list_here(&request).map_err(|detail| Refusal::Internal { detail: Cow::Owned(detail.to_string()) })?;
             let entries = answer.entries.into_iter().map(|entry| Listed::from(entry.listed)).collect();
             let page = Page { entries, next: answer.next, age_ms: answer.age_ms, level: Level::Local, gone: answer.gone };
             return Ok(self.page(request.session, page, command.limit));
         }
-        self.list_everywhere(&view, request, command.deadline, command.limit).await
+        self.list_everywhere(view, request, command.deadline, command.limit).await
     }
 
     /// The answer, with the token of a session that has now seen it.
@@ -77,8 +75,12 @@ impl Core {
         }
         session.join(&gone);
         entries.iter().for_each(|entry| session.note(entry.version.node, entry.version.hlc));
-        let session = Some(self.token(session));
-        ListPage { entries, next, receipt: Receipt { consistency: level, region: self.me.region.clone(), age_ms, session, path: None } }
+        let session = Some(self.sessions.token(session));
+        ListPage {
+            entries,
+            next,
+            receipt: Receipt { consistency: level, region: self.local.me.region.clone(), age_ms, session, path: None },
+        }
     }
 
     /// Each slot's nearest live replica, by node.
@@ -87,7 +89,7 @@ impl Core {
         let mut shares = Shares::new();
         for slot in Slot::all() {
             let replicas = view.replicas(ns, slot).read;
-            let node = *nearest.entry(replicas).or_insert_with_key(|replicas| self.mesh.rank(replicas).first().copied());
+            let node = *nearest.entry(replicas).or_insert_with_key(|replicas| self.local.mesh.rank(replicas).first().copied());
             if let Some(node) = node {
                 shares.entry(node).or_default().push(slot);
             }
@@ -102,10 +104,10 @@ impl Core {
         let shares = self.shares(view, &request.ns);
         let answers = shares.into_iter().map(|(node, slots)| {
             let request = ListRequest { slots: Some(slots), ..request.clone() };
-            async move { self.list_at(node, &request, deadline).await.map_err(|e| format!("{node}: {e}")) }
+            async move { self.list_at(node, &request, deadline).await.map_err(|e| e.at(node)) }
         });
         let answers = futures_util::future::try_join_all(answers).await;
-        let answers = answers.map_err(|detail| Refusal::NoReplica { detail: Cow::Owned(detail) })?;
+        let answers = answers.map_err(|detail| Refusal::NoReplica { detail: Cow::Owned(detail.to_string()) })?;
         let complete_to = answers.iter().filter_map(|a| a.next.clone()).min();
         let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
         let age_ms = answers.iter().map(|a| a.age_ms).reduce(|a, b| Some(a?.max(b?))).flatten().map(|age| age + spent_ms);
@@ -122,36 +124,33 @@ impl Core {
     }
 
     /// The listing of one replica.
-    pub(crate) async fn list_at(&self, node: NodeId, request: &ListRequest, deadline: Instant) -> Result<ListAnswer, String> {
-        if node == self.id() {
-            self.catch_up(&request.session, deadline).await.map_err(|lack| lack.to_string())?;
+    pub(crate) async fn list_at(&self, node: NodeId, request: &ListRequest, deadline: Instant) -> Result<ListAnswer, ExchangeError> {
+        if node == self.local.id() {
+            self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
             return self.list_here(request);
         }
-        let budget = deadline.saturating_duration_since(Instant::now()).min(self.options.read_deadline);
+        let budget = deadline.saturating_duration_since(Instant::now()).min(self.local.options.read_deadline);
         let body = wire::encode(request);
         let call = Call { service: wire::LIST, class: Traffic::Foreground, deadline: budget, body, retries: true };
-        let bytes = self.mesh.ask(node, call).await.map_err(|e| e.to_string())?;
+        let bytes = self.local.mesh.ask(node, call).await?;
         wire::read(&bytes)
     }
 
     /// Answers a peer's listing.
-    pub(crate) async fn answer_list(&self, body: &PeerBytes, deadline: Instant) -> Result<Bytes, String> {
+    pub(crate) async fn answer_list(&self, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         let request: ListRequest = wire::read(body)?;
-        self.catch_up(&request.session, deadline).await.map_err(|lack| lack.to_string())?;
+        self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
         Ok(wire::encode(&self.list_here(&request)?))
     }
 
-    fn list_here(&self, request: &ListRequest) -> Result<ListAnswer, String> {
+    fn list_here(&self, request: &ListRequest) -> Result<ListAnswer, ExchangeError> {
         let wanted = request.slots.as_ref().map(|slots| slots.iter().copied().collect::<BTreeSet<Slot>>());
         let want = |key: &Key| wanted.as_ref().is_none_or(|slots| slots.contains(&View::slot(&request.ns, key.as_bytes())));
         let limit = request.limit as usize;
         let (mut entries, mut next, mut gone) = (Vec::new(), request.after.clone(), Session::default());
         for _ in 0..LIST_ROUNDS {
             let after = next.as_ref().map(Key::as_bytes);
-            let page = self
-                .store
-                .list(&request.ns, request.kind, &request.prefix, after, limit - entries.len(), &want)
-                .map_err(|e| e.to_string())?;
+            let page = self.store.list(&request.ns, request.kind, &request.prefix, after, limit - entries.len(), &want)?;
             for item in page.items {
                 let (version, bytes, expires_at) = (item.version, item.bytes, item.expires_at);
                 let mut state =
@@ -168,16 +167,16 @@ impl Core {
                 break;
             }
         }
-        Ok(ListAnswer { entries, next, age_ms: self.age_ms(), gone })
+        Ok(ListAnswer { entries, next, age_ms: self.watermarks.age_ms(), gone })
     }
 
     /// The validator of a key that is not a value.
-    fn listed_etag(&self, request: &ListRequest, key: &Key) -> Result<Option<u128>, String> {
+    fn listed_etag(&self, request: &ListRequest, key: &Key) -> Result<Option<u128>, ExchangeError> {
         if request.kind == Kind::Value {
             return Ok(None);
         }
         let slot = View::slot(&request.ns, key.as_bytes());
-        let record = self.store.get(slot, &request.ns, request.kind, key.as_bytes()).map_err(|e| e.to_string())?;
+        let record = self.store.get(slot, &request.ns, request.kind, key.as_bytes())?;
         Ok(self.shown(record.as_ref()).as_ref().map(etag_of))
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::find::Wanted;
 use super::list::Page;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::read::ReadPath;
 use crate::wire::{ListAnswer, ListRequest, ListedState};
 
 /// Whose answers there are, and whether they are enough.
@@ -46,7 +46,7 @@ impl Majority<'_> {
     }
 }
 
-impl Core {
+impl ReadPath {
     /// Lists keys at level `quorum`.
     pub(crate) async fn list_at_majority(
         &self,
@@ -129,7 +129,7 @@ impl Core {
 
     /// A record as a listing shows it; `None` where a reader sees nothing.
     fn listed(&self, kind: Kind, key: &Key, record: &Record) -> Option<Listed> {
-        if !record.is_visible(self.now(), self.options.clock.ahead_ms_max) {
+        if !record.is_visible(self.local.now(), self.local.options.clock.ahead_ms_max) {
             return None;
         }
         let bytes = match &record.state {
@@ -143,7 +143,7 @@ impl Core {
 
     /// Whether a reader sees what a replica has told of.
     pub(crate) fn is_shown(&self, state: &ListedState) -> bool {
-        let (now, skew_ms) = (self.now(), self.options.clock.ahead_ms_max);
+        let (now, skew_ms) = (self.local.now(), self.local.options.clock.ahead_ms_max);
         state.live && state.listed.expires_at.is_none_or(|at| now < at.plus_millis(skew_ms))
     }
 }

@@ -16,8 +16,9 @@ use tokio::time::Instant;
 
 use super::find::{Found, Wanted, join};
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, MendRequest, ReadAnswer};
 
 /// Whether those that satisfy `has` are a majority of each set.
@@ -25,16 +26,16 @@ fn is_majority(sets: &[Vec<NodeId>], has: impl Fn(NodeId) -> bool) -> bool {
     sets.iter().all(|set| 2 * set.iter().filter(|&&n| has(n)).count() > set.len())
 }
 
-impl Core {
+impl ReadPath {
     /// Whether a majority of the replicas can be reached, as far as this node knows: asked before anything is applied.
     pub(crate) fn check_majority(&self, view: &View, ns: &Namespace, slot: Slot) -> Result<(), Refusal> {
         let sets = view.write_sets(ns, slot);
-        if is_majority(&sets, |node| node == self.id() || self.mesh.is_connected(node)) {
+        if is_majority(&sets, |node| node == self.local.id() || self.local.mesh.is_connected(node)) {
             return Ok(());
         }
         metrics::counter!("isochrone_node_refused_total", "reason" => "no_quorum").increment(1);
         let away: Vec<String> =
-            sets.iter().flatten().filter(|&&n| n != self.id() && !self.mesh.is_connected(n)).map(NodeId::to_string).collect();
+            sets.iter().flatten().filter(|&&n| n != self.local.id() && !self.local.mesh.is_connected(n)).map(NodeId::to_string).collect();
         Err(Refusal::NoQuorum { detail: Cow::Owned(format!("no connection to {}", away.join(", "))) })
     }
 
@@ -43,11 +44,11 @@ impl Core {
     /// # Errors
     /// [`Refusal::OutcomeUnknown`]: the write is durable here, and will reach them all.
     pub(crate) async fn await_majority(&self, ns: &Namespace, slot: Slot, through: Sequence, deadline: Instant) -> Result<(), Refusal> {
-        let mut acknowledged = self.acknowledged.subscribe();
+        let mut acknowledged = self.operations.acknowledged.subscribe();
         loop {
             acknowledged.borrow_and_update();
-            let sets = self.view.load().write_sets(ns, slot);
-            let has = |node| node == self.id() || self.has_acknowledged(node, through);
+            let sets = self.local.view.load().write_sets(ns, slot);
+            let has = |node| node == self.local.id() || self.has_acknowledged(node, through);
             if is_majority(&sets, has) {
                 return Ok(());
             }
@@ -60,20 +61,20 @@ impl Core {
     }
 
     fn has_acknowledged(&self, peer: NodeId, through: Sequence) -> bool {
-        lock(&self.delivery).has(peer, through)
+        lock(&self.operations.delivery).has(peer, through)
     }
 
     /// Finds a key's state at level `quorum`.
     pub(crate) async fn find_at_majority(&self, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
-        let deadline = wanted.deadline.min(Instant::now() + self.options.read_deadline);
+        let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
         let answers = self.ask_majority(&replicas, wanted, deadline).await?;
         let newest = answers.iter().fold(None, |newest, (_, answer)| join(newest, answer.record.clone()));
         if let Some(newest) = &newest {
             self.mend_majority(&replicas, wanted, &answers, newest, deadline).await?;
         }
         let age_ms = answers.iter().filter_map(|(_, answer)| answer.age_ms).min();
-        Ok(Found { record: newest, age_ms, region: self.me.region.clone(), source: Source::ForwardedRequest, level: Level::Quorum })
+        Ok(Found { record: newest, age_ms, region: self.local.me.region.clone(), source: Source::ForwardedRequest, level: Level::Quorum })
     }
 
     /// The answers of a majority of the replicas.
@@ -89,7 +90,7 @@ impl Core {
         while let Some((node, answer)) = asked.next().await {
             match answer {
                 Ok(answer) => answers.push((node, answer)),
-                Err(failure) => failures.push(failure),
+                Err(failure) => failures.push(failure.to_string()),
             }
             if 2 * answers.len() > replicas.len() {
                 return Ok(answers);
@@ -99,12 +100,12 @@ impl Core {
         Err(Refusal::NoQuorum { detail: Cow::Owned(failures.join("; ")) })
     }
 
-    async fn ask_one(&self, node: NodeId, request: Bytes, deadline: Instant) -> (NodeId, Result<ReadAnswer, String>) {
-        if node != self.id() {
+    async fn ask_one(&self, node: NodeId, request: Bytes, deadline: Instant) -> (NodeId, Result<ReadAnswer, ExchangeError>) {
+        if node != self.local.id() {
             return (node, self.ask(node, request, deadline).await);
         }
         let own = self.answer_read(node, &PeerBytes::own(request), deadline).await;
-        (node, own.and_then(|bytes| wire::read(&PeerBytes::own(bytes))).map_err(|e| format!("this node: {e}")))
+        (node, own.and_then(|bytes| wire::read(&PeerBytes::own(bytes))).map_err(|e| e.at(node)))
     }
 
     /// Sends the newest state to those that were found behind, and waits until a majority has it.
@@ -133,7 +134,7 @@ impl Core {
             match mending.next().await {
                 Some(Ok(())) => have += 1,
                 Some(Err(failure)) => {
-                    failures.push(failure);
+                    failures.push(failure.to_string());
                     mending.extend(spare.pop().map(|node| self.mend_one(node, body.clone(), deadline)));
                 }
                 None => return Err(Refusal::NoQuorum { detail: Cow::Owned(failures.join("; ")) }),
@@ -142,13 +143,13 @@ impl Core {
         Ok(())
     }
 
-    async fn mend_one(&self, node: NodeId, body: Bytes, deadline: Instant) -> Result<(), String> {
-        if node == self.id() {
+    async fn mend_one(&self, node: NodeId, body: Bytes, deadline: Instant) -> Result<(), ExchangeError> {
+        if node == self.local.id() {
             return self.answer_mend(&PeerBytes::own(body)).await.map(drop);
         }
         let budget = deadline.saturating_duration_since(Instant::now());
         let call = Call { service: wire::MEND, class: Traffic::Foreground, deadline: budget, body, retries: false };
-        self.mesh.call(node, call).await.map(drop).map_err(|e| format!("{node}: {e}"))
+        self.local.mesh.call(node, call).await.map(drop).map_err(|e| ExchangeError::from(e).at(node))
     }
 
     /// Takes a state that a quorum read found newer than this node's.
@@ -156,19 +157,19 @@ impl Core {
     /// One that is not later than what is stable here is left alone (E7): this node has had all writes up to there, so what it lacks of them was beaten
     /// by something later, perhaps by a delete that it has forgotten since, and the state may have been on its way for long. The check and the
     /// forgetting are in order: the commit is queued before any later one that forgets.
-    pub(crate) async fn answer_mend(&self, body: &PeerBytes) -> Result<Bytes, String> {
+    pub(crate) async fn answer_mend(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let MendRequest { entry } = wire::read(body)?;
-        let is_settled = entry.record.version.hlc <= self.stable();
-        if is_settled && !self.options.breaks(Mutation::AcceptStaleRepair) {
+        let is_settled = entry.record.version.hlc <= self.watermarks.stable();
+        if is_settled && !self.local.options.breaks(Mutation::AcceptStaleRepair) {
             return Ok(Bytes::new());
         }
-        let view = self.view.load_full();
-        if !view.needs(self.id(), &entry.ns, View::slot(&entry.ns, entry.key.as_bytes())) {
-            return Err("not a replica of this key; the epochs differ".to_owned());
+        let view = self.local.view.load_full();
+        if !view.needs(self.local.id(), &entry.ns, View::slot(&entry.ns, entry.key.as_bytes())) {
+            return Err(ExchangeError::NotReplica);
         }
         let entries = vec![entry];
-        self.observe_times(&entries)?;
-        self.store.commit(self.merge_set(entries)).await.map_err(|e| e.to_string())?;
+        self.states.observe_times(&entries)?;
+        self.store.commit(self.states.merge_set(entries)).await?;
         Ok(Bytes::new())
     }
 }

@@ -7,7 +7,9 @@ pub(crate) mod fill;
 pub(crate) mod find;
 pub(crate) mod list;
 pub(crate) mod list_majority;
+pub(crate) mod log;
 pub(crate) mod majority;
+pub(crate) mod merge;
 #[cfg(test)]
 mod pinned;
 pub(crate) mod pull;
@@ -15,8 +17,5 @@ pub(crate) mod read;
 pub(crate) mod repair;
 pub(crate) mod repeats;
 pub(crate) mod sender;
-pub(crate) mod sessions;
-pub(crate) mod stamp;
 pub(crate) mod take;
 pub(crate) mod typed;
-pub(crate) mod upkeep;

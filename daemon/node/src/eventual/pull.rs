@@ -7,7 +7,8 @@ use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
 use isochrone_replica::Entry;
 
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::merge::StateExchange;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, PullAnswer, PullRequest};
 
 /// The name of a key.
@@ -40,12 +41,12 @@ pub(crate) struct PulledPage {
     pub(crate) received: usize,
 }
 
-impl Core {
+impl StateExchange {
     /// What `node` holds of some keys, in as many requests as that takes.
     ///
     /// # Errors
     /// A text for the log; nothing was stored.
-    pub(crate) async fn pull(&self, node: NodeId, names: &[Name], class: Traffic) -> Result<Pulled, String> {
+    pub(crate) async fn pull(&self, node: NodeId, names: &[Name], class: Traffic) -> Result<Pulled, ExchangeError> {
         let mut pulled = Pulled { entries: Vec::new(), stable_through: Hlc(u64::MAX) };
         let mut left = names;
         while !left.is_empty() {
@@ -61,35 +62,35 @@ impl Core {
     ///
     /// # Errors
     /// A text for the log; nothing was stored.
-    pub(crate) async fn pull_page(&self, node: NodeId, names: &[Name], class: Traffic) -> Result<PulledPage, String> {
+    pub(crate) async fn pull_page(&self, node: NodeId, names: &[Name], class: Traffic) -> Result<PulledPage, ExchangeError> {
         let asked = &names[..names.len().min(NAMES_MAX)];
         let body = wire::encode(&PullRequest { names: asked.to_vec() });
         let sent = body.len();
-        let call = Call { service: wire::PULL, class, deadline: self.options.read_deadline, body, retries: true };
-        let bytes = self.call_for_states(node, call).await.map_err(|e| format!("{node}: {e}"))?;
+        let call = Call { service: wire::PULL, class, deadline: self.local.options.read_deadline, body, retries: true };
+        let bytes = self.local.call_for_states(node, call).await.map_err(|e| e.at(node))?;
         let PullAnswer { entries, looked_at, stable_through } = wire::read(&bytes)?;
         let looked_at = usize::try_from(looked_at).unwrap_or(usize::MAX);
         if looked_at == 0 || looked_at > asked.len() {
-            return Err(format!("{node} answered for {looked_at} of {} keys", asked.len()));
+            return Err(ExchangeError::Protocol("an answer for no key, or for more than were asked for").at(node));
         }
         Ok(PulledPage { entries, looked_at, stable_through, sent, received: bytes.len() })
     }
 
-    /// Answers [`Core::pull`], until a page is full, and for one key at least.
-    pub(crate) fn answer_pull(&self, body: &PeerBytes) -> Result<Bytes, String> {
+    /// Answers [`Self::pull`], until a page is full, and for one key at least.
+    pub(crate) fn answer_pull(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: PullRequest = wire::read(body)?;
         // Before the store is looked at: what is stable now is in it, or was beaten by something that is.
-        let stable_through = lock(&self.horizon).stable_through();
+        let stable_through = lock(&self.watermarks.horizon).stable_through();
         let (mut entries, mut looked_at, mut bytes) = (Vec::new(), 0, 0);
         for (ns, kind, key) in request.names.into_iter().take(NAMES_MAX) {
             let slot = View::slot(&ns, key.as_bytes());
-            let record = self.store.get(slot, &ns, kind, key.as_bytes()).map_err(|e| e.to_string())?;
+            let record = self.store.get(slot, &ns, kind, key.as_bytes())?;
             looked_at += 1;
             if let Some(record) = record {
                 bytes += record.bytes() + key.as_bytes().len();
                 entries.push(Entry { ns, kind, key, record });
             }
-            if bytes >= self.options.repair.page_bytes {
+            if bytes >= self.local.options.repair.page_bytes {
                 break;
             }
         }

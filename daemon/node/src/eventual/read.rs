@@ -1,13 +1,38 @@
 //! Answering reads of values.
 
+use std::sync::Arc;
+
 use isochrone_config::{Mode as NamespaceMode, NamespaceSpec};
+use isochrone_edge::Datum;
+use isochrone_edge::SessionToken;
+use isochrone_edge::TypedRead;
+use isochrone_edge::TypedServed;
 use isochrone_edge::{Glance, Level, Object, ReadCommand, Receipt, Refusal, Served, Source};
 use isochrone_ident::{Kind, Namespace, WallMicros};
 use isochrone_replica::{Record, Session};
+use isochrone_store::Store;
 
 use super::find::{Found, Wanted};
+use super::typed::etag_of;
+use super::typed::shown;
+use crate::cluster::local::LocalNode;
+use crate::cluster::sessions::SessionTokens;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::copies::Copies;
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
+
+/// Reads and lists eventual keys. Changes the read copies, and the store only to repair a quorum read.
+pub(crate) struct ReadPath {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) sessions: Arc<SessionTokens>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) states: Arc<StateExchange>,
+    pub(crate) copies: Copies,
+    pub(crate) store: Store,
+}
 
 /// Whether the level can be given in that namespace by this version.
 pub(crate) fn check_level(spec: &NamespaceSpec, level: Level) -> Result<(), Refusal> {
@@ -24,24 +49,24 @@ pub(crate) fn check_level(spec: &NamespaceSpec, level: Level) -> Result<(), Refu
     }
 }
 
-impl Core {
+impl ReadPath {
     /// Answers on the spot where this node is a replica or has a copy, which has all that the session has seen and is fresh enough.
     pub(crate) fn glance(&self, ns: &Namespace, key: &[u8], level: Level, session: Option<&str>) -> Glance {
-        let view = self.view.load();
+        let view = self.local.view.load();
         let Some(spec) = view.namespace(ns) else { return Glance::Ask };
         if level != Level::Local || spec.mode != NamespaceMode::Eventual {
             return Glance::Ask;
         }
         let slot = View::slot(ns, key);
-        let Ok(session) = self.session_of(session) else { return Glance::Ask };
+        let Ok(session) = self.sessions.session_of(session) else { return Glance::Ask };
         if !view.reads_here(spec, slot) {
             let copied = self.fresh_copy(spec, ns, Kind::Value, key, &session);
-            return copied.map_or(Glance::Ask, |copied| self.glanced(copied.record, copied.age_ms, session, self.now()));
+            return copied.map_or(Glance::Ask, |copied| self.glanced(copied.record, copied.age_ms, session, self.local.now()));
         }
-        let now = self.now();
-        let age_ms = self.age_ms_at(now);
+        let now = self.local.now();
+        let age_ms = self.watermarks.age_ms_at(now);
         let is_fresh = spec.max_staleness.is_none_or(|max| age_ms.is_some_and(|age| age <= max.as_millis()));
-        if !is_fresh || self.lacks(&session).is_some() {
+        if !is_fresh || self.sessions.lacks(&session).is_some() {
             return Glance::Ask;
         }
         match self.store.get(slot, ns, Kind::Value, key) {
@@ -51,20 +76,15 @@ impl Core {
     }
 
     fn glanced(&self, record: Option<Record>, age_ms: Option<u64>, session: Session, now: WallMicros) -> Glance {
-        let token = self.token_of(session, record.as_ref());
-        let receipt = Receipt { consistency: Level::Local, region: self.me.region.clone(), age_ms, session: Some(token), path: None };
+        let token = self.sessions.token_of(session, record.as_ref());
+        let receipt = Receipt { consistency: Level::Local, region: self.local.me.region.clone(), age_ms, session: Some(token), path: None };
         Glance::Answer(Served { object: self.object(record, now), receipt, source: Source::Hit })
     }
 
     /// Reads a key in an eventual namespace.
-    pub(crate) async fn read(self: &std::sync::Arc<Self>, command: ReadCommand) -> Result<Served, Refusal> {
-        let view = self.view.load_full();
-        let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
-        if spec.mode == NamespaceMode::Strong {
-            return self.read_strong(spec, command).await;
-        }
+    pub(crate) async fn read(&self, view: &View, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
         check_level(spec, command.level)?;
-        let session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let wanted = Wanted {
             spec,
             slot: View::slot(&command.ns, command.key.as_bytes()),
@@ -74,9 +94,9 @@ impl Core {
             session: &session,
             deadline: command.deadline,
         };
-        let found = self.find_at(command.level, &view, &wanted).await?;
+        let found = self.find_at(command.level, view, &wanted).await?;
         let (receipt, source) = (self.receipt(&found, session), found.source);
-        Ok(Served { object: self.object(found.record, self.now()), receipt, source })
+        Ok(Served { object: self.object(found.record, self.local.now()), receipt, source })
     }
 
     /// Finds a key's state at that level.
@@ -89,14 +109,38 @@ impl Core {
 
     /// The receipt of a read, with the token of a session that has now seen it.
     pub(crate) fn receipt(&self, found: &Found, session: Session) -> Receipt {
-        let token = self.token_of(session, found.record.as_ref());
+        let token = self.sessions.token_of(session, found.record.as_ref());
         Receipt { consistency: found.level, region: found.region.clone(), age_ms: found.age_ms, session: Some(token), path: None }
     }
 
     fn object(&self, record: Option<Record>, now: WallMicros) -> Option<Object> {
         let record = record?;
         let version = record.version;
-        let live = record.into_visible(now, self.options.clock.ahead_ms_max)?;
+        let live = record.into_visible(now, self.local.options.clock.ahead_ms_max)?;
         Some(Object { value: live.value, content_type: live.content_type, version, expires_at: live.expires_at })
+    }
+}
+
+impl ReadPath {
+    /// Reads a counter, set, map or register.
+    pub(crate) async fn read_typed(&self, command: TypedRead) -> Result<TypedServed, Refusal> {
+        let view = self.local.view.load_full();
+        let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
+        check_level(spec, command.level)?;
+        let session = self.sessions.session_of(command.session.as_ref().map(SessionToken::as_str))?;
+        let slot = View::slot(&command.ns, command.key.as_bytes());
+        let (ns, kind, key) = (&command.ns, command.kind, &command.key);
+        let wanted = Wanted { spec, slot, ns, kind, key, session: &session, deadline: command.deadline };
+        let found = self.find_at(command.level, &view, &wanted).await?;
+        let receipt = self.receipt(&found, session);
+        let expires_at = found.record.as_ref().and_then(Record::expires_at);
+        let datum = self.shown(found.record.as_ref());
+        let etag = datum.as_ref().map_or(0, etag_of);
+        Ok(TypedServed { datum, etag, expires_at, receipt, source: found.source })
+    }
+
+    /// What a reader sees of a typed record now; `None` where that is nothing.
+    pub(crate) fn shown(&self, record: Option<&Record>) -> Option<Datum> {
+        shown(record?.as_typed()?.view(self.local.now(), self.local.options.clock.ahead_ms_max)?)
     }
 }

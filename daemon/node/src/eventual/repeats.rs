@@ -13,8 +13,9 @@ use isochrone_store::{RequestKey, WriteSet};
 
 use super::take::FirstAnswer;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::take::WritePath;
 use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, Answered, Item, What};
 
 /// About what a remembered write takes beside its key and value, in bytes.
@@ -73,16 +74,16 @@ impl RepeatedWrites {
     }
 }
 
-impl Core {
+impl WritePath {
     /// Before a peer's batch is taken: puts back what repeats would replace or have replaced, and sends that to the other replicas.
-    pub(crate) async fn undo_repeats(&self, items: &mut Vec<Item>, answers: &[Answered]) -> Result<(), String> {
+    pub(crate) async fn undo_repeats(&self, items: &mut Vec<Item>, answers: &[Answered]) -> Result<(), ExchangeError> {
         let held = |item: &Item| {
             self.store.get(View::slot(&item.ns, item.key.as_bytes()), &item.ns, item.kind, item.key.as_bytes()).ok().flatten()
         };
         // What is put back may arrive after its time is stable, when a later delete is forgotten already (E7).
-        let is_late = |record: &Record| is_put_back(record.version) && record.version.hlc <= self.stable();
+        let is_late = |record: &Record| is_put_back(record.version) && record.version.hlc <= self.watermarks.stable();
         items.retain(|item| !matches!(&item.what, What::State(record) if is_late(record) && held(item).is_none()));
-        if !self.note_repeats(answers) || self.options.breaks(Mutation::RepeatsWin) {
+        if !self.note_repeats(answers) || self.local.options.breaks(Mutation::RepeatsWin) {
             return Ok(());
         }
         let restore = |item: &Item| {
@@ -93,9 +94,8 @@ impl Core {
         let restored: Vec<Entry> = items.iter().filter_map(restore).collect();
         if !restored.is_empty() {
             tracing::debug!(keys = restored.len(), "writes that the repeat of an earlier request had replaced are put back");
-            let committed =
-                self.store.commit(WriteSet { log: true, ..self.merge_set(restored) }).await.map_err(|error| error.to_string())?;
-            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.logged(sequence));
+            let committed = self.store.commit(WriteSet { log: true, ..self.states.merge_set(restored) }).await?;
+            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.operations.logged(sequence));
         }
         Ok(())
     }
@@ -106,14 +106,15 @@ impl Core {
             let (kept, _) = self.store.kept_answer(&RequestKey::new(told.request.clone()).ok()?).ok()??;
             let (here, there): (FirstAnswer, FirstAnswer) = (wire::decode(&kept).ok()?, wire::decode(&told.answer).ok()?);
             let (first, repeat) = (here.version.min(there.version), here.version.max(there.version));
-            let is_in_time = repeat.hlc.wall() < first.hlc.wall().plus_millis(super::take::millis(self.options.idempotency_ttl));
+            let is_in_time =
+                repeat.hlc.wall() < first.hlc.wall().plus_millis(crate::cluster::clock::millis(self.local.options.idempotency_ttl));
             (here.fingerprint == there.fingerprint && first != repeat && is_in_time).then_some(DoubleWrite { first, repeat })
         };
         let doubles: Vec<DoubleWrite> = answers.iter().filter_map(double).collect();
         let mut firsts = lock(&self.repeats.firsts);
         while firsts
             .first_key_value()
-            .is_some_and(|(repeat, _)| repeat.hlc < self.stable() || firsts.len() * ENTRY_BYTES > self.repeats.bytes_max)
+            .is_some_and(|(repeat, _)| repeat.hlc < self.watermarks.stable() || firsts.len() * ENTRY_BYTES > self.repeats.bytes_max)
         {
             firsts.pop_first();
         }

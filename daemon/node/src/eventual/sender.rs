@@ -1,5 +1,6 @@
 //! The sending end of replication: one task a peer, which reads the operation log from where that peer has acknowledged it (E5).
 
+use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::feeds::Outstanding;
 use super::pull::Name;
-use crate::core::Core;
+use crate::cluster::peers::wait_for_peer;
+use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
+use crate::wire::error::REFUSED;
 use crate::wire::frames::Frames;
 use crate::wire::{self, Answered, Feed, FeedAnswer, Item, What};
 
@@ -31,9 +34,6 @@ const TOLD_PERIOD: Duration = Duration::from_millis(10);
 const GATHERED_FOR: Duration = Duration::from_millis(1);
 /// Batches on their way to one peer at a time: those of half a second, however small they are.
 const OUTSTANDING_MAX: usize = 512;
-
-/// How the reason begins when a peer would not take something.
-pub(crate) const REFUSED: &str = "the peer did not take a batch";
 
 /// Why a stream came to its end.
 enum Ended {
@@ -55,7 +55,7 @@ struct Gathered {
 
 /// One stream to one peer.
 struct Stream<'a> {
-    core: &'a Core,
+    context: &'a OperationLog,
     peer: NodeId,
     pass: Pass,
     epoch: Epoch,
@@ -70,62 +70,45 @@ struct Stream<'a> {
 }
 
 /// Feeds a peer for as long as it is a member.
-pub(crate) async fn feed(core: Arc<Core>, peer: NodeId) {
-    let mut rng = StdRng::seed_from_u64(core.environment.seed ^ (peer.0 as u64) ^ 0xfeed);
-    let (shortest, longest) = core.options.backoff;
-    let mut pause = shortest;
+pub(crate) async fn feed(context: Arc<OperationLog>, peer: NodeId) {
+    let mut rng = StdRng::seed_from_u64(context.local.environment.seed ^ (peer.0 as u64) ^ 0xfeed);
+    let mut backoff = context.local.options.resend_pauses();
     loop {
         let started = Instant::now();
-        match run_stream(&core, peer).await {
+        match run_stream(&context, peer).await {
             Ended::Gone => return,
-            Ended::NewPass => pause = shortest,
+            Ended::NewPass => backoff.reset(),
             Ended::Broken(reason) => {
-                if started.elapsed() > longest {
-                    pause = shortest;
-                }
-                note_failure(&core, peer, &reason);
-                wait_for_peer(&core, peer, pause.mul_f64(rng.random_range(0.5..1.0))).await;
-                pause = (pause * 2).min(longest);
+                let pause = backoff.after_stream(started.elapsed());
+                note_failure(&context, peer, &reason);
+                wait_for_peer(&context.local, peer, pause.mul_f64(rng.random_range(0.5..1.0))).await;
             }
         }
     }
 }
 
 /// Logs a failure once: again only when the reason changes.
-fn note_failure(core: &Core, peer: NodeId, reason: &str) {
-    let mut refusals = lock(&core.refusals_of_peers);
+fn note_failure(context: &OperationLog, peer: NodeId, reason: &str) {
+    let mut refusals = lock(&context.refusals_of_peers);
     if refusals.get(&peer).is_none_or(|known| known != reason) {
-        tracing::info!(%peer, reason, "writes for this peer are kept until it can be reached");
+        tracing::info!(%peer, %reason, "writes for this peer are kept until it can be reached");
         refusals.insert(peer, reason.to_owned());
     }
 }
 
-/// Waits for a while, or less when something about the peers changes (it may have come back).
-pub(crate) async fn wait_for_peer(core: &Core, peer: NodeId, pause: Duration) {
-    let alive = |core: &Core| core.mesh.is_connected(peer);
-    let was_alive = alive(core);
-    let mut changed = core.mesh.changed();
-    let until = Instant::now() + pause;
-    while let Ok(Ok(())) = tokio::time::timeout_at(until, changed.changed()).await {
-        if !was_alive && alive(core) {
-            return;
-        }
+async fn run_stream(context: &OperationLog, peer: NodeId) -> Ended {
+    let Some((pass, mut from)) = lock(&context.delivery).resume(peer) else { return Ended::Gone };
+    if context.local.options.breaks(Mutation::SkipUnacknowledged) {
+        from = *context.head.borrow();
     }
-}
-
-async fn run_stream(core: &Core, peer: NodeId) -> Ended {
-    let Some((pass, mut from)) = lock(&core.delivery).resume(peer) else { return Ended::Gone };
-    if core.options.breaks(Mutation::SkipUnacknowledged) {
-        from = *core.head.borrow();
-    }
-    let channel = match core.mesh.open(peer, wire::REPLICATE, Traffic::Foreground).await {
+    let channel = match context.local.mesh.open(peer, wire::REPLICATE, Traffic::Foreground).await {
         Ok(channel) => channel,
         Err(e) => return Ended::Broken(e.to_string()),
     };
     let (out, answers) = channel.split();
-    let epoch = core.view.load().phase_number();
+    let epoch = context.local.view.load().phase_number();
     let stream = Stream {
-        core,
+        context,
         peer,
         pass,
         epoch,
@@ -142,12 +125,12 @@ async fn run_stream(core: &Core, peer: NodeId) -> Ended {
 
 impl Stream<'_> {
     async fn run(mut self, mut answers: Frames) -> Ended {
-        let mut head = self.core.head.subscribe();
-        let mut view = self.core.view_changed.subscribe();
-        let mut beat = interval(self.core.options.heartbeat);
+        let mut head = self.context.head.subscribe();
+        let mut view = self.context.local.view_changed.subscribe();
+        let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         if let Err(reason) = self.tell_lapse().await {
-            return Ended::Broken(reason);
+            return Ended::Broken(reason.to_string());
         }
         loop {
             let gathers_until = self.sent_at + GATHERED_FOR;
@@ -155,23 +138,23 @@ impl Stream<'_> {
             if !gathers {
                 let until = *head.borrow_and_update();
                 if let Err(reason) = self.send_up_to(until).await {
-                    return Ended::Broken(reason);
+                    return Ended::Broken(reason.to_string());
                 }
             }
             let tells_at = self.told.1 + TOLD_PERIOD;
             tokio::select! {
                 biased;
                 answer = answers.next() => match answer {
-                    Some(Ok(bytes)) => if let Err(reason) = self.answered(&bytes) { return Ended::Broken(reason) },
+                    Some(Ok(bytes)) => if let Err(reason) = self.answered(&bytes) { return Ended::Broken(reason.to_string()) },
                     None => return Ended::Broken("the peer closed the stream".to_owned()),
-                    Some(Err(reason)) => return Ended::Broken(reason),
+                    Some(Err(reason)) => return Ended::Broken(reason.to_string()),
                 },
                 _ = view.changed() => if let Some(ended) = self.look_at_view() { return ended },
                 _ = beat.tick() => {
                     if let Some(ended) = self.look_at_view() { return ended }
-                    if let Err(reason) = self.heartbeat().await { return Ended::Broken(reason) }
+                    if let Err(reason) = self.heartbeat().await { return Ended::Broken(reason.to_string()) }
                 }
-                () = tokio::time::sleep_until(tells_at), if self.sent > self.told.0 => if let Err(reason) = self.heartbeat().await { return Ended::Broken(reason) },
+                () = tokio::time::sleep_until(tells_at), if self.sent > self.told.0 => if let Err(reason) = self.heartbeat().await { return Ended::Broken(reason.to_string()) },
                 () = tokio::time::sleep_until(gathers_until), if gathers => {}
                 _ = head.changed(), if !gathers && self.has_room() => {}
             }
@@ -180,8 +163,8 @@ impl Stream<'_> {
 
     /// The placement may have changed, or the peer have lapsed: goes on, unless its stream has to begin anew.
     fn look_at_view(&mut self) -> Option<Ended> {
-        self.epoch = self.core.view.load().phase_number();
-        match lock(&self.core.delivery).resume(self.peer) {
+        self.epoch = self.context.local.view.load().phase_number();
+        match lock(&self.context.delivery).resume(self.peer) {
             None => Some(Ended::Gone),
             Some((pass, _)) if pass != self.pass => Some(Ended::NewPass),
             Some(_) => None,
@@ -190,12 +173,12 @@ impl Stream<'_> {
 
     /// Whether more may be on its way: by bytes, since small batches have to follow each other closely on a long link as well.
     fn has_room(&self) -> bool {
-        let bytes_max = self.core.options.window.saturating_mul(self.core.options.batch_bytes);
+        let bytes_max = self.context.local.options.window.saturating_mul(self.context.local.options.batch_bytes);
         self.outstanding.len() < OUTSTANDING_MAX && self.outstanding_bytes < bytes_max
     }
 
     /// Sends what the peer needs of the log up to `head`, as far as there is room.
-    async fn send_up_to(&mut self, head: Sequence) -> Result<(), String> {
+    async fn send_up_to(&mut self, head: Sequence) -> Result<(), ExchangeError> {
         while self.sent < head && self.has_room() {
             let Gathered { through, items, answers } = self.gather()?;
             if through == self.sent {
@@ -211,8 +194,8 @@ impl Stream<'_> {
             self.outstanding.push_back((through, batch.len()));
             self.outstanding_bytes += batch.len();
             self.sent_at = Instant::now();
-            for frame in crate::wire::pieces::feed_frames(batch, self.core.options.frame_bytes) {
-                self.out.send(frame).await.map_err(|e| e.to_string())?;
+            for frame in crate::cluster::pieces::feed_frames(batch, self.context.local.options.frame_bytes) {
+                self.out.send(frame).await?;
             }
         }
         Ok(())
@@ -221,20 +204,20 @@ impl Stream<'_> {
     /// What is not for this peer counts as acknowledged once everything before it is.
     fn pass_over(&self) {
         if self.outstanding.is_empty() {
-            self.core.acknowledge(self.peer, self.pass, self.sent, Epoch::default());
+            self.context.acknowledge(self.peer, self.pass, self.sent, Epoch::default());
         }
     }
 
     /// What comes next for this peer, in log order, until a batch is full. Of values and counters each key stands once, as it is now; of
     /// sets, maps and registers every write, since the replicas apply them in order (E2).
-    fn gather(&self) -> Result<Gathered, String> {
-        let view = self.core.view.load_full();
-        let page = self.core.store.log_after(self.sent, LOG_PAGE).map_err(|e| e.to_string())?;
+    fn gather(&self) -> Result<Gathered, ExchangeError> {
+        let view = self.context.local.view.load_full();
+        let page = self.context.store.log_after(self.sent, LOG_PAGE)?;
         let last = last_versions(&page.operations);
         let mut gathered = Gathered { through: self.sent, items: Vec::new(), answers: Vec::new() };
         let (mut seen, mut bytes) = (BTreeSet::new(), 0);
         for logged in page.operations {
-            if bytes >= self.core.options.batch_bytes {
+            if bytes >= self.context.local.options.batch_bytes {
                 return Ok(gathered);
             }
             gathered.through = logged.sequence;
@@ -260,68 +243,71 @@ impl Stream<'_> {
 
     /// What is sent of a logged write: the write itself where it is in the log, else what the key holds now, which is that write's or a later
     /// one's. One that cannot be read is kept from the peer by ending the stream.
-    fn item(&self, logged: Logged, version: Version) -> Result<Option<Item>, String> {
+    fn item(&self, logged: Logged, version: Version) -> Result<Option<Item>, ExchangeError> {
         let Logged { slot, ns, kind, key, delta, .. } = logged;
         if let Some(delta) = delta {
-            let causes = self.core.store.causes(slot, &ns, kind, key.as_bytes()).map_err(|e| e.to_string())?;
+            let causes = self.context.store.causes(slot, &ns, kind, key.as_bytes())?;
             return Ok(Some(Item { ns, kind, key, what: What::Delta { version: logged.version, delta, causes } }));
         }
-        let Some(record) = self.core.store.get(slot, &ns, kind, key.as_bytes()).map_err(|e| e.to_string())? else { return Ok(None) };
+        let Some(record) = self.context.store.get(slot, &ns, kind, key.as_bytes())? else { return Ok(None) };
         let causes = record.causes.clone();
-        let part = record.as_typed().and_then(|typed| typed.part_of(self.core.id()));
+        let part = record.as_typed().and_then(|typed| typed.part_of(self.context.local.id()));
         let what = part.map_or(What::State(record), |delta| What::Delta { version, delta, causes });
         Ok(Some(Item { ns, kind, key, what }))
     }
 
-    fn answered_to(&self, request: &RequestKey) -> Result<Option<Answered>, String> {
-        let kept = self.core.store.kept_answer(request).map_err(|e| e.to_string())?;
+    fn answered_to(&self, request: &RequestKey) -> Result<Option<Answered>, ExchangeError> {
+        let kept = self.context.store.kept_answer(request)?;
         Ok(kept.map(|(answer, until)| Answered { request: Bytes::copy_from_slice(request.as_bytes()), answer, until }))
     }
 
-    fn answered(&mut self, bytes: &PeerBytes) -> Result<(), String> {
+    fn answered(&mut self, bytes: &PeerBytes) -> Result<(), ExchangeError> {
         match wire::read(bytes)? {
-            FeedAnswer::Refused { reason, .. } => Err(format!("{REFUSED}: {reason}")),
+            FeedAnswer::Refused { reason, .. } => Err(ExchangeError::BatchRefused(reason)),
             FeedAnswer::CaughtUp { through } => {
-                if lock(&self.core.delivery).caught_up(self.peer, through) {
+                if lock(&self.context.delivery).caught_up(self.peer, through) {
                     tracing::info!(peer = %self.peer, "it has caught up with what it missed of the log");
                 }
                 Ok(())
             }
             FeedAnswer::Acknowledged { through, epoch } => {
                 let Some((_, bytes)) = self.outstanding.pop_front().filter(|(sent, _)| *sent == through) else {
-                    return Err("the peer acknowledged what it was not sent".to_owned());
+                    return Err(ExchangeError::Protocol("the peer acknowledged what it was not sent"));
                 };
                 self.outstanding_bytes -= bytes;
                 let covered = if self.outstanding.is_empty() { self.sent } else { through };
-                self.core.acknowledge(self.peer, self.pass, covered, epoch);
-                lock(&self.core.refusals_of_peers).remove(&self.peer);
+                self.context.acknowledge(self.peer, self.pass, covered, epoch);
+                lock(&self.context.refusals_of_peers).remove(&self.peer);
                 Ok(())
             }
         }
     }
 
     /// Tells a peer that has lapsed (E5). Should it lapse further, its stream begins anew.
-    async fn tell_lapse(&mut self) -> Result<(), String> {
-        let Some(lapse) = lock(&self.core.delivery).lapsed(self.peer) else { return Ok(()) };
-        self.out.send(wire::encode(&Feed::Lapsed { through: lapse.through })).await.map_err(|e| e.to_string())
+    async fn tell_lapse(&mut self) -> Result<(), ExchangeError> {
+        let Some(lapse) = lock(&self.context.delivery).lapsed(self.peer) else { return Ok(()) };
+        self.out.send(wire::encode(&Feed::Lapsed { through: lapse.through })).await.map_err(ExchangeError::from)
     }
 
-    async fn heartbeat(&mut self) -> Result<(), String> {
+    async fn heartbeat(&mut self) -> Result<(), ExchangeError> {
         self.told = (self.sent, Instant::now());
         // In this order: a write that settles in between is at or before the head.
-        let floor = self.core.stamp_floor();
-        self.frontier.checkpoint(floor, *self.core.head.borrow());
+        let floor = self.context.local.stamp_floor();
+        self.frontier.checkpoint(floor, *self.context.head.borrow());
         // A lapsed peer lacks what went from the log unsent, whatever it was sent since.
-        let lapse = lock(&self.core.delivery).lapsed(self.peer);
+        let lapse = lock(&self.context.delivery).lapsed(self.peer);
         let sent_through = self.frontier.passed(lapse.map_or(self.sent, |lapse| lapse.from.min(self.sent)));
-        let stable_through = lock(&self.core.horizon).heard(self.core.id()).stable_through;
+        let stable_through = lock(&self.context.watermarks.horizon).heard(self.context.local.id()).stable_through;
         // The promise may be of a later epoch than the one that is told: the peer would trust it too early (see `hear`).
-        if self.core.view.load().phase_number() != self.epoch {
+        if self.context.local.view.load().phase_number() != self.epoch {
             return Ok(());
         }
-        let heartbeat =
-            Feed::Heartbeat { heard: Heard { sent_through, stable_through }, epoch: self.epoch, requests: self.core.traffic.own() };
-        self.out.send(wire::encode(&heartbeat)).await.map_err(|e| e.to_string())
+        let heartbeat = Feed::Heartbeat {
+            heard: Heard { sent_through, stable_through },
+            epoch: self.epoch,
+            requests: self.context.local.traffic.own(),
+        };
+        self.out.send(wire::encode(&heartbeat)).await.map_err(ExchangeError::from)
     }
 }
 
@@ -330,3 +316,6 @@ fn last_versions(operations: &[Logged]) -> BTreeMap<Name, Version> {
     let counters = operations.iter().filter(|logged| logged.kind == Kind::Counter);
     counters.map(|logged| ((logged.ns.clone(), logged.kind, logged.key.clone()), logged.version)).collect()
 }
+
+/// Batches sent and not yet acknowledged, oldest first: up to where each goes, and its bytes.
+pub(crate) type Outstanding = VecDeque<(Sequence, usize)>;

@@ -9,16 +9,38 @@ use isochrone_config::Mode;
 use isochrone_edge::{IdempotencyKey, Level, Receipt, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_ident::{Key, Kind, Namespace, Version, lock};
 use isochrone_replica::{Live, Record, Sequence, Session};
+use isochrone_store::Store;
 use isochrone_store::{Committed, Durability, KeptAnswer, OnEnded, Placed, RequestKey, Write, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::copies::Name;
 use super::find::Wanted;
+use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
+use crate::cluster::local::LocalNode;
+use crate::cluster::sessions::SessionTokens;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::actors::Actors;
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::read::ReadPath;
+use crate::eventual::repeats::RepeatedWrites;
 use crate::options::Mutation;
+
+/// Takes clients' writes of eventual keys into the store and the operation log.
+pub(crate) struct WritePath {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) sessions: Arc<SessionTokens>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) states: Arc<StateExchange>,
+    pub(crate) reads: Arc<ReadPath>,
+    pub(crate) actors: Actors,
+    pub(crate) repeats: RepeatedWrites,
+    pub(crate) store: Store,
+}
 
 /// What is kept under an idempotency key: enough to know a repeat and to answer it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,15 +61,13 @@ struct Taken {
     session: Session,
 }
 
-impl Core {
+impl WritePath {
     /// Takes a write: in a strong namespace its quorum does. What is returned is small for a write that only this daemon has to take, since it is made for each.
     pub(crate) fn take(self: &Arc<Self>, command: WriteCommand) -> BoxFuture<'_, Result<Written, Refusal>> {
-        let is_strong = self.view.load().namespace(&command.ns).is_some_and(|spec| spec.mode == Mode::Strong);
         match command.level {
-            _ if is_strong => Box::pin(self.write_strong(command)),
             Level::Quorum => Box::pin(self.take_for_majority(command)),
             _ => Box::pin(async move {
-                let (view, level) = (self.view.load_full(), command.level);
+                let (view, level) = (self.local.view.load_full(), command.level);
                 let taken = self.take_here(&view, command).await?;
                 Ok(self.written(taken, level))
             }),
@@ -56,7 +76,7 @@ impl Core {
 
     /// Level `quorum`: returns once a majority of the replicas have it.
     async fn take_for_majority(self: &Arc<Self>, command: WriteCommand) -> Result<Written, Refusal> {
-        let (view, level) = (self.view.load_full(), command.level);
+        let (view, level) = (self.local.view.load_full(), command.level);
         let (ns, key, deadline) = (command.ns.clone(), command.key.clone(), self.write_deadline(command.deadline));
         let taken = self.take_here(&view, command).await?;
         let Some(spec) = view.namespace(&ns) else { return Err(Refusal::NoSuchNamespace(ns)) };
@@ -67,7 +87,7 @@ impl Core {
     }
 
     async fn take_here(self: &Arc<Self>, view: &View, command: WriteCommand) -> Result<Taken, Refusal> {
-        let session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let evictable = self.check_write(view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
         let (fingerprint, deadline) = (command.fingerprint, self.write_deadline(command.deadline));
@@ -77,7 +97,7 @@ impl Core {
         if evictable && level != Level::Quorum {
             match self.store.commit_in_memory(set, || self.ended(version)) {
                 Ok(()) => {
-                    self.copies.written_here(&Name { ns: &ns, kind: Kind::Value, key: key.as_bytes() });
+                    self.reads.copies.written_here(&Name { ns: &ns, kind: Kind::Value, key: key.as_bytes() });
                     return Ok(Taken { version, is_repeat: false, logged: None, session });
                 }
                 Err(declined) => set = declined,
@@ -96,7 +116,7 @@ impl Core {
 
     /// When the disk has to have answered.
     pub(crate) fn write_deadline(&self, of_client: Instant) -> Instant {
-        of_client.min(Instant::now() + self.options.write_deadline)
+        of_client.min(Instant::now() + self.local.options.write_deadline)
     }
 
     /// A write is later than all that its session has seen (E9), which is at most the allowed skew ahead.
@@ -104,7 +124,7 @@ impl Core {
         if session.is_empty() {
             return Ok(());
         }
-        let followed = self.stamps.observe(session.latest(), self.now());
+        let followed = self.local.stamps.observe(session.latest(), self.local.now());
         followed.map(drop).map_err(|ahead| Refusal::SessionTokenInvalid { detail: ahead.to_string().into() })
     }
 
@@ -126,19 +146,19 @@ impl Core {
     /// Level `quorum`: returns once a majority of the replicas have the write, or what replaced it.
     pub(crate) async fn confirm(&self, view: &View, wanted: &Wanted<'_>, logged: Option<Sequence>) -> Result<(), Refusal> {
         if let Some(through) = logged {
-            return self.await_majority(wanted.ns, wanted.slot, through, wanted.deadline).await;
+            return self.reads.await_majority(wanted.ns, wanted.slot, through, wanted.deadline).await;
         }
         // A repeat, or a write that had already been replaced when it was committed: what is held now may be another daemon's, so it is read and mended.
         let wanted = Wanted { session: &Session::default(), ..*wanted };
         let unknown = |refusal: Refusal| Refusal::OutcomeUnknown { detail: Cow::Owned(refusal.to_string()) };
-        self.find_at_majority(view, &wanted).await.map(drop).map_err(unknown)
+        self.reads.find_at_majority(view, &wanted).await.map(drop).map_err(unknown)
     }
 
     fn written(&self, taken: Taken, consistency: Level) -> Written {
         let Taken { version, is_repeat: repeated, mut session, .. } = taken;
         session.note(version.node, version.hlc);
-        let session = Some(self.token(session));
-        let receipt = Receipt { consistency, region: self.me.region.clone(), age_ms: None, session, path: None };
+        let session = Some(self.sessions.token(session));
+        let receipt = Receipt { consistency, region: self.local.me.region.clone(), age_ms: None, session, path: None };
         Written { version, created: None, receipt, repeated }
     }
 
@@ -146,33 +166,34 @@ impl Core {
     pub(crate) fn check_write(&self, view: &View, ns: &Namespace, key: &Key, level: Level) -> Result<bool, Refusal> {
         let Some(spec) = view.namespace(ns) else { return Err(Refusal::NoSuchNamespace(ns.clone())) };
         super::read::check_level(spec, level)?;
-        if *self.stop.borrow() {
+        if *self.local.stop.borrow() {
             return Err(Refusal::NotReady { detail: "it is stopping".into() });
         }
-        if !self.is_member() {
+        if !self.local.is_member() {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
-        if self.is_parting() || self.is_removed.load(Ordering::Acquire) {
-            return Err(Refusal::NotReady { detail: crate::membership::part::WHY.into() });
+        if self.local.is_parting() || self.local.is_removed.load(Ordering::Acquire) {
+            return Err(Refusal::NotReady { detail: crate::cluster::local::WHY.into() });
         }
-        self.check_stamps().inspect_err(crate::cluster::clock::count_refusal)?;
-        if self.store.log_bytes() >= self.options.log_bytes_max {
+        self.local.check_stamps().inspect_err(crate::cluster::clock::count_refusal)?;
+        if self.store.log_bytes() >= self.local.options.log_bytes_max {
             metrics::counter!("isochrone_node_refused_total", "reason" => "log").increment(1);
             return Err(Refusal::StoreFull { detail: Cow::Owned(self.log_full()) });
         }
         if level == Level::Quorum {
-            self.check_majority(view, ns, View::slot(ns, key.as_bytes()))?;
+            self.reads.check_majority(view, ns, View::slot(ns, key.as_bytes()))?;
         }
         Ok(spec.keeping == isochrone_config::Keeping::Evictable)
     }
 
     /// What fills the operation log: the members that do not take what is kept for them.
     fn log_full(&self) -> String {
-        let head = self.head.borrow().0;
-        let behind: Vec<String> = lock(&self.delivery).peers().filter(|(_, at)| at.0 < head).map(|(peer, _)| peer.to_string()).collect();
+        let head = self.operations.head.borrow().0;
+        let behind: Vec<String> =
+            lock(&self.operations.delivery).peers().filter(|(_, at)| at.0 < head).map(|(peer, _)| peer.to_string()).collect();
         format!(
             "the operation log has {} bytes (`store.log_bytes_max`) that {} did not acknowledge; bring it back, or remove it with `isochrone members remove`",
-            self.options.log_bytes_max,
+            self.local.options.log_bytes_max,
             behind.join(", ")
         )
     }
@@ -180,8 +201,8 @@ impl Core {
     /// The commit of a write, and the version that it gives.
     fn write_set(&self, command: WriteCommand, evictable: bool, session: &Session) -> Result<(WriteSet, Version), Refusal> {
         let key = command.idempotency_key.as_ref().map(request_key).transpose()?;
-        let now = self.now();
-        let version = self.stamps.issue(now);
+        let now = self.local.now();
+        let version = self.local.stamps.issue(now);
         let first = FirstAnswer { fingerprint: command.fingerprint, version };
         let record = match command.op {
             WriteOp::Delete => Record::tombstone(version),
@@ -189,8 +210,8 @@ impl Core {
                 Record::live(version, Live { value, content_type, expires_at: ttl.map(|ttl| now.plus_millis(millis(ttl))) })
             }
         };
-        let until = now.plus_millis(millis(self.options.idempotency_ttl));
-        let unsynced = evictable || self.options.breaks(Mutation::AcknowledgeUnsynced);
+        let until = now.plus_millis(millis(self.local.options.idempotency_ttl));
+        let unsynced = evictable || self.local.options.breaks(Mutation::AcknowledgeUnsynced);
         let set = WriteSet {
             answers: key.into_iter().map(|key| KeptAnswer { key, until, body: crate::wire::encode(&first), counted: false }).collect(),
             entries: vec![Placed {
@@ -198,7 +219,7 @@ impl Core {
                 ns: command.ns,
                 kind: Kind::Value,
                 key: command.key,
-                write: Write::Merge(record.caused_by(self.causes(session))),
+                write: Write::Merge(record.caused_by(self.sessions.causes(session))),
                 evictable,
             }],
             log: true,
@@ -211,23 +232,23 @@ impl Core {
 
     /// What is to be done when a write of this node's own has ended.
     fn ended(self: &Arc<Self>, version: Version) -> OnEnded {
-        let core = Arc::clone(self);
-        Box::new(move |committed| core.has_ended(version, committed))
+        let context = Arc::clone(self);
+        Box::new(move |committed| context.has_ended(version, committed))
     }
 
     /// A write of this node's own has ended, whether or not the client is still there.
     fn has_ended(&self, version: Version, committed: &Result<Committed, WriteError>) {
         if let Ok(committed) = committed {
-            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.logged(sequence));
+            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.operations.logged(sequence));
         }
-        self.stamps.settle(version);
+        self.local.stamps.settle(version);
     }
 }
 
 /// The version that a repeated request was given at first.
 fn first_answer(earlier: &[u8], fingerprint: u128) -> Result<Version, Refusal> {
     let first: FirstAnswer = crate::wire::decode(earlier).map_err(|reason| {
-        tracing::error!(reason, "the answer kept under an idempotency key cannot be understood");
+        tracing::error!(%reason, "the answer kept under an idempotency key cannot be understood");
         Refusal::Internal { detail: "a kept answer cannot be understood".into() }
     })?;
     if first.fingerprint == fingerprint { Ok(first.version) } else { Err(Refusal::IdempotencyKeyReused) }
@@ -236,10 +257,6 @@ fn first_answer(earlier: &[u8], fingerprint: u128) -> Result<Version, Refusal> {
 /// What the store keeps an answer under.
 pub(crate) fn request_key(key: &IdempotencyKey) -> Result<RequestKey, Refusal> {
     RequestKey::new(key.as_str().to_owned()).map_err(|e| Refusal::Internal { detail: Cow::Owned(e.to_string()) })
-}
-
-pub(crate) fn millis(span: std::time::Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// What a client is told of a failed commit.

@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use super::part::{LOOK_EVERY, move_out, slots_moving, undelivered};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::{Mutation, NodeOptions};
-use crate::service::NO_SERVICE;
+use crate::wire::NO_SERVICE;
 use crate::wire::{self, departure::DepartureAnswer, departure::DepartureRequest};
 
 const INTENT: FactKey = FactKey::fixed("departure");
@@ -94,10 +94,8 @@ impl OwnDeparture {
             let unknown = || OperatorRefusal::NotFound(format!("node {node} is no member"));
             return state.removed.contains_key(&node).then_some(DepartureProgress::Left).ok_or_else(unknown);
         }
-        match self.mesh.call(node, Call::new(wire::DEPARTURE, wire::encode(&DepartureRequest::from(order)), self.deadline)).await {
-            Ok(bytes) => {
-                postcard::from_bytes::<DepartureAnswer>(&bytes).map_err(|error| OperatorRefusal::Internal(error.to_string()))?.into()
-            }
+        match self.mesh.ask(node, Call::new(wire::DEPARTURE, wire::encode(&DepartureRequest::from(order)), self.deadline)).await {
+            Ok(bytes) => wire::read::<DepartureAnswer>(&bytes).map_err(|error| OperatorRefusal::Internal(error.to_string()))?.into(),
             Err(CallError::Refused(reason)) if reason.contains(NO_SERVICE) => {
                 Err(OperatorRefusal::NotBuilt(format!("at node {node}, leaving")))
             }
@@ -106,8 +104,8 @@ impl OwnDeparture {
     }
 
     /// Answers a member that passes on an order.
-    pub(crate) async fn answer(self: &Arc<Self>, body: &[u8]) -> Result<Bytes, Refused> {
-        let request: DepartureRequest = postcard::from_bytes(body).map_err(|error| Refused(error.to_string()))?;
+    pub(crate) async fn answer(self: &Arc<Self>, body: &isochrone_gossip::PeerBytes) -> Result<Bytes, Refused> {
+        let request: DepartureRequest = wire::read(body).map_err(|error| Refused(error.to_string()))?;
         Ok(wire::encode(&DepartureAnswer::from(Arc::clone(self).order(self.me, request.into()).await)))
     }
 
@@ -198,7 +196,7 @@ impl OwnDeparture {
         if self.expects_removal() {
             show(DepartureProgress::Removing);
             let removed = self.council.propose(Command::Remove(self.me), self.deadline).await;
-            return removed.map(drop).map_err(crate::operator::operator_refusal);
+            return removed.map(drop).map_err(crate::membership::part::operator_refusal);
         }
         if !self.skips_delivery {
             if !self.is_closed.swap(true, Ordering::AcqRel) {
@@ -223,7 +221,7 @@ impl OwnDeparture {
             return Ok(());
         }
         if state.moved_away().contains(&self.me) {
-            self.council.move_back(self.me, self.deadline).await.map_err(crate::operator::operator_refusal)?;
+            self.council.move_back(self.me, self.deadline).await.map_err(crate::membership::part::operator_refusal)?;
         }
         self.turn(&[DepartureIntent::Returning], DepartureIntent::Staying).await
     }

@@ -17,12 +17,13 @@ use rand::{RngExt, SeedableRng};
 use super::start_over::StartOver;
 use crate::cluster::traffic::Traffic;
 use crate::cluster::view::View;
-use crate::core::Core;
 use crate::eventual::sender;
-use crate::service::{Doorkeeper, wire_error};
-use crate::start::Hooks;
+use crate::membership::ClusterMembership;
+use crate::membership::doorkeeper::Doorkeeper;
+use crate::membership::hooks::Hooks;
 use crate::strong;
 use crate::wire;
+use crate::wire::wire_error;
 
 /// What the council's driver sees of the cluster: the mesh's measurements, and the requests that the members count.
 pub(crate) struct Seen {
@@ -57,20 +58,18 @@ impl Observations for Seen {
 
 /// Makes this node a member: founds a cluster of its own when it has nobody to join, else asks the seeds until one takes it in.
 /// A node that is a member already tells the council that it has started again.
-pub(crate) async fn join(core: Arc<Core>, hooks: Arc<Hooks>) {
-    let mut rng = StdRng::seed_from_u64(core.environment.seed ^ 0x01_01);
-    let (shortest, longest) = core.options.backoff;
-    let mut pause = shortest;
+pub(crate) async fn join(context: Arc<ClusterMembership>, hooks: Arc<Hooks>) {
+    let mut rng = StdRng::seed_from_u64(context.local.environment.seed ^ 0x01_01);
+    let mut backoff = context.local.options.resend_pauses();
     loop {
-        match try_join(&core, &hooks).await {
+        match try_join(&context, &hooks).await {
             Ok(()) => return,
-            Err(NotJoined::Refused(Refusal::Retired(..))) => return start_over(&core, &hooks, "the council refuses its store"),
-            Err(NotJoined::Refused(_)) if core.departure.expects_removal() => return,
-            Err(NotJoined::Refused(refusal)) => return refused(&core, &refusal),
+            Err(NotJoined::Refused(Refusal::Retired(..))) => return start_over(&context, &hooks, "the council refuses its store"),
+            Err(NotJoined::Refused(_)) if context.departure.expects_removal() => return,
+            Err(NotJoined::Refused(refusal)) => return refused(&context, &refusal),
             Err(NotJoined::NotNow(reason)) => tracing::info!(reason, "not a member yet; trying again"),
         }
-        tokio::time::sleep(pause.mul_f64(rng.random_range(0.5..1.0))).await;
-        pause = (pause * 2).min(longest);
+        tokio::time::sleep(backoff.next_pause().mul_f64(rng.random_range(0.5..1.0))).await;
     }
 }
 
@@ -91,24 +90,29 @@ impl From<Refusal> for NotJoined {
     }
 }
 
-async fn try_join(core: &Core, hooks: &Hooks) -> Result<(), NotJoined> {
+async fn try_join(context: &ClusterMembership, hooks: &Hooks) -> Result<(), NotJoined> {
     let not_now = |reason: String| NotJoined::NotNow(reason);
-    if core.council.is_initialised() {
-        return match core.council.propose(Command::Join(core.me.clone()), core.options.propose_deadline).await {
+    if context.local.council.is_initialised() {
+        return match context.local.council.propose(Command::Join(context.local.me.clone()), context.local.options.propose_deadline).await {
             Err(ProposeError::Refused(refusal)) => Err(refusal.into()),
             other => other.map(|_| ()).map_err(|e| not_now(e.to_string())),
         };
     }
-    if core.options.join.is_empty() || core.options.found && !has_seed_a_cluster(core).await {
+    if context.local.options.join.is_empty() || context.local.options.found && !has_seed_a_cluster(context).await {
         let more = (hooks.founding)().map_err(|error| not_now(format!("the first token cannot be written: {error}")))?;
-        let text = core.options.cluster_file.clone() + &more;
-        core.formats.found().await.map_err(|error| not_now(error.to_string()))?;
-        let width = core.options.cluster_width;
-        return core.council.bootstrap(text, width).await.map_err(|e| not_now(e.to_string()));
+        let text = context.local.options.cluster_file.clone() + &more;
+        context.formats.found().await.map_err(|error| not_now(error.to_string()))?;
+        let width = context.local.options.cluster_width;
+        return context.local.council.bootstrap(text, width).await.map_err(|e| not_now(e.to_string()));
     }
     let mut failures = Vec::new();
-    for seed in &core.options.join {
-        match core.council.join_via(|body, deadline| call_seed(&core.mesh, seed, body, deadline), core.options.propose_deadline).await {
+    for seed in &context.local.options.join {
+        match context
+            .local
+            .council
+            .join_via(|body, deadline| call_seed(&context.local.mesh, seed, body, deadline), context.local.options.propose_deadline)
+            .await
+        {
             Ok(_) => return Ok(()),
             Err(JoinError::Refused(refusal)) => match refusal.into() {
                 NotJoined::NotNow(reason) => failures.push(format!("{seed}: {reason}")),
@@ -120,44 +124,44 @@ async fn try_join(core: &Core, hooks: &Hooks) -> Result<(), NotJoined> {
     Err(not_now(format!("{}. If there is no cluster yet, start one daemon once with --found", failures.join("; "))))
 }
 
-async fn has_seed_a_cluster(core: &Core) -> bool {
-    let asked = core.options.join.iter().map(|seed| super::rivals::state_behind(core, seed));
+async fn has_seed_a_cluster(context: &ClusterMembership) -> bool {
+    let asked = context.local.options.join.iter().map(|seed| super::rivals::state_behind(&context.local, seed));
     futures_util::future::join_all(asked).await.iter().flatten().any(isochrone_council::ClusterState::is_founded)
 }
 
 /// The council will never take this node in as it is: the process ends, and says what to do.
-fn refused(core: &Core, refusal: &Refusal) {
-    (core.environment.on_fatal)(format!("the council refuses this node: {refusal}"));
+fn refused(context: &ClusterMembership, refusal: &Refusal) {
+    (context.local.environment.on_fatal)(format!("the council refuses this node: {refusal}"));
 }
 
 /// This node's store was retired (E7): the process is told, and starts the node over with an empty one.
-fn start_over(core: &Core, hooks: &Hooks, how: &str) {
-    tracing::warn!(store = %core.me.store, how, "this node was away for too long; it starts over with an empty store");
-    (hooks.start_over)(StartOver::of(core));
+fn start_over(context: &ClusterMembership, hooks: &Hooks, how: &str) {
+    tracing::warn!(store = %context.local.me.store, how, "this node was away for too long; it starts over with an empty store");
+    (hooks.start_over)(StartOver::of(context));
 }
 
 /// Peers refuse a retired store, and say so: who was away hears of it from nobody else. One certified peer is believed, as its council's log would be;
 /// nothing is deleted on its word.
-pub(crate) async fn heed(core: Arc<Core>, hooks: Arc<Hooks>) {
-    let mut disowned = core.mesh.disowned();
+pub(crate) async fn heed(context: Arc<ClusterMembership>, hooks: Arc<Hooks>) {
+    let mut disowned = context.local.mesh.disowned();
     let by = disowned.wait_for(Option::is_some).await.ok().and_then(|by| *by);
     if let Some(by) = by {
-        start_over(&core, &hooks, &format!("node {by} refuses its store"));
+        start_over(&context, &hooks, &format!("node {by} refuses its store"));
     }
 }
 
 /// Peers refuse a member that was removed, which may have been away then, or hears of it from nobody else: its process ends, and what it took alone is laid out.
-pub(crate) async fn heed_removal(core: Arc<Core>) {
-    let mut expelled = core.mesh.expelled();
+pub(crate) async fn heed_removal(context: Arc<ClusterMembership>) {
+    let mut expelled = context.local.mesh.expelled();
     if let Ok(Some(by)) = expelled.wait_for(Option::is_some).await.map(|by| *by) {
         tracing::warn!(%by, "a member says that this daemon was removed");
-        removed(&core);
+        removed(&context);
     }
 }
 
-fn removed(core: &Core) {
-    if !core.departure.expects_removal() && !core.is_removed.swap(true, Ordering::AcqRel) {
-        (core.environment.on_fatal)(
+fn removed(context: &ClusterMembership) {
+    if !context.departure.expects_removal() && !context.local.is_removed.swap(true, Ordering::AcqRel) {
+        (context.local.environment.on_fatal)(
             "this node was removed from the cluster; empty its data directory and issue a certificate into an empty directory, which gives it a new id, to let it join anew".to_owned(),
         );
     }
@@ -177,22 +181,22 @@ pub(crate) fn call_seed(
 }
 
 /// Takes over every decision of the council, for ever.
-pub(crate) async fn follow(core: Arc<Core>, doorkeeper: Arc<Doorkeeper>, hooks: Arc<Hooks>) {
-    let mut changed = core.council.changed();
+pub(crate) async fn follow(context: Arc<ClusterMembership>, doorkeeper: Arc<Doorkeeper>, hooks: Arc<Hooks>) {
+    let mut changed = context.local.council.changed();
     let mut fed = BTreeSet::new();
     loop {
         changed.borrow_and_update();
-        adopt(&core, &doorkeeper, &hooks);
-        (hooks.tokens)(&core.view.load().spec.tokens);
-        (hooks.origins)(core.view.load().spec.origins());
-        for peer in core.others() {
+        adopt(&context, &doorkeeper, &hooks);
+        (hooks.tokens)(&context.local.view.load().spec.tokens);
+        (hooks.origins)(context.local.view.load().spec.origins());
+        for peer in context.local.others() {
             if fed.insert(peer) {
-                core.spawn(sender::feed(Arc::clone(&core), peer));
-                core.spawn(strong::keep(Arc::clone(&core), peer, Class::Foreground));
-                core.spawn(strong::keep(Arc::clone(&core), peer, Class::Bulk));
+                context.local.spawn(sender::feed(Arc::clone(&context.operations), peer));
+                context.local.spawn(strong::keep(Arc::clone(&context.strong_path), peer, Class::Foreground));
+                context.local.spawn(strong::keep(Arc::clone(&context.strong_path), peer, Class::Bulk));
             }
         }
-        let members: BTreeSet<NodeId> = core.others().into_iter().collect();
+        let members: BTreeSet<NodeId> = context.local.others().into_iter().collect();
         fed.retain(|peer| members.contains(peer));
         if changed.changed().await.is_err() {
             return;
@@ -201,43 +205,43 @@ pub(crate) async fn follow(core: Arc<Core>, doorkeeper: Arc<Doorkeeper>, hooks: 
 }
 
 /// Makes the council's present state this node's view, and tells everybody whom it concerns.
-pub(crate) fn adopt(core: &Core, doorkeeper: &Doorkeeper, hooks: &Hooks) {
-    let state = core.council.state();
-    let old = core.view.load_full();
-    let new = Arc::new(View::of(&state, core.id()));
+pub(crate) fn adopt(context: &ClusterMembership, doorkeeper: &Doorkeeper, hooks: &Hooks) {
+    let state = context.local.council.state();
+    let old = context.local.view.load_full();
+    let new = Arc::new(View::of(&state, context.local.id()));
     // By store: an empty store that learns the council's history passes the removal of the one that it follows.
-    if state.is_retired(core.id(), core.me.store) {
-        start_over(core, hooks, "the council has retired its store");
-    } else if state.is_gone(core.id(), core.me.store) {
-        removed(core);
+    if state.is_retired(context.local.id(), context.local.me.store) {
+        start_over(context, hooks, "the council has retired its store");
+    } else if state.is_gone(context.local.id(), context.local.me.store) {
+        removed(context);
     }
     doorkeeper.adopt(&state);
-    for member in new.members.values().filter(|m| m.node != core.id()) {
-        core.mesh.learn(member.node, member.region.clone(), &member.address);
+    for member in new.members.values().filter(|m| m.node != context.local.id()) {
+        context.local.mesh.learn(member.node, member.region.clone(), &member.address);
     }
     for &node in new.removed.difference(&old.removed) {
-        core.mesh.forget(node);
+        context.local.mesh.forget(node);
     }
     let (gained, applied) = (gained(&old, &new), new.applied);
     // The view first: a stream that begins in between then chooses by the new view, whatever pass it thinks it is in.
-    core.view.store(Arc::clone(&new));
+    context.local.view.store(Arc::clone(&new));
     if old.serves() != new.serves() || old.phase_number() != new.phase_number() {
-        core.watches.begin_anew(core.stamps.last(), Hlc::at(core.now()));
+        context.watching.watches.begin_anew(context.local.stamps.last(), Hlc::at(context.local.now()));
     }
     {
-        let mut delivery = lock(&core.delivery);
-        delivery.set_peers(new.members.keys().copied().filter(|&n| n != core.id()));
-        delivery.adopt(new.phase_number(), gained.iter().copied().filter(|&n| n != core.id()));
+        let mut delivery = lock(&context.operations.delivery);
+        delivery.set_peers(new.members.keys().copied().filter(|&n| n != context.local.id()));
+        delivery.adopt(new.phase_number(), gained.iter().copied().filter(|&n| n != context.local.id()));
     }
-    core.with_horizon(|horizon| {
+    context.watermarks.with_horizon(|horizon| {
         horizon.set_members(new.members.keys().copied());
         horizon.set_departed(new.removed.iter().copied());
-        if gained.contains(&core.id()) {
+        if gained.contains(&context.local.id()) {
             horizon.forget_sent();
         }
     });
-    core.strong.adopt(&state);
-    core.view_changed.send_replace(applied);
+    context.strong_path.strong.adopt(&state);
+    context.local.view_changed.send_replace(applied);
 }
 
 /// The nodes that need some slot's writes under the new view and did not under the old; in any namespace, for a node that moves up in a slot's

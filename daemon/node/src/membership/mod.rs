@@ -1,10 +1,36 @@
 //! Joining a cluster, following its council, and leaving it.
 
 pub(crate) mod departure;
+pub(crate) mod doorkeeper;
+pub(crate) mod hooks;
 pub(crate) mod join;
 pub(crate) mod part;
+
+use std::sync::Arc;
+
+use isochrone_store::Store;
+
+use crate::cluster::local::LocalNode;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::log::OperationLog;
+use crate::membership::departure::OwnDeparture;
+use crate::strong::path::StrongPath;
+use crate::upgrade::FormatGate;
+use crate::watch::WatchService;
 #[cfg(test)]
 mod pinned;
 pub(crate) mod renewal;
 pub(crate) mod rivals;
 pub mod start_over;
+
+/// Hands the council's decisions to the parts that depend on them.
+pub(crate) struct ClusterMembership {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) watching: Arc<WatchService>,
+    pub(crate) formats: Arc<FormatGate>,
+    pub(crate) departure: Arc<OwnDeparture>,
+    pub(crate) store: Store,
+}

@@ -25,12 +25,9 @@ use isochrone_store::{Store, WriteSet};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::core::Core;
-use crate::operator::operator_refusal;
+use crate::membership::ClusterMembership;
 use crate::wire;
-
-/// Why a daemon takes no writes that is about to go.
-pub(crate) const WHY: &str = "it is being removed from its cluster, or another cluster has the same name (see its log)";
+use crate::wire::error::ExchangeError;
 
 /// An operator's request waits so many times as long for data to move as the council may take to decide; then it is to be repeated.
 const PATIENCE_TIMES: u32 = 4;
@@ -51,29 +48,24 @@ pub(crate) struct PartAnswer {
     pub(crate) left: u64,
 }
 
-impl Core {
-    /// Whether this daemon takes no writes since it is about to be removed, or may have to give way to another cluster.
-    pub(crate) fn is_parting(&self) -> bool {
-        self.parting.load(Ordering::Acquire) > 0
-    }
-
+impl ClusterMembership {
     /// Prepares a member's removal, so that nothing is lost by it.
     pub(crate) async fn see_off(self: &Arc<Self>, node: NodeId) -> Result<(), OperatorRefusal> {
-        if self.options.breaks(crate::options::Mutation::RemoveAtOnce) {
+        if self.local.options.breaks(crate::options::Mutation::RemoveAtOnce) {
             return Ok(());
         }
-        let until = Instant::now() + self.options.propose_deadline * PATIENCE_TIMES;
-        while node == self.id() || self.mesh.is_connected(node) {
-            let state = self.council.state();
+        let until = Instant::now() + self.local.options.propose_deadline * PATIENCE_TIMES;
+        while node == self.local.id() || self.local.mesh.is_connected(node) {
+            let state = self.local.council.state();
             if state.members.len() < 2 || !state.members.contains_key(&node) {
                 return Ok(());
             }
-            let progress = match move_out(&self.council, &self.mesh, node, self.options.propose_deadline).await? {
+            let progress = match move_out(&self.local.council, &self.local.mesh, node, self.local.options.propose_deadline).await? {
                 Some(progress) => progress,
                 None => {
                     self.take_leave(node).await?;
                     // A member that has joined meanwhile has it placed again.
-                    if self.council.state().moved_away().contains(&node) {
+                    if self.local.council.state().moved_away().contains(&node) {
                         return Ok(());
                     }
                     DepartureProgress::Moving { slots: 0 }
@@ -89,16 +81,16 @@ impl Core {
 
     /// Has a member take no more writes, and waits for the last ones.
     async fn take_leave(self: &Arc<Self>, node: NodeId) -> Result<(), OperatorRefusal> {
-        let request = PartRequest { within_ms: u64::try_from(self.options.propose_deadline.as_millis()).unwrap_or(u64::MAX) };
-        let left = if node == self.id() {
+        let request = PartRequest { within_ms: u64::try_from(self.local.options.propose_deadline.as_millis()).unwrap_or(u64::MAX) };
+        let left = if node == self.local.id() {
             self.part(&request).await.left
         } else {
-            let (body, deadline) = (wire::encode(&request), self.options.propose_deadline * 2);
+            let (body, deadline) = (wire::encode(&request), self.local.options.propose_deadline * 2);
             let call = Call { service: wire::PART, class: Traffic::Foreground, deadline, body, retries: false };
-            match self.mesh.ask(node, call).await.map_err(|error| error.to_string()).and_then(|bytes| wire::read::<PartAnswer>(&bytes)) {
+            match self.local.mesh.ask(node, call).await.map_err(ExchangeError::from).and_then(|bytes| wire::read::<PartAnswer>(&bytes)) {
                 Ok(answer) => answer.left,
                 // The first release has no such service, and writes on to the end.
-                Err(reason) if reason.contains(crate::service::NO_SERVICE) => 0,
+                Err(reason) if reason.contains(crate::wire::NO_SERVICE) => 0,
                 Err(reason) => {
                     return Err(OperatorRefusal::StillMoving(format!(
                         "node {node} could not be asked for its last writes ({reason}); ask again"
@@ -115,21 +107,21 @@ impl Core {
     }
 
     /// Answers whoever is about to remove this daemon.
-    pub(crate) async fn answer_part(self: &Arc<Self>, body: &PeerBytes) -> Result<bytes::Bytes, String> {
+    pub(crate) async fn answer_part(self: &Arc<Self>, body: &PeerBytes) -> Result<bytes::Bytes, ExchangeError> {
         let request: PartRequest = wire::read(body)?;
         Ok(wire::encode(&self.part(&request).await))
     }
 
     async fn part(self: &Arc<Self>, request: &PartRequest) -> PartAnswer {
         let (began, within) = (Instant::now(), Duration::from_millis(request.within_ms));
-        self.parting.fetch_add(1, Ordering::AcqRel);
-        let core = Arc::clone(self);
-        self.spawn(async move {
+        self.local.parting.fetch_add(1, Ordering::AcqRel);
+        let context = Arc::clone(self);
+        self.local.spawn(async move {
             sleep(within * 2).await;
-            core.parting.fetch_sub(1, Ordering::AcqRel);
+            context.local.parting.fetch_sub(1, Ordering::AcqRel);
         });
         loop {
-            let left = undelivered(&self.store, &self.delivery).await;
+            let left = undelivered(&self.store, &self.operations.delivery).await;
             if left == 0 || began.elapsed() >= within {
                 return PartAnswer { left };
             }
@@ -139,7 +131,7 @@ impl Core {
 
     /// A member that is away takes with it what nobody else has: only an operator can say that it is lost.
     fn check_is_not_alone(&self, node: NodeId) -> Result<(), OperatorRefusal> {
-        let view = self.view.load();
+        let view = self.local.view.load();
         let is_left = |n: &NodeId| *n != node && view.members.contains_key(n);
         for ns in view.spec.namespaces().filter(|ns| ns.mode == isochrone_config::Mode::Eventual && ns.keeping == Keeping::Durable) {
             let count = usize::from(ns.replicas);
@@ -196,4 +188,12 @@ pub(super) async fn undelivered(store: &Store, delivery: &Mutex<Delivery>) -> u6
     }
     let head = store.stats().last_sequence;
     lock(delivery).peers().map(|(_, sequence)| head.0.saturating_sub(sequence.0)).max().unwrap_or(0)
+}
+
+pub(crate) fn operator_refusal(error: ProposeError) -> OperatorRefusal {
+    match error {
+        ProposeError::Refused(reason) => OperatorRefusal::Conflict(reason.to_string()),
+        ProposeError::NoLeader => OperatorRefusal::NoQuorum("it has no leader that this daemon can reach".to_owned()),
+        other => OperatorRefusal::OutcomeUnknown(other.to_string()),
+    }
 }

@@ -17,8 +17,8 @@ use isochrone_gossip::{AdoptError, Call, CallError, Mesh, PeerIdentity, Refused,
 use isochrone_ident::{Key, Namespace, NodeId};
 use isochrone_quorum::{Act, Change, Content, Expect, KeyName, Outcome, Registers, RequestId, Value, Verdict, Want, Wish};
 
-use crate::service::NO_SERVICE;
 use crate::wire;
+use crate::wire::NO_SERVICE;
 
 /// How long the write of an issuer may be under way, in milliseconds (Q11).
 const WRITE_WINDOW_MS: u64 = 10_000;

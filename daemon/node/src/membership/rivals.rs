@@ -12,14 +12,15 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join, join_all};
 use isochrone_council::{ClusterState, WireError};
 use isochrone_gossip::Call;
+use isochrone_ident::Backoff;
 use isochrone_ident::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::join::call_seed;
-use crate::core::Core;
+use crate::cluster::local::LocalNode;
 use crate::options::Mutation;
-use crate::service::wire_error;
 use crate::wire;
+use crate::wire::wire_error;
 
 /// Between two looks at who is there.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -57,23 +58,23 @@ fn judge(own: &ClusterState, other: &ClusterState, is_told_to_join: bool) -> Rul
 }
 
 /// Looks for them, for ever: behind the seeds, and among those who connect.
-pub(crate) async fn watch(core: Arc<Core>) {
-    if core.options.breaks(Mutation::IgnoreRivals) {
+pub(crate) async fn watch(local: Arc<LocalNode>) {
+    if local.options.breaks(Mutation::IgnoreRivals) {
         return;
     }
-    let mut view = core.view_changed.subscribe();
-    while !core.is_member() && view.changed().await.is_ok() {}
-    join(join_all(core.options.join.iter().map(|seed| settle(&core, seed))), watch_strangers(&core)).await;
+    let mut view = local.view_changed.subscribe();
+    while !local.is_member() && view.changed().await.is_ok() {}
+    join(join_all(local.options.join.iter().map(|seed| settle(&local, seed))), watch_strangers(&local)).await;
 }
 
-async fn watch_strangers(core: &Core) {
-    let (mut told, mut changed) = (BTreeSet::new(), core.mesh.changed());
+async fn watch_strangers(local: &LocalNode) {
+    let (mut told, mut changed) = (BTreeSet::new(), local.mesh.changed());
     loop {
         let _ = tokio::time::timeout(LOOK_EVERY, changed.changed()).await;
-        for stranger in strangers(core) {
-            let Some(other) = state_of(core, stranger).await else { continue };
-            match judge(&core.council.state(), &other, false) {
-                Ruling::GiveWay => return give_way(core, &stranger.to_string(), &other),
+        for stranger in strangers(local) {
+            let Some(other) = state_of(local, stranger).await else { continue };
+            match judge(&local.council.state(), &other, false) {
+                Ruling::GiveWay => return give_way(local, &stranger.to_string(), &other),
                 Ruling::Stay | Ruling::Wait if told.insert(stranger) => tracing::warn!(
                     node = %stranger, members = other.members.len(),
                     "another cluster has this one's name: its daemons have to begin with an empty data directory to join"
@@ -85,67 +86,66 @@ async fn watch_strangers(core: &Core) {
 }
 
 /// Whether the cluster behind a seed is this one; if not, until one of them has given way.
-async fn settle(core: &Core, seed: &str) {
+async fn settle(local: &LocalNode, seed: &str) {
     let mut since: Option<Instant> = None;
-    let mut pause = LOOK_EVERY / 5;
+    let mut backoff = Backoff::new(LOOK_EVERY / 5, SEED_PAUSE_MAX);
     loop {
-        let Some(other) = state_behind(core, seed).await.filter(ClusterState::is_founded) else {
+        let Some(other) = state_behind(local, seed).await.filter(ClusterState::is_founded) else {
             // It has given way, or is a member's address. Anybody else may come up later.
-            if since.is_some() || core.view.load().members.values().any(|member| member.address == seed) {
+            if since.is_some() || local.view.load().members.values().any(|member| member.address == seed) {
                 break;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(SEED_PAUSE_MAX);
+            sleep(backoff.next_pause()).await;
             continue;
         };
-        match judge(&core.council.state(), &other, true) {
+        match judge(&local.council.state(), &other, true) {
             Ruling::Same | Ruling::Stay => break,
             Ruling::Wait if since.is_none_or(|since| since.elapsed() < PATIENCE) => {
                 if since.is_none() {
                     since = Some(Instant::now());
-                    core.parting.fetch_add(1, Ordering::AcqRel);
+                    local.parting.fetch_add(1, Ordering::AcqRel);
                 }
                 sleep(LOOK_EVERY / 5).await;
             }
-            Ruling::Wait | Ruling::GiveWay => return give_way(core, seed, &other),
+            Ruling::Wait | Ruling::GiveWay => return give_way(local, seed, &other),
         }
     }
     if since.is_some() {
-        core.parting.fetch_sub(1, Ordering::AcqRel);
+        local.parting.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// The cluster as a seed knows it.
-pub(crate) async fn state_behind(core: &Core, seed: &str) -> Option<ClusterState> {
-    core.council.state_via(|body, deadline| call_seed(&core.mesh, seed, body, deadline), core.options.propose_deadline).await.ok()
+pub(crate) async fn state_behind(local: &LocalNode, seed: &str) -> Option<ClusterState> {
+    local.council.state_via(|body, deadline| call_seed(&local.mesh, seed, body, deadline), local.options.propose_deadline).await.ok()
 }
 
-fn give_way(core: &Core, who: &str, other: &ClusterState) {
-    core.parting.fetch_add(1, Ordering::AcqRel);
-    let (own, theirs) = (core.view.load().members.len(), other.members.len());
-    (core.environment.on_fatal)(format!(
+fn give_way(local: &LocalNode, who: &str, other: &ClusterState) {
+    local.parting.fetch_add(1, Ordering::AcqRel);
+    let (own, theirs) = (local.view.load().members.len(), other.members.len());
+    (local.environment.on_fatal)(format!(
         "two clusters are called `{}`: this daemon's has {own} member{}, and {who} is of another one with {theirs}. Move this daemon's data directory away and start it again with \
          `peer.join`, and it joins them; what only it has can be exported before, from a start without `peer.join`",
-        core.cluster,
+        local.cluster,
         if own == 1 { "" } else { "s" },
     ));
 }
 
 /// Peers that this cluster's council does not know.
-fn strangers(core: &Core) -> Vec<NodeId> {
-    let view = core.view.load();
+fn strangers(local: &LocalNode) -> Vec<NodeId> {
+    let view = local.view.load();
     let is_known = |node: &NodeId| view.members.contains_key(node) || view.removed.contains(node);
-    let peers = core.mesh.peers();
-    let strangers = peers.peers.keys().copied().filter(|node| !is_known(node) && core.mesh.is_connected(*node));
-    if view.members.contains_key(&core.id()) { strangers.collect() } else { Vec::new() }
+    let peers = local.mesh.peers();
+    let strangers = peers.peers.keys().copied().filter(|node| !is_known(node) && local.mesh.is_connected(*node));
+    if view.members.contains_key(&local.id()) { strangers.collect() } else { Vec::new() }
 }
 
-async fn state_of(core: &Core, node: NodeId) -> Option<ClusterState> {
-    let mesh = core.mesh.clone();
+async fn state_of(local: &LocalNode, node: NodeId) -> Option<ClusterState> {
+    let mesh = local.mesh.clone();
     let call = move |body: Bytes, deadline: Duration| -> BoxFuture<'static, Result<Bytes, WireError>> {
         Box::pin(async move { mesh.call(node, Call::new(wire::COUNCIL, body, deadline)).await.map_err(wire_error) })
     };
-    core.council.state_via(call, core.options.propose_deadline).await.ok()
+    local.council.state_via(call, local.options.propose_deadline).await.ok()
 }
 
 #[cfg(test)]

@@ -7,30 +7,36 @@ use isochrone_edge::{DepartureOrder, DepartureProgress, LifecycleOperator, Opera
 use isochrone_ident::NodeId;
 use isochrone_quorum::Registers;
 
-use crate::core::Core;
+use crate::membership::ClusterMembership;
+use crate::membership::hooks::Hooks;
 use crate::membership::renewal::RenewalContext;
-use crate::start::{Hooks, Node};
+use crate::rooms::Node;
 
-pub(crate) fn renewal(core: &Core) -> RenewalContext<'_, impl Registers> {
-    RenewalContext { registers: core, mesh: &core.mesh, council: &core.council, deadline: core.options.propose_deadline }
+pub(crate) fn renewal(context: &ClusterMembership) -> RenewalContext<'_, impl Registers> {
+    RenewalContext {
+        registers: &*context.strong_path,
+        mesh: &context.local.mesh,
+        council: &context.local.council,
+        deadline: context.local.options.propose_deadline,
+    }
 }
 
 /// Starts the tasks of both.
-pub(crate) fn spawn(core: &Arc<Core>, hooks: &Arc<Hooks>) {
-    let (renewing, leaving, hooks) = (Arc::clone(core), Arc::clone(core), Arc::clone(hooks));
-    core.spawn(async move { renewal(&renewing).keep_renewed().await });
-    core.spawn(async move {
-        leaving.departure.run(&leaving.parting, &leaving.delivery).await;
+pub(crate) fn spawn(context: &Arc<ClusterMembership>, hooks: &Arc<Hooks>) {
+    let (renewing, leaving, hooks) = (Arc::clone(context), Arc::clone(context), Arc::clone(hooks));
+    context.local.spawn(async move { renewal(&renewing).keep_renewed().await });
+    context.local.spawn(async move {
+        leaving.departure.run(&leaving.local.parting, &leaving.operations.delivery).await;
         (hooks.leave)();
     });
 }
 
 impl LifecycleOperator for Node {
     fn departure(&self, node: NodeId, order: DepartureOrder) -> BoxFuture<'_, Result<DepartureProgress, OperatorRefusal>> {
-        Box::pin(Arc::clone(&self.core.departure).order(node, order))
+        Box::pin(Arc::clone(&self.rooms.membership.departure).order(node, order))
     }
 
     fn renewal(&self, order: RenewalOrder) -> BoxFuture<'_, Result<RenewalReport, OperatorRefusal>> {
-        Box::pin(renewal(&self.core).obey(order))
+        Box::pin(renewal(&self.rooms.membership).obey(order))
     }
 }

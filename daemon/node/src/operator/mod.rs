@@ -1,14 +1,13 @@
 //! What operators see of a node and may ask of it.
 
-pub(crate) mod emulate;
 pub(crate) mod health;
-pub(crate) mod key_sample;
 pub(crate) mod lifecycle;
 pub(crate) mod origins;
 pub(crate) mod plan;
 pub(crate) mod survey;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use isochrone_config::{Change, ClusterSpec, Mode, Scope};
@@ -20,33 +19,36 @@ use isochrone_edge::{
 use isochrone_gossip::Liveness;
 use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
 use isochrone_placement::Phase;
+use isochrone_store::Store;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::core::Core;
-use super::start::Node;
+use crate::cluster::emulate::EmulatedNetwork;
+use crate::cluster::local::LocalNode;
 use crate::cluster::view::View;
-use crate::operator::emulate::EmulatedNetwork;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::log::OperationLog;
+use crate::membership::part::operator_refusal;
+use crate::operator::survey::SurveyDesk;
+use crate::rooms::Node;
+use crate::strong::path::StrongPath;
 
-impl Core {
-    pub(crate) fn liveness(&self, node: NodeId) -> &'static str {
-        if node == self.id() {
-            return "alive";
-        }
-        match self.mesh.peers().get(node).map(|p| p.liveness) {
-            Some(Liveness::Alive) => "alive",
-            Some(Liveness::Suspect) => "suspect",
-            Some(Liveness::Down) => "down",
-            Some(Liveness::Left) => "left",
-            None => "unknown",
-        }
-    }
+/// Reports on the other parts, and passes on what operators ask.
+pub(crate) struct OperatorDesk {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) survey: SurveyDesk,
+    pub(crate) store: Store,
+}
 
+impl OperatorDesk {
     fn member_views(&self) -> Vec<MemberView> {
-        let (view, peers, voters) = (self.view.load_full(), self.mesh.peers(), self.council.status().voters);
-        let head = self.head.borrow().0;
+        let (view, peers, voters) = (self.local.view.load_full(), self.local.mesh.peers(), self.local.council.status().voters);
+        let head = self.operations.head.borrow().0;
         let backlog: BTreeMap<NodeId, u64> =
-            lock(&self.delivery).peers().map(|(peer, sequence)| (peer, head.saturating_sub(sequence.0))).collect();
+            lock(&self.operations.delivery).peers().map(|(peer, sequence)| (peer, head.saturating_sub(sequence.0))).collect();
         let mut members: Vec<MemberView> = view
             .members
             .values()
@@ -55,8 +57,8 @@ impl Core {
                 region: member.region.to_string(),
                 zone: member.zone.as_ref().map(ToString::to_string),
                 address: member.address.clone(),
-                liveness: self.liveness(member.node).to_owned(),
-                me: member.node == self.id(),
+                liveness: self.local.liveness(member.node).to_owned(),
+                me: member.node == self.local.id(),
                 voter: voters.contains(&member.node),
                 capacity: member.capacity.hundredths(),
                 incarnation: member.incarnation.0,
@@ -70,7 +72,7 @@ impl Core {
 
     fn round_trips_view(&self) -> RoundTripsView {
         let mut round_trip_ms: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
-        for (a, b, round_trip) in self.mesh.round_trips().cells() {
+        for (a, b, round_trip) in self.local.mesh.round_trips().cells() {
             let ms = (round_trip.as_secs_f64() * 1e5).round() / 100.0;
             round_trip_ms.entry(a.to_string()).or_default().insert(b.to_string(), ms);
             round_trip_ms.entry(b.to_string()).or_default().insert(a.to_string(), ms);
@@ -79,7 +81,7 @@ impl Core {
     }
 
     fn council_view(&self) -> CouncilView {
-        let (status, state) = (self.council.status(), self.council.state());
+        let (status, state) = (self.local.council.status(), self.local.council.state());
         let role = match status.role {
             Role::Leader => "leader",
             Role::Follower => "follower",
@@ -97,7 +99,7 @@ impl Core {
     }
 
     fn placement_summary(&self) -> PlacementSummary {
-        let placement = &self.view.load().placement;
+        let placement = &self.local.view.load().placement;
         PlacementSummary {
             epoch_eventual: placement.eventual.epoch.0,
             epoch_strong: placement.strong.epoch.0,
@@ -109,7 +111,7 @@ impl Core {
         let stats = self.store.stats();
         let oldest = self.store.log_after(isochrone_replica::Sequence(stats.last_sequence.0.saturating_sub(stats.log_entries)), 1);
         let oldest = oldest.ok().and_then(|page| page.operations.into_iter().next());
-        let oldest_ms = oldest.map(|logged| self.now().millis().saturating_sub(logged.version.hlc.wall().millis()));
+        let oldest_ms = oldest.map(|logged| self.local.now().millis().saturating_sub(logged.version.hlc.wall().millis()));
         ReplicationView { backlog: stats.log_entries, oldest_ms }
     }
 
@@ -119,22 +121,22 @@ impl Core {
             keys: stats.keys,
             bytes: stats.bytes,
             disk_bytes: stats.bytes.saturating_sub(stats.unwritten_bytes) + stats.log_bytes + stats.answers_bytes,
-            disk_bytes_max: self.options.disk_bytes_max,
+            disk_bytes_max: self.local.options.disk_bytes_max,
         }
     }
 
     /// Judges a cluster file against the one in force.
     fn judge_file(&self, request: &ApplyRequest) -> Result<(ClusterSpec, Vec<Change>), OperatorRefusal> {
-        let state = self.council.state();
+        let state = self.local.council.state();
         if let Some(expected) = request.expected_revision.filter(|&expected| expected != state.file.revision) {
             return Err(OperatorRefusal::Revision { current: state.file.revision, expected });
         }
         let spec = ClusterSpec::parse(&request.text, "cluster file").map_err(|p| OperatorRefusal::Invalid(p.to_string()))?;
-        if !spec.is_for(&self.cluster) {
-            return Err(OperatorRefusal::Invalid(format!("the file is for another cluster; this one is `{}`", self.cluster)));
+        if !spec.is_for(&self.local.cluster) {
+            return Err(OperatorRefusal::Invalid(format!("the file is for another cluster; this one is `{}`", self.local.cluster)));
         }
         origins::check_origins(&spec).map_err(OperatorRefusal::Invalid)?;
-        let changes = isochrone_config::diff(&self.view.load().spec, &spec);
+        let changes = isochrone_config::diff(&self.local.view.load().spec, &spec);
         let refused: Vec<String> = changes.iter().filter_map(refusal_of).collect();
         if refused.is_empty() { Ok((spec, changes)) } else { Err(OperatorRefusal::Conflict(refused.join("; "))) }
     }
@@ -144,39 +146,28 @@ impl Core {
         let changed = !changes.is_empty();
         let plan = self.plan_of_file(&changes)?;
         let warnings = origins::check_origins(&spec).unwrap_or_default();
-        let vain = vain_rights(&spec, self.options.asks_for_tokens);
+        let vain = vain_rights(&spec, self.local.options.asks_for_tokens);
         let changes = changes.iter().map(ToString::to_string).chain(vain).chain(warnings).collect();
         if request.dry_run || !changed {
-            let revision = self.council.state().file.revision;
+            let revision = self.local.council.state().file.revision;
             return Ok(Applied { revision, changed, dry_run: request.dry_run, changes, plan });
         }
         let expected_revision = request.expected_revision;
         let command =
             Command::ApplyFile { text: isochrone_config::hide_origins(&request.text), expected_revision, width: spec.replica_width() };
-        self.council.propose(command, self.options.propose_deadline).await.map_err(operator_refusal)?;
-        Ok(Applied { revision: self.council.state().file.revision, changed, dry_run: false, changes, plan })
-    }
-
-    pub(crate) fn replica_views(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<ReplicaView> {
-        let view = self.view.load();
-        nodes
-            .map(|node| ReplicaView {
-                node: node.to_string(),
-                region: view.members.get(&node).map_or_else(String::new, |m| m.region.to_string()),
-                liveness: self.liveness(node).to_owned(),
-            })
-            .collect()
+        self.local.council.propose(command, self.local.options.propose_deadline).await.map_err(operator_refusal)?;
+        Ok(Applied { revision: self.local.council.state().file.revision, changed, dry_run: false, changes, plan })
     }
 
     fn key_placement(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
-        let view = self.view.load_full();
+        let view = self.local.view.load_full();
         if view.namespace(ns).is_none() {
             return Err(OperatorRefusal::NotFound(format!("there is no namespace `{ns}`")));
         }
         let slot = View::slot(ns, key.as_bytes());
         if view.namespace(ns).is_some_and(|spec| spec.mode == Mode::Strong) {
             let absent = || OperatorRefusal::Conflict("the cluster has not been founded yet".to_owned());
-            return self.strong_key_placement(ns, key, slot).ok_or_else(absent);
+            return self.strong_path.strong_key_placement(ns, key, slot).ok_or_else(absent);
         }
         let replicas = view.replicas(ns, slot);
         let joint = matches!(view.placement.eventual.phase(slot), Phase::Joint { .. });
@@ -186,14 +177,14 @@ impl Core {
             slot: slot.number(),
             epoch: view.epoch().0,
             phase: if joint { "joint" } else { "stable" }.to_owned(),
-            replicas: self.replica_views(replicas.read.into_iter()),
-            next: self.replica_views(replicas.joining.into_iter()),
+            replicas: self.local.replica_views(replicas.read.into_iter()),
+            next: self.local.replica_views(replicas.joining.into_iter()),
             owner: None,
         })
     }
 
     fn placement_value(&self) -> serde_json::Value {
-        let view = self.view.load_full();
+        let view = self.local.view.load_full();
         let mut shares: BTreeMap<String, u64> = BTreeMap::new();
         for slot in Slot::all() {
             for node in view.placement.eventual.read_set(slot) {
@@ -207,7 +198,7 @@ impl Core {
             "epoch_strong": summary.epoch_strong,
             "slots_moving": summary.slots_moving,
             "slots_by_node": shares,
-            "strong": self.strong_placement(),
+            "strong": self.strong_path.strong_placement(),
         })
     }
 }
@@ -241,67 +232,59 @@ fn refusal_of(change: &Change) -> Option<String> {
     }
 }
 
-pub(super) fn operator_refusal(error: ProposeError) -> OperatorRefusal {
-    match error {
-        ProposeError::Refused(reason) => OperatorRefusal::Conflict(reason.to_string()),
-        ProposeError::NoLeader => OperatorRefusal::NoQuorum("it has no leader that this daemon can reach".to_owned()),
-        other => OperatorRefusal::OutcomeUnknown(other.to_string()),
-    }
-}
-
 impl Operator for Node {
     fn alive(&self) -> Result<(), String> {
         Ok(())
     }
 
     fn checks(&self) -> Vec<Check> {
-        self.core.readiness()
+        self.rooms.operator.readiness()
     }
 
     fn health(&self) -> Option<isochrone_edge::HealthSummary> {
-        Some(self.core.health())
+        Some(self.rooms.operator.health())
     }
 
     fn status(&self) -> Status {
-        let checks = self.core.readiness();
+        let checks = self.rooms.operator.readiness();
         Status {
-            cluster: self.core.cluster.to_string(),
-            node: self.core.id().to_string(),
-            region: self.core.me.region.to_string(),
-            zone: self.core.me.zone.as_ref().map(ToString::to_string),
+            cluster: self.rooms.local.cluster.to_string(),
+            node: self.rooms.local.id().to_string(),
+            region: self.rooms.local.me.region.to_string(),
+            zone: self.rooms.local.me.zone.as_ref().map(ToString::to_string),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            incarnation: self.core.me.incarnation.0,
+            incarnation: self.rooms.local.me.incarnation.0,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             ready: checks.iter().all(|check| check.ok),
             checks,
-            members: self.core.member_views(),
-            round_trips: self.core.round_trips_view(),
-            council: self.core.council_view(),
-            placement: self.core.placement_summary(),
-            replication: self.core.replication_view(),
-            store: self.core.store_view(),
-            watches: self.core.watches.len() as u64,
+            members: self.rooms.operator.member_views(),
+            round_trips: self.rooms.operator.round_trips_view(),
+            council: self.rooms.operator.council_view(),
+            placement: self.rooms.operator.placement_summary(),
+            replication: self.rooms.operator.replication_view(),
+            store: self.rooms.operator.store_view(),
+            watches: self.rooms.watching.watches.len() as u64,
         }
     }
 
     fn members(&self) -> Vec<MemberView> {
-        self.core.member_views()
+        self.rooms.operator.member_views()
     }
 
     fn round_trips(&self) -> RoundTripsView {
-        self.core.round_trips_view()
+        self.rooms.operator.round_trips_view()
     }
 
     fn placement(&self) -> serde_json::Value {
-        self.core.placement_value()
+        self.rooms.operator.placement_value()
     }
 
     fn plan(&self, change: &str) -> Result<serde_json::Value, OperatorRefusal> {
-        self.core.plan(change)
+        self.rooms.operator.plan(change)
     }
 
     fn placement_of(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
-        self.core.key_placement(ns, key)
+        self.rooms.operator.key_placement(ns, key)
     }
 
     fn config(&self) -> serde_json::Value {
@@ -309,24 +292,24 @@ impl Operator for Node {
     }
 
     fn cluster_file(&self) -> (String, u64) {
-        let file = &self.core.council.state().file;
+        let file = &self.rooms.local.council.state().file;
         (isochrone_config::reveal_origins(&file.text), file.revision)
     }
 
     fn apply(&self, request: ApplyRequest) -> BoxFuture<'_, Result<Applied, OperatorRefusal>> {
-        Box::pin(self.core.apply_file(request))
+        Box::pin(self.rooms.operator.apply_file(request))
     }
 
     fn remove_member(&self, node: NodeId, is_lost: bool) -> BoxFuture<'_, Result<(), OperatorRefusal>> {
         Box::pin(async move {
-            let (council, deadline) = (&self.core.council, self.core.options.propose_deadline);
-            if !self.core.view.load().members.contains_key(&node) {
+            let (council, deadline) = (&self.rooms.local.council, self.rooms.local.options.propose_deadline);
+            if !self.rooms.local.view.load().members.contains_key(&node) {
                 return Err(OperatorRefusal::NotFound(format!("node {node} is no member")));
             }
             let removed = match is_lost {
                 true => council.give_up([node].into(), deadline).await,
                 false => {
-                    self.core.see_off(node).await?;
+                    self.rooms.membership.see_off(node).await?;
                     council.propose(Command::Remove(node), deadline).await
                 }
             };
@@ -337,7 +320,7 @@ impl Operator for Node {
     fn reload(&self) -> BoxFuture<'_, Result<Reloaded, OperatorRefusal>> {
         Box::pin(async move {
             let reloaded = (self.hooks.reload)().map_err(OperatorRefusal::Invalid)?;
-            self.core.mesh.reload().map_err(|e| OperatorRefusal::Invalid(e.to_string()))?;
+            self.rooms.local.mesh.reload().map_err(|e| OperatorRefusal::Invalid(e.to_string()))?;
             Ok(reloaded)
         })
     }
@@ -354,27 +337,27 @@ impl Operator for Node {
     }
 
     fn upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
-        Box::pin(async { Ok(self.core.formats.survey(&self.core.mesh, &self.core.council).await) })
+        Box::pin(async { Ok(self.rooms.membership.formats.survey(&self.rooms.local.mesh, &self.rooms.local.council).await) })
     }
 
     fn finish_upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
-        Box::pin(self.core.formats.finish(&self.core.mesh, &self.core.council))
+        Box::pin(self.rooms.membership.formats.finish(&self.rooms.local.mesh, &self.rooms.local.council))
     }
 
     fn backup(&self, step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
-        Box::pin(async move { Ok(crate::backup::take_step(&self.core, &step).await?) })
+        Box::pin(async move { Ok(crate::backup::take_step(&self.rooms.backup, &step).await?) })
     }
 
     fn strong(&self) -> Result<StrongReport, OperatorRefusal> {
-        Ok(self.core.strong_report())
+        Ok(self.rooms.strong_path.strong_report())
     }
 
     fn replication(&self) -> Result<ReplicationReport, OperatorRefusal> {
-        Ok(self.core.replication_report())
+        Ok(self.rooms.anti_entropy.replication_report())
     }
 
     fn repair(&self, request: RepairRequest) -> BoxFuture<'_, Result<watch::Receiver<RepairProgress>, OperatorRefusal>> {
-        Box::pin(std::future::ready(self.core.begin_repair(request)))
+        Box::pin(std::future::ready(self.rooms.anti_entropy.begin_repair(request)))
     }
 
     fn emulation(&self) -> Option<serde_json::Value> {
@@ -385,7 +368,7 @@ impl Operator for Node {
         let Some(network) = &self.hooks.emulation else {
             return Err(OperatorRefusal::NotFound("no network is emulated: `emulation.enabled` is not set".to_owned()));
         };
-        network.change(wanted).map_err(OperatorRefusal::Invalid)?;
+        network.change(wanted).map_err(|error| OperatorRefusal::Invalid(error.to_string()))?;
         Ok(network.show())
     }
 }

@@ -14,7 +14,7 @@ use isochrone_ident::{NodeId, Region, Slot, Zone};
 use isochrone_placement::{Candidate, Capacity, Class, Plan, compute, plan};
 use serde_json::{Value, json};
 
-use crate::core::Core;
+use crate::operator::OperatorDesk;
 
 /// A change that can be planned.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,43 +29,58 @@ enum Change {
     Replicas(u8),
 }
 
-impl FromStr for Change {
-    type Err = String;
+/// Why a text names no change.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum InvalidChange {
+    #[error("a change is remove=NODE, capacity=NODE:HUNDREDTHS, add=REGION[/ZONE][:HUNDREDTHS] or replicas=NUMBER")]
+    Form,
+    #[error("replicas is a number from 1 to {REPLICAS_MAX}")]
+    Replicas,
+    #[error("a capacity is a number from 1 to {}", Capacity::MAX.hundredths())]
+    Capacity,
+    #[error(transparent)]
+    Node(#[from] isochrone_ident::InvalidId),
+    #[error(transparent)]
+    Name(#[from] isochrone_ident::InvalidName),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Change {
+    type Err = InvalidChange;
+
+    fn from_str(text: &str) -> Result<Self, InvalidChange> {
         match text.split_once('=') {
             Some(("remove", node)) => Ok(Self::Remove(node_of(node)?)),
             Some(("capacity", what)) => {
-                let (node, capacity) = what.split_once(':').ok_or("capacity=NODE:HUNDREDTHS")?;
+                let (node, capacity) = what.split_once(':').ok_or(InvalidChange::Form)?;
                 Ok(Self::Capacity(node_of(node)?, capacity_of(capacity)?))
             }
             Some(("add", what)) => added(what),
             Some(("replicas", count)) => {
                 let count = count.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count));
-                count.map(Self::Replicas).ok_or_else(|| format!("replicas is a number from 1 to {REPLICAS_MAX}"))
+                count.map(Self::Replicas).ok_or(InvalidChange::Replicas)
             }
-            _ => Err("a change is remove=NODE, capacity=NODE:HUNDREDTHS, add=REGION[/ZONE][:HUNDREDTHS] or replicas=NUMBER".to_owned()),
+            _ => Err(InvalidChange::Form),
         }
     }
 }
 
-fn added(what: &str) -> Result<Change, String> {
+fn added(what: &str) -> Result<Change, InvalidChange> {
     let (place, capacity) = what.split_once(':').map_or((what, None), |(place, capacity)| (place, Some(capacity)));
     let (region, zone) = place.split_once('/').map_or((place, None), |(region, zone)| (region, Some(zone)));
     Ok(Change::Add {
-        region: Region::new(region).map_err(|e| e.to_string())?,
-        zone: zone.map(Zone::new).transpose().map_err(|e| e.to_string())?,
+        region: Region::new(region)?,
+        zone: zone.map(Zone::new).transpose()?,
         capacity: capacity.map_or(Ok(Capacity::ONE), capacity_of)?,
     })
 }
 
-fn node_of(text: &str) -> Result<NodeId, String> {
-    text.parse().map_err(|e: isochrone_ident::InvalidId| e.to_string())
+fn node_of(text: &str) -> Result<NodeId, InvalidChange> {
+    Ok(text.parse()?)
 }
 
-fn capacity_of(text: &str) -> Result<Capacity, String> {
-    let hundredths = text.parse().map_err(|_| format!("a capacity is a number from 1 to {}", Capacity::MAX.hundredths()))?;
-    Capacity::new(hundredths).map_err(|e| e.to_string())
+fn capacity_of(text: &str) -> Result<Capacity, InvalidChange> {
+    let hundredths = text.parse().map_err(|_| InvalidChange::Capacity)?;
+    Capacity::new(hundredths).map_err(|_| InvalidChange::Capacity)
 }
 
 /// What a table is computed from.
@@ -143,10 +158,10 @@ impl Contents {
     }
 }
 
-impl Core {
+impl OperatorDesk {
     /// What a change in one of the short forms would move.
     pub(crate) fn plan(&self, change: &str) -> Result<Value, OperatorRefusal> {
-        let parsed: Change = change.parse().map_err(OperatorRefusal::Invalid)?;
+        let parsed: Change = change.parse().map_err(|error: InvalidChange| OperatorRefusal::Invalid(error.to_string()))?;
         let mut value = self.plan_of(parsed)?;
         value["change"] = change.into();
         Ok(value)
@@ -162,7 +177,7 @@ impl Core {
     }
 
     fn plan_of(&self, change: Change) -> Result<Value, OperatorRefusal> {
-        let state = self.council.state();
+        let state = self.local.council.state();
         let class = &state.placement.eventual;
         let mut basis = Basis::of(&state);
         basis.change(change)?;
@@ -180,8 +195,8 @@ impl Core {
 
     /// The keys and bytes of the slots that this daemon holds.
     fn contents(&self) -> Contents {
-        let view = self.view.load();
-        let mine = |slot: &Slot| view.placement.eventual.read_set(*slot).contains(self.id());
+        let view = self.local.view.load();
+        let mine = |slot: &Slot| view.placement.eventual.read_set(*slot).contains(self.local.id());
         let totals = |slot| {
             let totals = self.store.slot_totals(slot);
             (slot, (totals.keys, totals.bytes))

@@ -12,9 +12,9 @@ use isochrone_edge::{HealthSummary, ServingState};
 use isochrone_gossip::{Call, CallError, Mesh, Refused, ServiceId};
 use isochrone_ident::{NodeId, lock};
 
-use super::key_sample::KeySample;
-use crate::service::NO_SERVICE;
-use crate::start::Node;
+use crate::cluster::key_sample::KeySample;
+use crate::rooms::Node;
+use crate::wire::NO_SERVICE;
 
 /// How a daemon is. Releases before it refuse it.
 pub(crate) const SURVEY: ServiceId = ServiceId(20);
@@ -57,7 +57,7 @@ impl SurveyDesk {
 impl Node {
     /// Has questions answered from now on. Only the first call counts.
     pub fn answer_surveys(&self, answerer: SurveyAnswerer) {
-        let _ = self.core.survey.answerer.set(answerer);
+        let _ = self.rooms.operator.survey.answerer.set(answerer);
     }
 
     /// Asks a member, or this node itself. One whose link is down is not waited for.
@@ -68,7 +68,7 @@ impl Node {
         if !self.reaches(member) {
             return Err(SurveyError::NoLink);
         }
-        self.core.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(|error| match error {
+        self.rooms.local.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(|error| match error {
             CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
             other => SurveyError::Call(other),
         })
@@ -77,7 +77,7 @@ impl Node {
     /// The members by region and id, with this node even before it has joined.
     #[must_use]
     pub fn surveyed_members(&self) -> Vec<Member> {
-        let (view, me) = (self.core.view.load(), &self.core.me);
+        let (view, me) = (self.rooms.local.view.load(), &self.rooms.local.me);
         let mut members: Vec<Member> = view.members.values().filter(|member| member.node != me.node).chain([me]).cloned().collect();
         members.sort_by(|a, b| (&a.region, a.node).cmp(&(&b.region, b.node)));
         members
@@ -86,34 +86,34 @@ impl Node {
     /// Whether the link to a member works in both directions. A node reaches itself.
     #[must_use]
     pub fn reaches(&self, member: NodeId) -> bool {
-        self.core.strong.micros_to(member).is_some()
+        self.rooms.strong_path.strong.micros_to(member).is_some()
     }
 
     /// Its mesh, for what that has measured.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
-        &self.core.mesh
+        &self.rooms.local.mesh
     }
 
     /// Whether clients should be sent here.
     #[must_use]
     pub fn serving_state(&self) -> ServingState {
-        self.core.serving_state()
+        self.rooms.operator.serving_state()
     }
 
     /// Its health checks fail from now on. It serves as before.
     pub fn begin_draining(&self) {
-        self.core.survey.is_draining.store(true, Ordering::Relaxed);
+        self.rooms.operator.survey.is_draining.store(true, Ordering::Relaxed);
     }
 
     /// The worst that the process knows of. It becomes the node's sentence where the node knows nothing as bad.
     pub fn set_concern(&self, concern: Option<HealthSummary>) {
-        *lock(&self.core.survey.concern) = concern;
+        *lock(&self.rooms.operator.survey.concern) = concern;
     }
 
     /// A sample of the requests since the last call. None are sampled before the first.
     #[must_use]
     pub fn take_key_sample(&self) -> KeySample {
-        self.core.traffic.take_sample()
+        self.rooms.local.traffic.take_sample()
     }
 }

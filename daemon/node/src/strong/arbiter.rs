@@ -16,9 +16,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::latest::Latest;
 use super::micros;
-use crate::core::Core;
 use crate::options::Mutation;
+use crate::strong::path::StrongPath;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// A key counts as contested for so long after the last sign of it.
 const CONTESTED_FOR: Duration = Duration::from_secs(5);
@@ -59,7 +60,7 @@ pub(super) struct ArbiterAnswer {
     is_contested: bool,
 }
 
-impl Core {
+impl StrongPath {
     /// Has a transaction carried out: by the arbiter where one of its keys is contested, else here.
     pub(super) async fn dispatch(
         self: &Arc<Self>,
@@ -67,12 +68,12 @@ impl Core {
         deadline: Instant,
     ) -> Result<Committed, TransactionFailure> {
         let keys = request.keys();
-        let arbiter = keys.first().and_then(|key| self.arbiter(&key.namespace)).filter(|_| !self.options.breaks(Mutation::NoArbiter));
-        let Some(arbiter) = arbiter.filter(|&arbiter| arbiter != self.id()) else {
-            return self.coordinate(self.id(), request, deadline, false).await;
+        let arbiter = keys.first().and_then(|key| self.arbiter(&key.namespace)).filter(|_| !self.local.options.breaks(Mutation::NoArbiter));
+        let Some(arbiter) = arbiter.filter(|&arbiter| arbiter != self.local.id()) else {
+            return self.coordinate(self.local.id(), request, deadline, false).await;
         };
         if !keys.iter().any(|key| self.strong.contests.has(key)) {
-            match self.coordinate(self.id(), request.clone(), deadline, true).await {
+            match self.coordinate(self.local.id(), request.clone(), deadline, true).await {
                 Err(TransactionFailure::NothingHappened(Because::Busy)) if Instant::now() + self.strong.step() < deadline => {}
                 ended => return ended,
             }
@@ -87,14 +88,14 @@ impl Core {
         if may_have_run && request.name.is_none() {
             return Err(TransactionFailure::OutcomeUnknown);
         }
-        let ended = self.coordinate(self.id(), request, deadline, false).await;
+        let ended = self.coordinate(self.local.id(), request, deadline, false).await;
         ended.map_err(|failure| if may_have_run { TransactionFailure::OutcomeUnknown } else { failure })
     }
 
     /// The daemon through which transactions of a namespace are quickest, for clients in all regions. Namespaces are spread over those that are equally good.
     fn arbiter(&self, ns: &Namespace) -> Option<NodeId> {
         let configuration = self.strong.configuration(slot_of(ns, b""))?;
-        let (view, matrix) = (self.view.load(), self.mesh.round_trips());
+        let (view, matrix) = (self.local.view.load(), self.local.mesh.round_trips());
         let cost = |node: NodeId| {
             self.strong.micros_to(node)?;
             let region = &view.members.get(&node)?.region;
@@ -112,11 +113,11 @@ impl Core {
     async fn ask_arbiter(&self, arbiter: NodeId, request: &TransactionRequest, until: Instant) -> Result<ArbiterAnswer, bool> {
         let (body, deadline) = (wire::encode(request), until.saturating_duration_since(Instant::now()));
         let call = Call { service: wire::ARBITER, class: Traffic::Foreground, deadline, body, retries: false };
-        let mut changed = self.mesh.changed();
+        let mut changed = self.local.mesh.changed();
         let gone = async { while self.strong.micros_to(arbiter).is_some() && changed.changed().await.is_ok() {} };
         tokio::select! {
             biased;
-            answer = self.mesh.ask(arbiter, call) => match answer {
+            answer = self.local.mesh.ask(arbiter, call) => match answer {
                 Ok(bytes) => wire::read(&bytes).map_err(|_| true),
                 // A daemon of an earlier release, or one that takes no writes.
                 Err(CallError::Refused(reason)) => Err(reason == isochrone_gossip::ANSWER_TOO_LONG),
@@ -127,8 +128,13 @@ impl Core {
     }
 
     /// Coordinates a transaction for another daemon. An error promises that nothing was done.
-    pub(crate) async fn answer_as_arbiter(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, String> {
-        self.check_strong_write().map_err(|refusal| refusal.to_string())?;
+    pub(crate) async fn answer_as_arbiter(
+        self: &Arc<Self>,
+        from: NodeId,
+        body: &PeerBytes,
+        deadline: Instant,
+    ) -> Result<Bytes, ExchangeError> {
+        self.check_strong_write().map_err(|refusal| ExchangeError::NotReady(Box::new(refusal)))?;
         let request: TransactionRequest = wire::read(body)?;
         let keys = request.keys();
         // The answer has to be back in time.

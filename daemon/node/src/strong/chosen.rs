@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::micros;
 use super::values::value_in;
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 
 /// When a read began: by the clock that never jumps, for its age, and by the wall clock, for sessions.
 #[derive(Debug, Clone, Copy)]
@@ -156,10 +156,10 @@ impl Chosen {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// What a read at level `local` may be answered from.
     pub(crate) fn at_hand(&self, spec: &NamespaceSpec, key: &KeyName, session: &Session) -> AtHand {
-        let max_ms = u64::try_from(self.options.strong.local_age_max.as_millis()).unwrap_or(u64::MAX);
+        let max_ms = u64::try_from(self.local.options.strong.local_age_max.as_millis()).unwrap_or(u64::MAX);
         let oldest_ms = oldest_ms(spec);
         if let Some(copy) = self.copy_within(max_ms.min(oldest_ms), key, session) {
             return AtHand::Copy(copy);
@@ -190,7 +190,7 @@ impl Core {
         let wall = copy.wall();
         // What the session has seen may be by a clock that is behind this one's.
         let seen = session.strong();
-        if seen > Hlc::ZERO && wall < seen.wall().plus_millis(self.options.clock.ahead_ms_max) {
+        if seen > Hlc::ZERO && wall < seen.wall().plus_millis(self.local.options.clock.ahead_ms_max) {
             return None;
         }
         let age_ms = chosen.micros(Instant::now()).saturating_sub(copy.at()).div_ceil(1000);

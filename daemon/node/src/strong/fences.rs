@@ -10,7 +10,7 @@ use isochrone_edge::Refusal;
 use isochrone_quorum::{Fence, Guard, Token};
 use tokio::time::Instant;
 
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 
 /// What no holder's token is (L4): a register that is shown it gives an answer that it gave before, or refuses.
 const NOBODYS: Token = Token(0);
@@ -42,7 +42,7 @@ impl Shown {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// Asks the lock of a fence who holds it. Whoever repeats a request by its name has to learn how that ended, whoever holds the lock now; of any other request nothing can have
     /// been applied, and a stale token ends it here.
     pub(super) async fn judge_fence(

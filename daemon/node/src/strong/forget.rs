@@ -17,7 +17,9 @@ use tokio::time::Instant;
 
 use super::Strong;
 use super::moves::Line;
-use crate::core::Core;
+use crate::cluster::local::LocalNode;
+use crate::strong::path::StrongPath;
+use crate::strong::sagas::SagaDriver;
 
 /// Expired values that are turned into tombstones in one round.
 const EXPIRED_MAX: usize = 256;
@@ -32,6 +34,13 @@ const SLOTS_AT_A_TIME: usize = 32;
 
 /// How long a replica looks after a slot before it is the next one's turn.
 const TURN_MICROS: u64 = 10_000_000;
+
+/// Forgets dead strong keys, and takes up what a dead daemon left unfinished.
+pub(crate) struct StrongUpkeep {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) saga_driver: Arc<SagaDriver>,
+}
 
 /// What stands in the way of forgetting, for operators.
 #[derive(Debug, Default)]
@@ -94,41 +103,43 @@ impl Strong {
 }
 
 /// Forgets what can be forgotten, for ever: every slot in turn.
-pub(crate) async fn forget(core: Arc<Core>) {
+pub(crate) async fn forget(context: Arc<StrongUpkeep>) {
     loop {
-        tokio::time::sleep(core.options.strong.forget_every).await;
-        if core.check_clock().is_err() {
+        tokio::time::sleep(context.local.options.strong.forget_every).await;
+        if context.local.check_clock().is_err() {
             continue;
         }
-        expire(&core).await;
-        core.strong.delays.measure(&core.others());
-        let dead = Slot::all().filter(|&slot| core.strong.store.slot_totals(slot).dead > 0);
-        let tended = dead.filter_map(|slot| core.strong.configuration(slot)).filter(|configuration| core.strong.tends(configuration));
-        let each = tended.map(|configuration| collect(&core, configuration));
+        expire(&context).await;
+        context.strong_path.strong.delays.measure(&context.local.others());
+        let dead = Slot::all().filter(|&slot| context.strong_path.strong.store.slot_totals(slot).dead > 0);
+        let tended = dead
+            .filter_map(|slot| context.strong_path.strong.configuration(slot))
+            .filter(|configuration| context.strong_path.strong.tends(configuration));
+        let each = tended.map(|configuration| collect(&context, configuration));
         futures_util::stream::iter(each).for_each_concurrent(SLOTS_AT_A_TIME, |collected| collected).await;
     }
 }
 
 /// A slot's dead keys, some at a time, until none is left that can go now.
-async fn collect(core: &Core, configuration: Arc<Configuration>) {
-    let bounds = core.strong.bounds;
+async fn collect(context: &StrongUpkeep, configuration: Arc<Configuration>) {
+    let bounds = context.strong_path.strong.bounds;
     let replicas = configuration.current.iter().map(|replica| replica.member.node);
-    let away: Vec<NodeId> = replicas.filter(|&node| core.strong.micros_to(node).is_none()).collect();
+    let away: Vec<NodeId> = replicas.filter(|&node| context.strong_path.strong.micros_to(node).is_none()).collect();
     if !away.is_empty() {
         // Nothing is forgotten without it: the slot's turn comes again.
-        core.strong.delays.note(away);
+        context.strong_path.strong.delays.note(away);
         return;
     }
     loop {
-        let keys = core.strong.forgettable(configuration.slot, &bounds);
+        let keys = context.strong_path.strong.forgettable(configuration.slot, &bounds);
         if keys.is_empty() {
             return;
         }
-        let Collected { forgotten, missing, apart } = collect_keys(core, Arc::clone(&configuration), keys, bounds).await;
+        let Collected { forgotten, missing, apart } = collect_keys(context, Arc::clone(&configuration), keys, bounds).await;
         metrics::counter!("isochrone_strong_forgotten_total").increment(forgotten as u64);
-        core.strong.delays.note(missing.into_iter().map(|member| member.node));
+        context.strong_path.strong.delays.note(missing.into_iter().map(|member| member.node));
         let slot = configuration.slot;
-        futures_util::stream::iter(apart).for_each_concurrent(EXPIRED_AT_A_TIME, |key| rewrite(core, slot, key)).await;
+        futures_util::stream::iter(apart).for_each_concurrent(EXPIRED_AT_A_TIME, |key| rewrite(context, slot, key)).await;
         if forgotten == 0 {
             return;
         }
@@ -143,17 +154,17 @@ struct Collected {
 }
 
 /// Gives a dead key, or an expired one, to every replica as it is; the slot's next collection finds it dead everywhere.
-async fn rewrite(core: &Core, slot: Slot, key: KeyName) {
-    let wish = Wish::rewrite(core.strong.own_request());
+async fn rewrite(context: &StrongUpkeep, slot: Slot, key: KeyName) {
+    let wish = Wish::rewrite(context.strong_path.strong.own_request());
     // If it fails, a later collection finds the key as it is now.
-    let _ = core.strong.propose(slot, key, wish, Instant::now() + EXPIRE_DEADLINE).await;
+    let _ = context.strong_path.strong.propose(slot, key, wish, Instant::now() + EXPIRE_DEADLINE).await;
 }
 
-async fn collect_keys(core: &Core, configuration: Arc<Configuration>, keys: Vec<KeyName>, bounds: Bounds) -> Collected {
-    let strong = &core.strong;
+async fn collect_keys(context: &StrongUpkeep, configuration: Arc<Configuration>, keys: Vec<KeyName>, bounds: Bounds) -> Collected {
+    let strong = &context.strong_path.strong;
     let mut line = Line::open(strong, Asker::Collector);
     let options = CollectorOptions { bounds, ..CollectorOptions::default() };
-    let mut collector = Collector::new(line.number, options, configuration, keys, core.now());
+    let mut collector = Collector::new(line.number, options, configuration, keys, context.local.now());
     let mut outputs = collector.start();
     let mut late_at = Instant::now();
     loop {
@@ -174,30 +185,32 @@ async fn collect_keys(core: &Core, configuration: Arc<Configuration>, keys: Vec<
 
 /// Looks after what is due: values that have expired become tombstones (E8), sessions that nobody watches end (L3), transactions' records go (T2d),
 /// sagas without a driver go on here (T5).
-async fn expire(core: &Arc<Core>) {
-    let due = core.strong.store.expired(core.now(), None, EXPIRED_MAX).unwrap_or_default().into_iter();
-    let is_tended = |due: &Expiring| core.strong.configuration(due.slot).is_some_and(|configuration| core.strong.tends(&configuration));
-    let each = due.filter(is_tended).map(|due| look_after(core, due));
+async fn expire(context: &Arc<StrongUpkeep>) {
+    let due = context.strong_path.strong.store.expired(context.local.now(), None, EXPIRED_MAX).unwrap_or_default().into_iter();
+    let is_tended = |due: &Expiring| {
+        context.strong_path.strong.configuration(due.slot).is_some_and(|configuration| context.strong_path.strong.tends(&configuration))
+    };
+    let each = due.filter(is_tended).map(|due| look_after(context, due));
     futures_util::stream::iter(each).for_each_concurrent(EXPIRED_AT_A_TIME, |look| look).await;
 }
 
-async fn look_after(core: &Arc<Core>, Expiring { slot, name, .. }: Expiring) {
-    let held = || core.strong.store.key(slot, &name)?.accepted.map(|accepted| accepted.envelope);
+async fn look_after(context: &Arc<StrongUpkeep>, Expiring { slot, name, .. }: Expiring) {
+    let held = || context.strong_path.strong.store.key(slot, &name)?.accepted.map(|accepted| accepted.envelope);
     if name.namespace == *transactions_namespace() {
         if let Some(held) = held() {
-            core.look_after_transaction(&name, &held).await;
+            context.strong_path.look_after_transaction(&name, &held).await;
         }
     } else if name.namespace == *sagas_namespace() {
         if let Some(held) = held() {
-            core.look_after_saga(name, &held).await;
+            context.saga_driver.look_after_saga(name, &held).await;
         }
     } else if name.namespace == *sessions_namespace() {
         if let Some(held) = held() {
-            core.look_after_session(&name, &held).await;
+            context.strong_path.look_after_session(&name, &held).await;
         }
     } else {
-        let change = Change { id: core.strong.own_request(), expect: Expect::Anything, fence: None, act: Act::Expire };
+        let change = Change { id: context.strong_path.strong.own_request(), expect: Expect::Anything, fence: None, act: Act::Expire };
         let wish = Wish { handed_over: true, ..Wish::from(Want::Change(change)) };
-        let _ = core.strong.propose(slot, name, wish, Instant::now() + EXPIRE_DEADLINE).await;
+        let _ = context.strong_path.strong.propose(slot, name, wish, Instant::now() + EXPIRE_DEADLINE).await;
     }
 }

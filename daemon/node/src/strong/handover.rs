@@ -19,7 +19,7 @@ use super::habits::Habit;
 use super::links::{BULK_BYTES, Link, Message};
 use super::operate::{Ended, Finished, StrongAsk};
 use super::outbox::Outbox;
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 use crate::wire;
 
 /// An owner that gives no sign of life for this much longer than it should take is not waited for: the wish goes on here.
@@ -127,7 +127,7 @@ pub(super) enum Hand {
     Lost(Wish, Pending),
 }
 
-impl Core {
+impl StrongPath {
     /// Has another daemon carry out a wish. Where nothing comes of it, it comes back, and knows whether something of it may linger (Q10).
     pub(super) async fn hand(&self, to: NodeId, key: &KeyName, mut wish: Wish, until: Instant) -> Hand {
         wish.handed_over = true;
@@ -194,14 +194,14 @@ impl Core {
     ) -> (Result<Outcome, Failure>, Course, Option<Habit>) {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
         self.strong.meters.handed.increment(1);
-        if self.check_clock().is_err() {
+        if self.local.check_clock().is_err() {
             // What has expired, and which requests are too old, is judged by the clock.
             return (Err(Failure::NothingHappened(Because::NoQuorum)), Course::default(), None);
         }
         let mut habit = None;
         if let (Want::Change(_), Some(configuration)) = (&wish.want, self.strong.configuration(slot)) {
             habit = Some(self.strong.note_writer(&key, from));
-            if self.strong.owner(&configuration) == self.id() {
+            if self.strong.owner(&configuration) == self.local.id() {
                 self.strong.acquire(slot);
             }
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerBytes, PeerIdentity, Traffic};
+use isochrone_ident::Backoff;
 use isochrone_ident::{NodeId, lock};
 use isochrone_quorum::{Answer, Configuration, Request, nearest_quorum_micros};
 use serde::de::DeserializeOwned;
@@ -16,9 +17,10 @@ use tokio::task::JoinSet;
 use super::handover::{HandedBack, Handover, Wishes};
 use super::outbox::Outbox;
 use super::{Reply, Strong, Work};
-use crate::core::Core;
-use crate::eventual::sender::wait_for_peer;
+use crate::cluster::peers::wait_for_peer;
+use crate::strong::path::StrongPath;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// Messages above this, and those of moves, go on the bulk connection, where they delay nothing else (M7).
 pub(crate) const BULK_BYTES: usize = 64 << 10;
@@ -54,13 +56,16 @@ fn append(frame: &mut BytesMut, message: &Bytes) {
 ///
 /// # Errors
 /// What is wrong with it, in words.
-pub(crate) fn messages<T: DeserializeOwned>(mut frame: PeerBytes) -> Result<Vec<T>, String> {
+pub(crate) fn messages<T: DeserializeOwned>(mut frame: PeerBytes) -> Result<Vec<T>, ExchangeError> {
     let mut understood = Vec::new();
     while !frame.is_empty() {
-        let length =
-            frame.get(..4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes).ok_or("a frame that ends in a length")?;
+        let length = frame
+            .get(..4)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u32::from_le_bytes)
+            .ok_or(ExchangeError::Protocol("a frame that ends in a length"))?;
         let end = 4 + length as usize;
-        let message = frame.get(4..end).ok_or("a frame that ends in a message")?;
+        let message = frame.get(4..end).ok_or(ExchangeError::Protocol("a frame that ends in a message"))?;
         understood.push(wire::read(&frame.with(frame.bytes.slice_ref(message)))?);
         bytes::Buf::advance(&mut frame.bytes, end);
     }
@@ -79,31 +84,29 @@ async fn pump(outbox: &Outbox, mut out: ChannelSender) {
 }
 
 /// Keeps a channel to a peer for as long as it is a member.
-pub(crate) async fn keep(core: Arc<Core>, peer: NodeId, class: Traffic) {
-    let longest = core.options.backoff.1;
-    let mut pause = PAUSE;
-    while core.view.load().members.contains_key(&peer) {
-        if let Ok(channel) = core.mesh.open(peer, wire::QUORUM, class).await {
-            pause = PAUSE;
-            converse(&core, peer, class, channel).await;
+pub(crate) async fn keep(context: Arc<StrongPath>, peer: NodeId, class: Traffic) {
+    let mut backoff = Backoff::new(PAUSE, context.local.options.backoff.1);
+    while context.local.view.load().members.contains_key(&peer) {
+        if let Ok(channel) = context.local.mesh.open(peer, wire::QUORUM, class).await {
+            backoff.reset();
+            converse(&context, peer, class, channel).await;
         }
-        wait_for_peer(&core, peer, pause).await;
-        pause = (pause * 2).min(longest);
+        wait_for_peer(&context.local, peer, backoff.next_pause()).await;
     }
-    core.strong.unlink(peer, class);
+    context.strong.unlink(peer, class);
 }
 
 /// Asks and hears answers until the channel breaks.
-async fn converse(core: &Core, peer: NodeId, class: Traffic, channel: Channel) {
+async fn converse(context: &StrongPath, peer: NodeId, class: Traffic, channel: Channel) {
     let (out, mut answers) = channel.split();
-    let link = core.strong.link(peer, class);
+    let link = context.strong.link(peer, class);
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
             let Ok(told) = messages::<Message<Answer, HandedBack>>(frame) else {
                 tracing::warn!(%peer, "an answer on the quorum path cannot be understood; its channel is closed");
                 return;
             };
-            core.strong.run(told.into_iter().filter_map(|told| match told {
+            context.strong.run(told.into_iter().filter_map(|told| match told {
                 // Whoever speaks for somebody else is not believed.
                 Message::Round(answer) => (answer.from.node == peer).then_some(Work::Told(answer)),
                 Message::Wish(back) => {
@@ -118,14 +121,14 @@ async fn converse(core: &Core, peer: NodeId, class: Traffic, channel: Channel) {
         () = pump(&link.outbox, out) => {}
         () = hear => {}
     }
-    core.strong.unlink(peer, class);
+    context.strong.unlink(peer, class);
 }
 
-impl Core {
+impl StrongPath {
     /// Answers a peer's proposers, movers and collectors until its channel breaks.
     pub(crate) async fn serve_quorum(self: Arc<Self>, from: PeerIdentity, channel: Channel) {
         let (out, asks) = channel.split();
-        let outbox = Arc::new(Outbox::new(self.options.strong.channel_queue, self.options.strong.channel_queue_bytes));
+        let outbox = Arc::new(Outbox::new(self.local.options.strong.channel_queue, self.local.options.strong.channel_queue_bytes));
         tokio::select! {
             biased;
             () = pump(&outbox, out) => {}
@@ -141,7 +144,7 @@ impl Core {
             let asked = match messages::<Message<Request, Handover>>(frame) {
                 Ok(asked) => asked,
                 Err(reason) => {
-                    tracing::warn!(peer = %from.node, reason, "a request on the quorum path cannot be understood; its channel is closed");
+                    tracing::warn!(peer = %from.node, %reason, "a request on the quorum path cannot be understood; its channel is closed");
                     return;
                 }
             };
@@ -149,7 +152,7 @@ impl Core {
             self.strong.run(asked.into_iter().filter_map(|asked| match asked {
                 Message::Round(request) => Some(Work::Ask { to: Reply::Peer(Arc::clone(outbox)), request }),
                 Message::Wish(handover) => {
-                    if wishes.len() < self.options.strong.channel_queue {
+                    if wishes.len() < self.local.options.strong.channel_queue {
                         wishes.spawn(Arc::clone(self).take_over(from.node, handover, Arc::clone(outbox)));
                     } else {
                         self.strong.hand_back(outbox, HandedBack::refused(&handover));

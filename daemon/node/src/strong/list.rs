@@ -22,7 +22,8 @@ use tokio::time::Instant;
 use super::configurations::Configurations;
 use super::operate::{Handed, StrongAsk};
 use super::values::value_in;
-use crate::core::Core;
+use crate::strong::path::StrongPath;
+use crate::wire::error::ExchangeError;
 
 /// Pages of the store that are read for one page of an answer, at most: keys of other slots fill them, too.
 const ROUNDS: usize = 16;
@@ -94,15 +95,15 @@ impl Answers {
 /// Replicas show different ballots of a key.
 struct Differ;
 
-impl Core {
+impl StrongPath {
     /// Lists keys of a strong namespace.
     pub(crate) async fn list_strong(&self, command: ListCommand) -> Result<ListPage, Refusal> {
-        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let deadline = command.deadline.min(Instant::now() + self.strong.deadline());
         if command.kind != Kind::Value {
             return Err(super::values::only_values(&command.ns, command.kind));
         }
-        let began = self.now();
+        let began = self.local.now();
         let answers = self.ask_for_keys(&command, deadline).await?;
         let complete_to = answers.answers.values().filter_map(|answer| answer.next.clone()).min();
         let keys: BTreeSet<Key> = answers.answers.values().flat_map(|answer| &answer.keys).map(|held| held.key.clone()).collect();
@@ -173,33 +174,29 @@ impl Core {
         }
     }
 
-    async fn keys_at(&self, member: Member, list: StrongList, deadline: Instant) -> (Member, Result<StrongKeys, String>) {
+    async fn keys_at(&self, member: Member, list: StrongList, deadline: Instant) -> (Member, Result<StrongKeys, ExchangeError>) {
         if member == self.strong.me {
             return (member, self.keys_here(&list));
         }
         let answer = match self.tell_strong(member.node, &StrongAsk::List(list), deadline).await {
             Ok(Handed::Listed(keys)) => Ok(keys),
-            Ok(_) => Err("another answer than was asked for".to_owned()),
+            Ok(_) => Err(ExchangeError::Protocol("another answer than was asked for")),
             Err(failure) => Err(failure),
         };
         (member, answer)
     }
 
     /// This daemon's keys, for a listing.
-    pub(crate) fn keys_here(&self, list: &StrongList) -> Result<StrongKeys, String> {
+    pub(crate) fn keys_here(&self, list: &StrongList) -> Result<StrongKeys, ExchangeError> {
         let configurations = self.strong.configurations.load_full();
         if configurations.digest() != list.phases {
-            return Err("it has heard another word of the council's about where slots are; asked again".to_owned());
+            return Err(ExchangeError::NotNow("it has heard another word of the council's about where slots are; asked again"));
         }
         let limit = (list.limit as usize).saturating_add(1);
         let counts = |slot: Slot| configurations.get(slot).is_some_and(|configuration| configuration.joined(self.strong.me).is_some());
         let (mut keys, mut after) = (Vec::new(), list.after.clone());
         for _ in 0..ROUNDS {
-            let page = self
-                .strong
-                .store
-                .list(&list.ns, &list.prefix, after.as_ref().map(Key::as_bytes), limit - keys.len(), &counts)
-                .map_err(|e| e.to_string())?;
+            let page = self.strong.store.list(&list.ns, &list.prefix, after.as_ref().map(Key::as_bytes), limit - keys.len(), &counts)?;
             keys.extend(page.items.into_iter().map(|held| StrongKey {
                 key: held.name.key,
                 ballot: held.ballot,
@@ -246,7 +243,7 @@ impl Core {
     }
 
     fn is_live_key(&self, held: &StrongKey) -> bool {
-        let (now, skew_ms) = (self.now(), self.options.clock.ahead_ms_max);
+        let (now, skew_ms) = (self.local.now(), self.local.options.clock.ahead_ms_max);
         held.is_live && held.expires.is_none_or(|at| now <= at.plus_millis(skew_ms))
     }
 }

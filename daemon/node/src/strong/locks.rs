@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::micros;
-use crate::core::Core;
-use crate::eventual::take::millis;
+use crate::cluster::clock::millis;
+use crate::strong::path::StrongPath;
 
 /// Sessions that this daemon watches at a time. Others are watched by whoever wants their locks.
 const WATCHED_MAX: usize = 16_384;
@@ -78,25 +78,25 @@ fn register_of(name: &LockName) -> Result<KeyName, Refusal> {
 
 /// A client may go away while it waits: then its place in the line goes, too.
 struct Waiting {
-    core: Arc<Core>,
+    context: Arc<StrongPath>,
     request: Option<LockRequest>,
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
         let Some(request) = self.request.take() else { return };
-        let core = Arc::clone(&self.core);
-        self.core.spawn(async move { abandon(&*core, &core.lock_options(), &request).await });
+        let context = Arc::clone(&self.context);
+        self.context.local.spawn(async move { abandon(&*context, &context.lock_options(), &request).await });
     }
 }
 
-impl Core {
+impl StrongPath {
     /// Acquires a lock, or waits in line for it.
     pub(crate) async fn acquire_lock(self: &Arc<Self>, command: LockAcquire) -> Result<LockHeld, Refusal> {
         self.check_strong_write()?;
         let began = Instant::now();
         let request = self.lock_request(&command)?;
-        let mut waiting = Waiting { core: Arc::clone(self), request: Some(request.clone()) };
+        let mut waiting = Waiting { context: Arc::clone(self), request: Some(request.clone()) };
         let options = self.lock_options();
         let ended = tokio::time::timeout_at(command.deadline, acquire_on_time(&**self, &options, &request)).await;
         let Ok(ended) = ended else { return Err(Refusal::DeadlineBefore) };
@@ -118,14 +118,14 @@ impl Core {
 
     fn lock_request(&self, command: &LockAcquire) -> Result<LockRequest, Refusal> {
         let (session, window) = match &command.idempotency_key {
-            Some(key) => (super::request_names::of_lock(&command.name, key), self.options.idempotency_ttl),
+            Some(key) => (super::request_names::of_lock(&command.name, key), self.local.options.idempotency_ttl),
             None => (SessionId(self.draw_near(|id| SessionId(id).register())), ANONYMOUS_WINDOW),
         };
         Ok(LockRequest {
             lock: register_of(&command.name)?,
             party: Party { session, owner: Arc::clone(&command.owner), ttl_micros: micros(command.ttl) },
             wait_micros: micros(command.wait),
-            until: Self::now(self).plus_millis(millis(window)),
+            until: self.local.now().plus_millis(millis(window)),
             name: command.idempotency_key.as_ref().map(|_| command.fingerprint as u64),
         })
     }
@@ -173,7 +173,7 @@ impl Core {
         Ok(LockState::Held(LockView {
             owner: Arc::clone(&party.owner),
             token: token.0,
-            expires_in: Duration::from_micros(ends.saturating_sub(Self::now(self).0)),
+            expires_in: Duration::from_micros(ends.saturating_sub(self.local.now().0)),
             waiting: lock.line.len(),
             receipt: self.lock_receipt(),
         }))
@@ -201,15 +201,15 @@ impl Core {
         if watched.len() >= WATCHED_MAX || watched.contains_key(&party.session) {
             return;
         }
-        let (core, register, session, party) = (Arc::clone(self), register.clone(), party.session, party.clone());
-        let mut stopping = self.stopping();
+        let (context, register, session, party) = (Arc::clone(self), register.clone(), party.session, party.clone());
+        let mut stopping = self.local.stopping();
         let watching = tokio::spawn(async move {
-            let options = core.lock_options();
+            let options = context.lock_options();
             let gone = tokio::select! {
                 biased;
-                () = crate::core::stopped(&mut stopping) => false,
-                gone = evict_when_silent(&*core, &options, &register, &party, renewals) => gone,
-                () = core.keep_warm(&register), if renewals == OWN => false,
+                () = crate::cluster::local::stopped(&mut stopping) => false,
+                gone = evict_when_silent(&*context, &options, &register, &party, renewals) => gone,
+                () = context.keep_warm(&register), if renewals == OWN => false,
             };
             if gone {
                 metrics::counter!("isochrone_locks_expired_total").increment(1);
@@ -255,7 +255,7 @@ impl Core {
         let register = party.session.register();
         let state = self.strong.store.key(slot_of(&register.namespace, register.key.as_bytes()), &register)?;
         let session = state.accepted.as_ref()?.envelope.session()?;
-        Some(Duration::from_micros(session.renewed.0.saturating_add(session.ttl_micros).saturating_sub(self.now().0)))
+        Some(Duration::from_micros(session.renewed.0.saturating_add(session.ttl_micros).saturating_sub(self.local.now().0)))
     }
 
     fn not_granted(self: &Arc<Self>, name: &LockName, register: &KeyName, stop: NotGranted) -> Refusal {

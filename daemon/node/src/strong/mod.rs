@@ -19,10 +19,11 @@ mod chosen;
 mod configurations;
 mod cut;
 mod fences;
-mod forget;
+pub(crate) mod forget;
 mod habits;
 mod handover;
 mod hints;
+pub(crate) mod journal;
 mod latest;
 mod links;
 mod list;
@@ -33,6 +34,7 @@ mod outbox;
 mod owner;
 mod owner_news;
 mod pace;
+pub(crate) mod path;
 #[cfg(test)]
 mod pinned;
 mod prefetch;
@@ -40,7 +42,7 @@ mod recall;
 mod registers;
 mod report;
 pub(crate) mod request_names;
-mod sagas;
+pub(crate) mod sagas;
 mod standing;
 mod timers;
 mod transactions;
@@ -84,7 +86,6 @@ use outbox::Outbox;
 use owner::Owners;
 pub(crate) use prefetch::prefetch;
 use report::Meters;
-use sagas::Sagas;
 use timers::{Due, Timers};
 
 /// How long a request waits here for the council's word of its slot's phase (Q4). Its asker asks again after a step.
@@ -154,7 +155,6 @@ pub(crate) struct Strong {
     /// What the procedures of locks and transactions count their time from.
     began: Instant,
     watched: Watched,
-    sagas: Sagas,
     meters: Meters,
     last_operation: AtomicU64,
     last_asker: AtomicU64,
@@ -238,7 +238,6 @@ impl Strong {
             random: Mutex::new(StdRng::seed_from_u64(environment.seed ^ 0x5720 ^ incarnation.0.rotate_left(32))),
             began: Instant::now(),
             watched: Watched::default(),
-            sagas: Sagas::default(),
             meters: Meters::new(),
             last_operation: AtomicU64::new(0),
             last_asker: AtomicU64::new(0),

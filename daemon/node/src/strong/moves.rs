@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::operate::Ended;
 use super::{Reply, Strong, Work};
-use crate::core::Core;
 use crate::options::StrongOptions;
+use crate::strong::path::StrongPath;
 
 /// How often the leader looks at what moves, and tells the council what has moved.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -75,10 +75,10 @@ pub(crate) struct Progress {
 }
 
 /// Drives one slot's move; true when all its keys are certified, false when it is to begin anew, or has ended already.
-async fn drive_slot(core: &Core, configuration: Arc<Configuration>, progress: &Progress) -> bool {
-    let strong = &core.strong;
+async fn drive_slot(context: &StrongPath, configuration: Arc<Configuration>, progress: &Progress) -> bool {
+    let strong = &context.strong;
     let mut line = Line::open(strong, Asker::Mover);
-    let options = MoverOptions { window: move_window(&core.options.strong), ..MoverOptions::default() };
+    let options = MoverOptions { window: move_window(&context.local.options.strong), ..MoverOptions::default() };
     let slot = configuration.slot;
     let transfer = strong.slot_transfer_time(slot);
     let mut mover = Mover::new(line.number, options, configuration);
@@ -133,35 +133,35 @@ async fn identify(strong: &Strong, slot: Slot, key: KeyName) -> (KeyName, bool) 
 }
 
 /// On the council's leader: moves every slot that is to move, for ever.
-pub(crate) async fn drive(core: Arc<Core>) {
+pub(crate) async fn drive(context: Arc<StrongPath>) {
     loop {
         tokio::time::sleep(PAUSE).await;
-        if core.council.status().role == Role::Leader && core.view.load().placement.strong.is_moving() {
-            drive_epoch(&core).await;
+        if context.local.council.status().role == Role::Leader && context.local.view.load().placement.strong.is_moving() {
+            drive_epoch(&context).await;
         }
-        core.strong.moves.clear();
-        core.strong.moves.measure(&core.strong.configurations.load());
+        context.strong.moves.clear();
+        context.strong.moves.measure(&context.strong.configurations.load());
     }
 }
 
 /// Until every slot has moved, or another daemon leads.
-async fn drive_epoch(core: &Core) {
-    let from = core.view.load().placement.strong.epoch;
+async fn drive_epoch(context: &StrongPath) {
+    let from = context.local.view.load().placement.strong.epoch;
     // A daemon learns of an epoch a moment before its slots' configurations: one of the epoch before would count as moved in this one.
     let joint = Phase::stable(from).next();
     let mut running = FuturesUnordered::new();
     let mut begun = BTreeSet::new();
     let mut done = Vec::new();
     loop {
-        if core.council.status().role != Role::Leader || core.view.load().placement.strong.epoch != from {
+        if context.local.council.status().role != Role::Leader || context.local.view.load().placement.strong.epoch != from {
             return;
         }
-        let configurations = core.strong.configurations.load_full();
+        let configurations = context.strong.configurations.load_full();
         let waiting = configurations.joint().filter(|configuration| configuration.phase == joint && !begun.contains(&configuration.slot));
-        let room = core.options.strong.move_slots.saturating_sub(running.len());
+        let room = context.local.options.strong.move_slots.saturating_sub(running.len());
         for configuration in waiting.take(room).cloned().collect::<Vec<_>>() {
             begun.insert(configuration.slot);
-            running.push(move_one(core, configuration));
+            running.push(move_one(context, configuration));
         }
         let until = Instant::now() + PAUSE;
         while let Ok(Some((slot, has_moved))) = tokio::time::timeout_at(until, running.next()).await {
@@ -174,23 +174,23 @@ async fn drive_epoch(core: &Core) {
         if running.is_empty() && done.is_empty() {
             tokio::time::sleep_until(until).await;
         }
-        core.strong.moves.measure(&configurations);
-        if !done.is_empty() && complete(core, from, &done).await {
+        context.strong.moves.measure(&configurations);
+        if !done.is_empty() && complete(context, from, &done).await {
             done.clear();
         }
     }
 }
 
-async fn move_one(core: &Core, configuration: Arc<Configuration>) -> (Slot, bool) {
+async fn move_one(context: &StrongPath, configuration: Arc<Configuration>) -> (Slot, bool) {
     let slot = configuration.slot;
-    let progress = core.strong.moves.of(slot);
-    (slot, drive_slot(core, configuration, &progress).await)
+    let progress = context.strong.moves.of(slot);
+    (slot, drive_slot(context, configuration, &progress).await)
 }
 
 /// Q14f: tells the council which slots have moved.
-async fn complete(core: &Core, from: isochrone_ident::Epoch, slots: &[Slot]) -> bool {
+async fn complete(context: &StrongPath, from: isochrone_ident::Epoch, slots: &[Slot]) -> bool {
     let command = Command::Moved { class: SlotClass::Strong, from, slots: slots.to_vec() };
-    match core.council.propose(command, core.options.propose_deadline).await {
+    match context.local.council.propose(command, context.local.options.propose_deadline).await {
         Ok(_) => true,
         Err(error) => {
             tracing::info!(%error, "strong slots that have moved could not be completed yet; trying again");

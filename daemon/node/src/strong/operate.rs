@@ -17,8 +17,9 @@ use super::habits::Habit;
 use super::handover::{Hand, Pending};
 use super::list::{StrongKeys, StrongList};
 use super::{Strong, Work};
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// What a client is told to wait where nothing here says when a key has room again.
 const ROOM_UNKNOWN: Duration = Duration::from_secs(10);
@@ -204,7 +205,7 @@ async fn concluded(
     }
 }
 
-impl Core {
+impl StrongPath {
     /// Carries out a wish, the cheapest way first (Q12).
     pub(crate) async fn operate(&self, key: KeyName, mut wish: Wish, deadline: Instant) -> Finished {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
@@ -213,8 +214,8 @@ impl Core {
             self.strong.note_write(slot);
             let owner = self.strong.owner(&configuration);
             let estimates = self.estimates(&configuration, owner, self.strong.is_still_warm(slot, &key));
-            let habit = if owner == self.id() { None } else { self.strong.habit(&key) };
-            if owner == self.id() {
+            let habit = if owner == self.local.id() { None } else { self.strong.habit(&key) };
+            if owner == self.local.id() {
                 self.strong.note_writer(&key, owner);
             }
             // Locks are there to be shared, and their line keeps their writes apart: whoever takes one from here gives it back in one round trip. Once others are in the way, its
@@ -237,7 +238,7 @@ impl Core {
                     Hand::Back(back) => wish = back,
                     Hand::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
                 }
-            } else if owner == self.id() {
+            } else if owner == self.local.id() {
                 self.strong.acquire(slot);
             }
         }
@@ -259,7 +260,7 @@ impl Core {
                 Ended::HandedOver { to, wish: left } => {
                     self.strong.note_habit(&key, Habit::Shared);
                     let owner = self.strong.configuration(slot).map_or(to, |configuration| self.strong.owner(&configuration));
-                    if owner == self.id() {
+                    if owner == self.local.id() {
                         self.strong.claim(key.clone(), to);
                         wish = Wish { handed_over: true, ..left };
                         continue;
@@ -277,7 +278,7 @@ impl Core {
     }
 
     /// Answers what another daemon asks of this one's quorum path.
-    pub(crate) fn answer_strong(&self, from: NodeId, body: &PeerBytes) -> Result<bytes::Bytes, String> {
+    pub(crate) fn answer_strong(&self, from: NodeId, body: &PeerBytes) -> Result<bytes::Bytes, ExchangeError> {
         let answer = match wire::read(body)? {
             StrongAsk::Claim { key } => {
                 self.strong.note_habit(&key, Habit::Shared);

@@ -19,8 +19,9 @@ use tokio::time::Instant;
 use super::operate::{Handed, StrongAsk};
 use super::owner_news::OwnerNews;
 use super::{Strong, Work};
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// A promise that was refused, or taken away, is not asked for again before this. The pause doubles with each try that fails, so many times.
 const ACQUIRE_PAUSE: Duration = Duration::from_secs(1);
@@ -229,10 +230,10 @@ impl Strong {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// Tells owners who writes their slots, and everybody who has become an owner, for ever.
     pub(crate) async fn follow_writers(self: Arc<Self>) {
-        let window = self.options.strong.own_window;
+        let window = self.local.options.strong.own_window;
         let mut next = Instant::now() + window;
         let (mut from, mut news) = (0, OwnerNews::default());
         loop {
@@ -240,7 +241,7 @@ impl Core {
             from = self.strong.acquire_own(from);
             self.strong.follow_round_trips();
             let acquired = self.strong.newly_acquired();
-            acquired.iter().for_each(|&(slot, counter)| self.strong.note_owner(slot, self.id(), counter));
+            acquired.iter().for_each(|&(slot, counter)| self.strong.note_owner(slot, self.local.id(), counter));
             news.spread(&self, &acquired);
             if Instant::now() < next {
                 continue;
@@ -256,10 +257,10 @@ impl Core {
     }
 
     /// Asks another daemon's quorum path something that may be asked twice.
-    pub(super) async fn tell_strong(&self, peer: NodeId, ask: &StrongAsk, until: Instant) -> Result<Handed, String> {
+    pub(super) async fn tell_strong(&self, peer: NodeId, ask: &StrongAsk, until: Instant) -> Result<Handed, ExchangeError> {
         let deadline = until.saturating_duration_since(Instant::now());
         let call = Call { service: wire::STRONG, class: Traffic::Foreground, deadline, body: wire::encode(ask), retries: true };
-        let answer = self.mesh.ask(peer, call).await.map_err(|e| e.to_string())?;
+        let answer = self.local.mesh.ask(peer, call).await?;
         wire::read(&answer)
     }
 }

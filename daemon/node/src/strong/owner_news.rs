@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::operate::StrongAsk;
 use super::owner::TELL_DEADLINE;
-use crate::core::Core;
 use crate::options::Mutation;
+use crate::strong::path::StrongPath;
 
 /// Of each member its start, and whether that has been sent all that this daemon owns.
 #[derive(Debug, Default)]
@@ -18,33 +18,33 @@ pub(super) struct OwnerNews(BTreeMap<NodeId, (Incarnation, Arc<AtomicBool>)>);
 
 impl OwnerNews {
     /// Tells every member of the slots that were just acquired, and of all that are owned here if it has missed something.
-    pub(super) fn spread(&mut self, core: &Arc<Core>, acquired: &[(Slot, u64)]) {
-        let (peers, view) = (core.mesh.peers(), core.view.load());
+    pub(super) fn spread(&mut self, context: &Arc<StrongPath>, acquired: &[(Slot, u64)]) {
+        let (peers, view) = (context.local.mesh.peers(), context.local.view.load());
         self.0.retain(|node, _| view.members.contains_key(node));
         for (&node, peer) in peers.peers.iter().filter(|(node, _)| view.members.contains_key(node)) {
             let (incarnation, is_told) = self.0.entry(node).or_default();
             if *incarnation < peer.incarnation {
                 if *incarnation != Incarnation::default() {
-                    core.strong.owners.forget_owner(node);
+                    context.strong.owners.forget_owner(node);
                 }
                 (*incarnation, *is_told) = (peer.incarnation, Arc::default());
             }
-            if core.strong.micros_to(node).is_none() {
+            if context.strong.micros_to(node).is_none() {
                 is_told.fetch_and(acquired.is_empty(), Ordering::AcqRel);
                 continue;
             }
-            let has_the_rest = is_told.swap(true, Ordering::AcqRel) || core.options.breaks(Mutation::TellOwnersOnce);
-            let slots = if has_the_rest { acquired.to_vec() } else { core.strong.owners.owned_by(core.id()) };
+            let has_the_rest = is_told.swap(true, Ordering::AcqRel) || context.local.options.breaks(Mutation::TellOwnersOnce);
+            let slots = if has_the_rest { acquired.to_vec() } else { context.strong.owners.owned_by(context.local.id()) };
             if !slots.is_empty() {
-                core.spawn(tell(Arc::clone(core), node, slots, Arc::clone(is_told)));
+                context.local.spawn(tell(Arc::clone(context), node, slots, Arc::clone(is_told)));
             }
         }
     }
 }
 
-async fn tell(core: Arc<Core>, peer: NodeId, slots: Vec<(Slot, u64)>, is_told: Arc<AtomicBool>) {
-    let until = Instant::now() + TELL_DEADLINE.max(core.strong.deadline());
-    if core.tell_strong(peer, &StrongAsk::Owns { slots }, until).await.is_err() {
+async fn tell(context: Arc<StrongPath>, peer: NodeId, slots: Vec<(Slot, u64)>, is_told: Arc<AtomicBool>) {
+    let until = Instant::now() + TELL_DEADLINE.max(context.strong.deadline());
+    if context.tell_strong(peer, &StrongAsk::Owns { slots }, until).await.is_err() {
         is_told.store(false, Ordering::Release);
     }
 }

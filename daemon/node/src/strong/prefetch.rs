@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::chosen::Begun;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 
 /// Between two passes over all slots.
 const REST: Duration = Duration::from_secs(5);
@@ -27,28 +27,28 @@ const REST_MIN: Duration = Duration::from_millis(20);
 const AT_A_TIME: usize = 16;
 
 /// Keeps copies of what this daemon's store holds, for ever.
-pub(crate) async fn prefetch(core: Arc<Core>) {
-    let options = &core.options.strong;
+pub(crate) async fn prefetch(context: Arc<StrongPath>) {
+    let options = &context.local.options.strong;
     if options.prefetch_rate == 0 || options.copies_bytes == 0 {
         return;
     }
     loop {
         sleep(REST).await;
-        core.prefetch_all().await;
+        context.prefetch_all().await;
     }
 }
 
-impl Core {
+impl StrongPath {
     async fn prefetch_all(&self) {
         let mut rest = Duration::ZERO;
         // Some slots may have a quorum within reach while others have none.
         for slot in Slot::all().filter(|&slot| !self.strong.store.is_empty(slot) && self.strong.patience(slot).is_some()) {
             let started = Instant::now();
-            let wanted = self.wanted_copies(&self.view.load_full(), slot);
+            let wanted = self.wanted_copies(&self.local.view.load_full(), slot);
             rest += (started.elapsed() * REST_FOR_LOOKING)
                 .max(Duration::from_micros(self.strong.store.slot_totals(slot).bytes / BYTES_A_MICRO));
             for some in wanted.chunks(AT_A_TIME) {
-                let next = Instant::now() + Duration::from_secs(1) * some.len() as u32 / self.options.strong.prefetch_rate;
+                let next = Instant::now() + Duration::from_secs(1) * some.len() as u32 / self.local.options.strong.prefetch_rate;
                 join_all(some.iter().map(|key| self.prefetch_key(key))).await;
                 sleep_until(next).await;
             }
@@ -76,7 +76,7 @@ impl Core {
 
     /// Reads a key for its copy. Where that fails, or a transaction is in the way, the next pass tries again.
     async fn prefetch_key(&self, key: &KeyName) {
-        let begun = Begun { at: Instant::now(), wall: self.now() };
+        let begun = Begun { at: Instant::now(), wall: self.local.now() };
         let finished = self.operate(key.clone(), Wish::from(Want::Read), begun.at + self.strong.deadline_for(key, 0)).await;
         if let Ok(Outcome::Read(envelope)) = finished.result
             && self.see(key, envelope, "prefetch", begun).await.is_ok()

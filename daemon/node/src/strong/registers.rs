@@ -12,22 +12,22 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use super::micros;
-use crate::core::Core;
 use crate::options::Mutation;
+use crate::strong::path::StrongPath;
 
 /// Names that are drawn at most until one lies in a slot whose promise is here. With a third of the slots owned, all miss once in a thousand times.
 const DRAWS: usize = 17;
 /// A transaction's record is taken for abandoned after so many round trips to a quorum without a pulse, where that is longer than the usual time.
 const PATIENCE_TRIPS: u32 = 3;
 
-impl Registers for Core {
+impl Registers for StrongPath {
     async fn operate(&self, key: &KeyName, wish: Wish) -> Result<Outcome, Failure> {
         let deadline = Instant::now() + self.strong.deadline_for(key, wish.bytes());
         Self::operate(self, key.clone(), wish, deadline).await.result
     }
 
     fn now(&self) -> WallMicros {
-        Self::now(self)
+        self.local.now()
     }
 
     fn elapsed_micros(&self) -> u64 {
@@ -61,8 +61,8 @@ impl Registers for Core {
     fn note_commit(&self, key: &KeyName, revision: Revision, content: &Content, began: WallMicros) {
         self.note_state(key, revision, content);
         match content {
-            Content::Live(value) => self.watches.journal.note(key, revision, Some(value.bytes.clone()), began),
-            Content::Tombstone => self.watches.journal.note(key, revision, None, began),
+            Content::Live(value) => self.journal.note(key, revision, Some(value.bytes.clone()), began),
+            Content::Tombstone => self.journal.note(key, revision, None, began),
             _ => {}
         }
     }
@@ -92,7 +92,7 @@ impl Registers for Core {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// That moment, by the clock that procedures go by.
     pub(super) fn elapsed_at(&self, at: Instant) -> u64 {
         micros(at.saturating_duration_since(self.strong.began))
@@ -105,7 +105,7 @@ impl Core {
         TransactionOptions {
             patience_micros: usual.patience_micros.max(trips),
             skew_micros: self.strong.bounds.skew_micros,
-            mutation: self.options.breaks(Mutation::SplitSnapshots).then_some(isochrone_quorum::Mutation::CollectOnce),
+            mutation: self.local.options.breaks(Mutation::SplitSnapshots).then_some(isochrone_quorum::Mutation::CollectOnce),
             ..usual
         }
     }
@@ -117,7 +117,7 @@ impl Core {
 
     /// An age for a write that arrives now (T3).
     pub(super) fn age(&self) -> Age {
-        Age { since: Self::now(self), tie: lock(&self.strong.random).random() }
+        Age { since: self.local.now(), tie: lock(&self.strong.random).random() }
     }
 
     /// A write has met transactions: finds out how they stand, and clears its way (T2b).

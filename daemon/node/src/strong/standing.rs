@@ -5,7 +5,7 @@ use isochrone_edge::{KeyPlacement, StrongMoves, StrongPlacement, StrongReport};
 use isochrone_ident::{Key, Namespace, Slot, lock};
 
 use super::Strong;
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 
 impl Strong {
     fn slots_owned(&self) -> u64 {
@@ -27,10 +27,10 @@ impl Strong {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// The moves that this daemon drives, as the council's leader.
     fn strong_moves(&self) -> Option<StrongMoves> {
-        let is_driving = self.council.status().role == Role::Leader && self.view.load().placement.strong.is_moving();
+        let is_driving = self.local.council.status().role == Role::Leader && self.local.view.load().placement.strong.is_moving();
         is_driving.then(|| self.strong.moves.sum())
     }
 
@@ -42,7 +42,7 @@ impl Core {
             bytes: stats.bytes,
             dead_keys: stats.dead,
             is_full: stats.is_full,
-            forgetting_waits_for: self.replica_views(strong.delays.nodes().into_iter()),
+            forgetting_waits_for: self.local.replica_views(strong.delays.nodes().into_iter()),
             slots_owned: strong.slots_owned(),
             slots_joint: strong.configurations.load().joint().count() as u64,
             moves: self.strong_moves(),
@@ -57,7 +57,7 @@ impl Core {
     /// Where a key of a strong namespace lives; `None` before the cluster was founded.
     pub(crate) fn strong_key_placement(&self, ns: &Namespace, key: &Key, slot: Slot) -> Option<KeyPlacement> {
         let configuration = self.strong.configuration(slot)?;
-        let nodes = |replicas: &[isochrone_quorum::Replica]| self.replica_views(replicas.iter().map(|replica| replica.member.node));
+        let nodes = |replicas: &[isochrone_quorum::Replica]| self.local.replica_views(replicas.iter().map(|replica| replica.member.node));
         Some(KeyPlacement {
             ns: ns.to_string(),
             key: key.to_string(),

@@ -20,19 +20,19 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::fences::Shown;
 use super::turns::{KeyTurn, Ticket};
 use super::values::{revision_of, version_of};
-use crate::core::Core;
-use crate::eventual::take::millis;
+use crate::cluster::clock::millis;
+use crate::strong::path::StrongPath;
 
 /// A request that the client did not name may be carried out for its deadline and this much longer.
 const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
 /// How long intents are settled after a commit. What is left then is settled by whoever meets it.
 const SETTLE: Duration = Duration::from_secs(10);
 
-impl Core {
+impl StrongPath {
     /// Carries out a transaction.
     pub(crate) async fn transact(self: &Arc<Self>, command: TransactionCommand) -> Result<TransactionDone, Refusal> {
         self.check_strong_write()?;
-        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let began = Instant::now();
         let deadline = command.deadline;
         let shown = self.judge_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
@@ -56,7 +56,7 @@ impl Core {
         if let Some(stale) = shown.as_ref().and_then(Shown::stale).filter(|_| !committed.is_repeat) {
             return Err(stale);
         }
-        session.note_strong(Hlc::at(self.now()));
+        session.note_strong(Hlc::at(self.local.now()));
         Ok(TransactionDone {
             committed: committed.answer.held,
             results: committed.answer.given.iter().map(result_of).collect(),
@@ -76,20 +76,20 @@ impl Core {
         let (keys, marks) = (request.keys(), request.may_write() || request.name.is_some());
         keys.iter().filter(|_| request.may_write()).for_each(|key| self.strong.contests.note_asker(key, asker));
         let busy = || TransactionFailure::NothingHappened(Because::Busy);
-        let (turn, ahead) = self.strong.turns.join(keys, marks, self.options.strong.queue).ok_or_else(busy)?;
+        let (turn, ahead) = self.strong.turns.join(keys, marks, self.local.options.strong.queue).ok_or_else(busy)?;
         // What is begun at the last moment ends with an unknown outcome.
         let last_start = deadline.checked_sub(self.strong.step()).unwrap_or(deadline);
         timeout_at(last_start, self.wait_for_turn(&request, marks, ahead)).await.map_err(|_| busy())?;
         let turn = Some(turn).filter(|_| !is_outdated(&**self, &request));
         let options = TransactionOptions { yields, ..self.transaction_options() };
-        let (core, (tell, ended)) = (Arc::clone(self), oneshot::channel());
-        self.spawn(async move {
-            let mut ended = transact(&*core, &options, &request, core.elapsed_at(deadline)).await;
+        let (context, (tell, ended)) = (Arc::clone(self), oneshot::channel());
+        self.local.spawn(async move {
+            let mut ended = transact(&*context, &options, &request, context.elapsed_at(deadline)).await;
             let rest = ended.as_mut().map(|committed| std::mem::take(&mut committed.rest)).unwrap_or_default();
             turn.iter().for_each(KeyTurn::decide);
             // The client may have gone.
             let _ = tell.send(ended);
-            rest.settle(&*core, core.elapsed_at(Instant::now() + SETTLE)).await;
+            rest.settle(&*context, context.elapsed_at(Instant::now() + SETTLE)).await;
         });
         ended.await.unwrap_or(Err(TransactionFailure::OutcomeUnknown))
     }
@@ -110,22 +110,22 @@ impl Core {
     pub(super) async fn read_contested(self: &Arc<Self>, key: &KeyName, deadline: Instant) -> Option<Option<(Revision, Value)>> {
         let request = TransactionRequest {
             name: None,
-            until: self.now().plus_millis(millis(ANONYMOUS_MARGIN)),
+            until: self.local.now().plus_millis(millis(ANONYMOUS_MARGIN)),
             conditions: Vec::new(),
             then: vec![Operation { key: key.clone(), deed: Deed::Get }],
             or_else: Vec::new(),
             fence: None,
-            read_bytes_max: self.options.transaction_bytes,
+            read_bytes_max: self.local.options.transaction_bytes,
         };
         let read = timeout_at(deadline, Box::pin(self.dispatch(request, deadline))).await.ok()?.ok()?;
         if let Some(Given::Got(value)) = read.answer.given.first() { Some(value.clone()) } else { None }
     }
 
     fn transaction_request(&self, command: TransactionCommand, fence: Option<Fence>, deadline: Instant) -> TransactionRequest {
-        let now = self.now();
+        let now = self.local.now();
         let name = command.idempotency_key.as_ref().map(super::request_names::of_transaction);
         let window = match name {
-            Some(_) => self.options.idempotency_ttl,
+            Some(_) => self.local.options.idempotency_ttl,
             None => deadline.saturating_duration_since(Instant::now()) + ANONYMOUS_MARGIN,
         };
         let operations = |ops: Vec<TransactionOp>| ops.into_iter().map(|op| self.operation(op)).collect();
@@ -144,12 +144,12 @@ impl Core {
             then: operations(command.then),
             or_else: operations(command.or_else),
             fence,
-            read_bytes_max: self.options.transaction_bytes,
+            read_bytes_max: self.local.options.transaction_bytes,
         }
     }
 
     fn operation(&self, op: TransactionOp) -> Operation {
-        let now = self.now();
+        let now = self.local.now();
         let deed = match op.act {
             TransactionAct::Get => Deed::Get,
             TransactionAct::Delete => Deed::Delete,
@@ -174,7 +174,7 @@ impl Core {
             }
             TransactionFailure::TooLarge { .. } => Refusal::TransactionTooLarge {
                 what: "bytes of values to read".into(),
-                max: self.options.transaction_bytes,
+                max: self.local.options.transaction_bytes,
                 setting: "transactions.bytes_max".into(),
             },
             TransactionFailure::Refused { refusal, .. } => self.refusal_of_register(&refusal, shown),

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::chosen::{AtHand, Begun};
 use super::fences::Shown;
 use super::operate::Finished;
-use crate::core::Core;
-use crate::eventual::take::millis;
+use crate::cluster::clock::millis;
+use crate::strong::path::StrongPath;
 
 /// A request that the client did not name may be tried for its deadline and this much longer, by this daemon and those that it hands it to.
 const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
@@ -73,14 +73,14 @@ pub(super) fn value_in(envelope: &Envelope) -> Option<(Revision, Value)> {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// The request's identity (Q11): of what the client called it, or drawn.
     fn request_id(&self, command: &WriteCommand, deadline: Instant) -> RequestId {
-        let now = self.now();
+        let now = self.local.now();
         match &command.idempotency_key {
             Some(key) => {
                 let nonce = super::request_names::of_write(key);
-                let until = now.plus_millis(millis(self.options.idempotency_ttl));
+                let until = now.plus_millis(millis(self.local.options.idempotency_ttl));
                 RequestId { nonce, print: command.fingerprint as u64, until }
             }
             None => {
@@ -92,7 +92,7 @@ impl Core {
     }
 
     fn change(&self, command: &WriteCommand, fence: Option<Fence>, deadline: Instant) -> Change {
-        let now = self.now();
+        let now = self.local.now();
         let act = match &command.op {
             WriteOp::Delete => Act::Delete,
             WriteOp::Put { value, content_type, ttl } => Act::Put(Value {
@@ -111,8 +111,8 @@ impl Core {
         if matches!(command.op, WriteOp::Put { .. }) {
             self.check_strong_room()?;
         }
-        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
-        let (began, since) = (Instant::now(), self.now());
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let (began, since) = (Instant::now(), self.local.now());
         let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
         let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
         let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
@@ -127,16 +127,16 @@ impl Core {
             Outcome::Written(Verdict::Applied { revision, effect }) => Ok((revision, Some(effect))),
             Outcome::Written(Verdict::NothingThere) => Ok((Revision::default(), None)),
             Outcome::Written(Verdict::Refused(isochrone_quorum::Refusal::RingFull)) => {
-                Err(Refusal::RingFull { max: self.options.strong.ring as u64, retry_after: self.strong.has_room_after(&key, until) })
+                Err(Refusal::RingFull { max: self.local.options.strong.ring as u64, retry_after: self.strong.has_room_after(&key, until) })
             }
             Outcome::Written(Verdict::Refused(refusal)) => Err(self.refusal_of_register(&refusal, shown.as_ref())),
             Outcome::Read(_) => return Err(Refusal::Internal { detail: "a write was answered as a read".into() }),
         };
-        session.note_strong(Hlc::at(self.now()));
+        session.note_strong(Hlc::at(self.local.now()));
         let receipt = self.strong_receipt(Level::Strong, None, session, Some(path));
         let (revision, effect) = ruling.map_err(|refusal| refusal.resting_on(&receipt))?;
         if effect.is_some() {
-            self.watches.journal.note(&key, revision, written.as_ref().map(|value| value.bytes.clone()), since);
+            self.journal.note(&key, revision, written.as_ref().map(|value| value.bytes.clone()), since);
         }
         self.strong.chosen.keep(key, revision, written, (!is_repeat).then_some(Begun { at: began, wall: since }));
         Ok(Written { version: version_of(revision), created: Some(effect == Some(Effect::Created)), receipt, repeated: false })
@@ -166,23 +166,23 @@ impl Core {
     }
 
     pub(crate) fn check_strong_write(&self) -> Result<(), Refusal> {
-        if *self.stop.borrow() {
+        if *self.local.stop.borrow() {
             return Err(Refusal::NotReady { detail: "it is stopping".into() });
         }
-        if !self.is_member() {
+        if !self.local.is_member() {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
-        if self.is_parting() {
-            return Err(Refusal::NotReady { detail: crate::membership::part::WHY.into() });
+        if self.local.is_parting() {
+            return Err(Refusal::NotReady { detail: crate::cluster::local::WHY.into() });
         }
-        self.check_clock().inspect_err(crate::cluster::clock::count_refusal)
+        self.local.check_clock().inspect_err(crate::cluster::clock::count_refusal)
     }
 
     /// Reads a key in a strong namespace.
     pub(crate) async fn read_strong(self: &Arc<Self>, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
-        let mut session = self.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let key = KeyName { namespace: command.ns, key: command.key };
-        let (began, since) = (Instant::now(), self.now());
+        let (began, since) = (Instant::now(), self.local.now());
         let mut deadline = command.deadline.min(began + self.strong.deadline_for(&key, 0));
         if command.level == Level::Local {
             match self.at_hand(spec, &key, &session) {
@@ -191,7 +191,7 @@ impl Core {
                 AtHand::Nothing => {}
             }
         }
-        if !self.is_member() {
+        if !self.local.is_member() {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
         if command.level != Level::Local && self.strong.contests.has(&key) {
@@ -250,7 +250,7 @@ impl Core {
     /// What a reader sees of a value: nothing once it is over.
     pub(crate) fn strong_object(&self, held: Option<(Revision, Value)>) -> Option<Object> {
         let (revision, value) = held?;
-        let is_there = value.is_live(self.now(), self.options.clock.ahead_ms_max.saturating_mul(1000));
+        let is_there = value.is_live(self.local.now(), self.local.options.clock.ahead_ms_max.saturating_mul(1000));
         is_there.then(|| Object {
             value: value.bytes,
             content_type: value.content_type,
@@ -266,7 +266,7 @@ impl Core {
         session: isochrone_replica::Session,
         path: Option<Arc<str>>,
     ) -> Receipt {
-        Receipt { consistency, region: self.me.region.clone(), age_ms, session: Some(self.token(session)), path }
+        Receipt { consistency, region: self.local.me.region.clone(), age_ms, session: Some(self.sessions.token(session)), path }
     }
 
     /// What was done, and what had been expected, for `Isochrone-Path`.
@@ -293,8 +293,8 @@ impl Core {
             &Of::Fenced(highest) => stale.unwrap_or(Refusal::FenceStale { lock, token, newer: Some(highest.0) }),
             &Of::BelowFloor(floor) => stale.unwrap_or(Refusal::FenceBelowFloor { lock, token, floor }),
             Of::Reused => Refusal::IdempotencyKeyReused,
-            Of::RingFull => Refusal::RingFull { max: self.options.strong.ring as u64, retry_after },
-            Of::FencesFull => Refusal::FencesFull { max: self.options.strong.fences as u64, retry_after },
+            Of::RingFull => Refusal::RingFull { max: self.local.options.strong.ring as u64, retry_after },
+            Of::FencesFull => Refusal::FencesFull { max: self.local.options.strong.fences as u64, retry_after },
             // This daemon has made the window, within its bounds, a moment ago; it has cleared the way of transactions; and no client's write is one of a lock.
             Of::TooOld | Of::TooLong | Of::Blocked(_) | Of::Held(_) | Of::LineFull => Refusal::DeadlineBefore,
         }

@@ -7,7 +7,7 @@ use isochrone_ident::{NodeId, Region, Slot};
 use isochrone_quorum::{Ask, Asker, Configuration, Estimates, Member, QUORUM_MICROS, Request, nearest_quorum_micros};
 
 use super::Strong;
-use crate::core::Core;
+use crate::strong::path::StrongPath;
 
 /// What a read from a quorum may take beside its round trips.
 const READ_MARGIN: Duration = Duration::from_millis(50);
@@ -80,11 +80,11 @@ impl Strong {
     }
 }
 
-impl Core {
+impl StrongPath {
     /// What the ways cost for a write of a slot whose owner that is.
     pub(super) fn estimates(&self, configuration: &Configuration, owner: NodeId, is_warm: bool) -> Estimates {
         let majority_micros = self.strong.majority_micros(configuration);
-        let is_here = owner == self.id();
+        let is_here = owner == self.local.id();
         let owner_micros = if is_here { None } else { self.strong.micros_to(owner) };
         let owner_majority_micros = owner_micros.and_then(|_| self.majority_micros_of(configuration, owner));
         Estimates { majority_micros, is_warm, owner_micros, owner_majority_micros }
@@ -93,7 +93,7 @@ impl Core {
     /// The round trip from another daemon to the slot's nearest quorum, by the regions' matrix (M6). The matrix remembers who is gone for a while: whom this daemon
     /// cannot reach is left out.
     pub(super) fn majority_micros_of(&self, configuration: &Configuration, node: NodeId) -> Option<u64> {
-        let (view, matrix) = (self.view.load(), self.mesh.round_trips());
+        let (view, matrix) = (self.local.view.load(), self.local.mesh.round_trips());
         let region_of = |node: NodeId| view.members.get(&node).map(|member| &member.region);
         let from = region_of(node)?;
         let between = |to: &Region| if to == from { Some(NEAR_MICROS) } else { matrix.get(from, to).map(micros) };

@@ -20,7 +20,7 @@ use super::replay::is_covered;
 use super::serve::{WatchAsk, WatchMissed};
 use super::shown::{Shown, Unheard};
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::watch::WatchService;
 use crate::wire;
 
 /// Keys that are read at a time for one watcher.
@@ -70,22 +70,22 @@ impl From {
 }
 
 /// Finds out which keys the watcher missed. It is told of later changes meanwhile.
-pub(super) async fn find_out(core: Arc<Core>, ns: Namespace, needs: Arc<Needs>, from: From, mut backlog: Backlog) -> Step {
-    match core.missed(&ns, &needs, &from).await {
+pub(super) async fn find_out(context: Arc<WatchService>, ns: Namespace, needs: Arc<Needs>, from: From, mut backlog: Backlog) -> Step {
+    match context.missed(&ns, &needs, &from).await {
         Ok(missed) => backlog.keys = missed.into_iter().filter(|(noted, _)| noted.key.as_bytes().starts_with(&backlog.prefix)).collect(),
         Err(Missed) => return Step::Missed(backlog),
     }
-    read_some(core, ns, backlog).await
+    read_some(context, ns, backlog).await
 }
 
 /// Reads the next keys, once the watcher has taken most of what waits for it.
-pub(super) async fn read_some(core: Arc<Core>, ns: Namespace, mut backlog: Backlog) -> Step {
+pub(super) async fn read_some(context: Arc<WatchService>, ns: Namespace, mut backlog: Backlog) -> Step {
     backlog.out.room().await;
     let count = backlog.keys.len().min(KEYS_MAX);
     let brought = Arc::new(backlog.from.shown.clone());
     let reads = backlog.keys.drain(..count).map(|(noted, untold)| {
-        let (core, ns, brought) = (Arc::clone(&core), ns.clone(), Arc::clone(&brought));
-        async move { (noted.key.clone(), core.show(ns, noted, untold, brought).await) }
+        let (context, ns, brought) = (Arc::clone(&context), ns.clone(), Arc::clone(&brought));
+        async move { (noted.key.clone(), context.show(ns, noted, untold, brought).await) }
     });
     let read = join_all(reads).await;
     // A change that is still on its way to a replica may have been told to others before, and is not told again: this watcher would miss it in silence.
@@ -111,7 +111,7 @@ fn last_of_each(lists: impl Iterator<Item = Vec<Noted>>) -> Vec<Noted> {
     all
 }
 
-impl Core {
+impl WatchService {
     /// What has changed since somebody was told, by this daemon's own list and those of the others that are needed. All who can be reached are waited for: one may
     /// not have yet what another has told this daemon's hub already, which does not tell it twice. Of the slots that are this daemon's its own list tells alone, for
     /// what others have of them may still be on its way.
@@ -123,12 +123,12 @@ impl Core {
         let since = if is_strong { self.earlier(&from.cursor.since) } else { from.cursor.since.clone() };
         let mut lists: BTreeMap<NodeId, Vec<Noted>> = BTreeMap::new();
         if let Ok(own) = log.resume(ns, &since) {
-            lists.insert(self.id(), own);
+            lists.insert(self.local.id(), own);
         }
         let is_elsewhere = |noted: &Noted| !needs.here.contains(View::slot(ns, noted.key.as_bytes()));
         let mut silent = needs.peers();
         let mut asked: FuturesUnordered<_> = silent.iter().map(|&peer| self.missed_at(peer, ns, &since)).collect();
-        while !needs.are_met(|node| lists.contains_key(&node)) || silent.iter().any(|&peer| self.mesh.is_connected(peer)) {
+        while !needs.are_met(|node| lists.contains_key(&node)) || silent.iter().any(|&peer| self.local.mesh.is_connected(peer)) {
             let Some((peer, missed)) = asked.next().await else { return Err(Missed) };
             silent.remove(&peer);
             if let Some(missed) = missed {
@@ -141,7 +141,7 @@ impl Core {
         }
         let with_untold = |noted: Noted| {
             let mut untold = untold.remove(&noted.key).unwrap_or_default();
-            let is_told = |(_, at): &(_, &Hlc)| is_covered(&from.cursor, **at, self.options.clock.ahead_ms_max);
+            let is_told = |(_, at): &(_, &Hlc)| is_covered(&from.cursor, **at, self.local.options.clock.ahead_ms_max);
             untold.after = untold.accepted.iter().rfind(is_told).map(|(revision, _)| *revision);
             (noted, untold)
         };
@@ -155,40 +155,44 @@ impl Core {
 
     /// Whether a cursor was given by a daemon that this cluster never had, or by this one before its store was made.
     fn is_of_former_cluster(&self, since: &Since) -> bool {
-        let (view, (teller, _), given) = (self.view.load(), since.life, since.coverage.latest());
-        let is_early = given > Hlc::ZERO && given < self.watches.started && self.me.incarnation == Incarnation(1);
-        !(view.members.contains_key(&teller) || view.removed.contains(&teller)) || teller == self.id() && is_early
+        let (view, (teller, _), given) = (self.local.view.load(), since.life, since.coverage.latest());
+        let is_early = given > Hlc::ZERO && given < self.watches.started && self.local.me.incarnation == Incarnation(1);
+        !(view.members.contains_key(&teller) || view.removed.contains(&teller)) || teller == self.local.id() && is_early
     }
 
     async fn missed_at(&self, peer: NodeId, ns: &Namespace, since: &Since) -> (NodeId, WatchMissed) {
         let body = wire::encode(&WatchAsk { ns: ns.clone(), since: Some(since.clone()) });
-        let deadline = self.options.read_deadline;
-        let answer = self.mesh.ask(peer, Call { service: wire::WATCH, class: Traffic::Foreground, deadline, body, retries: true }).await;
+        let deadline = self.local.options.read_deadline;
+        let answer =
+            self.local.mesh.ask(peer, Call { service: wire::WATCH, class: Traffic::Foreground, deadline, body, retries: true }).await;
         (peer, answer.ok().and_then(|bytes| wire::read::<WatchMissed>(&bytes).ok()).flatten())
     }
 
     /// A write is accepted by one replica after the other, and may be chosen as late as its deadline: who saw the first accept and not the last goes back by that
     /// much. Each replica judges by its own clock.
     fn earlier(&self, since: &Since) -> Since {
-        let spread_ms = u64::try_from(self.options.strong.deadline.as_millis()).unwrap_or(u64::MAX);
-        let back_micros = spread_ms.saturating_add(2 * self.options.clock.ahead_ms_max).saturating_mul(1000);
+        let spread_ms = u64::try_from(self.local.options.strong.deadline.as_millis()).unwrap_or(u64::MAX);
+        let back_micros = spread_ms.saturating_add(2 * self.local.options.clock.ahead_ms_max).saturating_mul(1000);
         let through = since.coverage.latest().wall().0.saturating_sub(back_micros);
         Since { coverage: Coverage::up_to(Hlc::at(WallMicros(through))), ..since.clone() }
     }
 
     /// Whether this daemon has all that every other one took up to a time, but for one that is gone.
     pub(super) fn has_heard_all_but(&self, gone: NodeId, through: Hlc) -> bool {
-        let horizon = lock(&self.horizon);
-        let mut others = horizon.members().filter(|&node| node != gone && node != self.id());
+        let horizon = lock(&self.watermarks.horizon);
+        let mut others = horizon.members().filter(|&node| node != gone && node != self.local.id());
         others.all(|node| horizon.heard(node).sent_through >= through)
     }
 
     /// Waits until this daemon has what a watcher was shown elsewhere; what it still lacks after that.
     pub(super) async fn catch_up_watch(&self, shown: &Session, deadline: Instant) -> Option<Lack> {
-        let (began, mut heard) = (Instant::now(), self.heard.subscribe());
-        while let Some(lack) = self.lacks(shown) {
-            let patience =
-                if self.mesh.is_connected(lack.node) { self.options.session_wait } else { self.options.session_wait.min(FOR_THE_GONE) };
+        let (began, mut heard) = (Instant::now(), self.watermarks.heard.subscribe());
+        while let Some(lack) = self.sessions.lacks(shown) {
+            let patience = if self.local.mesh.is_connected(lack.node) {
+                self.local.options.session_wait
+            } else {
+                self.local.options.session_wait.min(FOR_THE_GONE)
+            };
             if tokio::time::timeout_at(deadline.min(began + patience), heard.changed()).await.is_err() {
                 return Some(lack);
             }

@@ -11,20 +11,23 @@ use tokio::time::Instant;
 
 use super::backlog::From;
 use super::hub::{self, Join};
-use crate::core::Core;
+use crate::watch::WatchService;
 
 /// A hub may end just when somebody comes: then a new one begins.
 const TRIES: usize = 3;
 
-impl Core {
+impl WatchService {
     /// Begins a watch.
     pub(crate) async fn watch(self: &Arc<Self>, command: WatchCommand) -> Result<Watching, Refusal> {
         let WatchCommand { ns, prefix, from, session, deadline } = command;
         self.check_watch(&ns)?;
         let full = || Refusal::Overloaded { queue: "`watch.watchers_max`".into(), retry_after: Duration::from_secs(1) };
-        let _beginning = self.watches.begin(self.options.watch.watchers_max).ok_or_else(full)?;
-        let session = self.session_of(session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
-        self.catch_up(&session, deadline).await.map_err(|lack| self.behind(&lack, "a watch is told here or not at all"))?;
+        let _beginning = self.watches.begin(self.local.options.watch.watchers_max).ok_or_else(full)?;
+        let session = self.sessions.session_of(session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        self.sessions
+            .catch_up(&session, deadline)
+            .await
+            .map_err(|lack| self.sessions.behind(&lack, "a watch is told here or not at all"))?;
         let from = match from {
             Some(text) => Some(self.go_on(&ns, &text, deadline).await?),
             None => None,
@@ -35,7 +38,7 @@ impl Core {
             if self.hub(&ns)?.send(join).await.is_ok()
                 && let Ok(begun) = begun.await
             {
-                let region = self.me.region.clone();
+                let region = self.local.me.region.clone();
                 let receipt = Receipt { consistency: Level::Local, region, age_ms: None, session: None, path: None };
                 return begun.map(|news| Watching { receipt, news });
             }
@@ -44,13 +47,13 @@ impl Core {
     }
 
     fn check_watch(&self, ns: &Namespace) -> Result<(), Refusal> {
-        if *self.watches.closing.borrow() || *self.stop.borrow() {
+        if *self.watches.closing.borrow() || *self.local.stop.borrow() {
             return Err(Refusal::NotReady { detail: "it is stopping".into() });
         }
-        if !self.is_member() {
+        if !self.local.is_member() {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
-        if self.view.load().namespace(ns).is_none() {
+        if self.local.view.load().namespace(ns).is_none() {
             return Err(Refusal::NoSuchNamespace(ns.clone()));
         }
         Ok(())
@@ -58,8 +61,8 @@ impl Core {
 
     /// Where a watch goes on, once this daemon has what it was shown.
     async fn go_on(&self, ns: &Namespace, text: &str, deadline: Instant) -> Result<From, Refusal> {
-        let (cluster, ahead_ms_max) = (ClusterTag::of(&self.cluster), self.options.clock.ahead_ms_max);
-        let cursor = Cursor::decode(text, cluster, ns, self.now(), ahead_ms_max)
+        let (cluster, ahead_ms_max) = (ClusterTag::of(&self.local.cluster), self.local.options.clock.ahead_ms_max);
+        let cursor = Cursor::decode(text, cluster, ns, self.local.now(), ahead_ms_max)
             .map_err(|bad| Refusal::CursorInvalid { detail: bad.to_string().into() })?;
         let lack = self.catch_up_watch(&cursor.shown, deadline).await;
         let has_others = lack.is_some_and(|lack| self.has_heard_all_but(lack.node, cursor.shown.latest()));

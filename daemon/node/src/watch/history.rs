@@ -10,8 +10,8 @@ use isochrone_ident::{Hlc, NodeId};
 use isochrone_quorum::{Content, Effect, Envelope, KeyName, Revision, settled_max};
 use isochrone_replica::Noted;
 
-use super::journal::{ChosenWrite, JournalAsk};
-use crate::core::Core;
+use crate::strong::journal::{ChosenWrite, JournalAsk};
+use crate::watch::WatchService;
 use crate::wire;
 
 /// A register's ring lists every write of at least so many milliseconds: a request without a name is remembered for six seconds past its deadline.
@@ -72,7 +72,7 @@ impl UntoldWrites {
     }
 }
 
-impl Core {
+impl WatchService {
     /// The untold writes of a key before revision `shown`, in order.
     pub(super) async fn earlier_writes(
         &self,
@@ -81,16 +81,16 @@ impl Core {
         shown: Revision,
         untold: &UntoldWrites,
     ) -> Vec<EarlierWrite> {
-        let passed = untold.passed_over(envelope, shown, Hlc::at(self.now()), self.options.strong.ring);
+        let passed = untold.passed_over(envelope, shown, Hlc::at(self.local.now()), self.local.options.strong.ring);
         let (mut ask, mut found) = (JournalAsk { key, revisions: passed.keys().copied().collect() }, BTreeMap::new());
         for pause_ms in PAUSES_MS {
-            found.extend(self.watches.journal.find(&ask));
+            found.extend(self.strong_path.journal.find(&ask));
             ask.revisions.retain(|revision| !found.contains_key(revision));
             if ask.revisions.is_empty() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            let in_reach = self.others().into_iter().filter(|&peer| self.strong.micros_to(peer).is_some());
+            let in_reach = self.local.others().into_iter().filter(|&peer| self.strong_path.strong.micros_to(peer).is_some());
             let mut answers: FuturesUnordered<_> = in_reach.map(|peer| self.journal_of(peer, &ask)).collect();
             while found.len() < passed.len()
                 && let Some(answer) = answers.next().await
@@ -105,10 +105,10 @@ impl Core {
         let call = Call {
             service: wire::JOURNAL,
             class: Traffic::Foreground,
-            deadline: self.strong.deadline(),
+            deadline: self.strong_path.strong.deadline(),
             body: wire::encode(ask),
             retries: false,
         };
-        wire::read(&self.mesh.ask(peer, call).await.ok()?).ok()
+        wire::read(&self.local.mesh.ask(peer, call).await.ok()?).ok()
     }
 }

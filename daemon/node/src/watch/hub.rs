@@ -24,8 +24,9 @@ use super::replay::{KeyEvents, ReplayState};
 use super::shown::Shown;
 use super::told::Told;
 use super::watchers::Watchers;
+use crate::cluster::local::stopped;
 use crate::cluster::view::View;
-use crate::core::{Core, stopped};
+use crate::watch::WatchService;
 
 /// Without watchers a hub goes on for so long, since many of them come back.
 const LINGER: Duration = Duration::from_secs(30);
@@ -43,7 +44,7 @@ pub(super) struct Join {
 
 /// The watches of one namespace.
 pub(super) struct Hub {
-    core: Arc<Core>,
+    context: Arc<WatchService>,
     ns: Namespace,
     is_strong: bool,
     needs: Arc<Needs>,
@@ -77,21 +78,21 @@ pub(super) struct Hub {
 
 impl Hub {
     /// A hub without watchers; `None` when there is no such namespace.
-    pub(super) fn new(core: &Arc<Core>, ns: &Namespace) -> Option<Self> {
-        let needs = Needs::of(core, ns)?;
-        let (log, is_strong) = core.log_of(ns)?;
+    pub(super) fn new(context: &Arc<WatchService>, ns: &Namespace) -> Option<Self> {
+        let needs = Needs::of(context, ns)?;
+        let (log, is_strong) = context.log_of(ns)?;
         let mut peers = Peers::new();
-        peers.follow(core, ns, &needs.peers());
-        let keys_max = core.options.watch.recent.max(1);
+        peers.follow(context, ns, &needs.peers());
+        let keys_max = context.local.options.watch.recent.max(1);
         Some(Self {
-            coverage: core.covered_here(is_strong),
+            coverage: context.covered_here(is_strong),
             place: log.head(),
-            core: Arc::clone(core),
+            context: Arc::clone(context),
             ns: ns.clone(),
             is_strong,
             needs: Arc::new(needs),
             peers,
-            watchers: Watchers::new(Arc::clone(&core.watches.count)),
+            watchers: Watchers::new(Arc::clone(&context.watches.count)),
             joins: Vec::new(),
             told: Told::new(keys_max),
             ahead: Told::new(keys_max),
@@ -110,9 +111,9 @@ impl Hub {
 
     /// Runs for as long as somebody watches, and a little longer.
     pub(super) async fn run(mut self, mut joins: mpsc::Receiver<Join>) {
-        let (mut closing, mut stopping) = (self.core.watches.closing.subscribe(), self.core.stopping());
-        let (mut noted, mut view) = (self.log().subscribe(), self.core.view_changed.subscribe());
-        let mut tick = interval(self.core.options.heartbeat);
+        let (mut closing, mut stopping) = (self.context.watches.closing.subscribe(), self.context.local.stopping());
+        let (mut noted, mut view) = (self.log().subscribe(), self.context.local.view_changed.subscribe());
+        let mut tick = interval(self.context.local.options.heartbeat);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.used.elapsed() < LINGER {
             tokio::select! {
@@ -129,21 +130,21 @@ impl Hub {
             }
             self.look_through();
             self.let_in();
-            self.reading.begin(&self.core, &self.ns, &self.brought, &self.told);
+            self.reading.begin(&self.context, &self.ns, &self.brought, &self.told);
         }
     }
 
     fn log(&self) -> &Log {
-        self.core.watches.log(self.is_strong)
+        self.context.watches.log(self.is_strong)
     }
 
     /// Who must be listened to may have changed. `false` when the namespace is gone.
     fn place_anew(&mut self) -> bool {
-        let Some(needs) = Needs::of(&self.core, &self.ns) else { return false };
+        let Some(needs) = Needs::of(&self.context, &self.ns) else { return false };
         if needs.here != self.needs.here {
             self.gap("moved", "slots of this namespace have moved to or from this daemon; read the keys anew");
         }
-        self.peers.follow(&self.core, &self.ns, &needs.peers());
+        self.peers.follow(&self.context, &self.ns, &needs.peers());
         self.needs = Arc::new(needs);
         true
     }
@@ -153,7 +154,7 @@ impl Hub {
         if self.joins.is_empty() {
             return;
         }
-        let (me, peers) = (self.core.id(), &self.peers);
+        let (me, peers) = (self.context.local.id(), &self.peers);
         if self.needs.are_met(|node| node == me || peers.is_up(node)) {
             std::mem::take(&mut self.joins).into_iter().for_each(|join| self.join(join));
         }
@@ -166,11 +167,11 @@ impl Hub {
     }
 
     fn join(&mut self, join: Join) {
-        let (out, news) = watch_queue(self.core.options.watch.queue);
+        let (out, news) = watch_queue(self.context.local.options.watch.queue);
         if join.reply.send(Ok(news)).is_err() {
             return;
         }
-        let (watch, skew_ms) = (self.core.options.watch, self.core.options.clock.ahead_ms_max);
+        let (watch, skew_ms) = (self.context.local.options.watch, self.context.local.options.clock.ahead_ms_max);
         let from = join.from.as_ref();
         let replay = from
             .filter(|_| self.is_strong)
@@ -189,8 +190,8 @@ impl Hub {
         Arc::make_mut(&mut self.brought).join(&from.cursor.shown);
         out.beat(None);
         let backlog = Backlog { number, prefix: join.prefix, out, from: Arc::clone(&from.cursor), keys: std::collections::VecDeque::new() };
-        let (core, ns, needs) = (Arc::clone(&self.core), self.ns.clone(), Arc::clone(&self.needs));
-        self.backlogs.push(Box::pin(find_out(core, ns, needs, from, backlog)));
+        let (context, ns, needs) = (Arc::clone(&self.context), self.ns.clone(), Arc::clone(&self.needs));
+        self.backlogs.push(Box::pin(find_out(context, ns, needs, from, backlog)));
     }
 
     /// A watcher that came back has been told more of what it had missed, or can't be.
@@ -212,7 +213,7 @@ impl Hub {
                 // Else something later was told since the state was read, to this watcher too.
                 self.ahead.note(&key, &shown);
                 self.note_told(&key, &shown);
-                let cursor = again(&self.core, &self.ns, &self.seen, &backlog.from);
+                let cursor = again(&self.context, &self.ns, &self.seen, &backlog.from);
                 backlog.out.owe(&Arc::new(WatchEvent::new(key, shown.version, shown.happened, cursor)));
             }
         }
@@ -223,22 +224,22 @@ impl Hub {
             metrics::counter!("isochrone_watch_resumed_total", "whole" => "true").increment(1);
             return self.watchers.caught_up(&backlog.prefix, backlog.number, &self.cursor());
         }
-        self.backlogs.push(Box::pin(read_some(Arc::clone(&self.core), self.ns.clone(), backlog)));
+        self.backlogs.push(Box::pin(read_some(Arc::clone(&self.context), self.ns.clone(), backlog)));
     }
 
     /// Tells one watcher what it missed of a strong key. No cursor lists that, so none may claim to list all that was told up to now.
     fn owe_writes(&mut self, backlog: &Backlog, key: &Key, shown: Shown) {
-        let (now, mut from) = (Hlc::at(self.core.now()), Cursor::clone(&backlog.from));
+        let (now, mut from) = (Hlc::at(self.context.local.now()), Cursor::clone(&backlog.from));
         from.lone.doubt_until(now);
         self.lone.doubt_until(now);
         self.note_told(key, &shown);
-        let cursor = again(&self.core, &self.ns, &self.seen, &from);
+        let cursor = again(&self.context, &self.ns, &self.seen, &from);
         self.watchers.owe_writes(&backlog.prefix, backlog.number, &KeyEvents::new(key, shown, |_| Arc::clone(&cursor)));
     }
 
     /// Tells all of the writes of a strong key. Gives how many read too slowly.
     fn tell_writes(&mut self, key: &Key, shown: Shown) -> u64 {
-        let now = self.core.now();
+        let now = self.context.local.now();
         let is_past_rings = self.coverage.of_all().wall().plus_millis(RING_MS) < now;
         if !std::mem::replace(&mut self.is_past_rings, is_past_rings) && is_past_rings {
             self.gap("unheard", "no quorum was heard for so long that some writes may not be known any more; read the keys anew");
@@ -277,16 +278,16 @@ impl Hub {
         let slot = View::slot(&self.ns, noted.key.as_bytes());
         if self.is_strong || !self.needs.here.contains(slot) {
             self.reading.want(noted);
-            if self.reading.len() > self.core.options.watch.recent {
+            if self.reading.len() > self.context.local.options.watch.recent {
                 self.reading.clear();
                 self.gap("unread", "more keys have changed than could be read; read them anew");
             }
             return;
         }
-        match self.core.show_here(&self.ns, &noted) {
+        match self.context.show_here(&self.ns, &noted) {
             Ok(shown) => shown.into_iter().for_each(|shown| self.tell(&noted.key, shown)),
             Err(error) => {
-                tracing::error!(error, ns = %self.ns, key = %noted.key, "a watched key cannot be read");
+                tracing::error!(%error, ns = %self.ns, key = %noted.key, "a watched key cannot be read");
                 self.gap("unread", "a key that has changed cannot be read; read the keys anew");
             }
         }
@@ -312,7 +313,7 @@ impl Hub {
         }
         if !self.is_strong {
             self.seen.note(shown.version.node, shown.version.hlc);
-            if shown.version.node == self.core.id() {
+            if shown.version.node == self.context.local.id() {
                 self.lone.note(key, shown.version.hlc);
             }
         }
@@ -333,7 +334,7 @@ impl Hub {
             self.tell_writes(key, shown)
         } else {
             let event = Arc::new(WatchEvent::new(key.clone(), shown.version, shown.happened, self.cursor()));
-            self.watchers.tell(&event, shown.is_doubtful, |from| again(&self.core, &self.ns, &self.seen, from))
+            self.watchers.tell(&event, shown.is_doubtful, |from| again(&self.context, &self.ns, &self.seen, from))
         };
         if overflowed > 0 {
             metrics::counter!("isochrone_watch_gaps_total", "reason" => "slow").increment(overflowed);
@@ -342,9 +343,11 @@ impl Hub {
 
     /// Where to go on for one who was told everything up to now. The place in this daemon's list is exact, and counts only where nobody else is needed.
     fn cursor(&self) -> Arc<str> {
-        let start = if self.needs.is_own() { self.core.me.incarnation } else { Incarnation(0) };
-        let since = Since { life: (self.core.id(), start), place: self.place, coverage: self.coverage.clone() };
-        Cursor { since, shown: self.seen.clone(), lone: self.lone.clone() }.encode(ClusterTag::of(&self.core.cluster), &self.ns).into()
+        let start = if self.needs.is_own() { self.context.local.me.incarnation } else { Incarnation(0) };
+        let since = Since { life: (self.context.local.id(), start), place: self.place, coverage: self.coverage.clone() };
+        Cursor { since, shown: self.seen.clone(), lone: self.lone.clone() }
+            .encode(ClusterTag::of(&self.context.local.cluster), &self.ns)
+            .into()
     }
 
     /// Every watcher is told that changes may be missing.
@@ -361,7 +364,7 @@ impl Hub {
             let elsewhere: Vec<Noted> = changes.into_iter().filter(|noted| !here(noted)).collect();
             elsewhere.into_iter().for_each(|noted| self.changed(noted));
         }
-        let (me, peers) = (self.core.id(), &self.peers);
+        let (me, peers) = (self.context.local.id(), &self.peers);
         let is_missing = |then: Instant| !self.needs.are_met(|node| node == me || peers.is_whole_since(node, then));
         if missed_from.is_some_and(is_missing) {
             self.gap("unheard", "the daemons that know of some changes were out of reach for too long; read the keys anew");
@@ -373,9 +376,9 @@ impl Hub {
         self.turn += 1;
         self.expire();
         self.cover();
-        self.is_past_rings &= self.coverage.of_all().wall().plus_millis(RING_MS) < self.core.now();
-        self.lone.prune(self.core.now());
-        let turns = self.core.options.watch.heartbeat.as_millis() / self.core.options.heartbeat.as_millis().max(1);
+        self.is_past_rings &= self.coverage.of_all().wall().plus_millis(RING_MS) < self.context.local.now();
+        self.lone.prune(self.context.local.now());
+        let turns = self.context.local.options.watch.heartbeat.as_millis() / self.context.local.options.heartbeat.as_millis().max(1);
         let turns = u64::try_from(turns).unwrap_or(u64::MAX).max(1);
         let cursor = self.cursor();
         self.watchers.beat(self.turn, turns, &cursor);
@@ -386,8 +389,8 @@ impl Hub {
 
     /// Values whose deadline has passed are looked at as if they had changed.
     fn expire(&mut self) {
-        let skew_ms = self.core.options.clock.ahead_ms_max;
-        while let Some((key, version)) = self.expiries.next(self.core.now(), skew_ms) {
+        let skew_ms = self.context.local.options.clock.ahead_ms_max;
+        while let Some((key, version)) = self.expiries.next(self.context.local.now(), skew_ms) {
             if self.told.later(&key, version).is_none() {
                 self.changed(Noted { key, version, at: version.hlc, is_expiry: true });
             }
@@ -402,16 +405,16 @@ impl Hub {
                 return;
             }
             self.coverage = self.coverage.join(&coverage);
-            let stable = self.core.stable();
+            let stable = self.context.watermarks.stable();
             self.seen.prune(stable);
             if !self.brought.is_empty() {
                 Arc::make_mut(&mut self.brought).prune(stable);
                 self.watchers.settle(stable);
             }
         }
-        let (me, peers) = (self.core.id(), &self.peers);
+        let (me, peers) = (self.context.local.id(), &self.peers);
         if self.needs.are_met(|node| node == me || peers.is_up(node)) {
-            let own = self.core.covered_here(self.is_strong);
+            let own = self.context.covered_here(self.is_strong);
             let coverage = self.peers.covered(own);
             self.look_through();
             self.covers = Some((coverage, self.reading.turn()));
@@ -420,10 +423,10 @@ impl Hub {
 }
 
 /// The cursor of a watcher that is behind, and has been told `seen` beside: everything since it came is told again, by a daemon that has that.
-fn again(core: &Core, ns: &Namespace, seen: &Session, from: &Cursor) -> Arc<str> {
+fn again(context: &WatchService, ns: &Namespace, seen: &Session, from: &Cursor) -> Arc<str> {
     let mut cursor = from.clone();
     cursor.shown.join(seen);
-    cursor.encode(ClusterTag::of(&core.cluster), ns).into()
+    cursor.encode(ClusterTag::of(&context.local.cluster), ns).into()
 }
 
 impl Drop for Hub {
@@ -433,8 +436,8 @@ impl Drop for Hub {
 }
 
 /// A hub's task, and the way to it.
-pub(super) fn start(core: &Arc<Core>, ns: &Namespace) -> Option<mpsc::Sender<Join>> {
-    let hub = Hub::new(core, ns)?;
+pub(super) fn start(context: &Arc<WatchService>, ns: &Namespace) -> Option<mpsc::Sender<Join>> {
+    let hub = Hub::new(context, ns)?;
     let (join, joins) = mpsc::channel(64);
     tokio::spawn(hub.run(joins));
     Some(join)

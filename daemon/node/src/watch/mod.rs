@@ -25,7 +25,6 @@ mod begin;
 mod expiries;
 mod history;
 mod hub;
-mod journal;
 mod log;
 mod needs;
 mod peers;
@@ -45,19 +44,34 @@ use std::sync::{Arc, Mutex};
 use isochrone_ident::{Hlc, Incarnation, Kind, Namespace, NodeId, Slot, WallMicros, lock};
 use isochrone_replica::{Entry, Noted, Recent, State};
 use isochrone_store::Changed;
+use isochrone_store::Store;
 use metrics::{describe_counter, describe_gauge};
 use tokio::sync::{mpsc, watch};
 
-use super::core::Core;
 use super::options::WatchOptions;
+use crate::cluster::local::LocalNode;
+use crate::cluster::sessions::SessionTokens;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::read::ReadPath;
+use crate::strong::path::StrongPath;
 use hub::Join;
 use log::Log;
+
+/// Tells watchers of changes. It takes no writes.
+pub(crate) struct WatchService {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) sessions: Arc<SessionTokens>,
+    pub(crate) reads: Arc<ReadPath>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) watches: Watches,
+    pub(crate) store: Store,
+}
 
 /// What is watched here, and what has changed lately.
 pub(crate) struct Watches {
     eventual: Log,
     strong: Log,
-    pub(crate) journal: journal::WriteJournal,
     /// When this daemon started.
     started: Hlc,
     hubs: Mutex<BTreeMap<Namespace, mpsc::Sender<Join>>>,
@@ -84,7 +98,6 @@ impl Watches {
         Self {
             eventual: log(last, false),
             strong: log(now, true),
-            journal: journal::WriteJournal::new(options.recent_bytes),
             started: now,
             hubs: Mutex::default(),
             count: Arc::default(),
@@ -131,11 +144,11 @@ impl Watches {
     }
 }
 
-impl Core {
+impl WatchService {
     /// This daemon's store has committed. Called by the committer, before the commit is answered. Only what this daemon answers reads of is noted: of
     /// another slot's keys a replica tells. Nor is it news that a record is forgotten or evicted: its delete or expiry was noted before.
     pub(crate) fn note_commit(&self, changed: &[Changed]) {
-        let view = self.view.load();
+        let view = self.local.view.load();
         let is_own = |change: &&Changed| {
             change.kind == Kind::Value
                 && !change.removed
@@ -147,7 +160,7 @@ impl Core {
 
     /// The sweep has come to these records of a slot. Those that have expired are forgotten soon, so their watchers hear of it now at the latest.
     pub(crate) fn note_expired(&self, slot: Slot, entries: &[Entry], now: WallMicros) {
-        let (view, skew_ms) = (self.view.load(), self.options.clock.ahead_ms_max);
+        let (view, skew_ms) = (self.local.view.load(), self.local.options.clock.ahead_ms_max);
         let is_expired = |entry: &&Entry| {
             matches!(entry.record.state, State::Live(_))
                 && !entry.record.is_visible(now, skew_ms)
@@ -159,11 +172,11 @@ impl Core {
 }
 
 /// Has the acceptor tell of what it accepts.
-pub(crate) fn observe(core: &Arc<Core>) {
-    let told = Arc::downgrade(core);
-    core.strong.on_accepted(Box::new(move |key, revision| {
-        if let Some(core) = told.upgrade() {
-            core.watches.strong.note_accepted(key, revision, &core.environment.wall);
+pub(crate) fn observe(context: &Arc<WatchService>) {
+    let told = Arc::downgrade(context);
+    context.strong_path.strong.on_accepted(Box::new(move |key, revision| {
+        if let Some(context) = told.upgrade() {
+            context.watches.strong.note_accepted(key, revision, &context.local.environment.wall);
         }
     }));
 }

@@ -8,7 +8,7 @@ use isochrone_ident::{Namespace, NodeId, Slot};
 use isochrone_placement::SlotSet;
 use isochrone_quorum::{Configuration, Votes};
 
-use crate::core::Core;
+use crate::watch::WatchService;
 
 /// Who tells of which slots' changes.
 #[derive(Debug, Default)]
@@ -24,12 +24,12 @@ pub(super) struct Needs {
 
 impl Needs {
     /// As the cluster is now; `None` when there is no such namespace any more.
-    pub(super) fn of(core: &Core, ns: &Namespace) -> Option<Self> {
-        let view = core.view.load_full();
+    pub(super) fn of(context: &WatchService, ns: &Namespace) -> Option<Self> {
+        let view = context.local.view.load_full();
         let spec = view.namespace(ns)?;
-        let mut needs = Self { me: core.id(), ..Self::default() };
+        let mut needs = Self { me: context.local.id(), ..Self::default() };
         if spec.mode == Mode::Strong {
-            needs.quorums = core.strong.distinct_configurations();
+            needs.quorums = context.strong_path.strong.distinct_configurations();
             if needs.quorums.is_empty() {
                 // Nobody knows yet who the replicas are.
                 needs.elsewhere.insert(Vec::new());

@@ -11,8 +11,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::serve::{WatchAsk, WatchTold};
-use crate::core::Core;
-use crate::eventual::sender::wait_for_peer;
+use crate::cluster::peers::wait_for_peer;
+use crate::watch::WatchService;
 use crate::wire;
 use crate::wire::frames::Frames;
 
@@ -63,11 +63,11 @@ impl Peers {
     }
 
     /// Listens to these, and to nobody else.
-    pub(super) fn follow(&mut self, core: &Arc<Core>, ns: &Namespace, wanted: &BTreeSet<NodeId>) {
+    pub(super) fn follow(&mut self, context: &Arc<WatchService>, ns: &Namespace, wanted: &BTreeSet<NodeId>) {
         self.peers.retain(|node, _| wanted.contains(node));
         for &node in wanted {
             self.peers.entry(node).or_insert_with(|| {
-                let task = tokio::spawn(follow(Arc::clone(core), ns.clone(), node, self.tell.clone()));
+                let task = tokio::spawn(follow(Arc::clone(context), ns.clone(), node, self.tell.clone()));
                 Peer { task, is_up: false, whole_since: None, broke_at: None, coverage: Coverage::default() }
             });
         }
@@ -123,24 +123,30 @@ impl Peers {
 }
 
 /// Keeps a stream from a peer open, for as long as the hub wants it.
-async fn follow(core: Arc<Core>, ns: Namespace, peer: NodeId, tell: mpsc::Sender<(NodeId, Heard)>) {
-    let (shortest, longest) = core.options.backoff;
-    let (mut pause, mut since) = (shortest, None);
+async fn follow(context: Arc<WatchService>, ns: Namespace, peer: NodeId, tell: mpsc::Sender<(NodeId, Heard)>) {
+    let mut backoff = context.local.options.resend_pauses();
+    let mut since = None;
     loop {
         let began = Instant::now();
-        let reason = converse(&core, &ns, peer, &tell, &mut since).await;
-        tracing::debug!(%ns, %peer, reason, "it tells of no changes until its stream is open again");
+        let reason = converse(&context, &ns, peer, &tell, &mut since).await;
+        tracing::debug!(%ns, %peer, %reason, "it tells of no changes until its stream is open again");
         if tell.send((peer, Heard::Broken)).await.is_err() {
             return;
         }
-        pause = if began.elapsed() > longest { shortest } else { (pause * 2).min(longest) };
-        wait_for_peer(&core, peer, pause).await;
+        let pause = backoff.after_stream(began.elapsed());
+        wait_for_peer(&context.local, peer, pause).await;
     }
 }
 
 /// Listens until the stream breaks; says why it did.
-async fn converse(core: &Core, ns: &Namespace, peer: NodeId, tell: &mpsc::Sender<(NodeId, Heard)>, since: &mut Option<Since>) -> String {
-    let (mut out, told) = match core.mesh.open(peer, wire::WATCH, Traffic::Foreground).await {
+async fn converse(
+    context: &WatchService,
+    ns: &Namespace,
+    peer: NodeId,
+    tell: &mpsc::Sender<(NodeId, Heard)>,
+    since: &mut Option<Since>,
+) -> String {
+    let (mut out, told) = match context.local.mesh.open(peer, wire::WATCH, Traffic::Foreground).await {
         Ok(channel) => channel.split(),
         Err(error) => return error.to_string(),
     };
@@ -148,11 +154,11 @@ async fn converse(core: &Core, ns: &Namespace, peer: NodeId, tell: &mpsc::Sender
     if let Err(error) = out.send(wire::encode(&WatchAsk { ns: ns.clone(), since: since.clone() })).await {
         return error.to_string();
     }
-    let silence = core.options.heartbeat * SILENCE;
+    let silence = context.local.options.heartbeat * SILENCE;
     loop {
         let bytes = match timeout(silence, told.next()).await {
             Ok(Some(Ok(bytes))) => bytes,
-            Ok(Some(Err(reason))) => return reason,
+            Ok(Some(Err(reason))) => return reason.to_string(),
             Ok(None) => return "the peer closed it".to_owned(),
             Err(_) => return "the peer fell silent".to_owned(),
         };
@@ -164,7 +170,7 @@ async fn converse(core: &Core, ns: &Namespace, peer: NodeId, tell: &mpsc::Sender
                 *since = Some(reached);
                 Heard::Covered(coverage)
             }
-            Err(reason) => return reason,
+            Err(reason) => return reason.to_string(),
         };
         if tell.send((peer, heard)).await.is_err() {
             return "the hub has ended".to_owned();

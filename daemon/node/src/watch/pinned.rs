@@ -3,8 +3,8 @@
 use isochrone_pins::MessagePins;
 use isochrone_pins::StreamKind::{Call, Channel};
 
-use super::journal::{ChosenWrite, JournalAsk};
 use super::serve::{WatchAsk, WatchMissed, WatchTold};
+use crate::strong::journal::{ChosenWrite, JournalAsk};
 use crate::wire;
 
 #[test]

@@ -13,7 +13,7 @@ use isochrone_replica::{Noted, Session};
 use super::history::UntoldWrites;
 use super::shown::Shown;
 use super::told::Told;
-use crate::core::Core;
+use crate::watch::WatchService;
 
 /// Reads side by side.
 const READS_MAX: usize = 64;
@@ -73,16 +73,16 @@ impl Reading {
     }
 
     /// Begins as many reads as may run. `brought` is what watchers were shown elsewhere.
-    pub(super) fn begin(&mut self, core: &Arc<Core>, ns: &Namespace, brought: &Arc<Session>, told: &Told) {
+    pub(super) fn begin(&mut self, context: &Arc<WatchService>, ns: &Namespace, brought: &Arc<Session>, told: &Told) {
         while self.asked.len() < READS_MAX
             && let Some(key) = self.waiting.pop_front()
         {
             let Some(wanted) = self.wanted.get_mut(&key) else { continue };
             (wanted.is_again, wanted.read_at) = (false, self.turn);
             let untold = UntoldWrites { after: told.version(&key).map(|told| Revision(told.hlc.0)), ..std::mem::take(&mut wanted.untold) };
-            let (core, ns, noted, brought) = (Arc::clone(core), ns.clone(), wanted.noted.clone(), Arc::clone(brought));
+            let (context, ns, noted, brought) = (Arc::clone(context), ns.clone(), wanted.noted.clone(), Arc::clone(brought));
             self.asked.push(Box::pin(async move {
-                let shown = core.show(ns, noted, untold, Arc::clone(&brought)).await.unwrap_or_default();
+                let shown = context.show(ns, noted, untold, Arc::clone(&brought)).await.unwrap_or_default();
                 Found { key, brought, shown }
             }));
         }

@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::log::Log;
-use crate::core::{Core, stopped};
+use crate::cluster::local::stopped;
+use crate::watch::WatchService;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 use crate::wire::frames::Frames;
 
 /// Changes in one frame, at most.
@@ -44,22 +46,22 @@ pub(crate) enum WatchTold {
 /// The answer to a call: what has changed since. `None`: some of it is no longer known.
 pub(crate) type WatchMissed = Option<Vec<Noted>>;
 
-impl Core {
+impl WatchService {
     /// Which list a namespace's changes are in; `None`: there is no such namespace.
     pub(super) fn log_of(&self, ns: &Namespace) -> Option<(&Log, bool)> {
-        let is_strong = self.view.load().namespace(ns)?.mode == Mode::Strong;
+        let is_strong = self.local.view.load().namespace(ns)?.mode == Mode::Strong;
         Some((self.watches.log(is_strong), is_strong))
     }
 
     /// What this daemon's list covers that is read from now on.
     pub(super) fn covered_here(&self, is_strong: bool) -> Coverage {
-        if is_strong { Coverage::up_to(Hlc::at(self.now())) } else { Coverage::of(&lock(&self.horizon)) }
+        if is_strong { Coverage::up_to(Hlc::at(self.local.now())) } else { Coverage::of(&lock(&self.watermarks.horizon)) }
     }
 
     /// Answers what has changed here since a hub was told.
-    pub(crate) fn answer_watch(&self, body: &PeerBytes) -> Result<Bytes, String> {
+    pub(crate) fn answer_watch(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let WatchAsk { ns, since } = wire::read(body)?;
-        let (log, _) = self.log_of(&ns).ok_or_else(|| format!("namespace `{ns}` is not known here yet"))?;
+        let (log, _) = self.log_of(&ns).ok_or_else(|| ExchangeError::UnknownNamespace(ns.clone()))?;
         let missed: WatchMissed = since.and_then(|since| log.resume(&ns, &since).ok());
         Ok(wire::encode(&missed))
     }
@@ -68,14 +70,14 @@ impl Core {
     pub(crate) async fn tell_hub(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let (out, asked) = channel.split();
         let mut asked = Frames::of(asked);
-        let first = tokio::time::timeout(self.options.read_deadline, asked.next()).await;
+        let first = tokio::time::timeout(self.local.options.read_deadline, asked.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
         let Ok(ask) = wire::read::<WatchAsk>(&bytes) else {
             tracing::warn!(peer = %peer.node, region = %peer.region, "a stream of changes was not opened as it should be");
             return;
         };
         let Some((log, is_strong)) = self.log_of(&ask.ns) else { return };
-        let mut teller = Teller { core: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
+        let mut teller = Teller { context: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
         if teller.begin(ask.since).await.is_ok() {
             teller.run(asked).await;
         }
@@ -84,7 +86,7 @@ impl Core {
 
 /// A stream to one hub.
 struct Teller<'a> {
-    core: &'a Core,
+    context: &'a WatchService,
     log: &'a Log,
     is_strong: bool,
     ns: Namespace,
@@ -95,7 +97,7 @@ struct Teller<'a> {
 
 impl Teller<'_> {
     /// What the hub has missed. Some of it may be told again behind it, since the place was taken before.
-    async fn begin(&mut self, since: Option<Since>) -> Result<(), String> {
+    async fn begin(&mut self, since: Option<Since>) -> Result<(), ExchangeError> {
         let missed = since.map_or(Ok(Vec::new()), |since| self.log.resume(&self.ns, &since));
         self.send(&WatchTold::Begun { is_whole: missed.is_ok() }).await?;
         for changes in missed.unwrap_or_default().chunks(FRAME_MAX) {
@@ -105,8 +107,8 @@ impl Teller<'_> {
     }
 
     async fn run(&mut self, mut asked: Frames) {
-        let (mut noted, mut stopping) = (self.log.subscribe(), self.core.stopping());
-        let mut beat = interval(self.core.options.heartbeat);
+        let (mut noted, mut stopping) = (self.log.subscribe(), self.context.local.stopping());
+        let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let told = tokio::select! {
@@ -124,7 +126,7 @@ impl Teller<'_> {
     }
 
     /// Tells everything that is in the list. A hub that is so slow that the list has gone on without it is told so.
-    async fn tell(&mut self) -> Result<(), String> {
+    async fn tell(&mut self) -> Result<(), ExchangeError> {
         loop {
             let Ok(page) = self.log.after(&self.ns, self.place, FRAME_MAX) else {
                 self.place = self.log.head();
@@ -142,8 +144,8 @@ impl Teller<'_> {
     }
 
     /// What is covered is taken first, and told behind all that it covers.
-    async fn beat(&mut self) -> Result<(), String> {
-        let coverage = self.core.covered_here(self.is_strong);
+    async fn beat(&mut self) -> Result<(), ExchangeError> {
+        let coverage = self.context.covered_here(self.is_strong);
         let since = self.log.since(coverage);
         while self.place < since.place {
             self.tell().await?;
@@ -151,7 +153,7 @@ impl Teller<'_> {
         self.send(&WatchTold::Heard(since)).await
     }
 
-    async fn send(&mut self, told: &WatchTold) -> Result<(), String> {
-        self.out.send(wire::encode(told)).await.map_err(|e| e.to_string())
+    async fn send(&mut self, told: &WatchTold) -> Result<(), ExchangeError> {
+        self.out.send(wire::encode(told)).await.map_err(ExchangeError::from)
     }
 }

@@ -11,9 +11,10 @@ use tokio::time::Instant;
 
 use super::history::{EarlierWrite, UntoldWrites};
 use crate::cluster::view::View;
-use crate::core::Core;
 use crate::eventual::find::Wanted;
 use crate::options::Mutation;
+use crate::watch::WatchService;
+use crate::wire::error::ExchangeError;
 
 /// Answers from before a change that are not taken for the last word.
 const EARLY_MAX: u32 = 4;
@@ -79,25 +80,25 @@ fn is_there(shown: Option<&Shown>, noted: &Noted) -> bool {
     is_strong || shown.is_some_and(|shown| shown.version >= noted.version)
 }
 
-impl Core {
+impl WatchService {
     /// What this daemon's own store holds of a key that it is a replica of. A record that was forgotten since it expired is told by its note.
-    pub(super) fn show_here(&self, ns: &Namespace, noted: &Noted) -> Result<Option<Shown>, String> {
+    pub(super) fn show_here(&self, ns: &Namespace, noted: &Noted) -> Result<Option<Shown>, ExchangeError> {
         let slot = View::slot(ns, noted.key.as_bytes());
-        let record = self.store.get(slot, ns, Kind::Value, noted.key.as_bytes()).map_err(|error| error.to_string())?;
+        let record = self.store.get(slot, ns, Kind::Value, noted.key.as_bytes())?;
         Ok(match record {
-            Some(record) => Shown::of_record(&record, self.now(), self.options.clock.ahead_ms_max),
+            Some(record) => Shown::of_record(&record, self.local.now(), self.local.options.clock.ahead_ms_max),
             None => self.show_forgotten(ns, noted, true),
         })
     }
 
     /// A key has changed and nothing is held of it any more: it had expired, or its delete was forgotten since. What may be evicted may be elsewhere still.
     ///
-    /// What it held last is forgotten, too. That came with what was noted or after it, and a watcher may have been told it. No write at or before [`Core::stable`] can still arrive,
+    /// What it held last is forgotten, too. That came with what was noted or after it, and a watcher may have been told it. No write at or before [`WatchService::stable`] can still arrive,
     /// and what is forgotten here was written by then: so that is when the key was gone. Another replica may have forgotten something later, which makes it doubtful.
     fn show_forgotten(&self, ns: &Namespace, noted: &Noted, is_here: bool) -> Option<Shown> {
-        let is_durable = self.view.load().namespace(ns).is_some_and(|spec| spec.keeping == Keeping::Durable);
+        let is_durable = self.local.view.load().namespace(ns).is_some_and(|spec| spec.keeping == Keeping::Durable);
         let happened = if noted.is_expiry { Happened::Expire } else { Happened::Delete };
-        let version = Version { hlc: noted.version.hlc.max(self.stable()), ..noted.version };
+        let version = Version { hlc: noted.version.hlc.max(self.watermarks.stable()), ..noted.version };
         (noted.is_expiry || is_durable).then(|| Shown { is_doubtful: !is_here, ..Shown::new(version, happened) })
     }
 
@@ -112,7 +113,7 @@ impl Core {
         untold: UntoldWrites,
         brought: Arc<Session>,
     ) -> Result<Option<Shown>, Unheard> {
-        let (mut pause, longest) = self.options.backoff;
+        let mut backoff = self.local.options.resend_pauses();
         let mut early = 0;
         loop {
             match self.try_show(&ns, &noted, &untold).await {
@@ -124,23 +125,22 @@ impl Core {
                 Ok(_) => early += 1,
                 Err(refusal) => tracing::debug!(%ns, key = %noted.key, %refusal, "a watched key cannot be read now; trying again"),
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(longest);
+            tokio::time::sleep(backoff.next_pause()).await;
         }
     }
 
     /// Another daemon's key may hold something later than it told, which a watcher was shown elsewhere: whoever has all of that knows. There may be nobody, for what was
     /// shown may have gone with a daemon.
     async fn make_sure(&self, ns: &Namespace, noted: &Noted, shown: Shown, brought: &Session) -> Option<Shown> {
-        let (view, slot) = (self.view.load_full(), View::slot(ns, noted.key.as_bytes()));
+        let (view, slot) = (self.local.view.load_full(), View::slot(ns, noted.key.as_bytes()));
         let spec = view.namespace(ns)?;
         if spec.mode == Mode::Strong || view.reads_here(spec, slot) || shown.version.hlc > brought.latest() {
             return Some(Shown { is_doubtful: false, ..shown });
         }
-        let deadline = Instant::now() + self.options.read_deadline;
-        match self.find(&view, &Wanted { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: brought, deadline }).await {
+        let deadline = Instant::now() + self.local.options.read_deadline;
+        match self.reads.find(&view, &Wanted { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: brought, deadline }).await {
             Ok(found) => match found.record {
-                Some(record) => Shown::of_record(&record, self.now(), self.options.clock.ahead_ms_max),
+                Some(record) => Shown::of_record(&record, self.local.now(), self.local.options.clock.ahead_ms_max),
                 None => Some(shown).filter(|shown| !matches!(shown.happened, Happened::Put(_))),
             },
             Err(_) => Some(Shown { is_doubtful: true, ..shown }),
@@ -148,22 +148,22 @@ impl Core {
     }
 
     async fn try_show(&self, ns: &Namespace, noted: &Noted, untold: &UntoldWrites) -> Result<Option<Shown>, Refusal> {
-        let view = self.view.load_full();
+        let view = self.local.view.load_full();
         let Some(spec) = view.namespace(ns) else { return Ok(None) };
         let slot = View::slot(ns, noted.key.as_bytes());
         if spec.mode == Mode::Strong {
             return self.show_chosen(ns, &noted.key, untold).await;
         }
         if view.reads_here(spec, slot) {
-            return self.show_here(ns, noted).map_err(|detail| Refusal::Internal { detail: detail.into() });
+            return self.show_here(ns, noted).map_err(|detail| Refusal::Internal { detail: detail.to_string().into() });
         }
-        let deadline = Instant::now() + self.options.read_deadline;
+        let deadline = Instant::now() + self.local.options.read_deadline;
         let wanted = Wanted { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: &Session::default(), deadline };
-        let found = self.find(&view, &wanted).await?;
+        let found = self.reads.find(&view, &wanted).await?;
         Ok(match found.record {
-            Some(record) => Shown::of_record(&record, self.now(), self.options.clock.ahead_ms_max),
+            Some(record) => Shown::of_record(&record, self.local.now(), self.local.options.clock.ahead_ms_max),
             // Every replica has had it, so it was forgotten.
-            None if noted.is_expiry || noted.version.hlc <= self.stable() => self.show_forgotten(ns, noted, false),
+            None if noted.is_expiry || noted.version.hlc <= self.watermarks.stable() => self.show_forgotten(ns, noted, false),
             None => None,
         })
     }
@@ -171,13 +171,15 @@ impl Core {
     /// What a quorum has chosen.
     async fn show_chosen(&self, ns: &Namespace, key: &Key, untold: &UntoldWrites) -> Result<Option<Shown>, Refusal> {
         let name = KeyName { namespace: ns.clone(), key: key.clone() };
-        let deadline = Instant::now() + self.strong.deadline_for(&name, 0);
-        let finished = self.operate(name.clone(), Wish::from(Want::Read), deadline).await;
+        let deadline = Instant::now() + self.strong_path.strong.deadline_for(&name, 0);
+        let finished = self.strong_path.operate(name.clone(), Wish::from(Want::Read), deadline).await;
         match finished.result {
             Ok(Outcome::Read(envelope)) => {
-                let Some(envelope) = envelope.or_else(|| untold.forgotten(Hlc::at(self.now())).map(Arc::new)) else { return Ok(None) };
-                let mut shown = Shown::of_envelope(&envelope, self.now(), self.options.clock.ahead_ms_max);
-                if let Some(shown) = shown.as_mut().filter(|_| !self.options.breaks(Mutation::TellOnlyNewest)) {
+                let Some(envelope) = envelope.or_else(|| untold.forgotten(Hlc::at(self.local.now())).map(Arc::new)) else {
+                    return Ok(None);
+                };
+                let mut shown = Shown::of_envelope(&envelope, self.local.now(), self.local.options.clock.ahead_ms_max);
+                if let Some(shown) = shown.as_mut().filter(|_| !self.local.options.breaks(Mutation::TellOnlyNewest)) {
                     shown.earlier = self.earlier_writes(name, &envelope, Revision(shown.version.hlc.0), untold).await;
                 }
                 Ok(shown)

@@ -4,12 +4,14 @@ use isochrone_gossip::{ChannelReceiver, PeerBytes};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::wire::error::ExchangeError;
+
 /// Frames that wait to be taken; beyond it QUIC's flow control holds the peer back.
 const QUEUE: usize = 8;
 
 /// Frames of one channel. Receiving from a channel must not be given up half way, so a task of its own does it.
 pub(crate) struct Frames {
-    queue: mpsc::Receiver<Result<PeerBytes, String>>,
+    queue: mpsc::Receiver<Result<PeerBytes, ExchangeError>>,
     task: JoinHandle<()>,
 }
 
@@ -22,7 +24,7 @@ impl Frames {
                 let frame = match receiver.message().await {
                     Ok(Some(frame)) => Ok(frame),
                     Ok(None) => return,
-                    Err(e) => Err(e.to_string()),
+                    Err(e) => Err(e.into()),
                 };
                 let ended = frame.is_err();
                 if put.send(frame).await.is_err() || ended {
@@ -34,7 +36,7 @@ impl Frames {
     }
 
     /// The next frame, `None` at a proper end, or why the channel broke. May be given up half way.
-    pub(crate) async fn next(&mut self) -> Option<Result<PeerBytes, String>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<PeerBytes, ExchangeError>> {
         self.queue.recv().await
     }
 }

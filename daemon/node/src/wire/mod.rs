@@ -1,18 +1,23 @@
 //! What nodes say to each other about data. Every message is an enum in `postcard`; the mesh's ALPN carries the version (M3).
 
 pub(crate) mod departure;
+pub(crate) mod error;
 pub(crate) mod frames;
-pub(crate) mod pieces;
 
 use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use isochrone_council::WireError;
+use isochrone_gossip::CallError;
+use isochrone_gossip::Refused;
 use isochrone_gossip::{PeerBytes, ServiceId, WireVersion};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, Region, Slot, Version, WallMicros};
 use isochrone_placement::SlotSet;
 use isochrone_replica::{Causes, CopyHeartbeat, CopyTicket, Delta, Entry, Heard, KeyHash, Opening, Position, Record, Sequence, Session};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::wire::error::ExchangeError;
 
 /// How every version refuses a service that it does not run. Callers know a daemon without a proxy by it.
 pub(crate) const NO_SERVICE: &str = "this version has no service";
@@ -429,10 +434,10 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
 }
 
 /// A message from a peer, in the version that was agreed with it (M3).
-pub(crate) fn read<T: DeserializeOwned>(message: &PeerBytes) -> Result<T, String> {
+pub(crate) fn read<T: DeserializeOwned>(message: &PeerBytes) -> Result<T, ExchangeError> {
     match message.version {
         WireVersion(0 | 1) => decode(message),
-        WireVersion(other) => Err(format!("no decoder for wire version {other}")),
+        WireVersion(other) => Err(ExchangeError::UnknownVersion(other)),
     }
 }
 
@@ -440,8 +445,17 @@ pub(crate) fn read<T: DeserializeOwned>(message: &PeerBytes) -> Result<T, String
 ///
 /// # Errors
 /// A text for the log when they are not one; nothing was done.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    postcard::from_bytes(bytes).map_err(|e| format!("not a message of this version: {e}"))
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ExchangeError> {
+    postcard::from_bytes(bytes).map_err(ExchangeError::from)
+}
+
+/// What the council makes of a failed call.
+pub(crate) fn wire_error(error: CallError) -> WireError {
+    match error {
+        CallError::Refused(reason) => WireError::Refused(reason),
+        other if other.is_unsent() => WireError::Unsent(other.to_string()),
+        other => WireError::Unknown(other.to_string()),
+    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,9 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::held::Name;
-use crate::core::{Core, stopped};
+use crate::cluster::local::stopped;
+use crate::eventual::read::ReadPath;
+use crate::wire::error::ExchangeError;
 use crate::wire::frames::Frames;
 use crate::wire::{self, CopyAsk, CopyNews};
 
@@ -138,12 +140,12 @@ impl Subscriber {
     }
 }
 
-impl Core {
+impl ReadPath {
     /// Serves the stream of a daemon that holds copies, until it ends or has to begin anew.
     pub(crate) async fn announce_to(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let (out, asked) = channel.split();
         let mut asked = Frames::of(asked);
-        let first = tokio::time::timeout(self.options.read_deadline, asked.next()).await;
+        let first = tokio::time::timeout(self.local.options.read_deadline, asked.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
         let (opening, slots) = match wire::read(&bytes) {
             Ok(CopyAsk::Open { opening, slots }) => (opening, slots),
@@ -152,15 +154,15 @@ impl Core {
                 return;
             }
         };
-        let (queue, items) = mpsc::channel(self.options.copies.queue);
-        let serves = self.view.load().serves();
+        let (queue, items) = mpsc::channel(self.local.options.copies.queue);
+        let serves = self.local.view.load().serves();
         let subscriber = Subscriber { opening, source: Source::new(opening), slots, queue, serves };
-        let mut stream = Stream { core: &self, peer: peer.node, opening, serves, out };
-        match self.copies.announcer.subscribe(peer.node, subscriber, self.options.copies.subscribers_max) {
+        let mut stream = Stream { context: &self, peer: peer.node, opening, serves, out };
+        match self.copies.announcer.subscribe(peer.node, subscriber, self.local.options.copies.subscribers_max) {
             Ok(()) => {}
             Err(NotTaken::Superseded) => return,
             Err(NotTaken::TooMany) => {
-                let reason = format!("it tells {} daemons already (`copies.subscribers_max`)", self.options.copies.subscribers_max);
+                let reason = format!("it tells {} daemons already (`copies.subscribers_max`)", self.local.options.copies.subscribers_max);
                 return stream.end(&CopyNews::Refused(reason)).await;
             }
         }
@@ -171,7 +173,7 @@ impl Core {
 
 /// A stream to one daemon.
 struct Stream<'a> {
-    core: &'a Core,
+    context: &'a ReadPath,
     peer: NodeId,
     opening: Opening,
     serves: u64,
@@ -180,8 +182,8 @@ struct Stream<'a> {
 
 impl Stream<'_> {
     async fn run(&mut self, mut asked: Frames, mut items: mpsc::Receiver<Item>) {
-        let (mut view, mut stopping) = (self.core.view_changed.subscribe(), self.core.stopping());
-        let mut beat = interval(self.core.options.heartbeat);
+        let (mut view, mut stopping) = (self.context.local.view_changed.subscribe(), self.context.local.stopping());
+        let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(FRAME_MAX);
         loop {
@@ -193,7 +195,7 @@ impl Stream<'_> {
                     if self.send_all(&mut batch).await.is_err() { return }
                 }
                 frame = asked.next() => if !self.take(frame) { return },
-                _ = view.changed() => if self.core.view.load().serves() != self.serves { return },
+                _ = view.changed() => if self.context.local.view.load().serves() != self.serves { return },
                 _ = beat.tick() => if !self.beat() { return },
             }
         }
@@ -201,19 +203,19 @@ impl Stream<'_> {
 
     /// What this node shows is read first: should what it serves have changed before that, the view tells, and the stream ends.
     fn beat(&self) -> bool {
-        let shown = self.core.shown_through();
-        self.core.view.load().serves() == self.serves && self.core.copies.announcer.beat(self.peer, self.opening, shown)
+        let shown = self.context.watermarks.shown_through();
+        self.context.local.view.load().serves() == self.serves && self.context.copies.announcer.beat(self.peer, self.opening, shown)
     }
 
     /// More slots.
-    fn take(&self, frame: Option<Result<PeerBytes, String>>) -> bool {
+    fn take(&self, frame: Option<Result<PeerBytes, ExchangeError>>) -> bool {
         let Some(Ok(bytes)) = frame else { return false };
         let Ok(CopyAsk::Add { slots }) = wire::read(&bytes) else { return false };
-        self.core.copies.announcer.add(self.peer, self.opening, &slots);
+        self.context.copies.announcer.add(self.peer, self.opening, &slots);
         true
     }
 
-    async fn send_all(&mut self, batch: &mut Vec<Item>) -> Result<(), String> {
+    async fn send_all(&mut self, batch: &mut Vec<Item>) -> Result<(), ExchangeError> {
         let mut news: Vec<CopyNews> = Vec::new();
         for item in batch.drain(..) {
             match (item, news.last_mut()) {
@@ -223,7 +225,7 @@ impl Stream<'_> {
             }
         }
         for one in &news {
-            self.out.send(wire::encode(one)).await.map_err(|e| e.to_string())?;
+            self.out.send(wire::encode(one)).await?;
         }
         Ok(())
     }

@@ -14,8 +14,9 @@ use tokio::time::Instant;
 use super::Meters;
 use super::held::{Fill, Held, Life, News, OwnTicket};
 use super::told::Told;
-use crate::core::Core;
-use crate::eventual::sender::wait_for_peer;
+use crate::cluster::peers::wait_for_peer;
+use crate::eventual::read::ReadPath;
+use crate::wire::error::ExchangeError;
 use crate::wire::frames::Frames;
 use crate::wire::{self, CopyAsk, CopyNews, CopyWish};
 
@@ -147,13 +148,13 @@ enum Ended {
 }
 
 /// Follows every replica that copies are wanted of, for ever.
-pub(crate) async fn follow_all(core: Arc<Core>) {
-    let mut wanted = core.copies.wanted.subscribe();
+pub(crate) async fn follow_all(context: Arc<ReadPath>) {
+    let mut wanted = context.copies.wanted.subscribe();
     loop {
         wanted.borrow_and_update();
-        let unfollowed = lock(&core.copies.holder).take_unfollowed();
+        let unfollowed = lock(&context.copies.holder).take_unfollowed();
         for replica in unfollowed {
-            core.spawn(follow(Arc::clone(&core), replica));
+            context.local.spawn(follow(Arc::clone(&context), replica));
         }
         if wanted.changed().await.is_err() {
             return;
@@ -162,46 +163,46 @@ pub(crate) async fn follow_all(core: Arc<Core>) {
 }
 
 /// Keeps a stream from a replica open for as long as it is a member.
-async fn follow(core: Arc<Core>, replica: NodeId) {
-    let mut rng = StdRng::seed_from_u64(core.environment.seed ^ (replica.0 as u64) ^ 0xc0b1);
-    let (shortest, longest) = core.options.backoff;
-    let mut pause = shortest;
+async fn follow(context: Arc<ReadPath>, replica: NodeId) {
+    let mut rng = StdRng::seed_from_u64(context.local.environment.seed ^ (replica.0 as u64) ^ 0xc0b1);
+    let mut backoff = context.local.options.resend_pauses();
     loop {
         let began = Instant::now();
-        let ended = if core.view.load().members.contains_key(&replica) { run_stream(&core, replica).await } else { Ended::Gone };
-        match ended {
-            Ended::Gone => return lock(&core.copies.holder).forget(replica),
+        let ended =
+            if context.local.view.load().members.contains_key(&replica) { run_stream(&context, replica).await } else { Ended::Gone };
+        let pause = match ended {
+            Ended::Gone => return lock(&context.copies.holder).forget(replica),
             Ended::Refused(reason) => {
-                tracing::info!(%replica, reason, "a replica tells this daemon of no changes: its keys are read without copies");
-                lock(&core.copies.holder).unvouched(replica);
-                pause = longest * REFUSED_PAUSES;
+                tracing::info!(%replica, %reason, "a replica tells this daemon of no changes: its keys are read without copies");
+                lock(&context.copies.holder).unvouched(replica);
+                context.local.options.backoff.1 * REFUSED_PAUSES
             }
             Ended::Broken(reason) => {
-                tracing::debug!(%replica, reason, "copies of its keys grow older until it tells of changes again");
+                tracing::debug!(%replica, %reason, "copies of its keys grow older until it tells of changes again");
                 metrics::counter!("isochrone_copies_streams_broken_total").increment(1);
-                pause = if began.elapsed() > longest { shortest } else { (pause * 2).min(longest) };
+                backoff.after_stream(began.elapsed())
             }
-        }
-        wait_for_peer(&core, replica, pause.mul_f64(rng.random_range(0.5..1.0))).await;
+        };
+        wait_for_peer(&context.local, replica, pause.mul_f64(rng.random_range(0.5..1.0))).await;
     }
 }
 
-async fn run_stream(core: &Core, replica: NodeId) -> Ended {
-    let channel = match core.mesh.open(replica, wire::COPIES, Traffic::Foreground).await {
+async fn run_stream(context: &ReadPath, replica: NodeId) -> Ended {
+    let channel = match context.local.mesh.open(replica, wire::COPIES, Traffic::Foreground).await {
         Ok(channel) => channel,
         Err(e) => return Ended::Broken(e.to_string()),
     };
     let (out, news) = channel.split();
-    let (life, asked) = lock(&core.copies.holder).open(replica);
-    let mut stream = Stream { core, replica, life, asked, out };
+    let (life, asked) = lock(&context.copies.holder).open(replica);
+    let mut stream = Stream { context, replica, life, asked, out };
     let ended = stream.run(Frames::of(news)).await;
-    lock(&core.copies.holder).ended(replica, &stream.life);
+    lock(&context.copies.holder).ended(replica, &stream.life);
     ended
 }
 
 /// One stream from one replica.
 struct Stream<'a> {
-    core: &'a Core,
+    context: &'a ReadPath,
     replica: NodeId,
     life: Arc<Life>,
     asked: SlotSet,
@@ -210,12 +211,12 @@ struct Stream<'a> {
 
 impl Stream<'_> {
     async fn run(&mut self, mut news: Frames) -> Ended {
-        let mut wanted = self.core.copies.wanted.subscribe();
-        let mut view = self.core.view_changed.subscribe();
+        let mut wanted = self.context.copies.wanted.subscribe();
+        let mut view = self.context.local.view_changed.subscribe();
         if let Err(reason) = self.send(&CopyAsk::Open { opening: self.life.opening, slots: self.asked.clone() }).await {
-            return Ended::Broken(reason);
+            return Ended::Broken(reason.to_string());
         }
-        let silence = self.core.options.heartbeat * SILENCE;
+        let silence = self.context.local.options.heartbeat * SILENCE;
         let mut heard = Instant::now();
         loop {
             tokio::select! {
@@ -226,17 +227,17 @@ impl Stream<'_> {
                         if let Err(ended) = self.take(&bytes) { return ended }
                     }
                     None => return Ended::Broken("the replica closed the stream".to_owned()),
-                    Some(Err(reason)) => return Ended::Broken(reason),
+                    Some(Err(reason)) => return Ended::Broken(reason.to_string()),
                 },
                 () = tokio::time::sleep_until(heard + silence) => return Ended::Broken("the replica fell silent".to_owned()),
-                _ = view.changed() => if !self.core.view.load().members.contains_key(&self.replica) { return Ended::Gone },
-                _ = wanted.changed() => if let Err(reason) = self.ask_for_more().await { return Ended::Broken(reason) },
+                _ = view.changed() => if !self.context.local.view.load().members.contains_key(&self.replica) { return Ended::Gone },
+                _ = wanted.changed() => if let Err(reason) = self.ask_for_more().await { return Ended::Broken(reason.to_string()) },
             }
         }
     }
 
-    async fn ask_for_more(&mut self) -> Result<(), String> {
-        let slots = lock(&self.core.copies.holder).unasked(self.replica, &self.asked);
+    async fn ask_for_more(&mut self) -> Result<(), ExchangeError> {
+        let slots = lock(&self.context.copies.holder).unasked(self.replica, &self.asked);
         if slots.is_empty() {
             return Ok(());
         }
@@ -246,13 +247,13 @@ impl Stream<'_> {
         self.send(&CopyAsk::Add { slots }).await
     }
 
-    async fn send(&mut self, ask: &CopyAsk) -> Result<(), String> {
-        self.out.send(wire::encode(ask)).await.map_err(|e| e.to_string())
+    async fn send(&mut self, ask: &CopyAsk) -> Result<(), ExchangeError> {
+        self.out.send(wire::encode(ask)).await.map_err(ExchangeError::from)
     }
 
     /// What the replica says, in its order.
     fn take(&self, bytes: &PeerBytes) -> Result<(), Ended> {
-        match wire::read(bytes).map_err(Ended::Broken)? {
+        match wire::read(bytes).map_err(|error| Ended::Broken(error.to_string()))? {
             CopyNews::Changed { first, keys } => self.changed(first, &keys),
             CopyNews::Heartbeat(heartbeat) => self.beat(heartbeat),
             CopyNews::Overflowed => Err(Ended::Broken("more changed than the replica keeps for one stream (`copies.queue`)".to_owned())),
@@ -261,7 +262,7 @@ impl Stream<'_> {
     }
 
     fn changed(&self, first: Position, keys: &[(KeyHash, Version)]) -> Result<(), Ended> {
-        let copies = &self.core.copies;
+        let copies = &self.context.copies;
         let mut holder = lock(&copies.holder);
         let mut position = first;
         for &(key, version) in keys {
@@ -277,7 +278,7 @@ impl Stream<'_> {
     }
 
     fn beat(&self, heartbeat: CopyHeartbeat) -> Result<(), Ended> {
-        let mut holder = lock(&self.core.copies.holder);
+        let mut holder = lock(&self.context.copies.holder);
         let heard = holder.streams.heartbeat(self.replica, self.life.opening, heartbeat).map_err(|gap| Ended::Broken(gap.to_string()))?;
         self.life.beat(heard);
         Ok(())

@@ -39,7 +39,7 @@ use isochrone_store::Changed;
 use metrics::{Unit, describe_counter, describe_gauge};
 use tokio::sync::{Notify, watch};
 
-use crate::core::Core;
+use crate::eventual::read::ReadPath;
 use crate::options::CopyOptions;
 use announce::Announcer;
 use follow::Holder;
@@ -97,7 +97,7 @@ impl Copies {
     }
 
     /// This daemon's store has committed.
-    fn committed(&self, changed: &[Changed]) {
+    pub(crate) fn committed(&self, changed: &[Changed]) {
         self.announcer.announce(changed);
         self.committed.notify_waiters();
         for change in changed {
@@ -133,30 +133,19 @@ impl Copies {
     }
 }
 
-impl Core {
+impl ReadPath {
     /// What operators see of the copies held here.
     pub(crate) fn copies_view(&self) -> CopiesView {
-        let (copies, view) = (&self.copies, self.view.load_full());
+        let (copies, view) = (&self.copies, self.local.view.load_full());
         let (entries, bytes) = copies.held.size();
         let stream = |(node, shown): (NodeId, Hlc)| CopyStream {
             node: node.to_string(),
             region: view.members.get(&node).map_or_else(String::new, |member| member.region.to_string()),
-            age_ms: copy_age_ms(shown, self.now()),
+            age_ms: copy_age_ms(shown, self.local.now()),
         };
         let (hits, misses) = (copies.meters.hits.load(Ordering::Relaxed), copies.meters.misses.load(Ordering::Relaxed));
         CopiesView { entries, bytes, hits, misses, streams: lock(&copies.holder).shown().map(stream).collect() }
     }
-}
-
-/// Has the store tell of its commits.
-pub(crate) fn observe(core: &Arc<Core>) {
-    let told = Arc::downgrade(core);
-    core.store.observe(Arc::new(move |changed| {
-        if let Some(core) = told.upgrade() {
-            core.copies.committed(changed);
-            core.note_commit(changed);
-        }
-    }));
 }
 
 /// Describes the metrics to the recorder in force.

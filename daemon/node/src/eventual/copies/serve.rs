@@ -12,9 +12,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Meters;
 use super::held::{Copy, Fill, Name};
+use crate::cluster::sessions::not_caught_up;
 use crate::cluster::view::View;
-use crate::core::Core;
-use crate::eventual::find::{Wanted, join, not_caught_up};
+use crate::eventual::find::Wanted;
+use crate::eventual::find::join;
+use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
 use crate::wire::{CopyWish, ReadAnswer, ReadRequest};
 
@@ -40,11 +42,11 @@ enum Worth {
     Outdated,
 }
 
-impl Core {
+impl ReadPath {
     /// A copy of the key that may be served without asking anybody. On the path of every read: no lock.
     pub(crate) fn fresh_copy(&self, spec: &NamespaceSpec, ns: &Namespace, kind: Kind, key: &[u8], session: &Session) -> Option<Copied> {
         let copy = self.copies.held.copy_of(&Name { ns, kind, key })?;
-        let is_live = copy.is_live() || self.options.breaks(Mutation::TrustBrokenStream);
+        let is_live = copy.is_live() || self.local.options.breaks(Mutation::TrustBrokenStream);
         match is_live.then(|| self.worth(spec, &copy, session))? {
             Worth::Good(age_ms) => {
                 Meters::add(&self.copies.meters.hits);
@@ -76,18 +78,18 @@ impl Core {
     pub(crate) fn patience_with_copy(&self, wanted: &Wanted<'_>, replicas: &[NodeId]) -> Option<Duration> {
         let copy = self.copies.held.copy_of(&wanted.name())?;
         let is_good = matches!(self.worth(wanted.spec, &copy, wanted.session), Worth::Good(_));
-        let nearest = self.mesh.rank(replicas).first().copied()?;
-        is_good.then(|| (self.mesh.hedge_after(nearest) * HEDGES).max(PATIENCE_MIN))
+        let nearest = self.local.mesh.rank(replicas).first().copied()?;
+        is_good.then(|| (self.local.mesh.hedge_after(nearest) * HEDGES).max(PATIENCE_MIN))
     }
 
     fn worth(&self, spec: &NamespaceSpec, copy: &Arc<Copy>, session: &Session) -> Worth {
         let Some(shown) = copy.shown() else { return Worth::Outdated };
-        let shown = if self.options.breaks(Mutation::TrustBrokenStream) { Hlc::at(self.now()) } else { shown };
-        let promised = Hlc(self.promised.load(Ordering::Acquire));
-        if shown < promised || !session.is_shown_by(shown, self.id()) {
+        let shown = if self.local.options.breaks(Mutation::TrustBrokenStream) { Hlc::at(self.local.now()) } else { shown };
+        let promised = Hlc(self.watermarks.promised.load(Ordering::Acquire));
+        if shown < promised || !session.is_shown_by(shown, self.local.id()) {
             return Worth::Behind;
         }
-        let age_ms = copy_age_ms(shown, self.now());
+        let age_ms = copy_age_ms(shown, self.local.now());
         let max_ms = spec.max_staleness.map(isochrone_config::Span::as_millis);
         if may_serve(age_ms, max_ms) { Worth::Good(age_ms) } else { Worth::TooOld(age_ms) }
     }
@@ -96,8 +98,8 @@ impl Core {
     pub(crate) fn want_copies(&self, view: &View, ns: &Namespace, slot: Slot) {
         Meters::add(&self.copies.meters.misses);
         if self.copies.is_on {
-            let others = view.members.keys().copied().filter(|&node| node != self.id());
-            let replicas: Vec<NodeId> = view.replicas(ns, slot).read.into_iter().filter(|&node| node != self.id()).collect();
+            let others = view.members.keys().copied().filter(|&node| node != self.local.id());
+            let replicas: Vec<NodeId> = view.replicas(ns, slot).read.into_iter().filter(|&node| node != self.local.id()).collect();
             let is_new = lock(&self.copies.holder).want(&replicas, others, slot);
             if is_new {
                 self.copies.wanted.send_replace(());
@@ -129,7 +131,7 @@ impl Core {
         let own_ticket = self.copies.held.own_ticket(wanted.name().hash());
         let Ok(own) = self.own_record(wanted) else { return };
         let fill = Fill { name: wanted.name(), key: wanted.key, record: join(own, answer.record.clone()), from, ticket };
-        let is_checked = !self.options.breaks(Mutation::KeepOvertakenCopy);
+        let is_checked = !self.local.options.breaks(Mutation::KeepOvertakenCopy);
         lock(&self.copies.holder).keep(&self.copies.held, own_ticket, fill, is_checked);
     }
 }

@@ -11,22 +11,23 @@ use isochrone_replica::{GROUPS, Marks, Roots, SlotDigest, Sums};
 use super::count_bytes;
 use super::scope::Scope;
 use super::words::{Ask, CompareRequest, ITEMS_MAX, ItemPage, PARTS_MAX, ROOTS_MAX, Shown};
-use crate::core::Core;
+use crate::eventual::repair::AntiEntropy;
 use crate::options::Mutation;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// Told while the digests are not ready.
 pub(super) const COUNTING: &str = "the records are still being counted";
 /// Rows looked at for what is undelivered in one answer, at most.
 const LOOKED_AT_MAX: usize = 16 * ITEMS_MAX;
 
-impl Core {
+impl AntiEntropy {
     /// Answers a node that compares itself with this one.
-    pub(crate) async fn answer_compare(self: &Arc<Self>, from: NodeId, body: &PeerBytes) -> Result<Bytes, String> {
+    pub(crate) async fn answer_compare(self: &Arc<Self>, from: NodeId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: CompareRequest = wire::read(body)?;
-        let scope = Scope::new(self.view.load_full(), from, self.id(), request.only.clone());
+        let scope = Scope::new(self.local.view.load_full(), from, self.local.id(), request.only.clone());
         if scope.phase() != request.phase {
-            return Err(format!("this node is in placement phase {}, the comparison is of phase {}", scope.phase(), request.phase));
+            return Err(ExchangeError::OtherPlacement { here: scope.phase(), asked: request.phase });
         }
         let shown = match request.ask {
             Ask::Spans => Shown::Marks(Marks(self.roots(&scope)?.spans().to_vec())),
@@ -43,17 +44,17 @@ impl Core {
     }
 
     /// The roots of all slots.
-    pub(super) fn roots(&self, scope: &Scope) -> Result<Roots, String> {
-        let roots = self.store.slot_roots(|slot, ns| scope.counts(slot, ns)).ok_or(COUNTING)?;
+    pub(super) fn roots(&self, scope: &Scope) -> Result<Roots, ExchangeError> {
+        let roots = self.store.slot_roots(|slot, ns| scope.counts(slot, ns)).ok_or(ExchangeError::NotNow(COUNTING))?;
         Ok(Roots::of(|slot| roots.get(usize::from(slot)).copied().unwrap_or(0)))
     }
 
     /// The digest of a slot's rows.
-    pub(super) fn digest(&self, scope: &Scope, slot: Slot) -> Result<SlotDigest, String> {
-        Ok(self.store.slot_digest(slot, |ns| scope.counts(slot, ns)).ok_or(COUNTING)?)
+    pub(super) fn digest(&self, scope: &Scope, slot: Slot) -> Result<SlotDigest, ExchangeError> {
+        self.store.slot_digest(slot, |ns| scope.counts(slot, ns)).ok_or(ExchangeError::NotNow(COUNTING))
     }
 
-    fn digests<T>(&self, scope: &Scope, slots: Vec<Slot>, max: usize, tell: fn(SlotDigest) -> Vec<T>) -> Result<Vec<T>, String> {
+    fn digests<T>(&self, scope: &Scope, slots: Vec<Slot>, max: usize, tell: fn(SlotDigest) -> Vec<T>) -> Result<Vec<T>, ExchangeError> {
         let mut told = Vec::new();
         for slot in slots.into_iter().take(max) {
             told.extend(tell(self.digest(scope, slot)?));
@@ -61,7 +62,7 @@ impl Core {
         Ok(told)
     }
 
-    fn buckets(&self, scope: &Scope, groups: Vec<(Slot, u8)>) -> Result<Vec<u128>, String> {
+    fn buckets(&self, scope: &Scope, groups: Vec<(Slot, u8)>) -> Result<Vec<u128>, ExchangeError> {
         let mut sums = Vec::with_capacity(groups.len().min(PARTS_MAX) * GROUPS);
         let mut last: Option<(Slot, SlotDigest)> = None;
         for (slot, group) in groups.into_iter().take(PARTS_MAX) {
@@ -75,12 +76,11 @@ impl Core {
         Ok(sums)
     }
 
-    fn item_pages(&self, scope: &Scope, wanted: Vec<(Slot, Vec<u8>)>, mut after: Option<Bytes>) -> Result<Vec<ItemPage>, String> {
+    fn item_pages(&self, scope: &Scope, wanted: Vec<(Slot, Vec<u8>)>, mut after: Option<Bytes>) -> Result<Vec<ItemPage>, ExchangeError> {
         let (mut pages, mut left) = (Vec::new(), ITEMS_MAX);
         for (slot, buckets) in wanted.into_iter().take(PARTS_MAX) {
             let after = after.take();
-            let page = self.store.scan_buckets(slot, &buckets, |ns| scope.counts(slot, ns), after.as_deref(), left);
-            let page = page.map_err(|e| e.to_string())?;
+            let page = self.store.scan_buckets(slot, &buckets, |ns| scope.counts(slot, ns), after.as_deref(), left)?;
             left = left.saturating_sub(page.items.len());
             let is_partial = page.next.is_some();
             pages.push(ItemPage { items: page.items, next: page.next });
@@ -93,9 +93,9 @@ impl Core {
 
     /// What this node took for the asker's slots and is not sure to have delivered: until then it stays in the store whoever the slot's replicas are. What is
     /// at or below this node's own promise is delivered, and may be long dead.
-    fn undelivered(&self, scope: &Scope, after: Option<(Slot, Bytes)>) -> Result<Shown, String> {
-        let promised: Hlc = lock(&self.horizon).heard(self.id()).stable_through;
-        let promised = if self.options.breaks(Mutation::PullSettled) { Hlc::ZERO } else { promised };
+    fn undelivered(&self, scope: &Scope, after: Option<(Slot, Bytes)>) -> Result<Shown, ExchangeError> {
+        let promised: Hlc = lock(&self.watermarks.horizon).heard(self.local.id()).stable_through;
+        let promised = if self.local.options.breaks(Mutation::PullSettled) { Hlc::ZERO } else { promised };
         let all: Vec<u8> = (0..=u8::MAX).collect();
         let (mut items, mut looked_at) = (Vec::new(), 0);
         let first = after.as_ref().map(|(slot, _)| *slot);
@@ -103,8 +103,7 @@ impl Core {
         for slot in Slot::all().filter(|slot| first.is_none_or(|first| *slot >= first)) {
             let mut place = name.take();
             while self.store.slot_totals(slot).keys > 0 {
-                let page = self.store.scan_buckets(slot, &all, |ns| scope.is_lent(slot, ns), place.as_deref(), ITEMS_MAX);
-                let page = page.map_err(|e| e.to_string())?;
+                let page = self.store.scan_buckets(slot, &all, |ns| scope.is_lent(slot, ns), place.as_deref(), ITEMS_MAX)?;
                 looked_at += page.items.len();
                 items.extend(page.items.into_iter().filter(|item| item.version.hlc > promised));
                 place = page.next;
@@ -124,8 +123,8 @@ impl Core {
     }
 
     /// A peer found in these slots that this node lacks something: compares, and takes it.
-    async fn look(&self, peer: NodeId, only: Option<isochrone_ident::Namespace>, slots: Vec<Slot>) -> Result<u64, String> {
-        let Ok(_turn) = self.repair.asked.try_acquire() else { return Err("another peer is being compared with".to_owned()) };
+    async fn look(&self, peer: NodeId, only: Option<isochrone_ident::Namespace>, slots: Vec<Slot>) -> Result<u64, ExchangeError> {
+        let Ok(_turn) = self.repair.asked.try_acquire() else { return Err(ExchangeError::NotNow("another peer is being compared with")) };
         let asking = self.asking(peer, only, true);
         Ok(self.mend_slots(&asking, &slots).await?.keys_pulled)
     }

@@ -13,13 +13,14 @@ use super::compare::{Asking, OTHER, Tally};
 use super::mend::{Source, Wanted};
 use super::words::{Ask, Shown};
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::repair::AntiEntropy;
 use crate::wire::FeedAnswer;
+use crate::wire::error::ExchangeError;
 
-impl Core {
+impl AntiEntropy {
     /// Compares with a peer until that comes to an end, as often as it takes. May be given up half way.
     pub(crate) async fn catch_up_after_lapse(self: Arc<Self>, peer: NodeId, through: Sequence) -> FeedAnswer {
-        let (mut pause, longest) = self.options.backoff;
+        let mut backoff = self.local.options.resend_pauses();
         tracing::info!(%peer, "its log is not whole for us: comparing");
         loop {
             match self.try_catch_up(peer).await {
@@ -27,14 +28,13 @@ impl Core {
                     tracing::info!(%peer, keys = tally.keys_pulled, "caught up");
                     return FeedAnswer::CaughtUp { through };
                 }
-                Err(reason) => tracing::debug!(%peer, reason, "not caught up yet; trying again"),
+                Err(reason) => tracing::debug!(%peer, %reason, "not caught up yet; trying again"),
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(longest);
+            tokio::time::sleep(backoff.next_pause()).await;
         }
     }
 
-    async fn try_catch_up(&self, peer: NodeId) -> Result<Tally, String> {
+    async fn try_catch_up(&self, peer: NodeId) -> Result<Tally, ExchangeError> {
         let asking = self.asking(peer, None, true);
         let mut tally = Tally::default();
         let slots: Vec<Slot> = self.differing_slots(&asking, &mut tally).await?;
@@ -44,11 +44,13 @@ impl Core {
     }
 
     /// Takes what the peer took for slots that it is no replica of.
-    async fn take_undelivered(&self, asking: &Asking, tally: &mut Tally) -> Result<(), String> {
+    async fn take_undelivered(&self, asking: &Asking, tally: &mut Tally) -> Result<(), ExchangeError> {
         let mut after = None;
         loop {
             let ask = Ask::Undelivered { after };
-            let Shown::Undelivered(items, next) = self.ask_to_compare(asking, ask, tally).await? else { return Err(OTHER.to_owned()) };
+            let Shown::Undelivered(items, next) = self.ask_to_compare(asking, ask, tally).await? else {
+                return Err(ExchangeError::Protocol(OTHER));
+            };
             let wanted: Vec<Wanted> = items.iter().filter_map(|item| self.lent(asking, item)).collect();
             self.mend_from(asking, Source::Taker, &wanted, tally).await?;
             match next {

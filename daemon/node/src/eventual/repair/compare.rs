@@ -13,8 +13,9 @@ use super::count_bytes;
 use super::mend::Wanted;
 use super::scope::Scope;
 use super::words::{Ask, CompareRequest, ItemPage, ROOTS_MAX, Shown};
-use crate::core::Core;
+use crate::eventual::repair::AntiEntropy;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// Slots that are gone down into at a time: as many as fill one answer of groups or buckets.
 const SLOTS_A_STEP: usize = 64;
@@ -62,17 +63,17 @@ impl Arrived {
     }
 }
 
-impl Core {
+impl AntiEntropy {
     /// A comparison of what this node needs with what that peer holds, by the placement as it is now. `forced`: what may be on its way is pulled as well.
     pub(crate) fn asking(&self, peer: NodeId, only: Option<Namespace>, forced: bool) -> Asking {
-        Asking { peer, scope: Scope::new(self.view.load_full(), self.id(), peer, only.clone()), only, forced }
+        Asking { peer, scope: Scope::new(self.local.view.load_full(), self.local.id(), peer, only.clone()), only, forced }
     }
 
-    pub(super) async fn ask_to_compare(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Shown, String> {
+    pub(super) async fn ask_to_compare(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Shown, ExchangeError> {
         let body = wire::encode(&CompareRequest { phase: asking.scope.phase(), only: asking.only.clone(), ask });
         let sent = body.len();
         let call = Call { service: wire::COMPARE, class: Traffic::Bulk, deadline: CALL_DEADLINE, body, retries: true };
-        let bytes = self.mesh.ask(asking.peer, call).await.map_err(|e| e.to_string())?;
+        let bytes = self.local.mesh.ask(asking.peer, call).await?;
         self.account(sent, bytes.len(), tally).await;
         wire::read(&bytes)
     }
@@ -82,25 +83,25 @@ impl Core {
         count_bytes(sent, received);
         tally.bytes_sent += sent as u64;
         tally.bytes_received += received as u64;
-        self.repair.pace((sent + received) as u64, self.options.repair.bytes_per_second).await;
+        self.repair.pace((sent + received) as u64, self.local.options.repair.bytes_per_second).await;
     }
 
-    async fn ask_marks(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Vec<u64>, String> {
+    async fn ask_marks(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Vec<u64>, ExchangeError> {
         match self.ask_to_compare(asking, ask, tally).await? {
             Shown::Marks(Marks(marks)) => Ok(marks),
-            _ => Err(OTHER.to_owned()),
+            _ => Err(ExchangeError::Protocol(OTHER)),
         }
     }
 
-    async fn ask_sums(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Vec<u128>, String> {
+    async fn ask_sums(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Vec<u128>, ExchangeError> {
         match self.ask_to_compare(asking, ask, tally).await? {
             Shown::Sums(Sums(sums)) => Ok(sums),
-            _ => Err(OTHER.to_owned()),
+            _ => Err(ExchangeError::Protocol(OTHER)),
         }
     }
 
     /// The slots in which anything differs.
-    pub(super) async fn differing_slots(&self, asking: &Asking, tally: &mut Tally) -> Result<Vec<Slot>, String> {
+    pub(super) async fn differing_slots(&self, asking: &Asking, tally: &mut Tally) -> Result<Vec<Slot>, ExchangeError> {
         let theirs = self.ask_marks(asking, Ask::Spans, tally).await?;
         let mine = self.roots(&asking.scope)?.spans();
         let spans: BTreeSet<usize> = differing(&mine, &theirs).into_iter().collect();
@@ -114,7 +115,7 @@ impl Core {
     ///
     /// # Errors
     /// A text for the log; what was taken by then stays.
-    pub(crate) async fn mend_slots(&self, asking: &Asking, slots: &[Slot]) -> Result<Tally, String> {
+    pub(crate) async fn mend_slots(&self, asking: &Asking, slots: &[Slot]) -> Result<Tally, ExchangeError> {
         let mut tally = Tally::default();
         for slots in slots.chunks(ROOTS_MAX) {
             let theirs = self.ask_sums(asking, Ask::Roots(slots.to_vec()), &mut tally).await?;
@@ -132,7 +133,7 @@ impl Core {
         Ok(tally)
     }
 
-    async fn differing_buckets(&self, asking: &Asking, slots: &[Slot], tally: &mut Tally) -> Result<Vec<(Slot, Vec<u8>)>, String> {
+    async fn differing_buckets(&self, asking: &Asking, slots: &[Slot], tally: &mut Tally) -> Result<Vec<(Slot, Vec<u8>)>, ExchangeError> {
         let theirs = self.ask_marks(asking, Ask::Groups(slots.to_vec()), tally).await?;
         let (mut digests, mut groups) = (BTreeMap::new(), Vec::new());
         for (&slot, theirs) in slots.iter().zip(chunks_or_none(&theirs, slots.len())) {
@@ -154,15 +155,15 @@ impl Core {
     }
 
     /// Goes through the rows of buckets, page by page.
-    async fn mend_buckets(&self, asking: &Asking, buckets: Vec<(Slot, Vec<u8>)>, tally: &mut Tally) -> Result<(), String> {
+    async fn mend_buckets(&self, asking: &Asking, buckets: Vec<(Slot, Vec<u8>)>, tally: &mut Tally) -> Result<(), ExchangeError> {
         let (mut left, mut after) = (buckets.as_slice(), None);
         while !left.is_empty() {
             // Before anybody looks: see `Grounds`.
             let (grounds, arrived) = self.grounds(asking.forced);
             let ask = Ask::Items { wanted: left.to_vec(), after: after.clone() };
-            let Shown::Items(pages) = self.ask_to_compare(asking, ask, tally).await? else { return Err(OTHER.to_owned()) };
+            let Shown::Items(pages) = self.ask_to_compare(asking, ask, tally).await? else { return Err(ExchangeError::Protocol(OTHER)) };
             if pages.is_empty() || pages.len() > left.len() {
-                return Err(OTHER.to_owned());
+                return Err(ExchangeError::Protocol(OTHER));
             }
             let mut wanted = Vec::new();
             for ((slot, buckets), page) in left.iter().zip(&pages) {
@@ -181,13 +182,19 @@ impl Core {
     }
 
     /// What stands here in the range that a page covers.
-    fn own_items(&self, asking: &Asking, buckets: (Slot, &[u8]), after: Option<Bytes>, page: &ItemPage) -> Result<Vec<Item>, String> {
+    fn own_items(
+        &self,
+        asking: &Asking,
+        buckets: (Slot, &[u8]),
+        after: Option<Bytes>,
+        page: &ItemPage,
+    ) -> Result<Vec<Item>, ExchangeError> {
         let (slot, buckets) = buckets;
         let is_covered = |item: &Item| page.next.as_ref().is_none_or(|last| item.name <= last);
         let (mut items, mut place) = (Vec::new(), after);
         loop {
-            let own = self.store.scan_buckets(slot, buckets, |ns| asking.scope.counts(slot, ns), place.as_deref(), super::words::ITEMS_MAX);
-            let own = own.map_err(|e| e.to_string())?;
+            let own =
+                self.store.scan_buckets(slot, buckets, |ns| asking.scope.counts(slot, ns), place.as_deref(), super::words::ITEMS_MAX)?;
             let is_beyond = own.items.last().is_some_and(|last| !is_covered(last));
             items.extend(own.items.into_iter().filter(is_covered));
             match own.next {
@@ -199,9 +206,9 @@ impl Core {
 
     /// What is known before a look at the rows.
     pub(super) fn grounds(&self, forced: bool) -> (Grounds, Arrived) {
-        let horizon = lock(&self.horizon);
+        let horizon = lock(&self.watermarks.horizon);
         let arrived = horizon.members().map(|member| (member, horizon.heard(member).sent_through)).collect();
-        let (now, skew_ms, stable) = (self.now(), self.options.clock.ahead_ms_max, horizon.stable_through());
+        let (now, skew_ms, stable) = (self.local.now(), self.local.options.clock.ahead_ms_max, horizon.stable_through());
         (Grounds { now, skew_ms, stable, forced }, Arrived(arrived))
     }
 

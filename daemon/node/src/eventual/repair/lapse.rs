@@ -9,18 +9,18 @@ use isochrone_replica::Sequence;
 use isochrone_store::FactKey;
 
 use crate::cluster::identity;
-use crate::core::Core;
+use crate::eventual::repair::AntiEntropy;
 use crate::wire;
 
 /// When the log is over its bound in bytes, so much of the bound is trimmed at once, as a shift: a peer that is away lapses further every few minutes, not every second.
 const SLACK_SHIFT: u32 = 4;
 
-impl Core {
+impl AntiEntropy {
     /// Lets peers lapse that would make the log longer than it may be. What that trims is to be written down before it is trimmed.
     pub(crate) fn bound_log(&self, head: Sequence) {
-        let trimmed = lock(&self.delivery).trim(head);
+        let trimmed = lock(&self.operations.delivery).trim(head);
         let Some(through) = self.overdue_through(trimmed, head) else { return };
-        let mut delivery = lock(&self.delivery);
+        let mut delivery = lock(&self.operations.delivery);
         let peers: Vec<NodeId> = delivery.peers().map(|(peer, _)| peer).collect();
         for peer in peers {
             let was_lapsed = delivery.lapsed(peer).is_some();
@@ -38,15 +38,15 @@ impl Core {
         }
         let stats = self.store.stats();
         let average = stats.log_bytes.div_ceil(stats.log_entries.max(1)).max(1);
-        let too_large = beyond(waiting.saturating_mul(average), self.options.hints.bytes_max).div_ceil(average);
-        let too_old = self.older_than(trimmed, head, self.options.hints.age_max);
+        let too_large = beyond(waiting.saturating_mul(average), self.local.options.hints.bytes_max).div_ceil(average);
+        let too_old = self.older_than(trimmed, head, self.local.options.hints.age_max);
         let through = Sequence(trimmed.0 + too_large.min(waiting)).max(too_old);
         (through > trimmed).then_some(through)
     }
 
     /// The last operation of the log that is older than that. Operations stand in about the order of their times.
     fn older_than(&self, trimmed: Sequence, head: Sequence, age: std::time::Duration) -> Sequence {
-        let before = self.now().0.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
+        let before = self.local.now().0.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
         let is_old = |sequence: u64| {
             let page = self.store.log_after(Sequence(sequence - 1), 1).ok();
             page.and_then(|page| page.operations.into_iter().next()).is_some_and(|logged| logged.version.hlc.wall() < WallMicros(before))
@@ -62,14 +62,14 @@ impl Core {
     /// Notes which peers are lapsed since when; gives the facts to be written.
     pub(crate) fn note_lapses(&self) -> Vec<(FactKey, Option<Bytes>)> {
         let lapses: Vec<(NodeId, bool)> = {
-            let delivery = lock(&self.delivery);
+            let delivery = lock(&self.operations.delivery);
             delivery.peers().map(|(peer, _)| (peer, delivery.lapsed(peer).is_some())).collect()
         };
         let mut since = lock(&self.repair.lapsed_since);
         let mut facts = Vec::new();
         for &(peer, is_lapsed) in &lapses {
             if is_lapsed && !since.contains_key(&peer) {
-                let now = self.now();
+                let now = self.local.now();
                 since.insert(peer, now);
                 facts.push((identity::lapse(peer), Some(wire::encode(&now))));
             }
@@ -89,9 +89,9 @@ const fn beyond(bytes: u64, bytes_max: u64) -> u64 {
 }
 
 /// Since when peers have been lapsed, as it was before the restart.
-pub(crate) fn recall_lapses(core: &Core) {
-    let lapsed = core.others().into_iter().filter_map(|peer| Some((peer, identity::recall_lapse(&core.store, peer)?)));
-    *lock(&core.repair.lapsed_since) = lapsed.collect();
+pub(crate) fn recall_lapses(context: &AntiEntropy) {
+    let lapsed = context.local.others().into_iter().filter_map(|peer| Some((peer, identity::recall_lapse(&context.store, peer)?)));
+    *lock(&context.repair.lapsed_since) = lapsed.collect();
 }
 
 #[cfg(test)]

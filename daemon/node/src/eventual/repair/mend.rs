@@ -9,9 +9,10 @@ use isochrone_ident::Slot;
 use isochrone_replica::Entry;
 
 use super::compare::{Asking, Tally};
-use crate::core::Core;
 use crate::eventual::pull::{Name, PulledPage};
+use crate::eventual::repair::AntiEntropy;
 use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
 
 /// Keys asked for at a time.
 const NAMES_A_PULL: usize = 256;
@@ -34,14 +35,20 @@ pub(super) enum Source {
     Taker,
 }
 
-impl Core {
+impl AntiEntropy {
     /// Pulls keys from a replica.
-    pub(super) async fn mend(&self, asking: &Asking, wanted: &[Wanted], tally: &mut Tally) -> Result<(), String> {
+    pub(super) async fn mend(&self, asking: &Asking, wanted: &[Wanted], tally: &mut Tally) -> Result<(), ExchangeError> {
         self.mend_from(asking, Source::Replica, wanted, tally).await
     }
 
     /// Pulls keys, some at a time.
-    pub(super) async fn mend_from(&self, asking: &Asking, source: Source, wanted: &[Wanted], tally: &mut Tally) -> Result<(), String> {
+    pub(super) async fn mend_from(
+        &self,
+        asking: &Asking,
+        source: Source,
+        wanted: &[Wanted],
+        tally: &mut Tally,
+    ) -> Result<(), ExchangeError> {
         let pulls: Vec<BoxFuture<'_, _>> = wanted.chunks(NAMES_A_PULL).map(|some| self.mend_some(asking, source, some).boxed()).collect();
         let mut outcomes = futures_util::stream::iter(pulls).buffer_unordered(PULLS_AT_A_TIME);
         let mut outcome = Ok(());
@@ -53,7 +60,7 @@ impl Core {
     }
 
     /// Pulls some keys page by page. What was taken before a failure counts.
-    async fn mend_some(&self, asking: &Asking, source: Source, wanted: &[Wanted]) -> (Tally, Result<(), String>) {
+    async fn mend_some(&self, asking: &Asking, source: Source, wanted: &[Wanted]) -> (Tally, Result<(), ExchangeError>) {
         let (mut tally, mut left) = (Tally::default(), wanted);
         while !left.is_empty() {
             match self.mend_page(asking, source, left, &mut tally).await {
@@ -65,20 +72,20 @@ impl Core {
     }
 
     /// Pulls as many of the first keys as fit into a page, and says how many.
-    async fn mend_page(&self, asking: &Asking, source: Source, wanted: &[Wanted], tally: &mut Tally) -> Result<usize, String> {
+    async fn mend_page(&self, asking: &Asking, source: Source, wanted: &[Wanted], tally: &mut Tally) -> Result<usize, ExchangeError> {
         let names: Vec<Name> = wanted.iter().map(|one| one.name.clone()).collect();
         let page = {
             let _pulling =
-                (!self.options.breaks(Mutation::ForgetWhilePulling)).then(|| self.repair.pulling(wanted.iter().map(|one| one.slot)));
+                (!self.local.options.breaks(Mutation::ForgetWhilePulling)).then(|| self.repair.pulling(wanted.iter().map(|one| one.slot)));
             // With the guard up: who is a replica, and what is stable, is judged by what is in force from here on.
-            if self.view.load().phase_number() != asking.scope.phase() {
-                return Err("the placement has changed".to_owned());
+            if self.local.view.load().phase_number() != asking.scope.phase() {
+                return Err(ExchangeError::NotNow("the placement has changed"));
             }
-            let stable = self.stable();
-            let mut page: PulledPage = self.pull_page(asking.peer, &names, Traffic::Bulk).await?;
+            let stable = self.watermarks.stable();
+            let mut page: PulledPage = self.states.pull_page(asking.peer, &names, Traffic::Bulk).await?;
             let asked: BTreeSet<&Name> = names.iter().collect();
             let is_dead = |entry: &Entry| {
-                source == Source::Taker && entry.record.version.hlc <= stable && !self.options.breaks(Mutation::PullSettled)
+                source == Source::Taker && entry.record.version.hlc <= stable && !self.local.options.breaks(Mutation::PullSettled)
             };
             page.entries.retain(|entry| asked.contains(&(entry.ns.clone(), entry.kind, entry.key.clone())) && !is_dead(entry));
             tally.keys_pulled += self.take_pulled(std::mem::take(&mut page.entries)).await?;
@@ -92,13 +99,13 @@ impl Core {
     }
 
     /// Merges states, and says how many keys they changed.
-    async fn take_pulled(&self, entries: Vec<Entry>) -> Result<u64, String> {
+    async fn take_pulled(&self, entries: Vec<Entry>) -> Result<u64, ExchangeError> {
         if entries.is_empty() {
             return Ok(0);
         }
-        self.check_namespaces(&entries)?;
-        self.observe_times(&entries)?;
-        let committed = self.store.commit(self.merge_set(entries)).await.map_err(|e| e.to_string())?;
+        self.states.check_namespaces(&entries)?;
+        self.states.observe_times(&entries)?;
+        let committed = self.store.commit(self.states.merge_set(entries)).await?;
         let changed = committed.outcomes.iter().filter(|outcome| outcome.taken).count() as u64;
         metrics::counter!("isochrone_repair_keys_pulled_total").increment(changed);
         Ok(changed)

@@ -28,11 +28,29 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_ident::{NodeId, Slot, WallMicros, lock};
+use isochrone_store::Store;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::cluster::local::LocalNode;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::read::ReadPath;
+
 pub(crate) use lapse::recall_lapses;
 pub(crate) use schedule::rounds;
+
+/// Compares the store with other replicas, and merges into it what is missing.
+pub(crate) struct AntiEntropy {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) states: Arc<StateExchange>,
+    pub(crate) reads: Arc<ReadPath>,
+    pub(crate) repair: Repair,
+    pub(crate) store: Store,
+}
 
 /// What a node remembers of its comparisons.
 pub(crate) struct Repair {

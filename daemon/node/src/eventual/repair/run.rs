@@ -10,14 +10,15 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use super::compare::{Asking, Tally};
 use super::words::{Ask, Shown};
-use crate::core::Core;
+use crate::eventual::repair::AntiEntropy;
+use crate::wire::error::ExchangeError;
 
 /// Slots between two looks at whether anybody still wants to know.
 const SLOTS_A_STEP: usize = 64;
 
 /// A repair under way.
 struct Run {
-    core: Arc<Core>,
+    context: Arc<AntiEntropy>,
     only: Option<Namespace>,
     told: watch::Sender<RepairProgress>,
     /// Of each slot, the peers that it is still to be compared with.
@@ -25,10 +26,10 @@ struct Run {
     _alone: OwnedSemaphorePermit,
 }
 
-impl Core {
+impl AntiEntropy {
     /// Begins a repair.
     pub(crate) fn begin_repair(self: &Arc<Self>, request: RepairRequest) -> Result<watch::Receiver<RepairProgress>, OperatorRefusal> {
-        let view = self.view.load();
+        let view = self.local.view.load();
         if let Some(ns) = &request.namespace {
             let spec = view.namespace(ns).ok_or_else(|| OperatorRefusal::NotFound(format!("there is no namespace `{ns}`")))?;
             if spec.keeping == Keeping::Evictable {
@@ -41,29 +42,30 @@ impl Core {
         let running = Arc::clone(&self.repair.running).try_acquire_owned();
         let alone = running.map_err(|_| OperatorRefusal::Conflict("a repair is under way at this daemon already".to_owned()))?;
         let (told, progress) = watch::channel(RepairProgress::default());
-        let run = Run { core: Arc::clone(self), only: request.namespace, told, left: BTreeMap::new(), _alone: alone };
-        self.spawn(run.run());
+        let run = Run { context: Arc::clone(self), only: request.namespace, told, left: BTreeMap::new(), _alone: alone };
+        self.local.spawn(run.run());
         Ok(progress)
     }
 }
 
 impl Run {
     async fn run(mut self) {
-        let peers: Vec<(NodeId, Vec<Slot>)> = self.core.others().into_iter().map(|peer| (peer, self.shared_with(peer))).collect();
+        let peers: Vec<(NodeId, Vec<Slot>)> = self.context.local.others().into_iter().map(|peer| (peer, self.shared_with(peer))).collect();
         for slot in Slot::all() {
-            if self.core.holds(self.only.as_ref(), slot) {
+            if self.context.holds(self.only.as_ref(), slot) {
                 self.left.insert(slot, peers.iter().filter(|(_, slots)| slots.binary_search(&slot).is_ok()).count());
             }
         }
         self.tell(|progress| progress.bytes_sent = 0);
         for (peer, slots) in peers.into_iter().filter(|(_, slots)| !slots.is_empty()) {
-            let region = self.core.region_of(peer);
+            let region = self.context.region_of(peer);
             let (node, place) = (peer.to_string(), region.clone());
             self.tell(|progress| (progress.peer, progress.region) = (Some(node), Some(place)));
             let mut done = 0;
             if let Err(reason) = self.compare_with(peer, &slots, &mut done).await {
                 self.finished(&slots[done..]);
-                let failure = RepairFailure { peer: peer.to_string(), region, slots: (slots.len() - done) as u64, reason };
+                let failure =
+                    RepairFailure { peer: peer.to_string(), region, slots: (slots.len() - done) as u64, reason: reason.to_string() };
                 self.tell(|progress| progress.failures.push(failure));
             }
             if self.told.is_closed() {
@@ -74,20 +76,20 @@ impl Run {
     }
 
     fn shared_with(&self, peer: NodeId) -> Vec<Slot> {
-        let asking = self.core.asking(peer, self.only.clone(), true);
+        let asking = self.context.asking(peer, self.only.clone(), true);
         Slot::all().filter(|&slot| asking.scope.is_shared(slot)).collect()
     }
 
     /// Compares slots with one peer, in order; `done` says with how many it is through.
-    async fn compare_with(&mut self, peer: NodeId, slots: &[Slot], done: &mut usize) -> Result<(), String> {
-        let asking = self.core.asking(peer, self.only.clone(), true);
+    async fn compare_with(&mut self, peer: NodeId, slots: &[Slot], done: &mut usize) -> Result<(), ExchangeError> {
+        let asking = self.context.asking(peer, self.only.clone(), true);
         let mut tally = Tally::default();
-        let apart = self.core.differing_slots(&asking, &mut tally).await?;
+        let apart = self.context.differing_slots(&asking, &mut tally).await?;
         self.count(&tally);
         for step in slots.chunks(SLOTS_A_STEP) {
             let apart: Vec<Slot> = step.iter().copied().filter(|slot| apart.binary_search(slot).is_ok()).collect();
             if !apart.is_empty() {
-                let tally = self.core.mend_slots(&asking, &apart).await?;
+                let tally = self.context.mend_slots(&asking, &apart).await?;
                 self.count(&tally);
                 if tally.theirs > 0 {
                     self.call_for_a_look(&asking, apart).await;
@@ -105,10 +107,10 @@ impl Run {
     /// The peer lacks something: it is told to compare itself. Should it not, its next round finds it.
     async fn call_for_a_look(&self, asking: &Asking, slots: Vec<Slot>) {
         let mut tally = Tally::default();
-        match self.core.ask_to_compare(asking, Ask::Look(slots), &mut tally).await {
+        match self.context.ask_to_compare(asking, Ask::Look(slots), &mut tally).await {
             Ok(Shown::Looked(keys)) => self.tell(|progress| progress.keys_pushed += keys),
             Ok(_) => {}
-            Err(reason) => tracing::debug!(peer = %asking.peer, reason, "a peer that lacks something did not compare itself"),
+            Err(reason) => tracing::debug!(peer = %asking.peer, %reason, "a peer that lacks something did not compare itself"),
         }
         self.count(&tally);
     }

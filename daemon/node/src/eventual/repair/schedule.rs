@@ -10,7 +10,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 use super::compare::Tally;
-use crate::core::Core;
+use crate::eventual::repair::AntiEntropy;
+use crate::wire::error::ExchangeError;
 
 /// About so long after a peer is back, or a move is over, the comparison begins: what the log keeps comes first.
 const SOON: Duration = Duration::from_secs(1);
@@ -92,32 +93,33 @@ impl Turns {
 }
 
 /// Compares this node with the other replicas in turn, for ever.
-pub(crate) async fn rounds(core: Arc<Core>) {
-    let mut turns = Turns::new(core.environment.seed, core.options.repair.interval);
-    let (mut peers_changed, mut view_changed) = (core.mesh.changed(), core.view_changed.subscribe());
+pub(crate) async fn rounds(context: Arc<AntiEntropy>) {
+    let mut turns = Turns::new(context.local.environment.seed, context.local.options.repair.interval);
+    let (mut peers_changed, mut view_changed) = (context.local.mesh.changed(), context.local.view_changed.subscribe());
     let mut was_moving = false;
     loop {
         peers_changed.borrow_and_update();
         view_changed.borrow_and_update();
         let now = Instant::now();
-        let peers: Vec<(NodeId, bool)> = core.others().into_iter().map(|peer| (peer, core.mesh.is_connected(peer))).collect();
+        let peers: Vec<(NodeId, bool)> =
+            context.local.others().into_iter().map(|peer| (peer, context.local.mesh.is_connected(peer))).collect();
         turns.look(now, &peers);
-        let is_moving = core.view.load().placement.eventual.is_moving();
+        let is_moving = context.local.view.load().placement.eventual.is_moving();
         if was_moving && !is_moving {
             turns.hasten_all(now);
         }
         was_moving = is_moving;
         match turns.next() {
             Some((peer, at, latest)) if at <= now => {
-                if is_delivering(&core, peer) && now < latest {
+                if is_delivering(&context, peer) && now < latest {
                     turns.put_off(peer, SOON);
                 } else {
-                    round(&core, peer).await;
+                    round(&context, peer).await;
                     turns.done(Instant::now(), peer);
                 }
             }
             next => {
-                let until = next.map_or_else(|| now + core.options.repair.interval.1, |(_, at, _)| at);
+                let until = next.map_or_else(|| now + context.local.options.repair.interval.1, |(_, at, _)| at);
                 tokio::select! {
                     biased;
                     () = tokio::time::sleep_until(until) => {}
@@ -130,15 +132,15 @@ pub(crate) async fn rounds(core: Arc<Core>) {
 }
 
 /// Whether a peer is there and has yet to send much of what it took.
-fn is_delivering(core: &Core, peer: NodeId) -> bool {
-    let sent_through = super::lock(&core.horizon).heard(peer).sent_through;
-    let behind_ms = core.now().millis().saturating_sub(sent_through.wall().millis());
-    core.mesh.is_connected(peer) && u128::from(behind_ms) > DELIVERING.as_millis()
+fn is_delivering(context: &AntiEntropy, peer: NodeId) -> bool {
+    let sent_through = super::lock(&context.watermarks.horizon).heard(peer).sent_through;
+    let behind_ms = context.local.now().millis().saturating_sub(sent_through.wall().millis());
+    context.local.mesh.is_connected(peer) && u128::from(behind_ms) > DELIVERING.as_millis()
 }
 
 /// One comparison with one peer.
-async fn round(core: &Core, peer: NodeId) {
-    let outcome = try_round(core, peer).await;
+async fn round(context: &AntiEntropy, peer: NodeId) {
+    let outcome = try_round(context, peer).await;
     let how = match &outcome {
         Ok(Some(tally)) if tally.keys_differing > 0 => "different",
         Ok(Some(_)) => "equal",
@@ -150,19 +152,19 @@ async fn round(core: &Core, peer: NodeId) {
         Ok(Some(tally)) if tally.keys_differing > 0 => {
             tracing::info!(%peer, keys = tally.keys_differing, pulled = tally.keys_pulled, "replicas differed");
         }
-        Err(reason) => tracing::debug!(%peer, reason, "replicas could not be compared"),
+        Err(reason) => tracing::debug!(%peer, %reason, "replicas could not be compared"),
         Ok(_) => {}
     }
 }
 
-async fn try_round(core: &Core, peer: NodeId) -> Result<Option<Tally>, String> {
-    let asking = core.asking(peer, None, false);
-    if !core.mesh.is_connected(peer) || !Slot::all().any(|slot| asking.scope.is_shared(slot)) {
+async fn try_round(context: &AntiEntropy, peer: NodeId) -> Result<Option<Tally>, ExchangeError> {
+    let asking = context.asking(peer, None, false);
+    if !context.local.mesh.is_connected(peer) || !Slot::all().any(|slot| asking.scope.is_shared(slot)) {
         return Ok(None);
     }
     let mut tally = Tally::default();
-    let slots = core.differing_slots(&asking, &mut tally).await?;
-    tally.add(&core.mend_slots(&asking, &slots).await?);
+    let slots = context.differing_slots(&asking, &mut tally).await?;
+    tally.add(&context.mend_slots(&asking, &slots).await?);
     Ok(Some(tally))
 }
 

@@ -18,10 +18,13 @@ use tokio::time::Instant;
 
 use super::find::{Wanted, join};
 use super::read::check_level;
-use super::take::{FirstAnswer, millis, refusal_of, request_key};
+use super::take::FirstAnswer;
+use super::take::refusal_of;
+use super::take::request_key;
+use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::view::View;
-use crate::core::Core;
+use crate::eventual::take::WritePath;
 use crate::options::Mutation;
 use crate::wire;
 
@@ -54,33 +57,11 @@ enum Ended {
     Counted,
 }
 
-impl Core {
-    /// Reads a counter, set, map or register.
-    pub(crate) async fn read_typed(&self, command: TypedRead) -> Result<TypedServed, Refusal> {
-        let view = self.view.load_full();
-        let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
-        check_level(spec, command.level)?;
-        let session = self.session_of(command.session.as_ref().map(SessionToken::as_str))?;
-        let slot = View::slot(&command.ns, command.key.as_bytes());
-        let (ns, kind, key) = (&command.ns, command.kind, &command.key);
-        let wanted = Wanted { spec, slot, ns, kind, key, session: &session, deadline: command.deadline };
-        let found = self.find_at(command.level, &view, &wanted).await?;
-        let receipt = self.receipt(&found, session);
-        let expires_at = found.record.as_ref().and_then(Record::expires_at);
-        let datum = self.shown(found.record.as_ref());
-        let etag = datum.as_ref().map_or(0, etag_of);
-        Ok(TypedServed { datum, etag, expires_at, receipt, source: found.source })
-    }
-
-    /// What a reader sees of a typed record now; `None` where that is nothing.
-    pub(crate) fn shown(&self, record: Option<&Record>) -> Option<Datum> {
-        shown(record?.as_typed()?.view(self.now(), self.options.clock.ahead_ms_max)?)
-    }
-
+impl WritePath {
     /// Changes a counter, set, map or register in an eventual namespace.
     pub(crate) async fn write_typed(self: &Arc<Self>, command: TypedWrite) -> Result<TypedWritten, Refusal> {
-        let session = self.session_of(command.session.as_ref().map(SessionToken::as_str))?;
-        let view = self.view.load_full();
+        let session = self.sessions.session_of(command.session.as_ref().map(SessionToken::as_str))?;
+        let view = self.local.view.load_full();
         let evictable = self.check_write(&view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
         let deadline = self.write_deadline(command.deadline);
@@ -91,7 +72,7 @@ impl Core {
         let wanted = Wanted { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
         let observed = if words::observes(&changing.change) {
             self.observe(&view, &wanted, level).await?
-        } else if self.lacks(&session).is_some() {
+        } else if self.sessions.lacks(&session).is_some() {
             let wanted = Wanted { deadline: deadline.min(Instant::now() + SEEN_MAX), ..wanted };
             // A region that is cut off takes it all the same (E5), and answers with what it knows.
             self.observe(&view, &wanted, level).await.ok().flatten()
@@ -112,9 +93,9 @@ impl Core {
 
     fn changing(&self, view: &View, command: TypedWrite, evictable: bool, session: &Session) -> Result<Changing, Refusal> {
         let request = command.idempotency_key.as_ref().map(request_key).transpose()?;
-        let claims = !self.options.breaks(Mutation::CountRepeats);
+        let claims = !self.local.options.breaks(Mutation::CountRepeats);
         let claim = command.idempotency_key.as_ref().filter(|_| claims).map(|key| words::claim_of(&command.ns, key));
-        let bounds = self.options.typed;
+        let bounds = self.local.options.typed;
         let limits = TypedLimits {
             set_members: view.namespace(&command.ns).map_or(bounds.set_members, |spec| spec.set_members_max(bounds.set_members)),
             member_bytes: bounds.member_bytes,
@@ -134,13 +115,13 @@ impl Core {
             limits,
             request,
             fingerprint: command.fingerprint,
-            causes: self.causes(session),
+            causes: self.sessions.causes(session),
         })
     }
 
     /// The state that a change is to act on, where this node's own store does not have it yet.
     async fn observe(&self, view: &View, wanted: &Wanted<'_>, level: Level) -> Result<Option<Record>, Refusal> {
-        match self.find_at(level, view, wanted).await {
+        match self.reads.find_at(level, view, wanted).await {
             // A copy is a hit as well, and lies beside the store.
             Ok(found) if found.source == Source::Hit && view.reads_here(wanted.spec, wanted.slot) => Ok(None),
             Ok(found) => Ok(found.record),
@@ -172,15 +153,15 @@ impl Core {
 
     /// The joined states of all replicas that answer, and why others did not.
     async fn ask_all(&self, view: &View, wanted: &Wanted<'_>) -> (Option<Record>, Vec<String>) {
-        let deadline = wanted.deadline.min(Instant::now() + self.options.session_wait);
+        let deadline = wanted.deadline.min(Instant::now() + self.local.options.session_wait);
         let request = wanted.request(None);
-        let others = view.replicas(wanted.ns, wanted.slot).read.into_iter().filter(|&node| node != self.id());
-        let answers = futures_util::future::join_all(others.map(|node| self.ask(node, request.clone(), deadline))).await;
+        let others = view.replicas(wanted.ns, wanted.slot).read.into_iter().filter(|&node| node != self.local.id());
+        let answers = futures_util::future::join_all(others.map(|node| self.reads.ask(node, request.clone(), deadline))).await;
         let (mut all, mut failures) = (None, Vec::new());
         for answer in answers {
             match answer {
                 Ok(answer) => all = join(all, answer.record),
-                Err(failure) => failures.push(failure),
+                Err(failure) => failures.push(failure.to_string()),
             }
         }
         (all, failures)
@@ -194,8 +175,8 @@ impl Core {
         deadline: Instant,
     ) -> Result<Result<Committed, ChangeRefused>, Refusal> {
         // It may have waited for a state while the daemon handed over its last writes (M11).
-        if self.is_parting() {
-            return Err(Refusal::NotReady { detail: crate::membership::part::WHY.into() });
+        if self.local.is_parting() {
+            return Err(Refusal::NotReady { detail: crate::cluster::local::WHY.into() });
         }
         let (set, version) = self.change_set(changing, observed);
         match self.carry_out(set, version, deadline).await? {
@@ -206,13 +187,13 @@ impl Core {
     }
 
     fn change_set(&self, changing: &Changing, observed: Option<Record>) -> (WriteSet, Version) {
-        let now = self.now();
-        let version = self.stamps.issue(now);
+        let now = self.local.now();
+        let version = self.local.stamps.issue(now);
         let stamp = Stamp {
             version,
             actor: self.actors.of(changing.evictable),
             now,
-            skew_ms: self.options.clock.ahead_ms_max,
+            skew_ms: self.local.options.clock.ahead_ms_max,
             expires_at: changing.ttl.map(|ttl| now.plus_millis(millis(ttl))),
         };
         let place = |write| Placed {
@@ -226,7 +207,7 @@ impl Core {
         let (limits, causes) = (changing.limits, changing.causes.clone());
         let change = Write::Change { change: changing.change.clone(), stamp, limits, causes };
         let first = FirstAnswer { fingerprint: changing.fingerprint, version };
-        let until = now.plus_millis(millis(self.options.idempotency_ttl));
+        let until = now.plus_millis(millis(self.local.options.idempotency_ttl));
         let kept = |key| KeptAnswer { key, until, body: wire::encode(&first), counted: changing.kind == Kind::Counter };
         let set = WriteSet {
             entries: observed.map(|record| place(Write::Merge(record))).into_iter().chain([place(change)]).collect(),
@@ -264,9 +245,9 @@ impl Core {
             session.note(version.node, version.hlc);
         }
         let counted = first.and_then(|(_, counted)| counted).map(Datum::Counter);
-        let datum = counted.or_else(|| self.shown(record.as_ref())).unwrap_or_else(|| words::empty(changing.kind));
-        let session = Some(self.token_of(session, record.as_ref()));
-        let receipt = Receipt { consistency: level, region: self.me.region.clone(), age_ms: None, session, path: None };
+        let datum = counted.or_else(|| self.reads.shown(record.as_ref())).unwrap_or_else(|| words::empty(changing.kind));
+        let session = Some(self.sessions.token_of(session, record.as_ref()));
+        let receipt = Receipt { consistency: level, region: self.local.me.region.clone(), age_ms: None, session, path: None };
         Ok(TypedWritten { etag: etag_of(&datum), datum, receipt, repeated })
     }
 
@@ -282,9 +263,9 @@ impl Core {
         let Changing { ns, kind, key, slot, .. } = changing;
         let wanted = Wanted { spec, slot: *slot, ns, kind: *kind, key, session: &Session::default(), deadline };
         if view.reads_here(spec, *slot) {
-            return if state.is_some() { Ok(state) } else { self.own_record(&wanted) };
+            return if state.is_some() { Ok(state) } else { self.reads.own_record(&wanted) };
         }
-        let found = self.find(view, &wanted).await.ok().and_then(|found| found.record);
+        let found = self.reads.find(view, &wanted).await.ok().and_then(|found| found.record);
         Ok(join(state, found))
     }
 }

@@ -28,8 +28,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::cluster::identity::{self, IdentityError};
-use crate::core::Core;
-use crate::start::Node;
+use crate::membership::ClusterMembership;
 
 /// The file whose presence means that the daemon starts over.
 const MARKER: &str = "start-over.json";
@@ -72,14 +71,14 @@ pub struct StartOver {
 }
 
 impl StartOver {
-    pub(crate) fn of(core: &Core) -> Self {
-        let view = core.view.load();
-        let others = view.members.values().filter(|member| member.node != core.id());
+    pub(crate) fn of(context: &ClusterMembership) -> Self {
+        let view = context.local.view.load();
+        let others = view.members.values().filter(|member| member.node != context.local.id());
         Self {
-            node: core.id(),
-            store: core.me.store,
-            incarnation: core.me.incarnation,
-            last: core.stamps.last(),
+            node: context.local.id(),
+            store: context.local.me.store,
+            incarnation: context.local.me.incarnation,
+            last: context.local.stamps.last(),
             seeds: others.map(|member| member.address.clone()).collect(),
         }
     }
@@ -212,26 +211,26 @@ pub(crate) struct LeftBehind {
 }
 
 /// Lays out what perhaps nobody else has, then decides to start over. What can't be laid out is in the store all the same, which is kept.
-pub fn decide(node: &Node, data_dir: &Path) -> Result<StartsOver, MarkerError> {
-    let marker = Marker::new(&node.succession(), node.core.now().millis() / 1000);
+pub(crate) fn decide(context: &ClusterMembership, data_dir: &Path) -> Result<StartsOver, MarkerError> {
+    let marker = Marker::new(&StartOver::of(context), context.local.now().millis() / 1000);
     let folder = marker.folder(data_dir);
-    lay_out_and_tell(&node.core, &folder);
+    lay_out_and_tell(context, &folder);
     marker.write(data_dir)?;
     Ok(StartsOver { folder })
 }
 
 /// Lays out what perhaps nobody else has of a daemon that was removed. Its stores stay where they are.
-pub fn keep_unacknowledged(node: &Node, data_dir: &Path) {
-    let folder = data_dir.join(format!("removed-{}", node.core.now().millis() / 1000));
-    if lay_out_and_tell(&node.core, &folder) == Some(LeftBehind::default())
+pub(crate) fn keep_unacknowledged(context: &ClusterMembership, data_dir: &Path) {
+    let folder = data_dir.join(format!("removed-{}", context.local.now().millis() / 1000));
+    if lay_out_and_tell(context, &folder) == Some(LeftBehind::default())
         && let Err(error) = fs::remove_dir_all(&folder)
     {
         tracing::debug!(%error, "an empty folder stays");
     }
 }
 
-fn lay_out_and_tell(core: &Core, folder: &Path) -> Option<LeftBehind> {
-    let left = lay_out(core, folder);
+fn lay_out_and_tell(context: &ClusterMembership, folder: &Path) -> Option<LeftBehind> {
+    let left = lay_out(context, folder);
     match &left {
         Ok(LeftBehind { puts: 0, others: 0 }) => tracing::info!("every write that this daemon took is acknowledged by its replicas"),
         Ok(left) => tracing::warn!(
@@ -257,15 +256,15 @@ enum LayOutError {
 
 /// Writes what this node took after the time through which all of its writes are known to be with every replica. The store itself is asked and
 /// not its log, for the log of a node that was away for long was cut.
-fn lay_out(core: &Core, folder: &Path) -> Result<LeftBehind, LayOutError> {
-    let delivered = lock(&core.horizon).heard(core.id()).stable_through;
+fn lay_out(context: &ClusterMembership, folder: &Path) -> Result<LeftBehind, LayOutError> {
+    let delivered = lock(&context.watermarks.horizon).heard(context.local.id()).stable_through;
     let mut out = Layout::new(folder)?;
-    for slot in Slot::all().filter(|&slot| core.store.slot_totals(slot).keys > 0) {
+    for slot in Slot::all().filter(|&slot| context.store.slot_totals(slot).keys > 0) {
         let mut after = None;
         loop {
-            let page = core.store.scan_slot(slot, after.as_ref(), PAGE_BYTES)?;
-            for entry in page.entries.iter().filter(|entry| is_perhaps_alone(core.id(), entry, delivered)) {
-                out.add(core.now(), entry)?;
+            let page = context.store.scan_slot(slot, after.as_ref(), PAGE_BYTES)?;
+            for entry in page.entries.iter().filter(|entry| is_perhaps_alone(context.local.id(), entry, delivered)) {
+                out.add(context.local.now(), entry)?;
             }
             match page.next {
                 Some(next) => after = Some(next),

@@ -24,16 +24,16 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::LEASE;
 use super::stored;
-use crate::core::Core;
-use crate::eventual::take::millis;
+use crate::cluster::clock::millis;
 use crate::strong::micros;
+use crate::strong::sagas::SagaDriver;
 
 /// How long a lock outlives the driver's last sign: long enough for another daemon to find the saga.
 const LOCK_TTL_LEASES: u32 = 2;
 
 /// Carries steps out, at this daemon.
 pub(super) struct Errands<'a> {
-    core: &'a Arc<Core>,
+    context: &'a Arc<SagaDriver>,
 }
 
 /// What a step is called by everybody else.
@@ -52,8 +52,8 @@ fn register_of(name: &LockName) -> Option<KeyName> {
 }
 
 impl<'a> Errands<'a> {
-    pub(super) const fn new(core: &'a Arc<Core>) -> Self {
-        Self { core }
+    pub(super) const fn new(context: &'a Arc<SagaDriver>) -> Self {
+        Self { context }
     }
 
     async fn write(&self, (ns, key): (Namespace, Key), op: WriteOp, name: IdempotencyKey) -> StepOutcome {
@@ -66,9 +66,9 @@ impl<'a> Errands<'a> {
             fingerprint: 0,
             level: Level::Quorum,
             session: None,
-            deadline: Instant::now() + self.core.options.write_deadline,
+            deadline: Instant::now() + self.context.local.options.write_deadline,
         };
-        self.core.take(command).await.map_or_else(|refusal| outcome_of(&refusal), |_| done(&StepResult::Nothing))
+        self.context.writes.take(command).await.map_or_else(|refusal| outcome_of(&refusal), |_| done(&StepResult::Nothing))
     }
 
     async fn add(&self, (ns, key): (Namespace, Key), by: i64, ttl: Option<std::time::Duration>, name: IdempotencyKey) -> StepOutcome {
@@ -81,9 +81,9 @@ impl<'a> Errands<'a> {
             fingerprint: 0,
             level: Level::Quorum,
             session: None,
-            deadline: Instant::now() + self.core.options.write_deadline,
+            deadline: Instant::now() + self.context.local.options.write_deadline,
         };
-        self.core.write_typed(command).await.map_or_else(
+        self.context.writes.write_typed(command).await.map_or_else(
             |refusal| outcome_of(&refusal),
             |written| match written.datum {
                 isochrone_edge::Datum::Counter(value) => done(&StepResult::Counter(value)),
@@ -95,15 +95,15 @@ impl<'a> Errands<'a> {
     /// The lock is the saga's, whoever drives it: the session follows from the step.
     async fn lock(&self, name: &LockName, wait: std::time::Duration, request: StepRequest) -> StepOutcome {
         let Some(lock) = register_of(name) else { return StepOutcome::Refused("it is no name of a lock".into()) };
-        let core = self.core;
+        let context = self.context;
         let owner = format!("saga {}", request.saga);
         let party =
             Party { session: session_of(request.saga, request.step), owner: owner.into(), ttl_micros: micros(LEASE * LOCK_TTL_LEASES) };
-        let until = Core::now(core).plus_millis(millis(core.options.idempotency_ttl));
+        let until = context.local.now().plus_millis(millis(context.local.options.idempotency_ttl));
         let asked = LockRequest { lock, party, wait_micros: micros(wait), until, name: Some(0) };
-        match acquire(&**core, &core.lock_options(), &asked).await {
+        match acquire(&*context.strong_path, &context.strong_path.lock_options(), &asked).await {
             Ok(grant) => {
-                core.watch_session(&asked.lock, &asked.party, u32::MAX);
+                context.strong_path.watch_session(&asked.lock, &asked.party, u32::MAX);
                 done(&StepResult::Token(grant.token.0))
             }
             // Whoever gives up leaves nothing behind that could still be granted (L6).
@@ -115,14 +115,14 @@ impl<'a> Errands<'a> {
     /// Gives a lock back. A repeat is told what the first try was.
     async fn unlock(&self, name: &LockName, step: u32, request: StepRequest) -> StepOutcome {
         let Some(lock) = register_of(name) else { return StepOutcome::Refused("it is no name of a lock".into()) };
-        let (core, session) = (self.core, session_of(request.saga, step));
-        let until = Core::now(core).plus_millis(millis(core.options.idempotency_ttl));
+        let (context, session) = (self.context, session_of(request.saga, step));
+        let until = context.local.now().plus_millis(millis(context.local.options.idempotency_ttl));
         let id = RequestId { nonce: xxh3_128(name_of(request).as_bytes()), print: 0, until };
         let act = Act::Lock(LockAct::Leave { session, ended: Vec::new(), forgo: None });
         let wish = Wish { is_repeat: true, ..Wish::from(Want::Change(Change { id, expect: Expect::Anything, fence: None, act })) };
-        let left = Registers::operate(&**core, &lock, wish).await;
+        let left = Registers::operate(&*context.strong_path, &lock, wish).await;
         // The session has nothing left to hold; should this fail, it ends by itself.
-        let _ = release(&**core, &core.lock_options(), &lock, session).await;
+        let _ = release(&*context.strong_path, &context.strong_path.lock_options(), &lock, session).await;
         match left {
             Ok(Outcome::Written(Verdict::Applied { .. })) => done(&StepResult::Nothing),
             Ok(_) if request.way == StepWay::Undo => done(&StepResult::Nothing),
@@ -138,7 +138,7 @@ impl<'a> Errands<'a> {
 
     #[cfg(feature = "saga-calls")]
     async fn call(&self, call: &HttpCall, name: &str) -> StepOutcome {
-        self.core.strong.sagas.caller.call(call, name, &self.core.options.sagas).await
+        self.context.sagas.caller.call(call, name, &self.context.local.options.sagas).await
     }
 
     async fn carry_out(&self, act: &[u8], request: StepRequest) -> StepOutcome {
@@ -181,13 +181,13 @@ impl Steps for Errands<'_> {
         });
         let acts: Vec<Option<Asked>> = acts.collect();
         let is_given_back = |number: usize| acts.iter().flatten().any(|act| matches!(act, Asked::Unlock { step, .. } if *step == number));
-        let options = self.core.lock_options();
+        let options = self.context.strong_path.lock_options();
         let renewals = acts.iter().enumerate().filter_map(|(number, act)| match act {
             Some(Asked::Lock { name, .. }) if !is_given_back(number) => Some((register_of(name)?, u32::try_from(number).ok()?)),
             _ => None,
         });
         let lease = |step| (session_of(id, step), micros(LEASE * LOCK_TTL_LEASES));
-        let each = renewals.map(async |(lock, step)| renew(&**self.core, &options, &lock, lease(step), None).await.map(drop));
+        let each = renewals.map(async |(lock, step)| renew(&*self.context.strong_path, &options, &lock, lease(step), None).await.map(drop));
         // A lock that cannot be renewed is found lost when it is given back.
         futures_util::future::join_all(each).await;
     }

@@ -31,13 +31,23 @@ use tokio::time::Instant;
 
 use self::errands::Errands;
 use super::micros;
-use crate::core::Core;
-use crate::eventual::take::millis;
+use crate::cluster::clock::millis;
+use crate::cluster::local::LocalNode;
+use crate::eventual::take::WritePath;
+use crate::strong::path::StrongPath;
 
 /// A saga whose driver has been silent for so long is driven by another daemon.
 const LEASE: Duration = Duration::from_secs(15);
 /// Sagas that are read side by side for a listing.
 const READ_AT_A_TIME: usize = 32;
+
+/// Drives sagas, whose steps write strong and eventual keys.
+pub(crate) struct SagaDriver {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) sagas: Sagas,
+}
 
 /// What this daemon does for sagas.
 #[derive(Debug, Default)]
@@ -49,68 +59,68 @@ pub(crate) struct Sagas {
 
 /// A saga that this daemon drives. Dropped, it does not any more.
 struct Driving {
-    core: Arc<Core>,
+    context: Arc<SagaDriver>,
     id: SagaId,
 }
 
 impl Driving {
     /// `None`: it is driven here already, or as many are as may be.
-    fn begin(core: &Arc<Core>, id: SagaId) -> Option<Self> {
-        let mut driven = lock(&core.strong.sagas.driven);
-        if driven.len() >= core.options.sagas.driven_max || !driven.insert(id) {
+    fn begin(context: &Arc<SagaDriver>, id: SagaId) -> Option<Self> {
+        let mut driven = lock(&context.sagas.driven);
+        if driven.len() >= context.local.options.sagas.driven_max || !driven.insert(id) {
             return None;
         }
         gauge!("isochrone_sagas_driven").set(driven.len() as f64);
-        Some(Self { core: Arc::clone(core), id })
+        Some(Self { context: Arc::clone(context), id })
     }
 }
 
 impl Drop for Driving {
     fn drop(&mut self) {
-        let mut driven = lock(&self.core.strong.sagas.driven);
+        let mut driven = lock(&self.context.sagas.driven);
         driven.remove(&self.id);
         gauge!("isochrone_sagas_driven").set(driven.len() as f64);
     }
 }
 
-impl Core {
+impl SagaDriver {
     fn saga_options(&self) -> SagaOptions {
-        let sagas = &self.options.sagas;
+        let sagas = &self.local.options.sagas;
         SagaOptions {
             lease_micros: micros(LEASE),
-            step_micros: micros(sagas.step_time.min(self.options.idempotency_ttl)),
-            window_micros: micros(self.options.idempotency_ttl),
+            step_micros: micros(sagas.step_time.min(self.local.options.idempotency_ttl)),
+            window_micros: micros(self.local.options.idempotency_ttl),
             keep_micros: micros(sagas.keep),
-            transactions: self.transaction_options(),
+            transactions: self.strong_path.transaction_options(),
             ..SagaOptions::default()
         }
     }
 
     /// Begins a saga, and drives it from now on.
     pub(crate) async fn begin_saga(self: &Arc<Self>, command: SagaBegin) -> Result<SagaTold, Refusal> {
-        self.check_strong_write()?;
+        self.strong_path.check_strong_write()?;
         let options = self.saga_options();
         let print = command.fingerprint as u64;
         let id = match &command.idempotency_key {
             Some(key) => {
                 let id = super::request_names::of_saga(key);
-                if let Some(saga) = look_at_saga(&**self, &options, id).await.map_err(refusal_of_read)? {
+                if let Some(saga) = look_at_saga(&*self.strong_path, &options, id).await.map_err(refusal_of_read)? {
                     return if saga.print == print { Ok(self.told(id, Some(&saga), true)) } else { Err(Refusal::IdempotencyKeyReused) };
                 }
                 id
             }
-            None => SagaId(self.draw_near(|id| SagaId(id).record())),
+            None => SagaId(self.strong_path.draw_near(|id| SagaId(id).record())),
         };
         let driving = Driving::begin(self, id)
             .ok_or_else(|| Refusal::Overloaded { queue: "sagas.driven_max".into(), retry_after: Duration::from_secs(1) })?;
-        let saga = Saga::new(self.steps_of(command.steps)?, print, Self::now(self));
-        let driver = self.draw();
-        let core = Arc::clone(self);
+        let saga = Saga::new(self.steps_of(command.steps)?, print, self.local.now());
+        let driver = self.strong_path.draw();
+        let context = Arc::clone(self);
         // A client that goes away does not keep the saga from being driven that it has begun.
         let begun = tokio::spawn(async move {
-            let begun = begin_saga(&*core, &options, id, saga, driver).await;
+            let begun = begin_saga(&*context.strong_path, &options, id, saga, driver).await;
             if matches!(begun, Ok(Some(_)) | Err(Failure::OutcomeUnknown)) {
-                core.drive(driving, driver);
+                context.drive(driving, driver);
             }
             begun
         });
@@ -124,46 +134,46 @@ impl Core {
     /// Tells how far a saga is.
     pub(crate) async fn read_saga(&self, ask: SagaAsk) -> Result<SagaTold, Refusal> {
         let id = SagaId(ask.id.0);
-        let saga = look_at_saga(self, &self.saga_options(), id).await.map_err(refusal_of_read)?;
+        let saga = look_at_saga(&*self.strong_path, &self.saga_options(), id).await.map_err(refusal_of_read)?;
         Ok(self.told(id, saga.as_deref(), false))
     }
 
     /// Has a saga turn back.
     pub(crate) async fn cancel_saga(&self, ask: SagaAsk) -> Result<SagaTold, Refusal> {
-        self.check_strong_write()?;
+        self.strong_path.check_strong_write()?;
         let (id, why) = (SagaId(ask.id.0), format!("cancelled by {}", ask.by));
-        let saga = cancel_saga(self, &self.saga_options(), id, why.into()).await.map_err(refusal_of_write)?;
+        let saga = cancel_saga(&*self.strong_path, &self.saga_options(), id, why.into()).await.map_err(refusal_of_write)?;
         Ok(self.told(id, saga.as_deref(), false))
     }
 
     /// Lists sagas.
     pub(crate) async fn list_sagas(&self, list: SagaList) -> Result<SagaPage, Refusal> {
         let after = list.after.map(|id| SagaId(id.0).record().key);
-        let deadline = list.deadline.min(Instant::now() + self.strong.deadline());
-        let (keys, next) = self.names_in(sagas_namespace(), after, list.limit, deadline).await?;
+        let deadline = list.deadline.min(Instant::now() + self.strong_path.strong.deadline());
+        let (keys, next) = self.strong_path.names_in(sagas_namespace(), after, list.limit, deadline).await?;
         let (id_of, options) = (|key: &Key| SagaId::of(key), self.saga_options());
-        let reads = keys.iter().filter_map(id_of).map(async |id| (id, look_at_saga(self, &options, id).await));
+        let reads = keys.iter().filter_map(id_of).map(async |id| (id, look_at_saga(&*self.strong_path, &options, id).await));
         let read: Vec<_> = futures_util::stream::iter(reads).buffered(READ_AT_A_TIME).collect().await;
         let mut sagas = Vec::with_capacity(read.len());
         for (id, saga) in read {
             sagas.extend(saga.map_err(refusal_of_read)?.map(|saga| words::view_of(id, &saga)));
         }
-        let receipt = self.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None);
+        let receipt = self.strong_path.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None);
         Ok(SagaPage { sagas, next: next.as_ref().and_then(id_of).map(|id| ClientsId(id.0)), receipt })
     }
 
     fn told(&self, id: SagaId, saga: Option<&Saga>, repeated: bool) -> SagaTold {
-        let receipt = self.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None);
+        let receipt = self.strong_path.strong_receipt(Level::Strong, Some(0), isochrone_replica::Session::default(), None);
         SagaTold { saga: saga.map(|saga| words::view_of(id, saga)), receipt, repeated }
     }
 
     /// Drives a saga in a task of its own, until it has ended or somebody else does.
     fn drive(self: &Arc<Self>, driving: Driving, driver: u128) {
-        let core = Arc::clone(self);
-        self.spawn(async move {
+        let context = Arc::clone(self);
+        self.local.spawn(async move {
             let id = driving.id;
-            let (errands, options) = (Errands::new(&core), core.saga_options());
-            match Box::pin(drive_saga(&*core, &errands, &options, id, driver)).await {
+            let (errands, options) = (Errands::new(&context), context.saga_options());
+            match Box::pin(drive_saga(&*context.strong_path, &errands, &options, id, driver)).await {
                 Ok(Driven::Ended(standing)) => {
                     let how = match standing {
                         SagaStanding::Undone => "undone",
@@ -186,19 +196,19 @@ impl Core {
     pub(in crate::strong) async fn look_after_saga(self: &Arc<Self>, name: KeyName, held: &Envelope) {
         let (Some(saga), Some(id)) = (held.saga(), SagaId::of(&name.key)) else { return };
         // The store's list of what is due lags behind what it holds.
-        if saga.due >= Self::now(self) {
+        if saga.due >= self.local.now() {
             return;
         }
         if saga.standing.has_ended() {
-            let until = Self::now(self).plus_millis(millis(LEASE));
-            let id = RequestId { nonce: self.draw(), print: 0, until };
+            let until = self.local.now().plus_millis(millis(LEASE));
+            let id = RequestId { nonce: self.strong_path.draw(), print: 0, until };
             let change = Change { id, expect: Expect::Revision(held.revision), fence: None, act: Act::Delete };
-            let deadline = Instant::now() + self.strong.deadline();
-            Self::operate(self, name, Wish::from(Want::Change(change)), deadline).await;
+            let deadline = Instant::now() + self.strong_path.strong.deadline();
+            self.strong_path.operate(name, Wish::from(Want::Change(change)), deadline).await;
         } else if let Some(driving) = Driving::begin(self, id) {
             counter!("isochrone_sagas_found_total").increment(1);
             tracing::info!(%id, "a saga has lost its driver, and goes on here");
-            self.drive(driving, self.draw());
+            self.drive(driving, self.strong_path.draw());
         }
     }
 }

@@ -9,10 +9,10 @@ use isochrone_quorum::{Expect, KeyName, Saga, SagaAct, SagaId, SagaStanding, Sag
 
 use super::micros;
 use super::stored;
-use crate::core::Core;
+use crate::strong::sagas::SagaDriver;
 use crate::strong::values::revision_of;
 
-impl Core {
+impl SagaDriver {
     /// The steps of a new saga.
     pub(super) fn steps_of(&self, steps: Vec<AskedStep>) -> Result<Vec<SagaStep>, Refusal> {
         let step = |AskedStep { act, undo }: AskedStep| {
@@ -25,7 +25,7 @@ impl Core {
 
     /// Writes of strong keys are the driver's own; everything else stands in the record as it was asked for.
     fn act_of(&self, asked: Asked) -> Result<SagaAct, Refusal> {
-        let view = self.view.load();
+        let view = self.local.view.load();
         let is_strong = |ns: &Namespace| match view.namespace(ns) {
             Some(spec) => Ok(spec.mode == Mode::Strong),
             None => Err(Refusal::NoSuchNamespace(ns.clone())),

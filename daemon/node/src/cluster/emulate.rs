@@ -38,6 +38,23 @@ struct Wanted {
     loss: Option<f64>,
 }
 
+const FORM: &str = "{\"region\": \"eu-west\", \"cut\": \"both\" | \"incoming\" | \"outgoing\" | \"none\", \"one_way_ms\": 40, \"jitter_ms\": 0.1, \"loss\": 0.01}";
+
+/// Why a change of a link is refused. No link was changed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidLink {
+    #[error("{0}; the form is {FORM}")]
+    Malformed(#[from] serde_json::Error),
+    #[error("name either a region or an address; the form is {FORM}")]
+    Unnamed,
+    #[error("no link leads to that region")]
+    NoSuchRegion,
+    #[error("{0} ms is outside 0 to 60000")]
+    Delay(f64),
+    #[error("a loss of {0} is outside 0 to 1")]
+    Loss(f64),
+}
+
 impl EmulatedNetwork {
     /// A network without links.
     #[must_use]
@@ -85,19 +102,18 @@ impl EmulatedNetwork {
     ///
     /// # Errors
     /// A text for the operator; nothing was changed.
-    pub(crate) fn change(&self, wanted: serde_json::Value) -> Result<(), String> {
-        let form = "{\"region\": \"eu-west\", \"cut\": \"both\" | \"incoming\" | \"outgoing\" | \"none\", \"one_way_ms\": 40, \"jitter_ms\": 0.1, \"loss\": 0.01}";
-        let wanted: Wanted = serde_json::from_value(wanted).map_err(|e| format!("{e}; the form is {form}"))?;
+    pub(crate) fn change(&self, wanted: serde_json::Value) -> Result<(), InvalidLink> {
+        let wanted: Wanted = serde_json::from_value(wanted)?;
         let addresses: Vec<SocketAddr> = match (&wanted.region, wanted.address) {
             (Some(region), None) => lock(&self.regions).iter().filter(|(_, r)| *r == region).map(|(a, _)| *a).collect(),
             (None, Some(address)) => vec![address],
-            _ => return Err(format!("name either a region or an address; the form is {form}")),
+            _ => return Err(InvalidLink::Unnamed),
         };
         if addresses.is_empty() {
-            return Err("no link leads to that region".to_owned());
+            return Err(InvalidLink::NoSuchRegion);
         }
         let links = self.emulation.links();
-        let shapes: Result<Vec<_>, String> =
+        let shapes: Result<Vec<_>, InvalidLink> =
             addresses.iter().map(|a| shape(&wanted, links.get(a).map(|l| l.shape).unwrap_or_default()).map(|s| (*a, s))).collect();
         for (address, shape) in shapes? {
             self.emulation.set(address, shape);
@@ -118,15 +134,15 @@ impl EmulatedNetwork {
     }
 }
 
-fn shape(wanted: &Wanted, before: LinkShape) -> Result<LinkShape, String> {
+fn shape(wanted: &Wanted, before: LinkShape) -> Result<LinkShape, InvalidLink> {
     let span = |ms: Option<f64>, before: Duration| match ms {
         None => Ok(before),
         Some(ms) if (0.0..=60_000.0).contains(&ms) => Ok(Duration::from_secs_f64(ms / 1e3)),
-        Some(ms) => Err(format!("{ms} ms is outside 0 to 60000")),
+        Some(ms) => Err(InvalidLink::Delay(ms)),
     };
     let loss = wanted.loss.unwrap_or(before.loss);
     if !(0.0..=1.0).contains(&loss) {
-        return Err(format!("a loss of {loss} is outside 0 to 1"));
+        return Err(InvalidLink::Loss(loss));
     }
     Ok(LinkShape { one_way: span(wanted.one_way_ms, before.one_way)?, jitter_mean: span(wanted.jitter_ms, before.jitter_mean)?, loss })
 }

@@ -10,24 +10,25 @@ use isochrone_quorum::{KeyName, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// About what an entry takes beside its key and value, in bytes.
 const ENTRY_BYTES: usize = 256;
 
 /// A write that was chosen.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct ChosenWrite {
+pub(crate) struct ChosenWrite {
     /// `None` for a delete.
-    pub(super) value: Option<Bytes>,
+    pub(crate) value: Option<Bytes>,
     /// When its request arrived: nobody was told of it before.
-    pub(super) began: WallMicros,
+    pub(crate) began: WallMicros,
 }
 
 /// Asks for writes of a key. The answer lists those that are known.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct JournalAsk {
-    pub(super) key: KeyName,
-    pub(super) revisions: Vec<Revision>,
+pub(crate) struct JournalAsk {
+    pub(crate) key: KeyName,
+    pub(crate) revisions: Vec<Revision>,
 }
 
 /// Bounded by `watch.recent_bytes`; the oldest go first.
@@ -44,7 +45,7 @@ struct JournalEntries {
 }
 
 impl WriteJournal {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self { entries: Mutex::default(), bytes_max }
     }
 
@@ -63,13 +64,13 @@ impl WriteJournal {
         }
     }
 
-    pub(super) fn find(&self, ask: &JournalAsk) -> Vec<(Revision, ChosenWrite)> {
+    pub(crate) fn find(&self, ask: &JournalAsk) -> Vec<(Revision, ChosenWrite)> {
         let entries = lock(&self.entries);
         ask.revisions.iter().filter_map(|&revision| Some((revision, entries.writes.get(&(revision, ask.key.clone()))?.clone()))).collect()
     }
 
     /// Answers another daemon's hub.
-    pub(crate) fn answer(&self, body: &PeerBytes) -> Result<Bytes, String> {
+    pub(crate) fn answer(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         Ok(wire::encode(&self.find(&wire::read(body)?)))
     }
 }

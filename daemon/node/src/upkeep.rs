@@ -5,14 +5,23 @@ use std::time::Duration;
 
 use isochrone_ident::{Hlc, SLOTS, Slot, WallMicros, lock};
 use isochrone_replica::{Entry, Frontier, Heard, Sequence, State, Upkeep};
+use isochrone_store::Store;
 use isochrone_store::{Durability, Placed, Write, WriteSet};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::take::millis;
+use crate::cluster::clock::millis;
 use crate::cluster::identity::{PROMISED, TRIMMED, cursor};
-use crate::core::{Core, Doomed};
+use crate::cluster::local::LocalNode;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::Doomed;
+use crate::eventual::read::ReadPath;
+use crate::eventual::repair::AntiEntropy;
+use crate::eventual::take::WritePath;
 use crate::options::Mutation;
+use crate::watch::WatchService;
 use crate::wire;
+use crate::wire::error::ExchangeError;
 
 /// Checkpoints that the stable watermark remembers.
 const CHECKPOINTS: usize = 256;
@@ -21,75 +30,89 @@ const SWEEP_BYTES_PER_SECOND: f64 = 8e6;
 /// How often the stable watermark is made durable and told to the others.
 const STABLE_PERIOD: Duration = Duration::from_secs(1);
 
+/// Trims the operation log, and forgets what is stable.
+pub(crate) struct StoreUpkeep {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) reads: Arc<ReadPath>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) watching: Arc<WatchService>,
+    pub(crate) store: Store,
+}
+
 /// Trims the log and moves the watermarks, for ever.
-pub(crate) async fn watermarks(core: Arc<Core>) {
+pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
     let mut frontier = Frontier::new(CHECKPOINTS);
-    let mut beat = interval(core.options.heartbeat);
+    let mut beat = interval(context.local.options.heartbeat);
     beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let beats_per_promise = (STABLE_PERIOD.as_millis() / core.options.heartbeat.as_millis().max(1)).max(1);
+    let beats_per_promise = (STABLE_PERIOD.as_millis() / context.local.options.heartbeat.as_millis().max(1)).max(1);
     for number in 1u128.. {
         beat.tick().await;
-        let floor = core.stamp_floor();
-        let head = *core.head.borrow();
+        let floor = context.local.stamp_floor();
+        let head = *context.operations.head.borrow();
         frontier.checkpoint(floor, head);
-        core.with_horizon(|horizon| horizon.hear(core.id(), Heard { sent_through: floor, stable_through: Hlc::ZERO }));
+        context
+            .watermarks
+            .with_horizon(|horizon| horizon.hear(context.local.id(), Heard { sent_through: floor, stable_through: Hlc::ZERO }));
         if number.is_multiple_of(beats_per_promise) {
-            promise(&core, &mut frontier, head).await;
+            promise(&context, &mut frontier, head).await;
         }
     }
 }
 
 /// Trims the log as far as it may go, and promises that nothing will come that is older than what all replicas have (E5, E7): both only
 /// once they are on disk, for a trimmed operation that came back after a crash would be sent again, and could bring a forgotten delete's key back.
-async fn promise(core: &Core, frontier: &mut Frontier, head: Sequence) {
-    core.bound_log(head);
+async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence) {
+    context.anti_entropy.bound_log(head);
     let (trimmed, delivered) = {
-        let mut delivery = lock(&core.delivery);
+        let mut delivery = lock(&context.operations.delivery);
         (delivery.trim(head), delivery.delivered(head))
     };
-    let delivered = if core.options.breaks(Mutation::LapseIsDelivery) { trimmed } else { delivered };
-    let (trimmed, delivered) = if core.options.breaks(Mutation::TrimUndelivered) { (head, head) } else { (trimmed, delivered) };
+    let delivered = if context.local.options.breaks(Mutation::LapseIsDelivery) { trimmed } else { delivered };
+    let (trimmed, delivered) = if context.local.options.breaks(Mutation::TrimUndelivered) { (head, head) } else { (trimmed, delivered) };
     let stable_through = frontier.passed(delivered);
-    let promised = lock(&core.horizon).heard(core.id()).stable_through;
-    let stable_through = core.copies.promise_max().map_or(stable_through, |max| stable_through.min(max)).max(promised);
+    let promised = lock(&context.watermarks.horizon).heard(context.local.id()).stable_through;
+    let stable_through = context.reads.copies.promise_max().map_or(stable_through, |max| stable_through.min(max)).max(promised);
     // Together: a place that was acknowledged before an epoch says nothing of what a peer needs since.
     let (phase, cursors): (_, Vec<_>) = {
-        let delivery = lock(&core.delivery);
+        let delivery = lock(&context.operations.delivery);
         (delivery.epoch(), delivery.peers().collect())
     };
     let mut facts = vec![(TRIMMED, Some(wire::encode(&trimmed))), (PROMISED, Some(wire::encode(&stable_through)))];
     facts.extend(cursors.into_iter().map(|(peer, sequence)| (cursor(peer), Some(wire::encode(&(phase, sequence))))));
-    facts.extend(core.note_lapses());
+    facts.extend(context.anti_entropy.note_lapses());
     let set = WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() };
-    if let Err(error) = core.store.commit(set).await {
+    if let Err(error) = context.store.commit(set).await {
         tracing::warn!(%error, "the stable time could not be written; deletes are kept longer");
         return;
     }
-    core.store.trim_log(trimmed);
-    core.with_horizon(|horizon| horizon.hear(core.id(), Heard { sent_through: Hlc::ZERO, stable_through }));
-    gauges(core, head, trimmed);
-    core.repair_gauges();
+    context.store.trim_log(trimmed);
+    context.watermarks.with_horizon(|horizon| horizon.hear(context.local.id(), Heard { sent_through: Hlc::ZERO, stable_through }));
+    gauges(context, head, trimmed);
+    context.anti_entropy.repair_gauges();
 }
 
-fn gauges(core: &Core, head: Sequence, trimmed: Sequence) {
-    core.copies.gauges();
-    core.watches.gauges();
+fn gauges(context: &StoreUpkeep, head: Sequence, trimmed: Sequence) {
+    context.reads.copies.gauges();
+    context.watching.watches.gauges();
     metrics::gauge!("isochrone_node_log_backlog_operations").set((head.0 - trimmed.0.min(head.0)) as f64);
-    for (peer, sequence) in lock(&core.delivery).peers() {
+    for (peer, sequence) in lock(&context.operations.delivery).peers() {
         metrics::gauge!("isochrone_node_peer_backlog_operations", "peer" => peer.to_string()).set((head.0 - sequence.0.min(head.0)) as f64);
     }
-    let horizon = lock(&core.horizon);
-    if let Some(age_ms) = horizon.age_ms(core.now()) {
+    let horizon = lock(&context.watermarks.horizon);
+    if let Some(age_ms) = horizon.age_ms(context.local.now()) {
         metrics::gauge!("isochrone_node_read_age_seconds").set(age_ms as f64 / 1e3);
     }
-    let stable_lag_ms = core.now().millis().saturating_sub(horizon.stable_through().wall().millis());
+    let stable_lag_ms = context.local.now().millis().saturating_sub(horizon.stable_through().wall().millis());
     metrics::gauge!("isochrone_node_stable_lag_seconds").set(stable_lag_ms as f64 / 1e3);
 }
 
 /// Goes through the slots in turn, for ever: forgets tombstones and expired values once they are stable, and records of slots that are not this
 /// node's once they are delivered.
-pub(crate) async fn sweep(core: Arc<Core>) {
-    let (period, slots_a_time) = core.options.sweep;
+pub(crate) async fn sweep(context: Arc<StoreUpkeep>) {
+    let (period, slots_a_time) = context.local.options.sweep;
     let mut tick = interval(period);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut next = 0u16;
@@ -98,32 +121,32 @@ pub(crate) async fn sweep(core: Arc<Core>) {
         for _ in 0..slots_a_time {
             let slot = Slot::of_hash(u64::from(next));
             next = next.wrapping_add(1) % SLOTS;
-            if let Err(reason) = sweep_slot(&core, slot).await {
-                tracing::warn!(%slot, reason, "a slot could not be swept");
+            if let Err(reason) = sweep_slot(&context, slot).await {
+                tracing::warn!(%slot, %reason, "a slot could not be swept");
             }
         }
     }
 }
 
 /// One slot. A slot that is being filled, or pulled into, is left alone: what is on its way could bring back what is forgotten here.
-async fn sweep_slot(core: &Core, slot: Slot) -> Result<(), String> {
-    if core.store.slot_totals(slot).keys == 0 || core.is_filling(slot) {
+async fn sweep_slot(context: &StoreUpkeep, slot: Slot) -> Result<(), ExchangeError> {
+    if context.store.slot_totals(slot).keys == 0 || context.local.is_filling(slot) {
         return Ok(());
     }
     let mut after = None;
     loop {
-        let page = core.store.scan_slot(slot, after.as_ref(), core.options.page_bytes).map_err(|e| e.to_string())?;
+        let page = context.store.scan_slot(slot, after.as_ref(), context.local.options.page_bytes)?;
         // One time for both: what is forgotten was told to have expired.
-        let now = core.now();
-        core.note_expired(slot, &page.entries, now);
-        prune(core, slot, &page.entries).await?;
-        if core.repair.is_pulling(slot) {
+        let now = context.local.now();
+        context.watching.note_expired(slot, &page.entries, now);
+        prune(context, slot, &page.entries).await?;
+        if context.anti_entropy.repair.is_pulling(slot) {
             return Ok(());
         }
-        let doomed = doomed(core, slot, &page.entries, now);
+        let doomed = doomed(context, slot, &page.entries, now);
         if !doomed.is_empty() {
             metrics::counter!("isochrone_node_forgotten_total").increment(doomed.len() as u64);
-            core.store.forget(doomed).await.map_err(|e| e.to_string())?;
+            context.store.forget(doomed).await?;
         }
         let bytes: usize = page.entries.iter().map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
         tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SWEEP_BYTES_PER_SECOND)).await;
@@ -134,33 +157,31 @@ async fn sweep_slot(core: &Core, slot: Slot) -> Result<(), String> {
     }
 }
 
-fn doomed(core: &Core, slot: Slot, entries: &[Entry], now: WallMicros) -> Vec<Doomed> {
-    let view = core.view.load();
-    let (stable, own_stable) = {
-        let horizon = lock(&core.horizon);
-        (horizon.stable_through(), horizon.heard(core.id()).stable_through)
-    };
-    let skew_ms = core.options.clock.ahead_ms_max;
+fn doomed(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros) -> Vec<Doomed> {
+    let view = context.local.view.load();
+    let horizon = lock(&context.watermarks.horizon).clone();
+    let (stable, own_stable) = (horizon.stable_through(), horizon.heard(context.local.id()).stable_through);
+    let skew_ms = context.local.options.clock.ahead_ms_max;
     let is_doomed = |entry: &&Entry| {
         let record = &entry.record;
         let is_spent = record.as_typed().map(|typed| typed.is_spent(now, skew_ms, stable));
-        if !view.needs(core.id(), &entry.ns, slot) {
+        if !view.needs(context.local.id(), &entry.ns, slot) {
             // A state that holds dots of this node's own is where it reads which comes next (E3).
-            let is_needed = is_spent == Some(false) && record.as_typed().is_some_and(|typed| typed.has_dots_of(core.id()));
+            let is_needed = is_spent == Some(false) && record.as_typed().is_some_and(|typed| typed.has_dots_of(context.local.id()));
             return record.version.hlc <= own_stable && !is_needed;
         }
         let gone = is_spent.unwrap_or_else(|| matches!(record.state, State::Tombstone) || !record.is_visible(now, skew_ms));
-        gone && (record.version.hlc <= stable || core.options.breaks(Mutation::ForgetUnstable))
+        gone && (horizon.may_forget(record.version) || context.local.options.breaks(Mutation::ForgetUnstable))
     };
     let forget = |e: &Entry| (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version);
     entries.iter().filter(is_doomed).map(forget).collect()
 }
 
 /// Drops from typed states what nobody needs any more. Where that changes a part of this node's own, the replicas are told as of any write.
-async fn prune(core: &Core, slot: Slot, entries: &[Entry]) -> Result<(), String> {
+async fn prune(context: &StoreUpkeep, slot: Slot, entries: &[Entry]) -> Result<(), ExchangeError> {
     let (mut told, mut quiet) = (Vec::new(), Vec::new());
     for entry in entries {
-        match pruning(core, slot, entry) {
+        match pruning(context, slot, entry) {
             Some((placed, true)) => told.push(placed),
             Some((placed, false)) => quiet.push(placed),
             None => {}
@@ -171,27 +192,27 @@ async fn prune(core: &Core, slot: Slot, entries: &[Entry]) -> Result<(), String>
         if entries.is_empty() {
             continue;
         }
-        let committed = core.store.commit(WriteSet { entries, log, durability, ..WriteSet::default() }).await.map_err(|e| e.to_string())?;
-        committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| core.logged(sequence));
+        let committed = context.store.commit(WriteSet { entries, log, durability, ..WriteSet::default() }).await?;
+        committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| context.operations.logged(sequence));
     }
     Ok(())
 }
 
 /// What is to be dropped from an entry, if anything, and whether that changes this node's own part.
-fn pruning(core: &Core, slot: Slot, entry: &Entry) -> Option<(Placed, bool)> {
+fn pruning(context: &StoreUpkeep, slot: Slot, entry: &Entry) -> Option<(Placed, bool)> {
     let typed = entry.record.as_typed()?;
-    let evictable = core.view.load().namespace(&entry.ns)?.keeping == isochrone_config::Keeping::Evictable;
+    let evictable = context.local.view.load().namespace(&entry.ns)?.keeping == isochrone_config::Keeping::Evictable;
     let upkeep = Upkeep {
-        skew_ms: core.options.clock.ahead_ms_max,
-        stable: core.stable(),
-        claim_ms: millis(core.options.idempotency_ttl),
-        actor: core.actors.of(evictable),
+        skew_ms: context.local.options.clock.ahead_ms_max,
+        stable: context.watermarks.stable(),
+        claim_ms: millis(context.local.options.idempotency_ttl),
+        actor: context.writes.actors.of(evictable),
     };
     let mut pruned = typed.clone();
     if !pruned.prune(&upkeep) {
         return None;
     }
-    let is_told = typed.has_dots_of(core.id()) && typed.part_of(core.id()) != pruned.part_of(core.id());
+    let is_told = typed.has_dots_of(context.local.id()) && typed.part_of(context.local.id()) != pruned.part_of(context.local.id());
     let (ns, kind, key) = (entry.ns.clone(), entry.kind, entry.key.clone());
     Some((Placed { slot, ns, kind, key, write: Write::Prune(upkeep), evictable }, is_told))
 }

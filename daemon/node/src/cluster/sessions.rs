@@ -10,21 +10,31 @@ use isochrone_ident::{Hlc, lock};
 use isochrone_replica::{BadToken, Causes, ClusterTag, Lack, Record, Session};
 use tokio::time::Instant;
 
-use super::find::not_caught_up;
-use crate::core::Core;
+use crate::cluster::local::LocalNode;
+use crate::cluster::watermarks::MemberWatermarks;
 use crate::options::Mutation;
 
 /// When to try again after a wait in vain.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-impl Core {
+/// Reads and makes session tokens, and waits for what they have seen. Changes nothing.
+pub(crate) struct SessionTokens {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    /// The token of a session that depends on nothing.
+    pub(crate) empty_token: Arc<str>,
+}
+
+impl SessionTokens {
     /// What a request's token stands for; without one a session that begins here.
     pub(crate) fn session_of(&self, token: Option<&str>) -> Result<Session, Refusal> {
         let Some(token) = token else { return Ok(Session::default()) };
-        let (tag, ahead_ms_max) = (ClusterTag::of(&self.cluster), self.options.clock.ahead_ms_max);
-        let session = Session::decode(token, tag, self.now(), ahead_ms_max).or_else(|bad| match bad {
+        let (tag, ahead_ms_max) = (ClusterTag::of(&self.local.cluster), self.local.options.clock.ahead_ms_max);
+        let session = Session::decode(token, tag, self.local.now(), ahead_ms_max).or_else(|bad| match bad {
             // A time that was given here while the clock was ahead is no made up one.
-            BadToken::FromTheFuture { .. } => Session::decode(token, tag, self.now().max(self.stamps.last().wall()), ahead_ms_max),
+            BadToken::FromTheFuture { .. } => {
+                Session::decode(token, tag, self.local.now().max(self.local.stamps.last().wall()), ahead_ms_max)
+            }
             other => Err(other),
         });
         session.map_err(|bad| {
@@ -40,16 +50,16 @@ impl Core {
 
     /// Which writes that the session has seen are missing here.
     pub(crate) fn lacks(&self, session: &Session) -> Option<Lack> {
-        if session.is_empty() || self.options.breaks(Mutation::NoSessionWait) {
+        if session.is_empty() || self.local.options.breaks(Mutation::NoSessionWait) {
             return None;
         }
-        session.lacks(&lock(&self.horizon), self.id())
+        session.lacks(&lock(&self.watermarks.horizon), self.local.id())
     }
 
     /// Waits until this node has all that the session has seen, for `limits.session_wait` at most.
     pub(crate) async fn catch_up(&self, session: &Session, deadline: Instant) -> Result<(), Lack> {
-        let (mut heard, began) = (self.heard.subscribe(), Instant::now());
-        let until = deadline.min(began + self.options.session_wait);
+        let (mut heard, began) = (self.watermarks.heard.subscribe(), Instant::now());
+        let until = deadline.min(began + self.local.options.session_wait);
         let Some(mut lack) = self.lacks(session) else { return Ok(()) };
         while let Ok(Ok(())) = tokio::time::timeout_at(until, heard.changed()).await {
             match self.lacks(session) {
@@ -67,9 +77,9 @@ impl Core {
     /// What a client is told whose session could not be caught up with. One that has seen a daemon which the council never knew is of a cluster that was here before: waiting is in vain.
     /// Only where every member is in reach: to who is cut off, a new member is unknown as well.
     pub(crate) fn behind(&self, lack: &Lack, others: &str) -> Refusal {
-        let view = self.view.load();
+        let view = self.local.view.load();
         let is_known = view.members.contains_key(&lack.node) || view.removed.contains(&lack.node);
-        if is_known || !self.others().into_iter().all(|member| self.mesh.is_connected(member)) {
+        if is_known || !self.local.others().into_iter().all(|member| self.local.mesh.is_connected(member)) {
             return not_caught_up(&lack.to_string(), others);
         }
         metrics::counter!("isochrone_node_session_tokens_refused_total", "reason" => "former_cluster").increment(1);
@@ -83,20 +93,20 @@ impl Core {
         if session.is_empty() {
             return None;
         }
-        let causes = Causes::of(session, self.stable());
+        let causes = Causes::of(session, self.watermarks.stable());
         (!causes.is_empty()).then(|| Arc::new(causes))
     }
 
     /// The token of an answer: what the session has seen now, less what is stable everywhere.
     pub(crate) fn token(&self, mut session: Session) -> Arc<str> {
-        session.prune(self.stable());
+        session.prune(self.watermarks.stable());
         let is_empty = session.is_empty() && session.strong() == Hlc::ZERO;
-        if is_empty { Arc::clone(&self.empty_token) } else { session.encode(ClusterTag::of(&self.cluster)).into() }
+        if is_empty { Arc::clone(&self.empty_token) } else { session.encode(ClusterTag::of(&self.local.cluster)).into() }
     }
 
     /// Whether nobody can be behind who has not seen this value, nor what it depends on.
     fn is_settled(&self, record: &Record) -> bool {
-        let stable = self.stable();
+        let stable = self.watermarks.stable();
         let has_settled_causes = record.causes.as_ref().is_none_or(|causes| causes.latest() <= stable);
         record.as_typed().is_none() && record.version.hlc <= stable && has_settled_causes
     }
@@ -111,9 +121,9 @@ impl Core {
             Some((record, None)) => session.note(record.version.node, record.version.hlc),
             None => {}
         }
-        let causes = record.and_then(|record| record.causes.as_ref()).filter(|causes| causes.latest() > self.stable());
+        let causes = record.and_then(|record| record.causes.as_ref()).filter(|causes| causes.latest() > self.watermarks.stable());
         if let Some(causes) = causes
-            && !self.options.breaks(Mutation::ForgetCauses)
+            && !self.local.options.breaks(Mutation::ForgetCauses)
         {
             session.note_causes(causes);
         }
@@ -126,4 +136,9 @@ impl Core {
         held.join(&newer);
         self.token(held)
     }
+}
+
+/// 503: what the session has seen is neither here nor at a replica that answered.
+pub(crate) fn not_caught_up(lack: &str, others: &str) -> Refusal {
+    Refusal::SessionNotCaughtUp { detail: Cow::Owned(format!("{lack}; {others}")), retry_after: RETRY_AFTER }
 }

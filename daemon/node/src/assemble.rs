@@ -1,0 +1,130 @@
+//! Makes a node's parts, each of those before it. What a part does not use or own here, it cannot reach by itself.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+
+use arc_swap::ArcSwap;
+use isochrone_council::Council;
+use isochrone_council::Member;
+use isochrone_gossip::Mesh;
+use isochrone_ident::Hlc;
+use isochrone_replica::ClusterTag;
+use isochrone_replica::Delivery;
+use isochrone_replica::Horizon;
+use isochrone_replica::Sequence;
+use isochrone_replica::Session;
+use isochrone_store::Store;
+use tokio::sync::watch;
+
+use crate::backup::BackupService;
+use crate::backup::BackupState;
+use crate::cluster::clock;
+use crate::cluster::clock::SteadyClock;
+use crate::cluster::identity::Recalled;
+use crate::cluster::local::LocalNode;
+use crate::cluster::sessions::SessionTokens;
+use crate::cluster::stamp::Stamps;
+use crate::cluster::traffic::Traffic;
+use crate::cluster::view::View;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::actors::Actors;
+use crate::eventual::copies;
+use crate::eventual::copies::Copies;
+use crate::eventual::feeds::FeedReceiver;
+use crate::eventual::feeds::Feeds;
+use crate::eventual::fill::Filled;
+use crate::eventual::fill::SlotFiller;
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::read::ReadPath;
+use crate::eventual::repair;
+use crate::eventual::repair::AntiEntropy;
+use crate::eventual::repair::Repair;
+use crate::eventual::repeats::RepeatedWrites;
+use crate::eventual::take::WritePath;
+use crate::membership::ClusterMembership;
+use crate::membership::departure::OwnDeparture;
+use crate::operator::OperatorDesk;
+use crate::operator::survey::SurveyDesk;
+use crate::options::Environment;
+use crate::options::NodeOptions;
+use crate::rooms::NodeRooms;
+use crate::strong;
+use crate::strong::Strong;
+use crate::strong::forget::StrongUpkeep;
+use crate::strong::journal::WriteJournal;
+use crate::strong::path::StrongPath;
+use crate::strong::sagas::SagaDriver;
+use crate::strong::sagas::Sagas;
+use crate::upgrade::FormatGate;
+use crate::upkeep;
+use crate::upkeep::StoreUpkeep;
+use crate::watch as watching;
+use crate::watch::WatchService;
+use crate::watch::Watches;
+
+/// A part that shares what it `uses`, and is given what it `owns`.
+macro_rules! part {
+    ($part:ident $(uses $($used:ident),+)? $(; owns $($owned:tt)+)?) => {
+        Arc::new($part { $($($used: $used.clone(),)+)? $($($owned)+)? })
+    };
+}
+
+/// What has to be opened or started before the parts can be made.
+pub(crate) struct Shared {
+    pub(crate) me: Member,
+    pub(crate) traffic: Traffic,
+    pub(crate) mesh: Mesh,
+    pub(crate) council: Council,
+    pub(crate) store: Store,
+    pub(crate) strong: Arc<Strong>,
+    pub(crate) actors: Actors,
+    pub(crate) formats: Arc<FormatGate>,
+    pub(crate) departure: Arc<OwnDeparture>,
+    pub(crate) options: NodeOptions,
+    pub(crate) environment: Environment,
+    pub(crate) clock: Arc<SteadyClock>,
+}
+
+pub(crate) fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Recalled) -> Arc<NodeRooms> {
+    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure } = shared;
+    let view = View::of(&council.state(), me.node);
+    store.trim_log(recalled.trimmed);
+    let delivery = Delivery::new(recalled.trimmed, view.phase_number());
+    let copies = Copies::new(options.copies, recalled.incarnation.0, environment.seed);
+    let now = Hlc::at((environment.wall)());
+    let watches = Watches::new(&options.watch, (me.node, recalled.incarnation), recalled.last, now);
+    let head: Sequence = store.stats().last_sequence.max(recalled.trimmed);
+    let local = part!(LocalNode; owns view: ArcSwap::from_pointee(view), view_changed: watch::Sender::new(0),
+        stamps: Stamps::new(me.node, recalled.incarnation, recalled.last, options.clock), stop: watch::Sender::new(false),
+        parting: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
+        environment, mesh, council, clock, traffic);
+    // An earlier run has promised no more than its last time.
+    let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
+        stable_through: AtomicU64::new(0), promised: AtomicU64::new(recalled.last.0), heard: watch::Sender::new(()));
+    let sessions = part!(SessionTokens uses local, watermarks; owns
+        empty_token: Session::default().encode(ClusterTag::of(&local.cluster)).into());
+    let operations = part!(OperationLog uses local, watermarks, store; owns delivery: Mutex::new(delivery),
+        head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()));
+    let states = part!(StateExchange uses local, watermarks, store);
+    let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
+    let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
+        repeats: RepeatedWrites::new(local.options.recent_writes_bytes), actors);
+    let anti_entropy = part!(AntiEntropy uses local, watermarks, operations, states, reads, store; owns repair: Repair::new());
+    let receiver = part!(FeedReceiver uses local, watermarks, states, writes, anti_entropy, store; owns feeds: Feeds::new());
+    let filler = part!(SlotFiller uses local, watermarks, states, anti_entropy, store; owns filled: Mutex::new(Filled::default()));
+    let strong_path = part!(StrongPath uses local, sessions; owns journal: WriteJournal::new(local.options.watch.recent_bytes), strong);
+    let saga_driver = part!(SagaDriver uses local, writes, strong_path; owns sagas: Sagas::default());
+    let strong_upkeep = part!(StrongUpkeep uses local, strong_path, saga_driver);
+    let watching = part!(WatchService uses local, watermarks, sessions, reads, strong_path, store; owns watches);
+    let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, store);
+    let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
+        backups: BackupState::default());
+    let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, store; owns formats, departure);
+    let operator = part!(OperatorDesk uses local, watermarks, operations, strong_path, store; owns survey: SurveyDesk::default());
+    part!(NodeRooms uses local, watermarks, sessions, operations, states, reads, writes, anti_entropy, receiver, filler, strong_path,
+        saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, store)
+}

@@ -1,0 +1,106 @@
+//! This node as a member of its cluster: what every other part stands on.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+
+use arc_swap::ArcSwap;
+use isochrone_council::Council;
+use isochrone_council::Member;
+use isochrone_gossip::Mesh;
+use isochrone_ident::ClusterName;
+use isochrone_ident::NodeId;
+use isochrone_ident::Slot;
+use isochrone_ident::WallMicros;
+use tokio::sync::watch;
+
+use crate::cluster::clock::SteadyClock;
+use crate::cluster::stamp::Stamps;
+use crate::cluster::traffic::Traffic;
+use crate::cluster::view::View;
+use crate::options::Environment;
+use crate::options::NodeOptions;
+
+/// Who this node is, what it knows of the cluster, its clock and its ways to the others. It holds no keys.
+pub(crate) struct LocalNode {
+    pub(crate) cluster: ClusterName,
+    pub(crate) me: Member,
+    pub(crate) options: NodeOptions,
+    pub(crate) environment: Environment,
+    pub(crate) mesh: Mesh,
+    pub(crate) council: Council,
+    pub(crate) view: ArcSwap<View>,
+    pub(crate) view_changed: watch::Sender<u64>,
+    pub(crate) clock: Arc<SteadyClock>,
+    pub(crate) stamps: Stamps,
+    pub(crate) traffic: Traffic,
+    pub(crate) stop: watch::Sender<bool>,
+    /// Reasons for which this daemon may have to go: removals that it was told of and that have not come to nothing yet, another cluster of the same name.
+    pub(crate) parting: AtomicU64,
+    /// Whether the council has removed this daemon, or a peer says so.
+    pub(crate) is_removed: AtomicBool,
+}
+
+impl LocalNode {
+    /// The wall time.
+    pub(crate) fn now(&self) -> WallMicros {
+        (self.environment.wall)()
+    }
+
+    /// This node's id.
+    pub(crate) fn id(&self) -> NodeId {
+        self.me.node
+    }
+
+    /// Whether this node is a member by the council's word.
+    pub(crate) fn is_member(&self) -> bool {
+        self.view.load().members.contains_key(&self.me.node)
+    }
+
+    /// Whether this node waits to be filled with a slot.
+    pub(crate) fn is_filling(&self, slot: Slot) -> bool {
+        self.view.load().joiners(slot).contains(&self.me.node)
+    }
+
+    /// The members other than this node.
+    pub(crate) fn others(&self) -> Vec<NodeId> {
+        self.view.load().members.keys().copied().filter(|&n| n != self.me.node).collect()
+    }
+
+    /// A receiver that changes when the node is told to stop.
+    pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
+        self.stop.subscribe()
+    }
+
+    /// Spawns a task that ends when the node is told to stop.
+    pub(crate) fn spawn<F>(self: &Arc<Self>, task: F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut stopping = self.stopping();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = stopped(&mut stopping) => {}
+                () = task => {}
+            }
+        });
+    }
+}
+
+impl LocalNode {
+    /// Whether this daemon takes no writes since it is about to be removed, or may have to give way to another cluster.
+    pub(crate) fn is_parting(&self) -> bool {
+        self.parting.load(Ordering::Acquire) > 0
+    }
+}
+
+/// Why a daemon takes no writes that is about to go.
+pub(crate) const WHY: &str = "it is being removed from its cluster, or another cluster has the same name (see its log)";
+
+/// Waits until the node is told to stop.
+pub(crate) async fn stopped(stopping: &mut watch::Receiver<bool>) {
+    // An error says that the node is gone, which is a stop as well.
+    let _ = stopping.wait_for(|stop| *stop).await;
+}

@@ -1,0 +1,49 @@
+//! Whether other members can be reached.
+
+use std::time::Duration;
+
+use isochrone_edge::ReplicaView;
+use isochrone_gossip::Liveness;
+use isochrone_ident::NodeId;
+use tokio::time::Instant;
+
+use crate::cluster::local::LocalNode;
+
+impl LocalNode {
+    pub(crate) fn liveness(&self, node: NodeId) -> &'static str {
+        if node == self.id() {
+            return "alive";
+        }
+        match self.mesh.peers().get(node).map(|p| p.liveness) {
+            Some(Liveness::Alive) => "alive",
+            Some(Liveness::Suspect) => "suspect",
+            Some(Liveness::Down) => "down",
+            Some(Liveness::Left) => "left",
+            None => "unknown",
+        }
+    }
+
+    pub(crate) fn replica_views(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<ReplicaView> {
+        let view = self.view.load();
+        nodes
+            .map(|node| ReplicaView {
+                node: node.to_string(),
+                region: view.members.get(&node).map_or_else(String::new, |m| m.region.to_string()),
+                liveness: self.liveness(node).to_owned(),
+            })
+            .collect()
+    }
+}
+
+/// Waits for a while, or less when something about the peers changes (it may have come back).
+pub(crate) async fn wait_for_peer(local: &LocalNode, peer: NodeId, pause: Duration) {
+    let alive = |local: &LocalNode| local.mesh.is_connected(peer);
+    let was_alive = alive(local);
+    let mut changed = local.mesh.changed();
+    let until = Instant::now() + pause;
+    while let Ok(Ok(())) = tokio::time::timeout_at(until, changed.changed()).await {
+        if !was_alive && alive(local) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Keeps out the nodes that were removed, and the stores that were retired.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use isochrone_council::ClusterState;
+use isochrone_council::Retired;
+use isochrone_gossip::Admission;
+use isochrone_gossip::PeerIdentity;
+use isochrone_ident::NodeId;
+use isochrone_ident::StoreId;
+
+/// Whom the council has removed is kept out (M2): a node that an operator removed, by its id; one that was away for too long, by its store (E7).
+#[derive(Default)]
+pub(crate) struct Doorkeeper {
+    gone: ArcSwap<Gone>,
+}
+
+#[derive(Default)]
+struct Gone {
+    nodes: BTreeSet<NodeId>,
+    retired: Retired,
+}
+
+impl Doorkeeper {
+    /// Takes over what the council has decided.
+    pub(crate) fn adopt(&self, state: &ClusterState) {
+        let nodes = state.removed.keys().copied().filter(|node| !state.retired.contains_key(node)).collect();
+        self.gone.store(Arc::new(Gone { nodes, retired: state.retired.clone() }));
+    }
+}
+
+impl Admission for Doorkeeper {
+    fn admit(&self, peer: &PeerIdentity) -> Result<(), String> {
+        if self.gone.load().nodes.contains(&peer.node) {
+            return Err(format!(
+                "node {} was removed from the cluster; a new data directory and certificate make it a new member",
+                peer.node
+            ));
+        }
+        Ok(())
+    }
+
+    fn admit_store(&self, peer: &PeerIdentity, store: StoreId) -> Result<(), String> {
+        if self.gone.load().retired.get(&peer.node).is_some_and(|stores| stores.contains(&store)) {
+            return Err(format!("node {} was away for too long with store {store}; it starts over with an empty one", peer.node));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,57 @@
+//! A running node: all of its parts, each built on those before it.
+
+use std::sync::Arc;
+
+use isochrone_store::Store;
+use tokio::time::Instant;
+
+use crate::backup::BackupService;
+use crate::cluster::local::LocalNode;
+use crate::cluster::sessions::SessionTokens;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::feeds::FeedReceiver;
+use crate::eventual::fill::SlotFiller;
+use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
+use crate::eventual::read::ReadPath;
+use crate::eventual::repair::AntiEntropy;
+use crate::eventual::take::WritePath;
+use crate::membership::ClusterMembership;
+use crate::membership::hooks::Hooks;
+use crate::operator::OperatorDesk;
+use crate::strong::forget::StrongUpkeep;
+use crate::strong::path::StrongPath;
+use crate::strong::sagas::SagaDriver;
+use crate::upkeep::StoreUpkeep;
+use crate::watch::WatchService;
+
+/// All parts of a node. Only the ways in hold this: from clients, from operators and from peers.
+pub(crate) struct NodeRooms {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) sessions: Arc<SessionTokens>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) states: Arc<StateExchange>,
+    pub(crate) reads: Arc<ReadPath>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) receiver: Arc<FeedReceiver>,
+    pub(crate) filler: Arc<SlotFiller>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) saga_driver: Arc<SagaDriver>,
+    pub(crate) strong_upkeep: Arc<StrongUpkeep>,
+    pub(crate) watching: Arc<WatchService>,
+    pub(crate) upkeep: Arc<StoreUpkeep>,
+    pub(crate) backup: Arc<BackupService>,
+    pub(crate) membership: Arc<ClusterMembership>,
+    pub(crate) operator: Arc<OperatorDesk>,
+    pub(crate) store: Store,
+}
+
+/// A running node. Cloning shares it; dropping the last one does not stop it, [`Node::stop`] does.
+#[derive(Clone)]
+pub struct Node {
+    pub(crate) rooms: Arc<NodeRooms>,
+    pub(crate) hooks: Arc<Hooks>,
+    pub(crate) started: Instant,
+}
