@@ -16,7 +16,7 @@ use crate::origin::OriginSpec;
 use crate::origin_rules::origin_problems;
 use crate::presets::with_preset;
 use crate::problem::{Fault, Origin, Problem, Problems};
-use crate::strict::{FILE_BYTES_MAX, Reading, SecretFiles, read_file, read_text};
+use crate::strict::{FILE_BYTES_MAX, SecretFiles, SourceReading, read_file, read_text};
 use crate::token::Token;
 use crate::units::{ByteSize, Span};
 use crate::value::{Row, Value};
@@ -268,7 +268,7 @@ impl ClusterSpec {
     }
 }
 
-fn finish(reading: Reading, path: &Path) -> Result<ClusterSpec, Problems> {
+fn finish(reading: SourceReading, path: &Path) -> Result<ClusterSpec, Problems> {
     let mut merged = merge(&CLUSTER, vec![reading]);
     merged.complete(&CLUSTER, Some(path));
     let written = merged.fill::<WrittenCluster>();

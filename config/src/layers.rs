@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::problem::{Fault, Origin, Problem};
 use crate::schema::{KeySpec, Schema, env_name};
-use crate::strict::{Placed, Reading, Values, defaults, read_override};
+use crate::strict::{PlacedValue, SourceReading, SourceValues, defaults, read_override};
 use crate::value::{Value, from_text};
 
 /// What every settings variable begins with.
@@ -16,9 +16,9 @@ const ENV_PREFIX: &str = "ISOCHRONE__";
 
 /// One layer's values, as a source for the `config` crate.
 #[derive(Debug, Clone)]
-struct Layer(Values);
+struct SettingsLayer(SourceValues);
 
-impl Source for Layer {
+impl Source for SettingsLayer {
     fn clone_into_box(&self) -> Box<dyn Source + Send + Sync> {
         Box::new(self.clone())
     }
@@ -29,11 +29,11 @@ impl Source for Layer {
 }
 
 /// Reads the settings among the environment's variables; the others are not looked at.
-pub(crate) fn read_env(schema: &Schema, env: impl Iterator<Item = (String, String)>) -> Vec<Reading> {
+pub(crate) fn read_env(schema: &Schema, env: impl Iterator<Item = (String, String)>) -> Vec<SourceReading> {
     let ours = env.filter(|(name, _)| name.get(..ENV_PREFIX.len()).is_some_and(|head| head.eq_ignore_ascii_case(ENV_PREFIX)));
     let exact = |name: &str| name.bytes().all(|b| b.is_ascii_uppercase() || b.is_ascii_digit() || b == b'_');
     let (spelled, misspelled): (Vec<_>, Vec<_>) = ours.partition(|(name, _)| exact(name));
-    let mut readings: Vec<Reading> = misspelled.into_iter().map(|(name, _)| misspelled_variable(schema, &name)).collect();
+    let mut readings: Vec<SourceReading> = misspelled.into_iter().map(|(name, _)| misspelled_variable(schema, &name)).collect();
     // Values stay texts (`try_parsing(false)`): the key's kind says how each is read.
     let source = Environment::with_prefix("ISOCHRONE").prefix_separator("__").separator("__").try_parsing(false);
     for (path, value) in source.source(Some(spelled.into_iter().collect())).collect().unwrap_or_default() {
@@ -44,30 +44,30 @@ pub(crate) fn read_env(schema: &Schema, env: impl Iterator<Item = (String, Strin
 }
 
 /// The `config` crate would take any case, and so one of two variables without a word.
-fn misspelled_variable(schema: &Schema, name: &str) -> Reading {
+fn misspelled_variable(schema: &Schema, name: &str) -> SourceReading {
     let path = name[ENV_PREFIX.len()..].to_lowercase().replace("__", ".");
     let nearest = schema.nearest(&path).map(|path| env_name(&path));
     let problem = Problem { origin: Origin::Env(name.to_owned()), key: path, value: None, fault: Fault::Unknown { nearest } };
-    Reading { problems: vec![problem], ..Reading::default() }
+    SourceReading { problems: vec![problem], ..SourceReading::default() }
 }
 
 /// Reads flags, in order: the last of a key wins.
-pub(crate) fn read_flags(schema: &Schema, flags: &[(String, String)]) -> Vec<Reading> {
+pub(crate) fn read_flags(schema: &Schema, flags: &[(String, String)]) -> Vec<SourceReading> {
     flags.iter().map(|(path, text)| read_override(schema, path, text, Origin::Flag(path.clone()))).collect()
 }
 
 /// The layers laid over each other.
-pub(crate) struct Merged {
+pub(crate) struct MergedLayers {
     /// The value that won, by key, with its origin.
-    pub(crate) values: Values,
+    pub(crate) values: SourceValues,
     pub(crate) problems: Vec<Problem>,
-    layers: Vec<Values>,
+    layers: Vec<SourceValues>,
     broken: bool,
 }
 
 /// Lays readings over the defaults, the later over the earlier.
-pub(crate) fn merge(schema: &Schema, readings: Vec<Reading>) -> Merged {
-    let mut merged = Merged { values: defaults(schema), problems: Vec::new(), layers: vec![defaults(schema)], broken: false };
+pub(crate) fn merge(schema: &Schema, readings: Vec<SourceReading>) -> MergedLayers {
+    let mut merged = MergedLayers { values: defaults(schema), problems: Vec::new(), layers: vec![defaults(schema)], broken: false };
     for reading in readings {
         merged.values.extend(reading.values.clone());
         merged.layers.push(reading.values);
@@ -77,7 +77,7 @@ pub(crate) fn merge(schema: &Schema, readings: Vec<Reading>) -> Merged {
     merged
 }
 
-impl Merged {
+impl MergedLayers {
     /// Whether something is wrong with that key or a part of it already.
     fn is_faulty(&self, path: &str) -> bool {
         let below = |key: &str| key.strip_prefix(path).is_some_and(|rest| matches!(rest.chars().next(), None | Some('[' | '.' | '_')));
@@ -123,13 +123,13 @@ impl Merged {
     /// Lets the typed settings be filled although that key is wrong; the problems already found keep them from being used.
     fn stand_in(&mut self, key: &'static KeySpec) {
         let Some(value) = from_text(&key.kind, key.example, Path::new("")) else { return };
-        let placed = Placed { value, origin: Origin::Default };
-        self.layers.push(Values::from([(key.path, placed)]));
+        let placed = PlacedValue { value, origin: Origin::Default };
+        self.layers.push(SourceValues::from([(key.path, placed)]));
     }
 
     /// The typed settings.
     pub(crate) fn fill<T: DeserializeOwned>(&mut self) -> Option<T> {
-        let layers = self.layers.iter().fold(Config::builder(), |builder, layer| builder.add_source(Layer(layer.clone())));
+        let layers = self.layers.iter().fold(Config::builder(), |builder, layer| builder.add_source(SettingsLayer(layer.clone())));
         match layers.build().and_then(Config::try_deserialize) {
             Ok(settings) => Some(settings),
             Err(error) => {

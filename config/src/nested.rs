@@ -9,8 +9,8 @@ use toml::de::{DeArray, DeString, DeTable, DeValue};
 use crate::kind::Kind;
 use crate::nearest::nearest;
 use crate::problem::{Fault, Origin, Problem};
-use crate::schema::{Found, KeySpec, find_among, names_among};
-use crate::strict::{Reader, default_of, join, snippet};
+use crate::schema::{KeySpec, SchemaEntry, find_among, names_among};
+use crate::strict::{StrictReader, default_of, join, snippet};
 use crate::value::{Field, HIDDEN, Row, Value, from_toml};
 
 /// The longest web page in settings, in bytes.
@@ -18,12 +18,12 @@ const PAGE_BYTES_MAX: u64 = 1 << 16;
 
 /// What a value has to be, and whether it is hidden where mistakes are told.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wanted {
+pub(crate) struct ExpectedValue {
     pub(crate) kind: &'static Kind,
     pub(crate) is_secret: bool,
 }
 
-impl Wanted {
+impl ExpectedValue {
     pub(crate) fn by(key: &'static KeySpec) -> Self {
         Self { kind: &key.kind, is_secret: key.secret }
     }
@@ -45,9 +45,9 @@ fn meant(fields: &'static [KeySpec], name: &str) -> Option<String> {
     same.or_else(|| nearest(name, names_among(fields).chain(below)))
 }
 
-impl Reader<'_> {
+impl StrictReader<'_> {
     /// The value, or `None` where something in it is wrong, which has been told then.
-    pub(crate) fn value(&mut self, wanted: Wanted, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
+    pub(crate) fn value(&mut self, wanted: ExpectedValue, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         match (wanted.kind, value.get_ref()) {
             (Kind::Tables(fields), DeValue::Array(items)) => self.tables(wanted, fields, path, items, &value.span()),
             (Kind::List { item, max } | Kind::OneOrMore { item, max }, DeValue::Array(items)) => {
@@ -72,14 +72,14 @@ impl Reader<'_> {
     }
 
     /// Tells that a value is of another type or outside its range.
-    pub(crate) fn invalid(&mut self, wanted: Wanted, path: &str, span: &Range<usize>) {
+    pub(crate) fn invalid(&mut self, wanted: ExpectedValue, path: &str, span: &Range<usize>) {
         let value = self.written(span, wanted.is_hidden());
         self.problem(span, path.to_owned(), value, Fault::Invalid { allowed: wanted.kind.allowed() });
     }
 
     fn list(
         &mut self,
-        wanted: Wanted,
+        wanted: ExpectedValue,
         (item, max): (&'static Kind, usize),
         path: &str,
         items: &DeArray<'_>,
@@ -108,7 +108,7 @@ impl Reader<'_> {
 
     fn tables(
         &mut self,
-        wanted: Wanted,
+        wanted: ExpectedValue,
         fields: &'static [KeySpec],
         path: &str,
         items: &DeArray<'_>,
@@ -159,7 +159,7 @@ impl Reader<'_> {
     /// A table of which only the value of that field is written.
     fn short_table(
         &mut self,
-        wanted: Wanted,
+        wanted: ExpectedValue,
         fields: &'static [KeySpec],
         name: &str,
         path: &str,
@@ -182,8 +182,8 @@ impl Reader<'_> {
         for (name, value) in table {
             let (below, at) = (join(path, name.get_ref()), name.span());
             let (field, read) = match find_among(fields, name.get_ref()) {
-                Some(Found::Key(field)) => (field, self.value(Wanted::by(field), &below, value)),
-                Some(Found::SecretFile(field)) => (field, self.secret_value(field, below.clone(), &at, value)),
+                Some(SchemaEntry::Key(field)) => (field, self.value(ExpectedValue::by(field), &below, value)),
+                Some(SchemaEntry::SecretFile(field)) => (field, self.secret_value(field, below.clone(), &at, value)),
                 None => {
                     self.unknown_field(fields, below, name, value);
                     continue;
@@ -219,7 +219,7 @@ impl Reader<'_> {
     }
 
     /// A table with free names, each in its canonical spelling.
-    fn map(&mut self, wanted: Wanted, path: &str, table: &DeTable<'_>, span: &Range<usize>) -> Option<Value> {
+    fn map(&mut self, wanted: ExpectedValue, path: &str, table: &DeTable<'_>, span: &Range<usize>) -> Option<Value> {
         let Kind::Map { name: names, item, max } = wanted.kind else { return None };
         let before = self.out.problems.len();
         if table.len() > *max {

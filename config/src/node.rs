@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use crate::layers::{Merged, merge, read_env, read_flags};
+use crate::layers::{MergedLayers, merge, read_env, read_flags};
 use crate::node_keys::NODE;
 use crate::problem::{Origin, Problem, Problems};
 use crate::rules::RULES;
 use crate::schema::Reload;
 use crate::settings::NodeSettings;
 use crate::show::Effective;
-use crate::strict::{Reading, SecretFiles, Values, read_file, read_text};
+use crate::strict::{SecretFiles, SourceReading, SourceValues, read_file, read_text};
 
 /// Valid settings, and where each came from.
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ pub struct Loaded {
 
 /// The winning value of every key that has one, with its origin.
 #[derive(Debug, Clone)]
-pub struct Provenance(pub(crate) Values);
+pub struct Provenance(pub(crate) SourceValues);
 
 impl Provenance {
     /// Where the value of that key came from; [`Origin::Default`] also for a key that is unset.
@@ -71,7 +71,7 @@ fn load_layers(
     env: impl Iterator<Item = (String, String)>,
     flags: &[(String, String)],
 ) -> Result<Loaded, Problems> {
-    let mut readings: Vec<Reading> = Vec::new();
+    let mut readings: Vec<SourceReading> = Vec::new();
     readings.extend(file.map(|(path, text)| read_file(&NODE, text, path, SecretFiles::Follow)));
     readings.extend(read_env(&NODE, env));
     readings.extend(read_flags(&NODE, flags));
@@ -84,12 +84,12 @@ fn load_layers(
     Ok(Loaded { settings, provenance: Provenance(merged.values) })
 }
 
-/// [`Merged::fill`] says why it made nothing, so this is never the only problem.
+/// [`MergedLayers::fill`] says why it made nothing, so this is never the only problem.
 pub(crate) fn unfilled() -> Problem {
     Problem { origin: Origin::Default, key: String::new(), value: None, fault: crate::Fault::Rule("no settings could be made".to_owned()) }
 }
 
-fn check_rules(merged: &mut Merged, settings: &NodeSettings) {
+fn check_rules(merged: &mut MergedLayers, settings: &NodeSettings) {
     for rule in RULES {
         if let Some(what) = (rule.broken)(settings) {
             merged.break_rule(rule.keys, what);

@@ -9,12 +9,12 @@ use crate::written_origin::origin_of;
 
 /// A table, and what leads to it.
 #[derive(Clone)]
-struct Place<'a> {
+struct TablePath<'a> {
     path: String,
     row: &'a Row,
 }
 
-impl<'a> Place<'a> {
+impl<'a> TablePath<'a> {
     /// The table in that field, if there is one.
     fn below(&self, name: &str) -> Option<Self> {
         Some(Self { path: format!("{}.{name}", self.path), row: self.row.table(name)? })
@@ -26,21 +26,21 @@ impl<'a> Place<'a> {
 }
 
 /// A rule that is broken: the field to blame, and why.
-type Broken = (&'static str, String);
+type BrokenRule = (&'static str, String);
 
 /// Everything that is wrong with these origins of that file.
 pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
     let mut problems = taken_hosts(file, rows);
     problems.extend(taken_names(file, rows));
     for (i, row) in rows.iter().enumerate() {
-        let origin = Place { path: format!("origin[{i}]"), row };
-        let mut check = |place: Option<Place<'_>>, rules: fn(&Row) -> Vec<Broken>| {
+        let origin = TablePath { path: format!("origin[{i}]"), row };
+        let mut check = |place: Option<TablePath<'_>>, rules: fn(&Row) -> Vec<BrokenRule>| {
             let found = place.iter().flat_map(|place| rules(place.row).into_iter().map(|broken| problem(file, place, broken)));
             problems.extend(found.collect::<Vec<_>>());
         };
         check(Some(origin.clone()), upstream_rules);
         check(origin.below("tls"), tls_rules);
-        let rules = row.tables("rule").enumerate().map(|(j, row)| Place { path: format!("origin[{i}].rule[{j}]"), row });
+        let rules = row.tables("rule").enumerate().map(|(j, row)| TablePath { path: format!("origin[{i}].rule[{j}]"), row });
         for route in std::iter::once(origin.clone()).chain(rules) {
             check(route.below("key").and_then(|key| key.below("query")), query_rules);
             check(route.below("request"), field_rules);
@@ -50,7 +50,7 @@ pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
     problems
 }
 
-fn problem(file: &Path, place: &Place<'_>, (name, rule): Broken) -> Problem {
+fn problem(file: &Path, place: &TablePath<'_>, (name, rule): BrokenRule) -> Problem {
     let field = place.field(name);
     let line = field.and_then(|field| field.line).or(place.row.line);
     let origin = Origin::File { path: file.to_owned(), line };
@@ -83,12 +83,12 @@ fn taken_names(file: &Path, rows: &[Row]) -> Vec<Problem> {
     let is_taken = |row: &Row| row.text("name").is_some_and(|name| unnamed.iter().any(|other| other == name));
     let blame = |(i, row)| {
         let rule = "another origin without a name is called so after its first host".to_owned();
-        problem(file, &Place { path: format!("origin[{i}]"), row }, ("name", rule))
+        problem(file, &TablePath { path: format!("origin[{i}]"), row }, ("name", rule))
     };
     rows.iter().enumerate().filter(|(_, row)| is_taken(row)).map(blame).collect()
 }
 
-fn upstream_rules(origin: &Row) -> Vec<Broken> {
+fn upstream_rules(origin: &Row) -> Vec<BrokenRule> {
     let mut broken = Vec::new();
     let mut urls: Vec<&str> = origin.tables("upstreams").filter_map(|upstream| upstream.text("url")).collect();
     urls.sort_unstable();
@@ -101,7 +101,7 @@ fn upstream_rules(origin: &Row) -> Vec<Broken> {
     broken
 }
 
-fn tls_rules(tls: &Row) -> Vec<Broken> {
+fn tls_rules(tls: &Row) -> Vec<BrokenRule> {
     let mut broken = Vec::new();
     for (given, lacking) in [("cert", "key"), ("key", "cert")] {
         if tls.text(given).is_some() && tls.text(lacking).is_none() {
@@ -114,7 +114,7 @@ fn tls_rules(tls: &Row) -> Vec<Broken> {
     broken
 }
 
-fn query_rules(query: &Row) -> Vec<Broken> {
+fn query_rules(query: &Row) -> Vec<BrokenRule> {
     let given: Vec<&'static str> = ["only", "drop", "mode"].into_iter().filter(|name| query.fields.contains_key(*name)).collect();
     match given[..] {
         [first, second, ..] => vec![(second, format!("give either {first} or {second}, not both"))],
@@ -123,7 +123,7 @@ fn query_rules(query: &Row) -> Vec<Broken> {
     }
 }
 
-fn field_rules(fields: &Row) -> Vec<Broken> {
+fn field_rules(fields: &Row) -> Vec<BrokenRule> {
     let set = fields.texts_by_name("set");
     let both = fields.texts("remove").into_iter().find(|name| set.contains_key(name));
     both.map(|name| ("remove", format!("{name} is set as well: a field that is set replaces the old one"))).into_iter().collect()

@@ -6,89 +6,92 @@ use crate::settings::{AuthMode, FRAME_EXTRA, NodeSettings};
 use crate::units::{AutoSpan, ByteSize};
 
 /// One rule: the keys that it looks at, the one to blame first, and what to say when it is broken.
-pub(crate) struct Rule {
+pub(crate) struct CrossKeyRule {
     pub(crate) keys: &'static [&'static str],
     pub(crate) broken: fn(&NodeSettings) -> Option<String>,
 }
 
-pub(crate) const RULES: &[Rule] = &[
-    Rule { keys: &["http.listen", "auth.mode"], broken: |s| open_listener(s, s.http.listen) },
-    Rule { keys: &["admin.listen", "auth.mode"], broken: |s| open_listener(s, s.admin.listen) },
-    Rule { keys: &["auth.token", "auth.mode"], broken: |s| tokens_without_mode(s) },
-    Rule { keys: &["http.cors_origins", "auth.mode"], broken: |s| open_to_every_page(s) },
-    Rule { keys: &["admin.listen", "http.listen"], broken: |s| taken(s, "admin.listen") },
-    Rule { keys: &["proxy.listen"], broken: |s| taken(s, "proxy.listen") },
-    Rule { keys: &["proxy.plain_listen"], broken: |s| taken(s, "proxy.plain_listen") },
-    Rule { keys: &["proxy.purge_listen"], broken: |s| taken(s, "proxy.purge_listen") },
-    Rule { keys: &["proxy.plain_listen", "proxy.tls"], broken: |s| plain_twice(s) },
-    Rule { keys: &["peer.join", "peer.ca", "peer.cert", "peer.key"], broken: |s| join_without_identity(s) },
-    Rule { keys: &["peer.advertise"], broken: |s| advertised_nowhere(s) },
-    Rule { keys: &["peer.frame_bytes_max", "limits.value_bytes"], broken: |s| short_frame(s) },
-    Rule {
+pub(crate) const RULES: &[CrossKeyRule] = &[
+    CrossKeyRule { keys: &["http.listen", "auth.mode"], broken: |s| open_listener(s, s.http.listen) },
+    CrossKeyRule { keys: &["admin.listen", "auth.mode"], broken: |s| open_listener(s, s.admin.listen) },
+    CrossKeyRule { keys: &["auth.token", "auth.mode"], broken: |s| tokens_without_mode(s) },
+    CrossKeyRule { keys: &["http.cors_origins", "auth.mode"], broken: |s| open_to_every_page(s) },
+    CrossKeyRule { keys: &["admin.listen", "http.listen"], broken: |s| taken(s, "admin.listen") },
+    CrossKeyRule { keys: &["proxy.listen"], broken: |s| taken(s, "proxy.listen") },
+    CrossKeyRule { keys: &["proxy.plain_listen"], broken: |s| taken(s, "proxy.plain_listen") },
+    CrossKeyRule { keys: &["proxy.purge_listen"], broken: |s| taken(s, "proxy.purge_listen") },
+    CrossKeyRule { keys: &["proxy.plain_listen", "proxy.tls"], broken: |s| plain_twice(s) },
+    CrossKeyRule { keys: &["peer.join", "peer.ca", "peer.cert", "peer.key"], broken: |s| join_without_identity(s) },
+    CrossKeyRule { keys: &["peer.advertise"], broken: |s| advertised_nowhere(s) },
+    CrossKeyRule { keys: &["peer.frame_bytes_max", "limits.value_bytes"], broken: |s| short_frame(s) },
+    CrossKeyRule {
         keys: &["peer.reconnect_max", "peer.reconnect_min"],
         broken: |s| below(s.peer.reconnect_max < s.peer.reconnect_min, "peer.reconnect_min", &s.peer.reconnect_min),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["replication.resend_max", "replication.resend_min"],
         broken: |s| below(s.replication.resend_max < s.replication.resend_min, "replication.resend_min", &s.replication.resend_min),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["replication.clock_ahead_max", "replication.clock_ahead_alarm"],
         broken: |s| {
             let alarm = s.replication.clock_ahead_alarm;
             below(s.replication.clock_ahead_max < alarm, "replication.clock_ahead_alarm", &alarm)
         },
     },
-    Rule {
+    CrossKeyRule {
         keys: &["replication.repair_interval_max", "replication.repair_interval_min"],
         broken: |s| {
             let min = s.replication.repair_interval_min;
             below(s.replication.repair_interval_max < min, "replication.repair_interval_min", &min)
         },
     },
-    Rule { keys: &["store.log_bytes_max", "replication.hint_bytes_max"], broken: |s| short_log(s) },
-    Rule {
+    CrossKeyRule { keys: &["store.log_bytes_max", "replication.hint_bytes_max"], broken: |s| short_log(s) },
+    CrossKeyRule {
         keys: &["store.disk_bytes", "store.evictable_bytes"],
         broken: |s| below(s.store.disk_bytes < s.store.evictable_bytes, "store.evictable_bytes", &s.store.evictable_bytes),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["store.disk_bytes", "store.log_bytes_max"],
         broken: |s| below(s.store.disk_bytes < s.store.log_bytes_max, "store.log_bytes_max", &s.store.log_bytes_max),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["limits.body_bytes_in_flight", "limits.value_bytes"],
         broken: |s| below(s.limits.body_bytes_in_flight < s.limits.value_bytes, "limits.value_bytes", &s.limits.value_bytes),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["limits.body_bytes_in_flight", "limits.batch_bytes_max"],
         broken: |s| below(s.limits.body_bytes_in_flight < s.limits.batch_bytes_max, "limits.batch_bytes_max", &s.limits.batch_bytes_max),
     },
-    Rule { keys: &["strong.deadline", "strong.step"], broken: |s| below(s.strong.deadline < s.strong.step, "strong.step", &s.strong.step) },
-    Rule {
+    CrossKeyRule {
+        keys: &["strong.deadline", "strong.step"],
+        broken: |s| below(s.strong.deadline < s.strong.step, "strong.step", &s.strong.step),
+    },
+    CrossKeyRule {
         keys: &["strong.channel_queue_bytes", "limits.value_bytes"],
         broken: |s| below(s.strong.channel_queue_bytes < s.limits.value_bytes, "limits.value_bytes", &s.limits.value_bytes),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["strong.store_queue_bytes", "limits.value_bytes"],
         broken: |s| below(s.strong.store_queue_bytes < s.limits.value_bytes, "limits.value_bytes", &s.limits.value_bytes),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["peer.frame_bytes_max", "strong.page_bytes"],
         broken: |s| below(s.peer.frame_bytes_max < s.strong.page_bytes, "strong.page_bytes", &s.strong.page_bytes),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["locks.ttl_max", "locks.ttl_min"],
         broken: |s| below(s.locks.ttl_max < s.locks.ttl_min, "locks.ttl_min", &s.locks.ttl_min),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["limits.body_bytes_in_flight", "transactions.bytes_max"],
         broken: |s| below(s.limits.body_bytes_in_flight < s.transactions.bytes_max, "transactions.bytes_max", &s.transactions.bytes_max),
     },
-    Rule {
+    CrossKeyRule {
         keys: &["limits.value_bytes", "sagas.bytes_max"],
         broken: |s| below(s.limits.value_bytes < s.sagas.bytes_max, "sagas.bytes_max", &s.sagas.bytes_max),
     },
-    Rule { keys: &["council.election_timeout", "council.heartbeat"], broken: |s| hasty_election(s) },
+    CrossKeyRule { keys: &["council.election_timeout", "council.heartbeat"], broken: |s| hasty_election(s) },
 ];
 
 fn below(is_below: bool, other: &str, value: &dyn std::fmt::Display) -> Option<String> {

@@ -149,7 +149,7 @@ pub struct Schema {
 
 /// What a name stands for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Found {
+pub(crate) enum SchemaEntry {
     /// A key.
     Key(&'static KeySpec),
     /// The `_file` form of a secret.
@@ -157,11 +157,11 @@ pub(crate) enum Found {
 }
 
 /// The key or `_file` form of that name among `keys`.
-pub(crate) fn find_among(keys: &'static [KeySpec], name: &str) -> Option<Found> {
+pub(crate) fn find_among(keys: &'static [KeySpec], name: &str) -> Option<SchemaEntry> {
     let secret = name.strip_suffix("_file");
     keys.iter().find_map(|key| match key.path {
-        path if path == name => Some(Found::Key(key)),
-        path if key.has_file_form() && secret == Some(path) => Some(Found::SecretFile(key)),
+        path if path == name => Some(SchemaEntry::Key(key)),
+        path if key.has_file_form() && secret == Some(path) => Some(SchemaEntry::SecretFile(key)),
         _ => None,
     })
 }
@@ -183,7 +183,7 @@ impl Schema {
         self.keys().find(|key| key.path == path)
     }
 
-    pub(crate) fn find(&self, path: &str) -> Option<Found> {
+    pub(crate) fn find(&self, path: &str) -> Option<SchemaEntry> {
         self.sections.iter().find_map(|section| find_among(section.keys, path))
     }
 

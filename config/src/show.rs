@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::problem::Origin;
 use crate::schema::{KeySpec, Reload, Schema};
-use crate::strict::Values;
+use crate::strict::SourceValues;
 use crate::value::{Row, Value};
 
 /// One line of `config show`.
@@ -25,7 +25,7 @@ pub struct Setting {
 pub struct Effective(Vec<Setting>);
 
 impl Effective {
-    pub(crate) fn of(schema: &Schema, values: &Values) -> Self {
+    pub(crate) fn of(schema: &Schema, values: &SourceValues) -> Self {
         let mut settings = Vec::new();
         for key in schema.keys() {
             let placed = values.get(key.path);

@@ -11,9 +11,9 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use crate::kind::Kind;
-use crate::nested::Wanted;
+use crate::nested::ExpectedValue;
 use crate::problem::{Fault, Origin, Problem};
-use crate::schema::{Found, KeySpec, Schema, env_name};
+use crate::schema::{KeySpec, Schema, SchemaEntry, env_name};
 use crate::value::{HIDDEN, Value, from_text};
 
 /// The longest settings file that is read, in bytes.
@@ -24,18 +24,18 @@ const SECRET_BYTES_MAX: u64 = 1 << 16;
 
 /// A value and where it was written.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Placed {
+pub(crate) struct PlacedValue {
     pub(crate) value: Value,
     pub(crate) origin: Origin,
 }
 
 /// The values of one source by key.
-pub(crate) type Values = BTreeMap<&'static str, Placed>;
+pub(crate) type SourceValues = BTreeMap<&'static str, PlacedValue>;
 
 /// What came of reading one source.
 #[derive(Debug, Default)]
-pub(crate) struct Reading {
-    pub(crate) values: Values,
+pub(crate) struct SourceReading {
+    pub(crate) values: SourceValues,
     pub(crate) problems: Vec<Problem>,
     /// Whether the text was no TOML, so that what seems to be missing may be there.
     pub(crate) broken: bool,
@@ -43,7 +43,7 @@ pub(crate) struct Reading {
     pub(crate) fills: Vec<(Range<usize>, String)>,
 }
 
-impl Reading {
+impl SourceReading {
     /// The text that was read, with what other files held put in. Comments and all else stay, and so does the line of each key.
     pub(crate) fn filled(&self, text: &str) -> String {
         let mut fills: Vec<_> = self.fills.iter().collect();
@@ -64,9 +64,9 @@ pub(crate) enum SecretFiles {
 }
 
 /// Where the source's lines begin, to tell the line of a byte.
-pub(crate) struct Lines(Vec<usize>);
+pub(crate) struct LineStarts(Vec<usize>);
 
-impl Lines {
+impl LineStarts {
     fn of(text: &str) -> Self {
         Self(text.bytes().enumerate().filter(|(_, b)| *b == b'\n').map(|(i, _)| i).collect())
     }
@@ -77,22 +77,22 @@ impl Lines {
 }
 
 /// One reading in progress.
-pub(crate) struct Reader<'a> {
+pub(crate) struct StrictReader<'a> {
     schema: &'a Schema,
     text: &'a str,
     /// The place of the source as a whole.
     pub(crate) origin: Origin,
-    lines: Lines,
+    lines: LineStarts,
     pub(crate) base: PathBuf,
     secret_files: SecretFiles,
-    pub(crate) out: Reading,
+    pub(crate) out: SourceReading,
 }
 
 /// Reads a file's text strictly; `path` names it in every origin, and relative paths in it count from its directory.
-pub(crate) fn read_file(schema: &Schema, text: &str, path: &Path, secret_files: SecretFiles) -> Reading {
+pub(crate) fn read_file(schema: &Schema, text: &str, path: &Path, secret_files: SecretFiles) -> SourceReading {
     let origin = Origin::File { path: path.to_owned(), line: None };
     let base = path.parent().map(Path::to_owned).unwrap_or_default();
-    let mut reader = Reader { schema, text, origin, lines: Lines::of(text), base, secret_files, out: Reading::default() };
+    let mut reader = StrictReader { schema, text, origin, lines: LineStarts::of(text), base, secret_files, out: SourceReading::default() };
     let (table, errors) = DeTable::parse_recoverable(text);
     for error in &errors {
         let span = error.span().unwrap_or_default();
@@ -107,21 +107,21 @@ pub(crate) fn read_file(schema: &Schema, text: &str, path: &Path, secret_files: 
 }
 
 /// Reads one variable or flag: a dotted path and the text that it was set to.
-pub(crate) fn read_override(schema: &Schema, path: &str, text: &str, origin: Origin) -> Reading {
+pub(crate) fn read_override(schema: &Schema, path: &str, text: &str, origin: Origin) -> SourceReading {
     let is_env = matches!(origin, Origin::Env(_));
-    let mut reader = Reader {
+    let mut reader = StrictReader {
         schema,
         text,
         origin,
-        lines: Lines(Vec::new()),
+        lines: LineStarts(Vec::new()),
         base: PathBuf::new(),
         secret_files: SecretFiles::Follow,
-        out: Reading::default(),
+        out: SourceReading::default(),
     };
     let whole = 0..text.len();
     match schema.find(path) {
-        Some(Found::Key(key)) => reader.override_key(key),
-        Some(Found::SecretFile(key)) => {
+        Some(SchemaEntry::Key(key)) => reader.override_key(key),
+        Some(SchemaEntry::SecretFile(key)) => {
             if let Some((value, _)) = reader.secret(key, path.to_owned(), &whole, text) {
                 reader.keep(key, &whole, value);
             }
@@ -171,7 +171,7 @@ pub(crate) fn join(prefix: &str, name: &str) -> String {
     if prefix.is_empty() { name.to_owned() } else { format!("{prefix}.{name}") }
 }
 
-impl Reader<'_> {
+impl StrictReader<'_> {
     fn origin_at(&self, span: &Range<usize>) -> Origin {
         match &self.origin {
             Origin::File { path, .. } => Origin::File { path: path.clone(), line: Some(self.lines.at(span.start)) },
@@ -196,7 +196,7 @@ impl Reader<'_> {
     }
 
     fn keep(&mut self, key: &KeySpec, span: &Range<usize>, value: Value) {
-        let placed = Placed { value, origin: self.origin_at(span) };
+        let placed = PlacedValue { value, origin: self.origin_at(span) };
         self.out.values.insert(key.path, placed);
     }
 
@@ -205,8 +205,8 @@ impl Reader<'_> {
             let path = join(prefix, name.get_ref());
             let found = if name.get_ref().contains('.') { None } else { self.schema.find(&path) };
             match (found, value.get_ref()) {
-                (Some(Found::Key(key)), _) => self.file_key(key, name, value),
-                (Some(Found::SecretFile(key)), _) => self.file_secret(key, path, name, value),
+                (Some(SchemaEntry::Key(key)), _) => self.file_key(key, name, value),
+                (Some(SchemaEntry::SecretFile(key)), _) => self.file_secret(key, path, name, value),
                 (None, DeValue::Table(inner)) if self.schema.is_section(&path) => self.section(inner, &path),
                 (None, _) if self.schema.is_section(&path) => {
                     let allowed = format!("a section: write [{path}] and its keys below");
@@ -235,7 +235,7 @@ impl Reader<'_> {
     }
 
     fn file_key(&mut self, key: &'static KeySpec, name: &Spanned<DeString<'_>>, value: &Spanned<DeValue<'_>>) {
-        if let Some(read) = self.value(Wanted::by(key), key.path, value) {
+        if let Some(read) = self.value(ExpectedValue::by(key), key.path, value) {
             self.keep(key, &name.span(), read);
         }
     }
@@ -297,7 +297,7 @@ impl Reader<'_> {
         let as_toml =
             if is_list { text.starts_with('[') } else { matches!(key.kind, Kind::Tables(_) | Kind::Table { .. } | Kind::Map { .. }) };
         if as_toml && let Ok(value) = DeValue::parse(text) {
-            if let Some(read) = self.value(Wanted::by(key), key.path, &value) {
+            if let Some(read) = self.value(ExpectedValue::by(key), key.path, &value) {
                 self.keep(key, &whole, read);
             }
             return;
@@ -321,7 +321,7 @@ pub(crate) fn default_of(key: &KeySpec) -> Option<Value> {
 }
 
 /// The default of every key that has one.
-pub(crate) fn defaults(schema: &Schema) -> Values {
-    let of = |key: &'static KeySpec| Some((key.path, Placed { value: default_of(key)?, origin: Origin::Default }));
+pub(crate) fn defaults(schema: &Schema) -> SourceValues {
+    let of = |key: &'static KeySpec| Some((key.path, PlacedValue { value: default_of(key)?, origin: Origin::Default }));
     schema.keys().filter_map(of).collect()
 }

@@ -162,7 +162,7 @@ pub(crate) fn certify_node(
     validity: Duration,
 ) -> Result<String, IssueError> {
     let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    certify(ca, &Leaf { subject: identity.node.to_string(), uri: identity.uri(), names, usages: &usages }, key, now, validity)
+    certify(ca, &LeafSubject { subject: identity.node.to_string(), uri: identity.uri(), names, usages: &usages }, key, now, validity)
 }
 
 /// A client's certificate: SAN URI `spiffe://<cluster>/client/<name>`. No daemon takes it for a peer.
@@ -183,12 +183,12 @@ pub fn issue_client(
     let uri = format!("spiffe://{cluster}/client/{name}");
     let usages = [ExtendedKeyUsagePurpose::ClientAuth];
     let key = new_key(&PKCS_ECDSA_P256_SHA256)?;
-    let certificate = certify(ca, &Leaf { subject: name.to_owned(), uri, names: &[], usages: &usages }, &key, now, validity)?;
+    let certificate = certify(ca, &LeafSubject { subject: name.to_owned(), uri, names: &[], usages: &usages }, &key, now, validity)?;
     Ok(CertificatePem { certificate, key: key.serialize_pem() })
 }
 
 /// What distinguishes one leaf certificate from another.
-struct Leaf<'a> {
+struct LeafSubject<'a> {
     subject: String,
     uri: String,
     names: &'a [String],
@@ -202,7 +202,7 @@ pub(crate) fn signer(ca: &CertificatePem) -> Result<Issuer<'static, KeyPair>, Is
 
 fn certify(
     ca: &CertificatePem,
-    leaf: &Leaf<'_>,
+    leaf: &LeafSubject<'_>,
     key: &impl PublicKeyData,
     now: WallMicros,
     validity: Duration,

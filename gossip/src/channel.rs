@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::wire::{Answer, FrameError, PeerBytes, WireVersion, frame_of, length_of, read_frame, read_header};
+use crate::wire::{AnswerFrame, FrameError, PeerBytes, WireVersion, frame_of, length_of, read_frame, read_header};
 
 /// A stream of frames both ways. Dropping it ends it: properly if [`ChannelSender::finish`] was called, else as broken.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Channel {
         frame_bytes_max: usize,
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, FrameError> {
-        send.write_all(&frame_of(&Answer::Open)).await.map_err(|e| FrameError::Broken(e.to_string()))?;
+        send.write_all(&frame_of(&AnswerFrame::Open)).await.map_err(|e| FrameError::Broken(e.to_string()))?;
         Ok(Self::new(send, receive, version, frame_bytes_max, false, Some(Arc::new(permit))))
     }
 
@@ -153,10 +153,10 @@ impl ChannelReceiver {
     pub async fn recv(&mut self) -> Result<Option<Bytes>, ChannelError> {
         if self.answer_due {
             match read_header(&mut self.stream, "answer").await? {
-                Answer::Open => self.answer_due = false,
-                Answer::Busy => return Err(ChannelError::Busy),
-                Answer::Refused(reason) => return Err(ChannelError::Refused(reason)),
-                Answer::Done | Answer::Late | Answer::Overran => return Err(FrameError::Malformed("answer").into()),
+                AnswerFrame::Open => self.answer_due = false,
+                AnswerFrame::Busy => return Err(ChannelError::Busy),
+                AnswerFrame::Refused(reason) => return Err(ChannelError::Refused(reason)),
+                AnswerFrame::Done | AnswerFrame::Late | AnswerFrame::Overran => return Err(FrameError::Malformed("answer").into()),
             }
         }
         Ok(read_frame(&mut self.stream, self.frame_bytes_max).await?)

@@ -27,9 +27,9 @@ const TOLERATED_PACKETS: u64 = 8;
 
 /// Makes a controller for each connection.
 #[derive(Debug)]
-pub(crate) struct Patient(Arc<CubicConfig>);
+pub(crate) struct PatientFactory(Arc<CubicConfig>);
 
-impl Patient {
+impl PatientFactory {
     /// With so many bytes at the start.
     pub(crate) fn new(initial_window_bytes: u64) -> Self {
         let mut cubic = CubicConfig::default();
@@ -38,23 +38,23 @@ impl Patient {
     }
 }
 
-impl ControllerFactory for Patient {
+impl ControllerFactory for PatientFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let cubic = Cubic::new(Arc::clone(&self.0), now, mtu);
-        Box::new(PatientCubic { config: Arc::clone(&self.0), cubic, losses: Losses::new(now), mtu })
+        Box::new(PatientCubic { config: Arc::clone(&self.0), cubic, losses: RoundLosses::new(now), mtu })
     }
 }
 
 /// The losses of one round trip.
 #[derive(Debug, Clone, Copy)]
-struct Losses {
+struct RoundLosses {
     /// What is acknowledged and was sent after this ends the round trip.
     since: Instant,
     bytes: u64,
     is_filled: bool,
 }
 
-impl Losses {
+impl RoundLosses {
     const fn new(now: Instant) -> Self {
         Self { since: now, bytes: 0, is_filled: false }
     }
@@ -79,7 +79,7 @@ impl Losses {
 struct PatientCubic {
     config: Arc<CubicConfig>,
     cubic: Cubic,
-    losses: Losses,
+    losses: RoundLosses,
     mtu: u16,
 }
 
@@ -93,7 +93,7 @@ impl Controller for PatientCubic {
         if is_persistent {
             // Nothing at all got through for a while: the path was cut, and nobody knows what it is like now. A new connection would begin like this.
             self.cubic = Cubic::new(Arc::clone(&self.config), now, self.mtu);
-            self.losses = Losses::new(now);
+            self.losses = RoundLosses::new(now);
             return;
         }
         let is_marked = lost_bytes == 0;
@@ -142,8 +142,8 @@ mod tests {
     #[test]
     fn m7_a_path_is_full_when_a_filled_window_loses_more_than_a_few_packets_in_a_round_trip() {
         let start = Clock::now().into_std();
-        let lost = |losses: &mut Losses, packets: u64| losses.lost(packets * u64::from(MTU), WINDOW, MTU);
-        let mut losses = Losses::new(start);
+        let lost = |losses: &mut RoundLosses, packets: u64| losses.lost(packets * u64::from(MTU), WINDOW, MTU);
+        let mut losses = RoundLosses::new(start);
         assert!(!lost(&mut losses, 50), "nobody filled it");
 
         let later = start + Duration::from_millis(100);
@@ -158,10 +158,10 @@ mod tests {
     #[test]
     fn m7_half_of_a_small_window_and_a_fiftieth_of_a_large_one_are_too_much() {
         let start = Clock::now().into_std();
-        let mut losses = Losses::new(start);
+        let mut losses = RoundLosses::new(start);
         losses.arrived(start, start, true);
         assert!(!losses.lost(2000, 4000, MTU) && losses.lost(1, 4000, MTU));
-        let mut losses = Losses::new(start);
+        let mut losses = RoundLosses::new(start);
         losses.arrived(start, start, true);
         assert!(!losses.lost(20_000, 1_000_000, MTU) && losses.lost(1, 1_000_000, MTU));
     }

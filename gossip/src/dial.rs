@@ -10,9 +10,9 @@ use tokio::time::sleep;
 use tracing::{debug, info};
 
 use crate::greet::{self, GreetError};
-use crate::links::Link;
+use crate::links::PeerLink;
 use crate::peers::Liveness;
-use crate::shared::Core;
+use crate::shared::MeshCore;
 use crate::wire::{CloseCode, Traffic};
 
 /// The waits between dials, with jitter.
@@ -36,12 +36,17 @@ impl DialPauses {
     }
 }
 
-fn seed_for(core: &Core, whom: &[u8]) -> u64 {
+fn seed_for(core: &MeshCore, whom: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(whom, core.process)
 }
 
 /// Dials the addresses of a name, one after the other.
-pub(crate) async fn dial_name(core: &Arc<Core>, name: &str, traffic: Traffic, expect: Option<NodeId>) -> Result<Arc<Link>, GreetError> {
+pub(crate) async fn dial_name(
+    core: &Arc<MeshCore>,
+    name: &str,
+    traffic: Traffic,
+    expect: Option<NodeId>,
+) -> Result<Arc<PeerLink>, GreetError> {
     let addresses = core.sockets.resolve(name).await.map_err(|e| GreetError::Address(format!("{name}: {e}")))?;
     let mut outcome = Err(GreetError::Address(format!("{name} has no address other than ours")));
     let ours = core.endpoint.local_addr().ok();
@@ -55,7 +60,7 @@ pub(crate) async fn dial_name(core: &Arc<Core>, name: &str, traffic: Traffic, ex
 }
 
 /// Sees to it that every peer in the table has a task which keeps it connected.
-pub(crate) fn keep_all(core: &Arc<Core>) {
+pub(crate) fn keep_all(core: &Arc<MeshCore>) {
     let table = core.table.load();
     let mut dialing = lock(&core.dialing);
     for (node, peer) in &table.peers {
@@ -66,7 +71,7 @@ pub(crate) fn keep_all(core: &Arc<Core>) {
 }
 
 /// Keeps a peer connected for as long as it is in the table and has not left. A connection that the peer made counts.
-async fn keep(core: Arc<Core>, node: NodeId) {
+async fn keep(core: Arc<MeshCore>, node: NodeId) {
     let mut backoff = DialPauses::new(seed_for(&core, &node.0.to_le_bytes()), &core.options.bounds);
     while !core.has_left() {
         let known = core.table.load().get(node).filter(|peer| peer.liveness != Liveness::Left).map(|peer| peer.address.clone());
@@ -91,7 +96,7 @@ async fn keep(core: Arc<Core>, node: NodeId) {
     dialing.failures.remove(&node);
 }
 
-fn note_failure(core: &Core, node: NodeId, error: &GreetError) {
+fn note_failure(core: &MeshCore, node: NodeId, error: &GreetError) {
     debug!(peer = %node, %error, "not connected");
     if matches!(
         error,
@@ -106,7 +111,7 @@ fn note_failure(core: &Core, node: NodeId, error: &GreetError) {
 }
 
 /// Begins to make the bulk connection to a peer, unless that is under way.
-pub(crate) fn begin_bulk(core: &Arc<Core>, node: NodeId) {
+pub(crate) fn begin_bulk(core: &Arc<MeshCore>, node: NodeId) {
     let Some(address) = core.table.load().get(node).map(|peer| peer.address.clone()) else { return };
     if !lock(&core.dialing).bulk.insert(node) {
         return;
@@ -127,7 +132,7 @@ pub(crate) fn begin_bulk(core: &Arc<Core>, node: NodeId) {
 ///
 /// - a peer: then it is in the table, and [`keep`] looks after it; the seed is only looked at again when that has failed for a while;
 /// - ourselves: tried seldom, as a name may come to mean somebody else.
-pub(crate) async fn seed(core: Arc<Core>, name: String) {
+pub(crate) async fn seed(core: Arc<MeshCore>, name: String) {
     let mut backoff = DialPauses::new(seed_for(&core, name.as_bytes()), &core.options.bounds);
     let patience = core.options.bounds.idle_timeout + core.options.bounds.backoff_max;
     let mut told = false;

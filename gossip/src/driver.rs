@@ -7,9 +7,9 @@ use isochrone_ident::lock;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::health::PathSample;
-use crate::links::Link;
+use crate::links::PeerLink;
 use crate::peers::Liveness;
-use crate::shared::Core;
+use crate::shared::MeshCore;
 use crate::wire::Traffic;
 use crate::{dial, greet, metrics};
 
@@ -22,7 +22,7 @@ const SLOW_EVERY: u64 = 5;
 const FAREWELL: Duration = Duration::from_millis(20);
 
 /// Takes incoming connections until the mesh is left.
-pub(crate) async fn accept(core: Arc<Core>) {
+pub(crate) async fn accept(core: Arc<MeshCore>) {
     while let Some(incoming) = core.endpoint.accept().await {
         let Ok(permit) = core.inbound.handshakes.clone().try_acquire_owned() else {
             core.note_refused("too-many-handshakes", &incoming.remote_address().ip().to_string(), "too many handshakes at once");
@@ -38,7 +38,7 @@ pub(crate) async fn accept(core: Arc<Core>) {
 }
 
 /// Drives membership and the path statistics until the mesh is left.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(core: Arc<MeshCore>) {
     let mut left = core.left.subscribe();
     let mut rounds = interval(PATHS_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -63,13 +63,13 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
-fn fire(core: &Core) {
+fn fire(core: &MeshCore) {
     let wall = (core.options.wall)();
     core.with_peers(|peers, now| peers.timeout(now, wall));
 }
 
 /// Tells membership what QUIC and the callers have seen of each link (M6).
-fn observe(core: &Core) {
+fn observe(core: &MeshCore) {
     // One that another has taken the place of may still carry much.
     lock(&core.links).all().for_each(|link| count(link));
     let links = lock(&core.links).in_use();
@@ -86,7 +86,7 @@ fn observe(core: &Core) {
 }
 
 /// Sets the gauges of each peer.
-fn show(core: &Core) {
+fn show(core: &MeshCore) {
     let table = core.table.load();
     crate::peers::notice::show(&table);
     for liveness in [Liveness::Alive, Liveness::Suspect, Liveness::Down, Liveness::Left] {
@@ -107,19 +107,19 @@ fn show(core: &Core) {
     }
 }
 
-fn count(link: &Link) {
+fn count(link: &PeerLink) {
     let [sent, received, lost] = link.take_counts(&link.connection.stats());
     metrics::bytes([sent, received]);
     metrics::lost(lost);
 }
 
-fn sample(link: &Link) -> PathSample {
+fn sample(link: &PeerLink) -> PathSample {
     let stats = link.connection.stats();
     PathSample { rtt: stats.path.rtt, sent_packets: stats.path.sent_packets, lost_packets: stats.path.lost_packets, link: link.number }
 }
 
 /// Forgets peers that the council has removed meanwhile, and closes their connections (M2).
-fn ask_admission(core: &Core) {
+fn ask_admission(core: &MeshCore) {
     for (node, peer) in &core.table.load_full().peers {
         if let Err(reason) = core.admission.admit(&peer.identity) {
             core.expel(*node, &reason);
@@ -134,7 +134,7 @@ fn ask_admission(core: &Core) {
 }
 
 /// Runs what leaving needs: tells the peers, then closes everything, within the bound.
-pub(crate) async fn leave(core: &Core) {
+pub(crate) async fn leave(core: &MeshCore) {
     let until = Instant::now() + core.options.bounds.leave_timeout;
     if core.left.send_replace(true) {
         return;

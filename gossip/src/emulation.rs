@@ -76,17 +76,17 @@ pub struct EmulatedLink {
 
 /// A live handle on [`EmulatedSockets`]. Cheap to clone; changes hold for packets from then on.
 #[derive(Debug, Clone)]
-pub struct Emulation(Arc<Shared>);
+pub struct Emulation(Arc<EmulationShared>);
 
 /// Real sockets with emulated distance.
 #[derive(Debug, Clone)]
 pub struct EmulatedSockets {
     real: RealSockets,
-    shared: Arc<Shared>,
+    shared: Arc<EmulationShared>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct EmulationShared {
     links: Mutex<BTreeMap<SocketAddr, EmulatedLink>>,
     rng: Mutex<StdRng>,
     queue_bytes_max: usize,
@@ -128,7 +128,7 @@ impl EmulatedSockets {
     #[must_use]
     pub fn new(real: RealSockets, seed: u64, queue_bytes_max: usize) -> (Self, Emulation) {
         let rng = Mutex::new(StdRng::seed_from_u64(seed));
-        let shared = Arc::new(Shared { links: Mutex::default(), rng, queue_bytes_max });
+        let shared = Arc::new(EmulationShared { links: Mutex::default(), rng, queue_bytes_max });
         (Self { real, shared: shared.clone() }, Emulation(shared))
     }
 }
@@ -136,7 +136,7 @@ impl EmulatedSockets {
 impl Sockets for EmulatedSockets {
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let socket = self.real.bind_std(addr)?;
-        let line = Arc::new(Line { state: Mutex::default(), due: Condvar::new() });
+        let line = Arc::new(DelayLine { state: Mutex::default(), due: Condvar::new() });
         let (thread_line, thread_socket) = (line.clone(), socket.try_clone()?);
         std::thread::Builder::new().name("emulation".to_owned()).spawn(move || thread_line.run(&thread_socket))?;
         let inner = TokioRuntime.wrap_udp_socket(socket)?;
@@ -151,49 +151,49 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
 
 /// Packets on their way from one socket.
 #[derive(Debug)]
-struct Line {
+struct DelayLine {
     state: Mutex<LineState>,
     due: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct LineState {
-    packets: BinaryHeap<Packet>,
+    packets: BinaryHeap<DelayedPacket>,
     bytes: usize,
     count: u64,
     closed: bool,
 }
 
 #[derive(Debug)]
-struct Packet {
+struct DelayedPacket {
     due: Instant,
     number: u64,
     to: SocketAddr,
     bytes: Box<[u8]>,
 }
 
-impl PartialEq for Packet {
+impl PartialEq for DelayedPacket {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Packet {}
+impl Eq for DelayedPacket {}
 
-impl PartialOrd for Packet {
+impl PartialOrd for DelayedPacket {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Packet {
+impl Ord for DelayedPacket {
     /// Reversed, as the heap gives its greatest first.
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (other.due, other.number).cmp(&(self.due, self.number))
     }
 }
 
-impl Line {
+impl DelayLine {
     fn push(&self, due: Instant, to: SocketAddr, bytes: &[u8], bytes_max: usize) {
         let mut state = lock(&self.state);
         if state.bytes + bytes.len() > bytes_max {
@@ -203,7 +203,7 @@ impl Line {
         let first = state.packets.peek().is_none_or(|packet| due < packet.due);
         (state.bytes, state.count) = (state.bytes + bytes.len(), state.count + 1);
         let number = state.count;
-        state.packets.push(Packet { due, number, to, bytes: bytes.into() });
+        state.packets.push(DelayedPacket { due, number, to, bytes: bytes.into() });
         drop(state);
         if first {
             self.due.notify_one();
@@ -211,7 +211,7 @@ impl Line {
     }
 
     /// The next packet when it is due; `None` once the socket is gone.
-    fn next(&self) -> Option<Packet> {
+    fn next(&self) -> Option<DelayedPacket> {
         let mut state = lock(&self.state);
         loop {
             if state.closed {
@@ -243,8 +243,8 @@ impl Line {
 #[derive(Debug)]
 struct EmulatedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    line: Arc<Line>,
-    shared: Arc<Shared>,
+    line: Arc<DelayLine>,
+    shared: Arc<EmulationShared>,
 }
 
 impl EmulatedSocket {

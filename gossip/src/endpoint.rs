@@ -12,8 +12,8 @@ use quinn::{
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::congestion::Patient;
-use crate::tls::Material;
+use crate::congestion::PatientFactory;
+use crate::tls::TlsMaterial;
 use crate::{Bounds, Sockets};
 
 /// Bytes of a connection id.
@@ -83,12 +83,12 @@ pub(crate) fn transport_of(bounds: &Bounds) -> Arc<TransportConfig> {
         .packet_threshold(PACKET_THRESHOLD)
         .ack_frequency_config(Some(acknowledging))
         .mtu_discovery_config(Some(MtuDiscoveryConfig::default()))
-        .congestion_controller_factory(Arc::new(Patient::new(INITIAL_WINDOW_BYTES)));
+        .congestion_controller_factory(Arc::new(PatientFactory::new(INITIAL_WINDOW_BYTES)));
     Arc::new(transport)
 }
 
 /// Settings for connections that we take.
-pub(crate) fn server_config_of(material: &Material, transport: &Arc<TransportConfig>, handshakes_max: usize) -> ServerConfig {
+pub(crate) fn server_config_of(material: &TlsMaterial, transport: &Arc<TransportConfig>, handshakes_max: usize) -> ServerConfig {
     let mut config = ServerConfig::with_crypto(material.server.clone());
     // No address validation tokens: every connection proves itself anew.
     let mut tokens = ValidationTokenConfig::default();
@@ -98,7 +98,7 @@ pub(crate) fn server_config_of(material: &Material, transport: &Arc<TransportCon
 }
 
 /// Settings for connections that we make.
-pub(crate) fn client_config_of(material: &Material, transport: &Arc<TransportConfig>, ids: &ConnectionIds) -> ClientConfig {
+pub(crate) fn client_config_of(material: &TlsMaterial, transport: &Arc<TransportConfig>, ids: &ConnectionIds) -> ClientConfig {
     let mut config = ClientConfig::new(material.client.clone());
     let ids = ids.clone();
     config.transport_config(transport.clone()).token_store(Arc::new(NoneTokenStore)).initial_dst_cid_provider(Arc::new(move || ids.draw()));

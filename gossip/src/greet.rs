@@ -17,10 +17,10 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::links::{Claim, Link, Taken};
+use crate::links::{LinkClaim, LinkTaken, PeerLink};
 use crate::membership::identity::Address;
-use crate::shared::Core;
-use crate::wire::{CloseCode, FrameError, Greeting, Hello, Traffic, WireVersion, frame_of, read_header};
+use crate::shared::MeshCore;
+use crate::wire::{CloseCode, FrameError, GreetingFrame, PeerHello, Traffic, WireVersion, frame_of, read_header};
 use crate::{PeerIdentity, metrics, serve};
 
 /// The name sent as SNI. Daemons are known by their SAN URI, so it is the same for all of them.
@@ -99,7 +99,12 @@ fn handshake_word(error: &ConnectionError) -> &'static str {
 const FIRST_ANSWER: Duration = Duration::from_secs(1);
 
 /// Dials an address and greets whoever is there, who must be `expect` if that is given.
-pub(crate) async fn dial(core: &Arc<Core>, addr: SocketAddr, traffic: Traffic, expect: Option<NodeId>) -> Result<Arc<Link>, GreetError> {
+pub(crate) async fn dial(
+    core: &Arc<MeshCore>,
+    addr: SocketAddr,
+    traffic: Traffic,
+    expect: Option<NodeId>,
+) -> Result<Arc<PeerLink>, GreetError> {
     let config = crate::endpoint::client_config_of(&core.material.load(), &core.transport, &core.connection_ids);
     let mut connecting = core.endpoint.connect_with(config, addr, SERVER_NAME).map_err(|e| GreetError::Address(e.to_string()))?;
     let within = core.options.bounds.handshake_timeout;
@@ -116,7 +121,7 @@ pub(crate) async fn dial(core: &Arc<Core>, addr: SocketAddr, traffic: Traffic, e
 }
 
 /// Greets a peer that dialed us; what it is refused for is counted.
-pub(crate) async fn accept(core: &Arc<Core>, incoming: quinn::Incoming) {
+pub(crate) async fn accept(core: &Arc<MeshCore>, incoming: quinn::Incoming) {
     let addr = incoming.remote_address();
     let within = core.options.bounds.handshake_timeout;
     let greeted = timeout(within, async {
@@ -129,7 +134,7 @@ pub(crate) async fn accept(core: &Arc<Core>, incoming: quinn::Incoming) {
 }
 
 /// Makes a greeted connection a link; closes one that was not greeted, with the reason.
-fn settle(core: &Arc<Core>, connection: &Connection, greeted: Result<Link, GreetError>) -> Result<Arc<Link>, GreetError> {
+fn settle(core: &Arc<MeshCore>, connection: &Connection, greeted: Result<PeerLink, GreetError>) -> Result<Arc<PeerLink>, GreetError> {
     let outcome = greeted.and_then(|link| admit(core, link));
     if let Err(error) = &outcome {
         let code = if let GreetError::Refused { code, .. } = error { *code } else { CloseCode::BadGreeting };
@@ -138,7 +143,12 @@ fn settle(core: &Arc<Core>, connection: &Connection, greeted: Result<Link, Greet
     outcome
 }
 
-async fn greet_as_dialer(core: &Core, connection: &Connection, traffic: Traffic, expect: Option<NodeId>) -> Result<Link, GreetError> {
+async fn greet_as_dialer(
+    core: &MeshCore,
+    connection: &Connection,
+    traffic: Traffic,
+    expect: Option<NodeId>,
+) -> Result<PeerLink, GreetError> {
     let (version, identity) = certified(core, connection)?;
     if expect.is_some_and(|node| node != identity.node) {
         return Err(GreetError::refused(CloseCode::BadIdentity, format!("{identity} answers instead of the peer that was dialed")));
@@ -156,14 +166,14 @@ async fn greet_as_dialer(core: &Core, connection: &Connection, traffic: Traffic,
     Ok(link_of(core, connection, theirs, core.me.identity.node))
 }
 
-async fn greet_as_acceptor(core: &Core, connection: &Connection) -> Result<Link, GreetError> {
+async fn greet_as_acceptor(core: &MeshCore, connection: &Connection) -> Result<PeerLink, GreetError> {
     let (version, identity) = certified(core, connection)?;
     let (mut send, mut receive) = connection.accept_bi().await?;
     let theirs = read_header(&mut receive, "greeting").await.map_err(|e| unreadable(connection, &e))?;
     let theirs = check_hello(core, theirs, version, &identity)?;
     let ours = hello(core, version, theirs.traffic, theirs.serial);
     let link = link_of(core, connection, theirs, identity.node);
-    if matches!(lock(&core.links).judge(&link), crate::links::Standing::Taken) {
+    if matches!(lock(&core.links).judge(&link), crate::links::LinkStanding::Taken) {
         return Err(taken(&link));
     }
     send.write_all(&frame_of(&ours)).await.map_err(|e| closed_or(connection, &e.to_string()))?;
@@ -187,7 +197,7 @@ fn unreadable(connection: &Connection, error: &FrameError) -> GreetError {
 }
 
 /// What the handshake alone tells: the version (M3), and an identity that may be here (M2).
-fn certified(core: &Core, connection: &Connection) -> Result<(WireVersion, PeerIdentity), GreetError> {
+fn certified(core: &MeshCore, connection: &Connection) -> Result<(WireVersion, PeerIdentity), GreetError> {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let version = data.and_then(|data| WireVersion::of_alpn(data.protocol.as_deref()?));
     let version = version.ok_or_else(|| GreetError::refused(CloseCode::WrongVersion, "no version was negotiated"))?;
@@ -200,7 +210,7 @@ fn certified(core: &Core, connection: &Connection) -> Result<(WireVersion, PeerI
 }
 
 /// M2: of this cluster, not ourselves, and admitted.
-fn check_identity(core: &Core, identity: &PeerIdentity) -> Result<(), GreetError> {
+fn check_identity(core: &MeshCore, identity: &PeerIdentity) -> Result<(), GreetError> {
     let me = &core.me.identity;
     if identity.cluster != me.cluster {
         let reason = format!("the peer is of cluster {}, this is {}", identity.cluster, me.cluster);
@@ -213,12 +223,12 @@ fn check_identity(core: &Core, identity: &PeerIdentity) -> Result<(), GreetError
 }
 
 /// What we say of ourselves.
-fn hello(core: &Core, version: WireVersion, traffic: Traffic, serial: u64) -> Greeting {
-    Greeting::Hello(Hello { version, profile: core.me.clone(), process: core.process, serial, traffic })
+fn hello(core: &MeshCore, version: WireVersion, traffic: Traffic, serial: u64) -> GreetingFrame {
+    GreetingFrame::Hello(PeerHello { version, profile: core.me.clone(), process: core.process, serial, traffic })
 }
 
 /// A certified peer of this cluster may have said that our store is retired, or that we were removed (M2).
-fn heeded(core: &Core, by: &PeerIdentity, error: GreetError) -> GreetError {
+fn heeded(core: &MeshCore, by: &PeerIdentity, error: GreetError) -> GreetError {
     if let GreetError::ByPeer(code) = error {
         core.heed(by.node, Some(code));
     }
@@ -226,8 +236,8 @@ fn heeded(core: &Core, by: &PeerIdentity, error: GreetError) -> GreetError {
 }
 
 /// M2: the greeting must say what the certificate says, and its store may not be a retired one.
-fn check_hello(core: &Core, greeting: Greeting, version: WireVersion, identity: &PeerIdentity) -> Result<Hello, GreetError> {
-    let Greeting::Hello(hello) = greeting;
+fn check_hello(core: &MeshCore, greeting: GreetingFrame, version: WireVersion, identity: &PeerIdentity) -> Result<PeerHello, GreetError> {
+    let GreetingFrame::Hello(hello) = greeting;
     if hello.version != version {
         let reason = format!("version {} was negotiated and {} is spoken", version.0, hello.version.0);
         return Err(GreetError::refused(CloseCode::WrongVersion, reason));
@@ -243,11 +253,17 @@ fn check_hello(core: &Core, greeting: Greeting, version: WireVersion, identity: 
     Ok(hello)
 }
 
-fn link_of(core: &Core, connection: &Connection, hello: Hello, dialer: NodeId) -> Link {
-    Link {
+fn link_of(core: &MeshCore, connection: &Connection, hello: PeerHello, dialer: NodeId) -> PeerLink {
+    PeerLink {
         number: core.next_serial(),
         connection: connection.clone(),
-        claim: Claim { process: hello.process, incarnation: hello.profile.incarnation, dialer, serial: hello.serial, since: core.now() },
+        claim: LinkClaim {
+            process: hello.process,
+            incarnation: hello.profile.incarnation,
+            dialer,
+            serial: hello.serial,
+            since: core.now(),
+        },
         profile: hello.profile,
         traffic: hello.traffic,
         version: hello.version,
@@ -255,19 +271,19 @@ fn link_of(core: &Core, connection: &Connection, hello: Hello, dialer: NodeId) -
     }
 }
 
-fn taken(link: &Link) -> GreetError {
+fn taken(link: &PeerLink) -> GreetError {
     let reason =
         format!("another process is connected as {}, with an incarnation not older than {}", link.profile.identity, link.claim.incarnation);
     GreetError::refused(CloseCode::NodeIdTaken, reason)
 }
 
 /// Adds the link, sends those that it replaces on their way, and begins to serve it.
-fn admit(core: &Arc<Core>, link: Link) -> Result<Arc<Link>, GreetError> {
+fn admit(core: &Arc<MeshCore>, link: PeerLink) -> Result<Arc<PeerLink>, GreetError> {
     let link = Arc::new(link);
     let (dead, spare) = match lock(&core.links).add(link.clone(), core.options.bounds.connections_max) {
-        Taken::Added { dead, spare } => (dead, spare),
-        Taken::Refused => return Err(taken(&link)),
-        Taken::Full => return Err(GreetError::refused(CloseCode::TooManyConnections, "too many connections")),
+        LinkTaken::Added { dead, spare } => (dead, spare),
+        LinkTaken::Refused => return Err(taken(&link)),
+        LinkTaken::Full => return Err(GreetError::refused(CloseCode::TooManyConnections, "too many connections")),
     };
     metrics::greeted(link.claim.dialer == core.me.identity.node);
     debug!(peer = %link.profile.identity, address = %link.profile.address, traffic = link.traffic.as_str(), dialer = %link.claim.dialer, "connected");
@@ -284,7 +300,7 @@ fn admit(core: &Arc<Core>, link: Link) -> Result<Arc<Link>, GreetError> {
 }
 
 /// Closes connections that are no longer used, once what is under way on them had time to end. Only their dialer does.
-fn retire(core: &Arc<Core>, spare: Vec<Arc<Link>>) {
+fn retire(core: &Arc<MeshCore>, spare: Vec<Arc<PeerLink>>) {
     let me = core.me.identity.node;
     let ours: Vec<_> = spare.into_iter().filter(|link| link.claim.dialer == me).collect();
     if ours.is_empty() {

@@ -21,9 +21,9 @@ use std::time::Duration;
 use isochrone_ident::{NodeId, WallMicros};
 use serde::{Deserialize, Serialize};
 
-use self::clock::Offsets;
+use self::clock::ClockOffsets;
 pub use self::clock::{CLOCK_ALARM_MS, ClockVerdict};
-use self::latency::Latencies;
+use self::latency::CallLatencies;
 
 /// Between two heartbeats on a link, in a mesh of up to [`PEERS_AT_FULL_RATE`] peers; in a larger one it grows with the number.
 const BEAT_EVERY: Duration = Duration::from_millis(250);
@@ -127,7 +127,7 @@ pub enum CallOutcome {
 
 /// A heartbeat: small, so that it goes through where anything does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Beat {
+pub(crate) struct LinkBeat {
     /// Counts the sender's heartbeats on this link.
     pub(crate) sequence: u32,
     /// When the next is to be expected, in milliseconds.
@@ -154,7 +154,7 @@ const WINDOW: u32 = 16;
 
 /// Which of the peer's heartbeats came.
 #[derive(Debug, Default)]
-struct Hearing {
+struct BeatsHeard {
     last: Option<(Duration, u32)>,
     /// Bit 0 is the last heartbeat, bit 1 the one before.
     came: u16,
@@ -162,8 +162,8 @@ struct Hearing {
     every: Duration,
 }
 
-impl Hearing {
-    fn take(&mut self, now: Duration, beat: &Beat) {
+impl BeatsHeard {
+    fn take(&mut self, now: Duration, beat: &LinkBeat) {
         let advance = match self.last {
             // Late or repeated: it counts for nothing.
             Some((_, last)) if beat.sequence <= last => return,
@@ -200,23 +200,23 @@ fn loss_permille(received: u32, expected: u32) -> u16 {
 }
 
 #[derive(Debug, Default)]
-struct Link {
+struct LinkMonitor {
     /// Since when there is a connection.
     connected: Option<Duration>,
     beats_sent: u32,
-    hearing: Hearing,
+    hearing: BeatsHeard,
     /// What the peer's last heartbeat said, and when it came.
     told: Option<(Duration, Option<HeardYou>)>,
     failures: u32,
     failed_at: Duration,
     path: Option<PathSample>,
     path_loss_permille: u16,
-    latencies: Latencies,
-    offsets: Offsets,
+    latencies: CallLatencies,
+    offsets: ClockOffsets,
     health: LinkHealth,
 }
 
-impl Link {
+impl LinkMonitor {
     fn evaluate(&self, now: Duration, round_trip: Option<Duration>, every: Duration) -> LinkHealth {
         let failures = if now.saturating_sub(self.failed_at) < FAILURES_AGE { self.failures } else { 0 };
         let told_loss =
@@ -280,13 +280,13 @@ fn score(state: LinkState, loss_permille: u16, failures: u32) -> u8 {
 
 /// All links of this node.
 #[derive(Debug, Default)]
-pub(crate) struct Links {
-    links: BTreeMap<NodeId, Link>,
+pub(crate) struct LinkMonitors {
+    links: BTreeMap<NodeId, LinkMonitor>,
     due: BTreeSet<(Duration, NodeId)>,
     changed: bool,
 }
 
-impl Links {
+impl LinkMonitors {
     /// Between two heartbeats on a link, so that a large mesh is not drowned in them.
     fn every(&self) -> Duration {
         let peers = u32::try_from(self.due.len()).unwrap_or(u32::MAX);
@@ -298,7 +298,7 @@ impl Links {
         let link = self.links.entry(node).or_default();
         let is_new = link.connected.is_none();
         link.connected = Some(now);
-        link.hearing = Hearing::default();
+        link.hearing = BeatsHeard::default();
         link.told = None;
         if is_new {
             self.due.insert((now, node));
@@ -330,7 +330,7 @@ impl Links {
         now: Duration,
         wall: WallMicros,
         round_trip: impl Fn(NodeId) -> Option<Duration>,
-    ) -> Vec<(NodeId, Beat)> {
+    ) -> Vec<(NodeId, LinkBeat)> {
         let every = self.every();
         let mut beats = Vec::new();
         while let Some((_, node)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
@@ -340,13 +340,13 @@ impl Links {
             let Some(link) = self.links.get_mut(&node) else { continue };
             link.beats_sent = link.beats_sent.wrapping_add(1);
             let every_ms = u16::try_from(every.as_millis()).unwrap_or(u16::MAX);
-            beats.push((node, Beat { sequence: link.beats_sent, every_ms, wall, heard: link.hearing.tell(now) }));
+            beats.push((node, LinkBeat { sequence: link.beats_sent, every_ms, wall, heard: link.hearing.tell(now) }));
         }
         beats
     }
 
     /// A heartbeat came.
-    pub(crate) fn beat(&mut self, now: Duration, wall: WallMicros, from: NodeId, beat: &Beat, round_trip: Option<Duration>) {
+    pub(crate) fn beat(&mut self, now: Duration, wall: WallMicros, from: NodeId, beat: &LinkBeat, round_trip: Option<Duration>) {
         let Some(link) = self.links.get_mut(&from).filter(|link| link.connected.is_some()) else { return };
         link.hearing.take(now, beat);
         link.told = Some((now, beat.heard));
@@ -410,7 +410,9 @@ impl Links {
     }
 
     pub(crate) fn hedge_after(&self, node: NodeId, round_trip: Option<Duration>) -> Duration {
-        self.links.get(&node).map_or_else(|| Latencies::default().hedge_after(round_trip), |link| link.latencies.hedge_after(round_trip))
+        self.links
+            .get(&node)
+            .map_or_else(|| CallLatencies::default().hedge_after(round_trip), |link| link.latencies.hedge_after(round_trip))
     }
 
     /// How far that node's clock is ahead of ours, in milliseconds.

@@ -21,19 +21,19 @@ use crate::wire::{CloseCode, Profile, Traffic, WireVersion};
 
 /// A greeted connection to a peer.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     /// Counts this mesh's links: no two are equal.
     pub(crate) number: u64,
     pub(crate) connection: quinn::Connection,
     pub(crate) profile: Profile,
     pub(crate) traffic: Traffic,
     pub(crate) version: WireVersion,
-    pub(crate) claim: Claim,
+    pub(crate) claim: LinkClaim,
     /// What was last counted into metrics: bytes sent, bytes received, packets lost.
     pub(crate) counted: [AtomicU64; 3],
 }
 
-impl Link {
+impl PeerLink {
     pub(crate) fn node(&self) -> NodeId {
         self.profile.identity.node
     }
@@ -55,7 +55,7 @@ impl Link {
 
 /// What the choice between two connections to one peer goes by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Claim {
+pub(crate) struct LinkClaim {
     /// The peer's process.
     pub(crate) process: u64,
     /// The peer's incarnation.
@@ -70,7 +70,7 @@ pub(crate) struct Claim {
 
 /// The choice between a connection that is there and a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum LinkVerdict {
     /// Use the new one.
     New,
     /// Go on using the old one.
@@ -81,9 +81,9 @@ enum Verdict {
     Taken,
 }
 
-fn judge(old: &Claim, new: &Claim, simultaneous: Duration) -> Verdict {
+fn judge(old: &LinkClaim, new: &LinkClaim, simultaneous: Duration) -> LinkVerdict {
     if old.process != new.process {
-        return if new.incarnation > old.incarnation { Verdict::Restarted } else { Verdict::Taken };
+        return if new.incarnation > old.incarnation { LinkVerdict::Restarted } else { LinkVerdict::Taken };
     }
     let new_wins = if old.dialer == new.dialer {
         new.serial > old.serial
@@ -92,21 +92,21 @@ fn judge(old: &Claim, new: &Claim, simultaneous: Duration) -> Verdict {
     } else {
         true
     };
-    if new_wins { Verdict::New } else { Verdict::Old }
+    if new_wins { LinkVerdict::New } else { LinkVerdict::Old }
 }
 
 /// All connections, by peer. The first of a peer's vector is the one to use, spares come after it.
 #[derive(Debug)]
-pub(crate) struct Links {
-    by_peer: BTreeMap<(NodeId, Traffic), Vec<Arc<Link>>>,
+pub(crate) struct PeerLinks {
+    by_peer: BTreeMap<(NodeId, Traffic), Vec<Arc<PeerLink>>>,
     simultaneous: Duration,
 }
 
 /// What became of a new connection.
 #[derive(Debug)]
-pub(crate) enum Taken {
+pub(crate) enum LinkTaken {
     /// It was added. These are of no more use: at once, or after what is under way has ended.
-    Added { dead: Vec<Arc<Link>>, spare: Vec<Arc<Link>> },
+    Added { dead: Vec<Arc<PeerLink>>, spare: Vec<Arc<PeerLink>> },
     /// Another process has the node id.
     Refused,
     /// There are as many connections as there may be.
@@ -115,65 +115,65 @@ pub(crate) enum Taken {
 
 /// Whether a peer's new connection would be taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum LinkStanding {
     /// It would.
     Welcome,
     /// Another process has the node id.
     Taken,
 }
 
-impl Links {
+impl PeerLinks {
     /// None yet. Connections greeted within `simultaneous` of each other count as dialed at the same time.
     pub(crate) fn new(simultaneous: Duration) -> Self {
         Self { by_peer: BTreeMap::new(), simultaneous }
     }
 
     /// Whether another process, which is not older, is connected under the peer's node id (M2).
-    pub(crate) fn judge(&self, link: &Link) -> Standing {
-        let taken = |other: &Arc<Link>| other.is_open() && judge(&other.claim, &link.claim, self.simultaneous) == Verdict::Taken;
-        if self.of(link.node()).any(taken) { Standing::Taken } else { Standing::Welcome }
+    pub(crate) fn judge(&self, link: &PeerLink) -> LinkStanding {
+        let taken = |other: &Arc<PeerLink>| other.is_open() && judge(&other.claim, &link.claim, self.simultaneous) == LinkVerdict::Taken;
+        if self.of(link.node()).any(taken) { LinkStanding::Taken } else { LinkStanding::Welcome }
     }
 
     /// Adds a greeted connection, or refuses it.
-    pub(crate) fn add(&mut self, link: Arc<Link>, connections_max: usize) -> Taken {
-        if self.judge(&link) == Standing::Taken {
-            return Taken::Refused;
+    pub(crate) fn add(&mut self, link: Arc<PeerLink>, connections_max: usize) -> LinkTaken {
+        if self.judge(&link) == LinkStanding::Taken {
+            return LinkTaken::Refused;
         }
         if self.all().count() >= connections_max {
-            return Taken::Full;
+            return LinkTaken::Full;
         }
         let (node, simultaneous) = (link.node(), self.simultaneous);
-        let restarted = |other: &Arc<Link>| judge(&other.claim, &link.claim, simultaneous) == Verdict::Restarted;
+        let restarted = |other: &Arc<PeerLink>| judge(&other.claim, &link.claim, simultaneous) == LinkVerdict::Restarted;
         let dead: Vec<_> = self.of(node).filter(|other| restarted(other)).cloned().collect();
         let links = self.by_peer.entry((node, link.traffic)).or_default();
         links.retain(|other| other.is_open() && !restarted(other));
-        let wins = links.first().is_none_or(|old| judge(&old.claim, &link.claim, simultaneous) == Verdict::New);
+        let wins = links.first().is_none_or(|old| judge(&old.claim, &link.claim, simultaneous) == LinkVerdict::New);
         links.insert(if wins { 0 } else { links.len() }, link);
-        Taken::Added { dead, spare: links[1..].to_vec() }
+        LinkTaken::Added { dead, spare: links[1..].to_vec() }
     }
 
-    fn of(&self, node: NodeId) -> impl Iterator<Item = &Arc<Link>> {
+    fn of(&self, node: NodeId) -> impl Iterator<Item = &Arc<PeerLink>> {
         [Traffic::Foreground, Traffic::Bulk].into_iter().filter_map(move |traffic| self.by_peer.get(&(node, traffic))).flatten()
     }
 
     /// The connection to use.
-    pub(crate) fn best(&self, node: NodeId, traffic: Traffic) -> Option<Arc<Link>> {
+    pub(crate) fn best(&self, node: NodeId, traffic: Traffic) -> Option<Arc<PeerLink>> {
         self.by_peer.get(&(node, traffic))?.iter().find(|link| link.is_open()).cloned()
     }
 
-    /// Whether there is such a connection. One that has just ended counts until it is removed, a moment later: unlike [`Links::best`] this asks no connection, of which
+    /// Whether there is such a connection. One that has just ended counts until it is removed, a moment later: unlike [`PeerLinks::best`] this asks no connection, of which
     /// each has a lock.
     pub(crate) fn has(&self, node: NodeId, traffic: Traffic) -> bool {
         self.by_peer.contains_key(&(node, traffic))
     }
 
     /// The open foreground connection to whoever advertises that address.
-    pub(crate) fn at(&self, address: &str) -> Option<Arc<Link>> {
+    pub(crate) fn at(&self, address: &str) -> Option<Arc<PeerLink>> {
         self.all().find(|link| link.traffic == Traffic::Foreground && link.profile.address == address && link.is_open()).cloned()
     }
 
     /// Forgets a connection that has ended. Tells whether the peer has no foreground connection any more.
-    pub(crate) fn remove(&mut self, link: &Link) -> bool {
+    pub(crate) fn remove(&mut self, link: &PeerLink) -> bool {
         let place = (link.node(), link.traffic);
         let Some(links) = self.by_peer.get_mut(&place) else { return false };
         links.retain(|other| other.number != link.number);
@@ -184,12 +184,12 @@ impl Links {
     }
 
     /// All connections, in an order that does not depend on chance.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Link>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
         self.by_peer.values().flatten()
     }
 
     /// The connections in use, one for each peer and kind of traffic.
-    pub(crate) fn in_use(&self) -> Vec<Arc<Link>> {
+    pub(crate) fn in_use(&self) -> Vec<Arc<PeerLink>> {
         self.by_peer.values().filter_map(|links| links.iter().find(|link| link.is_open())).cloned().collect()
     }
 }
@@ -200,37 +200,37 @@ mod tests {
 
     const WINDOW: Duration = Duration::from_secs(3);
 
-    fn claim(dialer: u128, serial: u64, at_ms: u64) -> Claim {
-        Claim { process: 1, incarnation: Incarnation(5), dialer: NodeId(dialer), serial, since: Duration::from_millis(at_ms) }
+    fn claim(dialer: u128, serial: u64, at_ms: u64) -> LinkClaim {
+        LinkClaim { process: 1, incarnation: Incarnation(5), dialer: NodeId(dialer), serial, since: Duration::from_millis(at_ms) }
     }
 
     #[test]
     fn of_two_simultaneous_connections_both_ends_choose_the_same() {
         let (by_low, by_high) = (claim(1, 7, 1000), claim(2, 3, 1040));
-        assert_eq!(judge(&by_low, &by_high, WINDOW), Verdict::Old);
-        assert_eq!(judge(&by_high, &by_low, WINDOW), Verdict::New);
+        assert_eq!(judge(&by_low, &by_high, WINDOW), LinkVerdict::Old);
+        assert_eq!(judge(&by_high, &by_low, WINDOW), LinkVerdict::New);
     }
 
     #[test]
     fn a_connection_dialed_much_later_wins_whoever_dialed() {
-        assert_eq!(judge(&claim(1, 1, 1000), &claim(2, 1, 9000), WINDOW), Verdict::New);
-        assert_eq!(judge(&claim(2, 1, 1000), &claim(1, 1, 9000), WINDOW), Verdict::New);
+        assert_eq!(judge(&claim(1, 1, 1000), &claim(2, 1, 9000), WINDOW), LinkVerdict::New);
+        assert_eq!(judge(&claim(2, 1, 1000), &claim(1, 1, 9000), WINDOW), LinkVerdict::New);
     }
 
     #[test]
     fn of_two_connections_by_one_dialer_the_later_one_wins() {
-        assert_eq!(judge(&claim(1, 1, 1000), &claim(1, 2, 1001), WINDOW), Verdict::New);
-        assert_eq!(judge(&claim(1, 2, 1001), &claim(1, 1, 1002), WINDOW), Verdict::Old);
+        assert_eq!(judge(&claim(1, 1, 1000), &claim(1, 2, 1001), WINDOW), LinkVerdict::New);
+        assert_eq!(judge(&claim(1, 2, 1001), &claim(1, 1, 1002), WINDOW), LinkVerdict::Old);
     }
 
     #[test]
     fn m2_a_second_process_is_refused_unless_its_incarnation_is_newer() {
         let old = claim(2, 1, 1000);
-        let twin = Claim { process: 2, ..claim(2, 9, 5000) };
-        assert_eq!(judge(&old, &twin, WINDOW), Verdict::Taken);
-        let older = Claim { incarnation: Incarnation(4), ..twin };
-        assert_eq!(judge(&old, &older, WINDOW), Verdict::Taken);
-        let restarted = Claim { incarnation: Incarnation(6), ..twin };
-        assert_eq!(judge(&old, &restarted, WINDOW), Verdict::Restarted);
+        let twin = LinkClaim { process: 2, ..claim(2, 9, 5000) };
+        assert_eq!(judge(&old, &twin, WINDOW), LinkVerdict::Taken);
+        let older = LinkClaim { incarnation: Incarnation(4), ..twin };
+        assert_eq!(judge(&old, &older, WINDOW), LinkVerdict::Taken);
+        let restarted = LinkClaim { incarnation: Incarnation(6), ..twin };
+        assert_eq!(judge(&old, &restarted, WINDOW), LinkVerdict::Restarted);
     }
 }

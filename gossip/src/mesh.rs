@@ -15,10 +15,10 @@ use tracing::{info, warn};
 
 use crate::channel::Channel;
 use crate::endpoint::{self, ConnectionIds};
-use crate::peers::{PeerTable, Peers, PeersOptions};
+use crate::peers::{PeerTable, PeerTracker, PeersOptions};
 use crate::reload::{self, ReloadError};
 use crate::round_trips::RegionMatrix;
-use crate::shared::{Core, Parts};
+use crate::shared::{MeshCore, MeshParts};
 use crate::tls::TlsError;
 use crate::wire::{PeerBytes, Profile};
 use crate::{Admission, Call, CallError, MeshOptions, PeerIdentity, Service, ServiceId, Sockets, Traffic, dial, driver, metrics, rpc};
@@ -48,7 +48,7 @@ pub enum StartError {
 /// This daemon's place among the others. Cheap to clone; lives until [`Mesh::leave`] or the end of its runtime.
 #[derive(Clone)]
 pub struct Mesh {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<MeshCore>,
 }
 
 impl std::fmt::Debug for Mesh {
@@ -224,7 +224,7 @@ fn build(
     sockets: Arc<dyn Sockets>,
     service: Arc<dyn Service>,
     admission: Arc<dyn Admission>,
-) -> Result<Core, StartError> {
+) -> Result<MeshCore, StartError> {
     let material = options.load_material()?;
     metrics::certificate(material.expires_at);
     let mut rng = StdRng::seed_from_u64(start_seed(&options));
@@ -243,10 +243,10 @@ fn build(
     };
     let started = Instant::now();
     let knowing = PeersOptions { gateways: options.bounds.gateways, ..PeersOptions::new(me.clone(), rng.random()) };
-    let peers = Peers::new(knowing, started.elapsed()).map_err(|e| StartError::Advertise(e.to_string()))?;
+    let peers = PeerTracker::new(knowing, started.elapsed()).map_err(|e| StartError::Advertise(e.to_string()))?;
     let process = rng.random();
-    let parts = Parts { options, me, process, endpoint: quic, transport, sockets, service, admission, material, connection_ids, peers };
-    Ok(Core::new(parts, started))
+    let parts = MeshParts { options, me, process, endpoint: quic, transport, sockets, service, admission, material, connection_ids, peers };
+    Ok(MeshCore::new(parts, started))
 }
 
 /// Every start draws its own randomness, even from the same seed: connection ids and process numbers must not repeat.

@@ -21,15 +21,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_ident::{NodeId, Region, WallMicros};
 
-use self::notice::Notice;
+use self::notice::PeerNotice;
 pub use self::table::{Liveness, Peer, PeerTable};
 use crate::PeerIdentity;
-use crate::health::{CallOutcome, Links, PathSample};
-use crate::membership::directory::Fact;
-use crate::membership::identity::{Address, Identity, InvalidAddress};
-use crate::membership::wire::{Datagram, Malformed, Message, Row, message_datagram, pages};
-use crate::membership::{Membership, MembershipOptions};
-use crate::round_trips::{RegionMatrix, RoundTrips, differs};
+use crate::health::{CallOutcome, LinkMonitors, PathSample};
+use crate::membership::directory::NodeFact;
+use crate::membership::identity::{Address, InvalidAddress, PoolIdentity};
+use crate::membership::wire::{GossipMessage, MalformedDatagram, ParsedDatagram, RoundTripRow, message_datagram, pages};
+use crate::membership::{MembershipOptions, SwimMembership};
+use crate::round_trips::{MeasuredRoundTrips, RegionMatrix, differs};
 use crate::wire::Profile;
 
 /// How often a row of the matrix is published, and how soon after the last one that it differs from.
@@ -64,36 +64,36 @@ impl PeersOptions {
 }
 
 /// The state machine.
-pub(crate) struct Peers {
+pub(crate) struct PeerTracker {
     options: PeersOptions,
-    membership: Membership,
-    links: Links,
-    round_trips: RoundTrips,
+    membership: SwimMembership,
+    links: LinkMonitors,
+    round_trips: MeasuredRoundTrips,
     row_at: Duration,
     row_due: Duration,
     last_row: Vec<(Region, u32)>,
     numbers_due: Duration,
     dirty: bool,
     rejoined: u64,
-    notices: VecDeque<Notice>,
+    notices: VecDeque<PeerNotice>,
     sends: VecDeque<(NodeId, Bytes)>,
     table: Arc<PeerTable>,
     matrix: Arc<RegionMatrix>,
 }
 
-impl Peers {
+impl PeerTracker {
     /// A daemon that knows nobody yet.
     ///
     /// # Errors
     /// When its own address can't be told to others.
     pub(crate) fn new(options: PeersOptions, now: Duration) -> Result<Self, InvalidAddress> {
-        let me = Identity::of(&options.me)?;
+        let me = PoolIdentity::of(&options.me)?;
         let PeersOptions { seed, datagram_bytes_max, gateways, members_max, .. } = options;
         let node = me.node;
         Ok(Self {
-            membership: Membership::new(MembershipOptions { me, seed, datagram_bytes_max, gateways, members_max }, now),
-            links: Links::default(),
-            round_trips: RoundTrips::new(members_max),
+            membership: SwimMembership::new(MembershipOptions { me, seed, datagram_bytes_max, gateways, members_max }, now),
+            links: LinkMonitors::default(),
+            round_trips: MeasuredRoundTrips::new(members_max),
             row_at: now,
             row_due: now,
             last_row: Vec::new(),
@@ -108,12 +108,12 @@ impl Peers {
         })
     }
 
-    /// The current snapshot; [`Peers::refresh`] replaces it.
+    /// The current snapshot; [`PeerTracker::refresh`] replaces it.
     pub(crate) fn table(&self) -> &Arc<PeerTable> {
         &self.table
     }
 
-    /// The current matrix; [`Peers::refresh`] replaces it.
+    /// The current matrix; [`PeerTracker::refresh`] replaces it.
     pub(crate) fn round_trips(&self) -> &Arc<RegionMatrix> {
         &self.matrix
     }
@@ -124,11 +124,11 @@ impl Peers {
     }
 
     /// The next notice.
-    pub(crate) fn poll_notice(&mut self) -> Option<Notice> {
+    pub(crate) fn poll_notice(&mut self) -> Option<PeerNotice> {
         self.notices.pop_front()
     }
 
-    /// When to call [`Peers::timeout`] next.
+    /// When to call [`PeerTracker::timeout`] next.
     pub(crate) fn next_timeout(&self) -> Duration {
         self.links.next_timeout().into_iter().fold(self.membership.next_timeout(), Duration::min)
     }
@@ -149,7 +149,7 @@ impl Peers {
     /// # Errors
     /// When the address that it gives is none; nothing was changed.
     pub(crate) fn connected(&mut self, now: Duration, peer: &Profile) -> Result<(), InvalidAddress> {
-        let identity = Identity::of(peer)?;
+        let identity = PoolIdentity::of(peer)?;
         self.links.connected(now, identity.node);
         self.membership.connected(now, identity);
         Ok(())
@@ -194,28 +194,35 @@ impl Peers {
     /// A peer's datagram.
     ///
     /// # Errors
-    /// [`Malformed`]: the peer's fault, and nothing of it was used.
-    pub(crate) fn datagram(&mut self, now: Duration, wall: WallMicros, from: NodeId, bytes: &[u8]) -> Result<(), Malformed> {
-        match Datagram::decode(bytes)? {
-            Datagram::Pool(scope, data) => self.membership.pool_datagram(now, from, scope, data),
-            Datagram::Message(message) => self.message(now, wall, from, message, bytes),
+    /// [`MalformedDatagram`]: the peer's fault, and nothing of it was used.
+    pub(crate) fn datagram(&mut self, now: Duration, wall: WallMicros, from: NodeId, bytes: &[u8]) -> Result<(), MalformedDatagram> {
+        match ParsedDatagram::decode(bytes)? {
+            ParsedDatagram::Pool(scope, data) => self.membership.pool_datagram(now, from, scope, data),
+            ParsedDatagram::Message(message) => self.message(now, wall, from, message, bytes),
         }
     }
 
-    fn message(&mut self, now: Duration, wall: WallMicros, from: NodeId, message: Message, bytes: &[u8]) -> Result<(), Malformed> {
+    fn message(
+        &mut self,
+        now: Duration,
+        wall: WallMicros,
+        from: NodeId,
+        message: GossipMessage,
+        bytes: &[u8],
+    ) -> Result<(), MalformedDatagram> {
         match message {
-            Message::Summary(facts) => self.membership.summary(now, from, facts, bytes),
-            Message::Reach(report) => self.membership.reach_report(now, from, report)?,
-            Message::Row(row) => self.row(now, from, row, bytes),
-            Message::Beat(beat) => self.links.beat(now, wall, from, &beat, self.round_trips.min(from)),
-            Message::Ask => self.membership.answer(now, from),
-            Message::Suspected { scope, identity, swim } => self.membership.suspected(now, scope, &identity, swim),
-            Message::Leave(fact) => self.membership.farewell(now, from, fact)?,
+            GossipMessage::Summary(facts) => self.membership.summary(now, from, facts, bytes),
+            GossipMessage::Reach(report) => self.membership.reach_report(now, from, report)?,
+            GossipMessage::Row(row) => self.row(now, from, row, bytes),
+            GossipMessage::Beat(beat) => self.links.beat(now, wall, from, &beat, self.round_trips.min(from)),
+            GossipMessage::Ask => self.membership.answer(now, from),
+            GossipMessage::Suspected { scope, identity, swim } => self.membership.suspected(now, scope, &identity, swim),
+            GossipMessage::Leave(fact) => self.membership.farewell(now, from, fact)?,
         }
         Ok(())
     }
 
-    fn row(&mut self, now: Duration, from: NodeId, row: Row, bytes: &[u8]) {
+    fn row(&mut self, now: Duration, from: NodeId, row: RoundTripRow, bytes: &[u8]) {
         if self.round_trips.take(now, row) {
             self.membership.relay(from, bytes);
         }
@@ -225,11 +232,11 @@ impl Peers {
     pub(crate) fn timeout(&mut self, now: Duration, wall: WallMicros) {
         if let Some(lag) = self.membership.timeout(now) {
             self.links.stood_still(now, lag);
-            self.notice(Notice::StoodStill(lag));
+            self.notice(PeerNotice::StoodStill(lag));
         }
         let round_trips = &self.round_trips;
         for (node, beat) in self.links.beats(now, wall, |node| round_trips.min(node)) {
-            self.sends.push_back((node, message_datagram(&Message::Beat(beat))));
+            self.sends.push_back((node, message_datagram(&GossipMessage::Beat(beat))));
         }
         if self.row_at <= now {
             self.row_at = now + ROW_EVERY_MIN;
@@ -259,8 +266,8 @@ impl Peers {
         let by = self.membership.byline();
         let audience = self.membership.audience();
         for (part, cells) in (0..=u8::MAX).zip(pages(cells, self.options.datagram_bytes_max)) {
-            let row = Row { by, region: self.options.me.identity.region.clone(), part, cells };
-            let datagram = message_datagram(&Message::Row(row.clone()));
+            let row = RoundTripRow { by, region: self.options.me.identity.region.clone(), part, cells };
+            let datagram = message_datagram(&GossipMessage::Row(row.clone()));
             self.sends.extend(audience.iter().map(|node| (*node, datagram.clone())));
             self.round_trips.take(now, row);
         }
@@ -293,7 +300,7 @@ impl Peers {
     fn build(&self) -> PeerTable {
         let view = self.membership.view();
         let gateways = self.membership.all_gateways(&view);
-        let peer = |(node, fact): (NodeId, Fact)| (node, self.peer(fact, gateways.contains(&node)));
+        let peer = |(node, fact): (NodeId, NodeFact)| (node, self.peer(fact, gateways.contains(&node)));
         PeerTable {
             me: self.options.me.identity.node,
             peers: view.into_iter().map(peer).collect(),
@@ -303,8 +310,8 @@ impl Peers {
         }
     }
 
-    fn peer(&self, fact: Fact, gateway: bool) -> Peer {
-        let Identity { node, region, zone, store, incarnation, address, .. } = fact.identity;
+    fn peer(&self, fact: NodeFact, gateway: bool) -> Peer {
+        let PoolIdentity { node, region, zone, store, incarnation, address, .. } = fact.identity;
         let round_trip = self.round_trips.min(node);
         Peer {
             identity: PeerIdentity { cluster: self.options.me.identity.cluster.clone(), region, node },
@@ -326,32 +333,32 @@ impl Peers {
         let before = Arc::clone(&self.table);
         for (node, peer) in &after.peers {
             match before.peers.get(node) {
-                None => self.notice(Notice::Joined(*node, peer.liveness)),
+                None => self.notice(PeerNotice::Joined(*node, peer.liveness)),
                 Some(known) => self.tell_difference(*node, known, peer),
             }
         }
         if before.gateway != after.gateway {
-            self.notice(Notice::Gateway(after.gateway));
+            self.notice(PeerNotice::Gateway(after.gateway));
         }
         if self.membership.rejoined() > self.rejoined {
             self.rejoined = self.membership.rejoined();
-            self.notice(Notice::Rejoined);
+            self.notice(PeerNotice::Rejoined);
         }
     }
 
     fn tell_difference(&mut self, node: NodeId, before: &Peer, after: &Peer) {
         if after.incarnation > before.incarnation {
-            self.notice(Notice::Restarted(node));
+            self.notice(PeerNotice::Restarted(node));
         }
         if after.liveness != before.liveness {
-            self.notice(Notice::Liveness(node, after.liveness));
+            self.notice(PeerNotice::Liveness(node, after.liveness));
         }
         if after.link.state != before.link.state {
-            self.notice(Notice::Link(node, after.link.state));
+            self.notice(PeerNotice::Link(node, after.link.state));
         }
     }
 
-    fn notice(&mut self, notice: Notice) {
+    fn notice(&mut self, notice: PeerNotice) {
         if self.notices.len() < NOTICES_MAX {
             self.notices.push_back(notice);
         }

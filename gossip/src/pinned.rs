@@ -2,9 +2,9 @@
 
 use isochrone_pins::{MessagePins, StreamKind, recorded};
 
-use crate::membership::identity::Identity;
-use crate::membership::wire::{Datagram, Message};
-use crate::wire::{Answer, Greeting, Opening};
+use crate::membership::identity::PoolIdentity;
+use crate::membership::wire::{GossipMessage, ParsedDatagram};
+use crate::wire::{AnswerFrame, GreetingFrame, OpeningFrame};
 
 #[test]
 fn m3_greetings_headers_and_datagrams_keep_their_bytes() {
@@ -12,22 +12,22 @@ fn m3_greetings_headers_and_datagrams_keep_their_bytes() {
     let served = || recorded().filter(|stream| matches!(stream.kind, StreamKind::Call(_) | StreamKind::Channel(_)));
     let (mut messages, mut headers, mut updates) = (Vec::new(), Vec::new(), Vec::new());
     for datagram in of(StreamKind::Datagram) {
-        match Datagram::decode(datagram).expect("a release's datagram") {
-            Datagram::Message(_) => messages.push(&datagram[1..]),
-            Datagram::Pool(_, mut rest) => {
-                headers.push(take::<foca::Header<Identity>>(&mut rest));
+        match ParsedDatagram::decode(datagram).expect("a release's datagram") {
+            ParsedDatagram::Message(_) => messages.push(&datagram[1..]),
+            ParsedDatagram::Pool(_, mut rest) => {
+                headers.push(take::<foca::Header<PoolIdentity>>(&mut rest));
                 let Some((count, mut rest)) = rest.split_first_chunk() else { continue };
-                updates.extend((0..u16::from_be_bytes(*count)).map(|_| take::<foca::Member<Identity>>(&mut rest)));
+                updates.extend((0..u16::from_be_bytes(*count)).map(|_| take::<foca::Member<PoolIdentity>>(&mut rest)));
             }
         }
     }
     MessagePins::default()
-        .message::<Greeting>("greeting", of(StreamKind::Greeting).map(Vec::as_slice))
-        .message::<Opening>("opening", served().filter_map(|stream| stream.sent.first()).map(Vec::as_slice))
-        .message::<Answer>("answer", served().filter_map(|stream| stream.received.first()).map(Vec::as_slice))
-        .message::<Message>("datagram", messages)
-        .message::<foca::Header<Identity>>("pool-header", headers)
-        .message::<foca::Member<Identity>>("pool-update", updates)
+        .message::<GreetingFrame>("greeting", of(StreamKind::Greeting).map(Vec::as_slice))
+        .message::<OpeningFrame>("opening", served().filter_map(|stream| stream.sent.first()).map(Vec::as_slice))
+        .message::<AnswerFrame>("answer", served().filter_map(|stream| stream.received.first()).map(Vec::as_slice))
+        .message::<GossipMessage>("datagram", messages)
+        .message::<foca::Header<PoolIdentity>>("pool-header", headers)
+        .message::<foca::Member<PoolIdentity>>("pool-update", updates)
         .check("gossip");
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::shared::Core;
+use crate::shared::MeshCore;
 use crate::tls::TlsError;
 use crate::{endpoint, metrics};
 
@@ -25,7 +25,7 @@ const ANYWAY: Duration = Duration::from_secs(60);
 pub struct ReloadError(#[from] pub TlsError);
 
 /// Reads the certificates again, and uses them for new connections if they are good. Whether they differed from those in use.
-pub(crate) fn reload(core: &Core) -> Result<bool, ReloadError> {
+pub(crate) fn reload(core: &MeshCore) -> Result<bool, ReloadError> {
     let material = core.options.load_material().inspect_err(|_| metrics::reload("refused"))?;
     if material.fingerprint == core.material.load().fingerprint {
         return Ok(false);
@@ -42,7 +42,7 @@ pub(crate) fn reload(core: &Core) -> Result<bool, ReloadError> {
 ///
 /// # Errors
 /// What the system says; nothing is watched then.
-pub(crate) fn watch(core: &Arc<Core>) -> notify::Result<()> {
+pub(crate) fn watch(core: &Arc<MeshCore>) -> notify::Result<()> {
     let files = core.options.credentials.files();
     let (changed, changes) = mpsc::channel(1);
     let mut watcher = notify::recommended_watcher(move |_| {
@@ -59,7 +59,7 @@ pub(crate) fn watch(core: &Arc<Core>) -> notify::Result<()> {
     Ok(())
 }
 
-async fn follow(core: Arc<Core>, mut changes: mpsc::Receiver<()>, _watcher: notify::RecommendedWatcher) {
+async fn follow(core: Arc<MeshCore>, mut changes: mpsc::Receiver<()>, _watcher: notify::RecommendedWatcher) {
     let mut left = core.left.subscribe();
     // What was refused, so that it is said once and not every minute.
     let mut refused = None;

@@ -12,7 +12,7 @@ use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 use x509_parser::parse_x509_certificate;
 
 use crate::certs::{self, IssueError};
-use crate::tls::{CredentialTexts, Material, certificates_of};
+use crate::tls::{CredentialTexts, TlsMaterial, certificates_of};
 use crate::{Credentials, Mesh, MeshOptions, PeerIdentity, SealedIssuer, TlsError, reload};
 
 /// An operator's order and the timer may renew at the same moment, and write the same file.
@@ -75,7 +75,7 @@ impl Credentials {
         self.load_newest(Some(renewed), me, wall).map(drop)
     }
 
-    fn load_newest(&self, renewed: Option<&Path>, me: &PeerIdentity, wall: &WallClock) -> Result<Material, TlsError> {
+    fn load_newest(&self, renewed: Option<&Path>, me: &PeerIdentity, wall: &WallClock) -> Result<TlsMaterial, TlsError> {
         let renewed = renewed.and_then(|file| self.load_renewed(&std::fs::read(file).ok()?, me, wall).ok());
         match (self.load(me, wall), renewed) {
             (Ok(given), Some(renewed)) if renewed.begins_at >= given.begins_at => Ok(renewed),
@@ -84,14 +84,14 @@ impl Credentials {
         }
     }
 
-    fn load_renewed(&self, pem: &[u8], me: &PeerIdentity, wall: &WallClock) -> Result<Material, TlsError> {
+    fn load_renewed(&self, pem: &[u8], me: &PeerIdentity, wall: &WallClock) -> Result<TlsMaterial, TlsError> {
         CredentialTexts { certificate: pem.to_vec(), key: pem.to_vec(), ..self.read()? }.load(me, wall)
     }
 }
 
 impl MeshOptions {
     /// Reads the certificates that are to be used now.
-    pub(crate) fn load_material(&self) -> Result<Material, TlsError> {
+    pub(crate) fn load_material(&self) -> Result<TlsMaterial, TlsError> {
         self.credentials.load_newest(self.renewal.as_ref().map(|renewal| renewal.file.as_path()), &self.identity, &self.wall)
     }
 }

@@ -12,7 +12,7 @@ use serde::ser::SerializeSeq;
 use serde::{Serialize, Serializer};
 
 use crate::health::clock::median;
-use crate::membership::wire::{Edition, Row};
+use crate::membership::wire::{AuthorEdition, RoundTripRow};
 
 /// The window of a peer's minimum: [`BUCKETS`] of this length, one minute together.
 const BUCKET: Duration = Duration::from_secs(5);
@@ -26,12 +26,12 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(60);
 
 /// Longest and shortest round trip of one peer, bucket by bucket.
 #[derive(Debug, Default)]
-struct Window {
+struct RoundTripWindow {
     buckets: VecDeque<(Duration, Duration, Duration)>,
     latest: Duration,
 }
 
-impl Window {
+impl RoundTripWindow {
     fn push(&mut self, now: Duration, rtt: Duration) {
         self.latest = rtt;
         match self.buckets.back_mut() {
@@ -58,7 +58,7 @@ impl Window {
 
 #[derive(Debug)]
 struct HeardRow {
-    edition: Edition,
+    edition: AuthorEdition,
     at: Duration,
     region: Region,
     cells: Vec<(Region, u32)>,
@@ -66,14 +66,14 @@ struct HeardRow {
 
 /// This node's own measurements and the rows that it has heard.
 #[derive(Debug)]
-pub(crate) struct RoundTrips {
-    windows: BTreeMap<NodeId, Window>,
+pub(crate) struct MeasuredRoundTrips {
+    windows: BTreeMap<NodeId, RoundTripWindow>,
     rows: BTreeMap<(NodeId, u8), HeardRow>,
     rows_max: usize,
     changed: bool,
 }
 
-impl RoundTrips {
+impl MeasuredRoundTrips {
     pub(crate) fn new(rows_max: usize) -> Self {
         Self { windows: BTreeMap::new(), rows: BTreeMap::new(), rows_max, changed: true }
     }
@@ -118,7 +118,7 @@ impl RoundTrips {
     }
 
     /// Takes a row in, ours or heard; tells whether it was newer than what that author said before.
-    pub(crate) fn take(&mut self, now: Duration, row: Row) -> bool {
+    pub(crate) fn take(&mut self, now: Duration, row: RoundTripRow) -> bool {
         let key = (row.by.author, row.part);
         let newer = match self.rows.get(&key) {
             Some(known) => row.by.edition > known.edition,
@@ -186,7 +186,7 @@ impl RegionMatrix {
 }
 
 #[derive(Serialize)]
-struct Cell<'a> {
+struct MatrixCell<'a> {
     from: &'a Region,
     to: &'a Region,
     round_trip_micros: u32,
@@ -197,7 +197,7 @@ impl Serialize for RegionMatrix {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut cells = serializer.serialize_seq(Some(self.micros.len()))?;
         for ((from, to), micros) in &self.micros {
-            cells.serialize_element(&Cell { from, to, round_trip_micros: *micros })?;
+            cells.serialize_element(&MatrixCell { from, to, round_trip_micros: *micros })?;
         }
         cells.end()
     }
@@ -208,7 +208,7 @@ mod tests {
     use isochrone_ident::Incarnation;
 
     use super::*;
-    use crate::membership::wire::Byline;
+    use crate::membership::wire::AuthorByline;
 
     fn region(name: &str) -> Region {
         Region::new(name).expect("a name")
@@ -218,14 +218,14 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn row(author: u128, number: u64, from: &str, cells: &[(&str, u32)]) -> Row {
-        let by = Byline { author: NodeId(author), edition: Edition { incarnation: Incarnation(1), number } };
-        Row { by, region: region(from), part: 0, cells: cells.iter().map(|(to, micros)| (region(to), *micros)).collect() }
+    fn row(author: u128, number: u64, from: &str, cells: &[(&str, u32)]) -> RoundTripRow {
+        let by = AuthorByline { author: NodeId(author), edition: AuthorEdition { incarnation: Incarnation(1), number } };
+        RoundTripRow { by, region: region(from), part: 0, cells: cells.iter().map(|(to, micros)| (region(to), *micros)).collect() }
     }
 
     #[test]
     fn m6_a_peers_round_trip_is_the_minimum_over_a_window_that_moves_on() {
-        let mut trips = RoundTrips::new(10);
+        let mut trips = MeasuredRoundTrips::new(10);
         trips.observe(ms(0), NodeId(1), ms(80));
         trips.observe(ms(1000), NodeId(1), ms(75));
         trips.observe(ms(2000), NodeId(1), ms(400));
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn our_row_holds_the_median_of_each_regions_members() {
-        let mut trips = RoundTrips::new(10);
+        let mut trips = MeasuredRoundTrips::new(10);
         for (node, millis) in [(1, 70), (2, 80), (3, 500), (4, 160)] {
             trips.observe(ms(0), NodeId(node), ms(millis));
         }
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn an_older_row_of_the_same_author_is_ignored_and_an_old_one_expires() {
-        let mut trips = RoundTrips::new(10);
+        let mut trips = MeasuredRoundTrips::new(10);
         assert!(trips.take(ms(0), row(1, 2, "us-east", &[("eu-west", 75_000)])));
         assert!(!trips.take(ms(0), row(1, 1, "us-east", &[("eu-west", 9)])));
         let matrix = trips.take_matrix().expect("it changed");
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_cell_is_the_median_over_the_gateways_and_the_mean_of_both_ways() {
-        let mut trips = RoundTrips::new(10);
+        let mut trips = MeasuredRoundTrips::new(10);
         trips.take(ms(0), row(1, 1, "us-east", &[("eu-west", 75_000)]));
         trips.take(ms(0), row(2, 1, "us-east", &[("eu-west", 79_000)]));
         trips.take(ms(0), row(3, 1, "eu-west", &[("us-east", 77_000)]));
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_change_within_noise_wakes_nobody_and_rows_beyond_the_bound_are_not_taken() {
-        let mut trips = RoundTrips::new(1);
+        let mut trips = MeasuredRoundTrips::new(1);
         trips.take(ms(0), row(1, 1, "us-east", &[("eu-west", 100_000)]));
         trips.take_matrix();
         assert!(trips.take(ms(0), row(1, 2, "us-east", &[("eu-west", 104_000)])));

@@ -9,17 +9,17 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::channel::Channel;
 use crate::health::CallOutcome;
-use crate::links::Link;
+use crate::links::PeerLink;
 use crate::peers::Liveness;
-use crate::shared::Core;
-use crate::wire::{Answer, FrameError, Opening, Traffic, frame_of, length_of, read_frame, read_header};
+use crate::shared::MeshCore;
+use crate::wire::{AnswerFrame, FrameError, OpeningFrame, Traffic, frame_of, length_of, read_frame, read_header};
 use crate::{Call, CallError, PeerBytes, PeerIdentity, ServiceId, dial, metrics};
 
 /// The wait before a call is tried again; it doubles with each try.
 const RETRY_WAIT: Duration = Duration::from_millis(10);
 
 /// Calls a peer; tries again if asked to, while deadline and budget allow.
-pub(crate) async fn call(core: &Arc<Core>, to: NodeId, call: &Call) -> Result<PeerBytes, CallError> {
+pub(crate) async fn call(core: &Arc<MeshCore>, to: NodeId, call: &Call) -> Result<PeerBytes, CallError> {
     let started = Instant::now();
     let deadline = started + call.deadline.min(core.options.bounds.deadline_max);
     core.budget.deposit();
@@ -46,13 +46,13 @@ pub(crate) async fn call(core: &Arc<Core>, to: NodeId, call: &Call) -> Result<Pe
     outcome
 }
 
-fn may_retry(core: &Core) -> bool {
+fn may_retry(core: &MeshCore) -> bool {
     let allowed = core.budget.withdraw();
     metrics::retry(allowed);
     allowed
 }
 
-async fn attempt(core: &Arc<Core>, to: NodeId, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
+async fn attempt(core: &Arc<MeshCore>, to: NodeId, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
     check_body(core, &call.body)?;
     if to == core.me.identity.node {
         return call_self(core, call, deadline).await;
@@ -61,7 +61,7 @@ async fn attempt(core: &Arc<Core>, to: NodeId, call: &Call, deadline: Instant) -
     call_over(core, &link, call, deadline).await
 }
 
-fn check_body(core: &Core, body: &Bytes) -> Result<(), CallError> {
+fn check_body(core: &MeshCore, body: &Bytes) -> Result<(), CallError> {
     let bytes_max = core.options.bounds.frame_bytes_max;
     if body.len() > bytes_max {
         return Err(CallError::TooLarge { bytes: body.len(), bytes_max });
@@ -69,7 +69,7 @@ fn check_body(core: &Core, body: &Bytes) -> Result<(), CallError> {
     if core.has_left() { Err(CallError::Left) } else { Ok(()) }
 }
 
-async fn call_self(core: &Core, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
+async fn call_self(core: &MeshCore, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
     let answer = core.service.answer(&core.me.identity, call.service, PeerBytes::own(call.body.clone()), deadline);
     match timeout_at(deadline, answer).await {
         Ok(answer) => answer.map(PeerBytes::own).map_err(|refused| CallError::Refused(refused.0)),
@@ -78,7 +78,7 @@ async fn call_self(core: &Core, call: &Call, deadline: Instant) -> Result<PeerBy
 }
 
 /// Calls whoever is at an address, connecting first if need be.
-pub(crate) async fn call_addr(core: &Arc<Core>, addr: &str, call: &Call) -> Result<(PeerIdentity, Bytes), CallError> {
+pub(crate) async fn call_addr(core: &Arc<MeshCore>, addr: &str, call: &Call) -> Result<(PeerIdentity, Bytes), CallError> {
     check_body(core, &call.body)?;
     let deadline = Instant::now() + call.deadline.min(core.options.bounds.deadline_max);
     let known = lock(&core.links).at(addr);
@@ -94,18 +94,18 @@ pub(crate) async fn call_addr(core: &Arc<Core>, addr: &str, call: &Call) -> Resu
 }
 
 /// Opens a channel. The peer's refusal, if any, is met at the first receive.
-pub(crate) async fn open(core: &Arc<Core>, to: NodeId, service: ServiceId, class: Traffic) -> Result<Channel, CallError> {
+pub(crate) async fn open(core: &Arc<MeshCore>, to: NodeId, service: ServiceId, class: Traffic) -> Result<Channel, CallError> {
     check_body(core, &Bytes::new())?;
     let deadline = Instant::now() + core.options.bounds.connect_wait;
     let link = link_to(core, to, class, deadline).await?;
     let (mut send, receive) = open_stream(&link, deadline).await?;
-    let opening = frame_of(&Opening::Channel { service });
+    let opening = frame_of(&OpeningFrame::Channel { service });
     send.write_all(&opening).await.map_err(|e| CallError::Broken { to, reason: e.to_string() })?;
     Ok(Channel::opened(send, receive, link.version, core.options.bounds.frame_bytes_max))
 }
 
 /// The connection to use; waits a little for one that is being made.
-async fn link_to(core: &Arc<Core>, to: NodeId, class: Traffic, deadline: Instant) -> Result<Arc<Link>, CallError> {
+async fn link_to(core: &Arc<MeshCore>, to: NodeId, class: Traffic, deadline: Instant) -> Result<Arc<PeerLink>, CallError> {
     if let Some(link) = core.best(to, class) {
         return Ok(link);
     }
@@ -132,7 +132,7 @@ async fn link_to(core: &Arc<Core>, to: NodeId, class: Traffic, deadline: Instant
     }
 }
 
-async fn open_stream(link: &Link, deadline: Instant) -> Result<(quinn::SendStream, quinn::RecvStream), CallError> {
+async fn open_stream(link: &PeerLink, deadline: Instant) -> Result<(quinn::SendStream, quinn::RecvStream), CallError> {
     match timeout_at(deadline, link.connection.open_bi()).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(CallError::Unreachable { to: link.node().to_string(), reason: error.to_string() }),
@@ -141,7 +141,7 @@ async fn open_stream(link: &Link, deadline: Instant) -> Result<(quinn::SendStrea
 }
 
 /// One request and its answer on one stream of a connection.
-async fn call_over(core: &Core, link: &Link, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
+async fn call_over(core: &MeshCore, link: &PeerLink, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
     let started = Instant::now();
     let (send, receive) = open_stream(link, deadline).await?;
     let outcome = match timeout_at(deadline, exchange(core, link, call, deadline, send, receive)).await {
@@ -160,8 +160,8 @@ async fn call_over(core: &Core, link: &Link, call: &Call, deadline: Instant) -> 
 }
 
 async fn exchange(
-    core: &Core,
-    link: &Link,
+    core: &MeshCore,
+    link: &PeerLink,
     call: &Call,
     deadline: Instant,
     mut send: quinn::SendStream,
@@ -170,7 +170,7 @@ async fn exchange(
     let to = link.node();
     let left = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-    let opening = frame_of(&Opening::Call { service: call.service, deadline_ms });
+    let opening = frame_of(&OpeningFrame::Call { service: call.service, deadline_ms });
     let length = Bytes::copy_from_slice(&length_of(&call.body));
     let written = send.write_all_chunks(&mut [opening, length, call.body.clone()]).await;
     // A peer that is busy stops reading; its answer says so, and is there to be read.
@@ -182,12 +182,12 @@ async fn exchange(
     let _ = send.finish();
     let broken = |error: FrameError| CallError::Broken { to, reason: error.to_string() };
     match read_header(&mut receive, "answer").await.map_err(broken)? {
-        Answer::Done => {}
-        Answer::Refused(reason) => return Err(CallError::Refused(reason)),
-        Answer::Busy => return Err(CallError::Busy(to)),
-        Answer::Late => return Err(CallError::Late(to)),
-        Answer::Overran => return Err(CallError::Deadline { sent: true }),
-        Answer::Open => return Err(broken(FrameError::Malformed("answer"))),
+        AnswerFrame::Done => {}
+        AnswerFrame::Refused(reason) => return Err(CallError::Refused(reason)),
+        AnswerFrame::Busy => return Err(CallError::Busy(to)),
+        AnswerFrame::Late => return Err(CallError::Late(to)),
+        AnswerFrame::Overran => return Err(CallError::Deadline { sent: true }),
+        AnswerFrame::Open => return Err(broken(FrameError::Malformed("answer"))),
     }
     let body = read_frame(&mut receive, core.options.bounds.frame_bytes_max).await.map_err(broken)?;
     body.map(|bytes| PeerBytes { version: link.version, bytes }).ok_or_else(|| broken(FrameError::Malformed("answer without a body")))

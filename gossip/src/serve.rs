@@ -11,14 +11,16 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, info};
 
 use crate::channel::Channel;
-use crate::links::Link;
+use crate::links::PeerLink;
 use crate::metrics::served;
-use crate::shared::{Core, Inbound};
-use crate::wire::{Answer, CloseCode, FrameError, Opening, Traffic, clipped, frame_of, length_of, read_body, read_header, read_length};
+use crate::shared::{InboundLimits, MeshCore};
+use crate::wire::{
+    AnswerFrame, CloseCode, FrameError, OpeningFrame, Traffic, clipped, frame_of, length_of, read_body, read_header, read_length,
+};
 use crate::{PeerBytes, Refused, ServiceId, metrics};
 
 /// Serves a connection until it ends, then takes it off the books.
-pub(crate) async fn run(core: Arc<Core>, link: Arc<Link>) {
+pub(crate) async fn run(core: Arc<MeshCore>, link: Arc<PeerLink>) {
     let end = loop {
         tokio::select! {
             biased;
@@ -35,7 +37,7 @@ pub(crate) async fn run(core: Arc<Core>, link: Arc<Link>) {
     ended(&core, &link, &end);
 }
 
-fn ended(core: &Core, link: &Link, end: &ConnectionError) {
+fn ended(core: &MeshCore, link: &PeerLink, end: &ConnectionError) {
     let gone = lock(&core.links).remove(link);
     let code = match end {
         ConnectionError::ApplicationClosed(close) => CloseCode::of(close.error_code),
@@ -58,7 +60,7 @@ fn ended(core: &Core, link: &Link, end: &ConnectionError) {
     core.announce_links();
 }
 
-fn take_datagram(core: &Core, link: &Link, bytes: &Bytes) {
+fn take_datagram(core: &MeshCore, link: &PeerLink, bytes: &Bytes) {
     let wall = (core.options.wall)();
     match core.with_peers(|peers, now| peers.datagram(now, wall, link.node(), bytes)) {
         Ok(()) => metrics::datagram("received"),
@@ -67,13 +69,13 @@ fn take_datagram(core: &Core, link: &Link, bytes: &Bytes) {
 }
 
 /// One stream, whatever it turns out to be.
-async fn serve_stream(core: Arc<Core>, link: Arc<Link>, send: SendStream, mut receive: RecvStream) {
+async fn serve_stream(core: Arc<MeshCore>, link: Arc<PeerLink>, send: SendStream, mut receive: RecvStream) {
     let arrived = Instant::now();
     let opening = timeout(core.options.bounds.handshake_timeout, read_header(&mut receive, "opening")).await;
-    let stream = Inbox { core: &core, link: &link, arrived, send, receive };
+    let stream = ServedStream { core: &core, link: &link, arrived, send, receive };
     let outcome = match opening {
-        Ok(Ok(Opening::Call { service, deadline_ms })) => stream.call(service, Duration::from_millis(deadline_ms.into())).await,
-        Ok(Ok(Opening::Channel { service })) => stream.channel(service).await,
+        Ok(Ok(OpeningFrame::Call { service, deadline_ms })) => stream.call(service, Duration::from_millis(deadline_ms.into())).await,
+        Ok(Ok(OpeningFrame::Channel { service })) => stream.channel(service).await,
         Ok(Err(error)) => stream.refuse(&error),
         Err(_) => stream.refuse(&FrameError::Broken("nothing came".to_owned())),
     };
@@ -81,15 +83,15 @@ async fn serve_stream(core: Arc<Core>, link: Arc<Link>, send: SendStream, mut re
 }
 
 /// A stream of a peer that is being served.
-struct Inbox<'a> {
-    core: &'a Arc<Core>,
-    link: &'a Link,
+struct ServedStream<'a> {
+    core: &'a Arc<MeshCore>,
+    link: &'a PeerLink,
     arrived: Instant,
     send: SendStream,
     receive: RecvStream,
 }
 
-impl Inbox<'_> {
+impl ServedStream<'_> {
     /// Serves a call; gives the word for what became of it.
     async fn call(mut self, service: ServiceId, left: Duration) -> &'static str {
         // The request left the peer half a round trip ago (M8).
@@ -100,39 +102,39 @@ impl Inbox<'_> {
             Traffic::Bulk => &self.core.inbound.bulk_calls,
         };
         let Ok(_slot) = slots.clone().try_acquire_owned() else {
-            return self.answer_early(&Answer::Busy, "busy").await;
+            return self.answer_early(&AnswerFrame::Busy, "busy").await;
         };
         let body = match timeout_at(deadline, self.body()).await {
             Ok(Ok(Some(body))) => body,
-            Ok(Ok(None)) => return self.answer_early(&Answer::Busy, "busy").await,
+            Ok(Ok(None)) => return self.answer_early(&AnswerFrame::Busy, "busy").await,
             Ok(Err(error)) => return self.refuse(&error),
-            Err(_) => return self.answer_early(&Answer::Late, "late").await,
+            Err(_) => return self.answer_early(&AnswerFrame::Late, "late").await,
         };
         if Instant::now() >= deadline {
-            return self.answer_early(&Answer::Late, "late").await;
+            return self.answer_early(&AnswerFrame::Late, "late").await;
         }
         let asked = PeerBytes { version: self.link.version, bytes: body.bytes.clone() };
         let answer = self.core.service.answer(&self.link.profile.identity, service, asked, deadline);
         match timeout_at(deadline, answer).await {
             Ok(answer) => self.answer(answer).await,
-            Err(_) => self.answer_early(&Answer::Overran, "overran").await,
+            Err(_) => self.answer_early(&AnswerFrame::Overran, "overran").await,
         }
     }
 
     /// Reads a request's body into memory that is accounted for; `None` when there is no room.
-    async fn body(&mut self) -> Result<Option<Body>, FrameError> {
+    async fn body(&mut self) -> Result<Option<CallBody>, FrameError> {
         let length = read_length(&mut self.receive, self.core.options.bounds.frame_bytes_max).await?;
         let length = length.ok_or(FrameError::Malformed("call without a body"))?;
         let Some(room) = room_for(&self.core.inbound.bytes, length) else { return Ok(None) };
-        Ok(Some(Body { bytes: read_body(&mut self.receive, length).await?, _room: room }))
+        Ok(Some(CallBody { bytes: read_body(&mut self.receive, length).await?, _room: room }))
     }
 
     async fn answer(mut self, answer: Result<Bytes, Refused>) -> &'static str {
         let bytes_max = self.core.options.bounds.frame_bytes_max;
         let (header, body, outcome) = match answer {
-            Ok(body) if body.len() <= bytes_max => (Answer::Done, Some(body), "answered"),
-            Ok(_) => (Answer::Refused(crate::ANSWER_TOO_LONG.to_owned()), None, "refused"),
-            Err(refused) => (Answer::Refused(clipped(&refused.0).to_owned()), None, "refused"),
+            Ok(body) if body.len() <= bytes_max => (AnswerFrame::Done, Some(body), "answered"),
+            Ok(_) => (AnswerFrame::Refused(crate::ANSWER_TOO_LONG.to_owned()), None, "refused"),
+            Err(refused) => (AnswerFrame::Refused(clipped(&refused.0).to_owned()), None, "refused"),
         };
         let mut chunks = vec![frame_of(&header)];
         if let Some(body) = body {
@@ -145,7 +147,7 @@ impl Inbox<'_> {
     }
 
     /// Answers with a word alone; what is left of the request is not read.
-    async fn answer_early(mut self, answer: &Answer, outcome: &'static str) -> &'static str {
+    async fn answer_early(mut self, answer: &AnswerFrame, outcome: &'static str) -> &'static str {
         let _ = self.send.write_all(&frame_of(answer)).await;
         let _ = self.send.finish();
         let _ = self.receive.stop(CloseCode::Malformed.code());
@@ -154,7 +156,7 @@ impl Inbox<'_> {
 
     async fn channel(self, service: ServiceId) -> &'static str {
         let Ok(permit) = self.core.inbound.channels.clone().try_acquire_owned() else {
-            return self.answer_early(&Answer::Busy, "busy").await;
+            return self.answer_early(&AnswerFrame::Busy, "busy").await;
         };
         let bytes_max = self.core.options.bounds.frame_bytes_max;
         match Channel::accept(self.send, self.receive, self.link.version, bytes_max, permit).await {
@@ -181,12 +183,12 @@ impl Inbox<'_> {
 }
 
 /// A request's body and the room it takes.
-struct Body {
+struct CallBody {
     bytes: Bytes,
     _room: OwnedSemaphorePermit,
 }
 
 fn room_for(semaphore: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    let units = u32::try_from(bytes / Inbound::UNIT_BYTES + 1).ok()?;
+    let units = u32::try_from(bytes / InboundLimits::UNIT_BYTES + 1).ok()?;
     semaphore.clone().try_acquire_many_owned(units).ok()
 }

@@ -14,12 +14,12 @@ use tracing::{debug, warn};
 
 use crate::budget::RetryBudget;
 use crate::health::CallOutcome;
-use crate::links::{Link, Links};
+use crate::links::{PeerLink, PeerLinks};
 use crate::metrics::CallMetrics;
-use crate::peers::notice::Notice;
-use crate::peers::{PeerTable, Peers};
+use crate::peers::notice::PeerNotice;
+use crate::peers::{PeerTable, PeerTracker};
 use crate::round_trips::RegionMatrix;
-use crate::tls::Material;
+use crate::tls::TlsMaterial;
 use crate::wire::{CloseCode, Profile, Traffic};
 use crate::{Admission, MeshOptions, Service, Sockets, metrics};
 
@@ -27,7 +27,7 @@ use crate::{Admission, MeshOptions, Service, Sockets, metrics};
 const REFUSALS_MAX: usize = 1024;
 
 /// What all tasks of a mesh share.
-pub(crate) struct Core {
+pub(crate) struct MeshCore {
     pub(crate) options: MeshOptions,
     pub(crate) me: Profile,
     /// Drawn at this start.
@@ -37,25 +37,25 @@ pub(crate) struct Core {
     pub(crate) sockets: Arc<dyn Sockets>,
     pub(crate) service: Arc<dyn Service>,
     pub(crate) admission: Arc<dyn Admission>,
-    pub(crate) material: ArcSwap<Material>,
+    pub(crate) material: ArcSwap<TlsMaterial>,
     pub(crate) connection_ids: crate::endpoint::ConnectionIds,
     pub(crate) started: Instant,
     /// Counts dialed connections and links.
     pub(crate) serial: AtomicU64,
-    pub(crate) links: Mutex<Links>,
+    pub(crate) links: Mutex<PeerLinks>,
     /// Bumped at each new link and each failure to make one: what waits for a connection looks again.
     pub(crate) link_news: watch::Sender<u64>,
-    pub(crate) peers: Mutex<Peers>,
+    pub(crate) peers: Mutex<PeerTracker>,
     /// Membership's next timer may be an earlier one.
     pub(crate) timer_moved: Notify,
     pub(crate) table: ArcSwap<PeerTable>,
     pub(crate) matrix: ArcSwap<RegionMatrix>,
     pub(crate) changed: watch::Sender<u64>,
-    pub(crate) dialing: Mutex<Dialing>,
-    pub(crate) tallies: Mutex<BTreeMap<NodeId, Tally>>,
+    pub(crate) dialing: Mutex<DialingState>,
+    pub(crate) tallies: Mutex<BTreeMap<NodeId, CallTally>>,
     pub(crate) budget: RetryBudget,
     pub(crate) calls: CallMetrics,
-    pub(crate) inbound: Inbound,
+    pub(crate) inbound: InboundLimits,
     pub(crate) left: watch::Sender<bool>,
     /// Who said first that our store is retired.
     pub(crate) disowned: watch::Sender<Option<NodeId>>,
@@ -65,7 +65,7 @@ pub(crate) struct Core {
 
 /// Whom we are dialing, and how it went.
 #[derive(Debug, Default)]
-pub(crate) struct Dialing {
+pub(crate) struct DialingState {
     /// Peers that have a task which keeps them connected.
     pub(crate) kept: BTreeSet<NodeId>,
     /// Peers whose bulk connection is being made.
@@ -76,16 +76,16 @@ pub(crate) struct Dialing {
 
 /// Bounds on what peers may ask of us at once.
 #[derive(Debug)]
-pub(crate) struct Inbound {
+pub(crate) struct InboundLimits {
     pub(crate) handshakes: Arc<Semaphore>,
     pub(crate) calls: Arc<Semaphore>,
     pub(crate) bulk_calls: Arc<Semaphore>,
     pub(crate) channels: Arc<Semaphore>,
-    /// In units of [`Inbound::UNIT_BYTES`].
+    /// In units of [`InboundLimits::UNIT_BYTES`].
     pub(crate) bytes: Arc<Semaphore>,
 }
 
-impl Inbound {
+impl InboundLimits {
     /// Request bodies are counted in kibibytes.
     pub(crate) const UNIT_BYTES: usize = 1024;
 
@@ -101,14 +101,14 @@ impl Inbound {
     }
 }
 
-/// How the calls to one peer went since membership was last told: the latest [`Tally::MAX`] of each kind.
+/// How the calls to one peer went since membership was last told: the latest [`CallTally::MAX`] of each kind.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct CallTally {
     pub(crate) outcomes: Vec<CallOutcome>,
     answered: usize,
 }
 
-impl Tally {
+impl CallTally {
     /// Outcomes that are remembered, answers and others each.
     const MAX: usize = 64;
 
@@ -123,8 +123,8 @@ impl Tally {
     }
 }
 
-/// What a [`Core`] is made of, beside what starts empty.
-pub(crate) struct Parts {
+/// What a [`MeshCore`] is made of, beside what starts empty.
+pub(crate) struct MeshParts {
     pub(crate) options: MeshOptions,
     pub(crate) me: Profile,
     pub(crate) process: u64,
@@ -133,18 +133,18 @@ pub(crate) struct Parts {
     pub(crate) sockets: Arc<dyn Sockets>,
     pub(crate) service: Arc<dyn Service>,
     pub(crate) admission: Arc<dyn Admission>,
-    pub(crate) material: Material,
+    pub(crate) material: TlsMaterial,
     pub(crate) connection_ids: crate::endpoint::ConnectionIds,
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerTracker,
 }
 
-impl Core {
-    pub(crate) fn new(parts: Parts, started: Instant) -> Self {
+impl MeshCore {
+    pub(crate) fn new(parts: MeshParts, started: Instant) -> Self {
         let bounds = &parts.options.bounds;
         Self {
-            links: Mutex::new(Links::new(bounds.handshake_timeout)),
+            links: Mutex::new(PeerLinks::new(bounds.handshake_timeout)),
             budget: RetryBudget::new(bounds.retry_percent, bounds.retry_burst),
-            inbound: Inbound::new(bounds),
+            inbound: InboundLimits::new(bounds),
             table: ArcSwap::new(parts.peers.table().clone()),
             matrix: ArcSwap::new(parts.peers.round_trips().clone()),
             material: ArcSwap::from_pointee(parts.material),
@@ -187,7 +187,7 @@ impl Core {
     }
 
     /// Lets membership take something in, sends what it wants sent, and shows what has changed.
-    pub(crate) fn with_peers<T>(&self, input: impl FnOnce(&mut Peers, Duration) -> T) -> T {
+    pub(crate) fn with_peers<T>(&self, input: impl FnOnce(&mut PeerTracker, Duration) -> T) -> T {
         let now = self.now();
         let mut peers = lock(&self.peers);
         let timer = peers.next_timeout();
@@ -199,7 +199,7 @@ impl Core {
         let moved = peers.next_timeout() != timer;
         drop(peers);
         sends.into_iter().for_each(|(to, bytes)| self.send_datagram(to, bytes));
-        notices.iter().for_each(Notice::tell);
+        notices.iter().for_each(PeerNotice::tell);
         if news {
             self.changed.send_modify(|version| *version += 1);
         }
@@ -210,7 +210,7 @@ impl Core {
     }
 
     /// Shows membership's snapshots to readers. Under membership's lock, so that an older one never replaces a newer one.
-    fn show(&self, peers: &Peers) {
+    fn show(&self, peers: &PeerTracker) {
         if !Arc::ptr_eq(&self.table.load(), peers.table()) {
             self.table.store(peers.table().clone());
         }
@@ -237,7 +237,7 @@ impl Core {
     }
 
     /// The connection to use to a peer, if there is one.
-    pub(crate) fn best(&self, node: NodeId, traffic: Traffic) -> Option<Arc<Link>> {
+    pub(crate) fn best(&self, node: NodeId, traffic: Traffic) -> Option<Arc<PeerLink>> {
         lock(&self.links).best(node, traffic)
     }
 

@@ -27,27 +27,27 @@ const INBOX_MAX: usize = 65_536;
 
 /// A network in memory.
 #[derive(Clone)]
-pub struct SimNet(Arc<Mutex<Net>>);
+pub struct SimNet(Arc<Mutex<NetState>>);
 
-struct Net {
+struct NetState {
     rng: StdRng,
     usual: LinkShape,
     shapes: BTreeMap<(IpAddr, IpAddr), LinkShape>,
     cuts: BTreeSet<(IpAddr, IpAddr)>,
     names: BTreeMap<String, SocketAddr>,
-    inboxes: BTreeMap<SocketAddr, Arc<Mutex<Inbox>>>,
+    inboxes: BTreeMap<SocketAddr, Arc<Mutex<SocketInbox>>>,
     sent: u64,
     trace: u128,
     start: Option<Instant>,
 }
 
 /// Where a packet came from, and its bytes.
-type Packet = (SocketAddr, Box<[u8]>);
+type SimPacket = (SocketAddr, Box<[u8]>);
 
 #[derive(Default)]
-struct Inbox {
+struct SocketInbox {
     /// By when they arrive, then by when they were sent.
-    packets: BTreeMap<(Instant, u64), Packet>,
+    packets: BTreeMap<(Instant, u64), SimPacket>,
     waker: Option<Waker>,
     alarm: Option<Pin<Box<Sleep>>>,
 }
@@ -56,7 +56,7 @@ impl SimNet {
     /// A network where every packet takes `usual`, unless set otherwise for a pair of hosts.
     #[must_use]
     pub fn new(seed: u64, usual: LinkShape) -> Self {
-        Self(Arc::new(Mutex::new(Net {
+        Self(Arc::new(Mutex::new(NetState {
             rng: StdRng::seed_from_u64(seed),
             usual,
             shapes: BTreeMap::new(),
@@ -72,7 +72,7 @@ impl SimNet {
     /// The sockets of one host.
     #[must_use]
     pub fn host(&self, ip: IpAddr) -> Arc<dyn Sockets> {
-        Arc::new(Host { net: self.clone(), ip })
+        Arc::new(NetHost { net: self.clone(), ip })
     }
 
     /// Shapes one direction between two hosts.
@@ -104,7 +104,7 @@ impl SimNet {
     }
 }
 
-impl Net {
+impl NetState {
     fn send(&mut self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let now = Instant::now();
         self.sent += 1;
@@ -129,18 +129,18 @@ impl Net {
     }
 }
 
-struct Host {
+struct NetHost {
     net: SimNet,
     ip: IpAddr,
 }
 
-impl Sockets for Host {
+impl Sockets for NetHost {
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let mut net = lock(&self.net.0);
         let free = |port: &u16| !net.inboxes.contains_key(&SocketAddr::new(self.ip, *port));
         let port = if addr.port() == 0 { (40_000..u16::MAX).find(free) } else { Some(addr.port()).filter(free) };
         let local = SocketAddr::new(self.ip, port.ok_or(io::ErrorKind::AddrInUse)?);
-        let inbox = Arc::<Mutex<Inbox>>::default();
+        let inbox = Arc::<Mutex<SocketInbox>>::default();
         net.inboxes.insert(local, inbox.clone());
         Ok(Arc::new(SimSocket { net: self.net.clone(), local, inbox }))
     }
@@ -154,7 +154,7 @@ impl Sockets for Host {
 struct SimSocket {
     net: SimNet,
     local: SocketAddr,
-    inbox: Arc<Mutex<Inbox>>,
+    inbox: Arc<Mutex<SocketInbox>>,
 }
 
 impl std::fmt::Debug for SimSocket {
@@ -169,9 +169,9 @@ impl Drop for SimSocket {
     }
 }
 
-impl Inbox {
+impl SocketInbox {
     /// The next packet that has arrived; else arms the alarm for the next one that will.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Packet> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<SimPacket> {
         self.waker = Some(cx.waker().clone());
         let Some((&(due, _), _)) = self.packets.first_key_value() else { return Poll::Pending };
         if due > Instant::now() {

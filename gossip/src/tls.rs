@@ -80,7 +80,7 @@ pub enum TlsError {
 
 /// One loaded, checked set of certificates, ready for new connections.
 #[derive(Clone)]
-pub(crate) struct Material {
+pub(crate) struct TlsMaterial {
     pub(crate) server: Arc<QuicServerConfig>,
     pub(crate) client: Arc<QuicClientConfig>,
     /// When our own certificate begins to be good, in seconds since 1970.
@@ -91,7 +91,7 @@ pub(crate) struct Material {
     pub(crate) fingerprint: u128,
 }
 
-impl std::fmt::Debug for Material {
+impl std::fmt::Debug for TlsMaterial {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Material").field("expires_at", &self.expires_at).finish_non_exhaustive()
     }
@@ -106,7 +106,7 @@ pub(crate) struct CredentialTexts {
 
 impl CredentialTexts {
     /// Checks them, and makes a material of them.
-    pub(crate) fn load(self, me: &PeerIdentity, wall: &WallClock) -> Result<Material, TlsError> {
+    pub(crate) fn load(self, me: &PeerIdentity, wall: &WallClock) -> Result<TlsMaterial, TlsError> {
         let chain = certificates_of(&self.certificate)?;
         check_identity(&chain, me)?;
         let roots = roots_of(&self.authorities)?;
@@ -120,7 +120,7 @@ impl CredentialTexts {
         let mut all = self.certificate;
         all.extend_from_slice(&self.key);
         all.extend_from_slice(&self.authorities);
-        Ok(Material { server, client, begins_at, expires_at, fingerprint: xxhash_rust::xxh3::xxh3_128(&all) })
+        Ok(TlsMaterial { server, client, begins_at, expires_at, fingerprint: xxhash_rust::xxh3::xxh3_128(&all) })
     }
 }
 
@@ -141,7 +141,7 @@ impl Credentials {
     }
 
     /// Reads and checks everything; gives it only if all of it is good for `me` at this time.
-    pub(crate) fn load(&self, me: &PeerIdentity, wall: &WallClock) -> Result<Material, TlsError> {
+    pub(crate) fn load(&self, me: &PeerIdentity, wall: &WallClock) -> Result<TlsMaterial, TlsError> {
         self.read()?.load(me, wall)
     }
 
@@ -334,7 +334,7 @@ mod tests {
         certs::issue_node(ca, &me(), &[], NOW, LEAF_VALIDITY).expect("made")
     }
 
-    fn load(own: CertificatePem, authorities: String) -> Result<Material, TlsError> {
+    fn load(own: CertificatePem, authorities: String) -> Result<TlsMaterial, TlsError> {
         Credentials::Memory { own, authorities }.load(&me(), &wall())
     }
 

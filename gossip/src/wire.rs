@@ -119,14 +119,14 @@ pub struct ServiceId(pub u8);
 
 /// The first frame on a connection, each way.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Greeting {
+pub(crate) enum GreetingFrame {
     /// The greeting of wire versions 0 and 1.
-    Hello(Hello),
+    Hello(PeerHello),
 }
 
 /// Who speaks, and over which of the two connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub(crate) struct PeerHello {
     /// The version that the speaker believes was negotiated.
     pub(crate) version: WireVersion,
     /// Who it is; must match the certificate.
@@ -141,7 +141,7 @@ pub(crate) struct Hello {
 
 /// The first frame of a request stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Opening {
+pub(crate) enum OpeningFrame {
     /// One request, one answer.
     Call {
         /// Whom it is for.
@@ -158,7 +158,7 @@ pub(crate) enum Opening {
 
 /// The first frame back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum AnswerFrame {
     /// The answer's bytes follow.
     Done,
     /// The service refused; nothing follows.
@@ -370,10 +370,10 @@ mod tests {
 
     #[test]
     fn a_header_with_bytes_after_it_is_malformed() {
-        let mut bytes = postcard::to_allocvec(&Answer::Open).expect("encodes");
-        assert_eq!(decode::<Answer>(&bytes, "answer"), Ok(Answer::Open));
+        let mut bytes = postcard::to_allocvec(&AnswerFrame::Open).expect("encodes");
+        assert_eq!(decode::<AnswerFrame>(&bytes, "answer"), Ok(AnswerFrame::Open));
         bytes.push(0);
-        assert!(decode::<Answer>(&bytes, "answer").is_err());
+        assert!(decode::<AnswerFrame>(&bytes, "answer").is_err());
     }
 
     #[test]
@@ -395,9 +395,9 @@ mod tests {
     proptest! {
         #[test]
         fn no_bytes_make_a_decoder_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode::<Greeting>(&bytes, "greeting");
-            let _ = decode::<Opening>(&bytes, "opening");
-            let _ = decode::<Answer>(&bytes, "answer");
+            let _ = decode::<GreetingFrame>(&bytes, "greeting");
+            let _ = decode::<OpeningFrame>(&bytes, "opening");
+            let _ = decode::<AnswerFrame>(&bytes, "answer");
         }
     }
 }

@@ -22,9 +22,9 @@ use crate::state::ClusterState;
 
 /// Since when each member has not been seen alive. Cloning shares it.
 #[derive(Clone, Default)]
-pub(crate) struct Absences(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+pub(crate) struct MemberAbsences(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
-impl Absences {
+impl MemberAbsences {
     fn since(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
         lock(&self.0)
     }
@@ -52,7 +52,7 @@ impl Absences {
 
 /// Why a member that was away for too long is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum WhyKept {
     /// The data of one that left before is still being placed anew.
     Settling,
     /// No living daemon has the data of that slot: whether to give it up is for an operator to decide.
@@ -61,7 +61,7 @@ pub(crate) enum Kept {
     StrongMajority(Slot),
 }
 
-impl fmt::Display for Kept {
+impl fmt::Display for WhyKept {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Settling => write!(f, "the data of a member that left before is still being placed anew"),
@@ -84,16 +84,21 @@ pub(crate) fn sees_majority(state: &ClusterState, is_alive: impl Fn(NodeId) -> b
 
 /// Whether the cluster can do without that member, which is away: nothing that is still to be had would be given up, and no other departure is
 /// being worked on, unless that is just what this member holds up. `counts` is how many replicas of a row namespaces use.
-pub(crate) fn may_go(state: &ClusterState, node: NodeId, counts: &BTreeSet<usize>, is_alive: impl Fn(NodeId) -> bool) -> Result<(), Kept> {
+pub(crate) fn may_go(
+    state: &ClusterState,
+    node: NodeId,
+    counts: &BTreeSet<usize>,
+    is_alive: impl Fn(NodeId) -> bool,
+) -> Result<(), WhyKept> {
     let eventual = &state.placement.eventual;
     if is_settling(state) && !holds_up(eventual, node) {
-        return Err(Kept::Settling);
+        return Err(WhyKept::Settling);
     }
     if let Some(cut) = state.strong_cuts(node).find(|cut| !cut.loses_nothing()) {
-        return Err(Kept::StrongMajority(cut.slot));
+        return Err(WhyKept::StrongMajority(cut.slot));
     }
     let is_last = |&slot: &Slot| counts.iter().any(|&count| is_last_copy(eventual, slot, count, node, &is_alive));
-    Slot::all().find(is_last).map_or(Ok(()), |slot| Err(Kept::LastCopy(slot)))
+    Slot::all().find(is_last).map_or(Ok(()), |slot| Err(WhyKept::LastCopy(slot)))
 }
 
 /// Whether slots are still read from somebody who is no member.
@@ -175,7 +180,7 @@ mod tests {
         state
     }
 
-    fn verdict(state: &ClusterState, node: u128, counts: &[usize], away: &[u128]) -> Result<(), Kept> {
+    fn verdict(state: &ClusterState, node: u128, counts: &[usize], away: &[u128]) -> Result<(), WhyKept> {
         may_go(state, NodeId(node), &counts.iter().copied().collect(), |n| !away.contains(&n.0))
     }
 
@@ -192,15 +197,15 @@ mod tests {
     fn the_last_copy_of_a_slot_is_never_given_up() {
         let state = cluster(5, 2);
         assert_eq!(verdict(&state, 5, &[2], &[5]), Ok(()));
-        assert!(matches!(verdict(&state, 5, &[2], &[4, 5]), Err(Kept::LastCopy(_))), "slots that only 4 and 5 have");
-        assert!(matches!(verdict(&state, 5, &[1, 2], &[5]), Err(Kept::LastCopy(_))), "a namespace of one replica");
+        assert!(matches!(verdict(&state, 5, &[2], &[4, 5]), Err(WhyKept::LastCopy(_))), "slots that only 4 and 5 have");
+        assert!(matches!(verdict(&state, 5, &[1, 2], &[5]), Err(WhyKept::LastCopy(_))), "a namespace of one replica");
     }
 
     #[test]
     fn one_departure_is_worked_on_at_a_time() {
         let mut state = cluster(5, 3);
         apply(&mut state, Command::Retire { node: NodeId(5), store: StoreId(5) });
-        assert_eq!(verdict(&state, 4, &[3], &[4, 5]), Err(Kept::Settling));
+        assert_eq!(verdict(&state, 4, &[3], &[4, 5]), Err(WhyKept::Settling));
         begin(&mut state, &[1, 2, 3, 4], 3);
         complete(&mut state);
         assert_eq!(verdict(&state, 4, &[3], &[4, 5]), Ok(()));
@@ -211,7 +216,7 @@ mod tests {
         let mut state = cluster(5, 3);
         apply(&mut state, Command::Retire { node: NodeId(5), store: StoreId(5) });
         begin(&mut state, &[1, 2, 3, 4], 3);
-        assert!(matches!(verdict(&state, 4, &[3], &[4]), Err(Kept::StrongMajority(_))), "sets of 4, 5 and another still count");
+        assert!(matches!(verdict(&state, 4, &[3], &[4]), Err(WhyKept::StrongMajority(_))), "sets of 4, 5 and another still count");
         complete_strong(&mut state);
         assert!(state.placement.eventual.is_moving() && state.placement.eventual.epoch == Epoch(2));
         assert_eq!(verdict(&state, 4, &[3], &[4]), Ok(()), "or the move would wait for it for ever");
@@ -219,7 +224,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_absence_counts_from_when_it_was_first_noticed_and_ends_when_seen() {
-        let (absences, begin) = (Absences::default(), Instant::now());
+        let (absences, begin) = (MemberAbsences::default(), Instant::now());
         let second = Duration::from_secs(1);
         let members = [NodeId(1), NodeId(2), NodeId(3)];
         absences.look(members, |n| n != NodeId(2));

@@ -17,20 +17,20 @@ use tokio::time::Instant;
 
 pub use crate::propose::{Applied, ProposeError};
 
-use crate::away::Absences;
+use crate::away::MemberAbsences;
 use crate::command::{Command, CouncilId, Member, Outcome, Refusal};
-use crate::driver::{Driver, giving_up, placing_without, tables_for};
-use crate::journal::{Journal, JournalError};
-use crate::message::{Answer, Ask, Header, Proposed, decode_answer, decode_ask, encode_answer, encode_ask};
-use crate::meters::Meters;
-use crate::network::{Post, Wire, WireError};
+use crate::driver::{LeaderDriver, giving_up, placing_without, tables_for};
+use crate::journal::{JournalError, RaftJournal};
+use crate::message::{CouncilAnswer, CouncilAsk, CouncilHeader, ProposalAnswer, decode_answer, decode_ask, encode_answer, encode_ask};
+use crate::meters::CouncilMeters;
+use crate::network::{CouncilSender, Wire, WireError};
 use crate::options::CouncilOptions;
-use crate::propose::Proposer;
-use crate::pulse::{Heard, Pulse, grants};
-use crate::raft::{AppendRequest, AppendResponse, InstallRequest, InstallResponse, Raft, Seat, VoteRequest};
-use crate::receiving::{Received, Receiving};
+use crate::propose::CommandProposer;
+use crate::pulse::{CouncilPulse, LeaderHeard, grants};
+use crate::raft::{AppendRequest, AppendResponse, CouncilRaft, InstallRequest, InstallResponse, RaftSeat, VoteRequest};
+use crate::receiving::{ChunkVerdict, IncomingSnapshot};
 use crate::state::ClusterState;
-use crate::storage::{LogStore, Machine, Published};
+use crate::storage::{CouncilMachine, LogStore, PublishedState};
 
 /// Why a council did not start. Nothing runs, and nothing on disk was changed but for empty tables in a new database.
 #[derive(Debug, thiserror::Error)]
@@ -132,23 +132,23 @@ pub struct CouncilStatus {
 /// The council of one daemon. Cloning shares it; dropping the last clone stops its tasks, without waiting for them.
 #[derive(Clone)]
 pub struct Council {
-    inner: Arc<Inner>,
+    inner: Arc<CouncilInner>,
 }
 
-struct Inner {
+struct CouncilInner {
     options: CouncilOptions,
-    raft: Raft,
-    published: Published,
-    proposer: Proposer,
-    heard: Heard,
-    meters: Meters,
-    absences: Absences,
-    receiving: Mutex<Receiving>,
+    raft: CouncilRaft,
+    published: PublishedState,
+    proposer: CommandProposer,
+    heard: LeaderHeard,
+    meters: CouncilMeters,
+    absences: MemberAbsences,
+    receiving: Mutex<IncomingSnapshot>,
     stop: watch::Sender<bool>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl Drop for Inner {
+impl Drop for CouncilInner {
     fn drop(&mut self) {
         self.stop.send_replace(true);
     }
@@ -161,13 +161,13 @@ impl Council {
     /// # Errors
     /// [`StartError`]; then nothing runs.
     pub async fn start(options: CouncilOptions, storage: redb::Database, wire: Arc<dyn Wire>) -> Result<Self, StartError> {
-        let meters = Meters::new();
-        let journal = Journal::open(storage, options.on_fatal.clone(), meters.clone())?;
+        let meters = CouncilMeters::new();
+        let journal = RaftJournal::open(storage, options.on_fatal.clone(), meters.clone())?;
         let first = ClusterState::new(options.cluster.clone());
-        let (machine, published) = Machine::open(&journal, meters.clone(), first)?;
-        let post = Post { wire, store: options.me.store, published: published.clone() };
+        let (machine, published) = CouncilMachine::open(&journal, meters.clone(), first)?;
+        let post = CouncilSender { wire, store: options.me.store, published: published.clone() };
         let config = Arc::new(engine_config(&options)?);
-        let start = Raft::new(options.me.node, config, post.clone(), LogStore::new(journal), machine);
+        let start = CouncilRaft::new(options.me.node, config, post.clone(), LogStore::new(journal), machine);
         let raft = Box::pin(start).await.map_err(|e| StartError::Engine(e.to_string()))?;
         if let Err(error) = check_cluster(&options, &published.state()) {
             let _ = raft.shutdown().await; // nothing was started yet that could have failed
@@ -176,15 +176,15 @@ impl Council {
         Ok(Self::launch(options, raft, post, meters))
     }
 
-    fn launch(options: CouncilOptions, raft: Raft, post: Post, meters: Meters) -> Self {
-        let (heard, stop, published) = (Heard::default(), watch::Sender::new(false), post.published.clone());
-        let proposer = Proposer::new(raft.clone(), post.clone(), heard.clone(), meters.clone(), options.clone());
-        let pulse = Pulse::new(raft.clone(), post, heard.clone(), meters.clone(), options.clone());
-        let absences = Absences::default();
-        let driver = Driver::new(proposer.clone(), absences.clone());
+    fn launch(options: CouncilOptions, raft: CouncilRaft, post: CouncilSender, meters: CouncilMeters) -> Self {
+        let (heard, stop, published) = (LeaderHeard::default(), watch::Sender::new(false), post.published.clone());
+        let proposer = CommandProposer::new(raft.clone(), post.clone(), heard.clone(), meters.clone(), options.clone());
+        let pulse = CouncilPulse::new(raft.clone(), post, heard.clone(), meters.clone(), options.clone());
+        let absences = MemberAbsences::default();
+        let driver = LeaderDriver::new(proposer.clone(), absences.clone());
         let tasks = vec![tokio::spawn(pulse.run(stop.subscribe())), tokio::spawn(driver.run(stop.subscribe()))];
         let (receiving, tasks) = (Mutex::default(), Mutex::new(tasks));
-        Self { inner: Arc::new(Inner { options, raft, published, proposer, heard, meters, absences, receiving, stop, tasks }) }
+        Self { inner: Arc::new(CouncilInner { options, raft, published, proposer, heard, meters, absences, receiving, stop, tasks }) }
     }
 
     /// Whether this daemon is in a council whose state it has.
@@ -203,7 +203,7 @@ impl Council {
             return Err(BootstrapError::AlreadyFounded);
         }
         let me = &self.inner.options.me;
-        match self.inner.raft.initialize(BTreeMap::from([(me.node, Seat { store: me.store })])).await {
+        match self.inner.raft.initialize(BTreeMap::from([(me.node, RaftSeat { store: me.store })])).await {
             Ok(()) => {}
             // Begun before a crash. What the engine shows of its membership is up to date then; right after `Ok` it may not be yet.
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
@@ -238,14 +238,14 @@ impl Council {
     where
         F: FnOnce(Bytes, Duration) -> BoxFuture<'static, Result<Bytes, WireError>>,
     {
-        let ask = Ask::Join { member: self.inner.options.me.clone(), millis: millis(deadline) };
+        let ask = CouncilAsk::Join { member: self.inner.options.me.clone(), millis: millis(deadline) };
         let body = encode_ask(self.header(), &ask).map_err(|_| JoinError::Malformed)?;
         let answer = call(body.into(), deadline).await?;
         match decode_answer(&answer) {
-            Ok(Answer::Proposal(Proposed::Done(Outcome::Applied { index }))) => Ok(Applied { index }),
-            Ok(Answer::Proposal(Proposed::Done(Outcome::Refused(refusal)))) => Err(JoinError::Refused(refusal)),
-            Ok(Answer::Proposal(Proposed::NotLeader(_))) => Err(JoinError::NoLeader),
-            Ok(Answer::Proposal(Proposed::Unknown)) => Err(JoinError::OutcomeUnknown),
+            Ok(CouncilAnswer::Proposal(ProposalAnswer::Done(Outcome::Applied { index }))) => Ok(Applied { index }),
+            Ok(CouncilAnswer::Proposal(ProposalAnswer::Done(Outcome::Refused(refusal)))) => Err(JoinError::Refused(refusal)),
+            Ok(CouncilAnswer::Proposal(ProposalAnswer::NotLeader(_))) => Err(JoinError::NoLeader),
+            Ok(CouncilAnswer::Proposal(ProposalAnswer::Unknown)) => Err(JoinError::OutcomeUnknown),
             _ => Err(JoinError::Malformed),
         }
     }
@@ -258,9 +258,9 @@ impl Council {
     where
         F: FnOnce(Bytes, Duration) -> BoxFuture<'static, Result<Bytes, WireError>>,
     {
-        let body = encode_ask(self.header(), &Ask::State).map_err(|e| WireError::Unsent(e.to_string()))?;
+        let body = encode_ask(self.header(), &CouncilAsk::State).map_err(|e| WireError::Unsent(e.to_string()))?;
         match decode_answer(&call(body.into(), deadline).await?) {
-            Ok(Answer::State(state)) => Ok(*state),
+            Ok(CouncilAnswer::State(state)) => Ok(*state),
             _ => Err(WireError::Unknown("malformed answer".into())),
         }
     }
@@ -359,8 +359,8 @@ impl Council {
         encode_answer(&answer).map(Bytes::from).map_err(|e| e.to_string())
     }
 
-    fn header(&self) -> Header {
-        Header { council: self.state().council, from: self.inner.options.me.store, to: None }
+    fn header(&self) -> CouncilHeader {
+        CouncilHeader { council: self.state().council, from: self.inner.options.me.store, to: None }
     }
 
     fn refuse(&self, reason: &'static str, text: String) -> String {
@@ -368,7 +368,7 @@ impl Council {
         text
     }
 
-    fn admit(&self, from: NodeId, body: &[u8]) -> Result<Ask, String> {
+    fn admit(&self, from: NodeId, body: &[u8]) -> Result<CouncilAsk, String> {
         if body.len() > self.inner.options.message_bytes_max {
             return Err(self.refuse("too_large", "the council message is too large".into()));
         }
@@ -381,11 +381,11 @@ impl Council {
     }
 
     /// Why this message is not for us, or not from anybody we listen to.
-    fn objection(&self, from: NodeId, header: Header, ask: &Ask) -> Option<(&'static str, String)> {
+    fn objection(&self, from: NodeId, header: CouncilHeader, ask: &CouncilAsk) -> Option<(&'static str, String)> {
         let state = self.state();
-        let asks_in = matches!(ask, Ask::Join { .. } | Ask::State);
+        let asks_in = matches!(ask, CouncilAsk::Join { .. } | CouncilAsk::State);
         let other_council = header.council != CouncilId::default() && state.is_founded() && header.council != state.council;
-        if other_council && !matches!(ask, Ask::State) {
+        if other_council && !matches!(ask, CouncilAsk::State) {
             return Some(("other_council", "the message is of another council".into()));
         }
         if header.to.is_some_and(|store| store != self.inner.options.me.store) {
@@ -394,27 +394,27 @@ impl Council {
         match state.members.get(&from) {
             Some(member) if member.store == header.from || asks_in => None,
             Some(_) => Some(("other_store", format!("the store of node {from} is not the member's: a lost disk is a new member"))),
-            None if (state.is_removed(from) || state.is_gone(from, header.from)) && !matches!(ask, Ask::Join { .. }) => {
+            None if (state.is_removed(from) || state.is_gone(from, header.from)) && !matches!(ask, CouncilAsk::Join { .. }) => {
                 Some(("removed", format!("node {from} was removed from the cluster")))
             }
-            None if matches!(ask, Ask::Propose { .. }) => Some(("not_member", format!("node {from} is not a member"))),
+            None if matches!(ask, CouncilAsk::Propose { .. }) => Some(("not_member", format!("node {from} is not a member"))),
             None => None,
         }
     }
 
-    async fn answer(&self, from: NodeId, ask: Ask) -> Result<Answer, String> {
+    async fn answer(&self, from: NodeId, ask: CouncilAsk) -> Result<CouncilAnswer, String> {
         match ask {
-            Ask::Append(request) => self.append(request).await.map(Answer::Append),
-            Ask::Vote(request) => self.vote(request).await,
-            Ask::Install(request) => self.install(request).await,
-            Ask::Canvass(canvass) => {
-                Ok(Answer::Canvass { granted: grants(&self.inner.raft, &self.inner.heard, &self.inner.options.timers, from, &canvass) })
+            CouncilAsk::Append(request) => self.append(request).await.map(CouncilAnswer::Append),
+            CouncilAsk::Vote(request) => self.vote(request).await,
+            CouncilAsk::Install(request) => self.install(request).await,
+            CouncilAsk::Canvass(canvass) => Ok(CouncilAnswer::Canvass {
+                granted: grants(&self.inner.raft, &self.inner.heard, &self.inner.options.timers, from, &canvass),
+            }),
+            CouncilAsk::Propose { proposal, millis } => {
+                Ok(CouncilAnswer::Proposal(self.inner.proposer.here(proposal, Instant::now() + Duration::from_millis(millis.into())).await))
             }
-            Ask::Propose { proposal, millis } => {
-                Ok(Answer::Proposal(self.inner.proposer.here(proposal, Instant::now() + Duration::from_millis(millis.into())).await))
-            }
-            Ask::Join { member, millis } => Ok(Answer::Proposal(self.take_in(from, member, millis).await)),
-            Ask::State => Ok(Answer::State(Box::new(ClusterState::clone(&self.state())))),
+            CouncilAsk::Join { member, millis } => Ok(CouncilAnswer::Proposal(self.take_in(from, member, millis).await)),
+            CouncilAsk::State => Ok(CouncilAnswer::State(Box::new(ClusterState::clone(&self.state())))),
         }
     }
 
@@ -426,45 +426,45 @@ impl Council {
         Ok(response)
     }
 
-    async fn vote(&self, request: VoteRequest) -> Result<Answer, String> {
+    async fn vote(&self, request: VoteRequest) -> Result<CouncilAnswer, String> {
         let response = self.inner.raft.vote(request).await.map_err(|e| e.to_string())?;
         if response.vote_granted {
             self.inner.heard.candidate();
         }
-        Ok(Answer::Vote(response))
+        Ok(CouncilAnswer::Vote(response))
     }
 
-    async fn install(&self, request: InstallRequest) -> Result<Answer, String> {
+    async fn install(&self, request: InstallRequest) -> Result<CouncilAnswer, String> {
         let vote = request.vote;
         let mine = self.inner.raft.metrics().borrow().vote;
         if mine > vote {
-            return Ok(Answer::Install(Ok(InstallResponse { vote: mine })));
+            return Ok(CouncilAnswer::Install(Ok(InstallResponse { vote: mine })));
         }
         let bytes_max = self.inner.options.snapshot_bytes_max;
         let received = lock(&self.inner.receiving).take(request, bytes_max);
         self.inner.heard.candidate();
         match received {
-            Received::Part => Ok(Answer::Install(Ok(InstallResponse { vote }))),
-            Received::Mismatch(error) => Ok(Answer::Install(Err(RaftError::APIError(error)))),
-            Received::Refused(why) => Err(self.refuse("snapshot", why.into())),
-            Received::Whole(snapshot) => {
+            ChunkVerdict::Part => Ok(CouncilAnswer::Install(Ok(InstallResponse { vote }))),
+            ChunkVerdict::Mismatch(error) => Ok(CouncilAnswer::Install(Err(RaftError::APIError(error)))),
+            ChunkVerdict::Refused(why) => Err(self.refuse("snapshot", why.into())),
+            ChunkVerdict::Whole(snapshot) => {
                 let installed = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
                 self.inner.heard.leader();
-                Ok(Answer::Install(Ok(installed.into())))
+                Ok(CouncilAnswer::Install(Ok(installed.into())))
             }
         }
     }
 
-    async fn take_in(&self, from: NodeId, member: Member, millis: u32) -> Proposed {
+    async fn take_in(&self, from: NodeId, member: Member, millis: u32) -> ProposalAnswer {
         if !self.is_initialised() {
-            return Proposed::NotLeader(None);
+            return ProposalAnswer::NotLeader(None);
         }
         tracing::info!(node = %from, address = %member.address, "a daemon asks to join");
         match self.propose(Command::Join(member), Duration::from_millis(millis.into())).await {
-            Ok(Applied { index }) => Proposed::Done(Outcome::Applied { index }),
-            Err(ProposeError::Refused(refusal)) => Proposed::Done(Outcome::Refused(refusal)),
-            Err(ProposeError::NoLeader | ProposeError::Stopped) => Proposed::NotLeader(None),
-            Err(ProposeError::OutcomeUnknown) => Proposed::Unknown,
+            Ok(Applied { index }) => ProposalAnswer::Done(Outcome::Applied { index }),
+            Err(ProposeError::Refused(refusal)) => ProposalAnswer::Done(Outcome::Refused(refusal)),
+            Err(ProposeError::NoLeader | ProposeError::Stopped) => ProposalAnswer::NotLeader(None),
+            Err(ProposeError::OutcomeUnknown) => ProposalAnswer::Unknown,
         }
     }
 }

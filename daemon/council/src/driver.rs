@@ -18,14 +18,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::away::{Absences, Kept, may_go, sees_majority};
+use crate::away::{MemberAbsences, WhyKept, may_go, sees_majority};
 use crate::command::{Command, Member, SlotClass, Tables};
-use crate::propose::Proposer;
+use crate::propose::CommandProposer;
 use crate::pulse::leads;
-use crate::raft::{RaftMetrics, Seat};
+use crate::raft::{RaftMetrics, RaftSeat};
 use crate::state::ClusterState;
 use crate::voters::{Hints, choose};
-use crate::weigh::Weigher;
+use crate::weigh::RegionWeigher;
 
 /// Between two looks at the state.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -87,24 +87,24 @@ fn basis(candidates: &[Candidate], weights: &RegionWeights, width: u8) -> u64 {
 }
 
 /// The leader's task. It runs on every node and does nothing while another leads.
-pub(crate) struct Driver {
-    proposer: Proposer,
-    absences: Absences,
+pub(crate) struct LeaderDriver {
+    proposer: CommandProposer,
+    absences: MemberAbsences,
     /// Since when this node leads.
     leads_since: Option<Instant>,
     /// Since when it has led with the majority of the members in sight: absences count from then on at the earliest.
     sees_since: Option<Instant>,
     /// Why overdue members are kept, as was told.
-    kept: BTreeMap<NodeId, Kept>,
+    kept: BTreeMap<NodeId, WhyKept>,
     unsettled: Option<(u64, Instant)>,
-    weigher: Weigher,
+    weigher: RegionWeigher,
     patience: Duration,
 }
 
-impl Driver {
-    pub(crate) fn new(proposer: Proposer, absences: Absences) -> Self {
+impl LeaderDriver {
+    pub(crate) fn new(proposer: CommandProposer, absences: MemberAbsences) -> Self {
         let patience = proposer.options.timers.lease * 2;
-        let weigher = Weigher::new(proposer.options.weights);
+        let weigher = RegionWeigher::new(proposer.options.weights);
         let (leads_since, sees_since, kept) = (None, None, BTreeMap::new());
         Self { proposer, absences, leads_since, sees_since, kept, unsettled: None, weigher, patience }
     }
@@ -187,7 +187,7 @@ impl Driver {
     }
 
     /// Tells operators who is kept and why, once for each reason.
-    fn tell_kept(&mut self, kept: BTreeMap<NodeId, Kept>) {
+    fn tell_kept(&mut self, kept: BTreeMap<NodeId, WhyKept>) {
         self.proposer.meters.overdue.set(kept.len() as f64);
         for (node, why) in kept.iter().filter(|&(node, why)| self.kept.get(node) != Some(why)) {
             tracing::warn!(%node, %why, "a member that has been away for too long is kept");
@@ -219,12 +219,12 @@ impl Driver {
         true
     }
 
-    fn next_change(&self, metrics: &RaftMetrics, state: &ClusterState) -> Option<ChangeMembers<NodeId, Seat>> {
+    fn next_change(&self, metrics: &RaftMetrics, state: &ClusterState) -> Option<ChangeMembers<NodeId, RaftSeat>> {
         let membership = metrics.membership_config.membership();
-        let seats: BTreeMap<NodeId, Seat> = membership.nodes().map(|(&node, &seat)| (node, seat)).collect();
+        let seats: BTreeMap<NodeId, RaftSeat> = membership.nodes().map(|(&node, &seat)| (node, seat)).collect();
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-        let new: BTreeMap<NodeId, Seat> =
-            state.members.values().filter(|m| !seats.contains_key(&m.node)).map(|m| (m.node, Seat { store: m.store })).collect();
+        let new: BTreeMap<NodeId, RaftSeat> =
+            state.members.values().filter(|m| !seats.contains_key(&m.node)).map(|m| (m.node, RaftSeat { store: m.store })).collect();
         if !new.is_empty() {
             return Some(ChangeMembers::AddNodes(new));
         }
@@ -232,7 +232,7 @@ impl Driver {
         if !wanted.is_empty() && (wanted != voters || membership.get_joint_config().len() > 1) {
             return Some(ChangeMembers::ReplaceAllVoters(wanted));
         }
-        let is_gone = |node: &NodeId, seat: Seat| state.members.get(node).is_none_or(|m| m.store != seat.store);
+        let is_gone = |node: &NodeId, seat: RaftSeat| state.members.get(node).is_none_or(|m| m.store != seat.store);
         let gone: BTreeSet<NodeId> =
             seats.into_iter().filter(|&(node, seat)| is_gone(&node, seat) && !voters.contains(&node)).map(|(node, _)| node).collect();
         (!gone.is_empty()).then_some(ChangeMembers::RemoveNodes(gone))

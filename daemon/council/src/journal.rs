@@ -17,9 +17,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::meters::Meters;
+use crate::meters::CouncilMeters;
 use crate::options::OnFatal;
-use crate::raft::{Entry, LogId, SnapshotMeta, Vote};
+use crate::raft::{CouncilEntry, CouncilVote, LogId, SnapshotMeta};
 
 /// Version of everything in this file. A journal of another version is refused at start.
 const FORMAT: u8 = 1;
@@ -69,15 +69,15 @@ pub(crate) struct KeptSnapshot {
 
 /// The journal. Cloning shares it.
 #[derive(Clone)]
-pub(crate) struct Journal {
+pub(crate) struct RaftJournal {
     database: Arc<Database>,
     on_fatal: OnFatal,
-    meters: Meters,
+    meters: CouncilMeters,
 }
 
-impl Journal {
+impl RaftJournal {
     /// Takes over the database, and reads every row once.
-    pub(crate) fn open(database: Database, on_fatal: OnFatal, meters: Meters) -> Result<Self, JournalError> {
+    pub(crate) fn open(database: Database, on_fatal: OnFatal, meters: CouncilMeters) -> Result<Self, JournalError> {
         let journal = Self { database: Arc::new(database), on_fatal, meters };
         let write = journal.database.begin_write()?;
         write.open_table(FACTS)?;
@@ -111,7 +111,7 @@ impl Journal {
         }
     }
 
-    pub(crate) fn vote(&self) -> Result<Option<Vote>, JournalError> {
+    pub(crate) fn vote(&self) -> Result<Option<CouncilVote>, JournalError> {
         self.fact(VOTE)
     }
 
@@ -128,12 +128,12 @@ impl Journal {
     }
 
     /// The entries of that range, in order.
-    pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, JournalError> {
+    pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Result<Vec<CouncilEntry>, JournalError> {
         self.entries_within(range, u64::MAX)
     }
 
     /// The first entries of that range, as many as fit `bytes_max`, but at least one if there is one.
-    pub(crate) fn entries_within(&self, range: impl RangeBounds<u64>, bytes_max: u64) -> Result<Vec<Entry>, JournalError> {
+    pub(crate) fn entries_within(&self, range: impl RangeBounds<u64>, bytes_max: u64) -> Result<Vec<CouncilEntry>, JournalError> {
         let bounds: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());
         let table = self.database.begin_read()?.open_table(LOG)?;
         let (mut entries, mut bytes) = (Vec::new(), 0_u64);
@@ -158,7 +158,7 @@ impl Journal {
         }
     }
 
-    pub(crate) fn save_vote(&self, vote: &Vote) -> Result<(), JournalError> {
+    pub(crate) fn save_vote(&self, vote: &CouncilVote) -> Result<(), JournalError> {
         self.write(|write| put(write, VOTE, vote))
     }
 
@@ -170,7 +170,7 @@ impl Journal {
         self.write(|write| put(write, SNAPSHOT, snapshot))
     }
 
-    pub(crate) fn append(&self, entries: impl IntoIterator<Item = Entry>) -> Result<(), JournalError> {
+    pub(crate) fn append(&self, entries: impl IntoIterator<Item = CouncilEntry>) -> Result<(), JournalError> {
         self.write(|write| {
             let mut table = write.open_table(LOG)?;
             for entry in entries {
@@ -195,7 +195,7 @@ impl Journal {
     }
 
     /// Drops all there is for a snapshot that ends with entry `last`.
-    pub(crate) fn replace(&self, snapshot: &KeptSnapshot, vote: &Vote, last: LogId) -> Result<(), JournalError> {
+    pub(crate) fn replace(&self, snapshot: &KeptSnapshot, vote: &CouncilVote, last: LogId) -> Result<(), JournalError> {
         self.write(|write| {
             write.open_table(LOG)?.retain(|_, _| false)?;
             put(write, SNAPSHOT, snapshot)?;
@@ -257,9 +257,9 @@ pub(crate) fn open<T: DeserializeOwned>(key: &[u8], row: &[u8], name: impl Fn() 
     postcard::from_bytes(body).map_err(|_| corrupt("doesn't decode"))
 }
 
-fn open_entry(index: u64, row: &[u8]) -> Result<Entry, JournalError> {
+fn open_entry(index: u64, row: &[u8]) -> Result<CouncilEntry, JournalError> {
     let name = || format!("log {index}");
-    let entry: Entry = open(&index.to_le_bytes(), row, name)?;
+    let entry: CouncilEntry = open(&index.to_le_bytes(), row, name)?;
     if entry.log_id.index == index { Ok(entry) } else { Err(JournalError::Corrupt { row: name(), why: "it is another entry's" }) }
 }
 
@@ -278,22 +278,22 @@ mod tests {
         Database::builder().create_with_backend(InMemoryBackend::new()).unwrap()
     }
 
-    fn journal() -> Journal {
-        Journal::open(database(), Arc::new(|_| {}), Meters::new()).unwrap()
+    fn journal() -> RaftJournal {
+        RaftJournal::open(database(), Arc::new(|_| {}), CouncilMeters::new()).unwrap()
     }
 
     fn id(index: u64) -> LogId {
         LogId::new(CommittedLeaderId::new(1, NodeId(1)), index)
     }
 
-    fn blank(index: u64) -> Entry {
-        Entry { log_id: id(index), payload: EntryPayload::Blank }
+    fn blank(index: u64) -> CouncilEntry {
+        CouncilEntry { log_id: id(index), payload: EntryPayload::Blank }
     }
 
     #[test]
     fn what_was_written_reads_back() {
         let journal = journal();
-        let vote = Vote::new(3, NodeId(7));
+        let vote = CouncilVote::new(3, NodeId(7));
         journal.save_vote(&vote).unwrap();
         journal.save_committed(Some(id(2))).unwrap();
         journal.append((0..5).map(blank)).unwrap();
@@ -398,7 +398,7 @@ mod tests {
             Arc::new(move |why| told.lock().unwrap().push(why))
         };
         let database = Database::builder().create_with_backend(disk).unwrap();
-        let journal = Journal::open(database, on_fatal, Meters::new()).unwrap();
+        let journal = RaftJournal::open(database, on_fatal, CouncilMeters::new()).unwrap();
         broken.store(true, std::sync::atomic::Ordering::SeqCst);
         assert!(journal.append([blank(0)]).is_err());
         assert_eq!(told.lock().unwrap().len(), 1);

@@ -34,7 +34,7 @@ pub fn describe() {
 }
 
 #[derive(Clone)]
-pub(crate) struct Meters {
+pub(crate) struct CouncilMeters {
     pub(crate) is_leader: Gauge,
     pub(crate) is_voter: Gauge,
     pub(crate) has_leader: Gauge,
@@ -51,7 +51,7 @@ pub(crate) struct Meters {
     sync: Histogram,
 }
 
-impl Meters {
+impl CouncilMeters {
     pub(crate) fn new() -> Self {
         Self {
             is_leader: gauge!("isochrone_council_is_leader"),

@@ -10,9 +10,9 @@ use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, R
 use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
 use tokio::time::Instant;
 
-use crate::message::{Answer, Ask, Header, decode_answer, encode_ask};
-use crate::raft::{AppendRequest, AppendResponse, InstallRequest, InstallResponse, Seat, Types, VoteRequest, VoteResponse};
-use crate::storage::Published;
+use crate::message::{CouncilAnswer, CouncilAsk, CouncilHeader, decode_answer, encode_ask};
+use crate::raft::{AppendRequest, AppendResponse, InstallRequest, InstallResponse, RaftSeat, RaftTypes, VoteRequest, VoteResponse};
+use crate::storage::PublishedState;
 
 /// Carries council messages to other members. The answer comes from that member's [`crate::Council::handle`].
 pub trait Wire: Send + Sync {
@@ -47,22 +47,28 @@ const FAILURE_PACE: Duration = Duration::from_millis(100);
 
 /// Sends asks of this council.
 #[derive(Clone)]
-pub(crate) struct Post {
+pub(crate) struct CouncilSender {
     pub(crate) wire: Arc<dyn Wire>,
     /// The store of this node.
     pub(crate) store: StoreId,
-    pub(crate) published: Published,
+    pub(crate) published: PublishedState,
 }
 
-impl Post {
+impl CouncilSender {
     /// Asks the member of that id, whatever its store.
-    pub(crate) async fn ask(&self, to: NodeId, ask: &Ask, deadline: Duration) -> Result<Answer, WireError> {
+    pub(crate) async fn ask(&self, to: NodeId, ask: &CouncilAsk, deadline: Duration) -> Result<CouncilAnswer, WireError> {
         let store = self.published.state().members.get(&to).map(|m| m.store);
         self.ask_store(to, store, ask, deadline).await
     }
 
-    async fn ask_store(&self, to: NodeId, store: Option<StoreId>, ask: &Ask, deadline: Duration) -> Result<Answer, WireError> {
-        let header = Header { council: self.published.state().council, from: self.store, to: store };
+    async fn ask_store(
+        &self,
+        to: NodeId,
+        store: Option<StoreId>,
+        ask: &CouncilAsk,
+        deadline: Duration,
+    ) -> Result<CouncilAnswer, WireError> {
+        let header = CouncilHeader { council: self.published.state().council, from: self.store, to: store };
         let body = encode_ask(header, ask).map_err(|e| WireError::Unsent(e.to_string()))?;
         let call = self.wire.call(to, body.into(), deadline);
         let answer = match tokio::time::timeout(deadline, call).await {
@@ -73,27 +79,27 @@ impl Post {
     }
 }
 
-impl RaftNetworkFactory<Types> for Post {
-    type Network = Peer;
+impl RaftNetworkFactory<RaftTypes> for CouncilSender {
+    type Network = RaftPeer;
 
-    async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Peer {
-        Peer { post: self.clone(), target, seat: *seat }
+    async fn new_client(&mut self, target: NodeId, seat: &RaftSeat) -> RaftPeer {
+        RaftPeer { post: self.clone(), target, seat: *seat }
     }
 }
 
 /// The engine's way to one member.
-pub(crate) struct Peer {
-    post: Post,
+pub(crate) struct RaftPeer {
+    post: CouncilSender,
     target: NodeId,
-    seat: Seat,
+    seat: RaftSeat,
 }
 
-type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, Seat, RaftError<NodeId, E>>;
+type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, RaftSeat, RaftError<NodeId, E>>;
 
-impl Peer {
+impl RaftPeer {
     /// What `pick` finds in the answer, or an error after [`FAILURE_PACE`]. Never `Unreachable`: the engine's back-off for that one is
     /// not seedable.
-    async fn ask<T, E>(&self, ask: Ask, option: &RPCOption, pick: impl FnOnce(Answer) -> Option<T>) -> Result<T, RpcError<E>>
+    async fn ask<T, E>(&self, ask: CouncilAsk, option: &RPCOption, pick: impl FnOnce(CouncilAnswer) -> Option<T>) -> Result<T, RpcError<E>>
     where
         E: std::error::Error,
     {
@@ -108,10 +114,10 @@ impl Peer {
     }
 }
 
-impl RaftNetwork<Types> for Peer {
+impl RaftNetwork<RaftTypes> for RaftPeer {
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendResponse, RpcError> {
-        let pick = |answer| if let Answer::Append(response) = answer { Some(response) } else { None };
-        self.ask(Ask::Append(rpc), &option, pick).await
+        let pick = |answer| if let CouncilAnswer::Append(response) = answer { Some(response) } else { None };
+        self.ask(CouncilAsk::Append(rpc), &option, pick).await
     }
 
     async fn install_snapshot(
@@ -119,13 +125,13 @@ impl RaftNetwork<Types> for Peer {
         rpc: InstallRequest,
         option: RPCOption,
     ) -> Result<InstallResponse, RpcError<InstallSnapshotError>> {
-        let pick = |answer| if let Answer::Install(response) = answer { Some(response) } else { None };
-        let response = self.ask(Ask::Install(rpc), &option, pick).await?;
+        let pick = |answer| if let CouncilAnswer::Install(response) = answer { Some(response) } else { None };
+        let response = self.ask(CouncilAsk::Install(rpc), &option, pick).await?;
         response.map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, error)))
     }
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
-        let pick = |answer| if let Answer::Vote(response) = answer { Some(response) } else { None };
-        self.ask(Ask::Vote(rpc), &option, pick).await
+        let pick = |answer| if let CouncilAnswer::Vote(response) = answer { Some(response) } else { None };
+        self.ask(CouncilAsk::Vote(rpc), &option, pick).await
     }
 }

@@ -3,7 +3,7 @@
 use isochrone_ident::NodeId;
 use isochrone_pins::{MessagePins, StreamKind, recorded};
 
-use crate::message::{Answer, Ask, Header, decode_answer, decode_ask};
+use crate::message::{CouncilAnswer, CouncilAsk, CouncilHeader, decode_answer, decode_ask};
 use crate::state::Retired;
 use crate::strong::StrongReplicas;
 
@@ -13,7 +13,7 @@ const CALLS: StreamKind = StreamKind::Call(1);
 #[test]
 fn m3_messages_and_snapshots_keep_their_bytes() {
     MessagePins::default()
-        .exchange::<(u8, Header, Ask), (u8, Answer)>("council", CALLS)
+        .exchange::<(u8, CouncilHeader, CouncilAsk), (u8, CouncilAnswer)>("council", CALLS)
         .message::<(Retired, StrongReplicas)>("snapshot-behind-the-state", [])
         .check("council");
 }

@@ -10,12 +10,12 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::command::{Command, Outcome, Proposal, Refusal, RequestId};
-use crate::message::{Answer, Ask, Proposed};
-use crate::meters::Meters;
-use crate::network::Post;
+use crate::message::{CouncilAnswer, CouncilAsk, ProposalAnswer};
+use crate::meters::CouncilMeters;
+use crate::network::CouncilSender;
 use crate::options::CouncilOptions;
-use crate::pulse::{Heard, leads};
-use crate::raft::Raft;
+use crate::pulse::{LeaderHeard, leads};
+use crate::raft::CouncilRaft;
 
 /// Between two tries.
 const PACE: Duration = Duration::from_millis(100);
@@ -49,17 +49,17 @@ pub struct Applied {
 
 /// Proposes from this node. Cloning shares the numbering.
 #[derive(Clone)]
-pub(crate) struct Proposer {
-    pub(crate) raft: Raft,
-    pub(crate) post: Post,
-    pub(crate) heard: Heard,
-    pub(crate) meters: Meters,
+pub(crate) struct CommandProposer {
+    pub(crate) raft: CouncilRaft,
+    pub(crate) post: CouncilSender,
+    pub(crate) heard: LeaderHeard,
+    pub(crate) meters: CouncilMeters,
     pub(crate) options: CouncilOptions,
     number: Arc<AtomicU64>,
 }
 
-impl Proposer {
-    pub(crate) fn new(raft: Raft, post: Post, heard: Heard, meters: Meters, options: CouncilOptions) -> Self {
+impl CommandProposer {
+    pub(crate) fn new(raft: CouncilRaft, post: CouncilSender, heard: LeaderHeard, meters: CouncilMeters, options: CouncilOptions) -> Self {
         Self { raft, post, heard, meters, options, number: Arc::default() }
     }
 
@@ -85,10 +85,10 @@ impl Proposer {
                 return Err(if unknown { ProposeError::OutcomeUnknown } else { ProposeError::Stopped });
             }
             match self.try_once(proposal, hint, until).await {
-                Proposed::Done(Outcome::Refused(refusal)) => return Err(refusal.into()),
-                Proposed::Done(Outcome::Applied { index }) => return Ok(self.seen(index, until).await),
-                Proposed::NotLeader(leader) => hint = leader,
-                Proposed::Unknown => (unknown, hint) = (true, None),
+                ProposalAnswer::Done(Outcome::Refused(refusal)) => return Err(refusal.into()),
+                ProposalAnswer::Done(Outcome::Applied { index }) => return Ok(self.seen(index, until).await),
+                ProposalAnswer::NotLeader(leader) => hint = leader,
+                ProposalAnswer::Unknown => (unknown, hint) = (true, None),
             }
             if Instant::now() + PACE >= until {
                 return Err(if unknown { ProposeError::OutcomeUnknown } else { ProposeError::NoLeader });
@@ -98,35 +98,35 @@ impl Proposer {
     }
 
     /// Once to the leader as known here, or as the last one asked said.
-    async fn try_once(&self, proposal: &Proposal, hint: Option<NodeId>, until: Instant) -> Proposed {
+    async fn try_once(&self, proposal: &Proposal, hint: Option<NodeId>, until: Instant) -> ProposalAnswer {
         let me = self.options.me.node;
         match hint.or_else(|| self.leader()) {
-            None => Proposed::NotLeader(None),
+            None => ProposalAnswer::NotLeader(None),
             Some(leader) if leader == me => self.here(proposal.clone(), until).await,
             Some(leader) => self.there(leader, proposal, until).await,
         }
     }
 
-    async fn there(&self, leader: NodeId, proposal: &Proposal, until: Instant) -> Proposed {
+    async fn there(&self, leader: NodeId, proposal: &Proposal, until: Instant) -> ProposalAnswer {
         let left = until.saturating_duration_since(Instant::now()).min(self.options.timers.message * TRY_MESSAGES);
-        let ask = Ask::Propose { proposal: proposal.clone(), millis: u32::try_from(left.as_millis()).unwrap_or(u32::MAX) };
+        let ask = CouncilAsk::Propose { proposal: proposal.clone(), millis: u32::try_from(left.as_millis()).unwrap_or(u32::MAX) };
         match self.post.ask(leader, &ask, left).await {
-            Ok(Answer::Proposal(proposed)) => proposed,
-            Err(error) if error.is_without_effect() => Proposed::NotLeader(None),
-            _ => Proposed::Unknown,
+            Ok(CouncilAnswer::Proposal(proposed)) => proposed,
+            Err(error) if error.is_without_effect() => ProposalAnswer::NotLeader(None),
+            _ => ProposalAnswer::Unknown,
         }
     }
 
     /// As the leader; a proposal that is not taken in has no effect.
-    pub(crate) async fn here(&self, proposal: Proposal, until: Instant) -> Proposed {
+    pub(crate) async fn here(&self, proposal: Proposal, until: Instant) -> ProposalAnswer {
         let metrics = self.raft.metrics().borrow().clone();
         if !leads(&metrics, self.options.timers.lease) {
-            return Proposed::NotLeader(metrics.current_leader.filter(|&leader| leader != self.options.me.node));
+            return ProposalAnswer::NotLeader(metrics.current_leader.filter(|&leader| leader != self.options.me.node));
         }
         match timeout_at(until, Box::pin(self.raft.client_write(proposal))).await {
-            Ok(Ok(written)) => written.data.map_or(Proposed::Unknown, Proposed::Done),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => Proposed::NotLeader(forward.leader_id),
-            _ => Proposed::Unknown,
+            Ok(Ok(written)) => written.data.map_or(ProposalAnswer::Unknown, ProposalAnswer::Done),
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => ProposalAnswer::NotLeader(forward.leader_id),
+            _ => ProposalAnswer::Unknown,
         }
     }
 

@@ -24,15 +24,15 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::message::{Answer, Ask, Canvass};
-use crate::meters::Meters;
-use crate::network::Post;
+use crate::message::{CouncilAnswer, CouncilAsk, PreVote};
+use crate::meters::CouncilMeters;
+use crate::network::CouncilSender;
 use crate::options::{CouncilOptions, Timers};
-use crate::raft::{Raft, RaftMetrics};
+use crate::raft::{CouncilRaft, RaftMetrics};
 
 /// When this node last heard from whom it follows.
 #[derive(Clone, Default)]
-pub(crate) struct Heard(Arc<Mutex<HeardAt>>);
+pub(crate) struct LeaderHeard(Arc<Mutex<HeardAt>>);
 
 #[derive(Clone, Copy, Default)]
 struct HeardAt {
@@ -42,7 +42,7 @@ struct HeardAt {
     canvassing: Option<Instant>,
 }
 
-impl Heard {
+impl LeaderHeard {
     fn at(&self) -> HeardAt {
         *lock(&self.0)
     }
@@ -81,7 +81,7 @@ pub(crate) fn leads(metrics: &RaftMetrics, lease: Duration) -> bool {
 
 /// Whether this node would vote for that candidate now. Of two who canvass at once with equal logs the greater id goes on, or they would
 /// split the vote.
-pub(crate) fn grants(raft: &Raft, heard: &Heard, timers: &Timers, from: NodeId, canvass: &Canvass) -> bool {
+pub(crate) fn grants(raft: &CouncilRaft, heard: &LeaderHeard, timers: &Timers, from: NodeId, canvass: &PreVote) -> bool {
     let metrics = raft.metrics().borrow().clone();
     if leads(&metrics, timers.lease) || heard.leader_within(timers.lease) {
         return false;
@@ -92,11 +92,11 @@ pub(crate) fn grants(raft: &Raft, heard: &Heard, timers: &Timers, from: NodeId, 
 }
 
 /// The task that beats.
-pub(crate) struct Pulse {
-    pub(crate) raft: Raft,
-    pub(crate) post: Post,
-    pub(crate) heard: Heard,
-    pub(crate) meters: Meters,
+pub(crate) struct CouncilPulse {
+    pub(crate) raft: CouncilRaft,
+    pub(crate) post: CouncilSender,
+    pub(crate) heard: LeaderHeard,
+    pub(crate) meters: CouncilMeters,
     me: NodeId,
     options: CouncilOptions,
     rng: StdRng,
@@ -105,8 +105,8 @@ pub(crate) struct Pulse {
     leader: Option<NodeId>,
 }
 
-impl Pulse {
-    pub(crate) fn new(raft: Raft, post: Post, heard: Heard, meters: Meters, options: CouncilOptions) -> Self {
+impl CouncilPulse {
+    pub(crate) fn new(raft: CouncilRaft, post: CouncilSender, heard: LeaderHeard, meters: CouncilMeters, options: CouncilOptions) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x9d5e_11fe);
         let wait = options.timers.lease + options.timers.spread.mul_f64(rng.random());
         let stand_at = Instant::now() + wait;
@@ -207,7 +207,7 @@ impl Pulse {
     /// Whether a majority of each current configuration would vote for this node.
     async fn canvass(&self, metrics: &RaftMetrics) -> bool {
         let last = self.raft.data_metrics().borrow().last_log;
-        let ask = Ask::Canvass(Canvass { term: metrics.current_term + 1, last });
+        let ask = CouncilAsk::Canvass(PreVote { term: metrics.current_term + 1, last });
         let configs = metrics.membership_config.membership().get_joint_config().clone();
         let others: BTreeSet<NodeId> = configs.iter().flatten().copied().filter(|&n| n != self.me).collect();
         let patience = self.options.timers.message;
@@ -222,7 +222,7 @@ impl Pulse {
         let asked = async {
             while !is_majority(&configs, &granted) {
                 match answers.next().await {
-                    Some((from, Ok(Answer::Canvass { granted: true }))) => drop(granted.insert(from)),
+                    Some((from, Ok(CouncilAnswer::Canvass { granted: true }))) => drop(granted.insert(from)),
                     Some(_) => {}
                     None => return false,
                 }

@@ -5,15 +5,15 @@ use std::io::Cursor;
 use openraft::error::{InstallSnapshotError, SnapshotMismatch};
 use openraft::{Snapshot, SnapshotSegmentId};
 
-use crate::raft::{InstallRequest, SnapshotMeta, Types, Vote};
+use crate::raft::{CouncilVote, InstallRequest, RaftTypes, SnapshotMeta};
 use crate::storage;
 
 /// What to do with a chunk.
-pub(crate) enum Received {
+pub(crate) enum ChunkVerdict {
     /// More is to come.
     Part,
     /// It is complete and sound.
-    Whole(Snapshot<Types>),
+    Whole(Snapshot<RaftTypes>),
     /// It doesn't continue what is here: the sender begins again.
     Mismatch(InstallSnapshotError),
     /// It can't be taken.
@@ -22,14 +22,14 @@ pub(crate) enum Received {
 
 /// The one snapshot that is coming in, at most.
 #[derive(Default)]
-pub(crate) struct Receiving {
-    from: Option<(Vote, SnapshotMeta)>,
+pub(crate) struct IncomingSnapshot {
+    from: Option<(CouncilVote, SnapshotMeta)>,
     bytes: Vec<u8>,
 }
 
-impl Receiving {
+impl IncomingSnapshot {
     /// Takes a chunk; never holds more than `bytes_max`.
-    pub(crate) fn take(&mut self, chunk: InstallRequest, bytes_max: usize) -> Received {
+    pub(crate) fn take(&mut self, chunk: InstallRequest, bytes_max: usize) -> ChunkVerdict {
         let source = (chunk.vote, chunk.meta);
         if chunk.offset == 0 {
             *self = Self { from: Some(source.clone()), bytes: Vec::new() };
@@ -39,22 +39,22 @@ impl Receiving {
             let id = source.1.snapshot_id;
             let segment = |offset| SnapshotSegmentId { id: id.clone(), offset };
             let mismatch = SnapshotMismatch { expect: segment(expected), got: segment(chunk.offset) };
-            return Received::Mismatch(InstallSnapshotError::SnapshotMismatch(mismatch));
+            return ChunkVerdict::Mismatch(InstallSnapshotError::SnapshotMismatch(mismatch));
         }
         if self.bytes.len() + chunk.data.len() > bytes_max {
             *self = Self::default();
-            return Received::Refused("the snapshot is too large");
+            return ChunkVerdict::Refused("the snapshot is too large");
         }
         self.bytes.extend_from_slice(&chunk.data);
-        if chunk.done { self.finish(source.1) } else { Received::Part }
+        if chunk.done { self.finish(source.1) } else { ChunkVerdict::Part }
     }
 
-    fn finish(&mut self, meta: SnapshotMeta) -> Received {
+    fn finish(&mut self, meta: SnapshotMeta) -> ChunkVerdict {
         let bytes = std::mem::take(self).bytes;
         if storage::is_sound(&bytes) {
-            Received::Whole(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
+            ChunkVerdict::Whole(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
         } else {
-            Received::Refused("the snapshot doesn't decode")
+            ChunkVerdict::Refused("the snapshot doesn't decode")
         }
     }
 }

@@ -27,9 +27,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{CouncilId, Member, Outcome, Refusal};
 use crate::driver::giving_up;
-use crate::journal::{Journal, JournalError, KeptSnapshot, open, seal};
-use crate::meters::Meters;
-use crate::raft::{LogId, Membership, Seat, SnapshotMeta, StoredMembership, Vote};
+use crate::journal::{JournalError, KeptSnapshot, RaftJournal, open, seal};
+use crate::meters::CouncilMeters;
+use crate::raft::{CouncilMembership, CouncilVote, LogId, RaftSeat, SnapshotMeta, StoredMembership};
 use crate::state::ClusterState;
 use crate::storage::{freeze, replay};
 
@@ -115,12 +115,12 @@ pub struct Recovery {
     pub cuts: Vec<Cut>,
     /// The eventual slots of which nobody left is a replica: what only the lost ones had of them is lost.
     pub eventual_lost: Vec<Slot>,
-    founding: Founding,
+    founding: FoundingJournal,
 }
 
 /// The journal of a council that begins, as all that are left write it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Founding {
+struct FoundingJournal {
     /// The council that it replaces.
     old: CouncilId,
     /// How far that one's log goes.
@@ -144,7 +144,7 @@ impl Recovery {
         let eventual_lost = Slot::all().filter(|&slot| eventual.read_set(slot).all(is_lost)).collect();
         give_up(&mut state, lost)?;
         state.council = CouncilId(StdRng::seed_from_u64(seed ^ old.0).random_range(1..=u64::MAX));
-        let founding = Founding { old, last, snapshot: found(&mut state, last, me)? };
+        let founding = FoundingJournal { old, last, snapshot: found(&mut state, last, me)? };
         let (last_index, last_term) = (last.index, last.leader_id.term);
         Ok(Self { old, new: state.council, last_index, last_term, lost: gone, left, cuts, eventual_lost, founding })
     }
@@ -171,7 +171,7 @@ impl Recovery {
 /// # Errors
 /// [`RecoverError`].
 pub fn follow(storage: Database, first: ClusterState, me: NodeId, file: &[u8]) -> Result<CouncilId, RecoverError> {
-    let founding: Founding = open(FILE_LABEL, file, || "recovery".into()).map_err(|_| RecoverError::BadFile)?;
+    let founding: FoundingJournal = open(FILE_LABEL, file, || "recovery".into()).map_err(|_| RecoverError::BadFile)?;
     let new = crate::storage::thaw(&founding.snapshot.bytes).map_err(|_| RecoverError::BadFile)?;
     let journal = journal(storage)?;
     let (state, mine) = read(&journal, first, me)?;
@@ -193,9 +193,9 @@ pub fn follow(storage: Database, first: ClusterState, me: NodeId, file: &[u8]) -
     Ok(new.council)
 }
 
-fn journal(storage: Database) -> Result<Journal, JournalError> {
+fn journal(storage: Database) -> Result<RaftJournal, JournalError> {
     let told = |why: String| tracing::error!(%why, "the council's journal can't be written");
-    Journal::open(storage, Arc::new(told), Meters::new())
+    RaftJournal::open(storage, Arc::new(told), CouncilMeters::new())
 }
 
 fn store_of(state: &ClusterState, node: NodeId) -> Option<StoreId> {
@@ -203,7 +203,7 @@ fn store_of(state: &ClusterState, node: NodeId) -> Option<StoreId> {
 }
 
 /// The state after the whole log, and its last entry.
-fn read(journal: &Journal, first: ClusterState, me: NodeId) -> Result<(ClusterState, LogId), RecoverError> {
+fn read(journal: &RaftJournal, first: ClusterState, me: NodeId) -> Result<(ClusterState, LogId), RecoverError> {
     let state = replay(journal, first)?;
     match journal.last()? {
         Some(_) if state.is_founded() && store_of(&state, me).is_none() => Err(RecoverError::NotAMember(me)),
@@ -235,18 +235,18 @@ fn found(state: &mut ClusterState, last: LogId, me: NodeId) -> Result<KeptSnapsh
     let first = LogId::new(CommittedLeaderId::new(last.leader_id.term + 1, me), last.index + 1);
     state.voters = BTreeSet::from([me]);
     state.applied = first.index;
-    let seats: BTreeMap<NodeId, Seat> = store_of(state, me).map(|store| (me, Seat { store })).into_iter().collect();
-    let membership = StoredMembership::new(Some(first), Membership::new(vec![state.voters.clone()], seats));
+    let seats: BTreeMap<NodeId, RaftSeat> = store_of(state, me).map(|store| (me, RaftSeat { store })).into_iter().collect();
+    let membership = StoredMembership::new(Some(first), CouncilMembership::new(vec![state.voters.clone()], seats));
     let meta = SnapshotMeta { last_log_id: Some(first), last_membership: membership, snapshot_id: format!("recovered-{first}") };
     Ok(KeptSnapshot { meta, bytes: freeze(state)? })
 }
 
-impl Journal {
+impl RaftJournal {
     /// Everything before is dropped for that snapshot, in one synced transaction.
     fn begin_anew(&self, snapshot: &KeptSnapshot) -> Result<(), JournalError> {
         let corrupt = || JournalError::Corrupt { row: "snapshot".into(), why: "it names no entry" };
         let first = snapshot.meta.last_log_id.ok_or_else(corrupt)?;
-        let vote = Vote::new(first.leader_id.term, first.leader_id.node_id);
+        let vote = CouncilVote::new(first.leader_id.term, first.leader_id.node_id);
         self.replace(snapshot, &vote, first)
     }
 }

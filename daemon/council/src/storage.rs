@@ -1,4 +1,4 @@
-//! The engine's storage interfaces over the [`Journal`], and the state machine that publishes each new state.
+//! The engine's storage interfaces over the [`RaftJournal`], and the state machine that publishes each new state.
 //!
 //! The state itself lives in memory: it comes back from the newest snapshot and the committed log after it.
 
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::command::Outcome;
-use crate::journal::{Journal, JournalError, KeptSnapshot};
-use crate::meters::Meters;
-use crate::raft::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
+use crate::journal::{JournalError, KeptSnapshot, RaftJournal};
+use crate::meters::CouncilMeters;
+use crate::raft::{CouncilEntry, CouncilVote, LogId, RaftTypes, SnapshotMeta, StoredMembership};
 use crate::state::{ClusterState, Retired};
 use crate::strong::StrongReplicas;
 use isochrone_ident::NodeId;
@@ -34,32 +34,32 @@ fn source(error: &JournalError) -> AnyError {
 /// Vote and log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    journal: Journal,
+    journal: RaftJournal,
 }
 
 impl LogStore {
-    pub(crate) const fn new(journal: Journal) -> Self {
+    pub(crate) const fn new(journal: RaftJournal) -> Self {
         Self { journal }
     }
 }
 
-impl RaftLogReader<Types> for LogStore {
+impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Vec<CouncilEntry>, StorageError> {
         Ok(self.journal.entries(range).map_err(|e| IoError::read_logs(source(&e)))?)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<CouncilEntry>, StorageError> {
         Ok(self.journal.entries_within(start..end, BATCH_BYTES_MAX).map_err(|e| IoError::read_logs(source(&e)))?)
     }
 }
 
-impl RaftLogStorage<Types> for LogStore {
+impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
         let purged = self.journal.purged().map_err(|e| IoError::read_logs(source(&e)))?;
         let last = self.journal.last().map_err(|e| IoError::read_logs(source(&e)))?;
         Ok(LogState { last_purged_log_id: purged, last_log_id: last })
@@ -69,11 +69,11 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &CouncilVote) -> Result<(), StorageError> {
         Ok(self.journal.save_vote(vote).map_err(|e| IoError::write_vote(source(&e)))?)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+    async fn read_vote(&mut self) -> Result<Option<CouncilVote>, StorageError> {
         Ok(self.journal.vote().map_err(|e| IoError::read_vote(source(&e)))?)
     }
 
@@ -85,9 +85,9 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(self.journal.committed().map_err(|e| IoError::read_logs(source(&e)))?)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<RaftTypes>) -> Result<(), StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = CouncilEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         self.journal.append(entries).map_err(|e| IoError::write_logs(source(&e)))?;
@@ -106,12 +106,12 @@ impl RaftLogStorage<Types> for LogStore {
 
 /// Where the newest state is read from, by anybody and without a lock.
 #[derive(Clone)]
-pub(crate) struct Published {
+pub(crate) struct PublishedState {
     state: Arc<ArcSwap<ClusterState>>,
     changed: Arc<watch::Sender<u64>>,
 }
 
-impl Published {
+impl PublishedState {
     pub(crate) fn new(state: ClusterState) -> Self {
         Self { changed: Arc::new(watch::Sender::new(state.applied)), state: Arc::new(ArcSwap::from_pointee(state)) }
     }
@@ -132,7 +132,7 @@ impl Published {
 
 /// A snapshot's bytes: a version first.
 #[derive(Serialize, Deserialize)]
-enum Frozen {
+enum FrozenSnapshot {
     V1(ClusterState),
     /// With the retired stores, which the state itself leaves out.
     V2(ClusterState, Retired),
@@ -142,14 +142,14 @@ enum Frozen {
 
 /// Why bytes are no snapshot that this version can install.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Unsound;
+pub(crate) struct UnsoundSnapshot;
 
-impl Frozen {
+impl FrozenSnapshot {
     fn of(state: &ClusterState) -> Self {
         Self::V3(state.clone(), state.retired.clone(), state.strong.clone())
     }
 
-    fn thawed(self) -> Result<ClusterState, Unsound> {
+    fn thawed(self) -> Result<ClusterState, UnsoundSnapshot> {
         let (mut state, retired, strong) = match self {
             Self::V1(state) => (state, Retired::new(), None),
             Self::V2(state, retired) => (state, retired, None),
@@ -157,16 +157,16 @@ impl Frozen {
         };
         state.retired = retired;
         state.strong = strong.unwrap_or_else(|| StrongReplicas::unwritten(&state.placement.strong, &state.removed));
-        if state.strong.fit(&state.placement.strong) { Ok(state) } else { Err(Unsound) }
+        if state.strong.fit(&state.placement.strong) { Ok(state) } else { Err(UnsoundSnapshot) }
     }
 }
 
 pub(crate) fn freeze(state: &ClusterState) -> Result<Vec<u8>, JournalError> {
-    postcard::to_allocvec(&Frozen::of(state)).map_err(|_| JournalError::Corrupt { row: "snapshot".into(), why: "can't be encoded" })
+    postcard::to_allocvec(&FrozenSnapshot::of(state)).map_err(|_| JournalError::Corrupt { row: "snapshot".into(), why: "can't be encoded" })
 }
 
-pub(crate) fn thaw(bytes: &[u8]) -> Result<ClusterState, Unsound> {
-    postcard::from_bytes::<Frozen>(bytes).map_err(|_| Unsound)?.thawed()
+pub(crate) fn thaw(bytes: &[u8]) -> Result<ClusterState, UnsoundSnapshot> {
+    postcard::from_bytes::<FrozenSnapshot>(bytes).map_err(|_| UnsoundSnapshot)?.thawed()
 }
 
 /// Whether these bytes are a snapshot that this version can install.
@@ -175,19 +175,19 @@ pub(crate) fn is_sound(bytes: &[u8]) -> bool {
 }
 
 /// The state machine.
-pub(crate) struct Machine {
-    journal: Journal,
-    meters: Meters,
+pub(crate) struct CouncilMachine {
+    journal: RaftJournal,
+    meters: CouncilMeters,
     state: ClusterState,
     last_applied: Option<LogId>,
     membership: StoredMembership,
-    published: Published,
+    published: PublishedState,
 }
 
-impl Machine {
+impl CouncilMachine {
     /// The machine as the newest snapshot left it, or `first` when there is none.
-    pub(crate) fn open(journal: &Journal, meters: Meters, first: ClusterState) -> Result<(Self, Published), JournalError> {
-        let published = Published::new(first.clone());
+    pub(crate) fn open(journal: &RaftJournal, meters: CouncilMeters, first: ClusterState) -> Result<(Self, PublishedState), JournalError> {
+        let published = PublishedState::new(first.clone());
         let mut machine = Self {
             journal: journal.clone(),
             meters,
@@ -210,7 +210,7 @@ impl Machine {
         Ok(())
     }
 
-    fn apply_one(&mut self, entry: Entry) -> Option<Outcome> {
+    fn apply_one(&mut self, entry: CouncilEntry) -> Option<Outcome> {
         let index = entry.log_id.index;
         self.last_applied = Some(entry.log_id);
         self.state.applied = index;
@@ -234,8 +234,8 @@ impl Machine {
 }
 
 /// The state after everything in the journal, decided or not; `first` when there is nothing.
-pub(crate) fn replay(journal: &Journal, first: ClusterState) -> Result<ClusterState, JournalError> {
-    let (mut machine, _) = Machine::open(journal, Meters::new(), first)?;
+pub(crate) fn replay(journal: &RaftJournal, first: ClusterState) -> Result<ClusterState, JournalError> {
+    let (mut machine, _) = CouncilMachine::open(journal, CouncilMeters::new(), first)?;
     let next = machine.last_applied.map_or(0, |id| id.index + 1);
     for entry in journal.entries(next..)? {
         machine.apply_one(entry);
@@ -243,8 +243,8 @@ pub(crate) fn replay(journal: &Journal, first: ClusterState) -> Result<ClusterSt
     Ok(machine.state)
 }
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotBuilder = Builder;
+impl RaftStateMachine<RaftTypes> for CouncilMachine {
+    type SnapshotBuilder = FrozenSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         Ok((self.last_applied, self.membership.clone()))
@@ -252,7 +252,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Option<Outcome>>, StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = CouncilEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let outcomes = entries.into_iter().map(|entry| self.apply_one(entry)).collect();
@@ -261,8 +261,8 @@ impl RaftStateMachine<Types> for Machine {
         Ok(outcomes)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { journal: self.journal.clone(), frozen: self.freeze().map_err(|e| source(&e)) }
+    async fn get_snapshot_builder(&mut self) -> FrozenSnapshotBuilder {
+        FrozenSnapshotBuilder { journal: self.journal.clone(), frozen: self.freeze().map_err(|e| source(&e)) }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
@@ -278,20 +278,20 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<RaftTypes>>, StorageError> {
         let kept = self.journal.snapshot().map_err(|e| IoError::read_snapshot(None, source(&e)))?;
         Ok(kept.map(|kept| Snapshot { meta: kept.meta, snapshot: Box::new(Cursor::new(kept.bytes)) }))
     }
 }
 
 /// Keeps a snapshot that was frozen when it was asked for.
-pub(crate) struct Builder {
-    journal: Journal,
+pub(crate) struct FrozenSnapshotBuilder {
+    journal: RaftJournal,
     frozen: Result<KeptSnapshot, AnyError>,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
+impl RaftSnapshotBuilder<RaftTypes> for FrozenSnapshotBuilder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let kept = self.frozen.clone().map_err(|e| IoError::write_snapshot(None, e))?;
         self.journal.save_snapshot(&kept).map_err(|e| IoError::write_snapshot(None, source(&e)))?;
         Ok(Snapshot { meta: kept.meta, snapshot: Box::new(Cursor::new(kept.bytes)) })
@@ -308,10 +308,10 @@ mod tests {
     #[test]
     fn snapshots_of_earlier_versions_still_read() {
         let state = ClusterState::new(ClusterName::new("c").unwrap());
-        for frozen in [Frozen::V1(state.clone()), Frozen::V2(state.clone(), Retired::new())] {
+        for frozen in [FrozenSnapshot::V1(state.clone()), FrozenSnapshot::V2(state.clone(), Retired::new())] {
             assert_eq!(thaw(&postcard::to_allocvec(&frozen).unwrap()), Ok(state.clone()));
         }
         assert_eq!(thaw(&freeze(&state).unwrap()), Ok(state));
-        assert_eq!(thaw(&[9, 9, 9]), Err(Unsound));
+        assert_eq!(thaw(&[9, 9, 9]), Err(UnsoundSnapshot));
     }
 }

@@ -27,7 +27,7 @@ pub struct Hints<'a> {
 pub fn choose(members: &[&Member], hints: Hints<'_>) -> BTreeSet<NodeId> {
     let mut chosen: Vec<&Member> = Vec::with_capacity(VOTERS_MAX);
     while chosen.len() < wanted(members) {
-        let taken = Taken::of(&chosen);
+        let taken = ChosenVoters::of(&chosen);
         let next = members.iter().filter(|m| chosen.iter().all(|c| c.node != m.node)).min_by_key(|m| rank(m, &taken, hints));
         match next {
             Some(member) => chosen.push(member),
@@ -44,12 +44,12 @@ fn wanted(members: &[&Member]) -> usize {
     if most.is_multiple_of(2) { most.saturating_sub(1) } else { most }
 }
 
-struct Taken<'a> {
+struct ChosenVoters<'a> {
     regions: BTreeMap<&'a Region, usize>,
     zones: BTreeMap<(&'a Region, Option<&'a Zone>), usize>,
 }
 
-impl<'a> Taken<'a> {
+impl<'a> ChosenVoters<'a> {
     fn of(chosen: &[&'a Member]) -> Self {
         let (mut regions, mut zones) = (BTreeMap::new(), BTreeMap::new());
         for member in chosen {
@@ -61,7 +61,7 @@ impl<'a> Taken<'a> {
 }
 
 /// Smallest goes first.
-fn rank(member: &Member, taken: &Taken<'_>, hints: Hints<'_>) -> (bool, usize, usize, bool, bool, NodeId) {
+fn rank(member: &Member, taken: &ChosenVoters<'_>, hints: Hints<'_>) -> (bool, usize, usize, bool, bool, NodeId) {
     (
         hints.down.contains(&member.node),
         taken.regions.get(&member.region).copied().unwrap_or(0),

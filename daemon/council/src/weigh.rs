@@ -14,20 +14,20 @@ use crate::state::ClusterState;
 const SAMPLES: u32 = 5;
 
 /// Tracks round trips and traffic while this node leads. A new leader starts over, from the weights in force: a change can wait.
-pub(crate) struct Weigher {
+pub(crate) struct RegionWeigher {
     options: WeightOptions,
     begun: Instant,
-    tracking: Option<Tracking>,
+    tracking: Option<WeightTracking>,
     settled: RoundTrips,
 }
 
-struct Tracking {
+struct WeightTracking {
     tracker: WeightTracker,
     sampled: Instant,
     traffic: BTreeMap<Region, u64>,
 }
 
-impl Weigher {
+impl RegionWeigher {
     pub(crate) fn new(options: WeightOptions) -> Self {
         Self { options, begun: Instant::now(), tracking: None, settled: RoundTrips::default() }
     }
@@ -49,7 +49,7 @@ impl Weigher {
         let Some(tracking) = &mut self.tracking else {
             self.settled = seen.round_trips().settled(&self.settled);
             let tracker = WeightTracker::new(self.options, state.weights.clone());
-            self.tracking = Some(Tracking { tracker, sampled: now, traffic: seen.traffic() });
+            self.tracking = Some(WeightTracking { tracker, sampled: now, traffic: seen.traffic() });
             return state.weights.clone();
         };
         if now.duration_since(tracking.sampled) >= every {
@@ -64,7 +64,7 @@ impl Weigher {
     }
 }
 
-impl Tracking {
+impl WeightTracking {
     /// Traffic since the last sample, from totals that only grow; a total that fell began anew.
     fn since_last(&mut self, totals: BTreeMap<Region, u64>) -> BTreeMap<Region, u64> {
         let since = |region: &Region, total: u64| match self.traffic.get(region) {

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::descriptors::{self, DescriptorsLeft};
 use crate::meter::{ConnectionMeter, refused};
-use crate::seats::{Seat, Seats};
+use crate::seats::{ConnectionSeat, ThreadSeats};
 use crate::sockets::{ListenError, Sockets, let_nobody_in};
 
 /// After an accept that failed for want of descriptors or memory.
@@ -136,15 +136,15 @@ impl Listener {
 struct HandedOver {
     stream: StdStream,
     peer: SocketAddr,
-    counted: Counted,
+    counted: CountedConnection,
 }
 
 /// What all acceptors of a listener have in common.
-struct Shared<S> {
+struct ListenerShared<S> {
     server: Arc<S>,
     phase: watch::Receiver<Phase>,
     open: Arc<AtomicUsize>,
-    seats: Seats,
+    seats: ThreadSeats,
     /// The ways to all threads of the listener.
     threads: Vec<mpsc::Sender<HandedOver>>,
     /// Whether the sockets stay open when this listener closes them, so that what the kernel holds is somebody else's.
@@ -154,8 +154,8 @@ struct Shared<S> {
 }
 
 /// One acceptor: what it needs to run.
-struct Acceptor<S> {
-    shared: Arc<Shared<S>>,
+struct TcpAcceptor<S> {
+    shared: Arc<ListenerShared<S>>,
     /// Its own thread among those of the listener.
     thread: usize,
     /// What others hand over to it.
@@ -164,40 +164,40 @@ struct Acceptor<S> {
 }
 
 /// Makes the acceptors of a listener, one for each socket, and what controls them.
-fn prepare<S: ConnectionServer>(sockets: &Sockets, server: S, descriptors_max: Option<u64>) -> (Listener, Vec<Acceptor<S>>) {
+fn prepare<S: ConnectionServer>(sockets: &Sockets, server: S, descriptors_max: Option<u64>) -> (Listener, Vec<TcpAcceptor<S>>) {
     let (phase_sender, phase) = watch::channel(Phase::Serving);
     let (running, ended) = mpsc::channel(1);
     let open = Arc::new(AtomicUsize::new(0));
     let (threads, receivers): (Vec<_>, Vec<_>) = (0..sockets.count()).map(|_| mpsc::channel(HANDED_OVER_MAX)).unzip();
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(ListenerShared {
         server: Arc::new(server),
         phase,
         open: Arc::clone(&open),
-        seats: Seats::new(threads.len()),
+        seats: ThreadSeats::new(threads.len()),
         threads,
         leaves_sockets: sockets.are_inherited(),
         descriptors_max,
     });
-    let acceptor = |(thread, handed_over)| Acceptor { shared: Arc::clone(&shared), thread, handed_over, _running: running.clone() };
+    let acceptor = |(thread, handed_over)| TcpAcceptor { shared: Arc::clone(&shared), thread, handed_over, _running: running.clone() };
     let acceptors = receivers.into_iter().enumerate().map(acceptor).collect();
     (Listener { address: sockets.address(), phase: phase_sender, open, ended }, acceptors)
 }
 
 /// A connection that is counted.
-struct Counted {
+struct CountedConnection {
     open: Arc<AtomicUsize>,
     gauge: metrics::Gauge,
-    seat: Seat,
+    seat: ConnectionSeat,
 }
 
-impl Drop for Counted {
+impl Drop for CountedConnection {
     fn drop(&mut self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
         self.gauge.decrement(1.0);
     }
 }
 
-impl<S: ConnectionServer> Acceptor<S> {
+impl<S: ConnectionServer> TcpAcceptor<S> {
     /// Accepts until the listener drains; then takes what the kernel had accepted already, closes the socket and waits for the rest.
     async fn run(mut self, listener: TcpListener) {
         let mut connections = JoinSet::new();
@@ -253,7 +253,7 @@ impl<S: ConnectionServer> Acceptor<S> {
     }
 
     /// Serves a connection here, or hands it over to the thread where it has its seat.
-    fn place(&self, stream: TcpStream, peer: SocketAddr, counted: Counted, connections: &mut JoinSet<()>) {
+    fn place(&self, stream: TcpStream, peer: SocketAddr, counted: CountedConnection, connections: &mut JoinSet<()>) {
         let thread = counted.seat.thread;
         if thread == self.thread {
             return self.serve(stream, peer, counted, connections);
@@ -276,7 +276,7 @@ impl<S: ConnectionServer> Acceptor<S> {
         }
     }
 
-    fn serve(&self, stream: TcpStream, peer: SocketAddr, counted: Counted, connections: &mut JoinSet<()>) {
+    fn serve(&self, stream: TcpStream, peer: SocketAddr, counted: CountedConnection, connections: &mut JoinSet<()>) {
         // A socket that cannot be set so is closed already, which the first read tells.
         let _ = stream.set_nodelay(true);
         let (server, phase) = (Arc::clone(&self.shared.server), self.shared.phase.clone());
@@ -286,8 +286,8 @@ impl<S: ConnectionServer> Acceptor<S> {
         });
     }
 
-    fn admit(&self, left: DescriptorsLeft) -> Option<Counted> {
-        let Shared { server, phase, open, seats, .. } = &*self.shared;
+    fn admit(&self, left: DescriptorsLeft) -> Option<CountedConnection> {
+        let ListenerShared { server, phase, open, seats, .. } = &*self.shared;
         let meter = server.meter();
         meter.accepted.increment(1);
         let before = open.fetch_add(1, Ordering::Relaxed);
@@ -295,7 +295,7 @@ impl<S: ConnectionServer> Acceptor<S> {
         // While the listener ends, another thread may have ended already.
         let is_serving = *phase.borrow() == Phase::Serving;
         let seat = if is_serving { seats.take(self.thread) } else { seats.sit(self.thread) };
-        let counted = Counted { open: Arc::clone(open), gauge: meter.open.clone(), seat };
+        let counted = CountedConnection { open: Arc::clone(open), gauge: meter.open.clone(), seat };
         if left != DescriptorsLeft::ToServe {
             refused("open_files");
             return None;

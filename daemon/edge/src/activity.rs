@@ -111,13 +111,13 @@ impl Activity {
     }
 
     /// An answer is owed from now on.
-    pub(crate) fn owe(self: &Arc<Self>) -> Owed {
-        Owed::new(self, |activity| &activity.owed)
+    pub(crate) fn owe(self: &Arc<Self>) -> OwedWork {
+        OwedWork::new(self, |activity| &activity.owed)
     }
 
     /// A request's body is still to come.
-    pub(crate) fn upload(self: &Arc<Self>) -> Owed {
-        Owed::new(self, |activity| &activity.uploading)
+    pub(crate) fn upload(self: &Arc<Self>) -> OwedWork {
+        OwedWork::new(self, |activity| &activity.uploading)
     }
 
     /// Whether a client that has closed its sending side is still to be answered (RFC 9112 section 9.6): its request is whole, and is no place in a line, which is given up
@@ -225,19 +225,19 @@ impl Drop for Working {
 
 /// Something that counts until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Owed {
+pub(crate) struct OwedWork {
     activity: Arc<Activity>,
     count: fn(&Activity) -> &AtomicU32,
 }
 
-impl Owed {
+impl OwedWork {
     fn new(activity: &Arc<Activity>, count: fn(&Activity) -> &AtomicU32) -> Self {
         count(activity).fetch_add(1, Ordering::Relaxed);
         Self { activity: Arc::clone(activity), count }
     }
 }
 
-impl Drop for Owed {
+impl Drop for OwedWork {
     fn drop(&mut self) {
         (self.count)(&self.activity).fetch_sub(1, Ordering::Relaxed);
     }
@@ -245,12 +245,12 @@ impl Drop for Owed {
 
 /// Adds up bytes, and tells the metrics in portions.
 #[derive(Debug)]
-struct Tally {
+struct ByteTally {
     pending: u64,
     counter: Counter,
 }
 
-impl Tally {
+impl ByteTally {
     fn add(&mut self, count: usize) {
         self.pending += count as u64;
         if self.pending >= PORTION {
@@ -263,7 +263,7 @@ impl Tally {
     }
 }
 
-impl Drop for Tally {
+impl Drop for ByteTally {
     fn drop(&mut self) {
         self.flush();
     }
@@ -275,14 +275,14 @@ pub struct Watched<T> {
     inner: T,
     ahead: Bytes,
     activity: Arc<Activity>,
-    received: Tally,
-    sent: Tally,
+    received: ByteTally,
+    sent: ByteTally,
 }
 
 impl<T> Watched<T> {
     /// Counts what this one does.
     pub fn new(inner: T, activity: Arc<Activity>, received: Counter, sent: Counter) -> Self {
-        let tally = |counter| Tally { pending: 0, counter };
+        let tally = |counter| ByteTally { pending: 0, counter };
         Self { inner, ahead: Bytes::new(), activity, received: tally(received), sent: tally(sent) }
     }
 

@@ -26,19 +26,19 @@ use crate::api::{WallClock, check_host, check_origin, check_size, forbidden, ide
 use crate::auth::{Auth, Right};
 use crate::body::ResponseBody;
 use crate::budget::BodyBudget;
-use crate::connection::Handler;
+use crate::connection::RequestHandler;
 use crate::fields;
 use crate::limits::EdgeLimits;
-use crate::meter::Meter;
+use crate::meter::RequestMeter;
 use crate::operator::{ApplyRequest, Operator};
-use crate::path::Query;
-use crate::problem::{Kind, Problem, explain};
+use crate::path::QueryParameters;
+use crate::problem::{ApiProblem, Kind, explain};
 use crate::replication::{RepairProgress, RepairRequest};
 use crate::route::namespace_and_key;
 use crate::sites::SiteOperator;
 use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::unread::Lent;
-use crate::upload::{self, RequestBody, Upload};
+use crate::upload::{self, RequestBody, WholeUpload};
 
 /// The largest cluster file, or other document of an operator, in bytes.
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
@@ -61,9 +61,9 @@ pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The operator's API. Cloning shares it.
 #[derive(Clone)]
-pub struct Admin(Arc<Inner>);
+pub struct Admin(Arc<AdminInner>);
 
-struct Inner {
+struct AdminInner {
     operator: Arc<dyn Operator>,
     sites: Option<Arc<dyn SiteOperator>>,
     auth: Arc<Auth>,
@@ -73,12 +73,12 @@ struct Inner {
     metrics: RenderMetrics,
     wall: WallClock,
     page: Response<()>,
-    meter: Meter,
+    meter: RequestMeter,
     survey: SurveyRoutes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum AdminTarget {
     Page,
     Metrics,
     Live,
@@ -112,48 +112,48 @@ enum Place {
 }
 
 /// One path: what it leads to, its label in metrics, itself, whether something must follow, its methods.
-struct AdminRoute(Place, &'static str, &'static str, bool, &'static [Method]);
+struct AdminRoute(AdminTarget, &'static str, &'static str, bool, &'static [Method]);
 
 const GET: &[Method] = &[Method::GET, Method::HEAD];
 const POST: &[Method] = &[Method::POST];
 
 static ROUTES: &[AdminRoute] = &[
-    AdminRoute(Place::Page, "page", "/", false, GET),
-    AdminRoute(Place::Metrics, "metrics", "/metrics", false, GET),
-    AdminRoute(Place::Live, "livez", "/livez", false, GET),
-    AdminRoute(Place::Ready, "readyz", "/readyz", false, GET),
-    AdminRoute(Place::Ready, "readyz", "/healthz", false, GET),
-    AdminRoute(Place::Health, "readyz", "/v1/health", false, GET),
-    AdminRoute(Place::Daemons, "admin_daemons", "/v1/admin/daemons", false, GET),
-    AdminRoute(Place::Examine, "admin_examine", "/v1/admin/examine", false, POST),
-    AdminRoute(Place::Problem, "problems", "/problems/", true, GET),
-    AdminRoute(Place::Status, "admin_status", "/v1/admin/status", false, GET),
-    AdminRoute(Place::Members, "admin_members", "/v1/admin/members", false, GET),
-    AdminRoute(Place::Member, "admin_members", "/v1/admin/members/", true, &[Method::DELETE]),
-    AdminRoute(Place::Placement, "admin_placement", "/v1/admin/placement", false, GET),
-    AdminRoute(Place::KeyPlacement, "admin_placement", "/v1/admin/placement/", true, GET),
-    AdminRoute(Place::RoundTrips, "admin_round_trips", "/v1/admin/round-trips", false, GET),
-    AdminRoute(Place::Config, "admin_config", "/v1/admin/config", false, GET),
-    AdminRoute(Place::Apply, "admin_apply", "/v1/admin/apply", false, &[Method::GET, Method::HEAD, Method::POST]),
-    AdminRoute(Place::Reload, "admin_reload", "/v1/admin/reload", false, POST),
-    AdminRoute(Place::Leave, "admin_leave", "/v1/admin/leave", false, POST),
-    AdminRoute(Place::Lifecycle, "admin_departures", "/v1/admin/departures/", true, lifecycle::METHODS),
-    AdminRoute(Place::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
-    AdminRoute(Place::Replication, "admin_replication", "/v1/admin/replication", false, GET),
-    AdminRoute(Place::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
-    AdminRoute(Place::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
-    AdminRoute(Place::Strong, "admin_strong", "/v1/admin/strong", false, GET),
-    AdminRoute(Place::Repair, "admin_repair", "/v1/admin/repair", false, POST),
-    AdminRoute(Place::Backup, "admin_backup", "/v1/admin/backup", false, POST),
-    AdminRoute(Place::Sites, "admin_sites", "/v1/admin/sites", false, GET),
-    AdminRoute(Place::Why, "admin_why", "/v1/admin/why", false, POST),
-    AdminRoute(Place::Purge, "admin_purge", "/v1/admin/purge", false, POST),
-    AdminRoute(Place::Warm, "admin_warm", "/v1/admin/warm", false, POST),
-    AdminRoute(Place::Compat, "compat", "/compat/", true, &[]),
+    AdminRoute(AdminTarget::Page, "page", "/", false, GET),
+    AdminRoute(AdminTarget::Metrics, "metrics", "/metrics", false, GET),
+    AdminRoute(AdminTarget::Live, "livez", "/livez", false, GET),
+    AdminRoute(AdminTarget::Ready, "readyz", "/readyz", false, GET),
+    AdminRoute(AdminTarget::Ready, "readyz", "/healthz", false, GET),
+    AdminRoute(AdminTarget::Health, "readyz", "/v1/health", false, GET),
+    AdminRoute(AdminTarget::Daemons, "admin_daemons", "/v1/admin/daemons", false, GET),
+    AdminRoute(AdminTarget::Examine, "admin_examine", "/v1/admin/examine", false, POST),
+    AdminRoute(AdminTarget::Problem, "problems", "/problems/", true, GET),
+    AdminRoute(AdminTarget::Status, "admin_status", "/v1/admin/status", false, GET),
+    AdminRoute(AdminTarget::Members, "admin_members", "/v1/admin/members", false, GET),
+    AdminRoute(AdminTarget::Member, "admin_members", "/v1/admin/members/", true, &[Method::DELETE]),
+    AdminRoute(AdminTarget::Placement, "admin_placement", "/v1/admin/placement", false, GET),
+    AdminRoute(AdminTarget::KeyPlacement, "admin_placement", "/v1/admin/placement/", true, GET),
+    AdminRoute(AdminTarget::RoundTrips, "admin_round_trips", "/v1/admin/round-trips", false, GET),
+    AdminRoute(AdminTarget::Config, "admin_config", "/v1/admin/config", false, GET),
+    AdminRoute(AdminTarget::Apply, "admin_apply", "/v1/admin/apply", false, &[Method::GET, Method::HEAD, Method::POST]),
+    AdminRoute(AdminTarget::Reload, "admin_reload", "/v1/admin/reload", false, POST),
+    AdminRoute(AdminTarget::Leave, "admin_leave", "/v1/admin/leave", false, POST),
+    AdminRoute(AdminTarget::Lifecycle, "admin_departures", "/v1/admin/departures/", true, lifecycle::METHODS),
+    AdminRoute(AdminTarget::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
+    AdminRoute(AdminTarget::Replication, "admin_replication", "/v1/admin/replication", false, GET),
+    AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
+    AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
+    AdminRoute(AdminTarget::Strong, "admin_strong", "/v1/admin/strong", false, GET),
+    AdminRoute(AdminTarget::Repair, "admin_repair", "/v1/admin/repair", false, POST),
+    AdminRoute(AdminTarget::Backup, "admin_backup", "/v1/admin/backup", false, POST),
+    AdminRoute(AdminTarget::Sites, "admin_sites", "/v1/admin/sites", false, GET),
+    AdminRoute(AdminTarget::Why, "admin_why", "/v1/admin/why", false, POST),
+    AdminRoute(AdminTarget::Purge, "admin_purge", "/v1/admin/purge", false, POST),
+    AdminRoute(AdminTarget::Warm, "admin_warm", "/v1/admin/warm", false, POST),
+    AdminRoute(AdminTarget::Compat, "compat", "/compat/", true, &[]),
     // For plugins that can be told a host, but no path.
-    AdminRoute(Place::Compat, "compat", "/client/v4/", true, &[]),
-    AdminRoute(Place::Compat, "compat", "/service/", true, &[]),
-    AdminRoute(Place::Emulation, "admin_emulation", "/v1/admin/emulation", false, &[Method::GET, Method::HEAD, Method::PUT]),
+    AdminRoute(AdminTarget::Compat, "compat", "/client/v4/", true, &[]),
+    AdminRoute(AdminTarget::Compat, "compat", "/service/", true, &[]),
+    AdminRoute(AdminTarget::Emulation, "admin_emulation", "/v1/admin/emulation", false, &[Method::GET, Method::HEAD, Method::PUT]),
 ];
 
 /// The route of a path, its place in the table, and what follows it.
@@ -164,7 +164,7 @@ fn resolve(path: &str) -> Option<(usize, &'static AdminRoute, &str)> {
     })
 }
 
-impl Place {
+impl AdminTarget {
     /// Whether no right is needed.
     const fn is_open(self) -> bool {
         matches!(self, Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Health | Self::Problem)
@@ -200,12 +200,23 @@ impl Admin {
         metrics: RenderMetrics,
         wall: WallClock,
     ) -> Self {
-        let meter = Meter::new(ROUTES.iter().map(|route| route.1));
+        let meter = RequestMeter::new(ROUTES.iter().map(|route| route.1));
         let bodies = BodyBudget::new(limits.bodies_bytes);
-        Self(Arc::new(Inner { operator, sites, auth, limits, bodies, metrics, wall, page: page(), meter, survey: SurveyRoutes::default() }))
+        Self(Arc::new(AdminInner {
+            operator,
+            sites,
+            auth,
+            limits,
+            bodies,
+            metrics,
+            wall,
+            page: page(),
+            meter,
+            survey: SurveyRoutes::default(),
+        }))
     }
 
-    fn sites(&self) -> Result<&dyn SiteOperator, Problem> {
+    fn sites(&self) -> Result<&dyn SiteOperator, ApiProblem> {
         let nowhere = || Kind::NoSuchThing.because("this daemon is no caching proxy: `proxy.listen` is not set");
         self.0.sites.as_deref().ok_or_else(nowhere)
     }
@@ -223,37 +234,37 @@ impl Admin {
         let (parts, body) = request.into_parts();
         let method = parts.method.clone();
         let position = resolve(parts.uri.path()).map(|(index, ..)| index);
-        let response = self.dispatch(parts, body).await.unwrap_or_else(Problem::into_response);
+        let response = self.dispatch(parts, body).await.unwrap_or_else(ApiProblem::into_response);
         let mut response = if method == Method::HEAD { without_body(response) } else { response };
         response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         self.0.meter.count(self.0.meter.index(position), &method, response.status(), started.elapsed());
         response
     }
 
-    async fn dispatch<B: RequestBody>(&self, parts: request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
+    async fn dispatch<B: RequestBody>(&self, parts: request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         check_size(&parts, &self.0.limits)?;
         let Some((_, route, tail)) = resolve(parts.uri.path()) else {
             return Err(Kind::NoSuchRoute.because("there is nothing at this path of the admin listener"));
         };
-        if route.0 == Place::Compat {
+        if route.0 == AdminTarget::Compat {
             return self.compat(parts, body).await;
         }
         self.check(route.0, &parts)?;
         if !route.4.contains(&parts.method) {
             let allow: Vec<&str> = route.4.iter().map(Method::as_str).collect();
-            return Err(Problem::method_not_allowed(&allow.join(", ")));
+            return Err(ApiProblem::method_not_allowed(&allow.join(", ")));
         }
-        let query = Query::parse(parts.uri.query(), route.0.query())?;
-        if route.0 == Place::Lifecycle {
+        let query = QueryParameters::parse(parts.uri.query(), route.0.query())?;
+        if route.0 == AdminTarget::Lifecycle {
             return self.lifecycle(tail, &parts, body).await;
         }
-        if route.0 == Place::Upgrade && parts.method.is_safe() {
+        if route.0 == AdminTarget::Upgrade && parts.method.is_safe() {
             return json(&self.0.operator.upgrade().await?);
         }
         if parts.method.is_safe() { self.look(route.0, tail, &query).await } else { self.change(route.0, tail, &query, &parts, body).await }
     }
 
-    fn check(&self, place: Place, parts: &request::Parts) -> Result<(), Problem> {
+    fn check(&self, place: AdminTarget, parts: &request::Parts) -> Result<(), ApiProblem> {
         if place.is_open() {
             return Ok(());
         }
@@ -263,97 +274,99 @@ impl Admin {
         if identity.may(Right::Admin, None) { Ok(()) } else { Err(forbidden(&identity, Right::Admin, "*")) }
     }
 
-    async fn look(&self, place: Place, tail: &str, query: &Query) -> Result<Response<ResponseBody>, Problem> {
+    async fn look(&self, place: AdminTarget, tail: &str, query: &QueryParameters) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = &self.0.operator;
         match place {
-            Place::Page => Ok(self.page()),
-            Place::Metrics => Ok(whole("text/plain; version=0.0.4; charset=utf-8", Bytes::from((self.0.metrics)()))),
-            Place::Live => Ok(self.live()),
-            Place::Ready => Ok(self.ready(query.switch("verbose")?)),
-            Place::Health => self.0.survey.health(query),
-            Place::Daemons => self.0.survey.reports(query).await,
-            Place::Examine => Err(Problem::method_not_allowed("POST")),
-            Place::Problem => {
+            AdminTarget::Page => Ok(self.page()),
+            AdminTarget::Metrics => Ok(whole("text/plain; version=0.0.4; charset=utf-8", Bytes::from((self.0.metrics)()))),
+            AdminTarget::Live => Ok(self.live()),
+            AdminTarget::Ready => Ok(self.ready(query.switch("verbose")?)),
+            AdminTarget::Health => self.0.survey.health(query),
+            AdminTarget::Daemons => self.0.survey.reports(query).await,
+            AdminTarget::Examine => Err(ApiProblem::method_not_allowed("POST")),
+            AdminTarget::Problem => {
                 let text = explain(tail).ok_or_else(|| Kind::NoSuchRoute.because("there is no such problem type"))?;
                 Ok(whole("text/plain; charset=utf-8", Bytes::from(text)))
             }
-            Place::Status => json(&StatusDocument { health: operator.health(), status: operator.status() }),
-            Place::Members => json(&serde_json::json!({ "members": operator.members() })),
-            Place::Placement => match query.text("plan")? {
+            AdminTarget::Status => json(&StatusDocument { health: operator.health(), status: operator.status() }),
+            AdminTarget::Members => json(&serde_json::json!({ "members": operator.members() })),
+            AdminTarget::Placement => match query.text("plan")? {
                 None => json(&operator.placement()),
                 Some(change) => json(&operator.plan(change)?),
             },
-            Place::KeyPlacement => {
+            AdminTarget::KeyPlacement => {
                 let (ns, key) = namespace_and_key(tail)?;
                 json(&operator.placement_of(&ns, &key)?)
             }
-            Place::RoundTrips => json(&operator.round_trips()),
-            Place::Config => json(&operator.config()),
-            Place::Apply => Ok(self.cluster_file()),
-            Place::Emulation => json(&operator.emulation().ok_or_else(|| Kind::NoSuchThing.because("this daemon emulates no network"))?),
-            Place::Replication => json(&operator.replication()?.with_concerns()),
-            Place::Upgrade => Err(Problem::method_not_allowed("POST")),
-            Place::Strong => json(&operator.strong()?.with_concerns()),
-            Place::Backup => Err(Problem::method_not_allowed("POST")),
-            Place::Sites => json(&self.sites()?.sites()),
-            _ => Err(Problem::method_not_allowed("POST")),
+            AdminTarget::RoundTrips => json(&operator.round_trips()),
+            AdminTarget::Config => json(&operator.config()),
+            AdminTarget::Apply => Ok(self.cluster_file()),
+            AdminTarget::Emulation => {
+                json(&operator.emulation().ok_or_else(|| Kind::NoSuchThing.because("this daemon emulates no network"))?)
+            }
+            AdminTarget::Replication => json(&operator.replication()?.with_concerns()),
+            AdminTarget::Upgrade => Err(ApiProblem::method_not_allowed("POST")),
+            AdminTarget::Strong => json(&operator.strong()?.with_concerns()),
+            AdminTarget::Backup => Err(ApiProblem::method_not_allowed("POST")),
+            AdminTarget::Sites => json(&self.sites()?.sites()),
+            _ => Err(ApiProblem::method_not_allowed("POST")),
         }
     }
 
     async fn change<B: RequestBody>(
         &self,
-        place: Place,
+        place: AdminTarget,
         tail: &str,
-        query: &Query,
+        query: &QueryParameters,
         parts: &request::Parts,
         body: B,
-    ) -> Result<Response<ResponseBody>, Problem> {
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = &self.0.operator;
         match place {
-            Place::Member => {
-                let node: NodeId = tail.parse().map_err(|e: isochrone_ident::InvalidId| Problem::malformed(e.to_string()))?;
+            AdminTarget::Member => {
+                let node: NodeId = tail.parse().map_err(|e: isochrone_ident::InvalidId| ApiProblem::malformed(e.to_string()))?;
                 operator.remove_member(node, query.switch("lost")?).await?;
                 Ok(no_content())
             }
-            Place::Examine => self.0.survey.examine().await,
-            Place::Apply => self.apply(query, parts, body).await,
-            Place::Upgrade => json(&operator.finish_upgrade().await?),
-            Place::Reload => json(&operator.reload().await?),
-            Place::Leave => {
+            AdminTarget::Examine => self.0.survey.examine().await,
+            AdminTarget::Apply => self.apply(query, parts, body).await,
+            AdminTarget::Upgrade => json(&operator.finish_upgrade().await?),
+            AdminTarget::Reload => json(&operator.reload().await?),
+            AdminTarget::Leave => {
                 operator.leave().await?;
                 Ok(no_content())
             }
-            Place::Emulation => {
+            AdminTarget::Emulation => {
                 let document = self.document(parts, body).await?;
                 let wanted =
-                    serde_json::from_slice(&document.bytes).map_err(|e| Problem::malformed(format!("the body is not JSON: {e}")))?;
+                    serde_json::from_slice(&document.bytes).map_err(|e| ApiProblem::malformed(format!("the body is not JSON: {e}")))?;
                 json(&operator.set_emulation(wanted)?)
             }
-            Place::Repair => self.repair(parts, body).await,
-            Place::Why => {
+            AdminTarget::Repair => self.repair(parts, body).await,
+            AdminTarget::Why => {
                 let sites = self.sites()?;
                 json(&sites.why(&self.document(parts, body).await?.bytes).await?)
             }
-            Place::Warm => {
+            AdminTarget::Warm => {
                 let sites = self.sites()?;
                 json(&sites.warm(&self.document(parts, body).await?.bytes).await?)
             }
-            Place::Backup => self.backup(parts, body).await,
-            Place::Purge => self.purge(parts, body).await,
-            _ => Err(Problem::method_not_allowed("GET, HEAD")),
+            AdminTarget::Backup => self.backup(parts, body).await,
+            AdminTarget::Purge => self.purge(parts, body).await,
+            _ => Err(ApiProblem::method_not_allowed("GET, HEAD")),
         }
     }
 
     /// A body of TOML or JSON as parsers take it, however it was saved or pasted.
-    async fn document<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Upload, Problem> {
-        let Upload { bytes, held } = upload::whole(&parts.headers, body, DOCUMENT_BYTES_MAX, &self.0.limits, &self.0.bodies).await?;
-        let text = isochrone_text::decode(&bytes).map_err(|error| Problem::malformed(format!("the body's {error}")))?;
-        Ok(Upload { bytes: isochrone_text::plain_syntax(&text).into(), held })
+    async fn document<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<WholeUpload, ApiProblem> {
+        let WholeUpload { bytes, held } = upload::whole(&parts.headers, body, DOCUMENT_BYTES_MAX, &self.0.limits, &self.0.bodies).await?;
+        let text = isochrone_text::decode(&bytes).map_err(|error| ApiProblem::malformed(format!("the body's {error}")))?;
+        Ok(WholeUpload { bytes: isochrone_text::plain_syntax(&text).into(), held })
     }
 
     /// Begins a repair, and tells how far it is until it is done.
-    async fn repair<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
-        let Upload { bytes, held: _held } = self.document(parts, body).await?;
+    async fn repair<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
+        let WholeUpload { bytes, held: _held } = self.document(parts, body).await?;
         let asked = if bytes.trim_ascii().is_empty() { RepairRequest::default() } else { repair_request(&bytes)? };
         let progress = self.0.operator.repair(asked).await?;
         let mut response = Response::new(ResponseBody::stream(repair_lines(progress)));
@@ -361,11 +374,16 @@ impl Admin {
         Ok(response)
     }
 
-    async fn apply<B: RequestBody>(&self, query: &Query, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
+    async fn apply<B: RequestBody>(
+        &self,
+        query: &QueryParameters,
+        parts: &request::Parts,
+        body: B,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let dry_run = query.switch("dry_run")?;
         let expected_revision = fields::text(&parts.headers, &IF_MATCH)?.map(revision).transpose()?;
-        let Upload { bytes, held: _held } = self.document(parts, body).await?;
-        let text = String::from_utf8(bytes.into()).map_err(|_| Problem::malformed("a cluster file is UTF-8"))?;
+        let WholeUpload { bytes, held: _held } = self.document(parts, body).await?;
+        let text = String::from_utf8(bytes.into()).map_err(|_| ApiProblem::malformed("a cluster file is UTF-8"))?;
         let applied = self.0.operator.apply(ApplyRequest { text, dry_run, expected_revision }).await?;
         let mut response = json(&applied)?;
         response.headers_mut().insert(ETAG, revision_etag(applied.revision));
@@ -434,14 +452,14 @@ fn page() -> Response<()> {
     response
 }
 
-fn json(value: &impl Serialize) -> Result<Response<ResponseBody>, Problem> {
+fn json(value: &impl Serialize) -> Result<Response<ResponseBody>, ApiProblem> {
     let text = serde_json::to_string(value).map_err(|e| Kind::Internal.because(format!("the answer is no JSON: {e}")))?;
     Ok(json_line(text))
 }
 
-fn repair_request(bytes: &[u8]) -> Result<RepairRequest, Problem> {
+fn repair_request(bytes: &[u8]) -> Result<RepairRequest, ApiProblem> {
     let request = crate::json::object(bytes);
-    request.map_err(|e| Problem::malformed(format!("a repair takes {{\"namespace\": \"data\"}}, or no body for all namespaces: {e}")))
+    request.map_err(|e| ApiProblem::malformed(format!("a repair takes {{\"namespace\": \"data\"}}, or no body for all namespaces: {e}")))
 }
 
 /// A line as soon as something has changed, at most one every [`PROGRESS_EVERY`]; the last one says `done`, or why it never will.
@@ -480,17 +498,17 @@ fn unavailable(text: String) -> Response<ResponseBody> {
     response
 }
 
-fn revision(field: &str) -> Result<u64, Problem> {
+fn revision(field: &str) -> Result<u64, ApiProblem> {
     let inner = field.trim().strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let number = inner.and_then(|text| text.parse().ok());
-    number.ok_or_else(|| Problem::malformed("`If-Match` is the revision as `ETag` gives it: a number in double quotes"))
+    number.ok_or_else(|| ApiProblem::malformed("`If-Match` is the revision as `ETag` gives it: a number in double quotes"))
 }
 
 fn revision_etag(revision: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{revision}\"")).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
-impl Handler for Admin {
+impl RequestHandler for Admin {
     fn glance(&self, _request: &mut Request<Incoming>) -> Option<Response<ResponseBody>> {
         None
     }

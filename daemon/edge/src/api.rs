@@ -18,8 +18,8 @@ mod update;
 mod watch;
 mod write;
 
-pub(crate) use errand::Errand;
-pub(crate) use hit::Hit;
+pub(crate) use errand::SimpleErrand;
+pub(crate) use hit::MemoryHit;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -34,23 +34,23 @@ pub use isochrone_ident::WallClock;
 use isochrone_ident::{Namespace, WallMicros};
 use tokio::time::{Instant, timeout_at};
 
-use crate::auth::{Auth, Identity, Right, Unknown};
+use crate::auth::{Auth, ClientIdentity, Right, UnknownClient};
 use crate::body::ResponseBody;
 use crate::budget::{BodyBudget, SMALL_BYTES};
 use crate::command::{Backend, Level, Mode, NamespaceView, Refusal};
 use crate::fields::{self, ISOCHRONE_SESSION};
 use crate::host::{host_name, is_called_possibly, is_own_name};
 use crate::limits::EdgeLimits;
-use crate::meter::{InFlight, Meter, refused};
+use crate::meter::{RequestInFlight, RequestMeter, refused};
 use crate::outgoing::OutgoingBudget;
-use crate::problem::{Kind, Problem, explain};
-use crate::route::{Operation, ROUTES, Route, RouteId, resolve};
+use crate::problem::{ApiProblem, Kind, explain};
+use crate::route::{ApiRoute, ROUTES, RouteId, RouteOperation, resolve};
 use crate::sendfile::Files;
 use crate::session::SessionToken;
 use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::trace::RequestTracer;
 use crate::upload::RequestBody;
-use crate::{cors, fragment, openapi, path::Query};
+use crate::{cors, fragment, openapi, path::QueryParameters};
 
 /// How a browser says where the page is from that makes it send a request.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -67,9 +67,9 @@ thread_local! {
 
 /// The client API. Cloning shares it.
 #[derive(Clone)]
-pub struct Api(Arc<Inner>);
+pub struct Api(Arc<ApiInner>);
 
-struct Inner {
+struct ApiInner {
     backend: Arc<dyn Backend>,
     auth: Arc<Auth>,
     tracer: Option<Arc<dyn RequestTracer>>,
@@ -83,7 +83,7 @@ struct Inner {
     /// `None`: large values are sent from memory alone.
     files: Option<Arc<Files<Box<str>>>>,
     wall: WallClock,
-    meter: Meter,
+    meter: RequestMeter,
     /// Commands that the backend works on.
     at_work: AtomicUsize,
     openapi: Bytes,
@@ -91,10 +91,10 @@ struct Inner {
 }
 
 /// A request's head with what has been found out about it.
-struct Asked {
+struct RoutedRequest {
     parts: request::Parts,
-    identity: Identity,
-    query: Query,
+    identity: ClientIdentity,
+    query: QueryParameters,
     /// What the client has seen before.
     session: Option<SessionToken>,
     /// What follows the route's prefix in the path, still encoded.
@@ -122,7 +122,7 @@ impl Api {
         let lock_bodies = BodyBudget::new((limits.bodies_bytes / 16).max(SMALL_BYTES));
         let outgoing = OutgoingBudget::new(limits.bodies_bytes.saturating_mul(2));
         let files = limits.files.clone().map(|options| Files::new("client", options));
-        Self(Arc::new(Inner {
+        Self(Arc::new(ApiInner {
             backend,
             takes_simple: auth.is_none() && tracer.is_none(),
             auth,
@@ -133,7 +133,7 @@ impl Api {
             outgoing,
             files,
             wall,
-            meter: Meter::of_api(),
+            meter: RequestMeter::of_api(),
             at_work: AtomicUsize::new(0),
             openapi,
             survey: SurveyRoutes::default(),
@@ -168,12 +168,12 @@ impl Api {
         let api = self.clone();
         Box::pin(async move {
             let started = Instant::now();
-            let _flight = InFlight::begin(&api.0.meter.in_flight);
+            let _flight = RequestInFlight::begin(&api.0.meter.in_flight);
             let (parts, body) = request.into_parts();
             let (method, origin) = (parts.method.clone(), parts.headers.get(ORIGIN).cloned());
             let position = resolve(parts.uri.path()).and_then(|(route, _)| ROUTES.iter().position(|own| std::ptr::eq(own, route)));
             let span = api.0.tracer.as_ref().and_then(|tracer| tracer.begin(&parts, position.map(|at| ROUTES[at].template()).as_deref()));
-            let response = api.dispatch(parts, body).await.unwrap_or_else(Problem::into_response);
+            let response = api.dispatch(parts, body).await.unwrap_or_else(ApiProblem::into_response);
             if let Some(span) = span {
                 span.answered(response.status(), response.headers());
             }
@@ -204,7 +204,7 @@ impl Api {
         answer
     }
 
-    async fn dispatch<B: RequestBody>(&self, parts: request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
+    async fn dispatch<B: RequestBody>(&self, parts: request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         check_size(&parts, &self.0.limits)?;
         if parts.method == Method::OPTIONS {
             return self.options(&parts);
@@ -219,11 +219,11 @@ impl Api {
             return self.folder(&identity, parts.uri.path(), &tail);
         }
         let operation = check_operation(route, &parts.method)?;
-        let query = Query::parse(parts.uri.query(), operation.query)?;
+        let query = QueryParameters::parse(parts.uri.query(), operation.query)?;
         check_host(&parts, &identity, &self.0.limits)?;
         check_origin(&parts, &identity, &self.0.limits.cors_origins)?;
         let session = fields::session(&parts.headers)?;
-        let asked = Asked { parts, identity, query, session, tail };
+        let asked = RoutedRequest { parts, identity, query, session, tail };
         let reader = (asked.parts.method == Method::GET).then(|| asked.identity.clone());
         let answer = match (route.id, &asked.parts.method) {
             (RouteId::Kv, &Method::PUT) => self.put(asked, body).await,
@@ -256,7 +256,7 @@ impl Api {
     }
 
     /// The answer to a read, which counts until its reader has taken it.
-    fn counted(&self, reader: &Identity, mut answer: Response<ResponseBody>) -> Result<Response<ResponseBody>, Problem> {
+    fn counted(&self, reader: &ClientIdentity, mut answer: Response<ResponseBody>) -> Result<Response<ResponseBody>, ApiProblem> {
         if let Some(bytes) = answer.body_mut().take_whole() {
             *answer.body_mut() = ResponseBody::whole(self.0.outgoing.count(reader, bytes)?);
         }
@@ -264,8 +264,8 @@ impl Api {
     }
 
     /// What a path takes. Browsers ask so before they send what a page of another origin wants, and show no token.
-    fn options(&self, parts: &request::Parts) -> Result<Response<ResponseBody>, Problem> {
-        check_host(parts, &Identity::Anyone, &self.0.limits)?;
+    fn options(&self, parts: &request::Parts) -> Result<Response<ResponseBody>, ApiProblem> {
+        check_host(parts, &ClientIdentity::Anyone, &self.0.limits)?;
         let allow = match resolve(parts.uri.path()) {
             Some((route, _)) => route.allow(),
             None if parts.uri.path() == "*" => "GET, HEAD, PUT, POST, DELETE".to_owned(),
@@ -274,15 +274,15 @@ impl Api {
         Ok(cors::options(&self.0.limits.cors_origins, &parts.headers, &allow))
     }
 
-    fn identify(&self, route: &Route, headers: &HeaderMap) -> Result<Identity, Problem> {
+    fn identify(&self, route: &ApiRoute, headers: &HeaderMap) -> Result<ClientIdentity, ApiProblem> {
         if route.is_open() {
-            return Ok(Identity::Anyone);
+            return Ok(ClientIdentity::Anyone);
         }
         identify(&self.0.auth, headers)
     }
 
     /// The namespace, once it is known that the sender may do this there and that it exists: a stranger learns nothing of it.
-    fn enter(&self, asked: &Identity, right: Right, ns: &Namespace) -> Result<NamespaceView, Problem> {
+    fn enter(&self, asked: &ClientIdentity, right: Right, ns: &Namespace) -> Result<NamespaceView, ApiProblem> {
         if !asked.may(right, Some(ns.as_str())) {
             return Err(forbidden(asked, right, ns.as_str()));
         }
@@ -290,7 +290,7 @@ impl Api {
     }
 
     /// Has the backend work on something, unless it works on as much as it may: more would only wait longer. A client that is slow to send its body takes nobody's place.
-    async fn work<T>(&self, deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, late: Refusal) -> Result<T, Problem> {
+    async fn work<T>(&self, deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, late: Refusal) -> Result<T, ApiProblem> {
         let (before, most) = (self.0.at_work.fetch_add(1, Ordering::Relaxed), self.0.limits.requests);
         let _at_work = AtWork(&self.0.at_work);
         if before < most {
@@ -298,7 +298,7 @@ impl Api {
         }
         refused("requests");
         let detail = format!("{most} requests are being worked on (`http.max_requests`)");
-        Err(Problem { retry_after: Some(Duration::from_secs(1)), ..Kind::Saturated.because(detail) })
+        Err(ApiProblem { retry_after: Some(Duration::from_secs(1)), ..Kind::Saturated.because(detail) })
     }
 
     fn deadline(&self) -> Instant {
@@ -310,13 +310,13 @@ impl Api {
     }
 }
 
-fn no_such_route() -> Problem {
+fn no_such_route() -> ApiProblem {
     Kind::NoSuchRoute.because("there is nothing at this path; `/openapi.json` lists what there is")
 }
 
-pub(crate) fn impossible_host() -> Problem {
+pub(crate) fn impossible_host() -> ApiProblem {
     refused("malformed");
-    Problem::malformed("`Host` names a host and maybe a port, and nothing else")
+    ApiProblem::malformed("`Host` names a host and maybe a port, and nothing else")
 }
 
 /// A command that the backend works on.
@@ -329,9 +329,9 @@ impl Drop for AtWork<'_> {
 }
 
 /// Waits for the backend; past the deadline and the guard, `late` is the answer.
-async fn within<T>(deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, late: Refusal) -> Result<T, Problem> {
+async fn within<T>(deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, late: Refusal) -> Result<T, ApiProblem> {
     match timeout_at(deadline + GUARD, work).await {
-        Ok(result) => result.map_err(Problem::from),
+        Ok(result) => result.map_err(ApiProblem::from),
         Err(_) => {
             refused("request_time");
             Err(late.into())
@@ -340,18 +340,18 @@ async fn within<T>(deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, l
 }
 
 /// Who sent these header fields, or the problem that says that it is not known.
-pub(crate) fn identify(auth: &Auth, headers: &HeaderMap) -> Result<Identity, Problem> {
+pub(crate) fn identify(auth: &Auth, headers: &HeaderMap) -> Result<ClientIdentity, ApiProblem> {
     auth.identify(headers).map_err(|unknown| {
         refused("unauthenticated");
-        let mut problem = Problem::unauthenticated(unknown == Unknown::Wrong);
-        if unknown == Unknown::Ambient {
+        let mut problem = ApiProblem::unauthenticated(unknown == UnknownClient::Wrong);
+        if unknown == UnknownClient::Ambient {
             problem.detail = "`Basic` is not taken from what looks like a browser: send `Authorization: Bearer <token>`".into();
         }
         problem
     })
 }
 
-pub(crate) fn forbidden(identity: &Identity, right: Right, place: &str) -> Problem {
+pub(crate) fn forbidden(identity: &ClientIdentity, right: Right, place: &str) -> ApiProblem {
     refused("forbidden");
     let right = match right {
         Right::Read => "read",
@@ -362,7 +362,7 @@ pub(crate) fn forbidden(identity: &Identity, right: Right, place: &str) -> Probl
 }
 
 /// 431 where the header is larger than allowed, but not so large that the parser itself refused it.
-pub(crate) fn check_size(parts: &request::Parts, limits: &EdgeLimits) -> Result<(), Problem> {
+pub(crate) fn check_size(parts: &request::Parts, limits: &EdgeLimits) -> Result<(), ApiProblem> {
     let fits = parts.headers.len() <= limits.headers && header_bytes(&parts.headers, parts.uri.path().len()) <= limits.header_bytes;
     if fits {
         return Ok(());
@@ -375,13 +375,13 @@ fn header_bytes(headers: &HeaderMap, target: usize) -> usize {
     headers.iter().fold(target, |sum, (name, value)| sum + name.as_str().len() + value.len() + 4)
 }
 
-fn check_operation(route: &Route, method: &Method) -> Result<&'static Operation, Problem> {
-    route.operation(method).ok_or_else(|| Problem::method_not_allowed(&route.allow()))
+fn check_operation(route: &ApiRoute, method: &Method) -> Result<&'static RouteOperation, ApiProblem> {
+    route.operation(method).ok_or_else(|| ApiProblem::method_not_allowed(&route.allow()))
 }
 
 /// Where no token is asked for, a page on the web whose name leads to this machine would be of the same origin as the daemon (DNS rebinding): refused by its `Host`.
-pub(crate) fn check_host(parts: &request::Parts, identity: &Identity, limits: &EdgeLimits) -> Result<(), Problem> {
-    let Some(known) = limits.hosts.as_ref().filter(|_| matches!(identity, Identity::Anyone)) else { return Ok(()) };
+pub(crate) fn check_host(parts: &request::Parts, identity: &ClientIdentity, limits: &EdgeLimits) -> Result<(), ApiProblem> {
+    let Some(known) = limits.hosts.as_ref().filter(|_| matches!(identity, ClientIdentity::Anyone)) else { return Ok(()) };
     let Some(host) = foreign_name(&parts.uri, &parts.headers) else { return Ok(()) };
     if known.iter().any(|known| host_name(known.as_bytes()).eq_ignore_ascii_case(host)) {
         return Ok(());
@@ -399,12 +399,12 @@ fn foreign_name<'a>(target: &'a Uri, headers: &'a HeaderMap) -> Option<&'a [u8]>
 
 /// Where no token is asked for, a page on the web could make a browser send a write in its user's name: refused by its `Origin`, unless that is one of `known`. Behind a proxy that
 /// puts another `Host` the daemon's own pages are known by `Sec-Fetch-Site`, which no page can set (Fetch Metadata, section 2.3).
-pub(crate) fn check_origin(parts: &request::Parts, identity: &Identity, known: &[String]) -> Result<(), Problem> {
+pub(crate) fn check_origin(parts: &request::Parts, identity: &ClientIdentity, known: &[String]) -> Result<(), ApiProblem> {
     let Some(origin) = parts.headers.get(ORIGIN) else { return Ok(()) };
     if cors::names(known, origin) || parts.headers.get(SEC_FETCH_SITE).is_some_and(|site| site == "same-origin") {
         return Ok(());
     }
-    if parts.method.is_safe() || matches!(identity, Identity::Bearer(_)) {
+    if parts.method.is_safe() || matches!(identity, ClientIdentity::Bearer(_)) {
         return Ok(());
     }
     let host = parts.headers.get(HOST).map(HeaderValue::as_bytes).or_else(|| parts.uri.authority().map(|own| own.as_str().as_bytes()));
@@ -418,7 +418,7 @@ pub(crate) fn check_origin(parts: &request::Parts, identity: &Identity, known: &
 }
 
 /// The level of a request, held against the namespace's mode. What a strong namespace has two names for has one from here on.
-fn level_in(ns: &Namespace, view: &NamespaceView, asked: Option<Level>) -> Result<Level, Problem> {
+fn level_in(ns: &Namespace, view: &NamespaceView, asked: Option<Level>) -> Result<Level, ApiProblem> {
     match (view.mode, asked.unwrap_or(view.mode.default_level())) {
         (Mode::Eventual, Level::Strong) => Err(wrong_mode(ns, "consistency `strong`")),
         (Mode::Strong, Level::Quorum) => Ok(Level::Strong),
@@ -426,11 +426,11 @@ fn level_in(ns: &Namespace, view: &NamespaceView, asked: Option<Level>) -> Resul
     }
 }
 
-fn wrong_mode(ns: &Namespace, asked: &'static str) -> Problem {
+fn wrong_mode(ns: &Namespace, asked: &'static str) -> ApiProblem {
     Refusal::WrongMode { ns: ns.clone(), asked: asked.into(), allowed_by: "mode = \"strong\"".into() }.into()
 }
 
-fn explanation(name: &str) -> Result<Response<ResponseBody>, Problem> {
+fn explanation(name: &str) -> Result<Response<ResponseBody>, ApiProblem> {
     let text = explain(name).ok_or_else(|| Kind::NoSuchRoute.because("there is no such problem type"))?;
     Ok(whole("text/plain; charset=utf-8", Bytes::from(text)))
 }

@@ -93,7 +93,7 @@ pub struct Auth {
 
 /// Who sent a request.
 #[derive(Debug, Clone)]
-pub(crate) enum Identity {
+pub(crate) enum ClientIdentity {
     /// Nobody is asked.
     Anyone,
     /// The bearer of that token.
@@ -102,7 +102,7 @@ pub(crate) enum Identity {
 
 /// Why a request's sender is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unknown {
+pub(crate) enum UnknownClient {
     /// It showed no token.
     Missing,
     /// It showed one that is not in force.
@@ -138,15 +138,15 @@ impl Auth {
     }
 
     /// The sender of a request that lasts, with the rights of now: none once its token was removed.
-    pub(crate) fn renewed(&self, identity: &Identity) -> Identity {
-        let (Some(tokens), Identity::Bearer(shown)) = (&self.tokens, identity) else { return identity.clone() };
+    pub(crate) fn renewed(&self, identity: &ClientIdentity) -> ClientIdentity {
+        let (Some(tokens), ClientIdentity::Bearer(shown)) = (&self.tokens, identity) else { return identity.clone() };
         let in_force = tokens.load().iter().rfind(|token| token.sha256 == shown.sha256).cloned();
-        Identity::Bearer(in_force.unwrap_or_else(|| Arc::new(Token { grants: Vec::new(), ..Token::clone(shown) })))
+        ClientIdentity::Bearer(in_force.unwrap_or_else(|| Arc::new(Token { grants: Vec::new(), ..Token::clone(shown) })))
     }
 
     /// Who sent these header fields.
-    pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<Identity, Unknown> {
-        let Some(tokens) = &self.tokens else { return Ok(Identity::Anyone) };
+    pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<ClientIdentity, UnknownClient> {
+        let Some(tokens) = &self.tokens else { return Ok(ClientIdentity::Anyone) };
         let shown = shown_hash(headers)?;
         let tokens = tokens.load();
         // Every token is compared, whole, whether or not one was found already: the time tells nothing.
@@ -156,11 +156,11 @@ impl Auth {
                 found = Some(token);
             }
         }
-        found.cloned().map(Identity::Bearer).ok_or(Unknown::Wrong)
+        found.cloned().map(ClientIdentity::Bearer).ok_or(UnknownClient::Wrong)
     }
 }
 
-impl Identity {
+impl ClientIdentity {
     /// Whether it may do that in a namespace, or (`None`) to the daemon itself.
     pub(crate) fn may(&self, right: Right, place: Option<&str>) -> bool {
         match self {
@@ -191,22 +191,22 @@ impl Identity {
 }
 
 /// The hash of the token in `Authorization` (RFC 6750 section 2.1, RFC 7617). Two such fields are none, and so is an empty token.
-fn shown_hash(headers: &HeaderMap) -> Result<[u8; 32], Unknown> {
+fn shown_hash(headers: &HeaderMap) -> Result<[u8; 32], UnknownClient> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
-    let (Some(field), None) = (fields.next(), fields.next()) else { return Err(Unknown::Missing) };
+    let (Some(field), None) = (fields.next(), fields.next()) else { return Err(UnknownClient::Missing) };
     let after = |scheme: &[u8]| {
         let (named, rest) = field.as_bytes().split_at_checked(scheme.len())?;
         named.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii())
     };
-    let hash = |token: &[u8]| if token.is_empty() { Err(Unknown::Missing) } else { Ok(Sha256::digest(token).into()) };
+    let hash = |token: &[u8]| if token.is_empty() { Err(UnknownClient::Missing) } else { Ok(Sha256::digest(token).into()) };
     if let Some(token) = after(b"bearer ") {
         return hash(token);
     }
-    let pair = after(b"basic ").and_then(|coded| STANDARD.decode(coded).ok()).ok_or(Unknown::Missing)?;
+    let pair = after(b"basic ").and_then(|coded| STANDARD.decode(coded).ok()).ok_or(UnknownClient::Missing)?;
     if is_browser(headers) {
-        return Err(Unknown::Ambient);
+        return Err(UnknownClient::Ambient);
     }
-    let colon = pair.iter().position(|byte| *byte == b':').ok_or(Unknown::Missing)?;
+    let colon = pair.iter().position(|byte| *byte == b':').ok_or(UnknownClient::Missing)?;
     let (user, password) = (&pair[..colon], pair[colon + 1..].trim_ascii());
     hash(if password.is_empty() { user } else { password })
 }
@@ -255,9 +255,9 @@ mod tests {
         let auth = Auth::tokens(vec![token("secret", vec![data(Right::Read)])]);
         assert!(auth.identify(&headers("Bearer secret")).is_ok());
         assert!(auth.identify(&headers("bearer  secret ")).is_ok());
-        assert_eq!(auth.identify(&headers("Bearer wrong")).err(), Some(Unknown::Wrong));
-        assert_eq!(auth.identify(&headers("Basic secret")).err(), Some(Unknown::Missing));
-        assert_eq!(auth.identify(&HeaderMap::new()).err(), Some(Unknown::Missing));
+        assert_eq!(auth.identify(&headers("Bearer wrong")).err(), Some(UnknownClient::Wrong));
+        assert_eq!(auth.identify(&headers("Basic secret")).err(), Some(UnknownClient::Missing));
+        assert_eq!(auth.identify(&HeaderMap::new()).err(), Some(UnknownClient::Missing));
     }
 
     #[test]
@@ -265,20 +265,20 @@ mod tests {
         let auth = Auth::tokens(vec![token("a", vec![])]);
         let mut both = headers("Bearer a");
         both.append(AUTHORIZATION, http::HeaderValue::from_static("Bearer b"));
-        assert_eq!(auth.identify(&both).err(), Some(Unknown::Missing));
+        assert_eq!(auth.identify(&both).err(), Some(UnknownClient::Missing));
     }
 
     #[test]
     fn rights_hold_in_their_namespace_only() {
-        let reader = Identity::Bearer(shared("r", vec![data(Right::Read)]));
+        let reader = ClientIdentity::Bearer(shared("r", vec![data(Right::Read)]));
         assert!(reader.may(Right::Read, Some("data")));
         assert!(!reader.may(Right::Read, Some("cache")));
         assert!(!reader.may(Right::Write, Some("data")));
         assert!(!reader.may(Right::Read, None));
-        let local_admin = Identity::Bearer(shared("a", vec![data(Right::Admin)]));
+        let local_admin = ClientIdentity::Bearer(shared("a", vec![data(Right::Admin)]));
         assert!(local_admin.may(Right::Write, Some("data")));
         assert!(!local_admin.may(Right::Admin, None));
-        let admin = Identity::Bearer(shared("a", vec![Grant { scope: Scope::All, right: Right::Admin }]));
+        let admin = ClientIdentity::Bearer(shared("a", vec![Grant { scope: Scope::All, right: Right::Admin }]));
         assert!(admin.may(Right::Admin, None) && admin.may(Right::Read, Some("cache")));
     }
 

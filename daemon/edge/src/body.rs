@@ -9,23 +9,23 @@ use bytes::Bytes;
 use futures_util::Stream;
 use hyper::body::{Body, Frame, SizeHint};
 
-use crate::activity::{Owed, Working};
+use crate::activity::{OwedWork, Working};
 
-type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+type BodyChunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
 /// The body of an answer: all there, or made while it is sent.
 pub struct ResponseBody {
-    content: Content,
+    content: ResponseContent,
     /// Keeps the connection counted as busy until the body was sent or dropped.
     working: Option<Working>,
     /// Whether all of it is for a client that has closed its sending side, too.
     has_end: bool,
-    owed: Option<Owed>,
+    owed: Option<OwedWork>,
 }
 
-enum Content {
+enum ResponseContent {
     Whole(Bytes),
-    Stream(Chunks),
+    Stream(BodyChunks),
 }
 
 impl ResponseBody {
@@ -38,12 +38,12 @@ impl ResponseBody {
     /// These bytes.
     #[must_use]
     pub const fn whole(bytes: Bytes) -> Self {
-        Self { content: Content::Whole(bytes), working: None, has_end: true, owed: None }
+        Self { content: ResponseContent::Whole(bytes), working: None, has_end: true, owed: None }
     }
 
     /// What the stream gives, as it gives it, for as long as the client is there.
     pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self { content: Content::Stream(Box::pin(chunks)), working: None, has_end: false, owed: None }
+        Self { content: ResponseContent::Stream(Box::pin(chunks)), working: None, has_end: false, owed: None }
     }
 
     /// The same where the client waits for the end.
@@ -54,16 +54,16 @@ impl ResponseBody {
     /// The length in bytes, where it is known.
     pub(crate) fn len(&self) -> Option<usize> {
         match &self.content {
-            Content::Whole(bytes) => Some(bytes.len()),
-            Content::Stream(_) => None,
+            ResponseContent::Whole(bytes) => Some(bytes.len()),
+            ResponseContent::Stream(_) => None,
         }
     }
 
     /// All of it, if it is all there.
     pub(crate) fn take_whole(&mut self) -> Option<Bytes> {
         match &mut self.content {
-            Content::Whole(bytes) => Some(std::mem::take(bytes)),
-            Content::Stream(_) => None,
+            ResponseContent::Whole(bytes) => Some(std::mem::take(bytes)),
+            ResponseContent::Stream(_) => None,
         }
     }
 
@@ -72,7 +72,7 @@ impl ResponseBody {
     }
 
     /// The answer's header is there: what was owed until then is owed until the body's end, if that is waited for.
-    pub(crate) fn owe(&mut self, owed: Owed) {
+    pub(crate) fn owe(&mut self, owed: OwedWork) {
         self.owed = Some(owed).filter(|_| self.has_end);
     }
 }
@@ -89,14 +89,14 @@ impl Body for ResponseBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         match &mut self.content {
-            Content::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
-            Content::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Content::Stream(chunks) => chunks.as_mut().poll_next(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
+            ResponseContent::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
+            ResponseContent::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            ResponseContent::Stream(chunks) => chunks.as_mut().poll_next(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.content, Content::Whole(bytes) if bytes.is_empty())
+        matches!(&self.content, ResponseContent::Whole(bytes) if bytes.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use isochrone_ident::lock;
 
-use crate::auth::Identity;
+use crate::auth::ClientIdentity;
 use crate::meter::refused;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 
 /// When a refused client should try again: by then some bodies are done.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -27,13 +27,13 @@ const SMALL_HELD_PER_LEFT: u64 = 31;
 /// A number of bytes that holders share. Cloning shares it.
 #[derive(Debug, Clone)]
 pub(crate) struct BodyBudget {
-    all: Arc<Account>,
+    all: Arc<BudgetAccount>,
     /// What the token holds for which this is used; `None` where nobody is asked for one.
     own: Option<Arc<AtomicU64>>,
 }
 
 #[derive(Debug)]
-struct Account {
+struct BudgetAccount {
     bytes_max: u64,
     left: AtomicU64,
     /// What each token holds, by its name.
@@ -42,12 +42,12 @@ struct Account {
 
 impl BodyBudget {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { all: Arc::new(Account { bytes_max, left: AtomicU64::new(bytes_max), tokens: Mutex::default() }), own: None }
+        Self { all: Arc::new(BudgetAccount { bytes_max, left: AtomicU64::new(bytes_max), tokens: Mutex::default() }), own: None }
     }
 
     /// The same budget as that sender may use it.
-    pub(crate) fn of(&self, sender: &Identity) -> Self {
-        let Identity::Bearer(token) = sender else { return self.clone() };
+    pub(crate) fn of(&self, sender: &ClientIdentity) -> Self {
+        let ClientIdentity::Bearer(token) = sender else { return self.clone() };
         let mut tokens = lock(&self.all.tokens);
         if !tokens.contains_key(&token.name) {
             tokens.retain(|_, held| Arc::strong_count(held) > 1);
@@ -56,15 +56,15 @@ impl BodyBudget {
     }
 
     /// Takes so many bytes, all or none.
-    pub(crate) fn hold(&self, bytes: u64) -> Result<Held, Problem> {
-        let mut held = Held { budget: self.clone(), bytes: 0 };
+    pub(crate) fn hold(&self, bytes: u64) -> Result<HeldBytes, ApiProblem> {
+        let mut held = HeldBytes { budget: self.clone(), bytes: 0 };
         held.hold(bytes)?;
         Ok(held)
     }
 
     /// Takes so many bytes more for a holder who then has `all`.
-    fn take(&self, bytes: u64, all: u64) -> Result<(), Problem> {
-        let Account { bytes_max, left, .. } = &*self.all;
+    fn take(&self, bytes: u64, all: u64) -> Result<(), ApiProblem> {
+        let BudgetAccount { bytes_max, left, .. } = &*self.all;
         let (kept, held_per_left) = if all <= SMALL_BYTES { (0, SMALL_HELD_PER_LEFT) } else { (bytes_max / SMALL_SHARE, HELD_PER_LEFT) };
         let of_token = self.own.as_ref().map_or(0, |own| own.fetch_add(bytes, Ordering::Relaxed) + bytes);
         // A token's only body is not held to its share.
@@ -90,24 +90,24 @@ impl BodyBudget {
     }
 }
 
-fn too_busy(bytes_max: u64) -> Problem {
+fn too_busy(bytes_max: u64) -> ApiProblem {
     refused("body_bytes_in_flight");
     let detail = format!(
         "the bodies of all requests may take {bytes_max} bytes of memory (`limits.body_bytes_in_flight`), and they do, or those of this token take its share"
     );
-    Problem { retry_after: Some(RETRY_AFTER), ..Kind::TooBusy.because(detail) }
+    ApiProblem { retry_after: Some(RETRY_AFTER), ..Kind::TooBusy.because(detail) }
 }
 
 /// Bytes that one request holds. Dropping it gives them back.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct HeldBytes {
     budget: BodyBudget,
     bytes: u64,
 }
 
-impl Held {
+impl HeldBytes {
     /// From now on holds so many bytes in all, more or fewer than before. Fewer can always be had; where more cannot, what was held stays.
-    pub(crate) fn hold(&mut self, bytes: u64) -> Result<(), Problem> {
+    pub(crate) fn hold(&mut self, bytes: u64) -> Result<(), ApiProblem> {
         if bytes > self.bytes {
             self.budget.take(bytes - self.bytes, bytes)?;
         } else {
@@ -118,7 +118,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for HeldBytes {
     fn drop(&mut self) {
         self.budget.give_back(self.bytes);
     }
@@ -148,7 +148,7 @@ mod tests {
         let budget = BodyBudget::new(16 << 20);
         let large = budget.hold(15 << 20).expect("what is not kept for small ones");
         assert!(budget.hold(SMALL_BYTES + 1).is_err());
-        let small: Vec<Held> = (0..16).map(|_| budget.hold(SMALL_BYTES).expect("its own part")).collect();
+        let small: Vec<HeldBytes> = (0..16).map(|_| budget.hold(SMALL_BYTES).expect("its own part")).collect();
         assert!(budget.hold(1).is_err());
         drop((large, small));
         let mut alone = budget.hold(1 << 20).expect("nobody else is there");
@@ -158,9 +158,10 @@ mod tests {
     #[test]
     fn a_token_leaves_room_for_others_and_for_its_own_small_bodies() {
         let budget = BodyBudget::new(64 << 20);
-        let of =
-            |name: &str| budget.of(&Identity::Bearer(Arc::new(crate::Token { name: name.into(), sha256: [0; 32], grants: Vec::new() })));
-        let fill = |name| std::iter::from_fn(|| of(name).hold(1 << 20).ok()).collect::<Vec<Held>>();
+        let of = |name: &str| {
+            budget.of(&ClientIdentity::Bearer(Arc::new(crate::Token { name: name.into(), sha256: [0; 32], grants: Vec::new() })))
+        };
+        let fill = |name| std::iter::from_fn(|| of(name).hold(1 << 20).ok()).collect::<Vec<HeldBytes>>();
         let (first, second) = (fill("first"), fill("second"));
         assert_eq!((first.len(), second.len()), (48, 12));
         assert!(of("first").hold(100).is_ok());

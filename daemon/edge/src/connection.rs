@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use crate::accept::Phase;
-use crate::activity::{Activity, Owed, Watched, Working};
+use crate::activity::{Activity, OwedWork, Watched, Working};
 use crate::api::{Api, impossible_host};
 use crate::body::ResponseBody;
 use crate::fragment::{self, MarkFragments};
@@ -29,15 +29,15 @@ use crate::guard::{Conduct, End, Guard, last_word};
 use crate::host::is_called_possibly;
 use crate::limits::EdgeLimits;
 use crate::meter::{ConnectionMeter, refused};
-use crate::mute::Mute;
+use crate::mute::MuteConnection;
 use crate::plain::{self, Left};
-use crate::problem::{Kind, PROBLEM_JSON, Problem};
+use crate::problem::{ApiProblem, Kind, PROBLEM_JSON};
 use crate::protocol::{Protocol, tell};
 use crate::transport::Transport;
 use crate::unread::{Lent, discard, lend};
 
 /// Who answers the requests of a listener.
-pub(crate) trait Handler: Clone + Send + Sync + 'static {
+pub(crate) trait RequestHandler: Clone + Send + Sync + 'static {
     /// The answer, where it can be had at once. The request is only changed when there is one.
     fn glance(&self, request: &mut Request<Incoming>) -> Option<Response<ResponseBody>>;
 
@@ -59,29 +59,29 @@ pub(crate) trait Handler: Clone + Send + Sync + 'static {
 }
 
 /// What the connections of a listener share.
-pub(crate) struct Shared<H> {
+pub(crate) struct ConnectionShared<H> {
     pub(crate) handler: H,
     pub(crate) limits: EdgeLimits,
     pub(crate) meter: ConnectionMeter,
-    pub(crate) alternative: Alternative,
+    pub(crate) alternative: AlternativeService,
 }
 
 /// Where else the same is served, as every answer tells it (`Alt-Svc`, RFC 7838); `None`: nowhere.
-pub(crate) type Alternative = Arc<ArcSwapOption<HeaderValue>>;
+pub(crate) type AlternativeService = Arc<ArcSwapOption<HeaderValue>>;
 
 /// Serves a connection until it ends.
-pub(crate) async fn serve<T, H>(io: T, protocol: Protocol, shared: Arc<Shared<H>>, phase: watch::Receiver<Phase>)
+pub(crate) async fn serve<T, H>(io: T, protocol: Protocol, shared: Arc<ConnectionShared<H>>, phase: watch::Receiver<Phase>)
 where
     T: Transport,
-    H: Handler,
+    H: RequestHandler,
 {
     let activity = Activity::begin();
     let mut io = Watched::new(io, Arc::clone(&activity), shared.meter.received.clone(), shared.meter.sent.clone());
     let mut guard = Guard { activity: Arc::clone(&activity), limits: shared.limits.of_connections(), phase };
     let Some(protocol) = tell(protocol, &mut io, &mut guard).await else { return };
-    let service = Answerer { handler: shared.handler.clone(), activity, alternative: Arc::clone(&shared.alternative) };
+    let service = ConnectionAnswerer { handler: shared.handler.clone(), activity, alternative: Arc::clone(&shared.alternative) };
     let handler = shared.handler.clone();
-    let mut conversation = Conversation { guard, limits: &shared.limits, now: &|| handler.now() };
+    let mut conversation = GuardedConnection { guard, limits: &shared.limits, now: &|| handler.now() };
     // What hyper needs is set aside when it is called for: most connections are idle ones that took the short way.
     match protocol {
         Protocol::Http2 => Box::pin(conversation.serve_http2(io, service)).await,
@@ -103,7 +103,7 @@ impl Conduct for BoxFuture<'_, Left> {
     fn finish(self: Pin<&mut Self>) {}
 }
 
-impl<I, H: Handler> Conduct for http1::Connection<I, Answerer<H>>
+impl<I, H: RequestHandler> Conduct for http1::Connection<I, ConnectionAnswerer<H>>
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + 'static,
 {
@@ -114,7 +114,7 @@ where
     }
 }
 
-impl<I, H: Handler> Conduct for http2::Connection<I, Answerer<H>, TokioExecutor>
+impl<I, H: RequestHandler> Conduct for http2::Connection<I, ConnectionAnswerer<H>, TokioExecutor>
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
@@ -126,34 +126,34 @@ where
 }
 
 /// One connection with its guard.
-struct Conversation<'a> {
+struct GuardedConnection<'a> {
     guard: Guard,
     limits: &'a EdgeLimits,
     now: &'a (dyn Fn() -> WallMicros + Send + Sync),
 }
 
-impl Conversation<'_> {
+impl GuardedConnection<'_> {
     /// Serves what is plain, and leaves the rest to hyper.
-    async fn serve_plain<T, H>(&mut self, io: &mut Watched<T>, service: &Answerer<H>) -> End<Left>
+    async fn serve_plain<T, H>(&mut self, io: &mut Watched<T>, service: &ConnectionAnswerer<H>) -> End<Left>
     where
         T: Transport,
-        H: Handler,
+        H: RequestHandler,
     {
         let Some(api) = service.handler.api() else { return End::Done(Left::Rest(Bytes::new())) };
         let mut plain: BoxFuture<'_, Left> = Box::pin(plain::serve(io, api, &service.alternative, &service.activity, self.limits));
         self.guard.watch(Pin::new(&mut plain)).await
     }
 
-    async fn serve_http1<T, H>(&mut self, io: Watched<T>, service: Answerer<H>)
+    async fn serve_http1<T, H>(&mut self, io: Watched<T>, service: ConnectionAnswerer<H>)
     where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        H: Handler,
+        H: RequestHandler,
     {
         let mut builder = http1::Builder::new();
         builder.header_read_timeout(None).max_header_size(self.limits.header_bytes_hard()).max_headers(self.limits.headers_hard());
-        let mut connection = builder.serve_connection(TokioIo::new(Mute::new(io, Arc::clone(&self.guard.activity))), service);
+        let mut connection = builder.serve_connection(TokioIo::new(MuteConnection::new(io, Arc::clone(&self.guard.activity))), service);
         let end = self.guard.watch(Pin::new(&mut connection)).await;
-        let Mute { mut io, has_refused, has_fragment, .. } = connection.into_parts().io.into_inner();
+        let MuteConnection { mut io, has_refused, has_fragment, .. } = connection.into_parts().io.into_inner();
         let (cut, problem) = match end {
             End::Done(Ok(())) => (None, None),
             End::Done(Err(error)) if error.is_parse_too_large() => {
@@ -196,10 +196,10 @@ impl Conversation<'_> {
         self.guard.linger(io).await;
     }
 
-    async fn serve_http2<T, H>(&mut self, io: Watched<T>, service: Answerer<H>)
+    async fn serve_http2<T, H>(&mut self, io: Watched<T>, service: ConnectionAnswerer<H>)
     where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        H: Handler,
+        H: RequestHandler,
     {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         let header_bytes = u32::try_from(self.limits.header_bytes_hard()).unwrap_or(u32::MAX);
@@ -212,7 +212,7 @@ impl Conversation<'_> {
 }
 
 /// A problem as the bytes of an HTTP/1.1 answer that ends its connection.
-pub(crate) fn bare(problem: &Problem, now: WallMicros) -> Bytes {
+pub(crate) fn bare(problem: &ApiProblem, now: WallMicros) -> Bytes {
     let body = problem.line();
     let status = problem.kind.status();
     let mut text = Vec::with_capacity(512);
@@ -229,18 +229,18 @@ pub(crate) fn bare(problem: &Problem, now: WallMicros) -> Bytes {
 
 /// Answers the requests of one connection.
 #[derive(Clone)]
-struct Answerer<H> {
+struct ConnectionAnswerer<H> {
     handler: H,
     activity: Arc<Activity>,
-    alternative: Alternative,
+    alternative: AlternativeService,
 }
 
-impl<H: Handler> Service<Request<Incoming>> for Answerer<H> {
+impl<H: RequestHandler> Service<Request<Incoming>> for ConnectionAnswerer<H> {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = PendingAnswer;
 
-    fn call(&self, mut request: Request<Incoming>) -> Answering {
+    fn call(&self, mut request: Request<Incoming>) -> PendingAnswer {
         let working = self.activity.work();
         let is_http1 = request.version() < Version::HTTP_2;
         let state = match misaddressed(&request) {
@@ -248,15 +248,15 @@ impl<H: Handler> Service<Request<Incoming>> for Answerer<H> {
                 if !is_http1 {
                     discard(request.into_body());
                 }
-                State::Ready(Some(problem.into_response()))
+                AnswerState::Ready(Some(problem.into_response()))
             }
             None => match self.handler.glance(&mut request) {
-                Some(response) => State::Ready(Some(response)),
+                Some(response) => AnswerState::Ready(Some(response)),
                 None => {
                     self.activity.allow(self.handler.patience(&request));
                     let (request, unread) = lend(request);
                     let answer = self.handler.answer(request.map(|body| body.counts(&self.activity)));
-                    State::Boxed(if is_http1 {
+                    AnswerState::Boxed(if is_http1 {
                         Box::pin(async move { unread.settle(answer.await).await })
                     } else {
                         Box::pin(async move { unread.settle_stream(answer.await) })
@@ -266,17 +266,17 @@ impl<H: Handler> Service<Request<Incoming>> for Answerer<H> {
         };
         let alternative = self.alternative.load().as_deref().cloned();
         let owed = Some(self.activity.owe());
-        Answering { state, working: Some(working), owed, activity: Arc::clone(&self.activity), alternative, is_http1 }
+        PendingAnswer { state, working: Some(working), owed, activity: Arc::clone(&self.activity), alternative, is_http1 }
     }
 }
 
 /// RFC 9112 section 3.2: a request of HTTP/1.1 has exactly one `Host`, it can be one, and no target has a `#`.
-fn misaddressed<B>(request: &Request<B>) -> Option<Problem> {
+fn misaddressed<B>(request: &Request<B>) -> Option<ApiProblem> {
     let mut hosts = request.headers().get_all(HOST).iter();
     let is_called = request.version() != Version::HTTP_11 || (hosts.next().is_some() && hosts.next().is_none());
     let problem = if !is_called {
         refused("malformed");
-        Problem::malformed("a request of HTTP/1.1 has exactly one `Host` field")
+        ApiProblem::malformed("a request of HTTP/1.1 has exactly one `Host` field")
     } else if !is_called_possibly(request) {
         impossible_host()
     } else if fragment::is_marked(request.headers()) {
@@ -288,27 +288,27 @@ fn misaddressed<B>(request: &Request<B>) -> Option<Problem> {
 }
 
 /// An answer that is there, or is being made.
-struct Answering {
-    state: State,
+struct PendingAnswer {
+    state: AnswerState,
     working: Option<Working>,
-    owed: Option<Owed>,
+    owed: Option<OwedWork>,
     activity: Arc<Activity>,
     alternative: Option<HeaderValue>,
     is_http1: bool,
 }
 
-enum State {
+enum AnswerState {
     Ready(Option<Response<ResponseBody>>),
     Boxed(BoxFuture<'static, Response<ResponseBody>>),
 }
 
-impl Future for Answering {
+impl Future for PendingAnswer {
     type Output = Result<Response<ResponseBody>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut response = match &mut self.state {
-            State::Boxed(answer) => std::task::ready!(answer.as_mut().poll(cx)),
-            State::Ready(response) => response.take().expect("hyper polls an answer to its end once"),
+            AnswerState::Boxed(answer) => std::task::ready!(answer.as_mut().poll(cx)),
+            AnswerState::Ready(response) => response.take().expect("hyper polls an answer to its end once"),
         };
         if let Some(owed) = self.owed.take() {
             response.body_mut().owe(owed);

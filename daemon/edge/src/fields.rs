@@ -12,7 +12,7 @@ use isochrone_ident::{Key, Version};
 
 use crate::command::{Fence, IdempotencyKey, Level, Matcher, NamespaceView, Preconditions, Receipt, Refusal};
 use crate::path::{decode, encode};
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::session::SessionToken;
 
 pub(crate) const ISOCHRONE_CONSISTENCY: HeaderName = HeaderName::from_static("isochrone-consistency");
@@ -94,7 +94,7 @@ pub(crate) fn put_state_etag(out: &mut Vec<u8>, etag: u128) {
 }
 
 /// What takes the header fields of an answer: a header map, or the bytes of HTTP/1.1.
-pub(crate) trait Sink {
+pub(crate) trait FieldSink {
     /// Adds a field with the value that `write` writes, which must be visible ASCII.
     fn add(&mut self, name: HeaderName, write: impl FnOnce(&mut Vec<u8>));
 
@@ -102,7 +102,7 @@ pub(crate) trait Sink {
     fn add_fixed(&mut self, name: HeaderName, value: &'static str);
 }
 
-impl Sink for HeaderMap {
+impl FieldSink for HeaderMap {
     fn add(&mut self, name: HeaderName, write: impl FnOnce(&mut Vec<u8>)) {
         self.insert(name, value(write));
     }
@@ -112,7 +112,7 @@ impl Sink for HeaderMap {
     }
 }
 
-impl Sink for Vec<u8> {
+impl FieldSink for Vec<u8> {
     fn add(&mut self, name: HeaderName, write: impl FnOnce(&mut Vec<u8>)) {
         self.put_slice(name.as_str().as_bytes());
         self.put_slice(b": ");
@@ -126,7 +126,7 @@ impl Sink for Vec<u8> {
 }
 
 /// The receipt fields that every read and write answers with.
-pub(crate) fn put_receipt(sink: &mut impl Sink, receipt: &Receipt) {
+pub(crate) fn put_receipt(sink: &mut impl FieldSink, receipt: &Receipt) {
     sink.add_fixed(ISOCHRONE_CONSISTENCY, receipt.consistency.as_str());
     sink.add(ISOCHRONE_REGION, |out| out.put_slice(receipt.region.as_str().as_bytes()));
     if let Some(age_ms) = receipt.age_ms {
@@ -141,26 +141,29 @@ pub(crate) fn put_receipt(sink: &mut impl Sink, receipt: &Receipt) {
 }
 
 /// A field's text, where it is there once.
-pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Problem> {
+pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, ApiProblem> {
     let mut fields = headers.get_all(name).iter();
     let Some(field) = fields.next() else { return Ok(None) };
     if fields.next().is_some() {
-        return Err(Problem::malformed(format!("the header field `{name}` is given twice")));
+        return Err(ApiProblem::malformed(format!("the header field `{name}` is given twice")));
     }
-    field.to_str().map(Some).map_err(|_| Problem::malformed(format!("the header field `{name}` holds something other than visible ASCII")))
+    field
+        .to_str()
+        .map(Some)
+        .map_err(|_| ApiProblem::malformed(format!("the header field `{name}` holds something other than visible ASCII")))
 }
 
 /// What the client says that it has seen.
-pub(crate) fn session(headers: &HeaderMap) -> Result<Option<SessionToken>, Problem> {
+pub(crate) fn session(headers: &HeaderMap) -> Result<Option<SessionToken>, ApiProblem> {
     let Some(text) = text(headers, &ISOCHRONE_SESSION)? else { return Ok(None) };
     let token = SessionToken::new(text.trim());
     token.map(Some).map_err(|e| Refusal::SessionTokenInvalid { detail: e.to_string().into() }.into())
 }
 
 /// The level that a request asks for by header or query; the query wins.
-pub(crate) fn level(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Level>, Problem> {
+pub(crate) fn level(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Level>, ApiProblem> {
     let Some(text) = query.map_or_else(|| text(headers, &ISOCHRONE_CONSISTENCY), |text| Ok(Some(text)))? else { return Ok(None) };
-    text.trim().parse().map(Some).map_err(|e: crate::command::InvalidLevel| Problem::malformed(e.to_string()))
+    text.trim().parse().map(Some).map_err(|e: crate::command::InvalidLevel| ApiProblem::malformed(e.to_string()))
 }
 
 /// What `If-Match` or `If-None-Match` lists; `None` when the field is absent. Weak validators and foreign ones match nothing: ours are all strong.
@@ -224,16 +227,16 @@ fn opaque(tag: &[u8], weak: bool) -> Option<&str> {
 
 /// Refuses what is no entity tag (RFC 9110 section 8.8.3) in a write's precondition: one that lost its quotes would match nothing, and `If-None-Match` then hold for the
 /// very version that it names.
-pub(crate) fn check_tags<'a>(name: &str, lines: impl Iterator<Item = &'a [u8]>) -> Result<(), Problem> {
+pub(crate) fn check_tags<'a>(name: &str, lines: impl Iterator<Item = &'a [u8]>) -> Result<(), ApiProblem> {
     let wrong = lines.flat_map(members).find(|tag| *tag != b"*" && opaque(tag, true).is_none());
     wrong.map_or(Ok(()), |tag| {
         let tag = tag.escape_ascii();
-        Err(Problem::malformed(format!("`{name}` takes `*` or entity tags as `ETag` gives them, quotes included, not `{tag}`")))
+        Err(ApiProblem::malformed(format!("`{name}` takes `*` or entity tags as `ETag` gives them, quotes included, not `{tag}`")))
     })
 }
 
 /// All preconditions of a write.
-pub(crate) fn preconditions(headers: &HeaderMap) -> Result<Preconditions, Problem> {
+pub(crate) fn preconditions(headers: &HeaderMap) -> Result<Preconditions, ApiProblem> {
     for name in [IF_MATCH, IF_NONE_MATCH] {
         check_tags(name.as_str(), headers.get_all(&name).iter().map(HeaderValue::as_bytes))?;
     }
@@ -241,11 +244,11 @@ pub(crate) fn preconditions(headers: &HeaderMap) -> Result<Preconditions, Proble
 }
 
 /// The lock that must still be held for a write.
-pub(crate) fn fence(headers: &HeaderMap) -> Result<Option<Fence>, Problem> {
+pub(crate) fn fence(headers: &HeaderMap) -> Result<Option<Fence>, ApiProblem> {
     let Some(field) = text(headers, &ISOCHRONE_FENCE)? else { return Ok(None) };
     let wrong = || {
         let form = "`Isochrone-Fence` is `{lock}={token}`: the lock's name percent-encoded as in its path, UTF-8 of 1 to";
-        Problem::malformed(format!("{form} {} bytes, and the token a number", Key::BYTES_MAX))
+        ApiProblem::malformed(format!("{form} {} bytes, and the token a number", Key::BYTES_MAX))
     };
     field.rsplit_once('=').and_then(|(lock, token)| fence_of(lock.trim(), token.trim())).map(Some).ok_or_else(wrong)
 }
@@ -263,16 +266,16 @@ pub(crate) fn fence_value(lock: &str, token: u64) -> HeaderValue {
 }
 
 /// The client's name for a write.
-pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Problem> {
+pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, ApiProblem> {
     let Some(field) = text(headers, &IDEMPOTENCY_KEY)? else { return Ok(None) };
-    IdempotencyKey::new(field.trim()).map(Some).map_err(|e| Problem::malformed(e.to_string()))
+    IdempotencyKey::new(field.trim()).map(Some).map_err(|e| ApiProblem::malformed(e.to_string()))
 }
 
 /// The TTL that a write asks for: `?ttl=` first, then `Cache-Control: max-age`. One of 0 there is none: browsers send it with `cache: "no-cache"`, writes included.
-pub(crate) fn requested_ttl(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Duration>, Problem> {
+pub(crate) fn requested_ttl(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Duration>, ApiProblem> {
     if let Some(text) = query {
         return duration(text).map(Some).ok_or_else(|| {
-            Problem::malformed(format!("a ttl is a number and a unit, as in `60s` (ms, s, m, h, d), not `{}`", text.escape_debug()))
+            ApiProblem::malformed(format!("a ttl is a number and a unit, as in `60s` (ms, s, m, h, d), not `{}`", text.escape_debug()))
         });
     }
     for field in headers.get_all(CACHE_CONTROL) {
@@ -280,7 +283,7 @@ pub(crate) fn requested_ttl(headers: &HeaderMap, query: Option<&str>) -> Result<
             if let Some(age) = max_age(directive) {
                 return age
                     .map(|age| Some(age).filter(|age| !age.is_zero()))
-                    .ok_or_else(|| Problem::malformed("`Cache-Control: max-age` is a number of seconds"));
+                    .ok_or_else(|| ApiProblem::malformed("`Cache-Control: max-age` is a number of seconds"));
             }
         }
     }
@@ -323,15 +326,15 @@ pub(crate) fn duration(text: &str) -> Option<Duration> {
 }
 
 /// The TTL that a write gets: what it asks for, else the namespace's default, else its maximum; a longer one than the maximum is refused.
-pub(crate) fn effective_ttl(asked: Option<Duration>, view: &NamespaceView) -> Result<Option<Duration>, Problem> {
+pub(crate) fn effective_ttl(asked: Option<Duration>, view: &NamespaceView) -> Result<Option<Duration>, ApiProblem> {
     let longest = view.ttl_max.unwrap_or(TTL_MAX).min(TTL_MAX);
     match asked {
         None => Ok(view.ttl_default.or(view.ttl_max)),
         Some(ttl) if ttl < Duration::from_millis(1) => {
-            Err(Problem::malformed("a ttl is at least 1 ms; to remove the key at once, use DELETE"))
+            Err(ApiProblem::malformed("a ttl is at least 1 ms; to remove the key at once, use DELETE"))
         }
         Some(ttl) if ttl > longest => {
-            Err(Problem::malformed(format!("the ttl is longer than this namespace's `ttl_max`, {} seconds", longest.as_secs_f64())))
+            Err(ApiProblem::malformed(format!("the ttl is longer than this namespace's `ttl_max`, {} seconds", longest.as_secs_f64())))
         }
         Some(ttl) => Ok(Some(ttl)),
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::accept::{ConnectionServer, Drained, Listener, Phase};
 use crate::api::Api;
 use crate::body::ResponseBody;
-use crate::connection::{self, Alternative, Handler, Shared, bare};
+use crate::connection::{self, AlternativeService, ConnectionShared, RequestHandler, bare};
 use crate::limits::EdgeLimits;
 use crate::meter::ConnectionMeter;
 use crate::problem::Kind;
@@ -39,14 +39,18 @@ pub struct ListenerOptions {
 
 /// What serves the connections of either listener.
 struct HttpServer<H> {
-    shared: Arc<Shared<H>>,
+    shared: Arc<ConnectionShared<H>>,
     tls: Option<Arc<Tls>>,
 }
 
-impl<H: Handler> HttpServer<H> {
+impl<H: RequestHandler> HttpServer<H> {
     fn new(name: &'static str, options: &ListenerOptions, handler: H) -> Self {
-        let shared =
-            Shared { handler, limits: options.limits.clone(), meter: ConnectionMeter::of(name), alternative: Alternative::default() };
+        let shared = ConnectionShared {
+            handler,
+            limits: options.limits.clone(),
+            meter: ConnectionMeter::of(name),
+            alternative: AlternativeService::default(),
+        };
         Self { shared: Arc::new(shared), tls: options.tls.clone() }
     }
 
@@ -58,7 +62,7 @@ impl<H: Handler> HttpServer<H> {
     }
 }
 
-impl<H: Handler> ConnectionServer for HttpServer<H> {
+impl<H: RequestHandler> ConnectionServer for HttpServer<H> {
     fn meter(&self) -> &ConnectionMeter {
         &self.shared.meter
     }
@@ -84,7 +88,7 @@ impl<H: Handler> ConnectionServer for HttpServer<H> {
 /// The client listener: HTTP/1.1 and h2c, or with TLS HTTP/1.1 and HTTP/2, on one thread and one current-thread runtime a core.
 pub struct ClientListener {
     listener: Listener,
-    alternative: Alternative,
+    alternative: AlternativeService,
 }
 
 impl ClientListener {
@@ -143,7 +147,7 @@ impl AdminListener {
     }
 }
 
-impl Handler for Api {
+impl RequestHandler for Api {
     fn api(&self) -> Option<&Self> {
         Some(self)
     }

@@ -31,12 +31,12 @@ pub fn describe() {
 }
 
 /// Counts of requests, by route, method and status.
-pub(crate) struct Meter {
-    routes: Vec<Routed>,
+pub(crate) struct RequestMeter {
+    routes: Vec<RouteCounts>,
     pub(crate) in_flight: Gauge,
 }
 
-struct Routed {
+struct RouteCounts {
     label: &'static str,
     seconds: Histogram,
     requests: Vec<OnceLock<Counter>>,
@@ -46,10 +46,10 @@ struct Routed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RouteIndex(usize);
 
-impl Meter {
+impl RequestMeter {
     /// The meter of a listener whose routes have these labels; requests for no route have their own.
     pub(crate) fn new(labels: impl Iterator<Item = &'static str>) -> Self {
-        let routes = labels.chain(["none"]).map(Routed::new).collect();
+        let routes = labels.chain(["none"]).map(RouteCounts::new).collect();
         Self { routes, in_flight: gauge!("isochrone_http_requests_in_flight") }
     }
 
@@ -69,7 +69,7 @@ impl Meter {
     }
 }
 
-impl Routed {
+impl RouteCounts {
     fn new(label: &'static str) -> Self {
         let requests = (0..METHODS.len() * STATUSES.len()).map(|_| OnceLock::new()).collect();
         Self { label, seconds: histogram!("isochrone_http_request_seconds", "route" => label), requests }
@@ -86,16 +86,16 @@ impl Routed {
 }
 
 /// A request that is being worked on.
-pub(crate) struct InFlight(Gauge);
+pub(crate) struct RequestInFlight(Gauge);
 
-impl InFlight {
+impl RequestInFlight {
     pub(crate) fn begin(gauge: &Gauge) -> Self {
         gauge.increment(1.0);
         Self(gauge.clone())
     }
 }
 
-impl Drop for InFlight {
+impl Drop for RequestInFlight {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }

@@ -19,7 +19,7 @@ const BARE_REFUSALS: [&[u8]; 3] = [
 ];
 
 /// A connection on which hyper refuses nothing by itself.
-pub(crate) struct Mute<T> {
+pub(crate) struct MuteConnection<T> {
     pub(crate) io: T,
     /// Whether an answer was kept back. Nothing came after it, and the connection is still open.
     pub(crate) has_refused: bool,
@@ -31,7 +31,7 @@ pub(crate) struct Mute<T> {
     requests: RequestScan,
 }
 
-impl<T> Mute<T> {
+impl<T> MuteConnection<T> {
     pub(crate) fn new(io: T, activity: Arc<Activity>) -> Self {
         Self { io, has_refused: false, has_fragment: false, activity, is_between: true, requests: RequestScan::default() }
     }
@@ -42,7 +42,7 @@ impl<T> Mute<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Mute<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for MuteConnection<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
@@ -54,7 +54,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Mute<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Mute<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for MuteConnection<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.keeps_back(bytes) {
             return Poll::Ready(Ok(bytes.len()));
@@ -98,7 +98,7 @@ mod tests {
     #[tokio::test]
     async fn a_value_that_reads_like_a_refusal_is_sent_and_a_refusal_between_answers_is_not() {
         let activity = Activity::begin();
-        let mut mute = Mute::new(Vec::new(), Arc::clone(&activity));
+        let mut mute = MuteConnection::new(Vec::new(), Arc::clone(&activity));
         let words = BARE_REFUSALS[0];
         let working = activity.work();
         mute.write_all(b"a header").await.expect("it is memory");

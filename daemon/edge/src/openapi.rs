@@ -5,13 +5,13 @@ use serde_json::{Map, Value, json};
 mod schemas;
 
 use crate::problem::Kind;
-use crate::route::{Operation, Route, RouteId, Tail};
+use crate::route::{ApiRoute, RouteId, RouteOperation, RouteTail};
 
 /// Problems that any request under `/v1` may meet.
 const COMMON: [u16; 10] = [400, 401, 403, 405, 408, 429, 431, 500, 501, 503];
 
 /// The description of these routes.
-pub(crate) fn document(routes: &[Route]) -> Value {
+pub(crate) fn document(routes: &[ApiRoute]) -> Value {
     let mut paths = Map::new();
     for route in routes {
         let mut path = Map::new();
@@ -41,21 +41,21 @@ pub(crate) fn document(routes: &[Route]) -> Value {
     })
 }
 
-fn path_parameters(tail: Tail) -> Value {
+fn path_parameters(tail: RouteTail) -> Value {
     let namespace =
         json!({ "name": "ns", "in": "path", "required": true, "schema": { "type": "string", "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$" } });
     let key = json!({ "name": "key", "in": "path", "required": true, "schema": { "type": "string", "minLength": 1 },
         "description": "1 to 1,024 bytes, percent-encoded; slashes may stand as they are" });
     let name = json!({ "name": "name", "in": "path", "required": true, "schema": { "type": "string", "minLength": 1 } });
     match tail {
-        Tail::None => json!([]),
-        Tail::Namespace => json!([namespace]),
-        Tail::Key => json!([namespace, key]),
-        Tail::Name => json!([name]),
+        RouteTail::None => json!([]),
+        RouteTail::Namespace => json!([namespace]),
+        RouteTail::Key => json!([namespace, key]),
+        RouteTail::Name => json!([name]),
     }
 }
 
-fn describe(route: &Route, operation: &Operation) -> Value {
+fn describe(route: &ApiRoute, operation: &RouteOperation) -> Value {
     let query = operation
         .query
         .iter()
@@ -78,7 +78,7 @@ fn describe(route: &Route, operation: &Operation) -> Value {
     described
 }
 
-fn responses(route: &Route, operation: &Operation) -> Value {
+fn responses(route: &ApiRoute, operation: &RouteOperation) -> Value {
     let mut all = Map::new();
     for (status, kind) in operation.gives {
         let reason = http::StatusCode::from_u16(*status).ok().and_then(|status| status.canonical_reason()).unwrap_or("");

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use isochrone_ident::lock;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::auth::Identity;
-use crate::budget::{BodyBudget, Held, SMALL_BYTES};
-use crate::problem::Problem;
+use crate::auth::ClientIdentity;
+use crate::budget::{BodyBudget, HeldBytes, SMALL_BYTES};
+use crate::problem::ApiProblem;
 
 /// So many bytes at each end of an answer find one that may be the same.
 const SAMPLE_BYTES: usize = 128;
@@ -26,7 +26,7 @@ struct WaitingAnswer {
     bytes: Bytes,
     sample: u64,
     among: Arc<BySample>,
-    _held: Held,
+    _held: HeldBytes,
 }
 
 /// One reader's hold on an answer.
@@ -38,7 +38,7 @@ impl OutgoingBudget {
     }
 
     /// The same bytes, which count for as long as any part of them is kept; 503 when there is no room.
-    pub(crate) fn count(&self, reader: &Identity, bytes: Bytes) -> Result<Bytes, Problem> {
+    pub(crate) fn count(&self, reader: &ClientIdentity, bytes: Bytes) -> Result<Bytes, ApiProblem> {
         if bytes.len() as u64 <= SMALL_BYTES {
             return Ok(bytes);
         }
@@ -50,7 +50,7 @@ impl OutgoingBudget {
         }
         let detail =
             "answers that wait for their readers take all memory that they may: twice `limits.body_bytes_in_flight`, or this token's share";
-        let held = self.budget.of(reader).hold(bytes.len() as u64).map_err(|problem| Problem { detail: detail.into(), ..problem })?;
+        let held = self.budget.of(reader).hold(bytes.len() as u64).map_err(|problem| ApiProblem { detail: detail.into(), ..problem })?;
         let answer = Arc::new(WaitingAnswer { bytes, sample, among: Arc::clone(&self.waiting), _held: held });
         waiting().insert(sample, Arc::downgrade(&answer));
         Ok(Bytes::from_owner(AnswerShare(answer)))

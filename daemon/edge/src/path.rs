@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 
 /// What is left as it is in a key inside a link: RFC 3986's unreserved characters and the slash.
 const KEY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
@@ -39,11 +39,11 @@ pub(crate) fn encode(key: &[u8]) -> impl std::fmt::Display + '_ {
 
 /// A query's parameters, decoded. `+` is a space, as in HTML forms.
 #[derive(Debug, Default)]
-pub(crate) struct Query(Vec<(String, Vec<u8>)>);
+pub(crate) struct QueryParameters(Vec<(String, Vec<u8>)>);
 
-impl Query {
+impl QueryParameters {
     /// Parses a query and holds it against the names that the route takes: a misspelt parameter is an error, not silence.
-    pub(crate) fn parse(text: Option<&str>, allowed: &[&'static str]) -> Result<Self, Problem> {
+    pub(crate) fn parse(text: Option<&str>, allowed: &[&'static str]) -> Result<Self, ApiProblem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in text.unwrap_or("").split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -60,37 +60,37 @@ impl Query {
     }
 
     /// The parameter as text.
-    pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, Problem> {
+    pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, ApiProblem> {
         let text = self.bytes(name).map(std::str::from_utf8).transpose();
-        text.map_err(|_| Problem::malformed(format!("the query parameter `{name}` is not UTF-8")))
+        text.map_err(|_| ApiProblem::malformed(format!("the query parameter `{name}` is not UTF-8")))
     }
 
     /// The parameter as a switch: absent or `false`, or present, `true` or empty.
-    pub(crate) fn switch(&self, name: &str) -> Result<bool, Problem> {
+    pub(crate) fn switch(&self, name: &str) -> Result<bool, ApiProblem> {
         match self.text(name)? {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
-            Some(other) => Err(Problem::malformed(format!("the query parameter `{name}` is true or false, not `{other}`"))),
+            Some(other) => Err(ApiProblem::malformed(format!("the query parameter `{name}` is true or false, not `{other}`"))),
         }
     }
 }
 
-fn check_name(name: &str, allowed: &[&'static str], seen: &[(String, Vec<u8>)]) -> Result<(), Problem> {
+fn check_name(name: &str, allowed: &[&'static str], seen: &[(String, Vec<u8>)]) -> Result<(), ApiProblem> {
     if !allowed.contains(&name) {
         let takes =
             if allowed.is_empty() { "no query parameters".to_owned() } else { format!("the query parameters `{}`", allowed.join("`, `")) };
-        return Err(Problem::malformed(format!("this path takes {takes}, not `{}`", name.escape_debug())));
+        return Err(ApiProblem::malformed(format!("this path takes {takes}, not `{}`", name.escape_debug())));
     }
     if seen.iter().any(|(own, _)| own == name) {
-        return Err(Problem::malformed(format!("the query parameter `{name}` is given twice")));
+        return Err(ApiProblem::malformed(format!("the query parameter `{name}` is given twice")));
     }
     Ok(())
 }
 
-fn parameter(text: &str) -> Result<Vec<u8>, Problem> {
+fn parameter(text: &str) -> Result<Vec<u8>, ApiProblem> {
     let spaced = text.replace('+', " ");
     let decoded = decode(spaced.as_bytes()).map(Cow::into_owned);
-    decoded.ok_or_else(|| Problem::malformed("in the query a `%` is not followed by two hexadecimal digits"))
+    decoded.ok_or_else(|| ApiProblem::malformed("in the query a `%` is not followed by two hexadecimal digits"))
 }
 
 #[cfg(test)]
@@ -114,10 +114,10 @@ mod tests {
     #[test]
     fn a_misspelt_or_repeated_parameter_is_an_error() {
         let allowed = &["ttl", "consistency"];
-        assert!(Query::parse(Some("tll=1s"), allowed).is_err());
-        assert!(Query::parse(Some("ttl=1s&ttl=2s"), allowed).is_err());
-        assert!(Query::parse(Some("ttl=%zz"), allowed).is_err());
-        let query = Query::parse(Some("&ttl=1+s&"), allowed).expect("parses");
+        assert!(QueryParameters::parse(Some("tll=1s"), allowed).is_err());
+        assert!(QueryParameters::parse(Some("ttl=1s&ttl=2s"), allowed).is_err());
+        assert!(QueryParameters::parse(Some("ttl=%zz"), allowed).is_err());
+        let query = QueryParameters::parse(Some("&ttl=1+s&"), allowed).expect("parses");
         assert_eq!(query.bytes("ttl"), Some(b"1 s".as_slice()));
         assert_eq!(query.bytes("consistency"), None);
     }
@@ -129,7 +129,7 @@ mod tests {
             let decoded = decode(path.as_bytes());
             prop_assert_eq!(decoded.as_deref(), Some(key.as_slice()));
             let text = format!("after={path}");
-            let query = Query::parse(Some(&text), &["after"]).expect("parses");
+            let query = QueryParameters::parse(Some(&text), &["after"]).expect("parses");
             prop_assert_eq!(query.bytes("after"), Some(key.as_slice()));
         }
 

@@ -106,14 +106,14 @@ impl Kind {
     }
 
     /// A problem of this kind.
-    pub(crate) fn because(self, detail: impl Into<Cow<'static, str>>) -> Problem {
-        Problem { kind: self, detail: detail.into(), retry_after: None, field: None, member: None, receipt: None }
+    pub(crate) fn because(self, detail: impl Into<Cow<'static, str>>) -> ApiProblem {
+        ApiProblem { kind: self, detail: detail.into(), retry_after: None, field: None, member: None, receipt: None }
     }
 }
 
 /// One problem, ready to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Problem {
+pub(crate) struct ApiProblem {
     pub(crate) kind: Kind,
     pub(crate) detail: Cow<'static, str>,
     pub(crate) retry_after: Option<Duration>,
@@ -125,7 +125,7 @@ pub(crate) struct Problem {
     pub(crate) receipt: Option<Box<Receipt>>,
 }
 
-impl Problem {
+impl ApiProblem {
     pub(crate) fn malformed(detail: impl Into<Cow<'static, str>>) -> Self {
         Kind::Malformed.because(detail)
     }
@@ -198,7 +198,7 @@ impl Problem {
     }
 }
 
-impl From<Refusal> for Problem {
+impl From<Refusal> for ApiProblem {
     fn from(refusal: Refusal) -> Self {
         let detail = refusal.to_string();
         let field = field_of(&refusal).map(Box::new);
@@ -267,7 +267,7 @@ fn member_of(refusal: &Refusal) -> Option<Box<(&'static str, Value)>> {
     Some(Box::new(("holder", holder)))
 }
 
-impl From<OperatorRefusal> for Problem {
+impl From<OperatorRefusal> for ApiProblem {
     fn from(refusal: OperatorRefusal) -> Self {
         let kind = match refusal {
             OperatorRefusal::NotFound(_) => Kind::NoSuchThing,
@@ -323,7 +323,7 @@ mod tests {
     fn retry_after_is_in_whole_seconds_and_never_zero() {
         let after = |millis| {
             let refusal = Refusal::Overloaded { queue: "q".into(), retry_after: Duration::from_millis(millis) };
-            Problem::from(refusal).into_response().headers()[RETRY_AFTER].clone()
+            ApiProblem::from(refusal).into_response().headers()[RETRY_AFTER].clone()
         };
         assert_eq!(after(1), "1");
         assert_eq!(after(1500), "2");

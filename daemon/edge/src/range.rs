@@ -2,7 +2,7 @@
 
 /// What a `Range` field asks of a value of known length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum WantedRange {
     /// All of it: no range, or one that a server may ignore (section 14.2): another unit, several parts, a broken syntax.
     Whole,
     /// The bytes `from..to`; never empty.
@@ -17,36 +17,36 @@ pub(crate) enum Wanted {
 }
 
 /// What the field asks of a value of `length` bytes.
-pub(crate) fn wanted(field: &[u8], length: usize) -> Wanted {
-    let Some(spec) = std::str::from_utf8(field).ok().and_then(single) else { return Wanted::Whole };
+pub(crate) fn wanted(field: &[u8], length: usize) -> WantedRange {
+    let Some(spec) = std::str::from_utf8(field).ok().and_then(single) else { return WantedRange::Whole };
     match spec {
-        Spec::From(first) if first >= length => Wanted::Outside,
-        Spec::From(first) => Wanted::Part { from: first, to: length },
-        Spec::Between(first, last) if first > last => Wanted::Whole,
-        Spec::Between(first, _) if first >= length => Wanted::Outside,
-        Spec::Between(first, last) => Wanted::Part { from: first, to: last.saturating_add(1).min(length) },
-        Spec::Last(0) => Wanted::Outside,
-        Spec::Last(_) if length == 0 => Wanted::Whole,
-        Spec::Last(count) => Wanted::Part { from: length.saturating_sub(count), to: length },
+        RangeSpec::From(first) if first >= length => WantedRange::Outside,
+        RangeSpec::From(first) => WantedRange::Part { from: first, to: length },
+        RangeSpec::Between(first, last) if first > last => WantedRange::Whole,
+        RangeSpec::Between(first, _) if first >= length => WantedRange::Outside,
+        RangeSpec::Between(first, last) => WantedRange::Part { from: first, to: last.saturating_add(1).min(length) },
+        RangeSpec::Last(0) => WantedRange::Outside,
+        RangeSpec::Last(_) if length == 0 => WantedRange::Whole,
+        RangeSpec::Last(count) => WantedRange::Part { from: length.saturating_sub(count), to: length },
     }
 }
 
-enum Spec {
+enum RangeSpec {
     From(usize),
     Between(usize, usize),
     Last(usize),
 }
 
-fn single(field: &str) -> Option<Spec> {
+fn single(field: &str) -> Option<RangeSpec> {
     let (unit, set) = field.split_once('=')?;
     if !unit.trim().eq_ignore_ascii_case("bytes") || set.contains(',') {
         return None;
     }
     let (first, last) = set.trim().split_once('-')?;
     match (first, last) {
-        ("", last) => number(last).map(Spec::Last),
-        (first, "") => number(first).map(Spec::From),
-        (first, last) => Some(Spec::Between(number(first)?, number(last)?)),
+        ("", last) => number(last).map(RangeSpec::Last),
+        (first, "") => number(first).map(RangeSpec::From),
+        (first, last) => Some(RangeSpec::Between(number(first)?, number(last)?)),
     }
 }
 
@@ -64,34 +64,34 @@ mod tests {
     #[test]
     fn the_examples_of_the_rfc() {
         // RFC 9110 section 14.1.2, for a representation of 10,000 bytes.
-        assert_eq!(wanted(b"bytes=0-499", 10_000), Wanted::Part { from: 0, to: 500 });
-        assert_eq!(wanted(b"bytes=500-999", 10_000), Wanted::Part { from: 500, to: 1000 });
-        assert_eq!(wanted(b"bytes=-500", 10_000), Wanted::Part { from: 9500, to: 10_000 });
-        assert_eq!(wanted(b"bytes=9500-", 10_000), Wanted::Part { from: 9500, to: 10_000 });
-        assert_eq!(wanted(b"bytes=0-0,-1", 10_000), Wanted::Whole);
+        assert_eq!(wanted(b"bytes=0-499", 10_000), WantedRange::Part { from: 0, to: 500 });
+        assert_eq!(wanted(b"bytes=500-999", 10_000), WantedRange::Part { from: 500, to: 1000 });
+        assert_eq!(wanted(b"bytes=-500", 10_000), WantedRange::Part { from: 9500, to: 10_000 });
+        assert_eq!(wanted(b"bytes=9500-", 10_000), WantedRange::Part { from: 9500, to: 10_000 });
+        assert_eq!(wanted(b"bytes=0-0,-1", 10_000), WantedRange::Whole);
     }
 
     #[test]
     fn a_range_beyond_the_end_is_cut_and_one_after_it_is_outside() {
-        assert_eq!(wanted(b"bytes=2-99999999999999999999999", 4), Wanted::Part { from: 2, to: 4 });
-        assert_eq!(wanted(b"bytes=-99", 4), Wanted::Part { from: 0, to: 4 });
-        assert_eq!(wanted(b"bytes=4-", 4), Wanted::Outside);
-        assert_eq!(wanted(b"bytes=-0", 4), Wanted::Outside);
-        assert_eq!(wanted(b"bytes=0-", 0), Wanted::Outside);
-        assert_eq!(wanted(b"bytes=-5", 0), Wanted::Whole);
+        assert_eq!(wanted(b"bytes=2-99999999999999999999999", 4), WantedRange::Part { from: 2, to: 4 });
+        assert_eq!(wanted(b"bytes=-99", 4), WantedRange::Part { from: 0, to: 4 });
+        assert_eq!(wanted(b"bytes=4-", 4), WantedRange::Outside);
+        assert_eq!(wanted(b"bytes=-0", 4), WantedRange::Outside);
+        assert_eq!(wanted(b"bytes=0-", 0), WantedRange::Outside);
+        assert_eq!(wanted(b"bytes=-5", 0), WantedRange::Whole);
     }
 
     #[test]
     fn what_makes_no_sense_is_ignored() {
         for field in ["", "bytes", "bytes=", "bytes=-", "bytes=a-b", "bytes=3-1", "items=0-1", "bytes=+1-2", "bytes=1-2-3", "bytes=0x1-"] {
-            assert_eq!(wanted(field.as_bytes(), 10), Wanted::Whole, "{field}");
+            assert_eq!(wanted(field.as_bytes(), 10), WantedRange::Whole, "{field}");
         }
     }
 
     proptest! {
         #[test]
         fn a_part_is_never_empty_and_never_outside(field in "(bytes=)?[0-9]{0,6}-?[0-9]{0,6}", length in 0usize..100_000) {
-            if let Wanted::Part { from, to } = wanted(field.as_bytes(), length) {
+            if let WantedRange::Part { from, to } = wanted(field.as_bytes(), length) {
                 prop_assert!(from < to && to <= length);
             }
         }

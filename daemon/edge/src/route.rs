@@ -4,7 +4,7 @@ use http::Method;
 use isochrone_ident::{Key, Kind as KeyKind, Namespace};
 
 use crate::path::decode;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 
 /// What a path leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -28,7 +28,7 @@ pub(crate) enum RouteId {
 
 /// What follows a route's prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tail {
+pub(crate) enum RouteTail {
     /// Nothing.
     None,
     /// `{ns}`
@@ -41,7 +41,7 @@ pub(crate) enum Tail {
 
 /// One method of a path.
 #[derive(Debug)]
-pub(crate) struct Operation {
+pub(crate) struct RouteOperation {
     pub(crate) method: &'static str,
     /// A name for generated clients.
     pub(crate) id: &'static str,
@@ -62,13 +62,13 @@ pub(crate) struct Operation {
 
 /// One path.
 #[derive(Debug)]
-pub(crate) struct Route {
+pub(crate) struct ApiRoute {
     pub(crate) id: RouteId,
     /// Its label in metrics.
     pub(crate) label: &'static str,
     pub(crate) prefix: &'static str,
-    pub(crate) tail: Tail,
-    pub(crate) operations: &'static [Operation],
+    pub(crate) tail: RouteTail,
+    pub(crate) operations: &'static [RouteOperation],
 }
 
 const NDJSON: &str = "application/x-ndjson";
@@ -79,20 +79,31 @@ const WRITE_HEADERS: &[&str] =
     &["Isochrone-Consistency", "Isochrone-Session", "Idempotency-Key", "If-Match", "If-None-Match", "Isochrone-Fence"];
 const BOTH_HEADERS: &[&str] = &["Isochrone-Consistency", "Isochrone-Session"];
 
-const fn operation(method: &'static str, id: &'static str, summary: &'static str) -> Operation {
-    Operation { method, id, summary, query: &[], headers: &[], takes: "", takes_schema: "", gives: &[], gives_schema: "", problems: &[] }
+const fn operation(method: &'static str, id: &'static str, summary: &'static str) -> RouteOperation {
+    RouteOperation {
+        method,
+        id,
+        summary,
+        query: &[],
+        headers: &[],
+        takes: "",
+        takes_schema: "",
+        gives: &[],
+        gives_schema: "",
+        problems: &[],
+    }
 }
 
-const fn typed(kind: KeyKind, label: &'static str, prefix: &'static str, operations: &'static [Operation]) -> Route {
-    Route { id: RouteId::Typed(kind), label, prefix, tail: Tail::Key, operations }
+const fn typed(kind: KeyKind, label: &'static str, prefix: &'static str, operations: &'static [RouteOperation]) -> ApiRoute {
+    ApiRoute { id: RouteId::Typed(kind), label, prefix, tail: RouteTail::Key, operations }
 }
 
-const fn listing(kind: KeyKind, label: &'static str, prefix: &'static str, operations: &'static [Operation]) -> Route {
-    Route { id: RouteId::List(kind), label, prefix, tail: Tail::Namespace, operations }
+const fn listing(kind: KeyKind, label: &'static str, prefix: &'static str, operations: &'static [RouteOperation]) -> ApiRoute {
+    ApiRoute { id: RouteId::List(kind), label, prefix, tail: RouteTail::Namespace, operations }
 }
 
-const fn page(id: &'static str, summary: &'static str) -> Operation {
-    Operation {
+const fn page(id: &'static str, summary: &'static str) -> RouteOperation {
+    RouteOperation {
         query: &["prefix", "after", "limit", "consistency"],
         headers: BOTH_HEADERS,
         gives: &[(200, NDJSON)],
@@ -102,8 +113,8 @@ const fn page(id: &'static str, summary: &'static str) -> Operation {
     }
 }
 
-const fn look(id: &'static str, summary: &'static str, schema: &'static str) -> Operation {
-    Operation {
+const fn look(id: &'static str, summary: &'static str, schema: &'static str) -> RouteOperation {
+    RouteOperation {
         query: &["consistency"],
         headers: &["Isochrone-Consistency", "Isochrone-Session", "If-Match", "If-None-Match"],
         gives: &[(200, JSON), (304, "")],
@@ -113,8 +124,8 @@ const fn look(id: &'static str, summary: &'static str, schema: &'static str) -> 
     }
 }
 
-const fn change(method: &'static str, id: &'static str, summary: &'static str, takes: &'static str, gives: &'static str) -> Operation {
-    Operation {
+const fn change(method: &'static str, id: &'static str, summary: &'static str, takes: &'static str, gives: &'static str) -> RouteOperation {
+    RouteOperation {
         query: &["consistency", "ttl"],
         headers: &["Isochrone-Consistency", "Isochrone-Session", "Idempotency-Key", "Cache-Control", "Content-Type"],
         takes: JSON,
@@ -126,31 +137,31 @@ const fn change(method: &'static str, id: &'static str, summary: &'static str, t
     }
 }
 
-const LIST_VALUES: &[Operation] = &[page("listKeys", "A page of a namespace's keys, one JSON object a line, in byte order")];
-const LIST_COUNTERS: &[Operation] = &[page("listCounters", "A page of a namespace's counters")];
-const LIST_SETS: &[Operation] = &[page("listSets", "A page of a namespace's sets")];
-const LIST_MAPS: &[Operation] = &[page("listMaps", "A page of a namespace's maps")];
-const LIST_REGISTERS: &[Operation] = &[page("listRegisters", "A page of a namespace's registers")];
+const LIST_VALUES: &[RouteOperation] = &[page("listKeys", "A page of a namespace's keys, one JSON object a line, in byte order")];
+const LIST_COUNTERS: &[RouteOperation] = &[page("listCounters", "A page of a namespace's counters")];
+const LIST_SETS: &[RouteOperation] = &[page("listSets", "A page of a namespace's sets")];
+const LIST_MAPS: &[RouteOperation] = &[page("listMaps", "A page of a namespace's maps")];
+const LIST_REGISTERS: &[RouteOperation] = &[page("listRegisters", "A page of a namespace's registers")];
 
-const COUNTER: &[Operation] = &[
+const COUNTER: &[RouteOperation] = &[
     look("getCounter", "A counter's value", "Counter"),
     change("POST", "addToCounter", "Adds to a counter, and answers the value seen", "CounterAdd", "Counter"),
 ];
-const SET: &[Operation] = &[
+const SET: &[RouteOperation] = &[
     look("getSet", "A set's members, in byte order", "Set"),
     change("POST", "updateSet", "Adds members to a set, and removes those that were observed", "SetUpdate", "Set"),
 ];
-const MAP: &[Operation] = &[
-    Operation { query: &["consistency", "counters"], ..look("getMap", "A map's fields", "Map") },
+const MAP: &[RouteOperation] = &[
+    RouteOperation { query: &["consistency", "counters"], ..look("getMap", "A map's fields", "Map") },
     change("POST", "updateMap", "Sets, removes and adds to fields of a map", "MapUpdate", "Map"),
 ];
-const REGISTER: &[Operation] = &[
+const REGISTER: &[RouteOperation] = &[
     look("getRegister", "A register's values: more than one when they were written without knowing of each other", "Register"),
     change("PUT", "putRegister", "Writes a register, in the place of what its context has seen", "RegisterPut", "Register"),
 ];
 
-const LOCK: &[Operation] = &[
-    Operation {
+const LOCK: &[RouteOperation] = &[
+    RouteOperation {
         headers: &["Idempotency-Key"],
         takes: JSON,
         takes_schema: "LockAcquire",
@@ -159,7 +170,7 @@ const LOCK: &[Operation] = &[
         problems: &[409, 413, 415, 422, 504],
         ..operation("POST", "acquireLock", "Acquires a lock, or waits in line for it, first come first served")
     },
-    Operation {
+    RouteOperation {
         takes: JSON,
         takes_schema: "LockRenew",
         gives: &[(200, JSON)],
@@ -167,20 +178,20 @@ const LOCK: &[Operation] = &[
         problems: &[412, 413, 415, 504],
         ..operation("PUT", "renewLock", "Renews a lease, and raises the fencing token where that is asked for")
     },
-    Operation {
+    RouteOperation {
         query: &["lease"],
         gives: &[(204, "")],
         problems: &[412, 504],
         ..operation("DELETE", "releaseLock", "Gives a lock back, to the next in line")
     },
-    Operation {
+    RouteOperation {
         gives: &[(200, JSON)],
         gives_schema: "Lock",
         problems: &[404],
         ..operation("GET", "getLock", "Who holds a lock; 404 when it is free")
     },
 ];
-const TRANSACTION: &[Operation] = &[Operation {
+const TRANSACTION: &[RouteOperation] = &[RouteOperation {
     headers: &["Isochrone-Session", "Idempotency-Key", "Isochrone-Fence"],
     takes: JSON,
     takes_schema: "Transaction",
@@ -190,8 +201,8 @@ const TRANSACTION: &[Operation] = &[Operation {
     ..operation("POST", "transact", "Compares, and then carries out one list of operations or another, all of it or nothing")
 }];
 
-const fn of_state(method: &'static str, id: &'static str, summary: &'static str) -> Operation {
-    Operation {
+const fn of_state(method: &'static str, id: &'static str, summary: &'static str) -> RouteOperation {
+    RouteOperation {
         query: &["ID"],
         takes: JSON,
         gives: &[(200, ""), (423, JSON)],
@@ -200,17 +211,21 @@ const fn of_state(method: &'static str, id: &'static str, summary: &'static str)
     }
 }
 
-const TERRAFORM: &[Operation] = &[
-    Operation { gives: &[(200, JSON)], problems: &[404, 409], ..operation("GET", "getState", "A state of Terraform's `http` backend") },
+const TERRAFORM: &[RouteOperation] = &[
+    RouteOperation {
+        gives: &[(200, JSON)],
+        problems: &[404, 409],
+        ..operation("GET", "getState", "A state of Terraform's `http` backend")
+    },
     of_state("POST", "postState", "Writes the state, unless another run holds its lock"),
     of_state("PUT", "putState", "The same as POST"),
-    Operation { takes: "", ..of_state("DELETE", "deleteState", "Removes the state, unless another run holds its lock") },
-    Operation { query: &[], ..of_state("LOCK", "lockState", "Locks the state under the body's `ID`; 423 has the holder's body") },
-    Operation { query: &[], ..of_state("UNLOCK", "unlockState", "Ends the lock of the body's `ID`, or without a body any lock") },
+    RouteOperation { takes: "", ..of_state("DELETE", "deleteState", "Removes the state, unless another run holds its lock") },
+    RouteOperation { query: &[], ..of_state("LOCK", "lockState", "Locks the state under the body's `ID`; 423 has the holder's body") },
+    RouteOperation { query: &[], ..of_state("UNLOCK", "unlockState", "Ends the lock of the body's `ID`, or without a body any lock") },
 ];
 
-const SAGAS: &[Operation] = &[
-    Operation {
+const SAGAS: &[RouteOperation] = &[
+    RouteOperation {
         headers: &["Idempotency-Key"],
         takes: JSON,
         takes_schema: "SagaBegin",
@@ -219,21 +234,21 @@ const SAGAS: &[Operation] = &[
         problems: &[404, 409, 413, 415, 422, 504],
         ..operation("POST", "beginSaga", "Begins a saga: its steps are done in order, and undone in reverse where one fails")
     },
-    Operation {
+    RouteOperation {
         query: &["after", "limit"],
         gives: &[(200, NDJSON)],
         gives_schema: "SagaListed",
         ..operation("GET", "listSagas", "A page of sagas, one JSON object a line, those that have ended lately included")
     },
 ];
-const SAGA: &[Operation] = &[
-    Operation {
+const SAGA: &[RouteOperation] = &[
+    RouteOperation {
         gives: &[(200, JSON)],
         gives_schema: "Saga",
         problems: &[404],
         ..operation("GET", "getSaga", "How far a saga is, step by step")
     },
-    Operation {
+    RouteOperation {
         gives: &[(202, JSON)],
         gives_schema: "Saga",
         problems: &[404, 409, 504],
@@ -241,13 +256,13 @@ const SAGA: &[Operation] = &[
     },
 ];
 
-const REGIONS: &[Operation] = &[Operation {
+const REGIONS: &[RouteOperation] = &[RouteOperation {
     gives: &[(200, JSON)],
     gives_schema: "Regions",
     problems: &[503],
     ..operation("GET", "listRegions", "All regions, with their daemons' public URLs, states and load")
 }];
-const HEALTH: &[Operation] = &[Operation {
+const HEALTH: &[RouteOperation] = &[RouteOperation {
     query: &["allow_cut_off"],
     gives: &[(200, JSON)],
     problems: &[400, 503],
@@ -255,28 +270,28 @@ const HEALTH: &[Operation] = &[Operation {
 }];
 
 /// Every path of the client listener. Longer ones of a shared prefix come first; the hottest is at the top.
-pub(crate) static ROUTES: &[Route] = &[
-    Route {
+pub(crate) static ROUTES: &[ApiRoute] = &[
+    ApiRoute {
         id: RouteId::Kv,
         label: "kv",
         prefix: "/v1/kv/",
-        tail: Tail::Key,
+        tail: RouteTail::Key,
         operations: &[
-            Operation {
+            RouteOperation {
                 query: &["consistency", "for"],
                 headers: READ_HEADERS,
                 gives: &[(200, ANY), (206, ANY), (304, "")],
                 problems: &[404, 409, 412, 416],
                 ..operation("GET", "getKey", "The value of a key")
             },
-            Operation {
+            RouteOperation {
                 query: &["consistency", "for"],
                 headers: READ_HEADERS,
                 gives: &[(200, ""), (304, "")],
                 problems: &[404, 409, 412],
                 ..operation("HEAD", "headKey", "The header fields that GET would answer with")
             },
-            Operation {
+            RouteOperation {
                 query: &["consistency", "ttl"],
                 headers: &[
                     "Isochrone-Consistency",
@@ -294,7 +309,7 @@ pub(crate) static ROUTES: &[Route] = &[
                 problems: &[404, 409, 412, 413, 415, 422, 504, 507],
                 ..operation("PUT", "putKey", "Sets a key's value")
             },
-            Operation {
+            RouteOperation {
                 query: &["consistency"],
                 headers: WRITE_HEADERS,
                 gives: &[(204, "")],
@@ -304,12 +319,12 @@ pub(crate) static ROUTES: &[Route] = &[
         ],
     },
     listing(KeyKind::Value, "list", "/v1/kv/", LIST_VALUES),
-    Route {
+    ApiRoute {
         id: RouteId::Batch,
         label: "batch",
         prefix: "/v1/batch",
-        tail: Tail::None,
-        operations: &[Operation {
+        tail: RouteTail::None,
+        operations: &[RouteOperation {
             query: &["consistency"],
             headers: BOTH_HEADERS,
             takes: NDJSON,
@@ -326,17 +341,17 @@ pub(crate) static ROUTES: &[Route] = &[
     listing(KeyKind::Map, "maps_list", "/v1/maps/", LIST_MAPS),
     typed(KeyKind::Register, "registers", "/v1/registers/", REGISTER),
     listing(KeyKind::Register, "registers_list", "/v1/registers/", LIST_REGISTERS),
-    Route { id: RouteId::Locks, label: "locks", prefix: "/v1/locks/", tail: Tail::Name, operations: LOCK },
-    Route { id: RouteId::Txn, label: "txn", prefix: "/v1/txn", tail: Tail::None, operations: TRANSACTION },
-    Route { id: RouteId::Terraform, label: "terraform", prefix: "/v1/terraform/", tail: Tail::Key, operations: TERRAFORM },
-    Route { id: RouteId::Sagas, label: "sagas", prefix: "/v1/sagas", tail: Tail::None, operations: SAGAS },
-    Route { id: RouteId::Saga, label: "saga", prefix: "/v1/sagas/", tail: Tail::Name, operations: SAGA },
-    Route {
+    ApiRoute { id: RouteId::Locks, label: "locks", prefix: "/v1/locks/", tail: RouteTail::Name, operations: LOCK },
+    ApiRoute { id: RouteId::Txn, label: "txn", prefix: "/v1/txn", tail: RouteTail::None, operations: TRANSACTION },
+    ApiRoute { id: RouteId::Terraform, label: "terraform", prefix: "/v1/terraform/", tail: RouteTail::Key, operations: TERRAFORM },
+    ApiRoute { id: RouteId::Sagas, label: "sagas", prefix: "/v1/sagas", tail: RouteTail::None, operations: SAGAS },
+    ApiRoute { id: RouteId::Saga, label: "saga", prefix: "/v1/sagas/", tail: RouteTail::Name, operations: SAGA },
+    ApiRoute {
         id: RouteId::Watch,
         label: "watch",
         prefix: "/v1/watch/",
-        tail: Tail::Namespace,
-        operations: &[Operation {
+        tail: RouteTail::Namespace,
+        operations: &[RouteOperation {
             query: &["prefix", "from", "values"],
             headers: &["Last-Event-ID", "Isochrone-Session"],
             gives: &[(200, "text/event-stream")],
@@ -345,22 +360,22 @@ pub(crate) static ROUTES: &[Route] = &[
             ..operation("GET", "watch", "What changes in a namespace, as server-sent events `put`, `delete`, `expire` and `gap`")
         }],
     },
-    Route { id: RouteId::Regions, label: "regions", prefix: "/v1/regions", tail: Tail::None, operations: REGIONS },
+    ApiRoute { id: RouteId::Regions, label: "regions", prefix: "/v1/regions", tail: RouteTail::None, operations: REGIONS },
     // Alerts on failing requests leave this label out.
-    Route { id: RouteId::Health, label: "readyz", prefix: "/v1/health", tail: Tail::None, operations: HEALTH },
-    Route {
+    ApiRoute { id: RouteId::Health, label: "readyz", prefix: "/v1/health", tail: RouteTail::None, operations: HEALTH },
+    ApiRoute {
         id: RouteId::OpenApi,
         label: "openapi",
         prefix: "/openapi.json",
-        tail: Tail::None,
-        operations: &[Operation { gives: &[(200, "application/json")], ..operation("GET", "openapi", "This description") }],
+        tail: RouteTail::None,
+        operations: &[RouteOperation { gives: &[(200, "application/json")], ..operation("GET", "openapi", "This description") }],
     },
-    Route {
+    ApiRoute {
         id: RouteId::Problems,
         label: "problems",
         prefix: "/problems/",
-        tail: Tail::Name,
-        operations: &[Operation {
+        tail: RouteTail::Name,
+        operations: &[RouteOperation {
             gives: &[(200, "text/plain")],
             problems: &[404],
             ..operation("GET", "problem", "What a problem type means")
@@ -368,14 +383,14 @@ pub(crate) static ROUTES: &[Route] = &[
     },
 ];
 
-impl Route {
+impl ApiRoute {
     /// Whether a token is needed where tokens are on.
     pub(crate) const fn is_open(&self) -> bool {
         matches!(self.id, RouteId::Regions | RouteId::Health | RouteId::OpenApi | RouteId::Problems)
     }
 
     /// The operation for a method; a path that answers GET answers HEAD too (RFC 9110 section 9.3.2).
-    pub(crate) fn operation(&self, method: &Method) -> Option<&'static Operation> {
+    pub(crate) fn operation(&self, method: &Method) -> Option<&'static RouteOperation> {
         let find = |method: &str| self.operations.iter().find(|operation| operation.method == method);
         find(method.as_str()).or_else(|| if *method == Method::HEAD { find("GET") } else { None })
     }
@@ -392,10 +407,10 @@ impl Route {
     /// The path with its parameters in braces.
     pub(crate) fn template(&self) -> String {
         let tail = match self.tail {
-            Tail::None => "",
-            Tail::Namespace => "{ns}",
-            Tail::Key => "{ns}/{key}",
-            Tail::Name => "{name}",
+            RouteTail::None => "",
+            RouteTail::Namespace => "{ns}",
+            RouteTail::Key => "{ns}/{key}",
+            RouteTail::Name => "{name}",
         };
         format!("{}{tail}", self.prefix)
     }
@@ -404,10 +419,10 @@ impl Route {
     fn tail_of<'a>(&self, path: &'a str) -> Option<&'a str> {
         let tail = path.strip_prefix(self.prefix)?;
         let fits = match self.tail {
-            Tail::None => tail.is_empty(),
-            Tail::Namespace => !tail.is_empty() && !tail.contains('/'),
-            Tail::Key => tail.contains('/'),
-            Tail::Name => !tail.is_empty(),
+            RouteTail::None => tail.is_empty(),
+            RouteTail::Namespace => !tail.is_empty() && !tail.contains('/'),
+            RouteTail::Key => tail.contains('/'),
+            RouteTail::Name => !tail.is_empty(),
         };
         fits.then_some(tail)
     }
@@ -425,27 +440,27 @@ pub(crate) const fn collection(kind: KeyKind) -> &'static str {
 }
 
 /// The route of a path, and what follows its prefix, still encoded.
-pub(crate) fn resolve(path: &str) -> Option<(&'static Route, &str)> {
+pub(crate) fn resolve(path: &str) -> Option<(&'static ApiRoute, &str)> {
     ROUTES.iter().find_map(|route| Some((route, route.tail_of(path)?)))
 }
 
 /// A namespace as it stands in a path.
-pub(crate) fn namespace(encoded: &str) -> Result<Namespace, Problem> {
+pub(crate) fn namespace(encoded: &str) -> Result<Namespace, ApiProblem> {
     let bytes = decode(encoded.as_bytes()).ok_or_else(broken_escape)?;
-    let text = std::str::from_utf8(&bytes).map_err(|_| Problem::malformed("the namespace is not UTF-8"))?;
-    Namespace::new(text).map_err(|e| Problem::malformed(e.to_string()))
+    let text = std::str::from_utf8(&bytes).map_err(|_| ApiProblem::malformed("the namespace is not UTF-8"))?;
+    Namespace::new(text).map_err(|e| ApiProblem::malformed(e.to_string()))
 }
 
 /// `{ns}/{key}` as it stands in a path. Everything after the first slash is the key: further slashes, empty segments and dots included.
-pub(crate) fn namespace_and_key(tail: &str) -> Result<(Namespace, Key), Problem> {
+pub(crate) fn namespace_and_key(tail: &str) -> Result<(Namespace, Key), ApiProblem> {
     let (ns, key) = tail.split_once('/').unwrap_or((tail, ""));
     let key = decode(key.as_bytes()).ok_or_else(broken_escape)?.into_owned();
-    let key = Key::new(key).map_err(|e| Problem::malformed(e.to_string()))?;
+    let key = Key::new(key).map_err(|e| ApiProblem::malformed(e.to_string()))?;
     Ok((namespace(ns)?, key))
 }
 
-pub(crate) fn broken_escape() -> Problem {
-    Problem::malformed("in the path a `%` is not followed by two hexadecimal digits; a key's own `%` is written `%25`")
+pub(crate) fn broken_escape() -> ApiProblem {
+    ApiProblem::malformed("in the path a `%` is not followed by two hexadecimal digits; a key's own `%` is written `%25`")
 }
 
 #[cfg(test)]

@@ -50,11 +50,11 @@ impl CachedFile {
 /// The files of one listener, by the names of their bodies.
 pub struct Files<N> {
     options: FileOptions,
-    state: Mutex<State<N>>,
+    state: Mutex<FilesState<N>>,
     gauges: [Gauge; 2],
 }
 
-struct State<N> {
+struct FilesState<N> {
     held: BTreeMap<N, Arc<CachedFile>>,
     /// The first is the next to go, unless it was asked for meanwhile.
     order: VecDeque<N>,
@@ -64,7 +64,7 @@ struct State<N> {
     is_writing: bool,
 }
 
-impl<N> Default for State<N> {
+impl<N> Default for FilesState<N> {
     fn default() -> Self {
         Self { held: BTreeMap::new(), order: VecDeque::new(), bytes: 0, asked: VecDeque::new(), is_writing: false }
     }
@@ -79,7 +79,7 @@ impl<N: Ord + Clone + Send + 'static> Files<N> {
         Arc::new(Self { options, state: Mutex::default(), gauges: [bare, gauge!("isochrone_http_file_bytes", "listener" => listener)] })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<N>> {
+    fn lock(&self) -> MutexGuard<'_, FilesState<N>> {
         lock(&self.state)
     }
 
@@ -122,7 +122,7 @@ impl<N: Ord + Clone + Send + 'static> Files<N> {
     }
 }
 
-impl<N: Ord + Clone> State<N> {
+impl<N: Ord + Clone> FilesState<N> {
     /// Takes a file up, and lets go of others until all fit. What is being sent from one that goes is sent to its end.
     fn keep(&mut self, name: N, file: CachedFile, bytes_max: u64) {
         self.bytes += file.bytes as u64;

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::api::json_line;
 use crate::body::ResponseBody;
-use crate::path::Query;
-use crate::problem::{Kind, Problem};
+use crate::path::QueryParameters;
+use crate::problem::{ApiProblem, Kind};
 
 /// Whether clients should be sent to a daemon. The better states come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -84,15 +84,15 @@ pub trait ClusterSurvey: Send + Sync + 'static {
 pub(crate) struct SurveyRoutes(pub(crate) OnceLock<Arc<dyn ClusterSurvey>>);
 
 impl SurveyRoutes {
-    fn survey(&self) -> Result<&Arc<dyn ClusterSurvey>, Problem> {
+    fn survey(&self) -> Result<&Arc<dyn ClusterSurvey>, ApiProblem> {
         self.0.get().ok_or_else(|| Kind::NotReady.because("this daemon does not know yet how it is"))
     }
 
-    pub(crate) fn regions(&self) -> Result<Response<ResponseBody>, Problem> {
+    pub(crate) fn regions(&self) -> Result<Response<ResponseBody>, ApiProblem> {
         Ok(uncached(&json!(self.survey()?.regions())))
     }
 
-    pub(crate) fn health(&self, query: &Query) -> Result<Response<ResponseBody>, Problem> {
+    pub(crate) fn health(&self, query: &QueryParameters) -> Result<Response<ResponseBody>, ApiProblem> {
         let (allows_cut_off, state) = (query.switch("allow_cut_off")?, self.survey()?.state());
         match state {
             ServingState::CutOff if !allows_cut_off => Err(Kind::NoQuorum.because("this daemon is cut off from the majority")),
@@ -102,12 +102,13 @@ impl SurveyRoutes {
         }
     }
 
-    pub(crate) async fn reports(&self, query: &Query) -> Result<Response<ResponseBody>, Problem> {
-        let since = query.text("since")?.map_or(Ok(0), str::parse).map_err(|_| Problem::malformed("`since` is in seconds since 1970"))?;
+    pub(crate) async fn reports(&self, query: &QueryParameters) -> Result<Response<ResponseBody>, ApiProblem> {
+        let since =
+            query.text("since")?.map_or(Ok(0), str::parse).map_err(|_| ApiProblem::malformed("`since` is in seconds since 1970"))?;
         Ok(uncached(&self.survey()?.reports(since).await))
     }
 
-    pub(crate) async fn examine(&self) -> Result<Response<ResponseBody>, Problem> {
+    pub(crate) async fn examine(&self) -> Result<Response<ResponseBody>, ApiProblem> {
         Ok(uncached(&self.survey()?.examine().await))
     }
 }

@@ -15,7 +15,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use isochrone_ident::lock;
 use tokio::time::timeout;
 
-use crate::activity::{Activity, Owed};
+use crate::activity::{Activity, OwedWork};
 
 /// What is read away at most.
 const SHORT_BYTES_MAX: u64 = 64 << 10;
@@ -26,14 +26,14 @@ const READ_AWAY_MAX: Duration = Duration::from_secs(1);
 const STREAM_BYTES_MAX: usize = 128 << 20;
 const STREAM_TIME_MAX: Duration = Duration::from_secs(10);
 
-type Left = Arc<Mutex<Option<Incoming>>>;
+type LeftBody = Arc<Mutex<Option<Incoming>>>;
 
 /// A request's body, which is left behind by whoever drops it before its end.
 pub struct Lent {
     body: Option<Incoming>,
-    left: Left,
+    left: LeftBody,
     /// Held as long as there is more to come.
-    upload: Option<Owed>,
+    upload: Option<OwedWork>,
 }
 
 impl Lent {
@@ -46,7 +46,7 @@ impl Lent {
 
 /// Where a body is left.
 pub struct Unread {
-    left: Left,
+    left: LeftBody,
     /// The client sends its body only once it is told to: that is not done for something that is thrown away.
     is_held_back: bool,
 }
@@ -54,7 +54,7 @@ pub struct Unread {
 /// The request with a body that can be left behind.
 #[must_use]
 pub fn lend(request: Request<Incoming>) -> (Request<Lent>, Unread) {
-    let left = Left::default();
+    let left = LeftBody::default();
     let unread = Unread { left: Arc::clone(&left), is_held_back: request.headers().contains_key(EXPECT) };
     (request.map(|body| Lent { body: Some(body), left, upload: None }), unread)
 }

@@ -8,7 +8,7 @@ use sfv::{BareItem, Dictionary, ListEntry, Parser};
 
 use crate::date::{HttpDate, field_date};
 use crate::delta::delta_seconds;
-use crate::directives::{AnswerDirectives, Argument, split_directive};
+use crate::directives::{AnswerDirectives, DirectiveArgument, split_directive};
 use crate::list::field_members;
 use crate::stored::Answered;
 
@@ -77,12 +77,12 @@ fn targeted(fields: &HeaderMap) -> Option<AnswerDirectives> {
         let takes_seconds = matches!(name.as_str(), "max-age" | "s-maxage" | "stale-while-revalidate" | "stale-if-error");
         let name = name.as_str().as_bytes();
         match &item.bare_item {
-            BareItem::Integer(number) => says.add(name, Argument::Text(number.to_string().as_bytes())),
+            BareItem::Integer(number) => says.add(name, DirectiveArgument::Text(number.to_string().as_bytes())),
             _ if takes_seconds => {}
-            BareItem::Boolean(true) => says.add(name, Argument::None),
+            BareItem::Boolean(true) => says.add(name, DirectiveArgument::None),
             BareItem::Boolean(false) => {}
-            BareItem::String(text) => says.add(name, Argument::Text(text.as_str().as_bytes())),
-            _ => says.add(name, Argument::Malformed),
+            BareItem::String(text) => says.add(name, DirectiveArgument::Text(text.as_str().as_bytes())),
+            _ => says.add(name, DirectiveArgument::Malformed),
         }
     }
     Some(says)
@@ -102,11 +102,11 @@ fn surrogate_named(fields: &HeaderMap, wanted: &[u8]) -> Option<AnswerDirectives
         let (name, argument) = split_directive(parts.next().unwrap_or_default());
         match argument {
             _ if !parts.next().unwrap_or_default().eq_ignore_ascii_case(wanted) => {}
-            Argument::Text(text) if name.eq_ignore_ascii_case(b"max-age") => {
+            DirectiveArgument::Text(text) if name.eq_ignore_ascii_case(b"max-age") => {
                 let mut seconds = text.splitn(2, |&byte| byte == b'+');
-                says.add(b"max-age", Argument::Text(seconds.next().unwrap_or_default()));
+                says.add(b"max-age", DirectiveArgument::Text(seconds.next().unwrap_or_default()));
                 if let Some(stale) = seconds.next() {
-                    says.add(b"stale-while-revalidate", Argument::Text(stale));
+                    says.add(b"stale-while-revalidate", DirectiveArgument::Text(stale));
                 }
             }
             _ if name.eq_ignore_ascii_case(b"max-age") || name.eq_ignore_ascii_case(b"no-store") => says.add(name, argument),

@@ -51,7 +51,7 @@ pub(crate) fn parse(text: &[u8], now: HttpDate) -> Option<HttpDate> {
 
 /// `Sun, 06 Nov 1994 08:49:37 GMT`
 fn parse_fixdate(text: &[u8]) -> Option<HttpDate> {
-    let mut reader = Reader(text);
+    let mut reader = DateReader(text);
     reader.weekday(3)?;
     reader.literal(b", ")?;
     let day = reader.digits(2)?;
@@ -67,7 +67,7 @@ fn parse_fixdate(text: &[u8]) -> Option<HttpDate> {
 
 /// `Sunday, 06-Nov-94 08:49:37 GMT`
 fn parse_rfc850(text: &[u8], now: HttpDate) -> Option<HttpDate> {
-    let mut reader = Reader(text);
+    let mut reader = DateReader(text);
     let length = text.iter().position(|&byte| byte == b',')?;
     reader.weekday(length)?;
     reader.literal(b", ")?;
@@ -88,7 +88,7 @@ fn parse_rfc850(text: &[u8], now: HttpDate) -> Option<HttpDate> {
 
 /// `Sun Nov  6 08:49:37 1994`
 fn parse_asctime(text: &[u8]) -> Option<HttpDate> {
-    let mut reader = Reader(text);
+    let mut reader = DateReader(text);
     reader.weekday(3)?;
     reader.literal(b" ")?;
     let month = reader.month()?;
@@ -102,9 +102,9 @@ fn parse_asctime(text: &[u8]) -> Option<HttpDate> {
 }
 
 /// What is left to read.
-struct Reader<'a>(&'a [u8]);
+struct DateReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> DateReader<'a> {
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;

@@ -10,7 +10,7 @@ use crate::options::{ClientDirectives, FreshnessOptions};
 
 /// What follows a directive's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Argument<'a> {
+pub(crate) enum DirectiveArgument<'a> {
     /// Nothing.
     None,
     /// A token or what stood between quotes.
@@ -19,7 +19,7 @@ pub(crate) enum Argument<'a> {
     Malformed,
 }
 
-impl<'a> Argument<'a> {
+impl<'a> DirectiveArgument<'a> {
     /// The argument of a directive that needs seconds. `None`: it has something else, or nothing.
     fn seconds(self) -> Option<Duration> {
         if let Self::Text(digits) = self { delta_seconds(digits) } else { None }
@@ -33,19 +33,19 @@ impl<'a> Argument<'a> {
 }
 
 /// The directives of all lines of a field.
-pub(crate) fn directives(fields: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = (&[u8], Argument<'_>)> {
+pub(crate) fn directives(fields: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = (&[u8], DirectiveArgument<'_>)> {
     field_members(fields, name).map(split_directive)
 }
 
 /// Parts `name=argument`. Blanks are not allowed around the `=`, and make the argument malformed.
-pub(crate) fn split_directive(member: &[u8]) -> (&[u8], Argument<'_>) {
-    let Some(equals) = member.iter().position(|&byte| byte == b'=') else { return (member, Argument::None) };
+pub(crate) fn split_directive(member: &[u8]) -> (&[u8], DirectiveArgument<'_>) {
+    let Some(equals) = member.iter().position(|&byte| byte == b'=') else { return (member, DirectiveArgument::None) };
     let (name, text) = (&member[..equals], &member[equals + 1..]);
     let argument = match text {
-        _ if name.ends_with(b" ") || name.ends_with(b"\t") => Argument::Malformed,
-        [b'"', quoted @ .., b'"'] => Argument::Text(quoted),
-        [] | [b'"' | b' ' | b'\t', ..] => Argument::Malformed,
-        _ => Argument::Text(text),
+        _ if name.ends_with(b" ") || name.ends_with(b"\t") => DirectiveArgument::Malformed,
+        [b'"', quoted @ .., b'"'] => DirectiveArgument::Text(quoted),
+        [] | [b'"' | b' ' | b'\t', ..] => DirectiveArgument::Malformed,
+        _ => DirectiveArgument::Text(text),
     };
     (name.trim_ascii_end(), argument)
 }
@@ -77,8 +77,8 @@ impl AnswerDirectives {
     }
 
     /// Adds a directive. What restricts holds in whatever form it comes; what permits is taken only as it is defined.
-    pub(crate) fn add(&mut self, name: &[u8], argument: Argument<'_>) {
-        let is_bare = argument == Argument::None;
+    pub(crate) fn add(&mut self, name: &[u8], argument: DirectiveArgument<'_>) {
+        let is_bare = argument == DirectiveArgument::None;
         match lower_case(name, &mut [0; LONGEST_NAME]) {
             b"no-store" => self.is_no_store = true,
             b"must-revalidate" => self.must_revalidate = true,
@@ -98,14 +98,14 @@ impl AnswerDirectives {
 }
 
 /// `no-cache` and `private` concern the fields that they name, or else the whole answer.
-fn limit(whole: &mut bool, withheld: &mut Vec<HeaderName>, argument: Argument<'_>) {
+fn limit(whole: &mut bool, withheld: &mut Vec<HeaderName>, argument: DirectiveArgument<'_>) {
     let before = withheld.len();
     withheld.extend(argument.field_names());
     *whole |= withheld.len() == before;
 }
 
 /// Of several durations the shortest holds, and one that cannot be read is zero (RFC 9111 section 4.2.1).
-fn shorten(duration: &mut Option<Duration>, argument: Argument<'_>) {
+fn shorten(duration: &mut Option<Duration>, argument: DirectiveArgument<'_>) {
     let given = argument.seconds().unwrap_or_default();
     *duration = Some(duration.map_or(given, |other| other.min(given)));
 }
@@ -154,14 +154,14 @@ impl RequestDirectives {
         asks
     }
 
-    fn add(&mut self, name: &[u8], argument: Argument<'_>) {
+    fn add(&mut self, name: &[u8], argument: DirectiveArgument<'_>) {
         match lower_case(name, &mut [0; LONGEST_NAME]) {
             b"no-cache" => self.is_no_cache = true,
             b"no-store" => self.is_no_store = true,
             b"only-if-cached" => self.is_only_if_cached = true,
             b"max-age" => self.max_age = argument.seconds().or(self.max_age),
             b"min-fresh" => self.min_fresh = argument.seconds().or(self.min_fresh),
-            b"max-stale" if argument == Argument::None => self.max_stale = Some(Duration::MAX),
+            b"max-stale" if argument == DirectiveArgument::None => self.max_stale = Some(Duration::MAX),
             b"max-stale" => self.max_stale = argument.seconds().or(self.max_stale),
             b"stale-if-error" => self.stale_if_error = argument.seconds().or(self.stale_if_error),
             _ => {}

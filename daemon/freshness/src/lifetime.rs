@@ -16,7 +16,7 @@ const OVERFLOWN_AGE: Duration = Duration::from_secs(1 << 31);
 
 /// How long an answer is fresh, counted from its generation, and who says so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lifetime {
+pub(crate) enum FreshnessLifetime {
     /// A setting of the route.
     Ruled(Duration),
     /// The origin.
@@ -27,7 +27,7 @@ pub(crate) enum Lifetime {
     Unguessed,
 }
 
-impl Lifetime {
+impl FreshnessLifetime {
     pub(crate) fn duration(self) -> Duration {
         match self {
             Self::Ruled(duration) | Self::Said(duration) | Self::Guessed(duration) => duration,
@@ -52,19 +52,19 @@ pub(crate) fn lifetime(
     answered: &Answered<'_>,
     control: &OriginControl,
     options: &FreshnessOptions,
-) -> Option<Lifetime> {
+) -> Option<FreshnessLifetime> {
     let initial_age = initial_age(answered);
     let may_be_guessed = control.directives.is_public || is_heuristically_cacheable(answered.status);
     let is_said = control.lifetime.is_some();
     if let Some(ttl) = ruled(answered.status, may_be_guessed || is_said, options) {
-        return Some(Lifetime::Ruled(initial_age.saturating_add(ttl)));
+        return Some(FreshnessLifetime::Ruled(initial_age.saturating_add(ttl)));
     }
     match control.lifetime {
-        Some(SaidLifetime::SinceGenerated(duration)) => Some(Lifetime::Said(duration)),
-        Some(SaidLifetime::SinceReceived(duration)) => Some(Lifetime::Said(initial_age.saturating_add(duration))),
+        Some(SaidLifetime::SinceGenerated(duration)) => Some(FreshnessLifetime::Said(duration)),
+        Some(SaidLifetime::SinceReceived(duration)) => Some(FreshnessLifetime::Said(initial_age.saturating_add(duration))),
         None if !may_be_guessed => None,
-        None if options.cookies_bar_heuristics && asked.fields.contains_key(header::COOKIE) => Some(Lifetime::Unguessed),
-        None => Some(Lifetime::Guessed(guessed(answered, initial_age, options))),
+        None if options.cookies_bar_heuristics && asked.fields.contains_key(header::COOKIE) => Some(FreshnessLifetime::Unguessed),
+        None => Some(FreshnessLifetime::Guessed(guessed(answered, initial_age, options))),
     }
 }
 

@@ -4,7 +4,7 @@ use http::{HeaderMap, header::AsHeaderName};
 
 /// What a backslash means between quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Backslash {
+enum BackslashMeaning {
     /// It escapes the next character, as in a quoted-string.
     Escapes,
     /// It is a character like others, as in an entity tag.
@@ -13,16 +13,16 @@ enum Backslash {
 
 /// The members of one line, without the blanks around them. A comma between quotes does not part members; empty members are left out.
 #[derive(Debug, Clone)]
-pub(crate) struct Members<'a> {
+pub(crate) struct ListMembers<'a> {
     rest: &'a [u8],
-    backslash: Backslash,
+    backslash: BackslashMeaning,
     /// Ends with the first quote that is never closed: what follows it is read as if it stood outside, so that an unclosed quote hides no directive.
     is_quoting: bool,
 }
 
 /// The members of a line whose quotes are quoted-strings.
-pub(crate) fn members(line: &[u8]) -> Members<'_> {
-    Members { rest: line, backslash: Backslash::Escapes, is_quoting: true }
+pub(crate) fn members(line: &[u8]) -> ListMembers<'_> {
+    ListMembers { rest: line, backslash: BackslashMeaning::Escapes, is_quoting: true }
 }
 
 /// The members of all lines of a field.
@@ -33,10 +33,10 @@ pub(crate) fn field_members(fields: &HeaderMap, name: impl AsHeaderName) -> impl
 /// The entity tags of all lines of a field.
 pub(crate) fn entity_tags(fields: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
     let lines = fields.get_all(name).into_iter();
-    lines.flat_map(|line| Members { rest: line.as_bytes(), backslash: Backslash::Plain, is_quoting: true })
+    lines.flat_map(|line| ListMembers { rest: line.as_bytes(), backslash: BackslashMeaning::Plain, is_quoting: true })
 }
 
-impl Members<'_> {
+impl ListMembers<'_> {
     /// Where the first member of the rest ends: at a comma, or with the line.
     fn end(&mut self) -> usize {
         let mut at = 0;
@@ -58,14 +58,14 @@ impl Members<'_> {
         loop {
             match self.rest.get(at)? {
                 b'"' => return Some(at),
-                b'\\' if self.backslash == Backslash::Escapes => at += 2,
+                b'\\' if self.backslash == BackslashMeaning::Escapes => at += 2,
                 _ => at += 1,
             }
         }
     }
 }
 
-impl<'a> Iterator for Members<'a> {
+impl<'a> Iterator for ListMembers<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {

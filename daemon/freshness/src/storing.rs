@@ -7,7 +7,7 @@ use http::{HeaderMap, Method, StatusCode, header};
 use crate::control::{OriginControl, origin_control};
 use crate::directives::{AnswerDirectives, RequestDirectives};
 use crate::fields::{remove, remove_surrogate_fields, surrogate_fields, update_fields};
-use crate::lifetime::{Lifetime, initial_age, lifetime};
+use crate::lifetime::{FreshnessLifetime, initial_age, lifetime};
 use crate::options::{FreshnessOptions, SetCookie};
 use crate::part::ContentRange;
 use crate::reason::NotStored;
@@ -44,7 +44,7 @@ pub fn refresh(asked: &Asked<'_>, fields: &mut HeaderMap, validated: &Answered<'
     let vary = vary_names(fields);
     let lifetime = lifetime(asked, &answered, &control, options);
     let may_be_kept = vary.is_some() && lifetime.is_some() && check_directives(stored.status, &control.directives).is_ok();
-    let assessed = assess(&answered, &control.directives, lifetime.unwrap_or(Lifetime::Unguessed), options);
+    let assessed = assess(&answered, &control.directives, lifetime.unwrap_or(FreshnessLifetime::Unguessed), options);
     remove_surrogate_fields(fields);
     remove(fields, &control.directives.withheld);
     fields.remove(header::AGE);
@@ -116,9 +116,9 @@ fn check_request(asked: &Asked<'_>, answered: &Answered<'_>, says: &AnswerDirect
 }
 
 /// The freshness of an answer that may be stored.
-fn assess(answered: &Answered<'_>, says: &AnswerDirectives, lifetime: Lifetime, options: &FreshnessOptions) -> Stored {
-    let must_validate = says.is_no_cache && !matches!(lifetime, Lifetime::Ruled(_));
-    let is_strict = must_validate || says.must_revalidate || says.proxy_revalidate || lifetime == Lifetime::Unguessed;
+fn assess(answered: &Answered<'_>, says: &AnswerDirectives, lifetime: FreshnessLifetime, options: &FreshnessOptions) -> Stored {
+    let must_validate = says.is_no_cache && !matches!(lifetime, FreshnessLifetime::Ruled(_));
+    let is_strict = must_validate || says.must_revalidate || says.proxy_revalidate || lifetime == FreshnessLifetime::Unguessed;
     let never_stale = is_strict || says.s_maxage.is_some();
     // An origin that sends `s-maxage` with a window means the window: an extension may override what a directive implies (RFC 9111 section 4).
     let window = |said: Option<Duration>, by_default: Duration| match said {

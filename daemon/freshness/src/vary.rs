@@ -87,28 +87,30 @@ fn normalised(name: &HeaderName, line: &[u8]) -> HeaderValue {
 
 /// A member of a list of preferences, as in `en;q=0.5`.
 #[derive(Debug, Clone, Copy)]
-struct Preference<'a> {
+struct WeightedPreference<'a> {
     name: &'a [u8],
     /// In thousandths.
     weight: u16,
 }
 
-impl PartialEq for Preference<'_> {
+impl PartialEq for WeightedPreference<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.weight == other.weight && self.name.eq_ignore_ascii_case(other.name)
     }
 }
 
 /// The members of a list of preferences, which has no quotes.
-fn preferences(line: &[u8]) -> impl Iterator<Item = Preference<'_>> {
+fn preferences(line: &[u8]) -> impl Iterator<Item = WeightedPreference<'_>> {
     line.split(|&byte| byte == b',').map(preference).filter(|preference| !preference.name.is_empty())
 }
 
-fn preference(member: &[u8]) -> Preference<'_> {
-    let Some(end) = member.iter().position(|&byte| byte == b';') else { return Preference { name: member.trim_ascii(), weight: 1000 } };
+fn preference(member: &[u8]) -> WeightedPreference<'_> {
+    let Some(end) = member.iter().position(|&byte| byte == b';') else {
+        return WeightedPreference { name: member.trim_ascii(), weight: 1000 };
+    };
     let mut parameters = member[end + 1..].split(|&byte| byte == b';').map(<[u8]>::trim_ascii);
     let weight = parameters.find_map(|part| part.strip_prefix(b"q=").or_else(|| part.strip_prefix(b"Q=")));
-    Preference { name: member[..end].trim_ascii(), weight: weight.map_or(1000, thousandths) }
+    WeightedPreference { name: member[..end].trim_ascii(), weight: weight.map_or(1000, thousandths) }
 }
 
 /// Reads a weight: `0.5` is 500 (RFC 9110 section 12.4.2). What is not a weight counts as 1.
@@ -129,7 +131,7 @@ fn is_same_languages(one: &[u8], other: &[u8]) -> bool {
         return true;
     }
     let length = |line| preferences(line).take(UNORDERED_MEMBERS_MAX + 1).count();
-    let count = |line, language: &Preference<'_>| preferences(line).filter(|each| each == language).count();
+    let count = |line, language: &WeightedPreference<'_>| preferences(line).filter(|each| each == language).count();
     length(one) == length(other)
         && length(one) <= UNORDERED_MEMBERS_MAX
         && preferences(one).all(|language| count(one, &language) == count(other, &language))
@@ -161,7 +163,7 @@ const EVERY_CODING: u16 = (1 << CODINGS.len()) - 1;
 
 /// Which content codings a request accepts (RFC 9110 section 12.5.3). How much it prefers one to another does not count: it takes them all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Codings {
+struct AcceptedCodings {
     /// A bit for each of [`CODINGS`].
     accepted: u16,
     /// Whether codings that are not listed are accepted, by `*`.
@@ -170,7 +172,7 @@ struct Codings {
     has_unknown: bool,
 }
 
-impl Codings {
+impl AcceptedCodings {
     fn of(line: &[u8]) -> Self {
         let (mut accepted, mut refused, mut others, mut has_unknown) = (0, 0, None, false);
         for coding in preferences(line) {
@@ -192,7 +194,7 @@ impl Codings {
     }
 }
 
-/// The bit of a coding in [`Codings`], or zero. An `x-` before it is an older form of its name (RFC 9110 section 8.4.1).
+/// The bit of a coding in [`AcceptedCodings`], or zero. An `x-` before it is an older form of its name (RFC 9110 section 8.4.1).
 fn known_coding(name: &[u8]) -> u16 {
     let name = if name.len() > 2 && name[..2].eq_ignore_ascii_case(b"x-") { &name[2..] } else { name };
     let is_named = |coding: &&str| name.len() == coding.len() && name.eq_ignore_ascii_case(coding.as_bytes());
@@ -200,18 +202,18 @@ fn known_coding(name: &[u8]) -> u16 {
 }
 
 /// Codings without a bit of their own. They are compared as they stand.
-fn unknown_codings(line: &[u8]) -> impl Iterator<Item = Preference<'_>> {
+fn unknown_codings(line: &[u8]) -> impl Iterator<Item = WeightedPreference<'_>> {
     preferences(line).filter(|coding| coding.name != b"*" && known_coding(coding.name) == 0)
 }
 
 fn is_same_codings(one: &[u8], other: &[u8]) -> bool {
-    let codings = Codings::of(one);
-    codings == Codings::of(other) && (!codings.has_unknown || unknown_codings(one).eq(unknown_codings(other)))
+    let codings = AcceptedCodings::of(one);
+    codings == AcceptedCodings::of(other) && (!codings.has_unknown || unknown_codings(one).eq(unknown_codings(other)))
 }
 
 /// What is accepted and, where it would be otherwise, what is refused; by name.
 fn codings_line(line: &[u8]) -> Vec<u8> {
-    let codings = Codings::of(line);
+    let codings = AcceptedCodings::of(line);
     let by_default = if codings.takes_others { EVERY_CODING } else { IDENTITY };
     let mut members = Vec::new();
     for (index, name) in CODINGS.iter().enumerate() {
@@ -232,6 +234,6 @@ fn codings_line(line: &[u8]) -> Vec<u8> {
 
 /// Whether a request accepts the content coding of a stored answer.
 pub(crate) fn is_coding_accepted(asked: &HeaderMap, stored: &HeaderMap) -> bool {
-    let accepted = Codings::of(&line(asked, &header::ACCEPT_ENCODING).unwrap_or_default()).accepted;
+    let accepted = AcceptedCodings::of(&line(asked, &header::ACCEPT_ENCODING).unwrap_or_default()).accepted;
     field_members(stored, header::CONTENT_ENCODING).all(|coding| accepted & known_coding(coding) != 0)
 }

@@ -23,26 +23,26 @@ use crate::backup::BackupService;
 use crate::backup::BackupState;
 use crate::cluster::clock;
 use crate::cluster::clock::SteadyClock;
-use crate::cluster::identity::Recalled;
+use crate::cluster::identity::RecalledIdentity;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
-use crate::cluster::stamp::Stamps;
-use crate::cluster::traffic::Traffic;
-use crate::cluster::view::View;
+use crate::cluster::stamp::WriteStamps;
+use crate::cluster::traffic::RegionTraffic;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::actors::Actors;
+use crate::eventual::actors::OwnActors;
 use crate::eventual::copies;
-use crate::eventual::copies::Copies;
+use crate::eventual::copies::ReadCopies;
 use crate::eventual::feeds::FeedReceiver;
-use crate::eventual::feeds::Feeds;
-use crate::eventual::fill::Filled;
+use crate::eventual::feeds::IncomingFeeds;
+use crate::eventual::fill::FilledSlots;
 use crate::eventual::fill::SlotFiller;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
 use crate::eventual::repair;
 use crate::eventual::repair::AntiEntropy;
-use crate::eventual::repair::Repair;
+use crate::eventual::repair::RepairState;
 use crate::eventual::repeats::RepeatedWrites;
 use crate::eventual::take::WritePath;
 use crate::membership::ClusterMembership;
@@ -53,18 +53,18 @@ use crate::options::Environment;
 use crate::options::NodeOptions;
 use crate::rooms::NodeRooms;
 use crate::strong;
-use crate::strong::Strong;
+use crate::strong::QuorumEngine;
 use crate::strong::forget::StrongUpkeep;
 use crate::strong::journal::WriteJournal;
 use crate::strong::path::StrongPath;
+use crate::strong::sagas::DrivenSagas;
 use crate::strong::sagas::SagaDriver;
-use crate::strong::sagas::Sagas;
 use crate::upgrade::FormatGate;
 use crate::upkeep;
 use crate::upkeep::StoreUpkeep;
 use crate::watch as watching;
+use crate::watch::OpenWatches;
 use crate::watch::WatchService;
-use crate::watch::Watches;
 
 /// A part that shares what it `uses`, and is given what it `owns`.
 macro_rules! part {
@@ -74,14 +74,14 @@ macro_rules! part {
 }
 
 /// What has to be opened or started before the parts can be made.
-pub(crate) struct Shared {
+pub(crate) struct StartedParts {
     pub(crate) me: Member,
-    pub(crate) traffic: Traffic,
+    pub(crate) traffic: RegionTraffic,
     pub(crate) mesh: Mesh,
     pub(crate) council: Council,
     pub(crate) store: Store,
-    pub(crate) strong: Arc<Strong>,
-    pub(crate) actors: Actors,
+    pub(crate) strong: Arc<QuorumEngine>,
+    pub(crate) actors: OwnActors,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) departure: Arc<OwnDeparture>,
     pub(crate) options: NodeOptions,
@@ -89,17 +89,17 @@ pub(crate) struct Shared {
     pub(crate) clock: Arc<SteadyClock>,
 }
 
-pub(crate) fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, recalled: &Recalled) -> Arc<NodeRooms> {
-    let Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure } = shared;
-    let view = View::of(&council.state(), me.node);
+pub(crate) fn assemble(shared: StartedParts, cluster: isochrone_ident::ClusterName, recalled: &RecalledIdentity) -> Arc<NodeRooms> {
+    let StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure } = shared;
+    let view = ClusterView::of(&council.state(), me.node);
     store.trim_log(recalled.trimmed);
     let delivery = Delivery::new(recalled.trimmed, view.phase_number());
-    let copies = Copies::new(options.copies, recalled.incarnation.0, environment.seed);
+    let copies = ReadCopies::new(options.copies, recalled.incarnation.0, environment.seed);
     let now = Hlc::at((environment.wall)());
-    let watches = Watches::new(&options.watch, (me.node, recalled.incarnation), recalled.last, now);
+    let watches = OpenWatches::new(&options.watch, (me.node, recalled.incarnation), recalled.last, now);
     let head: Sequence = store.stats().last_sequence.max(recalled.trimmed);
     let local = part!(LocalNode; owns view: ArcSwap::from_pointee(view), view_changed: watch::Sender::new(0),
-        stamps: Stamps::new(me.node, recalled.incarnation, recalled.last, options.clock), stop: watch::Sender::new(false),
+        stamps: WriteStamps::new(me.node, recalled.incarnation, recalled.last, options.clock), stop: watch::Sender::new(false),
         parting: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
         environment, mesh, council, clock, traffic);
     // An earlier run has promised no more than its last time.
@@ -113,11 +113,11 @@ pub(crate) fn assemble(shared: Shared, cluster: isochrone_ident::ClusterName, re
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
         repeats: RepeatedWrites::new(local.options.recent_writes_bytes), actors);
-    let anti_entropy = part!(AntiEntropy uses local, watermarks, operations, states, reads, store; owns repair: Repair::new());
-    let receiver = part!(FeedReceiver uses local, watermarks, states, writes, anti_entropy, store; owns feeds: Feeds::new());
-    let filler = part!(SlotFiller uses local, watermarks, states, anti_entropy, store; owns filled: Mutex::new(Filled::default()));
+    let anti_entropy = part!(AntiEntropy uses local, watermarks, operations, states, reads, store; owns repair: RepairState::new());
+    let receiver = part!(FeedReceiver uses local, watermarks, states, writes, anti_entropy, store; owns feeds: IncomingFeeds::new());
+    let filler = part!(SlotFiller uses local, watermarks, states, anti_entropy, store; owns filled: Mutex::new(FilledSlots::default()));
     let strong_path = part!(StrongPath uses local, sessions; owns journal: WriteJournal::new(local.options.watch.recent_bytes), strong);
-    let saga_driver = part!(SagaDriver uses local, writes, strong_path; owns sagas: Sagas::default());
+    let saga_driver = part!(SagaDriver uses local, writes, strong_path; owns sagas: DrivenSagas::default());
     let strong_upkeep = part!(StrongUpkeep uses local, strong_path, saga_driver);
     let watching = part!(WatchService uses local, watermarks, sessions, reads, strong_path, store; owns watches);
     let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, store);

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::{caches, wire};
 use crate::cluster::pieces::pieces;
-use crate::membership::doorkeeper::Doorkeeper;
+use crate::membership::doorkeeper::PeerAdmission;
 use crate::rooms::NodeRooms;
 use crate::wire::error::ExchangeError;
 use crate::wire::wire_error;
@@ -24,14 +24,14 @@ use crate::wire::wire_error;
 /// Hands requests to the node once there is one. The mesh has to run before the council can, and the council before the node. In the end it
 /// holds neither: both hold the mesh, which holds this.
 #[derive(Default)]
-pub(crate) struct Router {
+pub(crate) struct PeerRouter {
     rooms: OnceLock<Weak<NodeRooms>>,
     council: Mutex<Option<Council>>,
     /// The proxy, where there is one.
     cache: Option<Weak<Proxy>>,
 }
 
-impl Router {
+impl PeerRouter {
     pub(crate) fn new(cache: Option<&Arc<Proxy>>) -> Self {
         Self { cache: cache.map(Arc::downgrade), ..Self::default() }
     }
@@ -57,7 +57,7 @@ impl Router {
     }
 }
 
-impl Service for Router {
+impl Service for PeerRouter {
     fn call(&self, from: &PeerIdentity, service: ServiceId, body: Bytes, deadline: Instant) -> BoxFuture<'static, Result<Bytes, Refused>> {
         self.answer(from, service, PeerBytes::own(body), deadline)
     }
@@ -181,7 +181,7 @@ mod tests {
         state.removed.insert(NodeId(1), BTreeSet::from([StoreId(11)]));
         state.removed.insert(NodeId(2), BTreeSet::from([StoreId(22)]));
         state.retired.insert(NodeId(2), BTreeSet::from([StoreId(22)]));
-        let door = Doorkeeper::default();
+        let door = PeerAdmission::default();
         door.adopt(&state);
         assert!(door.admit(&peer(1)).is_err(), "whatever its store");
         assert!(door.admit(&peer(2)).is_ok() && door.admit_store(&peer(2), StoreId(22)).is_err(), "E7");

@@ -23,41 +23,41 @@ use tokio::time::Instant;
 
 use super::options::{Environment, NodeOptions};
 use super::service::MeshWire;
-use super::service::Router;
-use super::strong::{self, Strong};
-use super::watch::{self as watching, Watches};
-use crate::assemble::Shared;
+use super::service::PeerRouter;
+use super::strong::{self, QuorumEngine};
+use super::watch::{self as watching, OpenWatches};
+use crate::assemble::StartedParts;
 use crate::assemble::assemble;
 use crate::backup::BackupService;
 use crate::backup::BackupState;
 use crate::cluster::certificate;
 use crate::cluster::clock::{self, SteadyClock};
 use crate::cluster::emulate::EmulatedNetwork;
-use crate::cluster::identity::{self, IdentityError, Recalled};
+use crate::cluster::identity::{self, IdentityError, RecalledIdentity};
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
-use crate::cluster::stamp::Stamps;
-use crate::cluster::traffic::Traffic;
-use crate::cluster::view::View;
+use crate::cluster::stamp::WriteStamps;
+use crate::cluster::traffic::RegionTraffic;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::actors::Actors;
-use crate::eventual::copies::{self, Copies};
+use crate::eventual::actors::OwnActors;
+use crate::eventual::copies::{self, ReadCopies};
 use crate::eventual::feeds::FeedReceiver;
-use crate::eventual::feeds::Feeds;
+use crate::eventual::feeds::IncomingFeeds;
 use crate::eventual::fill::SlotFiller;
-use crate::eventual::fill::{self, Filled};
+use crate::eventual::fill::{self, FilledSlots};
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
 use crate::eventual::repair::AntiEntropy;
-use crate::eventual::repair::{self, Repair};
+use crate::eventual::repair::{self, RepairState};
 use crate::eventual::repeats::RepeatedWrites;
 use crate::eventual::take::WritePath;
 use crate::membership::ClusterMembership;
 use crate::membership::departure::OwnDeparture;
-use crate::membership::doorkeeper::Doorkeeper;
+use crate::membership::doorkeeper::PeerAdmission;
 use crate::membership::hooks::Hooks;
-use crate::membership::join::{self, Seen};
+use crate::membership::join::{self, MeshObservations};
 use crate::membership::rivals;
 use crate::membership::start_over;
 use crate::membership::start_over::MarkerError;
@@ -70,8 +70,8 @@ use crate::rooms::NodeRooms;
 use crate::strong::forget::StrongUpkeep;
 use crate::strong::journal::WriteJournal;
 use crate::strong::path::StrongPath;
+use crate::strong::sagas::DrivenSagas;
 use crate::strong::sagas::SagaDriver;
-use crate::strong::sagas::Sagas;
 use crate::upgrade::{FormatGate, NamedRequest};
 use crate::upkeep;
 use crate::upkeep::StoreUpkeep;
@@ -147,12 +147,12 @@ impl Node {
         let formats = FormatGate::recall(&parts.store, &parts.environment.wall, &parts.options)?;
         let recalled = identity::recall(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors =
-            Actors::recall(&parts.store, parts.identity.node, parts.environment.seed, recalled.incarnation, &parts.options).await?;
+            OwnActors::recall(&parts.store, parts.identity.node, parts.environment.seed, recalled.incarnation, &parts.options).await?;
         let acceptor = isochrone_quorum::Member { node: parts.identity.node, store: recalled.store };
         let strong = (parts.strong)(acceptor)?;
         identity::recall_strong(&parts.store, strong.is_new()).await?;
-        let router = Arc::new(Router::new(cache));
-        let doorkeeper = Arc::new(Doorkeeper::default());
+        let router = Arc::new(PeerRouter::new(cache));
+        let doorkeeper = Arc::new(PeerAdmission::default());
         let options = (parts.mesh)(recalled.store, recalled.incarnation);
         let mesh = Mesh::start(options, Arc::clone(&parts.sockets), Arc::clone(&router) as _, Arc::clone(&doorkeeper) as _).await?;
         let me = Member {
@@ -164,8 +164,8 @@ impl Node {
             capacity: parts.capacity,
             incarnation: recalled.incarnation,
         };
-        let traffic = Traffic::new(me.region.clone());
-        let seen = Seen { mesh: mesh.clone(), me: me.node, traffic: traffic.clone() };
+        let traffic = RegionTraffic::new(me.region.clone());
+        let seen = MeshObservations { mesh: mesh.clone(), me: me.node, traffic: traffic.clone() };
         let mut council_options = CouncilOptions::new(me.clone(), parts.identity.cluster.clone(), parts.environment.seed);
         council_options.observations = Arc::new(seen);
         council_options.on_fatal = Arc::clone(&parts.environment.on_fatal);
@@ -174,7 +174,7 @@ impl Node {
         (parts.council_options)(&mut council_options);
         let council = Council::start(council_options, parts.council, Arc::new(MeshWire(mesh.clone()))).await?;
         router.council_is(council.clone());
-        let strong = Strong::new(strong::Parts {
+        let strong = QuorumEngine::new(strong::EngineParts {
             me: acceptor,
             incarnation: recalled.incarnation,
             store: strong,
@@ -184,7 +184,7 @@ impl Node {
         });
         let (store, options, environment) = (parts.store, parts.options, parts.environment);
         let departure = OwnDeparture::recall(&store, &mesh, &council, &options)?;
-        let shared = Shared { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure };
+        let shared = StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure };
         let rooms = assemble(shared, parts.identity.cluster, &recalled);
         let hooks = Arc::new(parts.hooks);
         join::adopt(&rooms.membership, &doorkeeper, &hooks);
@@ -284,7 +284,7 @@ fn restore_cursors(rooms: &NodeRooms, trimmed: Sequence) {
     repair::recall_lapses(&rooms.anti_entropy);
 }
 
-fn spawn_tasks(rooms: &Arc<NodeRooms>, doorkeeper: &Arc<Doorkeeper>, hooks: &Arc<Hooks>) {
+fn spawn_tasks(rooms: &Arc<NodeRooms>, doorkeeper: &Arc<PeerAdmission>, hooks: &Arc<Hooks>) {
     // Peers reach the parts through a weak pointer, which has to outlive the last `Node`.
     let held = Arc::clone(rooms);
     rooms.local.spawn(async move {

@@ -14,7 +14,7 @@ use crate::cluster::identity::{PROMISED, TRIMMED, cursor};
 use crate::cluster::local::LocalNode;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
-use crate::eventual::merge::Doomed;
+use crate::eventual::merge::DoomedRecord;
 use crate::eventual::read::ReadPath;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::take::WritePath;
@@ -157,7 +157,7 @@ async fn sweep_slot(context: &StoreUpkeep, slot: Slot) -> Result<(), ExchangeErr
     }
 }
 
-fn doomed(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros) -> Vec<Doomed> {
+fn doomed(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros) -> Vec<DoomedRecord> {
     let view = context.local.view.load();
     let horizon = lock(&context.watermarks.horizon).clone();
     let (stable, own_stable) = (horizon.stable_through(), horizon.heard(context.local.id()).stable_through);

@@ -43,7 +43,7 @@ pub enum PemFault {
 }
 
 /// One thing in a file.
-struct Section<'a> {
+struct PemSection<'a> {
     label: &'a str,
     body: &'a str,
 }
@@ -55,7 +55,7 @@ struct Section<'a> {
 pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemFault> {
     let text = text_of(file);
     let sections = sections(&text)?;
-    let wanted = |section: &&Section<'_>| matches!(section.label, "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE");
+    let wanted = |section: &&PemSection<'_>| matches!(section.label, "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE");
     let found = sections.iter().filter(wanted).map(|section| section.der().map(CertificateDer::from)).collect::<Result<Vec<_>, _>>()?;
     if found.is_empty() { Err(missing("certificate", &sections)) } else { Ok(found) }
 }
@@ -80,7 +80,7 @@ pub fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, PemFault> {
     }
 }
 
-impl Section<'_> {
+impl PemSection<'_> {
     fn der(&self) -> Result<Vec<u8>, PemFault> {
         let body = self.body.replace("\\r", "").replace("\\n", "");
         let letters: String = body.chars().filter(|letter| !letter.is_whitespace() && *letter != '\u{feff}').collect();
@@ -88,7 +88,7 @@ impl Section<'_> {
     }
 }
 
-fn missing(wanted: &'static str, sections: &[Section<'_>]) -> PemFault {
+fn missing(wanted: &'static str, sections: &[PemSection<'_>]) -> PemFault {
     let labels: Vec<_> = sections.iter().map(|section| name(section.label)).collect();
     PemFault::Missing { wanted, found: labels.join(", ") }
 }
@@ -99,14 +99,14 @@ fn name(label: &str) -> String {
     if is_label { label.to_ascii_lowercase() } else { "something else".to_owned() }
 }
 
-fn sections(text: &str) -> Result<Vec<Section<'_>>, PemFault> {
+fn sections(text: &str) -> Result<Vec<PemSection<'_>>, PemFault> {
     let mut found = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find(BEGIN) {
         let after = &rest[at + BEGIN.len()..];
         let (label, after) = after.split_once(DASHES).ok_or_else(|| PemFault::BrokenOff("first line".to_owned()))?;
         let end = after.find(END).ok_or_else(|| PemFault::BrokenOff(name(label)))?;
-        found.push(Section { label: label.trim(), body: &after[..end] });
+        found.push(PemSection { label: label.trim(), body: &after[..end] });
         rest = &after[end + END.len()..];
     }
     if found.is_empty() { Err(PemFault::None) } else { Ok(found) }

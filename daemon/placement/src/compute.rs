@@ -2,8 +2,8 @@
 
 use isochrone_ident::{SLOTS, Slot};
 
-use crate::quorum::{self, Distances};
-use crate::topology::Topology;
+use crate::quorum::{self, RegionDistances};
+use crate::topology::CandidateTopology;
 use crate::{Candidate, RegionWeights, RoundTrips, SlotTable, WIDTH_MAX};
 
 /// Which slots a table is for.
@@ -26,18 +26,18 @@ pub enum Class<'a> {
 #[must_use]
 pub fn compute(candidates: &[Candidate], weights: &RegionWeights, width: u8, class: Class<'_>) -> SlotTable {
     let width = width.clamp(1, WIDTH_MAX);
-    let mut topology = Topology::new(candidates, weights, width);
+    let mut topology = CandidateTopology::new(candidates, weights, width);
     let depth = topology.depth(width);
     let distances = match class {
         Class::Eventual => None,
-        Class::Strong { round_trips } => Some(Distances::new(topology.regions(), round_trips)),
+        Class::Strong { round_trips } => Some(RegionDistances::new(topology.regions(), round_trips)),
     };
     let cells = fill(&mut topology, distances.as_ref(), depth);
     SlotTable::of_sound_parts(width, topology.into_members(), cells)
 }
 
 /// The replicas of all slots, slot after slot: each takes what the slots before it have left below the caps.
-fn fill(topology: &mut Topology, distances: Option<&Distances>, depth: usize) -> Vec<u16> {
+fn fill(topology: &mut CandidateTopology, distances: Option<&RegionDistances>, depth: usize) -> Vec<u16> {
     let mut cells = Vec::with_capacity(depth * usize::from(SLOTS));
     for slot in Slot::all() {
         let set = match distances {
@@ -76,9 +76,9 @@ mod tests {
         ) {
             let candidates: Vec<Candidate> = capacities.iter().enumerate().map(|(n, &capacity)| candidate(n, regions, capacity)).collect();
             let weights = steps.into_iter().enumerate().map(|(r, step)| (region(r), WeightStep::new(step).expect("in range"))).collect();
-            let mut topology = Topology::new(&candidates, &weights, width);
+            let mut topology = CandidateTopology::new(&candidates, &weights, width);
             let trips = (0..regions).flat_map(|a| (a..regions).map(move |b| (region(a), region(b), (b - a) as u32 * 40_000 + 500))).collect();
-            let distances = strong.then(|| Distances::new(topology.regions(), &trips));
+            let distances = strong.then(|| RegionDistances::new(topology.regions(), &trips));
             let depth = topology.depth(width);
             fill(&mut topology, distances.as_ref(), depth);
             prop_assert_eq!(topology.above_cap(), Vec::<(u32, u32)>::new(), "(load, cap)");

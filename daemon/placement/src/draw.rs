@@ -9,13 +9,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// What a node drew for a slot: `ln(u) / weight` with u uniform in 0..1; the greatest wins. Negated it is the arrival time of a Poisson process
 /// of rate `weight` (the logarithmic method of Schindelhauer and Schomaker 2005, "Weighted Distributed Hash Tables", section 3).
-pub(crate) type Draw = SignPositiveF64;
+pub(crate) type SlotDraw = SignPositiveF64;
 
 /// One node that draws.
 #[derive(Debug, Clone)]
-pub(crate) struct Drawer(WeightedNode<IdNode<u64>>);
+pub(crate) struct DrawingNode(WeightedNode<IdNode<u64>>);
 
-impl Drawer {
+impl DrawingNode {
     /// A node's drawer. `weight` is above zero: a capacity times a factor.
     pub(crate) fn new(node: NodeId, weight: f64) -> Self {
         let capacity =
@@ -24,12 +24,12 @@ impl Drawer {
     }
 
     /// What the node draws for the slot.
-    pub(crate) fn draw(&self, slot: Slot) -> Draw {
+    pub(crate) fn draw(&self, slot: Slot) -> SlotDraw {
         self.0.hash_code(&FixedHasher, &u64::from(slot.number()))
     }
 
     /// What the node would draw for the slot if it weighed `factor` times as much.
-    pub(crate) fn raised(&self, slot: Slot, factor: f64) -> Draw {
+    pub(crate) fn raised(&self, slot: Slot, factor: f64) -> SlotDraw {
         let capacity = Capacity::new(self.weight() * factor).unwrap_or(self.0.capacity);
         WeightedNode::new(self.0.node.clone(), capacity).hash_code(&FixedHasher, &u64::from(slot.number()))
     }
@@ -46,15 +46,15 @@ pub(crate) struct FixedHasher;
 
 impl NodeHasher<u64> for FixedHasher {
     fn hash<T: Hash>(&self, node: &u64, item: &T) -> u64 {
-        let mut words = Words(*node);
+        let mut words = DrawWords(*node);
         item.hash(&mut words);
         words.finish()
     }
 }
 
-struct Words(u64);
+struct DrawWords(u64);
 
-impl Hasher for Words {
+impl Hasher for DrawWords {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     fn p2_nodes_rank_as_the_rendezvous_crate_ranks_them() {
-        let drawers: Vec<Drawer> = (0..20).map(|n| Drawer::new(NodeId(n), 1.0 + n as f64)).collect();
+        let drawers: Vec<DrawingNode> = (0..20).map(|n| DrawingNode::new(NodeId(n), 1.0 + n as f64)).collect();
         let mut nodes = RendezvousNodes::new(FixedHasher);
         for drawer in &drawers {
             assert!(nodes.insert(drawer.0.clone()).is_none());
         }
         for slot in Slot::all().take(200) {
-            let mut ours: Vec<&Drawer> = drawers.iter().collect();
+            let mut ours: Vec<&DrawingNode> = drawers.iter().collect();
             ours.sort_by_key(|drawer| std::cmp::Reverse(drawer.draw(slot)));
             let crates = nodes.calc_candidates(&u64::from(slot.number())).map(|node| *node.node_id());
             assert!(crates.eq(ours.iter().map(|drawer| *drawer.0.node_id())));
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn p2_a_node_wins_in_proportion_to_its_weight() {
-        let drawers: Vec<Drawer> = [1.0, 2.0, 4.0].into_iter().zip(1..).map(|(w, n)| Drawer::new(NodeId(n), w)).collect();
+        let drawers: Vec<DrawingNode> = [1.0, 2.0, 4.0].into_iter().zip(1..).map(|(w, n)| DrawingNode::new(NodeId(n), w)).collect();
         let mut wins = [0_f64; 3];
         for slot in Slot::all() {
             let winner = (0..3).max_by_key(|&n| drawers[n].draw(slot)).expect("three drew");

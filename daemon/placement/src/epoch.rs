@@ -45,7 +45,7 @@ pub struct InvalidClass;
 /// The placement of one class of slots (eventual or strong): the table of the current epoch, and while slots move the next one. Changed only by
 /// the council's commands, in their order, so that every node has the same.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(try_from = "Wire", into = "Wire")]
+#[serde(try_from = "EncodedClass", into = "EncodedClass")]
 pub struct ClassPlacement {
     /// The current epoch, e of STABLE(e) and JOINT(e, e+1). It only grows, by one each time that all slots have moved.
     pub epoch: Epoch,
@@ -55,7 +55,7 @@ pub struct ClassPlacement {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Wire {
+struct EncodedClass {
     epoch: Epoch,
     current: SlotTable,
     next: Option<SlotTable>,
@@ -167,16 +167,16 @@ impl ClassPlacement {
     }
 }
 
-impl TryFrom<Wire> for ClassPlacement {
+impl TryFrom<EncodedClass> for ClassPlacement {
     type Error = InvalidClass;
 
-    fn try_from(Wire { epoch, current, next, moved }: Wire) -> Result<Self, InvalidClass> {
+    fn try_from(EncodedClass { epoch, current, next, moved }: EncodedClass) -> Result<Self, InvalidClass> {
         let sound = if next.is_some() { !moved.is_full() } else { moved.is_empty() };
         if sound { Ok(Self { epoch, current, next, moved }) } else { Err(InvalidClass) }
     }
 }
 
-impl From<ClassPlacement> for Wire {
+impl From<ClassPlacement> for EncodedClass {
     fn from(ClassPlacement { epoch, current, next, moved }: ClassPlacement) -> Self {
         Self { epoch, current, next, moved }
     }
@@ -271,8 +271,8 @@ mod tests {
         let placement = Placement { eventual: class.clone(), strong: ClassPlacement::default() };
         let bytes = postcard::to_allocvec(&placement).expect("encodes");
         assert_eq!(postcard::from_bytes::<Placement>(&bytes), Ok(placement));
-        let moved_without_next = Wire { next: None, ..class.clone().into() };
-        let all_moved = Wire { moved: Slot::all().collect(), ..class.into() };
+        let moved_without_next = EncodedClass { next: None, ..class.clone().into() };
+        let all_moved = EncodedClass { moved: Slot::all().collect(), ..class.into() };
         for bad in [moved_without_next, all_moved] {
             let bytes = postcard::to_allocvec(&bad).expect("encodes");
             assert!(postcard::from_bytes::<ClassPlacement>(&bytes).is_err());

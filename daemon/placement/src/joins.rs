@@ -18,14 +18,14 @@ use crate::{ClassPlacement, Phase, SlotTable};
 /// The join epochs of one class, kept beside it and brought along with it: see [`Joins::followed`] and [`Joins::of_remains`]. One epoch for each cell of
 /// its tables; 160 KiB for five replicas of a slot. Cloning shares them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Default)]
-#[serde(from = "Wire", into = "Wire")]
+#[serde(from = "EncodedJoins", into = "EncodedJoins")]
 pub struct Joins {
     current: Arc<[Epoch]>,
     next: Option<Arc<[Epoch]>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Wire(Vec<Epoch>, Option<Vec<Epoch>>);
+struct EncodedJoins(Vec<Epoch>, Option<Vec<Epoch>>);
 
 impl Joins {
     /// The joins when all replicas of the current table came with its epoch, and those of the next one come with that.
@@ -96,13 +96,13 @@ fn at(joins: &[Epoch], table: &SlotTable, slot: Slot, node: NodeId) -> Option<Ep
     joins.get(slot.index() * table.depth() + position).copied()
 }
 
-impl From<Wire> for Joins {
-    fn from(Wire(current, next): Wire) -> Self {
+impl From<EncodedJoins> for Joins {
+    fn from(EncodedJoins(current, next): EncodedJoins) -> Self {
         Self { current: current.into(), next: next.map(Into::into) }
     }
 }
 
-impl From<Joins> for Wire {
+impl From<Joins> for EncodedJoins {
     fn from(joins: Joins) -> Self {
         Self(joins.current.to_vec(), joins.next.map(|next| next.to_vec()))
     }

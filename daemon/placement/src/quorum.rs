@@ -8,7 +8,7 @@
 use isochrone_ident::{Region, Slot};
 
 use crate::RoundTrips;
-use crate::topology::{Contender, Topology};
+use crate::topology::{CandidateTopology, SlotContender};
 
 /// The most nodes from which sets are made, where the width is not more.
 const POOL_MAX: usize = 6;
@@ -39,9 +39,9 @@ pub fn strong_width(asked: u8, nodes: usize) -> u8 {
 }
 
 /// The round trips between the regions of a topology, by index.
-pub(crate) struct Distances(Vec<Vec<u32>>);
+pub(crate) struct RegionDistances(Vec<Vec<u32>>);
 
-impl Distances {
+impl RegionDistances {
     /// The distances of these regions. A pair that nobody has measured counts as far as the farthest that somebody has.
     pub(crate) fn new(regions: &[Region], trips: &RoundTrips) -> Self {
         let far = trips.iter().filter(|(a, b, _)| a != b).map(|(_, _, micros)| micros).max().unwrap_or(FAR_MICROS);
@@ -62,29 +62,29 @@ impl Distances {
 }
 
 /// The `count` nodes that a strong slot falls to (P6), in the order of preference.
-pub(crate) fn pick(topology: &Topology, slot: Slot, distances: &Distances, count: usize) -> Vec<Contender> {
+pub(crate) fn pick(topology: &CandidateTopology, slot: Slot, distances: &RegionDistances, count: usize) -> Vec<SlotContender> {
     let pool = pool(topology, slot, count);
     let take = |at: Vec<usize>| at.into_iter().map(|at| pool[at]).collect::<Vec<_>>();
-    let cost = |set: &[Contender]| distances.cost(&set.iter().map(|&contender| topology.region_of(contender)).collect::<Vec<_>>());
+    let cost = |set: &[SlotContender]| distances.cost(&set.iter().map(|&contender| topology.region_of(contender)).collect::<Vec<_>>());
     let sets = combinations(pool.len(), count).into_iter().map(take).filter(|set| topology.is_spread(set));
-    let sets: Vec<(u64, Vec<Contender>)> = sets.map(|set| (cost(&set), set)).collect();
+    let sets: Vec<(u64, Vec<SlotContender>)> = sets.map(|set| (cost(&set), set)).collect();
     let least = sets.iter().map(|(cost, _)| *cost).min().unwrap_or(0);
     let near_least = |cost: u64| cost.saturating_mul(100) <= least.saturating_mul(105);
     sets.into_iter().find(|(cost, _)| near_least(*cost)).map(|(_, set)| set).unwrap_or_default()
 }
 
 /// The nodes from which the set is made: first those that the ranking alone would choose, then those near them, best first.
-fn pool(topology: &Topology, slot: Slot, count: usize) -> Vec<Contender> {
+fn pool(topology: &CandidateTopology, slot: Slot, count: usize) -> Vec<SlotContender> {
     let most = count.max(POOL_MAX);
     let ranking = topology.rank(slot, most);
     let mut pool = ranking.pick(count);
-    let is_near = |contender: &Contender| {
+    let is_near = |contender: &SlotContender| {
         let raised = topology.raised(*contender, slot, NEAR);
         topology.has_room(*contender, slot, count)
             && !pool[..count].contains(contender)
             && pool[..count].iter().any(|chosen| raised > *chosen)
     };
-    let near: Vec<Contender> = ranking.pick(most.min(topology.nodes())).into_iter().filter(is_near).collect();
+    let near: Vec<SlotContender> = ranking.pick(most.min(topology.nodes())).into_iter().filter(is_near).collect();
     pool.extend(near);
     pool.truncate(most);
     pool
@@ -131,7 +131,7 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(|name| Region::new(name).expect("a valid region"));
         let trips =
             [(a.clone(), b.clone(), 75_000), (a.clone(), c.clone(), 165_000), (b.clone(), c.clone(), 232_000)].into_iter().collect();
-        let distances = Distances::new(&[a, b, c], &trips);
+        let distances = RegionDistances::new(&[a, b, c], &trips);
         assert_eq!(distances.cost(&[0, 1, 2]), 75_000 + 75_000 + 165_000);
         assert_eq!(distances.cost(&[0]), 500 + 75_000 + 165_000);
     }
@@ -140,7 +140,7 @@ mod tests {
     fn p6_an_unmeasured_pair_counts_as_far() {
         let [a, b, c] = ["a", "b", "c"].map(|name| Region::new(name).expect("a valid region"));
         let trips = [(a.clone(), b.clone(), 75_000)].into_iter().collect();
-        assert_eq!(Distances::new(&[a.clone(), c.clone()], &trips).cost(&[1]), 75_000 + 500);
-        assert_eq!(Distances::new(&[a, c], &RoundTrips::default()).cost(&[1]), 300_500);
+        assert_eq!(RegionDistances::new(&[a.clone(), c.clone()], &trips).cost(&[1]), 75_000 + 500);
+        assert_eq!(RegionDistances::new(&[a, c], &RoundTrips::default()).cost(&[1]), 300_500);
     }
 }

@@ -17,7 +17,7 @@ const ROUNDING: f64 = 1e-6;
 
 /// A part of a group: its nodes and their weights' sum.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bin {
+pub(crate) struct WeightedBin {
     /// How many nodes.
     pub(crate) nodes: usize,
     /// The sum of their weights.
@@ -30,7 +30,7 @@ pub(crate) fn cap(share: f64) -> u32 {
 }
 
 /// How many of `count` replicas each part takes on average; `count` may itself be an average.
-pub(crate) fn shares(count: f64, bins: &[Bin]) -> Vec<f64> {
+pub(crate) fn shares(count: f64, bins: &[WeightedBin]) -> Vec<f64> {
     let whole = count.floor();
     let part = count - whole;
     let low = shares_of_whole(whole as usize, bins);
@@ -41,9 +41,9 @@ pub(crate) fn shares(count: f64, bins: &[Bin]) -> Vec<f64> {
     low.iter().zip(high).map(|(low, high)| low * (1.0 - part) + high * part).collect()
 }
 
-fn shares_of_whole(count: usize, bins: &[Bin]) -> Vec<f64> {
+fn shares_of_whole(count: usize, bins: &[WeightedBin]) -> Vec<f64> {
     let (level, extra) = level(count, &bins.iter().map(|bin| bin.nodes));
-    let weight = |bin: &Bin| if bin.nodes > level { bin.weight } else { 0.0 };
+    let weight = |bin: &WeightedBin| if bin.nodes > level { bin.weight } else { 0.0 };
     let time = time_of(extra as f64, &bins.iter().map(weight));
     bins.iter().map(|bin| bin.nodes.min(level) as f64 + chance(weight(bin), time)).collect()
 }
@@ -76,8 +76,8 @@ fn time_of(count: f64, weights: &(impl Iterator<Item = f64> + Clone)) -> f64 {
 mod tests {
     use super::*;
 
-    fn bins(parts: &[(usize, f64)]) -> Vec<Bin> {
-        parts.iter().map(|&(nodes, weight)| Bin { nodes, weight }).collect()
+    fn bins(parts: &[(usize, f64)]) -> Vec<WeightedBin> {
+        parts.iter().map(|&(nodes, weight)| WeightedBin { nodes, weight }).collect()
     }
 
     fn close(found: &[f64], expected: &[f64]) -> bool {

@@ -17,7 +17,7 @@ pub(crate) fn level(count: usize, nodes: &(impl Iterator<Item = usize> + Clone))
 
 /// A part of a group, as its turn is decided for one slot. `best` orders the parts, the greatest first.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Part<B> {
+pub(crate) struct GroupPart<B> {
     /// How many nodes it has.
     pub(crate) nodes: usize,
     /// How many of those are below their load cap.
@@ -28,7 +28,7 @@ pub(crate) struct Part<B> {
 
 /// How many of `count` replicas each part takes: (part, replicas) in the order of rank, those with none left out. Parts that can take the extra one
 /// without going over a load cap go first.
-pub(crate) fn allot<B: Ord + Copy>(count: usize, parts: &[Part<B>]) -> Vec<(usize, usize)> {
+pub(crate) fn allot<B: Ord + Copy>(count: usize, parts: &[GroupPart<B>]) -> Vec<(usize, usize)> {
     let (level, extra) = level(count, &parts.iter().map(|part| part.nodes));
     let mut counts: Vec<(usize, usize)> = parts.iter().map(|part| part.nodes.min(level)).enumerate().collect();
     counts.sort_unstable_by_key(|&(part, _)| std::cmp::Reverse((parts[part].open > level, parts[part].best)));
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_extra_replica_goes_to_the_best_part_below_its_cap() {
-        let part = |nodes, open, best| Part { nodes, open, best };
+        let part = |nodes, open, best| GroupPart { nodes, open, best };
         let parts = [part(2, 2, 10), part(2, 1, 30), part(1, 1, 40), part(2, 2, 20)];
         assert_eq!(allot(2, &parts), [(2, 1), (1, 1)]);
         assert_eq!(allot(5, &parts), [(2, 1), (1, 1), (3, 2), (0, 1)]);

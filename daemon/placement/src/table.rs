@@ -46,7 +46,7 @@ pub enum InvalidTable {
 /// after nodes were given up has sets of different sizes, none empty. One cell a replica, an index into the ascending list of nodes, or
 /// `u16::MAX` for none; a table of width 3 takes 24 KiB and 16 bytes a node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Wire", into = "Wire")]
+#[serde(try_from = "EncodedTable", into = "EncodedTable")]
 pub struct SlotTable {
     width: u8,
     members: Vec<NodeId>,
@@ -54,7 +54,7 @@ pub struct SlotTable {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Wire {
+struct EncodedTable {
     width: u8,
     members: Vec<NodeId>,
     cells: Vec<u16>,
@@ -202,15 +202,15 @@ impl fmt::Debug for SlotTable {
     }
 }
 
-impl TryFrom<Wire> for SlotTable {
+impl TryFrom<EncodedTable> for SlotTable {
     type Error = InvalidTable;
 
-    fn try_from(wire: Wire) -> Result<Self, InvalidTable> {
+    fn try_from(wire: EncodedTable) -> Result<Self, InvalidTable> {
         Self::from_parts(wire.width, wire.members, wire.cells)
     }
 }
 
-impl From<SlotTable> for Wire {
+impl From<SlotTable> for EncodedTable {
     fn from(table: SlotTable) -> Self {
         Self { width: table.width, members: table.members, cells: table.cells }
     }

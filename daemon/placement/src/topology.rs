@@ -4,24 +4,24 @@ use std::cmp::Reverse;
 
 use isochrone_ident::{NodeId, Region, SLOTS, Slot};
 
-use crate::draw::{Draw, Drawer};
-use crate::share::{Bin, cap, shares};
-use crate::spread::{Part, allot, interleave, is_spread};
+use crate::draw::{DrawingNode, SlotDraw};
+use crate::share::{WeightedBin, cap, shares};
+use crate::spread::{GroupPart, allot, interleave, is_spread};
 use crate::table::MEMBERS_MAX;
 use crate::{Candidate, RegionWeights};
 
 /// One candidate in the tree.
-struct Site {
+struct CandidateSite {
     member: u16,
     region: usize,
     zone: usize,
-    drawer: Drawer,
+    drawer: DrawingNode,
     load: u32,
     cap: u32,
 }
 
 /// A zone, or a region: a run of consecutive sites (or zones), and how many of its nodes are below their cap.
-struct Run {
+struct CandidateRun {
     first: usize,
     end: usize,
     nodes: usize,
@@ -29,23 +29,23 @@ struct Run {
 }
 
 /// All candidates, grouped, with the loads that they have taken so far.
-pub(crate) struct Topology {
+pub(crate) struct CandidateTopology {
     members: Vec<NodeId>,
     names: Vec<Region>,
-    regions: Vec<Run>,
-    zones: Vec<Run>,
-    sites: Vec<Site>,
+    regions: Vec<CandidateRun>,
+    zones: Vec<CandidateRun>,
+    sites: Vec<CandidateSite>,
 }
 
 /// A node in the ranking of one slot: those below their cap before those at it, then by draw, then by place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Contender {
+pub(crate) struct SlotContender {
     open: bool,
-    draw: Draw,
+    draw: SlotDraw,
     site: Reverse<usize>,
 }
 
-impl Contender {
+impl SlotContender {
     /// The node's place in the tree.
     pub(crate) const fn site(self) -> usize {
         self.site.0
@@ -53,12 +53,12 @@ impl Contender {
 }
 
 /// The best nodes of each zone for one slot.
-pub(crate) struct Ranking<'a> {
-    topology: &'a Topology,
-    tops: Vec<Vec<Contender>>,
+pub(crate) struct SlotRanking<'a> {
+    topology: &'a CandidateTopology,
+    tops: Vec<Vec<SlotContender>>,
 }
 
-impl Topology {
+impl CandidateTopology {
     /// The tree of these candidates, whatever their order; of a node given twice, the first in order counts.
     pub(crate) fn new(candidates: &[Candidate], weights: &RegionWeights, width: u8) -> Self {
         let mut by_node: Vec<&Candidate> = candidates.iter().collect();
@@ -82,26 +82,26 @@ impl Topology {
         let region_goes_on = last.is_some_and(|last| last.region == candidate.region);
         if !region_goes_on {
             self.names.push(candidate.region.clone());
-            self.regions.push(Run { first: self.zones.len(), end: self.zones.len(), nodes: 0, open: 0 });
+            self.regions.push(CandidateRun { first: self.zones.len(), end: self.zones.len(), nodes: 0, open: 0 });
         }
         if !region_goes_on || last.is_none_or(|last| last.zone != candidate.zone) {
-            self.zones.push(Run { first: self.sites.len(), end: self.sites.len(), nodes: 0, open: 0 });
+            self.zones.push(CandidateRun { first: self.sites.len(), end: self.sites.len(), nodes: 0, open: 0 });
         }
         let (region, zone) = (self.regions.len() - 1, self.zones.len() - 1);
         let weight = f64::from(candidate.capacity.hundredths()) / 100.0 * weights.step(&candidate.region).factor();
-        self.sites.push(Site { member, region, zone, drawer: Drawer::new(candidate.node, weight), load: 0, cap: 0 });
+        self.sites.push(CandidateSite { member, region, zone, drawer: DrawingNode::new(candidate.node, weight), load: 0, cap: 0 });
         self.regions[region].grow(self.zones.len());
         self.zones[zone].grow(self.sites.len());
     }
 
     fn set_caps(&mut self, depth: usize) {
-        let regions: Vec<Bin> = self.regions.iter().map(|region| self.bin(region.first..region.end)).collect();
+        let regions: Vec<WeightedBin> = self.regions.iter().map(|region| self.bin(region.first..region.end)).collect();
         for (region, share) in shares(depth as f64, &regions).into_iter().enumerate() {
             let zones = self.regions[region].first..self.regions[region].end;
-            let bins: Vec<Bin> = zones.clone().map(|zone| self.bin(zone..zone + 1)).collect();
+            let bins: Vec<WeightedBin> = zones.clone().map(|zone| self.bin(zone..zone + 1)).collect();
             for (zone, share) in zones.zip(shares(share, &bins)) {
                 let sites = &mut self.sites[self.zones[zone].first..self.zones[zone].end];
-                let bins: Vec<Bin> = sites.iter().map(|site| Bin { nodes: 1, weight: site.drawer.weight() }).collect();
+                let bins: Vec<WeightedBin> = sites.iter().map(|site| WeightedBin { nodes: 1, weight: site.drawer.weight() }).collect();
                 for (site, share) in sites.iter_mut().zip(shares(share, &bins)) {
                     site.cap = cap(share);
                 }
@@ -109,9 +109,12 @@ impl Topology {
         }
     }
 
-    fn bin(&self, zones: std::ops::Range<usize>) -> Bin {
+    fn bin(&self, zones: std::ops::Range<usize>) -> WeightedBin {
         let sites = zones.flat_map(|zone| &self.sites[self.zones[zone].first..self.zones[zone].end]);
-        sites.fold(Bin { nodes: 0, weight: 0.0 }, |bin, site| Bin { nodes: bin.nodes + 1, weight: bin.weight + site.drawer.weight() })
+        sites.fold(WeightedBin { nodes: 0, weight: 0.0 }, |bin, site| WeightedBin {
+            nodes: bin.nodes + 1,
+            weight: bin.weight + site.drawer.weight(),
+        })
     }
 
     /// How many replicas a slot gets: min(width, nodes).
@@ -135,26 +138,26 @@ impl Topology {
         self.members
     }
 
-    /// The regions, in the order of [`Topology::region_of`].
+    /// The regions, in the order of [`CandidateTopology::region_of`].
     pub(crate) fn regions(&self) -> &[Region] {
         &self.names
     }
 
     /// The region that a place is in.
-    pub(crate) fn region_of(&self, contender: Contender) -> usize {
+    pub(crate) fn region_of(&self, contender: SlotContender) -> usize {
         self.sites[contender.site()].region
     }
 
     /// The best nodes of each zone for a slot, at most `limit` of each.
-    pub(crate) fn rank(&self, slot: Slot, limit: usize) -> Ranking<'_> {
+    pub(crate) fn rank(&self, slot: Slot, limit: usize) -> SlotRanking<'_> {
         let tops = self.zones.iter().map(|zone| self.top(zone, slot, limit)).collect();
-        Ranking { topology: self, tops }
+        SlotRanking { topology: self, tops }
     }
 
-    fn top(&self, zone: &Run, slot: Slot, limit: usize) -> Vec<Contender> {
-        let mut top: Vec<Contender> = Vec::with_capacity(limit + 1);
+    fn top(&self, zone: &CandidateRun, slot: Slot, limit: usize) -> Vec<SlotContender> {
+        let mut top: Vec<SlotContender> = Vec::with_capacity(limit + 1);
         for (at, site) in self.sites[zone.first..zone.end].iter().enumerate() {
-            let contender = Contender { open: site.load < site.cap, draw: site.drawer.draw(slot), site: Reverse(zone.first + at) };
+            let contender = SlotContender { open: site.load < site.cap, draw: site.drawer.draw(slot), site: Reverse(zone.first + at) };
             if top.len() < limit || top.last().is_some_and(|last| contender > *last) {
                 let place = top.partition_point(|better| *better > contender);
                 top.insert(place, contender);
@@ -166,19 +169,19 @@ impl Topology {
 
     /// Whether the node can take a slot for which the ranking alone would not choose it: it is below its cap, and, where each region must take some of
     /// the `count` replicas of every slot, below its cap's part for the slots so far, so that there is room left for those.
-    pub(crate) fn has_room(&self, contender: Contender, slot: Slot, count: usize) -> bool {
+    pub(crate) fn has_room(&self, contender: SlotContender, slot: Slot, count: usize) -> bool {
         let site = &self.sites[contender.site()];
         let in_step = || site.load * u32::from(SLOTS) <= site.cap * u32::from(slot.number());
         contender.open && (self.regions.len() > count || in_step())
     }
 
     /// What the contender would be if its node weighed `factor` times as much.
-    pub(crate) fn raised(&self, contender: Contender, slot: Slot, factor: f64) -> Contender {
-        Contender { draw: self.sites[contender.site()].drawer.raised(slot, factor), ..contender }
+    pub(crate) fn raised(&self, contender: SlotContender, slot: Slot, factor: f64) -> SlotContender {
+        SlotContender { draw: self.sites[contender.site()].drawer.raised(slot, factor), ..contender }
     }
 
     /// Gives a node one slot more, and says which member it is.
-    pub(crate) fn take(&mut self, contender: Contender) -> u16 {
+    pub(crate) fn take(&mut self, contender: SlotContender) -> u16 {
         let site = &mut self.sites[contender.site()];
         site.load += 1;
         if site.load == site.cap {
@@ -189,11 +192,11 @@ impl Topology {
     }
 
     /// Whether these nodes are spread over regions, and in each region over zones, as equally as can be.
-    pub(crate) fn is_spread(&self, set: &[Contender]) -> bool {
-        let count = |is_in: &dyn Fn(&Site) -> bool| set.iter().filter(|contender| is_in(&self.sites[contender.site()])).count();
+    pub(crate) fn is_spread(&self, set: &[SlotContender]) -> bool {
+        let count = |is_in: &dyn Fn(&CandidateSite) -> bool| set.iter().filter(|contender| is_in(&self.sites[contender.site()])).count();
         let regions: Vec<usize> = (0..self.regions.len()).map(|region| count(&|site| site.region == region)).collect();
         let sizes: Vec<usize> = self.regions.iter().map(|region| region.nodes).collect();
-        let zones_spread = |region: &Run| {
+        let zones_spread = |region: &CandidateRun| {
             let counts: Vec<usize> = (region.first..region.end).map(|zone| count(&|site| site.zone == zone)).collect();
             let sizes: Vec<usize> = self.zones[region.first..region.end].iter().map(|zone| zone.nodes).collect();
             is_spread(&counts, &sizes)
@@ -202,7 +205,7 @@ impl Topology {
     }
 }
 
-impl Run {
+impl CandidateRun {
     fn grow(&mut self, end: usize) {
         self.end = end;
         self.nodes += 1;
@@ -210,17 +213,17 @@ impl Run {
     }
 }
 
-impl Ranking<'_> {
+impl SlotRanking<'_> {
     /// The `count` nodes that this slot falls to, spread (P2), in the order of preference: each region's first, in the order of the regions, then
     /// each region's second. `count` is at most the number of nodes and the limit of the ranking.
-    pub(crate) fn pick(&self, count: usize) -> Vec<Contender> {
+    pub(crate) fn pick(&self, count: usize) -> Vec<SlotContender> {
         let regions = &self.topology.regions;
         let parts: Vec<_> = regions.iter().map(|region| part(region, self.best(region))).collect();
         let lists = allot(count, &parts).into_iter().map(|(region, count)| self.pick_in(&regions[region], count));
         interleave(&lists.collect::<Vec<_>>())
     }
 
-    fn pick_in(&self, region: &Run, count: usize) -> Vec<Contender> {
+    fn pick_in(&self, region: &CandidateRun, count: usize) -> Vec<SlotContender> {
         let zones = &self.topology.zones[region.first..region.end];
         let tops = &self.tops[region.first..region.end];
         if count == 1 {
@@ -231,11 +234,11 @@ impl Ranking<'_> {
         interleave(&lists.collect::<Vec<_>>())
     }
 
-    fn best(&self, region: &Run) -> Option<Contender> {
+    fn best(&self, region: &CandidateRun) -> Option<SlotContender> {
         self.tops[region.first..region.end].iter().filter_map(|top| top.first().copied()).max()
     }
 }
 
-fn part(run: &Run, best: Option<Contender>) -> Part<Option<Contender>> {
-    Part { nodes: run.nodes, open: run.open, best }
+fn part(run: &CandidateRun, best: Option<SlotContender>) -> GroupPart<Option<SlotContender>> {
+    GroupPart { nodes: run.nodes, open: run.open, best }
 }

@@ -43,23 +43,23 @@ impl Default for WeightOptions {
 pub struct WeightTracker {
     options: WeightOptions,
     current: RegionWeights,
-    regions: BTreeMap<Region, Track>,
+    regions: BTreeMap<Region, RegionTrack>,
     window_began_ms: Option<u64>,
     changed_ms: Option<u64>,
 }
 
 /// One region's way from samples to a change.
 #[derive(Debug, Clone, Default)]
-struct Track {
+struct RegionTrack {
     sum: f64,
     samples: u32,
     windows: VecDeque<f64>,
-    pending: Option<Pending>,
+    pending: Option<PendingWeight>,
 }
 
 /// A change that is wanted, and has been since.
 #[derive(Debug, Clone, Copy)]
-struct Pending {
+struct PendingWeight {
     step: WeightStep,
     since_ms: u64,
 }
@@ -123,7 +123,7 @@ impl WeightTracker {
     }
 }
 
-impl Track {
+impl RegionTrack {
     /// Ends a window; a window without a sample changes nothing.
     fn close_window(&mut self, current: WeightStep, now_ms: u64) {
         if self.samples == 0 {
@@ -149,9 +149,9 @@ impl Track {
         let way = step.cmp(&current);
         self.pending = match self.pending.filter(|pending| pending.step.cmp(&current) == way) {
             _ if way.is_eq() => None,
-            None => Some(Pending { step, since_ms: now_ms }),
-            Some(held) if way.is_gt() => Some(Pending { step: held.step.min(step), ..held }),
-            Some(held) => Some(Pending { step: held.step.max(step), ..held }),
+            None => Some(PendingWeight { step, since_ms: now_ms }),
+            Some(held) if way.is_gt() => Some(PendingWeight { step: held.step.min(step), ..held }),
+            Some(held) => Some(PendingWeight { step: held.step.max(step), ..held }),
         };
     }
 }

@@ -175,7 +175,7 @@ pub struct Setting {
 }
 
 /// What a write makes of the register.
-pub(crate) struct Next {
+pub(crate) struct NextRegister {
     pub(crate) content: Content,
     pub(crate) effect: Effect,
     /// At least this revision, whatever the ballot.
@@ -184,7 +184,7 @@ pub(crate) struct Next {
     pub(crate) forgone: Option<RequestId>,
 }
 
-impl Next {
+impl NextRegister {
     pub(crate) const fn new(content: Content, effect: Effect) -> Self {
         Self { content, effect, above: 0, forgone: None }
     }
@@ -204,7 +204,7 @@ pub fn decide(register: &mut Option<Arc<Envelope>>, change: &Change, setting: &S
     }
 }
 
-fn write(register: &mut Option<Arc<Envelope>>, change: &Change, next: Next, setting: &Setting) -> Verdict {
+fn write(register: &mut Option<Arc<Envelope>>, change: &Change, next: NextRegister, setting: &Setting) -> Verdict {
     let revision = next_revision(register.as_deref(), setting).max(Revision(next.above));
     let envelope = Arc::make_mut(register.get_or_insert_with(|| Arc::new(unborn(setting.floor))));
     forget_answers(&mut envelope.ring, setting);
@@ -223,7 +223,7 @@ pub(crate) fn next_revision(current: Option<&Envelope>, setting: &Setting) -> Re
 }
 
 /// What the change will make of the register, or how it ends without doing anything.
-fn judge(current: Option<&Envelope>, change: &Change, setting: &Setting) -> Result<Next, Verdict> {
+fn judge(current: Option<&Envelope>, change: &Change, setting: &Setting) -> Result<NextRegister, Verdict> {
     let repeat = current.and_then(|envelope| envelope.answered(change.id)).filter(|_| setting.mutation != Some(Mutation::ForgetRequests));
     if let Some(answered) = repeat {
         return Err(repeated(answered, change.id, setting));
@@ -236,22 +236,22 @@ fn judge(current: Option<&Envelope>, change: &Change, setting: &Setting) -> Resu
     Ok(next)
 }
 
-fn next(current: Option<&Envelope>, act: &Act, setting: &Setting) -> Result<Next, Verdict> {
+fn next(current: Option<&Envelope>, act: &Act, setting: &Setting) -> Result<NextRegister, Verdict> {
     let skew_micros = setting.bounds.skew_micros;
     let was_live = current.is_some_and(|envelope| envelope.is_present(setting.now, skew_micros));
     match act {
         Act::Put(value) => {
             let effect = if was_live { Effect::Replaced } else { Effect::Created };
-            Ok(Next::new(Content::Live(value.clone()), effect))
+            Ok(NextRegister::new(Content::Live(value.clone()), effect))
         }
-        Act::Delete if was_live => Ok(Next::new(Content::Tombstone, Effect::Deleted)),
+        Act::Delete if was_live => Ok(NextRegister::new(Content::Tombstone, Effect::Deleted)),
         Act::Expire if current.is_some_and(|envelope| envelope.is_expired(setting.now, skew_micros) && envelope.intent.is_none()) => {
-            Ok(Next::new(Content::Tombstone, Effect::Expired))
+            Ok(NextRegister::new(Content::Tombstone, Effect::Expired))
         }
         Act::Lock(act) => act.apply(current, setting),
         Act::Session(act) => act.apply(current, setting),
-        Act::Record(record) => Ok(Next::new(Content::Transaction(record.clone()), Effect::Recorded)),
-        Act::Saga(saga) => Ok(Next::new(Content::Saga(Arc::clone(saga)), Effect::Recorded)),
+        Act::Record(record) => Ok(NextRegister::new(Content::Transaction(record.clone()), Effect::Recorded)),
+        Act::Saga(saga) => Ok(NextRegister::new(Content::Saga(Arc::clone(saga)), Effect::Recorded)),
         Act::Delete | Act::Expire | Act::Lay(_) | Act::Settle(_) | Act::Bar(_) => Err(Verdict::NothingThere),
     }
 }

@@ -72,7 +72,7 @@ pub const COLLECTION_KEYS_MAX: usize = 4096;
 const STAGE_STEPS: u32 = 1 << 24;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum CollectionStage {
     Showing,
     Raising,
     Confirming,
@@ -82,7 +82,7 @@ enum Stage {
 
 /// What replicas have shown of a key in this stage.
 #[derive(Debug, Default)]
-struct Candidate {
+struct CollectionCandidate {
     ballot: Ballot,
     /// The highest number that was shown of it.
     floor: u64,
@@ -99,8 +99,8 @@ pub struct Collector {
     options: CollectorOptions,
     configuration: Arc<Configuration>,
     now: WallMicros,
-    stage: Stage,
-    keys: Vec<(KeyName, Candidate)>,
+    stage: CollectionStage,
+    keys: Vec<(KeyName, CollectionCandidate)>,
     floor: u64,
     raised: Votes,
     /// Keys about which somebody has not answered in this stage.
@@ -113,8 +113,8 @@ impl Collector {
     /// A collection of the first [`COLLECTION_KEYS_MAX`] of those keys, begun at `now`. No other collector of this daemon's life has that number.
     #[must_use]
     pub fn new(number: u64, options: CollectorOptions, configuration: Arc<Configuration>, keys: Vec<KeyName>, now: WallMicros) -> Self {
-        let keys: Vec<_> = keys.into_iter().take(COLLECTION_KEYS_MAX).map(|key| (key, Candidate::default())).collect();
-        let (id, stage) = (RoundId::new(Asker::Collector, number), Stage::Showing);
+        let keys: Vec<_> = keys.into_iter().take(COLLECTION_KEYS_MAX).map(|key| (key, CollectionCandidate::default())).collect();
+        let (id, stage) = (RoundId::new(Asker::Collector, number), CollectionStage::Showing);
         let unanswered = keys.len();
         Self { id, options, configuration, now, stage, keys, floor: 0, raised: Votes::NOBODY, unanswered, resends: 0, apart: Vec::new() }
     }
@@ -139,7 +139,7 @@ impl Collector {
     /// The time of [`CollectOutput::After`] has passed: who has not answered is asked again, a few times.
     pub fn late(&mut self) -> Vec<CollectOutput> {
         let mut out = Vec::new();
-        if self.stage == Stage::Ended {
+        if self.stage == CollectionStage::Ended {
             return out;
         }
         self.resends += 1;
@@ -159,9 +159,11 @@ impl Collector {
         }
         let at = (answer.tag.step % STAGE_STEPS) as usize;
         match (self.stage, answer.told) {
-            (Stage::Showing | Stage::Confirming, Told::Shown { state, floor }) => self.on_shown(at, answer.from, state, floor, &mut out),
-            (Stage::Raising, Told::Done { floor, .. }) => self.on_raised(answer.from, floor, &mut out),
-            (Stage::Erasing, told) => self.on_erased(at, answer.from, &told, &mut out),
+            (CollectionStage::Showing | CollectionStage::Confirming, Told::Shown { state, floor }) => {
+                self.on_shown(at, answer.from, state, floor, &mut out)
+            }
+            (CollectionStage::Raising, Told::Done { floor, .. }) => self.on_raised(answer.from, floor, &mut out),
+            (CollectionStage::Erasing, told) => self.on_erased(at, answer.from, &told, &mut out),
             // Another phase, or a replica that does not count itself in: not now.
             (_, Told::Refused(_)) => self.end(&mut out),
             _ => {}
@@ -180,19 +182,19 @@ impl Collector {
             return;
         }
         let (stage, floor, now, options) = (self.stage, self.floor, self.now, self.options);
-        if stage == Stage::Showing {
+        if stage == CollectionStage::Showing {
             let apart = self.keys.iter().filter(|(_, candidate)| candidate.is_apart(now, &options));
             self.apart = apart.map(|(key, _)| key.clone()).collect();
         }
         self.keys.retain_mut(|(_, candidate)| match stage {
-            Stage::Showing => candidate.is_forgettable(now, &options),
+            CollectionStage::Showing => candidate.is_forgettable(now, &options),
             _ => candidate.is_unchanged(floor),
         });
-        if stage == Stage::Showing {
+        if stage == CollectionStage::Showing {
             // Above what is forgotten, and no higher: a floor takes away every promise below it, of keys that are in use as well.
             self.floor = self.keys.iter().map(|(_, candidate)| candidate.floor).max().unwrap_or(0);
         }
-        let next = if stage == Stage::Showing { Stage::Raising } else { Stage::Erasing };
+        let next = if stage == CollectionStage::Showing { CollectionStage::Raising } else { CollectionStage::Erasing };
         self.enter(next, out);
     }
 
@@ -211,7 +213,7 @@ impl Collector {
             self.raised |= self.configuration.vote_of(from);
         }
         if self.is_everybody(self.raised) {
-            self.enter(Stage::Confirming, out);
+            self.enter(CollectionStage::Confirming, out);
         }
     }
 
@@ -227,14 +229,14 @@ impl Collector {
         }
     }
 
-    fn enter(&mut self, stage: Stage, out: &mut Vec<CollectOutput>) {
+    fn enter(&mut self, stage: CollectionStage, out: &mut Vec<CollectOutput>) {
         if self.keys.is_empty() {
             return self.end(out);
         }
         self.stage = stage;
         for (_, candidate) in &mut self.keys {
             candidate.answered = Votes::NOBODY;
-            if stage == Stage::Confirming {
+            if stage == CollectionStage::Confirming {
                 candidate.shown.clear();
             }
         }
@@ -245,7 +247,7 @@ impl Collector {
     /// Asks those who have not answered in this stage.
     fn ask(&self, out: &mut Vec<CollectOutput>) {
         let everybody = self.configuration.everybody();
-        if self.stage == Stage::Raising {
+        if self.stage == CollectionStage::Raising {
             let missing = self.configuration.those(everybody.without(self.raised));
             missing.for_each(|to| out.push(self.request(to, 0, Ask::SetFloor { floor: self.floor })));
         } else {
@@ -257,9 +259,9 @@ impl Collector {
         out.push(CollectOutput::After { micros: self.options.resend_micros });
     }
 
-    fn ask_of(&self, key: &KeyName, candidate: &Candidate) -> Ask {
+    fn ask_of(&self, key: &KeyName, candidate: &CollectionCandidate) -> Ask {
         match self.stage {
-            Stage::Erasing => Ask::Erase { key: key.clone(), ballot: candidate.ballot, floor: self.floor },
+            CollectionStage::Erasing => Ask::Erase { key: key.clone(), ballot: candidate.ballot, floor: self.floor },
             _ => Ask::Read { key: key.clone(), known: Ballot::NONE },
         }
     }
@@ -278,20 +280,22 @@ impl Collector {
     }
 
     fn end(&mut self, out: &mut Vec<CollectOutput>) {
-        if self.stage == Stage::Ended {
+        if self.stage == CollectionStage::Ended {
             return;
         }
         let everybody = self.configuration.everybody();
-        let silent = |candidate: &Candidate| everybody.without(if self.stage == Stage::Raising { self.raised } else { candidate.answered });
+        let silent = |candidate: &CollectionCandidate| {
+            everybody.without(if self.stage == CollectionStage::Raising { self.raised } else { candidate.answered })
+        };
         let missing = self.keys.iter().fold(Votes::NOBODY, |missing, (_, candidate)| missing | silent(candidate));
         let missing = self.configuration.those(missing).collect();
         let forgotten = self.keys.iter().filter(|(_, candidate)| candidate.erased.contains(everybody)).count();
-        self.stage = Stage::Ended;
+        self.stage = CollectionStage::Ended;
         out.push(CollectOutput::Ended { forgotten, missing, apart: std::mem::take(&mut self.apart) });
     }
 }
 
-impl Candidate {
+impl CollectionCandidate {
     /// Q16a, b: all show one ballot, and its tombstone is past every retry. Or all show nothing but promises.
     fn is_forgettable(&mut self, now: WallMicros, options: &CollectorOptions) -> bool {
         let Some(first) = self.shown.values().next() else { return false };

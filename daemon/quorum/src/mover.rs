@@ -79,7 +79,7 @@ pub struct MoveProgress {
 }
 
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
-enum Stage {
+enum MoveStage {
     Sealing,
     Listing,
     Certifying,
@@ -88,7 +88,7 @@ enum Stage {
 
 /// What the sealed majority has shown of a key.
 #[derive(Debug, Clone, Default)]
-struct Listed {
+struct SealedKey {
     /// Who has shown it.
     shown: Votes,
     /// Who has shown the highest record.
@@ -99,7 +99,7 @@ struct Listed {
 
 /// A key that is being certified.
 #[derive(Debug, Clone, Default)]
-struct Certifying {
+struct CertifyingKey {
     taken: Votes,
     refused: Votes,
     is_identifying: bool,
@@ -111,14 +111,14 @@ pub struct Mover {
     id: RoundId,
     options: MoverOptions,
     configuration: Arc<Configuration>,
-    stage: Stage,
+    stage: MoveStage,
     sealed: Votes,
     /// Who is being listed, and from where on; `None` when complete.
     listing: BTreeMap<Member, Option<Option<KeyName>>>,
-    keys: BTreeMap<KeyName, Listed>,
+    keys: BTreeMap<KeyName, SealedKey>,
     order: Vec<KeyName>,
     next: usize,
-    certifying: BTreeMap<usize, Certifying>,
+    certifying: BTreeMap<usize, CertifyingKey>,
     carried: Votes,
     certified: usize,
     slot_promised: Ballot,
@@ -137,7 +137,7 @@ impl Mover {
             id: RoundId::new(Asker::Mover, number),
             options,
             configuration,
-            stage: Stage::Sealing,
+            stage: MoveStage::Sealing,
             sealed: Votes::NOBODY,
             listing: BTreeMap::new(),
             keys: BTreeMap::new(),
@@ -163,7 +163,7 @@ impl Mover {
     pub fn start(&mut self) -> Vec<MoveOutput> {
         let mut out = Vec::new();
         if self.configuration.next.is_none() {
-            self.stage = Stage::Ended;
+            self.stage = MoveStage::Ended;
             return vec![MoveOutput::Superseded];
         }
         self.resend(&mut out);
@@ -187,14 +187,14 @@ impl Mover {
     /// An acceptor has answered.
     pub fn answer(&mut self, answer: Answer) -> Vec<MoveOutput> {
         let mut out = Vec::new();
-        if self.stage == Stage::Ended || answer.tag.round != self.id {
+        if self.stage == MoveStage::Ended || answer.tag.round != self.id {
             return out;
         }
         self.pause_times = 1;
         if let Told::Refused(nack) = &answer.told
             && nack.phase > self.configuration.phase
         {
-            self.stage = Stage::Ended;
+            self.stage = MoveStage::Ended;
             return vec![MoveOutput::Superseded];
         }
         match answer.tag.step {
@@ -217,7 +217,7 @@ impl Mover {
             self.fill_window(&mut out);
         } else if let Some(certifying) = self.certifying.get_mut(&at) {
             // Tried again when requests are: at once, two movers would keep each other from ever ending.
-            *certifying = Certifying::default();
+            *certifying = CertifyingKey::default();
         }
         self.end(&mut out);
         out
@@ -225,7 +225,7 @@ impl Mover {
 
     fn on_seal(&mut self, answer: &Answer, out: &mut Vec<MoveOutput>) {
         let Told::Done { slot_promised, floor } = answer.told else { return };
-        if self.stage != Stage::Sealing {
+        if self.stage != MoveStage::Sealing {
             return;
         }
         self.raise(slot_promised, floor);
@@ -236,11 +236,11 @@ impl Mover {
             return;
         }
         if self.options.mutation == Some(Mutation::NoSweep) {
-            self.stage = Stage::Certifying;
+            self.stage = MoveStage::Certifying;
             self.carried = self.configuration.everybody();
             return;
         }
-        self.stage = Stage::Listing;
+        self.stage = MoveStage::Listing;
         self.listing = self.configuration.those(self.sealed).map(|member| (member, Some(None))).collect();
         self.resend(out);
     }
@@ -252,7 +252,7 @@ impl Mover {
         let Some(Some(after)) = self.listing.get(&from) else { return };
         // A page that came twice, or late, begins before what is expected.
         let is_expected = keys.first().is_none_or(|(first, _)| after.as_ref().is_none_or(|after| first > after));
-        if self.stage != Stage::Listing || !is_expected {
+        if self.stage != MoveStage::Listing || !is_expected {
             return;
         }
         self.steps += 1;
@@ -276,7 +276,7 @@ impl Mover {
         if self.listing.values().any(Option::is_some) {
             return;
         }
-        self.stage = Stage::Certifying;
+        self.stage = MoveStage::Certifying;
         self.order = self.keys.keys().cloned().collect();
         self.carry(out);
         self.fill_window(out);
@@ -321,7 +321,7 @@ impl Mover {
         while self.certifying.len() < self.options.window.max(1) && self.next < self.order.len() {
             let at = self.next;
             self.next += 1;
-            self.certifying.insert(at, Certifying::default());
+            self.certifying.insert(at, CertifyingKey::default());
             self.certify(at, out);
         }
     }
@@ -341,7 +341,7 @@ impl Mover {
         }
     }
 
-    fn copy(&self, key: Option<(&KeyName, &Listed)>) -> Ask {
+    fn copy(&self, key: Option<(&KeyName, &SealedKey)>) -> Ask {
         Ask::Copy {
             key: key.map(|(key, _)| key.clone()),
             record: key.and_then(|(_, listed)| listed.best.clone()),
@@ -354,18 +354,18 @@ impl Mover {
     /// Asks again for everything that this stage still waits for.
     fn resend(&mut self, out: &mut Vec<MoveOutput>) {
         match self.stage {
-            Stage::Sealing => {
+            MoveStage::Sealing => {
                 let current = self.configuration.current.iter().map(|replica| replica.member);
                 self.send(current, SEAL, &Ask::Seal, out);
             }
-            Stage::Listing => {
+            MoveStage::Listing => {
                 for (&member, after) in &self.listing {
                     if let Some(after) = after {
                         self.send([member], LIST, &Ask::List { after: after.clone() }, out);
                     }
                 }
             }
-            Stage::Certifying => {
+            MoveStage::Certifying => {
                 self.carry(out);
                 let copying: Vec<usize> =
                     self.certifying.iter().filter(|(_, certifying)| !certifying.is_identifying).map(|(&at, _)| at).collect();
@@ -373,15 +373,15 @@ impl Mover {
                     self.certify(at, out);
                 }
             }
-            Stage::Ended => return,
+            MoveStage::Ended => return,
         }
         out.push(MoveOutput::After { micros: self.options.resend_micros * self.pause_times });
     }
 
     fn end(&mut self, out: &mut Vec<MoveOutput>) {
         let is_carried = self.configuration.is_majority_of_next(self.carried);
-        if self.stage == Stage::Certifying && is_carried && self.certifying.is_empty() && self.next == self.order.len() {
-            self.stage = Stage::Ended;
+        if self.stage == MoveStage::Certifying && is_carried && self.certifying.is_empty() && self.next == self.order.len() {
+            self.stage = MoveStage::Ended;
             out.push(MoveOutput::Certified);
         }
     }
@@ -402,7 +402,7 @@ impl Mover {
     }
 }
 
-impl Listed {
+impl SealedKey {
     fn add(&mut self, from: Votes, state: KeyState) {
         let (ballot, highest) = (state.ballot(), accepted_ballot(self.best.as_ref()));
         self.promised = self.promised.max(state.promised);

@@ -133,7 +133,7 @@ pub struct StreamGap {
 }
 
 #[derive(Debug, Clone)]
-struct Stream {
+struct InvalidationStream {
     opening: Opening,
     is_live: bool,
     processed: Position,
@@ -147,7 +147,7 @@ struct Stream {
     shown_before: Hlc,
 }
 
-impl Stream {
+impl InvalidationStream {
     fn new(opening: Opening, shown_before: Hlc) -> Self {
         Self {
             opening,
@@ -186,7 +186,7 @@ impl Stream {
 /// The holder's end of the invalidation streams, one from each replica. Takes some 64 bytes for each invalidation that is remembered.
 #[derive(Debug, Clone)]
 pub struct Streams {
-    replicas: BTreeMap<NodeId, Stream>,
+    replicas: BTreeMap<NodeId, InvalidationStream>,
     remembered_max: usize,
 }
 
@@ -203,8 +203,8 @@ impl Streams {
     pub fn open(&mut self, replica: NodeId, opening: Opening) {
         let earlier = self.replicas.get(&replica);
         if earlier.is_none_or(|earlier| earlier.opening < opening) {
-            let shown_before = earlier.map_or(Hlc::ZERO, Stream::shown);
-            self.replicas.insert(replica, Stream::new(opening, shown_before));
+            let shown_before = earlier.map_or(Hlc::ZERO, InvalidationStream::shown);
+            self.replicas.insert(replica, InvalidationStream::new(opening, shown_before));
         }
     }
 
@@ -261,7 +261,7 @@ impl Streams {
         opening: Opening,
         found: Position,
         due: fn(Position) -> Position,
-    ) -> Result<&mut Stream, StreamGap> {
+    ) -> Result<&mut InvalidationStream, StreamGap> {
         let nothing = StreamGap { processed: Position(0), found };
         let stream = self.replicas.get_mut(&replica).filter(|stream| stream.is(opening)).ok_or(nothing)?;
         if found == due(stream.processed) {

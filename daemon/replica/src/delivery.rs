@@ -32,14 +32,14 @@ pub struct Lapse {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Progress {
+struct PeerProgress {
     acknowledged: Sequence,
     epoch: Epoch,
     pass: Pass,
     lapse: Option<Lapse>,
 }
 
-impl Progress {
+impl PeerProgress {
     /// Up to where the peer has everything.
     fn has(&self) -> Sequence {
         self.lapse.map_or(self.acknowledged, |lapse| lapse.from)
@@ -68,7 +68,7 @@ impl Progress {
 /// has gone from the log.
 #[derive(Debug, Clone)]
 pub struct Delivery {
-    peers: BTreeMap<NodeId, Progress>,
+    peers: BTreeMap<NodeId, PeerProgress>,
     epoch: Epoch,
     head: Sequence,
     trimmed: Sequence,
@@ -88,7 +88,7 @@ impl Delivery {
     pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>) {
         let mut kept = BTreeMap::new();
         for peer in peers {
-            let progress = self.peers.get(&peer).copied().unwrap_or_else(|| self.begun_anew(Progress::default()));
+            let progress = self.peers.get(&peer).copied().unwrap_or_else(|| self.begun_anew(PeerProgress::default()));
             kept.insert(peer, progress);
         }
         self.peers = kept;
@@ -114,17 +114,17 @@ impl Delivery {
         self.epoch = self.epoch.max(epoch);
         for peer in gained {
             if let Some(progress) = self.peers.get(&peer).copied() {
-                let again = Progress { pass: Pass(progress.pass.0 + 1), ..self.begun_anew(progress) };
+                let again = PeerProgress { pass: Pass(progress.pass.0 + 1), ..self.begun_anew(progress) };
                 self.peers.insert(peer, again);
             }
         }
     }
 
     /// A peer that is to be sent the log from its oldest operation on, and was filled with what every replica has. One that is lapsed stays so.
-    fn begun_anew(&self, progress: Progress) -> Progress {
+    fn begun_anew(&self, progress: PeerProgress) -> PeerProgress {
         let through = progress.lapse.map_or(self.trimmed, |lapse| lapse.through.max(self.trimmed));
         let lapse = (self.delivered < through).then_some(Lapse { from: self.delivered, through });
-        Progress { acknowledged: through, lapse, ..progress }
+        PeerProgress { acknowledged: through, lapse, ..progress }
     }
 
     /// In pass `pass`, a peer was sent everything that it needs up to and including `sequence` and has it durably; it knew placement
@@ -208,8 +208,8 @@ impl Delivery {
 
     fn advance(&mut self, head: Sequence) {
         self.head = self.head.max(head);
-        let least = |place: fn(&Progress) -> Sequence| self.peers.values().map(place).min().unwrap_or(head).min(head);
-        let (acknowledged, had) = (least(|p| p.acknowledged), least(Progress::has));
+        let least = |place: fn(&PeerProgress) -> Sequence| self.peers.values().map(place).min().unwrap_or(head).min(head);
+        let (acknowledged, had) = (least(|p| p.acknowledged), least(PeerProgress::has));
         if self.is_behind() {
             self.trimmed = self.trimmed.max(acknowledged.min(self.lapsed_through));
         } else {

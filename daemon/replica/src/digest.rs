@@ -174,7 +174,7 @@ fn fold<T: Default>(sums: &[u128], hash: impl Fn(&[u8]) -> T) -> T {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Compact {
+struct CompactDigest {
     present: [u8; BUCKETS / 8],
     sums: Sums,
 }
@@ -183,13 +183,13 @@ impl Serialize for SlotDigest {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut present = [0; BUCKETS / 8];
         self.buckets.iter().for_each(|bucket| present[usize::from(bucket / 8)] |= 1 << (bucket % 8));
-        Compact { present, sums: Sums(self.sums.clone()) }.serialize(serializer)
+        CompactDigest { present, sums: Sums(self.sums.clone()) }.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for SlotDigest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Compact { present, sums: Sums(sums) } = Compact::deserialize(deserializer)?;
+        let CompactDigest { present, sums: Sums(sums) } = CompactDigest::deserialize(deserializer)?;
         let is_present = |bucket: &u8| present[usize::from(bucket / 8)] & 1 << (bucket % 8) != 0;
         let buckets: Vec<u8> = (0..=u8::MAX).filter(is_present).collect();
         if buckets.len() != sums.len() || sums.contains(&0) {

@@ -23,7 +23,7 @@ pub(crate) struct KeyAddress {
 
 /// Why a `NAMESPACE/KEY` is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum InvalidAddress {
+pub(crate) enum InvalidKeyAddress {
     /// There is no slash.
     #[error("NAMESPACE/KEY is wanted, such as data/greeting; there is no slash")]
     NoSlash,
@@ -39,11 +39,11 @@ impl KeyAddress {
     /// Splits at the first slash; what follows is the key as it is, of any bytes.
     ///
     /// # Errors
-    /// See [`InvalidAddress`].
-    pub(crate) fn parse(text: &OsStr) -> Result<Self, InvalidAddress> {
+    /// See [`InvalidKeyAddress`].
+    pub(crate) fn parse(text: &OsStr) -> Result<Self, InvalidKeyAddress> {
         let bytes = text.as_bytes();
-        let slash = bytes.iter().position(|&b| b == b'/').ok_or(InvalidAddress::NoSlash)?;
-        let namespace = std::str::from_utf8(&bytes[..slash]).map_err(|_| InvalidAddress::NamespaceText)?;
+        let slash = bytes.iter().position(|&b| b == b'/').ok_or(InvalidKeyAddress::NoSlash)?;
+        let namespace = std::str::from_utf8(&bytes[..slash]).map_err(|_| InvalidKeyAddress::NamespaceText)?;
         Ok(Self { namespace: Namespace::new(namespace)?, key: Key::new(bytes[slash + 1..].to_vec())? })
     }
 }
@@ -105,7 +105,7 @@ pub(crate) fn os_string(bytes: &[u8]) -> OsString {
 mod tests {
     use super::*;
 
-    fn address(text: &str) -> Result<KeyAddress, InvalidAddress> {
+    fn address(text: &str) -> Result<KeyAddress, InvalidKeyAddress> {
         KeyAddress::parse(OsStr::new(text))
     }
 
@@ -123,10 +123,10 @@ mod tests {
 
     #[test]
     fn malformed_addresses_say_what_is_wanted() {
-        assert_eq!(address("data"), Err(InvalidAddress::NoSlash));
-        assert!(matches!(address("Data/x"), Err(InvalidAddress::Name(_))));
-        assert!(matches!(address("data/"), Err(InvalidAddress::Name(_))));
-        assert!(matches!(address(&format!("data/{}", "x".repeat(1025))), Err(InvalidAddress::Name(_))));
+        assert_eq!(address("data"), Err(InvalidKeyAddress::NoSlash));
+        assert!(matches!(address("Data/x"), Err(InvalidKeyAddress::Name(_))));
+        assert!(matches!(address("data/"), Err(InvalidKeyAddress::Name(_))));
+        assert!(matches!(address(&format!("data/{}", "x".repeat(1025))), Err(InvalidKeyAddress::Name(_))));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use isochrone_ident::{Namespace, NodeId, Region};
 
 use super::address::{KeyAddress, KeyAddressParser};
-use super::bearer::Bearer;
+use super::bearer::BearerSource;
 use super::lock::LockArgs;
 use super::node_digits::NodeDigits;
 use super::sites::{ProxyArgs, PurgeArgs, WarmArgs, WhyArgs};
@@ -32,13 +32,13 @@ Exit codes:
 /// A geo-distributed edge cache: data lives near those who ask for it, and every answer says how far from now it may be.
 #[derive(Debug, Parser)]
 #[command(name = "isochrone", version, after_help = EXIT_CODES, max_term_width = 110, propagate_version = true)]
-pub(crate) struct Cli {
+pub(crate) struct CommandLine {
     /// How results are written to stdout: for people, or one JSON value (NDJSON for many). Errors follow, on stderr.
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Text, env = "ISOCHRONE_OUTPUT")]
     pub(crate) output: OutputFormat,
     /// What to do.
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: CliCommand,
 }
 
 /// How results are written.
@@ -55,7 +55,7 @@ pub(crate) const WATCHDOG: &str = "lock-watchdog";
 
 /// The commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CliCommand {
     /// Run several regions on this machine, with the delays that real ones have between them.
     Dev(DevArgs),
     /// Run one daemon.
@@ -140,10 +140,10 @@ pub(crate) enum Command {
 
 /// How a daemon is spoken to.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Access {
+pub(crate) struct DaemonAccess {
     /// The token.
     #[command(flatten)]
-    pub(crate) bearer: Bearer,
+    pub(crate) bearer: BearerSource,
     /// CA certificates (PEM) to trust for https, instead of this machine's.
     #[arg(long, env = "ISOCHRONE_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
@@ -160,7 +160,7 @@ pub(crate) struct DataAccess {
     pub(crate) url: String,
     /// How it is spoken to.
     #[command(flatten)]
-    pub(crate) access: Access,
+    pub(crate) access: DaemonAccess,
 }
 
 /// Where the admin API is.
@@ -171,7 +171,7 @@ pub(crate) struct AdminAccess {
     pub(crate) admin_url: String,
     /// How it is spoken to.
     #[command(flatten)]
-    pub(crate) access: Access,
+    pub(crate) access: DaemonAccess,
 }
 
 /// `isochrone dev`.
@@ -479,7 +479,7 @@ pub(crate) struct GetArgs {
 
 /// What must hold for a write to be applied. In strong namespaces, which can tell.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Conditions {
+pub(crate) struct WriteConditions {
     /// Only if the key's ETag is one of these, as `get -o json` shows it; `*`: only if the key is there.
     #[arg(long, value_name = "ETAG", value_delimiter = ',')]
     pub(crate) if_match: Vec<String>,
@@ -526,7 +526,7 @@ pub(crate) struct PutArgs {
     pub(crate) content_type: Option<String>,
     /// What must hold.
     #[command(flatten)]
-    pub(crate) conditions: Conditions,
+    pub(crate) conditions: WriteConditions,
     /// Name of this write: repeated within ten minutes, it is applied once [default: a random one].
     #[arg(long)]
     pub(crate) idempotency_key: Option<String>,
@@ -546,7 +546,7 @@ pub(crate) struct DelArgs {
     pub(crate) key: KeyAddress,
     /// What must hold.
     #[command(flatten)]
-    pub(crate) conditions: Conditions,
+    pub(crate) conditions: WriteConditions,
     /// Name of this write: repeated within ten minutes, it is applied once [default: a random one].
     #[arg(long)]
     pub(crate) idempotency_key: Option<String>,
@@ -597,7 +597,7 @@ pub(crate) struct WatchArgs {
     pub(crate) url: Vec<String>,
     /// How it is spoken to. Here --timeout is how long a daemon may say nothing: more than its watch.heartbeat.
     #[command(flatten)]
-    pub(crate) access: Access,
+    pub(crate) access: DaemonAccess,
 }
 
 /// `isochrone import`.
@@ -706,13 +706,13 @@ mod tests {
 
     use super::*;
 
-    fn parse(line: &str) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(line.split(' '))
+    fn parse(line: &str) -> Result<CommandLine, clap::Error> {
+        CommandLine::try_parse_from(line.split(' '))
     }
 
     #[test]
     fn the_definition_holds_together() {
-        Cli::command().debug_assert();
+        CommandLine::command().debug_assert();
     }
 
     #[test]
@@ -724,7 +724,7 @@ mod tests {
             }
             command.get_subcommands().filter(|c| c.get_name() != "help").for_each(walk);
         }
-        walk(&Cli::command());
+        walk(&CommandLine::command());
     }
 
     #[test]
@@ -752,7 +752,7 @@ mod tests {
     #[test]
     fn serve_takes_several_seeds_and_settings() {
         let cli = parse("isochrone serve --config n.toml --join a:1,b:2 --set log.filter=debug").expect("parses");
-        let Command::Serve(serve) = cli.command else { panic!("serve") };
+        let CliCommand::Serve(serve) = cli.command else { panic!("serve") };
         assert_eq!(serve.join, ["a:1", "b:2"]);
         assert_eq!(serve.settings, [("log.filter".to_owned(), "debug".to_owned())]);
     }
@@ -767,7 +767,7 @@ mod tests {
     #[test]
     fn lock_takes_a_command_with_flags_of_its_own_and_several_daemons() {
         let cli = parse("isochrone lock deploy --url http://a:1,http://b:2 --url http://c:3 -- make -j 4 --url x").expect("parses");
-        let Command::Lock(lock) = cli.command else { panic!("lock") };
+        let CliCommand::Lock(lock) = cli.command else { panic!("lock") };
         assert_eq!((lock.name.as_str(), lock.urls.len(), lock.command.len()), ("deploy", 3, 5));
         assert!(parse("isochrone lock deploy --show").is_ok());
         for wrong in
@@ -780,7 +780,7 @@ mod tests {
     #[test]
     fn incr_adds_one_and_takes_negative_numbers() {
         let by = |line: &str| match parse(line).map(|cli| cli.command) {
-            Ok(Command::Incr(incr)) => Some(incr.by),
+            Ok(CliCommand::Incr(incr)) => Some(incr.by),
             _ => None,
         };
         assert_eq!(by("isochrone incr data/hits"), Some(1));
@@ -794,7 +794,7 @@ mod tests {
     #[test]
     fn a_watch_takes_several_daemons() {
         let cli = parse("isochrone watch data --prefix a/ --url http://a:1,http://b:2").expect("parses");
-        let Command::Watch(watch) = cli.command else { panic!("watch") };
+        let CliCommand::Watch(watch) = cli.command else { panic!("watch") };
         assert_eq!((watch.url.len(), watch.prefix.as_str(), watch.no_values), (2, "a/", false));
         assert!(parse("isochrone watch").is_err() && parse("isochrone watch Data").is_err());
     }

@@ -7,12 +7,12 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use http::HeaderValue;
 
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 
 /// What can be typed, or stand in the environment.
 #[derive(Args)]
 #[group(skip)]
-struct Flags {
+struct TokenFlags {
     /// Bearer token. Better given by --token-file or ISOCHRONE_TOKEN: a command line can be seen by others.
     #[arg(long, env = "ISOCHRONE_TOKEN", hide_env_values = true)]
     token: Option<String>,
@@ -23,7 +23,7 @@ struct Flags {
 
 /// Where the token is.
 #[derive(Clone, Default)]
-pub(crate) enum Bearer {
+pub(crate) enum BearerSource {
     /// None is sent.
     #[default]
     Nobody,
@@ -33,7 +33,7 @@ pub(crate) enum Bearer {
     File(PathBuf),
 }
 
-impl std::fmt::Debug for Bearer {
+impl std::fmt::Debug for BearerSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Nobody => f.write_str("Nobody"),
@@ -43,19 +43,19 @@ impl std::fmt::Debug for Bearer {
     }
 }
 
-impl Args for Bearer {
+impl Args for BearerSource {
     fn augment_args(command: Command) -> Command {
-        Flags::augment_args(command)
+        TokenFlags::augment_args(command)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        Flags::augment_args_for_update(command)
+        TokenFlags::augment_args_for_update(command)
     }
 }
 
-impl FromArgMatches for Bearer {
+impl FromArgMatches for BearerSource {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let Flags { token, token_file } = Flags::from_arg_matches(matches)?;
+        let TokenFlags { token, token_file } = TokenFlags::from_arg_matches(matches)?;
         let is_typed = |flag| matches.value_source(flag) == Some(ValueSource::CommandLine);
         Self::choose(token.map(|token| (token, is_typed("token"))), token_file.map(|path| (path, is_typed("token_file"))))
             .ok_or_else(|| clap::Error::raw(ErrorKind::ArgumentConflict, "--token and --token-file are both given: one is enough\n"))
@@ -67,7 +67,7 @@ impl FromArgMatches for Bearer {
     }
 }
 
-impl Bearer {
+impl BearerSource {
     /// What is meant by a token and a file, each with whether it was typed; nothing when both were.
     fn choose(token: Option<(String, bool)>, file: Option<(PathBuf, bool)>) -> Option<Self> {
         // A variable without a value is as good as none.
@@ -85,18 +85,18 @@ impl Bearer {
     ///
     /// # Errors
     /// When the file cannot be read, or what it has is no token.
-    pub(crate) fn header(&self) -> Result<Option<HeaderValue>, Failure> {
+    pub(crate) fn header(&self) -> Result<Option<HeaderValue>, CommandFailure> {
         let token = match self {
             Self::Nobody => return Ok(None),
             Self::Token(token) => token.clone(),
-            Self::File(path) => super::text_file::read(path).map_err(|error| Failure::file("read the token in", path, &error))?,
+            Self::File(path) => super::text_file::read(path).map_err(|error| CommandFailure::file("read the token in", path, &error))?,
         };
         let token = isochrone_text::trim(&token);
         if token.is_empty() {
             return Ok(None);
         }
         let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-            .map_err(|_| Failure::new(Exit::Usage, "the token is none", "it has characters that a header cannot carry"))?;
+            .map_err(|_| CommandFailure::new(ExitReason::Usage, "the token is none", "it has characters that a header cannot carry"))?;
         value.set_sensitive(true);
         Ok(Some(value))
     }
@@ -109,11 +109,12 @@ mod tests {
     #[test]
     fn what_was_typed_goes_before_the_environment() {
         let chosen = |token: Option<(&str, bool)>, file: Option<(&str, bool)>| {
-            let bearer = Bearer::choose(token.map(|(t, typed)| (t.to_owned(), typed)), file.map(|(path, typed)| (path.into(), typed)))?;
+            let bearer =
+                BearerSource::choose(token.map(|(t, typed)| (t.to_owned(), typed)), file.map(|(path, typed)| (path.into(), typed)))?;
             Some(match bearer {
-                Bearer::Nobody => "nobody".to_owned(),
-                Bearer::Token(token) => token,
-                Bearer::File(path) => path.display().to_string(),
+                BearerSource::Nobody => "nobody".to_owned(),
+                BearerSource::Token(token) => token,
+                BearerSource::File(path) => path.display().to_string(),
             })
         };
         let (typed, set) = (true, false);
@@ -133,10 +134,10 @@ mod tests {
 
     #[test]
     fn a_token_with_white_space_around_it_is_taken_and_never_shown() {
-        let bearer = Bearer::Token(" secret\n".to_owned());
+        let bearer = BearerSource::Token(" secret\n".to_owned());
         let value = bearer.header().expect("a token").expect("given");
         assert_eq!(value.to_str().expect("text"), "Bearer secret");
         assert!(!format!("{value:?} {bearer:?}").contains("secret"));
-        assert_eq!(Bearer::Token(" ".to_owned()).header().expect("no token"), None);
+        assert_eq!(BearerSource::Token(" ".to_owned()).header().expect("no token"), None);
     }
 }

@@ -13,7 +13,7 @@ use rand::RngExt;
 use serde_json::json;
 
 use super::args::{CaArgs, CertsCommand, ClientCertArgs, NodeCertArgs, OutputFormat};
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::node_digits::NodeDigits;
 use super::output::show;
 use super::wall_now;
@@ -26,7 +26,7 @@ const ED25519_AUTHORITY: &str = "Browsers and Apple's clients refuse this certif
 ///
 /// # Errors
 /// When a file is in the way, or cannot be read, written or understood. Nothing is half written.
-pub(crate) fn certs(command: &CertsCommand, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) fn certs(command: &CertsCommand, format: OutputFormat) -> Result<(), CommandFailure> {
     match command {
         CertsCommand::Ca(args) => ca(args, format),
         CertsCommand::Node(args) => node(args, format),
@@ -35,7 +35,7 @@ pub(crate) fn certs(command: &CertsCommand, format: OutputFormat) -> Result<(), 
     }
 }
 
-fn ca(args: &CaArgs, format: OutputFormat) -> Result<(), Failure> {
+fn ca(args: &CaArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let files = make_way(&args.dir, &["ca.crt", "ca.key"], args.force)?;
     let ca = create_ca_for_clients(&args.cluster, wall_now(), args.valid_for).map_err(|error| not_made(&error))?;
     write(&ca, &args.dir, "ca")?;
@@ -48,7 +48,7 @@ fn ca(args: &CaArgs, format: OutputFormat) -> Result<(), Failure> {
     tell(format, &files, json!({"cluster": args.cluster}), &next)
 }
 
-fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), Failure> {
+fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let files = make_way(&args.dir, &["node.crt", "node.key", "ca.crt"], args.force)?;
     let ca = read_ca(&args.ca_dir)?;
     let held = identity_in(&files[0]).filter(|held| held.cluster == args.cluster && held.region == args.region);
@@ -60,7 +60,7 @@ fn node(args: &NodeCertArgs, format: OutputFormat) -> Result<(), Failure> {
     let issued = issue_node(&ca, &identity, &args.host, wall_now(), args.valid_for).map_err(|error| not_made(&error))?;
     write(&issued, &args.dir, "node")?;
     let bundle = args.dir.join("ca.crt");
-    fs::write(&bundle, &ca.certificate).map_err(|error| Failure::file("write", &bundle, &error))?;
+    fs::write(&bundle, &ca.certificate).map_err(|error| CommandFailure::file("write", &bundle, &error))?;
     let mut next = format!(
         "The daemon is {node}. Its node file says:\n  [node]\n  cluster = \"{}\"\n  region = \"{}\"\n  [peer]\n  ca = {:?}\n  cert = {:?}\n  key = {:?}\n\
          Renew it before it ends with the same command and --force: the id stays, and the daemon takes up the new files by itself.\n\
@@ -80,7 +80,7 @@ fn identity_in(certificate: &Path) -> Option<PeerIdentity> {
 }
 
 /// The node of the certificate that is renewed may be named by the first digits of its id.
-fn renewed(node: &NodeDigits, certificate: &Path) -> Result<NodeId, Failure> {
+fn renewed(node: &NodeDigits, certificate: &Path) -> Result<NodeId, CommandFailure> {
     if let Some(whole) = node.whole() {
         return Ok(whole);
     }
@@ -89,7 +89,7 @@ fn renewed(node: &NodeDigits, certificate: &Path) -> Result<NodeId, Failure> {
     })
 }
 
-fn client(args: &ClientCertArgs, format: OutputFormat) -> Result<(), Failure> {
+fn client(args: &ClientCertArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let names = [format!("{}.crt", args.name), format!("{}.key", args.name)];
     let files = make_way(&args.dir, &[&names[0], &names[1]], args.force)?;
     let ca = read_ca(&args.ca_dir)?;
@@ -100,12 +100,12 @@ fn client(args: &ClientCertArgs, format: OutputFormat) -> Result<(), Failure> {
 }
 
 /// Makes the directory, and sees that none of the files is there, unless they may be overwritten.
-fn make_way(dir: &Path, names: &[&str], is_forced: bool) -> Result<Vec<PathBuf>, Failure> {
-    fs::create_dir_all(dir).map_err(|error| Failure::file("make", dir, &error))?;
-    let dir = fs::canonicalize(dir).map_err(|error| Failure::file("use", dir, &error))?;
+fn make_way(dir: &Path, names: &[&str], is_forced: bool) -> Result<Vec<PathBuf>, CommandFailure> {
+    fs::create_dir_all(dir).map_err(|error| CommandFailure::file("make", dir, &error))?;
+    let dir = fs::canonicalize(dir).map_err(|error| CommandFailure::file("use", dir, &error))?;
     let files: Vec<PathBuf> = names.iter().map(|name| dir.join(name)).collect();
     match files.iter().find(|file| fs::symlink_metadata(file).is_ok()) {
-        Some(file) if !is_forced => Err(Failure::failed(format!("{} is there already", file.display()), "nothing was written")
+        Some(file) if !is_forced => Err(CommandFailure::failed(format!("{} is there already", file.display()), "nothing was written")
             .advise("Give another --dir, or --force to overwrite it.")),
         _ => Ok(files),
     }
@@ -115,17 +115,18 @@ fn make_way(dir: &Path, names: &[&str], is_forced: bool) -> Result<Vec<PathBuf>,
 type DerSections = fn(&[u8]) -> Result<Vec<Vec<u8>>, PemFault>;
 
 /// The authority in the strict form of PEM, however its files were saved.
-pub(super) fn read_ca(dir: &Path) -> Result<CertificatePem, Failure> {
+pub(super) fn read_ca(dir: &Path) -> Result<CertificatePem, CommandFailure> {
     let read = |name: &str, label: &str, der_of: DerSections| {
         let path = dir.join(name);
-        let file =
-            fs::read(&path).map_err(|error| Failure::file("read", &path, &error).advise("Make it first: isochrone certs ca --dir DIR"))?;
-        let sections = der_of(&file).map_err(|fault| Failure::failed(format!("{} cannot be used", path.display()), fault.to_string()))?;
+        let file = fs::read(&path)
+            .map_err(|error| CommandFailure::file("read", &path, &error).advise("Make it first: isochrone certs ca --dir DIR"))?;
+        let sections =
+            der_of(&file).map_err(|fault| CommandFailure::failed(format!("{} cannot be used", path.display()), fault.to_string()))?;
         let strict = |der: &Vec<u8>| {
             let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
             format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
         };
-        Ok::<String, Failure>(sections.iter().map(strict).collect())
+        Ok::<String, CommandFailure>(sections.iter().map(strict).collect())
     };
     Ok(CertificatePem {
         certificate: read("ca.crt", "CERTIFICATE", |file| Ok(isochrone_pem::certificates(file)?.iter().map(|der| der.to_vec()).collect()))?,
@@ -133,13 +134,13 @@ pub(super) fn read_ca(dir: &Path) -> Result<CertificatePem, Failure> {
     })
 }
 
-fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), Failure> {
-    pem.write(dir, stem).map_err(|error| Failure::file("write certificates into", dir, &error))
+fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), CommandFailure> {
+    pem.write(dir, stem).map_err(|error| CommandFailure::file("write certificates into", dir, &error))
 }
 
-fn not_made(error: &IssueError) -> Failure {
-    let exit = if matches!(error, IssueError::Name(_)) { Exit::Usage } else { Exit::Failed };
-    Failure::new(exit, "the certificate was not made", error.to_string())
+fn not_made(error: &IssueError) -> CommandFailure {
+    let exit = if matches!(error, IssueError::Name(_)) { ExitReason::Usage } else { ExitReason::Failed };
+    CommandFailure::new(exit, "the certificate was not made", error.to_string())
 }
 
 /// Seconds since 1970, for a person.
@@ -147,7 +148,7 @@ pub(super) fn date(seconds: i64) -> String {
     httpdate::fmt_http_date(std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds.unsigned_abs()))
 }
 
-fn tell(format: OutputFormat, files: &[PathBuf], mut members: serde_json::Value, next: &str) -> Result<(), Failure> {
+fn tell(format: OutputFormat, files: &[PathBuf], mut members: serde_json::Value, next: &str) -> Result<(), CommandFailure> {
     let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
     members["files"] = json!(names);
     let (_, ends) = fs::read(&files[0]).ok().and_then(|pem| isochrone_gossip::certs::validity(&pem)).unwrap_or_default();
@@ -161,11 +162,11 @@ fn tell(format: OutputFormat, files: &[PathBuf], mut members: serde_json::Value,
 mod tests {
     use clap::Parser;
 
-    use super::super::args::{Cli, Command};
+    use super::super::args::{CliCommand, CommandLine};
     use super::*;
 
-    fn run(line: &str) -> Result<(), Failure> {
-        let Command::Certs(command) = Cli::try_parse_from(line.split(' ')).expect("parses").command else { panic!("certs") };
+    fn run(line: &str) -> Result<(), CommandFailure> {
+        let CliCommand::Certs(command) = CommandLine::try_parse_from(line.split(' ')).expect("parses").command else { panic!("certs") };
         certs(&command, OutputFormat::Text)
     }
 
@@ -175,7 +176,7 @@ mod tests {
         let dir = dir.path().to_str().expect("text");
         let ca = format!("isochrone certs ca --cluster demo --dir {dir}/ca");
         let node = format!("isochrone certs node --cluster demo --ca-dir {dir}/ca --region eu-west --dir {dir}/node");
-        assert_eq!(run(&node).expect_err("no CA yet").exit, Exit::Absent);
+        assert_eq!(run(&node).expect_err("no CA yet").exit, ExitReason::Absent);
         run(&ca).expect("made");
         let first = fs::read(format!("{dir}/ca/ca.key")).expect("read");
         assert!(run(&ca).expect_err("there already").to_string().contains("--force"));
@@ -197,7 +198,7 @@ mod tests {
             let chain = isochrone_pem::certificates(&fs::read(format!("{dir}/node/node.crt")).expect("read")).expect("reads");
             PeerIdentity::of_certificate(&chain[0]).expect("a daemon's").node.to_string()
         };
-        assert_eq!(run(&format!("{node} 0001")).expect_err("there is none yet").exit, Exit::Absent);
+        assert_eq!(run(&format!("{node} 0001")).expect_err("there is none yet").exit, ExitReason::Absent);
         run(&format!("{node} 000102030405060708090a0b0c0d0e0f")).expect("made");
         run(&format!("{node} 0001")).expect("renewed");
         run(node.trim_end_matches(" --node")).expect("renewed under the id that is there");
@@ -212,7 +213,7 @@ mod tests {
         run(&format!("isochrone certs ca --cluster demo --dir {dir}")).expect("made");
         assert_eq!(
             run(&format!("isochrone certs client ../x --cluster demo --ca-dir {dir} --dir {dir}")).expect_err("refused").exit,
-            Exit::Usage
+            ExitReason::Usage
         );
     }
 }

@@ -13,8 +13,8 @@ use rand::RngExt;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
-use super::args::Access;
-use super::failure::{Exit, Failure};
+use super::args::DaemonAccess;
+use super::failure::{CommandFailure, ExitReason};
 use super::handshake::misunderstanding;
 
 /// The largest answer that is not a value: problem bodies, listings' pages, admin documents.
@@ -26,7 +26,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// How patiently a request is repeated when a daemon asks for patience or cannot be reached.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct RetryPatience {
     /// How often it is sent at most, at least 1.
     pub(crate) attempts: u8,
     /// The first pause; each further one is twice as long, half of it left to chance.
@@ -35,7 +35,7 @@ pub(crate) struct Patience {
     pub(crate) pause_max: Duration,
 }
 
-impl Patience {
+impl RetryPatience {
     /// Sent once.
     pub(crate) const NONE: Self = Self::of(1);
 
@@ -54,7 +54,7 @@ impl Patience {
 
 /// What a request carries.
 #[derive(Debug, Clone)]
-pub(crate) enum Payload {
+pub(crate) enum RequestPayload {
     /// Nothing.
     Empty,
     /// These bytes.
@@ -65,7 +65,7 @@ pub(crate) enum Payload {
 
 /// One request.
 #[derive(Debug, Clone)]
-pub(crate) struct Ask {
+pub(crate) struct ApiRequest {
     /// The method.
     pub(crate) method: Method,
     /// Path and query, percent-encoded, from the leading slash on.
@@ -73,29 +73,30 @@ pub(crate) struct Ask {
     /// Headers beside the token.
     pub(crate) headers: HeaderMap,
     /// The body.
-    pub(crate) payload: Payload,
+    pub(crate) payload: RequestPayload,
 }
 
-impl Ask {
+impl ApiRequest {
     /// A request without headers or body.
     pub(crate) fn new(method: Method, path: impl Into<String>) -> Self {
-        Self { method, path: path.into(), headers: HeaderMap::new(), payload: Payload::Empty }
+        Self { method, path: path.into(), headers: HeaderMap::new(), payload: RequestPayload::Empty }
     }
 
     /// The same with a header.
     ///
     /// # Errors
     /// When the text cannot stand in a header.
-    pub(crate) fn header(mut self, name: &'static str, text: &str) -> Result<Self, Failure> {
-        let value = HeaderValue::from_str(text)
-            .map_err(|_| Failure::new(Exit::Usage, format!("{text:?} cannot stand in the header {name}"), "it has control characters"))?;
+    pub(crate) fn header(mut self, name: &'static str, text: &str) -> Result<Self, CommandFailure> {
+        let value = HeaderValue::from_str(text).map_err(|_| {
+            CommandFailure::new(ExitReason::Usage, format!("{text:?} cannot stand in the header {name}"), "it has control characters")
+        })?;
         self.headers.insert(name, value);
         Ok(self)
     }
 
     /// The same with a body.
     #[must_use]
-    pub(crate) fn payload(mut self, payload: Payload) -> Self {
+    pub(crate) fn payload(mut self, payload: RequestPayload) -> Self {
         self.payload = payload;
         self
     }
@@ -106,48 +107,52 @@ impl Ask {
 }
 
 /// Why one attempt gave no answer that can be used.
-enum Fault {
+enum AttemptFault {
     /// It cannot be sent at all; repeating would not help.
-    Final(Failure),
+    Final(CommandFailure),
     /// It may help to repeat it, after the pause that was asked for.
-    Passing(Failure, Option<Duration>),
+    Passing(CommandFailure, Option<Duration>),
 }
 
 /// A daemon's HTTP API.
 #[derive(Debug, Clone)]
-pub(crate) struct Client {
+pub(crate) struct DaemonClient {
     http: reqwest::Client,
     base: String,
     token: Option<HeaderValue>,
-    patience: Patience,
+    patience: RetryPatience,
 }
 
-impl Client {
+impl DaemonClient {
     /// A client of the API at `url`. Nothing is sent yet.
     ///
     /// # Errors
     /// When the URL, the token or the CA file is not what it should be.
-    pub(crate) fn new(url: &str, access: &Access, patience: Patience, connections: usize) -> Result<Self, Failure> {
+    pub(crate) fn new(url: &str, access: &DaemonAccess, patience: RetryPatience, connections: usize) -> Result<Self, CommandFailure> {
         Self::bounded(url, access, patience, connections, |builder| builder.timeout(access.timeout))
     }
 
     /// A client for answers that tell how far something is: `--timeout` bounds each pause in them, not the whole.
     ///
     /// # Errors
-    /// As [`Client::new`].
-    pub(crate) fn following(url: &str, access: &Access) -> Result<Self, Failure> {
-        Self::bounded(url, access, Patience::NONE, 1, |builder| builder.read_timeout(access.timeout))
+    /// As [`DaemonClient::new`].
+    pub(crate) fn following(url: &str, access: &DaemonAccess) -> Result<Self, CommandFailure> {
+        Self::bounded(url, access, RetryPatience::NONE, 1, |builder| builder.read_timeout(access.timeout))
     }
 
     fn bounded(
         url: &str,
-        access: &Access,
-        patience: Patience,
+        access: &DaemonAccess,
+        patience: RetryPatience,
         connections: usize,
         bound: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandFailure> {
         if !(url.starts_with("http://") || url.starts_with("https://")) {
-            return Err(Failure::new(Exit::Usage, format!("{url:?} is no URL of a daemon"), "it starts with http:// or https://"));
+            return Err(CommandFailure::new(
+                ExitReason::Usage,
+                format!("{url:?} is no URL of a daemon"),
+                "it starts with http:// or https://",
+            ));
         }
         let mut builder = bound(reqwest::Client::builder())
             .no_proxy()
@@ -161,7 +166,7 @@ impl Client {
             // No roots are needed, and a machine without any is no reason to refuse.
             builder = builder.tls_certs_only([]);
         }
-        let http = builder.build().map_err(|error| Failure::failed("cannot set up the HTTP client", chain(&error)))?;
+        let http = builder.build().map_err(|error| CommandFailure::failed("cannot set up the HTTP client", chain(&error)))?;
         let base = url.trim_end_matches('/').to_owned();
         Ok(Self { http, base, token: access.bearer.header()?, patience })
     }
@@ -170,13 +175,13 @@ impl Client {
     ///
     /// # Errors
     /// What the last attempt met. Any status from 400 on is a failure.
-    pub(crate) async fn send(&self, ask: &Ask) -> Result<reqwest::Response, Failure> {
+    pub(crate) async fn send(&self, ask: &ApiRequest) -> Result<reqwest::Response, CommandFailure> {
         let mut attempt = 0;
         loop {
             let (failure, asked) = match self.once(ask).await {
                 Ok(answer) => return Ok(answer),
-                Err(Fault::Final(failure)) => return Err(failure),
-                Err(Fault::Passing(failure, asked)) => (failure, asked),
+                Err(AttemptFault::Final(failure)) => return Err(failure),
+                Err(AttemptFault::Passing(failure, asked)) => (failure, asked),
             };
             attempt += 1;
             if attempt >= self.patience.attempts {
@@ -189,41 +194,41 @@ impl Client {
     /// Sends a request and reads the whole answer, at most 64 MiB.
     ///
     /// # Errors
-    /// As [`Client::send`], and when the answer breaks off.
-    pub(crate) async fn document(&self, ask: &Ask) -> Result<(HeaderMap, Vec<u8>), Failure> {
+    /// As [`DaemonClient::send`], and when the answer breaks off.
+    pub(crate) async fn document(&self, ask: &ApiRequest) -> Result<(HeaderMap, Vec<u8>), CommandFailure> {
         let answer = self.send(ask).await?;
         let headers = answer.headers().clone();
         let (body, is_whole) = read_bounded(answer, DOCUMENT_BYTES_MAX).await.map_err(|error| self.broke_off(&error))?;
-        if is_whole { Ok((headers, body)) } else { Err(Failure::failed("the answer is too large", "more than 64 MiB")) }
+        if is_whole { Ok((headers, body)) } else { Err(CommandFailure::failed("the answer is too large", "more than 64 MiB")) }
     }
 
     /// Sends a request and reads the answer as JSON; an empty one is null.
     ///
     /// # Errors
-    /// As [`Client::document`], and when it is no JSON.
-    pub(crate) async fn json(&self, ask: &Ask) -> Result<Value, Failure> {
+    /// As [`DaemonClient::document`], and when it is no JSON.
+    pub(crate) async fn json(&self, ask: &ApiRequest) -> Result<Value, CommandFailure> {
         let (_, body) = self.document(ask).await?;
         if body.is_empty() {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&body)
-            .map_err(|error| Failure::failed(format!("{}{} did not answer in JSON", self.base, ask.path), error.to_string()))
+            .map_err(|error| CommandFailure::failed(format!("{}{} did not answer in JSON", self.base, ask.path), error.to_string()))
     }
 
     /// An answer that stopped before its end.
-    pub(crate) fn broke_off(&self, error: &reqwest::Error) -> Failure {
-        Failure::new(Exit::Unreachable, format!("the answer of {} broke off", self.base), chain(error))
+    pub(crate) fn broke_off(&self, error: &reqwest::Error) -> CommandFailure {
+        CommandFailure::new(ExitReason::Unreachable, format!("the answer of {} broke off", self.base), chain(error))
     }
 
-    async fn once(&self, ask: &Ask) -> Result<reqwest::Response, Fault> {
+    async fn once(&self, ask: &ApiRequest) -> Result<reqwest::Response, AttemptFault> {
         let mut request = self.http.request(ask.method.clone(), format!("{}{}", self.base, ask.path)).headers(ask.headers.clone());
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.clone());
         }
         request = match &ask.payload {
-            Payload::Empty => request,
-            Payload::Bytes(bytes) => request.body(bytes.clone()),
-            Payload::File(path) => with_file(request, path).await.map_err(Fault::Final)?,
+            RequestPayload::Empty => request,
+            RequestPayload::Bytes(bytes) => request.body(bytes.clone()),
+            RequestPayload::File(path) => with_file(request, path).await.map_err(AttemptFault::Final)?,
         };
         match request.send().await {
             Ok(answer) if answer.status().is_client_error() || answer.status().is_server_error() => Err(refused(answer).await),
@@ -232,35 +237,35 @@ impl Client {
         }
     }
 
-    fn unanswered(&self, ask: &Ask, error: &reqwest::Error) -> Fault {
+    fn unanswered(&self, ask: &ApiRequest, error: &reqwest::Error) -> AttemptFault {
         if error.is_builder() {
-            return Fault::Final(Failure::new(Exit::Usage, format!("cannot ask {}", self.base), chain(error)));
+            return AttemptFault::Final(CommandFailure::new(ExitReason::Usage, format!("cannot ask {}", self.base), chain(error)));
         }
         if let Some(failure) = misunderstanding(&self.base, error) {
-            return Fault::Final(failure);
+            return AttemptFault::Final(failure);
         }
         let failure = if error.is_connect() || !ask.is_write() {
-            Failure::new(Exit::Unreachable, format!("no daemon answers at {}", self.base), chain(error))
+            CommandFailure::new(ExitReason::Unreachable, format!("no daemon answers at {}", self.base), chain(error))
                 .advise("Is it running? Another address is given by --url or --admin-url (ISOCHRONE_URL, ISOCHRONE_ADMIN_URL).")
         } else {
-            Failure::new(Exit::OutcomeUnknown, format!("{} took the request but did not answer", self.base), chain(error))
+            CommandFailure::new(ExitReason::OutcomeUnknown, format!("{} took the request but did not answer", self.base), chain(error))
                 .advise("It may have been applied: run it again with the same --idempotency-key, or look.")
         };
-        Fault::Passing(failure, None)
+        AttemptFault::Passing(failure, None)
     }
 }
 
-async fn refused(answer: reqwest::Response) -> Fault {
+async fn refused(answer: reqwest::Response) -> AttemptFault {
     let status = answer.status();
     let asked = answer.headers().get(RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok()).map(Duration::from_secs);
     let body = read_bounded(answer, PROBLEM_BYTES_MAX).await.map(|(body, _)| body).unwrap_or_default();
-    let failure = Failure::of_answer(status.as_u16(), &body);
+    let failure = CommandFailure::of_answer(status.as_u16(), &body);
     let says_so = failure.problem.as_ref().and_then(|problem| problem["retryable"].as_bool());
     let is_passing = says_so.unwrap_or(matches!(
         status,
         StatusCode::TOO_MANY_REQUESTS | StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT
     ));
-    if is_passing { Fault::Passing(failure, asked) } else { Fault::Final(failure) }
+    if is_passing { AttemptFault::Passing(failure, asked) } else { AttemptFault::Final(failure) }
 }
 
 /// Reads a body up to `bytes_max`; the flag says whether that was all of it.
@@ -277,8 +282,8 @@ async fn read_bounded(mut answer: reqwest::Response, bytes_max: usize) -> Result
 }
 
 /// Gives the request a file's bytes, as many as it has now; should it shrink meanwhile, the attempt fails and nothing is stored.
-async fn with_file(request: reqwest::RequestBuilder, path: &Path) -> Result<reqwest::RequestBuilder, Failure> {
-    let unreadable = |error| Failure::file("read", path, &error);
+async fn with_file(request: reqwest::RequestBuilder, path: &Path) -> Result<reqwest::RequestBuilder, CommandFailure> {
+    let unreadable = |error| CommandFailure::file("read", path, &error);
     let file = tokio::fs::File::open(path).await.map_err(unreadable)?;
     let metadata = file.metadata().await.map_err(unreadable)?;
     if metadata.is_dir() {
@@ -300,9 +305,9 @@ async fn with_file(request: reqwest::RequestBuilder, path: &Path) -> Result<reqw
     Ok(request.header(CONTENT_LENGTH, length).body(reqwest::Body::wrap_stream(pieces)))
 }
 
-fn certificates(path: &Path) -> Result<Vec<reqwest::Certificate>, Failure> {
-    let pem = std::fs::read(path).map_err(|error| Failure::file("read the CA certificates in", path, &error))?;
-    let wrong = |why: String| Failure::new(Exit::Usage, format!("{} has no CA certificate", path.display()), why);
+fn certificates(path: &Path) -> Result<Vec<reqwest::Certificate>, CommandFailure> {
+    let pem = std::fs::read(path).map_err(|error| CommandFailure::file("read the CA certificates in", path, &error))?;
+    let wrong = |why: String| CommandFailure::new(ExitReason::Usage, format!("{} has no CA certificate", path.display()), why);
     let found = isochrone_pem::certificates(&pem).map_err(|fault| wrong(fault.to_string()))?;
     found.iter().map(|der| reqwest::Certificate::from_der(der).map_err(|error| wrong(chain(&error)))).collect()
 }
@@ -327,7 +332,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_and_are_bounded() {
-        let patience = Patience::of(8);
+        let patience = RetryPatience::of(8);
         for attempt in 0..100 {
             let pause = patience.pause(attempt, None);
             assert!(pause <= patience.pause_max);

@@ -9,24 +9,24 @@ use serde_json::{Value, json};
 
 use super::address::{KeyAddress, url_path, url_query};
 use super::args::{AdminAccess, ApplyArgs, MembersAction, MembersArgs, OutputFormat, PlacementArgs, StatusArgs};
-use super::client::{Ask, Client, Patience, Payload};
+use super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use super::config::{invalid, is_there};
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::keys::no_path;
 use super::node_digits::NodeDigits;
 use super::output::{cell, outline, show, table};
 use super::recover::ask;
 use super::{replication, strong, units, wall_now};
 
-pub(super) fn admin(access: &AdminAccess) -> Result<Client, Failure> {
-    Client::new(&access.admin_url, &access.access, Patience::NONE, 1)
+pub(super) fn admin(access: &AdminAccess) -> Result<DaemonClient, CommandFailure> {
+    DaemonClient::new(&access.admin_url, &access.access, RetryPatience::NONE, 1)
 }
 
 /// `isochrone apply`.
 ///
 /// # Errors
 /// When the file cannot be read, or the daemon refuses it.
-pub(crate) async fn apply(args: &ApplyArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn apply(args: &ApplyArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let Some(file) = &args.file else { return show_in_force(&admin(&args.admin)?, format).await };
     let (text, client) = (read_cluster_file(file)?, admin(&args.admin)?);
     let mut expected = args.expect;
@@ -43,27 +43,27 @@ pub(crate) async fn apply(args: &ApplyArgs, format: OutputFormat) -> Result<(), 
     Ok(())
 }
 
-async fn show_in_force(client: &Client, format: OutputFormat) -> Result<(), Failure> {
-    let (headers, body) = client.document(&Ask::new(Method::GET, "/v1/admin/apply")).await?;
+async fn show_in_force(client: &DaemonClient, format: OutputFormat) -> Result<(), CommandFailure> {
+    let (headers, body) = client.document(&ApiRequest::new(Method::GET, "/v1/admin/apply")).await?;
     let revision = headers.get("etag").and_then(|etag| etag.to_str().ok()?.trim_matches('"').parse::<u64>().ok());
     let text = String::from_utf8_lossy(&body).into_owned();
     show(format, &json!({"revision": revision, "text": text}), |_| text)?;
     Ok(())
 }
 
-fn apply_ask(text: String, is_dry_run: bool, expected: Option<u64>) -> Result<Ask, Failure> {
+fn apply_ask(text: String, is_dry_run: bool, expected: Option<u64>) -> Result<ApiRequest, CommandFailure> {
     let path = if is_dry_run { "/v1/admin/apply?dry_run=true" } else { "/v1/admin/apply" };
-    let mut ask = Ask::new(Method::POST, path).header("content-type", "application/toml")?;
+    let mut ask = ApiRequest::new(Method::POST, path).header("content-type", "application/toml")?;
     if let Some(revision) = expected {
         ask = ask.header("if-match", &format!("\"{revision}\""))?;
     }
-    Ok(ask.payload(Payload::Bytes(text.into())))
+    Ok(ask.payload(RequestPayload::Bytes(text.into())))
 }
 
 /// The text to apply. A file is checked here first, where its lines and the secrets that it names are.
-fn read_cluster_file(path: &Path) -> Result<String, Failure> {
+fn read_cluster_file(path: &Path) -> Result<String, CommandFailure> {
     if path == Path::new("-") {
-        return super::text_file::read_from(std::io::stdin()).map_err(|error| Failure::file("read", path, &error));
+        return super::text_file::read_from(std::io::stdin()).map_err(|error| CommandFailure::file("read", path, &error));
     }
     is_there(path)?;
     ClusterSpec::read(path).map(|(_, text)| text).map_err(|problems| invalid(&problems))
@@ -93,9 +93,9 @@ fn indented(text: &str) -> String {
 ///
 /// # Errors
 /// When the daemon cannot be asked.
-pub(crate) async fn status(args: &StatusArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn status(args: &StatusArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let client = admin(&args.admin)?;
-    let mut answer = client.json(&Ask::new(Method::GET, "/v1/admin/status")).await?;
+    let mut answer = client.json(&ApiRequest::new(Method::GET, "/v1/admin/status")).await?;
     for (member, path) in [("replication_report", "/v1/admin/replication"), ("strong_report", "/v1/admin/strong")] {
         if let Some(report) = replication::report(&client, path).await? {
             answer[member] = report;
@@ -170,9 +170,9 @@ pub(super) fn matrix_text(matrix: &Value) -> String {
 ///
 /// # Errors
 /// When the daemon cannot be asked, or refuses.
-pub(crate) async fn members(args: &MembersArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn members(args: &MembersArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let Some(MembersAction::Remove { node, lost, yes, admin: access }) = &args.action else {
-        let answer = admin(&args.admin)?.json(&Ask::new(Method::GET, "/v1/admin/members")).await?;
+        let answer = admin(&args.admin)?.json(&ApiRequest::new(Method::GET, "/v1/admin/members")).await?;
         show(format, &answer, members_text)?;
         return Ok(());
     };
@@ -186,18 +186,18 @@ pub(crate) async fn members(args: &MembersArgs, format: OutputFormat) -> Result<
         ))?;
     }
     let query = if *lost { "?lost=true" } else { "" };
-    client.json(&Ask::new(Method::DELETE, format!("/v1/admin/members/{node}{query}"))).await?;
+    client.json(&ApiRequest::new(Method::DELETE, format!("/v1/admin/members/{node}{query}"))).await?;
     let text = format!("removed {node}; its data is being placed elsewhere (`isochrone placement` shows how far that is)");
     show(format, &json!({"removed": node.to_string()}), |_| text)?;
     Ok(())
 }
 
 /// The member that is meant. A whole id is not looked for: the daemon knows more than its list shows.
-async fn member(client: &Client, digits: &NodeDigits) -> Result<NodeId, Failure> {
+async fn member(client: &DaemonClient, digits: &NodeDigits) -> Result<NodeId, CommandFailure> {
     if let Some(whole) = digits.whole() {
         return Ok(whole);
     }
-    let answer = client.json(&Ask::new(Method::GET, "/v1/admin/members")).await?;
+    let answer = client.json(&ApiRequest::new(Method::GET, "/v1/admin/members")).await?;
     digits.among(ids(&answer)).map_err(|failure| match failure.advice {
         None => failure.advise("`isochrone members` lists them."),
         Some(_) => failure,
@@ -233,18 +233,18 @@ fn members_text(answer: &Value) -> String {
 ///
 /// # Errors
 /// When the daemon cannot be asked, or refuses the change.
-pub(crate) async fn placement(args: &PlacementArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn placement(args: &PlacementArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let client = admin(&args.admin)?;
     let (answer, text): (Value, fn(&Value) -> String) = match (&args.key, &args.plan) {
-        (Some(key), _) => (client.json(&Ask::new(Method::GET, key_path(key)?)).await?, key_placement_text),
+        (Some(key), _) => (client.json(&ApiRequest::new(Method::GET, key_path(key)?)).await?, key_placement_text),
         (None, Some(change)) => (client.json(&plan_ask(&with_whole_id(&client, change).await?)?).await?, plan_text),
-        (None, None) => (client.json(&Ask::new(Method::GET, "/v1/admin/placement")).await?, outline),
+        (None, None) => (client.json(&ApiRequest::new(Method::GET, "/v1/admin/placement")).await?, outline),
     };
     show(format, &answer, text)?;
     Ok(())
 }
 
-fn key_path(address: &KeyAddress) -> Result<String, Failure> {
+fn key_path(address: &KeyAddress) -> Result<String, CommandFailure> {
     Ok(format!("/v1/admin/placement/{}/{}", address.namespace, url_path(&address.key).ok_or_else(|| no_path(&address.key))?))
 }
 
@@ -271,7 +271,7 @@ fn key_placement_text(answer: &Value) -> String {
 }
 
 /// The change with all digits of the node that it names, if it names one.
-async fn with_whole_id(client: &Client, change: &str) -> Result<String, Failure> {
+async fn with_whole_id(client: &DaemonClient, change: &str) -> Result<String, CommandFailure> {
     let named = ["remove=", "capacity="].into_iter().find_map(|verb| Some((verb, change.strip_prefix(verb)?)));
     let Some((verb, rest)) = named.filter(|_| !Path::new(change).exists()) else { return Ok(change.to_owned()) };
     let (node, amount) = rest.find(':').map_or((rest, ""), |colon| rest.split_at(colon));
@@ -283,20 +283,20 @@ async fn with_whole_id(client: &Client, change: &str) -> Result<String, Failure>
 }
 
 /// A change that `--plan` can be asked about: a cluster file, or one of the short forms.
-fn plan_ask(change: &str) -> Result<Ask, Failure> {
+fn plan_ask(change: &str) -> Result<ApiRequest, CommandFailure> {
     let path = Path::new(change);
     if path.exists() || change == "-" {
         return apply_ask(read_cluster_file(path)?, true, None);
     }
     let wrong = || {
-        Failure::new(Exit::Usage, format!("{change:?} is neither a file nor a change"), "")
+        CommandFailure::new(ExitReason::Usage, format!("{change:?} is neither a file nor a change"), "")
             .advise("Give a cluster file, or remove=NODE, capacity=NODE:N, add=REGION[/ZONE][:N], replicas=N.")
     };
     let (verb, what) = change.split_once('=').ok_or_else(wrong)?;
     if !matches!(verb, "remove" | "capacity" | "add" | "replicas") || what.is_empty() {
         return Err(wrong());
     }
-    Ok(Ask::new(Method::GET, format!("/v1/admin/placement?plan={verb}={}", url_query(what.as_bytes()))))
+    Ok(ApiRequest::new(Method::GET, format!("/v1/admin/placement?plan={verb}={}", url_query(what.as_bytes()))))
 }
 
 fn plan_text(answer: &Value) -> String {
@@ -344,7 +344,7 @@ mod tests {
         assert!(plan_ask("remove=00000000000000000000000000000001").expect("a change").path.contains("plan=remove="));
         assert_eq!(plan_ask("add=eu-west/a:200").expect("a change").path, "/v1/admin/placement?plan=add=eu-west%2Fa%3A200");
         for wrong in ["nonsense", "drop=x", "remove="] {
-            assert_eq!(plan_ask(wrong).expect_err("no change").exit, Exit::Usage, "{wrong}");
+            assert_eq!(plan_ask(wrong).expect_err("no change").exit, ExitReason::Usage, "{wrong}");
         }
     }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::args::{ConfigCommand, OutputFormat};
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::named_files::NamedFiles;
 use super::output::show;
 
@@ -15,13 +15,13 @@ use super::output::show;
 ///
 /// # Errors
 /// Everything that is wrong with the files, or a token that is none.
-pub(crate) fn config(command: &ConfigCommand, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) fn config(command: &ConfigCommand, format: OutputFormat) -> Result<(), CommandFailure> {
     match command {
         ConfigCommand::Check { files } => check(files, format),
         ConfigCommand::Show { config, settings } => {
             config.as_deref().map_or(Ok(()), is_there)?;
             if let Some(path) = config
-                && Kind::of(path, &isochrone_text::plain_syntax(&super::text_file::read(path).unwrap_or_default())) == Kind::Cluster
+                && FileKind::of(path, &isochrone_text::plain_syntax(&super::text_file::read(path).unwrap_or_default())) == FileKind::Cluster
             {
                 return super::sites::show_origins(&ClusterSpec::read(path).map_err(|problems| invalid(&problems))?.0, format);
             }
@@ -40,14 +40,14 @@ pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
 }
 
 /// A file that is not there is told apart from one that is wrong.
-pub(super) fn is_there(path: &Path) -> Result<(), Failure> {
-    std::fs::metadata(path).map(drop).map_err(|error| Failure::file("read", path, &error))
+pub(super) fn is_there(path: &Path) -> Result<(), CommandFailure> {
+    std::fs::metadata(path).map(drop).map_err(|error| CommandFailure::file("read", path, &error))
 }
 
 /// Settings that cannot be used, with everything that is wrong.
-pub(super) fn invalid(problems: &Problems) -> Failure {
+pub(super) fn invalid(problems: &Problems) -> CommandFailure {
     let list: Vec<String> = problems.list().iter().map(ToString::to_string).collect();
-    let mut failure = Failure::failed("the settings cannot be used", format!("\n{}", indented(&list)));
+    let mut failure = CommandFailure::failed("the settings cannot be used", format!("\n{}", indented(&list)));
     failure.problem = Some(json!({"problems": list}));
     failure
 }
@@ -57,12 +57,12 @@ fn indented(list: &[String]) -> String {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FileKind {
     Node,
     Cluster,
 }
 
-impl Kind {
+impl FileKind {
     const fn name(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -84,44 +84,44 @@ impl Kind {
 }
 
 /// Checks each file by itself, and the certificates that it names: the environment is not looked at.
-fn check(files: &[PathBuf], format: OutputFormat) -> Result<(), Failure> {
+fn check(files: &[PathBuf], format: OutputFormat) -> Result<(), CommandFailure> {
     let mut checked = Vec::new();
     let mut wrong = 0;
     for path in files {
-        let Checked { kind, problems, notes } = check_file(path)?;
+        let CheckedFile { kind, problems, notes } = check_file(path)?;
         wrong += usize::from(!problems.is_empty());
         let file = path.display().to_string();
         checked.push(json!({"file": file, "kind": kind.name(), "ok": problems.is_empty(), "problems": problems, "notes": notes}));
     }
     show(format, &Value::Array(checked), |checked| checked.as_array().into_iter().flatten().map(checked_text).collect())?;
     if wrong > 0 {
-        return Err(Failure::failed("the settings cannot be used", format!("{wrong} of {} files have mistakes", files.len())));
+        return Err(CommandFailure::failed("the settings cannot be used", format!("{wrong} of {} files have mistakes", files.len())));
     }
     Ok(())
 }
 
 /// What was found in a file.
-struct Checked {
-    kind: Kind,
+struct CheckedFile {
+    kind: FileKind,
     /// Why it cannot be used.
     problems: Vec<String>,
     /// What of it can never have an effect, or could not be looked at.
     notes: Vec<String>,
 }
 
-fn check_file(path: &Path) -> Result<Checked, Failure> {
-    let text = isochrone_text::plain_syntax(&super::text_file::read(path).map_err(|error| Failure::file("read", path, &error))?);
-    let kind = Kind::of(path, &text);
+fn check_file(path: &Path) -> Result<CheckedFile, CommandFailure> {
+    let text = isochrone_text::plain_syntax(&super::text_file::read(path).map_err(|error| CommandFailure::file("read", path, &error))?);
+    let kind = FileKind::of(path, &text);
     let list = |problems: Problems| problems.list().iter().map(ToString::to_string).collect();
     let (problems, notes) = match kind {
-        Kind::Cluster => match ClusterSpec::read(path) {
+        FileKind::Cluster => match ClusterSpec::read(path) {
             Ok((spec, _)) => match isochrone_node::check_origins(&spec) {
                 Ok(notes) => (Vec::new(), notes),
                 Err(faults) => (faults.lines().map(str::to_owned).collect(), Vec::new()),
             },
             Err(problems) => (list(problems), Vec::new()),
         },
-        Kind::Node => match NodeSettings::parse(&text, path, std::iter::empty(), &[]) {
+        FileKind::Node => match NodeSettings::parse(&text, path, std::iter::empty(), &[]) {
             Ok(loaded) => {
                 let NamedFiles { problems, notes } = NamedFiles::look(&loaded);
                 (problems.iter().map(ToString::to_string).collect(), notes)
@@ -129,7 +129,7 @@ fn check_file(path: &Path) -> Result<Checked, Failure> {
             Err(problems) => (list(problems), Vec::new()),
         },
     };
-    Ok(Checked { kind, problems, notes })
+    Ok(CheckedFile { kind, problems, notes })
 }
 
 fn checked_text(checked: &Value) -> String {
@@ -145,19 +145,19 @@ fn checked_text(checked: &Value) -> String {
     }
 }
 
-fn hash_token(format: OutputFormat) -> Result<(), Failure> {
-    let typed =
-        super::text_file::read_from(std::io::stdin()).map_err(|error| Failure::failed("cannot read the token", error.to_string()))?;
+fn hash_token(format: OutputFormat) -> Result<(), CommandFailure> {
+    let typed = super::text_file::read_from(std::io::stdin())
+        .map_err(|error| CommandFailure::failed("cannot read the token", error.to_string()))?;
     let hash = hash(&typed)?;
     show(format, &json!({"sha256": hash}), |_| hash.clone())?;
     Ok(())
 }
 
 /// The hash of a token as files want it: SHA-256 in hexadecimal, white space around the token left off.
-fn hash(typed: &str) -> Result<String, Failure> {
+fn hash(typed: &str) -> Result<String, CommandFailure> {
     let token = isochrone_text::trim(typed);
     if token.is_empty() || token.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(Failure::new(Exit::Usage, "that is no token", "one line without blanks is wanted on stdin")
+        return Err(CommandFailure::new(ExitReason::Usage, "that is no token", "one line without blanks is wanted on stdin")
             .advise("Make one: `openssl rand -hex 32 | tee token | isochrone config hash-token`"));
     }
     Ok(Sha256::digest(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect())
@@ -183,12 +183,12 @@ mod tests {
 
     #[test]
     fn files_are_told_apart_by_their_keys() {
-        let kind = |name: &str, text: &str| Kind::of(Path::new(name), text);
-        assert_eq!(kind("a.toml", "[node]\nregion = \"x\""), Kind::Node);
-        assert_eq!(kind("a.toml", "[[namespace]]\nname = \"x\""), Kind::Cluster);
-        assert_eq!(kind("cluster.toml", "# nothing yet"), Kind::Cluster);
-        assert_eq!(kind("node.toml", "# nothing yet"), Kind::Node);
-        assert_eq!(kind("node.toml", "= broken"), Kind::Node);
+        let kind = |name: &str, text: &str| FileKind::of(Path::new(name), text);
+        assert_eq!(kind("a.toml", "[node]\nregion = \"x\""), FileKind::Node);
+        assert_eq!(kind("a.toml", "[[namespace]]\nname = \"x\""), FileKind::Cluster);
+        assert_eq!(kind("cluster.toml", "# nothing yet"), FileKind::Cluster);
+        assert_eq!(kind("node.toml", "# nothing yet"), FileKind::Node);
+        assert_eq!(kind("node.toml", "= broken"), FileKind::Node);
     }
 
     #[test]
@@ -216,8 +216,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("node.toml");
         std::fs::write(&path, "[node]\nregion = \"us-east\"\n[http]\nlisten = 5\n[htpt]\nx = 1\n").expect("written");
-        let Checked { kind, problems, .. } = check_file(&path).expect("readable");
-        assert_eq!(kind, Kind::Node);
+        let CheckedFile { kind, problems, .. } = check_file(&path).expect("readable");
+        assert_eq!(kind, FileKind::Node);
         assert!(problems.len() >= 2, "{problems:?}");
         assert!(check(&[path], OutputFormat::Json).is_err());
     }

@@ -12,7 +12,7 @@ use super::output::tell;
 
 /// Exit codes, part of the contract (the help of every command lists them).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub(crate) enum ExitReason {
     /// Refused, or failed for a reason that the message gives.
     Failed = 1,
     /// The command line is wrong.
@@ -33,9 +33,9 @@ pub(crate) enum Exit {
 
 /// Why a command failed.
 #[derive(Debug, Clone)]
-pub(crate) struct Failure {
+pub(crate) struct CommandFailure {
     /// What scripts see.
-    pub(crate) exit: Exit,
+    pub(crate) exit: ExitReason,
     /// What happened, in few words.
     pub(crate) title: String,
     /// What exactly.
@@ -51,27 +51,27 @@ pub(crate) struct Failure {
 /// What of a problem body (RFC 9457) is used. Absent members are taken for empty: the sender may be a proxy.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Problem {
+struct ProblemBody {
     #[serde(rename = "type")]
     kind: String,
     title: String,
     detail: String,
 }
 
-impl Failure {
+impl CommandFailure {
     /// A failure without advice.
-    pub(crate) fn new(exit: Exit, title: impl Into<String>, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: ExitReason, title: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { exit, title: title.into(), detail: detail.into(), advice: None, problem: None, is_silent: false }
     }
 
     /// A plain failure: exit code 1.
     pub(crate) fn failed(title: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self::new(Exit::Failed, title, detail)
+        Self::new(ExitReason::Failed, title, detail)
     }
 
     /// A file that cannot be read or written.
     pub(crate) fn file(doing: &str, path: &std::path::Path, error: &io::Error) -> Self {
-        let exit = if error.kind() == io::ErrorKind::NotFound { Exit::Absent } else { Exit::Failed };
+        let exit = if error.kind() == io::ErrorKind::NotFound { ExitReason::Absent } else { ExitReason::Failed };
         Self::new(exit, format!("cannot {doing} {}", path.display()), error.to_string())
     }
 
@@ -86,7 +86,7 @@ impl Failure {
     #[must_use]
     pub(crate) fn of_answer(status: u16, body: &[u8]) -> Self {
         let value: Option<Value> = serde_json::from_slice(body).ok().filter(Value::is_object);
-        let problem: Problem = value.clone().and_then(|v| serde_json::from_value(v).ok()).unwrap_or_default();
+        let problem: ProblemBody = value.clone().and_then(|v| serde_json::from_value(v).ok()).unwrap_or_default();
         let reason = http::StatusCode::from_u16(status).ok().and_then(|s| s.canonical_reason()).unwrap_or("error");
         let title = if problem.title.is_empty() { reason.to_owned() } else { problem.title };
         let detail = match (problem.detail.is_empty(), value.is_some()) {
@@ -129,7 +129,7 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CommandFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.title)?;
         if !self.detail.is_empty() && self.detail != self.title {
@@ -139,17 +139,17 @@ impl fmt::Display for Failure {
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for CommandFailure {}
 
-impl From<anyhow::Error> for Failure {
+impl From<anyhow::Error> for CommandFailure {
     fn from(error: anyhow::Error) -> Self {
         let detail = error.chain().skip(1).map(ToString::to_string).collect::<Vec<_>>().join(": ");
         Self::failed(error.to_string(), detail)
     }
 }
 
-/// Only stdout is written with `?` on a bare `io::Error`; everything else names its file ([`Failure::file`]).
-impl From<io::Error> for Failure {
+/// Only stdout is written with `?` on a bare `io::Error`; everything else names its file ([`CommandFailure::file`]).
+impl From<io::Error> for CommandFailure {
     fn from(error: io::Error) -> Self {
         let mut failure = Self::failed("cannot write the result", error.to_string());
         failure.is_silent = error.kind() == io::ErrorKind::BrokenPipe;
@@ -157,12 +157,12 @@ impl From<io::Error> for Failure {
     }
 }
 
-fn exit_of(status: u16) -> Exit {
+fn exit_of(status: u16) -> ExitReason {
     match status {
-        404 => Exit::Absent,
-        502 | 503 => Exit::NothingApplied,
-        504 => Exit::OutcomeUnknown,
-        _ => Exit::Failed,
+        404 => ExitReason::Absent,
+        502 | 503 => ExitReason::NothingApplied,
+        504 => ExitReason::OutcomeUnknown,
+        _ => ExitReason::Failed,
     }
 }
 
@@ -200,8 +200,8 @@ mod tests {
     fn a_problem_body_gives_title_detail_and_advice() {
         let body =
             br#"{"type":"/problems/outcome-unknown","title":"Outcome unknown","status":504,"detail":"no answer in 2 s","retryable":true}"#;
-        let failure = Failure::of_answer(504, body);
-        assert_eq!(failure.exit, Exit::OutcomeUnknown);
+        let failure = CommandFailure::of_answer(504, body);
+        assert_eq!(failure.exit, ExitReason::OutcomeUnknown);
         let text = failure.to_string();
         assert!(text.starts_with("Outcome unknown: no answer in 2 s\n"), "{text}");
         assert!(text.contains("--idempotency-key"), "{text}");
@@ -210,14 +210,14 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_no_problem_body_still_reads_well() {
-        let failure = Failure::of_answer(502, b"<html>\n bad   gateway</html>");
+        let failure = CommandFailure::of_answer(502, b"<html>\n bad   gateway</html>");
         assert_eq!(failure.to_string().lines().next(), Some("Bad Gateway: answered 502: <html> bad gateway</html>"));
-        assert_eq!(Failure::of_answer(404, b"").exit, Exit::Absent);
+        assert_eq!(CommandFailure::of_answer(404, b"").exit, ExitReason::Absent);
     }
 
     #[test]
     fn a_closed_pipe_ends_without_a_word() {
-        let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        let failure = CommandFailure::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert!(failure.is_silent);
     }
 }

@@ -6,22 +6,22 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 use serde_json::json;
 
-use super::args::{Cli, OutputFormat};
-use super::failure::Failure;
+use super::args::{CommandLine, OutputFormat};
+use super::failure::CommandFailure;
 use super::output::{line, show};
 
 /// Prints a completion script.
 ///
 /// # Errors
 /// When stdout cannot be written.
-pub(crate) fn completions(shell: Shell) -> Result<(), Failure> {
+pub(crate) fn completions(shell: Shell) -> Result<(), CommandFailure> {
     line(String::from_utf8_lossy(&script(shell)).trim_end())?;
     Ok(())
 }
 
 fn script(shell: Shell) -> Vec<u8> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "isochrone", &mut script);
+    clap_complete::generate(shell, &mut CommandLine::command(), "isochrone", &mut script);
     script
 }
 
@@ -29,17 +29,17 @@ fn script(shell: Shell) -> Vec<u8> {
 ///
 /// # Errors
 /// When the directory cannot be written.
-pub(crate) fn man(dir: &Path, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) fn man(dir: &Path, format: OutputFormat) -> Result<(), CommandFailure> {
     let pages = pages(dir)?;
     let names: Vec<String> = pages.iter().map(|page| page.display().to_string()).collect();
     show(format, &json!({"pages": names}), |_| format!("wrote {} pages into {}", names.len(), dir.display()))?;
     Ok(())
 }
 
-fn pages(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let unwritable = |error| Failure::file("write man pages into", dir, &error);
+fn pages(dir: &Path) -> Result<Vec<PathBuf>, CommandFailure> {
+    let unwritable = |error| CommandFailure::file("write man pages into", dir, &error);
     std::fs::create_dir_all(dir).map_err(unwritable)?;
-    let mut root = Cli::command().disable_help_subcommand(true);
+    let mut root = CommandLine::command().disable_help_subcommand(true);
     root.build();
     let mut written = Vec::new();
     let mut pending = vec![root];

@@ -5,28 +5,30 @@ use std::io;
 
 use rustls::{CertificateError, InvalidMessage};
 
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 
 /// What went wrong between this command and whoever listens at `base`, if it is neither silence nor a broken connection. Nothing was applied.
-pub(super) fn misunderstanding(base: &str, error: &(dyn Error + 'static)) -> Option<Failure> {
+pub(super) fn misunderstanding(base: &str, error: &(dyn Error + 'static)) -> Option<CommandFailure> {
     if let Some(error) = cause::<rustls::Error>(error) {
         return Some(of_tls(base, error));
     }
     let is_garbled = cause::<hyper::Error>(error).is_some_and(hyper::Error::is_parse);
     let rest = base.strip_prefix("http://").filter(|_| is_garbled)?;
     Some(
-        Failure::new(Exit::Unreachable, format!("what listens at {base} does not answer in HTTP"), "")
+        CommandFailure::new(ExitReason::Unreachable, format!("what listens at {base} does not answer in HTTP"), "")
             .advise(format!("If it is a daemon that serves TLS, use https://{rest}")),
     )
 }
 
-fn of_tls(base: &str, error: &rustls::Error) -> Failure {
-    let failure = |title: String| Failure::new(Exit::Unreachable, title, error.to_string());
+fn of_tls(base: &str, error: &rustls::Error) -> CommandFailure {
+    let failure = |title: String| CommandFailure::new(ExitReason::Unreachable, title, error.to_string());
     match error {
-        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            Failure::new(Exit::Unreachable, format!("the certificate of {base} is not trusted"), "its authority is not known here")
-                .advise("Name the file with the authority's certificate: --ca-file ca.crt (ISOCHRONE_CA_FILE).")
-        }
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => CommandFailure::new(
+            ExitReason::Unreachable,
+            format!("the certificate of {base} is not trusted"),
+            "its authority is not known here",
+        )
+        .advise("Name the file with the authority's certificate: --ca-file ca.crt (ISOCHRONE_CA_FILE)."),
         rustls::Error::InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {
             failure(format!("the certificate of {base} is for other names"))
                 .advise("Use a URL with one of its names, or make one for this name: `isochrone certs node --host NAME`.")
@@ -34,7 +36,7 @@ fn of_tls(base: &str, error: &rustls::Error) -> Failure {
         rustls::Error::InvalidCertificate(_) => failure(format!("the certificate of {base} is not accepted")),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             let rest = base.strip_prefix("https://").unwrap_or(base);
-            Failure::new(Exit::Unreachable, format!("what listens at {base} does not answer in TLS"), "")
+            CommandFailure::new(ExitReason::Unreachable, format!("what listens at {base} does not answer in TLS"), "")
                 .advise(format!("If it is a daemon that serves plain HTTP, use http://{rest}"))
         }
         _ => failure(format!("there is no secure connection to {base}")),

@@ -15,10 +15,10 @@ use rand::RngExt;
 use serde_json::{Map, Value, json};
 
 use super::address::{KeyAddress, encoded, url_path};
-use super::args::{Conditions, DataAccess, DelArgs, GetArgs, IncrArgs, KeyType, OutputFormat, PutArgs};
-use super::client::{Ask, Client, Patience, Payload};
+use super::args::{DataAccess, DelArgs, GetArgs, IncrArgs, KeyType, OutputFormat, PutArgs, WriteConditions};
+use super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use super::content_type;
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::{cell, show};
 
 /// How often one read or write is sent: enough to get over a daemon's restart.
@@ -26,15 +26,15 @@ const ATTEMPTS: u8 = 4;
 /// The most that is read from a pipe: the largest value that a daemon can be set to take.
 const PIPED_BYTES_MAX: u64 = 512 << 20;
 
-fn data(access: &DataAccess) -> Result<Client, Failure> {
-    Client::new(&access.url, &access.access, Patience::of(ATTEMPTS), 1)
+fn data(access: &DataAccess) -> Result<DaemonClient, CommandFailure> {
+    DaemonClient::new(&access.url, &access.access, RetryPatience::of(ATTEMPTS), 1)
 }
 
 /// The path of a key under `/v1/kv`.
 ///
 /// # Errors
 /// For the keys `.` and `..`, which no URL can carry.
-pub(super) fn kv_path(address: &KeyAddress) -> Result<String, Failure> {
+pub(super) fn kv_path(address: &KeyAddress) -> Result<String, CommandFailure> {
     path_of(Kind::Value, address)
 }
 
@@ -42,7 +42,7 @@ pub(super) fn kv_path(address: &KeyAddress) -> Result<String, Failure> {
 ///
 /// # Errors
 /// As [`kv_path`].
-pub(super) fn path_of(kind: Kind, address: &KeyAddress) -> Result<String, Failure> {
+pub(super) fn path_of(kind: Kind, address: &KeyAddress) -> Result<String, CommandFailure> {
     let path = url_path(&address.key).ok_or_else(|| no_path(&address.key))?;
     Ok(format!("/v1/{}/{}/{path}", space(kind), address.namespace))
 }
@@ -71,8 +71,8 @@ impl From<KeyType> for Kind {
 }
 
 /// A key that no URL can carry.
-pub(super) fn no_path(key: &Key) -> Failure {
-    Failure::new(Exit::Usage, format!("the key {:?} cannot stand in a URL", encoded(key.as_bytes())), "")
+pub(super) fn no_path(key: &Key) -> CommandFailure {
+    CommandFailure::new(ExitReason::Usage, format!("the key {:?} cannot stand in a URL", encoded(key.as_bytes())), "")
         .advise("Use POST /v1/batch for the keys `.` and `..`.")
 }
 
@@ -81,16 +81,16 @@ pub(super) fn random_name(what: &str) -> String {
     format!("{what}-{:032x}", rand::rng().random::<u128>())
 }
 
-fn ask(method: Method, address: &KeyAddress, query: &str, consistency: Option<&str>) -> Result<Ask, Failure> {
-    at_level(Ask::new(method, format!("{}{query}", kv_path(address)?)), consistency)
+fn ask(method: Method, address: &KeyAddress, query: &str, consistency: Option<&str>) -> Result<ApiRequest, CommandFailure> {
+    at_level(ApiRequest::new(method, format!("{}{query}", kv_path(address)?)), consistency)
 }
 
-fn at_level(ask: Ask, consistency: Option<&str>) -> Result<Ask, Failure> {
+fn at_level(ask: ApiRequest, consistency: Option<&str>) -> Result<ApiRequest, CommandFailure> {
     consistency.map_or(Ok(ask.clone()), |level| ask.header("isochrone-consistency", level))
 }
 
 /// The conditions as header fields.
-fn under(ask: Ask, conditions: &Conditions) -> Result<Ask, Failure> {
+fn under(ask: ApiRequest, conditions: &WriteConditions) -> Result<ApiRequest, CommandFailure> {
     let lists = [("if-match", &conditions.if_match), ("if-none-match", &conditions.if_none_match)];
     let ask = lists.into_iter().filter(|(_, tags)| !tags.is_empty()).try_fold(ask, |ask, (name, tags)| {
         let tags: Vec<String> = tags.iter().map(|tag| quoted(tag)).collect();
@@ -144,7 +144,7 @@ pub(super) fn key_member(key: &Key) -> (&'static str, String) {
 ///
 /// # Errors
 /// Exit code 3 when the key is absent; else what the daemon or the file system says.
-pub(crate) async fn get(args: &GetArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn get(args: &GetArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     if args.kind != KeyType::Value {
         return get_typed(args, format).await;
     }
@@ -162,7 +162,7 @@ pub(crate) async fn get(args: &GetArgs, format: OutputFormat) -> Result<(), Fail
         return Ok(());
     }
     let mut sink: Box<dyn Write> = match &args.file {
-        Some(path) => Box::new(std::fs::File::create(path).map_err(|error| Failure::file("write", path, &error))?),
+        Some(path) => Box::new(std::fs::File::create(path).map_err(|error| CommandFailure::file("write", path, &error))?),
         None => Box::new(std::io::stdout().lock()),
     };
     while let Some(piece) = answer.chunk().await.map_err(|error| client.broke_off(&error))? {
@@ -176,11 +176,11 @@ pub(crate) async fn get(args: &GetArgs, format: OutputFormat) -> Result<(), Fail
 }
 
 /// A key that is no value: its JSON as the daemon wrote it, or, with `-o json`, that with the receipt beside it.
-async fn get_typed(args: &GetArgs, format: OutputFormat) -> Result<(), Failure> {
-    let request = at_level(Ask::new(Method::GET, path_of(args.kind.into(), &args.key)?), args.consistency.as_deref())?;
+async fn get_typed(args: &GetArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let request = at_level(ApiRequest::new(Method::GET, path_of(args.kind.into(), &args.key)?), args.consistency.as_deref())?;
     let (headers, body) = data(&args.data)?.document(&request).await?;
     if let Some(path) = &args.file {
-        std::fs::write(path, &body).map_err(|error| Failure::file("write", path, &error))?;
+        std::fs::write(path, &body).map_err(|error| CommandFailure::file("write", path, &error))?;
     }
     let mut members = named_receipt(&args.key, &headers);
     match &args.file {
@@ -193,8 +193,8 @@ async fn get_typed(args: &GetArgs, format: OutputFormat) -> Result<(), Failure> 
 }
 
 /// The members of an answer that is one JSON object.
-fn object(body: &[u8]) -> Result<Map<String, Value>, Failure> {
-    serde_json::from_slice(body).map_err(|error| Failure::failed("the daemon did not answer with a JSON object", error.to_string()))
+fn object(body: &[u8]) -> Result<Map<String, Value>, CommandFailure> {
+    serde_json::from_slice(body).map_err(|error| CommandFailure::failed("the daemon did not answer with a JSON object", error.to_string()))
 }
 
 /// The receipt, and which key it is for.
@@ -219,7 +219,7 @@ fn got(address: &KeyAddress, headers: &HeaderMap, value: Option<&[u8]>) -> Value
 ///
 /// # Errors
 /// What the daemon or the file system says.
-pub(crate) async fn put(args: &PutArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn put(args: &PutArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let (payload, guessed) = put_payload(args)?;
     let query = args.ttl.map(|ttl| format!("?ttl={}", ttl_text(ttl))).unwrap_or_default();
     let kind = args.content_type.clone().unwrap_or(guessed);
@@ -232,7 +232,7 @@ pub(super) fn ttl_text(ttl: Duration) -> String {
     format!("{}ms", ttl.as_millis())
 }
 
-fn put_payload(args: &PutArgs) -> Result<(Payload, String), Failure> {
+fn put_payload(args: &PutArgs) -> Result<(RequestPayload, String), CommandFailure> {
     if let Some(path) = &args.file {
         return file_payload(path);
     }
@@ -242,26 +242,26 @@ fn put_payload(args: &PutArgs) -> Result<(Payload, String), Failure> {
         None => OsString::new().into_vec(),
     };
     let kind = if std::str::from_utf8(&value).is_ok() { "text/plain; charset=utf-8" } else { "application/octet-stream" };
-    Ok((Payload::Bytes(value.into()), kind.to_owned()))
+    Ok((RequestPayload::Bytes(value.into()), kind.to_owned()))
 }
 
 /// Pipes, and the files of `/proc`, only tell how long they are by their end, and can be read once.
-fn file_payload(path: &Path) -> Result<(Payload, String), Failure> {
-    let unreadable = |error| Failure::file("read", path, &error);
+fn file_payload(path: &Path) -> Result<(RequestPayload, String), CommandFailure> {
+    let unreadable = |error| CommandFailure::file("read", path, &error);
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
     if metadata.is_file() && metadata.len() > 0 {
-        return Ok((Payload::File(path.to_owned()), content_type::of_file(path).map_err(unreadable)?));
+        return Ok((RequestPayload::File(path.to_owned()), content_type::of_file(path).map_err(unreadable)?));
     }
     let bytes = whole(File::open(path).map_err(unreadable)?, path)?;
     let kind = content_type::of_bytes(path, &bytes);
-    Ok((Payload::Bytes(bytes.into()), kind))
+    Ok((RequestPayload::Bytes(bytes.into()), kind))
 }
 
-fn whole(source: impl Read, path: &Path) -> Result<Vec<u8>, Failure> {
+fn whole(source: impl Read, path: &Path) -> Result<Vec<u8>, CommandFailure> {
     let mut bytes = Vec::new();
-    source.take(PIPED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| Failure::file("read", path, &error))?;
+    source.take(PIPED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| CommandFailure::file("read", path, &error))?;
     if bytes.len() as u64 > PIPED_BYTES_MAX {
-        return Err(Failure::failed("the value is too large", "no daemon takes more than 512 MiB"));
+        return Err(CommandFailure::failed("the value is too large", "no daemon takes more than 512 MiB"));
     }
     Ok(bytes)
 }
@@ -270,7 +270,7 @@ fn whole(source: impl Read, path: &Path) -> Result<Vec<u8>, Failure> {
 ///
 /// # Errors
 /// What the daemon says.
-pub(crate) async fn del(args: &DelArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn del(args: &DelArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let request = ask(Method::DELETE, &args.key, "", args.consistency.as_deref())?;
     write(under(request, &args.conditions)?, args.idempotency_key.as_deref(), &args.data, &args.key, "deleted", format).await
 }
@@ -279,7 +279,7 @@ pub(crate) async fn del(args: &DelArgs, format: OutputFormat) -> Result<(), Fail
 ///
 /// # Errors
 /// What the daemon says; an addition that would pass 64 bits is refused.
-pub(crate) async fn incr(args: &IncrArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn incr(args: &IncrArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let name = args.idempotency_key.clone().unwrap_or_else(|| random_name("cli"));
     let (headers, body) = data(&args.data)?.document(&incr_ask(args, &name)?).await.map_err(|failure| named(failure, &name))?;
     let mut members = named_receipt(&args.key, &headers);
@@ -289,23 +289,23 @@ pub(crate) async fn incr(args: &IncrArgs, format: OutputFormat) -> Result<(), Fa
     Ok(())
 }
 
-fn incr_ask(args: &IncrArgs, name: &str) -> Result<Ask, Failure> {
+fn incr_ask(args: &IncrArgs, name: &str) -> Result<ApiRequest, CommandFailure> {
     let body = json!({"add": args.by}).to_string();
-    let ask = Ask::new(Method::POST, path_of(Kind::Counter, &args.key)?)
+    let ask = ApiRequest::new(Method::POST, path_of(Kind::Counter, &args.key)?)
         .header("content-type", "application/json")?
         .header("idempotency-key", name)?
-        .payload(Payload::Bytes(body.into()));
+        .payload(RequestPayload::Bytes(body.into()));
     at_level(ask, args.consistency.as_deref())
 }
 
 async fn write(
-    request: Ask,
+    request: ApiRequest,
     name: Option<&str>,
     access: &DataAccess,
     address: &KeyAddress,
     verb: &str,
     format: OutputFormat,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let name = name.map_or_else(|| random_name("cli"), str::to_owned);
     let (headers, _) = data(access)?.document(&request.header("idempotency-key", &name)?).await.map_err(|failure| named(failure, &name))?;
     let mut members = named_receipt(address, &headers);
@@ -323,8 +323,8 @@ async fn write(
 }
 
 /// An outcome that is not known can be found out by repeating the write under the name it had.
-fn named(failure: Failure, name: &str) -> Failure {
-    if failure.exit == Exit::OutcomeUnknown {
+fn named(failure: CommandFailure, name: &str) -> CommandFailure {
+    if failure.exit == ExitReason::OutcomeUnknown {
         return failure.advise(format!("It may yet be applied: run it again with --idempotency-key {name}"));
     }
     failure
@@ -336,7 +336,7 @@ mod tests {
 
     use clap::Parser;
 
-    use super::super::args::{Cli, Command};
+    use super::super::args::{CliCommand, CommandLine};
     use super::*;
 
     #[test]
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn a_file_that_does_not_tell_its_length_is_read_to_its_end() {
         let (payload, _) = file_payload(Path::new("/proc/self/status")).expect("read");
-        assert!(matches!(payload, Payload::Bytes(bytes) if bytes.starts_with(b"Name:")));
+        assert!(matches!(payload, RequestPayload::Bytes(bytes) if bytes.starts_with(b"Name:")));
     }
 
     #[test]
@@ -371,25 +371,27 @@ mod tests {
     #[test]
     fn an_addition_travels_under_its_name_as_json() {
         let line = ["isochrone", "incr", "data/hits", "-3", "--idempotency-key", "order-17", "--consistency", "quorum"];
-        let Command::Incr(args) = Cli::try_parse_from(line).expect("parses").command else { panic!("incr") };
+        let CliCommand::Incr(args) = CommandLine::try_parse_from(line).expect("parses").command else { panic!("incr") };
         let ask = incr_ask(&args, args.idempotency_key.as_deref().expect("given")).expect("a request");
         assert_eq!((ask.method, ask.path.as_str()), (Method::POST, "/v1/counters/data/hits"));
         for (name, value) in [("content-type", "application/json"), ("idempotency-key", "order-17"), ("isochrone-consistency", "quorum")] {
             assert_eq!(ask.headers[name], value);
         }
-        assert!(matches!(ask.payload, Payload::Bytes(body) if body == r#"{"add":-3}"#));
+        assert!(matches!(ask.payload, RequestPayload::Bytes(body) if body == r#"{"add":-3}"#));
     }
 
     #[test]
     fn conditions_travel_as_header_fields_with_their_quotes() {
         let line = ["isochrone", "put", "strong/k", "v", "--if-match", "1f-0-0,\"2-0-0\"", "--if-none-match", "*", "--fence", "jobs=7"];
-        let Command::Put(args) = Cli::try_parse_from(line).expect("parses").command else { panic!("put") };
-        let ask = under(Ask::new(Method::PUT, "/v1/kv/strong/k"), &args.conditions).expect("a request");
+        let CliCommand::Put(args) = CommandLine::try_parse_from(line).expect("parses").command else { panic!("put") };
+        let ask = under(ApiRequest::new(Method::PUT, "/v1/kv/strong/k"), &args.conditions).expect("a request");
         for (name, value) in [("if-match", "\"1f-0-0\", \"2-0-0\""), ("if-none-match", "*"), ("isochrone-fence", "jobs=7")] {
             assert_eq!(ask.headers[name], value);
         }
-        let Command::Del(args) = Cli::try_parse_from(["isochrone", "del", "strong/k"]).expect("parses").command else { panic!("del") };
-        assert!(under(Ask::new(Method::DELETE, "/"), &args.conditions).expect("a request").headers.is_empty());
+        let CliCommand::Del(args) = CommandLine::try_parse_from(["isochrone", "del", "strong/k"]).expect("parses").command else {
+            panic!("del")
+        };
+        assert!(under(ApiRequest::new(Method::DELETE, "/"), &args.conditions).expect("a request").headers.is_empty());
     }
 
     #[test]
@@ -399,7 +401,7 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_names_the_write() {
-        let failure = named(Failure::of_answer(504, b""), "cli-1");
+        let failure = named(CommandFailure::of_answer(504, b""), "cli-1");
         assert!(failure.to_string().contains("--idempotency-key cli-1"));
     }
 }

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::args::{AdminAccess, OutputFormat};
-use super::client::{Ask, Client};
+use super::client::{ApiRequest, DaemonClient};
 use super::cluster::admin;
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::node_digits::NodeDigits;
 use super::output::{cell, show, tell};
 use super::recover::ask;
@@ -60,12 +60,12 @@ struct DepartureFlags {
 ///
 /// # Errors
 /// When the daemon refuses or cannot be asked, or `--wait` is over.
-pub(crate) async fn leave(args: &LeaveArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn leave(args: &LeaveArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let mut follower = DepartureFollower::new(&args.flags, format)?;
     let status = follower.status().await?;
     let node = match &args.node {
         Some(digits) => member(&status, digits)?,
-        None => cell(&status["node"]).parse().map_err(|_| Failure::failed("the daemon did not tell its id", ""))?,
+        None => cell(&status["node"]).parse().map_err(|_| CommandFailure::failed("the daemon did not tell its id", ""))?,
     };
     let progress = if args.cancel {
         follower.order(Method::DELETE, node).await?
@@ -84,7 +84,7 @@ pub(crate) async fn leave(args: &LeaveArgs, format: OutputFormat) -> Result<(), 
 ///
 /// # Errors
 /// As [`leave`].
-pub(crate) async fn replace(args: &ReplaceArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn replace(args: &ReplaceArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let mut follower = DepartureFollower::new(&args.flags, format)?;
     let mut status = follower.status().await?;
     while status["ready"] != true {
@@ -93,7 +93,9 @@ pub(crate) async fn replace(args: &ReplaceArgs, format: OutputFormat) -> Result<
     }
     let (old, new) = (member(&status, &args.old)?, cell(&status["node"]));
     if old.to_string() == new {
-        return Err(Failure::new(Exit::Usage, "a daemon cannot replace itself", "").advise("Give the new daemon's --admin-url."));
+        return Err(
+            CommandFailure::new(ExitReason::Usage, "a daemon cannot replace itself", "").advise("Give the new daemon's --admin-url.")
+        );
     }
     if !args.flags.yes {
         ask(&format!("{} is removed for good, and {new} in {} stays.", described(&status, old), cell(&status["region"])))?;
@@ -112,7 +114,7 @@ fn members(status: &Value) -> impl Iterator<Item = &Value> {
     status["members"].as_array().into_iter().flatten()
 }
 
-fn member(status: &Value, digits: &NodeDigits) -> Result<NodeId, Failure> {
+fn member(status: &Value, digits: &NodeDigits) -> Result<NodeId, CommandFailure> {
     digits.among(members(status).filter_map(|member| member["node"].as_str()?.parse().ok()))
 }
 
@@ -122,13 +124,13 @@ fn described(status: &Value, node: NodeId) -> String {
     listed.map_or(id, |member| format!("{node} in {} at {}", cell(&member["region"]), cell(&member["address"])))
 }
 
-fn is_passing(failure: &Failure) -> bool {
-    matches!(failure.exit, Exit::NothingApplied | Exit::OutcomeUnknown)
+fn is_passing(failure: &CommandFailure) -> bool {
+    matches!(failure.exit, ExitReason::NothingApplied | ExitReason::OutcomeUnknown)
 }
 
 /// Asks one daemon again and again, and tells on stderr what has changed.
 struct DepartureFollower {
-    client: Client,
+    client: DaemonClient,
     began: Instant,
     wait: Duration,
     format: OutputFormat,
@@ -136,35 +138,39 @@ struct DepartureFollower {
 }
 
 impl DepartureFollower {
-    fn new(flags: &DepartureFlags, format: OutputFormat) -> Result<Self, Failure> {
+    fn new(flags: &DepartureFlags, format: OutputFormat) -> Result<Self, CommandFailure> {
         Ok(Self { client: admin(&flags.admin)?, began: Instant::now(), wait: flags.wait, format, told: String::new() })
     }
 
-    async fn status(&self) -> Result<Value, Failure> {
-        self.client.json(&Ask::new(Method::GET, "/v1/admin/status")).await
+    async fn status(&self) -> Result<Value, CommandFailure> {
+        self.client.json(&ApiRequest::new(Method::GET, "/v1/admin/status")).await
     }
 
-    async fn order(&self, method: Method, node: NodeId) -> Result<DepartureProgress, Failure> {
-        let answer = self.client.json(&Ask::new(method, format!("/v1/admin/departures/{node}"))).await.map_err(|failure| match failure
-            .kind()
-        {
-            Some("no-such-route" | "not-built") => {
-                failure.advise("A daemon of an earlier release is removed with `isochrone members remove`.")
+    async fn order(&self, method: Method, node: NodeId) -> Result<DepartureProgress, CommandFailure> {
+        let answer = self.client.json(&ApiRequest::new(method, format!("/v1/admin/departures/{node}"))).await.map_err(|failure| {
+            match failure.kind() {
+                Some("no-such-route" | "not-built") => {
+                    failure.advise("A daemon of an earlier release is removed with `isochrone members remove`.")
+                }
+                _ if is_passing(&failure) => {
+                    failure.advise("Run it again. A member that is gone is removed with `isochrone members remove`.")
+                }
+                _ => failure,
             }
-            _ if is_passing(&failure) => failure.advise("Run it again. A member that is gone is removed with `isochrone members remove`."),
-            _ => failure,
         })?;
-        serde_json::from_value(answer).map_err(|error| Failure::failed("the daemon's answer is not understood", error.to_string()))
+        serde_json::from_value(answer).map_err(|error| CommandFailure::failed("the daemon's answer is not understood", error.to_string()))
     }
 
     /// Tells what is waited for, and which members may be holding it up.
-    async fn pause(&mut self, mut what: String) -> Result<(), Failure> {
+    async fn pause(&mut self, mut what: String) -> Result<(), CommandFailure> {
         let status = self.status().await.unwrap_or_default();
         for absent in members(&status).filter(|member| matches!(member["liveness"].as_str(), Some("down" | "left"))) {
             what += &format!("; {:.8} in {} is away", cell(&absent["node"]), cell(&absent["region"]));
         }
         if self.began.elapsed() >= self.wait {
-            return Err(Failure::new(Exit::Partly, "--wait is over", what).advise("The daemons go on. Run it again to follow them."));
+            return Err(
+                CommandFailure::new(ExitReason::Partly, "--wait is over", what).advise("The daemons go on. Run it again to follow them.")
+            );
         }
         if what != self.told && self.format == OutputFormat::Text {
             tell(&what);
@@ -174,12 +180,12 @@ impl DepartureFollower {
         Ok(())
     }
 
-    async fn until_left(&mut self, node: NodeId) -> Result<DepartureProgress, Failure> {
+    async fn until_left(&mut self, node: NodeId) -> Result<DepartureProgress, CommandFailure> {
         loop {
             let what = match self.order(Method::GET, node).await {
                 Ok(DepartureProgress::Left) => return Ok(DepartureProgress::Left),
                 Ok(DepartureProgress::Staying) => {
-                    return Err(Failure::failed(format!("{node} stays"), "it was told to, or is the last member"));
+                    return Err(CommandFailure::failed(format!("{node} stays"), "it was told to, or is the last member"));
                 }
                 Ok(progress) => progress.to_string(),
                 Err(failure) if is_passing(&failure) => "does not answer; waiting".to_owned(),
@@ -194,11 +200,11 @@ impl DepartureFollower {
     }
 
     /// Removes a member that cannot leave by itself.
-    async fn remove(&mut self, node: NodeId) -> Result<(), Failure> {
+    async fn remove(&mut self, node: NodeId) -> Result<(), CommandFailure> {
         loop {
-            match self.client.json(&Ask::new(Method::DELETE, format!("/v1/admin/members/{node}"))).await {
+            match self.client.json(&ApiRequest::new(Method::DELETE, format!("/v1/admin/members/{node}"))).await {
                 Err(failure) if is_passing(&failure) => self.pause(failure.detail).await?,
-                Err(failure) if failure.exit != Exit::Absent => {
+                Err(failure) if failure.exit != ExitReason::Absent => {
                     return Err(failure.advise("`isochrone members remove --lost` gives up a member together with what only it has."));
                 }
                 _ => return Ok(()),
@@ -206,9 +212,9 @@ impl DepartureFollower {
         }
     }
 
-    async fn until_placed(&mut self, new: &str, old: NodeId) -> Result<(), Failure> {
+    async fn until_placed(&mut self, new: &str, old: NodeId) -> Result<(), CommandFailure> {
         loop {
-            let placement = self.client.json(&Ask::new(Method::GET, "/v1/admin/placement")).await?;
+            let placement = self.client.json(&ApiRequest::new(Method::GET, "/v1/admin/placement")).await?;
             let (moving, shares) = (&placement["slots_moving"], &placement["slots_by_node"]);
             if *moving == 0 && shares.get(new).is_some() && shares.get(old.to_string()).is_none() {
                 return Ok(());

@@ -53,12 +53,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use isochrone_ident::WallMicros;
 
-use args::{Cli, Command, OutputFormat};
-use failure::Failure;
+use args::{CliCommand, CommandLine, OutputFormat};
+use failure::CommandFailure;
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = CommandLine::parse();
     let format = cli.output;
     match run(cli.command, format) {
         Ok(code) => code,
@@ -69,68 +69,68 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(command: Command, format: OutputFormat) -> Result<ExitCode, Failure> {
+fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFailure> {
     let done = match command {
-        Command::Lock(args) => return wait(lock::lock(&args, format)),
-        Command::Watchdog => {
+        CliCommand::Lock(args) => return wait(lock::lock(&args, format)),
+        CliCommand::Watchdog => {
             lock::keep_watch();
             Ok(())
         }
-        Command::Serve(args) => serve::serve(args),
-        Command::Proxy(args) => sites::proxy(&args, format),
-        Command::Why(args) => wait(sites::why(&args, format)),
-        Command::Warm(args) => wait(sites::warm(&args, format)),
-        Command::Purge(args) => wait(sites::purge(&args, format)),
-        Command::Config(args) => config::config(&args, format),
-        Command::Certs(args) => certs::certs(&args, format),
-        Command::Completions { shell } => generate::completions(shell),
-        Command::Man { dir } => generate::man(&dir, format),
-        Command::Dev(args) => wait(dev::dev(&args, format)),
-        Command::Apply(args) => wait(cluster::apply(&args, format)),
-        Command::Status(args) => wait(cluster::status(&args, format)),
-        Command::Doctor(args) => wait(doctor::doctor(&args, format)),
-        Command::Bench(args) => wait(trial::bench(&args, format)),
-        Command::Verify(args) => wait(trial::verify(&args, format)),
-        Command::Backup(args) => wait(backup::backup(&args, format)),
-        Command::Restore(args) => wait(backup::restore(&args, format)),
-        Command::Repair(args) => wait(repair::repair(&args, format)),
-        Command::Members(args) => wait(cluster::members(&args, format)),
-        Command::Leave(args) => wait(leave::leave(&args, format)),
-        Command::Replace(args) => wait(leave::replace(&args, format)),
-        Command::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),
-        Command::Upgrade(command) => wait(upgrade::upgrade(&command, format)),
-        Command::Placement(args) => wait(cluster::placement(&args, format)),
-        Command::Get(args) => wait(keys::get(&args, format)),
-        Command::Put(args) => wait(keys::put(&args, format)),
-        Command::Del(args) => wait(keys::del(&args, format)),
-        Command::Incr(args) => wait(keys::incr(&args, format)),
-        Command::Watch(args) => wait(watch::watch(&args, format)),
-        Command::Sync(args) => wait(transfer::sync(&args, format)),
-        Command::Import(args) => wait(transfer::import(&args, format)),
-        Command::Export(args) => wait(transfer::export(&args, format)),
+        CliCommand::Serve(args) => serve::serve(args),
+        CliCommand::Proxy(args) => sites::proxy(&args, format),
+        CliCommand::Why(args) => wait(sites::why(&args, format)),
+        CliCommand::Warm(args) => wait(sites::warm(&args, format)),
+        CliCommand::Purge(args) => wait(sites::purge(&args, format)),
+        CliCommand::Config(args) => config::config(&args, format),
+        CliCommand::Certs(args) => certs::certs(&args, format),
+        CliCommand::Completions { shell } => generate::completions(shell),
+        CliCommand::Man { dir } => generate::man(&dir, format),
+        CliCommand::Dev(args) => wait(dev::dev(&args, format)),
+        CliCommand::Apply(args) => wait(cluster::apply(&args, format)),
+        CliCommand::Status(args) => wait(cluster::status(&args, format)),
+        CliCommand::Doctor(args) => wait(doctor::doctor(&args, format)),
+        CliCommand::Bench(args) => wait(trial::bench(&args, format)),
+        CliCommand::Verify(args) => wait(trial::verify(&args, format)),
+        CliCommand::Backup(args) => wait(backup::backup(&args, format)),
+        CliCommand::Restore(args) => wait(backup::restore(&args, format)),
+        CliCommand::Repair(args) => wait(repair::repair(&args, format)),
+        CliCommand::Members(args) => wait(cluster::members(&args, format)),
+        CliCommand::Leave(args) => wait(leave::leave(&args, format)),
+        CliCommand::Replace(args) => wait(leave::replace(&args, format)),
+        CliCommand::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),
+        CliCommand::Upgrade(command) => wait(upgrade::upgrade(&command, format)),
+        CliCommand::Placement(args) => wait(cluster::placement(&args, format)),
+        CliCommand::Get(args) => wait(keys::get(&args, format)),
+        CliCommand::Put(args) => wait(keys::put(&args, format)),
+        CliCommand::Del(args) => wait(keys::del(&args, format)),
+        CliCommand::Incr(args) => wait(keys::incr(&args, format)),
+        CliCommand::Watch(args) => wait(watch::watch(&args, format)),
+        CliCommand::Sync(args) => wait(transfer::sync(&args, format)),
+        CliCommand::Import(args) => wait(transfer::import(&args, format)),
+        CliCommand::Export(args) => wait(transfer::export(&args, format)),
     };
     done.map(|()| ExitCode::SUCCESS)
 }
 
 /// Runs a command that talks to daemons, on a runtime of its own that is gone afterwards, whatever still runs on it.
-fn wait<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn wait<T>(command: impl Future<Output = Result<T, CommandFailure>>) -> Result<T, CommandFailure> {
     // An error means that one is installed already, which is as good.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::failed("cannot start", error.to_string()))?;
+        .map_err(|error| CommandFailure::failed("cannot start", error.to_string()))?;
     let result = runtime.block_on(command);
     runtime.shutdown_background();
     result
 }
 
 /// Where commands keep what they must remember: `$XDG_STATE_HOME/isochrone`, else `~/.local/state/isochrone`.
-fn state_dir() -> Result<PathBuf, Failure> {
+fn state_dir() -> Result<PathBuf, CommandFailure> {
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_STATE_HOME").or_else(|| absolute("HOME").map(|home| home.join(".local/state")));
     base.map(|base| base.join("isochrone")).ok_or_else(|| {
-        Failure::failed("there is no place to keep state in", "neither XDG_STATE_HOME nor HOME is set")
+        CommandFailure::failed("there is no place to keep state in", "neither XDG_STATE_HOME nor HOME is set")
             .advise("Give it by a flag (see --help).")
     })
 }

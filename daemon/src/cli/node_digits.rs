@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use isochrone_ident::NodeId;
 
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 
 /// Fewer digits are a slip rather than a choice, and what is done to a daemon may be for good.
 const DIGITS_MIN: usize = 4;
@@ -36,18 +36,17 @@ impl NodeDigits {
     ///
     /// # Errors
     /// When none begins so, or several do.
-    pub(crate) fn among(&self, known: impl IntoIterator<Item = NodeId>) -> Result<NodeId, Failure> {
+    pub(crate) fn among(&self, known: impl IntoIterator<Item = NodeId>) -> Result<NodeId, CommandFailure> {
         if let Some(whole) = self.whole() {
             return Ok(whole);
         }
         let begins_so: BTreeSet<String> = known.into_iter().map(|node| node.to_string()).filter(|id| id.starts_with(&self.0)).collect();
         let ids = begins_so.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         match begins_so.len() {
-            0 => Err(Failure::new(Exit::Absent, format!("no daemon's id begins with {}", self.0), "")),
-            1 => ids.parse().map_err(|error: isochrone_ident::InvalidId| Failure::failed("an id does not read", error.to_string())),
-            count => {
-                Err(Failure::new(Exit::Usage, format!("the ids of {count} daemons begin with {}", self.0), ids).advise("Give more digits."))
-            }
+            0 => Err(CommandFailure::new(ExitReason::Absent, format!("no daemon's id begins with {}", self.0), "")),
+            1 => ids.parse().map_err(|error: isochrone_ident::InvalidId| CommandFailure::failed("an id does not read", error.to_string())),
+            count => Err(CommandFailure::new(ExitReason::Usage, format!("the ids of {count} daemons begin with {}", self.0), ids)
+                .advise("Give more digits.")),
         }
     }
 }
@@ -58,7 +57,7 @@ mod tests {
 
     const KNOWN: [NodeId; 3] = [NodeId(0xabcd_0000 << 96), NodeId(0xabce_0000 << 96), NodeId(0xabcd_0001 << 96)];
 
-    fn among(digits: &str) -> Result<NodeId, Failure> {
+    fn among(digits: &str) -> Result<NodeId, CommandFailure> {
         digits.parse::<NodeDigits>().expect("digits").among(KNOWN)
     }
 
@@ -67,9 +66,9 @@ mod tests {
         assert_eq!(among("ABCE").expect("one"), KNOWN[1]);
         assert_eq!(among("abcd0001").expect("one"), KNOWN[2]);
         let several = among("abcd").expect_err("two");
-        assert_eq!(several.exit, Exit::Usage);
+        assert_eq!(several.exit, ExitReason::Usage);
         assert!(several.detail.contains(&KNOWN[0].to_string()) && several.detail.contains(&KNOWN[2].to_string()), "{several}");
-        assert_eq!(among("0123").expect_err("none").exit, Exit::Absent);
+        assert_eq!(among("0123").expect_err("none").exit, ExitReason::Absent);
     }
 
     #[test]

@@ -18,24 +18,24 @@ use serde_json::{Value, json};
 
 use super::args::{OutputFormat, RecoverArgs};
 use super::config::{environment, invalid};
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::output::{cell, line, show};
 use super::wall_now;
 
 /// The stopped daemon whose council is recovered.
-struct Stopped {
+struct StoppedDaemon {
     journal: PathBuf,
     data_dir: PathBuf,
     node: NodeId,
     unfounded: ClusterState,
 }
 
-impl Stopped {
-    fn of(args: &RecoverArgs) -> Result<Self, Failure> {
+impl StoppedDaemon {
+    fn of(args: &RecoverArgs) -> Result<Self, CommandFailure> {
         let loaded = NodeSettings::load(Some(&args.config), environment(), &args.settings).map_err(|problems| invalid(&problems))?;
         let settings = loaded.settings;
         let files = settings.peer.identity().ok_or_else(|| {
-            Failure::failed("the daemon's identity is not known", "peer.ca, peer.cert and peer.key are not set")
+            CommandFailure::failed("the daemon's identity is not known", "peer.ca, peer.cert and peer.key are not set")
                 .advise("Use the node file that it serves with.")
         })?;
         let node = node_of(&files.cert)?;
@@ -44,15 +44,15 @@ impl Stopped {
     }
 
     /// The journal, which a running daemon would not give away.
-    fn open(&self) -> Result<Database, Failure> {
+    fn open(&self) -> Result<Database, CommandFailure> {
         Database::open(&self.journal).map_err(|error| {
-            Failure::failed(format!("cannot open {}", self.journal.display()), error.to_string())
+            CommandFailure::failed(format!("cannot open {}", self.journal.display()), error.to_string())
                 .advise("Stop the daemon first: its council is recovered while it doesn't run.")
         })
     }
 
     /// A copy of the journal as it was, beside it, synced; a copy that is there already is the older one, and stays.
-    fn keep(&self) -> Result<PathBuf, Failure> {
+    fn keep(&self) -> Result<PathBuf, CommandFailure> {
         let kept = self.journal.with_extension("before-recovery");
         let copy = || {
             if !kept.exists() {
@@ -63,36 +63,36 @@ impl Stopped {
             }
             std::fs::File::open(&self.data_dir)?.sync_all()
         };
-        copy().map_err(|error| Failure::file("write", &kept, &error))?;
+        copy().map_err(|error| CommandFailure::file("write", &kept, &error))?;
         Ok(kept)
     }
 }
 
-fn node_of(certificate: &Path) -> Result<NodeId, Failure> {
-    let bytes = std::fs::read(certificate).map_err(|error| Failure::file("read", certificate, &error))?;
-    let unusable = |why: String| Failure::failed(format!("peer.cert {} cannot be used", certificate.display()), why);
+fn node_of(certificate: &Path) -> Result<NodeId, CommandFailure> {
+    let bytes = std::fs::read(certificate).map_err(|error| CommandFailure::file("read", certificate, &error))?;
+    let unusable = |why: String| CommandFailure::failed(format!("peer.cert {} cannot be used", certificate.display()), why);
     let chain = isochrone_pem::certificates(&bytes).map_err(|fault| unusable(fault.to_string()))?;
     PeerIdentity::of_certificate(&chain[0]).map(|identity| identity.node).map_err(|e| unusable(e.to_string()))
 }
 
-fn refused(error: impl std::fmt::Display) -> Failure {
-    Failure::failed("the council is not recovered", error.to_string())
+fn refused(error: impl std::fmt::Display) -> CommandFailure {
+    CommandFailure::failed("the council is not recovered", error.to_string())
 }
 
 /// `isochrone council recover`.
 ///
 /// # Errors
 /// When there is nothing to recover from, or no need to, or the operator does not agree; then nothing has changed.
-pub(crate) fn recover(args: &RecoverArgs, format: OutputFormat) -> Result<(), Failure> {
-    let stopped = Stopped::of(args)?;
+pub(crate) fn recover(args: &RecoverArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let stopped = StoppedDaemon::of(args)?;
     match &args.follow {
         Some(file) => go_along(&stopped, file, format),
         None => begin(&stopped, args, format),
     }
 }
 
-fn go_along(stopped: &Stopped, file: &Path, format: OutputFormat) -> Result<(), Failure> {
-    let bytes = std::fs::read(file).map_err(|error| Failure::file("read", file, &error))?;
+fn go_along(stopped: &StoppedDaemon, file: &Path, format: OutputFormat) -> Result<(), CommandFailure> {
+    let bytes = std::fs::read(file).map_err(|error| CommandFailure::file("read", file, &error))?;
     drop(stopped.open()?); // nobody has it, so that it can be copied
     let kept = stopped.keep()?;
     let council = follow(stopped.open()?, stopped.unfounded.clone(), stopped.node, &bytes).map_err(refused)?;
@@ -102,7 +102,7 @@ fn go_along(stopped: &Stopped, file: &Path, format: OutputFormat) -> Result<(), 
     Ok(())
 }
 
-fn begin(stopped: &Stopped, args: &RecoverArgs, format: OutputFormat) -> Result<(), Failure> {
+fn begin(stopped: &StoppedDaemon, args: &RecoverArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let lost = args.lost.iter().copied().collect();
     let recovery = Recovery::look(stopped.open()?, stopped.unfounded.clone(), stopped.node, &lost, wall_now().0).map_err(refused)?;
     let report = report(&recovery);
@@ -116,7 +116,7 @@ fn begin(stopped: &Stopped, args: &RecoverArgs, format: OutputFormat) -> Result<
     let kept = stopped.keep()?;
     let file = args.file.clone().unwrap_or_else(|| stopped.data_dir.join("council-recovery"));
     let bytes = recovery.file().map_err(refused)?;
-    std::fs::write(&file, bytes).map_err(|error| Failure::file("write", &file, &error))?;
+    std::fs::write(&file, bytes).map_err(|error| CommandFailure::file("write", &file, &error))?;
     recovery.begin(stopped.open()?).map_err(refused)?;
     let mut done = report;
     (done["file"], done["kept"]) = (json!(file), json!(kept));
@@ -190,9 +190,9 @@ fn done_text(done: &Value) -> String {
 ///
 /// # Errors
 /// When they type something else, or nobody is there to ask.
-pub(super) fn ask(what: &str) -> Result<(), Failure> {
+pub(super) fn ask(what: &str) -> Result<(), CommandFailure> {
     let stdin = std::io::stdin();
-    let declined = |why: &str| Failure::failed("nothing was changed", why).advise("Give --yes to go on without being asked.");
+    let declined = |why: &str| CommandFailure::failed("nothing was changed", why).advise("Give --yes to go on without being asked.");
     line(what)?;
     if !stdin.is_terminal() {
         return Err(declined("this cannot be undone, and there is no terminal to ask at"));

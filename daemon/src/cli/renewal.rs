@@ -12,14 +12,14 @@ use serde_json::json;
 
 use super::args::{AdminAccess, OutputFormat};
 use super::certs::{date, read_ca};
-use super::client::{Ask, Client, Patience, Payload};
-use super::failure::{Exit, Failure};
+use super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::show;
 use super::{units, wall_now};
 
 const PATH: &str = "/v1/admin/renewal";
 /// Each of these requests may be repeated.
-const PATIENCE: Patience = Patience::of(4);
+const PATIENCE: RetryPatience = RetryPatience::of(4);
 /// Certificates are dated back by a day, so a shorter one would be due almost at once.
 const LIFETIME_MIN: Duration = Duration::from_secs(2 * 86_400);
 
@@ -51,15 +51,15 @@ pub(crate) struct DelegateArgs {
 ///
 /// # Errors
 /// When a file cannot be used, or the daemon refuses or cannot be asked.
-pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Result<(), Failure> {
+pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Result<(), CommandFailure> {
     let (access, ask) = match command {
         RenewalCommand::Delegate(args) => (&args.admin, delegation(args)?),
-        RenewalCommand::Renew(access) => (access, Ask::new(Method::POST, PATH)),
-        RenewalCommand::Withdraw(access) => (access, Ask::new(Method::DELETE, PATH)),
+        RenewalCommand::Renew(access) => (access, ApiRequest::new(Method::POST, PATH)),
+        RenewalCommand::Withdraw(access) => (access, ApiRequest::new(Method::DELETE, PATH)),
     };
-    let client = Client::new(&access.admin_url, &access.access, PATIENCE, 1)?;
+    let client = DaemonClient::new(&access.admin_url, &access.access, PATIENCE, 1)?;
     let report = client.json(&ask).await.map_err(|failure| match failure.exit {
-        Exit::OutcomeUnknown => failure.advise("It is safe to run again."),
+        ExitReason::OutcomeUnknown => failure.advise("It is safe to run again."),
         _ => failure,
     })?;
     let date_of = |field: &str| date(report[field].as_i64().unwrap_or(0));
@@ -76,24 +76,26 @@ pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Resul
     Ok(show(format, &report, |_| text)?)
 }
 
-fn delegation(args: &DelegateArgs) -> Result<Ask, Failure> {
+fn delegation(args: &DelegateArgs) -> Result<ApiRequest, CommandFailure> {
     if args.valid_for < LIFETIME_MIN {
-        return Err(Failure::new(Exit::Usage, "--valid-for is too short", "give 2d or more"));
+        return Err(CommandFailure::new(ExitReason::Usage, "--valid-for is too short", "give 2d or more"));
     }
     let issuer = SealedIssuer::create(&read_ca(&args.ca_dir)?, &seal_key(&args.ca_dir.join("seal.key"))?, wall_now(), args.valid_for)
-        .map_err(|error| Failure::failed("the issuer was not made", error.to_string()))?;
-    Ok(Ask::new(Method::POST, PATH).header("content-type", "application/json")?.payload(Payload::Bytes(json!(issuer).to_string().into())))
+        .map_err(|error| CommandFailure::failed("the issuer was not made", error.to_string()))?;
+    Ok(ApiRequest::new(Method::POST, PATH)
+        .header("content-type", "application/json")?
+        .payload(RequestPayload::Bytes(json!(issuer).to_string().into())))
 }
 
 /// The one that is there is kept, since daemons have copies of it.
-fn seal_key(path: &Path) -> Result<SealKey, Failure> {
+fn seal_key(path: &Path) -> Result<SealKey, CommandFailure> {
     let pem = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let pem = SealKey::generate_pem().map_err(|error| Failure::failed("the seal key was not made", error.to_string()))?;
-            write_secret(path, pem.as_bytes()).map_err(|error| Failure::file("write", path, &error))?;
+            let pem = SealKey::generate_pem().map_err(|error| CommandFailure::failed("the seal key was not made", error.to_string()))?;
+            write_secret(path, pem.as_bytes()).map_err(|error| CommandFailure::file("write", path, &error))?;
             pem.into_bytes()
         }
-        read => read.map_err(|error| Failure::file("read", path, &error))?,
+        read => read.map_err(|error| CommandFailure::file("read", path, &error))?,
     };
-    SealKey::from_pem(&pem).map_err(|fault| Failure::failed(format!("{} cannot be used", path.display()), fault.to_string()))
+    SealKey::from_pem(&pem).map_err(|fault| CommandFailure::failed(format!("{} cannot be used", path.display()), fault.to_string()))
 }

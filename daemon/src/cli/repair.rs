@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::args::{OutputFormat, RepairArgs};
-use super::client::{Ask, Client, Payload};
-use super::failure::{Exit, Failure};
+use super::client::{ApiRequest, DaemonClient, RequestPayload};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::show;
 use super::units;
 
@@ -22,7 +22,7 @@ const DRAWS_PER_SECOND: u8 = 10;
 /// One line of the answer. All figures count from the start of the repair. Absent members are taken for none: fields are only ever added.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-struct Progress {
+struct ProgressLine {
     slots_done: u64,
     slots: u64,
     keys_compared: u64,
@@ -31,14 +31,14 @@ struct Progress {
     keys_pushed: u64,
     bytes_received: u64,
     bytes_sent: u64,
-    failures: Vec<Unreached>,
+    failures: Vec<UnreachedPeer>,
     done: bool,
 }
 
 /// A peer that could not be compared with.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-struct Unreached {
+struct UnreachedPeer {
     peer: String,
     region: String,
     slots: u64,
@@ -49,8 +49,8 @@ struct Unreached {
 ///
 /// # Errors
 /// When the daemon cannot be asked or refuses; exit code 7 when a peer was not compared with, or the answer ends before the repair does.
-pub(crate) async fn repair(args: &RepairArgs, format: OutputFormat) -> Result<(), Failure> {
-    let client = Client::following(&args.admin.admin_url, &args.admin.access)?;
+pub(crate) async fn repair(args: &RepairArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let client = DaemonClient::following(&args.admin.admin_url, &args.admin.access)?;
     let (started, bar) = (Instant::now(), bar());
     let last = follow(&client, &repair_ask(args)?, |progress| draw(&bar, progress)).await;
     bar.finish_and_clear();
@@ -60,16 +60,20 @@ pub(crate) async fn repair(args: &RepairArgs, format: OutputFormat) -> Result<()
     outcome(&progress)
 }
 
-fn repair_ask(args: &RepairArgs) -> Result<Ask, Failure> {
+fn repair_ask(args: &RepairArgs) -> Result<ApiRequest, CommandFailure> {
     let body = args.namespace.as_ref().map_or_else(|| json!({}), |namespace| json!({"namespace": namespace}));
-    let ask = Ask::new(Method::POST, "/v1/admin/repair").header("content-type", "application/json")?;
-    Ok(ask.payload(Payload::Bytes(body.to_string().into())))
+    let ask = ApiRequest::new(Method::POST, "/v1/admin/repair").header("content-type", "application/json")?;
+    Ok(ask.payload(RequestPayload::Bytes(body.to_string().into())))
 }
 
 /// Reads the answer to its end, telling each line, and gives the last one: as it was written, and as it was read.
-async fn follow(client: &Client, ask: &Ask, mut tell: impl FnMut(&Progress)) -> Result<(Value, Progress), Failure> {
+async fn follow(
+    client: &DaemonClient,
+    ask: &ApiRequest,
+    mut tell: impl FnMut(&ProgressLine),
+) -> Result<(Value, ProgressLine), CommandFailure> {
     let mut answer = client.send(ask).await?;
-    let (mut lines, mut last) = (Lines::default(), None);
+    let (mut lines, mut last) = (ProgressLines::default(), None);
     while let Some(piece) = answer.chunk().await.map_err(|error| client.broke_off(&error))? {
         for line in lines.take(&piece)? {
             let (value, progress) = read(&line)?;
@@ -77,30 +81,30 @@ async fn follow(client: &Client, ask: &Ask, mut tell: impl FnMut(&Progress)) -> 
             last = Some((value, progress));
         }
     }
-    last.ok_or_else(|| Failure::new(Exit::Partly, "the daemon did not tell how the repair went", "its answer is empty"))
+    last.ok_or_else(|| CommandFailure::new(ExitReason::Partly, "the daemon did not tell how the repair went", "its answer is empty"))
 }
 
-fn read(line: &[u8]) -> Result<(Value, Progress), Failure> {
-    let unreadable = |error: serde_json::Error| Failure::failed("the daemon told of its progress in another way", error.to_string());
+fn read(line: &[u8]) -> Result<(Value, ProgressLine), CommandFailure> {
+    let unreadable = |error: serde_json::Error| CommandFailure::failed("the daemon told of its progress in another way", error.to_string());
     let value: Value = serde_json::from_slice(line).map_err(unreadable)?;
-    let progress = Progress::deserialize(&value).map_err(unreadable)?;
+    let progress = ProgressLine::deserialize(&value).map_err(unreadable)?;
     Ok((value, progress))
 }
 
 /// Cuts what arrives into lines, each of at most [`LINE_BYTES_MAX`].
 #[derive(Debug, Default)]
-pub(super) struct Lines {
+pub(super) struct ProgressLines {
     rest: Vec<u8>,
 }
 
-impl Lines {
+impl ProgressLines {
     /// The lines that are whole now, empty ones left out.
-    pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
+    pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<Vec<u8>>, CommandFailure> {
         let mut whole = Vec::new();
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             self.rest.extend_from_slice(part);
             if self.rest.len() > LINE_BYTES_MAX {
-                return Err(Failure::failed("a line of the daemon's answer is too long", "more than 1 MiB"));
+                return Err(CommandFailure::failed("a line of the daemon's answer is too long", "more than 1 MiB"));
             }
             if part.ends_with(b"\n") {
                 whole.push(std::mem::take(&mut self.rest));
@@ -120,7 +124,7 @@ fn bar() -> ProgressBar {
     bar
 }
 
-fn draw(bar: &ProgressBar, progress: &Progress) {
+fn draw(bar: &ProgressBar, progress: &ProgressLine) {
     bar.set_length(progress.slots);
     bar.set_position(progress.slots_done);
     bar.set_message(format!("{} keys differ, {} received", progress.keys_differing, units::bytes(progress.bytes_received)));
@@ -131,7 +135,7 @@ fn with_seconds(mut line: Value, took: Duration) -> Value {
     line
 }
 
-fn summary(progress: &Progress, took: Duration) -> String {
+fn summary(progress: &ProgressLine, took: Duration) -> String {
     let mut text = format!(
         "compared {} of {} slots in {:.1} s: {} keys differed, {} taken ({}), {} given ({})\n",
         progress.slots_done,
@@ -143,16 +147,16 @@ fn summary(progress: &Progress, took: Duration) -> String {
         progress.keys_pushed,
         units::bytes(progress.bytes_sent),
     );
-    for Unreached { peer, region, slots, reason } in &progress.failures {
+    for UnreachedPeer { peer, region, slots, reason } in &progress.failures {
         text.push_str(&format!("not compared with {peer} ({region}), {slots} slots: {reason}\n"));
     }
     text
 }
 
-fn outcome(progress: &Progress) -> Result<(), Failure> {
+fn outcome(progress: &ProgressLine) -> Result<(), CommandFailure> {
     let partly = |title: &str, detail: String| {
         let advice = "What was mended stays so. Run it again once the others can be reached; anti-entropy does so by itself too.";
-        Err(Failure::new(Exit::Partly, title, detail).advise(advice))
+        Err(CommandFailure::new(ExitReason::Partly, title, detail).advise(advice))
     };
     if !progress.done {
         return partly("stopped before the end", format!("{} of {} slots were compared", progress.slots_done, progress.slots));
@@ -169,14 +173,14 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::super::args::{Access, Cli, Command};
-    use super::super::bearer::Bearer;
+    use super::super::args::{CliCommand, CommandLine, DaemonAccess};
+    use super::super::bearer::BearerSource;
     use super::*;
 
     const DONE: &str =
         r#"{"slots_done": 9, "slots": 9, "keys_differing": 3, "keys_pulled": 2, "keys_pushed": 1, "bytes_received": 2048, "done": true}"#;
 
-    fn done() -> Progress {
+    fn done() -> ProgressLine {
         read(DONE.as_bytes()).expect("read").1
     }
 
@@ -196,13 +200,14 @@ mod tests {
         url
     }
 
-    async fn followed(pieces: &'static [&'static str], pause_ms: u64, timeout_ms: u64) -> Result<(Vec<u64>, Progress), Failure> {
+    async fn followed(pieces: &'static [&'static str], pause_ms: u64, timeout_ms: u64) -> Result<(Vec<u64>, ProgressLine), CommandFailure> {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url = daemon(pieces, Duration::from_millis(pause_ms)).await;
-        let access = Access { bearer: Bearer::Nobody, ca_file: None, timeout: Duration::from_millis(timeout_ms) };
-        let client = Client::following(&url, &access).expect("a client");
+        let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: Duration::from_millis(timeout_ms) };
+        let client = DaemonClient::following(&url, &access).expect("a client");
         let mut told = Vec::new();
-        let (_, last) = follow(&client, &Ask::new(Method::POST, "/v1/admin/repair"), |progress| told.push(progress.slots_done)).await?;
+        let (_, last) =
+            follow(&client, &ApiRequest::new(Method::POST, "/v1/admin/repair"), |progress| told.push(progress.slots_done)).await?;
         Ok((told, last))
     }
 
@@ -216,14 +221,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_daemon_and_an_empty_answer_are_failures() {
-        assert_eq!(followed(&["{\"slots_done\": 1}\n"], 2_000, 100).await.expect_err("too long").exit, Exit::Unreachable);
-        assert_eq!(followed(&[], 0, 5_000).await.expect_err("nothing").exit, Exit::Partly);
-        assert_eq!(followed(&["nonsense\n"], 0, 5_000).await.expect_err("no JSON").exit, Exit::Failed);
+        assert_eq!(followed(&["{\"slots_done\": 1}\n"], 2_000, 100).await.expect_err("too long").exit, ExitReason::Unreachable);
+        assert_eq!(followed(&[], 0, 5_000).await.expect_err("nothing").exit, ExitReason::Partly);
+        assert_eq!(followed(&["nonsense\n"], 0, 5_000).await.expect_err("no JSON").exit, ExitReason::Failed);
     }
 
     #[test]
     fn a_line_without_end_is_refused() {
-        let mut lines = Lines::default();
+        let mut lines = ProgressLines::default();
         assert!(lines.take(&vec![b'x'; LINE_BYTES_MAX]).expect("not yet too long").is_empty());
         assert!(lines.take(b"x").is_err());
     }
@@ -231,8 +236,8 @@ mod tests {
     #[test]
     fn a_repair_may_be_of_one_namespace() {
         let body = |line: &[&str]| {
-            let Command::Repair(args) = Cli::try_parse_from(line).expect("parses").command else { panic!("repair") };
-            let Payload::Bytes(body) = repair_ask(&args).expect("a request").payload else { panic!("a body") };
+            let CliCommand::Repair(args) = CommandLine::try_parse_from(line).expect("parses").command else { panic!("repair") };
+            let RequestPayload::Bytes(body) = repair_ask(&args).expect("a request").payload else { panic!("a body") };
             body
         };
         assert_eq!(body(&["isochrone", "repair"]), "{}");
@@ -245,9 +250,9 @@ mod tests {
         let text = summary(&progress, Duration::from_millis(1500));
         assert_eq!(text, "compared 9 of 9 slots in 1.5 s: 3 keys differed, 2 taken (2.0 KiB), 1 given (0 B)\n");
         assert!(outcome(&progress).is_ok());
-        progress.failures.push(Unreached { peer: "aa".into(), region: "eu-west".into(), slots: 4, reason: "it is away".into() });
+        progress.failures.push(UnreachedPeer { peer: "aa".into(), region: "eu-west".into(), slots: 4, reason: "it is away".into() });
         assert!(summary(&progress, Duration::ZERO).contains("not compared with aa (eu-west), 4 slots: it is away\n"));
-        assert_eq!(outcome(&progress).expect_err("in part").exit, Exit::Partly);
-        assert_eq!(outcome(&Progress { done: false, ..done() }).expect_err("stopped").exit, Exit::Partly);
+        assert_eq!(outcome(&progress).expect_err("in part").exit, ExitReason::Partly);
+        assert_eq!(outcome(&ProgressLine { done: false, ..done() }).expect_err("stopped").exit, ExitReason::Partly);
     }
 }

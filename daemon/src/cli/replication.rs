@@ -4,9 +4,9 @@ use http::Method;
 use isochrone_ident::WallMicros;
 use serde_json::Value;
 
-use super::client::{Ask, Client};
+use super::client::{ApiRequest, DaemonClient};
 use super::cluster::uptime;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::output::{cell, table};
 use super::units;
 
@@ -14,15 +14,15 @@ use super::units;
 ///
 /// # Errors
 /// When the daemon cannot be asked.
-pub(super) async fn report(client: &Client, path: &str) -> Result<Option<Value>, Failure> {
-    match client.json(&Ask::new(Method::GET, path)).await {
+pub(super) async fn report(client: &DaemonClient, path: &str) -> Result<Option<Value>, CommandFailure> {
+    match client.json(&ApiRequest::new(Method::GET, path)).await {
         Ok(report) => Ok(Some(report)),
         Err(failure) if has_none(&failure) => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
-fn has_none(failure: &Failure) -> bool {
+fn has_none(failure: &CommandFailure) -> bool {
     let status = failure.problem.as_ref().and_then(|problem| problem["status"].as_u64());
     matches!(status, Some(404 | 405 | 501))
 }
@@ -149,7 +149,7 @@ mod tests {
     fn a_daemon_without_a_report_is_no_failure() {
         for (status, is_none) in [(404, true), (501, true), (403, false), (503, false)] {
             let body = json!({"title": "x", "status": status}).to_string();
-            assert_eq!(has_none(&Failure::of_answer(status, body.as_bytes())), is_none, "{status}");
+            assert_eq!(has_none(&CommandFailure::of_answer(status, body.as_bytes())), is_none, "{status}");
         }
     }
 }

@@ -12,7 +12,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 use super::args::ServeArgs;
 use super::config::{environment, invalid, is_there};
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::tell;
 use crate::node::StartsOver;
 
@@ -23,7 +23,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// When the settings cannot be used, or the daemon cannot start or has to stop.
-pub(crate) fn serve(args: ServeArgs) -> Result<(), Failure> {
+pub(crate) fn serve(args: ServeArgs) -> Result<(), CommandFailure> {
     prepare_process();
     let mut flags = args.settings;
     if !args.join.is_empty() {
@@ -41,7 +41,7 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), Failure> {
         std::thread::spawn(end_with_stdin);
     }
     crate::process::run(loaded, Box::new(load)).map_err(|error| match error.downcast_ref::<StartsOver>() {
-        Some(starts_over) => Failure::new(Exit::StartsOver, "the daemon ends so as to start over", starts_over.to_string()),
+        Some(starts_over) => CommandFailure::new(ExitReason::StartsOver, "the daemon ends so as to start over", starts_over.to_string()),
         None => error.into(),
     })
 }

@@ -5,9 +5,9 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::args::{AdminAccess, OutputFormat};
-use super::client::Ask;
+use super::client::ApiRequest;
 use super::cluster::admin;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::output::{cell, show, table};
 
 /// What can be done about an upgrade.
@@ -23,10 +23,10 @@ pub(crate) enum UpgradeCommand {
 ///
 /// # Errors
 /// When the daemon cannot be asked, or refuses.
-pub(crate) async fn upgrade(command: &UpgradeCommand, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn upgrade(command: &UpgradeCommand, format: OutputFormat) -> Result<(), CommandFailure> {
     let (access, ask) = match command {
-        UpgradeCommand::Status(access) => (access, Ask::new(Method::GET, "/v1/admin/upgrade")),
-        UpgradeCommand::Finish(access) => (access, Ask::new(Method::POST, "/v1/admin/upgrade/finish")),
+        UpgradeCommand::Status(access) => (access, ApiRequest::new(Method::GET, "/v1/admin/upgrade")),
+        UpgradeCommand::Finish(access) => (access, ApiRequest::new(Method::POST, "/v1/admin/upgrade/finish")),
     };
     let report = admin(access)?.json(&ask).await.map_err(|failure| match failure.kind() {
         Some("no-such-route") => {

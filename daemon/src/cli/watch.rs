@@ -8,8 +8,8 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Map, Value, json};
 
 use super::args::{OutputFormat, WatchArgs};
-use super::client::{Ask, Client};
-use super::failure::{Exit, Failure};
+use super::client::{ApiRequest, DaemonClient};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::{cell, show_next, tell};
 
 /// The longest line of an event: the largest value that a daemon can be set to take, in its longest form.
@@ -20,30 +20,30 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// One server-sent event.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Event {
+pub(super) struct ServerEvent {
     pub(super) name: String,
     pub(super) data: String,
 }
 
 /// Makes events of what arrives (HTML Living Standard, section 9.2.6), as far as daemons use the format: lines end in a line feed.
 #[derive(Debug, Default)]
-pub(super) struct Events {
+pub(super) struct EventParser {
     rest: Vec<u8>,
-    event: Event,
+    event: ServerEvent,
     /// The last `id`.
     id: Option<String>,
     /// The one behind the last whole event, which may have been one without data: where to go on from.
     pub(super) cursor: Option<String>,
 }
 
-impl Events {
+impl EventParser {
     /// The events that are whole now, each with the cursor behind it.
-    pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<(Event, Option<String>)>, Failure> {
+    pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<(ServerEvent, Option<String>)>, CommandFailure> {
         let mut whole = Vec::new();
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             self.rest.extend_from_slice(part);
             if self.rest.len() > LINE_BYTES_MAX {
-                return Err(Failure::failed("an event of the watch is too long", "more than 2 GiB"));
+                return Err(CommandFailure::failed("an event of the watch is too long", "more than 2 GiB"));
             }
             if part.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.rest);
@@ -54,7 +54,7 @@ impl Events {
         Ok(whole)
     }
 
-    fn line(&mut self, line: &str, whole: &mut Vec<(Event, Option<String>)>) {
+    fn line(&mut self, line: &str, whole: &mut Vec<(ServerEvent, Option<String>)>) {
         if line.is_empty() {
             let event = std::mem::take(&mut self.event);
             self.cursor.clone_from(&self.id);
@@ -76,30 +76,30 @@ impl Events {
 }
 
 /// How one connection ended.
-enum Ended {
+enum WatchEnd {
     /// The daemon, or the way to it, was lost. Whether it had answered.
-    Lost { was_open: bool, failure: Failure },
+    Lost { was_open: bool, failure: CommandFailure },
     /// There is no use in asking again.
-    Failed(Failure),
+    Failed(CommandFailure),
 }
 
 /// `isochrone watch`.
 ///
 /// # Errors
 /// When no daemon answers at the start, or one refuses. Once it has begun it only ends when it is told to, or when nobody reads what it prints.
-pub(crate) async fn watch(args: &WatchArgs, format: OutputFormat) -> Result<(), Failure> {
-    let clients = args.url.iter().map(|url| Client::following(url, &args.access)).collect::<Result<Vec<_>, _>>()?;
+pub(crate) async fn watch(args: &WatchArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let clients = args.url.iter().map(|url| DaemonClient::following(url, &args.access)).collect::<Result<Vec<_>, _>>()?;
     let mut cursor = args.from.clone();
     let (mut has_begun, mut backoff, mut failed) = (false, Backoff::new(PAUSE_FIRST, PAUSE_MAX), 0);
     for n in (0..clients.len()).cycle() {
         match follow(&clients[n], args, format, &mut cursor).await {
-            Ended::Failed(failure) => return Err(failure),
-            Ended::Lost { was_open: true, .. } => {
+            WatchEnd::Failed(failure) => return Err(failure),
+            WatchEnd::Lost { was_open: true, .. } => {
                 (has_begun, failed) = (true, 0);
                 backoff.reset();
                 tokio::time::sleep(PAUSE_FIRST).await;
             }
-            Ended::Lost { was_open: false, failure } => {
+            WatchEnd::Lost { was_open: false, failure } => {
                 failed += 1;
                 if !has_begun && failed == clients.len() {
                     return Err(failure);
@@ -113,31 +113,31 @@ pub(crate) async fn watch(args: &WatchArgs, format: OutputFormat) -> Result<(), 
             }
         }
     }
-    Err(Failure::new(Exit::Usage, "no daemon is named", "give one by --url"))
+    Err(CommandFailure::new(ExitReason::Usage, "no daemon is named", "give one by --url"))
 }
 
 /// Prints what one daemon tells until that ends.
-async fn follow(client: &Client, args: &WatchArgs, format: OutputFormat, cursor: &mut Option<String>) -> Ended {
+async fn follow(client: &DaemonClient, args: &WatchArgs, format: OutputFormat, cursor: &mut Option<String>) -> WatchEnd {
     let ask = match ask(args, cursor.as_deref()) {
         Ok(ask) => ask,
-        Err(failure) => return Ended::Failed(failure),
+        Err(failure) => return WatchEnd::Failed(failure),
     };
     let mut answer = match client.send(&ask).await {
         Ok(answer) => answer,
-        Err(failure) if is_passing(&failure) => return Ended::Lost { was_open: false, failure },
-        Err(failure) => return Ended::Failed(failure),
+        Err(failure) if is_passing(&failure) => return WatchEnd::Lost { was_open: false, failure },
+        Err(failure) => return WatchEnd::Failed(failure),
     };
-    let mut events = Events { id: cursor.clone(), cursor: cursor.clone(), ..Events::default() };
+    let mut events = EventParser { id: cursor.clone(), cursor: cursor.clone(), ..EventParser::default() };
     loop {
         let piece = match answer.chunk().await {
             Ok(Some(piece)) => piece,
-            Ok(None) => return Ended::Lost { was_open: true, failure: Failure::failed("the daemon ended the watch", "") },
-            Err(error) => return Ended::Lost { was_open: true, failure: client.broke_off(&error) },
+            Ok(None) => return WatchEnd::Lost { was_open: true, failure: CommandFailure::failed("the daemon ended the watch", "") },
+            Err(error) => return WatchEnd::Lost { was_open: true, failure: client.broke_off(&error) },
         };
         let printed =
             events.take(&piece).and_then(|whole| whole.into_iter().try_for_each(|(event, id)| print(format, &event, id.as_deref())));
         if let Err(failure) = printed {
-            return Ended::Failed(failure);
+            return WatchEnd::Failed(failure);
         }
         // Only once they are printed.
         cursor.clone_from(&events.cursor);
@@ -145,21 +145,21 @@ async fn follow(client: &Client, args: &WatchArgs, format: OutputFormat, cursor:
 }
 
 /// Another daemon may do, or this one later.
-pub(super) fn is_passing(failure: &Failure) -> bool {
+pub(super) fn is_passing(failure: &CommandFailure) -> bool {
     let says_so = failure.problem.as_ref().and_then(|problem| problem["retryable"].as_bool());
-    says_so.unwrap_or(matches!(failure.exit, Exit::Unreachable | Exit::NothingApplied | Exit::OutcomeUnknown))
+    says_so.unwrap_or(matches!(failure.exit, ExitReason::Unreachable | ExitReason::NothingApplied | ExitReason::OutcomeUnknown))
 }
 
-fn ask(args: &WatchArgs, cursor: Option<&str>) -> Result<Ask, Failure> {
+fn ask(args: &WatchArgs, cursor: Option<&str>) -> Result<ApiRequest, CommandFailure> {
     let prefix = percent_encode(args.prefix.as_bytes(), NON_ALPHANUMERIC);
-    let ask = Ask::new(Method::GET, format!("/v1/watch/{}?prefix={prefix}&values={}", args.namespace, !args.no_values));
+    let ask = ApiRequest::new(Method::GET, format!("/v1/watch/{}?prefix={prefix}&values={}", args.namespace, !args.no_values));
     cursor.map_or(Ok(ask.clone()), |cursor| ask.header("last-event-id", cursor))
 }
 
 /// One line an event: with `-o json` its data with `event` and `id` beside it.
-fn print(format: OutputFormat, event: &Event, id: Option<&str>) -> Result<(), Failure> {
+fn print(format: OutputFormat, event: &ServerEvent, id: Option<&str>) -> Result<(), CommandFailure> {
     let data: Map<String, Value> = serde_json::from_str(&event.data)
-        .map_err(|error| Failure::failed("the daemon told of a change in another way", error.to_string()))?;
+        .map_err(|error| CommandFailure::failed("the daemon told of a change in another way", error.to_string()))?;
     let mut line = Map::from_iter([("event".to_owned(), json!(event.name)), ("id".to_owned(), json!(id))]);
     line.extend(data);
     show_next(format, &Value::Object(line), text)?;
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn events_are_the_same_however_the_stream_is_cut() {
         for size in 1..STREAM.len() {
-            let mut events = Events::default();
+            let mut events = EventParser::default();
             let mut whole = Vec::new();
             for piece in STREAM.as_bytes().chunks(size) {
                 whole.extend(events.take(piece).expect("events"));
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn an_event_that_breaks_off_is_asked_for_again() {
-        let mut events = Events::default();
+        let mut events = EventParser::default();
         events.take(b"id: 1\nevent: put\ndata: {}\n\nid: 2\nevent: put\ndata: {\"key\"").expect("events");
         assert_eq!(events.cursor.as_deref(), Some("1"));
         events.take(b": 1}\n").expect("events");

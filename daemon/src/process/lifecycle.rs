@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::End;
+use super::DaemonEnd;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// What systemd is asked for at each look, in microseconds: the unit's `TimeoutStopSec`, so that draining has all of it afterwards.
@@ -28,14 +28,14 @@ pub(super) fn renewal_options(settings: &NodeSettings) -> RenewalOptions {
 }
 
 /// Does what SIGTERM asks for before the listeners drain.
-pub(super) async fn terminate(node: &Node, settings: &NodeSettings, mut ended: watch::Receiver<Option<End>>) -> End {
-    let (true, Ok(mut interrupt)) = (settings.lifecycle.leave_on_stop, signal(SignalKind::interrupt())) else { return End::Asked };
+pub(super) async fn terminate(node: &Node, settings: &NodeSettings, mut ended: watch::Receiver<Option<DaemonEnd>>) -> DaemonEnd {
+    let (true, Ok(mut interrupt)) = (settings.lifecycle.leave_on_stop, signal(SignalKind::interrupt())) else { return DaemonEnd::Asked };
     let unfinished =
-        |why: &str| End::Fatal(format!("this daemon has not left its cluster ({why}): keep its disk, and start it again to go on"));
+        |why: &str| DaemonEnd::Fatal(format!("this daemon has not left its cluster ({why}): keep its disk, and start it again to go on"));
     tokio::select! {
         biased;
-        left = leave(node) => left.map_or_else(|error| unfinished(&error.to_string()), |()| End::Asked),
-        Ok(reason) = ended.wait_for(Option::is_some) => reason.clone().unwrap_or(End::Asked),
+        left = leave(node) => left.map_or_else(|error| unfinished(&error.to_string()), |()| DaemonEnd::Asked),
+        Ok(reason) = ended.wait_for(Option::is_some) => reason.clone().unwrap_or(DaemonEnd::Asked),
         _ = interrupt.recv() => unfinished("it was interrupted"),
         () = sleep(settings.lifecycle.leave_timeout.duration()) => unfinished("`lifecycle.leave_timeout` is over"),
     }

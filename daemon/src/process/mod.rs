@@ -32,8 +32,8 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use self::recorder::Metrics;
-use crate::sites::{SiteListeners, Sites};
+use self::recorder::RecordedMetrics;
+use crate::sites::{ProxiedSites, SiteListeners};
 use crate::survey::{DaemonSurvey, SurveySources};
 use crate::traces::{SpanMaker, TraceExport};
 
@@ -49,7 +49,7 @@ type FilterHandle = tracing_subscriber::reload::Handle<EnvFilter, tracing_subscr
 
 /// Why a daemon ends.
 #[derive(Debug, Clone)]
-enum End {
+enum DaemonEnd {
     /// A signal, or an operator's request.
     Asked,
     /// It cannot go on.
@@ -59,7 +59,7 @@ enum End {
 }
 
 /// Tells the daemon to end.
-type Ender = watch::Sender<Option<End>>;
+type EndSender = watch::Sender<Option<DaemonEnd>>;
 
 /// Runs a daemon until it is told to end.
 ///
@@ -103,8 +103,8 @@ fn start_logging(settings: &NodeSettings) -> anyhow::Result<FilterHandle> {
     Ok(handle)
 }
 
-fn start_metrics() -> anyhow::Result<Metrics> {
-    let metrics = Metrics::install()?;
+fn start_metrics() -> anyhow::Result<RecordedMetrics> {
+    let metrics = RecordedMetrics::install()?;
     isochrone_gossip::describe();
     isochrone_council::describe();
     isochrone_store::describe();
@@ -123,7 +123,7 @@ fn wall_clock() -> WallClock {
 }
 
 /// The settings in force, and what takes them when they are loaded again.
-struct Live {
+struct LiveSettings {
     loaded: Mutex<Loaded>,
     again: LoadAgain,
     filter: FilterHandle,
@@ -131,11 +131,11 @@ struct Live {
     cluster_tokens: Mutex<Vec<isochrone_config::Token>>,
     emulation: Option<EmulatedNetwork>,
     tls: Vec<Arc<Tls>>,
-    sites: Option<Arc<Sites>>,
+    sites: Option<Arc<ProxiedSites>>,
     clock: Arc<SteadyClock>,
 }
 
-impl Live {
+impl LiveSettings {
     fn publish_tokens(&self) {
         let mut all = lock(&self.loaded).settings.auth.token.clone();
         all.extend(lock(&self.cluster_tokens).iter().cloned());
@@ -164,7 +164,7 @@ async fn daemon(
     loaded: Loaded,
     again: LoadAgain,
     filter: FilterHandle,
-    metrics: Metrics,
+    metrics: RecordedMetrics,
     spans: Option<Arc<SpanMaker>>,
 ) -> anyhow::Result<()> {
     let settings = loaded.settings.clone();
@@ -175,8 +175,8 @@ async fn daemon(
     let (sockets, emulation) = settings::sockets(&settings, environment.seed);
     let open = settings.auth.mode == Some(isochrone_config::AuthMode::None) || settings.auth.mode.is_none();
     let auth = Arc::new(if open { Auth::none() } else { Auth::tokens(settings::tokens(&settings.auth.token)) });
-    let sites = Sites::new(&settings, &environment)?;
-    let live = Arc::new(Live {
+    let sites = ProxiedSites::new(&settings, &environment)?;
+    let live = Arc::new(LiveSettings {
         loaded: Mutex::new(loaded),
         again,
         filter,
@@ -215,7 +215,7 @@ async fn daemon(
     let reason = attend(&node, &settings, ended, &metrics, || finish(&data_dir, marker.as_ref())).await;
     let drain = settings::drain_timeout(&settings);
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-    survey.give_notice(matches!(reason, End::Asked)).await;
+    survey.give_notice(matches!(reason, DaemonEnd::Asked)).await;
     node.end_watches();
     let (clients, visitors) = tokio::join!(drain_clients(listener, http3, drain), async {
         match visitors {
@@ -226,7 +226,7 @@ async fn daemon(
     let cut = clients + visitors;
     tracing::info!(cut, "connections are drained");
     // After draining: the last writes that were taken are laid out with the others.
-    let decided = if matches!(reason, End::StartOver) { Some(decide(&node, data_dir.clone()).await?) } else { None };
+    let decided = if matches!(reason, DaemonEnd::StartOver) { Some(decide(&node, data_dir.clone()).await?) } else { None };
     if node.is_removed() {
         let (node, data_dir) = (node.clone(), data_dir);
         tokio::task::spawn_blocking(move || node.keep_unacknowledged(&data_dir)).await.context("listing what was taken last")?;
@@ -235,8 +235,8 @@ async fn daemon(
     admin_listener.drain(Duration::from_secs(1)).await;
     match (reason, decided) {
         (_, Some(starts_over)) => Err(starts_over.into()),
-        (End::Fatal(reason), _) => Err(anyhow!(reason)),
-        (End::Asked | End::StartOver, None) => Ok(()),
+        (DaemonEnd::Fatal(reason), _) => Err(anyhow!(reason)),
+        (DaemonEnd::Asked | DaemonEnd::StartOver, None) => Ok(()),
     }
 }
 
@@ -301,11 +301,11 @@ fn finish(data_dir: &Path, marker: Option<&Marker>) {
     }
 }
 
-fn environment(end: &Ender, wall: WallClock) -> Environment {
+fn environment(end: &EndSender, wall: WallClock) -> Environment {
     let end = end.clone();
     let on_fatal = move |reason: String| {
         tracing::error!(reason, "the daemon cannot go on");
-        end.send_replace(Some(End::Fatal(reason)));
+        end.send_replace(Some(DaemonEnd::Fatal(reason)));
     };
     Environment { wall, seed: rand::rng().random(), on_fatal: Arc::new(on_fatal) }
 }
@@ -318,8 +318,8 @@ async fn start_node(
     settings: &NodeSettings,
     environment: Environment,
     sockets: Arc<dyn Sockets>,
-    live: &Arc<Live>,
-    end: &Ender,
+    live: &Arc<LiveSettings>,
+    end: &EndSender,
 ) -> anyhow::Result<(Node, Option<Marker>)> {
     let files = settings.peer.identity().ok_or_else(|| {
         anyhow!("peer.ca, peer.cert and peer.key are not set: make them with `isochrone certs ca` and `isochrone certs node`")
@@ -398,7 +398,7 @@ fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Cr
     })
 }
 
-fn hooks(live: &Arc<Live>, end: &Ender) -> Hooks {
+fn hooks(live: &Arc<LiveSettings>, end: &EndSender) -> Hooks {
     let (for_config, for_reload, for_tokens) = (Arc::clone(live), Arc::clone(live), Arc::clone(live));
     let (for_leave, for_start_over, for_origins) = (end.clone(), end.clone(), live.sites.clone());
     let settings = lock(&live.loaded).settings.clone();
@@ -406,10 +406,10 @@ fn hooks(live: &Arc<Live>, end: &Ender) -> Hooks {
         config: Box::new(move || lock(&for_config.loaded).effective().to_json()),
         reload: Box::new(move || for_reload.reload()),
         leave: Box::new(move || {
-            for_leave.send_replace(Some(End::Asked));
+            for_leave.send_replace(Some(DaemonEnd::Asked));
         }),
         start_over: Box::new(move |_| {
-            for_start_over.send_replace(Some(End::StartOver));
+            for_start_over.send_replace(Some(DaemonEnd::StartOver));
         }),
         tokens: Box::new(move |tokens| {
             *lock(&for_tokens.cluster_tokens) = tokens.to_vec();
@@ -527,14 +527,14 @@ fn create_whole(path: &Path) -> anyhow::Result<()> {
 async fn attend(
     node: &Node,
     settings: &NodeSettings,
-    mut ended: watch::Receiver<Option<End>>,
-    metrics: &Metrics,
+    mut ended: watch::Receiver<Option<DaemonEnd>>,
+    metrics: &RecordedMetrics,
     on_ready: impl Fn(),
-) -> End {
+) -> DaemonEnd {
     let (Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()), signal(SignalKind::hangup()))
     else {
-        return End::Fatal("signals cannot be handled here".to_owned());
+        return DaemonEnd::Fatal("signals cannot be handled here".to_owned());
     };
     let mut chores = tokio::time::interval(CHORES);
     let mut ready = tokio::time::interval(Duration::from_millis(20));
@@ -543,13 +543,13 @@ async fn attend(
         tokio::select! {
             biased;
             _ = terminate.recv() => return lifecycle::terminate(node, settings, ended).await,
-            _ = interrupt.recv() => return End::Asked,
+            _ = interrupt.recv() => return DaemonEnd::Asked,
             changed = ended.changed() => {
                 let reason = ended.borrow_and_update().clone();
                 match (changed, reason) {
                     (Ok(()), Some(reason)) => return reason,
                     (Ok(()), None) => {}
-                    (Err(_), _) => return End::Asked,
+                    (Err(_), _) => return DaemonEnd::Asked,
                 }
             }
             _ = hangup.recv() => reload(node, announced).await,
@@ -570,7 +570,7 @@ async fn attend(
 }
 
 /// The metrics of daemons that were removed go. One that has not joined yet knows of no members.
-fn forget_peers(node: &Node, metrics: &Metrics) {
+fn forget_peers(node: &Node, metrics: &RecordedMetrics) {
     let named = node.member_names();
     if !named.is_empty() {
         metrics.keep_peers(|peer| named.contains(peer));

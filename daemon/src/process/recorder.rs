@@ -22,28 +22,28 @@ const COUNTS: [f64; 10] = [1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0, 16_384.0
 
 /// What was recorded since the start. Cloning shares it.
 #[derive(Clone)]
-pub(super) struct Metrics {
+pub(super) struct RecordedMetrics {
     others: PrometheusHandle,
-    own: Arc<Own>,
+    own: Arc<OwnMetrics>,
 }
 
 /// What the exporter does not keep.
 #[derive(Default)]
-struct Own {
+struct OwnMetrics {
     /// By name.
     described: Mutex<BTreeMap<String, SharedString>>,
     peers: PeerGauges,
     /// Those of one name lie side by side.
-    buckets: Mutex<BTreeMap<Key, Arc<Buckets>>>,
+    buckets: Mutex<BTreeMap<Key, Arc<HistogramBuckets>>>,
 }
 
 /// Takes what the process records.
-struct Recorder {
+struct MetricsRecorder {
     others: PrometheusRecorder,
-    own: Arc<Own>,
+    own: Arc<OwnMetrics>,
 }
 
-impl Metrics {
+impl RecordedMetrics {
     /// Has the whole process record here, from now on.
     ///
     /// # Errors
@@ -67,13 +67,13 @@ impl Metrics {
     }
 }
 
-fn new() -> (Recorder, Metrics) {
-    let (others, own) = (PrometheusBuilder::new().build_recorder(), Arc::<Own>::default());
-    let metrics = Metrics { others: others.handle(), own: Arc::clone(&own) };
-    (Recorder { others, own }, metrics)
+fn new() -> (MetricsRecorder, RecordedMetrics) {
+    let (others, own) = (PrometheusBuilder::new().build_recorder(), Arc::<OwnMetrics>::default());
+    let metrics = RecordedMetrics { others: others.handle(), own: Arc::clone(&own) };
+    (MetricsRecorder { others, own }, metrics)
 }
 
-impl metrics::Recorder for Recorder {
+impl metrics::Recorder for MetricsRecorder {
     fn describe_counter(&self, name: KeyName, unit: Option<Unit>, description: SharedString) {
         self.others.describe_counter(name, unit, description);
     }
@@ -97,8 +97,8 @@ impl metrics::Recorder for Recorder {
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
         let bounds: &[f64] = if key.name().ends_with("_seconds") { &SECONDS } else { &COUNTS };
-        Histogram::from_arc(Arc::<Buckets>::clone(
-            lock(&self.own.buckets).entry(key.clone()).or_insert_with(|| Arc::new(Buckets::new(bounds))),
+        Histogram::from_arc(Arc::<HistogramBuckets>::clone(
+            lock(&self.own.buckets).entry(key.clone()).or_insert_with(|| Arc::new(HistogramBuckets::new(bounds))),
         ))
     }
 }
@@ -109,7 +109,7 @@ pub(super) fn labels(key: &Key) -> String {
     labels.join(",")
 }
 
-impl Own {
+impl OwnMetrics {
     fn render(&self, text: &mut String) {
         let (described, buckets) = (lock(&self.described), lock(&self.buckets));
         self.peers.render(&described, text);
@@ -138,24 +138,24 @@ thread_local! {
 }
 
 /// The values of one histogram, by size.
-struct Buckets {
+struct HistogramBuckets {
     bounds: &'static [f64],
-    shares: [Share; SHARES],
+    shares: [ThreadShare; SHARES],
 }
 
 /// What some of the threads have counted.
 #[repr(align(64))]
-struct Share {
+struct ThreadShare {
     /// The last one is for what is beyond all bounds.
     counts: Box<[AtomicU64]>,
     /// The bits of the values' sum.
     sum: AtomicU64,
 }
 
-impl Buckets {
+impl HistogramBuckets {
     fn new(bounds: &'static [f64]) -> Self {
         let counts = || (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
-        Self { bounds, shares: std::array::from_fn(|_| Share { counts: counts(), sum: AtomicU64::new(0) }) }
+        Self { bounds, shares: std::array::from_fn(|_| ThreadShare { counts: counts(), sum: AtomicU64::new(0) }) }
     }
 
     /// Each bucket with all that are below it, as Prometheus wants them.
@@ -173,7 +173,7 @@ impl Buckets {
     }
 }
 
-impl HistogramFn for Buckets {
+impl HistogramFn for HistogramBuckets {
     fn record(&self, value: f64) {
         let share = &self.shares[SHARE.with(|share| *share)];
         share.counts[self.bounds.partition_point(|bound| *bound < value)].fetch_add(1, Ordering::Relaxed);
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn no_value_is_lost_between_threads() {
-        let buckets = Buckets::new(&COUNTS);
+        let buckets = HistogramBuckets::new(&COUNTS);
         // More threads than have a share of their own, at the same time.
         let (threads, start) = (2 * SHARES, std::sync::Barrier::new(2 * SHARES));
         let record = || {

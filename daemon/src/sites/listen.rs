@@ -13,7 +13,7 @@ use isochrone_edge::{EdgeLimits, FileOptions};
 use isochrone_proxy::front::{Answerer, CertificateSource, Certificates, FrontLimits, Gate, ProxyListener, ProxyListenerOptions};
 use isochrone_proxy::{Proxy, RequestBody, ResponseBody, Visitor};
 
-use super::Sites;
+use super::ProxiedSites;
 use crate::http3::{Http3Listener, Http3Options};
 use crate::node::WallClock;
 use crate::traces::{SpanMaker, TracedProxy};
@@ -34,7 +34,7 @@ impl SiteListeners {
     /// # Errors
     /// When an address cannot be had, or a certificate not be read; nothing is left open.
     pub(crate) fn start(
-        sites: &Sites,
+        sites: &ProxiedSites,
         settings: &NodeSettings,
         wall: &WallClock,
         inherited: Vec<TcpListener>,
@@ -49,7 +49,7 @@ impl SiteListeners {
 
     fn open(
         answerer: &impl Answerer,
-        sites: &Sites,
+        sites: &ProxiedSites,
         settings: &NodeSettings,
         wall: &WallClock,
         inherited: Vec<TcpListener>,
@@ -64,7 +64,7 @@ impl SiteListeners {
             ("proxy.plain_listen", proxy.plain_listen, None),
             ("proxy.purge_listen", proxy.purge_listen, None),
         ];
-        let mut inherited = Inherited(inherited);
+        let mut inherited = InheritedSockets(inherited);
         let (mut listeners, mut http3) = (Vec::new(), None);
         for (key, address, tls) in addresses {
             let Some(address) = address else { continue };
@@ -131,9 +131,9 @@ impl Answerer for PurgesAlone {
 }
 
 /// Sockets of the service manager, by their addresses.
-struct Inherited(Vec<TcpListener>);
+struct InheritedSockets(Vec<TcpListener>);
 
-impl Inherited {
+impl InheritedSockets {
     fn take(&mut self, address: SocketAddr) -> Vec<TcpListener> {
         let (own, others) = std::mem::take(&mut self.0).into_iter().partition(|socket| socket.local_addr().is_ok_and(|at| at == address));
         self.0 = others;

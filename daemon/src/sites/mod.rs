@@ -36,7 +36,7 @@ const SWEEP_EVERY: Duration = Duration::from_mins(5);
 const SWEEP_LOOK: Duration = Duration::from_millis(250);
 
 /// All sites of this daemon.
-pub(crate) struct Sites {
+pub(crate) struct ProxiedSites {
     pub(crate) proxy: Arc<Proxy>,
     ledger: Arc<Ledger>,
     region: String,
@@ -47,7 +47,7 @@ pub(crate) struct Sites {
     origins: Mutex<Vec<OriginSpec>>,
 }
 
-impl Sites {
+impl ProxiedSites {
     /// The proxy that the settings describe, without visitors yet. `None` where there is none.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl Sites {
 }
 
 /// Ends a point of each site's last hour, for ever.
-async fn note_the_hour(sites: Arc<Sites>) {
+async fn note_the_hour(sites: Arc<ProxiedSites>) {
     let mut points = tokio::time::interval(POINT_EVERY);
     points.tick().await;
     loop {

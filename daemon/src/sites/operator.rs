@@ -14,17 +14,17 @@ use percent_encoding::{CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Sites;
+use super::ProxiedSites;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Question {
+struct WhyQuestion {
     url: String,
     #[serde(default)]
     fields: std::collections::BTreeMap<String, String>,
 }
 
-impl Question {
+impl WhyQuestion {
     fn fields(&self) -> Result<HeaderMap, OperatorRefusal> {
         let mut fields = HeaderMap::new();
         for (name, value) in &self.fields {
@@ -56,10 +56,10 @@ fn read_purge(text: &[u8]) -> Result<Purge, String> {
     serde_json::from_value(written.into()).map_err(|error| error.to_string())
 }
 
-impl Sites {
+impl ProxiedSites {
     /// The request that a question is about, and what is known of its page here.
     fn read_question(&self, question: &[u8]) -> Result<(Uri, HeaderMap, Value), OperatorRefusal> {
-        let question: Question = serde_json::from_slice(question)
+        let question: WhyQuestion = serde_json::from_slice(question)
             .map_err(|error| OperatorRefusal::Invalid(format!("a question is {{\"url\": ..., \"fields\": {{...}}}}: {error}")))?;
         let url = utf8_percent_encode(question.url.trim(), CONTROLS).to_string().replace(' ', "%20");
         let url: Uri = url.parse().map_err(|error| OperatorRefusal::Invalid(format!("{:?} is no URL: {error}", question.url)))?;
@@ -73,7 +73,7 @@ impl Sites {
     }
 }
 
-impl SiteOperator for Sites {
+impl SiteOperator for ProxiedSites {
     fn sites(&self) -> Value {
         let (health, cache) = (self.proxy.upstream_health(), self.proxy.report());
         let origin = |spec: &isochrone_config::OriginSpec| {

@@ -23,11 +23,11 @@ const SLOT_BYTES: usize = 2;
 
 /// What is stored does not read back: damaged, or written by a version that this one doesn't know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Corrupt;
+pub(crate) struct CorruptBytes;
 
 /// A record as it lies on the disk. The store's own format: it stays when the types of other rooms change (a test holds its bytes).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stored<'a> {
+pub(crate) struct StoredRecord<'a> {
     /// Its place in the order of eviction; only in evictable namespaces (E11).
     pub(crate) insertion: Option<u64>,
     pub(crate) version: Version,
@@ -38,7 +38,7 @@ pub(crate) struct Stored<'a> {
     pub(crate) causes: Option<Arc<Causes>>,
 }
 
-/// The state of a [`Stored`]. Variants are numbered in order on the disk: new ones go to the end.
+/// The state of a [`StoredRecord`]. Variants are numbered in order on the disk: new ones go to the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoredState<'a> {
     Live {
@@ -70,7 +70,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, Vec::new()).expect("a growing buffer takes every value of these plain types")
 }
 
-impl<'a> Stored<'a> {
+impl<'a> StoredRecord<'a> {
     pub(crate) fn of(record: &'a Record, insertion: Option<u64>) -> Self {
         let state = match &record.state {
             State::Live(live) => {
@@ -90,8 +90,8 @@ impl<'a> Stored<'a> {
         }
     }
 
-    /// Reads what [`Stored::seal`] wrote under the same name.
-    pub(crate) fn unseal(row: &[u8], bytes: &'a [u8]) -> Result<Self, Corrupt> {
+    /// Reads what [`StoredRecord::seal`] wrote under the same name.
+    pub(crate) fn unseal(row: &[u8], bytes: &'a [u8]) -> Result<Self, CorruptBytes> {
         if bytes.first() != Some(&SEAL_FORMAT_CAUSED) {
             return unseal(row, bytes);
         }
@@ -100,7 +100,7 @@ impl<'a> Stored<'a> {
     }
 
     /// The record, its value copied out of the page.
-    pub(crate) fn to_record(&self) -> Result<Record, Corrupt> {
+    pub(crate) fn to_record(&self) -> Result<Record, CorruptBytes> {
         let state = match &self.state {
             StoredState::Live { expires_at, content_type, value } => State::Live(Live {
                 value: Bytes::copy_from_slice(value),
@@ -108,7 +108,7 @@ impl<'a> Stored<'a> {
                 expires_at: *expires_at,
             }),
             StoredState::Tombstone => State::Tombstone,
-            StoredState::Typed { state, .. } => State::Typed(postcard::from_bytes::<Typed>(state).map(Arc::new).map_err(|_| Corrupt)?),
+            StoredState::Typed { state, .. } => State::Typed(postcard::from_bytes::<Typed>(state).map(Arc::new).map_err(|_| CorruptBytes)?),
         };
         Ok(Record { version: self.version, state, causes: self.causes.clone() })
     }
@@ -156,16 +156,16 @@ fn seal_as<T: Serialize>(format: u8, name: &[u8], value: &T, out: &mut Vec<u8>) 
 }
 
 /// Reads what [`seal`] wrote under the same name. Borrows where the type borrows.
-pub(crate) fn unseal<'a, T: Deserialize<'a>>(name: &[u8], bytes: &'a [u8]) -> Result<T, Corrupt> {
+pub(crate) fn unseal<'a, T: Deserialize<'a>>(name: &[u8], bytes: &'a [u8]) -> Result<T, CorruptBytes> {
     unseal_as(SEAL_FORMAT, name, bytes)
 }
 
-fn unseal_as<'a, T: Deserialize<'a>>(format: u8, name: &[u8], bytes: &'a [u8]) -> Result<T, Corrupt> {
-    let (head, body) = bytes.split_at_checked(SEAL_BYTES).ok_or(Corrupt)?;
+fn unseal_as<'a, T: Deserialize<'a>>(format: u8, name: &[u8], bytes: &'a [u8]) -> Result<T, CorruptBytes> {
+    let (head, body) = bytes.split_at_checked(SEAL_BYTES).ok_or(CorruptBytes)?;
     if head[0] != format || head[1..] != checksum(format, name, body) {
-        return Err(Corrupt);
+        return Err(CorruptBytes);
     }
-    postcard::from_bytes(body).map_err(|_| Corrupt)
+    postcard::from_bytes(body).map_err(|_| CorruptBytes)
 }
 
 /// What stands for a record in its slot's digest (E6): over the name of its row without the slot, and its version and state as they are sealed, which is canonical.
@@ -180,14 +180,14 @@ pub(crate) fn fingerprint(key: DigestKey, row: &[u8], sealed: &[u8]) -> Option<F
 }
 
 /// The slot of a record's row.
-pub(crate) fn slot_of_row(row: &[u8]) -> Result<Slot, Corrupt> {
-    let slot = row.first_chunk::<SLOT_BYTES>().ok_or(Corrupt)?;
-    Slot::new(u16::from_be_bytes(*slot)).map_err(|_| Corrupt)
+pub(crate) fn slot_of_row(row: &[u8]) -> Result<Slot, CorruptBytes> {
+    let slot = row.first_chunk::<SLOT_BYTES>().ok_or(CorruptBytes)?;
+    Slot::new(u16::from_be_bytes(*slot)).map_err(|_| CorruptBytes)
 }
 
 /// The namespace of a record's row.
-pub(crate) fn namespace_of_row(row: &[u8]) -> Result<Namespace, Corrupt> {
-    let name = row.get(SLOT_BYTES..).ok_or(Corrupt)?;
+pub(crate) fn namespace_of_row(row: &[u8]) -> Result<Namespace, CorruptBytes> {
+    let name = row.get(SLOT_BYTES..).ok_or(CorruptBytes)?;
     namespace_of_name(name).map(|(ns, _, _)| ns)
 }
 
@@ -212,22 +212,22 @@ fn push_name(ns: &Namespace, kind: Kind, key: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Takes a record's row apart.
-pub(crate) fn parse_record_row(row: &[u8]) -> Result<(Slot, Namespace, Kind, Key), Corrupt> {
+pub(crate) fn parse_record_row(row: &[u8]) -> Result<(Slot, Namespace, Kind, Key), CorruptBytes> {
     let slot = slot_of_row(row)?;
     let (ns, kind, key) = parse_name_row(&row[SLOT_BYTES..])?;
     Ok((slot, ns, kind, key))
 }
 
 /// Takes a name's row apart.
-pub(crate) fn parse_name_row(row: &[u8]) -> Result<(Namespace, Kind, Key), Corrupt> {
+pub(crate) fn parse_name_row(row: &[u8]) -> Result<(Namespace, Kind, Key), CorruptBytes> {
     let (ns, kind, key) = namespace_of_name(row)?;
-    let key = Key::new(Bytes::copy_from_slice(key)).map_err(|_| Corrupt)?;
+    let key = Key::new(Bytes::copy_from_slice(key)).map_err(|_| CorruptBytes)?;
     Ok((ns, kind, key))
 }
 
-fn namespace_of_name(name: &[u8]) -> Result<(Namespace, Kind, &[u8]), Corrupt> {
-    let (end, kind) = name.iter().enumerate().find_map(|(at, &b)| Kind::of_number(b).map(|kind| (at, kind))).ok_or(Corrupt)?;
-    let ns = std::str::from_utf8(&name[..end]).ok().and_then(|text| Namespace::new(text).ok()).ok_or(Corrupt)?;
+fn namespace_of_name(name: &[u8]) -> Result<(Namespace, Kind, &[u8]), CorruptBytes> {
+    let (end, kind) = name.iter().enumerate().find_map(|(at, &b)| Kind::of_number(b).map(|kind| (at, kind))).ok_or(CorruptBytes)?;
+    let ns = std::str::from_utf8(&name[..end]).ok().and_then(|text| Namespace::new(text).ok()).ok_or(CorruptBytes)?;
     Ok((ns, kind, &name[end + 1..]))
 }
 
@@ -268,7 +268,7 @@ impl<'a> StoredOperation<'a> {
     }
 
     /// Reads the row of `sequence`, in the form of today or in the one from before there were kinds.
-    pub(crate) fn unseal(sequence: u64, bytes: &'a [u8]) -> Result<Self, Corrupt> {
+    pub(crate) fn unseal(sequence: u64, bytes: &'a [u8]) -> Result<Self, CorruptBytes> {
         let name = sequence.to_be_bytes();
         if bytes.first() != Some(&SEAL_FORMAT) {
             return unseal_as(SEAL_FORMAT_OPERATION, &name, bytes);
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn the_bytes_of_a_record_on_disk_never_change() {
         let mut bytes = Vec::new();
-        Stored::of(&record(b"v", Some("t"), Some(5)), Some(6)).seal(b"row", &mut bytes);
+        StoredRecord::of(&record(b"v", Some("t"), Some(5)), Some(6)).seal(b"row", &mut bytes);
         assert_eq!(bytes[0], SEAL_FORMAT);
         assert_eq!(bytes[SEAL_BYTES..], [1, 6, 0x82, 2, 3, 4, 0, 1, 5, 1, 1, b't', 1, b'v']);
         assert_eq!(bytes[1..SEAL_BYTES], [0x6f, 0xd6, 0xb4, 0x7b, 0xc6, 0x21, 0x57, 0xf2]);
@@ -328,10 +328,10 @@ mod tests {
         let (plain, mut caused) = (record(b"v", None, None), record(b"v", None, None));
         caused.causes = Some(Arc::clone(&causes));
         let (mut without, mut with) = (Vec::new(), Vec::new());
-        Stored::of(&plain, None).seal(b"\0\0row", &mut without);
-        Stored::of(&caused, None).seal(b"\0\0row", &mut with);
+        StoredRecord::of(&plain, None).seal(b"\0\0row", &mut without);
+        StoredRecord::of(&caused, None).seal(b"\0\0row", &mut with);
         assert_eq!((with[0], &with[SEAL_BYTES..]), (3, [&[0, 1, 7, 9], &without[SEAL_BYTES..]].concat().as_slice()));
-        let read = Stored::unseal(b"\0\0row", &with).and_then(|stored| stored.to_record()).expect("it was sealed so");
+        let read = StoredRecord::unseal(b"\0\0row", &with).and_then(|stored| stored.to_record()).expect("it was sealed so");
         assert_eq!((&read, read.causes.as_ref()), (&caused, Some(&causes)));
         let print =
             |sealed: &[u8]| fingerprint(DigestKey::of(&isochrone_ident::ClusterName::new("c").expect("a name")), b"\0\0row", sealed);
@@ -351,14 +351,14 @@ mod tests {
         let common = [7, 4, b'd', b'a', b't', b'a', 1, b'k', 0x82, 2, 3, 4];
         assert_eq!(bytes[SEAL_BYTES..], [common.as_slice(), &[2, 1, 1, 9, 1, 1, b'r']].concat());
         assert_eq!(StoredOperation::unseal(5, &bytes), Ok(operation(Kind::Set)));
-        assert_eq!(StoredOperation::unseal(6, &bytes), Err(Corrupt), "another place in the log");
+        assert_eq!(StoredOperation::unseal(6, &bytes), Err(CorruptBytes), "another place in the log");
 
         let old = [[1].as_slice(), &checksum(1, &5_u64.to_be_bytes(), &common), &common].concat();
         let read = StoredOperation { delta: None, request: None, ..operation(Kind::Value) };
         assert_eq!(StoredOperation::unseal(5, &old), Ok(read));
         let mut changed = old;
         changed[0] = SEAL_FORMAT_OPERATION;
-        assert_eq!(StoredOperation::unseal(5, &changed), Err(Corrupt), "the format is covered by the checksum");
+        assert_eq!(StoredOperation::unseal(5, &changed), Err(CorruptBytes), "the format is covered by the checksum");
     }
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
         let mut bytes = Vec::new();
         seal(b"one", &7_u32, &mut bytes);
         assert_eq!(unseal::<u32>(b"one", &bytes), Ok(7));
-        assert_eq!(unseal::<u32>(b"two", &bytes), Err(Corrupt));
+        assert_eq!(unseal::<u32>(b"two", &bytes), Err(CorruptBytes));
     }
 
     proptest! {
@@ -384,8 +384,8 @@ mod tests {
         fn a_record_reads_back_as_it_was_written(value: Vec<u8>, content_type: Option<String>, expires: Option<u64>, insertion: Option<u64>) {
             let record = record(&value, content_type.as_deref(), expires);
             let mut bytes = Vec::new();
-            seal(b"row", &Stored::of(&record, insertion), &mut bytes);
-            let stored: Stored<'_> = unseal(b"row", &bytes).expect("reads back");
+            seal(b"row", &StoredRecord::of(&record, insertion), &mut bytes);
+            let stored: StoredRecord<'_> = unseal(b"row", &bytes).expect("reads back");
             prop_assert_eq!(stored.insertion, insertion);
             prop_assert_eq!(stored.to_record(), Ok(record));
         }
@@ -393,15 +393,15 @@ mod tests {
         #[test]
         fn any_flipped_bit_is_noticed(value: Vec<u8>, at: prop::sample::Index, bit in 0..8) {
             let mut bytes = Vec::new();
-            seal(b"row", &Stored::of(&record(&value, None, None), None), &mut bytes);
+            seal(b"row", &StoredRecord::of(&record(&value, None, None), None), &mut bytes);
             let at = at.index(bytes.len());
             bytes[at] ^= 1u8 << bit;
-            prop_assert_eq!(unseal::<Stored<'_>>(b"row", &bytes), Err(Corrupt));
+            prop_assert_eq!(unseal::<StoredRecord<'_>>(b"row", &bytes), Err(CorruptBytes));
         }
 
         #[test]
         fn garbage_is_an_error_and_never_a_panic(bytes: Vec<u8>) {
-            let _ = unseal::<Stored<'_>>(b"row", &bytes);
+            let _ = unseal::<StoredRecord<'_>>(b"row", &bytes);
             let _ = parse_record_row(&bytes);
             let _ = parse_name_row(&bytes);
             let _ = StoredOperation::unseal(1, &bytes);

@@ -161,19 +161,19 @@ const REST: Duration = Duration::from_millis(25);
 
 /// A backend whose failures are noted, and that never leaves much to sync.
 #[derive(Debug)]
-pub(crate) struct Watched<B> {
+pub(crate) struct WatchedBackend<B> {
     inner: B,
     health: Arc<DiskHealth>,
     unsynced_bytes: AtomicU64,
 }
 
-impl<B> Watched<B> {
+impl<B> WatchedBackend<B> {
     pub(crate) const fn new(inner: B, health: Arc<DiskHealth>) -> Self {
         Self { inner, health, unsynced_bytes: AtomicU64::new(0) }
     }
 }
 
-impl<B: StorageBackend> StorageBackend for Watched<B> {
+impl<B: StorageBackend> StorageBackend for WatchedBackend<B> {
     fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn what_is_written_never_waits_for_a_sync_in_large_heaps() {
         let health = Arc::new(DiskHealth::default());
-        let disk = Watched::new(InMemoryBackend::new(), Arc::clone(&health));
+        let disk = WatchedBackend::new(InMemoryBackend::new(), Arc::clone(&health));
         let piece = vec![7; 256 << 10];
         disk.set_len(16 << 20).expect("there is memory");
         let write = |pieces: u64| {
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn with_time_the_tables_write_small_pieces_and_rest_between_them() {
         let health = Arc::new(DiskHealth::default());
-        let disk = Watched::new(InMemoryBackend::new(), Arc::clone(&health));
+        let disk = WatchedBackend::new(InMemoryBackend::new(), Arc::clone(&health));
         disk.set_len(1 << 20).expect("there is memory");
         let write = || {
             let (syncs, started) = (health.syncs(), Instant::now());

@@ -18,16 +18,16 @@ const BLOCK_BYTES: u64 = 4096;
 /// Everything it does follows from the calls made on it and the seeds given to it. Cloning shares the disk: a test keeps a clone, and
 /// so the disk outlives the process that used it.
 #[derive(Debug, Clone, Default)]
-pub struct SimDisk(Arc<Mutex<Disk>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug, Default, Clone)]
-struct Disk {
+struct DiskState {
     /// What reads see.
-    seen: Image,
+    seen: DiskImage,
     /// What survives for certain.
-    synced: Image,
+    synced: DiskImage,
     /// What was done to `seen` since the last sync.
-    pending: Vec<Change>,
+    pending: Vec<UnsyncedChange>,
     /// Raised by a loss of power: a process of before can't touch the disk of after.
     generation: u64,
     /// Bytes of blocks that fit; no bound when `None`.
@@ -41,14 +41,14 @@ struct Disk {
 }
 
 #[derive(Debug, Clone)]
-enum Change {
+enum UnsyncedChange {
     Write { offset: u64, data: Arc<[u8]> },
     Len(u64),
 }
 
 /// Bytes up to a length; blocks never written are zero.
 #[derive(Debug, Default, Clone)]
-struct Image {
+struct DiskImage {
     len: u64,
     blocks: BTreeMap<u64, Arc<[u8; BLOCK_BYTES as usize]>>,
 }
@@ -135,12 +135,12 @@ impl SimDisk {
         SimBackend { disk: self.clone(), generation: self.lock().generation }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Disk> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.0)
     }
 }
 
-impl Disk {
+impl DiskState {
     fn after_power_loss(&self, seed: u64) -> Self {
         let mut image = self.synced.clone();
         survive(&mut image, &self.pending, seed);
@@ -159,7 +159,7 @@ impl Disk {
         self.synced.write(at, &[byte]);
         let hit = |offset: u64, data: &[u8]| at.checked_sub(offset).filter(|within| *within < data.len() as u64);
         for change in &mut self.pending {
-            if let Change::Write { offset, data } = change
+            if let UnsyncedChange::Write { offset, data } = change
                 && let Some(within) = hit(*offset, data)
             {
                 let mut damaged = data.to_vec();
@@ -189,14 +189,14 @@ impl Disk {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.seen.write(offset, data);
-        self.pending.push(Change::Write { offset, data: data.into() });
+        self.pending.push(UnsyncedChange::Write { offset, data: data.into() });
         Ok(())
     }
 
     fn set_len(&mut self, len: u64) -> io::Result<()> {
         self.spend()?;
         self.seen.set_len(len);
-        self.pending.push(Change::Len(len));
+        self.pending.push(UnsyncedChange::Len(len));
         Ok(())
     }
 
@@ -211,8 +211,8 @@ impl Disk {
         }
         for change in &pending {
             match change {
-                Change::Write { offset, data } => self.synced.write(*offset, data),
-                Change::Len(len) => self.synced.set_len(*len),
+                UnsyncedChange::Write { offset, data } => self.synced.write(*offset, data),
+                UnsyncedChange::Len(len) => self.synced.set_len(*len),
             }
         }
         Ok(())
@@ -231,16 +231,16 @@ fn draw(seed: u64, kind: u64, place: u64, occurrence: u64) -> u64 {
 }
 
 /// Applies to `image` the part of `pending` that survives: of three writes one is lost, one is whole, one is torn.
-fn survive(image: &mut Image, pending: &[Change], seed: u64) {
+fn survive(image: &mut DiskImage, pending: &[UnsyncedChange], seed: u64) {
     let mut occurrences: BTreeMap<u64, u64> = BTreeMap::new();
     for change in pending {
         match change {
-            Change::Len(len) => {
+            UnsyncedChange::Len(len) => {
                 if draw(seed, 0, *len, 0).is_multiple_of(2) {
                     image.set_len(*len);
                 }
             }
-            Change::Write { offset, data } => {
+            UnsyncedChange::Write { offset, data } => {
                 let occurrence = occurrences.entry(*offset).or_default();
                 *occurrence += 1;
                 match draw(seed, 1, *offset, *occurrence) % 3 {
@@ -254,7 +254,7 @@ fn survive(image: &mut Image, pending: &[Change], seed: u64) {
 }
 
 /// Writes some of the sectors that `data` covers.
-fn tear(image: &mut Image, offset: u64, data: &[u8], seed: u64, occurrence: u64) {
+fn tear(image: &mut DiskImage, offset: u64, data: &[u8], seed: u64, occurrence: u64) {
     let mut at = 0;
     while at < data.len() {
         let place = offset + at as u64;
@@ -267,7 +267,7 @@ fn tear(image: &mut Image, offset: u64, data: &[u8], seed: u64, occurrence: u64)
     }
 }
 
-impl Image {
+impl DiskImage {
     fn used_bytes(&self) -> u64 {
         self.blocks.len() as u64 * BLOCK_BYTES
     }
@@ -334,7 +334,7 @@ pub(crate) struct SimBackend {
 }
 
 impl SimBackend {
-    fn with<T>(&self, act: impl FnOnce(&mut Disk) -> io::Result<T>) -> Result<T, BackendError> {
+    fn with<T>(&self, act: impl FnOnce(&mut DiskState) -> io::Result<T>) -> Result<T, BackendError> {
         let mut disk = self.disk.lock();
         if disk.generation != self.generation || disk.operations_left == Some(0) {
             return Err(BackendError::Io(io::Error::other("the simulated disk lost its power")));
@@ -363,7 +363,7 @@ impl StorageBackend for SimBackend {
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.with(Disk::sync)
+        self.with(DiskState::sync)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {

@@ -13,14 +13,14 @@ pub const CLOCK_ALARM_MS: i64 = 100;
 
 /// Offsets of one peer's clock to ours, from the wall times in its heartbeats: right to within half the asymmetry of the path.
 #[derive(Debug, Default)]
-pub(crate) struct Offsets {
+pub(crate) struct ClockOffsets {
     micros: Vec<i64>,
     next: usize,
     /// By how much the round trip exceeds its minimum at the moment, in microseconds.
     queued_micros: i64,
 }
 
-impl Offsets {
+impl ClockOffsets {
     /// A heartbeat written at `theirs` came at `ours`, over a path of that round trip.
     pub(crate) fn push(&mut self, theirs: WallMicros, ours: WallMicros, round_trip: Duration) {
         let travelled = i128::try_from(round_trip.as_micros() / 2).unwrap_or(0);
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn the_offset_is_corrected_by_half_the_round_trip() {
-        let mut offsets = Offsets::default();
+        let mut offsets = ClockOffsets::default();
         offsets.push(WallMicros(1_000_000), WallMicros(1_050_000), Duration::from_millis(100));
         assert_eq!(offsets.offset_ms(), Some(0));
     }
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn a_link_that_has_become_slow_makes_no_clock_wrong_and_hides_none_that_is() {
         let offset = |theirs| {
-            let mut offsets = Offsets::default();
+            let mut offsets = ClockOffsets::default();
             offsets.push(WallMicros(theirs), WallMicros(10_700_000), Duration::from_millis(100));
             offsets.set_queued(Duration::from_millis(1300));
             offsets.offset_ms()
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn what_came_late_does_not_make_a_clock_wrong() {
-        let mut offsets = Offsets::default();
+        let mut offsets = ClockOffsets::default();
         // The process stood still for six seconds, and read then what had come meanwhile.
         (1..=6).for_each(|sent| offsets.push(WallMicros(sent * 1_000_000), WallMicros(7_000_000), Duration::ZERO));
         assert_eq!(offsets.offset_ms(), Some(-2000));
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn one_wild_sample_does_not_move_the_offset_and_extremes_do_not_overflow() {
-        let mut offsets = Offsets::default();
+        let mut offsets = ClockOffsets::default();
         (0..4).for_each(|_| offsets.push(WallMicros(5_000), WallMicros(0), Duration::ZERO));
         offsets.push(WallMicros(u64::MAX), WallMicros(0), Duration::MAX);
         assert_eq!(offsets.offset_ms(), Some(5));

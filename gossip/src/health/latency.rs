@@ -17,14 +17,14 @@ const HEDGE_MAX: Duration = Duration::from_secs(2);
 
 /// A ring of the last answers' latencies, with their 95th percentile.
 #[derive(Debug, Default)]
-pub(crate) struct Latencies {
+pub(crate) struct CallLatencies {
     micros: Vec<u32>,
     next: usize,
     unseen: usize,
     p95: Option<Duration>,
 }
 
-impl Latencies {
+impl CallLatencies {
     pub(crate) fn push(&mut self, latency: Duration) {
         let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
         match self.micros.get_mut(self.next) {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_hedge_waits_for_the_95th_percentile_of_the_last_answers() {
-        let mut latencies = Latencies::default();
+        let mut latencies = CallLatencies::default();
         (0..1000).for_each(|_| latencies.push(ms(900)));
         (1..=64).for_each(|i| latencies.push(ms(i)));
         assert_eq!(latencies.hedge_after(None), ms(61));
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_hedge_never_goes_before_the_round_trip_and_is_never_put_off_for_long() {
-        let mut latencies = Latencies::default();
+        let mut latencies = CallLatencies::default();
         assert_eq!(latencies.hedge_after(Some(ms(100))), ms(160));
         latencies.push(ms(3));
         assert_eq!(latencies.hedge_after(Some(ms(100))), ms(100));

@@ -8,18 +8,18 @@ const fn ms(millis: u64) -> Duration {
 
 /// Two ends of one link, 20 ms apart, in virtual time.
 struct Pair {
-    ends: [Links; 2],
+    ends: [LinkMonitors; 2],
     now: Duration,
     cut: [bool; 2],
     lose_every: Option<u32>,
     sent: u32,
-    flying: Vec<(Duration, usize, Beat)>,
+    flying: Vec<(Duration, usize, LinkBeat)>,
     skew_ms: i64,
 }
 
 impl Pair {
     fn new() -> Self {
-        let mut ends = [Links::default(), Links::default()];
+        let mut ends = [LinkMonitors::default(), LinkMonitors::default()];
         ends.iter_mut().for_each(|end| end.connected(Duration::ZERO, THEM));
         Self { ends, now: Duration::ZERO, cut: [false; 2], lose_every: None, sent: 0, flying: Vec::new(), skew_ms: 0 }
     }
@@ -102,15 +102,15 @@ fn loss_of_every_third_heartbeat_makes_a_link_lossy_and_of_every_twentieth_does_
 
 #[test]
 fn calls_that_time_out_make_a_link_failing_until_one_is_answered_or_they_age() {
-    let mut links = Links::default();
+    let mut links = LinkMonitors::default();
     links.connected(Duration::ZERO, THEM);
-    let state = |links: &Links| links.health(THEM).state;
+    let state = |links: &LinkMonitors| links.health(THEM).state;
     (0..3).for_each(|_| links.call_ended(ms(10), THEM, CallOutcome::TimedOut, None));
     assert_eq!(state(&links), LinkState::Failing);
     links.call_ended(ms(20), THEM, CallOutcome::Answered(ms(5)), None);
     assert_eq!(state(&links), LinkState::Healthy);
     (0..3).for_each(|_| links.call_ended(ms(30), THEM, CallOutcome::Failed, None));
-    let old = Beat { sequence: 9, every_ms: 250, wall: WallMicros(0), heard: None };
+    let old = LinkBeat { sequence: 9, every_ms: 250, wall: WallMicros(0), heard: None };
     links.beat(ms(3100), WallMicros(0), THEM, &old, None);
     assert_eq!(links.health(THEM).failures, 0);
 }
@@ -148,7 +148,7 @@ fn a_peers_clock_offset_is_measured_through_heartbeats() {
 
 #[test]
 fn packets_that_the_path_lost_count_per_connection() {
-    let mut links = Links::default();
+    let mut links = LinkMonitors::default();
     links.connected(Duration::ZERO, THEM);
     let sample = |sent_packets, lost_packets, link| PathSample { rtt: ms(40), sent_packets, lost_packets, link };
     (1..20).for_each(|i| links.path(ms(i), THEM, sample(i * 100, i * 50, 1), None));
@@ -159,9 +159,9 @@ fn packets_that_the_path_lost_count_per_connection() {
 
 #[test]
 fn a_repeated_or_late_heartbeat_does_not_count_as_hearing() {
-    let mut links = Links::default();
+    let mut links = LinkMonitors::default();
     links.connected(Duration::ZERO, THEM);
-    let beat = |sequence| Beat { sequence, every_ms: 0, wall: WallMicros(0), heard: None };
+    let beat = |sequence| LinkBeat { sequence, every_ms: 0, wall: WallMicros(0), heard: None };
     links.beat(ms(10), WallMicros(0), THEM, &beat(u32::MAX), None);
     links.beat(ms(1500), WallMicros(0), THEM, &beat(3), None);
     assert_eq!(links.health(THEM).state, LinkState::Silent);

@@ -11,20 +11,20 @@ use std::time::Duration;
 use isochrone_ident::{Incarnation, NodeId, Region};
 use serde::{Deserialize, Serialize};
 
-use super::identity::Identity;
+use super::identity::PoolIdentity;
 use super::pool::REMEMBER_DOWN;
 use crate::peers::Liveness;
 
 /// What is said about one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Fact {
-    pub(crate) identity: Identity,
+pub(crate) struct NodeFact {
+    pub(crate) identity: PoolIdentity,
     /// How often this identity has refuted a suspicion in its region's pool.
     pub(crate) swim: u16,
     pub(crate) liveness: Liveness,
 }
 
-impl Fact {
+impl NodeFact {
     fn rank(&self) -> (Incarnation, bool, u32, bool, u16, bool) {
         let (left, down) = (self.liveness == Liveness::Left, self.liveness == Liveness::Down);
         let (incarnation, rejoins) = self.identity.life();
@@ -43,47 +43,47 @@ impl Fact {
 }
 
 #[derive(Debug)]
-struct Entry {
-    fact: Fact,
+struct DirectoryEntry {
+    fact: NodeFact,
     since: Duration,
 }
 
 /// The facts, one a node.
 #[derive(Debug)]
-pub(crate) struct Directory {
-    entries: BTreeMap<NodeId, Entry>,
+pub(crate) struct NodeDirectory {
+    entries: BTreeMap<NodeId, DirectoryEntry>,
     members_max: usize,
 }
 
-impl Directory {
+impl NodeDirectory {
     pub(crate) fn new(members_max: usize) -> Self {
         Self { entries: BTreeMap::new(), members_max }
     }
 
     /// Takes a fact in; tells whether it was news. A new node beyond the bound is not taken.
-    pub(crate) fn merge(&mut self, now: Duration, fact: Fact) -> bool {
+    pub(crate) fn merge(&mut self, now: Duration, fact: NodeFact) -> bool {
         let node = fact.identity.node;
         let news = match self.entries.get(&node) {
             Some(entry) => fact.supersedes(&entry.fact),
             None => self.entries.len() < self.members_max,
         };
         if news {
-            self.entries.insert(node, Entry { fact, since: now });
+            self.entries.insert(node, DirectoryEntry { fact, since: now });
         }
         news
     }
 
-    pub(crate) fn fact(&self, node: NodeId) -> Option<&Fact> {
+    pub(crate) fn fact(&self, node: NodeId) -> Option<&NodeFact> {
         self.entries.get(&node).map(|entry| &entry.fact)
     }
 
     /// All facts, by node.
-    pub(crate) fn facts(&self) -> impl Iterator<Item = &Fact> {
+    pub(crate) fn facts(&self) -> impl Iterator<Item = &NodeFact> {
         self.entries.values().map(|entry| &entry.fact)
     }
 
     /// The gateways of every region but the given one: the `count` lowest node ids alive there.
-    pub(crate) fn gateways_elsewhere(&self, home: &Region, count: usize) -> Vec<&Identity> {
+    pub(crate) fn gateways_elsewhere(&self, home: &Region, count: usize) -> Vec<&PoolIdentity> {
         let mut taken: BTreeMap<&Region, usize> = BTreeMap::new();
         let abroad = self.facts().filter(|fact| fact.is_active() && fact.identity.region != *home);
         abroad
@@ -115,20 +115,20 @@ mod tests {
     use super::*;
     use crate::membership::identity::Address;
 
-    fn fact(incarnation: u64, rejoins: u32, swim: u16, liveness: Liveness) -> Fact {
+    fn fact(incarnation: u64, rejoins: u32, swim: u16, liveness: Liveness) -> NodeFact {
         let (region, address) = (Region::new("eu-west").expect("a name"), Address::new("a:1").expect("an address"));
-        let identity = Identity { incarnation: Incarnation(incarnation), rejoins, ..Identity::unheard(NodeId(7), region, address) };
-        Fact { identity, swim, liveness }
+        let identity = PoolIdentity { incarnation: Incarnation(incarnation), rejoins, ..PoolIdentity::unheard(NodeId(7), region, address) };
+        NodeFact { identity, swim, liveness }
     }
 
-    fn any_fact() -> impl Strategy<Value = Fact> {
+    fn any_fact() -> impl Strategy<Value = NodeFact> {
         let liveness = prop_oneof![Just(Liveness::Alive), Just(Liveness::Suspect), Just(Liveness::Down), Just(Liveness::Left)];
         (0..3u64, 0..3u32, 0..3u16, liveness).prop_map(|(incarnation, rejoins, swim, liveness)| fact(incarnation, rejoins, swim, liveness))
     }
 
     #[test]
     fn a_member_that_left_is_not_resurrected_by_stale_gossip_of_the_same_start() {
-        let mut directory = Directory::new(10);
+        let mut directory = NodeDirectory::new(10);
         assert!(directory.merge(Duration::ZERO, fact(4, 0, 0, Liveness::Left)));
         assert!(!directory.merge(Duration::ZERO, fact(4, 9, 9, Liveness::Alive)));
         assert!(!directory.merge(Duration::ZERO, fact(4, 0, 0, Liveness::Down)));
@@ -137,17 +137,17 @@ mod tests {
 
     #[test]
     fn no_more_members_than_the_bound_are_taken() {
-        let mut directory = Directory::new(0);
+        let mut directory = NodeDirectory::new(0);
         assert!(!directory.merge(Duration::ZERO, fact(1, 0, 0, Liveness::Alive)));
     }
 
     proptest! {
         #[test]
         fn the_order_of_news_does_not_matter(facts in proptest::collection::vec(any_fact(), 0..12), turn in 0usize..12) {
-            let collect = |facts: &[Fact]| {
-                let mut directory = Directory::new(10);
+            let collect = |facts: &[NodeFact]| {
+                let mut directory = NodeDirectory::new(10);
                 facts.iter().for_each(|fact| { directory.merge(Duration::ZERO, fact.clone()); });
-                directory.fact(NodeId(7)).map(Fact::rank)
+                directory.fact(NodeId(7)).map(NodeFact::rank)
             };
             let mut turned = facts.clone();
             turned.rotate_left(turn.min(facts.len()));

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use isochrone_ident::{NodeId, Region};
 use rand::RngExt;
 
-use super::Membership;
-use super::directory::Fact;
-use super::identity::Identity;
-use super::pool::{Pool, is_active};
-use super::reach::Reachability;
-use super::timing::Scope;
-use super::wire::{Message, ReachReport, pages};
+use super::SwimMembership;
+use super::directory::NodeFact;
+use super::identity::PoolIdentity;
+use super::pool::{SwimPool, is_active};
+use super::reach::RegionReachability;
+use super::timing::PoolScope;
+use super::wire::{GossipMessage, ReachReport, pages};
 use crate::peers::Liveness;
 
 /// How often a region's whole summary goes to the other regions' gateways: what was lost on the way is repaired by then.
@@ -28,7 +28,7 @@ const UNLINKED_MAX: Duration = Duration::from_secs(10);
 /// Regions named in one report: what a datagram holds of names of full length.
 const REPORT_REGIONS_MAX: usize = 14;
 
-impl Membership {
+impl SwimMembership {
     /// The gateways of our region: the lowest node ids that the local pool holds for alive, ourselves included.
     pub(crate) fn gateways(&self) -> BTreeSet<NodeId> {
         let active = self.local.members().filter(|member| is_active(member)).map(|member| member.id().node);
@@ -39,7 +39,7 @@ impl Membership {
     }
 
     /// The gateways of all regions among the members of a view, ourselves left out.
-    pub(crate) fn all_gateways(&self, view: &BTreeMap<NodeId, Fact>) -> BTreeSet<NodeId> {
+    pub(crate) fn all_gateways(&self, view: &BTreeMap<NodeId, NodeFact>) -> BTreeSet<NodeId> {
         let mut gateways = self.gateways();
         let mut taken: BTreeMap<&Region, usize> = BTreeMap::new();
         for fact in view.values().filter(|fact| fact.is_active() && fact.identity.region != *self.home()) {
@@ -68,18 +68,18 @@ impl Membership {
     }
 
     fn enter_wide(&mut self, now: Duration) {
-        let me = Identity { rejoins: self.wide_rejoins, ..self.options.me.clone() };
-        self.wide = Some(Pool::new(Scope::Wide, me, self.options.datagram_bytes_max.saturating_sub(1), self.rng.random()));
+        let me = PoolIdentity { rejoins: self.wide_rejoins, ..self.options.me.clone() };
+        self.wide = Some(SwimPool::new(PoolScope::Wide, me, self.options.datagram_bytes_max.saturating_sub(1), self.rng.random()));
         self.published.clear();
         self.due.refresh = now;
         self.due.chores = self.due.chores.min(now);
     }
 
-    fn exit_wide(&mut self, now: Duration, mut wide: Pool) {
+    fn exit_wide(&mut self, now: Duration, mut wide: SwimPool) {
         wide.leave(now, &mut self.health);
         self.wide_rejoins = wide.identity().rejoins.saturating_add(1);
         while let Some((to, data)) = wide.poll_send() {
-            self.sends.push_back((to, super::pool_datagram(Scope::Wide, &data)));
+            self.sends.push_back((to, super::pool_datagram(PoolScope::Wide, &data)));
         }
     }
 
@@ -88,13 +88,13 @@ impl Membership {
     pub(super) fn watch_unlinked(&mut self, now: Duration) {
         let linked: BTreeSet<&Region> =
             self.links.iter().filter_map(|node| self.contacts.get(node)).map(|contact| &contact.region).collect();
-        let known = self.wide.iter().flat_map(Pool::members).map(|member| &member.id().region);
+        let known = self.wide.iter().flat_map(SwimPool::members).map(|member| &member.id().region);
         let watched: BTreeSet<&Region> = known.chain(linked).chain([self.home()]).collect();
         let alone = self.directory.facts().map(|fact| &fact.identity.region).filter(|region| !watched.contains(region));
         let mut unlinked = BTreeMap::new();
         for region in alone {
-            let (since, _) = self.unlinked.get(region).copied().unwrap_or((now, Reachability::Doubtful));
-            let reach = if now.saturating_sub(since) < UNLINKED_MAX { Reachability::Doubtful } else { Reachability::Silent };
+            let (since, _) = self.unlinked.get(region).copied().unwrap_or((now, RegionReachability::Doubtful));
+            let reach = if now.saturating_sub(since) < UNLINKED_MAX { RegionReachability::Doubtful } else { RegionReachability::Silent };
             unlinked.insert(region.clone(), (since, reach));
         }
         self.changed |= unlinked != self.unlinked;
@@ -107,7 +107,7 @@ impl Membership {
     }
 
     fn wide_actives_elsewhere(&self) -> Vec<NodeId> {
-        let members = self.wide.iter().flat_map(Pool::members);
+        let members = self.wide.iter().flat_map(SwimPool::members);
         let abroad = members.filter(|member| member.id().region != *self.home() && is_active(member));
         sorted(abroad.map(|member| member.id().node))
     }
@@ -120,7 +120,7 @@ impl Membership {
     }
 
     /// What our region's members are to the other regions, ourselves included.
-    fn home_facts(&self) -> BTreeMap<NodeId, Fact> {
+    fn home_facts(&self) -> BTreeMap<NodeId, NodeFact> {
         let mut facts = self.facts();
         facts.retain(|_, fact| fact.identity.region == *self.home());
         facts.insert(self.me(), self.own_fact(Liveness::Alive));
@@ -133,7 +133,7 @@ impl Membership {
             return;
         }
         let facts = self.home_facts();
-        let changed: Vec<Fact> =
+        let changed: Vec<NodeFact> =
             facts.iter().filter(|(node, fact)| self.published.get(node) != Some(fact)).map(|(_, fact)| fact.clone()).collect();
         let audience = self.audience();
         self.send_facts(&audience, changed);
@@ -145,12 +145,12 @@ impl Membership {
         self.published = facts;
     }
 
-    pub(super) fn send_facts(&mut self, to: &[NodeId], facts: Vec<Fact>) {
+    pub(super) fn send_facts(&mut self, to: &[NodeId], facts: Vec<NodeFact>) {
         if to.is_empty() {
             return;
         }
         for page in pages(facts, self.options.datagram_bytes_max) {
-            self.send(to.iter().copied(), &Message::Summary(page));
+            self.send(to.iter().copied(), &GossipMessage::Summary(page));
         }
     }
 
@@ -182,7 +182,7 @@ impl Membership {
         worst_first.sort_by_key(|(_, reach)| *reach);
         worst_first.truncate(REPORT_REGIONS_MAX);
         let report = ReachReport { by: self.byline(), regions: worst_first };
-        self.send(actives, &Message::Reach(report));
+        self.send(actives, &GossipMessage::Reach(report));
         self.reported = regions;
     }
 

@@ -69,7 +69,7 @@ impl fmt::Debug for Address {
 /// (incarnation, rejoins) is the later; a restart therefore replaces whatever was known of the node at once, and a node
 /// that was declared down by mistake comes back by raising `rejoins`, without touching the incarnation on its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct PoolIdentity {
     /// The node: foca's notion of an address.
     pub(crate) node: NodeId,
     /// Its region.
@@ -86,7 +86,7 @@ pub(crate) struct Identity {
     pub(crate) address: Address,
 }
 
-impl Identity {
+impl PoolIdentity {
     /// The first identity of a daemon's start.
     pub(crate) fn of(profile: &Profile) -> Result<Self, InvalidAddress> {
         Ok(Self {
@@ -117,7 +117,7 @@ impl Identity {
     }
 }
 
-impl foca::Identity for Identity {
+impl foca::Identity for PoolIdentity {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
@@ -139,10 +139,10 @@ mod tests {
 
     use super::*;
 
-    fn identity(incarnation: u64, rejoins: u32) -> Identity {
+    fn identity(incarnation: u64, rejoins: u32) -> PoolIdentity {
         let region = Region::new("eu-west").expect("a name");
         let address = Address::new("10.0.0.1:4000").expect("an address");
-        Identity { incarnation: Incarnation(incarnation), rejoins, ..Identity::unheard(NodeId(1), region, address) }
+        PoolIdentity { incarnation: Incarnation(incarnation), rejoins, ..PoolIdentity::unheard(NodeId(1), region, address) }
     }
 
     #[test]

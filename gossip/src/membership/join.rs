@@ -7,11 +7,11 @@ use isochrone_ident::{NodeId, Region};
 use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 
-use super::Membership;
-use super::directory::Fact;
-use super::identity::Identity;
+use super::SwimMembership;
+use super::directory::NodeFact;
+use super::identity::PoolIdentity;
 use super::pool::is_active;
-use super::wire::Message;
+use super::wire::GossipMessage;
 use crate::peers::Liveness;
 
 /// How many are announced to in a round, in each pool.
@@ -29,7 +29,7 @@ const ANSWER_EVERY: Duration = Duration::from_secs(1);
 /// The most pages in an answer: a few thousand members.
 const ANSWER_PAGES_MAX: usize = 256;
 
-impl Membership {
+impl SwimMembership {
     /// Announces to connected nodes that should be in a pool with us and are not: it is repeated until they are.
     pub(super) fn announce(&mut self, now: Duration) {
         let locals = self.missing_locals();
@@ -44,7 +44,7 @@ impl Membership {
         }
     }
 
-    fn some_of(&mut self, mut identities: Vec<Identity>) -> Vec<Identity> {
+    fn some_of(&mut self, mut identities: Vec<PoolIdentity>) -> Vec<PoolIdentity> {
         identities.sort_by_key(|identity| identity.node);
         identities.dedup_by_key(|identity| identity.node);
         identities.partial_shuffle(&mut self.rng, ANNOUNCE_MAX).0.to_vec()
@@ -54,22 +54,22 @@ impl Membership {
         self.directory.fact(node).is_some_and(|fact| fact.liveness == Liveness::Left && !self.is_newer_contact(fact))
     }
 
-    fn is_newer_contact(&self, fact: &Fact) -> bool {
+    fn is_newer_contact(&self, fact: &NodeFact) -> bool {
         self.contacts.get(&fact.identity.node).is_some_and(|contact| contact.incarnation > fact.identity.incarnation)
     }
 
-    fn connected_contacts(&self) -> impl Iterator<Item = &Identity> {
+    fn connected_contacts(&self) -> impl Iterator<Item = &PoolIdentity> {
         self.contacts.values().filter(|contact| self.links.contains(&contact.node) && !self.is_left(contact.node))
     }
 
-    fn missing_locals(&self) -> Vec<Identity> {
+    fn missing_locals(&self) -> Vec<PoolIdentity> {
         let home = self.connected_contacts().filter(|contact| contact.region == *self.home());
         home.filter(|contact| !self.local.is_active(contact.node)).cloned().collect()
     }
 
     /// Connected gateways that the wide pool lacks, and somebody of each region that it lacks altogether: who is no gateway
     /// answers with who is.
-    fn missing_gateways(&mut self) -> Vec<Identity> {
+    fn missing_gateways(&mut self) -> Vec<PoolIdentity> {
         let Some(wide) = &self.wide else { return Vec::new() };
         let mut wanted: BTreeSet<NodeId> = self.gateways();
         wanted.extend(self.directory.gateways_elsewhere(self.home(), self.options.gateways).iter().map(|identity| identity.node));
@@ -90,13 +90,13 @@ impl Membership {
         let alone = self.local.active_count() == 0 && self.directory.facts().count() <= 1;
         let every = if alone { ASK_WHEN_ALONE_EVERY } else { ASK_EVERY };
         self.due.ask = now + every.mul_f64(self.rng.random_range(0.8..1.2));
-        self.send([whom], &Message::Ask);
+        self.send([whom], &GossipMessage::Ask);
     }
 
     /// A gateway asks another region, the others ask a gateway; anybody else if there is none.
     fn whom_to_ask(&mut self) -> Option<NodeId> {
         let gateways = self.gateways();
-        let suits = |contact: &Identity| match &self.wide {
+        let suits = |contact: &PoolIdentity| match &self.wide {
             Some(_) => contact.region != *self.home(),
             None => gateways.contains(&contact.node),
         };
@@ -112,11 +112,11 @@ impl Membership {
             return;
         }
         self.answered.insert(to, now);
-        let mut facts: Vec<Fact> = self.facts().into_values().filter(Fact::is_active).collect();
+        let mut facts: Vec<NodeFact> = self.facts().into_values().filter(NodeFact::is_active).collect();
         facts.push(self.own_fact(Liveness::Alive));
         let pages = super::wire::pages(facts, self.options.datagram_bytes_max);
         for page in pages.into_iter().take(ANSWER_PAGES_MAX) {
-            self.send([to], &Message::Summary(page));
+            self.send([to], &GossipMessage::Summary(page));
         }
     }
 }

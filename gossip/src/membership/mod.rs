@@ -42,13 +42,13 @@ use isochrone_ident::{NodeId, Region};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use self::directory::{Directory, Fact};
+use self::directory::{NodeDirectory, NodeFact};
 use self::doubt::{LAG_ALLOWED, LocalHealth};
-use self::identity::{Address, Identity};
-use self::pool::{Pool, PoolNote};
-use self::reach::{Reachability, Reports};
-use self::timing::{Scope, p99};
-use self::wire::{Byline, Edition, Malformed, Message, ReachReport, message_datagram, pool_datagram};
+use self::identity::{Address, PoolIdentity};
+use self::pool::{PoolNote, SwimPool};
+use self::reach::{GatewayReports, RegionReachability};
+use self::timing::{PoolScope, p99};
+use self::wire::{AuthorByline, AuthorEdition, GossipMessage, MalformedDatagram, ReachReport, message_datagram, pool_datagram};
 use crate::peers::Liveness;
 
 /// How often the chores are looked at: electing, publishing, announcing, asking.
@@ -57,7 +57,7 @@ const CHORES_EVERY: Duration = Duration::from_millis(250);
 /// What membership needs to know at its start.
 #[derive(Debug, Clone)]
 pub(crate) struct MembershipOptions {
-    pub(crate) me: Identity,
+    pub(crate) me: PoolIdentity,
     pub(crate) seed: u64,
     pub(crate) datagram_bytes_max: usize,
     pub(crate) gateways: usize,
@@ -66,45 +66,45 @@ pub(crate) struct MembershipOptions {
 
 /// When each chore is due.
 #[derive(Debug, Default)]
-struct Due {
+struct ChoresDue {
     chores: Duration,
     refresh: Duration,
     report: Duration,
     ask: Duration,
 }
 
-/// The state machine: `datagram`, `timeout` and news from the connections go in, [`Membership::poll_send`] comes out.
-pub(crate) struct Membership {
+/// The state machine: `datagram`, `timeout` and news from the connections go in, [`SwimMembership::poll_send`] comes out.
+pub(crate) struct SwimMembership {
     options: MembershipOptions,
     rng: StdRng,
     health: LocalHealth,
-    local: Pool,
-    wide: Option<Pool>,
+    local: SwimPool,
+    wide: Option<SwimPool>,
     /// The `rejoins` of the next identity in the wide pool: it must beat the one that left it.
     wide_rejoins: u32,
-    directory: Directory,
-    reports: Reports,
-    contacts: BTreeMap<NodeId, Identity>,
+    directory: NodeDirectory,
+    reports: GatewayReports,
+    contacts: BTreeMap<NodeId, PoolIdentity>,
     links: BTreeSet<NodeId>,
     forgotten: BTreeSet<NodeId>,
     answered: BTreeMap<NodeId, Duration>,
-    published: BTreeMap<NodeId, Fact>,
-    reported: Vec<(Region, Reachability)>,
-    unlinked: BTreeMap<Region, (Duration, Reachability)>,
+    published: BTreeMap<NodeId, NodeFact>,
+    reported: Vec<(Region, RegionReachability)>,
+    unlinked: BTreeMap<Region, (Duration, RegionReachability)>,
     editions: u64,
-    due: Due,
+    due: ChoresDue,
     sends: VecDeque<(NodeId, Bytes)>,
     rejoined: u64,
     changed: bool,
     has_left: bool,
 }
 
-impl Membership {
+impl SwimMembership {
     pub(crate) fn new(options: MembershipOptions, now: Duration) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed);
-        let local = Pool::new(Scope::Local, options.me.clone(), options.datagram_bytes_max.saturating_sub(1), rng.random());
-        let directory = Directory::new(options.members_max);
-        let due = Due { chores: now, refresh: now, report: now, ask: now };
+        let local = SwimPool::new(PoolScope::Local, options.me.clone(), options.datagram_bytes_max.saturating_sub(1), rng.random());
+        let directory = NodeDirectory::new(options.members_max);
+        let due = ChoresDue { chores: now, refresh: now, report: now, ask: now };
         let mut membership = Self {
             options,
             rng,
@@ -113,7 +113,7 @@ impl Membership {
             wide: None,
             wide_rejoins: 0,
             directory,
-            reports: Reports::default(),
+            reports: GatewayReports::default(),
             contacts: BTreeMap::new(),
             links: BTreeSet::new(),
             forgotten: BTreeSet::new(),
@@ -165,7 +165,7 @@ impl Membership {
     }
 
     pub(crate) fn next_timeout(&self) -> Duration {
-        let pools = [self.local.next_timeout(), self.wide.as_ref().and_then(Pool::next_timeout)];
+        let pools = [self.local.next_timeout(), self.wide.as_ref().and_then(SwimPool::next_timeout)];
         pools.into_iter().flatten().fold(self.due.chores, Duration::min)
     }
 
@@ -194,7 +194,7 @@ impl Membership {
         lagged.then_some(lag)
     }
 
-    fn pools(&mut self) -> impl Iterator<Item = &mut Pool> {
+    fn pools(&mut self) -> impl Iterator<Item = &mut SwimPool> {
         std::iter::once(&mut self.local).chain(&mut self.wide)
     }
 
@@ -243,20 +243,20 @@ impl Membership {
         }
     }
 
-    fn send(&mut self, to: impl IntoIterator<Item = NodeId>, message: &Message) {
+    fn send(&mut self, to: impl IntoIterator<Item = NodeId>, message: &GossipMessage) {
         let datagram = message_datagram(message);
         self.sends.extend(to.into_iter().map(|node| (node, datagram.clone())));
     }
 
     /// A byline for what we say next.
-    pub(crate) fn byline(&mut self) -> Byline {
+    pub(crate) fn byline(&mut self) -> AuthorByline {
         self.editions += 1;
-        Byline { author: self.me(), edition: Edition { incarnation: self.options.me.incarnation, number: self.editions } }
+        AuthorByline { author: self.me(), edition: AuthorEdition { incarnation: self.options.me.incarnation, number: self.editions } }
     }
 
     /// Our own fact.
-    fn own_fact(&self, liveness: Liveness) -> Fact {
-        Fact { identity: self.local.identity().clone(), swim: self.local.swim(), liveness }
+    fn own_fact(&self, liveness: Liveness) -> NodeFact {
+        NodeFact { identity: self.local.identity().clone(), swim: self.local.swim(), liveness }
     }
 
     // ---- News from the connections.
@@ -267,7 +267,7 @@ impl Membership {
             return;
         }
         self.forgotten.remove(&node);
-        let unheard = Identity::unheard(node, region, address);
+        let unheard = PoolIdentity::unheard(node, region, address);
         let contact = self.contacts.entry(node).or_insert_with(|| unheard.clone());
         if contact.life() == unheard.life() {
             *contact = unheard;
@@ -276,7 +276,7 @@ impl Membership {
     }
 
     /// A connection to that node was made: first-hand news that this start of it lives.
-    pub(crate) fn connected(&mut self, now: Duration, identity: Identity) {
+    pub(crate) fn connected(&mut self, now: Duration, identity: PoolIdentity) {
         let node = identity.node;
         if node == self.me() || self.has_left {
             return;
@@ -287,7 +287,7 @@ impl Membership {
         if identity.region == *self.home() {
             self.local.saw_alive(now, identity, &mut self.health);
         } else {
-            let news = self.directory.merge(now, Fact { identity, swim: 0, liveness: Liveness::Alive });
+            let news = self.directory.merge(now, NodeFact { identity, swim: 0, liveness: Liveness::Alive });
             self.changed |= news;
         }
         self.due.chores = self.due.chores.min(now);
@@ -317,12 +317,12 @@ impl Membership {
     /// That node said that it leaves, or closed its connection saying so.
     pub(crate) fn left(&mut self, now: Duration, node: NodeId) {
         if let Some(fact) = self.fact(node) {
-            self.take_fact(now, Fact { liveness: Liveness::Left, ..fact });
+            self.take_fact(now, NodeFact { liveness: Liveness::Left, ..fact });
             self.settle(now);
         }
     }
 
-    fn pools_saw_down(&mut self, now: Duration, identity: &Identity) {
+    fn pools_saw_down(&mut self, now: Duration, identity: &PoolIdentity) {
         let Self { local, wide, health, .. } = self;
         for pool in std::iter::once(local).chain(wide) {
             let known =
@@ -338,7 +338,7 @@ impl Membership {
         if std::mem::replace(&mut self.has_left, true) {
             return;
         }
-        let farewell = Message::Leave(self.own_fact(Liveness::Left));
+        let farewell = GossipMessage::Leave(self.own_fact(Liveness::Left));
         self.send(self.links.clone(), &farewell);
         let Self { local, wide, health, .. } = self;
         std::iter::once(local).chain(wide).for_each(|pool| pool.leave(now, health));
@@ -348,14 +348,14 @@ impl Membership {
     // ---- Datagrams.
 
     /// A datagram of one of the pools.
-    pub(crate) fn pool_datagram(&mut self, now: Duration, from: NodeId, scope: Scope, data: &[u8]) -> Result<(), Malformed> {
+    pub(crate) fn pool_datagram(&mut self, now: Duration, from: NodeId, scope: PoolScope, data: &[u8]) -> Result<(), MalformedDatagram> {
         if self.has_left || self.forgotten.contains(&from) {
             return Ok(());
         }
         let region = self.options.me.region.clone();
         let pool = match scope {
-            Scope::Local => Some(&mut self.local),
-            Scope::Wide => self.wide.as_mut(),
+            PoolScope::Local => Some(&mut self.local),
+            PoolScope::Wide => self.wide.as_mut(),
         };
         let result = match pool {
             Some(pool) => pool.datagram(now, from, &region, data, &mut self.health),
@@ -370,7 +370,7 @@ impl Membership {
     }
 
     /// A page of facts. `datagram` is all of it as it came, to be passed on unchanged.
-    pub(crate) fn summary(&mut self, now: Duration, from: NodeId, facts: Vec<Fact>, datagram: &[u8]) {
+    pub(crate) fn summary(&mut self, now: Duration, from: NodeId, facts: Vec<NodeFact>, datagram: &[u8]) {
         let mut news = false;
         for fact in facts {
             news |= self.take_fact(now, fact);
@@ -382,9 +382,9 @@ impl Membership {
     }
 
     /// A report of one of our gateways.
-    pub(crate) fn reach_report(&mut self, now: Duration, from: NodeId, report: ReachReport) -> Result<(), Malformed> {
+    pub(crate) fn reach_report(&mut self, now: Duration, from: NodeId, report: ReachReport) -> Result<(), MalformedDatagram> {
         if report.by.author != from {
-            return Err(Malformed::NotFromSender);
+            return Err(MalformedDatagram::NotFromSender);
         }
         if self.local.is_active(from) {
             self.changed |= self.reports.take(now, report);
@@ -393,9 +393,9 @@ impl Membership {
     }
 
     /// A node's own farewell.
-    pub(crate) fn farewell(&mut self, now: Duration, from: NodeId, fact: Fact) -> Result<(), Malformed> {
+    pub(crate) fn farewell(&mut self, now: Duration, from: NodeId, fact: NodeFact) -> Result<(), MalformedDatagram> {
         if fact.identity.node != from || fact.liveness != Liveness::Left {
-            return Err(Malformed::NotFromSender);
+            return Err(MalformedDatagram::NotFromSender);
         }
         self.take_fact(now, fact);
         self.settle(now);
@@ -403,7 +403,7 @@ impl Membership {
     }
 
     /// Takes a fact in, from wherever it came; tells whether it was news.
-    fn take_fact(&mut self, now: Duration, fact: Fact) -> bool {
+    fn take_fact(&mut self, now: Duration, fact: NodeFact) -> bool {
         let node = fact.identity.node;
         if self.has_left || self.forgotten.contains(&node) {
             return false;
@@ -429,7 +429,7 @@ impl Membership {
         let suspects: Vec<_> =
             self.pools().flat_map(|pool| pool.suspects().into_iter().map(|suspect| (pool.scope(), suspect)).collect::<Vec<_>>()).collect();
         for (scope, (identity, swim)) in suspects {
-            self.send([identity.node], &Message::Suspected { scope, identity, swim });
+            self.send([identity.node], &GossipMessage::Suspected { scope, identity, swim });
         }
     }
 
@@ -437,18 +437,18 @@ impl Membership {
     /// identity.
     fn tell_the_dead(&mut self) {
         let is_dead = |node: &NodeId| self.directory.fact(*node).filter(|fact| fact.liveness == Liveness::Down).cloned();
-        let dead: Vec<Fact> = self.links.iter().filter_map(is_dead).collect();
+        let dead: Vec<NodeFact> = self.links.iter().filter_map(is_dead).collect();
         for fact in dead {
             self.send_facts(&[fact.identity.node], vec![fact]);
         }
     }
 
     /// We are suspected in that pool.
-    pub(crate) fn suspected(&mut self, now: Duration, scope: Scope, identity: &Identity, swim: u16) {
+    pub(crate) fn suspected(&mut self, now: Duration, scope: PoolScope, identity: &PoolIdentity, swim: u16) {
         let Self { local, wide, health, .. } = self;
         let pool = match scope {
-            Scope::Local => Some(local),
-            Scope::Wide => wide.as_mut(),
+            PoolScope::Local => Some(local),
+            PoolScope::Wide => wide.as_mut(),
         };
         if let Some(pool) = pool.filter(|_| !self.has_left) {
             pool.suspected(now, identity, swim, health);
@@ -457,7 +457,7 @@ impl Membership {
     }
 
     /// Somebody believes us dead: come back under a later identity.
-    fn refute(&mut self, now: Duration, fact: &Fact) {
+    fn refute(&mut self, now: Duration, fact: &NodeFact) {
         if fact.liveness == Liveness::Down && fact.identity.life() == self.local.identity().life() {
             self.local.rejoin(now, &mut self.health);
         }
@@ -466,21 +466,21 @@ impl Membership {
     // ---- What is known.
 
     /// What the local pool knows of a member.
-    fn pool_fact(member: &Member<Identity>) -> Fact {
+    fn pool_fact(member: &Member<PoolIdentity>) -> NodeFact {
         let liveness = match member.state() {
             foca::State::Down => Liveness::Down,
             foca::State::Suspect => Liveness::Suspect,
             foca::State::Alive => Liveness::Alive,
         };
-        Fact { identity: member.id().clone(), swim: member.incarnation(), liveness }
+        NodeFact { identity: member.id().clone(), swim: member.incarnation(), liveness }
     }
 
-    fn fact(&self, node: NodeId) -> Option<Fact> {
+    fn fact(&self, node: NodeId) -> Option<NodeFact> {
         self.view().remove(&node)
     }
 
     /// The facts that gossip knows, untempered: the local pool's for our region, the directory's for all.
-    fn facts(&self) -> BTreeMap<NodeId, Fact> {
+    fn facts(&self) -> BTreeMap<NodeId, NodeFact> {
         let mut facts: BTreeMap<_, _> = self.directory.facts().map(|fact| (fact.identity.node, fact.clone())).collect();
         for fact in self.local.members().map(Self::pool_fact) {
             let node = fact.identity.node;
@@ -493,12 +493,12 @@ impl Membership {
     }
 
     /// How each region looks from here.
-    fn reachabilities(&self) -> BTreeMap<Region, Reachability> {
+    fn reachabilities(&self) -> BTreeMap<Region, RegionReachability> {
         let Some(wide) = &self.wide else { return self.reports.regions() };
-        let mut regions: BTreeMap<Region, Reachability> =
+        let mut regions: BTreeMap<Region, RegionReachability> =
             self.unlinked.iter().map(|(region, (_, reach))| (region.clone(), *reach)).collect();
         for member in wide.members().filter(|member| member.id().region != *self.home()) {
-            let reach = Reachability::of(Self::pool_fact(member).liveness);
+            let reach = RegionReachability::of(Self::pool_fact(member).liveness);
             let known = regions.entry(member.id().region.clone()).or_insert(reach);
             *known = (*known).max(reach);
         }
@@ -506,7 +506,7 @@ impl Membership {
     }
 
     /// Every other member as this node sees it now.
-    pub(crate) fn view(&self) -> BTreeMap<NodeId, Fact> {
+    pub(crate) fn view(&self) -> BTreeMap<NodeId, NodeFact> {
         let mut view = self.facts();
         let regions = self.reachabilities();
         for fact in view.values_mut() {
@@ -515,7 +515,7 @@ impl Membership {
             }
         }
         for (node, contact) in &self.contacts {
-            view.entry(*node).or_insert_with(|| Fact { identity: contact.clone(), swim: 0, liveness: Liveness::Suspect });
+            view.entry(*node).or_insert_with(|| NodeFact { identity: contact.clone(), swim: 0, liveness: Liveness::Suspect });
         }
         view
     }

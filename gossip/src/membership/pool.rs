@@ -1,6 +1,6 @@
 //! One SWIM pool: foca, with its timers, its randomness and its verdicts held in our hands.
 //!
-//! foca decides *what* to wait for; *how long* is decided here, from measured round trips ([`Timing`]) and from how far this
+//! foca decides *what* to wait for; *how long* is decided here, from measured round trips ([`PoolTiming`]) and from how far this
 //! node trusts itself ([`LocalHealth`]). Timers fire in the order of their due times (foca issue 26 shows what happens
 //! otherwise). foca has no way to be told "I doubt myself", so the pool holds it back from outside, in two places:
 //! a failed probe is closed with the acknowledgement that did not come, before foca draws its conclusion from it, and the
@@ -19,9 +19,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::doubt::{FORGIVEN_MAX, HELD_MAX, LocalHealth};
-use super::identity::Identity;
-use super::timing::{Scope, Timing, transmissions};
-use super::wire::Malformed;
+use super::identity::PoolIdentity;
+use super::timing::{PoolScope, PoolTiming, transmissions};
+use super::wire::MalformedDatagram;
 
 /// How long a dead member is remembered: long enough that no gossip about its life is still under way.
 pub(crate) const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3600);
@@ -34,30 +34,30 @@ const ANNOUNCE_EVERY: Duration = Duration::from_secs(30);
 
 /// What foca wants done, in its order.
 #[derive(Default)]
-struct Wants {
-    sends: VecDeque<(Identity, Bytes)>,
-    timers: VecDeque<Timer<Identity>>,
-    notes: VecDeque<OwnedNotification<Identity>>,
+struct FocaWants {
+    sends: VecDeque<(PoolIdentity, Bytes)>,
+    timers: VecDeque<Timer<PoolIdentity>>,
+    notes: VecDeque<OwnedNotification<PoolIdentity>>,
 }
 
-impl Runtime<Identity> for Wants {
-    fn notify(&mut self, notification: foca::Notification<'_, Identity>) {
+impl Runtime<PoolIdentity> for FocaWants {
+    fn notify(&mut self, notification: foca::Notification<'_, PoolIdentity>) {
         self.notes.push_back(notification.to_owned());
     }
 
-    fn send_to(&mut self, to: Identity, data: &[u8]) {
+    fn send_to(&mut self, to: PoolIdentity, data: &[u8]) {
         self.sends.push_back((to, Bytes::copy_from_slice(data)));
     }
 
-    fn submit_after(&mut self, event: Timer<Identity>, _foca_would_wait: Duration) {
+    fn submit_after(&mut self, event: Timer<PoolIdentity>, _foca_would_wait: Duration) {
         self.timers.push_back(event);
     }
 }
 
 /// A direct probe under way.
 #[derive(Debug)]
-struct Probe {
-    target: Identity,
+struct DirectProbe {
+    target: PoolIdentity,
     number: u8,
     answered: bool,
 }
@@ -68,32 +68,32 @@ pub(crate) enum PoolNote {
     /// Something about a member changed: look again.
     Changed,
     /// We were declared down by mistake and are back under that identity.
-    Rejoined(Identity),
+    Rejoined(PoolIdentity),
 }
 
 /// One pool.
-pub(crate) struct Pool {
-    scope: Scope,
-    foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
+pub(crate) struct SwimPool {
+    scope: PoolScope,
+    foca: Foca<PoolIdentity, PostcardCodec, StdRng, NoCustomBroadcast>,
     config: foca::Config,
-    timing: Timing,
-    timers: BTreeMap<(Duration, u64), Timer<Identity>>,
+    timing: PoolTiming,
+    timers: BTreeMap<(Duration, u64), Timer<PoolIdentity>>,
     timers_made: u64,
     /// The token of the running probe cycle: foca ignores the timers of an older one, and so do we.
     probe_token: Option<u8>,
-    probe: Option<Probe>,
+    probe: Option<DirectProbe>,
     forgiven: BTreeMap<NodeId, u8>,
     held: BTreeMap<NodeId, u8>,
     /// foca's number of our own refutations, as last sent.
     swim: u16,
-    wants: Wants,
+    wants: FocaWants,
     sends: VecDeque<(NodeId, Bytes)>,
     notes: VecDeque<PoolNote>,
 }
 
-impl Pool {
-    pub(crate) fn new(scope: Scope, identity: Identity, datagram_bytes_max: usize, seed: u64) -> Self {
-        let timing = Timing::of(scope, None);
+impl SwimPool {
+    pub(crate) fn new(scope: PoolScope, identity: PoolIdentity, datagram_bytes_max: usize, seed: u64) -> Self {
+        let timing = PoolTiming::of(scope, None);
         let config = foca_config(datagram_bytes_max);
         Self {
             scope,
@@ -107,13 +107,13 @@ impl Pool {
             forgiven: BTreeMap::new(),
             held: BTreeMap::new(),
             swim: 0,
-            wants: Wants::default(),
+            wants: FocaWants::default(),
             sends: VecDeque::new(),
             notes: VecDeque::new(),
         }
     }
 
-    pub(crate) fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &PoolIdentity {
         self.foca.identity()
     }
 
@@ -122,12 +122,12 @@ impl Pool {
         self.swim
     }
 
-    pub(crate) fn scope(&self) -> Scope {
+    pub(crate) fn scope(&self) -> PoolScope {
         self.scope
     }
 
     /// Everybody that the pool remembers, the dead included, ourselves not; in no useful order.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Member<Identity>> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Member<PoolIdentity>> {
         self.foca.iter_membership_state()
     }
 
@@ -141,7 +141,7 @@ impl Pool {
 
     /// Follows the measured round trips and the pool's size (M5); counts from the next timer on.
     pub(crate) fn tune(&mut self, round_trip_p99: Option<Duration>) {
-        self.timing = Timing::of(self.scope, round_trip_p99);
+        self.timing = PoolTiming::of(self.scope, round_trip_p99);
         let wanted = NonZeroU8::new(transmissions(self.active_count() + 1)).unwrap_or(NonZeroU8::MIN);
         if self.config.max_transmissions != wanted {
             self.config.max_transmissions = wanted;
@@ -168,34 +168,34 @@ impl Pool {
     }
 
     /// Asks a node to take us in and to tell whom it knows.
-    pub(crate) fn announce(&mut self, now: Duration, to: Identity, health: &mut LocalHealth) {
+    pub(crate) fn announce(&mut self, now: Duration, to: PoolIdentity, health: &mut LocalHealth) {
         let result = self.foca.announce(to, &mut self.wants);
         self.absorb(now, result, health);
     }
 
     /// First-hand news: that node lives under that identity.
-    pub(crate) fn saw_alive(&mut self, now: Duration, identity: Identity, health: &mut LocalHealth) {
+    pub(crate) fn saw_alive(&mut self, now: Duration, identity: PoolIdentity, health: &mut LocalHealth) {
         self.apply(now, Member::alive(identity), health);
     }
 
     /// First-hand news: that life of a node is over.
-    pub(crate) fn saw_down(&mut self, now: Duration, identity: Identity, health: &mut LocalHealth) {
+    pub(crate) fn saw_down(&mut self, now: Duration, identity: PoolIdentity, health: &mut LocalHealth) {
         self.apply(now, Member::down(identity), health);
     }
 
     /// The suspects among the members, each with the number of refutations under which it is suspected.
-    pub(crate) fn suspects(&self) -> Vec<(Identity, u16)> {
+    pub(crate) fn suspects(&self) -> Vec<(PoolIdentity, u16)> {
         self.members().filter(|member| member.state() == State::Suspect).map(|member| (member.id().clone(), member.incarnation())).collect()
     }
 
     /// Somebody tells us that we are suspected: refute it, if it is about this life.
-    pub(crate) fn suspected(&mut self, now: Duration, identity: &Identity, swim: u16, health: &mut LocalHealth) {
+    pub(crate) fn suspected(&mut self, now: Duration, identity: &PoolIdentity, swim: u16, health: &mut LocalHealth) {
         if identity == self.foca.identity() {
             self.apply(now, Member::new(identity.clone(), swim, State::Suspect), health);
         }
     }
 
-    fn apply(&mut self, now: Duration, member: Member<Identity>, health: &mut LocalHealth) {
+    fn apply(&mut self, now: Duration, member: Member<PoolIdentity>, health: &mut LocalHealth) {
         let result = self.foca.apply_many(std::iter::once(member), true, &mut self.wants);
         self.absorb(now, result, health);
     }
@@ -223,34 +223,34 @@ impl Pool {
         region: &Region,
         data: &[u8],
         health: &mut LocalHealth,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), MalformedDatagram> {
         let header = self.inspect(from, region, data)?;
         self.note_answer(&header);
         let result = self.foca.handle_data(data, &mut self.wants);
-        let verdict = result.as_ref().err().map(|error| Malformed::Pool(error.to_string()));
+        let verdict = result.as_ref().err().map(|error| MalformedDatagram::Pool(error.to_string()));
         self.absorb(now, result, health);
         verdict.map_or(Ok(()), Err)
     }
 
     /// Checks what foca takes on trust: that the sender is who the connection says, and that a local pool holds locals only.
-    fn inspect(&self, from: NodeId, region: &Region, mut data: &[u8]) -> Result<Header<Identity>, Malformed> {
+    fn inspect(&self, from: NodeId, region: &Region, mut data: &[u8]) -> Result<Header<PoolIdentity>, MalformedDatagram> {
         let mut codec = PostcardCodec;
-        let header: Header<Identity> = codec.decode_header(&mut data).map_err(|_| Malformed::Bytes("pool header"))?;
+        let header: Header<PoolIdentity> = codec.decode_header(&mut data).map_err(|_| MalformedDatagram::Bytes("pool header"))?;
         if header.src.node != from {
-            return Err(Malformed::NotFromSender);
+            return Err(MalformedDatagram::NotFromSender);
         }
-        let local = |id: &Identity| self.scope == Scope::Wide || id.region == *region;
+        let local = |id: &PoolIdentity| self.scope == PoolScope::Wide || id.region == *region;
         let mut fits = local(&header.src);
         if let Some((count, mut rest)) = data.split_first_chunk::<2>().filter(|_| header.message != Message::Broadcast) {
             for _ in 0..u16::from_be_bytes(*count) {
-                let member: Member<Identity> = codec.decode_member(&mut rest).map_err(|_| Malformed::Bytes("pool update"))?;
+                let member: Member<PoolIdentity> = codec.decode_member(&mut rest).map_err(|_| MalformedDatagram::Bytes("pool update"))?;
                 fits &= local(member.id());
             }
         }
-        if fits { Ok(header) } else { Err(Malformed::WrongRegion) }
+        if fits { Ok(header) } else { Err(MalformedDatagram::WrongRegion) }
     }
 
-    fn note_answer(&mut self, header: &Header<Identity>) {
+    fn note_answer(&mut self, header: &Header<PoolIdentity>) {
         let Some(probe) = self.probe.as_mut().filter(|_| header.dst == *self.foca.identity()) else { return };
         probe.answered |= match &header.message {
             Message::Ack(number) => *number == probe.number && header.src == probe.target,
@@ -275,7 +275,7 @@ impl Pool {
     }
 
     /// Puts off a suspect's end while we doubt ourselves.
-    fn hold_back(&mut self, now: Duration, timer: &Timer<Identity>, health: &LocalHealth) -> bool {
+    fn hold_back(&mut self, now: Duration, timer: &Timer<PoolIdentity>, health: &LocalHealth) -> bool {
         let Timer::ChangeSuspectToDown { member_id, .. } = timer else { return false };
         let held = self.held.entry(member_id.node).or_default();
         if health.doubts() && *held < HELD_MAX {
@@ -305,7 +305,7 @@ impl Pool {
 
     /// Closes a failed probe with the acknowledgement that did not come. It claims nothing else: foca takes an `Alive` of the
     /// lowest number for old news about a member that it knows, suspect or not.
-    fn forgive(&mut self, now: Duration, probe: Probe, health: &mut LocalHealth) {
+    fn forgive(&mut self, now: Duration, probe: DirectProbe, health: &mut LocalHealth) {
         if !self.foca.iter_members().any(|member| *member.id() == probe.target) {
             return;
         }
@@ -338,19 +338,19 @@ impl Pool {
         }
     }
 
-    fn note_send(&mut self, to: &Identity, data: &[u8], health: &mut LocalHealth) {
+    fn note_send(&mut self, to: &PoolIdentity, data: &[u8], health: &mut LocalHealth) {
         let Ok(header) = PostcardCodec.decode_header(data) else { return };
-        let header: Header<Identity> = header;
+        let header: Header<PoolIdentity> = header;
         if header.src_incarnation > self.swim {
             health.refuted();
         }
         self.swim = header.src_incarnation;
         if let Message::Ping(number) = header.message {
-            self.probe = Some(Probe { target: to.clone(), number, answered: false });
+            self.probe = Some(DirectProbe { target: to.clone(), number, answered: false });
         }
     }
 
-    fn note(&mut self, note: OwnedNotification<Identity>, health: &mut LocalHealth) {
+    fn note(&mut self, note: OwnedNotification<PoolIdentity>, health: &mut LocalHealth) {
         match note {
             OwnedNotification::MemberDown(id) => {
                 health.forget(id.node);
@@ -368,7 +368,7 @@ impl Pool {
         self.notes.push_back(PoolNote::Changed);
     }
 
-    fn schedule(&mut self, now: Duration, timer: Timer<Identity>, health: &LocalHealth) {
+    fn schedule(&mut self, now: Duration, timer: Timer<PoolIdentity>, health: &LocalHealth) {
         let wait = match &timer {
             Timer::SendIndirectProbe { .. } => self.timing.probe_rtt * health.stretch(),
             Timer::ProbeRandomMember(_) => self.timing.probe_period * health.stretch(),
@@ -382,7 +382,7 @@ impl Pool {
     }
 }
 
-/// foca's own settings. Its periods only say that the timers exist: their lengths are decided by [`Pool::schedule`].
+/// foca's own settings. Its periods only say that the timers exist: their lengths are decided by [`SwimPool::schedule`].
 fn foca_config(datagram_bytes_max: usize) -> foca::Config {
     let once_each = PeriodicParams { frequency: ANNOUNCE_EVERY, num_members: NonZeroUsize::MIN };
     foca::Config {
@@ -398,6 +398,6 @@ fn foca_config(datagram_bytes_max: usize) -> foca::Config {
 }
 
 /// Whether a member counts as one: alive, or suspected to be not.
-pub(crate) fn is_active(member: &Member<Identity>) -> bool {
+pub(crate) fn is_active(member: &Member<PoolIdentity>) -> bool {
     member.state() != State::Down
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use isochrone_ident::{NodeId, Region};
 use serde::{Deserialize, Serialize};
 
-use super::wire::{Edition, ReachReport};
+use super::wire::{AuthorEdition, ReachReport};
 use crate::peers::Liveness;
 
 /// A report not renewed for this long counts no more.
@@ -18,7 +18,7 @@ pub(crate) const REPORT_EXPIRES: Duration = Duration::from_secs(20);
 
 /// How a region looks through the gateways' pool; the better one is the greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Reachability {
+pub(crate) enum RegionReachability {
     /// Every gateway of it is down.
     Silent,
     /// Those that aren't down are suspected.
@@ -27,7 +27,7 @@ pub(crate) enum Reachability {
     Reachable,
 }
 
-impl Reachability {
+impl RegionReachability {
     /// One gateway's part in its region's reachability.
     pub(crate) fn of(liveness: Liveness) -> Self {
         match liveness {
@@ -48,19 +48,19 @@ impl Reachability {
 }
 
 #[derive(Debug)]
-struct Heard {
-    edition: Edition,
+struct HeardReport {
+    edition: AuthorEdition,
     at: Duration,
-    regions: BTreeMap<Region, Reachability>,
+    regions: BTreeMap<Region, RegionReachability>,
 }
 
 /// The newest report of each gateway of our region.
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
-    by_author: BTreeMap<NodeId, Heard>,
+pub(crate) struct GatewayReports {
+    by_author: BTreeMap<NodeId, HeardReport>,
 }
 
-impl Reports {
+impl GatewayReports {
     /// Takes a report of the gateway that sent it; an older one than it sent before is ignored.
     pub(crate) fn take(&mut self, now: Duration, report: ReachReport) -> bool {
         let edition = report.by.edition;
@@ -68,14 +68,14 @@ impl Reports {
             return false;
         }
         let regions: BTreeMap<_, _> = report.regions.into_iter().collect();
-        let before = self.by_author.insert(report.by.author, Heard { edition, at: now, regions });
+        let before = self.by_author.insert(report.by.author, HeardReport { edition, at: now, regions });
         let after = self.by_author.get(&report.by.author).map(|heard| &heard.regions);
         before.as_ref().map(|heard| &heard.regions) != after
     }
 
     /// The best that any reporting gateway says about each region.
-    pub(crate) fn regions(&self) -> BTreeMap<Region, Reachability> {
-        let mut best: BTreeMap<Region, Reachability> = BTreeMap::new();
+    pub(crate) fn regions(&self) -> BTreeMap<Region, RegionReachability> {
+        let mut best: BTreeMap<Region, RegionReachability> = BTreeMap::new();
         for (region, reach) in self.by_author.values().flat_map(|heard| &heard.regions) {
             let known = best.entry(region.clone()).or_insert(*reach);
             *known = (*known).max(*reach);
@@ -96,31 +96,31 @@ mod tests {
     use isochrone_ident::Incarnation;
 
     use super::*;
-    use crate::membership::wire::Byline;
+    use crate::membership::wire::AuthorByline;
 
-    fn report(author: u128, number: u64, reach: Reachability) -> ReachReport {
-        let by = Byline { author: NodeId(author), edition: Edition { incarnation: Incarnation(1), number } };
+    fn report(author: u128, number: u64, reach: RegionReachability) -> ReachReport {
+        let by = AuthorByline { author: NodeId(author), edition: AuthorEdition { incarnation: Incarnation(1), number } };
         ReachReport { by, regions: vec![(Region::new("eu-west").expect("a name"), reach)] }
     }
 
     #[test]
     fn the_best_word_of_any_gateway_counts_and_old_words_do_not() {
         let region = Region::new("eu-west").expect("a name");
-        let mut reports = Reports::default();
-        assert!(reports.take(Duration::ZERO, report(1, 2, Reachability::Silent)));
-        assert!(!reports.take(Duration::ZERO, report(1, 1, Reachability::Reachable)), "older than what it said");
-        assert_eq!(reports.regions()[&region], Reachability::Silent);
-        assert!(reports.take(Duration::ZERO, report(2, 1, Reachability::Doubtful)));
-        assert_eq!(reports.regions()[&region], Reachability::Doubtful);
+        let mut reports = GatewayReports::default();
+        assert!(reports.take(Duration::ZERO, report(1, 2, RegionReachability::Silent)));
+        assert!(!reports.take(Duration::ZERO, report(1, 1, RegionReachability::Reachable)), "older than what it said");
+        assert_eq!(reports.regions()[&region], RegionReachability::Silent);
+        assert!(reports.take(Duration::ZERO, report(2, 1, RegionReachability::Doubtful)));
+        assert_eq!(reports.regions()[&region], RegionReachability::Doubtful);
         assert!(reports.retain(REPORT_EXPIRES, |_| true));
         assert!(reports.regions().is_empty());
     }
 
     #[test]
     fn a_silent_region_takes_its_living_members_down_but_leaves_the_left_as_they_are() {
-        assert_eq!(Reachability::Silent.temper(Liveness::Alive), Liveness::Down);
-        assert_eq!(Reachability::Silent.temper(Liveness::Left), Liveness::Left);
-        assert_eq!(Reachability::Doubtful.temper(Liveness::Alive), Liveness::Suspect);
-        assert_eq!(Reachability::Reachable.temper(Liveness::Suspect), Liveness::Suspect);
+        assert_eq!(RegionReachability::Silent.temper(Liveness::Alive), Liveness::Down);
+        assert_eq!(RegionReachability::Silent.temper(Liveness::Left), Liveness::Left);
+        assert_eq!(RegionReachability::Doubtful.temper(Liveness::Alive), Liveness::Suspect);
+        assert_eq!(RegionReachability::Reachable.temper(Liveness::Suspect), Liveness::Suspect);
     }
 }

@@ -4,27 +4,27 @@ use foca::{Codec, Header, Message as SwimMessage, PostcardCodec, State};
 use isochrone_ident::Incarnation;
 
 use super::doubt::{FORGIVEN_MAX, HELD_MAX};
-use super::timing::Timing;
-use super::wire::Datagram;
+use super::timing::PoolTiming;
+use super::wire::ParsedDatagram;
 use super::*;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn identity(node: u128) -> Identity {
+fn identity(node: u128) -> PoolIdentity {
     let (region, address) = (Region::new("eu-west").expect("a name"), Address::new("a:1").expect("an address"));
-    Identity { incarnation: Incarnation(1), ..Identity::unheard(NodeId(node), region, address) }
+    PoolIdentity { incarnation: Incarnation(1), ..PoolIdentity::unheard(NodeId(node), region, address) }
 }
 
 /// A pool that knows that many members, none of whom will ever answer.
-fn deaf_pool(members: u128, health: &mut LocalHealth) -> Pool {
-    let mut pool = Pool::new(Scope::Local, identity(100), 1000, 1);
+fn deaf_pool(members: u128, health: &mut LocalHealth) -> SwimPool {
+    let mut pool = SwimPool::new(PoolScope::Local, identity(100), 1000, 1);
     (1..=members).for_each(|node| pool.saw_alive(Duration::ZERO, identity(node), health));
     pool
 }
 
-fn count(pool: &Pool, state: State) -> usize {
+fn count(pool: &SwimPool, state: State) -> usize {
     pool.members().filter(|member| member.state() == state).count()
 }
 
@@ -36,7 +36,7 @@ fn in_doubt() -> LocalHealth {
 }
 
 /// Runs a pool to a moment, timer by timer.
-fn run(pool: &mut Pool, until: Duration, health: &mut LocalHealth) {
+fn run(pool: &mut SwimPool, until: Duration, health: &mut LocalHealth) {
     while let Some(due) = pool.next_timeout().filter(|due| *due <= until) {
         pool.timeout(due, health);
     }
@@ -46,7 +46,7 @@ fn run(pool: &mut Pool, until: Duration, health: &mut LocalHealth) {
 fn m5_failed_probes_are_forgiven_while_in_doubt_but_not_for_ever() {
     let mut health = in_doubt();
     let mut pool = deaf_pool(1, &mut health);
-    let probe = Timing::of(Scope::Local, None).probe_period * health.stretch();
+    let probe = PoolTiming::of(PoolScope::Local, None).probe_period * health.stretch();
     run(&mut pool, probe * (u32::from(FORGIVEN_MAX) + 1), &mut health);
     assert_eq!(count(&pool, State::Suspect), 0);
     run(&mut pool, probe * (u32::from(FORGIVEN_MAX) + 3), &mut health);
@@ -54,13 +54,13 @@ fn m5_failed_probes_are_forgiven_while_in_doubt_but_not_for_ever() {
 
     let mut health = LocalHealth::default();
     let mut pool = deaf_pool(1, &mut health);
-    run(&mut pool, Timing::of(Scope::Local, None).probe_period * 2, &mut health);
+    run(&mut pool, PoolTiming::of(PoolScope::Local, None).probe_period * 2, &mut health);
     assert_eq!(count(&pool, State::Suspect), 1, "without doubt the first failure counts");
 }
 
 #[test]
 fn m5_a_suspects_end_is_put_off_while_in_doubt_but_not_for_ever() {
-    let timing = Timing::of(Scope::Local, None);
+    let timing = PoolTiming::of(PoolScope::Local, None);
     let mut health = LocalHealth::default();
     let mut pool = deaf_pool(1, &mut health);
     run(&mut pool, timing.probe_period * 2, &mut health);
@@ -82,15 +82,15 @@ fn m5_timers_move_by_the_time_in_which_we_stood_still() {
     assert_eq!(pool.next_timeout(), Some(due + ms(5000)));
 }
 
-fn membership(node: u128, gateways: usize) -> Membership {
+fn membership(node: u128, gateways: usize) -> SwimMembership {
     let options = MembershipOptions { me: identity(node), seed: 1, datagram_bytes_max: 1100, gateways, members_max: 100 };
-    Membership::new(options, Duration::ZERO)
+    SwimMembership::new(options, Duration::ZERO)
 }
 
-fn pings(membership: &mut Membership) -> usize {
-    let is_ping = |(_, bytes): &(NodeId, Bytes)| match Datagram::decode(bytes) {
-        Ok(Datagram::Pool(_, data)) => {
-            let header: Header<Identity> = PostcardCodec.decode_header(data).expect("our own");
+fn pings(membership: &mut SwimMembership) -> usize {
+    let is_ping = |(_, bytes): &(NodeId, Bytes)| match ParsedDatagram::decode(bytes) {
+        Ok(ParsedDatagram::Pool(_, data)) => {
+            let header: Header<PoolIdentity> = PostcardCodec.decode_header(data).expect("our own");
             matches!(header.message, SwimMessage::Ping(_))
         }
         _ => false,
@@ -111,7 +111,7 @@ fn m5_a_probe_is_not_due_only_because_we_stood_still() {
 #[test]
 fn m5_a_gateway_that_comes_back_to_the_wide_pool_comes_under_a_later_identity() {
     let mut member = membership(9, 1);
-    let wide = |member: &Membership| member.wide.as_ref().map(|pool| pool.identity().rejoins);
+    let wide = |member: &SwimMembership| member.wide.as_ref().map(|pool| pool.identity().rejoins);
     assert_eq!(wide(&member), Some(0), "alone in its region");
     member.connected(ms(10), identity(1));
     assert_eq!(wide(&member), None, "1 is lower");
@@ -123,7 +123,7 @@ fn m5_a_gateway_that_comes_back_to_the_wide_pool_comes_under_a_later_identity() 
 fn m5_who_is_said_to_be_down_comes_back_under_a_later_identity() {
     let mut member = membership(9, 2);
     member.connected(Duration::ZERO, identity(1));
-    let said = |liveness, life: &Identity| vec![Fact { identity: life.clone(), swim: 0, liveness }];
+    let said = |liveness, life: &PoolIdentity| vec![NodeFact { identity: life.clone(), swim: 0, liveness }];
     member.summary(ms(10), NodeId(1), said(Liveness::Down, &identity(9)), &[]);
     assert_eq!((member.own_fact(Liveness::Alive).identity.rejoins, member.rejoined()), (1, 1));
     member.summary(ms(20), NodeId(1), said(Liveness::Down, &identity(9)), &[]);

@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 
 /// Which kind of pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Scope {
+pub(crate) enum PoolScope {
     /// All members of one region.
     Local,
     /// The gateways of all regions.
     Wide,
 }
 
-impl Scope {
+impl PoolScope {
     /// Assumed, shortest and longest wait for a direct answer.
     const fn bounds(self) -> (Duration, Duration, Duration) {
         match self {
@@ -37,7 +37,7 @@ const GOSSIP_MAX: Duration = Duration::from_millis(500);
 
 /// The waits of one pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Timing {
+pub(crate) struct PoolTiming {
     /// How long a direct answer may take.
     pub(crate) probe_rtt: Duration,
     /// One probe, from ping to verdict.
@@ -46,9 +46,9 @@ pub(crate) struct Timing {
     pub(crate) gossip: Duration,
 }
 
-impl Timing {
+impl PoolTiming {
     /// Waits from the p99 round trip of the pool's members; `None` while nothing is measured.
-    pub(crate) fn of(scope: Scope, round_trip_p99: Option<Duration>) -> Self {
+    pub(crate) fn of(scope: PoolScope, round_trip_p99: Option<Duration>) -> Self {
         let (assumed, min, max) = scope.bounds();
         let probe_rtt = round_trip_p99.map_or(assumed, |p99| p99.saturating_mul(3).clamp(min, max));
         let probe_period = (probe_rtt * 3).max(PERIOD_MIN);
@@ -84,16 +84,16 @@ mod tests {
 
     #[test]
     fn waits_follow_the_measured_round_trips_within_bounds() {
-        assert_eq!(Timing::of(Scope::Wide, Some(ms(232))).probe_rtt, ms(696));
-        assert_eq!(Timing::of(Scope::Local, Some(ms(1))).probe_rtt, ms(150));
-        assert_eq!(Timing::of(Scope::Local, Some(ms(1))).probe_period, ms(500));
-        assert_eq!(Timing::of(Scope::Wide, Some(Duration::MAX)).probe_rtt, ms(2000));
-        assert!(Timing::of(Scope::Wide, None).probe_rtt > Timing::of(Scope::Local, None).probe_rtt);
+        assert_eq!(PoolTiming::of(PoolScope::Wide, Some(ms(232))).probe_rtt, ms(696));
+        assert_eq!(PoolTiming::of(PoolScope::Local, Some(ms(1))).probe_rtt, ms(150));
+        assert_eq!(PoolTiming::of(PoolScope::Local, Some(ms(1))).probe_period, ms(500));
+        assert_eq!(PoolTiming::of(PoolScope::Wide, Some(Duration::MAX)).probe_rtt, ms(2000));
+        assert!(PoolTiming::of(PoolScope::Wide, None).probe_rtt > PoolTiming::of(PoolScope::Local, None).probe_rtt);
     }
 
     #[test]
     fn suspicion_grows_with_the_logarithm_of_the_pool() {
-        let timing = Timing::of(Scope::Local, Some(ms(1)));
+        let timing = PoolTiming::of(PoolScope::Local, Some(ms(1)));
         assert_eq!(timing.suspicion(2), ms(1500));
         assert_eq!(timing.suspicion(32), ms(3500));
         assert_eq!(timing.suspicion(1024), ms(6000));

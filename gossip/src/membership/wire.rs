@@ -4,11 +4,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use isochrone_ident::{Incarnation, NodeId, Region};
 use serde::{Deserialize, Serialize};
 
-use super::directory::Fact;
-use super::identity::Identity;
-use super::reach::Reachability;
-use super::timing::Scope;
-use crate::health::Beat;
+use super::directory::NodeFact;
+use super::identity::PoolIdentity;
+use super::reach::RegionReachability;
+use super::timing::PoolScope;
+use crate::health::LinkBeat;
 
 const LOCAL_POOL: u8 = 1;
 const WIDE_POOL: u8 = 2;
@@ -19,7 +19,7 @@ pub(crate) const PAGE_OVERHEAD: usize = 128;
 
 /// Bytes from a peer that break the format or claim what the sender may not claim. Nothing of them was used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum MalformedDatagram {
     /// Not what they should be.
     #[error("malformed {0}")]
     Bytes(&'static str),
@@ -36,7 +36,7 @@ pub(crate) enum Malformed {
 
 /// Orders what one author says: a later start first, then the later saying of the same start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub(crate) struct Edition {
+pub(crate) struct AuthorEdition {
     /// The author's start.
     pub(crate) incarnation: Incarnation,
     /// Counts what this start of the author has said.
@@ -45,22 +45,22 @@ pub(crate) struct Edition {
 
 /// Who says it, and when in the order of its sayings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Byline {
+pub(crate) struct AuthorByline {
     pub(crate) author: NodeId,
-    pub(crate) edition: Edition,
+    pub(crate) edition: AuthorEdition,
 }
 
 /// Which regions a gateway can reach, for its region's members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReachReport {
-    pub(crate) by: Byline,
-    pub(crate) regions: Vec<(Region, Reachability)>,
+    pub(crate) by: AuthorByline,
+    pub(crate) regions: Vec<(Region, RegionReachability)>,
 }
 
 /// Round trips from the author's region to others, in microseconds (M6).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Row {
-    pub(crate) by: Byline,
+pub(crate) struct RoundTripRow {
+    pub(crate) by: AuthorByline,
     pub(crate) region: Region,
     /// A row too long for one datagram comes in parts; each part stands for itself.
     pub(crate) part: u8,
@@ -69,55 +69,55 @@ pub(crate) struct Row {
 
 /// What is not foca's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum GossipMessage {
     /// One page of facts about members. Each fact carries its own version, so pages need no order.
-    Summary(Vec<Fact>),
+    Summary(Vec<NodeFact>),
     /// What a gateway can reach.
     Reach(ReachReport),
     /// A row of the round-trip matrix.
-    Row(Row),
+    Row(RoundTripRow),
     /// A heartbeat of the link.
-    Beat(Beat),
+    Beat(LinkBeat),
     /// Tell me whom you know.
     Ask,
     /// The sender leaves the cluster; this is its last fact.
-    Leave(Fact),
+    Leave(NodeFact),
     /// The receiver is suspected in a pool, under this identity and number of refutations.
-    Suspected { scope: Scope, identity: Identity, swim: u16 },
+    Suspected { scope: PoolScope, identity: PoolIdentity, swim: u16 },
 }
 
 /// A datagram taken apart.
-pub(crate) enum Datagram<'a> {
-    Pool(Scope, &'a [u8]),
-    Message(Message),
+pub(crate) enum ParsedDatagram<'a> {
+    Pool(PoolScope, &'a [u8]),
+    Message(GossipMessage),
 }
 
-impl<'a> Datagram<'a> {
+impl<'a> ParsedDatagram<'a> {
     /// Takes a peer's bytes apart.
-    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, MalformedDatagram> {
         match bytes.split_first() {
-            Some((&LOCAL_POOL, rest)) => Ok(Self::Pool(Scope::Local, rest)),
-            Some((&WIDE_POOL, rest)) => Ok(Self::Pool(Scope::Wide, rest)),
+            Some((&LOCAL_POOL, rest)) => Ok(Self::Pool(PoolScope::Local, rest)),
+            Some((&WIDE_POOL, rest)) => Ok(Self::Pool(PoolScope::Wide, rest)),
             Some((&MESSAGE, rest)) => match postcard::take_from_bytes(rest) {
                 Ok((message, [])) => Ok(Self::Message(message)),
-                _ => Err(Malformed::Bytes("message")),
+                _ => Err(MalformedDatagram::Bytes("message")),
             },
-            _ => Err(Malformed::Bytes("kind of datagram")),
+            _ => Err(MalformedDatagram::Bytes("kind of datagram")),
         }
     }
 }
 
 /// foca's bytes as a datagram.
-pub(crate) fn pool_datagram(scope: Scope, data: &[u8]) -> Bytes {
+pub(crate) fn pool_datagram(scope: PoolScope, data: &[u8]) -> Bytes {
     let kind = match scope {
-        Scope::Local => LOCAL_POOL,
-        Scope::Wide => WIDE_POOL,
+        PoolScope::Local => LOCAL_POOL,
+        PoolScope::Wide => WIDE_POOL,
     };
     tagged(kind, data)
 }
 
 /// A message as a datagram. Encoding plain values into a growing vector has no way to fail.
-pub(crate) fn message_datagram(message: &Message) -> Bytes {
+pub(crate) fn message_datagram(message: &GossipMessage) -> Bytes {
     tagged(MESSAGE, &postcard::to_allocvec(message).unwrap_or_default())
 }
 

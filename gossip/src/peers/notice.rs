@@ -30,7 +30,7 @@ pub(crate) fn describe() {
 
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Notice {
+pub(crate) enum PeerNotice {
     /// A member was seen for the first time.
     Joined(NodeId, Liveness),
     /// A member started again.
@@ -47,7 +47,7 @@ pub(crate) enum Notice {
     Rejoined,
 }
 
-impl Notice {
+impl PeerNotice {
     /// Writes it to the log and counts it.
     pub(crate) fn tell(&self) {
         match self {

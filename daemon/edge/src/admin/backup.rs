@@ -5,13 +5,13 @@ use http::{Response, request};
 use super::Admin;
 use crate::api::whole;
 use crate::body::ResponseBody;
-use crate::problem::Problem;
-use crate::upload::{self, RequestBody, Upload};
+use crate::problem::ApiProblem;
+use crate::upload::{self, RequestBody, WholeUpload};
 
 impl Admin {
-    pub(super) async fn backup<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn backup<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let limits = &self.0.limits;
-        let Upload { bytes, held: _held } = upload::whole(&parts.headers, body, limits.bodies_bytes, limits, &self.0.bodies).await?;
+        let WholeUpload { bytes, held: _held } = upload::whole(&parts.headers, body, limits.bodies_bytes, limits, &self.0.bodies).await?;
         Ok(whole("application/octet-stream", self.0.operator.backup(bytes).await?))
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Admin, json};
 use crate::body::ResponseBody;
 use crate::operator::OperatorRefusal;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::upload::RequestBody;
 
 /// The methods of both routes.
@@ -101,7 +101,7 @@ impl Admin {
         node: &str,
         parts: &request::Parts,
         body: B,
-    ) -> Result<Response<ResponseBody>, Problem> {
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = self.0.operator.lifecycle().ok_or_else(|| OperatorRefusal::NotBuilt("leaving or renewing".to_owned()))?;
         if node.is_empty() {
             let document = self.document(parts, body).await?;
@@ -113,7 +113,7 @@ impl Admin {
             };
             return json(&operator.renewal(order).await?);
         }
-        let node = node.parse().map_err(|error: InvalidId| Problem::malformed(error.to_string()))?;
+        let node = node.parse().map_err(|error: InvalidId| ApiProblem::malformed(error.to_string()))?;
         let order = match parts.method {
             Method::POST => DepartureOrder::Begin,
             Method::DELETE => DepartureOrder::Cancel,

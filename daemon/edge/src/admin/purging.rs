@@ -5,16 +5,16 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Response, request};
 use serde_json::Value;
 
-use super::{Admin, Place, json, progress_line};
+use super::{Admin, AdminTarget, json, progress_line};
 use crate::body::ResponseBody;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::upload::RequestBody;
 
 const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
 impl Admin {
     /// The receipt; for those who accept lines, each region before it as it confirms.
-    pub(super) async fn purge<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn purge<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let told = self.sites()?.purge(&self.document(parts, body).await?.bytes)?;
         if parts.headers.get(ACCEPT) != Some(&LINES) {
             return json(&told.fold(Value::Null, |_, last| std::future::ready(last)).await);
@@ -25,13 +25,13 @@ impl Admin {
     }
 
     /// Takes an origin's purge key, or an operator's token wherever a plugin puts it.
-    pub(super) async fn compat<B: RequestBody>(&self, mut parts: request::Parts, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn compat<B: RequestBody>(&self, mut parts: request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let is_operator = !self.sites().is_ok_and(|sites| sites.has_purge_key(&parts.headers));
         if is_operator {
             let key = ["fastly-key", "x-auth-key"].iter().find_map(|name| parts.headers.get(*name));
             let bearer = key.and_then(|key| HeaderValue::from_bytes(&[b"Bearer ", key.as_bytes()].concat()).ok());
             parts.headers.extend(bearer.map(|bearer| (AUTHORIZATION, bearer)));
-            self.check(Place::Compat, &parts)?;
+            self.check(AdminTarget::Compat, &parts)?;
         }
         let (head, told) = self.sites()?.compat(&parts, &self.document(&parts, body).await?.bytes, is_operator).await.into_parts();
         let mut response = json(&told)?;

@@ -34,20 +34,20 @@ use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
 
-use self::answers::Answers;
+use self::answers::BatchAnswers;
 use self::large::LargeValue;
 pub(super) use self::line::text_or_base64;
-use self::line::{LineAnswer, LineRequest, Place, Worker, parse};
-use self::lines::{Line, Lines};
+use self::line::{LineAnswer, LineKey, LineRequest, LineWorker, parse};
+use self::lines::{BatchLine, BatchLines};
 use self::patience::BatchPatience;
 use super::typed::check_uncoded;
-use super::{Api, Asked};
+use super::{Api, RoutedRequest};
 use crate::body::ResponseBody;
 use crate::command::IdempotencyKey;
 use crate::fields;
 use crate::limits::EdgeLimits;
 use crate::meter::refused;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::session::SessionToken;
 use crate::upload::{self, RequestBody};
 
@@ -64,13 +64,13 @@ const WIDER_AFTER: Duration = Duration::from_millis(100);
 const WIDTH_SHARE: usize = 8;
 
 impl Api {
-    pub(super) fn batch<B: RequestBody>(&self, asked: Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) fn batch<B: RequestBody>(&self, asked: RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         check_type(asked.parts.headers.get(CONTENT_TYPE))?;
         let level = fields::level(&asked.parts.headers, asked.query.text("consistency")?)?;
         let idempotency_key = fields::idempotency_key(&asked.parts.headers)?;
         if idempotency_key.as_ref().is_some_and(|key| key.as_str().len() > KEY_CHARS_MAX) {
             let why = "since each line's number is added to it";
-            return Err(Problem::malformed(format!("the `Idempotency-Key` of a batch has at most {KEY_CHARS_MAX} characters, {why}")));
+            return Err(ApiProblem::malformed(format!("the `Idempotency-Key` of a batch has at most {KEY_CHARS_MAX} characters, {why}")));
         }
         check_uncoded(&asked.parts.headers)?;
         let limits = self.0.limits.clone();
@@ -81,9 +81,9 @@ impl Api {
         let budget = self.0.bodies.of(&asked.identity);
         let mut memory = budget.hold(announced.unwrap_or(0).min(limits.batch_ahead_bytes as u64))?;
         memory.hold(0)?;
-        let answers = Answers::new(usize::try_from(limits.batch_bytes).unwrap_or(usize::MAX), budget.hold(0)?);
-        let batch = Batch {
-            worker: Worker {
+        let answers = BatchAnswers::new(usize::try_from(limits.batch_bytes).unwrap_or(usize::MAX), budget.hold(0)?);
+        let batch = RunningBatch {
+            worker: LineWorker {
                 api: self.clone(),
                 identity: asked.identity,
                 level,
@@ -91,7 +91,7 @@ impl Api {
                 patience: BatchPatience::new(limits.request_time),
             },
             idempotency_key,
-            lines: Lines::new(body, &limits, memory),
+            lines: BatchLines::new(body, &limits, memory),
             width: limits.batch_ahead,
             answered: Instant::now(),
             limits,
@@ -109,7 +109,7 @@ impl Api {
     }
 }
 
-fn check_type(field: Option<&HeaderValue>) -> Result<(), Problem> {
+fn check_type(field: Option<&HeaderValue>) -> Result<(), ApiProblem> {
     let Some(field) = field else { return Ok(()) };
     let text = field.to_str().unwrap_or("");
     let essence = text.split(';').next().unwrap_or("").trim();
@@ -120,15 +120,15 @@ fn check_type(field: Option<&HeaderValue>) -> Result<(), Problem> {
 }
 
 /// A batch that is being worked on.
-struct Batch<B> {
-    worker: Worker,
+struct RunningBatch<B> {
+    worker: LineWorker,
     idempotency_key: Option<IdempotencyKey>,
-    lines: Lines<B>,
+    lines: BatchLines<B>,
     limits: EdgeLimits,
-    ahead: FuturesOrdered<BoxFuture<'static, Done>>,
+    ahead: FuturesOrdered<BoxFuture<'static, AnsweredLine>>,
     ahead_bytes: usize,
     /// For each key that a line ahead is about: the newest such line's number, and its end.
-    last_of_key: BTreeMap<Place, (u64, oneshot::Receiver<Option<SessionToken>>)>,
+    last_of_key: BTreeMap<LineKey, (u64, oneshot::Receiver<Option<SessionToken>>)>,
     /// What the answers given so far stand for.
     session: Option<Arc<str>>,
     count: u64,
@@ -140,15 +140,15 @@ struct Batch<B> {
 }
 
 /// A line that has been answered.
-struct Done {
+struct AnsweredLine {
     answer: LineAnswer,
     bytes: usize,
     number: u64,
-    place: Option<Place>,
+    place: Option<LineKey>,
 }
 
-impl<B: RequestBody> Batch<B> {
-    async fn run(mut self, answers: Answers) {
+impl<B: RequestBody> RunningBatch<B> {
+    async fn run(mut self, answers: BatchAnswers) {
         let mut line = Vec::with_capacity(256);
         while let Some(mut answer) = self.next_answer(&answers).await {
             line.clear();
@@ -170,7 +170,7 @@ impl<B: RequestBody> Batch<B> {
         self.lines.read_away().await;
     }
 
-    async fn next_answer(&mut self, answers: &Answers) -> Option<LineAnswer> {
+    async fn next_answer(&mut self, answers: &BatchAnswers) -> Option<LineAnswer> {
         loop {
             let (is_free, has_room) = (self.is_free(), answers.has_room());
             let may_widen = !is_free && self.ahead.len() >= self.width && self.width < self.limits.requests / WIDTH_SHARE;
@@ -179,7 +179,7 @@ impl<B: RequestBody> Batch<B> {
                 Some(done) = self.ahead.next(), if !self.ahead.is_empty() => return Some(self.finish(done)),
                 line = self.lines.next(self.ahead_bytes), if !self.is_ended && is_free && has_room => self.take(line),
                 room = answers.room(), if !self.is_ended && !has_room => if let Err(problem) = room {
-                    self.take(Some(Line::Broken(problem)));
+                    self.take(Some(BatchLine::Broken(problem)));
                 },
                 () = sleep_until(self.answered + WIDER_AFTER), if !self.is_ended && may_widen => {
                     self.width += self.limits.batch_ahead;
@@ -194,12 +194,12 @@ impl<B: RequestBody> Batch<B> {
         self.ahead.is_empty() || (self.ahead.len() < self.width && self.ahead_bytes < self.limits.batch_ahead_bytes)
     }
 
-    fn take(&mut self, line: Option<Line>) {
+    fn take(&mut self, line: Option<BatchLine>) {
         let (bytes, parsed) = match line {
             None => return self.is_ended = true,
-            Some(Line::Text(text)) => (text.len(), parse(&text)),
-            Some(Line::TooLong) => (0, Err(too_long(self.limits.batch_line_bytes))),
-            Some(Line::Broken(problem)) => {
+            Some(BatchLine::Text(text)) => (text.len(), parse(&text)),
+            Some(BatchLine::TooLong) => (0, Err(too_long(self.limits.batch_line_bytes))),
+            Some(BatchLine::Broken(problem)) => {
                 self.is_ended = true;
                 (0, Err(problem))
             }
@@ -216,7 +216,7 @@ impl<B: RequestBody> Batch<B> {
         match parsed {
             Ok(request) => self.begin(request.within(self.idempotency_key.as_ref(), number), bytes, number),
             Err(problem) => {
-                let done = Done { answer: LineAnswer::refused("unknown", &problem), bytes, number, place: None };
+                let done = AnsweredLine { answer: LineAnswer::refused("unknown", &problem), bytes, number, place: None };
                 self.ahead.push_back(std::future::ready(done).boxed());
             }
         }
@@ -238,12 +238,12 @@ impl<B: RequestBody> Batch<B> {
             let own = answer.session.as_ref().and_then(|text| SessionToken::new(Arc::clone(text)).ok());
             // Nobody may wait for it.
             let _ = end.send(own.or(seen));
-            Done { answer, bytes, number, place: Some(place) }
+            AnsweredLine { answer, bytes, number, place: Some(place) }
         };
         self.ahead.push_back(work.boxed());
     }
 
-    fn finish(&mut self, mut done: Done) -> LineAnswer {
+    fn finish(&mut self, mut done: AnsweredLine) -> LineAnswer {
         self.ahead_bytes -= done.bytes;
         (self.width, self.answered) = (self.limits.batch_ahead, Instant::now());
         if let Some(place) = done.place
@@ -269,12 +269,12 @@ fn put_answer(chunk: &mut Vec<u8>, answer: &LineAnswer) {
     }
 }
 
-fn too_long(bytes_max: usize) -> Problem {
+fn too_long(bytes_max: usize) -> ApiProblem {
     refused("batch_line_bytes");
     Kind::TooLarge.because(format!("a line of a batch has at most {bytes_max} bytes"))
 }
 
-fn too_many(lines_max: usize) -> Problem {
+fn too_many(lines_max: usize) -> ApiProblem {
     refused("batch_lines");
     Kind::TooLarge.because(format!("a batch has at most {lines_max} lines; this one and those after it were not carried out"))
 }

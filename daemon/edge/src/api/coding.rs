@@ -7,7 +7,7 @@ use http::HeaderMap;
 use http::header::CONTENT_ENCODING;
 
 use super::write::CONTENT_TYPE_BYTES_MAX;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 
 /// A content type that a client gives holds no tab but this one, which an import of what a daemon has written down brings back.
 const MARK: &str = ";\tcontent-encoding=";
@@ -23,17 +23,15 @@ pub(super) fn parts(kept: &str) -> (&str, Option<&str>) {
 }
 
 /// What is kept of a body that comes with that type and the codings that its header names.
-pub(super) fn kept(kind: Option<Arc<str>>, headers: &HeaderMap) -> Result<Option<Arc<str>>, Problem> {
+pub(super) fn kept(kind: Option<Arc<str>>, headers: &HeaderMap) -> Result<Option<Arc<str>>, ApiProblem> {
     let mut codings = Vec::new();
     for field in headers.get_all(CONTENT_ENCODING) {
         let listed = field.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii).filter(|coding| !coding.is_empty());
         for coding in listed.filter(|coding| !coding.eq_ignore_ascii_case(b"identity")) {
             let text = std::str::from_utf8(coding).ok().filter(|text| text.bytes().all(is_of_token));
-            codings.push(
-                text.ok_or_else(|| {
-                    Problem::malformed("`Content-Encoding` names codings such as `gzip` or `br`, with commas between them")
-                })?,
-            );
+            codings.push(text.ok_or_else(|| {
+                ApiProblem::malformed("`Content-Encoding` names codings such as `gzip` or `br`, with commas between them")
+            })?);
         }
     }
     if codings.is_empty() {
@@ -41,7 +39,7 @@ pub(super) fn kept(kind: Option<Arc<str>>, headers: &HeaderMap) -> Result<Option
     }
     let kept = format!("{}{MARK}{}", kind.as_deref().map_or(UNTYPED, |kind| parts(kind).0), codings.join(", "));
     if kept.len() > CONTENT_TYPE_BYTES_MAX {
-        return Err(Problem::malformed("the `Content-Type` and the `Content-Encoding` are too long together"));
+        return Err(ApiProblem::malformed("the `Content-Type` and the `Content-Encoding` are too long together"));
     }
     Ok(Some(kept.into()))
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::typed::{Datum, FieldDatum, RegisterDatum};
 
 #[derive(Serialize)]
@@ -61,12 +61,12 @@ struct RegisterValueJson<'a> {
 }
 
 /// The JSON object that stands for it, on one line.
-pub(super) fn json(datum: &Datum) -> Result<Box<RawValue>, Problem> {
+pub(super) fn json(datum: &Datum) -> Result<Box<RawValue>, ApiProblem> {
     json_with(datum, false)
 }
 
 /// The same, with a map's counters named if asked for: a number does not tell whether it is one, and what is a counter can be added to and not be set.
-pub(super) fn json_with(datum: &Datum, names_counters: bool) -> Result<Box<RawValue>, Problem> {
+pub(super) fn json_with(datum: &Datum, names_counters: bool) -> Result<Box<RawValue>, ApiProblem> {
     let text = match datum {
         Datum::Counter(value) => serde_json::value::to_raw_value(&CounterJson { value: *value }),
         Datum::Set(members) => serde_json::value::to_raw_value(&SetJson { members: members.iter().map(member).collect() }),

@@ -11,47 +11,47 @@ use super::hit::{name_in, put_served, status_of};
 use super::read::{KV, session_text};
 use super::write::content_type_of;
 use super::{Api, remembered};
-use crate::budget::Held;
+use crate::budget::HeldBytes;
 use crate::command::{NamespaceView, Preconditions, ReadCommand, Refusal, Served, WriteCommand, WriteOp, Written};
-use crate::fields::{self, Sink};
-use crate::meter::InFlight;
-use crate::plain::{Change, Look, Simple, begin, end_with_length, put_field};
-use crate::problem::Problem;
+use crate::fields::{self, FieldSink};
+use crate::meter::RequestInFlight;
+use crate::plain::{SimpleCommand, SimpleRead, SimpleWrite, begin, end_with_length, put_field};
+use crate::problem::ApiProblem;
 use crate::session::SessionToken;
 
 /// What the backend is to do for a simple request.
-pub(crate) struct Errand {
+pub(crate) struct SimpleErrand {
     started: Instant,
     method: Method,
-    task: Task,
+    task: ErrandTask,
 }
 
-enum Task {
+enum ErrandTask {
     Read { command: ReadCommand, if_none_match: Option<Bytes> },
-    Write { command: WriteCommand, held: Held },
+    Write { command: WriteCommand, held: HeldBytes },
 }
 
 /// What came of it.
-pub(crate) struct Done {
+pub(crate) struct ErrandDone {
     started: Instant,
     method: Method,
-    outcome: Result<Outcome, Problem>,
+    outcome: Result<ErrandOutcome, ApiProblem>,
 }
 
-impl Done {
+impl ErrandDone {
     /// Whether the answer has no body, whatever it says.
     pub(crate) fn is_head(&self) -> bool {
         self.method == Method::HEAD
     }
 }
 
-enum Outcome {
+enum ErrandOutcome {
     Served(Served, Option<Bytes>),
     Written(Written),
 }
 
 /// What a simple request names.
-struct Place {
+struct ErrandKey {
     ns: Namespace,
     view: NamespaceView,
     key: Key,
@@ -60,17 +60,17 @@ struct Place {
 
 impl Api {
     /// What is to be done for a request that is not answered from memory. `None`: the long way has to look at it.
-    pub(crate) fn errand(&self, simple: &Simple<'_>, body: &[u8]) -> Option<Errand> {
+    pub(crate) fn errand(&self, simple: &SimpleCommand<'_>, body: &[u8]) -> Option<SimpleErrand> {
         let started = Instant::now();
         let (method, task) = match simple {
-            Simple::Look(look) => (if look.is_head { Method::HEAD } else { Method::GET }, self.to_read(look)?),
-            Simple::Change(change) => (if change.is_delete { Method::DELETE } else { Method::PUT }, self.to_write(change, body)?),
+            SimpleCommand::Look(look) => (if look.is_head { Method::HEAD } else { Method::GET }, self.to_read(look)?),
+            SimpleCommand::Change(change) => (if change.is_delete { Method::DELETE } else { Method::PUT }, self.to_write(change, body)?),
         };
-        Some(Errand { started, method, task })
+        Some(SimpleErrand { started, method, task })
     }
 
     /// A place that can be taken from its target as it stands there, in a namespace that was asked for before, where neither tokens nor traces are on.
-    fn simple_place(&self, target: &str, session: Option<&[u8]>) -> Option<Place> {
+    fn simple_place(&self, target: &str, session: Option<&[u8]>) -> Option<ErrandKey> {
         let (ns, key) = name_in(target).filter(|_| self.0.takes_simple)?;
         let ns = remembered(ns)?;
         let view = self.0.backend.namespace(&ns)?;
@@ -78,18 +78,18 @@ impl Api {
             Some(token) => Some(SessionToken::new(session_text(token)?).ok()?),
             None => None,
         };
-        Some(Place { ns, view, key: Key::new(Bytes::copy_from_slice(key.as_bytes())).ok()?, session })
+        Some(ErrandKey { ns, view, key: Key::new(Bytes::copy_from_slice(key.as_bytes())).ok()?, session })
     }
 
-    fn to_read(&self, look: &Look<'_>) -> Option<Task> {
-        let Place { ns, view, key, session } = self.simple_place(look.target, look.session)?;
+    fn to_read(&self, look: &SimpleRead<'_>) -> Option<ErrandTask> {
+        let ErrandKey { ns, view, key, session } = self.simple_place(look.target, look.session)?;
         let (level, deadline) = (view.mode.default_level(), self.deadline());
         let command = ReadCommand { ns, key, level, for_update: false, session, deadline };
-        Some(Task::Read { command, if_none_match: look.if_none_match.map(Bytes::copy_from_slice) })
+        Some(ErrandTask::Read { command, if_none_match: look.if_none_match.map(Bytes::copy_from_slice) })
     }
 
-    fn to_write(&self, change: &Change<'_>, body: &[u8]) -> Option<Task> {
-        let Place { ns, view, key, session } = self.simple_place(change.target, change.session)?;
+    fn to_write(&self, change: &SimpleWrite<'_>, body: &[u8]) -> Option<ErrandTask> {
+        let ErrandKey { ns, view, key, session } = self.simple_place(change.target, change.session)?;
         if body.len() as u64 > view.value_bytes {
             return None;
         }
@@ -112,27 +112,27 @@ impl Api {
             session,
             deadline: self.deadline(),
         };
-        Some(Task::Write { command, held })
+        Some(ErrandTask::Write { command, held })
     }
 
     /// Has the backend do it.
-    pub(crate) async fn run(&self, Errand { started, method, task }: Errand) -> Done {
-        let _flight = InFlight::begin(&self.0.meter.in_flight);
+    pub(crate) async fn run(&self, SimpleErrand { started, method, task }: SimpleErrand) -> ErrandDone {
+        let _flight = RequestInFlight::begin(&self.0.meter.in_flight);
         let outcome = match task {
-            Task::Read { command, if_none_match } => {
+            ErrandTask::Read { command, if_none_match } => {
                 let read = self.work(command.deadline, self.0.backend.read(command), Refusal::DeadlineBefore).await;
                 let read = read.and_then(|mut served| {
                     self.count_plainly(&mut served, method == Method::HEAD, if_none_match.as_deref()).map(|()| served)
                 });
-                read.map(|served| Outcome::Served(served, if_none_match))
+                read.map(|served| ErrandOutcome::Served(served, if_none_match))
             }
-            Task::Write { command, held } => {
+            ErrandTask::Write { command, held } => {
                 let written = self.work(command.deadline, self.0.backend.write(command), super::write::late()).await;
                 drop(held);
-                written.map(Outcome::Written)
+                written.map(ErrandOutcome::Written)
             }
         };
-        Done { started, method, outcome }
+        ErrandDone { started, method, outcome }
     }
 
     /// Writes the header of the answer, and gives its body. `is_last`: the connection ends after it.
@@ -141,19 +141,19 @@ impl Api {
     /// The problem to be told instead; nothing is written.
     pub(crate) fn put_done(
         &self,
-        done: Done,
+        done: ErrandDone,
         alternative: Option<&HeaderValue>,
         is_last: bool,
         out: &mut Vec<u8>,
-    ) -> Result<Bytes, Problem> {
-        let Done { started, method, outcome } = done;
+    ) -> Result<Bytes, ApiProblem> {
+        let ErrandDone { started, method, outcome } = done;
         let now = self.now();
         let count = |status| self.0.meter.count(self.0.meter.index(Some(KV)), &method, status, started.elapsed());
         let outcome = outcome.inspect_err(|problem| count(problem.kind.status()))?;
         let status = match &outcome {
-            Outcome::Served(served, if_none_match) => status_of(served, if_none_match.as_deref()),
-            Outcome::Written(written) if written.created == Some(true) && method == Method::PUT => StatusCode::CREATED,
-            Outcome::Written(_) => StatusCode::NO_CONTENT,
+            ErrandOutcome::Served(served, if_none_match) => status_of(served, if_none_match.as_deref()),
+            ErrandOutcome::Written(written) if written.created == Some(true) && method == Method::PUT => StatusCode::CREATED,
+            ErrandOutcome::Written(_) => StatusCode::NO_CONTENT,
         };
         begin(out, status, now, alternative);
         self.put_shared(out);
@@ -161,8 +161,8 @@ impl Api {
             put_field(out, CONNECTION.as_str(), b"close");
         }
         let body = match &outcome {
-            Outcome::Served(served, _) => put_served(out, status, served, now),
-            Outcome::Written(written) => {
+            ErrandOutcome::Served(served, _) => put_served(out, status, served, now),
+            ErrandOutcome::Written(written) => {
                 put_written(out, status, written, &method);
                 Bytes::new()
             }

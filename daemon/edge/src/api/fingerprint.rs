@@ -5,9 +5,9 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::command::{Fence, IdempotencyKey};
 
 /// xxh3-128 over everything that says what is to be done, each part with its length, so that nothing can move from one part to the next.
-pub(super) struct Fingerprint(Xxh3);
+pub(super) struct RequestFingerprint(Xxh3);
 
-impl Fingerprint {
+impl RequestFingerprint {
     /// The sum of the parts that `tell` adds. Zero without an `Idempotency-Key`, which nobody compares.
     pub(super) fn under(key: Option<&IdempotencyKey>, tell: impl FnOnce(&mut Self)) -> u128 {
         if key.is_none() {

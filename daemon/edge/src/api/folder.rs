@@ -3,9 +3,9 @@
 use http::{Response, StatusCode, request};
 
 use super::{Api, whole};
-use crate::auth::{Identity, Right};
+use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::route::{RouteId, namespace};
 
 /// Whether a request asks about a folder itself, and not what is in it (RFC 4918 section 9.1).
@@ -17,7 +17,7 @@ pub(super) fn is_asked(route: RouteId, parts: &request::Parts) -> bool {
 }
 
 impl Api {
-    pub(super) fn folder(&self, identity: &Identity, path: &str, tail: &str) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) fn folder(&self, identity: &ClientIdentity, path: &str, tail: &str) -> Result<Response<ResponseBody>, ApiProblem> {
         self.enter(identity, Right::Read, &namespace(tail.split('/').next().unwrap_or_default())?)?;
         let path = path.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         let text = format!(

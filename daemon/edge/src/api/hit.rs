@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 use super::Api;
 use super::read::{ABSENT, KV, PREFIX, put_kind, put_source, put_validity, session_text};
-use crate::auth::Identity;
+use crate::auth::ClientIdentity;
 use crate::budget::SMALL_BYTES;
 use crate::command::{Object, Served};
 use crate::cors;
-use crate::fields::{self, Sink};
-use crate::plain::{Content, Look, begin, end_with_length, put_field};
-use crate::problem::{Kind, Problem};
+use crate::fields::{self, FieldSink};
+use crate::plain::{Content, SimpleRead, begin, end_with_length, put_field};
+use crate::problem::{ApiProblem, Kind};
 use crate::sendfile::FILE_BYTES_MIN;
 
 /// What a read of an absent key is told.
@@ -41,12 +41,12 @@ fn names(tags: &[u8], object: &Object) -> bool {
 }
 
 /// The token of a look, if it has one; `None`: one that the long way has to say no to.
-fn session_in<'a>(look: &Look<'a>) -> Option<Option<&'a str>> {
+fn session_in<'a>(look: &SimpleRead<'a>) -> Option<Option<&'a str>> {
     look.session.map_or(Some(None), |token| session_text(token).map(Some))
 }
 
 /// What came of a look into memory.
-pub(crate) enum Hit {
+pub(crate) enum MemoryHit {
     /// The answer's header is written, and this is its body.
     Answered(Content),
     /// Nothing is written: the backend has to work on it.
@@ -96,25 +96,25 @@ impl Api {
     }
 
     /// Has the value that was read count until it is sent, if it is to be sent.
-    pub(super) fn count_plainly(&self, served: &mut Served, is_head: bool, if_none_match: Option<&[u8]>) -> Result<(), Problem> {
+    pub(super) fn count_plainly(&self, served: &mut Served, is_head: bool, if_none_match: Option<&[u8]>) -> Result<(), ApiProblem> {
         if let Some(object) = &mut served.object
             && object.value.len() as u64 > SMALL_BYTES
             && !is_head
             && !if_none_match.is_some_and(|tags| names(tags, object))
         {
-            object.value = self.0.outgoing.count(&Identity::Anyone, std::mem::take(&mut object.value))?;
+            object.value = self.0.outgoing.count(&ClientIdentity::Anyone, std::mem::take(&mut object.value))?;
         }
         Ok(())
     }
 
     /// Answers from memory, if it can, where neither tokens nor traces are on. `sends_files`: the body may lie in a file.
-    pub(crate) fn hit(&self, look: &Look<'_>, alternative: Option<&HeaderValue>, sends_files: bool, out: &mut Vec<u8>) -> Hit {
+    pub(crate) fn hit(&self, look: &SimpleRead<'_>, alternative: Option<&HeaderValue>, sends_files: bool, out: &mut Vec<u8>) -> MemoryHit {
         let started = Instant::now();
         let name = name_in(look.target).filter(|_| self.0.takes_simple);
-        let (Some((ns, key)), Some(session)) = (name, session_in(look)) else { return Hit::NotPlain };
-        let Some(mut served) = self.at_hand(ns, key, session) else { return Hit::NotAtHand };
+        let (Some((ns, key)), Some(session)) = (name, session_in(look)) else { return MemoryHit::NotPlain };
+        let Some(mut served) = self.at_hand(ns, key, session) else { return MemoryHit::NotAtHand };
         if self.count_plainly(&mut served, look.is_head, look.if_none_match).is_err() {
-            return Hit::NotAtHand;
+            return MemoryHit::NotAtHand;
         }
         let (status, now) = (status_of(&served, look.if_none_match), self.now());
         begin(out, status, now, alternative);
@@ -123,7 +123,7 @@ impl Api {
         let method = if look.is_head { Method::HEAD } else { Method::GET };
         self.0.meter.count(self.0.meter.index(Some(KV)), &method, status, started.elapsed());
         if look.is_head {
-            return Hit::Answered(Content::Bytes(Bytes::new()));
+            return MemoryHit::Answered(Content::Bytes(Bytes::new()));
         }
         let file = match (&self.0.files, &served.object) {
             (Some(files), Some(object)) if sends_files && body.len() >= FILE_BYTES_MIN => {
@@ -132,7 +132,7 @@ impl Api {
             }
             _ => None,
         };
-        Hit::Answered(file.map_or(Content::Bytes(body), Content::File))
+        MemoryHit::Answered(file.map_or(Content::Bytes(body), Content::File))
     }
 }
 

@@ -7,17 +7,17 @@ use isochrone_ident::{Key, Kind, Namespace, WallMicros};
 use serde_json::{Map, Value};
 
 use super::typed::check_mode;
-use super::{Api, Asked, level_in, remember, whole};
+use super::{Api, RoutedRequest, level_in, remember, whole};
 use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::command::{ListCommand, ListPage, Listed, Refusal};
 use crate::fields;
 use crate::path::encode;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::route::{collection, namespace};
 
 impl Api {
-    pub(super) async fn list(&self, kind: Kind, asked: Asked) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn list(&self, kind: Kind, asked: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let ns = namespace(&asked.tail)?;
         let view = self.enter(&asked.identity, Right::Read, &ns)?;
         remember(&ns);
@@ -39,16 +39,16 @@ impl Api {
         Ok(response)
     }
 
-    fn limit(&self, text: Option<&str>) -> Result<usize, Problem> {
+    fn limit(&self, text: Option<&str>) -> Result<usize, ApiProblem> {
         let Some(text) = text else { return Ok(self.0.limits.list_default) };
         let most = self.0.limits.list_max;
         let limit = text.parse().ok().filter(|limit| (1..=most).contains(limit));
-        limit.ok_or_else(|| Problem::malformed(format!("the limit is a number from 1 to {most}")))
+        limit.ok_or_else(|| ApiProblem::malformed(format!("the limit is a number from 1 to {most}")))
     }
 }
 
-fn after(bytes: &[u8]) -> Result<Key, Problem> {
-    Key::new(bytes.to_vec()).map_err(|e| Problem::malformed(format!("`after`: {e}")))
+fn after(bytes: &[u8]) -> Result<Key, ApiProblem> {
+    Key::new(bytes.to_vec()).map_err(|e| ApiProblem::malformed(format!("`after`: {e}")))
 }
 
 fn lines(page: &ListPage, now: WallMicros) -> Bytes {

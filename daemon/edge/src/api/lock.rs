@@ -8,18 +8,18 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::fingerprint::Fingerprint;
+use super::fingerprint::RequestFingerprint;
 use super::read::with_problem;
 use super::typed::check_json;
-use super::{Api, Asked, empty, forbidden, json_line, within};
-use crate::auth::{Identity, LOCKS, Right};
+use super::{Api, RoutedRequest, empty, forbidden, json_line, within};
+use crate::auth::{ClientIdentity, LOCKS, Right};
 use crate::body::ResponseBody;
 use crate::command::{Receipt, Refusal};
 use crate::fields;
 use crate::json;
 use crate::lock::{LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState};
 use crate::path::decode;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::route::{RouteId, broken_escape, resolve};
 use crate::upload::{self, RequestBody};
 
@@ -50,7 +50,7 @@ struct RenewBody {
 }
 
 impl Api {
-    pub(super) async fn lock<B: RequestBody>(&self, asked: Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn lock<B: RequestBody>(&self, asked: RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let right = if asked.parts.method.is_safe() { Right::Read } else { Right::Write };
         if !asked.identity.may(right, Some(LOCKS)) {
             return Err(forbidden(&asked.identity, right, LOCKS));
@@ -64,16 +64,21 @@ impl Api {
         }
     }
 
-    async fn acquire_lock<B: RequestBody>(&self, name: LockName, asked: &Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    async fn acquire_lock<B: RequestBody>(
+        &self,
+        name: LockName,
+        asked: &RoutedRequest,
+        body: B,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let idempotency_key = asked.identity.own_in_secret(fields::idempotency_key(&asked.parts.headers)?);
         let AcquireBody { owner, ttl_ms, wait_ms } = self.lock_body(asked, body, ACQUIRE).await?;
         let owner = owner.unwrap_or_else(|| unnamed(&asked.identity).to_owned());
         if owner.len() > LockAcquire::OWNER_BYTES_MAX {
-            return Err(Problem::malformed(format!("`owner` has at most {} bytes", LockAcquire::OWNER_BYTES_MAX)));
+            return Err(ApiProblem::malformed(format!("`owner` has at most {} bytes", LockAcquire::OWNER_BYTES_MAX)));
         }
         let (ttl, wait) = (self.lock_ttl(ttl_ms)?, self.lock_wait(wait_ms)?);
         // How long it waits says nothing of what is to be done: who asks elsewhere after a while has less time left.
-        let fingerprint = Fingerprint::under(idempotency_key.as_ref(), |print| {
+        let fingerprint = RequestFingerprint::under(idempotency_key.as_ref(), |print| {
             print.part(name.as_str().as_bytes());
             print.part(owner.as_bytes());
             print.part(&ttl_ms.to_le_bytes());
@@ -84,10 +89,15 @@ impl Api {
         Ok(present(&held.receipt, &held_json(&name, &held)))
     }
 
-    async fn renew_lock<B: RequestBody>(&self, name: LockName, asked: &Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    async fn renew_lock<B: RequestBody>(
+        &self,
+        name: LockName,
+        asked: &RoutedRequest,
+        body: B,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let RenewBody { lease, ttl_ms, above } = self.lock_body(asked, body, RENEW).await?;
         if let Some(above) = above.filter(|above| *above > ABOVE_MAX) {
-            return Err(Problem::malformed(format!("`above` is {above}; it must be at most {ABOVE_MAX}")));
+            return Err(ApiProblem::malformed(format!("`above` is {above}; it must be at most {ABOVE_MAX}")));
         }
         let (ttl, deadline) = (self.lock_ttl(ttl_ms)?, self.deadline());
         let command = LockRenew { name: name.clone(), lease: lease.into(), ttl, above, deadline };
@@ -95,16 +105,16 @@ impl Api {
         Ok(present(&held.receipt, &held_json(&name, &held)))
     }
 
-    async fn release_lock(&self, name: LockName, asked: &Asked) -> Result<Response<ResponseBody>, Problem> {
+    async fn release_lock(&self, name: LockName, asked: &RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let lease = asked.query.text("lease")?.filter(|lease| !lease.is_empty());
-        let lease = lease.ok_or_else(|| Problem::malformed("a lock is given back with `?lease=`, as its acquisition answered it"))?;
+        let lease = lease.ok_or_else(|| ApiProblem::malformed("a lock is given back with `?lease=`, as its acquisition answered it"))?;
         let deadline = self.deadline();
         let command = LockRelease { name, lease: lease.into(), deadline };
         let receipt = within(deadline, self.0.backend.release_lock(command), late()).await?;
         Ok(empty(StatusCode::NO_CONTENT, headers_of(&receipt)))
     }
 
-    async fn read_lock(&self, name: LockName) -> Result<Response<ResponseBody>, Problem> {
+    async fn read_lock(&self, name: LockName) -> Result<Response<ResponseBody>, ApiProblem> {
         let deadline = self.deadline();
         let command = LockRead { name: name.clone(), deadline };
         match within(deadline, self.0.backend.read_lock(command), Refusal::DeadlineBefore).await? {
@@ -120,7 +130,12 @@ impl Api {
         }
     }
 
-    async fn lock_body<B: RequestBody, T: DeserializeOwned>(&self, asked: &Asked, body: B, form: &'static str) -> Result<T, Problem> {
+    async fn lock_body<B: RequestBody, T: DeserializeOwned>(
+        &self,
+        asked: &RoutedRequest,
+        body: B,
+        form: &'static str,
+    ) -> Result<T, ApiProblem> {
         let headers = &asked.parts.headers;
         check_json(headers, "a lock", form)?;
         let upload = upload::whole(headers, body, BODY_BYTES_MAX, &self.0.limits, &self.0.lock_bodies.of(&asked.identity)).await;
@@ -128,24 +143,24 @@ impl Api {
             Kind::TooLarge => Kind::TooLarge.because(format!("a lock takes {form}, of at most {BODY_BYTES_MAX} bytes")),
             _ => problem,
         })?;
-        json::object(&upload.bytes).map_err(|e| Problem::malformed(format!("a lock takes {form}; this body does not fit: {e}")))
+        json::object(&upload.bytes).map_err(|e| ApiProblem::malformed(format!("a lock takes {form}; this body does not fit: {e}")))
     }
 
-    fn lock_ttl(&self, ms: u64) -> Result<Duration, Problem> {
+    fn lock_ttl(&self, ms: u64) -> Result<Duration, ApiProblem> {
         let (ttl, (min, max)) = (Duration::from_millis(ms), self.0.limits.lock_ttl);
         if (min..=max).contains(&ttl) {
             return Ok(ttl);
         }
         let range = format!("from {} to {} (`locks.ttl_min`, `locks.ttl_max`)", min.as_millis(), max.as_millis());
-        Err(Problem::malformed(format!("`ttl_ms` is {ms}; it must be {range}")))
+        Err(ApiProblem::malformed(format!("`ttl_ms` is {ms}; it must be {range}")))
     }
 
-    pub(super) fn lock_wait(&self, ms: u64) -> Result<Duration, Problem> {
+    pub(super) fn lock_wait(&self, ms: u64) -> Result<Duration, ApiProblem> {
         let (wait, max) = (Duration::from_millis(ms), self.0.limits.lock_wait);
         if wait <= max {
             return Ok(wait);
         }
-        Err(Problem::malformed(format!("`wait_ms` is {ms}; it must be at most {} (`locks.wait_max`)", max.as_millis())))
+        Err(ApiProblem::malformed(format!("`wait_ms` is {ms}; it must be at most {} (`locks.wait_max`)", max.as_millis())))
     }
 
     /// How much longer than others a request may be worked on: who waits in line for a lock moves no bytes.
@@ -158,17 +173,17 @@ impl Api {
     }
 }
 
-fn lock_name(tail: &str) -> Result<LockName, Problem> {
+fn lock_name(tail: &str) -> Result<LockName, ApiProblem> {
     let bytes = decode(tail.as_bytes()).ok_or_else(broken_escape)?;
     let name = std::str::from_utf8(&bytes).ok().and_then(|text| LockName::new(text).ok());
-    name.ok_or_else(|| Problem::malformed(format!("a lock's name is UTF-8 of 1 to {} bytes, percent-encoded", Key::BYTES_MAX)))
+    name.ok_or_else(|| ApiProblem::malformed(format!("a lock's name is UTF-8 of 1 to {} bytes, percent-encoded", Key::BYTES_MAX)))
 }
 
 /// What a holder is called that gives itself no name.
-fn unnamed(identity: &Identity) -> &str {
+fn unnamed(identity: &ClientIdentity) -> &str {
     match identity {
-        Identity::Bearer(token) => &token.name,
-        Identity::Anyone => "unnamed",
+        ClientIdentity::Bearer(token) => &token.name,
+        ClientIdentity::Anyone => "unnamed",
     }
 }
 

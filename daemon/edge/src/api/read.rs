@@ -11,13 +11,13 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use isochrone_ident::{Key, Namespace, WallMicros};
 use tokio::time::Instant;
 
-use super::{Api, Asked, coding, foreign_name, header_bytes, level_in, remember, remembered, without_body, wrong_mode};
+use super::{Api, RoutedRequest, coding, foreign_name, header_bytes, level_in, remember, remembered, without_body, wrong_mode};
 use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::command::{Glance, Level, Matcher, Mode, NamespaceView, Object, ReadCommand, Receipt, Refusal, Served, Source};
-use crate::fields::{self, CACHE_STATUS, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION, Sink};
-use crate::problem::{Kind, PROBLEM_JSON, Problem};
-use crate::range::{Wanted, wanted};
+use crate::fields::{self, CACHE_STATUS, FieldSink, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION};
+use crate::problem::{ApiProblem, Kind, PROBLEM_JSON};
+use crate::range::{WantedRange, wanted};
 use crate::route::namespace_and_key;
 use crate::session::SessionToken;
 use crate::trace::TRACEPARENT;
@@ -30,7 +30,7 @@ pub(super) const ABSENT: &str = "the key is absent: never written, deleted or ex
 
 /// What a read's header fields ask for beside the value.
 #[derive(Debug, Default)]
-struct Conditions {
+struct ReadConditions {
     if_match: Option<Matcher>,
     if_none_match: Option<Matcher>,
     range: Option<HeaderValue>,
@@ -38,7 +38,7 @@ struct Conditions {
 }
 
 /// A read, understood but for its deadline.
-pub(super) struct Look {
+pub(super) struct ParsedRead {
     pub(super) ns: Namespace,
     pub(super) key: Key,
     pub(super) level: Level,
@@ -46,7 +46,7 @@ pub(super) struct Look {
     pub(super) session: Option<SessionToken>,
 }
 
-impl Conditions {
+impl ReadConditions {
     /// `Range` counts for GET alone (RFC 9110 section 14.2).
     fn of(method: &Method, headers: &HeaderMap) -> Self {
         let range = if *method == Method::GET { headers.get(RANGE).cloned() } else { None };
@@ -55,11 +55,11 @@ impl Conditions {
     }
 
     /// The part that is asked for. An `If-Range` that is not this version's validator asks for all (section 13.1.5).
-    fn part(&self, object: &Object) -> Wanted {
-        let Some(range) = &self.range else { return Wanted::Whole };
+    fn part(&self, object: &Object) -> WantedRange {
+        let Some(range) = &self.range else { return WantedRange::Whole };
         let is_current =
             self.if_range.as_ref().is_none_or(|tag| fields::version(tag.as_bytes().trim_ascii(), false) == Some(object.version));
-        if is_current { wanted(range.as_bytes(), object.value.len()) } else { Wanted::Whole }
+        if is_current { wanted(range.as_bytes(), object.value.len()) } else { WantedRange::Whole }
     }
 }
 
@@ -81,11 +81,11 @@ impl Api {
         let reader = self.0.auth.identify(request.headers()).ok().filter(|who| who.may(Right::Read, Some(ns)))?;
         let served = self.at_hand(ns, key, glanced_session(request.headers())?)?;
         let (method, origin) = (request.method().clone(), request.headers().get(ORIGIN).cloned());
-        let conditions = Conditions::of(&method, request.headers());
+        let conditions = ReadConditions::of(&method, request.headers());
         let mut headers = std::mem::take(request.headers_mut());
         headers.clear();
         let response = self.counted(&reader, render(&method, &conditions, served, self.now(), headers));
-        let response = self.share(response.unwrap_or_else(Problem::into_response), origin.as_ref());
+        let response = self.share(response.unwrap_or_else(ApiProblem::into_response), origin.as_ref());
         self.0.meter.count(self.0.meter.index(Some(KV)), &method, response.status(), started.elapsed());
         Some(response)
     }
@@ -113,20 +113,20 @@ impl Api {
     }
 
     /// The long way.
-    pub(super) async fn read(&self, asked: Asked) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn read(&self, asked: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let (ns, key) = namespace_and_key(&asked.tail)?;
         let view = self.enter(&asked.identity, Right::Read, &ns)?;
         remember(&ns);
         let level = level_in(&ns, &view, fields::level(&asked.parts.headers, asked.query.text("consistency")?)?)?;
         let for_update = for_update(&ns, &view, level, asked.query.text("for")?)?;
-        let conditions = Conditions::of(&asked.parts.method, &asked.parts.headers);
-        let served = self.serve(Look { ns, key, level, for_update, session: asked.session }).await?;
+        let conditions = ReadConditions::of(&asked.parts.method, &asked.parts.headers);
+        let served = self.serve(ParsedRead { ns, key, level, for_update, session: asked.session }).await?;
         Ok(render(&asked.parts.method, &conditions, served, self.now(), HeaderMap::with_capacity(12)))
     }
 
     /// The backend's answer to a read: at a glance, or by asking.
-    pub(super) async fn serve(&self, look: Look) -> Result<Served, Problem> {
-        let Look { ns, key, level, for_update, session } = look;
+    pub(super) async fn serve(&self, look: ParsedRead) -> Result<Served, ApiProblem> {
+        let ParsedRead { ns, key, level, for_update, session } = look;
         let glance = || self.0.backend.glance(&ns, key.as_bytes(), level, session.as_ref().map(SessionToken::as_str));
         match if for_update { Glance::Ask } else { glance() } {
             Glance::Answer(served) => Ok(served),
@@ -140,13 +140,13 @@ impl Api {
 }
 
 /// Whether a read asks for the promise of the write that will follow it.
-fn for_update(ns: &Namespace, view: &NamespaceView, level: Level, asked: Option<&str>) -> Result<bool, Problem> {
+fn for_update(ns: &Namespace, view: &NamespaceView, level: Level, asked: Option<&str>) -> Result<bool, ApiProblem> {
     match asked {
         None => Ok(false),
         Some("update") if view.mode == Mode::Eventual => Err(wrong_mode(ns, "a read for update")),
-        Some("update") if level == Level::Local => Err(Problem::malformed("a read for update is strong: leave `consistency=local` out")),
+        Some("update") if level == Level::Local => Err(ApiProblem::malformed("a read for update is strong: leave `consistency=local` out")),
         Some("update") => Ok(true),
-        Some(other) => Err(Problem::malformed(format!("`for` is `update` or is left out, not `{}`", other.escape_debug()))),
+        Some(other) => Err(ApiProblem::malformed(format!("`for` is `update` or is left out, not `{}`", other.escape_debug()))),
     }
 }
 
@@ -163,7 +163,7 @@ pub(super) fn session_text(token: &[u8]) -> Option<&str> {
 }
 
 /// The answer to a read; `headers` is empty and becomes its header.
-fn render(method: &Method, conditions: &Conditions, served: Served, now: WallMicros, mut headers: HeaderMap) -> Response<ResponseBody> {
+fn render(method: &Method, conditions: &ReadConditions, served: Served, now: WallMicros, mut headers: HeaderMap) -> Response<ResponseBody> {
     headers.reserve(12);
     put_source(&mut headers, &served, now);
     let Some(object) = served.object else { return absent(method, headers, ABSENT) };
@@ -185,20 +185,20 @@ fn left(object: &Object, now: WallMicros) -> Option<u64> {
 }
 
 /// What the answer rests on, and where it comes from.
-pub(super) fn put_source(sink: &mut impl Sink, served: &Served, now: WallMicros) {
+pub(super) fn put_source(sink: &mut impl FieldSink, served: &Served, now: WallMicros) {
     fields::put_receipt(sink, &served.receipt);
     sink.add(CACHE_STATUS, |out| put_cache_status(out, served.source, served.object.as_ref().and_then(|object| left(object, now))));
 }
 
 /// Which version it is, and for how long it is good.
-pub(super) fn put_validity(sink: &mut impl Sink, object: &Object, receipt: &Receipt, now: WallMicros) {
+pub(super) fn put_validity(sink: &mut impl FieldSink, object: &Object, receipt: &Receipt, now: WallMicros) {
     sink.add(ETAG, |out| fields::put_etag(out, &object.version));
     sink.add(AGE, |out| fields::put_decimal(out, receipt.age_ms.unwrap_or(0) / 1000));
     put_reuse(sink, receipt.consistency, left(object, now));
 }
 
 /// What a cache between this daemon and the client may do with an answer: one that promises more than a local read is asked for each time, and a session's belongs to that session.
-pub(super) fn put_reuse(sink: &mut impl Sink, level: Level, left: Option<u64>) {
+pub(super) fn put_reuse(sink: &mut impl FieldSink, level: Level, left: Option<u64>) {
     match (level, left) {
         (Level::Local, None) => {}
         (Level::Local, Some(left)) => sink.add(CACHE_CONTROL, |out| put_labelled(out, b"max-age=", left)),
@@ -209,7 +209,7 @@ pub(super) fn put_reuse(sink: &mut impl Sink, level: Level, left: Option<u64>) {
 }
 
 /// What the value is.
-pub(super) fn put_kind(sink: &mut impl Sink, object: &Object) {
+pub(super) fn put_kind(sink: &mut impl FieldSink, object: &Object) {
     match &object.content_type {
         Some(kept) => {
             let (kind, coding) = coding::parts(kept);
@@ -252,16 +252,16 @@ fn may_be_a_page(kind: &str) -> bool {
     !is_inert(kind) && !kind.split_once(';').is_some_and(|(essence, parameters)| is_inert(essence) && !parameters.contains(','))
 }
 
-fn present(method: &Method, conditions: &Conditions, object: &Object, mut headers: HeaderMap) -> Response<ResponseBody> {
+fn present(method: &Method, conditions: &ReadConditions, object: &Object, mut headers: HeaderMap) -> Response<ResponseBody> {
     let length = object.value.len();
     let (status, value) = match conditions.part(object) {
-        Wanted::Whole => (StatusCode::OK, object.value.clone()),
-        Wanted::Part { from, to } => {
+        WantedRange::Whole => (StatusCode::OK, object.value.clone()),
+        WantedRange::Part { from, to } => {
             headers.insert(CONTENT_RANGE, content_range(Some((from, to)), length));
             // A slice would keep the whole value in memory, and count for its own length.
             (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&object.value[from..to]))
         }
-        Wanted::Outside => {
+        WantedRange::Outside => {
             headers.insert(CONTENT_RANGE, content_range(None, length));
             headers.remove(CACHE_CONTROL);
             return with_problem(method, headers, Kind::RangeNotSatisfiable.because(format!("the value has {length} bytes")));
@@ -279,7 +279,7 @@ pub(super) fn absent(method: &Method, headers: HeaderMap, detail: impl Into<Cow<
 }
 
 /// A problem that keeps what the header says already.
-pub(super) fn with_problem(method: &Method, headers: HeaderMap, problem: Problem) -> Response<ResponseBody> {
+pub(super) fn with_problem(method: &Method, headers: HeaderMap, problem: ApiProblem) -> Response<ResponseBody> {
     let mut response = problem.into_response();
     response.headers_mut().extend(headers);
     response.headers_mut().insert(CONTENT_TYPE, PROBLEM_JSON);

@@ -12,20 +12,20 @@ use serde_json::{Map, Value, json};
 
 use self::steps::StepBody;
 use super::batch::text_or_base64;
-use super::fingerprint::Fingerprint;
+use super::fingerprint::RequestFingerprint;
 use super::read::with_problem;
 use super::typed::check_json;
 use super::write::written_headers;
-use super::{Api, Asked, forbidden, json_line, whole};
-use crate::auth::{Identity, Right, SAGAS};
+use super::{Api, RoutedRequest, forbidden, json_line, whole};
+use crate::auth::{ClientIdentity, Right, SAGAS};
 use crate::body::ResponseBody;
 use crate::command::Refusal;
 use crate::fields;
 use crate::json;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::route::RouteId;
 use crate::saga::{HttpCall, SagaAct, SagaAsk, SagaBegin, SagaId, SagaList, SagaState, SagaTold, SagaView, StepResult, StepView};
-use crate::upload::{self, RequestBody, Upload};
+use crate::upload::{self, RequestBody, WholeUpload};
 
 const FORM: &str =
     r#"{"steps": [{"do": {"put": {"ns": "strong", "key": "a", "text": "..."}}, "undo": {"delete": {"ns": "strong", "key": "a"}}}]}"#;
@@ -40,7 +40,12 @@ struct SagaBody {
 }
 
 impl Api {
-    pub(super) async fn saga<B: RequestBody>(&self, route: RouteId, asked: Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn saga<B: RequestBody>(
+        &self,
+        route: RouteId,
+        asked: RoutedRequest,
+        body: B,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let right = if asked.parts.method.is_safe() { Right::Read } else { Right::Write };
         if !asked.identity.may(right, Some(SAGAS)) {
             return Err(forbidden(&asked.identity, right, SAGAS));
@@ -53,24 +58,24 @@ impl Api {
         }
     }
 
-    async fn begin_saga<B: RequestBody>(&self, asked: &Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    async fn begin_saga<B: RequestBody>(&self, asked: &RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let headers = &asked.parts.headers;
         check_json(headers, "a saga", FORM)?;
         let idempotency_key = asked.identity.own(fields::idempotency_key(headers)?);
         let upload =
             upload::whole(headers, body, self.0.limits.saga_body_bytes(), &self.0.limits, &self.0.bodies.of(&asked.identity)).await;
-        let Upload { bytes, held } = upload.map_err(|problem| match problem.kind {
+        let WholeUpload { bytes, held } = upload.map_err(|problem| match problem.kind {
             Kind::TooLarge => {
                 Refusal::SagaTooLarge { what: "bytes".into(), max: self.0.limits.saga_bytes, setting: "sagas.bytes_max".into() }.into()
             }
             _ => problem,
         })?;
         let SagaBody { steps } =
-            json::object(&bytes).map_err(|e| Problem::malformed(format!("a saga looks like {FORM}; this body does not fit: {e}")))?;
+            json::object(&bytes).map_err(|e| ApiProblem::malformed(format!("a saga looks like {FORM}; this body does not fit: {e}")))?;
         drop(bytes);
         let steps = self.saga_steps(&asked.identity, steps)?;
         let mut written = Ok(Vec::new());
-        let fingerprint = Fingerprint::under(idempotency_key.as_ref(), |print| {
+        let fingerprint = RequestFingerprint::under(idempotency_key.as_ref(), |print| {
             written = serde_json::to_vec(&steps);
             written.iter().for_each(|steps| print.part(steps));
         });
@@ -83,13 +88,13 @@ impl Api {
         self.present(&asked.identity, StatusCode::ACCEPTED, &told)
     }
 
-    async fn read_saga(&self, asked: &Asked) -> Result<Response<ResponseBody>, Problem> {
+    async fn read_saga(&self, asked: &RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let ask = self.saga_ask(asked)?;
         let told = self.work(ask.deadline, self.0.backend.read_saga(ask), Refusal::DeadlineBefore).await?;
         self.present(&asked.identity, StatusCode::OK, &told)
     }
 
-    async fn cancel_saga(&self, asked: &Asked) -> Result<Response<ResponseBody>, Problem> {
+    async fn cancel_saga(&self, asked: &RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let ask = self.saga_ask(asked)?;
         let late = Refusal::OutcomeUnknown { detail: "the daemon did not answer in time".into() };
         let told = self.work(ask.deadline, self.0.backend.cancel_saga(ask), late).await?;
@@ -101,21 +106,22 @@ impl Api {
         self.present(&asked.identity, StatusCode::ACCEPTED, &told)
     }
 
-    fn saga_ask(&self, asked: &Asked) -> Result<SagaAsk, Problem> {
+    fn saga_ask(&self, asked: &RoutedRequest) -> Result<SagaAsk, ApiProblem> {
         let id = SagaId::parse(&asked.tail).ok_or_else(no_such_saga)?;
         let by = match &asked.identity {
-            Identity::Bearer(token) => Arc::clone(&token.name),
-            Identity::Anyone => "its client".into(),
+            ClientIdentity::Bearer(token) => Arc::clone(&token.name),
+            ClientIdentity::Anyone => "its client".into(),
         };
         Ok(SagaAsk { id, by, deadline: self.deadline() })
     }
 
-    async fn list_sagas(&self, asked: &Asked) -> Result<Response<ResponseBody>, Problem> {
+    async fn list_sagas(&self, asked: &RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let (usual, most) = PAGE;
         let limit = asked.query.text("limit")?.map_or(Some(usual), |text| text.parse().ok().filter(|limit| (1..=most).contains(limit)));
-        let limit = limit.ok_or_else(|| Problem::malformed(format!("the limit is a number from 1 to {most}")))?;
+        let limit = limit.ok_or_else(|| ApiProblem::malformed(format!("the limit is a number from 1 to {most}")))?;
         let after = asked.query.text("after")?.filter(|text| !text.is_empty());
-        let after = after.map(|text| SagaId::parse(text).ok_or_else(|| Problem::malformed("`after` is the `id` of a saga"))).transpose()?;
+        let after =
+            after.map(|text| SagaId::parse(text).ok_or_else(|| ApiProblem::malformed("`after` is the `id` of a saga"))).transpose()?;
         let deadline = self.deadline();
         let page = self.work(deadline, self.0.backend.list_sagas(SagaList { after, limit, deadline }), Refusal::DeadlineBefore).await?;
         let mut text = String::with_capacity(page.sagas.len() * 128);
@@ -132,7 +138,7 @@ impl Api {
         Ok(response)
     }
 
-    fn present(&self, identity: &Identity, status: StatusCode, told: &SagaTold) -> Result<Response<ResponseBody>, Problem> {
+    fn present(&self, identity: &ClientIdentity, status: StatusCode, told: &SagaTold) -> Result<Response<ResponseBody>, ApiProblem> {
         let headers: HeaderMap = written_headers(&told.receipt, told.repeated);
         let Some(saga) = &told.saga else { return Ok(with_problem(&Method::GET, headers, no_such_saga())) };
         let mut object = head(saga, self.now());
@@ -149,7 +155,7 @@ impl Api {
     }
 }
 
-fn no_such_saga() -> Problem {
+fn no_such_saga() -> ApiProblem {
     Kind::NoSuchSaga.because("there is no saga of that identity; one that has ended is forgotten after `sagas.keep`")
 }
 
@@ -164,7 +170,7 @@ fn head(saga: &SagaView, now: WallMicros) -> Map<String, Value> {
     object
 }
 
-fn step_json(view: &StepView, identity: &Identity) -> Value {
+fn step_json(view: &StepView, identity: &ClientIdentity) -> Value {
     let mut object = Map::new();
     object.insert("do".into(), act_json(&view.step.act));
     object.extend(view.step.undo.as_ref().map(|undo| ("undo".into(), act_json(undo))));
@@ -175,7 +181,7 @@ fn step_json(view: &StepView, identity: &Identity) -> Value {
 }
 
 /// Whether somebody may know what came of a step: a counter's value who may read it, and what a called host answered who may have it called.
-fn may_know(identity: &Identity, act: &SagaAct) -> bool {
+fn may_know(identity: &ClientIdentity, act: &SagaAct) -> bool {
     match act {
         SagaAct::Add { ns, .. } => identity.may(Right::Read, Some(ns.as_str())),
         SagaAct::Call(_) => identity.may(Right::Write, Some(SAGAS)),

@@ -8,14 +8,14 @@ use isochrone_ident::{Key, Namespace};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::read::Look;
+use super::read::ParsedRead;
 use super::write::late;
-use super::{Api, Asked, empty, whole, wrong_mode};
+use super::{Api, RoutedRequest, empty, whole, wrong_mode};
 use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::command::{Level, Mode, Object};
 use crate::json;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::route::namespace_and_key;
 use crate::transaction::{Condition, Demand, TransactionAct, TransactionCommand, TransactionOp, TransactionResult};
 use crate::upload::{self, RequestBody};
@@ -48,7 +48,7 @@ enum StateOutcome {
 }
 
 impl Api {
-    pub(super) async fn terraform<B: RequestBody>(&self, asked: Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn terraform<B: RequestBody>(&self, asked: RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let place = self.state_place(&asked)?;
         if asked.parts.method.is_safe() {
             return self.read(asked).await;
@@ -60,7 +60,7 @@ impl Api {
             "LOCK" => self.lock_state(&place, bytes).await?,
             "UNLOCK" => self.unlock_state(&place, &bytes).await?,
             "DELETE" => self.change_state(&place, id, TransactionAct::Delete).await?,
-            _ if bytes.is_empty() => return Err(Problem::malformed("a state is not empty; DELETE removes one")),
+            _ if bytes.is_empty() => return Err(ApiProblem::malformed("a state is not empty; DELETE removes one")),
             _ => self.change_state(&place, id, put(bytes)).await?,
         };
         match outcome {
@@ -75,10 +75,11 @@ impl Api {
         }
     }
 
-    fn state_place(&self, asked: &Asked) -> Result<StatePlace, Problem> {
+    fn state_place(&self, asked: &RoutedRequest) -> Result<StatePlace, ApiProblem> {
         let (ns, state) = namespace_and_key(&asked.tail)?;
         // Terraform takes a 404 for an empty state, and would plan to make everything anew.
-        let never_404 = |problem: Problem| if problem.kind == Kind::NoSuchNamespace { Problem::malformed(problem.detail) } else { problem };
+        let never_404 =
+            |problem: ApiProblem| if problem.kind == Kind::NoSuchNamespace { ApiProblem::malformed(problem.detail) } else { problem };
         let view = self.enter(&asked.identity, Right::Read, &ns).map_err(never_404)?;
         if view.mode == Mode::Eventual {
             return Err(wrong_mode(&ns, "Terraform's state"));
@@ -87,11 +88,11 @@ impl Api {
             return Err(Kind::WrongMode.because(format!("a state must not expire, and the namespace `{ns}` has a `ttl_max`")));
         }
         let lock = Key::new([state.as_bytes(), LOCK_ENDING].concat()).ok().filter(|_| !state.as_bytes().ends_with(LOCK_ENDING));
-        let lock = lock.ok_or_else(|| Problem::malformed("a state's name has at most 1,017 bytes, and does not end in `.tflock`"))?;
+        let lock = lock.ok_or_else(|| ApiProblem::malformed("a state's name has at most 1,017 bytes, and does not end in `.tflock`"))?;
         Ok(StatePlace { ns, state, lock, bytes_max: view.value_bytes.min(self.0.limits.transaction_bytes) })
     }
 
-    async fn lock_state(&self, place: &StatePlace, info: Bytes) -> Result<StateOutcome, Problem> {
+    async fn lock_state(&self, place: &StatePlace, info: Bytes) -> Result<StateOutcome, ApiProblem> {
         let id = lock_id(&info)?;
         Ok(match self.while_lock_is(Demand::Absent, place, &place.lock, put(info)).await? {
             // Terraform repeats a request whose answer was lost.
@@ -100,7 +101,7 @@ impl Api {
         })
     }
 
-    async fn unlock_state(&self, place: &StatePlace, info: &[u8]) -> Result<StateOutcome, Problem> {
+    async fn unlock_state(&self, place: &StatePlace, info: &[u8]) -> Result<StateOutcome, ApiProblem> {
         // `terraform force-unlock` sends no body.
         let id = (!info.is_empty()).then(|| lock_id(info)).transpose()?;
         let Some(holder) = self.holder(place).await? else { return Ok(StateOutcome::Done) };
@@ -113,7 +114,7 @@ impl Api {
     }
 
     /// Changes the state under the lock of that ID, or without an ID while nobody holds the lock.
-    async fn change_state(&self, place: &StatePlace, id: Option<&str>, act: TransactionAct) -> Result<StateOutcome, Problem> {
+    async fn change_state(&self, place: &StatePlace, id: Option<&str>, act: TransactionAct) -> Result<StateOutcome, ApiProblem> {
         let demand = match id {
             None => Demand::Absent,
             Some(id) => match self.holder(place).await? {
@@ -124,12 +125,12 @@ impl Api {
         self.while_lock_is(demand, place, &place.state, act).await
     }
 
-    async fn holder(&self, place: &StatePlace) -> Result<Option<Object>, Problem> {
-        let look = Look { ns: place.ns.clone(), key: place.lock.clone(), level: Level::Strong, for_update: false, session: None };
+    async fn holder(&self, place: &StatePlace) -> Result<Option<Object>, ApiProblem> {
+        let look = ParsedRead { ns: place.ns.clone(), key: place.lock.clone(), level: Level::Strong, for_update: false, session: None };
         Ok(self.serve(look).await?.object)
     }
 
-    async fn while_lock_is(&self, demand: Demand, place: &StatePlace, key: &Key, act: TransactionAct) -> Result<StateOutcome, Problem> {
+    async fn while_lock_is(&self, demand: Demand, place: &StatePlace, key: &Key, act: TransactionAct) -> Result<StateOutcome, ApiProblem> {
         let op = |key: &Key, act| vec![TransactionOp { ns: place.ns.clone(), key: key.clone(), act }];
         let command = TransactionCommand {
             conditions: vec![Condition { ns: place.ns.clone(), key: place.lock.clone(), demand }],
@@ -154,9 +155,9 @@ fn put(value: Bytes) -> TransactionAct {
     TransactionAct::Put { value, content_type: Some(JSON.into()), ttl: None }
 }
 
-fn lock_id(info: &[u8]) -> Result<String, Problem> {
+fn lock_id(info: &[u8]) -> Result<String, ApiProblem> {
     let id = json::object(info).ok().map(|LockInfo { id }| id).filter(|id| !id.is_empty());
-    id.ok_or_else(|| Problem::malformed(r#"a lock is a JSON object with an ID, as in {"ID": "run-1"}"#))
+    id.ok_or_else(|| ApiProblem::malformed(r#"a lock is a JSON object with an ID, as in {"ID": "run-1"}"#))
 }
 
 fn is_held_as(holder: &Object, id: &str) -> bool {

@@ -17,18 +17,18 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::batch::text_or_base64;
-use super::fingerprint::Fingerprint;
+use super::fingerprint::RequestFingerprint;
 use super::typed::check_json;
 use super::write::{content_type_of, written_headers};
-use super::{Api, Asked, json_line, wrong_mode};
-use crate::auth::{Identity, Right};
+use super::{Api, RoutedRequest, json_line, wrong_mode};
+use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
 use crate::command::{Mode, NamespaceView, Refusal, revision_version};
 use crate::fields;
 use crate::json;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::transaction::{Condition, Demand, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult};
-use crate::upload::{self, RequestBody, Upload};
+use crate::upload::{self, RequestBody, WholeUpload};
 
 const FORM: &str = r#"{"if": [{"ns": "strong", "key": "a", "etag": "\"...\""}], "then": [{"put": {"ns": "strong", "key": "a", "text": "..."}}], "else": []}"#;
 
@@ -85,12 +85,12 @@ struct PutBody {
 
 /// A branch: what of it the backend does, and where each operation's answer comes from.
 #[derive(Default)]
-struct Branch {
+struct TransactionBranch {
     ops: Vec<TransactionOp>,
-    answers: Vec<Answer>,
+    answers: Vec<TransactionJson>,
 }
 
-enum Answer {
+enum TransactionJson {
     /// The backend's result of that number.
     Result(usize),
     /// What the write of that number has put; `None`: it was a delete.
@@ -98,19 +98,19 @@ enum Answer {
 }
 
 impl Api {
-    pub(super) async fn transact<B: RequestBody>(&self, asked: Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn transact<B: RequestBody>(&self, asked: RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let headers = &asked.parts.headers;
         if [IF_MATCH, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name)) {
-            return Err(Problem::malformed("what a transaction compares stands in its `if`, not in `If-Match` or `If-None-Match`"));
+            return Err(ApiProblem::malformed("what a transaction compares stands in its `if`, not in `If-Match` or `If-None-Match`"));
         }
         check_json(headers, "a transaction", FORM)?;
         let (fence, idempotency_key) = (fields::fence(headers)?, asked.identity.own(fields::idempotency_key(headers)?));
-        let Upload { bytes, held } = self.transaction_body(&asked, body).await?;
+        let WholeUpload { bytes, held } = self.transaction_body(&asked, body).await?;
         let TransactionBody { conditions, then, or_else } = json::object(&bytes)
-            .map_err(|e| Problem::malformed(format!("a transaction looks like {FORM}; this body does not fit: {e}")))?;
+            .map_err(|e| ApiProblem::malformed(format!("a transaction looks like {FORM}; this body does not fit: {e}")))?;
         drop(bytes);
         if conditions.is_empty() && then.is_empty() && or_else.is_empty() {
-            return Err(Problem::malformed(format!("this transaction does nothing; one looks like {FORM}")));
+            return Err(ApiProblem::malformed(format!("this transaction does nothing; one looks like {FORM}")));
         }
         let conditions = self.conditions(&asked.identity, conditions)?;
         let (then, or_else) = (self.branch(&asked.identity, "then", then)?, self.branch(&asked.identity, "else", or_else)?);
@@ -133,14 +133,14 @@ impl Api {
         present(&done, answers)
     }
 
-    async fn transaction_body<B: RequestBody>(&self, asked: &Asked, body: B) -> Result<Upload, Problem> {
+    async fn transaction_body<B: RequestBody>(&self, asked: &RoutedRequest, body: B) -> Result<WholeUpload, ApiProblem> {
         let limits = &self.0.limits;
         let upload =
             upload::whole(&asked.parts.headers, body, limits.transaction_body_bytes(), limits, &self.0.bodies.of(&asked.identity)).await;
         upload.map_err(|problem| if problem.kind == Kind::TooLarge { self.too_many_bytes() } else { problem })
     }
 
-    fn too_many_bytes(&self) -> Problem {
+    fn too_many_bytes(&self) -> ApiProblem {
         let (what, setting) = ("bytes of values", "transactions.bytes_max");
         Refusal::TransactionTooLarge { what: what.into(), max: self.0.limits.transaction_bytes, setting: setting.into() }.into()
     }
@@ -148,12 +148,12 @@ impl Api {
     /// The namespace and the key, once it is known that the sender may do this there, and that transactions can be there.
     fn place(
         &self,
-        identity: &Identity,
+        identity: &ClientIdentity,
         right: Right,
         ns: &str,
         key: (Option<String>, Option<String>),
-    ) -> Result<(Namespace, Key, NamespaceView), Problem> {
-        let ns = Namespace::new(ns).map_err(|e| Problem::malformed(e.to_string()))?;
+    ) -> Result<(Namespace, Key, NamespaceView), ApiProblem> {
+        let ns = Namespace::new(ns).map_err(|e| ApiProblem::malformed(e.to_string()))?;
         let view = self.enter(identity, right, &ns)?;
         if view.mode == Mode::Eventual {
             return Err(wrong_mode(&ns, "a transaction"));
@@ -161,27 +161,27 @@ impl Api {
         Ok((ns, key_of(key)?, view))
     }
 
-    fn conditions(&self, identity: &Identity, bodies: Vec<ConditionBody>) -> Result<Vec<Condition>, Problem> {
+    fn conditions(&self, identity: &ClientIdentity, bodies: Vec<ConditionBody>) -> Result<Vec<Condition>, ApiProblem> {
         let mut seen = BTreeSet::new();
         let understand = |body: ConditionBody| {
             let demand = demand_of(body.etag.as_deref(), body.absent, body.exists)?;
             let (ns, key, _) = self.place(identity, Right::Read, &body.ns, (body.key, body.key_base64))?;
             if !seen.insert((ns.clone(), key.clone())) {
-                return Err(Problem::malformed(format!("the key `{}` stands in `if` twice", key.as_bytes().escape_ascii())));
+                return Err(ApiProblem::malformed(format!("the key `{}` stands in `if` twice", key.as_bytes().escape_ascii())));
             }
             Ok(Condition { ns, key, demand })
         };
         bodies.into_iter().map(understand).collect()
     }
 
-    fn branch(&self, identity: &Identity, name: &str, bodies: Vec<OpBody>) -> Result<Branch, Problem> {
-        let (mut branch, mut read, mut written) = (Branch::default(), BTreeSet::new(), BTreeMap::new());
+    fn branch(&self, identity: &ClientIdentity, name: &str, bodies: Vec<OpBody>) -> Result<TransactionBranch, ApiProblem> {
+        let (mut branch, mut read, mut written) = (TransactionBranch::default(), BTreeSet::new(), BTreeMap::new());
         for body in bodies {
             let op = self.operation(identity, body)?;
             let (place, number) = ((op.ns.clone(), op.key.clone()), branch.ops.len());
             let twice = |what: &str| {
                 let key = op.key.as_bytes().escape_ascii();
-                Problem::malformed(format!("`{name}` {what} the key `{key}` twice; once is enough"))
+                ApiProblem::malformed(format!("`{name}` {what} the key `{key}` twice; once is enough"))
             };
             let answer = match &op.act {
                 TransactionAct::Get => {
@@ -190,7 +190,7 @@ impl Api {
                     if !read.insert((place, earlier.is_some())) {
                         return Err(twice("reads"));
                     }
-                    earlier.map(|(number, value)| Answer::Written(number, value))
+                    earlier.map(|(number, value)| TransactionJson::Written(number, value))
                 }
                 act => {
                     let value = if let TransactionAct::Put { value, .. } = act { Some(value.clone()) } else { None };
@@ -203,12 +203,12 @@ impl Api {
             if answer.is_none() {
                 branch.ops.push(op);
             }
-            branch.answers.push(answer.unwrap_or(Answer::Result(number)));
+            branch.answers.push(answer.unwrap_or(TransactionJson::Result(number)));
         }
         Ok(branch)
     }
 
-    fn operation(&self, identity: &Identity, body: OpBody) -> Result<TransactionOp, Problem> {
+    fn operation(&self, identity: &ClientIdentity, body: OpBody) -> Result<TransactionOp, ApiProblem> {
         let (right, PlaceBody { ns, key, key_base64 }, act) = match body {
             OpBody::Get(place) => (Right::Read, place, TransactionAct::Get),
             OpBody::Delete(place) => (Right::Write, place, TransactionAct::Delete),
@@ -218,7 +218,7 @@ impl Api {
         Ok(TransactionOp { ns, key, act })
     }
 
-    fn put_operation(&self, identity: &Identity, body: PutBody) -> Result<TransactionOp, Problem> {
+    fn put_operation(&self, identity: &ClientIdentity, body: PutBody) -> Result<TransactionOp, ApiProblem> {
         let PutBody { ns, key, key_base64, text, base64, content_type, ttl_ms } = body;
         let (ns, key, view) = self.place(identity, Right::Write, &ns, (key, key_base64))?;
         let value = value_of((text, base64))?;
@@ -229,7 +229,7 @@ impl Api {
     }
 
     /// 413 where it touches too many keys, or puts too much.
-    fn check_extent(&self, conditions: &[Condition], branches: [&Vec<TransactionOp>; 2]) -> Result<(), Problem> {
+    fn check_extent(&self, conditions: &[Condition], branches: [&Vec<TransactionOp>; 2]) -> Result<(), ApiProblem> {
         let ops = || branches.into_iter().flatten();
         let mut keys: BTreeSet<(&Namespace, &Key)> = conditions.iter().map(|condition| (&condition.ns, &condition.key)).collect();
         keys.extend(ops().map(|op| (&op.ns, &op.key)));
@@ -243,50 +243,50 @@ impl Api {
 }
 
 /// The key that stands as `key` or `key_base64`.
-pub(super) fn key_of(key: (Option<String>, Option<String>)) -> Result<Key, Problem> {
+pub(super) fn key_of(key: (Option<String>, Option<String>)) -> Result<Key, ApiProblem> {
     let bytes = match key {
         (Some(key), None) => key.into_bytes(),
         (None, Some(encoded)) => decode(&encoded, "key_base64")?,
-        _ => return Err(Problem::malformed("a place has one of `key` and `key_base64`")),
+        _ => return Err(ApiProblem::malformed("a place has one of `key` and `key_base64`")),
     };
-    Key::new(bytes).map_err(|e| Problem::malformed(e.to_string()))
+    Key::new(bytes).map_err(|e| ApiProblem::malformed(e.to_string()))
 }
 
 /// The value that stands as `text` or `base64`.
-pub(super) fn value_of(value: (Option<String>, Option<String>)) -> Result<Bytes, Problem> {
+pub(super) fn value_of(value: (Option<String>, Option<String>)) -> Result<Bytes, ApiProblem> {
     match value {
         (Some(text), None) => Ok(Bytes::from(text)),
         (None, Some(encoded)) => Ok(decode(&encoded, "base64")?.into()),
-        _ => Err(Problem::malformed("a put has one of `text` and `base64`")),
+        _ => Err(ApiProblem::malformed("a put has one of `text` and `base64`")),
     }
 }
 
-pub(super) fn decode(encoded: &str, member: &str) -> Result<Vec<u8>, Problem> {
-    STANDARD.decode(encoded).map_err(|e| Problem::malformed(format!("`{member}` is not base64 (RFC 4648 section 4): {e}")))
+pub(super) fn decode(encoded: &str, member: &str) -> Result<Vec<u8>, ApiProblem> {
+    STANDARD.decode(encoded).map_err(|e| ApiProblem::malformed(format!("`{member}` is not base64 (RFC 4648 section 4): {e}")))
 }
 
-pub(super) fn demand_of(etag: Option<&str>, absent: Option<bool>, exists: Option<bool>) -> Result<Demand, Problem> {
+pub(super) fn demand_of(etag: Option<&str>, absent: Option<bool>, exists: Option<bool>) -> Result<Demand, ApiProblem> {
     match (etag, absent, exists) {
         (Some(etag), None, None) => version(etag).map(Demand::Version),
         (None, Some(true), None) => Ok(Demand::Absent),
         (None, None, Some(true)) => Ok(Demand::Exists),
-        _ => Err(Problem::malformed(r#"a condition has one of `"etag": "..."`, `"absent": true` and `"exists": true`"#)),
+        _ => Err(ApiProblem::malformed(r#"a condition has one of `"etag": "..."`, `"absent": true` and `"exists": true`"#)),
     }
 }
 
 /// The version that an entity tag names; `None` for one that no strong key has. What is no entity tag at all is refused: its condition would never
 /// hold, and nobody would be told.
-fn version(etag: &str) -> Result<Option<Version>, Problem> {
+fn version(etag: &str) -> Result<Option<Version>, ApiProblem> {
     let opaque = etag.strip_prefix("W/").unwrap_or(etag);
     if opaque.len() < 2 || !opaque.starts_with('"') || !opaque.ends_with('"') {
         let detail = format!("`etag` is `{}`; it is what `ETag` says, quotes included", etag.escape_debug());
-        return Err(Problem::malformed(detail));
+        return Err(ApiProblem::malformed(detail));
     }
     Ok(fields::version(etag.as_bytes(), false).filter(|version| *version == revision_version(version.hlc.0)))
 }
 
 fn fingerprint(command: &TransactionCommand) -> u128 {
-    Fingerprint::under(command.idempotency_key.as_ref(), |print| {
+    RequestFingerprint::under(command.idempotency_key.as_ref(), |print| {
         print.part(&(command.conditions.len() as u64).to_le_bytes());
         for Condition { ns, key, demand } in &command.conditions {
             print.part(ns.as_str().as_bytes());
@@ -305,7 +305,7 @@ fn fingerprint(command: &TransactionCommand) -> u128 {
     })
 }
 
-fn print_op(print: &mut Fingerprint, op: &TransactionOp) {
+fn print_op(print: &mut RequestFingerprint, op: &TransactionOp) {
     print.part(op.ns.as_str().as_bytes());
     print.part(op.key.as_bytes());
     match &op.act {
@@ -320,7 +320,7 @@ fn print_op(print: &mut Fingerprint, op: &TransactionOp) {
     }
 }
 
-fn present(done: &TransactionDone, answers: &[Answer]) -> Result<Response<ResponseBody>, Problem> {
+fn present(done: &TransactionDone, answers: &[TransactionJson]) -> Result<Response<ResponseBody>, ApiProblem> {
     let results = answers.iter().map(|answer| answer_json(answer, &done.results)).collect::<Option<Vec<Value>>>();
     let missing = || Refusal::Internal { detail: "a transaction was carried out, and some of its results are missing".into() };
     let body = json!({ "committed": done.committed, "results": results.ok_or_else(missing)? });
@@ -329,19 +329,19 @@ fn present(done: &TransactionDone, answers: &[Answer]) -> Result<Response<Respon
     Ok(response)
 }
 
-fn answer_json(answer: &Answer, results: &[TransactionResult]) -> Option<Value> {
+fn answer_json(answer: &TransactionJson, results: &[TransactionResult]) -> Option<Value> {
     Some(match answer {
-        Answer::Result(number) => match results.get(*number)? {
+        TransactionJson::Result(number) => match results.get(*number)? {
             TransactionResult::Got(None) => Value::Null,
             TransactionResult::Got(Some(object)) => valued(&object.version, &object.value),
             TransactionResult::Put(version) => json!({ "etag": format!("\"{version}\"") }),
             TransactionResult::Deleted => json!({}),
         },
-        Answer::Written(number, Some(value)) => match results.get(*number)? {
+        TransactionJson::Written(number, Some(value)) => match results.get(*number)? {
             TransactionResult::Put(version) => valued(version, value),
             _ => return None,
         },
-        Answer::Written(_, None) => Value::Null,
+        TransactionJson::Written(_, None) => Value::Null,
     })
 }
 

@@ -7,22 +7,22 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use isochrone_ident::{Key, Kind as KeyKind, Namespace, WallMicros};
 use serde_json::value::RawValue;
 
-use super::fingerprint::Fingerprint;
+use super::fingerprint::RequestFingerprint;
 use super::read::{absent, cache_status, put_reuse, with_problem};
 use super::write::{preconditions_in, written_headers};
-use super::{Api, Asked, datum, level_in, remember, update};
-use crate::auth::{Identity, Right};
+use super::{Api, RoutedRequest, datum, level_in, remember, update};
+use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
 use crate::command::{IdempotencyKey, Level, Mode, NamespaceView, Refusal};
 use crate::fields::{self, CACHE_STATUS};
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::route::namespace_and_key;
 use crate::session::SessionToken;
 use crate::typed::{TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten, a_kind};
-use crate::upload::{self, RequestBody, Upload};
+use crate::upload::{self, RequestBody, WholeUpload};
 
 /// A change, understood but for its deadline.
-pub(super) struct Change {
+pub(super) struct ParsedChange {
     pub(super) ns: Namespace,
     pub(super) key: Key,
     pub(super) op: TypedOp,
@@ -33,7 +33,7 @@ pub(super) struct Change {
 }
 
 impl Api {
-    pub(super) async fn read_typed(&self, kind: KeyKind, asked: Asked) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn read_typed(&self, kind: KeyKind, asked: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let (ns, key) = namespace_and_key(&asked.tail)?;
         let level = fields::level(&asked.parts.headers, asked.query.text("consistency")?)?;
         let (_, level) = self.enter_typed(&asked.identity, Right::Read, &ns, kind, level)?;
@@ -45,9 +45,9 @@ impl Api {
     pub(super) async fn write_typed<B: RequestBody>(
         &self,
         kind: KeyKind,
-        asked: Asked,
+        asked: RoutedRequest,
         body: B,
-    ) -> Result<Response<ResponseBody>, Problem> {
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let headers = &asked.parts.headers;
         let (ns, key) = namespace_and_key(&asked.tail)?;
         let level = fields::level(headers, asked.query.text("consistency")?)?;
@@ -58,9 +58,10 @@ impl Api {
         check_json(headers, a_kind(kind), update::form(kind))?;
         let ttl = fields::effective_ttl(fields::requested_ttl(headers, asked.query.text("ttl")?)?, &view)?;
         let bytes_max = self.0.limits.batch_line_bytes as u64;
-        let Upload { bytes, held } = upload::whole(headers, body, bytes_max, &self.0.limits, &self.0.bodies.of(&asked.identity)).await?;
+        let WholeUpload { bytes, held } =
+            upload::whole(headers, body, bytes_max, &self.0.limits, &self.0.bodies.of(&asked.identity)).await?;
         let op = self.understand(kind, &bytes, &view)?;
-        let written = self.change(Change { ns, key, op, ttl, idempotency_key, level, session: asked.session }).await?;
+        let written = self.change(ParsedChange { ns, key, op, ttl, idempotency_key, level, session: asked.session }).await?;
         drop(held);
         let mut answer = written_headers(&written.receipt, written.repeated);
         if !may_read {
@@ -74,12 +75,12 @@ impl Api {
     /// The namespace and the level, once it is known that the sender may do this, and that keys of this kind can be there.
     pub(super) fn enter_typed(
         &self,
-        identity: &Identity,
+        identity: &ClientIdentity,
         right: Right,
         ns: &Namespace,
         kind: KeyKind,
         asked: Option<Level>,
-    ) -> Result<(NamespaceView, Level), Problem> {
+    ) -> Result<(NamespaceView, Level), ApiProblem> {
         let view = self.enter(identity, right, ns)?;
         remember(ns);
         check_mode(ns, &view, kind)?;
@@ -87,7 +88,7 @@ impl Api {
     }
 
     /// What a body asks for, held against the namespace's bounds.
-    pub(super) fn understand(&self, kind: KeyKind, body: &[u8], view: &NamespaceView) -> Result<TypedOp, Problem> {
+    pub(super) fn understand(&self, kind: KeyKind, body: &[u8], view: &NamespaceView) -> Result<TypedOp, ApiProblem> {
         let op = update::parse(kind, body)?;
         let longest = match &op {
             TypedOp::RegisterPut { value, .. } => value.len(),
@@ -105,16 +106,16 @@ impl Api {
         key: Key,
         level: Level,
         session: Option<SessionToken>,
-    ) -> Result<TypedServed, Problem> {
+    ) -> Result<TypedServed, ApiProblem> {
         let deadline = self.deadline();
         let command = TypedRead { ns, kind, key, level, session, deadline };
         self.work(deadline, self.0.backend.read_typed(command), Refusal::DeadlineBefore).await
     }
 
     /// Hands a change to the backend. Its time starts now, when all of it is here.
-    pub(super) async fn change(&self, change: Change) -> Result<TypedWritten, Problem> {
+    pub(super) async fn change(&self, change: ParsedChange) -> Result<TypedWritten, ApiProblem> {
         let fingerprint = fingerprint(&change);
-        let Change { ns, key, op, ttl, idempotency_key, level, session } = change;
+        let ParsedChange { ns, key, op, ttl, idempotency_key, level, session } = change;
         let deadline = self.deadline();
         let command = TypedWrite { ns, key, op, ttl, idempotency_key, fingerprint, level, session, deadline };
         let late = Refusal::OutcomeUnknown { detail: "the daemon did not answer in time".into() };
@@ -123,7 +124,7 @@ impl Api {
 }
 
 /// Values can be in every namespace, the other kinds in eventual ones.
-pub(super) fn check_mode(ns: &Namespace, view: &NamespaceView, kind: KeyKind) -> Result<(), Problem> {
+pub(super) fn check_mode(ns: &Namespace, view: &NamespaceView, kind: KeyKind) -> Result<(), ApiProblem> {
     if kind == KeyKind::Value || view.mode == Mode::Eventual {
         return Ok(());
     }
@@ -131,7 +132,7 @@ pub(super) fn check_mode(ns: &Namespace, view: &NamespaceView, kind: KeyKind) ->
 }
 
 /// 415 for a body that is coded, where it has to be understood.
-pub(super) fn check_uncoded(headers: &HeaderMap) -> Result<(), Problem> {
+pub(super) fn check_uncoded(headers: &HeaderMap) -> Result<(), ApiProblem> {
     let is_coded = |field: &HeaderValue| !field.as_bytes().trim_ascii().eq_ignore_ascii_case(b"identity");
     if !headers.get_all(CONTENT_ENCODING).iter().any(is_coded) {
         return Ok(());
@@ -144,7 +145,7 @@ pub(super) fn check_uncoded(headers: &HeaderMap) -> Result<(), Problem> {
 const UNTOLD: &str = "application/x-www-form-urlencoded";
 
 /// 415 for a body that says that it is something else than JSON. One that says nothing is taken for it, and so is `curl -d`'s, which says nothing by it.
-pub(super) fn check_json(headers: &HeaderMap, what: &str, form: &str) -> Result<(), Problem> {
+pub(super) fn check_json(headers: &HeaderMap, what: &str, form: &str) -> Result<(), ApiProblem> {
     check_uncoded(headers)?;
     let Some(text) = fields::text(headers, &CONTENT_TYPE)? else { return Ok(()) };
     let essence = text.split(';').next().unwrap_or("").trim();
@@ -161,7 +162,7 @@ fn render(
     kind: KeyKind,
     (served, names_counters): (&TypedServed, bool),
     now: WallMicros,
-) -> Result<Response<ResponseBody>, Problem> {
+) -> Result<Response<ResponseBody>, ApiProblem> {
     let mut headers = HeaderMap::with_capacity(12);
     fields::put_receipt(&mut headers, &served.receipt);
     let left = served.expires_at.map(|at| at.0.saturating_sub(now.0) / 1_000_000);
@@ -181,15 +182,15 @@ fn render(
     present(method, &datum::json_with(datum, names_counters)?, headers)
 }
 
-fn present(method: &Method, json: &RawValue, headers: HeaderMap) -> Result<Response<ResponseBody>, Problem> {
+fn present(method: &Method, json: &RawValue, headers: HeaderMap) -> Result<Response<ResponseBody>, ApiProblem> {
     let mut response = super::json_line(json.get().to_owned());
     response.headers_mut().extend(headers);
     Ok(if *method == Method::HEAD { super::without_body(response) } else { response })
 }
 
 /// As for values.
-fn fingerprint(change: &Change) -> u128 {
-    Fingerprint::under(change.idempotency_key.as_ref(), |print| {
+fn fingerprint(change: &ParsedChange) -> u128 {
+    RequestFingerprint::under(change.idempotency_key.as_ref(), |print| {
         print.part(change.op.kind().as_str().as_bytes());
         print.part(change.ns.as_str().as_bytes());
         print.part(change.key.as_bytes());
@@ -237,7 +238,7 @@ mod tests {
     use bytes::Bytes;
 
     fn print_of(op: TypedOp) -> u128 {
-        let change = Change {
+        let change = ParsedChange {
             ns: Namespace::new("data").expect("a name"),
             key: Key::new(b"k".to_vec()).expect("a key"),
             op,

@@ -16,16 +16,16 @@ use serde_json::value::RawValue;
 use super::write::content_type_of;
 use crate::command::Refusal;
 use crate::json;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::typed::TypedOp;
 
 /// How deep a field's value may be nested: far less than what readers of JSON refuse.
 const DEPTH_MAX: usize = 64;
 
 /// The change that a body asks for.
-pub(super) fn parse(kind: KeyKind, body: &[u8]) -> Result<TypedOp, Problem> {
+pub(super) fn parse(kind: KeyKind, body: &[u8]) -> Result<TypedOp, ApiProblem> {
     match kind {
-        KeyKind::Value => Err(Problem::malformed("a value is written as it is, under `/v1/kv`")),
+        KeyKind::Value => Err(ApiProblem::malformed("a value is written as it is, under `/v1/kv`")),
         KeyKind::Counter => Ok(TypedOp::CounterAdd(read::<CounterBody>(kind, body)?.add.0)),
         KeyKind::Set => read::<SetBody>(kind, body)?.into_op(),
         KeyKind::Map => read::<MapBody>(kind, body)?.into_op(),
@@ -33,8 +33,8 @@ pub(super) fn parse(kind: KeyKind, body: &[u8]) -> Result<TypedOp, Problem> {
     }
 }
 
-fn read<T: DeserializeOwned>(kind: KeyKind, body: &[u8]) -> Result<T, Problem> {
-    json::object(body).map_err(|e| Problem::malformed(format!("a {kind} takes {}; this body does not fit: {e}", form(kind))))
+fn read<T: DeserializeOwned>(kind: KeyKind, body: &[u8]) -> Result<T, ApiProblem> {
+    json::object(body).map_err(|e| ApiProblem::malformed(format!("a {kind} takes {}; this body does not fit: {e}", form(kind))))
 }
 
 /// What such a body looks like.
@@ -51,13 +51,13 @@ pub(super) const fn form(kind: KeyKind) -> &'static str {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CounterBody {
-    add: Amount,
+    add: CounterAmount,
 }
 
 /// What is added: a whole number of 64 bits, and not one that looks like it.
-struct Amount(i64);
+struct CounterAmount(i64);
 
-impl<'de> Deserialize<'de> for Amount {
+impl<'de> Deserialize<'de> for CounterAmount {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(AmountVisitor).map(Self)
     }
@@ -85,29 +85,29 @@ impl Visitor<'_> for AmountVisitor {
 #[serde(deny_unknown_fields)]
 struct SetBody {
     #[serde(default)]
-    add: Vec<Member>,
+    add: Vec<JsonMember>,
     #[serde(default)]
-    remove: Vec<Member>,
+    remove: Vec<JsonMember>,
 }
 
 impl SetBody {
-    fn into_op(self) -> Result<TypedOp, Problem> {
-        let unique = |members: Vec<Member>| members.into_iter().map(|member| member.0).collect::<BTreeSet<Bytes>>();
+    fn into_op(self) -> Result<TypedOp, ApiProblem> {
+        let unique = |members: Vec<JsonMember>| members.into_iter().map(|member| member.0).collect::<BTreeSet<Bytes>>();
         let (add, remove) = (unique(self.add), unique(self.remove));
         if add.is_empty() && remove.is_empty() {
-            return Err(Problem::malformed(format!("a set takes {}; neither list names a member", form(KeyKind::Set))));
+            return Err(ApiProblem::malformed(format!("a set takes {}; neither list names a member", form(KeyKind::Set))));
         }
         if let Some(both) = add.intersection(&remove).next() {
-            return Err(Problem::malformed(format!("the member `{}` stands in `add` and in `remove`", both.escape_ascii())));
+            return Err(ApiProblem::malformed(format!("the member `{}` stands in `add` and in `remove`", both.escape_ascii())));
         }
         Ok(TypedOp::SetUpdate { add: add.into_iter().collect(), remove: remove.into_iter().collect() })
     }
 }
 
 /// A set's member: a JSON string, `{"text": ..}` or `{"base64": ..}`.
-struct Member(Bytes);
+struct JsonMember(Bytes);
 
-impl<'de> Deserialize<'de> for Member {
+impl<'de> Deserialize<'de> for JsonMember {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(MemberVisitor).map(Self)
     }
@@ -151,42 +151,42 @@ fn not_base64(error: &base64::DecodeError) -> String {
 #[serde(deny_unknown_fields)]
 struct MapBody {
     #[serde(default)]
-    set: Fields<Box<RawValue>>,
+    set: UniqueFields<Box<RawValue>>,
     #[serde(default)]
     remove: BTreeSet<String>,
     #[serde(default)]
-    add: Fields<Amount>,
+    add: UniqueFields<CounterAmount>,
 }
 
 impl MapBody {
-    fn into_op(self) -> Result<TypedOp, Problem> {
-        let Self { set: Fields(set), remove, add: Fields(add) } = self;
+    fn into_op(self) -> Result<TypedOp, ApiProblem> {
+        let Self { set: UniqueFields(set), remove, add: UniqueFields(add) } = self;
         if set.is_empty() && remove.is_empty() && add.is_empty() {
-            return Err(Problem::malformed(format!("a map takes {}; nothing names a field", form(KeyKind::Map))));
+            return Err(ApiProblem::malformed(format!("a map takes {}; nothing names a field", form(KeyKind::Map))));
         }
         let is_twice = |name: &&String| [set.contains_key(*name), remove.contains(*name), add.contains_key(*name)] != [true, false, false];
         let twice = set.keys().find(is_twice).or_else(|| add.keys().find(|name| remove.contains(*name)));
         if let Some(name) = twice {
-            return Err(Problem::malformed(format!("the field `{}` stands in two of `set`, `remove` and `add`", name.escape_debug())));
+            return Err(ApiProblem::malformed(format!("the field `{}` stands in two of `set`, `remove` and `add`", name.escape_debug())));
         }
         let compacted = set.into_iter().map(|(name, raw)| compact(raw.get()).map(|text| (name, text)));
         let set = compacted.collect::<Option<Vec<_>>>();
-        let set = set.ok_or_else(|| Problem::malformed(format!("a field's value is nested deeper than {DEPTH_MAX} levels")))?;
+        let set = set.ok_or_else(|| ApiProblem::malformed(format!("a field's value is nested deeper than {DEPTH_MAX} levels")))?;
         let add = add.into_iter().map(|(name, amount)| (name, amount.0)).collect();
         Ok(TypedOp::MapUpdate { set, remove: remove.into_iter().collect(), add })
     }
 }
 
 /// A JSON object whose names are unique, which serde's own maps do not ask for.
-struct Fields<T>(BTreeMap<String, T>);
+struct UniqueFields<T>(BTreeMap<String, T>);
 
-impl<T> Default for Fields<T> {
+impl<T> Default for UniqueFields<T> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Fields<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for UniqueFields<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(FieldsVisitor(PhantomData)).map(Self)
     }
@@ -251,15 +251,15 @@ struct RegisterBody {
 }
 
 impl RegisterBody {
-    fn into_op(self) -> Result<TypedOp, Problem> {
+    fn into_op(self) -> Result<TypedOp, ApiProblem> {
         let value = match (self.text, self.base64, self.value) {
             (Some(text), None, None) | (None, None, Some(text)) => Bytes::from(text),
-            (None, Some(encoded), None) => STANDARD.decode(encoded).map_err(|e| Problem::malformed(not_base64(&e)))?.into(),
-            _ => return Err(Problem::malformed("a register's body has one of `text`, `base64` and `value`")),
+            (None, Some(encoded), None) => STANDARD.decode(encoded).map_err(|e| ApiProblem::malformed(not_base64(&e)))?.into(),
+            _ => return Err(ApiProblem::malformed("a register's body has one of `text`, `base64` and `value`")),
         };
         let content_type = content_type_of(self.content_type.as_deref())?;
         let context = self.context.map(|encoded| STANDARD.decode(encoded).map(Bytes::from)).transpose();
-        let context = context.map_err(|_| Problem::from(Refusal::ContextUnknown))?;
+        let context = context.map_err(|_| ApiProblem::from(Refusal::ContextUnknown))?;
         Ok(TypedOp::RegisterPut { value, content_type, context })
     }
 }

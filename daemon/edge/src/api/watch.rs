@@ -10,12 +10,12 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use super::{Api, Asked, remember};
+use super::{Api, RoutedRequest, remember};
 use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::command::Refusal;
 use crate::fields;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::route::namespace;
 use crate::watch::WatchCommand;
 
@@ -30,13 +30,13 @@ const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering
 const CURSOR_BYTES_MAX: usize = 1024;
 
 impl Api {
-    pub(super) async fn watch(&self, asked: Asked) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn watch(&self, asked: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let is_event_source = is_event_source(&asked.parts.headers);
         let begun = self.begin_watch(asked).await;
         begun.or_else(|problem| if is_event_source { put_off(problem) } else { Err(problem) })
     }
 
-    async fn begin_watch(&self, asked: Asked) -> Result<Response<ResponseBody>, Problem> {
+    async fn begin_watch(&self, asked: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let ns = namespace(&asked.tail)?;
         self.enter(&asked.identity, Right::Read, &ns)?;
         remember(&ns);
@@ -64,7 +64,7 @@ fn is_event_source(headers: &HeaderMap) -> bool {
 
 /// An `EventSource` gives up for good at any status but 200 (HTML Living Standard, section 9.2.3). Where it would be taken on a little later, it gets a stream that ends at once, and
 /// says when to come back.
-fn put_off(problem: Problem) -> Result<Response<ResponseBody>, Problem> {
+fn put_off(problem: ApiProblem) -> Result<Response<ResponseBody>, ApiProblem> {
     if !matches!(problem.kind.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
         return Err(problem);
     }
@@ -84,7 +84,7 @@ fn stream(events: ResponseBody) -> Response<ResponseBody> {
 }
 
 /// Where the client was told last.
-fn cursor(asked: &Asked) -> Result<Option<&str>, Problem> {
+fn cursor(asked: &RoutedRequest) -> Result<Option<&str>, ApiProblem> {
     let header = fields::text(&asked.parts.headers, &LAST_EVENT_ID)?.map(str::trim).filter(|text| !text.is_empty());
     let cursor = header.map_or_else(|| asked.query.text("from"), |text| Ok(Some(text)))?.filter(|text| !text.is_empty());
     match cursor {

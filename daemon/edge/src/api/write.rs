@@ -7,24 +7,24 @@ use http::header::{CONTENT_RANGE, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use isochrone_ident::{Key, Namespace};
 
-use super::fingerprint::Fingerprint;
-use super::{Api, Asked, coding, empty, level_in, remember, wrong_mode};
+use super::fingerprint::RequestFingerprint;
+use super::{Api, RoutedRequest, coding, empty, level_in, remember, wrong_mode};
 use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::command::{
     IdempotencyKey, Level, Matcher, Mode, NamespaceView, Preconditions, Receipt, Refusal, WriteCommand, WriteOp, Written, revision_version,
 };
 use crate::fields::{self, IDEMPOTENT_REPLAYED};
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 use crate::route::namespace_and_key;
 use crate::session::SessionToken;
-use crate::upload::{self, RequestBody, Upload};
+use crate::upload::{self, RequestBody, WholeUpload};
 
 /// The longest `Content-Type` that is kept, in bytes.
 pub(super) const CONTENT_TYPE_BYTES_MAX: usize = 255;
 
 /// A write, understood but for its deadline.
-pub(super) struct Intent {
+pub(super) struct ParsedWrite {
     pub(super) ns: Namespace,
     pub(super) key: Key,
     pub(super) op: WriteOp,
@@ -35,7 +35,7 @@ pub(super) struct Intent {
 }
 
 impl Api {
-    pub(super) async fn put<B: RequestBody>(&self, asked: Asked, body: B) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn put<B: RequestBody>(&self, asked: RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let headers = &asked.parts.headers;
         let (ns, key, view, level) = self.target(&asked)?;
         let preconditions = preconditions_in(&ns, &view, fields::preconditions(headers)?)?;
@@ -43,10 +43,10 @@ impl Api {
         check_range(headers)?;
         let content_type = coding::kept(content_type(headers)?, headers)?;
         let ttl = fields::effective_ttl(fields::requested_ttl(headers, asked.query.text("ttl")?)?, &view)?;
-        let Upload { bytes: value, held } =
+        let WholeUpload { bytes: value, held } =
             upload::whole(headers, body, view.value_bytes, &self.0.limits, &self.0.bodies.of(&asked.identity)).await?;
         let op = WriteOp::Put { value, content_type, ttl };
-        let written = self.write(Intent { ns, key, op, preconditions, idempotency_key, level, session: asked.session }).await?;
+        let written = self.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session: asked.session }).await?;
         drop(held);
         let status = if written.created == Some(true) { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
         let mut answer = written_headers(&written.receipt, written.repeated);
@@ -54,17 +54,17 @@ impl Api {
         Ok(empty(status, answer))
     }
 
-    pub(super) async fn delete(&self, asked: Asked) -> Result<Response<ResponseBody>, Problem> {
+    pub(super) async fn delete(&self, asked: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let headers = &asked.parts.headers;
         let (ns, key, view, level) = self.target(&asked)?;
         let preconditions = preconditions_in(&ns, &view, fields::preconditions(headers)?)?;
         let idempotency_key = asked.identity.own(fields::idempotency_key(headers)?);
         let (op, session) = (WriteOp::Delete, asked.session);
-        let written = self.write(Intent { ns, key, op, preconditions, idempotency_key, level, session }).await?;
+        let written = self.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
         Ok(empty(StatusCode::NO_CONTENT, written_headers(&written.receipt, written.repeated)))
     }
 
-    fn target(&self, asked: &Asked) -> Result<(Namespace, Key, NamespaceView, Level), Problem> {
+    fn target(&self, asked: &RoutedRequest) -> Result<(Namespace, Key, NamespaceView, Level), ApiProblem> {
         let (ns, key) = namespace_and_key(&asked.tail)?;
         let view = self.enter(&asked.identity, Right::Write, &ns)?;
         remember(&ns);
@@ -73,9 +73,9 @@ impl Api {
     }
 
     /// Hands a write to the backend. Its time starts now, when all of it is here.
-    pub(super) async fn write(&self, intent: Intent) -> Result<Written, Problem> {
+    pub(super) async fn write(&self, intent: ParsedWrite) -> Result<Written, ApiProblem> {
         let fingerprint = fingerprint(&intent);
-        let Intent { ns, key, op, preconditions, idempotency_key, level, session } = intent;
+        let ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session } = intent;
         let (deadline, is_keyed) = (self.deadline(), idempotency_key.is_some());
         let command = WriteCommand { ns, key, op, preconditions, idempotency_key, fingerprint, level, session, deadline };
         let written = self.work(deadline, self.0.backend.write(command), late()).await;
@@ -89,7 +89,7 @@ pub(super) fn late() -> Refusal {
 }
 
 /// Preconditions hold in strong namespaces alone: an eventual one has nobody who could say what a key's version is now.
-pub(super) fn preconditions_in(ns: &Namespace, view: &NamespaceView, mut asked: Preconditions) -> Result<Preconditions, Problem> {
+pub(super) fn preconditions_in(ns: &Namespace, view: &NamespaceView, mut asked: Preconditions) -> Result<Preconditions, ApiProblem> {
     if view.mode == Mode::Eventual && !asked.is_empty() {
         return Err(wrong_mode(ns, "a conditional write"));
     }
@@ -97,30 +97,30 @@ pub(super) fn preconditions_in(ns: &Namespace, view: &NamespaceView, mut asked: 
         let Some(Matcher::Versions(list)) = matcher else { continue };
         list.retain(|version| *version == revision_version(version.hlc.0));
         if list.len() > Preconditions::VERSIONS_MAX {
-            return Err(Problem::malformed(format!("a write's precondition lists at most {} versions", Preconditions::VERSIONS_MAX)));
+            return Err(ApiProblem::malformed(format!("a write's precondition lists at most {} versions", Preconditions::VERSIONS_MAX)));
         }
     }
     Ok(asked)
 }
 
 /// A part alone would come back as the whole (RFC 9110 section 14.5).
-fn check_range(headers: &HeaderMap) -> Result<(), Problem> {
+fn check_range(headers: &HeaderMap) -> Result<(), ApiProblem> {
     if headers.contains_key(CONTENT_RANGE) {
-        return Err(Problem::malformed("a value is written as a whole; `Content-Range` is not taken"));
+        return Err(ApiProblem::malformed("a value is written as a whole; `Content-Range` is not taken"));
     }
     Ok(())
 }
 
-fn content_type(headers: &HeaderMap) -> Result<Option<Arc<str>>, Problem> {
+fn content_type(headers: &HeaderMap) -> Result<Option<Arc<str>>, ApiProblem> {
     content_type_of(fields::text(headers, &CONTENT_TYPE)?)
 }
 
 /// A content type that is kept beside a value.
-pub(super) fn content_type_of(text: Option<&str>) -> Result<Option<Arc<str>>, Problem> {
+pub(super) fn content_type_of(text: Option<&str>) -> Result<Option<Arc<str>>, ApiProblem> {
     match text {
-        Some(text) if !is_visible(text) => Err(Problem::malformed("a content type is visible ASCII")),
+        Some(text) if !is_visible(text) => Err(ApiProblem::malformed("a content type is visible ASCII")),
         Some(text) if text.len() > CONTENT_TYPE_BYTES_MAX => {
-            Err(Problem::malformed(format!("a `Content-Type` has at most {CONTENT_TYPE_BYTES_MAX} bytes")))
+            Err(ApiProblem::malformed(format!("a `Content-Type` has at most {CONTENT_TYPE_BYTES_MAX} bytes")))
         }
         text => Ok(text.filter(|text| !text.is_empty()).map(Arc::from)),
     }
@@ -141,8 +141,8 @@ pub(super) fn written_headers(receipt: &Receipt, repeated: bool) -> HeaderMap {
     headers
 }
 
-fn fingerprint(intent: &Intent) -> u128 {
-    Fingerprint::under(intent.idempotency_key.as_ref(), |print| {
+fn fingerprint(intent: &ParsedWrite) -> u128 {
+    RequestFingerprint::under(intent.idempotency_key.as_ref(), |print| {
         print.part(intent.ns.as_str().as_bytes());
         print.part(intent.key.as_bytes());
         match &intent.op {

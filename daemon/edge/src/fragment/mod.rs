@@ -13,7 +13,7 @@ pub(crate) use http1::RequestScan;
 pub use http2::MarkFragments;
 
 use crate::meter::refused;
-use crate::problem::Problem;
+use crate::problem::ApiProblem;
 
 const MARK: HeaderName = HeaderName::from_static("isochrone-fragment");
 /// The mark as a literal that no table keeps (RFC 7541 section 6.2.2, RFC 9204 section 4.5.6).
@@ -32,9 +32,9 @@ pub fn mark_of_http3(section: &[u8]) -> Option<&'static [u8]> {
     compression::qpack_has_fragment(section)?.then_some(QPACK_MARK)
 }
 
-pub(crate) fn refusal() -> Problem {
+pub(crate) fn refusal() -> ApiProblem {
     refused("malformed");
-    Problem::malformed(
+    ApiProblem::malformed(
         "a request's target has no `#` (RFC 9112 section 3.2): write `%23` for one that belongs to a name; nothing was applied",
     )
 }

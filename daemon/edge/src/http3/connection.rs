@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::answerer::Http3Answerer;
 use super::request;
-use super::transport::{Arrivals, Transport};
+use super::transport::{QuicTransport, RequestArrivals};
 use crate::{ConnectionMeter, EdgeLimits};
 
 /// The longest header that is decoded, in bytes as RFC 9114 section 4.2.2 counts them. `http::HeaderMap` panics at 32,768 fields, and each counts for
@@ -21,7 +21,7 @@ const HEADER_BYTES_MAX: usize = 512 << 10;
 
 /// How far a listener is with its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum Http3Phase {
     Serving,
     /// What was accepted is answered, nothing new is accepted.
     Draining,
@@ -30,25 +30,25 @@ pub(super) enum Phase {
 }
 
 /// What the connections of a listener share.
-pub(super) struct Shared {
+pub(super) struct Http3Shared {
     pub(super) answerer: Box<dyn Http3Answerer>,
     pub(super) limits: EdgeLimits,
     pub(super) meter: ConnectionMeter,
 }
 
 /// Serves a connection until it ends.
-pub(super) async fn serve(connection: quinn::Connection, shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
+pub(super) async fn serve(connection: quinn::Connection, shared: Arc<Http3Shared>, mut phase: watch::Receiver<Http3Phase>) {
     let limits = &shared.limits;
-    let arrivals = Arc::new(Arrivals::default());
+    let arrivals = Arc::new(RequestArrivals::default());
     let header_bytes = limits.header_bytes.saturating_mul(2).min(HEADER_BYTES_MAX) as u64;
-    let transport = Transport::new(&connection, Arc::clone(&arrivals), header_bytes.saturating_mul(2));
+    let transport = QuicTransport::new(&connection, Arc::clone(&arrivals), header_bytes.saturating_mul(2));
     let mut builder = h3::server::builder();
     builder.max_field_section_size(header_bytes).send_grease(false);
     // A client that lets nobody open a stream would hold it up for ever.
     let Ok(Ok(h3)) = timeout(limits.tls_handshake, builder.build(transport)).await else { return };
     let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let server_name = handshake.and_then(|data| data.server_name).map(Arc::from);
-    let mut conversation = Conversation {
+    let mut conversation = Http3Connection {
         h3,
         requests: JoinSet::new(),
         arrivals,
@@ -64,12 +64,12 @@ pub(super) async fn serve(connection: quinn::Connection, shared: Arc<Shared>, mu
     conversation.count_bytes();
 }
 
-struct Conversation {
+struct Http3Connection {
     /// Before the requests: when it is dropped, the connection is closed, and no answer that is cut off passes for whole.
-    h3: Connection<Transport, Bytes>,
+    h3: Connection<QuicTransport, Bytes>,
     /// As many as the client may have open at most.
     requests: JoinSet<()>,
-    arrivals: Arc<Arrivals>,
+    arrivals: Arc<RequestArrivals>,
     /// When the last request ended.
     quiet_since: Instant,
     is_used: bool,
@@ -79,21 +79,21 @@ struct Conversation {
     counted: (u64, u64),
     /// The host that TLS was asked for.
     server_name: Option<Arc<str>>,
-    shared: Arc<Shared>,
+    shared: Arc<Http3Shared>,
 }
 
-impl Conversation {
-    async fn go_on(&mut self, phase: &mut watch::Receiver<Phase>) {
+impl Http3Connection {
+    async fn go_on(&mut self, phase: &mut watch::Receiver<Http3Phase>) {
         // It may have been accepted while the listener was draining already.
         phase.mark_changed();
         loop {
             let quiet_until = self.quiet_since + self.quiet_max();
             tokio::select! {
                 biased;
-                changed = phase.changed() => match changed.map_or(Phase::Aborted, |()| *phase.borrow()) {
-                    Phase::Serving => {}
-                    Phase::Draining => self.drain().await,
-                    Phase::Aborted => return,
+                changed = phase.changed() => match changed.map_or(Http3Phase::Aborted, |()| *phase.borrow()) {
+                    Http3Phase::Serving => {}
+                    Http3Phase::Draining => self.drain().await,
+                    Http3Phase::Aborted => return,
                 },
                 Some(_) = self.requests.join_next(), if !self.requests.is_empty() => {
                     self.quiet_since = Instant::now();
@@ -114,7 +114,7 @@ impl Conversation {
         if self.is_draining { self.shared.limits.drain_idle } else { self.shared.limits.idle }
     }
 
-    async fn take(&mut self, request: RequestResolver<Transport, Bytes>) {
+    async fn take(&mut self, request: RequestResolver<QuicTransport, Bytes>) {
         // Invariant: whatever h3 accepts was announced just before.
         let Some(ended) = self.arrivals.take_newest() else { return };
         self.requests.spawn(request::answer(request, ended, self.quic.clone(), self.server_name.clone(), Arc::clone(&self.shared)));

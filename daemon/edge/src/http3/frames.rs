@@ -20,7 +20,7 @@ const HEAD_BYTES_MAX: usize = 16;
 pub(super) struct TooLong;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum FramePosition {
     /// In the type of a unidirectional stream.
     StreamType,
     /// In a frame's type and length.
@@ -33,9 +33,9 @@ enum Place {
 
 /// Takes what a client sends on one stream, and gives what h3 is shown of it.
 #[derive(Debug)]
-pub(super) struct Sieve {
+pub(super) struct FrameSieve {
     input: Bytes,
-    place: Place,
+    place: FramePosition,
     head: [u8; HEAD_BYTES_MAX],
     head_len: usize,
     /// How many bytes all frames but DATA may still take.
@@ -43,18 +43,18 @@ pub(super) struct Sieve {
     is_control: bool,
 }
 
-impl Sieve {
+impl FrameSieve {
     /// For a request, whose header and trailer may take so many bytes together, as they are encoded.
     pub(super) const fn of_request(bytes_max: u64) -> Self {
-        Self::new(Place::Head, bytes_max)
+        Self::new(FramePosition::Head, bytes_max)
     }
 
     /// For a unidirectional stream, whose frames may take so many bytes as long as it lasts.
     pub(super) const fn of_unidirectional(bytes_max: u64) -> Self {
-        Self::new(Place::StreamType, bytes_max)
+        Self::new(FramePosition::StreamType, bytes_max)
     }
 
-    const fn new(place: Place, bytes_left: u64) -> Self {
+    const fn new(place: FramePosition, bytes_left: u64) -> Self {
         Self { input: Bytes::new(), place, head: [0; HEAD_BYTES_MAX], head_len: 0, bytes_left, is_control: false }
     }
 
@@ -66,7 +66,7 @@ impl Sieve {
 
     /// Whether the stream may end here.
     pub(super) fn is_between_frames(&self) -> bool {
-        self.head_len == 0 && !matches!(self.place, Place::Payload { .. })
+        self.head_len == 0 && !matches!(self.place, FramePosition::Payload { .. })
     }
 
     /// The next bytes to show, never none at all; `None`: more have to come first.
@@ -76,10 +76,10 @@ impl Sieve {
     pub(super) fn give(&mut self) -> Result<Option<Bytes>, TooLong> {
         while !self.input.is_empty() {
             let shown = match self.place {
-                Place::Foreign => Some(std::mem::take(&mut self.input)),
-                Place::Payload { left, is_shown } => Some(self.payload(left)).filter(|_| is_shown),
-                Place::StreamType => self.stream_type(),
-                Place::Head => self.frame_head()?,
+                FramePosition::Foreign => Some(std::mem::take(&mut self.input)),
+                FramePosition::Payload { left, is_shown } => Some(self.payload(left)).filter(|_| is_shown),
+                FramePosition::StreamType => self.stream_type(),
+                FramePosition::Head => self.frame_head()?,
             };
             if shown.is_some() {
                 return Ok(shown);
@@ -92,8 +92,8 @@ impl Sieve {
         let piece = self.input.split_to(usize::try_from(left).unwrap_or(usize::MAX).min(self.input.len()));
         let left = left - piece.len() as u64;
         self.place = match self.place {
-            Place::Payload { is_shown, .. } if left > 0 => Place::Payload { left, is_shown },
-            _ => Place::Head,
+            FramePosition::Payload { is_shown, .. } if left > 0 => FramePosition::Payload { left, is_shown },
+            _ => FramePosition::Head,
         };
         piece
     }
@@ -102,7 +102,7 @@ impl Sieve {
         self.push();
         let (kind, _) = integer(&self.head[..self.head_len])?;
         self.is_control = kind == CONTROL;
-        self.place = if self.is_control { Place::Head } else { Place::Foreign };
+        self.place = if self.is_control { FramePosition::Head } else { FramePosition::Foreign };
         Some(self.take_head())
     }
 
@@ -116,7 +116,7 @@ impl Sieve {
         if is_shown && (kind != DATA || self.is_control) {
             self.bytes_left = self.bytes_left.checked_sub(length.saturating_add(head.len() as u64)).ok_or(TooLong)?;
         }
-        self.place = if length > 0 { Place::Payload { left: length, is_shown } } else { Place::Head };
+        self.place = if length > 0 { FramePosition::Payload { left: length, is_shown } } else { FramePosition::Head };
         Ok(is_shown.then_some(head))
     }
 
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     /// All that is shown when the bytes come in pieces of that size.
-    fn shown(mut sieve: Sieve, bytes: &[u8], piece: usize) -> Result<(Vec<u8>, bool), TooLong> {
+    fn shown(mut sieve: FrameSieve, bytes: &[u8], piece: usize) -> Result<(Vec<u8>, bool), TooLong> {
         let mut all = Vec::new();
         for piece in bytes.chunks(piece) {
             sieve.take(Bytes::copy_from_slice(piece));
@@ -170,39 +170,39 @@ mod tests {
         let sent = [&unknown[..], &header, &empty, &data, &unknown, &empty, &data].concat();
         for piece in 1..=sent.len() {
             let wanted = [&header[..], &data, &data].concat();
-            assert_eq!(shown(Sieve::of_request(4), &sent, piece), Ok((wanted, true)), "in pieces of {piece}");
+            assert_eq!(shown(FrameSieve::of_request(4), &sent, piece), Ok((wanted, true)), "in pieces of {piece}");
         }
     }
 
     #[test]
     fn a_frame_that_is_cut_short_is_seen() {
         for cut in 1..5 {
-            let (_, is_whole) = shown(Sieve::of_request(9), &[0x0, 3, 1, 2, 3][..cut], 1).expect("short");
+            let (_, is_whole) = shown(FrameSieve::of_request(9), &[0x0, 3, 1, 2, 3][..cut], 1).expect("short");
             assert!(!is_whole, "after {cut} bytes");
         }
     }
 
     #[test]
     fn no_frame_but_data_is_longer_than_allowed() {
-        assert_eq!(shown(Sieve::of_request(100), &[0x1, 0x40, 99], 1), Err(TooLong));
+        assert_eq!(shown(FrameSieve::of_request(100), &[0x1, 0x40, 99], 1), Err(TooLong));
         let huge = [0x1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff];
-        assert_eq!(shown(Sieve::of_request(100), &huge, 9), Err(TooLong));
-        assert_eq!(shown(Sieve::of_request(8), &[0x1, 2, 0, 0, 0x1, 2, 0, 0, 0x1, 0], 10), Err(TooLong), "all together");
+        assert_eq!(shown(FrameSieve::of_request(100), &huge, 9), Err(TooLong));
+        assert_eq!(shown(FrameSieve::of_request(8), &[0x1, 2, 0, 0, 0x1, 2, 0, 0, 0x1, 0], 10), Err(TooLong), "all together");
         let data = [&[0x0, 0x40, 200][..], &[7; 200]].concat();
-        assert_eq!(shown(Sieve::of_request(0), &data, 50), Ok((data.clone(), true)));
+        assert_eq!(shown(FrameSieve::of_request(0), &data, 50), Ok((data.clone(), true)));
     }
 
     #[test]
     fn a_control_stream_says_only_what_concerns_a_server() {
         let (settings, push) = ([0x4, 2, 6, 0], [0xd, 1, 9]);
         let sent = [&[0x0][..], &settings, &push, &push].concat();
-        assert_eq!(shown(Sieve::of_unidirectional(4), &sent, 3), Ok(([&[0x0][..], &settings].concat(), true)));
-        assert_eq!(shown(Sieve::of_unidirectional(4), &[0x0, 0x0, 9], 3), Err(TooLong), "not even DATA, which does not belong there");
+        assert_eq!(shown(FrameSieve::of_unidirectional(4), &sent, 3), Ok(([&[0x0][..], &settings].concat(), true)));
+        assert_eq!(shown(FrameSieve::of_unidirectional(4), &[0x0, 0x0, 9], 3), Err(TooLong), "not even DATA, which does not belong there");
     }
 
     #[test]
     fn other_streams_pass() {
         let sent = [0x40, 0x54, 0x1, 0xff, 0xff];
-        assert_eq!(shown(Sieve::of_unidirectional(0), &sent, 2), Ok((sent.to_vec(), true)));
+        assert_eq!(shown(FrameSieve::of_unidirectional(0), &sent, 2), Ok((sent.to_vec(), true)));
     }
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::answerer::{Http3Answerer, TlsInForce};
-use super::connection::{self, Phase, Shared};
+use super::connection::{self, Http3Phase, Http3Shared};
 use crate::{ConnectionMeter, Drained, EdgeLimits, ListenError, Tls, refused};
 
 /// Handshakes at a time that need no proof that the client is where it says. From then on it has to send a token back first (RFC 9000 section 8.1.2),
@@ -60,7 +60,7 @@ pub struct Http3Options<T = Tls> {
 /// A listener for HTTP/3, on threads of its own. Dropping it cuts everything.
 pub struct Http3Listener {
     address: SocketAddr,
-    phase: watch::Sender<Phase>,
+    phase: watch::Sender<Http3Phase>,
     open: Arc<AtomicUsize>,
     /// Ends when the thread has ended.
     ended: mpsc::Receiver<()>,
@@ -78,17 +78,18 @@ impl Http3Listener {
         };
         let socket = listen(options.address).map_err(bind)?;
         let address = socket.local_addr().map_err(bind)?;
-        let certificate = Certificate::new(options.tls, &options.limits).map_err(|error| bind(io::Error::other(error)))?;
+        let certificate = QuicCertificate::new(options.tls, &options.limits).map_err(|error| bind(io::Error::other(error)))?;
         let cores = || std::thread::available_parallelism().map_or(1, usize::from);
         let threads = if options.threads == 0 { cores() } else { options.threads };
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("edge-http3").enable_all().build();
         let runtime = runtime.map_err(ListenError::Thread)?;
 
-        let (phase_sender, phase) = watch::channel(Phase::Serving);
+        let (phase_sender, phase) = watch::channel(Http3Phase::Serving);
         let (running, ended) = mpsc::channel(1);
         let open = Arc::new(AtomicUsize::new(0));
-        let shared = Arc::new(Shared { answerer: Box::new(answerer), limits: options.limits, meter: ConnectionMeter::of("client-http3") });
-        let acceptor = Acceptor {
+        let shared =
+            Arc::new(Http3Shared { answerer: Box::new(answerer), limits: options.limits, meter: ConnectionMeter::of("client-http3") });
+        let acceptor = QuicAcceptor {
             shared,
             certificate,
             phase,
@@ -117,12 +118,12 @@ impl Http3Listener {
 
     /// Accepts nothing new, answers every request that was accepted, and ends. What is not done `within` that time is cut.
     pub async fn drain(mut self, within: Duration) -> Drained {
-        self.phase.send_replace(Phase::Draining);
+        self.phase.send_replace(Http3Phase::Draining);
         if timeout(within, self.ended.recv()).await.is_ok() {
             return Drained { cut: 0 };
         }
         let cut = self.open.load(Ordering::Relaxed);
-        self.phase.send_replace(Phase::Aborted);
+        self.phase.send_replace(Http3Phase::Aborted);
         if timeout(ABORT_TIME, self.ended.recv()).await.is_err() {
             tracing::error!(listener = %self.address, "the threads of HTTP/3 do not end");
         }
@@ -140,7 +141,7 @@ fn listen(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// The certificate in force, as quinn takes it.
-struct Certificate {
+struct QuicCertificate {
     tls: Arc<dyn TlsInForce>,
     seen: Arc<rustls::ServerConfig>,
     /// What every configuration shares: the bounds, and the key of the tokens that prove an address.
@@ -149,10 +150,10 @@ struct Certificate {
 }
 
 /// The certificate's key exchange cannot protect QUIC's first packets.
-type Unsuitable = quinn::crypto::rustls::NoInitialCipherSuite;
+type UnsuitableCertificate = quinn::crypto::rustls::NoInitialCipherSuite;
 
-impl Certificate {
-    fn new(tls: Arc<dyn TlsInForce>, limits: &EdgeLimits) -> Result<Self, Unsuitable> {
+impl QuicCertificate {
+    fn new(tls: Arc<dyn TlsInForce>, limits: &EdgeLimits) -> Result<Self, UnsuitableCertificate> {
         let seen = tls.in_force();
         let mut base = ServerConfig::with_crypto(crypto(&seen)?);
         base.transport_config(Arc::new(transport(limits))).max_incoming(WAITING_MAX).incoming_buffer_size_total(WAITING_BYTES_MAX);
@@ -177,7 +178,7 @@ impl Certificate {
 }
 
 /// Without early data: it can be replayed, and a write would be done twice.
-fn crypto(tls: &rustls::ServerConfig) -> Result<Arc<QuicServerConfig>, Unsuitable> {
+fn crypto(tls: &rustls::ServerConfig) -> Result<Arc<QuicServerConfig>, UnsuitableCertificate> {
     let mut tls = tls.clone();
     tls.alpn_protocols = vec![b"h3".to_vec()];
     tls.max_early_data_size = 0;
@@ -198,30 +199,30 @@ fn transport(limits: &EdgeLimits) -> TransportConfig {
     transport
 }
 
-struct Acceptor {
-    shared: Arc<Shared>,
-    certificate: Certificate,
-    phase: watch::Receiver<Phase>,
+struct QuicAcceptor {
+    shared: Arc<Http3Shared>,
+    certificate: QuicCertificate,
+    phase: watch::Receiver<Http3Phase>,
     open: Arc<AtomicUsize>,
     unproven: Arc<Semaphore>,
     _running: mpsc::Sender<()>,
 }
 
 /// A connection that is counted.
-struct Counted(Arc<AtomicUsize>, metrics::Gauge);
+struct CountedQuicConnection(Arc<AtomicUsize>, metrics::Gauge);
 
-impl Drop for Counted {
+impl Drop for CountedQuicConnection {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
         self.1.decrement(1.0);
     }
 }
 
-impl Acceptor {
+impl QuicAcceptor {
     /// Accepts until the listener drains, then refuses whoever comes until all others are done.
     async fn run(mut self, endpoint: Endpoint) {
         let mut connections = JoinSet::new();
-        while *self.phase.borrow() == Phase::Serving {
+        while *self.phase.borrow() == Http3Phase::Serving {
             tokio::select! {
                 biased;
                 changed = self.phase.changed() => if changed.is_err() { break },
@@ -259,12 +260,12 @@ impl Acceptor {
         });
     }
 
-    fn admit(&self) -> Option<Counted> {
+    fn admit(&self) -> Option<CountedQuicConnection> {
         let meter = &self.shared.meter;
         meter.accepted.increment(1);
         meter.open.increment(1.0);
         let before = self.open.fetch_add(1, Ordering::Relaxed);
-        let counted = Counted(Arc::clone(&self.open), meter.open.clone());
+        let counted = CountedQuicConnection(Arc::clone(&self.open), meter.open.clone());
         if before < self.shared.limits.connections {
             return Some(counted);
         }
@@ -273,7 +274,7 @@ impl Acceptor {
     }
 }
 
-async fn greet(incoming: Incoming, config: Arc<ServerConfig>, shared: &Shared) -> Option<quinn::Connection> {
+async fn greet(incoming: Incoming, config: Arc<ServerConfig>, shared: &Http3Shared) -> Option<quinn::Connection> {
     let handshake = async { incoming.accept_with(config)?.await };
     match timeout(shared.limits.tls_handshake, handshake).await {
         Ok(Ok(connection)) => return Some(connection),

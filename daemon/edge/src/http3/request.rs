@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::answerer::{AnswerBody, AnswerError, InterimAnswers, Peer};
-use super::connection::Shared;
-use super::transport::{Ended, Receiver, Sender, Transport};
+use super::connection::Http3Shared;
+use super::transport::{AnswerDelivered, QuicReceiver, QuicSender, QuicTransport};
 use crate::refused;
 
 /// Fields that belong to a connection of HTTP/1.1. In a request they make it malformed (RFC 9114 section 4.2); in an answer they are left out.
@@ -33,13 +33,13 @@ const INTERIM_MAX: usize = 1;
 
 /// Answers one request. Ends when the client has the whole answer, has given the request up, or takes nothing any more.
 pub(super) async fn answer(
-    resolver: RequestResolver<Transport, Bytes>,
-    mut ended: Ended,
+    resolver: RequestResolver<QuicTransport, Bytes>,
+    mut ended: AnswerDelivered,
     quic: quinn::Connection,
     server_name: Option<Arc<str>>,
-    shared: Arc<Shared>,
+    shared: Arc<Http3Shared>,
 ) {
-    let Shared { answerer, limits, .. } = &*shared;
+    let Http3Shared { answerer, limits, .. } = &*shared;
     let (request, stream) = match timeout(limits.header_read, resolver.resolve_request()).await {
         Ok(Ok(whole)) => whole,
         Ok(Err(error)) => return tracing::debug!(%error, "a request of HTTP/3 was not understood"),
@@ -75,7 +75,7 @@ pub(super) async fn answer(
 }
 
 /// Waits until the client has all of an answer, as long as it goes on taking it: closing the connection would take back what is under way.
-async fn arrival(mut ended: Ended, quic: &quinn::Connection, idle: Duration) {
+async fn arrival(mut ended: AnswerDelivered, quic: &quinn::Connection, idle: Duration) {
     let sent = || quic.stats().frame_tx.stream;
     let mut before = sent();
     while timeout(idle, &mut ended).await.is_err() {
@@ -109,11 +109,11 @@ enum SendError {
     Stream(#[from] StreamError),
 }
 
-type Reply = RequestStream<Sender, Bytes>;
+type Http3Reply = RequestStream<QuicSender, Bytes>;
 
 /// Sends interim answers until the final one is there.
 async fn inform(
-    stream: &mut Reply,
+    stream: &mut Http3Reply,
     mut answering: BoxFuture<'_, Response<AnswerBody>>,
     mut informed: mpsc::Receiver<Response<()>>,
     idle: Duration,
@@ -130,7 +130,7 @@ async fn inform(
     }
 }
 
-async fn send(stream: &mut Reply, method: &Method, response: Response<AnswerBody>, idle: Duration) -> Result<(), SendError> {
+async fn send(stream: &mut Http3Reply, method: &Method, response: Response<AnswerBody>, idle: Duration) -> Result<(), SendError> {
     let (mut parts, mut body) = response.into_parts();
     complete(&mut parts.headers, parts.status, method, body.size_hint().exact());
     taken(stream.send_response(Response::from_parts(parts, ())), idle).await?;
@@ -179,7 +179,7 @@ fn complete(headers: &mut HeaderMap, status: StatusCode, method: &Method, length
 
 /// The body of a request, as it comes.
 pub struct Upload {
-    stream: RequestStream<Receiver, Bytes>,
+    stream: RequestStream<QuicReceiver, Bytes>,
     /// Bytes that `Content-Length` still promises.
     left: Option<u64>,
     is_over: bool,

@@ -1,7 +1,7 @@
 //! QUIC as h3 wants it, from quinn.
 //!
 //! h3-quinn does the same, but panics when a stream is to be stopped that is just being waited for, and a panic ends the daemon. Besides, this tells
-//! when a client has given a request up, and holds frames to their length ([`Sieve`]).
+//! when a client has given a request up, and holds frames to their length ([`FrameSieve`]).
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,24 +17,24 @@ use isochrone_ident::lock;
 use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 
 use super::first_frame::FirstFrame;
-use super::frames::Sieve;
+use super::frames::FrameSieve;
 
 /// What all frames of a client's control stream may take, as long as it lasts: one SETTINGS, and at most a few GOAWAYs.
 const CONTROL_BYTES_MAX: u64 = 16 << 10;
 
 /// Ends when a request's client has its whole answer, has given it up, or is gone.
-pub(super) type Ended = BoxFuture<'static, ()>;
+pub(super) type AnswerDelivered = BoxFuture<'static, ()>;
 
 /// What a connection's task knows of the requests that come in beneath h3. Both sides run on that task.
 #[derive(Default)]
-pub(super) struct Arrivals {
-    newest: Mutex<Option<Ended>>,
+pub(super) struct RequestArrivals {
+    newest: Mutex<Option<AnswerDelivered>>,
     is_closed: AtomicBool,
 }
 
-impl Arrivals {
+impl RequestArrivals {
     /// The end of the request that h3 accepted last; `None` when it was taken already.
-    pub(super) fn take_newest(&self) -> Option<Ended> {
+    pub(super) fn take_newest(&self) -> Option<AnswerDelivered> {
         lock(&self.newest).take()
     }
 
@@ -44,30 +44,30 @@ impl Arrivals {
     }
 
     /// Takes a request's end; `false`: it is to be refused.
-    fn announce(&self, ended: Ended) -> bool {
+    fn announce(&self, ended: AnswerDelivered) -> bool {
         *lock(&self.newest) = Some(ended);
         !self.is_closed.load(Ordering::Relaxed)
     }
 }
 
-type Pair = (quinn::SendStream, quinn::RecvStream);
+type StreamPair = (quinn::SendStream, quinn::RecvStream);
 
 /// A server's side of a connection.
-pub(super) struct Transport {
-    opener: Opener,
-    requests: BoxStream<'static, Result<Pair, ConnectionError>>,
+pub(super) struct QuicTransport {
+    opener: StreamOpener,
+    requests: BoxStream<'static, Result<StreamPair, ConnectionError>>,
     others: BoxStream<'static, Result<quinn::RecvStream, ConnectionError>>,
-    arrivals: Arc<Arrivals>,
+    arrivals: Arc<RequestArrivals>,
     header_bytes: u64,
 }
 
-impl Transport {
+impl QuicTransport {
     /// `header_bytes`: what the header and trailer of a request may take, as they are encoded.
-    pub(super) fn new(connection: &quinn::Connection, arrivals: Arc<Arrivals>, header_bytes: u64) -> Self {
+    pub(super) fn new(connection: &quinn::Connection, arrivals: Arc<RequestArrivals>, header_bytes: u64) -> Self {
         let next_request = |connection: quinn::Connection| async { Some((connection.accept_bi().await, connection)) };
         let next_other = |connection: quinn::Connection| async { Some((connection.accept_uni().await, connection)) };
         Self {
-            opener: Opener { connection: connection.clone(), opening: None },
+            opener: StreamOpener { connection: connection.clone(), opening: None },
             requests: stream::unfold(connection.clone(), next_request).boxed(),
             others: stream::unfold(connection.clone(), next_other).boxed(),
             arrivals,
@@ -81,24 +81,24 @@ fn accepted<T>(next: Option<Result<T, ConnectionError>>) -> Result<T, Connection
     next.unwrap_or(Err(ConnectionError::LocallyClosed)).map_err(lost)
 }
 
-impl quic::Connection<Bytes> for Transport {
-    type RecvStream = Receiver;
-    type OpenStreams = Opener;
+impl quic::Connection<Bytes> for QuicTransport {
+    type RecvStream = QuicReceiver;
+    type OpenStreams = StreamOpener;
 
-    fn poll_accept_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receiver, ConnectionErrorIncoming>> {
+    fn poll_accept_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<QuicReceiver, ConnectionErrorIncoming>> {
         let stream = accepted(ready!(self.others.poll_next_unpin(cx)))?;
-        Poll::Ready(Ok(Receiver { stream, sieve: Sieve::of_unidirectional(CONTROL_BYTES_MAX), first: FirstFrame::default() }))
+        Poll::Ready(Ok(QuicReceiver { stream, sieve: FrameSieve::of_unidirectional(CONTROL_BYTES_MAX), first: FirstFrame::default() }))
     }
 
-    fn poll_accept_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<Exchange, ConnectionErrorIncoming>> {
+    fn poll_accept_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<BidirectionalStream, ConnectionErrorIncoming>> {
         loop {
             let (send, stream) = accepted(ready!(self.requests.poll_next_unpin(cx)))?;
             let stopped = send.stopped();
             let is_welcome = self.arrivals.announce(Box::pin(async move { drop(stopped.await) }));
-            let sender = Sender { stream: send, writing: None, is_silent: true };
-            let mut exchange = Exchange {
+            let sender = QuicSender { stream: send, writing: None, is_silent: true };
+            let mut exchange = BidirectionalStream {
                 sender,
-                receiver: Receiver { stream, sieve: Sieve::of_request(self.header_bytes), first: FirstFrame::of_request() },
+                receiver: QuicReceiver { stream, sieve: FrameSieve::of_request(self.header_bytes), first: FirstFrame::of_request() },
             };
             if is_welcome {
                 return Poll::Ready(Ok(exchange));
@@ -107,20 +107,20 @@ impl quic::Connection<Bytes> for Transport {
         }
     }
 
-    fn opener(&self) -> Opener {
-        Opener { connection: self.opener.connection.clone(), opening: None }
+    fn opener(&self) -> StreamOpener {
+        StreamOpener { connection: self.opener.connection.clone(), opening: None }
     }
 }
 
-impl quic::OpenStreams<Bytes> for Transport {
-    type BidiStream = Exchange;
-    type SendStream = Sender;
+impl quic::OpenStreams<Bytes> for QuicTransport {
+    type BidiStream = BidirectionalStream;
+    type SendStream = QuicSender;
 
-    fn poll_open_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<Exchange, StreamErrorIncoming>> {
+    fn poll_open_bidi(&mut self, cx: &mut Context<'_>) -> Poll<Result<BidirectionalStream, StreamErrorIncoming>> {
         self.opener.poll_open_bidi(cx)
     }
 
-    fn poll_open_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<Sender, StreamErrorIncoming>> {
+    fn poll_open_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<QuicSender, StreamErrorIncoming>> {
         self.opener.poll_open_send(cx)
     }
 
@@ -130,21 +130,21 @@ impl quic::OpenStreams<Bytes> for Transport {
 }
 
 /// Opens the few streams that a server opens: for control and for QPACK.
-pub(super) struct Opener {
+pub(super) struct StreamOpener {
     connection: quinn::Connection,
     opening: Option<BoxFuture<'static, Result<quinn::SendStream, ConnectionError>>>,
 }
 
-impl quic::OpenStreams<Bytes> for Opener {
-    type BidiStream = Exchange;
-    type SendStream = Sender;
+impl quic::OpenStreams<Bytes> for StreamOpener {
+    type BidiStream = BidirectionalStream;
+    type SendStream = QuicSender;
 
-    fn poll_open_bidi(&mut self, _: &mut Context<'_>) -> Poll<Result<Exchange, StreamErrorIncoming>> {
+    fn poll_open_bidi(&mut self, _: &mut Context<'_>) -> Poll<Result<BidirectionalStream, StreamErrorIncoming>> {
         let connection_error = ConnectionErrorIncoming::InternalError("a server sends no requests".to_owned());
         Poll::Ready(Err(StreamErrorIncoming::ConnectionErrorIncoming { connection_error }))
     }
 
-    fn poll_open_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<Sender, StreamErrorIncoming>> {
+    fn poll_open_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<QuicSender, StreamErrorIncoming>> {
         let connection = &self.connection;
         let opening = self.opening.get_or_insert_with(|| {
             let connection = connection.clone();
@@ -153,7 +153,7 @@ impl quic::OpenStreams<Bytes> for Opener {
         let opened = ready!(opening.as_mut().poll(cx));
         self.opening = None;
         let stream = opened.map_err(|error| StreamErrorIncoming::ConnectionErrorIncoming { connection_error: lost(error) })?;
-        Poll::Ready(Ok(Sender { stream, writing: None, is_silent: false }))
+        Poll::Ready(Ok(QuicSender { stream, writing: None, is_silent: false }))
     }
 
     fn close(&mut self, code: Code, reason: &[u8]) {
@@ -162,28 +162,28 @@ impl quic::OpenStreams<Bytes> for Opener {
 }
 
 /// Both directions of a request.
-pub(super) struct Exchange {
-    sender: Sender,
-    receiver: Receiver,
+pub(super) struct BidirectionalStream {
+    sender: QuicSender,
+    receiver: QuicReceiver,
 }
 
-impl Exchange {
+impl BidirectionalStream {
     fn refuse(&mut self, code: Code) {
         quic::RecvStream::stop_sending(&mut self.receiver, code.value());
         quic::SendStream::reset(&mut self.sender, code.value());
     }
 }
 
-impl quic::BidiStream<Bytes> for Exchange {
-    type SendStream = Sender;
-    type RecvStream = Receiver;
+impl quic::BidiStream<Bytes> for BidirectionalStream {
+    type SendStream = QuicSender;
+    type RecvStream = QuicReceiver;
 
-    fn split(self) -> (Sender, Receiver) {
+    fn split(self) -> (QuicSender, QuicReceiver) {
         (self.sender, self.receiver)
     }
 }
 
-impl quic::RecvStream for Exchange {
+impl quic::RecvStream for BidirectionalStream {
     type Buf = Bytes;
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
@@ -199,7 +199,7 @@ impl quic::RecvStream for Exchange {
     }
 }
 
-impl quic::SendStream<Bytes> for Exchange {
+impl quic::SendStream<Bytes> for BidirectionalStream {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
         self.sender.poll_ready(cx)
     }
@@ -222,13 +222,13 @@ impl quic::SendStream<Bytes> for Exchange {
 }
 
 /// What a client sends.
-pub(super) struct Receiver {
+pub(super) struct QuicReceiver {
     stream: quinn::RecvStream,
-    sieve: Sieve,
+    sieve: FrameSieve,
     first: FirstFrame,
 }
 
-impl quic::RecvStream for Receiver {
+impl quic::RecvStream for QuicReceiver {
     type Buf = Bytes;
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
@@ -263,7 +263,7 @@ impl quic::RecvStream for Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for QuicReceiver {
     fn drop(&mut self) {
         // An answer may be there before its request has come in whole: that is no error (RFC 9114 section 4.1).
         quic::RecvStream::stop_sending(self, Code::H3_NO_ERROR.value());
@@ -271,14 +271,14 @@ impl Drop for Receiver {
 }
 
 /// What a client is sent.
-pub(super) struct Sender {
+pub(super) struct QuicSender {
     stream: quinn::SendStream,
     writing: Option<WriteBuf<Bytes>>,
     /// Nothing was sent of an answer that is owed.
     is_silent: bool,
 }
 
-impl quic::SendStream<Bytes> for Sender {
+impl quic::SendStream<Bytes> for QuicSender {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
         while let Some(data) = self.writing.as_mut().filter(|data| data.has_remaining()) {
             let count = ready!(Pin::new(&mut self.stream).poll_write(cx, data.chunk())).map_err(unwritable)?;
@@ -309,7 +309,7 @@ impl quic::SendStream<Bytes> for Sender {
     }
 }
 
-impl Drop for Sender {
+impl Drop for QuicSender {
     fn drop(&mut self) {
         // quinn would end the stream in good order, and nothing at all is no answer.
         if self.is_silent {

@@ -25,36 +25,36 @@ const WITHOUT_MEANING: &[&str] =
 
 /// What the first bytes of a connection, or those after the last request, are.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Head<'a> {
+pub(super) enum ScannedHead<'a> {
     /// The beginning of what may become a plain request.
     Part,
     /// A plain request, all of it.
-    Plain(Plain<'a>),
+    Plain(PlainRequest<'a>),
     /// Something else.
     Other,
 }
 
 /// A plain request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Plain<'a> {
+pub(super) struct PlainRequest<'a> {
     /// Its header's bytes, the empty line included.
     pub(super) head_bytes: usize,
     /// Its body's bytes, which follow.
     pub(super) body_bytes: usize,
     /// `None`: something in it is out of the ordinary.
-    pub(super) simple: Option<Simple<'a>>,
+    pub(super) simple: Option<SimpleCommand<'a>>,
 }
 
 /// A request that asks for nothing out of the ordinary: it can be answered without a header map.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Simple<'a> {
-    Look(Look<'a>),
-    Change(Change<'a>),
+pub(crate) enum SimpleCommand<'a> {
+    Look(SimpleRead<'a>),
+    Change(SimpleWrite<'a>),
 }
 
 /// A read that asks for nothing out of the ordinary.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Look<'a> {
+pub(crate) struct SimpleRead<'a> {
     pub(crate) is_head: bool,
     pub(crate) target: &'a str,
     pub(crate) if_none_match: Option<&'a [u8]>,
@@ -63,7 +63,7 @@ pub(crate) struct Look<'a> {
 
 /// A write that asks for nothing out of the ordinary. The value is the request's body.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Change<'a> {
+pub(crate) struct SimpleWrite<'a> {
     pub(crate) is_delete: bool,
     pub(crate) target: &'a str,
     pub(crate) content_type: Option<&'a [u8]>,
@@ -72,7 +72,7 @@ pub(crate) struct Change<'a> {
 
 /// Fields that simple requests have, and those that say how the request itself is to be read.
 #[derive(Default)]
-struct Fields<'a> {
+struct PlainFields<'a> {
     hosts: u32,
     /// Whether not every name may stand in `Host`.
     checks_host: bool,
@@ -88,7 +88,7 @@ struct Fields<'a> {
     is_special_write: bool,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> PlainFields<'a> {
     /// `None`: the request is no plain one.
     fn of(headers: &[Header<'a>], limits: &EdgeLimits) -> Option<Self> {
         let mut fields = Self { checks_host: limits.hosts.is_some(), tells_origins: !limits.cors_origins.is_empty(), ..Self::default() };
@@ -132,34 +132,38 @@ fn length(digits: &[u8]) -> Option<usize> {
 }
 
 /// Looks at what has come so far.
-pub(super) fn look_at<'a>(bytes: &'a [u8], limits: &EdgeLimits) -> Head<'a> {
+pub(super) fn look_at<'a>(bytes: &'a [u8], limits: &EdgeLimits) -> ScannedHead<'a> {
     let mut headers = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut request = httparse::Request::new(&mut []);
     let head_bytes = match request.parse_with_uninit_headers(bytes, &mut headers) {
         Ok(Status::Complete(head_bytes)) if head_bytes <= limits.header_bytes && request.headers.len() <= limits.headers => head_bytes,
-        Ok(Status::Partial) if bytes.len() <= limits.header_bytes => return Head::Part,
-        _ => return Head::Other,
+        Ok(Status::Partial) if bytes.len() <= limits.header_bytes => return ScannedHead::Part,
+        _ => return ScannedHead::Other,
     };
-    plain(&request, head_bytes, limits).filter(|plain| head_bytes + plain.body_bytes <= bytes.len()).map_or(Head::Other, Head::Plain)
+    plain(&request, head_bytes, limits)
+        .filter(|plain| head_bytes + plain.body_bytes <= bytes.len())
+        .map_or(ScannedHead::Other, ScannedHead::Plain)
 }
 
-fn plain<'a>(request: &httparse::Request<'_, 'a>, head_bytes: usize, limits: &EdgeLimits) -> Option<Plain<'a>> {
+fn plain<'a>(request: &httparse::Request<'_, 'a>, head_bytes: usize, limits: &EdgeLimits) -> Option<PlainRequest<'a>> {
     let (method, target) = (request.method?, request.path?);
     let is_known = matches!(method, "GET" | "HEAD" | "PUT" | "POST" | "DELETE");
     let is_plain = request.version == Some(1) && is_known && target.starts_with('/');
-    let fields = Fields::of(request.headers, limits).filter(|_| is_plain)?;
+    let fields = PlainFields::of(request.headers, limits).filter(|_| is_plain)?;
     let simple = if fields.is_special { None } else { simple(method, target, &fields) };
-    Some(Plain { head_bytes, body_bytes: fields.length.unwrap_or(0), simple })
+    Some(PlainRequest { head_bytes, body_bytes: fields.length.unwrap_or(0), simple })
 }
 
-fn simple<'a>(method: &str, target: &'a str, fields: &Fields<'a>) -> Option<Simple<'a>> {
-    let &Fields { length, if_none_match, content_type, session, is_special_write, .. } = fields;
+fn simple<'a>(method: &str, target: &'a str, fields: &PlainFields<'a>) -> Option<SimpleCommand<'a>> {
+    let &PlainFields { length, if_none_match, content_type, session, is_special_write, .. } = fields;
     let is_write = !is_special_write && if_none_match.is_none();
     let has_no_body = length.unwrap_or(0) == 0;
     match method {
-        "GET" | "HEAD" if has_no_body => Some(Simple::Look(Look { is_head: method == "HEAD", target, if_none_match, session })),
-        "PUT" if is_write => Some(Simple::Change(Change { is_delete: false, target, content_type, session })),
-        "DELETE" if is_write && has_no_body => Some(Simple::Change(Change { is_delete: true, target, content_type, session })),
+        "GET" | "HEAD" if has_no_body => {
+            Some(SimpleCommand::Look(SimpleRead { is_head: method == "HEAD", target, if_none_match, session }))
+        }
+        "PUT" if is_write => Some(SimpleCommand::Change(SimpleWrite { is_delete: false, target, content_type, session })),
+        "DELETE" if is_write && has_no_body => Some(SimpleCommand::Change(SimpleWrite { is_delete: true, target, content_type, session })),
         _ => None,
     }
 }
@@ -191,32 +195,32 @@ mod tests {
 
     use super::*;
 
-    fn look(text: &str) -> Head<'_> {
+    fn look(text: &str) -> ScannedHead<'_> {
         look_at(text.as_bytes(), &EdgeLimits::default())
     }
 
     #[test]
     fn a_read_of_a_key_is_a_look_and_other_plain_requests_are_not() {
         let text = "GET /v1/kv/data/a HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"1\"\r\nContent-Length: 0\r\n\r\nGET";
-        let expected = Look { is_head: false, target: "/v1/kv/data/a", if_none_match: Some(b"\"1\""), session: None };
-        let simple = Some(Simple::Look(expected));
-        assert_eq!(look(text), Head::Plain(Plain { head_bytes: text.len() - 3, body_bytes: 0, simple }));
+        let expected = SimpleRead { is_head: false, target: "/v1/kv/data/a", if_none_match: Some(b"\"1\""), session: None };
+        let simple = Some(SimpleCommand::Look(expected));
+        assert_eq!(look(text), ScannedHead::Plain(PlainRequest { head_bytes: text.len() - 3, body_bytes: 0, simple }));
         for field in
             ["Range: bytes=0-1", "If-Match: \"1\"", "Authorization: Bearer x", "Isochrone-Consistency: quorum", "Not-Invented-Yet: 1"]
         {
             let text = format!("GET /a HTTP/1.1\r\nHost: x\r\n{field}\r\n\r\n");
-            assert!(matches!(look(&text), Head::Plain(Plain { simple: None, .. })), "{field}");
+            assert!(matches!(look(&text), ScannedHead::Plain(PlainRequest { simple: None, .. })), "{field}");
         }
         let put = "PUT /a HTTP/1.1\r\nhost: x\r\ncontent-length: 3\r\n\r\nabcd";
-        let simple = Some(Simple::Change(Change { is_delete: false, target: "/a", content_type: None, session: None }));
-        assert_eq!(look(put), Head::Plain(Plain { head_bytes: put.len() - 4, body_bytes: 3, simple }));
+        let simple = Some(SimpleCommand::Change(SimpleWrite { is_delete: false, target: "/a", content_type: None, session: None }));
+        assert_eq!(look(put), ScannedHead::Plain(PlainRequest { head_bytes: put.len() - 4, body_bytes: 3, simple }));
     }
 
     #[test]
     fn a_write_is_simple_where_nothing_in_its_header_changes_what_is_written() {
         let is_simple = |method: &str, field: &str| {
             let text = format!("{method} /a HTTP/1.1\r\nHost: x\r\n{field}\r\n\r\n");
-            matches!(look(&text), Head::Plain(Plain { simple: Some(Simple::Change(_)), .. }))
+            matches!(look(&text), ScannedHead::Plain(PlainRequest { simple: Some(SimpleCommand::Change(_)), .. }))
         };
         for field in ["Accept: */*", "Content-Type: text/plain", "Isochrone-Session: x", "User-Agent: Origin"] {
             assert!(is_simple("PUT", field) && is_simple("DELETE", field), "{field}");
@@ -261,26 +265,26 @@ mod tests {
         ];
         for field in fields {
             let text = format!("PUT /a HTTP/1.1\r\nHost: x\r\n{field}\r\n\r\nx");
-            assert_eq!(look(&text), Head::Other, "{field}");
+            assert_eq!(look(&text), ScannedHead::Other, "{field}");
         }
         for line in ["PATCH /a HTTP/1.1", "GET /a HTTP/1.0", "GET http://x/a HTTP/1.1", "OPTIONS * HTTP/1.1", "GET /a"] {
-            assert_eq!(look(&format!("{line}\r\nHost: x\r\n\r\n")), Head::Other, "{line}");
+            assert_eq!(look(&format!("{line}\r\nHost: x\r\n\r\n")), ScannedHead::Other, "{line}");
         }
-        assert_eq!(look("GET /a HTTP/1.1\r\n\r\n"), Head::Other, "no host");
-        assert_eq!(look("PUT /a HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nx"), Head::Other, "the body is still to come");
+        assert_eq!(look("GET /a HTTP/1.1\r\n\r\n"), ScannedHead::Other, "no host");
+        assert_eq!(look("PUT /a HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nx"), ScannedHead::Other, "the body is still to come");
     }
 
     #[test]
     fn a_header_within_the_limits_may_still_grow_and_one_beyond_them_is_left_alone() {
         let limits = EdgeLimits { header_bytes: 100, headers: 8, ..EdgeLimits::default() };
         let with = |bytes: usize| format!("GET /a HTTP/1.1\r\nHost: x\r\nx: {}", "x".repeat(bytes));
-        assert_eq!(look_at(with(10).as_bytes(), &limits), Head::Part);
-        assert_eq!(look_at(with(100).as_bytes(), &limits), Head::Other);
-        assert_eq!(look_at(format!("{}\r\n\r\n", with(100)).as_bytes(), &limits), Head::Other);
+        assert_eq!(look_at(with(10).as_bytes(), &limits), ScannedHead::Part);
+        assert_eq!(look_at(with(100).as_bytes(), &limits), ScannedHead::Other);
+        assert_eq!(look_at(format!("{}\r\n\r\n", with(100)).as_bytes(), &limits), ScannedHead::Other);
         let many = "x: y\r\n".repeat(8);
         assert_eq!(
             look_at(format!("GET / HTTP/1.1\r\nHost: x\r\n{many}\r\n").as_bytes(), &EdgeLimits { header_bytes: 1000, ..limits }),
-            Head::Other
+            ScannedHead::Other
         );
     }
 
@@ -297,7 +301,7 @@ mod tests {
         #[test]
         fn no_bytes_make_it_panic_and_none_are_counted_that_have_not_come(bytes: Vec<u8>, text in "(GET|PUT) /[a-z?]{0,3} HTTP/1.1\r\n(host: x\r\n)?(content-length: [0-9]{1,2}\r\n)?\r\n[a-z]{0,20}") {
             for bytes in [bytes.as_slice(), text.as_bytes()] {
-                if let Head::Plain(plain) = look_at(bytes, &EdgeLimits::default()) {
+                if let ScannedHead::Plain(plain) = look_at(bytes, &EdgeLimits::default()) {
                     prop_assert!(plain.head_bytes + plain.body_bytes <= bytes.len());
                     let whole = Bytes::copy_from_slice(&bytes[..plain.head_bytes + plain.body_bytes]);
                     prop_assert!(request_of(&whole, plain.head_bytes).is_some());

@@ -28,34 +28,34 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 
 use crate::activity::{Activity, Watched};
-use crate::api::{Api, Errand, Hit, without_body};
+use crate::api::{Api, MemoryHit, SimpleErrand, without_body};
 use crate::body::ResponseBody;
-use crate::connection::Alternative;
+use crate::connection::AlternativeService;
 use crate::limits::EdgeLimits;
 use crate::transport::Transport;
-use head::{Head, look_at, request_of};
-use outbox::{Framing, put_head};
+use head::{ScannedHead, look_at, request_of};
+use outbox::{AnswerFraming, put_head};
 
-pub(crate) use head::{Change, Look, Simple};
+pub(crate) use head::{SimpleCommand, SimpleRead, SimpleWrite};
 pub(crate) use outbox::end_with_length;
 pub use outbox::{Content, Outbox, begin, put_field};
 pub use wire::{Left, Wire};
 
 /// What is to be done next.
 #[expect(clippy::large_enum_variant, reason = "one at a time, on the stack of its thread")]
-enum Step {
+enum PlainStep {
     /// Everything that has come was answered.
     Read,
     Flush,
     /// The backend has to work on a request, which was taken from the buffer.
-    Run(Errand),
+    Run(SimpleErrand),
     /// The API has to answer the next request.
-    Ask(Asked),
+    Ask(WholeRequest),
     Leave,
 }
 
 /// A request whose bytes are all here.
-struct Asked {
+struct WholeRequest {
     head_bytes: usize,
     all_bytes: usize,
     /// Whether it is known that memory does not answer it.
@@ -66,49 +66,49 @@ struct Asked {
 pub(crate) async fn serve<T: Transport>(
     io: &mut Watched<T>,
     api: &Api,
-    alternative: &Alternative,
+    alternative: &AlternativeService,
     activity: &Arc<Activity>,
     limits: &EdgeLimits,
 ) -> Left {
-    let mut plain = Plain { wire: Wire::new(io, activity, limits.header_bytes), api, alternative, activity, limits };
+    let mut plain = PlainConnection { wire: Wire::new(io, activity, limits.header_bytes), api, alternative, activity, limits };
     // A connection that breaks is gone, which is an end like any other.
     plain.run().await.unwrap_or(Left::Done)
 }
 
-struct Plain<'a, T> {
+struct PlainConnection<'a, T> {
     wire: Wire<'a, T>,
     api: &'a Api,
-    alternative: &'a Alternative,
+    alternative: &'a AlternativeService,
     activity: &'a Arc<Activity>,
     limits: &'a EdgeLimits,
 }
 
-impl<T: Transport> Plain<'_, T> {
+impl<T: Transport> PlainConnection<'_, T> {
     async fn run(&mut self) -> io::Result<Left> {
         loop {
             self.wire.give_way().await;
             match self.step() {
-                Step::Flush => self.wire.flush().await?,
-                Step::Run(errand) => {
+                PlainStep::Flush => self.wire.flush().await?,
+                PlainStep::Run(errand) => {
                     if !self.carry_out(errand).await? {
                         self.wire.flush().await?;
                         return Ok(Left::Done);
                     }
                 }
-                Step::Ask(asked) => {
+                PlainStep::Ask(asked) => {
                     let Some(request) = self.take(&asked) else { break };
                     if !self.answer(request, asked.was_looked_up).await? {
                         self.wire.flush().await?;
                         return Ok(Left::Done);
                     }
                 }
-                Step::Read => {
+                PlainStep::Read => {
                     self.wire.flush().await?;
                     if !self.wire.read().await? {
                         return Ok(self.wire.leave());
                     }
                 }
-                Step::Leave => break,
+                PlainStep::Leave => break,
             }
         }
         self.wire.flush().await?;
@@ -117,48 +117,48 @@ impl<T: Transport> Plain<'_, T> {
 
     /// Answers hits for as long as there are any. A function of its own in every build, for its instructions are counted (`.ci/run`).
     #[inline(never)]
-    fn step(&mut self) -> Step {
+    fn step(&mut self) -> PlainStep {
         let alternative = self.alternative.load();
         while self.wire.has_header() {
             if self.activity.is_draining() {
-                return Step::Leave;
+                return PlainStep::Leave;
             }
             if self.wire.is_full() {
-                return Step::Flush;
+                return PlainStep::Flush;
             }
             let (waiting, outbox) = self.wire.parts();
             let plain = match look_at(waiting, self.limits) {
-                Head::Part => {
+                ScannedHead::Part => {
                     self.wire.is_part();
-                    return Step::Read;
+                    return PlainStep::Read;
                 }
-                Head::Other => return Step::Leave,
-                Head::Plain(plain) => plain,
+                ScannedHead::Other => return PlainStep::Leave,
+                ScannedHead::Plain(plain) => plain,
             };
             let (head_bytes, all_bytes) = (plain.head_bytes, plain.head_bytes + plain.body_bytes);
             let hit = match &plain.simple {
-                Some(Simple::Look(look)) => self.api.hit(look, alternative.as_deref(), T::SENDS_FILES, outbox.room()),
-                _ => Hit::NotPlain,
+                Some(SimpleCommand::Look(look)) => self.api.hit(look, alternative.as_deref(), T::SENDS_FILES, outbox.room()),
+                _ => MemoryHit::NotPlain,
             };
-            let Hit::Answered(body) = hit else {
+            let MemoryHit::Answered(body) = hit else {
                 let body = &waiting[head_bytes..all_bytes];
                 return match plain.simple.and_then(|simple| self.api.errand(&simple, body)) {
                     Some(errand) => {
                         self.wire.take(all_bytes);
-                        Step::Run(errand)
+                        PlainStep::Run(errand)
                     }
-                    None => Step::Ask(Asked { head_bytes, all_bytes, was_looked_up: matches!(hit, Hit::NotAtHand) }),
+                    None => PlainStep::Ask(WholeRequest { head_bytes, all_bytes, was_looked_up: matches!(hit, MemoryHit::NotAtHand) }),
                 };
             };
             outbox.push_content(body);
             self.wire.take(all_bytes);
             self.activity.end_header();
         }
-        Step::Read
+        PlainStep::Read
     }
 
     /// Takes a request out of the buffer; `None`: it is hyper that has to say what is wrong with it.
-    fn take(&mut self, asked: &Asked) -> Option<Request<Full<Bytes>>> {
+    fn take(&mut self, asked: &WholeRequest) -> Option<Request<Full<Bytes>>> {
         let bytes = Bytes::copy_from_slice(&self.wire.parts().0[..asked.all_bytes]);
         let request = request_of(&bytes, asked.head_bytes)?;
         self.wire.take(asked.all_bytes);
@@ -166,7 +166,7 @@ impl<T: Transport> Plain<'_, T> {
     }
 
     /// Has the backend work on a request, and answers it. `false`: the connection is to end.
-    async fn carry_out(&mut self, errand: Errand) -> io::Result<bool> {
+    async fn carry_out(&mut self, errand: SimpleErrand) -> io::Result<bool> {
         let (_working, owed) = (self.activity.work(), self.activity.owe());
         // Answers that are ready do not wait for one that may take its time.
         self.wire.flush().await?;
@@ -209,17 +209,17 @@ impl<T: Transport> Plain<'_, T> {
         let has_none = is_head || matches!(parts.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
         let whole = body.take_whole();
         let framing = match &whole {
-            _ if has_none => Framing::None,
-            Some(bytes) => Framing::Length(bytes.len()),
-            None => Framing::Chunks,
+            _ if has_none => AnswerFraming::None,
+            Some(bytes) => AnswerFraming::Length(bytes.len()),
+            None => AnswerFraming::Chunks,
         };
         let is_last = self.activity.is_draining() || parts.headers.contains_key(CONNECTION);
         let out = self.wire.parts().1.room();
         begin(out, parts.status, self.api.now(), self.alternative.load().as_deref());
         put_head(out, &parts.headers, framing, is_last);
         match (framing, whole) {
-            (Framing::Chunks, _) => Ok(self.send_chunks(&mut body).await? && !is_last),
-            (Framing::Length(_), Some(bytes)) => {
+            (AnswerFraming::Chunks, _) => Ok(self.send_chunks(&mut body).await? && !is_last),
+            (AnswerFraming::Length(_), Some(bytes)) => {
                 self.wire.parts().1.push(bytes);
                 Ok(!is_last)
             }

@@ -60,13 +60,13 @@ pub enum Content {
 }
 
 /// A part of what is to be sent.
-enum Piece {
+enum OutboxPiece {
     Bytes(Bytes),
     /// A file, of which so much was sent.
     File(Arc<CachedFile>, usize),
 }
 
-impl Piece {
+impl OutboxPiece {
     fn len(&self) -> usize {
         match self {
             Self::Bytes(bytes) => bytes.len(),
@@ -88,7 +88,7 @@ impl Piece {
 
 /// What can be sent at once.
 #[expect(clippy::large_enum_variant, reason = "one at a time, on the stack of its thread")]
-pub(super) enum Next<'a> {
+pub(super) enum NextSend<'a> {
     /// So many of these slices. A file may follow them.
     Slices([IoSlice<'a>; SLICES], usize, bool),
     /// A file, from there on.
@@ -98,7 +98,7 @@ pub(super) enum Next<'a> {
 /// What is to be sent, in order: the pieces, then the tail.
 #[derive(Default)]
 pub struct Outbox {
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<OutboxPiece>,
     tail: Vec<u8>,
     /// So much of the tail was sent.
     sent: usize,
@@ -106,7 +106,7 @@ pub struct Outbox {
 
 impl Outbox {
     pub(super) fn len(&self) -> usize {
-        self.pieces.iter().map(Piece::len).sum::<usize>() + self.tail.len() - self.sent
+        self.pieces.iter().map(OutboxPiece::len).sum::<usize>() + self.tail.len() - self.sent
     }
 
     /// Where an answer is written to.
@@ -121,21 +121,21 @@ impl Outbox {
         if bytes.len() <= COPIED_BYTES_MAX {
             return self.room().put_slice(&bytes);
         }
-        self.push_piece(Piece::Bytes(bytes));
+        self.push_piece(OutboxPiece::Bytes(bytes));
     }
 
     /// Adds a body.
     pub fn push_content(&mut self, content: Content) {
         match content {
             Content::Bytes(bytes) => self.push(bytes),
-            Content::File(file) => self.push_piece(Piece::File(file, 0)),
+            Content::File(file) => self.push_piece(OutboxPiece::File(file, 0)),
         }
     }
 
-    fn push_piece(&mut self, piece: Piece) {
+    fn push_piece(&mut self, piece: OutboxPiece) {
         if !self.tail.is_empty() {
             let tail = Bytes::from(std::mem::take(&mut self.tail));
-            self.pieces.push_back(Piece::Bytes(tail.slice(std::mem::take(&mut self.sent)..)));
+            self.pieces.push_back(OutboxPiece::Bytes(tail.slice(std::mem::take(&mut self.sent)..)));
         }
         self.pieces.push_back(piece);
     }
@@ -148,17 +148,17 @@ impl Outbox {
     }
 
     /// The first pieces, for one write. There must be something to send.
-    pub(super) fn next(&self) -> Next<'_> {
-        if let Some(Piece::File(file, sent)) = self.pieces.front() {
-            return Next::File(file, *sent);
+    pub(super) fn next(&self) -> NextSend<'_> {
+        if let Some(OutboxPiece::File(file, sent)) = self.pieces.front() {
+            return NextSend::File(file, *sent);
         }
         let mut slices = [IoSlice::new(&[]); SLICES];
-        let in_memory = self.pieces.iter().map_while(Piece::bytes);
+        let in_memory = self.pieces.iter().map_while(OutboxPiece::bytes);
         let has_file = self.pieces.iter().any(|piece| piece.bytes().is_none());
         let tail = if has_file { &[][..] } else { &self.tail[self.sent..] };
         let all = in_memory.chain([tail]).filter(|piece| !piece.is_empty());
         let count = slices.iter_mut().zip(all).map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
-        Next::Slices(slices, count, has_file)
+        NextSend::Slices(slices, count, has_file)
     }
 
     /// So many bytes were sent.
@@ -215,7 +215,7 @@ pub(crate) fn end_with_length(out: &mut Vec<u8>, length: usize) {
 
 /// How an answer's end is found (RFC 9112 section 6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(super) enum AnswerFraming {
     /// It has no body, whatever its fields say of one.
     None,
     Length(usize),
@@ -223,17 +223,18 @@ pub(super) enum Framing {
 }
 
 /// Writes an answer's fields, and how its end is found.
-pub(super) fn put_head(out: &mut Vec<u8>, headers: &HeaderMap, framing: Framing, is_last: bool) {
-    let is_ours =
-        |name: &http::HeaderName| *name == DATE || *name == TRANSFER_ENCODING || (*name == CONTENT_LENGTH && framing != Framing::None);
+pub(super) fn put_head(out: &mut Vec<u8>, headers: &HeaderMap, framing: AnswerFraming, is_last: bool) {
+    let is_ours = |name: &http::HeaderName| {
+        *name == DATE || *name == TRANSFER_ENCODING || (*name == CONTENT_LENGTH && framing != AnswerFraming::None)
+    };
     headers.iter().filter(|(name, _)| !is_ours(name)).for_each(|(name, value)| put_field(out, name.as_str(), value.as_bytes()));
     if is_last && !headers.contains_key(CONNECTION) {
         put_field(out, CONNECTION.as_str(), b"close");
     }
     match framing {
-        Framing::None => out.put_slice(b"\r\n"),
-        Framing::Length(length) => end_with_length(out, length),
-        Framing::Chunks => out.put_slice(b"transfer-encoding: chunked\r\n\r\n"),
+        AnswerFraming::None => out.put_slice(b"\r\n"),
+        AnswerFraming::Length(length) => end_with_length(out, length),
+        AnswerFraming::Chunks => out.put_slice(b"transfer-encoding: chunked\r\n\r\n"),
     }
 }
 
@@ -246,7 +247,7 @@ mod tests {
 
     const NOW: WallMicros = WallMicros(784_111_777_000_000);
 
-    fn head(status: StatusCode, framing: Framing, is_last: bool) -> String {
+    fn head(status: StatusCode, framing: AnswerFraming, is_last: bool) -> String {
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("7"))]);
         let mut out = Vec::new();
         begin(&mut out, status, NOW, None);
@@ -257,11 +258,11 @@ mod tests {
     #[test]
     fn a_header_says_once_where_its_body_ends() {
         let date = "date: Sun, 06 Nov 1994 08:49:37 GMT\r\n";
-        assert_eq!(head(StatusCode::OK, Framing::Length(3), false), format!("HTTP/1.1 200 OK\r\n{date}content-length: 3\r\n\r\n"));
+        assert_eq!(head(StatusCode::OK, AnswerFraming::Length(3), false), format!("HTTP/1.1 200 OK\r\n{date}content-length: 3\r\n\r\n"));
         let chunked = format!("HTTP/1.1 201 Created\r\n{date}connection: close\r\ntransfer-encoding: chunked\r\n\r\n");
-        assert_eq!(head(StatusCode::CREATED, Framing::Chunks, true), chunked);
+        assert_eq!(head(StatusCode::CREATED, AnswerFraming::Chunks, true), chunked);
         let of_head = format!("HTTP/1.1 200 OK\r\n{date}content-length: 7\r\n\r\n");
-        assert_eq!(head(StatusCode::OK, Framing::None, false), of_head, "what HEAD answers keeps the length that GET would have");
+        assert_eq!(head(StatusCode::OK, AnswerFraming::None, false), of_head, "what HEAD answers keeps the length that GET would have");
     }
 
     #[test]
@@ -284,8 +285,8 @@ mod tests {
         let mut sent = Vec::new();
         while outbox.len() > 0 {
             let all: Vec<u8> = match outbox.next() {
-                Next::Slices(slices, count, _) => slices[..count].iter().flat_map(|slice| slice.iter().copied()).take(7_001).collect(),
-                Next::File(file, at) => {
+                NextSend::Slices(slices, count, _) => slices[..count].iter().flat_map(|slice| slice.iter().copied()).take(7_001).collect(),
+                NextSend::File(file, at) => {
                     let mut part = vec![0; 7_001.min(file.bytes - at)];
                     file.file.read_exact_at(&mut part, at as u64).expect("read");
                     part

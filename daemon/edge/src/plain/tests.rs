@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::accept::Phase;
-use crate::connection::{Alternative, Shared, serve};
+use crate::connection::{AlternativeService, ConnectionShared, serve};
 use crate::meter::ConnectionMeter;
 use crate::protocol::Protocol;
 use crate::transport::Transport;
@@ -86,7 +86,8 @@ fn a_client_that_asks_without_end_leaves_others_their_turn_and_ends_with_the_lis
         runtime.block_on(async {
             let limits = EdgeLimits::default();
             let api = Api::new(Arc::new(Nobody), Arc::new(Auth::none()), limits.clone(), Arc::new(|| WallMicros(1)));
-            let shared = Shared { handler: api, limits, meter: ConnectionMeter::of("test"), alternative: Alternative::default() };
+            let shared =
+                ConnectionShared { handler: api, limits, meter: ConnectionMeter::of("test"), alternative: AlternativeService::default() };
             let (sender, phase) = watch::channel(Phase::Serving);
             let connection = tokio::spawn(serve(Endless(0), Protocol::Http1, Arc::new(shared), phase));
             sleep(Duration::from_millis(50)).await;

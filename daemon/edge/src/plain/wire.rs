@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
-use super::outbox::{BUFFER_BYTES, Next, Outbox, borrow_buffer, return_buffer};
+use super::outbox::{BUFFER_BYTES, NextSend, Outbox, borrow_buffer, return_buffer};
 use crate::activity::{Activity, Watched};
 use crate::transport::Transport;
 
@@ -158,8 +158,8 @@ impl<'a, T: Transport> Wire<'a, T> {
             };
             while self.outbox.len() > 0 {
                 let written = match self.outbox.next() {
-                    Next::File(file, at) => self.io.poll_send_file(cx, file, at),
-                    Next::Slices(slices, count, is_before_file) => match &slices[..count] {
+                    NextSend::File(file, at) => self.io.poll_send_file(cx, file, at),
+                    NextSend::Slices(slices, count, is_before_file) => match &slices[..count] {
                         [one] if is_before_file => self.io.poll_write_ahead(cx, one),
                         [one] => Pin::new(&mut *self.io).poll_write(cx, one),
                         many => Pin::new(&mut *self.io).poll_write_vectored(cx, many),

@@ -34,7 +34,7 @@ pub struct WatchEvent {
 }
 
 #[derive(Serialize)]
-struct Data<'a> {
+struct EventData<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,7 +105,7 @@ impl WatchEvent {
         };
         let (key, key_base64) = told(self.key.as_bytes());
         let (text, base64) = value.map_or((None, None), |value| told(value));
-        let data = Data { key, key_base64, etag: format!("\"{}\"", self.version), text, base64 };
+        let data = EventData { key, key_base64, etag: format!("\"{}\"", self.version), text, base64 };
         let data = serde_json::to_string(&data).expect("texts always are JSON");
         Bytes::from(format!("{}event: {name}\ndata: {data}\n\n", id_line(&self.cursor)))
     }

@@ -60,15 +60,15 @@ pub enum Told {
 }
 
 #[derive(Debug)]
-struct Shared {
-    queue: Mutex<Queue>,
+struct WatchShared {
+    queue: Mutex<EventQueue>,
     reader: AtomicWaker,
     room: Notify,
     bounds: WatchBounds,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct EventQueue {
     news: VecDeque<WatchNews>,
     bytes: usize,
     is_gone: bool,
@@ -76,26 +76,26 @@ struct Queue {
 
 /// The backend's end.
 #[derive(Debug, Clone)]
-pub struct WatchSender(Arc<Shared>);
+pub struct WatchSender(Arc<WatchShared>);
 
 /// The client's end. Dropping it ends the watch.
 #[derive(Debug)]
-pub struct WatchReceiver(Arc<Shared>);
+pub struct WatchReceiver(Arc<WatchShared>);
 
 /// The queue of one watcher.
 #[must_use]
 pub fn watch_queue(bounds: WatchBounds) -> (WatchSender, WatchReceiver) {
-    let shared = Arc::new(Shared { queue: Mutex::default(), reader: AtomicWaker::new(), room: Notify::new(), bounds });
+    let shared = Arc::new(WatchShared { queue: Mutex::default(), reader: AtomicWaker::new(), room: Notify::new(), bounds });
     (WatchSender(Arc::clone(&shared)), WatchReceiver(shared))
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+impl WatchShared {
+    fn lock(&self) -> MutexGuard<'_, EventQueue> {
         // Nothing between two statements leaves the queue half changed.
         lock(&self.queue)
     }
 
-    fn is_roomy(&self, queue: &Queue) -> bool {
+    fn is_roomy(&self, queue: &EventQueue) -> bool {
         queue.news.len() <= self.bounds.events / 2 && queue.bytes <= self.bounds.bytes / 2
     }
 }
@@ -179,7 +179,7 @@ impl WatchSender {
         self.0.lock().is_gone
     }
 
-    fn push(&self, queue: &mut Queue, news: WatchNews) -> Told {
+    fn push(&self, queue: &mut EventQueue, news: WatchNews) -> Told {
         if queue.is_gone {
             return Told::Gone;
         }
@@ -204,7 +204,7 @@ impl WatchReceiver {
         };
         queue.bytes -= news.bytes();
         if matches!(news, WatchNews::End(_)) {
-            *queue = Queue { is_gone: true, ..Queue::default() };
+            *queue = EventQueue { is_gone: true, ..EventQueue::default() };
         }
         if queue.is_gone || self.0.is_roomy(&queue) {
             self.0.room.notify_one();
@@ -229,7 +229,7 @@ impl WatchReceiver {
 
 impl Drop for WatchReceiver {
     fn drop(&mut self) {
-        *self.0.lock() = Queue { is_gone: true, ..Queue::default() };
+        *self.0.lock() = EventQueue { is_gone: true, ..EventQueue::default() };
         self.0.room.notify_one();
     }
 }

@@ -47,13 +47,13 @@ use peers::BackupAsk;
 pub use steps::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, PageSource, StrongCut};
 
 use crate::cluster::local::LocalNode;
-use crate::cluster::stamp::Stamps;
-use crate::cluster::view::View;
+use crate::cluster::stamp::WriteStamps;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
 use crate::eventual::take::WritePath;
 use crate::options::NodeOptions;
-use crate::strong::Strong;
+use crate::strong::QuorumEngine;
 use crate::strong::path::StrongPath;
 use crate::wire::encode;
 
@@ -83,11 +83,11 @@ struct BackupContext<'a> {
     options: &'a NodeOptions,
     wall: &'a WallClock,
     mesh: &'a Mesh,
-    view: &'a ArcSwap<View>,
+    view: &'a ArcSwap<ClusterView>,
     store: &'a Store,
-    stamps: &'a Stamps,
+    stamps: &'a WriteStamps,
     shown_through: Box<dyn Fn() -> Hlc + Send + Sync + 'a>,
-    strong: &'a Arc<Strong>,
+    strong: &'a Arc<QuorumEngine>,
     state: &'a BackupState,
 }
 

@@ -11,15 +11,15 @@ use crate::cluster::local::LocalNode;
 const REMIND_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 /// From when until when a certificate is good, in seconds since 1970.
-type Validity = (i64, i64);
+type CertificateValidity = (i64, i64);
 
 /// Whether less than a third of its life is left.
-fn is_due((begins, ends): Validity, now: WallMicros) -> bool {
+fn is_due((begins, ends): CertificateValidity, now: WallMicros) -> bool {
     let now = i64::try_from(now.0 / 1_000_000).unwrap_or(i64::MAX);
     ends.saturating_sub(now) < ends.saturating_sub(begins) / 3
 }
 
-fn told((begins, ends): Validity, now: WallMicros) -> String {
+fn told((begins, ends): CertificateValidity, now: WallMicros) -> String {
     let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(u64::try_from(ends).unwrap_or(0)));
     if is_due((begins, ends), now) {
         format!(

@@ -19,7 +19,7 @@ pub struct EmulatedNetwork {
 
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Cut {
+enum LinkCut {
     None,
     Outgoing,
     Incoming,
@@ -29,10 +29,10 @@ enum Cut {
 /// What may be asked for: a region (all its daemons) or one address, and what is to change.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
+struct LinkChange {
     region: Option<Region>,
     address: Option<SocketAddr>,
-    cut: Option<Cut>,
+    cut: Option<LinkCut>,
     one_way_ms: Option<f64>,
     jitter_ms: Option<f64>,
     loss: Option<f64>,
@@ -103,7 +103,7 @@ impl EmulatedNetwork {
     /// # Errors
     /// A text for the operator; nothing was changed.
     pub(crate) fn change(&self, wanted: serde_json::Value) -> Result<(), InvalidLink> {
-        let wanted: Wanted = serde_json::from_value(wanted)?;
+        let wanted: LinkChange = serde_json::from_value(wanted)?;
         let addresses: Vec<SocketAddr> = match (&wanted.region, wanted.address) {
             (Some(region), None) => lock(&self.regions).iter().filter(|(_, r)| *r == region).map(|(a, _)| *a).collect(),
             (None, Some(address)) => vec![address],
@@ -122,19 +122,19 @@ impl EmulatedNetwork {
         Ok(())
     }
 
-    fn cut(&self, address: SocketAddr, cut: Option<Cut>) {
+    fn cut(&self, address: SocketAddr, cut: Option<LinkCut>) {
         let Some(cut) = cut else { return };
         self.emulation.heal(address);
         match cut {
-            Cut::None => {}
-            Cut::Outgoing => self.emulation.cut(address, Direction::Outgoing),
-            Cut::Incoming => self.emulation.cut(address, Direction::Incoming),
-            Cut::Both => self.emulation.cut(address, Direction::Both),
+            LinkCut::None => {}
+            LinkCut::Outgoing => self.emulation.cut(address, Direction::Outgoing),
+            LinkCut::Incoming => self.emulation.cut(address, Direction::Incoming),
+            LinkCut::Both => self.emulation.cut(address, Direction::Both),
         }
     }
 }
 
-fn shape(wanted: &Wanted, before: LinkShape) -> Result<LinkShape, InvalidLink> {
+fn shape(wanted: &LinkChange, before: LinkShape) -> Result<LinkShape, InvalidLink> {
     let span = |ms: Option<f64>, before: Duration| match ms {
         None => Ok(before),
         Some(ms) if (0.0..=60_000.0).contains(&ms) => Ok(Duration::from_secs_f64(ms / 1e3)),

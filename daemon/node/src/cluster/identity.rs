@@ -65,7 +65,7 @@ pub enum IdentityError {
 
 /// What the store of a node says at its start.
 #[derive(Debug, Clone)]
-pub(crate) struct Recalled {
+pub(crate) struct RecalledIdentity {
     /// The store's own id.
     pub(crate) store: StoreId,
     /// This start's number.
@@ -80,7 +80,7 @@ pub(crate) struct Recalled {
 ///
 /// # Errors
 /// [`IdentityError`]; no message may be sent then.
-pub(crate) async fn recall(store: &Store, node: NodeId, seed: u64) -> Result<Recalled, IdentityError> {
+pub(crate) async fn recall(store: &Store, node: NodeId, seed: u64) -> Result<RecalledIdentity, IdentityError> {
     match read::<NodeId>(store, &NODE, "node id")? {
         Some(found) if found != node => return Err(IdentityError::OtherNode { found, expected: node }),
         _ => {}
@@ -98,7 +98,7 @@ pub(crate) async fn recall(store: &Store, node: NodeId, seed: u64) -> Result<Rec
     let written: Hlc = read(store, &HLC_HIGH, "latest time")?.unwrap_or_default();
     let promised: Hlc = read(store, &PROMISED, "promised time")?.unwrap_or_default();
     let trimmed = read(store, &TRIMMED, "trimmed place")?.unwrap_or_default();
-    Ok(Recalled { store: store_id, incarnation, last: written.max(promised), trimmed })
+    Ok(RecalledIdentity { store: store_id, incarnation, last: written.max(promised), trimmed })
 }
 
 /// Notes that there is a strong store beside this one, which is new if `is_new`; returns once that is on disk.

@@ -16,9 +16,9 @@ use isochrone_ident::WallMicros;
 use tokio::sync::watch;
 
 use crate::cluster::clock::SteadyClock;
-use crate::cluster::stamp::Stamps;
-use crate::cluster::traffic::Traffic;
-use crate::cluster::view::View;
+use crate::cluster::stamp::WriteStamps;
+use crate::cluster::traffic::RegionTraffic;
+use crate::cluster::view::ClusterView;
 use crate::options::Environment;
 use crate::options::NodeOptions;
 
@@ -30,11 +30,11 @@ pub(crate) struct LocalNode {
     pub(crate) environment: Environment,
     pub(crate) mesh: Mesh,
     pub(crate) council: Council,
-    pub(crate) view: ArcSwap<View>,
+    pub(crate) view: ArcSwap<ClusterView>,
     pub(crate) view_changed: watch::Sender<u64>,
     pub(crate) clock: Arc<SteadyClock>,
-    pub(crate) stamps: Stamps,
-    pub(crate) traffic: Traffic,
+    pub(crate) stamps: WriteStamps,
+    pub(crate) traffic: RegionTraffic,
     pub(crate) stop: watch::Sender<bool>,
     /// Reasons for which this daemon may have to go: removals that it was told of and that have not come to nothing yet, another cluster of the same name.
     pub(crate) parting: AtomicU64,

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::local::LocalNode;
 use crate::wire::error::ExchangeError;
-use crate::wire::{self, Feed};
+use crate::wire::{self, FeedMessage};
 
 /// Small enough for the smallest frame, and to cross a slow link within a deadline.
 const PIECE_BYTES: usize = 32 << 10;
@@ -26,7 +26,7 @@ pub(crate) fn feed_frames(batch: Bytes, frame_bytes: usize) -> Vec<Bytes> {
         return vec![batch];
     }
     let last = pieces(&batch).len() - 1;
-    pieces(&batch).enumerate().map(|(number, bytes)| wire::encode(&Feed::Piece { bytes, is_last: number == last })).collect()
+    pieces(&batch).enumerate().map(|(number, bytes)| wire::encode(&FeedMessage::Piece { bytes, is_last: number == last })).collect()
 }
 
 /// Puts a piece behind those that have come.

@@ -6,25 +6,25 @@ use std::sync::Mutex;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros, lock};
 use isochrone_replica::{Clock, ClockAhead, ClockLimits, Observed};
 
-struct Inner {
+struct StampsInner {
     clock: Clock,
     in_flight: BTreeSet<Hlc>,
 }
 
 /// Gives every write its version (E3, E4) and remembers it until the write is in the operation log.
-pub(crate) struct Stamps {
+pub(crate) struct WriteStamps {
     node: NodeId,
     incarnation: Incarnation,
-    inner: Mutex<Inner>,
+    inner: Mutex<StampsInner>,
 }
 
-impl Stamps {
+impl WriteStamps {
     /// Stamps that go on after `last`, the highest time that an earlier run left on disk.
     pub(crate) fn new(node: NodeId, incarnation: Incarnation, last: Hlc, limits: ClockLimits) -> Self {
-        Self { node, incarnation, inner: Mutex::new(Inner { clock: Clock::new(last, limits), in_flight: BTreeSet::new() }) }
+        Self { node, incarnation, inner: Mutex::new(StampsInner { clock: Clock::new(last, limits), in_flight: BTreeSet::new() }) }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, StampsInner> {
         lock(&self.inner)
     }
 
@@ -73,8 +73,8 @@ impl Stamps {
 mod tests {
     use super::*;
 
-    fn stamps() -> Stamps {
-        Stamps::new(NodeId(1), Incarnation(1), Hlc::ZERO, ClockLimits::default())
+    fn stamps() -> WriteStamps {
+        WriteStamps::new(NodeId(1), Incarnation(1), Hlc::ZERO, ClockLimits::default())
     }
 
     #[test]

@@ -10,26 +10,26 @@ use super::key_sample::{KeySample, KeySampler, SampledRequest};
 
 /// Counts of requests, of this node and of those that it hears. Cloning shares them.
 #[derive(Clone)]
-pub(crate) struct Traffic(Arc<Counts>);
+pub(crate) struct RegionTraffic(Arc<TrafficCounts>);
 
-struct Counts {
+struct TrafficCounts {
     region: Region,
     own: AtomicU64,
     sampler: KeySampler,
-    others: Mutex<BTreeMap<NodeId, Count>>,
+    others: Mutex<BTreeMap<NodeId, MemberCount>>,
 }
 
 /// One member's count: its restarts begin anew, the total does not.
-struct Count {
+struct MemberCount {
     region: Region,
     total: u64,
     last: u64,
 }
 
-impl Traffic {
+impl RegionTraffic {
     /// Counts of a node in `region`, all zero.
     pub(crate) fn new(region: Region) -> Self {
-        Self(Arc::new(Counts { region, own: AtomicU64::new(0), sampler: KeySampler::new(), others: Mutex::default() }))
+        Self(Arc::new(TrafficCounts { region, own: AtomicU64::new(0), sampler: KeySampler::new(), others: Mutex::default() }))
     }
 
     /// One more request of a client of this node.
@@ -57,7 +57,7 @@ impl Traffic {
     /// A member has had that many requests since it started.
     pub(crate) fn heard(&self, node: NodeId, region: &Region, requests: u64) {
         let mut others = lock(&self.0.others);
-        let count = others.entry(node).or_insert_with(|| Count { region: region.clone(), total: 0, last: 0 });
+        let count = others.entry(node).or_insert_with(|| MemberCount { region: region.clone(), total: 0, last: 0 });
         count.total += if requests >= count.last { requests - count.last } else { requests };
         count.last = requests;
     }
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn a_members_restart_does_not_take_back_what_it_counted() {
         let region = |name| Region::new(name).expect("a region");
-        let traffic = Traffic::new(region("us-east"));
+        let traffic = RegionTraffic::new(region("us-east"));
         traffic.count();
         for requests in [5, 9, 2] {
             traffic.heard(NodeId(7), &region("eu-west"), requests);

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The cluster as of one council decision.
 #[derive(Debug, Clone)]
-pub(crate) struct View {
+pub(crate) struct ClusterView {
     /// Number of the council's decisions that this reflects.
     pub(crate) applied: u64,
     /// The members.
@@ -31,7 +31,7 @@ pub(crate) struct View {
 
 /// The replicas that a request must know of: a slot's, cut to the number that the namespace asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Replicas {
+pub(crate) struct KeyReplicas {
     /// Those that hold everything: reads go to them.
     pub(crate) read: Vec<NodeId>,
     /// Those that a move is filling, without the ones above.
@@ -44,7 +44,7 @@ fn serves(placement: &Placement, me: NodeId) -> u64 {
     xxh3_64(&Slot::all().map(place).collect::<Vec<u8>>())
 }
 
-impl View {
+impl ClusterView {
     /// The view of a council state; the cluster file in it was checked before it was proposed.
     pub(crate) fn of(state: &ClusterState, me: NodeId) -> Self {
         let spec = ClusterSpec::parse(&state.file.text, "the cluster file in force").unwrap_or_else(|problems| {
@@ -97,7 +97,7 @@ impl View {
     }
 
     /// The replicas of a namespace's keys in a slot.
-    pub(crate) fn replicas(&self, ns: &Namespace, slot: Slot) -> Replicas {
+    pub(crate) fn replicas(&self, ns: &Namespace, slot: Slot) -> KeyReplicas {
         let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
         let class = &self.placement.eventual;
         let read: Vec<NodeId> = class.read_set(slot).take(count).collect();
@@ -105,7 +105,7 @@ impl View {
             (_, Some(next)) => next.take(count).filter(|n| !read.contains(n)).collect(),
             (_, None) => Vec::new(),
         };
-        Replicas { read, joining }
+        KeyReplicas { read, joining }
     }
 
     /// The replica sets of each of which a quorum write needs a majority: one, or two while the slot moves.

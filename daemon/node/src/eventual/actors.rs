@@ -21,12 +21,12 @@ const EVICTABLE_LIFE: FactKey = FactKey::fixed("life/evictable");
 
 /// The actors of one run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Actors {
+pub(crate) struct OwnActors {
     durable: Actor,
     evictable: Actor,
 }
 
-impl Actors {
+impl OwnActors {
     /// Finds the lives that go on, draws those that begin; returns once that is on disk, before any dot is given out.
     ///
     /// # Errors

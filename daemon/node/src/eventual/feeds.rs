@@ -14,20 +14,20 @@ use isochrone_store::Store;
 use isochrone_store::{Durability, Placed, RequestKey, Write, WriteSet};
 use tokio::sync::{OwnedMutexGuard, watch};
 
-use super::pull::Name;
+use super::pull::RecordName;
 use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
 use crate::cluster::local::stopped;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::take::WritePath;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
-use crate::wire::frames::Frames;
-use crate::wire::{self, Answered, Feed, FeedAnswer, Item, What};
+use crate::wire::frames::FrameQueue;
+use crate::wire::{self, AnsweredRequest, FeedAnswer, FeedItem, FeedMessage, ItemBody};
 
 /// Merges peers' operation logs into the store, and notes their heartbeats.
 pub(crate) struct FeedReceiver {
@@ -36,12 +36,12 @@ pub(crate) struct FeedReceiver {
     pub(crate) states: Arc<StateExchange>,
     pub(crate) writes: Arc<WritePath>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
-    pub(crate) feeds: Feeds,
+    pub(crate) feeds: IncomingFeeds,
     pub(crate) store: Store,
 }
 
 #[derive(Default)]
-struct Line {
+struct FeedLine {
     turn: Arc<tokio::sync::Mutex<()>>,
     newest: u64,
 }
@@ -49,23 +49,23 @@ struct Line {
 /// Lets one stream a peer be served at a time. A newer stream ends the older one and waits until nothing of it is under way any
 /// more: else a state that the older one still carried could be merged after its peer has learned, from the newer one, that all is
 /// delivered, and after a tombstone that beat it has been forgotten (E7).
-pub(crate) struct Feeds {
-    lines: Mutex<BTreeMap<NodeId, Line>>,
+pub(crate) struct IncomingFeeds {
+    lines: Mutex<BTreeMap<NodeId, FeedLine>>,
     changed: watch::Sender<u64>,
 }
 
-struct Turn {
+struct FeedTurn {
     number: u64,
     _alone: OwnedMutexGuard<()>,
 }
 
-impl Feeds {
+impl IncomingFeeds {
     /// No streams yet.
     pub(crate) fn new() -> Self {
         Self { lines: Mutex::default(), changed: watch::Sender::new(0) }
     }
 
-    async fn enter(&self, peer: NodeId) -> Turn {
+    async fn enter(&self, peer: NodeId) -> FeedTurn {
         let (number, turn) = {
             let mut lines = lock(&self.lines);
             let line = lines.entry(peer).or_default();
@@ -73,18 +73,18 @@ impl Feeds {
             (line.newest, Arc::clone(&line.turn))
         };
         self.changed.send_modify(|n| *n += 1);
-        Turn { number, _alone: turn.lock_owned().await }
+        FeedTurn { number, _alone: turn.lock_owned().await }
     }
 
-    fn is_superseded(&self, peer: NodeId, turn: &Turn) -> bool {
+    fn is_superseded(&self, peer: NodeId, turn: &FeedTurn) -> bool {
         lock(&self.lines).get(&peer).is_some_and(|line| line.newest > turn.number)
     }
 }
 
 /// What a frame asks for.
-enum Work {
+enum FrameWork {
     /// To be done in the order of the frames.
-    InTurn(BoxFuture<'static, Done>),
+    InTurn(BoxFuture<'static, FrameDone>),
     /// To compare with the sender, which has trimmed its log up to there.
     CatchUp(Sequence),
     /// Nothing before the next piece has come.
@@ -92,7 +92,7 @@ enum Work {
 }
 
 /// What comes out of a frame once everything before it on the stream has come out.
-enum Done {
+enum FrameDone {
     Answer(FeedAnswer),
     Heard(Heard, Epoch),
 }
@@ -102,8 +102,8 @@ impl FeedReceiver {
     pub(crate) async fn receive_feed(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let turn = self.feeds.enter(peer.node).await;
         let (mut answers, frames) = channel.split();
-        let mut frames = Frames::of(frames);
-        let mut waiting: FuturesOrdered<BoxFuture<'static, Done>> = FuturesOrdered::new();
+        let mut frames = FrameQueue::of(frames);
+        let mut waiting: FuturesOrdered<BoxFuture<'static, FrameDone>> = FuturesOrdered::new();
         let mut pieces = Vec::new();
         let mut catching_up = FuturesUnordered::new();
         let (mut changed, mut stopping) = (self.feeds.changed.subscribe(), self.local.stopping());
@@ -119,10 +119,10 @@ impl FeedReceiver {
                 Some(answer) = catching_up.next(), if !catching_up.is_empty() => if answers.send(wire::encode(&answer)).await.is_err() { break },
                 frame = frames.next(), if waiting.len() < self.local.options.window => match frame {
                     Some(Ok(bytes)) => match self.frame(&peer, &bytes, &mut pieces) {
-                        Ok(Work::Nothing) => {}
-                        Ok(Work::InTurn(work)) => waiting.push_back(work),
+                        Ok(FrameWork::Nothing) => {}
+                        Ok(FrameWork::InTurn(work)) => waiting.push_back(work),
                         // Beside the writes that come in: it may take minutes.
-                        Ok(Work::CatchUp(through)) => {
+                        Ok(FrameWork::CatchUp(through)) => {
                             catching_up.clear();
                             catching_up.push(Arc::clone(&self.anti_entropy).catch_up_after_lapse(peer.node, through));
                         }
@@ -139,37 +139,37 @@ impl FeedReceiver {
         while waiting.next().await.is_some() {}
     }
 
-    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &PeerBytes, pieces: &mut Vec<u8>) -> Result<Work, ExchangeError> {
+    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &PeerBytes, pieces: &mut Vec<u8>) -> Result<FrameWork, ExchangeError> {
         let mut feed = wire::read(bytes)?;
-        if let Feed::Piece { bytes: piece, is_last } = &feed {
+        if let FeedMessage::Piece { bytes: piece, is_last } = &feed {
             crate::cluster::pieces::gather(pieces, piece, self.local.options.frame_bytes)?;
             if *is_last {
                 feed = wire::read(&bytes.with(std::mem::take(pieces).into()))?;
             }
         }
         match feed {
-            Feed::Piece { .. } => Ok(Work::Nothing),
-            Feed::Heartbeat { heard, epoch, requests } => {
+            FeedMessage::Piece { .. } => Ok(FrameWork::Nothing),
+            FeedMessage::Heartbeat { heard, epoch, requests } => {
                 self.local.traffic.heard(peer.node, &peer.region, requests);
-                Ok(Work::InTurn(Box::pin(std::future::ready(Done::Heard(heard, epoch)))))
+                Ok(FrameWork::InTurn(Box::pin(std::future::ready(FrameDone::Heard(heard, epoch)))))
             }
-            Feed::Lapsed { through } => Ok(Work::CatchUp(through)),
-            Feed::Batch { through, items, answers } => {
+            FeedMessage::Lapsed { through } => Ok(FrameWork::CatchUp(through)),
+            FeedMessage::Batch { through, items, answers } => {
                 let context = Arc::clone(self);
                 let peer = peer.clone();
-                Ok(Work::InTurn(Box::pin(async move { Done::Answer(context.take_batch(&peer, through, items, answers).await) })))
+                Ok(FrameWork::InTurn(Box::pin(async move { FrameDone::Answer(context.take_batch(&peer, through, items, answers).await) })))
             }
         }
     }
 
     /// Sends what is due. `false` ends the stream.
-    async fn settle_feed(&self, peer: &PeerIdentity, done: Done, answers: &mut ChannelSender) -> bool {
+    async fn settle_feed(&self, peer: &PeerIdentity, done: FrameDone, answers: &mut ChannelSender) -> bool {
         match done {
-            Done::Heard(heard, epoch) => {
+            FrameDone::Heard(heard, epoch) => {
                 self.hear(peer.node, heard, epoch);
                 true
             }
-            Done::Answer(answer) => {
+            FrameDone::Answer(answer) => {
                 let refused = matches!(answer, FeedAnswer::Refused { .. });
                 answers.send(wire::encode(&answer)).await.is_ok() && !refused
             }
@@ -187,7 +187,7 @@ impl FeedReceiver {
     }
 
     /// Makes a batch durable here, all or nothing.
-    async fn take_batch(&self, peer: &PeerIdentity, through: Sequence, items: Vec<Item>, answers: Vec<Answered>) -> FeedAnswer {
+    async fn take_batch(&self, peer: &PeerIdentity, through: Sequence, items: Vec<FeedItem>, answers: Vec<AnsweredRequest>) -> FeedAnswer {
         let epoch = self.local.view.load().phase_number();
         match self.try_take(peer.node, items, answers).await {
             Ok(()) => FeedAnswer::Acknowledged { through, epoch },
@@ -199,8 +199,13 @@ impl FeedReceiver {
         }
     }
 
-    async fn try_take(&self, peer: NodeId, mut items: Vec<Item>, answers: Vec<Answered>) -> Result<(), (&'static str, ExchangeError)> {
-        self.states.observe_latest(items.iter().map(Item::latest).max()).map_err(|reason| ("clock", reason))?;
+    async fn try_take(
+        &self,
+        peer: NodeId,
+        mut items: Vec<FeedItem>,
+        answers: Vec<AnsweredRequest>,
+    ) -> Result<(), (&'static str, ExchangeError)> {
+        self.states.observe_latest(items.iter().map(FeedItem::latest).max()).map_err(|reason| ("clock", reason))?;
         if items.is_empty() {
             return Ok(());
         }
@@ -208,11 +213,11 @@ impl FeedReceiver {
             return Err(("causes", ExchangeError::LateCauses(item.key.clone())));
         }
         self.writes.undo_repeats(&mut items, &answers).await.map_err(|reason| ("store", reason))?;
-        let names: Vec<Name> = items.iter().map(|item| (item.ns.clone(), item.kind, item.key.clone())).collect();
+        let names: Vec<RecordName> = items.iter().map(|item| (item.ns.clone(), item.kind, item.key.clone())).collect();
         let set = self.batch_set(items, answers).map_err(|reason| ("namespace", reason))?;
         let Err(set) = self.store.commit_in_memory(set, || Box::new(|_| ())) else { return Ok(()) };
         let committed = self.store.commit(set).await.map_err(|e| ("store", e.into()))?;
-        let gaps: BTreeSet<Name> =
+        let gaps: BTreeSet<RecordName> =
             names.into_iter().zip(&committed.outcomes).filter(|(_, outcome)| outcome.gap).map(|(name, _)| name).collect();
         if gaps.is_empty() || self.local.options.breaks(Mutation::IgnoreGaps) {
             return Ok(());
@@ -221,7 +226,7 @@ impl FeedReceiver {
     }
 
     /// Takes the states of keys of which some write is missing here from the peer whose write rests on it (E2): its state has both.
-    async fn close_gaps(&self, peer: NodeId, names: Vec<Name>) -> Result<(), ExchangeError> {
+    async fn close_gaps(&self, peer: NodeId, names: Vec<RecordName>) -> Result<(), ExchangeError> {
         metrics::counter!("isochrone_node_feed_gaps_total").increment(names.len() as u64);
         let pulled = self.states.pull(peer, &names, Traffic::Foreground).await?;
         self.states.observe_times(&pulled.entries)?;
@@ -230,23 +235,23 @@ impl FeedReceiver {
 
     /// The commit that takes what a peer has sent. A namespace that this node has not heard of yet is refused: the peer tries again, and
     /// the council's word arrives meanwhile.
-    fn batch_set(&self, items: Vec<Item>, answers: Vec<Answered>) -> Result<WriteSet, ExchangeError> {
+    fn batch_set(&self, items: Vec<FeedItem>, answers: Vec<AnsweredRequest>) -> Result<WriteSet, ExchangeError> {
         let view = self.local.view.load();
         let mut relaxed = true;
         let mut entries = Vec::with_capacity(items.len());
-        for Item { ns, kind, key, what } in items {
+        for FeedItem { ns, kind, key, what } in items {
             let spec = view.namespace(&ns).ok_or_else(|| ExchangeError::UnknownNamespace(ns.clone()))?;
             let evictable = spec.keeping == Keeping::Evictable;
             relaxed &= evictable;
             let write = match what {
-                What::State(record) => Write::Merge(record),
-                What::Delta { version, delta, causes } => Write::Apply { version, delta, causes },
+                ItemBody::State(record) => Write::Merge(record),
+                ItemBody::Delta { version, delta, causes } => Write::Apply { version, delta, causes },
             };
-            entries.push(Placed { slot: View::slot(&ns, key.as_bytes()), ns, kind, key, write, evictable });
+            entries.push(Placed { slot: ClusterView::slot(&ns, key.as_bytes()), ns, kind, key, write, evictable });
         }
         // A peer can't have them kept for longer than this node's own.
         let latest = self.local.now().plus_millis(millis(self.local.options.idempotency_ttl) + self.local.options.clock.ahead_ms_max);
-        let learned = |told: Answered| Some((RequestKey::new(told.request).ok()?, told.answer, told.until.min(latest)));
+        let learned = |told: AnsweredRequest| Some((RequestKey::new(told.request).ok()?, told.answer, told.until.min(latest)));
         Ok(WriteSet {
             entries,
             learned: answers.into_iter().filter_map(learned).collect(),

@@ -21,9 +21,9 @@ use isochrone_replica::Entry;
 use isochrone_store::Store;
 
 use crate::cluster::local::LocalNode;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::merge::Doomed;
+use crate::eventual::merge::DoomedRecord;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
@@ -37,7 +37,7 @@ const FETCHES_AT_A_TIME: usize = 4;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A place in a slot: the key after which a page begins.
-type Place = Option<(Namespace, Kind, Key)>;
+type SlotCursor = Option<(Namespace, Kind, Key)>;
 
 /// Fills the store with the slots that this node gains.
 pub(crate) struct SlotFiller {
@@ -45,20 +45,20 @@ pub(crate) struct SlotFiller {
     pub(crate) watermarks: Arc<MemberWatermarks>,
     pub(crate) states: Arc<StateExchange>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
-    pub(crate) filled: Mutex<Filled>,
+    pub(crate) filled: Mutex<FilledSlots>,
     pub(crate) store: Store,
 }
 
 /// The slots that this node was filled with in the move away from one epoch. Kept in memory: after a restart it is filled once more.
 #[derive(Default)]
-pub(crate) struct Filled {
+pub(crate) struct FilledSlots {
     epoch: Epoch,
     slots: BTreeSet<Slot>,
     /// Slots that were fetched whole, and from whom, and are yet to be compared with others.
     fetched: BTreeMap<Slot, NodeId>,
 }
 
-impl Filled {
+impl FilledSlots {
     fn at(&mut self, epoch: Epoch) -> &mut Self {
         if self.epoch != epoch {
             *self = Self { epoch, ..Self::default() };
@@ -97,26 +97,26 @@ pub(crate) async fn fill(context: Arc<SlotFiller>) {
 }
 
 /// Slots that can be filled from the same replicas.
-struct Batch {
+struct FillBatch {
     sources: Vec<NodeId>,
     slots: VecDeque<Slot>,
 }
 
-fn batches(context: &SlotFiller, todo: Vec<Slot>) -> Vec<Batch> {
+fn batches(context: &SlotFiller, todo: Vec<Slot>) -> Vec<FillBatch> {
     let view = context.local.view.load_full();
     let mut by_sources: BTreeMap<Vec<NodeId>, Vec<Slot>> = BTreeMap::new();
     for slot in todo {
         by_sources.entry(context.local.mesh.rank(&view.sources(slot))).or_default().push(slot);
     }
     let split = |(sources, slots): (Vec<NodeId>, Vec<Slot>)| {
-        let batch = |slots: &[Slot]| Batch { sources: sources.clone(), slots: slots.iter().copied().collect() };
-        slots.chunks(SLOTS_A_FETCH).map(batch).collect::<Vec<Batch>>()
+        let batch = |slots: &[Slot]| FillBatch { sources: sources.clone(), slots: slots.iter().copied().collect() };
+        slots.chunks(SLOTS_A_FETCH).map(batch).collect::<Vec<FillBatch>>()
     };
     by_sources.into_iter().flat_map(split).collect()
 }
 
 /// Fills slots from the nearest replica that answers; what one has delivered is not asked of the next.
-async fn fill_batch(context: &SlotFiller, epoch: Epoch, mut batch: Batch) -> Result<(), ExchangeError> {
+async fn fill_batch(context: &SlotFiller, epoch: Epoch, mut batch: FillBatch) -> Result<(), ExchangeError> {
     let mut failure = ExchangeError::NotNow("no replica of the slots is left");
     for (source, slots) in fetched_before(context, epoch, &mut batch.slots) {
         see_majority(context, source, epoch, &slots).await?;
@@ -182,7 +182,7 @@ async fn see_majority(context: &SlotFiller, source: NodeId, epoch: Epoch, slots:
 }
 
 /// The old replicas that make a majority together with `source`, of those that are members still; those that can be reached first, then the nearest.
-fn others_to_see(context: &SlotFiller, view: &View, source: NodeId, slot: Slot) -> BTreeSet<NodeId> {
+fn others_to_see(context: &SlotFiller, view: &ClusterView, source: NodeId, slot: Slot) -> BTreeSet<NodeId> {
     let mut others = BTreeSet::new();
     for count in view.replica_counts() {
         let old: Vec<NodeId> = view.placement.eventual.read_set(slot).take(count).collect();
@@ -199,7 +199,7 @@ fn others_to_see(context: &SlotFiller, view: &View, source: NodeId, slot: Slot) 
 
 /// Takes pages from one source until no slot is left; those that are filled leave `slots`.
 async fn fill_from(context: &SlotFiller, source: NodeId, epoch: Epoch, slots: &mut VecDeque<Slot>) -> Result<(), ExchangeError> {
-    let mut after: Place = None;
+    let mut after: SlotCursor = None;
     while !slots.is_empty() {
         let answer = fetch(context, source, FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch }).await?;
         let bytes: usize = answer.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
@@ -212,7 +212,12 @@ async fn fill_from(context: &SlotFiller, source: NodeId, epoch: Epoch, slots: &m
 }
 
 /// Makes the pages durable. Returns where to go on in the first slot that is left.
-async fn take_pages(context: &SlotFiller, slots: &mut VecDeque<Slot>, after: Place, answer: FetchAnswer) -> Result<Place, ExchangeError> {
+async fn take_pages(
+    context: &SlotFiller,
+    slots: &mut VecDeque<Slot>,
+    after: SlotCursor,
+    answer: FetchAnswer,
+) -> Result<SlotCursor, ExchangeError> {
     let (mut place, mut full) = (after, 0);
     let (mut entries, mut doomed) = (Vec::new(), Vec::new());
     if answer.pages.is_empty() {
@@ -251,7 +256,7 @@ async fn fetch(context: &SlotFiller, source: NodeId, request: FetchRequest) -> R
 
 /// What this node still holds in the page's range from a time when it was a replica before, and which the source has forgotten since. A typed state goes only
 /// once it is spent: it is joined and not replaced, so it brings nothing back, and it may be where this node reads which dot comes next (E3).
-fn dead_here(context: &SlotFiller, after: &Place, page: &SlotPage, stable_through: Hlc) -> Result<Vec<Doomed>, ExchangeError> {
+fn dead_here(context: &SlotFiller, after: &SlotCursor, page: &SlotPage, stable_through: Hlc) -> Result<Vec<DoomedRecord>, ExchangeError> {
     let slot = page.slot;
     if context.store.slot_totals(slot).keys == 0 {
         return Ok(Vec::new());

@@ -16,9 +16,9 @@ use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Slot};
 use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
 
-use super::copies::Name;
+use super::copies::CopiedKey;
 use crate::cluster::sessions::not_caught_up;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, CopyWish, ReadAnswer, ReadRequest};
@@ -27,7 +27,7 @@ use crate::wire::{self, CopyWish, ReadAnswer, ReadRequest};
 const PATIENCE: Duration = Duration::from_millis(50);
 
 /// A key, its slot, and what the answer must satisfy.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct WantedKey<'a> {
     pub(crate) spec: &'a NamespaceSpec,
     pub(crate) slot: Slot,
     pub(crate) ns: &'a Namespace,
@@ -39,7 +39,7 @@ pub(crate) struct Wanted<'a> {
 
 /// What was found, and what it rests on.
 #[derive(Debug, Clone)]
-pub(crate) struct Found {
+pub(crate) struct FoundState {
     /// The state; `None` where there is none.
     pub(crate) record: Option<Record>,
     /// How old it may be, in milliseconds, where that is known.
@@ -52,15 +52,15 @@ pub(crate) struct Found {
     pub(crate) level: Level,
 }
 
-impl Wanted<'_> {
+impl WantedKey<'_> {
     /// What is asked of a replica, of whose answer a copy may be wished.
     pub(crate) fn request(&self, copy: Option<CopyWish>) -> Bytes {
         let (ns, kind, key, session) = (self.ns.clone(), self.kind, self.key.clone(), self.session.clone());
         wire::encode(&ReadRequest { ns, kind, key, session, copy })
     }
 
-    pub(crate) fn name(&self) -> Name<'_> {
-        Name { ns: self.ns, kind: self.kind, key: self.key.as_bytes() }
+    pub(crate) fn name(&self) -> CopiedKey<'_> {
+        CopiedKey { ns: self.ns, kind: self.kind, key: self.key.as_bytes() }
     }
 
     /// The namespace's bound on the age of an answer, in milliseconds.
@@ -76,7 +76,7 @@ impl Wanted<'_> {
 
 impl ReadPath {
     /// Finds a key's state at level `local`.
-    pub(crate) async fn find(&self, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
+    pub(crate) async fn find(&self, view: &ClusterView, wanted: &WantedKey<'_>) -> Result<FoundState, Refusal> {
         if view.reads_here(wanted.spec, wanted.slot) {
             return self.find_here(view, wanted).await;
         }
@@ -93,7 +93,7 @@ impl ReadPath {
 
     /// No replica answered. A copy says how old it may be (E10). Else a write that this node took itself is still here, and an answer with an
     /// unknown age is better than none, where the namespace allows it and the session asks for no more: what others took of this key is not sent to this node.
-    fn without_replica(&self, wanted: &Wanted<'_>, detail: String) -> Result<Found, Refusal> {
+    fn without_replica(&self, wanted: &WantedKey<'_>, detail: String) -> Result<FoundState, Refusal> {
         let copied = self.copy_in_need(wanted, &detail)?;
         // Looked at only now: it may have changed while the replicas were waited for.
         let own = self.own_record(wanted)?;
@@ -110,7 +110,7 @@ impl ReadPath {
     }
 
     /// From this node's own store, once it has all that the session has seen; from another replica if that is sooner, or if this one is too old.
-    async fn find_here(&self, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
+    async fn find_here(&self, view: &ClusterView, wanted: &WantedKey<'_>) -> Result<FoundState, Refusal> {
         let lack = self.sessions.lacks(wanted.session);
         let is_fresh = wanted.is_fresh_enough(self.watermarks.age_ms());
         if lack.is_none() && is_fresh {
@@ -147,18 +147,18 @@ impl ReadPath {
         }
     }
 
-    pub(crate) fn too_stale(&self, wanted: &Wanted<'_>, age_ms: Option<u64>, detail: &str) -> Refusal {
+    pub(crate) fn too_stale(&self, wanted: &WantedKey<'_>, age_ms: Option<u64>, detail: &str) -> Refusal {
         metrics::counter!("isochrone_node_refused_total", "reason" => "too_stale").increment(1);
         tracing::debug!(detail, "no replica is fresh enough");
         Refusal::TooStale { age_ms: age_ms.unwrap_or(u64::MAX), max_ms: wanted.age_ms_max().unwrap_or(u64::MAX) }
     }
 
-    fn found_here(&self, record: Option<Record>, age_ms: Option<u64>) -> Found {
-        Found { record, age_ms, region: self.local.me.region.clone(), source: Source::Hit, level: Level::Local }
+    fn found_here(&self, record: Option<Record>, age_ms: Option<u64>) -> FoundState {
+        FoundState { record, age_ms, region: self.local.me.region.clone(), source: Source::Hit, level: Level::Local }
     }
 
     /// What this node's store holds of a key, which is all there is only where it is a replica.
-    pub(crate) fn own_record(&self, wanted: &Wanted<'_>) -> Result<Option<Record>, Refusal> {
+    pub(crate) fn own_record(&self, wanted: &WantedKey<'_>) -> Result<Option<Record>, Refusal> {
         self.store.get(wanted.slot, wanted.ns, wanted.kind, wanted.key.as_bytes()).map_err(|error| {
             tracing::error!(%error, ns = %wanted.ns, key = %wanted.key, "a record cannot be read");
             Refusal::Internal { detail: Cow::Owned(error.to_string()) }
@@ -166,8 +166,8 @@ impl ReadPath {
     }
 
     /// What a replica said, joined with what this node took itself and has not delivered yet.
-    fn joined(&self, own: Option<Record>, answer: ReadAnswer) -> Found {
-        Found {
+    fn joined(&self, own: Option<Record>, answer: ReadAnswer) -> FoundState {
+        FoundState {
             record: join(own, answer.record),
             age_ms: answer.age_ms,
             region: answer.region,
@@ -177,7 +177,7 @@ impl ReadPath {
     }
 
     /// Asks the key's other replicas for what `wanted` asks, and keeps copies of what they say if told so.
-    async fn ask_others(&self, view: &View, wanted: &Wanted<'_>, copies: bool) -> Result<ReadAnswer, ExchangeError> {
+    async fn ask_others(&self, view: &ClusterView, wanted: &WantedKey<'_>, copies: bool) -> Result<ReadAnswer, ExchangeError> {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
         let deadline = if wanted.session.is_empty() { deadline } else { deadline.min(Instant::now() + self.local.options.session_wait) };
@@ -192,7 +192,7 @@ impl ReadPath {
     async fn ask_nearest(
         &self,
         replicas: &[NodeId],
-        wanted: &Wanted<'_>,
+        wanted: &WantedKey<'_>,
         copies: bool,
         deadline: Instant,
     ) -> Result<ReadAnswer, ExchangeError> {
@@ -234,7 +234,7 @@ impl ReadPath {
     }
 
     /// Asks a replica for what `wanted` asks, and keeps a copy of what it says if told so.
-    async fn ask_one_of(&self, node: NodeId, wanted: &Wanted<'_>, copies: bool, deadline: Instant) -> Result<ReadAnswer, ExchangeError> {
+    async fn ask_one_of(&self, node: NodeId, wanted: &WantedKey<'_>, copies: bool, deadline: Instant) -> Result<ReadAnswer, ExchangeError> {
         let wish = if copies { self.copy_wish(node, &wanted.name()) } else { None };
         let answer = self.ask(node, wanted.request(wish), deadline).await?;
         self.keep_copy(wanted, node, &answer);
@@ -257,7 +257,7 @@ impl ReadPath {
     pub(crate) async fn answer_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         let request: ReadRequest = wire::read(body)?;
         self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
-        let slot = View::slot(&request.ns, request.key.as_bytes());
+        let slot = ClusterView::slot(&request.ns, request.key.as_bytes());
         if let Some(version) = request.copy.and_then(|wish| wish.announced) {
             self.await_announced(slot, &request, version, deadline.min(Instant::now() + PATIENCE)).await;
         }

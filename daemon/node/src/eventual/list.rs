@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::read::check_level;
 use super::typed::etag_of;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, ListAnswer, ListRequest, ListedState};
@@ -23,10 +23,10 @@ use crate::wire::{self, ListAnswer, ListRequest, ListedState};
 const LIST_ROUNDS: usize = 16;
 
 /// Which replica answers for which slots; `None`: this node for all.
-type Shares = BTreeMap<NodeId, Vec<Slot>>;
+type ListingShares = BTreeMap<NodeId, Vec<Slot>>;
 
 /// What an answer is made of.
-pub(crate) struct Page {
+pub(crate) struct ListingPage {
     pub(crate) entries: Vec<Listed>,
     pub(crate) next: Option<Key>,
     pub(crate) age_ms: Option<u64>,
@@ -37,7 +37,7 @@ pub(crate) struct Page {
 
 impl ReadPath {
     /// Lists keys of a namespace: in a strong one its quorums do.
-    pub(crate) async fn list(&self, view: &View, spec: &NamespaceSpec, command: ListCommand) -> Result<ListPage, Refusal> {
+    pub(crate) async fn list(&self, view: &ClusterView, spec: &NamespaceSpec, command: ListCommand) -> Result<ListPage, Refusal> {
         check_level(spec, command.level)?;
         let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let request = ListRequest {
@@ -60,15 +60,15 @@ impl ReadPath {
                 .map_err(|lack| self.sessions.behind(&lack, "a listing is answered here or not at all"))?;
             let answer = self.list_here(&request).map_err(|detail| Refusal::Internal { detail: Cow::Owned(detail.to_string()) })?;
             let entries = answer.entries.into_iter().map(|entry| Listed::from(entry.listed)).collect();
-            let page = Page { entries, next: answer.next, age_ms: answer.age_ms, level: Level::Local, gone: answer.gone };
+            let page = ListingPage { entries, next: answer.next, age_ms: answer.age_ms, level: Level::Local, gone: answer.gone };
             return Ok(self.page(request.session, page, command.limit));
         }
         self.list_everywhere(view, request, command.deadline, command.limit).await
     }
 
     /// The answer, with the token of a session that has now seen it.
-    pub(crate) fn page(&self, mut session: Session, page: Page, limit: usize) -> ListPage {
-        let Page { mut entries, mut next, age_ms, level, gone } = page;
+    pub(crate) fn page(&self, mut session: Session, page: ListingPage, limit: usize) -> ListPage {
+        let ListingPage { mut entries, mut next, age_ms, level, gone } = page;
         if entries.len() > limit {
             entries.truncate(limit);
             next = entries.last().map(|e| e.key.clone());
@@ -84,9 +84,9 @@ impl ReadPath {
     }
 
     /// Each slot's nearest live replica, by node.
-    fn shares(&self, view: &View, ns: &Namespace) -> Shares {
+    fn shares(&self, view: &ClusterView, ns: &Namespace) -> ListingShares {
         let mut nearest: BTreeMap<Vec<NodeId>, Option<NodeId>> = BTreeMap::new();
-        let mut shares = Shares::new();
+        let mut shares = ListingShares::new();
         for slot in Slot::all() {
             let replicas = view.replicas(ns, slot).read;
             let node = *nearest.entry(replicas).or_insert_with_key(|replicas| self.local.mesh.rank(replicas).first().copied());
@@ -99,7 +99,13 @@ impl ReadPath {
 
     /// Gathers a page from several replicas. A key is left out beyond the point up to which all of them have answered, so that none is
     /// skipped: the next page begins there.
-    async fn list_everywhere(&self, view: &View, request: ListRequest, deadline: Instant, limit: usize) -> Result<ListPage, Refusal> {
+    async fn list_everywhere(
+        &self,
+        view: &ClusterView,
+        request: ListRequest,
+        deadline: Instant,
+        limit: usize,
+    ) -> Result<ListPage, Refusal> {
         let asked = Instant::now();
         let shares = self.shares(view, &request.ns);
         let answers = shares.into_iter().map(|(node, slots)| {
@@ -119,7 +125,7 @@ impl ReadPath {
                 merged.insert(entry.key.clone(), entry);
             }
         }
-        let page = Page { entries: merged.into_values().collect(), next: complete_to, age_ms, level: Level::Local, gone };
+        let page = ListingPage { entries: merged.into_values().collect(), next: complete_to, age_ms, level: Level::Local, gone };
         Ok(self.page(request.session, page, limit))
     }
 
@@ -145,7 +151,7 @@ impl ReadPath {
 
     fn list_here(&self, request: &ListRequest) -> Result<ListAnswer, ExchangeError> {
         let wanted = request.slots.as_ref().map(|slots| slots.iter().copied().collect::<BTreeSet<Slot>>());
-        let want = |key: &Key| wanted.as_ref().is_none_or(|slots| slots.contains(&View::slot(&request.ns, key.as_bytes())));
+        let want = |key: &Key| wanted.as_ref().is_none_or(|slots| slots.contains(&ClusterView::slot(&request.ns, key.as_bytes())));
         let limit = request.limit as usize;
         let (mut entries, mut next, mut gone) = (Vec::new(), request.after.clone(), Session::default());
         for _ in 0..LIST_ROUNDS {
@@ -175,7 +181,7 @@ impl ReadPath {
         if request.kind == Kind::Value {
             return Ok(None);
         }
-        let slot = View::slot(&request.ns, key.as_bytes());
+        let slot = ClusterView::slot(&request.ns, key.as_bytes());
         let record = self.store.get(slot, &request.ns, request.kind, key.as_bytes())?;
         Ok(self.shown(record.as_ref()).as_ref().map(etag_of))
     }

@@ -11,20 +11,20 @@ use isochrone_ident::{Key, Kind, Namespace, NodeId, SLOTS, Slot};
 use isochrone_replica::{Record, Session, State};
 use tokio::time::Instant;
 
-use super::find::Wanted;
-use super::list::Page;
-use crate::cluster::view::View;
+use super::find::WantedKey;
+use super::list::ListingPage;
+use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::wire::{ListAnswer, ListRequest, ListedState};
 
 /// Whose answers there are, and whether they are enough.
-struct Majority<'a> {
-    view: &'a View,
+struct MajorityListing<'a> {
+    view: &'a ClusterView,
     ns: &'a Namespace,
     answers: BTreeMap<NodeId, ListAnswer>,
 }
 
-impl Majority<'_> {
+impl MajorityListing<'_> {
     /// The replicas of a slot that have answered, where they are a majority of them.
     fn of(&self, slot: Slot) -> Option<Vec<NodeId>> {
         let replicas = self.view.replicas(self.ns, slot).read;
@@ -50,7 +50,7 @@ impl ReadPath {
     /// Lists keys at level `quorum`.
     pub(crate) async fn list_at_majority(
         &self,
-        view: &View,
+        view: &ClusterView,
         request: ListRequest,
         deadline: Instant,
         limit: usize,
@@ -72,11 +72,16 @@ impl ReadPath {
         let mut gone = Session::default();
         let hidden = majority.answers.values().flat_map(|answer| &answer.entries).filter(|state| !self.is_shown(state));
         hidden.for_each(|state| gone.note(state.listed.version.node, state.listed.version.hlc));
-        Ok(self.page(request.session, Page { entries, next: complete_to, age_ms, level: Level::Quorum, gone }, limit))
+        Ok(self.page(request.session, ListingPage { entries, next: complete_to, age_ms, level: Level::Quorum, gone }, limit))
     }
 
     /// Asks every replica for its slots, until a majority of each slot's has answered.
-    async fn ask_majority_to_list<'v>(&self, view: &'v View, request: &'v ListRequest, deadline: Instant) -> Result<Majority<'v>, Refusal> {
+    async fn ask_majority_to_list<'v>(
+        &self,
+        view: &'v ClusterView,
+        request: &'v ListRequest,
+        deadline: Instant,
+    ) -> Result<MajorityListing<'v>, Refusal> {
         let mut slots_of: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
         for slot in Slot::all() {
             for node in view.replicas(&request.ns, slot).read {
@@ -89,7 +94,7 @@ impl ReadPath {
             async move { (node, self.list_at(node, &request, deadline).await) }
         };
         let mut asked: FuturesUnordered<_> = slots_of.into_iter().map(ask).collect();
-        let mut majority = Majority { view, ns: &request.ns, answers: BTreeMap::new() };
+        let mut majority = MajorityListing { view, ns: &request.ns, answers: BTreeMap::new() };
         let mut failures = Vec::new();
         while let Some((node, answer)) = asked.next().await {
             match answer {
@@ -107,12 +112,12 @@ impl ReadPath {
     /// What a majority says of a key; `None` where that is nothing to see.
     async fn agreed(
         &self,
-        majority: &Majority<'_>,
+        majority: &MajorityListing<'_>,
         request: &ListRequest,
         key: &Key,
         deadline: Instant,
     ) -> Result<Option<Listed>, Refusal> {
-        let slot = View::slot(&request.ns, key.as_bytes());
+        let slot = ClusterView::slot(&request.ns, key.as_bytes());
         let nodes = majority.of(slot).unwrap_or_default();
         let told = |node: &NodeId| majority.answers.get(node).and_then(|answer| answer.find(key));
         let mut states = nodes.iter().map(told);
@@ -122,7 +127,7 @@ impl ReadPath {
         }
         let Some(spec) = majority.view.namespace(&request.ns) else { return Ok(None) };
         let (ns, kind) = (&request.ns, request.kind);
-        let wanted = Wanted { spec, slot, ns, kind, key, session: &Session::default(), deadline };
+        let wanted = WantedKey { spec, slot, ns, kind, key, session: &Session::default(), deadline };
         let found = self.find_at_majority(majority.view, &wanted).await?;
         Ok(found.record.and_then(|record| self.listed(kind, key, &record)))
     }

@@ -14,8 +14,8 @@ use isochrone_ident::{Namespace, NodeId, Slot, lock};
 use isochrone_replica::{Entry, Record, Sequence};
 use tokio::time::Instant;
 
-use super::find::{Found, Wanted, join};
-use crate::cluster::view::View;
+use super::find::{FoundState, WantedKey, join};
+use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
@@ -28,7 +28,7 @@ fn is_majority(sets: &[Vec<NodeId>], has: impl Fn(NodeId) -> bool) -> bool {
 
 impl ReadPath {
     /// Whether a majority of the replicas can be reached, as far as this node knows: asked before anything is applied.
-    pub(crate) fn check_majority(&self, view: &View, ns: &Namespace, slot: Slot) -> Result<(), Refusal> {
+    pub(crate) fn check_majority(&self, view: &ClusterView, ns: &Namespace, slot: Slot) -> Result<(), Refusal> {
         let sets = view.write_sets(ns, slot);
         if is_majority(&sets, |node| node == self.local.id() || self.local.mesh.is_connected(node)) {
             return Ok(());
@@ -65,7 +65,7 @@ impl ReadPath {
     }
 
     /// Finds a key's state at level `quorum`.
-    pub(crate) async fn find_at_majority(&self, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
+    pub(crate) async fn find_at_majority(&self, view: &ClusterView, wanted: &WantedKey<'_>) -> Result<FoundState, Refusal> {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
         let answers = self.ask_majority(&replicas, wanted, deadline).await?;
@@ -74,14 +74,20 @@ impl ReadPath {
             self.mend_majority(&replicas, wanted, &answers, newest, deadline).await?;
         }
         let age_ms = answers.iter().filter_map(|(_, answer)| answer.age_ms).min();
-        Ok(Found { record: newest, age_ms, region: self.local.me.region.clone(), source: Source::ForwardedRequest, level: Level::Quorum })
+        Ok(FoundState {
+            record: newest,
+            age_ms,
+            region: self.local.me.region.clone(),
+            source: Source::ForwardedRequest,
+            level: Level::Quorum,
+        })
     }
 
     /// The answers of a majority of the replicas.
     async fn ask_majority(
         &self,
         replicas: &[NodeId],
-        wanted: &Wanted<'_>,
+        wanted: &WantedKey<'_>,
         deadline: Instant,
     ) -> Result<Vec<(NodeId, ReadAnswer)>, Refusal> {
         let request = wanted.request(None);
@@ -112,7 +118,7 @@ impl ReadPath {
     async fn mend_majority(
         &self,
         replicas: &[NodeId],
-        wanted: &Wanted<'_>,
+        wanted: &WantedKey<'_>,
         answers: &[(NodeId, ReadAnswer)],
         newest: &Record,
         deadline: Instant,
@@ -164,7 +170,7 @@ impl ReadPath {
             return Ok(Bytes::new());
         }
         let view = self.local.view.load_full();
-        if !view.needs(self.local.id(), &entry.ns, View::slot(&entry.ns, entry.key.as_bytes())) {
+        if !view.needs(self.local.id(), &entry.ns, ClusterView::slot(&entry.ns, entry.key.as_bytes())) {
             return Err(ExchangeError::NotReplica);
         }
         let entries = vec![entry];

@@ -17,7 +17,7 @@ use isochrone_store::WriteSet;
 
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -63,7 +63,7 @@ impl StateExchange {
         let entries = entries.into_iter().map(|entry| {
             let evictable = view.namespace(&entry.ns).is_some_and(|spec| spec.keeping == Keeping::Evictable);
             relaxed &= evictable;
-            Placed::merging(View::slot(&entry.ns, entry.key.as_bytes()), entry, evictable)
+            Placed::merging(ClusterView::slot(&entry.ns, entry.key.as_bytes()), entry, evictable)
         });
         let entries: Vec<Placed> = entries.collect();
         WriteSet {
@@ -76,4 +76,4 @@ impl StateExchange {
 }
 
 /// A record to forget, should it still have that version.
-pub(crate) type Doomed = (Slot, Namespace, Kind, Key, Version);
+pub(crate) type DoomedRecord = (Slot, Namespace, Kind, Key, Version);

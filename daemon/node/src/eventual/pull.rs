@@ -6,20 +6,20 @@ use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
 use isochrone_replica::Entry;
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::merge::StateExchange;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, PullAnswer, PullRequest};
 
 /// The name of a key.
-pub(crate) type Name = (Namespace, Kind, Key);
+pub(crate) type RecordName = (Namespace, Kind, Key);
 
 /// Names in one request, at most: 64 KiB of short keys.
 const NAMES_MAX: usize = 512;
 
 /// What a node holds of the keys that it was asked for.
 #[derive(Debug, Default)]
-pub(crate) struct Pulled {
+pub(crate) struct PulledStates {
     /// The states. A key that the node does not hold is left out.
     pub(crate) entries: Vec<Entry>,
     /// What was stable at that node before it looked (E7).
@@ -46,8 +46,8 @@ impl StateExchange {
     ///
     /// # Errors
     /// A text for the log; nothing was stored.
-    pub(crate) async fn pull(&self, node: NodeId, names: &[Name], class: Traffic) -> Result<Pulled, ExchangeError> {
-        let mut pulled = Pulled { entries: Vec::new(), stable_through: Hlc(u64::MAX) };
+    pub(crate) async fn pull(&self, node: NodeId, names: &[RecordName], class: Traffic) -> Result<PulledStates, ExchangeError> {
+        let mut pulled = PulledStates { entries: Vec::new(), stable_through: Hlc(u64::MAX) };
         let mut left = names;
         while !left.is_empty() {
             let page = self.pull_page(node, left, class).await?;
@@ -62,7 +62,7 @@ impl StateExchange {
     ///
     /// # Errors
     /// A text for the log; nothing was stored.
-    pub(crate) async fn pull_page(&self, node: NodeId, names: &[Name], class: Traffic) -> Result<PulledPage, ExchangeError> {
+    pub(crate) async fn pull_page(&self, node: NodeId, names: &[RecordName], class: Traffic) -> Result<PulledPage, ExchangeError> {
         let asked = &names[..names.len().min(NAMES_MAX)];
         let body = wire::encode(&PullRequest { names: asked.to_vec() });
         let sent = body.len();
@@ -83,7 +83,7 @@ impl StateExchange {
         let stable_through = lock(&self.watermarks.horizon).stable_through();
         let (mut entries, mut looked_at, mut bytes) = (Vec::new(), 0, 0);
         for (ns, kind, key) in request.names.into_iter().take(NAMES_MAX) {
-            let slot = View::slot(&ns, key.as_bytes());
+            let slot = ClusterView::slot(&ns, key.as_bytes());
             let record = self.store.get(slot, &ns, kind, key.as_bytes())?;
             looked_at += 1;
             if let Some(record) = record {

@@ -12,14 +12,14 @@ use isochrone_ident::{Kind, Namespace, WallMicros};
 use isochrone_replica::{Record, Session};
 use isochrone_store::Store;
 
-use super::find::{Found, Wanted};
+use super::find::{FoundState, WantedKey};
 use super::typed::etag_of;
 use super::typed::shown;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::copies::Copies;
+use crate::eventual::copies::ReadCopies;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 
@@ -30,7 +30,7 @@ pub(crate) struct ReadPath {
     pub(crate) sessions: Arc<SessionTokens>,
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,
-    pub(crate) copies: Copies,
+    pub(crate) copies: ReadCopies,
     pub(crate) store: Store,
 }
 
@@ -57,7 +57,7 @@ impl ReadPath {
         if level != Level::Local || spec.mode != NamespaceMode::Eventual {
             return Glance::Ask;
         }
-        let slot = View::slot(ns, key);
+        let slot = ClusterView::slot(ns, key);
         let Ok(session) = self.sessions.session_of(session) else { return Glance::Ask };
         if !view.reads_here(spec, slot) {
             let copied = self.fresh_copy(spec, ns, Kind::Value, key, &session);
@@ -82,12 +82,12 @@ impl ReadPath {
     }
 
     /// Reads a key in an eventual namespace.
-    pub(crate) async fn read(&self, view: &View, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
+    pub(crate) async fn read(&self, view: &ClusterView, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
         check_level(spec, command.level)?;
         let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
-        let wanted = Wanted {
+        let wanted = WantedKey {
             spec,
-            slot: View::slot(&command.ns, command.key.as_bytes()),
+            slot: ClusterView::slot(&command.ns, command.key.as_bytes()),
             ns: &command.ns,
             kind: Kind::Value,
             key: &command.key,
@@ -100,7 +100,7 @@ impl ReadPath {
     }
 
     /// Finds a key's state at that level.
-    pub(crate) async fn find_at(&self, level: Level, view: &View, wanted: &Wanted<'_>) -> Result<Found, Refusal> {
+    pub(crate) async fn find_at(&self, level: Level, view: &ClusterView, wanted: &WantedKey<'_>) -> Result<FoundState, Refusal> {
         match level {
             Level::Quorum => self.find_at_majority(view, wanted).await,
             Level::Local | Level::Strong => self.find(view, wanted).await,
@@ -108,7 +108,7 @@ impl ReadPath {
     }
 
     /// The receipt of a read, with the token of a session that has now seen it.
-    pub(crate) fn receipt(&self, found: &Found, session: Session) -> Receipt {
+    pub(crate) fn receipt(&self, found: &FoundState, session: Session) -> Receipt {
         let token = self.sessions.token_of(session, found.record.as_ref());
         Receipt { consistency: found.level, region: found.region.clone(), age_ms: found.age_ms, session: Some(token), path: None }
     }
@@ -128,9 +128,9 @@ impl ReadPath {
         let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
         check_level(spec, command.level)?;
         let session = self.sessions.session_of(command.session.as_ref().map(SessionToken::as_str))?;
-        let slot = View::slot(&command.ns, command.key.as_bytes());
+        let slot = ClusterView::slot(&command.ns, command.key.as_bytes());
         let (ns, kind, key) = (&command.ns, command.kind, &command.key);
-        let wanted = Wanted { spec, slot, ns, kind, key, session: &session, deadline: command.deadline };
+        let wanted = WantedKey { spec, slot, ns, kind, key, session: &session, deadline: command.deadline };
         let found = self.find_at(command.level, &view, &wanted).await?;
         let receipt = self.receipt(&found, session);
         let expires_at = found.record.as_ref().and_then(Record::expires_at);

@@ -12,11 +12,11 @@ use isochrone_replica::{DoubleWrite, Entry, Record, State, is_put_back};
 use isochrone_store::{RequestKey, WriteSet};
 
 use super::take::FirstAnswer;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::take::WritePath;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
-use crate::wire::{self, Answered, Item, What};
+use crate::wire::{self, AnsweredRequest, FeedItem, ItemBody};
 
 /// About what a remembered write takes beside its key and value, in bytes.
 const ENTRY_BYTES: usize = 256;
@@ -60,7 +60,7 @@ impl RepeatedWrites {
     }
 
     /// What a key is to hold in place of the later of two records, if that is a repeat and some write lies between its tries.
-    fn restored(&self, item: &Item, known: [&Record; 2]) -> Option<Record> {
+    fn restored(&self, item: &FeedItem, known: [&Record; 2]) -> Option<Record> {
         let (firsts, taken) = (lock(&self.firsts), lock(&self.taken));
         let latest = known[0].version.max(known[1].version);
         let (&repeat, &first) =
@@ -76,18 +76,18 @@ impl RepeatedWrites {
 
 impl WritePath {
     /// Before a peer's batch is taken: puts back what repeats would replace or have replaced, and sends that to the other replicas.
-    pub(crate) async fn undo_repeats(&self, items: &mut Vec<Item>, answers: &[Answered]) -> Result<(), ExchangeError> {
-        let held = |item: &Item| {
-            self.store.get(View::slot(&item.ns, item.key.as_bytes()), &item.ns, item.kind, item.key.as_bytes()).ok().flatten()
+    pub(crate) async fn undo_repeats(&self, items: &mut Vec<FeedItem>, answers: &[AnsweredRequest]) -> Result<(), ExchangeError> {
+        let held = |item: &FeedItem| {
+            self.store.get(ClusterView::slot(&item.ns, item.key.as_bytes()), &item.ns, item.kind, item.key.as_bytes()).ok().flatten()
         };
         // What is put back may arrive after its time is stable, when a later delete is forgotten already (E7).
         let is_late = |record: &Record| is_put_back(record.version) && record.version.hlc <= self.watermarks.stable();
-        items.retain(|item| !matches!(&item.what, What::State(record) if is_late(record) && held(item).is_none()));
+        items.retain(|item| !matches!(&item.what, ItemBody::State(record) if is_late(record) && held(item).is_none()));
         if !self.note_repeats(answers) || self.local.options.breaks(Mutation::RepeatsWin) {
             return Ok(());
         }
-        let restore = |item: &Item| {
-            let (What::State(sent), Kind::Value) = (&item.what, item.kind) else { return None };
+        let restore = |item: &FeedItem| {
+            let (ItemBody::State(sent), Kind::Value) = (&item.what, item.kind) else { return None };
             let record = self.repeats.restored(item, [sent, &held(item)?])?;
             Some(Entry { ns: item.ns.clone(), kind: item.kind, key: item.key.clone(), record })
         };
@@ -101,8 +101,8 @@ impl WritePath {
     }
 
     /// Compares a peer's answers with those that are kept here. Says whether any repeat is known.
-    fn note_repeats(&self, answers: &[Answered]) -> bool {
-        let double = |told: &Answered| {
+    fn note_repeats(&self, answers: &[AnsweredRequest]) -> bool {
+        let double = |told: &AnsweredRequest| {
             let (kept, _) = self.store.kept_answer(&RequestKey::new(told.request.clone()).ok()?).ok()??;
             let (here, there): (FirstAnswer, FirstAnswer) = (wire::decode(&kept).ok()?, wire::decode(&told.answer).ok()?);
             let (first, repeat) = (here.version.min(there.version), here.version.max(there.version));

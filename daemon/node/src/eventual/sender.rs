@@ -14,14 +14,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::pull::Name;
+use super::pull::RecordName;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::error::REFUSED;
-use crate::wire::frames::Frames;
-use crate::wire::{self, Answered, Feed, FeedAnswer, Item, What};
+use crate::wire::frames::FrameQueue;
+use crate::wire::{self, AnsweredRequest, FeedAnswer, FeedItem, FeedMessage, ItemBody};
 
 /// Operations read from the log at a time.
 const LOG_PAGE: usize = 512;
@@ -36,7 +36,7 @@ const GATHERED_FOR: Duration = Duration::from_millis(1);
 const OUTSTANDING_MAX: usize = 512;
 
 /// Why a stream came to its end.
-enum Ended {
+enum FeedEnd {
     /// The peer is no member any more.
     Gone,
     /// It has to be sent again what was passed over.
@@ -46,22 +46,22 @@ enum Ended {
 }
 
 /// The next batch for a peer.
-struct Gathered {
+struct GatheredBatch {
     /// The last operation that it covers.
     through: Sequence,
-    items: Vec<Item>,
-    answers: Vec<Answered>,
+    items: Vec<FeedItem>,
+    answers: Vec<AnsweredRequest>,
 }
 
 /// One stream to one peer.
-struct Stream<'a> {
+struct FeedStream<'a> {
     context: &'a OperationLog,
     peer: NodeId,
     pass: Pass,
     epoch: Epoch,
     sent: Sequence,
     sent_at: Instant,
-    outstanding: Outstanding,
+    outstanding: OutstandingBatches,
     outstanding_bytes: usize,
     frontier: Frontier,
     /// Up to where the peer was told that it was sent everything, and when.
@@ -76,9 +76,9 @@ pub(crate) async fn feed(context: Arc<OperationLog>, peer: NodeId) {
     loop {
         let started = Instant::now();
         match run_stream(&context, peer).await {
-            Ended::Gone => return,
-            Ended::NewPass => backoff.reset(),
-            Ended::Broken(reason) => {
+            FeedEnd::Gone => return,
+            FeedEnd::NewPass => backoff.reset(),
+            FeedEnd::Broken(reason) => {
                 let pause = backoff.after_stream(started.elapsed());
                 note_failure(&context, peer, &reason);
                 wait_for_peer(&context.local, peer, pause.mul_f64(rng.random_range(0.5..1.0))).await;
@@ -96,41 +96,41 @@ fn note_failure(context: &OperationLog, peer: NodeId, reason: &str) {
     }
 }
 
-async fn run_stream(context: &OperationLog, peer: NodeId) -> Ended {
-    let Some((pass, mut from)) = lock(&context.delivery).resume(peer) else { return Ended::Gone };
+async fn run_stream(context: &OperationLog, peer: NodeId) -> FeedEnd {
+    let Some((pass, mut from)) = lock(&context.delivery).resume(peer) else { return FeedEnd::Gone };
     if context.local.options.breaks(Mutation::SkipUnacknowledged) {
         from = *context.head.borrow();
     }
     let channel = match context.local.mesh.open(peer, wire::REPLICATE, Traffic::Foreground).await {
         Ok(channel) => channel,
-        Err(e) => return Ended::Broken(e.to_string()),
+        Err(e) => return FeedEnd::Broken(e.to_string()),
     };
     let (out, answers) = channel.split();
     let epoch = context.local.view.load().phase_number();
-    let stream = Stream {
+    let stream = FeedStream {
         context,
         peer,
         pass,
         epoch,
         sent: from,
         sent_at: Instant::now(),
-        outstanding: Outstanding::new(),
+        outstanding: OutstandingBatches::new(),
         outstanding_bytes: 0,
         frontier: Frontier::new(CHECKPOINTS),
         told: (from, Instant::now()),
         out,
     };
-    stream.run(Frames::of(answers)).await
+    stream.run(FrameQueue::of(answers)).await
 }
 
-impl Stream<'_> {
-    async fn run(mut self, mut answers: Frames) -> Ended {
+impl FeedStream<'_> {
+    async fn run(mut self, mut answers: FrameQueue) -> FeedEnd {
         let mut head = self.context.head.subscribe();
         let mut view = self.context.local.view_changed.subscribe();
         let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         if let Err(reason) = self.tell_lapse().await {
-            return Ended::Broken(reason.to_string());
+            return FeedEnd::Broken(reason.to_string());
         }
         loop {
             let gathers_until = self.sent_at + GATHERED_FOR;
@@ -138,23 +138,23 @@ impl Stream<'_> {
             if !gathers {
                 let until = *head.borrow_and_update();
                 if let Err(reason) = self.send_up_to(until).await {
-                    return Ended::Broken(reason.to_string());
+                    return FeedEnd::Broken(reason.to_string());
                 }
             }
             let tells_at = self.told.1 + TOLD_PERIOD;
             tokio::select! {
                 biased;
                 answer = answers.next() => match answer {
-                    Some(Ok(bytes)) => if let Err(reason) = self.answered(&bytes) { return Ended::Broken(reason.to_string()) },
-                    None => return Ended::Broken("the peer closed the stream".to_owned()),
-                    Some(Err(reason)) => return Ended::Broken(reason.to_string()),
+                    Some(Ok(bytes)) => if let Err(reason) = self.answered(&bytes) { return FeedEnd::Broken(reason.to_string()) },
+                    None => return FeedEnd::Broken("the peer closed the stream".to_owned()),
+                    Some(Err(reason)) => return FeedEnd::Broken(reason.to_string()),
                 },
                 _ = view.changed() => if let Some(ended) = self.look_at_view() { return ended },
                 _ = beat.tick() => {
                     if let Some(ended) = self.look_at_view() { return ended }
-                    if let Err(reason) = self.heartbeat().await { return Ended::Broken(reason.to_string()) }
+                    if let Err(reason) = self.heartbeat().await { return FeedEnd::Broken(reason.to_string()) }
                 }
-                () = tokio::time::sleep_until(tells_at), if self.sent > self.told.0 => if let Err(reason) = self.heartbeat().await { return Ended::Broken(reason.to_string()) },
+                () = tokio::time::sleep_until(tells_at), if self.sent > self.told.0 => if let Err(reason) = self.heartbeat().await { return FeedEnd::Broken(reason.to_string()) },
                 () = tokio::time::sleep_until(gathers_until), if gathers => {}
                 _ = head.changed(), if !gathers && self.has_room() => {}
             }
@@ -162,11 +162,11 @@ impl Stream<'_> {
     }
 
     /// The placement may have changed, or the peer have lapsed: goes on, unless its stream has to begin anew.
-    fn look_at_view(&mut self) -> Option<Ended> {
+    fn look_at_view(&mut self) -> Option<FeedEnd> {
         self.epoch = self.context.local.view.load().phase_number();
         match lock(&self.context.delivery).resume(self.peer) {
-            None => Some(Ended::Gone),
-            Some((pass, _)) if pass != self.pass => Some(Ended::NewPass),
+            None => Some(FeedEnd::Gone),
+            Some((pass, _)) if pass != self.pass => Some(FeedEnd::NewPass),
             Some(_) => None,
         }
     }
@@ -180,7 +180,7 @@ impl Stream<'_> {
     /// Sends what the peer needs of the log up to `head`, as far as there is room.
     async fn send_up_to(&mut self, head: Sequence) -> Result<(), ExchangeError> {
         while self.sent < head && self.has_room() {
-            let Gathered { through, items, answers } = self.gather()?;
+            let GatheredBatch { through, items, answers } = self.gather()?;
             if through == self.sent {
                 break;
             }
@@ -190,7 +190,7 @@ impl Stream<'_> {
                 continue;
             }
             metrics::counter!("isochrone_node_feed_sent_entries_total").increment(items.len() as u64);
-            let batch = wire::encode(&Feed::Batch { through, items, answers });
+            let batch = wire::encode(&FeedMessage::Batch { through, items, answers });
             self.outstanding.push_back((through, batch.len()));
             self.outstanding_bytes += batch.len();
             self.sent_at = Instant::now();
@@ -210,11 +210,11 @@ impl Stream<'_> {
 
     /// What comes next for this peer, in log order, until a batch is full. Of values and counters each key stands once, as it is now; of
     /// sets, maps and registers every write, since the replicas apply them in order (E2).
-    fn gather(&self) -> Result<Gathered, ExchangeError> {
+    fn gather(&self) -> Result<GatheredBatch, ExchangeError> {
         let view = self.context.local.view.load_full();
         let page = self.context.store.log_after(self.sent, LOG_PAGE)?;
         let last = last_versions(&page.operations);
-        let mut gathered = Gathered { through: self.sent, items: Vec::new(), answers: Vec::new() };
+        let mut gathered = GatheredBatch { through: self.sent, items: Vec::new(), answers: Vec::new() };
         let (mut seen, mut bytes) = (BTreeSet::new(), 0);
         for logged in page.operations {
             if bytes >= self.context.local.options.batch_bytes {
@@ -243,22 +243,22 @@ impl Stream<'_> {
 
     /// What is sent of a logged write: the write itself where it is in the log, else what the key holds now, which is that write's or a later
     /// one's. One that cannot be read is kept from the peer by ending the stream.
-    fn item(&self, logged: Logged, version: Version) -> Result<Option<Item>, ExchangeError> {
+    fn item(&self, logged: Logged, version: Version) -> Result<Option<FeedItem>, ExchangeError> {
         let Logged { slot, ns, kind, key, delta, .. } = logged;
         if let Some(delta) = delta {
             let causes = self.context.store.causes(slot, &ns, kind, key.as_bytes())?;
-            return Ok(Some(Item { ns, kind, key, what: What::Delta { version: logged.version, delta, causes } }));
+            return Ok(Some(FeedItem { ns, kind, key, what: ItemBody::Delta { version: logged.version, delta, causes } }));
         }
         let Some(record) = self.context.store.get(slot, &ns, kind, key.as_bytes())? else { return Ok(None) };
         let causes = record.causes.clone();
         let part = record.as_typed().and_then(|typed| typed.part_of(self.context.local.id()));
-        let what = part.map_or(What::State(record), |delta| What::Delta { version, delta, causes });
-        Ok(Some(Item { ns, kind, key, what }))
+        let what = part.map_or(ItemBody::State(record), |delta| ItemBody::Delta { version, delta, causes });
+        Ok(Some(FeedItem { ns, kind, key, what }))
     }
 
-    fn answered_to(&self, request: &RequestKey) -> Result<Option<Answered>, ExchangeError> {
+    fn answered_to(&self, request: &RequestKey) -> Result<Option<AnsweredRequest>, ExchangeError> {
         let kept = self.context.store.kept_answer(request)?;
-        Ok(kept.map(|(answer, until)| Answered { request: Bytes::copy_from_slice(request.as_bytes()), answer, until }))
+        Ok(kept.map(|(answer, until)| AnsweredRequest { request: Bytes::copy_from_slice(request.as_bytes()), answer, until }))
     }
 
     fn answered(&mut self, bytes: &PeerBytes) -> Result<(), ExchangeError> {
@@ -286,7 +286,7 @@ impl Stream<'_> {
     /// Tells a peer that has lapsed (E5). Should it lapse further, its stream begins anew.
     async fn tell_lapse(&mut self) -> Result<(), ExchangeError> {
         let Some(lapse) = lock(&self.context.delivery).lapsed(self.peer) else { return Ok(()) };
-        self.out.send(wire::encode(&Feed::Lapsed { through: lapse.through })).await.map_err(ExchangeError::from)
+        self.out.send(wire::encode(&FeedMessage::Lapsed { through: lapse.through })).await.map_err(ExchangeError::from)
     }
 
     async fn heartbeat(&mut self) -> Result<(), ExchangeError> {
@@ -302,7 +302,7 @@ impl Stream<'_> {
         if self.context.local.view.load().phase_number() != self.epoch {
             return Ok(());
         }
-        let heartbeat = Feed::Heartbeat {
+        let heartbeat = FeedMessage::Heartbeat {
             heard: Heard { sent_through, stable_through },
             epoch: self.epoch,
             requests: self.context.local.traffic.own(),
@@ -312,10 +312,10 @@ impl Stream<'_> {
 }
 
 /// The version of the last of these operations on each counter: what is sent of it holds them all.
-fn last_versions(operations: &[Logged]) -> BTreeMap<Name, Version> {
+fn last_versions(operations: &[Logged]) -> BTreeMap<RecordName, Version> {
     let counters = operations.iter().filter(|logged| logged.kind == Kind::Counter);
     counters.map(|logged| ((logged.ns.clone(), logged.kind, logged.key.clone()), logged.version)).collect()
 }
 
 /// Batches sent and not yet acknowledged, oldest first: up to where each goes, and its bytes.
-pub(crate) type Outstanding = VecDeque<(Sequence, usize)>;
+pub(crate) type OutstandingBatches = VecDeque<(Sequence, usize)>;

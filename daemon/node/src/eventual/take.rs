@@ -14,15 +14,15 @@ use isochrone_store::{Committed, Durability, KeptAnswer, OnEnded, Placed, Reques
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::copies::Name;
-use super::find::Wanted;
+use super::copies::CopiedKey;
+use super::find::WantedKey;
 use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::actors::Actors;
+use crate::eventual::actors::OwnActors;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
@@ -37,7 +37,7 @@ pub(crate) struct WritePath {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,
     pub(crate) reads: Arc<ReadPath>,
-    pub(crate) actors: Actors,
+    pub(crate) actors: OwnActors,
     pub(crate) repeats: RepeatedWrites,
     pub(crate) store: Store,
 }
@@ -52,7 +52,7 @@ pub(crate) struct FirstAnswer {
 }
 
 /// A write that is kept here.
-struct Taken {
+struct TakenWrite {
     version: Version,
     /// The version is that of an earlier request with the same key.
     is_repeat: bool,
@@ -80,13 +80,13 @@ impl WritePath {
         let (ns, key, deadline) = (command.ns.clone(), command.key.clone(), self.write_deadline(command.deadline));
         let taken = self.take_here(&view, command).await?;
         let Some(spec) = view.namespace(&ns) else { return Err(Refusal::NoSuchNamespace(ns)) };
-        let slot = View::slot(&ns, key.as_bytes());
-        let wanted = Wanted { spec, slot, ns: &ns, kind: Kind::Value, key: &key, session: &taken.session, deadline };
+        let slot = ClusterView::slot(&ns, key.as_bytes());
+        let wanted = WantedKey { spec, slot, ns: &ns, kind: Kind::Value, key: &key, session: &taken.session, deadline };
         self.confirm(&view, &wanted, taken.logged).await?;
         Ok(self.written(taken, level))
     }
 
-    async fn take_here(self: &Arc<Self>, view: &View, command: WriteCommand) -> Result<Taken, Refusal> {
+    async fn take_here(self: &Arc<Self>, view: &ClusterView, command: WriteCommand) -> Result<TakenWrite, Refusal> {
         let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let evictable = self.check_write(view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
@@ -97,8 +97,8 @@ impl WritePath {
         if evictable && level != Level::Quorum {
             match self.store.commit_in_memory(set, || self.ended(version)) {
                 Ok(()) => {
-                    self.reads.copies.written_here(&Name { ns: &ns, kind: Kind::Value, key: key.as_bytes() });
-                    return Ok(Taken { version, is_repeat: false, logged: None, session });
+                    self.reads.copies.written_here(&CopiedKey { ns: &ns, kind: Kind::Value, key: key.as_bytes() });
+                    return Ok(TakenWrite { version, is_repeat: false, logged: None, session });
                 }
                 Err(declined) => set = declined,
             }
@@ -111,7 +111,7 @@ impl WritePath {
         let first = committed.earlier.as_deref().map(|earlier| first_answer(earlier, fingerprint)).transpose()?;
         copy.into_iter().filter(|_| first.is_none()).for_each(|copy| self.repeats.remember(copy));
         let logged = committed.outcomes.first().and_then(|outcome| outcome.logged);
-        Ok(Taken { version: first.unwrap_or(version), is_repeat: first.is_some(), logged, session })
+        Ok(TakenWrite { version: first.unwrap_or(version), is_repeat: first.is_some(), logged, session })
     }
 
     /// When the disk has to have answered.
@@ -144,18 +144,18 @@ impl WritePath {
     }
 
     /// Level `quorum`: returns once a majority of the replicas have the write, or what replaced it.
-    pub(crate) async fn confirm(&self, view: &View, wanted: &Wanted<'_>, logged: Option<Sequence>) -> Result<(), Refusal> {
+    pub(crate) async fn confirm(&self, view: &ClusterView, wanted: &WantedKey<'_>, logged: Option<Sequence>) -> Result<(), Refusal> {
         if let Some(through) = logged {
             return self.reads.await_majority(wanted.ns, wanted.slot, through, wanted.deadline).await;
         }
         // A repeat, or a write that had already been replaced when it was committed: what is held now may be another daemon's, so it is read and mended.
-        let wanted = Wanted { session: &Session::default(), ..*wanted };
+        let wanted = WantedKey { session: &Session::default(), ..*wanted };
         let unknown = |refusal: Refusal| Refusal::OutcomeUnknown { detail: Cow::Owned(refusal.to_string()) };
         self.reads.find_at_majority(view, &wanted).await.map(drop).map_err(unknown)
     }
 
-    fn written(&self, taken: Taken, consistency: Level) -> Written {
-        let Taken { version, is_repeat: repeated, mut session, .. } = taken;
+    fn written(&self, taken: TakenWrite, consistency: Level) -> Written {
+        let TakenWrite { version, is_repeat: repeated, mut session, .. } = taken;
         session.note(version.node, version.hlc);
         let session = Some(self.sessions.token(session));
         let receipt = Receipt { consistency, region: self.local.me.region.clone(), age_ms: None, session, path: None };
@@ -163,7 +163,7 @@ impl WritePath {
     }
 
     /// Whether the write may be taken; says whether its namespace is evictable.
-    pub(crate) fn check_write(&self, view: &View, ns: &Namespace, key: &Key, level: Level) -> Result<bool, Refusal> {
+    pub(crate) fn check_write(&self, view: &ClusterView, ns: &Namespace, key: &Key, level: Level) -> Result<bool, Refusal> {
         let Some(spec) = view.namespace(ns) else { return Err(Refusal::NoSuchNamespace(ns.clone())) };
         super::read::check_level(spec, level)?;
         if *self.local.stop.borrow() {
@@ -181,7 +181,7 @@ impl WritePath {
             return Err(Refusal::StoreFull { detail: Cow::Owned(self.log_full()) });
         }
         if level == Level::Quorum {
-            self.reads.check_majority(view, ns, View::slot(ns, key.as_bytes()))?;
+            self.reads.check_majority(view, ns, ClusterView::slot(ns, key.as_bytes()))?;
         }
         Ok(spec.keeping == isochrone_config::Keeping::Evictable)
     }
@@ -215,7 +215,7 @@ impl WritePath {
         let set = WriteSet {
             answers: key.into_iter().map(|key| KeptAnswer { key, until, body: crate::wire::encode(&first), counted: false }).collect(),
             entries: vec![Placed {
-                slot: View::slot(&command.ns, command.key.as_bytes()),
+                slot: ClusterView::slot(&command.ns, command.key.as_bytes()),
                 ns: command.ns,
                 kind: Kind::Value,
                 key: command.key,

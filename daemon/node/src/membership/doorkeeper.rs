@@ -13,25 +13,25 @@ use isochrone_ident::StoreId;
 
 /// Whom the council has removed is kept out (M2): a node that an operator removed, by its id; one that was away for too long, by its store (E7).
 #[derive(Default)]
-pub(crate) struct Doorkeeper {
-    gone: ArcSwap<Gone>,
+pub(crate) struct PeerAdmission {
+    gone: ArcSwap<GoneMembers>,
 }
 
 #[derive(Default)]
-struct Gone {
+struct GoneMembers {
     nodes: BTreeSet<NodeId>,
     retired: Retired,
 }
 
-impl Doorkeeper {
+impl PeerAdmission {
     /// Takes over what the council has decided.
     pub(crate) fn adopt(&self, state: &ClusterState) {
         let nodes = state.removed.keys().copied().filter(|node| !state.retired.contains_key(node)).collect();
-        self.gone.store(Arc::new(Gone { nodes, retired: state.retired.clone() }));
+        self.gone.store(Arc::new(GoneMembers { nodes, retired: state.retired.clone() }));
     }
 }
 
-impl Admission for Doorkeeper {
+impl Admission for PeerAdmission {
     fn admit(&self, peer: &PeerIdentity) -> Result<(), String> {
         if self.gone.load().nodes.contains(&peer.node) {
             return Err(format!(

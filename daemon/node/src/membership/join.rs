@@ -15,24 +15,24 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::start_over::StartOver;
-use crate::cluster::traffic::Traffic;
-use crate::cluster::view::View;
+use crate::cluster::traffic::RegionTraffic;
+use crate::cluster::view::ClusterView;
 use crate::eventual::sender;
 use crate::membership::ClusterMembership;
-use crate::membership::doorkeeper::Doorkeeper;
+use crate::membership::doorkeeper::PeerAdmission;
 use crate::membership::hooks::Hooks;
 use crate::strong;
 use crate::wire;
 use crate::wire::wire_error;
 
 /// What the council's driver sees of the cluster: the mesh's measurements, and the requests that the members count.
-pub(crate) struct Seen {
+pub(crate) struct MeshObservations {
     pub(crate) mesh: Mesh,
     pub(crate) me: NodeId,
-    pub(crate) traffic: Traffic,
+    pub(crate) traffic: RegionTraffic,
 }
 
-impl Observations for Seen {
+impl Observations for MeshObservations {
     fn round_trips(&self) -> RoundTrips {
         let mut round_trips = RoundTrips::default();
         for (a, b, round_trip) in self.mesh.round_trips().cells() {
@@ -181,7 +181,7 @@ pub(crate) fn call_seed(
 }
 
 /// Takes over every decision of the council, for ever.
-pub(crate) async fn follow(context: Arc<ClusterMembership>, doorkeeper: Arc<Doorkeeper>, hooks: Arc<Hooks>) {
+pub(crate) async fn follow(context: Arc<ClusterMembership>, doorkeeper: Arc<PeerAdmission>, hooks: Arc<Hooks>) {
     let mut changed = context.local.council.changed();
     let mut fed = BTreeSet::new();
     loop {
@@ -205,10 +205,10 @@ pub(crate) async fn follow(context: Arc<ClusterMembership>, doorkeeper: Arc<Door
 }
 
 /// Makes the council's present state this node's view, and tells everybody whom it concerns.
-pub(crate) fn adopt(context: &ClusterMembership, doorkeeper: &Doorkeeper, hooks: &Hooks) {
+pub(crate) fn adopt(context: &ClusterMembership, doorkeeper: &PeerAdmission, hooks: &Hooks) {
     let state = context.local.council.state();
     let old = context.local.view.load_full();
-    let new = Arc::new(View::of(&state, context.local.id()));
+    let new = Arc::new(ClusterView::of(&state, context.local.id()));
     // By store: an empty store that learns the council's history passes the removal of the one that it follows.
     if state.is_retired(context.local.id(), context.local.me.store) {
         start_over(context, hooks, "the council has retired its store");
@@ -246,7 +246,7 @@ pub(crate) fn adopt(context: &ClusterMembership, doorkeeper: &Doorkeeper, hooks:
 
 /// The nodes that need some slot's writes under the new view and did not under the old; in any namespace, for a node that moves up in a slot's
 /// row begins to need those of namespaces with fewer replicas.
-fn gained(old: &View, new: &View) -> BTreeSet<NodeId> {
+fn gained(old: &ClusterView, new: &ClusterView) -> BTreeSet<NodeId> {
     if old.phase_number() == new.phase_number() && Arc::ptr_eq(&old.placement, &new.placement) {
         return BTreeSet::new();
     }

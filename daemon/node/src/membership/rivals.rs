@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// What is to be done about another cluster of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ruling {
+enum RivalRuling {
     /// It is this one.
     Same,
     /// It has to give way.
@@ -42,18 +42,18 @@ enum Ruling {
     Wait,
 }
 
-fn judge(own: &ClusterState, other: &ClusterState, is_told_to_join: bool) -> Ruling {
+fn judge(own: &ClusterState, other: &ClusterState, is_told_to_join: bool) -> RivalRuling {
     // A council that was recovered has a new id, and some of the same stores.
     let shares_a_store =
         own.members.values().any(|member| other.members.get(&member.node).is_some_and(|there| there.store == member.store));
     if !other.is_founded() || other.council == own.council || shares_a_store {
-        return Ruling::Same;
+        return RivalRuling::Same;
     }
     match (own.members.len().cmp(&other.members.len()), is_told_to_join) {
-        (std::cmp::Ordering::Less, _) => Ruling::GiveWay,
-        (std::cmp::Ordering::Greater, _) | (std::cmp::Ordering::Equal, false) => Ruling::Stay,
-        (std::cmp::Ordering::Equal, true) if own.council > other.council => Ruling::GiveWay,
-        (std::cmp::Ordering::Equal, true) => Ruling::Wait,
+        (std::cmp::Ordering::Less, _) => RivalRuling::GiveWay,
+        (std::cmp::Ordering::Greater, _) | (std::cmp::Ordering::Equal, false) => RivalRuling::Stay,
+        (std::cmp::Ordering::Equal, true) if own.council > other.council => RivalRuling::GiveWay,
+        (std::cmp::Ordering::Equal, true) => RivalRuling::Wait,
     }
 }
 
@@ -74,8 +74,8 @@ async fn watch_strangers(local: &LocalNode) {
         for stranger in strangers(local) {
             let Some(other) = state_of(local, stranger).await else { continue };
             match judge(&local.council.state(), &other, false) {
-                Ruling::GiveWay => return give_way(local, &stranger.to_string(), &other),
-                Ruling::Stay | Ruling::Wait if told.insert(stranger) => tracing::warn!(
+                RivalRuling::GiveWay => return give_way(local, &stranger.to_string(), &other),
+                RivalRuling::Stay | RivalRuling::Wait if told.insert(stranger) => tracing::warn!(
                     node = %stranger, members = other.members.len(),
                     "another cluster has this one's name: its daemons have to begin with an empty data directory to join"
                 ),
@@ -99,15 +99,15 @@ async fn settle(local: &LocalNode, seed: &str) {
             continue;
         };
         match judge(&local.council.state(), &other, true) {
-            Ruling::Same | Ruling::Stay => break,
-            Ruling::Wait if since.is_none_or(|since| since.elapsed() < PATIENCE) => {
+            RivalRuling::Same | RivalRuling::Stay => break,
+            RivalRuling::Wait if since.is_none_or(|since| since.elapsed() < PATIENCE) => {
                 if since.is_none() {
                     since = Some(Instant::now());
                     local.parting.fetch_add(1, Ordering::AcqRel);
                 }
                 sleep(LOOK_EVERY / 5).await;
             }
-            Ruling::Wait | Ruling::GiveWay => return give_way(local, seed, &other),
+            RivalRuling::Wait | RivalRuling::GiveWay => return give_way(local, seed, &other),
         }
     }
     if since.is_some() {
@@ -178,11 +178,11 @@ mod tests {
     #[test]
     fn the_smaller_cluster_gives_way_and_of_two_as_large_exactly_one() {
         let (small, large) = (cluster(1, 1), cluster(2, 3));
-        assert_eq!((judge(&small, &large, false), judge(&large, &small, true)), (Ruling::GiveWay, Ruling::Stay));
-        assert_eq!(judge(&small, &cluster(1, 4), true), Ruling::Same);
-        assert_eq!(judge(&small, &cluster(0, 0), true), Ruling::Same, "who has not founded anything is about to join");
+        assert_eq!((judge(&small, &large, false), judge(&large, &small, true)), (RivalRuling::GiveWay, RivalRuling::Stay));
+        assert_eq!(judge(&small, &cluster(1, 4), true), RivalRuling::Same);
+        assert_eq!(judge(&small, &cluster(0, 0), true), RivalRuling::Same, "who has not founded anything is about to join");
         let other = cluster(2, 1);
-        assert_eq!((judge(&small, &other, true), judge(&other, &small, true)), (Ruling::Wait, Ruling::GiveWay));
-        assert_eq!((judge(&small, &other, false), judge(&other, &small, false)), (Ruling::Stay, Ruling::Stay));
+        assert_eq!((judge(&small, &other, true), judge(&other, &small, true)), (RivalRuling::Wait, RivalRuling::GiveWay));
+        assert_eq!((judge(&small, &other, false), judge(&other, &small, false)), (RivalRuling::Stay, RivalRuling::Stay));
     }
 }

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::cluster::emulate::EmulatedNetwork;
 use crate::cluster::local::LocalNode;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
 use crate::membership::part::operator_refusal;
@@ -164,7 +164,7 @@ impl OperatorDesk {
         if view.namespace(ns).is_none() {
             return Err(OperatorRefusal::NotFound(format!("there is no namespace `{ns}`")));
         }
-        let slot = View::slot(ns, key.as_bytes());
+        let slot = ClusterView::slot(ns, key.as_bytes());
         if view.namespace(ns).is_some_and(|spec| spec.mode == Mode::Strong) {
             let absent = || OperatorRefusal::Conflict("the cluster has not been founded yet".to_owned());
             return self.strong_path.strong_key_placement(ns, key, slot).ok_or_else(absent);

@@ -18,7 +18,7 @@ use crate::operator::OperatorDesk;
 
 /// A change that can be planned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Change {
+enum PlannedChange {
     /// `remove=NODE`: a member goes.
     Remove(NodeId),
     /// `capacity=NODE:HUNDREDTHS`: a member takes another share.
@@ -44,7 +44,7 @@ enum InvalidChange {
     Name(#[from] isochrone_ident::InvalidName),
 }
 
-impl FromStr for Change {
+impl FromStr for PlannedChange {
     type Err = InvalidChange;
 
     fn from_str(text: &str) -> Result<Self, InvalidChange> {
@@ -64,10 +64,10 @@ impl FromStr for Change {
     }
 }
 
-fn added(what: &str) -> Result<Change, InvalidChange> {
+fn added(what: &str) -> Result<PlannedChange, InvalidChange> {
     let (place, capacity) = what.split_once(':').map_or((what, None), |(place, capacity)| (place, Some(capacity)));
     let (region, zone) = place.split_once('/').map_or((place, None), |(region, zone)| (region, Some(zone)));
-    Ok(Change::Add {
+    Ok(PlannedChange::Add {
         region: Region::new(region)?,
         zone: zone.map(Zone::new).transpose()?,
         capacity: capacity.map_or(Ok(Capacity::ONE), capacity_of)?,
@@ -84,12 +84,12 @@ fn capacity_of(text: &str) -> Result<Capacity, InvalidChange> {
 }
 
 /// What a table is computed from.
-struct Basis {
+struct PlanBasis {
     candidates: Vec<Candidate>,
     width: u8,
 }
 
-impl Basis {
+impl PlanBasis {
     fn of(state: &ClusterState) -> Self {
         let candidates = state.members.values().map(|member| Candidate {
             node: member.node,
@@ -100,18 +100,18 @@ impl Basis {
         Self { candidates: candidates.collect(), width: state.file.width }
     }
 
-    fn change(&mut self, change: Change) -> Result<(), OperatorRefusal> {
+    fn change(&mut self, change: PlannedChange) -> Result<(), OperatorRefusal> {
         match change {
-            Change::Replicas(width) => self.width = width,
-            Change::Capacity(node, capacity) => self.member(node)?.capacity = capacity,
-            Change::Remove(node) => {
+            PlannedChange::Replicas(width) => self.width = width,
+            PlannedChange::Capacity(node, capacity) => self.member(node)?.capacity = capacity,
+            PlannedChange::Remove(node) => {
                 self.member(node)?;
                 self.candidates.retain(|candidate| candidate.node != node);
                 if self.candidates.is_empty() {
                     return Err(OperatorRefusal::Conflict("the last member can't be removed".to_owned()));
                 }
             }
-            Change::Add { region, zone, capacity } => {
+            PlannedChange::Add { region, zone, capacity } => {
                 let node = self.unused();
                 self.candidates.push(Candidate { node, region, zone, capacity });
             }
@@ -132,12 +132,12 @@ impl Basis {
 }
 
 /// What slots hold: counted where this daemon has them, else estimated.
-struct Contents {
+struct SlotContents {
     counted: BTreeMap<Slot, (u64, u64)>,
     sum: (u64, u64),
 }
 
-impl Contents {
+impl SlotContents {
     fn new(counted: BTreeMap<Slot, (u64, u64)>) -> Self {
         let sum = counted.values().fold((0, 0), |sum: (u64, u64), one| (sum.0.saturating_add(one.0), sum.1.saturating_add(one.1)));
         Self { counted, sum }
@@ -161,7 +161,7 @@ impl Contents {
 impl OperatorDesk {
     /// What a change in one of the short forms would move.
     pub(crate) fn plan(&self, change: &str) -> Result<Value, OperatorRefusal> {
-        let parsed: Change = change.parse().map_err(|error: InvalidChange| OperatorRefusal::Invalid(error.to_string()))?;
+        let parsed: PlannedChange = change.parse().map_err(|error: InvalidChange| OperatorRefusal::Invalid(error.to_string()))?;
         let mut value = self.plan_of(parsed)?;
         value["change"] = change.into();
         Ok(value)
@@ -173,13 +173,13 @@ impl OperatorDesk {
             FileChange::WidthChanged { to, .. } => Some(*to),
             _ => None,
         });
-        width.map(|width| self.plan_of(Change::Replicas(width))).transpose()
+        width.map(|width| self.plan_of(PlannedChange::Replicas(width))).transpose()
     }
 
-    fn plan_of(&self, change: Change) -> Result<Value, OperatorRefusal> {
+    fn plan_of(&self, change: PlannedChange) -> Result<Value, OperatorRefusal> {
         let state = self.local.council.state();
         let class = &state.placement.eventual;
-        let mut basis = Basis::of(&state);
+        let mut basis = PlanBasis::of(&state);
         basis.change(change)?;
         let old = class.next().unwrap_or(class.current());
         let new = compute(&basis.candidates, &state.weights, basis.width, Class::Eventual);
@@ -194,14 +194,14 @@ impl OperatorDesk {
     }
 
     /// The keys and bytes of the slots that this daemon holds.
-    fn contents(&self) -> Contents {
+    fn contents(&self) -> SlotContents {
         let view = self.local.view.load();
         let mine = |slot: &Slot| view.placement.eventual.read_set(*slot).contains(self.local.id());
         let totals = |slot| {
             let totals = self.store.slot_totals(slot);
             (slot, (totals.keys, totals.bytes))
         };
-        Contents::new(Slot::all().filter(mine).map(totals).collect())
+        SlotContents::new(Slot::all().filter(mine).map(totals).collect())
     }
 }
 
@@ -233,38 +233,41 @@ mod tests {
     fn the_short_forms_of_changes_are_understood_and_others_refused() {
         let node = NodeId(7);
         let region = || Region::new("eu-west").expect("a region");
-        assert_eq!(format!("remove={node}").parse(), Ok(Change::Remove(node)));
-        assert_eq!(format!("capacity={node}:200").parse(), Ok(Change::Capacity(node, Capacity::new(200).expect("valid"))));
-        assert_eq!("add=eu-west".parse(), Ok(Change::Add { region: region(), zone: None, capacity: Capacity::ONE }));
+        assert_eq!(format!("remove={node}").parse(), Ok(PlannedChange::Remove(node)));
+        assert_eq!(format!("capacity={node}:200").parse(), Ok(PlannedChange::Capacity(node, Capacity::new(200).expect("valid"))));
+        assert_eq!("add=eu-west".parse(), Ok(PlannedChange::Add { region: region(), zone: None, capacity: Capacity::ONE }));
         let zone = Some(Zone::new("a").expect("a zone"));
-        assert_eq!("add=eu-west/a:50".parse(), Ok(Change::Add { region: region(), zone, capacity: Capacity::new(50).expect("valid") }));
-        assert_eq!("replicas=5".parse(), Ok(Change::Replicas(5)));
+        assert_eq!(
+            "add=eu-west/a:50".parse(),
+            Ok(PlannedChange::Add { region: region(), zone, capacity: Capacity::new(50).expect("valid") })
+        );
+        assert_eq!("replicas=5".parse(), Ok(PlannedChange::Replicas(5)));
         for wrong in
             ["", "remove", "remove=x", "capacity=1", &format!("capacity={node}:0"), "add=", "add=eu-west:0", "replicas=0", "replicas=8"]
         {
-            assert!(wrong.parse::<Change>().is_err(), "{wrong}");
+            assert!(wrong.parse::<PlannedChange>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn p5_a_change_is_made_to_the_members_or_refused() {
-        let mut basis = Basis { candidates: vec![candidate(1), candidate(3)], width: 3 };
+        let mut basis = PlanBasis { candidates: vec![candidate(1), candidate(3)], width: 3 };
         basis.change("add=ap".parse().expect("a change")).expect("can be made");
         assert_eq!(basis.candidates[2].node, NodeId(2), "an id that no member has");
-        assert!(matches!(basis.change(Change::Remove(NodeId(9))), Err(OperatorRefusal::NotFound(_))));
-        basis.change(Change::Remove(NodeId(2))).expect("can be made");
-        basis.change(Change::Remove(NodeId(3))).expect("can be made");
-        assert!(matches!(basis.change(Change::Remove(NodeId(1))), Err(OperatorRefusal::Conflict(_))));
+        assert!(matches!(basis.change(PlannedChange::Remove(NodeId(9))), Err(OperatorRefusal::NotFound(_))));
+        basis.change(PlannedChange::Remove(NodeId(2))).expect("can be made");
+        basis.change(PlannedChange::Remove(NodeId(3))).expect("can be made");
+        assert!(matches!(basis.change(PlannedChange::Remove(NodeId(1))), Err(OperatorRefusal::Conflict(_))));
     }
 
     #[test]
     fn p5_slots_that_are_not_here_are_taken_to_hold_as_much_as_those_that_are() {
         let counted: BTreeMap<Slot, (u64, u64)> = Slot::all().take(4).zip([(1, 1_000), (0, 0), (1, 3_000), (0, 0)]).collect();
-        let contents = Contents::new(counted.clone());
+        let contents = SlotContents::new(counted.clone());
         assert!(counted.iter().all(|(slot, held)| contents.of(*slot) == *held));
         let (keys, bytes) = Slot::all().skip(4).take(1_000).map(|slot| contents.of(slot)).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
         assert_eq!((keys, bytes), (500, 1_000_000));
-        assert_eq!(Contents::new(BTreeMap::new()).of(Slot::all().last().expect("a slot")), (0, 0));
+        assert_eq!(SlotContents::new(BTreeMap::new()).of(Slot::all().last().expect("a slot")), (0, 0));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::latest::Latest;
+use super::latest::LatestByKey;
 use super::micros;
 use crate::options::Mutation;
 use crate::strong::path::StrongPath;
@@ -28,13 +28,13 @@ const EQUAL_MICROS: u64 = 5_000;
 
 /// Which keys are contested.
 #[derive(Debug, Default)]
-pub(super) struct Contests {
-    noted: Mutex<Latest<Instant>>,
+pub(super) struct ContestedKeys {
+    noted: Mutex<LatestByKey<Instant>>,
     /// Through which daemon the last transaction on a key came here, and when.
-    askers: Mutex<Latest<(NodeId, Instant)>>,
+    askers: Mutex<LatestByKey<(NodeId, Instant)>>,
 }
 
-impl Contests {
+impl ContestedKeys {
     pub(super) fn note(&self, key: &KeyName) {
         lock(&self.noted).put(key, Instant::now());
     }

@@ -25,7 +25,7 @@ use crate::strong::path::StrongPath;
 
 /// When a read began: by the clock that never jumps, for its age, and by the wall clock, for sessions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Begun {
+pub(crate) struct ReadStart {
     pub(crate) at: Instant,
     pub(crate) wall: WallMicros,
 }
@@ -33,7 +33,7 @@ pub(crate) struct Begun {
 /// What a key held at a revision, and since when that may be old: micros by the clock that never jumps, since there are copies, and the wall clock's. Each is
 /// true by itself, whichever read it came from.
 #[derive(Debug)]
-struct Copied {
+struct ChosenCopy {
     /// 0 where nothing was ever written, or that is forgotten.
     revision: Revision,
     value: Option<Value>,
@@ -41,7 +41,7 @@ struct Copied {
     wall: AtomicU64,
 }
 
-impl Copied {
+impl ChosenCopy {
     fn at(&self) -> u64 {
         self.at.load(Ordering::Relaxed)
     }
@@ -77,17 +77,17 @@ pub(crate) enum AtHand {
 const COPY_BYTES: usize = 350;
 
 /// Copies of chosen values, within `strong.copies_bytes`.
-pub(crate) struct Chosen {
-    copies: Cache<KeyName, Arc<Copied>, RandomState>,
+pub(crate) struct ChosenCopies {
+    copies: Cache<KeyName, Arc<ChosenCopy>, RandomState>,
     bytes_max: usize,
     began: Instant,
 }
 
-impl Chosen {
+impl ChosenCopies {
     pub(crate) fn new(bytes_max: usize) -> Self {
         // Not by how often it was used: whoever looks for copies that are behind uses them all, and what a client reads for the first time would never come in.
         let policy = EvictionPolicy::lru();
-        let weigh = |key: &KeyName, copy: &Arc<Copied>| u32::try_from(copy.bytes(key)).unwrap_or(u32::MAX);
+        let weigh = |key: &KeyName, copy: &Arc<ChosenCopy>| u32::try_from(copy.bytes(key)).unwrap_or(u32::MAX);
         Self {
             copies: Cache::builder()
                 .max_capacity(bytes_max as u64)
@@ -104,7 +104,7 @@ impl Chosen {
     ///
     /// The higher revision is the newer one, whichever was asked for first, and was the newest at some moment after either had begun. Most reads show what is here already: to note
     /// that it is younger costs far less than to put it in anew.
-    pub(crate) fn keep(&self, key: KeyName, revision: Revision, value: Option<Value>, since: Option<Begun>) {
+    pub(crate) fn keep(&self, key: KeyName, revision: Revision, value: Option<Value>, since: Option<ReadStart>) {
         let (at, wall) = since.map_or((0, WallMicros(0)), |since| (self.micros(since.at), since.wall));
         if let Some(held) = self.copies.get(&key).filter(|held| held.revision == revision) {
             return held.renew(at, wall);
@@ -121,7 +121,7 @@ impl Chosen {
                 }
                 _ => {}
             }
-            let copy = Copied { revision, value, at: AtomicU64::new(at), wall: AtomicU64::new(wall.0) };
+            let copy = ChosenCopy { revision, value, at: AtomicU64::new(at), wall: AtomicU64::new(wall.0) };
             if let Some(held) = held {
                 copy.renew(held.at(), held.wall());
             }
@@ -136,7 +136,7 @@ impl Chosen {
             return copy.revision < held.revision || self.micros(Instant::now()).saturating_sub(copy.at()) > renewed_after;
         }
         let Some((revision, value)) = value_in(held) else { return false };
-        let copy = Copied { revision, value: Some(value), at: AtomicU64::new(0), wall: AtomicU64::new(0) };
+        let copy = ChosenCopy { revision, value: Some(value), at: AtomicU64::new(0), wall: AtomicU64::new(0) };
         copy.bytes(key) <= self.room()
     }
 
@@ -151,7 +151,7 @@ impl Chosen {
         micros(at.saturating_duration_since(self.began))
     }
 
-    fn get(&self, key: &KeyName) -> Option<Arc<Copied>> {
+    fn get(&self, key: &KeyName) -> Option<Arc<ChosenCopy>> {
         self.copies.get(key)
     }
 }
@@ -228,19 +228,19 @@ mod tests {
         Value { bytes: Bytes::from(bytes.into()), content_type: None, expires: None, written: WallMicros(0) }
     }
 
-    fn begun(chosen: &Chosen, millis: u64) -> Option<Begun> {
-        Some(Begun { at: chosen.began + Duration::from_millis(millis), wall: WallMicros(millis) })
+    fn begun(chosen: &ChosenCopies, millis: u64) -> Option<ReadStart> {
+        Some(ReadStart { at: chosen.began + Duration::from_millis(millis), wall: WallMicros(millis) })
     }
 
     /// Revision, value, and since when that may be old.
-    fn seen(chosen: &Chosen) -> Option<(u64, Option<Bytes>, u64, u64)> {
+    fn seen(chosen: &ChosenCopies) -> Option<(u64, Option<Bytes>, u64, u64)> {
         let copy = chosen.get(&key("a"))?;
         Some((copy.revision.0, copy.value.as_ref().map(|value| value.bytes.clone()), copy.at() / 1000, copy.wall().0))
     }
 
     #[test]
     fn the_higher_revision_stays_whichever_was_asked_for_first() {
-        let chosen = Chosen::new(1 << 20);
+        let chosen = ChosenCopies::new(1 << 20);
         let keep = |revision, text: &str, at| chosen.keep(key("a"), Revision(revision), Some(value(text)), begun(&chosen, at));
         let is = |revision, text: &'static str, at| assert_eq!(seen(&chosen), Some((revision, Some(Bytes::from(text)), at, at)));
         keep(3, "x", 10);
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_request_that_may_be_a_repeat_makes_copies_newer_and_never_younger() {
-        let chosen = Chosen::new(1 << 20);
+        let chosen = ChosenCopies::new(1 << 20);
         let repeat = |revision, text: &str| chosen.keep(key("a"), Revision(revision), Some(value(text)), None);
         let is = |revision, text: &'static str| assert_eq!(seen(&chosen), Some((revision, Some(Bytes::from(text)), 5, 5)));
         repeat(9, "never read");
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_key_is_worth_a_read_where_its_copy_is_behind_or_old_or_missing_and_small_enough() {
-        let chosen = Chosen::new(1 << 20);
+        let chosen = ChosenCopies::new(1 << 20);
         let mut spec = ClusterSpec::default().namespace(&key("a").namespace).expect("it is built in").clone();
         let held = |revision, content| {
             let (fences, ring) = (BTreeMap::new(), Vec::new());
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn what_is_read_for_the_first_time_comes_in_however_often_the_others_were_looked_at() {
-        let chosen = Chosen::new(1 << 20);
+        let chosen = ChosenCopies::new(1 << 20);
         let spec = ClusterSpec::default().namespace(&key("a").namespace).expect("it is built in").clone();
         let keep = |number: u32| chosen.keep(key(number.to_be_bytes()), Revision(1), Some(value("x")), begun(&chosen, 0));
         (0..4000).for_each(keep);
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn copies_of_large_values_stay_within_their_memory() {
-        let chosen = Chosen::new(1 << 20);
+        let chosen = ChosenCopies::new(1 << 20);
         let since = begun(&chosen, 0);
         for number in 0..100_u32 {
             chosen.keep(key(number.to_be_bytes()), Revision(1), Some(value(vec![7; 100 << 10])), since);

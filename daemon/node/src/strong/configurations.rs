@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// What the council has said of every slot. Replaced as a whole, never changed.
 #[derive(Debug, Default)]
-pub(crate) struct Configurations {
+pub(crate) struct SlotConfigurations {
     /// By slot; empty before the cluster was founded.
     slots: Vec<Arc<Configuration>>,
     digest: u64,
@@ -19,13 +19,13 @@ pub(crate) struct Configurations {
 
 /// The digests of the tables of an epoch and the next one.
 #[derive(Clone, Copy)]
-struct Digests {
+struct TableDigests {
     current: TableHash,
     next: TableHash,
     joint: TableHash,
 }
 
-impl Digests {
+impl TableDigests {
     fn of(state: &ClusterState) -> Self {
         let class = &state.placement.strong;
         let (current, next) = (class.current().digest(), class.next().map_or(0, |next| next.digest()));
@@ -34,13 +34,13 @@ impl Digests {
     }
 }
 
-impl Configurations {
+impl SlotConfigurations {
     /// The configurations of that state; those that are the same as before are shared with `before`.
     pub(crate) fn of(state: &ClusterState, before: &Self) -> Self {
         if state.placement.strong.current().members().is_empty() {
             return Self::default();
         }
-        let digests = Digests::of(state);
+        let digests = TableDigests::of(state);
         let shared = |made: Configuration| match before.get(made.slot) {
             Some(known) if **known == made => Arc::clone(known),
             _ => Arc::new(made),
@@ -80,7 +80,7 @@ impl Configurations {
     }
 }
 
-fn configuration(state: &ClusterState, slot: Slot, digests: &Digests) -> Configuration {
+fn configuration(state: &ClusterState, slot: Slot, digests: &TableDigests) -> Configuration {
     let class = &state.placement.strong;
     let replica = |node: NodeId| Replica { member: member(state, node), joined: state.strong_joined(slot, node).unwrap_or_default() };
     let (current, next) = class.write_sets(slot);

@@ -8,8 +8,8 @@ use isochrone_ident::lock;
 use isochrone_quorum::{Ask, Asker, Configuration, Request, RoundId, Tag, Told};
 use isochrone_store::StrongImage;
 
-use super::moves::Line;
-use super::{PARKED_MAX, Reply, Strong, Work};
+use super::moves::AskerLine;
+use super::{PARKED_MAX, QuorumEngine, QuorumWork, ReplyTo};
 
 /// Keeps requests that write away from the acceptor for a moment. To their askers it is a slow network.
 #[derive(Default)]
@@ -17,25 +17,25 @@ pub(super) struct AcceptorPause {
     /// Spares requests the lock.
     is_on: AtomicBool,
     /// The cut that it is for, and what waits.
-    held: Mutex<Option<(u128, Vec<Work>)>>,
+    held: Mutex<Option<(u128, Vec<QuorumWork>)>>,
 }
 
 impl AcceptorPause {
     /// Gives the request back, unless it has to wait. What finds no room is dropped, and its asker asks again.
-    pub(super) fn pass(&self, to: Reply, request: Request) -> Option<(Reply, Request)> {
+    pub(super) fn pass(&self, to: ReplyTo, request: Request) -> Option<(ReplyTo, Request)> {
         if !self.is_on.load(Ordering::SeqCst) || request.ask.is_read_only() {
             return Some((to, request));
         }
         let mut held = lock(&self.held);
         let Some((_, waiting)) = held.as_mut() else { return Some((to, request)) };
         if waiting.len() < PARKED_MAX {
-            waiting.push(Work::Ask { to, request });
+            waiting.push(QuorumWork::Ask { to, request });
         }
         None
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// Every slot's configuration, and a digest that is equal at daemons that have the same.
     pub(crate) fn phases(&self) -> (Vec<Arc<Configuration>>, u64) {
         let configurations = self.configurations.load();
@@ -77,7 +77,7 @@ impl Strong {
 
     /// Raises the floors of this daemon's slots durably (Q16c). False: one of them moves, or the disk was not done in time.
     pub(crate) async fn raise_floors(&self, slots: &[Arc<Configuration>], floor: u64, patience: Duration) -> bool {
-        let mut line = Line::open(self, Asker::Collector);
+        let mut line = AskerLine::open(self, Asker::Collector);
         let tag = Tag { round: RoundId::new(Asker::Collector, line.number), step: 0 };
         let own: Vec<_> = slots.iter().filter(|slot| slot.joined(self.me).is_some()).map(|slot| slot.scope()).collect();
         for scopes in own.chunks(self.options.page_keys.max(1)) {

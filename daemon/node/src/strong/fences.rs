@@ -17,13 +17,13 @@ const NOBODYS: Token = Token(0);
 
 /// A fence that a request shows, beside what its lock says.
 #[derive(Debug)]
-pub(super) struct Shown {
+pub(super) struct ShownFence {
     fence: isochrone_edge::Fence,
     /// The holder's token; `None`: nobody holds the lock.
     holder: Option<Token>,
 }
 
-impl Shown {
+impl ShownFence {
     /// Why the token does not hold; `None`: it is the holder's.
     pub(super) fn stale(&self) -> Option<Refusal> {
         let (lock, token) = self.said();
@@ -50,10 +50,10 @@ impl StrongPath {
         fence: Option<isochrone_edge::Fence>,
         may_repeat: bool,
         deadline: Instant,
-    ) -> Result<Option<Shown>, Refusal> {
+    ) -> Result<Option<ShownFence>, Refusal> {
         let Some(fence) = fence else { return Ok(None) };
         let holder = self.holder_of(&fence.lock, deadline).await?;
-        let shown = Shown { fence, holder };
+        let shown = ShownFence { fence, holder };
         match shown.stale() {
             Some(stale) if !may_repeat => Err(stale),
             _ => Ok(Some(shown)),
@@ -67,8 +67,10 @@ mod tests {
 
     #[test]
     fn l5_only_the_holders_token_is_shown_to_a_register() {
-        let shown =
-            |token, holder: Option<u64>| Shown { fence: isochrone_edge::Fence { lock: "door".into(), token }, holder: holder.map(Token) };
+        let shown = |token, holder: Option<u64>| ShownFence {
+            fence: isochrone_edge::Fence { lock: "door".into(), token },
+            holder: holder.map(Token),
+        };
         let held = shown(7, Some(7));
         assert_eq!((held.stale(), held.fence().token), (None, Token(7)));
         for (token, holder) in [(6, Some(7)), (8, Some(7)), (7, None), (0, None)] {

@@ -15,8 +15,8 @@ use isochrone_store::Expiring;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use super::Strong;
-use super::moves::Line;
+use super::QuorumEngine;
+use super::moves::AskerLine;
 use crate::cluster::local::LocalNode;
 use crate::strong::path::StrongPath;
 use crate::strong::sagas::SagaDriver;
@@ -44,14 +44,14 @@ pub(crate) struct StrongUpkeep {
 
 /// What stands in the way of forgetting, for operators.
 #[derive(Debug, Default)]
-pub(crate) struct Delays {
+pub(crate) struct ForgetDelays {
     missing: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 /// A replica counts as a cause of delay for so long after a collection missed it.
 const MISSED: Duration = Duration::from_secs(60);
 
-impl Delays {
+impl ForgetDelays {
     fn note(&self, missing: impl IntoIterator<Item = NodeId>) {
         let now = Instant::now();
         let mut held = lock(&self.missing);
@@ -74,7 +74,7 @@ impl Delays {
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// Whether it is this daemon's turn to look after the slot.
     fn tends(&self, configuration: &Configuration) -> bool {
         let replicas = configuration.current.iter().map(|replica| replica.member.node);
@@ -135,7 +135,7 @@ async fn collect(context: &StrongUpkeep, configuration: Arc<Configuration>) {
         if keys.is_empty() {
             return;
         }
-        let Collected { forgotten, missing, apart } = collect_keys(context, Arc::clone(&configuration), keys, bounds).await;
+        let CollectionEnd { forgotten, missing, apart } = collect_keys(context, Arc::clone(&configuration), keys, bounds).await;
         metrics::counter!("isochrone_strong_forgotten_total").increment(forgotten as u64);
         context.strong_path.strong.delays.note(missing.into_iter().map(|member| member.node));
         let slot = configuration.slot;
@@ -147,7 +147,7 @@ async fn collect(context: &StrongUpkeep, configuration: Arc<Configuration>) {
 }
 
 /// How a collection ended.
-struct Collected {
+struct CollectionEnd {
     forgotten: usize,
     missing: BTreeSet<Member>,
     apart: Vec<KeyName>,
@@ -160,9 +160,9 @@ async fn rewrite(context: &StrongUpkeep, slot: Slot, key: KeyName) {
     let _ = context.strong_path.strong.propose(slot, key, wish, Instant::now() + EXPIRE_DEADLINE).await;
 }
 
-async fn collect_keys(context: &StrongUpkeep, configuration: Arc<Configuration>, keys: Vec<KeyName>, bounds: Bounds) -> Collected {
+async fn collect_keys(context: &StrongUpkeep, configuration: Arc<Configuration>, keys: Vec<KeyName>, bounds: Bounds) -> CollectionEnd {
     let strong = &context.strong_path.strong;
-    let mut line = Line::open(strong, Asker::Collector);
+    let mut line = AskerLine::open(strong, Asker::Collector);
     let options = CollectorOptions { bounds, ..CollectorOptions::default() };
     let mut collector = Collector::new(line.number, options, configuration, keys, context.local.now());
     let mut outputs = collector.start();
@@ -172,7 +172,7 @@ async fn collect_keys(context: &StrongUpkeep, configuration: Arc<Configuration>,
             match output {
                 CollectOutput::Send { to, request } => strong.ask_in_bulk(to, request),
                 CollectOutput::After { micros } => late_at = Instant::now() + Duration::from_micros(micros),
-                CollectOutput::Ended { forgotten, missing, apart } => return Collected { forgotten, missing, apart },
+                CollectOutput::Ended { forgotten, missing, apart } => return CollectionEnd { forgotten, missing, apart },
             }
         }
         outputs = tokio::select! {

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::Strong;
-use super::habits::Habit;
-use super::links::{BULK_BYTES, Link, Message};
-use super::operate::{Ended, Finished, StrongAsk};
-use super::outbox::Outbox;
+use super::QuorumEngine;
+use super::habits::WriteHabit;
+use super::links::{BULK_BYTES, LinkMessage, QuorumLink};
+use super::operate::{FinishedOperation, ProposalEnd, StrongAsk};
+use super::outbox::LinkOutbox;
 use crate::strong::path::StrongPath;
 use crate::wire;
 
@@ -30,7 +30,7 @@ const SIGN_EVERY: Duration = Duration::from_millis(50);
 
 /// A wish on its way to the daemon that is to carry it out.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Handover {
+pub(crate) struct WishHandover {
     /// Tells its end from those of others on the same channel.
     number: u64,
     /// The key.
@@ -50,14 +50,14 @@ pub(crate) struct HandedBack {
     /// What was done for it there.
     course: Course,
     /// Who writes the key, as far as the owner knows.
-    habit: Option<Habit>,
+    habit: Option<WriteHabit>,
     /// The highest counter of a ballot that was seen there: a later write of the key from elsewhere has to exceed it.
     counter: u64,
 }
 
 impl HandedBack {
     /// The answer where too many wishes are being carried out here for one daemon: nothing has happened.
-    pub(super) fn refused(handover: &Handover) -> Self {
+    pub(super) fn refused(handover: &WishHandover) -> Self {
         Self {
             number: handover.number,
             result: Err(Failure::NothingHappened(Because::Busy)),
@@ -70,9 +70,9 @@ impl HandedBack {
 
 /// Who waits for wishes that were handed over on one channel.
 #[derive(Debug, Default)]
-pub(crate) struct Wishes(Mutex<BTreeMap<u64, oneshot::Sender<HandedBack>>>);
+pub(crate) struct HandedWishes(Mutex<BTreeMap<u64, oneshot::Sender<HandedBack>>>);
 
-impl Wishes {
+impl HandedWishes {
     /// A wish has ended. Who asked for it may have gone.
     pub(crate) fn end(&self, back: HandedBack) {
         if let Some(waiting) = lock(&self.0).remove(&back.number) {
@@ -87,13 +87,13 @@ impl Wishes {
 }
 
 /// A wish that is under way at another daemon.
-pub(super) struct Pending {
-    link: Arc<Link>,
+pub(super) struct PendingWish {
+    link: Arc<QuorumLink>,
     number: u64,
     back: oneshot::Receiver<HandedBack>,
 }
 
-impl Pending {
+impl PendingWish {
     /// How it ended there after all, if that is heard in time.
     pub(super) async fn result(mut self, until: Instant) -> Option<Result<Outcome, Failure>> {
         if self.back.is_terminated() {
@@ -103,7 +103,7 @@ impl Pending {
     }
 
     /// Sends a wish. `None` where it cannot leave.
-    fn new(link: Arc<Link>, number: u64, message: Bytes) -> Option<Self> {
+    fn new(link: Arc<QuorumLink>, number: u64, message: Bytes) -> Option<Self> {
         let (tell, back) = oneshot::channel();
         lock(&link.wishes.0).insert(number, tell);
         let pending = Self { link, number, back };
@@ -111,28 +111,28 @@ impl Pending {
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingWish {
     fn drop(&mut self) {
         lock(&self.link.wishes.0).remove(&self.number);
     }
 }
 
 /// What came of handing a wish to another daemon.
-pub(super) enum Hand {
+pub(super) enum HandoverEnd {
     /// It has ended there.
-    Ended(Finished),
+    Ended(FinishedOperation),
     /// It is to go on here, for nothing happened there. It stays here from now on.
     Back(Wish),
     /// It is to go on here, and may still be under way there.
-    Lost(Wish, Pending),
+    Lost(Wish, PendingWish),
 }
 
 impl StrongPath {
     /// Has another daemon carry out a wish. Where nothing comes of it, it comes back, and knows whether something of it may linger (Q10).
-    pub(super) async fn hand(&self, to: NodeId, key: &KeyName, mut wish: Wish, until: Instant) -> Hand {
+    pub(super) async fn hand(&self, to: NodeId, key: &KeyName, mut wish: Wish, until: Instant) -> HandoverEnd {
         wish.handed_over = true;
         lock(&self.strong.proposer).cool(key);
-        let Some(mut pending) = self.strong.hand_over(to, key, &wish, until) else { return self.came_back(Hand::Back(wish)) };
+        let Some(mut pending) = self.strong.hand_over(to, key, &wish, until) else { return self.came_back(HandoverEnd::Back(wish)) };
         let back = tokio::select! {
             biased;
             back = timeout_at(until, &mut pending.back) => back.ok().and_then(Result::ok),
@@ -144,12 +144,12 @@ impl StrongPath {
         match back {
             Some(HandedBack { result: Ok(outcome), course, habit, .. }) => {
                 habit.into_iter().for_each(|habit| self.strong.note_habit(key, habit));
-                Hand::Ended(Finished { result: Ok(outcome), course, by: Some(to), estimate_micros: None })
+                HandoverEnd::Ended(FinishedOperation { result: Ok(outcome), course, by: Some(to), estimate_micros: None })
             }
-            Some(HandedBack { result: Err(Failure::NothingHappened(_)), .. }) => self.came_back(Hand::Back(wish)),
+            Some(HandedBack { result: Err(Failure::NothingHappened(_)), .. }) => self.came_back(HandoverEnd::Back(wish)),
             // It has ended there, though nobody knows how.
-            Some(HandedBack { result: Err(Failure::OutcomeUnknown), .. }) => self.came_back(Hand::Back(wish.lost())),
-            None => self.came_back(Hand::Lost(wish.lost(), pending)),
+            Some(HandedBack { result: Err(Failure::OutcomeUnknown), .. }) => self.came_back(HandoverEnd::Back(wish.lost())),
+            None => self.came_back(HandoverEnd::Lost(wish.lost(), pending)),
         }
     }
 
@@ -171,14 +171,14 @@ impl StrongPath {
         }
     }
 
-    fn came_back(&self, hand: Hand) -> Hand {
+    fn came_back(&self, hand: HandoverEnd) -> HandoverEnd {
         self.strong.meters.came_back.increment(1);
         hand
     }
 
     /// Carries out a wish of another daemon, and says there how it ended.
-    pub(super) async fn take_over(self: Arc<Self>, from: NodeId, handover: Handover, outbox: Arc<Outbox>) {
-        let Handover { number, key, wish, patience_ms } = handover;
+    pub(super) async fn take_over(self: Arc<Self>, from: NodeId, handover: WishHandover, outbox: Arc<LinkOutbox>) {
+        let WishHandover { number, key, wish, patience_ms } = handover;
         let patience = Duration::from_millis(patience_ms).min(self.strong.deadline_for(&key, wish.bytes()));
         let (result, course, habit) = self.operate_for(from, key, wish, Instant::now() + patience).await;
         let counter = lock(&self.strong.proposer).counter();
@@ -191,7 +191,7 @@ impl StrongPath {
         key: KeyName,
         mut wish: Wish,
         deadline: Instant,
-    ) -> (Result<Outcome, Failure>, Course, Option<Habit>) {
+    ) -> (Result<Outcome, Failure>, Course, Option<WriteHabit>) {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
         self.strong.meters.handed.increment(1);
         if self.local.check_clock().is_err() {
@@ -207,21 +207,21 @@ impl StrongPath {
         }
         wish.handed_over = true;
         match self.strong.propose(slot, key, wish, deadline).await {
-            Ended::Done { result, course } => (result, course, habit),
+            ProposalEnd::Done { result, course } => (result, course, habit),
             // It was handed over once, so it is not again.
-            Ended::HandedOver { wish, .. } => (Err(wish.left.failure(Because::NoQuorum)), Course::default(), None),
+            ProposalEnd::HandedOver { wish, .. } => (Err(wish.left.failure(Because::NoQuorum)), Course::default(), None),
         }
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// Puts a wish on its way to another daemon. `None` where it cannot leave: nothing has happened.
-    fn hand_over(&self, to: NodeId, key: &KeyName, wish: &Wish, until: Instant) -> Option<Pending> {
+    fn hand_over(&self, to: NodeId, key: &KeyName, wish: &Wish, until: Instant) -> Option<PendingWish> {
         let number = self.last_operation.fetch_add(1, Ordering::Relaxed);
         let patience = until.saturating_duration_since(Instant::now());
         let patience_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
-        let message = wire::encode(&Message::<(), _>::Wish(Handover { number, key: key.clone(), wish: wish.clone(), patience_ms }));
-        let pending = self.link_for(to, message.len() > BULK_BYTES).and_then(|link| Pending::new(link, number, message));
+        let message = wire::encode(&LinkMessage::<(), _>::Wish(WishHandover { number, key: key.clone(), wish: wish.clone(), patience_ms }));
+        let pending = self.link_for(to, message.len() > BULK_BYTES).and_then(|link| PendingWish::new(link, number, message));
         self.meters.sent(pending.is_some());
         pending
     }
@@ -231,12 +231,12 @@ impl Strong {
 mod tests {
     use super::*;
 
-    fn link(messages_max: usize) -> Arc<Link> {
-        Arc::new(Link { outbox: Outbox::new(messages_max, 1000), wishes: Wishes::default() })
+    fn link(messages_max: usize) -> Arc<QuorumLink> {
+        Arc::new(QuorumLink { outbox: LinkOutbox::new(messages_max, 1000), wishes: HandedWishes::default() })
     }
 
-    fn pending(link: &Arc<Link>, number: u64) -> Option<Pending> {
-        Pending::new(Arc::clone(link), number, Bytes::from_static(b"a wish"))
+    fn pending(link: &Arc<QuorumLink>, number: u64) -> Option<PendingWish> {
+        PendingWish::new(Arc::clone(link), number, Bytes::from_static(b"a wish"))
     }
 
     fn back(number: u64) -> HandedBack {

@@ -12,13 +12,13 @@ use isochrone_ident::lock;
 use isochrone_quorum::{Ask, Ballot, KeyName, Request, Revision, Row};
 use tokio::sync::watch;
 
-use super::Strong;
+use super::QuorumEngine;
 
 /// Is told a key that was accepted here, and with which revision. Called while the acceptor is locked.
 pub(crate) type OnAccepted = Box<dyn Fn(&KeyName, Revision) + Send + Sync>;
 
 /// What a request wants accepted.
-pub(super) struct Wanted {
+pub(super) struct WantedAccept {
     key: KeyName,
     ballot: Ballot,
     /// The writes in it that are new here, in order.
@@ -27,7 +27,7 @@ pub(super) struct Wanted {
 
 /// Who waits for which key. As many as there are requests that wait: those are bounded where they are taken.
 #[derive(Default)]
-pub(crate) struct Hints {
+pub(crate) struct AcceptHints {
     /// How many keys are waited for: what an accept costs while there are none.
     count: AtomicUsize,
     keys: Mutex<BTreeMap<KeyName, watch::Sender<()>>>,
@@ -35,21 +35,21 @@ pub(crate) struct Hints {
 }
 
 /// One who waits for a key; when the last one of a key goes, the key is forgotten.
-struct Waiting {
-    hints: Arc<Hints>,
+struct HintWaiter {
+    hints: Arc<AcceptHints>,
     key: KeyName,
     told: Option<watch::Receiver<()>>,
 }
 
-impl Hints {
-    fn wait(self: &Arc<Self>, key: KeyName) -> Waiting {
+impl AcceptHints {
+    fn wait(self: &Arc<Self>, key: KeyName) -> HintWaiter {
         let mut keys = lock(&self.keys);
         let told = keys.entry(key.clone()).or_default().subscribe();
         self.count.store(keys.len(), Ordering::Relaxed);
         drop(keys);
         // Together with the one in `tell`: either the accept is told, or whoever reads the key from now on finds it accepted here.
         fence(Ordering::SeqCst);
-        Waiting { hints: Arc::clone(self), key, told: Some(told) }
+        HintWaiter { hints: Arc::clone(self), key, told: Some(told) }
     }
 
     /// An accept for the key was taken.
@@ -63,7 +63,7 @@ impl Hints {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for HintWaiter {
     fn drop(&mut self) {
         let mut keys = lock(&self.hints.keys);
         drop(self.told.take());
@@ -78,7 +78,7 @@ impl Drop for Waiting {
 ///
 /// It is a write when its revision is not below its ballot (Q7), or is higher than what is held: so are those of transactions, which were given theirs before. Everything
 /// else was written before, and is only proposed again, or carries a transaction's mark.
-pub(super) fn wanted(request: &Request, held: impl Fn(&KeyName) -> Revision) -> Option<Wanted> {
+pub(super) fn wanted(request: &Request, held: impl Fn(&KeyName) -> Revision) -> Option<WantedAccept> {
     let Ask::Accept { key, record, .. } = &request.ask else { return None };
     let revision = record.envelope.revision;
     let held = held(key);
@@ -87,10 +87,10 @@ pub(super) fn wanted(request: &Request, held: impl Fn(&KeyName) -> Revision) -> 
     let mut writes: Vec<Revision> = listed.filter(|listed| *listed < revision).collect();
     writes.reverse();
     writes.extend((revision.0 >= record.ballot.counter || revision > held).then_some(revision));
-    Some(Wanted { key: key.clone(), ballot: record.ballot, writes })
+    Some(WantedAccept { key: key.clone(), ballot: record.ballot, writes })
 }
 
-impl Strong {
+impl QuorumEngine {
     /// Resolves once this daemon's acceptor takes an accept for that key, from the moment of this call on, whether or not the future was polled yet. Call it
     /// before you read the key, and nothing that is accepted here after the read is missed. See the module: it is a hint.
     pub(crate) fn changed(&self, key: &KeyName) -> impl Future<Output = ()> + Send + use<> {
@@ -109,8 +109,8 @@ impl Strong {
     }
 
     /// Tells who waits for the key, where the acceptor has taken what it was asked to accept.
-    pub(super) fn hint(&self, wanted: Option<&Wanted>, rows: &[Row]) {
-        let Some(Wanted { key, ballot, writes }) = wanted else { return };
+    pub(super) fn hint(&self, wanted: Option<&WantedAccept>, rows: &[Row]) {
+        let Some(WantedAccept { key, ballot, writes }) = wanted else { return };
         let is_taken = |row: &Row| matches!(row, Row::Key(_, name, state) if name == key && state.ballot() == *ballot);
         if !rows.iter().any(is_taken) {
             return;
@@ -135,13 +135,13 @@ mod tests {
         KeyName { namespace: Namespace::new("strong").expect("a name"), key: Key::new(name.to_owned()).expect("a key") }
     }
 
-    async fn is_told(waiting: &mut Waiting) -> bool {
+    async fn is_told(waiting: &mut HintWaiter) -> bool {
         timeout(Duration::from_millis(1), waiting.told.as_mut().expect("it waits").changed()).await.is_ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn all_who_wait_for_a_key_are_told_of_what_comes_after_they_began_and_nobody_else() {
-        let hints = Arc::new(Hints::default());
+        let hints = Arc::new(AcceptHints::default());
         hints.tell(&key("a"));
         let (mut first, mut second, mut other) = (hints.wait(key("a")), hints.wait(key("a")), hints.wait(key("b")));
         assert!(!is_told(&mut first).await, "that was before");
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_key_is_forgotten_with_the_last_who_waits_for_it() {
-        let hints = Arc::new(Hints::default());
+        let hints = Arc::new(AcceptHints::default());
         let (first, second) = (hints.wait(key("a")), hints.wait(key("a")));
         drop(first);
         assert_eq!(lock(&hints.keys).len(), 1);

@@ -9,18 +9,18 @@ const KEYS_MAX: usize = 4096;
 
 /// What was put in last of each key, in two halves: once the young one is full it becomes the old one, and what was there goes.
 #[derive(Debug)]
-pub(super) struct Latest<T> {
+pub(super) struct LatestByKey<T> {
     young: BTreeMap<KeyName, T>,
     old: BTreeMap<KeyName, T>,
 }
 
-impl<T> Default for Latest<T> {
+impl<T> Default for LatestByKey<T> {
     fn default() -> Self {
         Self { young: BTreeMap::new(), old: BTreeMap::new() }
     }
 }
 
-impl<T> Latest<T> {
+impl<T> LatestByKey<T> {
     pub(super) fn get(&self, key: &KeyName) -> Option<&T> {
         self.young.get(key).or_else(|| self.old.get(key))
     }
@@ -45,7 +45,7 @@ mod tests {
             let key = Key::new(number.to_be_bytes().to_vec()).expect("a key");
             KeyName { namespace: Namespace::new("strong").expect("a name"), key }
         };
-        let mut latest = Latest::default();
+        let mut latest = LatestByKey::default();
         for number in 0..3 * KEYS_MAX {
             latest.put(&key(number), number);
             latest.put(&key(7), number);

@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::handover::{HandedBack, Handover, Wishes};
-use super::outbox::Outbox;
-use super::{Reply, Strong, Work};
+use super::handover::{HandedBack, HandedWishes, WishHandover};
+use super::outbox::LinkOutbox;
+use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::cluster::peers::wait_for_peer;
 use crate::strong::path::StrongPath;
 use crate::wire;
@@ -31,20 +31,20 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// What is said on a channel: of a round of the protocol (a [`Request`], an [`Answer`]), or of a wish that was handed over.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Message<R, W> {
+pub(crate) enum LinkMessage<R, W> {
     Round(R),
     Wish(W),
 }
 
 /// A channel that this daemon opened.
 #[derive(Debug)]
-pub(crate) struct Link {
-    pub(crate) outbox: Outbox,
-    pub(crate) wishes: Wishes,
+pub(crate) struct QuorumLink {
+    pub(crate) outbox: LinkOutbox,
+    pub(crate) wishes: HandedWishes,
 }
 
 /// Those to one peer: for what is small, and for what is bulky.
-pub(crate) type Links = (Option<Arc<Link>>, Option<Arc<Link>>);
+pub(crate) type QuorumLinks = (Option<Arc<QuorumLink>>, Option<Arc<QuorumLink>>);
 
 /// Puts a message behind those that are in the frame already: its length as four bytes, then itself.
 fn append(frame: &mut BytesMut, message: &Bytes) {
@@ -73,7 +73,7 @@ pub(crate) fn messages<T: DeserializeOwned>(mut frame: PeerBytes) -> Result<Vec<
 }
 
 /// Sends what waits until the channel breaks or the outbox is closed.
-async fn pump(outbox: &Outbox, mut out: ChannelSender) {
+async fn pump(outbox: &LinkOutbox, mut out: ChannelSender) {
     while let Some(messages) = outbox.take(FRAME_BYTES).await {
         let mut frame = BytesMut::with_capacity(messages.iter().map(|message| message.len() + 4).sum());
         messages.iter().for_each(|message| append(&mut frame, message));
@@ -102,14 +102,14 @@ async fn converse(context: &StrongPath, peer: NodeId, class: Traffic, channel: C
     let link = context.strong.link(peer, class);
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
-            let Ok(told) = messages::<Message<Answer, HandedBack>>(frame) else {
+            let Ok(told) = messages::<LinkMessage<Answer, HandedBack>>(frame) else {
                 tracing::warn!(%peer, "an answer on the quorum path cannot be understood; its channel is closed");
                 return;
             };
             context.strong.run(told.into_iter().filter_map(|told| match told {
                 // Whoever speaks for somebody else is not believed.
-                Message::Round(answer) => (answer.from.node == peer).then_some(Work::Told(answer)),
-                Message::Wish(back) => {
+                LinkMessage::Round(answer) => (answer.from.node == peer).then_some(QuorumWork::Told(answer)),
+                LinkMessage::Wish(back) => {
                     link.wishes.end(back);
                     None
                 }
@@ -128,7 +128,7 @@ impl StrongPath {
     /// Answers a peer's proposers, movers and collectors until its channel breaks.
     pub(crate) async fn serve_quorum(self: Arc<Self>, from: PeerIdentity, channel: Channel) {
         let (out, asks) = channel.split();
-        let outbox = Arc::new(Outbox::new(self.local.options.strong.channel_queue, self.local.options.strong.channel_queue_bytes));
+        let outbox = Arc::new(LinkOutbox::new(self.local.options.strong.channel_queue, self.local.options.strong.channel_queue_bytes));
         tokio::select! {
             biased;
             () = pump(&outbox, out) => {}
@@ -137,11 +137,11 @@ impl StrongPath {
         outbox.close();
     }
 
-    async fn hear_asks(self: &Arc<Self>, from: &PeerIdentity, mut asks: ChannelReceiver, outbox: &Arc<Outbox>) {
+    async fn hear_asks(self: &Arc<Self>, from: &PeerIdentity, mut asks: ChannelReceiver, outbox: &Arc<LinkOutbox>) {
         // Those that are left when the channel breaks end with it.
         let mut wishes = JoinSet::new();
         while let Ok(Some(frame)) = asks.message().await {
-            let asked = match messages::<Message<Request, Handover>>(frame) {
+            let asked = match messages::<LinkMessage<Request, WishHandover>>(frame) {
                 Ok(asked) => asked,
                 Err(reason) => {
                     tracing::warn!(peer = %from.node, %reason, "a request on the quorum path cannot be understood; its channel is closed");
@@ -150,8 +150,8 @@ impl StrongPath {
             };
             while wishes.try_join_next().is_some() {}
             self.strong.run(asked.into_iter().filter_map(|asked| match asked {
-                Message::Round(request) => Some(Work::Ask { to: Reply::Peer(Arc::clone(outbox)), request }),
-                Message::Wish(handover) => {
+                LinkMessage::Round(request) => Some(QuorumWork::Ask { to: ReplyTo::Peer(Arc::clone(outbox)), request }),
+                LinkMessage::Wish(handover) => {
                     if wishes.len() < self.local.options.strong.channel_queue {
                         wishes.spawn(Arc::clone(self).take_over(from.node, handover, Arc::clone(outbox)));
                     } else {
@@ -164,11 +164,11 @@ impl StrongPath {
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// A peer's channel, made anew: what waited for an earlier one is gone with it.
-    fn link(&self, peer: NodeId, class: Traffic) -> Arc<Link> {
-        let outbox = Outbox::new(self.options.channel_queue, self.options.channel_queue_bytes);
-        let link = Arc::new(Link { outbox, wishes: Wishes::default() });
+    fn link(&self, peer: NodeId, class: Traffic) -> Arc<QuorumLink> {
+        let outbox = LinkOutbox::new(self.options.channel_queue, self.options.channel_queue_bytes);
+        let link = Arc::new(QuorumLink { outbox, wishes: HandedWishes::default() });
         let mut links = lock(&self.links);
         let (small, bulk) = links.entry(peer).or_default();
         let place = if class == Traffic::Bulk { bulk } else { small };
@@ -201,7 +201,7 @@ impl Strong {
     }
 
     /// The channel on which a message goes to a peer, if there is one now.
-    pub(crate) fn link_for(&self, peer: NodeId, is_bulk: bool) -> Option<Arc<Link>> {
+    pub(crate) fn link_for(&self, peer: NodeId, is_bulk: bool) -> Option<Arc<QuorumLink>> {
         let links = lock(&self.links);
         let (small, bulk) = links.get(&peer)?;
         if is_bulk { bulk.clone() } else { small.clone() }
@@ -209,18 +209,18 @@ impl Strong {
 
     /// Sends a request to a peer. One that cannot be sent now is dropped: its asker's timer asks again.
     pub(crate) fn send(&self, to: NodeId, request: &Request, is_bulk: bool) {
-        let message = wire::encode(&Message::<_, ()>::Round(request));
+        let message = wire::encode(&LinkMessage::<_, ()>::Round(request));
         let link = self.link_for(to, is_bulk || message.len() > BULK_BYTES);
         self.meters.sent(link.is_some_and(|link| link.outbox.push(message)));
     }
 
     /// Answers a request of a peer.
-    pub(crate) fn reply(&self, outbox: &Outbox, answer: &Answer) {
-        self.meters.sent(outbox.push(wire::encode(&Message::<_, ()>::Round(answer))));
+    pub(crate) fn reply(&self, outbox: &LinkOutbox, answer: &Answer) {
+        self.meters.sent(outbox.push(wire::encode(&LinkMessage::<_, ()>::Round(answer))));
     }
 
     /// Says how a wish ended that a peer has handed over.
-    pub(crate) fn hand_back(&self, outbox: &Outbox, back: HandedBack) {
-        self.meters.sent(outbox.push(wire::encode(&Message::<(), _>::Wish(back))));
+    pub(crate) fn hand_back(&self, outbox: &LinkOutbox, back: HandedBack) {
+        self.meters.sent(outbox.push(wire::encode(&LinkMessage::<(), _>::Wish(back))));
     }
 }

@@ -19,8 +19,8 @@ use isochrone_quorum::{Ballot, Configuration, KeyName, Member, Outcome, Revision
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::configurations::Configurations;
-use super::operate::{Handed, StrongAsk};
+use super::configurations::SlotConfigurations;
+use super::operate::{StrongAsk, StrongReply};
 use super::values::value_in;
 use crate::strong::path::StrongPath;
 use crate::wire::error::ExchangeError;
@@ -37,7 +37,7 @@ pub(crate) struct StrongList {
     prefix: bytes::Bytes,
     after: Option<Key>,
     limit: u32,
-    /// [`Configurations::digest`] of the asker.
+    /// [`SlotConfigurations::digest`] of the asker.
     phases: u64,
 }
 
@@ -68,12 +68,12 @@ impl StrongKeys {
 }
 
 /// Who has answered.
-struct Answers {
-    configurations: Arc<Configurations>,
+struct ListingAnswers {
+    configurations: Arc<SlotConfigurations>,
     answers: BTreeMap<Member, StrongKeys>,
 }
 
-impl Answers {
+impl ListingAnswers {
     /// Those of a slot's replicas who have answered.
     fn votes(&self, configuration: &Configuration) -> Votes {
         self.answers.keys().map(|&member| configuration.vote_of(member)).fold(Votes::NOBODY, Votes::bitor)
@@ -84,16 +84,16 @@ impl Answers {
     }
 
     /// What those say of a key who count for its slot. An error where they say different things.
-    fn agreed(&self, configuration: &Configuration, key: &Key) -> Result<Option<&StrongKey>, Differ> {
+    fn agreed(&self, configuration: &Configuration, key: &Key) -> Result<Option<&StrongKey>, BallotsDiffer> {
         let mut told = configuration.members().filter_map(|member| self.answers.get(&member)).map(|keys| keys.find(key));
         let first = told.next().flatten();
         let ballot = |held: Option<&StrongKey>| held.map_or(Ballot::NONE, |held| held.ballot);
-        if told.all(|other| ballot(other) == ballot(first)) { Ok(first) } else { Err(Differ) }
+        if told.all(|other| ballot(other) == ballot(first)) { Ok(first) } else { Err(BallotsDiffer) }
     }
 }
 
 /// Replicas show different ballots of a key.
-struct Differ;
+struct BallotsDiffer;
 
 impl StrongPath {
     /// Lists keys of a strong namespace.
@@ -143,7 +143,7 @@ impl StrongPath {
     }
 
     /// Asks every replica, until a quorum of each slot's has answered.
-    async fn ask_for_keys(&self, command: &ListCommand, deadline: Instant) -> Result<Answers, Refusal> {
+    async fn ask_for_keys(&self, command: &ListCommand, deadline: Instant) -> Result<ListingAnswers, Refusal> {
         loop {
             let configurations = self.strong.configurations.load_full();
             let mut failures = Vec::new();
@@ -156,7 +156,7 @@ impl StrongPath {
             };
             let members: BTreeSet<Member> = configurations.iter().flat_map(|configuration| configuration.members()).collect();
             let mut asked: FuturesUnordered<_> = members.into_iter().map(|member| self.keys_at(member, list.clone(), deadline)).collect();
-            let mut answers = Answers { configurations, answers: BTreeMap::new() };
+            let mut answers = ListingAnswers { configurations, answers: BTreeMap::new() };
             while let Ok(Some((member, answer))) = tokio::time::timeout_at(deadline, asked.next()).await {
                 match answer {
                     Ok(keys) => drop(answers.answers.insert(member, keys)),
@@ -179,7 +179,7 @@ impl StrongPath {
             return (member, self.keys_here(&list));
         }
         let answer = match self.tell_strong(member.node, &StrongAsk::List(list), deadline).await {
-            Ok(Handed::Listed(keys)) => Ok(keys),
+            Ok(StrongReply::Listed(keys)) => Ok(keys),
             Ok(_) => Err(ExchangeError::Protocol("another answer than was asked for")),
             Err(failure) => Err(failure),
         };
@@ -214,7 +214,7 @@ impl StrongPath {
         Ok(StrongKeys { keys, next: after })
     }
 
-    async fn listed_key(&self, answers: &Answers, ns: &Namespace, key: Key, deadline: Instant) -> Result<Option<Listed>, Refusal> {
+    async fn listed_key(&self, answers: &ListingAnswers, ns: &Namespace, key: Key, deadline: Instant) -> Result<Option<Listed>, Refusal> {
         let slot = slot_of(ns, key.as_bytes());
         let Some(configuration) = answers.configurations.get(slot) else { return Ok(None) };
         if let Ok(held) = answers.agreed(configuration, &key)

@@ -34,16 +34,16 @@ const ANONYMOUS_WINDOW: Duration = Duration::from_secs(10);
 
 /// The sessions that this daemon watches.
 #[derive(Debug, Default)]
-pub(crate) struct Watched(Mutex<BTreeMap<SessionId, Watching>>);
+pub(crate) struct WatchedSessions(Mutex<BTreeMap<SessionId, SessionWatch>>);
 
 #[derive(Debug)]
-struct Watching {
+struct SessionWatch {
     task: AbortHandle,
     /// The last renewal by way of this daemon.
     renewal: Option<(Revision, u64)>,
 }
 
-impl Watched {
+impl WatchedSessions {
     pub(super) fn note(&self, session: SessionId, revision: Revision, known_micros: u64) {
         if let Some(watching) = lock(&self.0).get_mut(&session) {
             watching.renewal = Some((revision, known_micros));
@@ -77,12 +77,12 @@ fn register_of(name: &LockName) -> Result<KeyName, Refusal> {
 }
 
 /// A client may go away while it waits: then its place in the line goes, too.
-struct Waiting {
+struct LockWaiter {
     context: Arc<StrongPath>,
     request: Option<LockRequest>,
 }
 
-impl Drop for Waiting {
+impl Drop for LockWaiter {
     fn drop(&mut self) {
         let Some(request) = self.request.take() else { return };
         let context = Arc::clone(&self.context);
@@ -96,7 +96,7 @@ impl StrongPath {
         self.check_strong_write()?;
         let began = Instant::now();
         let request = self.lock_request(&command)?;
-        let mut waiting = Waiting { context: Arc::clone(self), request: Some(request.clone()) };
+        let mut waiting = LockWaiter { context: Arc::clone(self), request: Some(request.clone()) };
         let options = self.lock_options();
         let ended = tokio::time::timeout_at(command.deadline, acquire_on_time(&**self, &options, &request)).await;
         let Ok(ended) = ended else { return Err(Refusal::DeadlineBefore) };
@@ -215,7 +215,7 @@ impl StrongPath {
                 metrics::counter!("isochrone_locks_expired_total").increment(1);
             }
         });
-        watched.insert(session, Watching { task: watching.abort_handle(), renewal: None });
+        watched.insert(session, SessionWatch { task: watching.abort_handle(), renewal: None });
     }
 
     /// Keeps a lock's register promised to this daemon although others join its line, so that its holder gives it back in one round trip, and whoever waits has it sooner (Q8).

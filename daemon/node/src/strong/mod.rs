@@ -10,7 +10,7 @@
 //!   council ──state──> configurations ──> Proposer, Acceptor (adopt)        moves (Q14), forget (Q16), prefetch (Q17), owner (Q18)
 //! ```
 //!
-//! [`Strong::run`] carries outputs to where they belong until none is left. The two rooms are locked for one step at a time and never across an await,
+//! [`QuorumEngine::run`] carries outputs to where they belong until none is left. The two rooms are locked for one step at a time and never across an await,
 //! so that requests' tasks, channels' readers and the store's committer drive them from wherever they are. What is held back until it is synced
 //! leaves from the store's callback (Q3).
 
@@ -70,23 +70,23 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::options::{Environment, Mutation, NodeOptions, StrongOptions, WallClock};
-use chosen::Chosen;
-use configurations::Configurations;
-use forget::Delays;
+use chosen::ChosenCopies;
+use configurations::SlotConfigurations;
+use forget::ForgetDelays;
 pub(crate) use forget::forget;
-use habits::Habits;
-use hints::Hints;
-use links::Links;
+use habits::WriteHabits;
+use hints::AcceptHints;
+use links::QuorumLinks;
 pub(crate) use links::keep;
-use locks::Watched;
-use moves::Moves;
+use locks::WatchedSessions;
+use moves::SlotMoves;
 pub(crate) use moves::drive;
-use operate::Ended;
-use outbox::Outbox;
-use owner::Owners;
+use operate::ProposalEnd;
+use outbox::LinkOutbox;
+use owner::SlotOwners;
 pub(crate) use prefetch::prefetch;
-use report::Meters;
-use timers::{Due, Timers};
+use report::QuorumMeters;
+use timers::{DueWork, QuorumTimers};
 
 /// How long a request waits here for the council's word of its slot's phase (Q4). Its asker asks again after a step.
 const PARKED: Duration = Duration::from_secs(1);
@@ -95,73 +95,73 @@ const PARKED_MAX: usize = 4096;
 
 /// Where an acceptor's answer goes.
 #[derive(Debug, Clone)]
-pub(crate) enum Reply {
+pub(crate) enum ReplyTo {
     /// To an asker of this daemon.
     Here,
     /// To a peer, on the channel on which it asked.
-    Peer(Arc<Outbox>),
+    Peer(Arc<LinkOutbox>),
 }
 
 /// Something to be carried to where it belongs.
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum QuorumWork {
     /// What this daemon's proposer wants.
     Out(Output),
     /// A request to this daemon's acceptor.
-    Ask { to: Reply, request: Request },
+    Ask { to: ReplyTo, request: Request },
     /// An answer to an asker of this daemon.
     Told(Answer),
 }
 
 /// A request whose slot's phase this daemon has not learned yet.
-struct Parked {
+struct ParkedRequest {
     since: Instant,
-    to: Reply,
+    to: ReplyTo,
     request: Request,
 }
 
 /// The quorum path of one node.
-pub(crate) struct Strong {
+pub(crate) struct QuorumEngine {
     me: Member,
     options: StrongOptions,
     mesh: Mesh,
     wall: WallClock,
     store: StrongStore,
     proposer: Mutex<Proposer>,
-    acceptor: Mutex<Acceptor<Reply>>,
-    configurations: ArcSwap<Configurations>,
-    links: Mutex<BTreeMap<NodeId, Links>>,
-    waiting: Mutex<BTreeMap<OperationId, oneshot::Sender<Ended>>>,
+    acceptor: Mutex<Acceptor<ReplyTo>>,
+    configurations: ArcSwap<SlotConfigurations>,
+    links: Mutex<BTreeMap<NodeId, QuorumLinks>>,
+    waiting: Mutex<BTreeMap<OperationId, oneshot::Sender<ProposalEnd>>>,
     /// Where answers to movers and collectors go, by their round.
     askers: Mutex<BTreeMap<RoundId, mpsc::UnboundedSender<Answer>>>,
-    parked: Mutex<VecDeque<Parked>>,
+    parked: Mutex<VecDeque<ParkedRequest>>,
     pause: cut::AcceptorPause,
-    timers: Timers,
-    owners: Owners,
-    habits: Habits,
-    contests: arbiter::Contests,
-    turns: Arc<turns::Turns>,
+    timers: QuorumTimers,
+    owners: SlotOwners,
+    habits: WriteHabits,
+    contests: arbiter::ContestedKeys,
+    turns: Arc<turns::TransactionTurns>,
     recalled: recall::RecalledStates,
     /// How long a round of small messages may take at the moment.
     step_micros: AtomicU64,
     mutation: Option<Mutation>,
     has_met_quorums: AtomicBool,
-    hints: Arc<Hints>,
-    chosen: Chosen,
-    moves: Moves,
-    delays: Delays,
+    hints: Arc<AcceptHints>,
+    chosen: ChosenCopies,
+    moves: SlotMoves,
+    delays: ForgetDelays,
     bounds: Bounds,
     random: Mutex<StdRng>,
     /// What the procedures of locks and transactions count their time from.
     began: Instant,
-    watched: Watched,
-    meters: Meters,
+    watched: WatchedSessions,
+    meters: QuorumMeters,
     last_operation: AtomicU64,
     last_asker: AtomicU64,
 }
 
 /// What a quorum path is made of.
-pub(crate) struct Parts<'a> {
+pub(crate) struct EngineParts<'a> {
     pub(crate) me: Member,
     pub(crate) incarnation: Incarnation,
     pub(crate) store: StrongStore,
@@ -185,10 +185,10 @@ const fn is_small(content: &Content) -> bool {
     matches!(content, Content::Tombstone | Content::Lock(_) | Content::Session(_))
 }
 
-impl Strong {
+impl QuorumEngine {
     /// The quorum path of a daemon that knows nothing of the cluster yet.
-    pub(crate) fn new(parts: Parts<'_>) -> Arc<Self> {
-        let Parts { me, incarnation, store, mesh, environment, options } = parts;
+    pub(crate) fn new(parts: EngineParts<'_>) -> Arc<Self> {
+        let EngineParts { me, incarnation, store, mesh, environment, options } = parts;
         let strong = options.strong.clone();
         let bounds = Bounds {
             ring: strong.ring,
@@ -220,25 +220,25 @@ impl Strong {
             askers: Mutex::default(),
             parked: Mutex::default(),
             pause: cut::AcceptorPause::default(),
-            timers: Timers::default(),
-            owners: Owners::default(),
-            habits: Habits::default(),
-            contests: arbiter::Contests::default(),
+            timers: QuorumTimers::default(),
+            owners: SlotOwners::default(),
+            habits: WriteHabits::default(),
+            contests: arbiter::ContestedKeys::default(),
             turns: Arc::default(),
             recalled: recall::RecalledStates::default(),
             step_micros: AtomicU64::new(micros(strong.step)),
             mutation: options.mutation,
             has_met_quorums: AtomicBool::new(false),
             hints: Arc::default(),
-            chosen: Chosen::new(strong.copies_bytes),
-            moves: Moves::default(),
-            delays: Delays::default(),
+            chosen: ChosenCopies::new(strong.copies_bytes),
+            moves: SlotMoves::default(),
+            delays: ForgetDelays::default(),
             bounds,
             // Request ids must differ from those of every other life of this daemon, also where all lives have one seed.
             random: Mutex::new(StdRng::seed_from_u64(environment.seed ^ 0x5720 ^ incarnation.0.rotate_left(32))),
             began: Instant::now(),
-            watched: Watched::default(),
-            meters: Meters::new(),
+            watched: WatchedSessions::default(),
+            meters: QuorumMeters::new(),
             last_operation: AtomicU64::new(0),
             last_asker: AtomicU64::new(0),
             options: strong,
@@ -268,35 +268,35 @@ impl Strong {
     }
 
     /// Carries outputs, requests and answers to where they belong, and what comes of them, until nothing is left.
-    pub(crate) fn run(&self, first: impl IntoIterator<Item = Work>) {
-        let mut work: VecDeque<Work> = first.into_iter().collect();
+    pub(crate) fn run(&self, first: impl IntoIterator<Item = QuorumWork>) {
+        let mut work: VecDeque<QuorumWork> = first.into_iter().collect();
         while let Some(next) = work.pop_front() {
             match next {
-                Work::Out(output) => self.carry(output, &mut work),
-                Work::Ask { to, request } => self.accept(to, request, &mut work),
-                Work::Told(answer) => self.tell(answer, &mut work),
+                QuorumWork::Out(output) => self.carry(output, &mut work),
+                QuorumWork::Ask { to, request } => self.accept(to, request, &mut work),
+                QuorumWork::Told(answer) => self.tell(answer, &mut work),
             }
         }
     }
 
-    fn carry(&self, output: Output, work: &mut VecDeque<Work>) {
+    fn carry(&self, output: Output, work: &mut VecDeque<QuorumWork>) {
         match output {
-            Output::Send { to, request } if to == self.me => work.push_back(Work::Ask { to: Reply::Here, request }),
+            Output::Send { to, request } if to == self.me => work.push_back(QuorumWork::Ask { to: ReplyTo::Here, request }),
             Output::Send { to, request } => match self.hedge_after(to, &request) {
-                Some(delay) => self.timers.after(delay, Due::Hedge { to, request: Box::new(request) }),
+                Some(delay) => self.timers.after(delay, DueWork::Hedge { to, request: Box::new(request) }),
                 None => self.send(to.node, &request, false),
             },
-            Output::After { micros, timer } => self.timers.after(Duration::from_micros(micros), Due::Timer(timer)),
-            Output::Done { operation, result, course } => self.end(operation, Ended::Done { result, course }),
+            Output::After { micros, timer } => self.timers.after(Duration::from_micros(micros), DueWork::Timer(timer)),
+            Output::Done { operation, result, course } => self.end(operation, ProposalEnd::Done { result, course }),
             Output::Beaten { key, by } => self.claim(key, by),
-            Output::HandOver { operation, to, wish } => self.end(operation, Ended::HandedOver { to, wish }),
+            Output::HandOver { operation, to, wish } => self.end(operation, ProposalEnd::HandedOver { to, wish }),
             Output::Learn(slot) => self.teach(slot, work),
             Output::Acquired { slot, granted } => self.acquired(slot, granted),
         }
     }
 
     /// Gives a request to the acceptor. One that might write is dropped while the disk can take no more: its asker asks again.
-    fn accept(&self, to: Reply, request: Request, work: &mut VecDeque<Work>) {
+    fn accept(&self, to: ReplyTo, request: Request, work: &mut VecDeque<QuorumWork>) {
         let Some((to, request)) = self.pause.pass(to, request) else { return };
         if !self.has_room_for(&request.ask) {
             self.meters.dropped_for_disk.increment(1);
@@ -345,17 +345,17 @@ impl Strong {
     }
 
     /// Hands rows to the store in the order in which the acceptor gave them: the acceptor is locked.
-    fn persist(&self, mut effects: Effects<Reply>) -> Effects<Reply> {
+    fn persist(&self, mut effects: Effects<ReplyTo>) -> Effects<ReplyTo> {
         if let Some(place) = effects.place {
             self.store.write(place, std::mem::take(&mut effects.rows));
         }
         effects
     }
 
-    fn answer(&self, to: Reply, answer: Answer, work: &mut VecDeque<Work>) {
+    fn answer(&self, to: ReplyTo, answer: Answer, work: &mut VecDeque<QuorumWork>) {
         match to {
-            Reply::Here => work.push_back(Work::Told(answer)),
-            Reply::Peer(outbox) => self.reply(&outbox, &answer),
+            ReplyTo::Here => work.push_back(QuorumWork::Told(answer)),
+            ReplyTo::Peer(outbox) => self.reply(&outbox, &answer),
         }
     }
 
@@ -370,11 +370,11 @@ impl Strong {
         self.run(work);
     }
 
-    fn tell(&self, answer: Answer, work: &mut VecDeque<Work>) {
+    fn tell(&self, answer: Answer, work: &mut VecDeque<QuorumWork>) {
         match answer.tag.asker() {
             Asker::Proposer => {
                 let outputs = lock(&self.proposer).answer(self.now(), answer);
-                work.extend(outputs.into_iter().map(Work::Out));
+                work.extend(outputs.into_iter().map(QuorumWork::Out));
             }
             Asker::Mover | Asker::Collector => {
                 let asker = lock(&self.askers).get(&answer.tag.round).cloned();
@@ -387,23 +387,23 @@ impl Strong {
     }
 
     /// The proposer is behind the council, or has never heard of the slot. Where the council's word is not here yet it comes with the next state.
-    fn teach(&self, slot: Slot, work: &mut VecDeque<Work>) {
+    fn teach(&self, slot: Slot, work: &mut VecDeque<QuorumWork>) {
         let Some(configuration) = self.configuration(slot) else { return };
         let outputs = lock(&self.proposer).configure(self.now(), configuration);
-        work.extend(outputs.into_iter().map(Work::Out));
+        work.extend(outputs.into_iter().map(QuorumWork::Out));
     }
 
-    fn park(&self, to: Reply, request: Request) {
+    fn park(&self, to: ReplyTo, request: Request) {
         let mut parked = lock(&self.parked);
         if parked.len() < PARKED_MAX {
-            parked.push_back(Parked { since: Instant::now(), to, request });
+            parked.push_back(ParkedRequest { since: Instant::now(), to, request });
         }
     }
 
     /// The council has decided something: slots are in new phases, leavers delete what they held, and requests that waited for it go on.
     pub(crate) fn adopt(&self, state: &ClusterState) {
         let before = self.configurations.load_full();
-        let after = Arc::new(Configurations::of(state, &before));
+        let after = Arc::new(SlotConfigurations::of(state, &before));
         self.configurations.store(Arc::clone(&after));
         let is_new = |now: &Configuration| before.get(now.slot).is_none_or(|then| then.phase < now.phase);
         for configuration in after.iter().filter(|configuration| is_new(configuration)) {
@@ -428,7 +428,7 @@ impl Strong {
         let mut proposer = lock(&self.proposer);
         if proposer.phase(slot).is_some() {
             let outputs = proposer.configure(self.now(), Arc::clone(configuration));
-            work.extend(outputs.into_iter().map(Work::Out));
+            work.extend(outputs.into_iter().map(QuorumWork::Out));
         }
         drop(proposer);
         self.run(work);
@@ -438,7 +438,7 @@ impl Strong {
         let now = Instant::now();
         let parked = std::mem::take(&mut *lock(&self.parked));
         let fresh = parked.into_iter().filter(|parked| now - parked.since <= PARKED);
-        self.run(fresh.map(|Parked { to, request, .. }| Work::Ask { to, request }));
+        self.run(fresh.map(|ParkedRequest { to, request, .. }| QuorumWork::Ask { to, request }));
     }
 
     /// Fires timers of the proposer, and sends the reads that were held back, for ever.
@@ -446,11 +446,11 @@ impl Strong {
         loop {
             for due in self.timers.due().await {
                 match due {
-                    Due::Timer(timer) => {
+                    DueWork::Timer(timer) => {
                         let outputs = lock(&self.proposer).timer(self.now(), timer);
-                        self.run(outputs.into_iter().map(Work::Out));
+                        self.run(outputs.into_iter().map(QuorumWork::Out));
                     }
-                    Due::Hedge { to, request } => {
+                    DueWork::Hedge { to, request } => {
                         let is_late = lock(&self.proposer).awaits(request.tag);
                         if is_late {
                             self.send(to.node, &request, false);

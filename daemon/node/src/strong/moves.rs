@@ -14,8 +14,8 @@ use isochrone_quorum::{Answer, Asker, Configuration, KeyName, MoveOutput, Mover,
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::operate::Ended;
-use super::{Reply, Strong, Work};
+use super::operate::ProposalEnd;
+use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::options::StrongOptions;
 use crate::strong::path::StrongPath;
 
@@ -26,17 +26,17 @@ const PAUSE: Duration = Duration::from_millis(50);
 const STILL_MAX: Duration = Duration::from_secs(8);
 
 /// Asks acceptors under a round of its own, and hears their answers.
-pub(super) struct Line<'a> {
-    strong: &'a Strong,
+pub(super) struct AskerLine<'a> {
+    strong: &'a QuorumEngine,
     /// What its mover or collector is made with.
     pub(super) number: u64,
     round: RoundId,
     pub(super) answers: mpsc::UnboundedReceiver<Answer>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> AskerLine<'a> {
     /// A line with a round that this life of the daemon has not used. Answers are at most as many as were asked for.
-    pub(super) fn open(strong: &'a Strong, asker: Asker) -> Self {
+    pub(super) fn open(strong: &'a QuorumEngine, asker: Asker) -> Self {
         let number = strong.last_asker.fetch_add(1, Ordering::Relaxed) + 1;
         let round = RoundId::new(asker, number);
         let (tell, answers) = mpsc::unbounded_channel();
@@ -45,17 +45,17 @@ impl<'a> Line<'a> {
     }
 }
 
-impl Drop for Line<'_> {
+impl Drop for AskerLine<'_> {
     fn drop(&mut self) {
         lock(&self.strong.askers).remove(&self.round);
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// Sends a request of a move or a collection, which delays nothing else.
     pub(super) fn ask_in_bulk(&self, to: isochrone_quorum::Member, request: isochrone_quorum::Request) {
         if to == self.me {
-            self.run([Work::Ask { to: Reply::Here, request }]);
+            self.run([QuorumWork::Ask { to: ReplyTo::Here, request }]);
         } else {
             self.send(to.node, &request, true);
         }
@@ -69,15 +69,15 @@ fn move_window(options: &StrongOptions) -> usize {
 
 /// What a running move says of itself.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct SlotMoveProgress {
     pub(crate) listed: AtomicU64,
     pub(crate) certified: AtomicU64,
 }
 
 /// Drives one slot's move; true when all its keys are certified, false when it is to begin anew, or has ended already.
-async fn drive_slot(context: &StrongPath, configuration: Arc<Configuration>, progress: &Progress) -> bool {
+async fn drive_slot(context: &StrongPath, configuration: Arc<Configuration>, progress: &SlotMoveProgress) -> bool {
     let strong = &context.strong;
-    let mut line = Line::open(strong, Asker::Mover);
+    let mut line = AskerLine::open(strong, Asker::Mover);
     let options = MoverOptions { window: move_window(&context.local.options.strong), ..MoverOptions::default() };
     let slot = configuration.slot;
     let transfer = strong.slot_transfer_time(slot);
@@ -126,10 +126,10 @@ async fn drive_slot(context: &StrongPath, configuration: Arc<Configuration>, pro
 }
 
 /// Has the key's value chosen under the JOINT configuration.
-async fn identify(strong: &Strong, slot: Slot, key: KeyName) -> (KeyName, bool) {
+async fn identify(strong: &QuorumEngine, slot: Slot, key: KeyName) -> (KeyName, bool) {
     let wish = Wish { handed_over: true, ..Wish::from(Want::ReadForUpdate) };
     let ended = strong.propose(slot, key.clone(), wish, Instant::now() + strong.deadline_for(&key, 0)).await;
-    (key, matches!(ended, Ended::Done { result: Ok(_), .. }))
+    (key, matches!(ended, ProposalEnd::Done { result: Ok(_), .. }))
 }
 
 /// On the council's leader: moves every slot that is to move, for ever.
@@ -201,12 +201,12 @@ async fn complete(context: &StrongPath, from: isochrone_ident::Epoch, slots: &[S
 
 /// The moves that this daemon drives.
 #[derive(Debug, Default)]
-pub(crate) struct Moves {
-    slots: std::sync::Mutex<BTreeMap<Slot, Arc<Progress>>>,
+pub(crate) struct SlotMoves {
+    slots: std::sync::Mutex<BTreeMap<Slot, Arc<SlotMoveProgress>>>,
 }
 
-impl Moves {
-    fn of(&self, slot: Slot) -> Arc<Progress> {
+impl SlotMoves {
+    fn of(&self, slot: Slot) -> Arc<SlotMoveProgress> {
         Arc::clone(lock(&self.slots).entry(slot).or_default())
     }
 
@@ -221,7 +221,7 @@ impl Moves {
         lock(&self.slots).clear();
     }
 
-    fn measure(&self, configurations: &super::Configurations) {
+    fn measure(&self, configurations: &super::SlotConfigurations) {
         let mut slots = lock(&self.slots);
         slots.retain(|slot, _| configurations.get(*slot).is_some_and(|configuration| configuration.phase.is_joint()));
         let (listed, certified) = sums(slots.values());
@@ -230,7 +230,7 @@ impl Moves {
     }
 }
 
-fn sums<'a>(moves: impl Iterator<Item = &'a Arc<Progress>>) -> (u64, u64) {
+fn sums<'a>(moves: impl Iterator<Item = &'a Arc<SlotMoveProgress>>) -> (u64, u64) {
     moves.fold((0, 0), |(listed, certified), progress| {
         (listed + progress.listed.load(Ordering::Relaxed), certified + progress.certified.load(Ordering::Relaxed))
     })

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::habits::Habit;
-use super::handover::{Hand, Pending};
+use super::habits::WriteHabit;
+use super::handover::{HandoverEnd, PendingWish};
 use super::list::{StrongKeys, StrongList};
-use super::{Strong, Work};
+use super::{QuorumEngine, QuorumWork};
 use crate::strong::path::StrongPath;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -26,7 +26,7 @@ const ROOM_UNKNOWN: Duration = Duration::from_secs(10);
 
 /// How an operation ended at this daemon's proposer.
 #[derive(Debug)]
-pub(crate) enum Ended {
+pub(crate) enum ProposalEnd {
     /// It is done.
     Done { result: Result<Outcome, Failure>, course: Course },
     /// It is to go on at that daemon.
@@ -35,7 +35,7 @@ pub(crate) enum Ended {
 
 /// How an operation ended, and what it took.
 #[derive(Debug)]
-pub(crate) struct Finished {
+pub(crate) struct FinishedOperation {
     pub(crate) result: Result<Outcome, Failure>,
     /// What was done for it, by whoever proposed it in the end.
     pub(crate) course: Course,
@@ -71,7 +71,7 @@ pub(crate) enum StrongAsk {
 
 /// The answer to a [`StrongAsk`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Handed {
+pub(crate) enum StrongReply {
     /// The keys that were asked for.
     Listed(StrongKeys),
     /// These slots are better owned by the asker.
@@ -81,12 +81,12 @@ pub(crate) enum Handed {
 }
 
 /// Ends an operation whose requester is gone.
-struct Guard<'a> {
-    strong: &'a Strong,
+struct OperationGuard<'a> {
+    strong: &'a QuorumEngine,
     operation: OperationId,
 }
 
-impl Drop for Guard<'_> {
+impl Drop for OperationGuard<'_> {
     fn drop(&mut self) {
         if lock(&self.strong.waiting).remove(&self.operation).is_some() {
             self.strong.give_up(self.operation);
@@ -94,8 +94,8 @@ impl Drop for Guard<'_> {
     }
 }
 
-impl Strong {
-    pub(crate) fn end(&self, operation: OperationId, ended: Ended) {
+impl QuorumEngine {
+    pub(crate) fn end(&self, operation: OperationId, ended: ProposalEnd) {
         let waiting = lock(&self.waiting).remove(&operation);
         if let Some(waiting) = waiting {
             // Whoever asked may have gone.
@@ -106,18 +106,18 @@ impl Strong {
     /// Ends an operation that has not ended yet; says how it failed (Q10). `None` when it had ended already.
     fn give_up(&self, operation: OperationId) -> Option<Failure> {
         let (failure, outputs) = lock(&self.proposer).give_up(self.now(), operation);
-        self.run(outputs.into_iter().map(Work::Out));
+        self.run(outputs.into_iter().map(QuorumWork::Out));
         failure
     }
 
     /// Carries out a wish with this daemon's proposer.
-    pub(crate) async fn propose(&self, slot: Slot, key: KeyName, wish: Wish, deadline: Instant) -> Ended {
+    pub(crate) async fn propose(&self, slot: Slot, key: KeyName, wish: Wish, deadline: Instant) -> ProposalEnd {
         let operation = OperationId(self.last_operation.fetch_add(1, Ordering::Relaxed) + 1);
         let (tell, ended) = oneshot::channel();
         lock(&self.waiting).insert(operation, tell);
-        let guard = Guard { strong: self, operation };
+        let guard = OperationGuard { strong: self, operation };
         let outputs = self.submit(operation, slot, key, wish);
-        self.run(outputs.into_iter().map(Work::Out));
+        self.run(outputs.into_iter().map(QuorumWork::Out));
         let mut ended = ended;
         if let Ok(Ok(ended)) = tokio::time::timeout_at(deadline, &mut ended).await {
             return ended;
@@ -131,7 +131,7 @@ impl Strong {
             (Some(failure), _) => failure,
             (None, Err(_)) => Failure::OutcomeUnknown,
         };
-        Ended::Done { result: Err(failure), course: Course::default() }
+        ProposalEnd::Done { result: Err(failure), course: Course::default() }
     }
 
     /// What this daemon's own acceptor holds of a key, where it is a replica. What it has promised was for somebody else's last write, perhaps.
@@ -189,7 +189,7 @@ fn settled(result: Result<Outcome, Failure>, is_lost: bool, expect: &Expect) -> 
 /// The same, once the other daemon has been given until the deadline to say how the wish ended there: it may only have been slow.
 async fn concluded(
     result: Result<Outcome, Failure>,
-    lost: Option<Pending>,
+    lost: Option<PendingWish>,
     expect: &Expect,
     deadline: Instant,
 ) -> Result<Outcome, Failure> {
@@ -207,7 +207,7 @@ async fn concluded(
 
 impl StrongPath {
     /// Carries out a wish, the cheapest way first (Q12).
-    pub(crate) async fn operate(&self, key: KeyName, mut wish: Wish, deadline: Instant) -> Finished {
+    pub(crate) async fn operate(&self, key: KeyName, mut wish: Wish, deadline: Instant) -> FinishedOperation {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
         let (mut estimate_micros, mut lost) = (None, None);
         if let (Want::Change(change), Some(configuration)) = (&wish.want, self.strong.configuration(slot)) {
@@ -226,39 +226,51 @@ impl StrongPath {
                 || matches!(change.act, Act::Settle(_)) && estimates.is_warm;
             let choice = match habit {
                 _ if is_lock || is_intent => estimates.of(Way::Here),
-                Some(Habit::Shared) => estimates.of(Way::Owner),
-                Some(Habit::Alone) if estimates.is_worth_taking() => estimates.of(Way::Here),
+                Some(WriteHabit::Shared) => estimates.of(Way::Owner),
+                Some(WriteHabit::Alone) if estimates.is_worth_taking() => estimates.of(Way::Here),
                 _ => estimates.cheapest(),
             };
             estimate_micros = choice.micros;
             if choice.way == Way::Owner {
                 // An owner may be there, and out of reach for everybody else: then there is still time to go on here.
                 match self.hand(owner, &key, wish, halfway(deadline)).await {
-                    Hand::Ended(finished) => return Finished { estimate_micros, ..finished },
-                    Hand::Back(back) => wish = back,
-                    Hand::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
+                    HandoverEnd::Ended(finished) => return FinishedOperation { estimate_micros, ..finished },
+                    HandoverEnd::Back(back) => wish = back,
+                    HandoverEnd::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
                 }
             } else if owner == self.local.id() {
                 self.strong.acquire(slot);
             }
         }
-        Finished { estimate_micros, ..self.operate_here(slot, key, wish, lost, deadline).await }
+        FinishedOperation { estimate_micros, ..self.operate_here(slot, key, wish, lost, deadline).await }
     }
 
     /// With this daemon's proposer. A contest that it loses goes on at the slot's owner and not at the winner, as Q13 has it: winners take turns, and would go on
     /// handing wishes to each other, while the owner is the same for everybody, so that all that contend run in its rounds together.
-    async fn operate_here(&self, slot: Slot, key: KeyName, mut wish: Wish, mut lost: Option<Pending>, deadline: Instant) -> Finished {
+    async fn operate_here(
+        &self,
+        slot: Slot,
+        key: KeyName,
+        mut wish: Wish,
+        mut lost: Option<PendingWish>,
+        deadline: Instant,
+    ) -> FinishedOperation {
         let expect = if let Want::Change(change) = &wish.want { change.expect.clone() } else { Expect::Anything };
         loop {
             match self.strong.propose(slot, key.clone(), wish, deadline).await {
-                Ended::Done { result, course } => {
+                ProposalEnd::Done { result, course } => {
                     if course.was_disturbed() {
-                        self.strong.note_habit(&key, Habit::Shared);
+                        self.strong.note_habit(&key, WriteHabit::Shared);
                     }
-                    return Finished { result: concluded(result, lost, &expect, deadline).await, course, by: None, estimate_micros: None };
+                    return FinishedOperation {
+                        result: concluded(result, lost, &expect, deadline).await,
+                        course,
+                        by: None,
+                        estimate_micros: None,
+                    };
                 }
-                Ended::HandedOver { to, wish: left } => {
-                    self.strong.note_habit(&key, Habit::Shared);
+                ProposalEnd::HandedOver { to, wish: left } => {
+                    self.strong.note_habit(&key, WriteHabit::Shared);
                     let owner = self.strong.configuration(slot).map_or(to, |configuration| self.strong.owner(&configuration));
                     if owner == self.local.id() {
                         self.strong.claim(key.clone(), to);
@@ -266,11 +278,11 @@ impl StrongPath {
                         continue;
                     }
                     match self.hand(owner, &key, left, deadline).await {
-                        Hand::Ended(finished) => {
-                            return Finished { result: concluded(finished.result, lost, &expect, deadline).await, ..finished };
+                        HandoverEnd::Ended(finished) => {
+                            return FinishedOperation { result: concluded(finished.result, lost, &expect, deadline).await, ..finished };
                         }
-                        Hand::Back(back) => wish = back,
-                        Hand::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
+                        HandoverEnd::Back(back) => wish = back,
+                        HandoverEnd::Lost(back, pending) => (wish, lost) = (back, Some(pending)),
                     }
                 }
             }
@@ -281,15 +293,15 @@ impl StrongPath {
     pub(crate) fn answer_strong(&self, from: NodeId, body: &PeerBytes) -> Result<bytes::Bytes, ExchangeError> {
         let answer = match wire::read(body)? {
             StrongAsk::Claim { key } => {
-                self.strong.note_habit(&key, Habit::Shared);
-                Handed::Noted
+                self.strong.note_habit(&key, WriteHabit::Shared);
+                StrongReply::Noted
             }
-            StrongAsk::Sign => Handed::Noted,
-            StrongAsk::List(list) => Handed::Listed(self.keys_here(&list)?),
-            StrongAsk::Wrote { slots } => Handed::Take(self.strong.better_owned_by(from, &slots)),
+            StrongAsk::Sign => StrongReply::Noted,
+            StrongAsk::List(list) => StrongReply::Listed(self.keys_here(&list)?),
+            StrongAsk::Wrote { slots } => StrongReply::Take(self.strong.better_owned_by(from, &slots)),
             StrongAsk::Owns { slots } => {
                 slots.into_iter().for_each(|(slot, counter)| self.strong.note_owner(slot, from, counter));
-                Handed::Noted
+                StrongReply::Noted
             }
         };
         Ok(wire::encode(&answer))

@@ -9,21 +9,21 @@ use tokio::sync::Notify;
 
 /// What waits for one channel. A message that does not fit is dropped: whoever sent it asks again, or somebody else answers.
 #[derive(Debug)]
-pub(crate) struct Outbox {
-    queue: Mutex<Queue>,
+pub(crate) struct LinkOutbox {
+    queue: Mutex<OutboxQueue>,
     filled: Notify,
     messages_max: usize,
     bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct OutboxQueue {
     messages: VecDeque<Bytes>,
     bytes: usize,
     is_closed: bool,
 }
 
-impl Outbox {
+impl LinkOutbox {
     /// An empty one.
     pub(crate) fn new(messages_max: usize, bytes_max: usize) -> Self {
         Self { queue: Mutex::default(), filled: Notify::new(), messages_max, bytes_max }
@@ -65,7 +65,7 @@ impl Outbox {
     /// The channel is gone: what waits is dropped, and nothing more is taken.
     pub(crate) fn close(&self) {
         let mut queue = lock(&self.queue);
-        *queue = Queue { is_closed: true, ..Queue::default() };
+        *queue = OutboxQueue { is_closed: true, ..OutboxQueue::default() };
         drop(queue);
         self.filled.notify_one();
     }
@@ -77,7 +77,7 @@ impl Outbox {
     }
 }
 
-impl Queue {
+impl OutboxQueue {
     fn take(&mut self, frame_bytes: usize) -> Vec<Bytes> {
         let mut taken = Vec::new();
         let mut bytes = 0;
@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test]
     async fn messages_leave_in_order_as_many_as_make_up_a_frame() {
-        let outbox = Outbox::new(10, 100);
+        let outbox = LinkOutbox::new(10, 100);
         for bytes in [10, 20, 30] {
             assert!(outbox.push(message(bytes)));
         }
@@ -114,7 +114,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_does_not_fit_is_dropped_and_a_closed_one_takes_nothing() {
-        let outbox = Outbox::new(2, 100);
+        let outbox = LinkOutbox::new(2, 100);
         assert!(outbox.push(message(500)), "one message may be larger than the bound");
         assert!(!outbox.push(message(1)));
         outbox.take(1).await;

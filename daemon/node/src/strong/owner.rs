@@ -16,9 +16,9 @@ use isochrone_placement::slot_of;
 use isochrone_quorum::{Configuration, KeyName, Output};
 use tokio::time::Instant;
 
-use super::operate::{Handed, StrongAsk};
+use super::operate::{StrongAsk, StrongReply};
 use super::owner_news::OwnerNews;
-use super::{Strong, Work};
+use super::{QuorumEngine, QuorumWork};
 use crate::strong::path::StrongPath;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -39,12 +39,12 @@ pub(super) const TELL_DEADLINE: Duration = Duration::from_secs(2);
 
 /// What is known of owners.
 #[derive(Debug, Default)]
-pub(crate) struct Owners {
-    state: Mutex<State>,
+pub(crate) struct SlotOwners {
+    state: Mutex<OwnersState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct OwnersState {
     /// Who said last that it has the slot's promise, under a ballot of which counter.
     known: BTreeMap<Slot, (u64, NodeId)>,
     /// Writes of this daemon's clients in this window.
@@ -58,7 +58,7 @@ struct State {
     acquired: Vec<Slot>,
 }
 
-impl Owners {
+impl SlotOwners {
     /// The slot has other replicas: earlier failures say nothing about them.
     pub(super) fn forget_tries(&self, slot: Slot) {
         lock(&self.state).tried.entry(slot).and_modify(|(_, failures)| *failures = 0);
@@ -75,7 +75,7 @@ impl Owners {
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// The slot's owner.
     pub(crate) fn owner(&self, configuration: &Configuration) -> NodeId {
         let known = lock(&self.owners.state).known.get(&configuration.slot).map(|(_, node)| *node);
@@ -138,7 +138,7 @@ impl Strong {
         if let Some(Output::After { micros, .. }) = outputs.last_mut() {
             *micros += super::micros(self.slot_transfer_time(slot));
         }
-        self.run(outputs.into_iter().map(Work::Out));
+        self.run(outputs.into_iter().map(QuorumWork::Out));
     }
 
     /// Asks for the promises of some slots that this daemon owns and that are at rest, from the slot of that place on. Where to go on.
@@ -177,7 +177,7 @@ impl Strong {
         drop(state);
         if owner != self.me.node {
             let outputs = lock(&self.proposer).release(slot);
-            self.run(outputs.into_iter().map(Work::Out));
+            self.run(outputs.into_iter().map(QuorumWork::Out));
         }
     }
 
@@ -248,7 +248,8 @@ impl StrongPath {
             }
             next = Instant::now() + window;
             for (owner, slots) in self.strong.end_window() {
-                if let Ok(Handed::Take(slots)) = self.tell_strong(owner, &StrongAsk::Wrote { slots }, Instant::now() + TELL_DEADLINE).await
+                if let Ok(StrongReply::Take(slots)) =
+                    self.tell_strong(owner, &StrongAsk::Wrote { slots }, Instant::now() + TELL_DEADLINE).await
                 {
                     slots.into_iter().for_each(|slot| self.strong.acquire(slot));
                 }
@@ -257,7 +258,7 @@ impl StrongPath {
     }
 
     /// Asks another daemon's quorum path something that may be asked twice.
-    pub(super) async fn tell_strong(&self, peer: NodeId, ask: &StrongAsk, until: Instant) -> Result<Handed, ExchangeError> {
+    pub(super) async fn tell_strong(&self, peer: NodeId, ask: &StrongAsk, until: Instant) -> Result<StrongReply, ExchangeError> {
         let deadline = until.saturating_duration_since(Instant::now());
         let call = Call { service: wire::STRONG, class: Traffic::Foreground, deadline, body: wire::encode(ask), retries: true };
         let answer = self.local.mesh.ask(peer, call).await?;

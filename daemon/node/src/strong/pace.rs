@@ -7,7 +7,7 @@ use isochrone_ident::{Slot, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{KeyName, transfer_micros};
 
-use super::{Strong, micros};
+use super::{QuorumEngine, micros};
 use crate::options::Mutation;
 
 /// A step lasts at least so many round trips to a quorum.
@@ -15,7 +15,7 @@ const STEP_TRIPS: u64 = 2;
 /// A value crosses so often in one operation: to its proposer, and from there to the replicas.
 const CROSSINGS: u32 = 2;
 
-impl Strong {
+impl QuorumEngine {
     /// Tells the proposer how far the nearest quorum is now, which its back-offs (Q13) and steps follow.
     pub(crate) fn follow_round_trips(&self) {
         let farthest = self.quorum_micros();

@@ -5,18 +5,18 @@ use isochrone_pins::{MessagePins, RecordedStream, recorded};
 use isochrone_quorum::{Answer, Request, TransactionRequest};
 
 use super::arbiter::ArbiterAnswer;
-use super::handover::{HandedBack, Handover};
-use super::links::Message;
-use super::operate::{Handed, StrongAsk};
+use super::handover::{HandedBack, WishHandover};
+use super::links::LinkMessage;
+use super::operate::{StrongAsk, StrongReply};
 use crate::wire;
 
 #[test]
 fn m3_messages_keep_their_bytes() {
     let channels = || recorded().filter(|stream| stream.kind == Channel(wire::QUORUM.0));
     MessagePins::default()
-        .message::<Message<Request, Handover>>("quorum-ask", channels().flat_map(RecordedStream::asks).flat_map(messages_in))
-        .message::<Message<Answer, HandedBack>>("quorum-answer", channels().flat_map(RecordedStream::answers).flat_map(messages_in))
-        .exchange::<StrongAsk, Handed>("strong", Call(wire::STRONG.0))
+        .message::<LinkMessage<Request, WishHandover>>("quorum-ask", channels().flat_map(RecordedStream::asks).flat_map(messages_in))
+        .message::<LinkMessage<Answer, HandedBack>>("quorum-answer", channels().flat_map(RecordedStream::answers).flat_map(messages_in))
+        .exchange::<StrongAsk, StrongReply>("strong", Call(wire::STRONG.0))
         .exchange::<TransactionRequest, ArbiterAnswer>("arbiter", Call(wire::ARBITER.0))
         .check("strong");
 }

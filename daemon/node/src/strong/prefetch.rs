@@ -12,8 +12,8 @@ use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, Outcome, View as _, Want, Wish};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::chosen::Begun;
-use crate::cluster::view::View;
+use super::chosen::ReadStart;
+use crate::cluster::view::ClusterView;
 use crate::strong::path::StrongPath;
 
 /// Between two passes over all slots.
@@ -59,7 +59,7 @@ impl StrongPath {
     }
 
     /// The keys of a slot, as far as this daemon is a replica, that are worth a read for their copies.
-    fn wanted_copies(&self, view: &View, slot: Slot) -> Vec<KeyName> {
+    fn wanted_copies(&self, view: &ClusterView, slot: Slot) -> Vec<KeyName> {
         let mut wanted = Vec::new();
         if self.strong.configuration(slot).is_none_or(|configuration| configuration.joined(self.strong.me).is_none()) {
             return wanted;
@@ -76,7 +76,7 @@ impl StrongPath {
 
     /// Reads a key for its copy. Where that fails, or a transaction is in the way, the next pass tries again.
     async fn prefetch_key(&self, key: &KeyName) {
-        let begun = Begun { at: Instant::now(), wall: self.local.now() };
+        let begun = ReadStart { at: Instant::now(), wall: self.local.now() };
         let finished = self.operate(key.clone(), Wish::from(Want::Read), begun.at + self.strong.deadline_for(key, 0)).await;
         if let Ok(Outcome::Read(envelope)) = finished.result
             && self.see(key, envelope, "prefetch", begun).await.is_ok()

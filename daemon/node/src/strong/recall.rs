@@ -8,8 +8,8 @@ use isochrone_placement::slot_of;
 use isochrone_quorum::{Content, Envelope, KeyName, Revision};
 use tokio::time::Instant;
 
-use super::Strong;
-use super::latest::Latest;
+use super::QuorumEngine;
+use super::latest::LatestByKey;
 
 /// An older state has most likely been replaced, and a transaction that begins from it would have to begin again.
 const RECALLED_FOR: Duration = Duration::from_secs(10);
@@ -17,16 +17,16 @@ const RECALLED_FOR: Duration = Duration::from_secs(10);
 const VALUE_BYTES_MAX: usize = 2048;
 
 /// Tells one renewal of a session from every other.
-type Renewal = (Revision, WallMicros);
+type SessionRenewal = (Revision, WallMicros);
 
 /// States of the keys that were met last.
 #[derive(Debug, Default)]
 pub(super) struct RecalledStates {
-    committed: Mutex<Latest<(Revision, Option<Content>, Instant)>>,
-    renewals: Mutex<Latest<(Renewal, u64)>>,
+    committed: Mutex<LatestByKey<(Revision, Option<Content>, Instant)>>,
+    renewals: Mutex<LatestByKey<(SessionRenewal, u64)>>,
 }
 
-fn renewal_of(envelope: &Envelope) -> Option<Renewal> {
+fn renewal_of(envelope: &Envelope) -> Option<SessionRenewal> {
     envelope.session().map(|session| (envelope.revision, session.renewed))
 }
 
@@ -56,7 +56,7 @@ impl RecalledStates {
     }
 }
 
-impl Strong {
+impl QuorumEngine {
     /// The last committed state of a key that was seen here, unless it is likely to have been replaced.
     pub(super) fn recall(&self, key: &KeyName) -> Option<(Revision, Content)> {
         let (revision, content, at) = lock(&self.recalled.committed).get(key)?.clone();

@@ -7,10 +7,10 @@ use isochrone_edge::StrongOperations;
 use isochrone_quorum::{Began, Failure, Outcome};
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
 
-use super::operate::Finished;
+use super::operate::FinishedOperation;
 
 /// Handles, so that nothing is looked up for a request.
-pub(crate) struct Meters {
+pub(crate) struct QuorumMeters {
     pub(crate) dropped_for_disk: Counter,
     dropped_messages: Counter,
     sent_messages: Counter,
@@ -24,16 +24,16 @@ pub(crate) struct Meters {
     reads: Histogram,
     writes: Histogram,
     /// What `ways` and `ends` count, for the report: the recorder gives nothing back.
-    tally: Tally,
+    tally: OperationTally,
 }
 
 #[derive(Debug, Default)]
-struct Tally {
+struct OperationTally {
     ways: [AtomicU64; 5],
     ends: [AtomicU64; 3],
 }
 
-impl Meters {
+impl QuorumMeters {
     pub(crate) fn new() -> Self {
         let way = |way: &'static str| counter!("isochrone_strong_operations_total", "way" => way);
         let end = |end: &'static str| counter!("isochrone_strong_ended_total", "how" => end);
@@ -50,7 +50,7 @@ impl Meters {
             trips: counter!("isochrone_strong_trips_total"),
             reads: histogram!("isochrone_strong_seconds", "op" => "read"),
             writes: histogram!("isochrone_strong_seconds", "op" => "write"),
-            tally: Tally::default(),
+            tally: OperationTally::default(),
         }
     }
 
@@ -72,7 +72,7 @@ impl Meters {
     }
 
     /// An operation of this daemon's clients has ended.
-    pub(crate) fn ended(&self, finished: &Finished, took: Duration) {
+    pub(crate) fn ended(&self, finished: &FinishedOperation, took: Duration) {
         let way = match (finished.by, finished.course.began) {
             (Some(_), _) => Some(4),
             (None, Some(Began::Read)) => Some(0),

@@ -4,10 +4,10 @@ use isochrone_council::Role;
 use isochrone_edge::{KeyPlacement, StrongMoves, StrongPlacement, StrongReport};
 use isochrone_ident::{Key, Namespace, Slot, lock};
 
-use super::Strong;
+use super::QuorumEngine;
 use crate::strong::path::StrongPath;
 
-impl Strong {
+impl QuorumEngine {
     fn slots_owned(&self) -> u64 {
         let proposer = lock(&self.proposer);
         Slot::all().filter(|&slot| proposer.holds(slot)).count() as u64

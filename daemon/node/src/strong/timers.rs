@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// What is due at some time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum DueWork {
     /// A timer of the proposer.
     Timer(Timer),
     /// A read that was held back, since nearer replicas are likely to do; to be sent if they did not (M8).
@@ -25,20 +25,20 @@ pub(crate) enum Due {
 
 /// Everything that is due later, in the order of time, and of asking.
 #[derive(Debug, Default)]
-pub(crate) struct Timers {
-    queue: Mutex<Queue>,
+pub(crate) struct QuorumTimers {
+    queue: Mutex<TimerQueue>,
     earlier: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    due: BTreeMap<(Instant, u64), Due>,
+struct TimerQueue {
+    due: BTreeMap<(Instant, u64), DueWork>,
     last: u64,
 }
 
-impl Timers {
+impl QuorumTimers {
     /// Asks for something later.
-    pub(crate) fn after(&self, delay: Duration, what: Due) {
+    pub(crate) fn after(&self, delay: Duration, what: DueWork) {
         let mut queue = lock(&self.queue);
         queue.last += 1;
         let place = (Instant::now() + delay, queue.last);
@@ -51,7 +51,7 @@ impl Timers {
     }
 
     /// Waits until something is due, and takes it.
-    pub(crate) async fn due(&self) -> Vec<Due> {
+    pub(crate) async fn due(&self) -> Vec<DueWork> {
         loop {
             let first = lock(&self.queue).due.first_key_value().map(|((at, _), _)| *at);
             let earlier = self.earlier.notified();
@@ -65,7 +65,7 @@ impl Timers {
         }
     }
 
-    fn take(&self, now: Instant) -> Vec<Due> {
+    fn take(&self, now: Instant) -> Vec<DueWork> {
         let mut queue = lock(&self.queue);
         let later = queue.due.split_off(&(now, u64::MAX));
         std::mem::replace(&mut queue.due, later).into_values().collect()
@@ -80,8 +80,8 @@ mod tests {
 
     use super::*;
 
-    fn timer(number: u64) -> Due {
-        Due::Timer(Timer::Step(Tag { round: RoundId::new(Asker::Proposer, number), step: 0 }))
+    fn timer(number: u64) -> DueWork {
+        DueWork::Timer(Timer::Step(Tag { round: RoundId::new(Asker::Proposer, number), step: 0 }))
     }
 
     const fn ms(millis: u64) -> Duration {
@@ -90,7 +90,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_due_comes_in_the_order_of_its_times_and_what_becomes_due_earlier_is_not_missed() {
-        let timers = Arc::new(Timers::default());
+        let timers = Arc::new(QuorumTimers::default());
         timers.after(ms(500), timer(1));
         let waiting = tokio::spawn({
             let timers = Arc::clone(&timers);

@@ -17,8 +17,8 @@ use isochrone_quorum::{
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::fences::Shown;
-use super::turns::{KeyTurn, Ticket};
+use super::fences::ShownFence;
+use super::turns::{KeyTurn, TurnTicket};
 use super::values::{revision_of, version_of};
 use crate::cluster::clock::millis;
 use crate::strong::path::StrongPath;
@@ -36,7 +36,7 @@ impl StrongPath {
         let began = Instant::now();
         let deadline = command.deadline;
         let shown = self.judge_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
-        let request = self.transaction_request(command, shown.as_ref().map(Shown::fence), deadline);
+        let request = self.transaction_request(command, shown.as_ref().map(ShownFence::fence), deadline);
         if request.may_write() || request.name.is_some() {
             // Its record and its intents need room, whatever it writes.
             self.check_strong_room()?;
@@ -53,7 +53,7 @@ impl StrongPath {
         metrics::histogram!("isochrone_transactions_seconds").record(began.elapsed().as_secs_f64());
         let committed = ended.map_err(|failure| self.refusal_of_transaction(failure, shown.as_ref()))?;
         // Where nothing was written, no register has judged the token.
-        if let Some(stale) = shown.as_ref().and_then(Shown::stale).filter(|_| !committed.is_repeat) {
+        if let Some(stale) = shown.as_ref().and_then(ShownFence::stale).filter(|_| !committed.is_repeat) {
             return Err(stale);
         }
         session.note_strong(Hlc::at(self.local.now()));
@@ -95,7 +95,7 @@ impl StrongPath {
     }
 
     /// Waits until those ahead are decided and, for who marks keys, gone. It ends early once the request is sure to be refused, or when one of them is stuck.
-    async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, mut ahead: Vec<Ticket>) {
+    async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, mut ahead: Vec<TurnTicket>) {
         for until_gone in [false, marks] {
             for ticket in &mut ahead {
                 let passed = ticket.is_decided.wait_for(|is_decided| *is_decided && !until_gone);
@@ -160,7 +160,7 @@ impl StrongPath {
         Operation { key: name_of(op.ns, op.key), deed }
     }
 
-    fn refusal_of_transaction(&self, failure: TransactionFailure, shown: Option<&Shown>) -> Refusal {
+    fn refusal_of_transaction(&self, failure: TransactionFailure, shown: Option<&ShownFence>) -> Refusal {
         match failure {
             TransactionFailure::NothingHappened(Because::NoQuorum) => {
                 Refusal::NoQuorum { detail: "too few replicas of its keys answered in time".into() }

@@ -11,26 +11,26 @@ use tokio::sync::watch;
 
 /// A transaction in a key's line. Its channel says whether it is decided, and closes when it has left its keys.
 #[derive(Debug, Clone)]
-pub(super) struct Ticket {
+pub(super) struct TurnTicket {
     pub(super) writes: bool,
     pub(super) is_decided: watch::Receiver<bool>,
 }
 
 /// The lines of all keys.
 #[derive(Debug, Default)]
-pub(super) struct Turns(Mutex<BTreeMap<KeyName, VecDeque<Ticket>>>);
+pub(super) struct TransactionTurns(Mutex<BTreeMap<KeyName, VecDeque<TurnTicket>>>);
 
 /// A transaction's place in the lines of all its keys, until it is dropped.
 #[derive(Debug)]
 pub(super) struct KeyTurn {
-    turns: Arc<Turns>,
+    turns: Arc<TransactionTurns>,
     keys: Vec<KeyName>,
     is_decided: watch::Sender<bool>,
 }
 
-impl Turns {
+impl TransactionTurns {
     /// Joins all lines at once, so that no two wait for each other, and says whom to wait for. `None`: a line has `line_max` in it.
-    pub(super) fn join(self: &Arc<Self>, keys: Vec<KeyName>, writes: bool, line_max: usize) -> Option<(KeyTurn, Vec<Ticket>)> {
+    pub(super) fn join(self: &Arc<Self>, keys: Vec<KeyName>, writes: bool, line_max: usize) -> Option<(KeyTurn, Vec<TurnTicket>)> {
         let mut lines = lock(&self.0);
         if keys.iter().any(|key| lines.get(key).is_some_and(|line| line.len() >= line_max)) {
             return None;
@@ -39,7 +39,7 @@ impl Turns {
         for key in &keys {
             let line = lines.entry(key.clone()).or_default();
             ahead.extend(line.iter().filter(|other| writes || other.writes).cloned());
-            line.push_back(Ticket { writes, is_decided: is_decided.subscribe() });
+            line.push_back(TurnTicket { writes, is_decided: is_decided.subscribe() });
         }
         Some((KeyTurn { turns: Arc::clone(self), keys, is_decided }, ahead))
     }
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn t6_readers_wait_for_writers_and_writers_for_everybody_and_lines_are_bounded() {
-        let turns = Arc::new(Turns::default());
+        let turns = Arc::new(TransactionTurns::default());
         let key = |name: char| KeyName { namespace: Namespace::new("n").expect("a name"), key: Key::new(name.to_string()).expect("a key") };
         let join = |names: &str, writes| turns.join(names.chars().map(key).collect(), writes, 4);
         let joined =

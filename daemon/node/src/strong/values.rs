@@ -17,9 +17,9 @@ use isochrone_quorum::{
 use rand::RngExt;
 use tokio::time::Instant;
 
-use super::chosen::{AtHand, Begun};
-use super::fences::Shown;
-use super::operate::Finished;
+use super::chosen::{AtHand, ReadStart};
+use super::fences::ShownFence;
+use super::operate::FinishedOperation;
 use crate::cluster::clock::millis;
 use crate::strong::path::StrongPath;
 
@@ -117,7 +117,7 @@ impl StrongPath {
         let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
         let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
         let shown = self.judge_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
-        let change = self.change(&command, shown.as_ref().map(Shown::fence), deadline);
+        let change = self.change(&command, shown.as_ref().map(ShownFence::fence), deadline);
         let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
         let wish = Wish { is_repeat, ..Wish::from(Want::Change(change)) };
         let finished = self.operate_past_transactions(key.clone(), wish, deadline).await;
@@ -138,20 +138,20 @@ impl StrongPath {
         if effect.is_some() {
             self.journal.note(&key, revision, written.as_ref().map(|value| value.bytes.clone()), since);
         }
-        self.strong.chosen.keep(key, revision, written, (!is_repeat).then_some(Begun { at: began, wall: since }));
+        self.strong.chosen.keep(key, revision, written, (!is_repeat).then_some(ReadStart { at: began, wall: since }));
         Ok(Written { version: version_of(revision), created: Some(effect == Some(Effect::Created)), receipt, repeated: false })
     }
 
     /// Carries out a write, and clears its way of transactions that have marked the key (T2b). Where they are still there at the deadline, nothing has happened: the write
     /// was refused each time, and whatever an earlier try of it had left was overtaken by that.
-    async fn operate_past_transactions(&self, key: KeyName, wish: Wish, deadline: Instant) -> Finished {
+    async fn operate_past_transactions(&self, key: KeyName, wish: Wish, deadline: Instant) -> FinishedOperation {
         let age = self.age();
         loop {
             let finished = self.operate(key.clone(), wish.clone(), deadline).await;
             let Ok(Outcome::Written(Verdict::Refused(isochrone_quorum::Refusal::Blocked(by)))) = &finished.result else { return finished };
             if let Err(failure) = self.make_way(&key, by, age, deadline).await {
                 let because = if failure == Failure::NothingHappened(Because::Busy) { Because::Busy } else { Because::NoQuorum };
-                return Finished { result: Err(Failure::NothingHappened(because)), ..finished };
+                return FinishedOperation { result: Err(Failure::NothingHappened(because)), ..finished };
             }
         }
     }
@@ -209,7 +209,7 @@ impl StrongPath {
         self.strong.meters.ended(&finished, began.elapsed());
         let path = self.path(&finished, began);
         let value = match finished.result {
-            Ok(Outcome::Read(envelope)) => self.see(&key, envelope, &path, Begun { at: began, wall: since }).await?,
+            Ok(Outcome::Read(envelope)) => self.see(&key, envelope, &path, ReadStart { at: began, wall: since }).await?,
             Ok(Outcome::Written(_)) => return Err(Refusal::Internal { detail: "a read was answered as a write".into() }),
             Err(failure) => return self.without_quorum(spec, command.level, &key, &session, refusal_of_read(failure, &path)),
         };
@@ -224,7 +224,7 @@ impl StrongPath {
         key: &KeyName,
         envelope: Option<Arc<Envelope>>,
         path: &str,
-        begun: Begun,
+        begun: ReadStart,
     ) -> Result<Option<(Revision, Value)>, Refusal> {
         let envelope = self.seen_past_transactions(key, envelope, path).await?;
         let value = envelope.as_deref().and_then(value_in);
@@ -270,7 +270,7 @@ impl StrongPath {
     }
 
     /// What was done, and what had been expected, for `Isochrone-Path`.
-    fn path(&self, finished: &Finished, began: Instant) -> Arc<str> {
+    fn path(&self, finished: &FinishedOperation, began: Instant) -> Arc<str> {
         let tenths = |micros: u64| (micros.saturating_add(50) / 1000, micros.saturating_add(50) % 1000 / 100);
         let (took, took_tenths) = tenths(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
         let way = if finished.by.is_some() { "owner" } else { "here" };
@@ -283,10 +283,10 @@ impl StrongPath {
         }
     }
 
-    pub(super) fn refusal_of_register(&self, refusal: &isochrone_quorum::Refusal, shown: Option<&Shown>) -> Refusal {
+    pub(super) fn refusal_of_register(&self, refusal: &isochrone_quorum::Refusal, shown: Option<&ShownFence>) -> Refusal {
         use isochrone_quorum::Refusal as Of;
-        let stale = shown.and_then(Shown::stale);
-        let (lock, token) = shown.map_or_else(|| (Arc::from(""), 0), Shown::said);
+        let stale = shown.and_then(ShownFence::stale);
+        let (lock, token) = shown.map_or_else(|| (Arc::from(""), 0), ShownFence::said);
         let retry_after = Duration::from_secs(1);
         match refusal {
             &Of::Precondition { found } => Refusal::PreconditionFailed { current: found.map(version_of), receipt: None },

@@ -6,7 +6,7 @@ use isochrone_gossip::LinkState;
 use isochrone_ident::{NodeId, Region, Slot};
 use isochrone_quorum::{Ask, Asker, Configuration, Estimates, Member, QUORUM_MICROS, Request, nearest_quorum_micros};
 
-use super::Strong;
+use super::QuorumEngine;
 use crate::strong::path::StrongPath;
 
 /// What a read from a quorum may take beside its round trips.
@@ -20,7 +20,7 @@ fn micros(trip: Duration) -> u64 {
     u64::try_from(trip.as_micros()).unwrap_or(u64::MAX)
 }
 
-impl Strong {
+impl QuorumEngine {
     /// The round trip to a daemon, in microseconds, doubled where much is lost; `None` while nobody answers there.
     pub(crate) fn micros_to(&self, node: NodeId) -> Option<u64> {
         if node == self.me.node {
@@ -62,7 +62,7 @@ const SAMPLED_EVERY: usize = 256;
 /// A replica that a read should not need is asked once the nearer ones are late by half their round trip and this.
 const HEDGE_MARGIN: Duration = Duration::from_millis(5);
 
-impl Strong {
+impl QuorumEngine {
     /// How long to hold back a read of a replica that is farther than the nearest quorum (M8); `None`: it is to be sent at once. Writes go to all, so that each
     /// replica has them.
     pub(crate) fn hedge_after(&self, to: Member, request: &Request) -> Option<Duration> {

@@ -11,7 +11,7 @@ use isochrone_quorum::{KeyName, Outcome, Registers, TransactionId, Want, Wish};
 
 use super::FormatGate;
 use super::stage::KeyNaming;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::take::request_key;
 use crate::strong::request_names;
 
@@ -27,7 +27,7 @@ pub(crate) enum RequestKind<'a> {
 /// A command that may have an `Idempotency-Key`.
 pub(crate) trait NamedRequest: Send + Sync {
     fn key(&mut self) -> &mut Option<IdempotencyKey>;
-    fn kind(&self, view: &View) -> RequestKind<'_>;
+    fn kind(&self, view: &ClusterView) -> RequestKind<'_>;
 }
 
 impl NamedRequest for WriteCommand {
@@ -35,7 +35,7 @@ impl NamedRequest for WriteCommand {
         &mut self.idempotency_key
     }
 
-    fn kind(&self, view: &View) -> RequestKind<'_> {
+    fn kind(&self, view: &ClusterView) -> RequestKind<'_> {
         match view.namespace(&self.ns).map(|spec| spec.mode) {
             Some(Mode::Strong) => RequestKind::StrongWrite(KeyName { namespace: self.ns.clone(), key: self.key.clone() }),
             _ => RequestKind::EventualWrite,
@@ -48,7 +48,7 @@ impl NamedRequest for TypedWrite {
         &mut self.idempotency_key
     }
 
-    fn kind(&self, _: &View) -> RequestKind<'_> {
+    fn kind(&self, _: &ClusterView) -> RequestKind<'_> {
         RequestKind::EventualWrite
     }
 }
@@ -58,7 +58,7 @@ impl NamedRequest for LockAcquire {
         &mut self.idempotency_key
     }
 
-    fn kind(&self, _: &View) -> RequestKind<'_> {
+    fn kind(&self, _: &ClusterView) -> RequestKind<'_> {
         RequestKind::Lock(&self.name)
     }
 }
@@ -68,7 +68,7 @@ impl NamedRequest for TransactionCommand {
         &mut self.idempotency_key
     }
 
-    fn kind(&self, _: &View) -> RequestKind<'_> {
+    fn kind(&self, _: &ClusterView) -> RequestKind<'_> {
         RequestKind::Transaction
     }
 }
@@ -78,7 +78,7 @@ impl NamedRequest for SagaBegin {
         &mut self.idempotency_key
     }
 
-    fn kind(&self, _: &View) -> RequestKind<'_> {
+    fn kind(&self, _: &ClusterView) -> RequestKind<'_> {
         RequestKind::Saga
     }
 }
@@ -98,7 +98,7 @@ impl FormatGate {
     pub(crate) fn named<'a, R: NamedRequest + 'a, T: 'a>(
         &'a self,
         registers: &'a impl Registers,
-        view: &'a ArcSwap<View>,
+        view: &'a ArcSwap<ClusterView>,
         mut request: R,
         carry_out: impl FnOnce(R) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
     ) -> BoxFuture<'a, Result<T, Refusal>> {

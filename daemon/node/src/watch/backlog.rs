@@ -15,11 +15,11 @@ use isochrone_replica::{Coverage, Cursor, Lack, Missed, Noted, Session, Since};
 use tokio::time::Instant;
 
 use super::history::UntoldWrites;
-use super::needs::Needs;
+use super::needs::HubNeeds;
 use super::replay::is_covered;
 use super::serve::{WatchAsk, WatchMissed};
-use super::shown::{Shown, Unheard};
-use crate::cluster::view::View;
+use super::shown::{ShownState, UnheardChange};
+use crate::cluster::view::ClusterView;
 use crate::watch::WatchService;
 use crate::wire;
 
@@ -30,7 +30,7 @@ const KEYS_MAX: usize = 16;
 const FOR_THE_GONE: Duration = Duration::from_millis(500);
 
 /// Who missed something, and the keys that it has not been told of yet.
-pub(super) struct Backlog {
+pub(super) struct WatcherBacklog {
     pub(super) number: u64,
     pub(super) prefix: Bytes,
     pub(super) out: WatchSender,
@@ -40,23 +40,23 @@ pub(super) struct Backlog {
 }
 
 /// How far that has come.
-pub(super) enum Step {
+pub(super) enum BacklogStep {
     /// Some of it is not known any more.
-    Missed(Backlog),
+    Missed(WatcherBacklog),
     /// Some keys were read.
-    Read(Backlog, Vec<(Key, Shown)>),
+    Read(WatcherBacklog, Vec<(Key, ShownState)>),
 }
 
 /// Where a watch goes on, and whose writes are missing here of those that it was shown.
 #[derive(Clone)]
-pub(super) struct From {
+pub(super) struct ResumePoint {
     pub(super) cursor: Arc<Cursor>,
     pub(super) lack: Option<Lack>,
     /// Whether everything that the others took is here.
     pub(super) has_others: bool,
 }
 
-impl From {
+impl ResumePoint {
     /// Whether the watcher may have been shown something later of that key, which is missing here, or at the replica that told of it if that is doubtful. Of the writes
     /// that only the daemon that told them had, it is known which keys they were of.
     pub(super) fn may_know_later(&self, key: &Key, version: Version, is_doubtful: bool) -> bool {
@@ -70,16 +70,22 @@ impl From {
 }
 
 /// Finds out which keys the watcher missed. It is told of later changes meanwhile.
-pub(super) async fn find_out(context: Arc<WatchService>, ns: Namespace, needs: Arc<Needs>, from: From, mut backlog: Backlog) -> Step {
+pub(super) async fn find_out(
+    context: Arc<WatchService>,
+    ns: Namespace,
+    needs: Arc<HubNeeds>,
+    from: ResumePoint,
+    mut backlog: WatcherBacklog,
+) -> BacklogStep {
     match context.missed(&ns, &needs, &from).await {
         Ok(missed) => backlog.keys = missed.into_iter().filter(|(noted, _)| noted.key.as_bytes().starts_with(&backlog.prefix)).collect(),
-        Err(Missed) => return Step::Missed(backlog),
+        Err(Missed) => return BacklogStep::Missed(backlog),
     }
     read_some(context, ns, backlog).await
 }
 
 /// Reads the next keys, once the watcher has taken most of what waits for it.
-pub(super) async fn read_some(context: Arc<WatchService>, ns: Namespace, mut backlog: Backlog) -> Step {
+pub(super) async fn read_some(context: Arc<WatchService>, ns: Namespace, mut backlog: WatcherBacklog) -> BacklogStep {
     backlog.out.room().await;
     let count = backlog.keys.len().min(KEYS_MAX);
     let brought = Arc::new(backlog.from.shown.clone());
@@ -89,12 +95,13 @@ pub(super) async fn read_some(context: Arc<WatchService>, ns: Namespace, mut bac
     });
     let read = join_all(reads).await;
     // A change that is still on its way to a replica may have been told to others before, and is not told again: this watcher would miss it in silence.
-    let is_known =
-        |shown: &Result<Option<Shown>, Unheard>| shown.as_ref().is_ok_and(|shown| shown.as_ref().is_none_or(|shown| !shown.is_doubtful));
+    let is_known = |shown: &Result<Option<ShownState>, UnheardChange>| {
+        shown.as_ref().is_ok_and(|shown| shown.as_ref().is_none_or(|shown| !shown.is_doubtful))
+    };
     if !read.iter().all(|(_, shown)| is_known(shown)) {
-        return Step::Missed(backlog);
+        return BacklogStep::Missed(backlog);
     }
-    Step::Read(backlog, read.into_iter().filter_map(|(key, shown)| Some((key, shown.ok()??))).collect())
+    BacklogStep::Read(backlog, read.into_iter().filter_map(|(key, shown)| Some((key, shown.ok()??))).collect())
 }
 
 /// The last that is noted of each key, in the order in which they came.
@@ -115,7 +122,7 @@ impl WatchService {
     /// What has changed since somebody was told, by this daemon's own list and those of the others that are needed. All who can be reached are waited for: one may
     /// not have yet what another has told this daemon's hub already, which does not tell it twice. Of the slots that are this daemon's its own list tells alone, for
     /// what others have of them may still be on its way.
-    async fn missed(&self, ns: &Namespace, needs: &Needs, from: &From) -> Result<Vec<(Noted, UntoldWrites)>, Missed> {
+    async fn missed(&self, ns: &Namespace, needs: &HubNeeds, from: &ResumePoint) -> Result<Vec<(Noted, UntoldWrites)>, Missed> {
         let Some((log, is_strong)) = self.log_of(ns) else { return Err(Missed) };
         if self.is_of_former_cluster(&from.cursor.since) {
             return Err(Missed);
@@ -125,7 +132,7 @@ impl WatchService {
         if let Ok(own) = log.resume(ns, &since) {
             lists.insert(self.local.id(), own);
         }
-        let is_elsewhere = |noted: &Noted| !needs.here.contains(View::slot(ns, noted.key.as_bytes()));
+        let is_elsewhere = |noted: &Noted| !needs.here.contains(ClusterView::slot(ns, noted.key.as_bytes()));
         let mut silent = needs.peers();
         let mut asked: FuturesUnordered<_> = silent.iter().map(|&peer| self.missed_at(peer, ns, &since)).collect();
         while !needs.are_met(|node| lists.contains_key(&node)) || silent.iter().any(|&peer| self.local.mesh.is_connected(peer)) {

@@ -9,8 +9,8 @@ use isochrone_replica::{ClusterTag, Cursor};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::backlog::From;
-use super::hub::{self, Join};
+use super::backlog::ResumePoint;
+use super::hub::{self, JoinRequest};
 use crate::watch::WatchService;
 
 /// A hub may end just when somebody comes: then a new one begins.
@@ -34,7 +34,7 @@ impl WatchService {
         };
         for _ in 0..TRIES {
             let (reply, begun) = oneshot::channel();
-            let join = Join { prefix: prefix.clone(), from: from.clone(), until: deadline, reply };
+            let join = JoinRequest { prefix: prefix.clone(), from: from.clone(), until: deadline, reply };
             if self.hub(&ns)?.send(join).await.is_ok()
                 && let Ok(begun) = begun.await
             {
@@ -60,17 +60,17 @@ impl WatchService {
     }
 
     /// Where a watch goes on, once this daemon has what it was shown.
-    async fn go_on(&self, ns: &Namespace, text: &str, deadline: Instant) -> Result<From, Refusal> {
+    async fn go_on(&self, ns: &Namespace, text: &str, deadline: Instant) -> Result<ResumePoint, Refusal> {
         let (cluster, ahead_ms_max) = (ClusterTag::of(&self.local.cluster), self.local.options.clock.ahead_ms_max);
         let cursor = Cursor::decode(text, cluster, ns, self.local.now(), ahead_ms_max)
             .map_err(|bad| Refusal::CursorInvalid { detail: bad.to_string().into() })?;
         let lack = self.catch_up_watch(&cursor.shown, deadline).await;
         let has_others = lack.is_some_and(|lack| self.has_heard_all_but(lack.node, cursor.shown.latest()));
-        Ok(From { cursor: Arc::new(cursor), lack, has_others })
+        Ok(ResumePoint { cursor: Arc::new(cursor), lack, has_others })
     }
 
     /// The way to a namespace's hub, which begins with the first who watches.
-    fn hub(self: &Arc<Self>, ns: &Namespace) -> Result<mpsc::Sender<Join>, Refusal> {
+    fn hub(self: &Arc<Self>, ns: &Namespace) -> Result<mpsc::Sender<JoinRequest>, Refusal> {
         let mut hubs = lock(&self.watches.hubs);
         hubs.retain(|_, hub| !hub.is_closed());
         if let Some(hub) = hubs.get(ns) {

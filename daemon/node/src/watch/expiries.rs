@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use isochrone_ident::{Key, Version, WallMicros};
 
 /// Deadlines of told values, the earliest first. Bounded: of a value that found no room the expiry is told when it is forgotten.
-pub(super) struct Expiries {
+pub(super) struct PendingExpiries {
     due: BTreeMap<(WallMicros, Key), Version>,
     keys_max: usize,
 }
 
-impl Expiries {
+impl PendingExpiries {
     pub(super) fn new(keys_max: usize) -> Self {
         Self { due: BTreeMap::new(), keys_max }
     }
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn what_expires_first_comes_first_once_every_clock_agrees_and_too_many_are_left_out() {
         let key = |name: &str| Key::new(name.to_owned()).expect("a key");
-        let mut expiries = Expiries::new(2);
+        let mut expiries = PendingExpiries::new(2);
         for (ms, name) in [(300, "late"), (200, "early"), (100, "too many")] {
             expiries.add(WallMicros(ms * 1000), &key(name), Version::default());
         }

@@ -13,19 +13,19 @@ use isochrone_replica::{ClusterTag, Coverage, Cursor, Lone, Noted, Place, Sessio
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::backlog::{Backlog, From, Step, find_out, read_some};
-use super::expiries::Expiries;
+use super::backlog::{BacklogStep, ResumePoint, WatcherBacklog, find_out, read_some};
+use super::expiries::PendingExpiries;
 use super::history::RING_MS;
-use super::log::Log;
-use super::needs::Needs;
-use super::peers::{Heard, Peers};
-use super::reading::{Found, Reading};
+use super::log::ChangeList;
+use super::needs::HubNeeds;
+use super::peers::{HubPeers, PeerNews};
+use super::reading::{FoundKey, HubReads};
 use super::replay::{KeyEvents, ReplayState};
-use super::shown::Shown;
-use super::told::Told;
-use super::watchers::Watchers;
+use super::shown::ShownState;
+use super::told::ToldKeys;
+use super::watchers::HubWatchers;
 use crate::cluster::local::stopped;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::watch::WatchService;
 
 /// Without watchers a hub goes on for so long, since many of them come back.
@@ -34,32 +34,32 @@ const LINGER: Duration = Duration::from_secs(30);
 const PAGE: usize = 256;
 
 /// A watch that is to begin.
-pub(super) struct Join {
+pub(super) struct JoinRequest {
     pub(super) prefix: Bytes,
-    pub(super) from: Option<From>,
+    pub(super) from: Option<ResumePoint>,
     /// Until when it waits for those who must be listened to.
     pub(super) until: Instant,
     pub(super) reply: oneshot::Sender<Result<WatchReceiver, Refusal>>,
 }
 
 /// The watches of one namespace.
-pub(super) struct Hub {
+pub(super) struct WatchHub {
     context: Arc<WatchService>,
     ns: Namespace,
     is_strong: bool,
-    needs: Arc<Needs>,
-    peers: Peers,
+    needs: Arc<HubNeeds>,
+    peers: HubPeers,
     /// This daemon's list was looked through up to here.
     place: Place,
-    watchers: Watchers,
-    joins: Vec<Join>,
+    watchers: HubWatchers,
+    joins: Vec<JoinRequest>,
     /// What was told to all.
-    told: Told,
+    told: ToldKeys,
     /// What was told to some who came back, which may be later.
-    ahead: Told,
-    reading: Reading,
-    backlogs: FuturesUnordered<BoxFuture<'static, Step>>,
-    expiries: Expiries,
+    ahead: ToldKeys,
+    reading: HubReads,
+    backlogs: FuturesUnordered<BoxFuture<'static, BacklogStep>>,
+    expiries: PendingExpiries,
     /// Everything in it was told.
     coverage: Coverage,
     /// What will be covered once everything was told that was wanted up to that turn.
@@ -76,12 +76,12 @@ pub(super) struct Hub {
     used: Instant,
 }
 
-impl Hub {
+impl WatchHub {
     /// A hub without watchers; `None` when there is no such namespace.
     pub(super) fn new(context: &Arc<WatchService>, ns: &Namespace) -> Option<Self> {
-        let needs = Needs::of(context, ns)?;
+        let needs = HubNeeds::of(context, ns)?;
         let (log, is_strong) = context.log_of(ns)?;
-        let mut peers = Peers::new();
+        let mut peers = HubPeers::new();
         peers.follow(context, ns, &needs.peers());
         let keys_max = context.local.options.watch.recent.max(1);
         Some(Self {
@@ -92,13 +92,13 @@ impl Hub {
             is_strong,
             needs: Arc::new(needs),
             peers,
-            watchers: Watchers::new(Arc::clone(&context.watches.count)),
+            watchers: HubWatchers::new(Arc::clone(&context.watches.count)),
             joins: Vec::new(),
-            told: Told::new(keys_max),
-            ahead: Told::new(keys_max),
-            reading: Reading::default(),
+            told: ToldKeys::new(keys_max),
+            ahead: ToldKeys::new(keys_max),
+            reading: HubReads::default(),
             backlogs: FuturesUnordered::new(),
-            expiries: Expiries::new(keys_max),
+            expiries: PendingExpiries::new(keys_max),
             covers: None,
             seen: Session::default(),
             brought: Arc::default(),
@@ -110,7 +110,7 @@ impl Hub {
     }
 
     /// Runs for as long as somebody watches, and a little longer.
-    pub(super) async fn run(mut self, mut joins: mpsc::Receiver<Join>) {
+    pub(super) async fn run(mut self, mut joins: mpsc::Receiver<JoinRequest>) {
         let (mut closing, mut stopping) = (self.context.watches.closing.subscribe(), self.context.local.stopping());
         let (mut noted, mut view) = (self.log().subscribe(), self.context.local.view_changed.subscribe());
         let mut tick = interval(self.context.local.options.heartbeat);
@@ -134,13 +134,13 @@ impl Hub {
         }
     }
 
-    fn log(&self) -> &Log {
+    fn log(&self) -> &ChangeList {
         self.context.watches.log(self.is_strong)
     }
 
     /// Who must be listened to may have changed. `false` when the namespace is gone.
     fn place_anew(&mut self) -> bool {
-        let Some(needs) = Needs::of(&self.context, &self.ns) else { return false };
+        let Some(needs) = HubNeeds::of(&self.context, &self.ns) else { return false };
         if needs.here != self.needs.here {
             self.gap("moved", "slots of this namespace have moved to or from this daemon; read the keys anew");
         }
@@ -166,7 +166,7 @@ impl Hub {
         }
     }
 
-    fn join(&mut self, join: Join) {
+    fn join(&mut self, join: JoinRequest) {
         let (out, news) = watch_queue(self.context.local.options.watch.queue);
         if join.reply.send(Ok(news)).is_err() {
             return;
@@ -178,7 +178,7 @@ impl Hub {
             .map(|from| ReplayState::new(Arc::clone(&from.cursor), skew_ms, watch.recent, watch.queue.events));
         if self.is_strong && self.watchers.len() == 0 {
             // What was written while nobody watched is owed to nobody.
-            self.told = Told::new(watch.recent);
+            self.told = ToldKeys::new(watch.recent);
         }
         let number = self.watchers.add(join.prefix.clone(), out.clone(), from, replay);
         let Some(from) = join.from else {
@@ -189,22 +189,23 @@ impl Hub {
         self.seen.join(&from.cursor.shown);
         Arc::make_mut(&mut self.brought).join(&from.cursor.shown);
         out.beat(None);
-        let backlog = Backlog { number, prefix: join.prefix, out, from: Arc::clone(&from.cursor), keys: std::collections::VecDeque::new() };
+        let backlog =
+            WatcherBacklog { number, prefix: join.prefix, out, from: Arc::clone(&from.cursor), keys: std::collections::VecDeque::new() };
         let (context, ns, needs) = (Arc::clone(&self.context), self.ns.clone(), Arc::clone(&self.needs));
         self.backlogs.push(Box::pin(find_out(context, ns, needs, from, backlog)));
     }
 
     /// A watcher that came back has been told more of what it had missed, or can't be.
-    fn caught_up(&mut self, step: Step) {
+    fn caught_up(&mut self, step: BacklogStep) {
         let (backlog, read) = match step {
-            Step::Missed(backlog) => {
+            BacklogStep::Missed(backlog) => {
                 metrics::counter!("isochrone_watch_resumed_total", "whole" => "false").increment(1);
                 metrics::counter!("isochrone_watch_gaps_total", "reason" => "too_old").increment(1);
                 let reason = "some of the changes since then are no longer known here; read the keys anew";
                 backlog.out.gap(reason.into(), self.cursor());
                 return self.watchers.caught_up(&backlog.prefix, backlog.number, &self.cursor());
             }
-            Step::Read(backlog, read) => (backlog, read),
+            BacklogStep::Read(backlog, read) => (backlog, read),
         };
         for (key, shown) in read {
             if self.is_strong {
@@ -228,7 +229,7 @@ impl Hub {
     }
 
     /// Tells one watcher what it missed of a strong key. No cursor lists that, so none may claim to list all that was told up to now.
-    fn owe_writes(&mut self, backlog: &Backlog, key: &Key, shown: Shown) {
+    fn owe_writes(&mut self, backlog: &WatcherBacklog, key: &Key, shown: ShownState) {
         let (now, mut from) = (Hlc::at(self.context.local.now()), Cursor::clone(&backlog.from));
         from.lone.doubt_until(now);
         self.lone.doubt_until(now);
@@ -238,7 +239,7 @@ impl Hub {
     }
 
     /// Tells all of the writes of a strong key. Gives how many read too slowly.
-    fn tell_writes(&mut self, key: &Key, shown: Shown) -> u64 {
+    fn tell_writes(&mut self, key: &Key, shown: ShownState) -> u64 {
         let now = self.context.local.now();
         let is_past_rings = self.coverage.of_all().wall().plus_millis(RING_MS) < now;
         if !std::mem::replace(&mut self.is_past_rings, is_past_rings) && is_past_rings {
@@ -275,7 +276,7 @@ impl Hub {
         if self.watchers.len() == 0 || (self.told.has(&noted.key, noted.version) && !noted.is_expiry) {
             return;
         }
-        let slot = View::slot(&self.ns, noted.key.as_bytes());
+        let slot = ClusterView::slot(&self.ns, noted.key.as_bytes());
         if self.is_strong || !self.needs.here.contains(slot) {
             self.reading.want(noted);
             if self.reading.len() > self.context.local.options.watch.recent {
@@ -295,9 +296,9 @@ impl Hub {
 
     /// A key was read. Should somebody who came back have been told something later meanwhile, the word of that change is on its way, and it is read again then. Whoever came since
     /// the read began may have been shown something later elsewhere, which the read did not ask for: then it is read again at once.
-    fn found(&mut self, found: Found) {
+    fn found(&mut self, found: FoundKey) {
         self.reading.ended(&found);
-        let Found { key, brought, shown: Some(shown) } = found else { return };
+        let FoundKey { key, brought, shown: Some(shown) } = found else { return };
         if shown.version.hlc <= self.brought.latest() && self.brought.latest() > brought.latest() {
             return self.reading.want(Noted { key, version: shown.version, at: shown.version.hlc, is_expiry: false });
         }
@@ -307,7 +308,7 @@ impl Hub {
     }
 
     /// A state is told: its expiry will be, too, and whoever goes on elsewhere must find it there.
-    fn note_told(&mut self, key: &Key, shown: &Shown) {
+    fn note_told(&mut self, key: &Key, shown: &ShownState) {
         if let Some(expires) = shown.expires {
             self.expiries.add(expires, key, shown.version);
         }
@@ -319,7 +320,7 @@ impl Hub {
         }
     }
 
-    fn tell(&mut self, key: &Key, shown: Shown) {
+    fn tell(&mut self, key: &Key, shown: ShownState) {
         if !self.told.note(key, &shown) {
             return;
         }
@@ -356,11 +357,11 @@ impl Hub {
         self.watchers.gap(&reason.into(), &self.cursor());
     }
 
-    fn hear(&mut self, peer: NodeId, heard: Heard) {
+    fn hear(&mut self, peer: NodeId, heard: PeerNews) {
         let missed_from = self.peers.note(peer, &heard);
-        if let Heard::Changed(changes) = heard {
+        if let PeerNews::Changed(changes) = heard {
             // Of the slots that are this daemon's its own list tells.
-            let here = |noted: &Noted| self.needs.here.contains(View::slot(&self.ns, noted.key.as_bytes()));
+            let here = |noted: &Noted| self.needs.here.contains(ClusterView::slot(&self.ns, noted.key.as_bytes()));
             let elsewhere: Vec<Noted> = changes.into_iter().filter(|noted| !here(noted)).collect();
             elsewhere.into_iter().for_each(|noted| self.changed(noted));
         }
@@ -429,15 +430,15 @@ fn again(context: &WatchService, ns: &Namespace, seen: &Session, from: &Cursor) 
     cursor.encode(ClusterTag::of(&context.local.cluster), ns).into()
 }
 
-impl Drop for Hub {
+impl Drop for WatchHub {
     fn drop(&mut self) {
         self.watchers.end(&"this daemon takes no more part in the watch; go on at another one, or here a little later".into());
     }
 }
 
 /// A hub's task, and the way to it.
-pub(super) fn start(context: &Arc<WatchService>, ns: &Namespace) -> Option<mpsc::Sender<Join>> {
-    let hub = Hub::new(context, ns)?;
+pub(super) fn start(context: &Arc<WatchService>, ns: &Namespace) -> Option<mpsc::Sender<JoinRequest>> {
+    let hub = WatchHub::new(context, ns)?;
     let (join, joins) = mpsc::channel(64);
     tokio::spawn(hub.run(joins));
     Some(join)

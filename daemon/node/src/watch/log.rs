@@ -10,14 +10,14 @@ use tokio::sync::watch;
 use crate::options::WallClock;
 
 /// A list, and word of it.
-pub(super) struct Log {
+pub(super) struct ChangeList {
     recent: Mutex<Recent>,
     noted: watch::Sender<Place>,
     /// Whether every change counts, and not only the last of each key.
     is_strong: bool,
 }
 
-impl Log {
+impl ChangeList {
     pub(super) fn new(recent: Recent, is_strong: bool) -> Self {
         Self { recent: Mutex::new(recent), noted: watch::Sender::new(Place::default()), is_strong }
     }

@@ -54,8 +54,8 @@ use crate::cluster::sessions::SessionTokens;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::read::ReadPath;
 use crate::strong::path::StrongPath;
-use hub::Join;
-use log::Log;
+use hub::JoinRequest;
+use log::ChangeList;
 
 /// Tells watchers of changes. It takes no writes.
 pub(crate) struct WatchService {
@@ -64,17 +64,17 @@ pub(crate) struct WatchService {
     pub(crate) sessions: Arc<SessionTokens>,
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) strong_path: Arc<StrongPath>,
-    pub(crate) watches: Watches,
+    pub(crate) watches: OpenWatches,
     pub(crate) store: Store,
 }
 
 /// What is watched here, and what has changed lately.
-pub(crate) struct Watches {
-    eventual: Log,
-    strong: Log,
+pub(crate) struct OpenWatches {
+    eventual: ChangeList,
+    strong: ChangeList,
     /// When this daemon started.
     started: Hlc,
-    hubs: Mutex<BTreeMap<Namespace, mpsc::Sender<Join>>>,
+    hubs: Mutex<BTreeMap<Namespace, mpsc::Sender<JoinRequest>>>,
     /// Watches of all hubs.
     count: Arc<AtomicUsize>,
     /// Those that are about to begin.
@@ -83,18 +83,18 @@ pub(crate) struct Watches {
 }
 
 /// A watch that is about to begin.
-struct Beginning(Arc<AtomicUsize>);
+struct BeginningWatch(Arc<AtomicUsize>);
 
-impl Drop for Beginning {
+impl Drop for BeginningWatch {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Watches {
+impl OpenWatches {
     /// No watches yet. Everything in the store was written at or before `last`, and everything accepted was at or before `now`.
     pub(crate) fn new(options: &WatchOptions, life: (NodeId, Incarnation), last: Hlc, now: Hlc) -> Self {
-        let log = |began, is_strong| Log::new(Recent::new(life, began, options.recent, options.recent_bytes), is_strong);
+        let log = |began, is_strong| ChangeList::new(Recent::new(life, began, options.recent, options.recent_bytes), is_strong);
         Self {
             eventual: log(last, false),
             strong: log(now, true),
@@ -106,7 +106,7 @@ impl Watches {
         }
     }
 
-    fn log(&self, is_strong: bool) -> &Log {
+    fn log(&self, is_strong: bool) -> &ChangeList {
         if is_strong { &self.strong } else { &self.eventual }
     }
 
@@ -118,9 +118,9 @@ impl Watches {
     }
 
     /// Room for one more watch, held until it has begun. `None`: there are as many as there may be.
-    fn begin(&self, watchers_max: usize) -> Option<Beginning> {
+    fn begin(&self, watchers_max: usize) -> Option<BeginningWatch> {
         let before = self.beginning.fetch_add(1, Ordering::Relaxed);
-        let beginning = Beginning(Arc::clone(&self.beginning));
+        let beginning = BeginningWatch(Arc::clone(&self.beginning));
         (self.len() + before < watchers_max).then_some(beginning)
     }
 

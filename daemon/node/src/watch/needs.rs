@@ -12,7 +12,7 @@ use crate::watch::WatchService;
 
 /// Who tells of which slots' changes.
 #[derive(Debug, Default)]
-pub(super) struct Needs {
+pub(super) struct HubNeeds {
     /// Of an eventual namespace: the slots of which this daemon is a replica.
     pub(super) here: SlotSet,
     /// The replicas of its other slots, each set once: any one of a set will do.
@@ -22,7 +22,7 @@ pub(super) struct Needs {
     me: NodeId,
 }
 
-impl Needs {
+impl HubNeeds {
     /// As the cluster is now; `None` when there is no such namespace any more.
     pub(super) fn of(context: &WatchService, ns: &Namespace) -> Option<Self> {
         let view = context.local.view.load_full();
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn any_replica_of_a_slot_will_do_and_own_slots_need_nobody_else() {
-        let mut needs = Needs { me: ME, here: [Slot::of_hash(1)].into_iter().collect(), ..Needs::default() };
+        let mut needs = HubNeeds { me: ME, here: [Slot::of_hash(1)].into_iter().collect(), ..HubNeeds::default() };
         assert!(needs.is_own() && needs.are_met(tellers(&[1])) && !needs.are_met(tellers(&[2])));
         needs.elsewhere = BTreeSet::from([vec![NodeId(2), NodeId(3)], vec![NodeId(3), NodeId(4)]]);
         assert!(needs.are_met(tellers(&[1, 3])) && needs.are_met(tellers(&[1, 2, 4])) && !needs.are_met(tellers(&[1, 2])));
@@ -90,7 +90,7 @@ mod tests {
     fn of_a_strong_slot_a_quorum_must_be_heard() {
         let members = (1..=3).map(|node| Member { node: NodeId(node), store: StoreId(node) });
         let configuration = Arc::new(Configuration::first(Slot::of_hash(1), TableHash(1), members));
-        let needs = Needs { me: ME, quorums: vec![configuration], ..Needs::default() };
+        let needs = HubNeeds { me: ME, quorums: vec![configuration], ..HubNeeds::default() };
         assert!(needs.are_met(tellers(&[1, 3])) && needs.are_met(tellers(&[2, 3])) && !needs.are_met(tellers(&[1])));
         assert!(!needs.is_own());
     }

@@ -14,7 +14,7 @@ use super::serve::{WatchAsk, WatchTold};
 use crate::cluster::peers::wait_for_peer;
 use crate::watch::WatchService;
 use crate::wire;
-use crate::wire::frames::Frames;
+use crate::wire::frames::FrameQueue;
 
 /// A stream that said nothing for so many heartbeats has broken.
 const SILENCE: u32 = 20;
@@ -22,7 +22,7 @@ const SILENCE: u32 = 20;
 const QUEUE: usize = 64;
 
 /// What comes from a peer.
-pub(super) enum Heard {
+pub(super) enum PeerNews {
     /// Its stream has begun, or began to miss things.
     Begun { is_whole: bool },
     /// Keys have changed there.
@@ -34,7 +34,7 @@ pub(super) enum Heard {
 }
 
 /// One peer.
-struct Peer {
+struct HubPeer {
     task: JoinHandle<()>,
     is_up: bool,
     /// Since when nothing of its changes was missed; `None` until it was heard first.
@@ -43,20 +43,20 @@ struct Peer {
     coverage: Coverage,
 }
 
-impl Drop for Peer {
+impl Drop for HubPeer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// All of a hub's.
-pub(super) struct Peers {
-    peers: BTreeMap<NodeId, Peer>,
-    tell: mpsc::Sender<(NodeId, Heard)>,
-    heard: mpsc::Receiver<(NodeId, Heard)>,
+pub(super) struct HubPeers {
+    peers: BTreeMap<NodeId, HubPeer>,
+    tell: mpsc::Sender<(NodeId, PeerNews)>,
+    heard: mpsc::Receiver<(NodeId, PeerNews)>,
 }
 
-impl Peers {
+impl HubPeers {
     pub(super) fn new() -> Self {
         let (tell, heard) = mpsc::channel(QUEUE);
         Self { peers: BTreeMap::new(), tell, heard }
@@ -68,13 +68,13 @@ impl Peers {
         for &node in wanted {
             self.peers.entry(node).or_insert_with(|| {
                 let task = tokio::spawn(follow(Arc::clone(context), ns.clone(), node, self.tell.clone()));
-                Peer { task, is_up: false, whole_since: None, broke_at: None, coverage: Coverage::default() }
+                HubPeer { task, is_up: false, whole_since: None, broke_at: None, coverage: Coverage::default() }
             });
         }
     }
 
     /// What comes next, from whom. Waits for ever when there is nobody.
-    pub(super) async fn next(&mut self) -> (NodeId, Heard) {
+    pub(super) async fn next(&mut self) -> (NodeId, PeerNews) {
         match self.heard.recv().await {
             Some(heard) => heard,
             None => std::future::pending().await,
@@ -82,11 +82,11 @@ impl Peers {
     }
 
     /// Notes what a peer's stream has come to. Gives the moment from which on some of its changes were missed, if they were.
-    pub(super) fn note(&mut self, node: NodeId, heard: &Heard) -> Option<Instant> {
+    pub(super) fn note(&mut self, node: NodeId, heard: &PeerNews) -> Option<Instant> {
         let peer = self.peers.get_mut(&node)?;
         let now = Instant::now();
         match heard {
-            Heard::Begun { is_whole } => {
+            PeerNews::Begun { is_whole } => {
                 let missed_from = if *is_whole { None } else { peer.whole_since.map(|_| peer.broke_at.unwrap_or(now)) };
                 if !is_whole || peer.whole_since.is_none() {
                     peer.whole_since = Some(now);
@@ -94,15 +94,15 @@ impl Peers {
                 (peer.is_up, peer.broke_at) = (true, None);
                 missed_from
             }
-            Heard::Covered(coverage) => {
+            PeerNews::Covered(coverage) => {
                 peer.coverage = coverage.clone();
                 None
             }
-            Heard::Broken => {
+            PeerNews::Broken => {
                 (peer.is_up, peer.broke_at) = (false, peer.broke_at.or(Some(now)));
                 None
             }
-            Heard::Changed(_) => None,
+            PeerNews::Changed(_) => None,
         }
     }
 
@@ -123,14 +123,14 @@ impl Peers {
 }
 
 /// Keeps a stream from a peer open, for as long as the hub wants it.
-async fn follow(context: Arc<WatchService>, ns: Namespace, peer: NodeId, tell: mpsc::Sender<(NodeId, Heard)>) {
+async fn follow(context: Arc<WatchService>, ns: Namespace, peer: NodeId, tell: mpsc::Sender<(NodeId, PeerNews)>) {
     let mut backoff = context.local.options.resend_pauses();
     let mut since = None;
     loop {
         let began = Instant::now();
         let reason = converse(&context, &ns, peer, &tell, &mut since).await;
         tracing::debug!(%ns, %peer, %reason, "it tells of no changes until its stream is open again");
-        if tell.send((peer, Heard::Broken)).await.is_err() {
+        if tell.send((peer, PeerNews::Broken)).await.is_err() {
             return;
         }
         let pause = backoff.after_stream(began.elapsed());
@@ -143,14 +143,14 @@ async fn converse(
     context: &WatchService,
     ns: &Namespace,
     peer: NodeId,
-    tell: &mpsc::Sender<(NodeId, Heard)>,
+    tell: &mpsc::Sender<(NodeId, PeerNews)>,
     since: &mut Option<Since>,
 ) -> String {
     let (mut out, told) = match context.local.mesh.open(peer, wire::WATCH, Traffic::Foreground).await {
         Ok(channel) => channel.split(),
         Err(error) => return error.to_string(),
     };
-    let mut told = Frames::of(told);
+    let mut told = FrameQueue::of(told);
     if let Err(error) = out.send(wire::encode(&WatchAsk { ns: ns.clone(), since: since.clone() })).await {
         return error.to_string();
     }
@@ -163,12 +163,12 @@ async fn converse(
             Err(_) => return "the peer fell silent".to_owned(),
         };
         let heard = match wire::read(&bytes) {
-            Ok(WatchTold::Begun { is_whole }) => Heard::Begun { is_whole },
-            Ok(WatchTold::Changed(changes)) => Heard::Changed(changes),
+            Ok(WatchTold::Begun { is_whole }) => PeerNews::Begun { is_whole },
+            Ok(WatchTold::Changed(changes)) => PeerNews::Changed(changes),
             Ok(WatchTold::Heard(reached)) => {
                 let coverage = reached.coverage.clone();
                 *since = Some(reached);
-                Heard::Covered(coverage)
+                PeerNews::Covered(coverage)
             }
             Err(reason) => return reason.to_string(),
         };

@@ -11,15 +11,15 @@ use isochrone_quorum::Revision;
 use isochrone_replica::{Noted, Session};
 
 use super::history::UntoldWrites;
-use super::shown::Shown;
-use super::told::Told;
+use super::shown::ShownState;
+use super::told::ToldKeys;
 use crate::watch::WatchService;
 
 /// Reads side by side.
 const READS_MAX: usize = 64;
 
 /// A key that is being read, or waits for it.
-struct Wanted {
+struct KeyRead {
     /// The latest that was noted of it.
     noted: Noted,
     /// Whether that was noted after the read had begun.
@@ -32,24 +32,24 @@ struct Wanted {
 }
 
 /// What was found of a key.
-pub(super) struct Found {
+pub(super) struct FoundKey {
     pub(super) key: Key,
     /// What watchers were known to have been shown elsewhere when the read began.
     pub(super) brought: Arc<Session>,
     /// `None`: there is nothing to tell.
-    pub(super) shown: Option<Shown>,
+    pub(super) shown: Option<ShownState>,
 }
 
 /// All reads of a hub.
 #[derive(Default)]
-pub(super) struct Reading {
-    wanted: BTreeMap<Key, Wanted>,
+pub(super) struct HubReads {
+    wanted: BTreeMap<Key, KeyRead>,
     waiting: VecDeque<Key>,
-    asked: FuturesUnordered<BoxFuture<'static, Found>>,
+    asked: FuturesUnordered<BoxFuture<'static, FoundKey>>,
     turn: u64,
 }
 
-impl Reading {
+impl HubReads {
     /// A key has changed: it is read from now on, or once more.
     pub(super) fn want(&mut self, noted: Noted) {
         self.turn += 1;
@@ -69,11 +69,11 @@ impl Reading {
         if !noted.is_expiry {
             untold.note(&noted);
         }
-        self.wanted.insert(noted.key.clone(), Wanted { noted, is_again: false, turn: self.turn, read_at: 0, untold });
+        self.wanted.insert(noted.key.clone(), KeyRead { noted, is_again: false, turn: self.turn, read_at: 0, untold });
     }
 
     /// Begins as many reads as may run. `brought` is what watchers were shown elsewhere.
-    pub(super) fn begin(&mut self, context: &Arc<WatchService>, ns: &Namespace, brought: &Arc<Session>, told: &Told) {
+    pub(super) fn begin(&mut self, context: &Arc<WatchService>, ns: &Namespace, brought: &Arc<Session>, told: &ToldKeys) {
         while self.asked.len() < READS_MAX
             && let Some(key) = self.waiting.pop_front()
         {
@@ -83,13 +83,13 @@ impl Reading {
             let (context, ns, noted, brought) = (Arc::clone(context), ns.clone(), wanted.noted.clone(), Arc::clone(brought));
             self.asked.push(Box::pin(async move {
                 let shown = context.show(ns, noted, untold, Arc::clone(&brought)).await.unwrap_or_default();
-                Found { key, brought, shown }
+                FoundKey { key, brought, shown }
             }));
         }
     }
 
     /// What is found next. Waits for ever when nothing is asked for.
-    pub(super) async fn next(&mut self) -> Found {
+    pub(super) async fn next(&mut self) -> FoundKey {
         if self.asked.is_empty() {
             return std::future::pending().await;
         }
@@ -100,12 +100,12 @@ impl Reading {
     }
 
     /// A read has ended. What was noted since it began, and it does not show, is read again.
-    pub(super) fn ended(&mut self, found: &Found) {
+    pub(super) fn ended(&mut self, found: &FoundKey) {
         let Some(wanted) = self.wanted.get_mut(&found.key) else { return };
         let is_shown = found.shown.as_ref().is_some_and(|shown| shown.version >= wanted.noted.version) && !wanted.noted.is_expiry;
         if wanted.is_again && !is_shown {
             // What was wanted before the read began is told now: a key that is written without pause holds no cursor back.
-            if found.shown.as_ref().is_some_and(Shown::is_strong) {
+            if found.shown.as_ref().is_some_and(ShownState::is_strong) {
                 wanted.turn = wanted.read_at + 1;
             }
             self.waiting.push_back(found.key.clone());

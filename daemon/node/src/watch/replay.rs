@@ -7,14 +7,14 @@ use isochrone_ident::{Hlc, Key, Version, WallMicros};
 use isochrone_replica::Cursor;
 
 use super::history::EarlierWrite;
-use super::shown::Shown;
-use super::told::Told;
+use super::shown::ShownState;
+use super::told::ToldKeys;
 
 const PASSED_OVER: &str = "some writes of a key were replaced before they could be told; read the keys anew";
 
 /// The events of one read of a strong key.
 pub(super) struct KeyEvents {
-    shown: Shown,
+    shown: ShownState,
     /// One for each of `shown.earlier`, where the write is known.
     earlier: Vec<Option<Arc<WatchEvent>>>,
     pub(super) last: Arc<WatchEvent>,
@@ -24,7 +24,7 @@ pub(super) struct KeyEvents {
 pub(super) struct ReplayState {
     from: Arc<Cursor>,
     skew_ms: u64,
-    told: Told,
+    told: ToldKeys,
     /// What has happened since it came: that waits until it has caught up.
     pub(super) held: Vec<Arc<KeyEvents>>,
     pub(super) held_max: usize,
@@ -32,7 +32,7 @@ pub(super) struct ReplayState {
 
 impl KeyEvents {
     /// `cursor_after` gives the cursor of each event, in their order.
-    pub(super) fn new(key: &Key, shown: Shown, mut cursor_after: impl FnMut(Version) -> Arc<str>) -> Self {
+    pub(super) fn new(key: &Key, shown: ShownState, mut cursor_after: impl FnMut(Version) -> Arc<str>) -> Self {
         let mut event = |version, happened| Arc::new(WatchEvent::new(key.clone(), version, happened, cursor_after(version)));
         let of_earlier = |earlier: &EarlierWrite| {
             Some(event(revision_version(earlier.revision.0), earlier.write.as_ref()?.value.clone().map_or(Happened::Delete, Happened::Put)))
@@ -73,7 +73,7 @@ pub(super) fn is_covered(cursor: &Cursor, accepted: Hlc, skew_ms: u64) -> bool {
 
 impl ReplayState {
     pub(super) fn new(from: Arc<Cursor>, skew_ms: u64, keys_max: usize, held_max: usize) -> Self {
-        Self { from, skew_ms, told: Told::new(keys_max), held: Vec::new(), held_max }
+        Self { from, skew_ms, told: ToldKeys::new(keys_max), held: Vec::new(), held_max }
     }
 
     /// The watcher was told this. Of events that all are told, only keys with which it caught up are followed.
@@ -84,7 +84,7 @@ impl ReplayState {
     }
 
     /// How many of the earlier writes it is known to have.
-    fn first_untold(&self, key: &Key, shown: &Shown) -> usize {
+    fn first_untold(&self, key: &Key, shown: &ShownState) -> usize {
         let has = |revision: u64| self.from.lone.has_revision(key, revision) || self.told.has(key, revision_version(revision));
         let is_told = |earlier: &EarlierWrite| has(earlier.revision.0) || is_covered(&self.from, earlier.at, self.skew_ms);
         if has(shown.version.hlc.0) { shown.earlier.len() } else { shown.earlier.iter().rposition(is_told).map_or(0, |last| last + 1) }

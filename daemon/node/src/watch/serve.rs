@@ -10,12 +10,12 @@ use isochrone_replica::{Coverage, Noted, Place, Since};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::log::Log;
+use super::log::ChangeList;
 use crate::cluster::local::stopped;
 use crate::watch::WatchService;
 use crate::wire;
 use crate::wire::error::ExchangeError;
-use crate::wire::frames::Frames;
+use crate::wire::frames::FrameQueue;
 
 /// Changes in one frame, at most.
 const FRAME_MAX: usize = 256;
@@ -48,7 +48,7 @@ pub(crate) type WatchMissed = Option<Vec<Noted>>;
 
 impl WatchService {
     /// Which list a namespace's changes are in; `None`: there is no such namespace.
-    pub(super) fn log_of(&self, ns: &Namespace) -> Option<(&Log, bool)> {
+    pub(super) fn log_of(&self, ns: &Namespace) -> Option<(&ChangeList, bool)> {
         let is_strong = self.local.view.load().namespace(ns)?.mode == Mode::Strong;
         Some((self.watches.log(is_strong), is_strong))
     }
@@ -69,7 +69,7 @@ impl WatchService {
     /// Tells a hub of changes until its stream ends.
     pub(crate) async fn tell_hub(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let (out, asked) = channel.split();
-        let mut asked = Frames::of(asked);
+        let mut asked = FrameQueue::of(asked);
         let first = tokio::time::timeout(self.local.options.read_deadline, asked.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
         let Ok(ask) = wire::read::<WatchAsk>(&bytes) else {
@@ -77,7 +77,7 @@ impl WatchService {
             return;
         };
         let Some((log, is_strong)) = self.log_of(&ask.ns) else { return };
-        let mut teller = Teller { context: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
+        let mut teller = HubStream { context: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
         if teller.begin(ask.since).await.is_ok() {
             teller.run(asked).await;
         }
@@ -85,9 +85,9 @@ impl WatchService {
 }
 
 /// A stream to one hub.
-struct Teller<'a> {
+struct HubStream<'a> {
     context: &'a WatchService,
-    log: &'a Log,
+    log: &'a ChangeList,
     is_strong: bool,
     ns: Namespace,
     /// Everything up to here was told.
@@ -95,7 +95,7 @@ struct Teller<'a> {
     out: ChannelSender,
 }
 
-impl Teller<'_> {
+impl HubStream<'_> {
     /// What the hub has missed. Some of it may be told again behind it, since the place was taken before.
     async fn begin(&mut self, since: Option<Since>) -> Result<(), ExchangeError> {
         let missed = since.map_or(Ok(Vec::new()), |since| self.log.resume(&self.ns, &since));
@@ -106,7 +106,7 @@ impl Teller<'_> {
         Ok(())
     }
 
-    async fn run(&mut self, mut asked: Frames) {
+    async fn run(&mut self, mut asked: FrameQueue) {
         let (mut noted, mut stopping) = (self.log.subscribe(), self.context.local.stopping());
         let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);

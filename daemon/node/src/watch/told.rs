@@ -5,28 +5,28 @@ use std::collections::BTreeMap;
 use isochrone_edge::Happened;
 use isochrone_ident::{Key, Version};
 
-use super::shown::Shown;
+use super::shown::ShownState;
 
 /// What was told of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Last {
+struct LastTold {
     version: Version,
     is_expired: bool,
 }
 
 /// Remembers at least the last `keys_max / 2` keys, and at most twice as many. Of a key that was forgotten the same is told again, which is allowed.
-pub(super) struct Told {
-    newer: BTreeMap<Key, Last>,
-    older: BTreeMap<Key, Last>,
+pub(super) struct ToldKeys {
+    newer: BTreeMap<Key, LastTold>,
+    older: BTreeMap<Key, LastTold>,
     half: usize,
 }
 
-impl Told {
+impl ToldKeys {
     pub(super) fn new(keys_max: usize) -> Self {
         Self { newer: BTreeMap::new(), older: BTreeMap::new(), half: (keys_max / 2).max(1) }
     }
 
-    fn last(&self, key: &Key) -> Option<Last> {
+    fn last(&self, key: &Key) -> Option<LastTold> {
         self.newer.get(key).or_else(|| self.older.get(key)).copied()
     }
 
@@ -46,7 +46,7 @@ impl Told {
     }
 
     /// `false` when it is no news: it was told, or something later was, or the key's value had expired before and is now gone for good.
-    pub(super) fn is_news(&self, key: &Key, shown: &Shown) -> bool {
+    pub(super) fn is_news(&self, key: &Key, shown: &ShownState) -> bool {
         let is_expired = shown.happened == Happened::Expire;
         self.last(key).is_none_or(|last| match shown.version.cmp(&last.version) {
             std::cmp::Ordering::Less => false,
@@ -56,10 +56,10 @@ impl Told {
     }
 
     /// Notes what is told, and says whether it is news.
-    pub(super) fn note(&mut self, key: &Key, shown: &Shown) -> bool {
+    pub(super) fn note(&mut self, key: &Key, shown: &ShownState) -> bool {
         let (is_news, is_expired) = (self.is_news(key, shown), shown.happened == Happened::Expire);
         if self.last(key).is_none_or(|last| last.version <= shown.version) {
-            self.newer.insert(key.clone(), Last { version: shown.version, is_expired });
+            self.newer.insert(key.clone(), LastTold { version: shown.version, is_expired });
         }
         if self.newer.len() >= self.half {
             self.older = std::mem::take(&mut self.newer);
@@ -79,13 +79,13 @@ mod tests {
         Key::new(name.to_owned()).expect("a key")
     }
 
-    fn shown(revision: u64, happened: Happened) -> Shown {
-        Shown { version: revision_version(revision), happened, expires: None, is_doubtful: false, earlier: Vec::new() }
+    fn shown(revision: u64, happened: Happened) -> ShownState {
+        ShownState { version: revision_version(revision), happened, expires: None, is_doubtful: false, earlier: Vec::new() }
     }
 
     #[test]
     fn a_write_is_told_once_and_an_expiry_once_however_it_is_learned_of() {
-        let mut told = Told::new(100);
+        let mut told = ToldKeys::new(100);
         let put = || Happened::Put(Bytes::from_static(b"v"));
         let steps = [
             (shown(1, put()), true),
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn what_is_remembered_is_bounded_and_the_latest_stays() {
-        let mut told = Told::new(10);
+        let mut told = ToldKeys::new(10);
         for n in 0..1_000 {
             told.note(&key(&n.to_string()), &shown(1, Happened::Delete));
             assert!(told.newer.len() + told.older.len() <= 10);

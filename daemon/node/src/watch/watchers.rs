@@ -9,25 +9,25 @@ use isochrone_edge::{Told, WatchEvent, WatchSender};
 use isochrone_ident::Hlc;
 use isochrone_replica::Cursor;
 
-use super::backlog::From;
+use super::backlog::ResumePoint;
 use super::replay::{KeyEvents, ReplayState, passed_over};
 
 /// Why a watcher gets a gap who was told later things elsewhere.
 const DOUBT: &str = "a daemon that is gone had told of writes that nobody else has, maybe of this key; read the keys anew";
 
 /// One watcher.
-struct Watcher {
+struct HubWatcher {
     number: u64,
     out: WatchSender,
     /// Where it came from, while changes from before it came are still to be told: until then it goes on from there.
     behind: Option<Arc<Cursor>>,
     /// Where it came from, until every replica has all that it was shown there.
-    doubt: Option<From>,
+    doubt: Option<ResumePoint>,
     /// Of a strong namespace, where it has come back.
     replay: Option<Box<ReplayState>>,
 }
 
-impl Watcher {
+impl HubWatcher {
     /// Tells of a strong key's writes, or holds them back while it is catching up. Gives whether it reads too slowly.
     fn tell_writes(&mut self, events: &Arc<KeyEvents>) -> Told {
         if let Some(replay) = self.replay.as_mut().filter(|_| self.behind.is_some()) {
@@ -50,8 +50,8 @@ impl Watcher {
 
 /// All of a hub's. A change costs a look for each length of prefix that somebody wants, whatever the number of watchers.
 #[derive(Default)]
-pub(super) struct Watchers {
-    by_prefix: BTreeMap<Bytes, Vec<Watcher>>,
+pub(super) struct HubWatchers {
+    by_prefix: BTreeMap<Bytes, Vec<HubWatcher>>,
     /// How many prefixes have a length.
     lengths: BTreeMap<usize, usize>,
     last: u64,
@@ -60,14 +60,14 @@ pub(super) struct Watchers {
     total: Arc<AtomicUsize>,
 }
 
-impl Watchers {
+impl HubWatchers {
     /// Nobody yet. `total` counts the watchers of all hubs.
     pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
         Self { total, ..Self::default() }
     }
 
     /// One more; its number.
-    pub(super) fn add(&mut self, prefix: Bytes, out: WatchSender, from: Option<&From>, replay: Option<ReplayState>) -> u64 {
+    pub(super) fn add(&mut self, prefix: Bytes, out: WatchSender, from: Option<&ResumePoint>, replay: Option<ReplayState>) -> u64 {
         self.last += 1;
         self.set_count(self.count + 1);
         let length = prefix.len();
@@ -77,7 +77,7 @@ impl Watchers {
         }
         let behind = from.map(|from| Arc::clone(&from.cursor));
         let doubt = from.cloned();
-        watchers.push(Watcher { number: self.last, out, behind, doubt, replay: replay.map(Box::new) });
+        watchers.push(HubWatcher { number: self.last, out, behind, doubt, replay: replay.map(Box::new) });
         self.last
     }
 
@@ -107,18 +107,18 @@ impl Watchers {
 
     /// Tells one watcher of writes of a strong key that it missed before it came.
     pub(super) fn owe_writes(&mut self, prefix: &[u8], number: u64, events: &KeyEvents) {
-        let Some(Watcher { out, replay: Some(replay), .. }) = self.find(prefix, number) else { return };
+        let Some(HubWatcher { out, replay: Some(replay), .. }) = self.find(prefix, number) else { return };
         events.deliver(out, Some(replay), |event| {
             out.owe(event);
         });
         replay.note(events, true);
     }
 
-    fn find(&mut self, prefix: &[u8], number: u64) -> Option<&mut Watcher> {
+    fn find(&mut self, prefix: &[u8], number: u64) -> Option<&mut HubWatcher> {
         self.by_prefix.get_mut(prefix)?.iter_mut().find(|watcher| watcher.number == number)
     }
 
-    fn each_of(&mut self, key: &[u8], mut tell: impl FnMut(&mut Watcher) -> Told) -> u64 {
+    fn each_of(&mut self, key: &[u8], mut tell: impl FnMut(&mut HubWatcher) -> Told) -> u64 {
         let mut overflowed = 0;
         let mut is_gone = false;
         for &length in self.lengths.keys().take_while(|&&length| length <= key.len()) {
@@ -211,11 +211,15 @@ mod tests {
 
     use super::*;
 
-    fn watch(watchers: &mut Watchers, prefix: &'static str) -> (u64, WatchReceiver) {
+    fn watch(watchers: &mut HubWatchers, prefix: &'static str) -> (u64, WatchReceiver) {
         let (out, news) = watch_queue(WatchBounds { events: 8, bytes: 1 << 20 });
         let behind = (prefix == "behind").then(|| {
             let since = Since { life: (NodeId(1), Incarnation(1)), place: Place(1), coverage: Coverage::default() };
-            From { cursor: Arc::new(Cursor { since, shown: Session::default(), lone: Lone::default() }), lack: None, has_others: false }
+            ResumePoint {
+                cursor: Arc::new(Cursor { since, shown: Session::default(), lone: Lone::default() }),
+                lack: None,
+                has_others: false,
+            }
         });
         (watchers.add(Bytes::from_static(prefix.as_bytes()), out, behind.as_ref(), None), news)
     }
@@ -237,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_is_told_of_the_keys_that_begin_as_it_wants() {
-        let mut watchers = Watchers::default();
+        let mut watchers = HubWatchers::default();
         let (_, mut all) = watch(&mut watchers, "");
         let (_, mut some) = watch(&mut watchers, "a/");
         let (number, mut behind) = watch(&mut watchers, "behind");
@@ -254,7 +258,7 @@ mod tests {
 
     #[test]
     fn who_has_gone_is_forgotten_and_its_prefix_with_it() {
-        let mut watchers = Watchers::default();
+        let mut watchers = HubWatchers::default();
         let (_, gone) = watch(&mut watchers, "a");
         let (_, _stays) = watch(&mut watchers, "b");
         drop(gone);
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn in_so_many_turns_each_is_told_once_that_it_watches_still() {
-        let mut watchers = Watchers::default();
+        let mut watchers = HubWatchers::default();
         let mut news: Vec<_> = (0..10).map(|_| watch(&mut watchers, "").1).collect();
         let mut told = |turn| {
             watchers.beat(turn, 4, &"c".into());

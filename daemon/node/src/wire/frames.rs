@@ -10,12 +10,12 @@ use crate::wire::error::ExchangeError;
 const QUEUE: usize = 8;
 
 /// Frames of one channel. Receiving from a channel must not be given up half way, so a task of its own does it.
-pub(crate) struct Frames {
+pub(crate) struct FrameQueue {
     queue: mpsc::Receiver<Result<PeerBytes, ExchangeError>>,
     task: JoinHandle<()>,
 }
 
-impl Frames {
+impl FrameQueue {
     /// Begins to receive.
     pub(crate) fn of(mut receiver: ChannelReceiver) -> Self {
         let (put, queue) = mpsc::channel(QUEUE);
@@ -41,7 +41,7 @@ impl Frames {
     }
 }
 
-impl Drop for Frames {
+impl Drop for FrameQueue {
     fn drop(&mut self) {
         self.task.abort();
     }

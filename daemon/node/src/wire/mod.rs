@@ -70,15 +70,15 @@ pub(crate) const CACHES: ServiceId = ServiceId(40);
 
 /// On the replication stream, from the daemon that took the writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Feed {
+pub(crate) enum FeedMessage {
     /// What the receiver needs of the sender's log up to and including `through`.
     Batch {
         /// The last operation that this covers.
         through: Sequence,
         /// What to take, in log order; none when all operations were passed over.
-        items: Vec<Item>,
+        items: Vec<FeedItem>,
         /// What was answered to the requests that made these writes.
-        answers: Vec<Answered>,
+        answers: Vec<AnsweredRequest>,
     },
     /// Every batch before it on the stream is the whole truth up to these times.
     Heartbeat {
@@ -106,7 +106,7 @@ pub(crate) enum Feed {
 
 /// What a replica is sent of one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Item {
+pub(crate) struct FeedItem {
     /// The key's namespace.
     pub(crate) ns: Namespace,
     /// What the key holds.
@@ -114,12 +114,12 @@ pub(crate) struct Item {
     /// The key.
     pub(crate) key: Key,
     /// What is sent.
-    pub(crate) what: What,
+    pub(crate) what: ItemBody,
 }
 
 /// A state, or a part of one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum What {
+pub(crate) enum ItemBody {
     /// All of it: to be merged.
     State(Record),
     /// A write: of a set, a map or a register to be applied in the order of the sender's writes (E2); of a counter all that the sender has contributed.
@@ -133,12 +133,12 @@ pub(crate) enum What {
     },
 }
 
-impl Item {
+impl FeedItem {
     /// The latest time in it.
     pub(crate) fn latest(&self) -> Hlc {
         match &self.what {
-            What::State(record) => record.latest(),
-            What::Delta { version, delta, causes } => {
+            ItemBody::State(record) => record.latest(),
+            ItemBody::Delta { version, delta, causes } => {
                 let caused = causes.as_ref().map_or(Hlc::ZERO, |causes| causes.latest());
                 version.hlc.max(delta.latest()).max(caused)
             }
@@ -148,16 +148,16 @@ impl Item {
     /// Whether its write can have its causes.
     pub(crate) fn has_credible_causes(&self) -> bool {
         match &self.what {
-            What::State(record) => record.has_credible_causes(),
-            What::Delta { .. } => true,
+            ItemBody::State(record) => record.has_credible_causes(),
+            ItemBody::Delta { .. } => true,
         }
     }
 
     /// About the bytes that it takes up.
     pub(crate) fn bytes(&self) -> usize {
         let what = match &self.what {
-            What::State(record) => record.bytes(),
-            What::Delta { delta, .. } => postcard::experimental::serialized_size(delta).unwrap_or(0),
+            ItemBody::State(record) => record.bytes(),
+            ItemBody::Delta { delta, .. } => postcard::experimental::serialized_size(delta).unwrap_or(0),
         };
         what + self.key.as_bytes().len()
     }
@@ -165,7 +165,7 @@ impl Item {
 
 /// What a request with an idempotency key was answered, so that a repeat in another region gets the same.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Answered {
+pub(crate) struct AnsweredRequest {
     /// The request's key.
     pub(crate) request: Bytes,
     /// The answer, as it is kept.
@@ -191,7 +191,7 @@ pub(crate) enum FeedAnswer {
         /// Why, for a person.
         reason: String,
     },
-    /// A comparison that began after the sender said [`Feed::Lapsed`] is done: everything up to `through` is durable here.
+    /// A comparison that began after the sender said [`FeedMessage::Lapsed`] is done: everything up to `through` is durable here.
     CaughtUp {
         /// The last operation covered.
         through: Sequence,
@@ -467,7 +467,7 @@ mod tests {
     proptest! {
         #[test]
         fn hostile_bytes_are_refused_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode::<Feed>(&bytes);
+            let _ = decode::<FeedMessage>(&bytes);
             let _ = decode::<FeedAnswer>(&bytes);
             let _ = decode::<ReadRequest>(&bytes);
             let _ = decode::<MendRequest>(&bytes);

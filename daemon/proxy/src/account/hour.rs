@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::tally::Totals;
+use super::tally::TrafficTotals;
 
 /// The time between two points.
 pub const POINT_EVERY: Duration = Duration::from_secs(20);
@@ -32,21 +32,21 @@ pub struct HourPoints {
 
 /// The points, and where the last one ended.
 #[derive(Debug, Default)]
-pub(super) struct Hour {
+pub(super) struct TrafficHour {
     points: HourPoints,
-    last: Totals,
+    last: TrafficTotals,
 }
 
-impl Hour {
+impl TrafficHour {
     /// Ends a point.
-    pub(super) fn note(&mut self, now: Totals, upstreams_up: usize) {
+    pub(super) fn note(&mut self, now: TrafficTotals, upstreams_up: usize) {
         let before = std::mem::replace(&mut self.last, now);
         let points = &mut self.points;
-        let grown = |of: fn(&Totals) -> u64| of(&now).saturating_sub(of(&before));
-        push(&mut points.requests, grown(Totals::all));
-        push(&mut points.askable, grown(Totals::askable));
-        push(&mut points.hits, grown(Totals::hits));
-        push(&mut points.bytes, grown(Totals::all_bytes));
+        let grown = |of: fn(&TrafficTotals) -> u64| of(&now).saturating_sub(of(&before));
+        push(&mut points.requests, grown(TrafficTotals::all));
+        push(&mut points.askable, grown(TrafficTotals::askable));
+        push(&mut points.hits, grown(TrafficTotals::hits));
+        push(&mut points.bytes, grown(TrafficTotals::all_bytes));
         push(&mut points.errors, grown(|totals| totals.errors));
         push(&mut points.upstreams_up, upstreams_up as u64);
     }
@@ -69,8 +69,8 @@ mod tests {
 
     #[test]
     fn a_point_holds_what_came_since_the_one_before_and_an_hour_is_kept() {
-        let mut hour = Hour::default();
-        let mut totals = Totals::default();
+        let mut hour = TrafficHour::default();
+        let mut totals = TrafficTotals::default();
         for point in 1..=200_u64 {
             totals.requests[0] += point;
             totals.requests[4] += 1;

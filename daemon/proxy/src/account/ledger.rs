@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use isochrone_ident::lock;
 use serde::{Deserialize, Serialize};
 
-use super::hour::{Hour, HourPoints};
+use super::hour::{HourPoints, TrafficHour};
 use super::log::AccessLog;
 use super::tally::{OriginTally, WORDS};
 use crate::exchange::{AnsweredBy, Observer, Outcome};
@@ -16,12 +16,12 @@ use crate::route::Origin;
 /// The name under which requests are counted that no origin has.
 const NO_ORIGIN: &str = "none";
 
-type Tallies = BTreeMap<Arc<str>, Arc<OriginTally>>;
+type OriginTallies = BTreeMap<Arc<str>, Arc<OriginTally>>;
 
 /// Takes note of every request.
 pub struct Ledger {
-    tallies: ArcSwap<Tallies>,
-    hours: Mutex<BTreeMap<Arc<str>, Hour>>,
+    tallies: ArcSwap<OriginTallies>,
+    hours: Mutex<BTreeMap<Arc<str>, TrafficHour>>,
     log: Option<AccessLog>,
 }
 
@@ -60,7 +60,7 @@ impl Ledger {
     pub fn set_origins(&self, names: &[Arc<str>]) {
         self.tallies.rcu(|tallies| {
             let kept = tallies.iter().filter(|(name, _)| names.contains(name) || name.as_ref() == NO_ORIGIN);
-            let mut new: Tallies = kept.map(|(name, tally)| (Arc::clone(name), Arc::clone(tally))).collect();
+            let mut new: OriginTallies = kept.map(|(name, tally)| (Arc::clone(name), Arc::clone(tally))).collect();
             for name in names {
                 new.entry(Arc::clone(name)).or_insert_with(|| Arc::new(OriginTally::new(name)));
             }
@@ -113,7 +113,7 @@ impl Ledger {
         }
         let new = Arc::new(OriginTally::new(origin));
         self.tallies.rcu(|tallies| {
-            let mut tallies = Tallies::clone(tallies);
+            let mut tallies = OriginTallies::clone(tallies);
             tallies.entry(origin.into()).or_insert_with(|| Arc::clone(&new));
             tallies
         });

@@ -147,18 +147,18 @@ const fn protocol(version: Version) -> &'static str {
 
 /// `2026-12-23T15:04:05.678Z`, from microseconds since the Unix epoch.
 fn rfc3339(micros: u64) -> String {
-    let Date { year, month, day, hour, minute, second, .. } = Date::of(micros);
+    let LogDate { year, month, day, hour, minute, second, .. } = LogDate::of(micros);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", micros / 1000 % 1000)
 }
 
 /// `23/Dec/2026:15:04:05 +0000`.
 fn common_time(micros: u64) -> String {
-    let Date { year, month_name, day, hour, minute, second, .. } = Date::of(micros);
+    let LogDate { year, month_name, day, hour, minute, second, .. } = LogDate::of(micros);
     format!("{day:02}/{month_name}/{year:04}:{hour:02}:{minute:02}:{second:02} +0000")
 }
 
 /// A moment in UTC, as people write it.
-struct Date {
+struct LogDate {
     year: u16,
     month: usize,
     month_name: String,
@@ -168,7 +168,7 @@ struct Date {
     second: u8,
 }
 
-impl Date {
+impl LogDate {
     /// Reads it off an HTTP date, whose places are fixed: `Sun, 06 Nov 1994 08:49:37 GMT`.
     fn of(micros: u64) -> Self {
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];

@@ -70,12 +70,12 @@ pub struct LogError {
 
 /// Tells every n-th request of a kind, evenly.
 #[derive(Debug)]
-struct Sampler {
+struct LogSampler {
     share: f64,
     seen: AtomicU64,
 }
 
-impl Sampler {
+impl LogSampler {
     const fn new(share: f64) -> Self {
         Self { share, seen: AtomicU64::new(0) }
     }
@@ -94,9 +94,9 @@ impl Sampler {
 /// The access log. Dropping it writes what is queued.
 pub struct AccessLog {
     options: LogOptions,
-    hit: Sampler,
-    error: Sampler,
-    other: Sampler,
+    hit: LogSampler,
+    error: LogSampler,
+    other: LogSampler,
     queue: Option<SyncSender<String>>,
     writer: Option<JoinHandle<()>>,
     dropped: Counter,
@@ -109,14 +109,14 @@ impl AccessLog {
     /// [`LogError`] when the file cannot be opened or the thread not be started.
     pub fn start(options: LogOptions) -> Result<Self, LogError> {
         let (queue, lines) = sync_channel(QUEUE_MAX);
-        let mut output = Output::open(&options.sink)?;
+        let mut output = LogOutput::open(&options.sink)?;
         let refuse = |reason| LogError { path: PathBuf::from("-"), reason };
         let writer =
             std::thread::Builder::new().name("access-log".to_owned()).spawn(move || write_all(&lines, &mut output)).map_err(refuse)?;
         Ok(Self {
-            hit: Sampler::new(options.samples.hit),
-            error: Sampler::new(options.samples.error),
-            other: Sampler::new(options.samples.other),
+            hit: LogSampler::new(options.samples.hit),
+            error: LogSampler::new(options.samples.error),
+            other: LogSampler::new(options.samples.other),
             options,
             queue: Some(queue),
             writer: Some(writer),
@@ -159,7 +159,7 @@ impl Drop for AccessLog {
 }
 
 /// Writes lines until the queue is closed. What cannot be written is told once, then left out until it can be again.
-fn write_all(lines: &Receiver<String>, output: &mut Output) {
+fn write_all(lines: &Receiver<String>, output: &mut LogOutput) {
     let mut buffer = String::with_capacity(WRITE_BYTES);
     let mut is_told = false;
     loop {
@@ -186,12 +186,12 @@ fn write_all(lines: &Receiver<String>, output: &mut Output) {
 }
 
 /// An open sink.
-enum Output {
+enum LogOutput {
     Stdout,
     File { path: PathBuf, file: File },
 }
 
-impl Output {
+impl LogOutput {
     fn open(sink: &LogSink) -> Result<Self, LogError> {
         match sink {
             LogSink::Stdout => Ok(Self::Stdout),
@@ -256,7 +256,7 @@ mod tests {
     fn a_renamed_file_is_followed_by_a_new_one() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("access.log");
-        let mut output = Output::open(&LogSink::File(path.clone())).expect("a file");
+        let mut output = LogOutput::open(&LogSink::File(path.clone())).expect("a file");
         output.write(b"one\n").expect("written");
         std::fs::rename(&path, dir.path().join("access.log.1")).expect("renamed");
         output.write(b"two\n").expect("written");

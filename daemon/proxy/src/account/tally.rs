@@ -40,7 +40,7 @@ pub(super) struct OriginTally {
 
 /// Totals at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Totals {
+pub(super) struct TrafficTotals {
     /// Requests by word.
     pub(super) requests: [u64; 7],
     /// Bytes of bodies by word.
@@ -92,9 +92,9 @@ impl OriginTally {
     }
 
     /// The totals now. Requests that end meanwhile may be in one of them and not yet in another.
-    pub(super) fn totals(&self) -> Totals {
+    pub(super) fn totals(&self) -> TrafficTotals {
         let read = |total: &AtomicU64| total.load(Ordering::Relaxed);
-        Totals {
+        TrafficTotals {
             requests: std::array::from_fn(|i| read(&self.words[i].requests)),
             bytes: std::array::from_fn(|i| read(&self.words[i].bytes)),
             errors: read(&self.errors),
@@ -103,7 +103,7 @@ impl OriginTally {
     }
 }
 
-impl Totals {
+impl TrafficTotals {
     /// Requests whose answer came from the cache.
     pub(super) fn hits(&self) -> u64 {
         self.requests[..4].iter().sum()

@@ -104,7 +104,7 @@ fn is_type_compressible(kind: &str) -> bool {
 /// Ranges are given of the original alone.
 pub fn describe(fields: &mut HeaderMap, encoding: Encoding) {
     fields.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding.as_str()));
-    if let Some(tag) = fields.get(ETAG).and_then(|tag| Tag::parse(tag.as_bytes())) {
+    if let Some(tag) = fields.get(ETAG).and_then(|tag| CopyTag::parse(tag.as_bytes())) {
         let tag = HeaderValue::from_bytes(&tag.of_copy(encoding)).expect("a tag with letters in it is a tag");
         fields.insert(ETAG, tag);
     }
@@ -121,11 +121,11 @@ pub fn vary_by_encoding(fields: &mut HeaderMap) {
 }
 
 /// An entity tag, as far as copies are concerned.
-struct Tag<'a> {
+struct CopyTag<'a> {
     opaque: &'a [u8],
 }
 
-impl<'a> Tag<'a> {
+impl<'a> CopyTag<'a> {
     fn parse(tag: &'a [u8]) -> Option<Self> {
         let tag = tag.trim_ascii();
         let opaque = tag.strip_prefix(b"W/").unwrap_or(tag).strip_prefix(b"\"")?.strip_suffix(b"\"")?;
@@ -182,7 +182,7 @@ impl AcceptedEncodings {
     #[must_use]
     pub fn with_originals(self, if_none_match: &HeaderValue) -> HeaderValue {
         let mut tags = if_none_match.as_bytes().to_vec();
-        for tag in if_none_match.as_bytes().split(|byte| *byte == b',').filter_map(Tag::parse) {
+        for tag in if_none_match.as_bytes().split(|byte| *byte == b',').filter_map(CopyTag::parse) {
             if let Some(original) = self.original(&tag) {
                 tags.extend_from_slice(&[b", W/\"", original, b"\""].concat());
             }
@@ -193,16 +193,16 @@ impl AcceptedEncodings {
     /// The tag of the copy that a visitor with that `If-None-Match` has of an answer with the tag `tag`: what a 304 names, in place of `tag`. `None`: it has no copy, or the original.
     #[must_use]
     pub fn tag_of_copy(self, if_none_match: &HeaderValue, tag: &HeaderValue) -> Option<HeaderValue> {
-        let wanted = Tag::parse(tag.as_bytes())?;
+        let wanted = CopyTag::parse(tag.as_bytes())?;
         let tags = || if_none_match.as_bytes().split(|byte| *byte == b',');
-        if tags().filter_map(Tag::parse).any(|tag| tag.opaque == wanted.opaque) {
+        if tags().filter_map(CopyTag::parse).any(|tag| tag.opaque == wanted.opaque) {
             return None;
         }
-        let copy = tags().find(|tag| Tag::parse(tag).and_then(|tag| self.original(&tag)) == Some(wanted.opaque))?;
+        let copy = tags().find(|tag| CopyTag::parse(tag).and_then(|tag| self.original(&tag)) == Some(wanted.opaque))?;
         HeaderValue::from_bytes(copy.trim_ascii()).ok()
     }
 
-    fn original<'a>(self, tag: &Tag<'a>) -> Option<&'a [u8]> {
+    fn original<'a>(self, tag: &CopyTag<'a>) -> Option<&'a [u8]> {
         let readable = Encoding::ALL.into_iter().filter(|encoding| self.has(*encoding));
         readable.into_iter().find_map(|encoding| tag.opaque.strip_suffix(encoding.as_str().as_bytes())?.strip_suffix(b"-"))
     }

@@ -9,7 +9,7 @@ use super::{PackedPage, StoredBody};
 
 /// An entry of the index.
 #[derive(Debug, Clone)]
-pub(super) enum Held {
+pub(super) enum HeldEntry {
     /// A small page.
     Small(PackedPage),
     /// What is larger. moka lets go of what it evicted only some time later, which would be too late for megabytes: so they can be taken out.
@@ -20,7 +20,7 @@ pub(super) enum Held {
 
 /// A large page, or a slice of a file.
 #[derive(Debug, Clone)]
-pub(super) enum Large {
+pub(super) enum LargeEntry {
     Page(PackedPage),
     Slice(Arc<StoredBody>),
 }
@@ -30,24 +30,24 @@ pub(super) enum Large {
 pub(super) struct LargeHeld {
     bytes: u64,
     objects: u64,
-    content: Mutex<Option<Large>>,
+    content: Mutex<Option<LargeEntry>>,
 }
 
 impl LargeHeld {
-    pub(super) fn content(&self) -> Option<Large> {
+    pub(super) fn content(&self) -> Option<LargeEntry> {
         lock(&self.content).clone()
     }
 
-    pub(super) fn take(&self) -> Option<Large> {
+    pub(super) fn take(&self) -> Option<LargeEntry> {
         lock(&self.content).take()
     }
 }
 
-impl Held {
-    pub(super) fn large(content: Large) -> Self {
+impl HeldEntry {
+    pub(super) fn large(content: LargeEntry) -> Self {
         let (bytes, objects) = match &content {
-            Large::Page(page) => (page.bytes(), page.variants().len() as u64),
-            Large::Slice(body) => (allocated(SHARED_BYTES + size_of::<StoredBody>()) + body.bytes_outside(), 0),
+            LargeEntry::Page(page) => (page.bytes(), page.variants().len() as u64),
+            LargeEntry::Slice(body) => (allocated(SHARED_BYTES + size_of::<StoredBody>()) + body.bytes_outside(), 0),
         };
         let bytes = ENTRY_BYTES + allocated(SHARED_BYTES + size_of::<LargeHeld>()) + bytes;
         Self::Large(Arc::new(LargeHeld { bytes, objects, content: Mutex::new(Some(content)) }))
@@ -76,8 +76,8 @@ impl Held {
         match self {
             Self::Small(page) => Some(page),
             Self::Large(large) => match large.content()? {
-                Large::Page(page) => Some(page),
-                Large::Slice(_) => None,
+                LargeEntry::Page(page) => Some(page),
+                LargeEntry::Slice(_) => None,
             },
             Self::Room(_) => None,
         }

@@ -17,7 +17,7 @@ pub struct Marker {
 }
 
 /// All markers: a table of its own, so that private pages displace no others.
-pub(super) struct Markers(PageNotes);
+pub(super) struct MarkerTable(PageNotes);
 
 /// Every reason; its place is how a marker notes it.
 const REASONS: [NotStored; 15] = [
@@ -38,7 +38,7 @@ const REASONS: [NotStored; 15] = [
     NotStored::Memory,
 ];
 
-impl Markers {
+impl MarkerTable {
     pub(super) fn new(bytes_max: u64) -> Self {
         Self(PageNotes::new(bytes_max))
     }
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn a_marker_tells_its_reason_until_it_ends() {
-        let (markers, now) = (Markers::new(1 << 12), WallMicros(5_000_000));
+        let (markers, now) = (MarkerTable::new(1 << 12), WallMicros(5_000_000));
         for (page, reason) in (1_u128 << 100..).zip(REASONS) {
             markers.set(page, reason, now, Duration::from_secs(2));
             assert_eq!(markers.get(page, now), Some(Marker { reason, until: WallMicros(7_000_000) }));

@@ -16,9 +16,9 @@ use moka::notification::RemovalCause;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache as Index;
 
-use super::held::{Held, Large};
-use super::shares::{Shares, shares};
-use super::tally::{Fate, Tally};
+use super::held::{HeldEntry, LargeEntry};
+use super::shares::{MemoryShares, shares};
+use super::tally::{CacheTally, PageFate};
 use super::{PackedPage, StoredBody};
 
 /// Pages from here on are large.
@@ -29,32 +29,32 @@ const ROOM_STEP_BYTES: u64 = 1 << 20;
 const ROOM: u128 = 0;
 
 /// All that is stored in memory, and what else counts against the budget.
-pub(super) struct Memory {
+pub(super) struct CacheMemory {
     bytes_max: u64,
-    small: Shelf,
-    large: Shelf,
+    small: CacheShelf,
+    large: CacheShelf,
     /// Bytes of bodies under way.
     reserved: AtomicU64,
-    tally: Arc<Tally>,
+    tally: Arc<CacheTally>,
     /// One at a time shares out.
     sharing: Mutex<()>,
 }
 
 /// Why something was not let in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum NotAdmitted {
     /// It is larger than what there is for its kind.
     TooLarge,
     /// All memory is taken, and nobody asked for it before.
     Unknown,
 }
 
-impl Memory {
-    pub(super) fn new(bytes_max: u64, tally: Arc<Tally>) -> Self {
+impl CacheMemory {
+    pub(super) fn new(bytes_max: u64, tally: Arc<CacheTally>) -> Self {
         Self {
             bytes_max,
-            small: Shelf::new(bytes_max, &tally),
-            large: Shelf::new(bytes_max, &tally),
+            small: CacheShelf::new(bytes_max, &tally),
+            large: CacheShelf::new(bytes_max, &tally),
             reserved: AtomicU64::default(),
             tally,
             sharing: Mutex::default(),
@@ -62,16 +62,16 @@ impl Memory {
     }
 
     pub(super) fn page(&self, hash: u128) -> Option<PackedPage> {
-        self.small.index.get(&hash).and_then(Held::page).or_else(|| match self.large(hash)? {
-            Large::Page(page) => Some(page),
-            Large::Slice(_) => None,
+        self.small.index.get(&hash).and_then(HeldEntry::page).or_else(|| match self.large(hash)? {
+            LargeEntry::Page(page) => Some(page),
+            LargeEntry::Slice(_) => None,
         })
     }
 
     pub(super) fn slice(&self, slot: u128) -> Option<Arc<StoredBody>> {
         match self.large(slot)? {
-            Large::Slice(body) => Some(body),
-            Large::Page(_) => None,
+            LargeEntry::Slice(body) => Some(body),
+            LargeEntry::Page(_) => None,
         }
     }
 
@@ -86,21 +86,21 @@ impl Memory {
     }
 
     /// Whoever is replaced while it is looked at is empty, and then its successor is there.
-    fn large(&self, hash: u128) -> Option<Large> {
+    fn large(&self, hash: u128) -> Option<LargeEntry> {
         let look = || match self.large.index.get(&hash)? {
-            Held::Large(large) => Some(large.content()),
-            Held::Small(_) | Held::Room(_) => None,
+            HeldEntry::Large(large) => Some(large.content()),
+            HeldEntry::Small(_) | HeldEntry::Room(_) => None,
         };
         look()?.or_else(|| look()?)
     }
 
     /// Puts a page in its place, or in that of what is there under its hash. Only one at a time for a hash.
-    pub(super) fn put_page(&self, hash: u128, page: PackedPage) -> Result<(), Refused> {
+    pub(super) fn put_page(&self, hash: u128, page: PackedPage) -> Result<(), NotAdmitted> {
         let is_known = self.has_page(hash);
         let (shelf, other, held) = if page.bytes() < LARGE_BYTES_MIN {
-            (&self.small, &self.large, Held::Small(page))
+            (&self.small, &self.large, HeldEntry::Small(page))
         } else {
-            (&self.large, &self.small, Held::large(Large::Page(page)))
+            (&self.large, &self.small, HeldEntry::large(LargeEntry::Page(page)))
         };
         self.put(shelf, hash, held, is_known)?;
         if is_known {
@@ -109,9 +109,9 @@ impl Memory {
         Ok(())
     }
 
-    pub(super) fn put_slice(&self, slot: u128, body: Arc<StoredBody>) -> Result<(), Refused> {
+    pub(super) fn put_slice(&self, slot: u128, body: Arc<StoredBody>) -> Result<(), NotAdmitted> {
         let is_known = self.large.index.contains_key(&slot);
-        self.put(&self.large, slot, Held::large(Large::Slice(body)), is_known)
+        self.put(&self.large, slot, HeldEntry::large(LargeEntry::Slice(body)), is_known)
     }
 
     pub(super) fn remove(&self, hash: u128) {
@@ -119,15 +119,15 @@ impl Memory {
         self.large.index.invalidate(&hash);
     }
 
-    fn put(&self, shelf: &Shelf, hash: u128, held: Held, is_known: bool) -> Result<(), Refused> {
+    fn put(&self, shelf: &CacheShelf, hash: u128, held: HeldEntry, is_known: bool) -> Result<(), NotAdmitted> {
         let shares = self.shares();
         let share = if std::ptr::eq(shelf, &self.small) { shares.small } else { shares.large };
         if held.bytes() > share {
-            return Err(Refused::TooLarge);
+            return Err(NotAdmitted::TooLarge);
         }
         if !is_known && !shelf.has_room_for(&held) && !self.tally.knows(hash) {
-            self.tally.remember(hash, Fate::Asked);
-            return Err(Refused::Unknown);
+            self.tally.remember(hash, PageFate::Asked);
+            return Err(NotAdmitted::Unknown);
         }
         shelf.counts.add(&held);
         shelf.index.insert(hash, held);
@@ -151,7 +151,7 @@ impl Memory {
         true
     }
 
-    fn shares(&self) -> Shares {
+    fn shares(&self) -> MemoryShares {
         shares(self.bytes_max, self.small.bytes(), self.reserved())
     }
 
@@ -175,7 +175,7 @@ impl Memory {
 
     /// Entries and answers.
     pub(super) fn counts(&self) -> (u64, u64) {
-        let sum = |read: fn(&Counts) -> &AtomicU64| {
+        let sum = |read: fn(&ShelfCounts) -> &AtomicU64| {
             [&self.small, &self.large].map(|shelf| read(&shelf.counts).load(Ordering::Relaxed)).iter().sum()
         };
         (sum(|counts| &counts.entries), sum(|counts| &counts.objects))
@@ -195,16 +195,16 @@ impl Memory {
 }
 
 /// One of both indices.
-struct Shelf {
-    index: Index<u128, Held, PageHash>,
+struct CacheShelf {
+    index: Index<u128, HeldEntry, PageHash>,
     bytes_max: u64,
-    counts: Arc<Counts>,
+    counts: Arc<ShelfCounts>,
     room: AtomicU64,
 }
 
 /// What an index holds, without the room.
 #[derive(Debug, Default)]
-struct Counts {
+struct ShelfCounts {
     /// moka weighs in 32 bits: in so many bytes. All weights are whole units, so that both agree on when it is full.
     unit: u64,
     bytes: AtomicU64,
@@ -212,13 +212,13 @@ struct Counts {
     objects: AtomicU64,
 }
 
-impl Counts {
-    fn weigh(&self, held: &Held) -> u64 {
+impl ShelfCounts {
+    fn weigh(&self, held: &HeldEntry) -> u64 {
         held.bytes().div_ceil(self.unit)
     }
 
-    fn add(&self, held: &Held) {
-        if matches!(held, Held::Room(_)) {
+    fn add(&self, held: &HeldEntry) {
+        if matches!(held, HeldEntry::Room(_)) {
             return;
         }
         self.bytes.fetch_add(self.weigh(held) * self.unit, Ordering::Relaxed);
@@ -226,8 +226,8 @@ impl Counts {
         self.objects.fetch_add(held.objects(), Ordering::Relaxed);
     }
 
-    fn remove(&self, held: &Held) {
-        if matches!(held, Held::Room(_)) {
+    fn remove(&self, held: &HeldEntry) {
+        if matches!(held, HeldEntry::Room(_)) {
             return;
         }
         self.bytes.fetch_sub(self.weigh(held) * self.unit, Ordering::Relaxed);
@@ -236,32 +236,32 @@ impl Counts {
     }
 }
 
-impl Shelf {
-    fn new(bytes_max: u64, tally: &Arc<Tally>) -> Self {
+impl CacheShelf {
+    fn new(bytes_max: u64, tally: &Arc<CacheTally>) -> Self {
         let unit = (bytes_max >> 31).next_power_of_two().max(16);
         let bytes_max = bytes_max / unit * unit;
-        let (counts, tally) = (Arc::new(Counts { unit, ..Counts::default() }), tally.clone());
+        let (counts, tally) = (Arc::new(ShelfCounts { unit, ..ShelfCounts::default() }), tally.clone());
         let (weighing, counted) = (counts.clone(), counts.clone());
         let index = Index::builder()
             .max_capacity(bytes_max / unit)
-            .weigher(move |_, held: &Held| u32::try_from(weighing.weigh(held)).unwrap_or(u32::MAX))
+            .weigher(move |_, held: &HeldEntry| u32::try_from(weighing.weigh(held)).unwrap_or(u32::MAX))
             .eviction_policy(EvictionPolicy::lru())
             .eviction_listener(move |hash, held, cause| {
                 counted.remove(&held);
                 let page = match held {
-                    Held::Small(page) => Some(page),
-                    Held::Large(large) => match large.take() {
-                        Some(Large::Page(page)) => Some(page),
-                        Some(Large::Slice(_)) | None => None,
+                    HeldEntry::Small(page) => Some(page),
+                    HeldEntry::Large(large) => match large.take() {
+                        Some(LargeEntry::Page(page)) => Some(page),
+                        Some(LargeEntry::Slice(_)) | None => None,
                     },
-                    Held::Room(_) => return,
+                    HeldEntry::Room(_) => return,
                 };
                 if cause == RemovalCause::Size {
                     tally.evict(*hash, page.as_ref());
                 }
             })
             .build_with_hasher(PageHash::default());
-        index.insert(ROOM, Held::Room(0));
+        index.insert(ROOM, HeldEntry::Room(0));
         Self { index, bytes_max, counts, room: AtomicU64::default() }
     }
 
@@ -270,7 +270,7 @@ impl Shelf {
     }
 
     /// Whether nothing has to go for it.
-    fn has_room_for(&self, held: &Held) -> bool {
+    fn has_room_for(&self, held: &HeldEntry) -> bool {
         self.bytes() + self.counts.weigh(held) * self.counts.unit + self.room.load(Ordering::Relaxed) <= self.bytes_max
     }
 
@@ -283,7 +283,7 @@ impl Shelf {
             return;
         }
         self.room.store(next, Ordering::Relaxed);
-        self.index.insert(ROOM, Held::Room(next));
+        self.index.insert(ROOM, HeldEntry::Room(next));
         if next > room {
             self.index.run_pending_tasks();
         }

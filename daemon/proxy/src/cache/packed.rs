@@ -20,11 +20,11 @@ const SHORT_BODY_BYTES_MAX: usize = 1024;
 
 /// The answers that are stored for one page, newest first. Cloning shares them.
 #[derive(Debug, Clone)]
-pub struct PackedPage(Variants);
+pub struct PackedPage(PageVariants);
 
 /// Most pages have one variant, and then the list of them is spared.
 #[derive(Debug, Clone)]
-enum Variants {
+enum PageVariants {
     One([Arc<PackedObject>; 1]),
     More(Arc<[Arc<PackedObject>]>),
 }
@@ -34,8 +34,8 @@ impl PackedPage {
     pub(super) fn new(mut variants: Vec<Arc<PackedObject>>) -> Option<Self> {
         match variants.len() {
             0 => None,
-            1 => variants.pop().map(|only| Self(Variants::One([only]))),
-            _ => Some(Self(Variants::More(variants.into()))),
+            1 => variants.pop().map(|only| Self(PageVariants::One([only]))),
+            _ => Some(Self(PageVariants::More(variants.into()))),
         }
     }
 
@@ -43,8 +43,8 @@ impl PackedPage {
     #[must_use]
     pub fn variants(&self) -> &[Arc<PackedObject>] {
         match &self.0 {
-            Variants::One(only) => only,
-            Variants::More(variants) => variants,
+            PageVariants::One(only) => only,
+            PageVariants::More(variants) => variants,
         }
     }
 
@@ -56,8 +56,8 @@ impl PackedPage {
     /// The bytes of memory that it takes, without its entry in the index.
     pub(super) fn bytes(&self) -> u64 {
         let list = match &self.0 {
-            Variants::One(_) => 0,
-            Variants::More(variants) => allocated(SHARED_BYTES + size_of_val(&**variants)),
+            PageVariants::One(_) => 0,
+            PageVariants::More(variants) => allocated(SHARED_BYTES + size_of_val(&**variants)),
         };
         list + self.variants().iter().map(|object| object.bytes()).sum::<u64>()
     }
@@ -66,7 +66,7 @@ impl PackedPage {
 /// A stored answer in memory.
 #[derive(Debug)]
 pub struct PackedObject {
-    /// See [`Part`].
+    /// See [`TextPart`].
     text: Bytes,
     ends: [u32; PARTS],
     status: StatusCode,
@@ -104,7 +104,7 @@ impl ObjectRecord {
 
 /// What the text of an answer consists of, in this order. A short body comes behind.
 #[derive(Debug, Clone, Copy)]
-enum Part {
+enum TextPart {
     /// Its fields, as HTTP/1.1 writes them.
     Fields,
     /// The request's fields that its `Vary` names.
@@ -123,17 +123,17 @@ impl PackedObject {
     pub(super) fn pack(key: &PageKey, object: &Object) -> Self {
         let mut text = Vec::new();
         let mut ends = [0; PARTS];
-        let mut end = |part: Part, text: &[u8]| ends[part as usize] = place(text.len());
+        let mut end = |part: TextPart, text: &[u8]| ends[part as usize] = place(text.len());
         write_fields(&object.fields, &mut text);
-        end(Part::Fields, &text);
+        end(TextPart::Fields, &text);
         write_fields(&object.asked_fields, &mut text);
-        end(Part::AskedFields, &text);
+        end(TextPart::AskedFields, &text);
         object.stored.vary.iter().for_each(|name| write_field(name, b"", &mut text));
-        end(Part::VaryNames, &text);
+        end(TextPart::VaryNames, &text);
         write_fields(&object.stored.surrogate_fields, &mut text);
-        end(Part::SurrogateFields, &text);
+        end(TextPart::SurrogateFields, &text);
         text.extend_from_slice(&[key.host.as_bytes(), key.path.as_bytes(), b"\n", key.rest.as_bytes()].concat());
-        end(Part::PageName, &text);
+        end(TextPart::PageName, &text);
         let mut body = object.body.clone();
         let text = with_short_body(&mut text, &mut body);
         let encoded_fields = body.copies().iter().map(|copy| {
@@ -186,12 +186,12 @@ impl PackedObject {
     /// The answer with its fields as maps.
     #[must_use]
     pub fn unpack(&self) -> Object {
-        let vary = lines(self.part(Part::VaryNames)).map(|(name, _)| field_name(name)).collect();
+        let vary = lines(self.part(TextPart::VaryNames)).map(|(name, _)| field_name(name)).collect();
         Object {
             status: self.status,
-            fields: self.read_fields(Part::Fields),
-            asked_fields: self.read_fields(Part::AskedFields),
-            stored: self.freshness.unpack(vary, self.read_fields(Part::SurrogateFields)),
+            fields: self.read_fields(TextPart::Fields),
+            asked_fields: self.read_fields(TextPart::AskedFields),
+            stored: self.freshness.unpack(vary, self.read_fields(TextPart::SurrogateFields)),
             tags: self.tags.clone(),
             origin: self.origin,
             epoch: self.epoch,
@@ -208,7 +208,7 @@ impl PackedObject {
     /// All its fields as HTTP/1.1 writes them, names in lower case, each with its end of line: ready to be sent. `Content-Length`, `Age` and `Cache-Status` are not among them.
     #[must_use]
     pub fn fields(&self) -> &[u8] {
-        self.part(Part::Fields)
+        self.part(TextPart::Fields)
     }
 
     /// The first value of the field with that name, which is in lower case.
@@ -220,12 +220,12 @@ impl PackedObject {
     /// The same of the request's fields that its `Vary` names.
     #[must_use]
     pub fn asked_field(&self, name: &str) -> Option<&[u8]> {
-        find(self.part(Part::AskedFields), name)
+        find(self.part(TextPart::AskedFields), name)
     }
 
     /// The names of the request's fields that selected it, in lower case.
     pub fn vary(&self) -> impl Iterator<Item = &[u8]> {
-        lines(self.part(Part::VaryNames)).map(|(name, _)| name)
+        lines(self.part(TextPart::VaryNames)).map(|(name, _)| name)
     }
 
     /// Its `Age` then.
@@ -287,7 +287,7 @@ impl PackedObject {
 
     /// The page's host, its path, an end of line, and what else counts.
     pub(super) fn page_name(&self) -> &[u8] {
-        self.part(Part::PageName)
+        self.part(TextPart::PageName)
     }
 
     /// The key of the page that it belongs to, whose hash is that.
@@ -306,7 +306,7 @@ impl PackedObject {
 
     /// Whether both answer requests with the same fields.
     pub(super) fn is_asked_like(&self, other: &Self) -> bool {
-        [Part::AskedFields, Part::VaryNames].into_iter().all(|part| self.part(part) == other.part(part))
+        [TextPart::AskedFields, TextPart::VaryNames].into_iter().all(|part| self.part(part) == other.part(part))
     }
 
     /// The bytes of memory that it takes.
@@ -323,12 +323,12 @@ impl PackedObject {
             + self.encoded_fields.iter().map(|fields| shared(fields) + size_of::<Bytes>() as u64).sum::<u64>()
     }
 
-    fn part(&self, part: Part) -> &[u8] {
+    fn part(&self, part: TextPart) -> &[u8] {
         let start = (part as usize).checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.text[start as usize..self.ends[part as usize] as usize]
     }
 
-    fn read_fields(&self, part: Part) -> HeaderMap {
+    fn read_fields(&self, part: TextPart) -> HeaderMap {
         let mut fields = HeaderMap::new();
         for (name, value) in lines(self.part(part)) {
             let value = HeaderValue::from_maybe_shared(self.text.slice_ref(value)).expect("it was the value of a field");

@@ -10,17 +10,17 @@ const SHARDS: usize = 16;
 const WAYS: usize = 4;
 
 /// A note: which page, and until when with what it says in the lowest byte. Zero is none.
-type Note = [u64; 2];
+type PageNote = [u64; 2];
 
 /// A table of notes. Two pages share one once in 2^64, and then it is wrong for one of them.
 pub(super) struct PageNotes {
-    shards: [Mutex<Vec<[Note; WAYS]>>; SHARDS],
+    shards: [Mutex<Vec<[PageNote; WAYS]>>; SHARDS],
 }
 
 impl PageNotes {
     /// A table of at most that many bytes. The system gives the memory when it is used.
     pub(super) fn new(bytes_max: u64) -> Self {
-        let sets = usize::try_from(bytes_max).unwrap_or(usize::MAX) / (SHARDS * size_of::<[Note; WAYS]>());
+        let sets = usize::try_from(bytes_max).unwrap_or(usize::MAX) / (SHARDS * size_of::<[PageNote; WAYS]>());
         Self { shards: std::array::from_fn(|_| Mutex::new(vec![[[0; 2]; WAYS]; sets.max(1)])) }
     }
 
@@ -52,7 +52,7 @@ impl PageNotes {
         self.with_set(page, |set| set.iter_mut().filter(|note| note[0] == tag).for_each(|note| *note = [0; 2]));
     }
 
-    fn with_set<T>(&self, page: u128, with: impl FnOnce(&mut [Note; WAYS]) -> T) -> T {
+    fn with_set<T>(&self, page: u128, with: impl FnOnce(&mut [PageNote; WAYS]) -> T) -> T {
         let place = (page >> 64) as usize;
         let mut shard = lock(&self.shards[place % SHARDS]);
         let sets = shard.len();

@@ -8,11 +8,11 @@ use std::time::Duration;
 use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_ident::{WallMicros, lock};
 
-use super::disk::{CacheFiles, Disk, FolderFiles, Written};
-use super::markers::Markers;
-use super::memory::{Memory, Refused};
-use super::purge::{PurgeLog, Purgeable, Verdict};
-use super::tally::{Fate, Tally};
+use super::disk::{CacheFiles, DiskTier, FolderFiles, Written};
+use super::markers::MarkerTable;
+use super::memory::{CacheMemory, NotAdmitted};
+use super::purge::{PurgeLog, PurgeVerdict, PurgeableAnswer};
+use super::tally::{CacheTally, PageFate};
 use super::{
     CacheReport, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged, Reservation,
     SliceSet, StoredBody, Tag,
@@ -66,11 +66,11 @@ pub struct Page {
 /// Everything that is stored.
 pub struct Cache {
     options: CacheOptions,
-    pub(super) memory: Arc<Memory>,
-    pub(super) tally: Arc<Tally>,
+    pub(super) memory: Arc<CacheMemory>,
+    pub(super) tally: Arc<CacheTally>,
     purges: Arc<PurgeLog>,
-    markers: Markers,
-    pub(super) disk: Option<Disk>,
+    markers: MarkerTable,
+    pub(super) disk: Option<DiskTier>,
     /// Held while a page is changed, by its hash.
     changing: [Mutex<()>; 64],
 }
@@ -97,7 +97,7 @@ impl Cache {
     pub fn with_files(options: CacheOptions, files: Arc<dyn CacheFiles>, bytes_max: u64) -> io::Result<Self> {
         let index_bytes_max = options.memory_bytes / DISK_INDEX_SHARE;
         let mut cache = Self::sharing(options, index_bytes_max);
-        cache.disk = Some(Disk::open(files, bytes_max, index_bytes_max, &cache.purges)?);
+        cache.disk = Some(DiskTier::open(files, bytes_max, index_bytes_max, &cache.purges)?);
         Ok(cache)
     }
 
@@ -105,7 +105,7 @@ impl Cache {
     #[cfg(test)]
     pub(crate) fn simulated(options: CacheOptions, files: Arc<dyn CacheFiles>) -> Self {
         let mut cache = Self::in_memory(options);
-        cache.disk = Disk::without_threads(files, &cache.purges).ok();
+        cache.disk = DiskTier::without_threads(files, &cache.purges).ok();
         cache
     }
 
@@ -117,12 +117,12 @@ impl Cache {
     fn sharing(options: CacheOptions, index_bytes: u64) -> Self {
         let all = options.memory_bytes - index_bytes;
         let purge_bytes = (all / PURGE_SHARE).min(PURGE_BYTES_MAX);
-        let tally = Arc::new(Tally::new(all / FATE_SHARE));
+        let tally = Arc::new(CacheTally::new(all / FATE_SHARE));
         Self {
-            memory: Arc::new(Memory::new(all - all / MARKER_SHARE - all / FATE_SHARE - purge_bytes, tally.clone())),
+            memory: Arc::new(CacheMemory::new(all - all / MARKER_SHARE - all / FATE_SHARE - purge_bytes, tally.clone())),
             tally,
             purges: Arc::new(PurgeLog::new(purge_bytes)),
-            markers: Markers::new(all / MARKER_SHARE),
+            markers: MarkerTable::new(all / MARKER_SHARE),
             disk: None,
             changing: [const { Mutex::new(()) }; 64],
             options,
@@ -206,7 +206,7 @@ impl Cache {
             self.tally.purge(page.map_or(0, |page| page.variants().len()));
             None
         });
-        self.tally.remember(key.hash, Fate::Asked);
+        self.tally.remember(key.hash, PageFate::Asked);
     }
 
     /// Remembers that a page cannot be cached.
@@ -244,7 +244,7 @@ impl Cache {
     /// Whether a purge after `checked` concerns an answer with these tags that is on its way.
     pub(crate) fn is_overtaken(&self, key: &PageKey, origin: OriginId, tags: &[Tag], checked: PurgeEpoch) -> bool {
         let page = [key.host.as_bytes(), key.path.as_bytes()].concat();
-        self.purges.concerns(&Purgeable { page: &page, origin, tags, object: None, checked })
+        self.purges.concerns(&PurgeableAnswer { page: &page, origin, tags, object: None, checked })
     }
 
     /// Whether so many purges have come that, without a sweep soon, answers which nobody asks for would go with them.
@@ -333,7 +333,7 @@ impl Cache {
             entries,
             objects,
             evictions: self.tally.evictions(),
-            disk: self.disk.as_ref().map(Disk::report),
+            disk: self.disk.as_ref().map(DiskTier::report),
         }
     }
 
@@ -357,7 +357,7 @@ impl Cache {
             // Where there is no room for the new page, the old one is out of date all the same.
             self.memory.remove(key.hash);
             if is_purged && new.is_none() {
-                self.tally.remember(key.hash, Fate::Purged);
+                self.tally.remember(key.hash, PageFate::Purged);
             }
         }
         if let Some(disk) = &self.disk {
@@ -379,9 +379,9 @@ impl Cache {
     pub(super) fn still_valid(&self, key: &PageKey, object: Arc<PackedObject>) -> Option<Arc<PackedObject>> {
         let (verdict, epoch) = self.purges.judge(&object);
         let object = match verdict {
-            Verdict::Purged => return None,
-            Verdict::Kept => object,
-            Verdict::Stale(since) => {
+            PurgeVerdict::Purged => return None,
+            PurgeVerdict::Kept => object,
+            PurgeVerdict::Stale(since) => {
                 let mut stale = object.unpack();
                 stale.stored.expire(since);
                 Arc::new(PackedObject::pack(key, &stale))
@@ -392,9 +392,9 @@ impl Cache {
     }
 }
 
-fn reason(refused: Refused) -> NotStored {
+fn reason(refused: NotAdmitted) -> NotStored {
     match refused {
-        Refused::TooLarge => NotStored::Memory,
-        Refused::Unknown => NotStored::MinUses,
+        NotAdmitted::TooLarge => NotStored::Memory,
+        NotAdmitted::Unknown => NotStored::MinUses,
     }
 }

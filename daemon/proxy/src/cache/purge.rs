@@ -10,7 +10,7 @@ use std::sync::{PoisonError, RwLock};
 use isochrone_ident::WallMicros;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::purge_marks::{MARK_BYTES, Mark, PurgeMarks};
+use super::purge_marks::{MARK_BYTES, PurgeMark, PurgeMarks};
 use super::purge_pattern::PageMatcher;
 use super::{PackedObject, PagePattern, Tag};
 
@@ -83,19 +83,19 @@ impl From<Purge> for PurgeBatch {
 
 impl PurgeBatch {
     /// What has to be marked for one of its targets.
-    fn marked(&self, what: &PurgeWhat) -> Vec<Marked> {
+    fn marked(&self, what: &PurgeWhat) -> Vec<MarkSubject> {
         let salts = self.origins.iter().map(|origin| origin.salt());
-        match Marked::by(what) {
+        match MarkSubject::by(what) {
             _ if *what == PurgeWhat::All(false) => Vec::new(),
-            Marked::All if !self.origins.is_empty() => salts.map(Marked::Host).collect(),
-            Marked::Tag(hash) if !self.origins.is_empty() => salts.map(|salt| Marked::Tag(hash ^ salt)).collect(),
+            MarkSubject::All if !self.origins.is_empty() => salts.map(MarkSubject::Host).collect(),
+            MarkSubject::Tag(hash) if !self.origins.is_empty() => salts.map(|salt| MarkSubject::Tag(hash ^ salt)).collect(),
             marked => vec![marked],
         }
     }
 }
 
 /// What purges look at of an answer.
-pub(super) struct Purgeable<'a> {
+pub(super) struct PurgeableAnswer<'a> {
     /// Host, path and query.
     pub(super) page: &'a [u8],
     pub(super) origin: OriginId,
@@ -111,7 +111,7 @@ pub(super) struct Purgeable<'a> {
 struct PatternMark {
     matcher: PageMatcher,
     origins: Vec<OriginId>,
-    mark: Mark,
+    mark: PurgeMark,
     /// A purge of its whole origins, which takes its place on the disk and when there are too many.
     widened: Vec<PurgeRecord>,
 }
@@ -125,7 +125,7 @@ pub struct Purged {
 
 /// What the purges say of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PurgeVerdict {
     /// None concerns it.
     Kept,
     /// It is stale since then.
@@ -145,14 +145,14 @@ const TABLES: u64 = 4;
 #[derive(Debug)]
 pub(super) struct PurgeLog {
     epoch: AtomicU64,
-    tables: RwLock<Tables>,
+    tables: RwLock<PurgeTables>,
     /// The room that purges have taken in the tables since all answers were checked.
     unswept_bytes: AtomicU64,
     bytes_max: u64,
 }
 
 #[derive(Debug)]
-struct Tables {
+struct PurgeTables {
     urls: PurgeMarks,
     hosts: PurgeMarks,
     tags: PurgeMarks,
@@ -165,7 +165,7 @@ struct Tables {
 
 /// What one mark is about, by its hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) enum Marked {
+pub(super) enum MarkSubject {
     Url(u64),
     /// Or a whole origin.
     Host(u64),
@@ -179,14 +179,20 @@ pub(super) enum Marked {
 }
 
 /// A purge in the form in which it is kept.
-pub(super) type PurgeRecord = (Marked, Mark);
+pub(super) type PurgeRecord = (MarkSubject, PurgeMark);
 
 impl PurgeLog {
     /// Without any purge yet; its tables take at most so many bytes.
     pub(super) fn new(bytes_max: u64) -> Self {
         let marks = || PurgeMarks::new(usize::try_from(bytes_max / TABLES / MARK_BYTES).unwrap_or(usize::MAX));
-        let tables =
-            Tables { urls: marks(), hosts: marks(), tags: marks(), prefixes: marks(), lengths: BTreeMap::new(), patterns: VecDeque::new() };
+        let tables = PurgeTables {
+            urls: marks(),
+            hosts: marks(),
+            tags: marks(),
+            prefixes: marks(),
+            lengths: BTreeMap::new(),
+            patterns: VecDeque::new(),
+        };
         Self { epoch: AtomicU64::default(), tables: RwLock::new(tables), unswept_bytes: AtomicU64::default(), bytes_max }
     }
 
@@ -204,7 +210,7 @@ impl PurgeLog {
         let matcher = batch.pattern.as_ref().map(PagePattern::compile);
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
         let epoch = PurgeEpoch(number.0.max(self.epoch().0 + 1));
-        let mark = Mark::new(epoch, batch.soft, now);
+        let mark = PurgeMark::new(epoch, batch.soft, now);
         let records_of = |what| batch.marked(what).into_iter().map(|marked| (marked, mark));
         let mut records: Vec<_> = batch.targets.iter().flat_map(records_of).collect();
         tables.mark_each(&records);
@@ -234,7 +240,7 @@ impl PurgeLog {
     }
 
     /// Whether a purge of any kind has come for an answer since it was checked.
-    pub(super) fn concerns(&self, answer: &Purgeable<'_>) -> bool {
+    pub(super) fn concerns(&self, answer: &PurgeableAnswer<'_>) -> bool {
         self.tables.read().unwrap_or_else(PoisonError::into_inner).latest(answer).latest() > answer.checked
     }
 
@@ -253,16 +259,16 @@ impl PurgeLog {
     }
 
     /// What the purges that came after [`PackedObject::checked`] say of an object, and up to which one that holds.
-    pub(super) fn judge(&self, object: &PackedObject) -> (Verdict, PurgeEpoch) {
+    pub(super) fn judge(&self, object: &PackedObject) -> (PurgeVerdict, PurgeEpoch) {
         let tables = self.tables.read().unwrap_or_else(PoisonError::into_inner);
         let (page, checked) = (object.page_name().split(|byte| *byte == b'\n').next().unwrap_or_default(), object.checked());
-        let mark = tables.latest(&Purgeable { page, origin: object.origin, tags: object.tags(), object: Some(object), checked });
+        let mark = tables.latest(&PurgeableAnswer { page, origin: object.origin, tags: object.tags(), object: Some(object), checked });
         let verdict = if mark.hard > checked {
-            Verdict::Purged
+            PurgeVerdict::Purged
         } else if mark.soft > checked {
-            Verdict::Stale(mark.softened)
+            PurgeVerdict::Stale(mark.softened)
         } else {
-            Verdict::Kept
+            PurgeVerdict::Kept
         };
         (verdict, self.epoch())
     }
@@ -270,7 +276,7 @@ impl PurgeLog {
     /// Whether no purge concerns an object. It remembers that.
     pub(super) fn pass(&self, object: &PackedObject) -> bool {
         let (verdict, epoch) = self.judge(object);
-        let is_kept = verdict == Verdict::Kept;
+        let is_kept = verdict == PurgeVerdict::Kept;
         if is_kept {
             object.pass(epoch);
         }
@@ -278,7 +284,7 @@ impl PurgeLog {
     }
 }
 
-impl Marked {
+impl MarkSubject {
     fn by(what: &PurgeWhat) -> Self {
         match what {
             PurgeWhat::All(_) => Self::All,
@@ -294,7 +300,7 @@ impl Marked {
     }
 }
 
-impl Tables {
+impl PurgeTables {
     fn mark_each(&mut self, records: &[PurgeRecord]) {
         records.iter().for_each(|record| self.mark(*record));
     }
@@ -310,12 +316,12 @@ impl Tables {
 
     fn mark(&mut self, (marked, mark): PurgeRecord) {
         match marked {
-            Marked::All => self.urls.mark_all(mark),
-            Marked::Tagged => self.tags.mark_all(mark),
-            Marked::Url(hash) => self.urls.mark(hash, mark),
-            Marked::Host(hash) => self.hosts.mark(hash, mark),
-            Marked::Tag(hash) => self.tags.mark(hash, mark),
-            Marked::Prefix(hash, length) => {
+            MarkSubject::All => self.urls.mark_all(mark),
+            MarkSubject::Tagged => self.tags.mark_all(mark),
+            MarkSubject::Url(hash) => self.urls.mark(hash, mark),
+            MarkSubject::Host(hash) => self.hosts.mark(hash, mark),
+            MarkSubject::Tag(hash) => self.tags.mark(hash, mark),
+            MarkSubject::Prefix(hash, length) => {
                 let last = self.lengths.entry(length as usize).or_default();
                 *last = mark.latest().max(*last);
                 self.prefixes.mark(hash, mark);
@@ -330,23 +336,30 @@ impl Tables {
     fn records(&self) -> Vec<PurgeRecord> {
         let mut records = Vec::new();
         let (urls, all) = self.urls.all();
-        records.extend(urls.map(|(hash, mark)| (Marked::Url(hash), mark)));
+        records.extend(urls.map(|(hash, mark)| (MarkSubject::Url(hash), mark)));
         let (hosts, some_host) = self.hosts.all();
-        records.extend(hosts.map(|(hash, mark)| (Marked::Host(hash), mark)));
+        records.extend(hosts.map(|(hash, mark)| (MarkSubject::Host(hash), mark)));
         let (tags, some_tag) = self.tags.all();
-        records.extend(tags.map(|(hash, mark)| (Marked::Tag(hash), mark)));
+        records.extend(tags.map(|(hash, mark)| (MarkSubject::Tag(hash), mark)));
         // Lengths are not kept with their marks: each is noted once, under a hash that no prefix has.
         let lengths: Vec<_> = self.lengths.iter().filter_map(|(length, last)| Some((u32::try_from(*length).ok()?, *last))).collect();
         let (prefixes, some_prefix) = self.prefixes.all();
-        records.extend(prefixes.map(|(hash, mark)| (Marked::Prefix(hash, lengths.first().map_or(0, |first| first.0)), mark)));
-        records.extend(lengths.iter().map(|(length, last)| (Marked::Prefix(0, *length), Mark { hard: *last, ..Mark::default() })));
+        records.extend(prefixes.map(|(hash, mark)| (MarkSubject::Prefix(hash, lengths.first().map_or(0, |first| first.0)), mark)));
+        records.extend(
+            lengths.iter().map(|(length, last)| (MarkSubject::Prefix(0, *length), PurgeMark { hard: *last, ..PurgeMark::default() })),
+        );
         records.extend(self.patterns.iter().flat_map(|pattern| &pattern.widened));
-        records.extend([(Marked::All, all), (Marked::All, some_host), (Marked::All, some_prefix), (Marked::Tagged, some_tag)]);
+        records.extend([
+            (MarkSubject::All, all),
+            (MarkSubject::All, some_host),
+            (MarkSubject::All, some_prefix),
+            (MarkSubject::Tagged, some_tag),
+        ]);
         records
     }
 
     /// The latest purges that concern an answer.
-    fn latest(&self, answer: &Purgeable<'_>) -> Mark {
+    fn latest(&self, answer: &PurgeableAnswer<'_>) -> PurgeMark {
         let (page, salt) = (answer.page, answer.origin.salt());
         let host = page.split(|byte| *byte == b'/').next().unwrap_or_default();
         let mut latest = self.urls.latest(xxh3_64(page));

@@ -12,7 +12,7 @@ pub(super) const MARK_BYTES: u64 = 80;
 
 /// When something was purged last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) struct Mark {
+pub(super) struct PurgeMark {
     /// The last purge that removes.
     pub(super) hard: PurgeEpoch,
     /// The last one that marks as stale.
@@ -21,7 +21,7 @@ pub(super) struct Mark {
     pub(super) softened: WallMicros,
 }
 
-impl Mark {
+impl PurgeMark {
     pub(super) fn new(epoch: PurgeEpoch, is_soft: bool, now: WallMicros) -> Self {
         if is_soft { Self { soft: epoch, softened: now, ..Self::default() } } else { Self { hard: epoch, ..Self::default() } }
     }
@@ -45,17 +45,17 @@ impl Mark {
 /// A table that is full folds its older half into one mark for everything. What has been looked at since then is not concerned; what has not is purged with them: too much, never too little.
 #[derive(Debug)]
 pub(super) struct PurgeMarks {
-    marks: HashMap<u64, Mark, FixedState>,
-    folded: Mark,
+    marks: HashMap<u64, PurgeMark, FixedState>,
+    folded: PurgeMark,
     count_max: usize,
 }
 
 impl PurgeMarks {
     pub(super) fn new(count_max: usize) -> Self {
-        Self { marks: HashMap::default(), folded: Mark::default(), count_max: count_max.max(2) }
+        Self { marks: HashMap::default(), folded: PurgeMark::default(), count_max: count_max.max(2) }
     }
 
-    pub(super) fn mark(&mut self, hash: u64, mark: Mark) {
+    pub(super) fn mark(&mut self, hash: u64, mark: PurgeMark) {
         self.marks.entry(hash).or_default().join(mark);
         if self.marks.len() > self.count_max {
             let mut epochs: Vec<_> = self.marks.values().map(|mark| mark.latest()).collect();
@@ -78,17 +78,17 @@ impl PurgeMarks {
     }
 
     /// All marks by their hashes, and the one for everything.
-    pub(super) fn all(&self) -> (impl Iterator<Item = (u64, Mark)>, Mark) {
+    pub(super) fn all(&self) -> (impl Iterator<Item = (u64, PurgeMark)>, PurgeMark) {
         (self.marks.iter().map(|(hash, mark)| (*hash, *mark)), self.folded)
     }
 
     /// Makes the mark for everything as late as that.
-    pub(super) fn mark_all(&mut self, mark: Mark) {
+    pub(super) fn mark_all(&mut self, mark: PurgeMark) {
         self.folded.join(mark);
     }
 
     /// The last purges of what has that hash.
-    pub(super) fn latest(&self, hash: u64) -> Mark {
+    pub(super) fn latest(&self, hash: u64) -> PurgeMark {
         let mut latest = self.folded;
         latest.join(self.marks.get(&hash).copied().unwrap_or_default());
         latest
@@ -108,7 +108,7 @@ mod tests {
             let mut marks = PurgeMarks::new(count_max);
             let mut exact = HashMap::new();
             for (epoch, hash) in (1..).map(PurgeEpoch).zip(purged) {
-                marks.mark(hash, Mark::new(epoch, false, WallMicros(0)));
+                marks.mark(hash, PurgeMark::new(epoch, false, WallMicros(0)));
                 exact.insert(hash, epoch);
                 prop_assert!(marks.marks.len() <= count_max);
                 prop_assert_eq!(marks.latest(hash).hard, epoch);
@@ -123,7 +123,7 @@ mod tests {
     fn what_was_never_purged_is_concerned_by_folded_marks_alone() {
         let mut marks = PurgeMarks::new(4);
         for epoch in 1..=5 {
-            marks.mark(epoch, Mark::new(PurgeEpoch(epoch), false, WallMicros(0)));
+            marks.mark(epoch, PurgeMark::new(PurgeEpoch(epoch), false, WallMicros(0)));
         }
         assert_eq!(marks.latest(99).hard, PurgeEpoch(3), "three of five were folded");
         assert_eq!(marks.latest(5).hard, PurgeEpoch(5));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::disk::Recalled;
-use super::tally::Fate;
+use super::tally::PageFate;
 use super::{Cache, PackedPage, Page, SliceSet, StoredBody};
 use crate::route::PageKey;
 
@@ -12,7 +12,7 @@ impl Cache {
     pub async fn recall(&self, key: &PageKey) -> Option<Page> {
         let disk = self.disk.as_ref()?;
         let Ok(recalled) = disk.read(key.hash)?.await else {
-            self.tally.remember(key.hash, Fate::Lost);
+            self.tally.remember(key.hash, PageFate::Lost);
             return None;
         };
         let Recalled::Page(objects) = recalled else { return None };
@@ -29,11 +29,11 @@ impl Cache {
         let ours = objects.into_iter().filter(|object| object.is_of(key)).map(Arc::new);
         let valid: Vec<_> = ours.filter_map(|object| self.still_valid(key, object)).collect();
         let Some(page) = PackedPage::new(valid) else {
-            self.tally.remember(key.hash, Fate::Purged);
+            self.tally.remember(key.hash, PageFate::Purged);
             return None;
         };
         // It was asked for before. Where memory has no room for it all the same, it is given once.
-        self.tally.remember(key.hash, Fate::Evicted);
+        self.tally.remember(key.hash, PageFate::Evicted);
         let _ = self.memory.put_page(key.hash, page.clone());
         Some(Page { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() })
     }
@@ -56,7 +56,7 @@ impl Cache {
         let Recalled::Slice(body) = self.disk.as_ref()?.read(slot)?.await.ok()? else { return None };
         let range = set.range(index);
         let body = Arc::new(body);
-        self.tally.remember(slot, Fate::Evicted);
+        self.tally.remember(slot, PageFate::Evicted);
         let _ = self.memory.put_slice(slot, body.clone());
         (body.length == range.end - range.start).then_some(body)
     }

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use super::memory::Memory;
+use super::memory::CacheMemory;
 
 /// Memory for a body that is still coming, or waits for its readers. It counts against the budget, and what is stored makes room. Dropping it gives it back: do so before the body is stored.
 pub struct Reservation {
-    memory: Arc<Memory>,
+    memory: Arc<CacheMemory>,
     bytes: u64,
 }
 
 impl Reservation {
-    pub(super) fn new(memory: Arc<Memory>, bytes: u64) -> Option<Self> {
+    pub(super) fn new(memory: Arc<CacheMemory>, bytes: u64) -> Option<Self> {
         // Not made where there is none: dropping it would give back what it never had.
         if memory.reserve(0, bytes) { Some(Self { memory, bytes }) } else { None }
     }

@@ -6,16 +6,16 @@ const KEPT_SHARE: u64 = 16;
 
 /// What each of both kinds may take, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Shares {
+pub(super) struct MemoryShares {
     pub(super) small: u64,
     pub(super) large: u64,
 }
 
 /// Shares `total` out, of which small pages take `small` now, and bodies under way `others`. Small pages come first, so that files passing by cost them nothing. What is large gets all that
 /// they leave, and has a share of its own, in which the popular stays.
-pub(super) fn shares(total: u64, small: u64, others: u64) -> Shares {
+pub(super) fn shares(total: u64, small: u64, others: u64) -> MemoryShares {
     let kept = total / KEPT_SHARE;
-    Shares { small: total.saturating_sub(others.max(kept)), large: kept.max(total.saturating_sub(small)).saturating_sub(others) }
+    MemoryShares { small: total.saturating_sub(others.max(kept)), large: kept.max(total.saturating_sub(small)).saturating_sub(others) }
 }
 
 #[cfg(test)]
@@ -35,7 +35,7 @@ mod tests {
             ((800, 750, 200), (600, 0)),
         ];
         for ((total, small, others), (small_max, large_max)) in cases {
-            assert_eq!(shares(total, small, others), Shares { small: small_max, large: large_max }, "{small} {others}");
+            assert_eq!(shares(total, small, others), MemoryShares { small: small_max, large: large_max }, "{small} {others}");
         }
     }
 

@@ -40,7 +40,7 @@ pub struct Evictions {
 
 /// What became of a page that is not there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum PageFate {
     /// It was asked for: not let in, or forgotten after an unsafe request.
     Asked = 1,
     Purged = 2,
@@ -50,7 +50,7 @@ pub(super) enum Fate {
 }
 
 /// Counts, and what became of pages.
-pub(super) struct Tally {
+pub(super) struct CacheTally {
     /// The latest time that anybody told.
     now: AtomicU64,
     for_room: AtomicU64,
@@ -61,7 +61,7 @@ pub(super) struct Tally {
     fates: PageNotes,
 }
 
-impl Tally {
+impl CacheTally {
     /// `fates_bytes`: what the memory of what became of pages may take.
     pub(super) fn new(fates_bytes: u64) -> Self {
         Self {
@@ -94,7 +94,7 @@ impl Tally {
             self.ages[class].fetch_add(1, Ordering::Relaxed);
         }
         self.for_room.fetch_add(objects.len() as u64, Ordering::Relaxed);
-        self.remember(hash, Fate::Evicted);
+        self.remember(hash, PageFate::Evicted);
     }
 
     /// So many answers were of no use any more.
@@ -113,7 +113,7 @@ impl Tally {
     }
 
     /// Remembers what became of a page.
-    pub(super) fn remember(&self, hash: u128, fate: Fate) {
+    pub(super) fn remember(&self, hash: u128, fate: PageFate) {
         let until = WallMicros(self.now().0.saturating_add(REMEMBERED.as_micros() as u64));
         self.fates.set(hash, fate as u8, until);
     }
@@ -126,9 +126,9 @@ impl Tally {
     /// Why a page is not there.
     pub(super) fn absence(&self, hash: u128) -> ForwardReason {
         match self.fates.get(hash, self.now()).map(|(fate, _)| fate) {
-            Some(fate) if fate == Fate::Purged as u8 => ForwardReason::Purged,
-            Some(fate) if fate == Fate::Evicted as u8 => ForwardReason::Evicted,
-            Some(fate) if fate == Fate::Lost as u8 => ForwardReason::Restarted,
+            Some(fate) if fate == PageFate::Purged as u8 => ForwardReason::Purged,
+            Some(fate) if fate == PageFate::Evicted as u8 => ForwardReason::Evicted,
+            Some(fate) if fate == PageFate::Lost as u8 => ForwardReason::Restarted,
             _ => ForwardReason::UriMiss,
         }
     }

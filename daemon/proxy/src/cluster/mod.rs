@@ -47,7 +47,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cache::Cache;
 use crate::planted::PlantedBug;
 use journal::{PurgeJournal, PurgeVector};
-use receipt::Confirmation;
+use receipt::PurgeConfirmation;
 use wire::{CacheCall, PurgeEntry};
 
 pub use peers::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
@@ -90,7 +90,7 @@ struct SyncState {
     /// Up to which of the purges taken here each cache has confirmed.
     confirmed: BTreeMap<NodeId, u64>,
     /// Who waits for the confirmations of a purge, by its number. Each cache sends one.
-    waiting: BTreeMap<u64, mpsc::UnboundedSender<Confirmation>>,
+    waiting: BTreeMap<u64, mpsc::UnboundedSender<PurgeConfirmation>>,
 }
 
 /// What is known of another member.

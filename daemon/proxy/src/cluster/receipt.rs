@@ -49,7 +49,7 @@ pub struct PurgeReceipt {
 
 /// A cache has applied a purge.
 #[derive(Debug, Clone)]
-pub(super) struct Confirmation {
+pub(super) struct PurgeConfirmation {
     node: NodeId,
     at: Instant,
     is_kept: bool,
@@ -64,8 +64,8 @@ pub struct PurgeProgress {
     epoch: PurgeEpoch,
     taken: Instant,
     caches: Vec<CacheMember>,
-    coming: mpsc::UnboundedReceiver<Confirmation>,
-    confirmations: BTreeMap<NodeId, Confirmation>,
+    coming: mpsc::UnboundedReceiver<PurgeConfirmation>,
+    confirmations: BTreeMap<NodeId, PurgeConfirmation>,
 }
 
 impl CacheCluster {
@@ -89,7 +89,7 @@ impl CacheCluster {
             return;
         }
         let leases = report.leases.iter().map(|(holder, left)| (*holder, end_of(*left))).collect();
-        let confirmation = Confirmation { node, at: Instant::now(), is_kept: report.is_kept, leases };
+        let confirmation = PurgeConfirmation { node, at: Instant::now(), is_kept: report.is_kept, leases };
         for (_, waiter) in state.waiting.range(std::mem::replace(before, through) + 1..=through) {
             // A waiter takes itself off the list before it goes.
             drop(waiter.send(confirmation.clone()));

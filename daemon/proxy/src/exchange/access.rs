@@ -12,11 +12,11 @@ use isochrone_config::Isolation;
 use metrics::counter;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::Inner;
-use super::cached::Noted;
-use super::notes::Notes;
+use super::ProxyInner;
+use super::cached::NotedAnswer;
+use super::notes::AnswerNotes;
 use super::outcome::AnsweredBy;
-use super::quest::Quest;
+use super::quest::FillErrand;
 use super::rate::RateTable;
 use crate::cluster::CacheCluster;
 use crate::route::{AddressSet, Errand, Origin};
@@ -24,9 +24,9 @@ use crate::route::{AddressSet, Errand, Origin};
 /// The sets of the cluster that origins deny, by name: their members, and the addresses among those.
 pub(super) type DeniedSets = ArcSwap<BTreeMap<String, Arc<(Vec<Bytes>, AddressSet)>>>;
 
-impl Inner {
+impl ProxyInner {
     /// The refusal of a client that is denied, or beyond its rate.
-    pub(super) fn turn_away(&self, errand: &Errand) -> Option<Noted> {
+    pub(super) fn turn_away(&self, errand: &Errand) -> Option<NotedAnswer> {
         if self.denies(&errand.origin, errand.client) {
             return Some(refusal(errand, StatusCode::FORBIDDEN, "denied", "This site does not serve your address."));
         }
@@ -52,7 +52,7 @@ impl Inner {
     }
 
     /// Answers by way of the cache, and as the origin's `isolation` says where purges may have been missed (U4).
-    pub(super) async fn answer_in_touch(self: &Arc<Self>, quest: Arc<Quest>) -> Noted {
+    pub(super) async fn answer_in_touch(self: &Arc<Self>, quest: Arc<FillErrand>) -> NotedAnswer {
         let is_isolated = match self.cluster.get() {
             Some(cluster) => cluster.stays_isolated().await,
             None => false,
@@ -107,6 +107,6 @@ fn rated_client(errand: &Errand) -> u64 {
     xxh3_64_with_seed(&address.to_le_bytes(), xxh3_64(errand.origin.name.as_bytes()) ^ rule.map_or(0, |place| place as u64 + 1))
 }
 
-fn refusal(errand: &Errand, status: StatusCode, detail: &'static str, explanation: &str) -> Noted {
-    (errand.fail(status, explanation), Notes { detail: Some(detail), ..Notes::of(AnsweredBy::Daemon) })
+fn refusal(errand: &Errand, status: StatusCode, detail: &'static str, explanation: &str) -> NotedAnswer {
+    (errand.fail(status, explanation), AnswerNotes { detail: Some(detail), ..AnswerNotes::of(AnsweredBy::Daemon) })
 }

@@ -12,12 +12,12 @@ use isochrone_freshness::{
 };
 use isochrone_ident::WallMicros;
 
-use super::Inner;
+use super::ProxyInner;
 use super::failure::{OriginFailure, is_failure};
-use super::fill::{Arrival, FillBody, FillHead, FillLead, FillReader, ReadRange};
-use super::keep::{Departure, Held};
-use super::quest::Quest;
-use super::slices::{Progress, SLICED_FROM_BYTES, SlicedFile};
+use super::fill::{ArrivingAnswer, FillBody, FillHead, FillLead, FillReader, ReadRange};
+use super::keep::{HeldAnswers, RequestDeparture};
+use super::quest::FillErrand;
+use super::slices::{SLICED_FROM_BYTES, SliceProgress, SlicedFile};
 use crate::body::ResponseBody;
 use crate::cache::{Content, Object, SLICE_BYTES, SliceSet, StoredBody, Tag, has_too_many_tags, joined_tags, take_tags};
 use crate::cluster::wire::HomeCopy;
@@ -28,11 +28,11 @@ use crate::upstream::{Fetched, Try};
 const REQUESTS_MAX: usize = 3;
 
 /// What came of asking the origin.
-pub(crate) enum Reply {
+pub(crate) enum OriginReply {
     /// An answer that is being stored. The reader holds its beginning.
-    Arrived(Arc<Arrival>, FillReader),
+    Arrived(Arc<ArrivingAnswer>, FillReader),
     /// A large file, whose slices come as they are asked for.
-    Sliced(Arc<Object>, Option<Progress>),
+    Sliced(Arc<Object>, Option<SliceProgress>),
     /// What is stored still holds.
     Valid(Arc<Object>),
     /// An answer for its asker alone, and why it is not stored.
@@ -42,8 +42,8 @@ pub(crate) enum Reply {
 }
 
 /// What came of asking the origin, and what belongs to the asker alone.
-pub(crate) struct Replied {
-    pub(crate) reply: Reply,
+pub(crate) struct NotedReply {
+    pub(crate) reply: OriginReply,
     /// Fields that nobody else gets: cookies, and what `no-cache` and `private` name.
     pub(crate) own_fields: HeaderMap,
     pub(crate) tries: Vec<Try>,
@@ -51,7 +51,7 @@ pub(crate) struct Replied {
 
 /// Who asks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum OriginAsker {
     /// A visitor who waits for the answer.
     Visitor,
     /// Nobody: a stale answer was given already.
@@ -60,15 +60,15 @@ pub(crate) enum Asker {
 
 /// A question to the origin: for which request, what is held already, and who asks.
 #[derive(Clone, Copy)]
-pub(crate) struct Question<'a> {
-    pub(crate) quest: &'a Arc<Quest>,
-    pub(crate) held: &'a Held,
-    pub(crate) asker: Asker,
+pub(crate) struct OriginQuestion<'a> {
+    pub(crate) quest: &'a Arc<FillErrand>,
+    pub(crate) held: &'a HeldAnswers,
+    pub(crate) asker: OriginAsker,
 }
 
 /// What is asked of the origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum WantedAnswer {
     /// The whole page, unless one that is held still holds.
     Whole,
     /// The same, but only one slice of it: it is a large file, or may be.
@@ -80,18 +80,18 @@ enum Wanted {
 }
 
 /// What an answer leads to.
-enum Judgement {
-    Done(Reply, HeaderMap),
+enum AnswerJudgement {
+    Done(OriginReply, HeaderMap),
     /// Another request is the right one.
-    Again(Wanted),
+    Again(WantedAnswer),
 }
 
 /// An answer's times, and what had happened when it was asked for.
 #[derive(Debug, Clone, Copy)]
-struct Times {
+struct AnswerTimes {
     requested: WallMicros,
     received: WallMicros,
-    departure: Departure,
+    departure: RequestDeparture,
     /// Whether a home daemon gave it, which has received it from the origin already.
     is_from_home: bool,
 }
@@ -101,18 +101,18 @@ pub(crate) fn candidates(held: &[Arc<Object>]) -> Vec<Candidate<'_>> {
     held.iter().map(|object| Candidate { asked_fields: &object.asked_fields, fields: &object.fields, stored: &object.stored }).collect()
 }
 
-impl Inner {
+impl ProxyInner {
     /// Asks the origin for a page, or whether one of those that are held still holds. Whoever waits for the lead is told.
-    pub(crate) async fn ask(self: &Arc<Self>, question: Question<'_>, mut lead: Option<FillLead>) -> Replied {
+    pub(crate) async fn ask(self: &Arc<Self>, question: OriginQuestion<'_>, mut lead: Option<FillLead>) -> NotedReply {
         let mut tries = Vec::new();
-        let (mut reply, mut own_fields) = (Reply::Failed(OriginFailure::Status(StatusCode::BAD_GATEWAY)), HeaderMap::new());
+        let (mut reply, mut own_fields) = (OriginReply::Failed(OriginFailure::Status(StatusCode::BAD_GATEWAY)), HeaderMap::new());
         let mut wanted = self.wanted(&question);
         for _ in 0..REQUESTS_MAX {
             let (judgement, more) = self.send(&question, wanted, &mut lead).await;
             tries.extend(more);
             match judgement {
-                Judgement::Again(other) => wanted = other,
-                Judgement::Done(done, own) => {
+                AnswerJudgement::Again(other) => wanted = other,
+                AnswerJudgement::Done(done, own) => {
                     (reply, own_fields) = (done, own);
                     break;
                 }
@@ -121,57 +121,62 @@ impl Inner {
         if !question.held.is_empty() {
             let page = question.quest.errand.key.hash;
             match &reply {
-                Reply::Failed(failure) => self.pauses.failed(page, failure.clone()),
+                OriginReply::Failed(failure) => self.pauses.failed(page, failure.clone()),
                 _ => self.pauses.succeeded(page),
             }
         }
         if let Some(lead) = lead {
             lead.tell(match &reply {
-                Reply::Valid(object) | Reply::Sliced(object, _) if is_shared(&object.stored) => FillHead::Valid(object.clone()),
-                Reply::Failed(failure) => FillHead::Failed(failure.clone()),
+                OriginReply::Valid(object) | OriginReply::Sliced(object, _) if is_shared(&object.stored) => FillHead::Valid(object.clone()),
+                OriginReply::Failed(failure) => FillHead::Failed(failure.clone()),
                 _ => FillHead::Alone,
             });
         }
-        Replied { reply, own_fields, tries }
+        NotedReply { reply, own_fields, tries }
     }
 
-    fn wanted(&self, question: &Question<'_>) -> Wanted {
+    fn wanted(&self, question: &OriginQuestion<'_>) -> WantedAnswer {
         let (quest, held) = (question.quest, question.held);
         let start = quest.range_start().unwrap_or_default();
         let is_sliced = held.iter().any(|object| matches!(object.body.content, Content::Slices(_)));
         let is_known_as_private = || self.cache.marker(&quest.errand.key, (self.wall)()).is_some();
         if is_sliced || (held.is_empty() && start >= SLICE_BYTES) {
-            Wanted::Slice(start / SLICE_BYTES)
+            WantedAnswer::Slice(start / SLICE_BYTES)
         } else if held.is_empty() && is_known_as_private() {
-            Wanted::AsAsked
+            WantedAnswer::AsAsked
         } else {
-            Wanted::Whole
+            WantedAnswer::Whole
         }
     }
 
     /// Sends one request. The lead is gone afterwards where an answer arrives: its body's end is the fill's.
-    async fn send(self: &Arc<Self>, question: &Question<'_>, wanted: Wanted, lead: &mut Option<FillLead>) -> (Judgement, Vec<Try>) {
+    async fn send(
+        self: &Arc<Self>,
+        question: &OriginQuestion<'_>,
+        wanted: WantedAnswer,
+        lead: &mut Option<FillLead>,
+    ) -> (AnswerJudgement, Vec<Try>) {
         let quest = question.quest;
         let (asked, sending) = match question.asker {
-            Asker::Visitor => (quest.asked(), quest.sending()),
-            Asker::Background => (quest.asked_whole(), quest.sending_behind()),
+            OriginAsker::Visitor => (quest.asked(), quest.sending()),
+            OriginAsker::Background => (quest.asked_whole(), quest.sending_behind()),
         };
         let conditions = || validation_fields(&asked, &candidates(question.held));
         let request = match wanted {
-            Wanted::Whole => quest.request(conditions()),
-            Wanted::Slice(index) => {
+            WantedAnswer::Whole => quest.request(conditions()),
+            WantedAnswer::Slice(index) => {
                 let mut request = quest.request_part(&(index * SLICE_BYTES..(index + 1) * SLICE_BYTES));
                 request.headers_mut().extend(conditions());
                 request
             }
-            Wanted::Anew => quest.request(HeaderMap::new()),
-            Wanted::AsAsked => quest.request_in_private(),
+            WantedAnswer::Anew => quest.request(HeaderMap::new()),
+            WantedAnswer::AsAsked => quest.request_in_private(),
         };
         let departure = self.departure(&quest.errand.key);
         let (request, upload) = request.into_parts();
-        let is_refresh = question.asker == Asker::Background || quest.role.is_refresh;
+        let is_refresh = question.asker == OriginAsker::Background || quest.role.is_refresh;
         // What nobody else may wait for is nothing for a home either.
-        let from_home = match wanted == Wanted::Whole && lead.is_some() && self.cluster.get().is_some() {
+        let from_home = match wanted == WantedAnswer::Whole && lead.is_some() && self.cluster.get().is_some() {
             true => Box::pin(self.ask_home(quest, &request, 0, is_refresh)).await,
             false => None,
         };
@@ -186,30 +191,30 @@ impl Inner {
         };
         match fetched {
             Ok(Fetched { response, tries }) => {
-                let times = Times { requested, received: (self.wall)(), departure, is_from_home };
+                let times = AnswerTimes { requested, received: (self.wall)(), departure, is_from_home };
                 (self.judge(question, wanted, times, response, lead), tries)
             }
-            Err(failure) => (Judgement::plain(Reply::Failed(OriginFailure::NoAnswer(failure.error))), failure.tries),
+            Err(failure) => (AnswerJudgement::plain(OriginReply::Failed(OriginFailure::NoAnswer(failure.error))), failure.tries),
         }
     }
 
     fn judge(
         self: &Arc<Self>,
-        question: &Question<'_>,
-        wanted: Wanted,
-        times: Times,
+        question: &OriginQuestion<'_>,
+        wanted: WantedAnswer,
+        times: AnswerTimes,
         response: Response<ResponseBody>,
         lead: &mut Option<FillLead>,
-    ) -> Judgement {
+    ) -> AnswerJudgement {
         let (quest, held) = (question.quest, question.held);
         let (mut head, body) = response.into_parts();
         let failure = OriginFailure::Status(head.status);
         let is_covered = match question.asker {
-            Asker::Background => head.status.is_server_error(),
-            Asker::Visitor => is_failure(head.status) && self.covering(quest, held, &failure, times.received).is_some(),
+            OriginAsker::Background => head.status.is_server_error(),
+            OriginAsker::Visitor => is_failure(head.status) && self.covering(quest, held, &failure, times.received).is_some(),
         };
         if is_covered {
-            return Judgement::plain(Reply::Failed(failure));
+            return AnswerJudgement::plain(OriginReply::Failed(failure));
         }
         if !times.is_from_home {
             quest.errand.receive(&mut head);
@@ -218,18 +223,18 @@ impl Inner {
         let own_fields = || asker_fields(&answered, &quest.errand.policy.freshness);
         if head.status == StatusCode::NOT_MODIFIED {
             return match confirmed(&quest.asked(), &candidates(held), &answered) {
-                Confirmed::Stored(index) => Judgement::Done(
-                    Reply::Valid(self.renew(quest, &held[index], held.since, &answered, head.extensions.get())),
+                Confirmed::Stored(index) => AnswerJudgement::Done(
+                    OriginReply::Valid(self.renew(quest, &held[index], held.since, &answered, head.extensions.get())),
                     own_fields(),
                 ),
-                Confirmed::Client => Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), None)),
-                Confirmed::Nothing if wanted == Wanted::AsAsked => {
-                    Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), None))
+                Confirmed::Client => AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), None)),
+                Confirmed::Nothing if wanted == WantedAnswer::AsAsked => {
+                    AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), None))
                 }
-                Confirmed::Nothing => Judgement::Again(Wanted::Anew),
+                Confirmed::Nothing => AnswerJudgement::Again(WantedAnswer::Anew),
             };
         }
-        if let Wanted::Slice(index) = wanted
+        if let WantedAnswer::Slice(index) = wanted
             && matches!(head.status, StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE)
         {
             return self.judge_slice(quest, index, times, head, body);
@@ -237,24 +242,24 @@ impl Inner {
         let length = body.size_hint().exact();
         match storable(quest, &answered, length) {
             // It was asked for in an encoding of the visitor's choice, under which no other request would find it. The next one is asked for everybody.
-            Ok(_) if wanted == Wanted::AsAsked && head.headers.contains_key(CONTENT_ENCODING) => {
+            Ok(_) if wanted == WantedAnswer::AsAsked && head.headers.contains_key(CONTENT_ENCODING) => {
                 self.cache.mark(&quest.errand.key, NotStored::MinUses, times.received, Duration::ZERO);
-                Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), None))
+                AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), None))
             }
             Ok(stored) => {
                 let own_fields = own_fields();
                 head.headers = stored_fields(&answered, &quest.errand.policy.freshness);
-                Judgement::Done(self.take_answer(quest, times.departure, stored, head, body, lead), own_fields)
+                AnswerJudgement::Done(self.take_answer(quest, times.departure, stored, head, body, lead), own_fields)
             }
             Err(reason) => {
                 self.note_not_stored(quest, reason, times.received);
                 if !held.is_empty() && supersedes(reason, head.status) {
                     self.forget(&quest.errand.key);
                 }
-                if head.status == StatusCode::OK && quest.has_range() && wanted != Wanted::AsAsked {
-                    return Judgement::Again(Wanted::AsAsked);
+                if head.status == StatusCode::OK && quest.has_range() && wanted != WantedAnswer::AsAsked {
+                    return AnswerJudgement::Again(WantedAnswer::AsAsked);
                 }
-                Judgement::plain(Reply::Private(Box::new(Response::from_parts(head, body)), Some(reason)))
+                AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), Some(reason)))
             }
         }
     }
@@ -262,13 +267,13 @@ impl Inner {
     /// Begins to store a whole answer: in one, or in slices.
     fn take_answer(
         self: &Arc<Self>,
-        quest: &Arc<Quest>,
-        departure: Departure,
+        quest: &Arc<FillErrand>,
+        departure: RequestDeparture,
         mut stored: Stored,
         head: response::Parts,
         body: ResponseBody,
         lead: &mut Option<FillLead>,
-    ) -> Reply {
+    ) -> OriginReply {
         if let Some(copy) = head.extensions.get::<HomeCopy>() {
             copy.date(&mut stored);
         }
@@ -278,23 +283,23 @@ impl Inner {
         let object = self.keep_sliced(quest, departure, stored, head, file.set);
         if self.shares_slices(quest) {
             self.take_slice(file, 0, body);
-            return Reply::Sliced(object, None);
+            return OriginReply::Sliced(object, None);
         }
-        Reply::Sliced(object, Some(self.begin_feed(file, body)))
+        OriginReply::Sliced(object, Some(self.begin_feed(file, body)))
     }
 
     /// Judges the answer to a request for one slice. What is no large file is asked for as a whole.
     fn judge_slice(
         self: &Arc<Self>,
-        quest: &Arc<Quest>,
+        quest: &Arc<FillErrand>,
         index: u64,
-        times: Times,
+        times: AnswerTimes,
         mut head: response::Parts,
         body: ResponseBody,
-    ) -> Judgement {
+    ) -> AnswerJudgement {
         let complete = head.headers.get(CONTENT_RANGE).and_then(|range| range.to_str().ok()?.rsplit_once('/')?.1.parse().ok());
         if head.status != StatusCode::PARTIAL_CONTENT {
-            return Judgement::Again(Wanted::Anew);
+            return AnswerJudgement::Again(WantedAnswer::Anew);
         }
         // What is stored is the whole file, of which this is a part.
         head.status = StatusCode::OK;
@@ -304,20 +309,27 @@ impl Inner {
         match storable(quest, &answered, complete) {
             Err(reason) => {
                 self.note_not_stored(quest, reason, times.received);
-                Judgement::Again(Wanted::AsAsked)
+                AnswerJudgement::Again(WantedAnswer::AsAsked)
             }
             Ok(stored) => {
                 head.headers = stored_fields(&answered, &quest.errand.policy.freshness);
-                let Some(file) = sliced(quest, &head, complete, times.departure) else { return Judgement::Again(Wanted::Anew) };
+                let Some(file) = sliced(quest, &head, complete, times.departure) else { return AnswerJudgement::Again(WantedAnswer::Anew) };
                 let object = self.keep_sliced(quest, times.departure, stored, head, file.set);
                 self.take_slice(file, index, body);
-                Judgement::plain(Reply::Sliced(object, None))
+                AnswerJudgement::plain(OriginReply::Sliced(object, None))
             }
         }
     }
 
     /// The stored answer with its fields and its lifetime renewed by a 304. Where other requests had brought it, it is this one's as well from now on.
-    fn renew(&self, quest: &Quest, object: &Object, since: Departure, answered: &Answered<'_>, copy: Option<&HomeCopy>) -> Arc<Object> {
+    fn renew(
+        &self,
+        quest: &FillErrand,
+        object: &Object,
+        since: RequestDeparture,
+        answered: &Answered<'_>,
+        copy: Option<&HomeCopy>,
+    ) -> Arc<Object> {
         let mut fields = object.fields.clone();
         let mut stored = refresh(&quest.asked_whole(), &mut fields, answered, &object.stored, &quest.errand.policy.freshness);
         let asked_fields = selecting_fields(quest.whole_fields(), &stored.vary);
@@ -331,7 +343,14 @@ impl Inner {
         self.keep_object(quest, Object { fields, asked_fields, stored, tags, epoch, ..object.clone() }, since)
     }
 
-    fn keep_sliced(&self, quest: &Quest, departure: Departure, stored: Stored, mut head: response::Parts, set: SliceSet) -> Arc<Object> {
+    fn keep_sliced(
+        &self,
+        quest: &FillErrand,
+        departure: RequestDeparture,
+        stored: Stored,
+        mut head: response::Parts,
+        set: SliceSet,
+    ) -> Arc<Object> {
         let tags = tags_of(&mut head.headers, head.extensions.get());
         let asked_fields = selecting_fields(quest.whole_fields(), &stored.vary);
         let (body, origin) = (StoredBody::sliced(set), quest.errand.origin.id);
@@ -340,21 +359,21 @@ impl Inner {
     }
 
     /// Stores an object. Where a purge has overtaken it, or there is no room, it is still right for those who asked before.
-    fn keep_object(&self, quest: &Quest, object: Object, departure: Departure) -> Arc<Object> {
+    fn keep_object(&self, quest: &FillErrand, object: Object, departure: RequestDeparture) -> Arc<Object> {
         self.store(&quest.errand.key, object.clone(), departure).unwrap_or_else(|_| Arc::new(object))
     }
 
     pub(crate) fn arrive(
         self: &Arc<Self>,
-        quest: &Arc<Quest>,
-        departure: Departure,
+        quest: &Arc<FillErrand>,
+        departure: RequestDeparture,
         stored: Stored,
         mut head: response::Parts,
         body: ResponseBody,
         lead: Option<FillLead>,
-    ) -> Reply {
+    ) -> OriginReply {
         let tags = tags_of(&mut head.headers, head.extensions.get());
-        let arrival = Arc::new(Arrival {
+        let arrival = Arc::new(ArrivingAnswer {
             status: head.status,
             fields: head.headers,
             asked_fields: selecting_fields(quest.whole_fields(), &stored.vary),
@@ -370,11 +389,11 @@ impl Inner {
             lead.tell(if is_shared(&arrival.stored) { FillHead::Arrived(arrival.clone()) } else { FillHead::Alone });
         }
         tokio::spawn(self.clone().pump(quest.clone(), arrival.clone(), body, lead));
-        Reply::Arrived(arrival, reader)
+        OriginReply::Arrived(arrival, reader)
     }
 
     /// Notes why a page was not stored, so that nobody queues for what is never shared.
-    pub(crate) fn note_not_stored(&self, quest: &Quest, reason: NotStored, now: WallMicros) {
+    pub(crate) fn note_not_stored(&self, quest: &FillErrand, reason: NotStored, now: WallMicros) {
         self.refused.note(quest.errand.key.hash, reason, now);
         let is_passing =
             matches!(reason, NotStored::Truncated | NotStored::Aborted | NotStored::Purged | NotStored::Memory | NotStored::MinUses);
@@ -384,14 +403,14 @@ impl Inner {
     }
 }
 
-impl Judgement {
+impl AnswerJudgement {
     /// Of an answer whose fields are all for everybody, or all its own.
-    fn plain(reply: Reply) -> Self {
+    fn plain(reply: OriginReply) -> Self {
         Self::Done(reply, HeaderMap::new())
     }
 }
 
-impl Times {
+impl AnswerTimes {
     fn answered(self, head: &response::Parts) -> Answered<'_> {
         Answered { status: head.status, fields: &head.headers, requested: self.requested, received: self.received }
     }
@@ -409,7 +428,7 @@ fn tags_of(fields: &mut HeaderMap, copy: Option<&HomeCopy>) -> Arc<[Tag]> {
     copy.map_or_else(|| take_tags(fields), |copy| copy.tags.clone())
 }
 
-fn storable(quest: &Quest, answered: &Answered<'_>, length: Option<u64>) -> Result<Stored, NotStored> {
+fn storable(quest: &FillErrand, answered: &Answered<'_>, length: Option<u64>) -> Result<Stored, NotStored> {
     let policy = &quest.errand.policy;
     let stored = storing(&quest.asked_whole(), answered, &policy.freshness)?;
     if length.is_some_and(|length| length > policy.object_bytes) || has_too_many_tags(answered.fields) {
@@ -421,7 +440,7 @@ fn storable(quest: &Quest, answered: &Answered<'_>, length: Option<u64>) -> Resu
 }
 
 /// The file that an answer is about, where it is large, and the origin gives parts of it.
-fn sliced(quest: &Arc<Quest>, head: &response::Parts, length: Option<u64>, departure: Departure) -> Option<SlicedFile> {
+fn sliced(quest: &Arc<FillErrand>, head: &response::Parts, length: Option<u64>, departure: RequestDeparture) -> Option<SlicedFile> {
     let length = length.filter(|length| *length >= SLICED_FROM_BYTES && head.status == StatusCode::OK)?;
     let tag = head.headers.get(ETAG)?.clone();
     let gives_parts = head.headers.get(ACCEPT_RANGES).is_some_and(|unit| unit.as_bytes().eq_ignore_ascii_case(b"bytes"));

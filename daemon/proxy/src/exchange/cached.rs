@@ -14,14 +14,14 @@ use http::{Method, Response, StatusCode};
 use isochrone_freshness::{Choice, ForwardReason, choose, selecting_fields};
 use tokio::sync::oneshot;
 
-use super::Inner;
-use super::ask::{Asker, Question, Replied, Reply, candidates, is_shared};
+use super::ProxyInner;
+use super::ask::{NotedReply, OriginAsker, OriginQuestion, OriginReply, candidates, is_shared};
 use super::failure::OriginFailure;
 use super::fill::{FillHead, FillLead, FillPlace, FillWait};
-use super::keep::Held;
-use super::notes::{Notes, ttl};
+use super::keep::HeldAnswers;
+use super::notes::{AnswerNotes, ttl};
 use super::outcome::AnsweredBy;
-use super::quest::Quest;
+use super::quest::FillErrand;
 use super::refresh::is_near_its_end;
 use crate::body::ResponseBody;
 use crate::cache::{Object, PurgeEpoch, Tag};
@@ -31,21 +31,21 @@ use crate::planted::PlantedBug;
 const ROUNDS_MAX: usize = 3;
 
 /// An answer and what is noted of it.
-pub(crate) type Noted = (Response<ResponseBody>, Notes);
+pub(crate) type NotedAnswer = (Response<ResponseBody>, AnswerNotes);
 
 /// What the cache says to a request.
-enum Look {
+enum CacheLookup {
     /// That one, with these notes.
-    Give(Arc<Object>, Notes),
+    Give(Arc<Object>, AnswerNotes),
     /// A refusal.
-    Refuse(Box<Noted>),
+    Refuse(Box<NotedAnswer>),
     /// The origin has to be asked.
     Ask(ForwardReason),
 }
 
-impl Inner {
+impl ProxyInner {
     /// Answers a GET or HEAD by way of the cache.
-    pub(crate) async fn answer_cached(self: &Arc<Self>, quest: Arc<Quest>) -> Noted {
+    pub(crate) async fn answer_cached(self: &Arc<Self>, quest: Arc<FillErrand>) -> NotedAnswer {
         let mut last_reason = ForwardReason::UriMiss;
         for _ in 0..ROUNDS_MAX {
             let held = self.recall(&quest.errand.key).await;
@@ -55,12 +55,12 @@ impl Inner {
                 continue;
             }
             let reason = match self.look(&quest, &held) {
-                Look::Refuse(noted) => return *noted,
-                Look::Give(object, notes) => match self.give(&quest, &object, notes).await {
+                CacheLookup::Refuse(noted) => return *noted,
+                CacheLookup::Give(object, notes) => match self.give(&quest, &object, notes).await {
                     Some(noted) => return noted,
                     None => continue,
                 },
-                Look::Ask(reason) => reason,
+                CacheLookup::Ask(reason) => reason,
             };
             last_reason = reason;
             if let Some(noted) = self.stand_in_while_paused(&quest, &held) {
@@ -80,48 +80,51 @@ impl Inner {
         self.ask_alone(&quest, &held, last_reason).await
     }
 
-    fn look(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held) -> Look {
+    fn look(self: &Arc<Self>, quest: &Arc<FillErrand>, held: &HeldAnswers) -> CacheLookup {
         let now = (self.wall)();
         match choose(&quest.asked(), &candidates(held), now, &quest.errand.policy.freshness) {
             Choice::Reuse { index, refresh, .. } => {
                 let object = &held[index];
                 // Another daemon has stale answers of its own to give.
                 if quest.role.is_for_daemon && (refresh || quest.role.is_refresh && is_near_its_end(&object.stored, now)) {
-                    return Look::Ask(ForwardReason::Stale);
+                    return CacheLookup::Ask(ForwardReason::Stale);
                 }
-                let mut notes = Notes { ttl: Some(ttl(&object.stored, now)), ..Notes::of(AnsweredBy::Hit) };
+                let mut notes = AnswerNotes { ttl: Some(ttl(&object.stored, now)), ..AnswerNotes::of(AnsweredBy::Hit) };
                 if refresh {
                     (notes.answered_by, notes.detail) = (AnsweredBy::Updating, Some("updating"));
                 }
                 if refresh || self.is_hot(quest, &object.stored, now) {
                     self.refresh_behind(quest, held);
                 }
-                Look::Give(object.clone(), notes)
+                CacheLookup::Give(object.clone(), notes)
             }
-            Choice::Validate { reason, .. } => Look::Ask(reason),
-            Choice::Fetch(ForwardReason::UriMiss) => Look::Ask(self.cache.absence(&quest.errand.key)),
-            Choice::Fetch(reason) => Look::Ask(reason),
+            Choice::Validate { reason, .. } => CacheLookup::Ask(reason),
+            Choice::Fetch(ForwardReason::UriMiss) => CacheLookup::Ask(self.cache.absence(&quest.errand.key)),
+            Choice::Fetch(reason) => CacheLookup::Ask(reason),
             Choice::OnlyIfCached => {
                 let response = quest.errand.fail(StatusCode::GATEWAY_TIMEOUT, "The request wants a stored answer, and there is none.");
-                Look::Refuse(Box::new((response, Notes { detail: Some("only-if-cached"), ..Notes::of(AnsweredBy::Daemon) })))
+                CacheLookup::Refuse(Box::new((
+                    response,
+                    AnswerNotes { detail: Some("only-if-cached"), ..AnswerNotes::of(AnsweredBy::Daemon) },
+                )))
             }
         }
     }
 
     /// Whether others would only wait in vain for the answer: it is known as private, or as one that is asked for each time.
-    fn is_asked_alone(&self, quest: &Quest, held: &Held) -> bool {
+    fn is_asked_alone(&self, quest: &FillErrand, held: &HeldAnswers) -> bool {
         self.cache.marker(&quest.errand.key, (self.wall)()).is_some() || held.first().is_some_and(|object| !is_shared(&object.stored))
     }
 
     /// Asks for this visitor and nobody else.
-    async fn ask_alone(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason) -> Noted {
-        let question = Question { quest, held, asker: Asker::Visitor };
+    async fn ask_alone(self: &Arc<Self>, quest: &Arc<FillErrand>, held: &HeldAnswers, reason: ForwardReason) -> NotedAnswer {
+        let question = OriginQuestion { quest, held, asker: OriginAsker::Visitor };
         let replied = Box::pin(self.ask(question, None)).await;
         self.answer_reply(quest, held, reason, replied).await
     }
 
     /// Joins the fill of the page, or begins it. `None`: what came was not for this request.
-    async fn answer_together(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason) -> Option<Noted> {
+    async fn answer_together(self: &Arc<Self>, quest: &Arc<FillErrand>, held: &HeldAnswers, reason: ForwardReason) -> Option<NotedAnswer> {
         let vary = held.first().map_or(&[][..], |object| &object.stored.vary);
         let is_overtaken = |tags: &[Tag], epoch| self.is_overtaken(quest, held, tags, epoch);
         match self.fills.place(quest.errand.key.hash, quest.whole_fields(), vary, self.cache.epoch(), (self.wall)(), is_overtaken) {
@@ -130,7 +133,7 @@ impl Inner {
             FillPlace::Lead(lead) => {
                 // The fill before this one may have ended after the cache was looked at.
                 let held = &self.held(&quest.errand.key);
-                if let Look::Give(object, notes) = self.look(quest, held) {
+                if let CacheLookup::Give(object, notes) = self.look(quest, held) {
                     drop(lead);
                     return self.give(quest, &object, notes).await;
                 }
@@ -144,18 +147,24 @@ impl Inner {
     }
 
     /// Whether a purge that may have come before this request concerns an answer that was asked for under that epoch.
-    fn is_overtaken(&self, quest: &Quest, held: &Held, tags: &[Tag], epoch: PurgeEpoch) -> bool {
+    fn is_overtaken(&self, quest: &FillErrand, held: &HeldAnswers, tags: &[Tag], epoch: PurgeEpoch) -> bool {
         let is_older = epoch < held.since.epoch && !PlantedBug::JoinsOvertakenFill.is_planted();
         is_older && self.cache.is_overtaken(&quest.errand.key, quest.errand.origin.id, tags, epoch)
     }
 
-    async fn wait_for(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason, wait: FillWait) -> Option<Noted> {
+    async fn wait_for(
+        self: &Arc<Self>,
+        quest: &Arc<FillErrand>,
+        held: &HeldAnswers,
+        reason: ForwardReason,
+        wait: FillWait,
+    ) -> Option<NotedAnswer> {
         match wait.head().await {
             FillHead::Arrived(arrival) if self.is_overtaken(quest, held, &arrival.tags, arrival.departure.epoch) => None,
             FillHead::Valid(object) if self.is_overtaken(quest, held, &object.tags, object.epoch) => None,
             FillHead::Arrived(arrival) => {
                 let suits = arrival.suits(quest.whole_fields());
-                let notes = Notes { is_collapsed: true, ..Notes::forwarded(AnsweredBy::Miss, reason) };
+                let notes = AnswerNotes { is_collapsed: true, ..AnswerNotes::forwarded(AnsweredBy::Miss, reason) };
                 suits.then(|| self.give_arrival(quest, &arrival, None, notes)).flatten()
             }
             FillHead::Valid(object) => {
@@ -163,7 +172,7 @@ impl Inner {
                     return None;
                 }
                 let answered_by = if held.is_empty() { AnsweredBy::Miss } else { AnsweredBy::Revalidated };
-                self.give(quest, &object, Notes { is_collapsed: true, ..Notes::forwarded(answered_by, reason) }).await
+                self.give(quest, &object, AnswerNotes { is_collapsed: true, ..AnswerNotes::forwarded(answered_by, reason) }).await
             }
             FillHead::Failed(failure) => Some(self.fail(quest, held, &failure, reason, Vec::new())),
             FillHead::Alone | FillHead::Waiting => Some(self.ask_alone(quest, held, reason).await),
@@ -171,11 +180,11 @@ impl Inner {
     }
 
     /// Asks the origin in a task of its own, which goes on when the visitor leaves.
-    fn begin_fill(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, lead: FillLead) -> oneshot::Receiver<Replied> {
+    fn begin_fill(self: &Arc<Self>, quest: &Arc<FillErrand>, held: &HeldAnswers, lead: FillLead) -> oneshot::Receiver<NotedReply> {
         let (sender, receiver) = oneshot::channel();
         let (inner, quest, held) = (self.clone(), quest.clone(), held.clone());
         tokio::spawn(async move {
-            let question = Question { quest: &quest, held: &held, asker: Asker::Visitor };
+            let question = OriginQuestion { quest: &quest, held: &held, asker: OriginAsker::Visitor };
             // The visitor may have left, and its answer with it.
             drop(sender.send(Box::pin(inner.ask(question, Some(lead))).await));
         });
@@ -184,30 +193,30 @@ impl Inner {
 
     pub(crate) async fn answer_reply(
         self: &Arc<Self>,
-        quest: &Arc<Quest>,
+        quest: &Arc<FillErrand>,
         held: &[Arc<Object>],
         reason: ForwardReason,
-        replied: Replied,
-    ) -> Noted {
-        let Replied { reply, own_fields, tries } = replied;
-        let notes = Notes { own_fields, tries, ..Notes::forwarded(AnsweredBy::Miss, reason) };
+        replied: NotedReply,
+    ) -> NotedAnswer {
+        let NotedReply { reply, own_fields, tries } = replied;
+        let notes = AnswerNotes { own_fields, tries, ..AnswerNotes::forwarded(AnsweredBy::Miss, reason) };
         match reply {
-            Reply::Arrived(arrival, reader) => {
+            OriginReply::Arrived(arrival, reader) => {
                 match self.give_arrival(quest, &arrival, Some(reader), notes.clone()) {
                     Some(noted) => noted,
                     // A part that does not have what was asked for.
                     None => self.fail(quest, &[], &OriginFailure::Status(StatusCode::BAD_GATEWAY), reason, notes.tries),
                 }
             }
-            Reply::Sliced(object, progress) => {
-                let notes = Notes { is_stored: true, ..notes };
+            OriginReply::Sliced(object, progress) => {
+                let notes = AnswerNotes { is_stored: true, ..notes };
                 match Box::pin(self.give_sliced(quest, &object, notes.clone(), progress)).await {
                     Some(noted) => noted,
                     None => self.fail(quest, &[], &OriginFailure::Status(StatusCode::BAD_GATEWAY), reason, notes.tries),
                 }
             }
-            Reply::Valid(object) => {
-                let notes = Notes {
+            OriginReply::Valid(object) => {
+                let notes = AnswerNotes {
                     answered_by: AnsweredBy::Revalidated,
                     origin_status: Some(StatusCode::NOT_MODIFIED),
                     ttl: Some(ttl(&object.stored, (self.wall)())),
@@ -219,8 +228,8 @@ impl Inner {
                     None => self.fail(quest, &[], &OriginFailure::Status(StatusCode::BAD_GATEWAY), reason, notes.tries),
                 }
             }
-            Reply::Private(response, not_stored) => self.pass_on(quest, *response, Notes { not_stored, ..notes }),
-            Reply::Failed(failure) => self.fail(quest, held, &failure, reason, notes.tries),
+            OriginReply::Private(response, not_stored) => self.pass_on(quest, *response, AnswerNotes { not_stored, ..notes }),
+            OriginReply::Failed(failure) => self.fail(quest, held, &failure, reason, notes.tries),
         }
     }
 }

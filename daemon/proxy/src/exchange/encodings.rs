@@ -12,10 +12,10 @@ use isochrone_freshness::Asked;
 use isochrone_ident::{WallMicros, lock};
 use tokio::time::Instant;
 
-use super::Inner;
+use super::ProxyInner;
 use super::fill::ReadRange;
-use super::give::Given;
-use super::quest::Quest;
+use super::give::GivenHead;
+use super::quest::FillErrand;
 use crate::cache::{AcceptedEncodings, EncodedBody, Encoding, Object, StoredBody, is_compressible, vary_by_encoding};
 
 /// So many copies are made at a time; whoever comes later gets what there is.
@@ -67,15 +67,15 @@ pub(super) fn may_be_compressed(fields: &HeaderMap, length: Option<u64>) -> bool
     is_compressible(fields, &StoredBody::whole(Bytes::from_static(&SOME[..length])))
 }
 
-impl Inner {
+impl ProxyInner {
     /// A stored answer in the encoding that the visitor likes best, as far as it was made. `None`: only a part is stored, and not the one that is asked for.
     pub(super) fn give_encoded(
         self: &Arc<Self>,
-        quest: &Quest,
+        quest: &FillErrand,
         object: &Object,
         now: WallMicros,
     ) -> Option<(Response<Option<ReadRange>>, StoredBody)> {
-        let original = Given::of(object);
+        let original = GivenHead::of(object);
         if !quest.errand.policy.is_compressed || !is_compressible(&object.fields, &object.body) {
             return Some((original.give(&quest.asked(), now)?, object.body.clone()));
         }
@@ -100,13 +100,13 @@ impl Inner {
             && let Some(copy) = self.copy_for(quest, object, accepted)
         {
             let plain = Asked { fields: quest.whole_fields(), ..quest.asked() };
-            return Some((Given::of(&copy).give(&plain, now)?, copy.body));
+            return Some((GivenHead::of(&copy).give(&plain, now)?, copy.body));
         }
         Some((response, object.body.clone()))
     }
 
     /// The best copy that there is. A better one is made for those who come later.
-    fn copy_for(self: &Arc<Self>, quest: &Quest, object: &Object, accepted: AcceptedEncodings) -> Option<Object> {
+    fn copy_for(self: &Arc<Self>, quest: &FillErrand, object: &Object, accepted: AcceptedEncodings) -> Option<Object> {
         let best = accepted.best()?;
         object.encoded(best).or_else(|| {
             self.make_copy(quest, object, best);
@@ -115,7 +115,7 @@ impl Inner {
     }
 
     /// Makes the copy that the visitor would have liked, once the original is stored.
-    pub(super) fn make_first_copy(self: &Arc<Self>, quest: &Quest, object: &Object) {
+    pub(super) fn make_first_copy(self: &Arc<Self>, quest: &FillErrand, object: &Object) {
         if quest.errand.policy.is_compressed
             && is_compressible(&object.fields, &object.body)
             && let Some(best) = quest.accepted_encodings().best()
@@ -124,7 +124,7 @@ impl Inner {
         }
     }
 
-    fn make_copy(self: &Arc<Self>, quest: &Quest, object: &Object, encoding: Encoding) {
+    fn make_copy(self: &Arc<Self>, quest: &FillErrand, object: &Object, encoding: Encoding) {
         let key = quest.errand.key.clone();
         let copy = (key.hash, encoding, object.stored.received);
         if !self.copies.begin(copy) {

@@ -78,16 +78,16 @@ const PAGES_MAX: usize = 65_536;
 
 /// The pages whose refresh failed, and until when they are left alone.
 #[derive(Debug, Default)]
-pub(crate) struct Pauses(Mutex<HashMap<u128, Pause, FixedState>>);
+pub(crate) struct RefreshPauses(Mutex<HashMap<u128, RefreshPause, FixedState>>);
 
 #[derive(Debug, Clone)]
-struct Pause {
+struct RefreshPause {
     until: Instant,
     length: Duration,
     failure: OriginFailure,
 }
 
-impl Pauses {
+impl RefreshPauses {
     /// The failure for which the page is left alone.
     pub(crate) fn failure(&self, page: u128) -> Option<OriginFailure> {
         let now = Instant::now();
@@ -109,7 +109,7 @@ impl Pauses {
             Some(pause) if now < pause.until + LONGEST_PAUSE => (pause.length * 2).min(LONGEST_PAUSE),
             _ => FIRST_PAUSE,
         };
-        pages.insert(page, Pause { until: now + length, length, failure });
+        pages.insert(page, RefreshPause { until: now + length, length, failure });
     }
 
     /// The origin has answered.
@@ -117,7 +117,7 @@ impl Pauses {
         self.pages().remove(&page);
     }
 
-    fn pages(&self) -> MutexGuard<'_, HashMap<u128, Pause, FixedState>> {
+    fn pages(&self) -> MutexGuard<'_, HashMap<u128, RefreshPause, FixedState>> {
         lock(&self.0)
     }
 }
@@ -128,7 +128,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pauses_double_up_to_a_minute_and_end_with_the_first_success() {
-        let pauses = Pauses::default();
+        let pauses = RefreshPauses::default();
         for seconds in [5, 10, 20, 40, 60, 60] {
             pauses.failed(1, OriginFailure::NoAnswer(UpstreamError::Late));
             tokio::time::advance(Duration::from_secs(seconds) - Duration::from_millis(1)).await;
@@ -145,7 +145,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_failures_at_once_are_one() {
-        let pauses = Pauses::default();
+        let pauses = RefreshPauses::default();
         for _ in 0..100 {
             pauses.failed(1, OriginFailure::NoAnswer(UpstreamError::Late));
         }

@@ -10,7 +10,7 @@ use crate::cache::Object;
 
 /// An answer as it is stored, without its body.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Given<'a> {
+pub(crate) struct GivenHead<'a> {
     /// Its status.
     pub(crate) status: StatusCode,
     /// Its fields.
@@ -21,7 +21,7 @@ pub(crate) struct Given<'a> {
     pub(crate) length: Option<u64>,
 }
 
-impl<'a> Given<'a> {
+impl<'a> GivenHead<'a> {
     /// A stored answer.
     pub(crate) fn of(object: &'a Object) -> Self {
         Self { status: object.status, fields: &object.fields, stored: &object.stored, length: Some(object.body.length) }

@@ -6,19 +6,24 @@ use http::{Method, Response, response};
 use isochrone_freshness::{Answered, ForwardReason, HeadEffect, head_effect, refresh, selecting_fields};
 use isochrone_ident::WallMicros;
 
-use super::Inner;
-use super::cached::Noted;
+use super::ProxyInner;
+use super::cached::NotedAnswer;
 use super::failure::OriginFailure;
-use super::keep::{Departure, Held};
-use super::notes::Notes;
+use super::keep::{HeldAnswers, RequestDeparture};
+use super::notes::AnswerNotes;
 use super::outcome::AnsweredBy;
-use super::quest::Quest;
+use super::quest::FillErrand;
 use crate::cache::{Object, joined_tags, take_tags};
 use crate::upstream::Fetched;
 
-impl Inner {
+impl ProxyInner {
     /// Asks the origin as the visitor asks. What it says to a HEAD counts for the stored GET too (RFC 9111 section 4.3.5).
-    pub(crate) async fn answer_as_asked(self: &Arc<Self>, quest: &Arc<Quest>, held: &Held, reason: ForwardReason) -> Noted {
+    pub(crate) async fn answer_as_asked(
+        self: &Arc<Self>,
+        quest: &Arc<FillErrand>,
+        held: &HeldAnswers,
+        reason: ForwardReason,
+    ) -> NotedAnswer {
         let requested = (self.wall)();
         let pool = self.upstreams.pool(&quest.errand.origin.spec);
         match pool.send(quest.request_as_asked(), quest.sending()).await {
@@ -30,7 +35,7 @@ impl Inner {
                 if let Some(object) = held.iter().find(selected).filter(|_| is_head) {
                     self.compare(quest, object, requested, held.since, &head);
                 }
-                let notes = Notes { tries, ..Notes::forwarded(AnsweredBy::Miss, reason) };
+                let notes = AnswerNotes { tries, ..AnswerNotes::forwarded(AnsweredBy::Miss, reason) };
                 self.pass_on(quest, Response::from_parts(head, body), notes)
             }
             Err(failure) => self.fail(quest, held, &OriginFailure::NoAnswer(failure.error), reason, failure.tries),
@@ -38,7 +43,7 @@ impl Inner {
     }
 
     /// Lets the answer count for the stored GET.
-    fn compare(&self, quest: &Quest, object: &Object, requested: WallMicros, since: Departure, head: &response::Parts) {
+    fn compare(&self, quest: &FillErrand, object: &Object, requested: WallMicros, since: RequestDeparture, head: &response::Parts) {
         let received = (self.wall)();
         let answered = Answered { status: head.status, fields: &head.headers, requested, received };
         let mut object = object.clone();

@@ -11,9 +11,9 @@ use isochrone_ident::{NodeId, lock};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::quest::{Quest, TierRole};
+use super::quest::{FillErrand, TierRole};
 use super::rate::RateTable;
-use super::{Inner, Proxy};
+use super::{Proxy, ProxyInner};
 use crate::cluster::wire::{CacheCall, WireFields, WireKey, decode, encode};
 use crate::cluster::{CacheCluster, ClusterParts};
 use crate::route::PageKey;
@@ -125,7 +125,7 @@ impl Proxy {
     }
 }
 
-impl Inner {
+impl ProxyInner {
     /// Forgets a page that an unsafe request has changed. The other daemons are told where that was here.
     pub(super) fn forget_changed_page(&self, key: &PageKey, was_here: bool) {
         if self.cluster.get().is_some() {
@@ -159,7 +159,7 @@ impl Inner {
         let Some(errand) = self.errand_for(url).filter(|errand| errand.uses_cache) else {
             return json!({ "error": "its route does not use the cache" });
         };
-        let quest = Quest::in_tier(*errand, TierRole { is_shielded: true, ..TierRole::default() });
+        let quest = FillErrand::in_tier(*errand, TierRole { is_shielded: true, ..TierRole::default() });
         let (mut response, notes) = self.answer_cached(quest.clone()).await;
         while notes.not_stored.is_none() && matches!(response.body_mut().frame().await, Some(Ok(_))) {}
         let (is_cached, reason) =

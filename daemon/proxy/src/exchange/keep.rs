@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use isochrone_freshness::NotStored;
 
-use super::Inner;
+use super::ProxyInner;
 use crate::cache::{EncodedBody, Object, PurgeEpoch};
 use crate::route::PageKey;
 
 /// What had happened when a request left. Its answer is not stored where more has happened by then: it may tell what was before.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Departure {
+pub(crate) struct RequestDeparture {
     /// The purges that were applied.
     pub(crate) epoch: PurgeEpoch,
     /// How often the page had been forgotten.
@@ -20,13 +20,13 @@ pub(crate) struct Departure {
 
 /// The stored answers of a page, as a request found them.
 #[derive(Debug, Clone)]
-pub(crate) struct Held {
+pub(crate) struct HeldAnswers {
     objects: Vec<Arc<Object>>,
     /// What had happened before they were read. A 304 that says that one of them holds renews what was true then, however late it was asked for.
-    pub(crate) since: Departure,
+    pub(crate) since: RequestDeparture,
 }
 
-impl Deref for Held {
+impl Deref for HeldAnswers {
     type Target = [Arc<Object>];
 
     fn deref(&self) -> &Self::Target {
@@ -34,30 +34,30 @@ impl Deref for Held {
     }
 }
 
-impl Inner {
+impl ProxyInner {
     /// What is stored for a page.
-    pub(super) fn held(&self, key: &PageKey) -> Held {
+    pub(super) fn held(&self, key: &PageKey) -> HeldAnswers {
         let since = self.departure(key);
-        Held { objects: self.cache.page(key).map(|page| page.variants).unwrap_or_default(), since }
+        HeldAnswers { objects: self.cache.page(key).map(|page| page.variants).unwrap_or_default(), since }
     }
 
     /// The same, and from the disk where memory has nothing.
-    pub(super) async fn recall(&self, key: &PageKey) -> Held {
+    pub(super) async fn recall(&self, key: &PageKey) -> HeldAnswers {
         let since = self.departure(key);
         let page = match self.cache.page(key) {
             Some(page) => Some(page),
             None => self.cache.recall(key).await,
         };
-        Held { objects: page.map(|page| page.variants).unwrap_or_default(), since }
+        HeldAnswers { objects: page.map(|page| page.variants).unwrap_or_default(), since }
     }
 
     /// Of a request that leaves now.
-    pub(super) fn departure(&self, key: &PageKey) -> Departure {
-        Departure { epoch: self.cache.epoch(), forgotten: self.forgotten.count(key.hash) }
+    pub(super) fn departure(&self, key: &PageKey) -> RequestDeparture {
+        RequestDeparture { epoch: self.cache.epoch(), forgotten: self.forgotten.count(key.hash) }
     }
 
     /// As [`crate::cache::Cache::store`], for an answer to a request that left then.
-    pub(super) fn store(&self, key: &PageKey, object: Object, departure: Departure) -> Result<Arc<Object>, NotStored> {
+    pub(super) fn store(&self, key: &PageKey, object: Object, departure: RequestDeparture) -> Result<Arc<Object>, NotStored> {
         if self.forgotten.count(key.hash) != departure.forgotten {
             return Err(NotStored::Purged);
         }

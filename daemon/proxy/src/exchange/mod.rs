@@ -47,16 +47,16 @@ use crate::visitor::{NoInterim, Visitor};
 
 use access::DeniedSets;
 use encodings::CopyJobs;
-use failure::Pauses;
-use fill::Fills;
-use glance::{PageChanges, Sent};
+use failure::RefreshPauses;
+use fill::RunningFills;
+use glance::{PageChanges, SentRequest};
 use joined::ChangedPages;
-use notes::Notes;
-use quest::Quest;
+use notes::AnswerNotes;
+use quest::FillErrand;
 use rate::RateTable;
-use record::Record;
+use record::RequestRecord;
 use slices::SliceFills;
-use uses::Uses;
+use uses::PageUses;
 use why::RefusedPages;
 
 pub use outcome::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome};
@@ -85,9 +85,9 @@ static PROXIES: AtomicU64 = AtomicU64::new(0);
 
 /// The caching proxy. Cloning shares it.
 #[derive(Clone)]
-pub struct Proxy(Arc<Inner>);
+pub struct Proxy(Arc<ProxyInner>);
 
-struct Inner {
+struct ProxyInner {
     table: ArcSwap<Table>,
     settings: TableSettings,
     cache: Arc<Cache>,
@@ -101,11 +101,11 @@ struct Inner {
     refreshes: AtomicUsize,
     wall: WallClock,
     observer: Arc<dyn Observer>,
-    fills: Arc<Fills>,
+    fills: Arc<RunningFills>,
     slice_fills: SliceFills,
-    pauses: Pauses,
+    pauses: RefreshPauses,
     refused: RefusedPages,
-    uses: Uses,
+    uses: PageUses,
     copies: CopyJobs,
     changes: PageChanges,
     forgotten: PageChanges,
@@ -124,7 +124,7 @@ impl Proxy {
     }
 
     pub(crate) fn with_cache(cache: Cache, parts: ProxyParts) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(ProxyInner {
             table: ArcSwap::from_pointee(Table::default()),
             settings: parts.table,
             cache: Arc::new(cache),
@@ -138,9 +138,9 @@ impl Proxy {
             observer: parts.observer,
             fills: Arc::default(),
             slice_fills: SliceFills::default(),
-            pauses: Pauses::default(),
+            pauses: RefreshPauses::default(),
             refused: RefusedPages::default(),
-            uses: Uses::default(),
+            uses: PageUses::default(),
             copies: CopyJobs::default(),
             changes: PageChanges::default(),
             forgotten: PageChanges::default(),
@@ -167,20 +167,20 @@ impl Proxy {
             return response;
         }
         let inner = &self.0;
-        let mut record = Record::begin(inner.observer.clone(), (inner.wall)(), &head, &visitor);
+        let mut record = RequestRecord::begin(inner.observer.clone(), (inner.wall)(), &head, &visitor);
         let purge = inner.table.load().purge_form(&head, &visitor);
         if let Some(form) = purge
             && let Some((response, notes)) = Box::pin(self.answer_purge(form, &head, &visitor)).await
         {
             return record.answer(response, notes);
         }
-        let sent = Sent::of(inner, &head, &visitor);
+        let sent = SentRequest::of(inner, &head, &visitor);
         let host = head.headers.get(http::header::HOST).cloned();
         let prepared = inner.table.load().prepare(head, &visitor);
         let (response, notes) = match prepared {
             Prepared::Answer(answer) => {
                 record.answered_by_route(&answer, host.as_ref());
-                (answer.response, Notes { detail: Some(answer.reason), ..Notes::of(AnsweredBy::Daemon) })
+                (answer.response, AnswerNotes { detail: Some(answer.reason), ..AnswerNotes::of(AnsweredBy::Daemon) })
             }
             Prepared::Errand(errand) => {
                 record.routed(&errand);
@@ -188,7 +188,7 @@ impl Proxy {
                 if let Some(refusal) = inner.turn_away(&errand) {
                     refusal
                 } else if is_cached {
-                    let quest = Quest::new(*errand, visitor.interim);
+                    let quest = FillErrand::new(*errand, visitor.interim);
                     let noted = inner.answer_in_touch(quest.clone()).await;
                     if let Some(sent) = sent.filter(|_| noted.1.answered_by == AnsweredBy::Hit) {
                         sent.remember(inner, &quest);
@@ -243,7 +243,7 @@ impl Proxy {
     }
 }
 
-impl Inner {
+impl ProxyInner {
     /// The errand that a GET from this machine itself would be.
     fn errand_for(&self, target: &Uri) -> Option<Box<Errand>> {
         match self.table.load().prepare(why::get(target, &HeaderMap::new())?, &own_visitor(target)) {

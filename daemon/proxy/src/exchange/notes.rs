@@ -16,7 +16,7 @@ pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-statu
 
 /// What is noted of an answer on its way.
 #[derive(Debug, Clone)]
-pub(crate) struct Notes {
+pub(crate) struct AnswerNotes {
     /// Where it comes from.
     pub(crate) answered_by: AnsweredBy,
     /// Why the request went on to the origin.
@@ -41,7 +41,7 @@ pub(crate) struct Notes {
     pub(crate) copy: Option<Box<HomeCopy>>,
 }
 
-impl Notes {
+impl AnswerNotes {
     /// Of an answer from there, about which nothing else is known yet.
     pub(crate) fn of(answered_by: AnsweredBy) -> Self {
         Self {
@@ -111,22 +111,23 @@ mod tests {
 
     #[test]
     fn the_status_tells_where_an_answer_came_from_and_why() {
-        let hit = Notes { ttl: Some(30), ..Notes::of(AnsweredBy::Hit) };
+        let hit = AnswerNotes { ttl: Some(30), ..AnswerNotes::of(AnsweredBy::Hit) };
         assert_eq!(hit.cache_status(), "isochrone; hit; ttl=30");
 
-        let stale = Notes { ttl: Some(-5), detail: Some("updating"), ..Notes::of(AnsweredBy::Updating) };
+        let stale = AnswerNotes { ttl: Some(-5), detail: Some("updating"), ..AnswerNotes::of(AnsweredBy::Updating) };
         assert_eq!(stale.cache_status(), "isochrone; hit; ttl=-5; detail=updating");
 
-        let miss = Notes { is_stored: true, is_collapsed: true, ..Notes::forwarded(AnsweredBy::Miss, ForwardReason::Purged) };
+        let miss = AnswerNotes { is_stored: true, is_collapsed: true, ..AnswerNotes::forwarded(AnsweredBy::Miss, ForwardReason::Purged) };
         assert_eq!(miss.cache_status(), "isochrone; fwd=uri-miss; stored; collapsed; detail=purged");
 
-        let private = Notes { not_stored: Some(NotStored::SetCookie), ..Notes::forwarded(AnsweredBy::Miss, ForwardReason::UriMiss) };
+        let private =
+            AnswerNotes { not_stored: Some(NotStored::SetCookie), ..AnswerNotes::forwarded(AnsweredBy::Miss, ForwardReason::UriMiss) };
         assert_eq!(private.cache_status(), "isochrone; fwd=uri-miss; detail=set-cookie");
 
-        let validated = Notes {
+        let validated = AnswerNotes {
             origin_status: Some(StatusCode::NOT_MODIFIED),
             is_stored: true,
-            ..Notes::forwarded(AnsweredBy::Revalidated, ForwardReason::Stale)
+            ..AnswerNotes::forwarded(AnsweredBy::Revalidated, ForwardReason::Stale)
         };
         assert_eq!(validated.cache_status(), "isochrone; fwd=stale; fwd-status=304; stored");
     }
@@ -135,7 +136,7 @@ mod tests {
     fn it_stands_behind_those_of_the_caches_before() {
         let mut fields = HeaderMap::new();
         fields.insert(CACHE_STATUS, HeaderValue::from_static("origin; hit"));
-        Notes::of(AnsweredBy::Hit).write(&mut fields);
+        AnswerNotes::of(AnsweredBy::Hit).write(&mut fields);
         assert_eq!(fields.get_all(CACHE_STATUS).iter().collect::<Vec<_>>(), ["origin; hit", "isochrone; hit"]);
     }
 }

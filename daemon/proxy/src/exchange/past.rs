@@ -8,22 +8,22 @@ use hyper_util::rt::TokioIo;
 use isochrone_freshness::{Answered, Asked, ForwardReason, asker_fields, invalidated, stored_fields, storing};
 use tokio::io::copy_bidirectional;
 
-use super::Inner;
-use super::ask::Replied;
-use super::cached::Noted;
+use super::ProxyInner;
+use super::ask::NotedReply;
+use super::cached::NotedAnswer;
 use super::failure::OriginFailure;
-use super::keep::Departure;
-use super::notes::Notes;
+use super::keep::RequestDeparture;
+use super::notes::AnswerNotes;
 use super::outcome::AnsweredBy;
-use super::quest::Quest;
+use super::quest::FillErrand;
 use crate::body::{RequestBody, ResponseBody};
 use crate::route::Errand;
 use crate::upstream::{Fetched, Sending};
 use crate::visitor::{UpgradeEnd, Visitor};
 
-impl Inner {
+impl ProxyInner {
     /// Passes a request on with its body, and its answer back, each as it comes.
-    pub(crate) async fn answer_past(self: &Arc<Self>, mut errand: Errand, body: RequestBody, visitor: &Visitor) -> Noted {
+    pub(crate) async fn answer_past(self: &Arc<Self>, mut errand: Errand, body: RequestBody, visitor: &Visitor) -> NotedAnswer {
         let reason = if errand.uses_cache { ForwardReason::Method } else { ForwardReason::Bypass };
         errand.pass_accept_encoding();
         let end = errand.head.extensions.remove::<UpgradeEnd>();
@@ -31,13 +31,13 @@ impl Inner {
         let request = Request::from_parts(errand.head.clone(), body);
         let (requested, epoch) = ((self.wall)(), self.cache.epoch());
         let pool = self.upstreams.pool(&errand.origin.spec);
-        let unanswered = Unanswered { inner: self, errand: &errand };
+        let unanswered = UnansweredRequest { inner: self, errand: &errand };
         let sent = pool.send(request, sending).await;
         std::mem::forget(unanswered);
         let (response, tries) = match sent {
             Ok(Fetched { response, tries }) => (response, tries),
             Err(failure) => {
-                let notes = Notes { tries: failure.tries, ..Notes::forwarded(AnsweredBy::Daemon, reason) };
+                let notes = AnswerNotes { tries: failure.tries, ..AnswerNotes::forwarded(AnsweredBy::Daemon, reason) };
                 return refuse(&errand, &OriginFailure::NoAnswer(failure.error), notes);
             }
         };
@@ -58,14 +58,14 @@ impl Inner {
         if let Some(Ok(stored)) = may_be_stored.then(|| storing(&asked, &answered, &errand.policy.freshness)) {
             let own_fields = asker_fields(&answered, &errand.policy.freshness);
             head.headers = stored_fields(&answered, &errand.policy.freshness);
-            let quest = Quest::new(errand, visitor.interim.clone());
+            let quest = FillErrand::new(errand, visitor.interim.clone());
             // Its own change of the page is not one that it could have missed.
-            let departure = Departure { epoch, ..self.departure(&quest.errand.key) };
+            let departure = RequestDeparture { epoch, ..self.departure(&quest.errand.key) };
             let reply = self.arrive(&quest, departure, stored, head, body, None);
-            return self.answer_reply(&quest, &[], reason, Replied { reply, own_fields, tries }).await;
+            return self.answer_reply(&quest, &[], reason, NotedReply { reply, own_fields, tries }).await;
         }
         errand.finish(&mut head);
-        (Response::from_parts(head, body), Notes { tries, ..Notes::forwarded(AnsweredBy::Bypass, reason) })
+        (Response::from_parts(head, body), AnswerNotes { tries, ..AnswerNotes::forwarded(AnsweredBy::Bypass, reason) })
     }
 
     /// Forgets a page that an unsafe request has changed (RFC 9111 section 4.4), and what is on its way for it.
@@ -81,12 +81,12 @@ impl Inner {
 }
 
 /// An unsafe request that the origin may be at. Dropped when its visitor leaves: what he asked for may be done all the same, and nobody hears of it.
-struct Unanswered<'a> {
-    inner: &'a Inner,
+struct UnansweredRequest<'a> {
+    inner: &'a ProxyInner,
     errand: &'a Errand,
 }
 
-impl Drop for Unanswered<'_> {
+impl Drop for UnansweredRequest<'_> {
     fn drop(&mut self) {
         if !self.errand.head.method.is_safe() {
             self.inner.forget_changed_page(&self.errand.key, true);
@@ -95,10 +95,10 @@ impl Drop for Unanswered<'_> {
 }
 
 /// The answer where there is none, with `Retry-After`.
-pub(crate) fn refuse(errand: &Errand, failure: &OriginFailure, notes: Notes) -> Noted {
+pub(crate) fn refuse(errand: &Errand, failure: &OriginFailure, notes: AnswerNotes) -> NotedAnswer {
     let mut response: Response<ResponseBody> = errand.fail(failure.status(), failure.explanation());
     response.headers_mut().entry(http::header::RETRY_AFTER).or_insert(http::HeaderValue::from_static("5"));
-    (response, Notes { answered_by: AnsweredBy::Daemon, detail: Some(failure.detail()), ..notes })
+    (response, AnswerNotes { answered_by: AnsweredBy::Daemon, detail: Some(failure.detail()), ..notes })
 }
 
 /// Joins the two ends of a connection that has left HTTP, until one of them closes. It has no timeout: what is silent for an hour is still wanted.

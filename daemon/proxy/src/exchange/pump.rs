@@ -7,9 +7,9 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use isochrone_freshness::{Fragment, NotStored, Piece, joined};
 
-use super::Inner;
-use super::fill::{Arrival, FillLead};
-use super::quest::Quest;
+use super::ProxyInner;
+use super::fill::{ArrivingAnswer, FillLead};
+use super::quest::FillErrand;
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::{Cache, Object, Reservation, StoredBody};
 use crate::planted::PlantedBug;
@@ -17,11 +17,17 @@ use crate::planted::PlantedBug;
 /// The memory of a fill grows in such steps: what an answer announces may never come.
 const GROWTH_BYTES: u64 = 256 << 10;
 
-impl Inner {
+impl ProxyInner {
     /// Runs until the body is over, or nobody wants it any more. The lead is held for as long: who comes meanwhile joins.
-    pub(crate) async fn pump(self: Arc<Self>, quest: Arc<Quest>, arrival: Arc<Arrival>, mut body: ResponseBody, _lead: Option<FillLead>) {
+    pub(crate) async fn pump(
+        self: Arc<Self>,
+        quest: Arc<FillErrand>,
+        arrival: Arc<ArrivingAnswer>,
+        mut body: ResponseBody,
+        _lead: Option<FillLead>,
+    ) {
         // `None` once it is stored, or known not to be.
-        let mut room = arrival.not_stored.is_none().then(Room::default);
+        let mut room = arrival.not_stored.is_none().then(FillMemory::default);
         if room.is_none() {
             arrival.body.pass();
         }
@@ -68,7 +74,7 @@ impl Inner {
         }
     }
 
-    fn keep(self: &Arc<Self>, quest: &Quest, arrival: &Arrival) {
+    fn keep(self: &Arc<Self>, quest: &FillErrand, arrival: &ArrivingAnswer) {
         let came = Object {
             status: arrival.status,
             fields: arrival.fields.clone(),
@@ -112,12 +118,12 @@ fn with_held(came: &Object, held: &Object) -> Option<Object> {
 
 /// The memory that a fill has.
 #[derive(Default)]
-struct Room {
+struct FillMemory {
     reservation: Option<Reservation>,
     bytes: u64,
 }
 
-impl Room {
+impl FillMemory {
     /// Whether so many bytes have room: where they have not, more is asked for.
     fn holds(&mut self, cache: &Cache, bytes: u64) -> bool {
         if bytes <= self.bytes {

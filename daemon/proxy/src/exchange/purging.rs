@@ -6,8 +6,8 @@ use metrics::counter;
 use tokio::time::timeout;
 
 use super::Proxy;
-use super::cached::Noted;
-use super::notes::Notes;
+use super::cached::NotedAnswer;
+use super::notes::AnswerNotes;
 use super::outcome::AnsweredBy;
 use crate::body;
 use crate::cache::{Purge, PurgeBatch, PurgeEpoch};
@@ -62,8 +62,8 @@ impl Proxy {
     }
 
     /// Answers a purge request, which never goes to an origin. `None`: it was a refresh, and goes on as a GET.
-    pub(super) async fn answer_purge(&self, form: PurgeForm, head: &Parts, visitor: &Visitor) -> Option<Noted> {
-        let notes = Notes { detail: Some("purge"), ..Notes::of(AnsweredBy::Daemon) };
+    pub(super) async fn answer_purge(&self, form: PurgeForm, head: &Parts, visitor: &Visitor) -> Option<NotedAnswer> {
+        let notes = AnswerNotes { detail: Some("purge"), ..AnswerNotes::of(AnsweredBy::Daemon) };
         let batch = match self.0.table.load().purge_request(head, visitor) {
             Ok(batch) => batch,
             Err(refusal) => {

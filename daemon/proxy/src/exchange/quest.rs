@@ -28,7 +28,7 @@ pub(crate) struct TierRole {
 }
 
 /// An errand with what its fill needs of the visitor. Shared by the visitor and the fill, whoever lives longer.
-pub(crate) struct Quest {
+pub(crate) struct FillErrand {
     /// What the route made of the request.
     pub(crate) errand: Errand,
     /// Its fields without conditions and ranges: `None` where it has none.
@@ -37,7 +37,7 @@ pub(crate) struct Quest {
     interim: Arc<dyn Interim>,
 }
 
-impl Quest {
+impl FillErrand {
     /// For that visitor.
     pub(crate) fn new(errand: Errand, interim: Arc<dyn Interim>) -> Arc<Self> {
         Self::of(errand, interim, TierRole::default())

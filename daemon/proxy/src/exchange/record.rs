@@ -13,7 +13,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use isochrone_ident::WallMicros;
 use tokio::time::Instant;
 
-use super::notes::Notes;
+use super::notes::AnswerNotes;
 use super::outcome::{AnsweredBy, BodyEnd, Observer, Outcome, trace_id};
 use crate::account::log_failed;
 use crate::body::{BodyError, ResponseBody};
@@ -26,14 +26,14 @@ pub(super) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent
 const BAD_INPUT: [&str; 5] = ["bad-host", "host-conflict", "bad-target", "unknown-host", "loop"];
 
 /// What is known of a request so far. The observer has it when this is dropped: with the answer's body, or before there was an answer.
-pub(crate) struct Record {
+pub(crate) struct RequestRecord {
     observer: Arc<dyn Observer>,
     began: Instant,
     /// Gone once it was reported.
     outcome: Option<Outcome>,
 }
 
-impl Record {
+impl RequestRecord {
     /// Of a request whose head has just come.
     pub(crate) fn begin(observer: Arc<dyn Observer>, now: WallMicros, head: &Parts, visitor: &Visitor) -> Self {
         let outcome = Outcome {
@@ -87,7 +87,7 @@ impl Record {
     }
 
     /// Sends the answer on its way, with `Cache-Status`.
-    pub(crate) fn answer(mut self, mut response: Response<ResponseBody>, notes: Notes) -> Response<ResponseBody> {
+    pub(crate) fn answer(mut self, mut response: Response<ResponseBody>, notes: AnswerNotes) -> Response<ResponseBody> {
         notes.write(response.headers_mut());
         if let Some(outcome) = &mut self.outcome {
             outcome.status = response.status();
@@ -114,7 +114,7 @@ impl Record {
     }
 }
 
-impl Drop for Record {
+impl Drop for RequestRecord {
     fn drop(&mut self) {
         self.end(BodyEnd::Left);
     }
@@ -128,7 +128,7 @@ fn left_before_answer() -> StatusCode {
 /// A body that is counted.
 struct RecordedBody {
     body: ResponseBody,
-    record: Record,
+    record: RequestRecord,
 }
 
 impl Body for RecordedBody {

@@ -6,17 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const PAGES: usize = 65_536;
 
 /// Counts of pages: which page in the upper 40 bits, how often in the lower 24.
-pub(super) struct Uses(Vec<AtomicU64>);
+pub(super) struct PageUses(Vec<AtomicU64>);
 
 const COUNT: u64 = (1 << 24) - 1;
 
-impl Default for Uses {
+impl Default for PageUses {
     fn default() -> Self {
         Self((0..PAGES).map(|_| AtomicU64::new(0)).collect())
     }
 }
 
-impl Uses {
+impl PageUses {
     /// Counts one more use of a page, and tells how many that makes. A use that is counted at the same moment by somebody else may be lost.
     pub(super) fn count(&self, page: u128) -> u64 {
         let place = &self.0[page as usize % PAGES];
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn uses_are_counted_by_page() {
-        let uses = Uses::default();
+        let uses = PageUses::default();
         let (page, other) = (7 << 100, 9 << 100);
         assert_eq!((uses.count(page), uses.count(page), uses.count(page)), (1, 2, 3));
         assert_eq!(uses.count(other), 1, "it takes the place");

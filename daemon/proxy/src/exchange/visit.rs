@@ -9,25 +9,25 @@ use http_body_util::BodyExt;
 use isochrone_freshness::{ForwardReason, stand_in};
 use isochrone_ident::WallMicros;
 
-use super::Inner;
+use super::ProxyInner;
 use super::ask::candidates;
-use super::cached::Noted;
+use super::cached::NotedAnswer;
 use super::encodings::may_be_compressed;
 use super::failure::OriginFailure;
-use super::fill::{Arrival, FillReader, ReadRange};
-use super::give::Given;
-use super::notes::{Notes, ttl};
+use super::fill::{ArrivingAnswer, FillReader, ReadRange};
+use super::give::GivenHead;
+use super::notes::{AnswerNotes, ttl};
 use super::outcome::AnsweredBy;
 use super::past::refuse;
-use super::quest::Quest;
-use super::slices::{Progress, SliceReader, SlicedFile};
+use super::quest::FillErrand;
+use super::slices::{SliceProgress, SliceReader, SlicedFile};
 use crate::body::{self, BodyError, ResponseBody};
 use crate::cache::{Content, Object, vary_by_encoding};
 use crate::upstream::{Try, UpstreamError};
 
-impl Inner {
+impl ProxyInner {
     /// Gives a stored answer. `None`: it turns out that the origin has another one by now.
-    pub(crate) async fn give(self: &Arc<Self>, quest: &Arc<Quest>, object: &Object, notes: Notes) -> Option<Noted> {
+    pub(crate) async fn give(self: &Arc<Self>, quest: &Arc<FillErrand>, object: &Object, notes: AnswerNotes) -> Option<NotedAnswer> {
         match object.body.content {
             Content::Slices(_) => Box::pin(self.give_sliced(quest, object, notes, None)).await,
             _ => self.give_object(quest, object, (self.wall)(), notes),
@@ -37,13 +37,13 @@ impl Inner {
     /// Gives a range of a large file, once its first bytes are there: until then nothing is lost when the origin has another file.
     pub(crate) async fn give_sliced(
         self: &Arc<Self>,
-        quest: &Arc<Quest>,
+        quest: &Arc<FillErrand>,
         object: &Object,
-        mut notes: Notes,
-        progress: Option<Progress>,
-    ) -> Option<Noted> {
+        mut notes: AnswerNotes,
+        progress: Option<SliceProgress>,
+    ) -> Option<NotedAnswer> {
         let (Content::Slices(set), Some(tag)) = (&object.body.content, object.fields.get(ETAG)) else { return None };
-        let response = Given::of(object).give(&quest.asked(), (self.wall)())?;
+        let response = GivenHead::of(object).give(&quest.asked(), (self.wall)())?;
         self.note_copy(quest, &object.stored, &object.tags, &mut notes);
         let range = match response.body() {
             None => return Some(self.pass_on(quest, response.map(|_| body::empty()), notes)),
@@ -68,7 +68,13 @@ impl Inner {
     }
 
     /// Gives a stored answer.
-    pub(crate) fn give_object(self: &Arc<Self>, quest: &Quest, object: &Object, now: WallMicros, mut notes: Notes) -> Option<Noted> {
+    pub(crate) fn give_object(
+        self: &Arc<Self>,
+        quest: &FillErrand,
+        object: &Object,
+        now: WallMicros,
+        mut notes: AnswerNotes,
+    ) -> Option<NotedAnswer> {
         self.note_copy(quest, &object.stored, &object.tags, &mut notes);
         let (response, stored) = self.give_encoded(quest, object, now)?;
         let response = response.map(|bytes| match bytes {
@@ -82,14 +88,14 @@ impl Inner {
     /// Gives an answer that is still coming. `None`: its beginning is gone already, or it was given up.
     pub(crate) fn give_arrival(
         &self,
-        quest: &Quest,
-        arrival: &Arc<Arrival>,
+        quest: &FillErrand,
+        arrival: &Arc<ArrivingAnswer>,
         reader: Option<FillReader>,
-        mut notes: Notes,
-    ) -> Option<Noted> {
+        mut notes: AnswerNotes,
+    ) -> Option<NotedAnswer> {
         (notes.is_stored, notes.not_stored) = (arrival.not_stored.is_none(), arrival.not_stored);
         self.note_copy(quest, &arrival.stored, &arrival.tags, &mut notes);
-        let given = Given { status: arrival.status, fields: &arrival.fields, stored: &arrival.stored, length: arrival.length };
+        let given = GivenHead { status: arrival.status, fields: &arrival.fields, stored: &arrival.stored, length: arrival.length };
         let mut response = given.give(&quest.asked(), (self.wall)())?;
         if quest.errand.policy.is_compressed && may_be_compressed(&arrival.fields, arrival.length) {
             vary_by_encoding(response.headers_mut());
@@ -107,7 +113,7 @@ impl Inner {
     }
 
     /// Gives an answer as it is.
-    pub(crate) fn pass_on(&self, quest: &Quest, response: Response<ResponseBody>, mut notes: Notes) -> Noted {
+    pub(crate) fn pass_on(&self, quest: &FillErrand, response: Response<ResponseBody>, mut notes: AnswerNotes) -> NotedAnswer {
         let (mut head, body) = response.into_parts();
         if !notes.own_fields.is_empty() {
             head.headers.extend(std::mem::take(&mut notes.own_fields));
@@ -121,7 +127,7 @@ impl Inner {
     /// The stale answer that may be given in the origin's place.
     pub(crate) fn covering<'a>(
         &self,
-        quest: &Quest,
+        quest: &FillErrand,
         held: &'a [Arc<Object>],
         failure: &OriginFailure,
         now: WallMicros,
@@ -131,32 +137,38 @@ impl Inner {
     }
 
     /// Gives a stale answer while its page is left alone after a failure.
-    pub(crate) fn stand_in_while_paused(self: &Arc<Self>, quest: &Quest, held: &[Arc<Object>]) -> Option<Noted> {
+    pub(crate) fn stand_in_while_paused(self: &Arc<Self>, quest: &FillErrand, held: &[Arc<Object>]) -> Option<NotedAnswer> {
         held.first()?;
         let failure = self.pauses.failure(quest.errand.key.hash)?;
-        self.give_stale(quest, held, &failure, Notes::of(AnsweredBy::Stale))
+        self.give_stale(quest, held, &failure, AnswerNotes::of(AnsweredBy::Stale))
     }
 
     /// The origin failed: something stale where that is allowed, else a refusal.
     pub(crate) fn fail(
         self: &Arc<Self>,
-        quest: &Quest,
+        quest: &FillErrand,
         held: &[Arc<Object>],
         failure: &OriginFailure,
         reason: ForwardReason,
         tries: Vec<Try>,
-    ) -> Noted {
-        let notes = Notes { tries, ..Notes::forwarded(AnsweredBy::Stale, reason) };
+    ) -> NotedAnswer {
+        let notes = AnswerNotes { tries, ..AnswerNotes::forwarded(AnsweredBy::Stale, reason) };
         match self.give_stale(quest, held, failure, notes.clone()) {
             Some(noted) => noted,
             None => refuse(&quest.errand, failure, notes),
         }
     }
 
-    fn give_stale(self: &Arc<Self>, quest: &Quest, held: &[Arc<Object>], failure: &OriginFailure, notes: Notes) -> Option<Noted> {
+    fn give_stale(
+        self: &Arc<Self>,
+        quest: &FillErrand,
+        held: &[Arc<Object>],
+        failure: &OriginFailure,
+        notes: AnswerNotes,
+    ) -> Option<NotedAnswer> {
         let now = (self.wall)();
         let stale = self.covering(quest, held, failure, now)?;
-        let notes = Notes { ttl: Some(ttl(&stale.stored, now)), detail: Some(failure.detail()), ..notes };
+        let notes = AnswerNotes { ttl: Some(ttl(&stale.stored, now)), detail: Some(failure.detail()), ..notes };
         self.give_object(quest, stale, now, notes)
     }
 }

@@ -34,7 +34,7 @@ pub enum CertificateSource {
 
 /// One certificate with its key.
 #[derive(Debug)]
-pub(super) struct Certificate {
+pub(super) struct SiteCertificate {
     /// The hosts that it is for, in lower case; those with a `*.` before them are for every name with one label in its place.
     names: Vec<Box<str>>,
     /// Its chain's file, by which it is known.
@@ -42,7 +42,7 @@ pub(super) struct Certificate {
     key: Arc<CertifiedKey>,
 }
 
-impl Certificate {
+impl SiteCertificate {
     fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let (chain, secret) = read_pair(certificate, key)?;
         let unusable = |reason: String| TlsError::File { path: certificate.to_owned(), reason };
@@ -85,14 +85,14 @@ fn names_in(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {
 /// The certificates in force.
 #[derive(Debug, Default)]
 struct InForce {
-    all: Vec<Arc<Certificate>>,
+    all: Vec<Arc<SiteCertificate>>,
     /// By name; several where a host has keys of several kinds.
-    by_name: HashMap<Box<str>, Vec<Arc<Certificate>>>,
+    by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>>,
 }
 
 impl InForce {
-    fn new(all: Vec<Arc<Certificate>>) -> Self {
-        let mut by_name: HashMap<Box<str>, Vec<Arc<Certificate>>> = HashMap::new();
+    fn new(all: Vec<Arc<SiteCertificate>>) -> Self {
+        let mut by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>> = HashMap::new();
         for certificate in &all {
             for name in &certificate.names {
                 by_name.entry(name.clone()).or_default().push(Arc::clone(certificate));
@@ -102,7 +102,7 @@ impl InForce {
     }
 
     /// Those for a name: the exact ones, else those that stand for it.
-    fn of(&self, name: &str) -> &[Arc<Certificate>] {
+    fn of(&self, name: &str) -> &[Arc<SiteCertificate>] {
         let name = name.to_ascii_lowercase();
         let wildcard = || self.by_name.get(format!("*{}", &name[name.find('.')?..]).as_str());
         self.by_name.get(name.as_str()).or_else(wildcard).map_or(&[], Vec::as_slice)
@@ -111,28 +111,28 @@ impl InForce {
 
 /// What rustls asks for a certificate.
 #[derive(Debug, Default)]
-struct Chooser(ArcSwap<InForce>);
+struct CertificateChooser(ArcSwap<InForce>);
 
-impl ResolvesServerCert for Chooser {
+impl ResolvesServerCert for CertificateChooser {
     /// `None` ends the handshake with an alert: a visitor who asks for an unknown name gets no other host's certificate. One who names none gets the first.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let in_force = self.0.load();
         let candidates = hello.server_name().map_or(&in_force.all[..], |name| in_force.of(name));
-        let fits = |certificate: &&Arc<Certificate>| certificate.key.key.choose_scheme(hello.signature_schemes()).is_some();
+        let fits = |certificate: &&Arc<SiteCertificate>| certificate.key.key.choose_scheme(hello.signature_schemes()).is_some();
         candidates.iter().find(fits).or_else(|| candidates.first()).map(|certificate| Arc::clone(&certificate.key))
     }
 }
 
 /// When each file was last written.
-type Stamps = Vec<(PathBuf, Option<Written>)>;
+type FileStamps = Vec<(PathBuf, Option<Written>)>;
 
 /// The certificates of a listener, with ALPN for HTTP/2 and HTTP/1.1. New connections use the newest; open ones keep theirs.
 #[derive(Debug)]
 pub struct Certificates {
     sources: Vec<CertificateSource>,
-    chooser: Arc<Chooser>,
+    chooser: Arc<CertificateChooser>,
     config: Arc<ServerConfig>,
-    stamps: Mutex<Stamps>,
+    stamps: Mutex<FileStamps>,
 }
 
 impl Certificates {
@@ -143,8 +143,8 @@ impl Certificates {
     pub fn load(sources: Vec<CertificateSource>) -> Result<Self, TlsError> {
         let pairs = pairs_of(&sources)?;
         let stamps = Mutex::new(stamps_of(&pairs));
-        let all = pairs.iter().map(|(certificate, key)| Certificate::read(certificate, key).map(Arc::new));
-        let chooser = Arc::new(Chooser(ArcSwap::from_pointee(InForce::new(all.collect::<Result<_, _>>()?))));
+        let all = pairs.iter().map(|(certificate, key)| SiteCertificate::read(certificate, key).map(Arc::new));
+        let chooser = Arc::new(CertificateChooser(ArcSwap::from_pointee(InForce::new(all.collect::<Result<_, _>>()?))));
         Ok(Self { sources, config: Arc::new(config(Arc::clone(&chooser))), chooser, stamps })
     }
 
@@ -158,7 +158,7 @@ impl Certificates {
         let mut errors = Vec::new();
         let mut all = Vec::with_capacity(pairs.len());
         for (certificate, key) in &pairs {
-            match Certificate::read(certificate, key) {
+            match SiteCertificate::read(certificate, key) {
                 Ok(read) => all.push(Arc::new(read)),
                 Err(error) => {
                     errors.push(error);
@@ -185,12 +185,12 @@ impl Certificates {
     }
 
     /// The certificate that a visitor gets who asks for that name.
-    pub(super) fn of(&self, name: &str) -> Option<Arc<Certificate>> {
+    pub(super) fn of(&self, name: &str) -> Option<Arc<SiteCertificate>> {
         self.chooser.0.load().of(name).first().cloned()
     }
 }
 
-fn config(chooser: Arc<Chooser>) -> ServerConfig {
+fn config(chooser: Arc<CertificateChooser>) -> ServerConfig {
     let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider())).with_safe_default_protocol_versions();
     let mut config = builder.expect("ring has suites for both versions").with_no_client_auth().with_cert_resolver(chooser);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -221,6 +221,6 @@ fn pairs_of(sources: &[CertificateSource]) -> Result<Vec<(PathBuf, PathBuf)>, Tl
     Ok(pairs)
 }
 
-fn stamps_of(pairs: &[(PathBuf, PathBuf)]) -> Stamps {
+fn stamps_of(pairs: &[(PathBuf, PathBuf)]) -> FileStamps {
     pairs.iter().flat_map(|(certificate, key)| [certificate, key]).map(|file| (file.clone(), written_at(file))).collect()
 }

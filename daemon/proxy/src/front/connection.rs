@@ -17,15 +17,15 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::answerer::Answerer;
-use super::certificates::{Certificate, Certificates};
-use super::hits::{self, ShortWay, Turn};
-use super::refusal::Refusal;
-use super::session::Session;
-use super::{Front, http1, http2, proxy_header};
+use super::certificates::{Certificates, SiteCertificate};
+use super::hits::{self, ShortWay, ShortWayExit};
+use super::refusal::FrontRefusal;
+use super::session::VisitorConnection;
+use super::{FrontServer, http1, http2, proxy_header};
 use crate::account::log_refused;
 use crate::visitor::{NoInterim, Visitor};
 
-impl<A: Answerer> ConnectionServer for Front<A> {
+impl<A: Answerer> ConnectionServer for FrontServer<A> {
     fn meter(&self) -> &ConnectionMeter {
         &self.meter
     }
@@ -35,7 +35,7 @@ impl<A: Answerer> ConnectionServer for Front<A> {
     }
 
     fn turned_away(&self) -> Option<Bytes> {
-        self.tls.is_none().then(|| Refusal::Full.bytes((self.wall)()))
+        self.tls.is_none().then(|| FrontRefusal::Full.bytes((self.wall)()))
     }
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream, peer: SocketAddr, phase: watch::Receiver<Phase>) {
@@ -58,7 +58,7 @@ impl<A: Answerer> ConnectionServer for Front<A> {
     }
 }
 
-impl<A: Answerer> Front<A> {
+impl<A: Answerer> FrontServer<A> {
     /// Who connected: the peer, or whom it names if it has to. `None`: it does not keep to that.
     async fn client_of(&self, stream: &mut TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
         if !self.proxy_protocol.iter().any(|range| range.contains(&peer.ip())) {
@@ -100,14 +100,14 @@ impl<A: Answerer> Front<A> {
         io: T,
         protocol: Protocol,
         visitor: Visitor,
-        certificate: Option<Arc<Certificate>>,
+        certificate: Option<Arc<SiteCertificate>>,
         phase: watch::Receiver<Phase>,
     ) {
         let activity = Activity::begin();
         let mut io = Watched::new(io, Arc::clone(&activity), self.meter.received.clone(), self.meter.sent.clone());
         let mut guard = Guard { activity: Arc::clone(&activity), limits: self.limits.of_connections(), phase };
         let Some(protocol) = tell(protocol, &mut io, &mut guard).await else { return };
-        let session = Arc::new(Session { front: Arc::clone(self), activity, visitor, certificate });
+        let session = Arc::new(VisitorConnection { front: Arc::clone(self), activity, visitor, certificate });
         match protocol {
             Protocol::Http2 => Box::pin(http2::serve(io, session, &mut guard)).await,
             _ => alternate(io, &session, &mut guard).await,
@@ -116,11 +116,11 @@ impl<A: Answerer> Front<A> {
 }
 
 /// Serves a connection of HTTP/1.1: hits on the short way, one after the other, and each other request on the long one.
-async fn alternate<T: Transport, A: Answerer>(mut io: Watched<T>, session: &Arc<Session<A>>, guard: &mut Guard) {
+async fn alternate<T: Transport, A: Answerer>(mut io: Watched<T>, session: &Arc<VisitorConnection<A>>, guard: &mut Guard) {
     loop {
         let end = guard.watch(pin!(ShortWay(pin!(hits::serve(&mut io, session))))).await;
         let refusal = match end {
-            End::Done(Turn::Long(rest, message)) => {
+            End::Done(ShortWayExit::Long(rest, message)) => {
                 io.give_back(rest);
                 // What hyper needs is set aside when it is called for: an idle connection does without.
                 match Box::pin(http1::serve(io, message, session, guard)).await {
@@ -129,14 +129,14 @@ async fn alternate<T: Transport, A: Answerer>(mut io: Watched<T>, session: &Arc<
                 }
                 continue;
             }
-            End::Done(Turn::End) => return guard.linger(io).await,
-            End::Done(Turn::Refuse(refusal)) => {
+            End::Done(ShortWayExit::End) => return guard.linger(io).await,
+            End::Done(ShortWayExit::Refuse(refusal)) => {
                 refusal.count(session.visitor.client);
                 refusal
             }
             End::Cut("header_slow") => {
-                Refusal::TooSlow.log(session.visitor.client);
-                Refusal::TooSlow
+                FrontRefusal::TooSlow.log(session.visitor.client);
+                FrontRefusal::TooSlow
             }
             End::Cut(_) => return,
         };

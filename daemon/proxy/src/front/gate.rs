@@ -12,9 +12,9 @@ use hyper::body::Body;
 use super::answerer::Answerer;
 use super::certificates::Certificates;
 use super::limits::FrontLimits;
-use super::refusal::Refusal;
+use super::refusal::FrontRefusal;
 use super::session::check;
-use super::upload::Upload;
+use super::upload::TimedUpload;
 use crate::body::{BodyError, RequestBody, ResponseBody, empty};
 use crate::visitor::Visitor;
 
@@ -40,13 +40,13 @@ impl<A: Answerer> Gate<A> {
     {
         let certificate = visitor.server_name.as_deref().and_then(|name| self.certificates.of(name));
         let is_tunnel = *request.method() == Method::CONNECT;
-        let checked = if is_tunnel { Err(Refusal::Tunnel) } else { check(&mut request, certificate.as_deref(), &self.limits) };
+        let checked = if is_tunnel { Err(FrontRefusal::Tunnel) } else { check(&mut request, certificate.as_deref(), &self.limits) };
         if let Err(refusal) = checked {
             return refuse(refusal, &visitor);
         }
         let may_be_cached = matches!(*request.method(), Method::GET | Method::HEAD);
         let (head, body) = request.into_parts();
-        let body = Upload::new(body, self.limits.body_idle, Arc::default()).boxed_unsync();
+        let body = TimedUpload::new(body, self.limits.body_idle, Arc::default()).boxed_unsync();
         let body = if may_be_cached { told_whether_empty(body).await } else { Ok(body) };
         let body = match body {
             Ok(body) => body,
@@ -56,16 +56,16 @@ impl<A: Answerer> Gate<A> {
     }
 }
 
-fn refuse(refusal: Refusal, visitor: &Visitor) -> Response<ResponseBody> {
+fn refuse(refusal: FrontRefusal, visitor: &Visitor) -> Response<ResponseBody> {
     refusal.count(visitor.client);
     refusal.response()
 }
 
 /// Only the end of its stream says that a request has no body, and only one that has none is answered from the cache. So its first piece is waited for.
-async fn told_whether_empty(mut body: RequestBody) -> Result<RequestBody, Refusal> {
+async fn told_whether_empty(mut body: RequestBody) -> Result<RequestBody, FrontRefusal> {
     match body.frame().await {
         None => Ok(empty()),
-        Some(Err(BodyError::Silent)) => Err(Refusal::Silent),
+        Some(Err(BodyError::Silent)) => Err(FrontRefusal::Silent),
         Some(first) => Ok(StreamBody::new(stream::iter([first]).chain(BodyStream::new(body))).boxed_unsync()),
     }
 }

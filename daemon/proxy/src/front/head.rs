@@ -9,27 +9,27 @@ use httparse::{Error, Header, Request, Status};
 
 use super::answerer::SimpleRequest;
 use super::limits::FrontLimits;
-use super::refusal::Refusal;
+use super::refusal::FrontRefusal;
 
 /// Where the fields of a head are put.
-pub(super) type Room<'a> = [MaybeUninit<Header<'a>>; FrontLimits::FIELDS_MAX];
+pub(super) type FieldRoom<'a> = [MaybeUninit<Header<'a>>; FrontLimits::FIELDS_MAX];
 
 /// What the bytes that have come are.
 #[derive(Debug)]
-pub(super) enum Head<'a> {
+pub(super) enum VisitorHead<'a> {
     /// The beginning of a head.
     Part,
     /// A request that a hit may answer; its head, which is all of it, has so many bytes.
     Simple(SimpleRequest<'a>, usize),
     /// Any other request.
-    Other(Message),
+    Other(MessageExtent),
     /// No request that is taken.
-    Refused(Refusal),
+    Refused(FrontRefusal),
 }
 
 /// How far a message goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Message {
+pub(super) enum MessageExtent {
     /// So many bytes, head and body.
     Bytes(u64),
     /// To its last chunk, or not known: whoever reads it finds out.
@@ -39,83 +39,85 @@ pub(super) enum Message {
 }
 
 /// Reads what has come so far.
-pub(super) fn read<'a>(bytes: &'a [u8], room: &'a mut Room<'a>, limits: &FrontLimits) -> Head<'a> {
+pub(super) fn read<'a>(bytes: &'a [u8], room: &'a mut FieldRoom<'a>, limits: &FrontLimits) -> VisitorHead<'a> {
     let mut request = Request::new(&mut []);
     match request.parse_with_uninit_headers(bytes, room) {
         Ok(Status::Complete(head_bytes)) => {
             let Request { method, path, version, headers } = request;
-            let line = Line { method: method.unwrap_or(""), target: path.unwrap_or(""), is_http11: version == Some(1) };
-            check_size(&line, headers, head_bytes, limits).and_then(|()| line.judge(headers, head_bytes)).unwrap_or_else(Head::Refused)
+            let line = RequestLine { method: method.unwrap_or(""), target: path.unwrap_or(""), is_http11: version == Some(1) };
+            check_size(&line, headers, head_bytes, limits)
+                .and_then(|()| line.judge(headers, head_bytes))
+                .unwrap_or_else(VisitorHead::Refused)
         }
-        Ok(Status::Partial) if bytes.len() <= limits.head_bytes => Head::Part,
-        Ok(Status::Partial) if !bytes.contains(&b'\n') => Head::Refused(Refusal::TargetTooLong),
-        Ok(Status::Partial) | Err(Error::TooManyHeaders) => Head::Refused(Refusal::HeadTooLarge),
-        Err(_) => Head::Refused(Refusal::Malformed("the request's line or a header field is not HTTP/1.1")),
+        Ok(Status::Partial) if bytes.len() <= limits.head_bytes => VisitorHead::Part,
+        Ok(Status::Partial) if !bytes.contains(&b'\n') => VisitorHead::Refused(FrontRefusal::TargetTooLong),
+        Ok(Status::Partial) | Err(Error::TooManyHeaders) => VisitorHead::Refused(FrontRefusal::HeadTooLarge),
+        Err(_) => VisitorHead::Refused(FrontRefusal::Malformed("the request's line or a header field is not HTTP/1.1")),
     }
 }
 
-fn check_size(line: &Line<'_>, fields: &[Header<'_>], head_bytes: usize, limits: &FrontLimits) -> Result<(), Refusal> {
+fn check_size(line: &RequestLine<'_>, fields: &[Header<'_>], head_bytes: usize, limits: &FrontLimits) -> Result<(), FrontRefusal> {
     if line.target.len() > limits.line_bytes {
-        return Err(Refusal::TargetTooLong);
+        return Err(FrontRefusal::TargetTooLong);
     }
     // A head that is shorter than one line may be has no line that is too long.
     let is_long = |field: &Header<'_>| field.name.len() + field.value.len() > limits.line_bytes;
     if head_bytes > limits.head_bytes || fields.len() > limits.fields || (head_bytes > limits.line_bytes && fields.iter().any(is_long)) {
-        return Err(Refusal::HeadTooLarge);
+        return Err(FrontRefusal::HeadTooLarge);
     }
     Ok(())
 }
 
 /// The first line.
-struct Line<'a> {
+struct RequestLine<'a> {
     method: &'a str,
     target: &'a str,
     is_http11: bool,
 }
 
-impl<'a> Line<'a> {
-    fn judge(&self, fields: &'a [Header<'a>], head_bytes: usize) -> Result<Head<'a>, Refusal> {
+impl<'a> RequestLine<'a> {
+    fn judge(&self, fields: &'a [Header<'a>], head_bytes: usize) -> Result<VisitorHead<'a>, FrontRefusal> {
         if self.method == "CONNECT" {
-            return Err(Refusal::Tunnel);
+            return Err(FrontRefusal::Tunnel);
         }
         if self.target.contains('#') {
             // Some would cut it off there, and some would not.
-            return Err(Refusal::FRAGMENT);
+            return Err(FrontRefusal::FRAGMENT);
         }
-        let mut seen = Seen::default();
+        let mut seen = SeenFields::default();
         for field in fields {
             seen.take(field)?;
         }
         let host = match (seen.hosts, self.is_http11) {
             (1, _) => seen.host,
             (0, false) => &[],
-            _ => return Err(Refusal::Malformed("a request has exactly one `Host` field")),
+            _ => return Err(FrontRefusal::Malformed("a request has exactly one `Host` field")),
         };
         let length = match (seen.is_chunked, seen.length) {
-            (true, Some(_)) => return Err(Refusal::Malformed("a request has either a `Content-Length` or a transfer coding")),
-            (true, None) if !self.is_http11 => return Err(Refusal::Malformed("HTTP/1.0 has no transfer codings")),
+            (true, Some(_)) => return Err(FrontRefusal::Malformed("a request has either a `Content-Length` or a transfer coding")),
+            (true, None) if !self.is_http11 => return Err(FrontRefusal::Malformed("HTTP/1.0 has no transfer codings")),
             (true, None) => None,
             (false, length) => Some(length.unwrap_or(0)),
         };
         let is_read = self.is_http11 && matches!(self.method, "GET" | "HEAD") && self.target.starts_with('/');
         if is_read && !seen.is_special && length == Some(0) {
-            let Seen { accept_encoding, cookie, if_none_match, if_modified_since, .. } = seen;
+            let SeenFields { accept_encoding, cookie, if_none_match, if_modified_since, .. } = seen;
             let is_head = self.method == "HEAD";
             let request =
                 SimpleRequest { is_head, target: self.target, host, accept_encoding, cookie, if_none_match, if_modified_since, fields };
-            return Ok(Head::Simple(request, head_bytes));
+            return Ok(VisitorHead::Simple(request, head_bytes));
         }
-        Ok(Head::Other(match length {
-            _ if seen.is_upgrade && self.is_http11 => Message::Upgrade,
-            Some(length) => Message::Bytes(length.saturating_add(head_bytes as u64)),
-            None => Message::Open,
+        Ok(VisitorHead::Other(match length {
+            _ if seen.is_upgrade && self.is_http11 => MessageExtent::Upgrade,
+            Some(length) => MessageExtent::Bytes(length.saturating_add(head_bytes as u64)),
+            None => MessageExtent::Open,
         }))
     }
 }
 
 /// What the fields say of the request itself, and those that simple requests have.
 #[derive(Default)]
-struct Seen<'a> {
+struct SeenFields<'a> {
     hosts: u32,
     host: &'a [u8],
     length: Option<u64>,
@@ -129,8 +131,8 @@ struct Seen<'a> {
     is_special: bool,
 }
 
-impl<'a> Seen<'a> {
-    fn take(&mut self, field: &Header<'a>) -> Result<(), Refusal> {
+impl<'a> SeenFields<'a> {
+    fn take(&mut self, field: &Header<'a>) -> Result<(), FrontRefusal> {
         let is = |name: &str| field.name.eq_ignore_ascii_case(name);
         let value = field.value;
         match field.name.len() {
@@ -149,14 +151,14 @@ impl<'a> Seen<'a> {
             14 if is("content-length") => {
                 let is_second = self.length.replace(length(value)?).is_some();
                 if is_second {
-                    return Err(Refusal::Malformed("a request has one `Content-Length` at most"));
+                    return Err(FrontRefusal::Malformed("a request has one `Content-Length` at most"));
                 }
             }
             15 if is("accept-encoding") => self.is_special |= self.accept_encoding.replace(value).is_some(),
             17 if is("transfer-encoding") => {
                 let was_chunked = std::mem::replace(&mut self.is_chunked, true);
                 if was_chunked || !value.eq_ignore_ascii_case(b"chunked") {
-                    return Err(Refusal::UnknownCoding);
+                    return Err(FrontRefusal::UnknownCoding);
                 }
             }
             17 if is("if-modified-since") => self.is_special |= self.if_modified_since.replace(value).is_some(),
@@ -168,10 +170,10 @@ impl<'a> Seen<'a> {
 }
 
 /// A length of digits alone (RFC 9110 section 8.6).
-fn length(digits: &[u8]) -> Result<u64, Refusal> {
+fn length(digits: &[u8]) -> Result<u64, FrontRefusal> {
     let is_number = (1..=19).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(digits).ok().filter(|_| is_number).and_then(|text| text.parse().ok());
-    number.ok_or(Refusal::Malformed("`Content-Length` is not a number"))
+    number.ok_or(FrontRefusal::Malformed("`Content-Length` is not a number"))
 }
 
 #[cfg(test)]
@@ -184,11 +186,11 @@ mod tests {
     fn kind(head: &str) -> String {
         let mut room = [const { MaybeUninit::uninit() }; FrontLimits::FIELDS_MAX];
         match read(head.as_bytes(), &mut room, &FrontLimits::default()) {
-            Head::Part => "part".to_owned(),
-            Head::Simple(request, bytes) => format!("simple {} {bytes}", request.target),
-            Head::Other(message) => format!("{message:?}"),
-            Head::Refused(Refusal::Malformed(_)) => "malformed".to_owned(),
-            Head::Refused(refusal) => format!("{refusal:?}"),
+            VisitorHead::Part => "part".to_owned(),
+            VisitorHead::Simple(request, bytes) => format!("simple {} {bytes}", request.target),
+            VisitorHead::Other(message) => format!("{message:?}"),
+            VisitorHead::Refused(FrontRefusal::Malformed(_)) => "malformed".to_owned(),
+            VisitorHead::Refused(refusal) => format!("{refusal:?}"),
         }
     }
 
@@ -263,7 +265,7 @@ mod tests {
         fn no_bytes_make_it_panic(bytes: Vec<u8>, text in "(GET|POST) /[a-z?]{0,3} HTTP/1.[01]\r\n((host|cookie|content-length|transfer-encoding): ?[0-9a-z, ]{0,9}\r\n){0,4}\r\n") {
             for bytes in [bytes.as_slice(), text.as_bytes()] {
                 let mut room = [const { MaybeUninit::uninit() }; FrontLimits::FIELDS_MAX];
-                if let Head::Simple(_, head_bytes) = read(bytes, &mut room, &FrontLimits::default()) {
+                if let VisitorHead::Simple(_, head_bytes) = read(bytes, &mut room, &FrontLimits::default()) {
                     prop_assert_eq!(head_bytes, bytes.len());
                 }
             }

@@ -13,28 +13,28 @@ use http::header::ALT_SVC;
 use isochrone_edge::serving::{Conduct, Content, FILE_BYTES_MIN, Files, Left, Outbox, Transport, Watched, Wire, put_field};
 
 use super::answerer::{Answerer, GlanceBody};
-use super::head::{self, Head, Message};
+use super::head::{self, MessageExtent, VisitorHead};
 use super::limits::FrontLimits;
-use super::refusal::Refusal;
+use super::refusal::FrontRefusal;
 use super::relay::RelayedRequest;
-use super::session::Session;
+use super::session::VisitorConnection;
 
 /// Why the short way was left.
 #[derive(Debug)]
-pub(super) enum Turn {
+pub(super) enum ShortWayExit {
     /// The visitor is gone, or has had the last answer.
     End,
     /// A request that takes the long way, and what has come behind it. No bytes: the listener drains, and one may still be on its way.
-    Long(Bytes, Message),
+    Long(Bytes, MessageExtent),
     /// What came is no request that is taken.
-    Refuse(Refusal),
+    Refuse(FrontRefusal),
 }
 
 /// Answers hits until something else comes.
-pub(super) async fn serve<T: Transport, A: Answerer>(io: &mut Watched<T>, session: &Session<A>) -> Turn {
+pub(super) async fn serve<T: Transport, A: Answerer>(io: &mut Watched<T>, session: &VisitorConnection<A>) -> ShortWayExit {
     let wire = Wire::new(io, &session.activity, session.front.limits.head_bytes);
     // A connection that breaks is gone, which is an end like any other.
-    Hits { wire, session }.run().await.unwrap_or(Turn::End)
+    HitConnection { wire, session }.run().await.unwrap_or(ShortWayExit::End)
 }
 
 /// The short way as its guard sees it.
@@ -56,50 +56,50 @@ impl<F: Future + Unpin> Conduct for ShortWay<F> {
 }
 
 /// What is to be done next.
-enum Step {
+enum HitStep {
     /// Everything that has come was answered.
     Read,
     Flush,
-    Long(Message),
-    Refuse(Refusal),
+    Long(MessageExtent),
+    Refuse(FrontRefusal),
 }
 
-struct Hits<'a, T, A> {
+struct HitConnection<'a, T, A> {
     wire: Wire<'a, T>,
-    session: &'a Session<A>,
+    session: &'a VisitorConnection<A>,
 }
 
-impl<T: Transport, A: Answerer> Hits<'_, T, A> {
-    async fn run(&mut self) -> std::io::Result<Turn> {
+impl<T: Transport, A: Answerer> HitConnection<'_, T, A> {
+    async fn run(&mut self) -> std::io::Result<ShortWayExit> {
         loop {
             self.wire.give_way().await;
             let step = self.step();
             self.wire.flush().await?;
             let message = match step {
-                Step::Flush => continue,
-                Step::Read if self.wire.read().await? => continue,
-                Step::Read if !self.session.activity.is_draining() => return Ok(Turn::End),
-                Step::Read => Message::Open,
-                Step::Long(message) => match self.relay(message) {
+                HitStep::Flush => continue,
+                HitStep::Read if self.wire.read().await? => continue,
+                HitStep::Read if !self.session.activity.is_draining() => return Ok(ShortWayExit::End),
+                HitStep::Read => MessageExtent::Open,
+                HitStep::Long(message) => match self.relay(message) {
                     // An idle connection does without what that needs.
                     Some(request) => match Box::pin(request.finish(&mut self.wire, self.session)).await? {
                         true => continue,
-                        false => return Ok(Turn::End),
+                        false => return Ok(ShortWayExit::End),
                     },
                     None => message,
                 },
-                Step::Refuse(refusal) => return Ok(Turn::Refuse(refusal)),
+                HitStep::Refuse(refusal) => return Ok(ShortWayExit::Refuse(refusal)),
             };
             return Ok(match self.wire.leave() {
-                Left::Rest(rest) => Turn::Long(rest, message),
-                Left::Done => Turn::End,
+                Left::Rest(rest) => ShortWayExit::Long(rest, message),
+                Left::Done => ShortWayExit::End,
             });
         }
     }
 
     /// Takes the next message out of the buffer, where all of it is there.
-    fn relay(&mut self, message: Message) -> Option<RelayedRequest> {
-        let Message::Bytes(bytes) = message else { return None };
+    fn relay(&mut self, message: MessageExtent) -> Option<RelayedRequest> {
+        let MessageExtent::Bytes(bytes) = message else { return None };
         let bytes = usize::try_from(bytes).ok()?;
         let request = RelayedRequest::begin(self.wire.parts().0.get(..bytes)?, self.session)?;
         self.wire.take(bytes);
@@ -108,24 +108,24 @@ impl<T: Transport, A: Answerer> Hits<'_, T, A> {
 
     /// Answers hits for as long as there are any.
     #[inline(never)]
-    fn step(&mut self) -> Step {
-        let Session { front, visitor, activity, .. } = self.session;
+    fn step(&mut self) -> HitStep {
+        let VisitorConnection { front, visitor, activity, .. } = self.session;
         while self.wire.has_header() {
             if activity.is_draining() {
-                return Step::Long(Message::Open);
+                return HitStep::Long(MessageExtent::Open);
             }
             if self.wire.is_full() {
-                return Step::Flush;
+                return HitStep::Flush;
             }
             let mut room = [const { MaybeUninit::uninit() }; FrontLimits::FIELDS_MAX];
             let (waiting, outbox) = self.wire.parts();
             let (request, head_bytes) = match head::read(waiting, &mut room, &front.limits) {
-                Head::Simple(request, head_bytes) => (request, head_bytes),
-                Head::Other(message) => return Step::Long(message),
-                Head::Refused(refusal) => return Step::Refuse(refusal),
-                Head::Part => {
+                VisitorHead::Simple(request, head_bytes) => (request, head_bytes),
+                VisitorHead::Other(message) => return HitStep::Long(message),
+                VisitorHead::Refused(refusal) => return HitStep::Refuse(refusal),
+                VisitorHead::Part => {
                     self.wire.is_part();
-                    return Step::Read;
+                    return HitStep::Read;
                 }
             };
             let head = outbox.room();
@@ -133,7 +133,7 @@ impl<T: Transport, A: Answerer> Hits<'_, T, A> {
             let body = if self.session.covers(request.host) { front.answerer.glance(&request, visitor, head) } else { None };
             let Some(body) = body else {
                 head.truncate(begun);
-                return Step::Long(Message::Bytes(head_bytes as u64));
+                return HitStep::Long(MessageExtent::Bytes(head_bytes as u64));
             };
             if let Some(alternative) = front.alternative.load().as_deref() {
                 put_field(head, ALT_SVC.as_str(), alternative.as_bytes());
@@ -145,7 +145,7 @@ impl<T: Transport, A: Answerer> Hits<'_, T, A> {
             self.wire.take(head_bytes);
             activity.end_header();
         }
-        Step::Read
+        HitStep::Read
     }
 }
 

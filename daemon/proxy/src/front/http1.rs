@@ -22,40 +22,45 @@ use isochrone_ident::lock;
 use tokio::sync::oneshot;
 
 use super::answerer::Answerer;
-use super::head::Message;
+use super::head::MessageExtent;
 use super::interim::WriteSide;
-use super::portion::Portion;
-use super::refusal::Refusal;
-use super::session::Session;
+use super::portion::ConnectionPortion;
+use super::refusal::FrontRefusal;
+use super::session::VisitorConnection;
 use super::tunnel;
-use super::upload::{Upload, UploadEnd};
+use super::upload::{TimedUpload, UploadEnd};
 use crate::account::log_refused;
 use crate::body::{BodyError, ResponseBody, empty};
 use crate::upstream::Io;
 use crate::visitor::{NoInterim, NotUpgraded, UpgradeEnd, Visitor};
 
 /// Serves the next request. Gives the connection back where it goes on.
-pub(super) async fn serve<T, A>(io: Watched<T>, message: Message, session: &Arc<Session<A>>, guard: &mut Guard) -> Option<Watched<T>>
+pub(super) async fn serve<T, A>(
+    io: Watched<T>,
+    message: MessageExtent,
+    session: &Arc<VisitorConnection<A>>,
+    guard: &mut Guard,
+) -> Option<Watched<T>>
 where
     T: Transport,
     A: Answerer,
 {
-    let bytes = if let Message::Bytes(bytes) = message { bytes } else { u64::MAX };
-    let course = Arc::new(Course::default());
+    let bytes = if let MessageExtent::Bytes(bytes) = message { bytes } else { u64::MAX };
+    let course = Arc::new(ExchangeCourse::default());
     let limits = &session.front.limits;
     let mut builder = http1::Builder::new();
     builder.header_read_timeout(None).half_close(true).max_header_size(limits.head_bytes).max_headers(limits.fields);
-    let service = Visits { session: Arc::clone(session), course: Arc::clone(&course) };
-    let portion = Portion::new(io, bytes, Arc::clone(&course.write_side));
+    let service = VisitService { session: Arc::clone(session), course: Arc::clone(&course) };
+    let portion = ConnectionPortion::new(io, bytes, Arc::clone(&course.write_side));
     let connection = builder.serve_connection(TokioIo::new(portion), service);
-    let mut exchange = Exchange { connection, course: Arc::clone(&course), activity: Arc::clone(&session.activity) };
+    let mut exchange = HyperExchange { connection, course: Arc::clone(&course), activity: Arc::clone(&session.activity) };
     let end = guard.watch(Pin::new(&mut exchange)).await;
     let parts = exchange.connection.into_parts();
     let mut io = parts.io.into_inner().take_back();
     io.give_back(parts.read_buf);
     match end {
-        End::Done(Ok(Ended::Free)) => return Some(io),
-        End::Done(Ok(Ended::Over)) => match course.take_accepted() {
+        End::Done(Ok(HyperEnd::Free)) => return Some(io),
+        End::Done(Ok(HyperEnd::Over)) => match course.take_accepted() {
             Some(visitor_end) => tunnel::hand_over(io, visitor_end, guard).await,
             None => guard.linger(io).await,
         },
@@ -71,27 +76,27 @@ where
 
 /// How far an exchange is, as its service and its driver see it.
 #[derive(Default)]
-struct Course {
+struct ExchangeCourse {
     has_begun: AtomicBool,
     write_side: Arc<WriteSide>,
     upload: Arc<UploadEnd>,
-    upgrade: Mutex<Upgrade>,
+    upgrade: Mutex<PendingUpgrade>,
 }
 
 /// Where the connection goes if it changes its protocol.
 #[derive(Default)]
-enum Upgrade {
+enum PendingUpgrade {
     #[default]
     NotAsked,
     Asked(oneshot::Sender<Box<dyn Io>>),
     Accepted(oneshot::Sender<Box<dyn Io>>),
 }
 
-impl Course {
+impl ExchangeCourse {
     /// A request asks for another protocol.
     fn ask(&self) -> UpgradeEnd {
         let (sender, receiver) = oneshot::channel();
-        *lock(&self.upgrade) = Upgrade::Asked(sender);
+        *lock(&self.upgrade) = PendingUpgrade::Asked(sender);
         UpgradeEnd::new(async { receiver.await.map_err(|_| NotUpgraded) })
     }
 
@@ -99,22 +104,22 @@ impl Course {
     fn answer(&self, status: StatusCode) -> bool {
         let mut upgrade = lock(&self.upgrade);
         *upgrade = match std::mem::take(&mut *upgrade) {
-            Upgrade::Asked(sender) if status == StatusCode::SWITCHING_PROTOCOLS => Upgrade::Accepted(sender),
-            _ => Upgrade::NotAsked,
+            PendingUpgrade::Asked(sender) if status == StatusCode::SWITCHING_PROTOCOLS => PendingUpgrade::Accepted(sender),
+            _ => PendingUpgrade::NotAsked,
         };
-        matches!(*upgrade, Upgrade::Accepted(_))
+        matches!(*upgrade, PendingUpgrade::Accepted(_))
     }
 
     fn take_accepted(&self) -> Option<oneshot::Sender<Box<dyn Io>>> {
         match std::mem::take(&mut *lock(&self.upgrade)) {
-            Upgrade::Accepted(sender) => Some(sender),
+            PendingUpgrade::Accepted(sender) => Some(sender),
             _ => None,
         }
     }
 }
 
 /// How hyper is done with a connection.
-enum Ended {
+enum HyperEnd {
     /// Its request was answered, all was read and written, and another one may come.
     Free,
     /// There is no other request.
@@ -122,20 +127,20 @@ enum Ended {
 }
 
 /// Hyper's connection, until it has served its request.
-struct Exchange<T: Transport, A: Answerer> {
-    connection: http1::Connection<TokioIo<Portion<T>>, Visits<A>>,
-    course: Arc<Course>,
+struct HyperExchange<T: Transport, A: Answerer> {
+    connection: http1::Connection<TokioIo<ConnectionPortion<T>>, VisitService<A>>,
+    course: Arc<ExchangeCourse>,
     activity: Arc<Activity>,
 }
 
-impl<T: Transport, A: Answerer> Future for Exchange<T, A> {
-    type Output = Result<Ended, hyper::Error>;
+impl<T: Transport, A: Answerer> Future for HyperExchange<T, A> {
+    type Output = Result<HyperEnd, hyper::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { connection, course, activity } = &mut *self;
         let ended = course.upload.ended();
         if let Poll::Ready(end) = Pin::new(connection).poll(cx) {
-            return Poll::Ready(end.map(|()| Ended::Over));
+            return Poll::Ready(end.map(|()| HyperEnd::Over));
         }
         let is_answered = course.has_begun.load(Ordering::Relaxed) && course.write_side.is_flushed() && !activity.is_working();
         if !is_answered || course.upload.is_open(cx) {
@@ -146,11 +151,11 @@ impl<T: Transport, A: Answerer> Future for Exchange<T, A> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        Poll::Ready(Ok(Ended::Free))
+        Poll::Ready(Ok(HyperEnd::Free))
     }
 }
 
-impl<T: Transport, A: Answerer> Conduct for Exchange<T, A> {
+impl<T: Transport, A: Answerer> Conduct for HyperExchange<T, A> {
     const IS_HTTP1: bool = true;
 
     fn finish(mut self: Pin<&mut Self>) {
@@ -159,17 +164,17 @@ impl<T: Transport, A: Answerer> Conduct for Exchange<T, A> {
 }
 
 /// Passes requests on from hyper.
-struct Visits<A> {
-    session: Arc<Session<A>>,
-    course: Arc<Course>,
+struct VisitService<A> {
+    session: Arc<VisitorConnection<A>>,
+    course: Arc<ExchangeCourse>,
 }
 
-impl<A: Answerer> Service<Request<Incoming>> for Visits<A> {
-    type Response = Response<Outgoing>;
+impl<A: Answerer> Service<Request<Incoming>> for VisitService<A> {
+    type Response = Response<OutgoingAnswer>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = VisitAnswer;
 
-    fn call(&self, mut request: Request<Incoming>) -> Answering {
+    fn call(&self, mut request: Request<Incoming>) -> VisitAnswer {
         let Self { session, course } = self;
         let working = session.activity.work();
         course.has_begun.store(true, Ordering::Relaxed);
@@ -189,13 +194,13 @@ impl<A: Answerer> Service<Request<Incoming>> for Visits<A> {
         };
         let alternative = session.front.alternative.load().as_deref().cloned();
         let (course, activity) = (Arc::clone(course), Arc::clone(&session.activity));
-        Answering { answer, response: None, working: Some(working), course, activity, protocol, alternative }
+        VisitAnswer { answer, response: None, working: Some(working), course, activity, protocol, alternative }
     }
 }
 
-impl<A: Answerer> Visits<A> {
+impl<A: Answerer> VisitService<A> {
     fn answer(&self, request: Request<Incoming>) -> BoxFuture<'static, Response<ResponseBody>> {
-        let Session { front, visitor, .. } = &*self.session;
+        let VisitorConnection { front, visitor, .. } = &*self.session;
         let version = request.version();
         let interim = if version == Version::HTTP_11 { self.course.write_side.open() } else { Arc::new(NoInterim) };
         let visitor = Visitor { version, interim, ..visitor.clone() };
@@ -203,19 +208,19 @@ impl<A: Answerer> Visits<A> {
             return front.answerer.answer(request.map(|_| empty()), visitor);
         }
         let (request, unread) = lend(request);
-        let upload = |body| Upload::new(body, front.limits.body_idle, Arc::clone(&self.course.upload)).boxed_unsync();
+        let upload = |body| TimedUpload::new(body, front.limits.body_idle, Arc::clone(&self.course.upload)).boxed_unsync();
         let answer = front.answerer.answer(request.map(upload), visitor);
         Box::pin(async move { unread.settle(answer.await).await })
     }
 }
 
 /// An answer that is being made.
-struct Answering {
+struct VisitAnswer {
     answer: BoxFuture<'static, Response<ResponseBody>>,
     /// It is there, and waits for the interim answers before it.
     response: Option<Response<ResponseBody>>,
     working: Option<Working>,
-    course: Arc<Course>,
+    course: Arc<ExchangeCourse>,
     activity: Arc<Activity>,
     /// What the connection is to change to.
     protocol: Option<HeaderValue>,
@@ -223,8 +228,8 @@ struct Answering {
     alternative: Option<HeaderValue>,
 }
 
-impl Future for Answering {
-    type Output = Result<Response<Outgoing>, Infallible>;
+impl Future for VisitAnswer {
+    type Output = Result<Response<OutgoingAnswer>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if self.response.is_none() {
@@ -233,16 +238,16 @@ impl Future for Answering {
         std::task::ready!(self.course.write_side.poll_close(cx));
         let (response, working) = (self.response.take(), self.working.take());
         let (response, working) = response.zip(working).expect("hyper polls an answer to its end once");
-        Poll::Ready(Ok(self.finish(response).map(|body| Outgoing { body, _working: working })))
+        Poll::Ready(Ok(self.finish(response).map(|body| OutgoingAnswer { body, _working: working })))
     }
 }
 
-impl Answering {
+impl VisitAnswer {
     /// Adds what belongs to the connection.
     fn finish(&mut self, mut response: Response<ResponseBody>) -> Response<ResponseBody> {
         let is_changing = self.course.answer(response.status());
         if response.status() == StatusCode::SWITCHING_PROTOCOLS && !is_changing {
-            response = Refusal::NotAsked.response();
+            response = FrontRefusal::NotAsked.response();
         }
         let fields = response.headers_mut();
         if let Some(protocol) = self.protocol.take().filter(|_| is_changing) {
@@ -259,12 +264,12 @@ impl Answering {
 }
 
 /// An answer's body on its way out. The connection counts as busy until it was sent or given up.
-struct Outgoing {
+struct OutgoingAnswer {
     body: ResponseBody,
     _working: Working,
 }
 
-impl Body for Outgoing {
+impl Body for OutgoingAnswer {
     type Data = Bytes;
     type Error = BodyError;
 

@@ -24,13 +24,13 @@ const WAITING_MAX: usize = 16;
 /// What is written to a connection, as far as those must know who do not hold it.
 #[derive(Debug, Default)]
 pub(super) struct WriteSide {
-    interims: Mutex<Interims>,
+    interims: Mutex<QueuedInterims>,
     /// Whether everything that was written has left.
     is_flushed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct Interims {
+struct QueuedInterims {
     /// The request that is being answered.
     request: u64,
     /// Whether its final answer is still to come.
@@ -42,7 +42,7 @@ struct Interims {
     senders: Vec<Waker>,
 }
 
-impl Interims {
+impl QueuedInterims {
     fn poll_sent(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.waiting.is_empty() {
             return Poll::Ready(());
@@ -55,7 +55,7 @@ impl Interims {
 }
 
 impl WriteSide {
-    fn lock(&self) -> MutexGuard<'_, Interims> {
+    fn lock(&self) -> MutexGuard<'_, QueuedInterims> {
         lock(&self.interims)
     }
 

@@ -72,7 +72,7 @@ pub struct ProxyListenerOptions {
 }
 
 /// Serves the connections of visitors.
-struct Front<A> {
+struct FrontServer<A> {
     answerer: A,
     tls: Option<Arc<Certificates>>,
     proxy_protocol: Vec<IpNet>,
@@ -80,16 +80,16 @@ struct Front<A> {
     files: Option<Arc<BodyFiles>>,
     wall: WallClock,
     meter: ConnectionMeter,
-    alternative: Alternative,
+    alternative: SiteAltSvc,
 }
 
 /// Where else the same is served, as every answer tells it (`Alt-Svc`, RFC 7838); `None`: nowhere.
-type Alternative = Arc<ArcSwapOption<HeaderValue>>;
+type SiteAltSvc = Arc<ArcSwapOption<HeaderValue>>;
 
 /// A listener for visitors: HTTP/1.1 and h2c, or with TLS HTTP/1.1 and HTTP/2. Dropping it cuts everything.
 pub struct ProxyListener {
     listener: Listener,
-    alternative: Alternative,
+    alternative: SiteAltSvc,
 }
 
 impl ProxyListener {
@@ -100,10 +100,10 @@ impl ProxyListener {
     pub fn start<A: Answerer>(options: ProxyListenerOptions, answerer: A) -> Result<Self, ListenError> {
         let ProxyListenerOptions { address, threads, inherited, tls, proxy_protocol, limits, wall } = options;
         let sockets = if inherited.is_empty() { Sockets::bind(address, threads)? } else { Sockets::inherit(&inherited, threads)? };
-        let alternative = Alternative::default();
+        let alternative = SiteAltSvc::default();
         let meter = ConnectionMeter::of("proxy");
         let files = limits.files.clone().map(|options| BodyFiles::new("proxy", options));
-        let front = Front { answerer, tls, proxy_protocol, limits, files, wall, meter, alternative: Arc::clone(&alternative) };
+        let front = FrontServer { answerer, tls, proxy_protocol, limits, files, wall, meter, alternative: Arc::clone(&alternative) };
         Ok(Self { listener: Listener::start("proxy", sockets, front)?, alternative })
     }
 

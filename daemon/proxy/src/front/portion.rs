@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
 use super::interim::WriteSide;
 
 /// A part of what a connection brings, and all of what is written to it.
-pub(super) struct Portion<T> {
+pub(super) struct ConnectionPortion<T> {
     /// `None`: taken back.
     io: Option<Take<Watched<T>>>,
     side: Arc<WriteSide>,
@@ -20,7 +20,7 @@ pub(super) struct Portion<T> {
     interim: Bytes,
 }
 
-impl<T: AsyncRead + Unpin> Portion<T> {
+impl<T: AsyncRead + Unpin> ConnectionPortion<T> {
     /// The next so many bytes of a connection.
     pub(super) fn new(io: Watched<T>, bytes: u64, side: Arc<WriteSide>) -> Self {
         Self { io: Some(io.take(bytes)), side, interim: Bytes::new() }
@@ -32,19 +32,19 @@ impl<T: AsyncRead + Unpin> Portion<T> {
     }
 }
 
-impl<T> Portion<T> {
+impl<T> ConnectionPortion<T> {
     fn io(&mut self) -> &mut Take<Watched<T>> {
         self.io.as_mut().expect("nobody holds what was taken back")
     }
 }
 
-impl<T> Drop for Portion<T> {
+impl<T> Drop for ConnectionPortion<T> {
     fn drop(&mut self) {
         self.side.abandon();
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Portion<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for ConnectionPortion<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.io().limit() == 0 {
             // This is no end: whatever goes on does so by another event, an answer or room for it.
@@ -54,7 +54,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Portion<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Portion<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> ConnectionPortion<T> {
     fn writer(&mut self) -> Pin<&mut Watched<T>> {
         Pin::new(self.io().get_mut())
     }
@@ -76,7 +76,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Portion<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Portion<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ConnectionPortion<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.side.set_flushed(false);
         ready!(self.poll_interim(cx))?;

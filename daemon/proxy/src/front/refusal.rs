@@ -14,7 +14,7 @@ use crate::body::{ResponseBody, whole};
 
 /// Why a request is refused before anybody looks at it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum FrontRefusal {
     /// It is not HTTP, or two readers could understand it differently.
     Malformed(&'static str),
     /// Its head is beyond the bounds.
@@ -37,7 +37,7 @@ pub(super) enum Refusal {
     Full,
 }
 
-impl Refusal {
+impl FrontRefusal {
     pub(super) const FRAGMENT: Self = Self::Malformed("a request's target has no `#`; one that belongs to the path is written `%23`");
 
     const fn parts(self) -> (StatusCode, &'static str, &'static str) {
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_refusal_has_its_date_and_its_reason() {
-        let text = String::from_utf8(Refusal::TooSlow.bytes(WallMicros(1_000_000)).to_vec()).expect("text");
+        let text = String::from_utf8(FrontRefusal::TooSlow.bytes(WallMicros(1_000_000)).to_vec()).expect("text");
         for line in ["HTTP/1.1 408 Request Timeout", "date: Thu, 01 Jan 1970 00:00:01 GMT", "cache-status: isochrone; detail=header-slow"] {
             assert!(text.lines().any(|own| own == line), "{text}");
         }

@@ -19,8 +19,8 @@ use isochrone_edge::serving::{Transport, Wire, begin, put_field};
 use super::answerer::Answerer;
 use super::interim::WriteSide;
 use super::limits::FrontLimits;
-use super::refusal::Refusal;
-use super::session::Session;
+use super::refusal::FrontRefusal;
+use super::session::VisitorConnection;
 use crate::body::{RequestBody, ResponseBody, empty, whole};
 use crate::route::ADDED_FIELDS;
 use crate::visitor::Visitor;
@@ -42,7 +42,7 @@ enum AnswerEnd {
 
 impl RelayedRequest {
     /// Passes on a whole message that [`super::head::read`] has found sound. `None`: it takes the long way.
-    pub(super) fn begin<A: Answerer>(message: &[u8], session: &Session<A>) -> Option<Self> {
+    pub(super) fn begin<A: Answerer>(message: &[u8], session: &VisitorConnection<A>) -> Option<Self> {
         let mut request = request_of(&Bytes::copy_from_slice(message))?;
         session.check(&mut request).ok()?;
         let (is_head, interims) = (request.method() == Method::HEAD, Arc::<WriteSide>::default());
@@ -51,12 +51,12 @@ impl RelayedRequest {
     }
 
     /// Sends its answer, each part as soon as it is there. Tells whether the connection goes on.
-    pub(super) async fn finish<T: Transport, A>(mut self, wire: &mut Wire<'_, T>, session: &Session<A>) -> io::Result<bool> {
+    pub(super) async fn finish<T: Transport, A>(mut self, wire: &mut Wire<'_, T>, session: &VisitorConnection<A>) -> io::Result<bool> {
         let _working = session.activity.work();
         let (body, end, is_last) = {
             let mut response = self.response(wire).await?;
             if response.status().is_informational() {
-                response = Refusal::NotAsked.response();
+                response = FrontRefusal::NotAsked.response();
             }
             let is_last = session.activity.is_draining() || says_close(response.headers());
             let out = wire.parts().1.room();
@@ -128,7 +128,7 @@ fn says_close(fields: &HeaderMap) -> bool {
 }
 
 /// The status line, and all fields but those that tell the end of the body.
-fn put_head<A>(out: &mut Vec<u8>, response: &Response<ResponseBody>, session: &Session<A>, is_last: bool) {
+fn put_head<A>(out: &mut Vec<u8>, response: &Response<ResponseBody>, session: &VisitorConnection<A>, is_last: bool) {
     let (status, fields) = (response.status(), response.headers());
     if fields.contains_key(DATE) {
         let own = response.extensions().get::<ReasonPhrase>().map(ReasonPhrase::as_bytes);

@@ -7,57 +7,57 @@ use http::uri::Authority;
 use http::{HeaderValue, Request, Version};
 use isochrone_edge::serving::Activity;
 
-use super::Front;
-use super::certificates::Certificate;
+use super::FrontServer;
+use super::certificates::SiteCertificate;
 use super::limits::FrontLimits;
-use super::refusal::Refusal;
+use super::refusal::FrontRefusal;
 use crate::visitor::Visitor;
 
 /// One connection of a visitor.
-pub(super) struct Session<A> {
-    pub(super) front: Arc<Front<A>>,
+pub(super) struct VisitorConnection<A> {
+    pub(super) front: Arc<FrontServer<A>>,
     pub(super) activity: Arc<Activity>,
     /// Who is there. The version is HTTP/1.1, and interim answers go nowhere.
     pub(super) visitor: Visitor,
     /// The certificate that the visitor asked for by name.
-    pub(super) certificate: Option<Arc<Certificate>>,
+    pub(super) certificate: Option<Arc<SiteCertificate>>,
 }
 
-impl<A> Session<A> {
+impl<A> VisitorConnection<A> {
     /// Whether the connection's certificate is for that host.
     pub(super) fn covers(&self, host: &[u8]) -> bool {
         covers(self.certificate.as_deref(), host)
     }
 
     /// As [`check`].
-    pub(super) fn check<B>(&self, request: &mut Request<B>) -> Result<(), Refusal> {
+    pub(super) fn check<B>(&self, request: &mut Request<B>) -> Result<(), FrontRefusal> {
         check(request, self.certificate.as_deref(), &self.front.limits)
     }
 }
 
-fn covers(certificate: Option<&Certificate>, host: &[u8]) -> bool {
+fn covers(certificate: Option<&SiteCertificate>, host: &[u8]) -> bool {
     certificate.is_none_or(|certificate| certificate.covers(name_of(host)))
 }
 
 /// Looks at the head of a request that takes the long way. From then on `Host` is there where the request names a host at all, and says the same as its target.
-pub(super) fn check<B>(request: &mut Request<B>, certificate: Option<&Certificate>, limits: &FrontLimits) -> Result<(), Refusal> {
+pub(super) fn check<B>(request: &mut Request<B>, certificate: Option<&SiteCertificate>, limits: &FrontLimits) -> Result<(), FrontRefusal> {
     if let Some(host) = request.uri().authority().map(host_of) {
         request.headers_mut().insert(HOST, host);
     }
     let fields = request.headers();
     let bytes: usize = fields.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
     if fields.len() > limits.fields || bytes > limits.head_bytes {
-        return Err(Refusal::HeadTooLarge);
+        return Err(FrontRefusal::HeadTooLarge);
     }
     if isochrone_edge::serving::has_fragment(fields) {
-        return Err(Refusal::FRAGMENT);
+        return Err(FrontRefusal::FRAGMENT);
     }
     let mut hosts = fields.get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
         (Some(host), None) if covers(certificate, host.as_bytes()) => Ok(()),
-        (Some(_), None) => Err(Refusal::Misdirected),
+        (Some(_), None) => Err(FrontRefusal::Misdirected),
         (None, _) if request.version() == Version::HTTP_10 => Ok(()),
-        _ => Err(Refusal::Malformed("a request has exactly one `Host` field")),
+        _ => Err(FrontRefusal::Malformed("a request has exactly one `Host` field")),
     }
 }
 

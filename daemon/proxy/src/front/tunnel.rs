@@ -15,7 +15,7 @@ use crate::upstream::Io;
 /// when its time is over.
 pub(super) async fn hand_over<T: Transport>(io: Watched<T>, to: oneshot::Sender<Box<dyn Io>>, guard: &mut Guard) {
     let (open, closed) = oneshot::channel();
-    if to.send(Box::new(Raw { io, _open: open })).is_err() {
+    if to.send(Box::new(RawConnection { io, _open: open })).is_err() {
         return;
     }
     tokio::select! {
@@ -27,18 +27,18 @@ pub(super) async fn hand_over<T: Transport>(io: Watched<T>, to: oneshot::Sender<
 }
 
 /// A connection's bytes as they are.
-struct Raw<T> {
+struct RawConnection<T> {
     io: Watched<T>,
     _open: oneshot::Sender<Infallible>,
 }
 
-impl<T: Transport> AsyncRead for Raw<T> {
+impl<T: Transport> AsyncRead for RawConnection<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_read(cx, buffer)
     }
 }
 
-impl<T: Transport> AsyncWrite for Raw<T> {
+impl<T: Transport> AsyncWrite for RawConnection<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use crate::body::BodyError;
 
 /// A body that ends with [`BodyError::Silent`] when nothing comes for too long while it is asked for. However slowly it comes, it may take its time.
-pub(super) struct Upload<B> {
+pub(super) struct TimedUpload<B> {
     body: Option<B>,
     silence_max: Duration,
     /// Since when it is waited for.
@@ -58,7 +58,7 @@ impl UploadEnd {
     }
 }
 
-impl<B: Body> Upload<B> {
+impl<B: Body> TimedUpload<B> {
     pub(super) fn new(body: B, silence_max: Duration, end: Arc<UploadEnd>) -> Self {
         Self { body: Some(body), silence_max, waiting_since: None, alarm: None, end }
     }
@@ -77,7 +77,7 @@ impl<B: Body> Upload<B> {
     }
 }
 
-impl<B> Upload<B> {
+impl<B> TimedUpload<B> {
     /// Drops the body first: whoever is told that it is over may rely on it.
     fn finish(&mut self) {
         if self.body.take().is_some() {
@@ -86,13 +86,13 @@ impl<B> Upload<B> {
     }
 }
 
-impl<B> Drop for Upload<B> {
+impl<B> Drop for TimedUpload<B> {
     fn drop(&mut self) {
         self.finish();
     }
 }
 
-impl<B> Body for Upload<B>
+impl<B> Body for TimedUpload<B>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Display,
@@ -142,12 +142,12 @@ mod tests {
     const SILENCE_MAX: Duration = Duration::from_secs(60);
 
     /// A body whose parts come after so many seconds each.
-    fn parts(seconds: &'static [u64]) -> Upload<impl Body<Data = Bytes, Error = String> + Unpin> {
+    fn parts(seconds: &'static [u64]) -> TimedUpload<impl Body<Data = Bytes, Error = String> + Unpin> {
         let parts = stream::unfold(seconds.iter(), |mut left| async {
             sleep(Duration::from_secs(*left.next()?)).await;
             Some((Ok(Frame::data(Bytes::from_static(b"x"))), left))
         });
-        Upload::new(StreamBody::new(Box::pin(parts)), SILENCE_MAX, Arc::default())
+        TimedUpload::new(StreamBody::new(Box::pin(parts)), SILENCE_MAX, Arc::default())
     }
 
     #[tokio::test(start_paused = true)]

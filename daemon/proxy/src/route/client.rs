@@ -7,7 +7,7 @@ use http::header::{FORWARDED, VIA};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
 
 use super::fields::words;
-use super::host::Host;
+use super::host::RequestHost;
 use super::ranges::{AddressSet, canonical, parse_hop};
 use crate::visitor::Visitor;
 
@@ -18,7 +18,7 @@ const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
 /// The way that a request has come.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Approach {
+pub(super) struct ClientApproach {
     /// The visitor: the nearest address that is no trusted proxy's.
     pub(super) client: IpAddr,
     /// The trusted proxies after the client, the nearest last.
@@ -29,7 +29,7 @@ pub(super) struct Approach {
     pub(super) is_proxied: bool,
 }
 
-impl Approach {
+impl ClientApproach {
     /// Goes from the connection back over trusted proxies. What a visitor writes in front of their entries is never looked at.
     pub(super) fn of(fields: &HeaderMap, visitor: &Visitor, trusted: &AddressSet, uses_forwarded: bool) -> Self {
         let client = canonical(visitor.client);
@@ -57,7 +57,7 @@ impl Approach {
     }
 
     /// Tells the origin: the client first, then the proxies, and nothing that a client wrote itself.
-    pub(super) fn tell(&self, fields: &mut HeaderMap, host: &Host, uses_forwarded: bool) {
+    pub(super) fn tell(&self, fields: &mut HeaderMap, host: &RequestHost, uses_forwarded: bool) {
         let client = address_value(self.client);
         // A stranger's fields of these names are gone by now; a proxy may have passed them on unseen.
         if self.is_proxied {
@@ -164,7 +164,7 @@ mod tests {
         AddressSet::parse(&TRUSTED.map(str::to_owned), &mut |fault| panic!("{fault}"))
     }
 
-    fn approach(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> Approach {
+    fn approach(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> ClientApproach {
         let fields =
             lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect();
         let client: IpAddr = client.parse().expect("an address");
@@ -176,7 +176,7 @@ mod tests {
             version: Version::HTTP_11,
             interim: Arc::new(NoInterim),
         };
-        Approach::of(&fields, &visitor, &trusted(), uses_forwarded)
+        ClientApproach::of(&fields, &visitor, &trusted(), uses_forwarded)
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
     fn origins_are_told_the_client_first_and_nothing_that_it_wrote() {
         let approach = approach("10.0.0.1", &[("x-forwarded-for", "6.6.6.6, 203.0.113.1"), ("x-forwarded-for", "2001:db8::7")], false);
         let mut fields = HeaderMap::new();
-        approach.tell(&mut fields, &Host::parse(b"shop.example").expect("a host"), true);
+        approach.tell(&mut fields, &RequestHost::parse(b"shop.example").expect("a host"), true);
         assert_eq!(fields["x-forwarded-for"], "203.0.113.1, 2001:db8::7, 10.0.0.1");
         assert_eq!(fields["x-forwarded-proto"], "http");
         assert_eq!(fields["forwarded"], "for=203.0.113.1;host=\"shop.example\";proto=http, for=\"[2001:db8::7]\", for=10.0.0.1");

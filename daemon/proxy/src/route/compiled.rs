@@ -6,35 +6,35 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use isochrone_config::{CacheProfile, RouteSpec};
 
 use super::Policy;
-use super::client::Approach;
-use super::host::Host;
+use super::client::ClientApproach;
+use super::host::RequestHost;
 use super::pattern::AnyOf;
 use super::policy::field_changes;
 use super::public_path::PathChange;
 use super::recipe::KeyRecipe;
 use super::target::normalise_query;
-use super::template::{Template, TemplateValues};
+use super::template::{TemplateValues, UrlTemplate};
 
 /// Where a certificate authority looks for the answer to its challenge, over plain http.
 const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
 
 /// Where requests are sent instead.
 #[derive(Debug)]
-struct Redirect {
-    to: Template,
+struct RedirectTarget {
+    to: UrlTemplate,
     /// `None`: 308 to the same page over https, which is for good, and 302 to all else.
     status: Option<StatusCode>,
 }
 
 /// The settings of an origin with those of a rule over them.
 #[derive(Debug)]
-pub(super) struct Route {
+pub(super) struct CompiledRoute {
     pub(super) policy: Arc<Policy>,
     pub(super) recipe: KeyRecipe,
     /// Requests with one of these cookies go past the cache.
     pub(super) bypass: AnyOf,
     pub(super) paths: PathChange,
-    redirect: Option<Redirect>,
+    redirect: Option<RedirectTarget>,
     /// Answered with that status, without asking anybody.
     pub(super) respond: Option<StatusCode>,
     pub(super) request_fields: Vec<(HeaderName, Option<HeaderValue>)>,
@@ -43,8 +43,8 @@ pub(super) struct Route {
 /// A request's own URL, in parts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnUrl<'a> {
-    pub(super) approach: &'a Approach,
-    pub(super) host: &'a Host,
+    pub(super) approach: &'a ClientApproach,
+    pub(super) host: &'a RequestHost,
     pub(super) path: &'a str,
     pub(super) query: &'a str,
 }
@@ -55,7 +55,7 @@ impl OwnUrl<'_> {
     }
 }
 
-impl Route {
+impl CompiledRoute {
     /// Bad settings are told to `fault`, and left out.
     pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
@@ -78,7 +78,7 @@ impl Route {
 
     /// Whether it redirects a request. One that would lead to the request's own URL is none, so that `https://{host}{path}` can stand for a whole site.
     pub(super) fn redirect(&self, own: &OwnUrl<'_>) -> Option<(StatusCode, String)> {
-        let Redirect { to, status } = self.redirect.as_ref()?;
+        let RedirectTarget { to, status } = self.redirect.as_ref()?;
         let query = normalise_query(own.query);
         let own = &OwnUrl { query: &query, ..*own };
         let mut location = to.fill(own.values());
@@ -105,15 +105,15 @@ fn is_same_page(location: &str, own: &OwnUrl<'_>) -> bool {
     let Some((_, rest)) = location.split_once("://") else { return false };
     let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let is_own_host = |host: Host| host.name == own.host.name && (host.port.is_none() || host.port == own.host.port);
-    Host::parse(authority.as_bytes()).is_some_and(is_own_host)
+    let is_own_host = |host: RequestHost| host.name == own.host.name && (host.port.is_none() || host.port == own.host.port);
+    RequestHost::parse(authority.as_bytes()).is_some_and(is_own_host)
         && (path == own.path || path.is_empty() && own.path == "/")
         && query == own.query
 }
 
-fn redirect(spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Option<Redirect> {
+fn redirect(spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Option<RedirectTarget> {
     let text = spec.redirect.as_deref().filter(|redirect| !redirect.is_empty())?;
-    let to = Template::new(text).map_err(&mut *fault).ok()?;
+    let to = UrlTemplate::new(text).map_err(&mut *fault).ok()?;
     if !["http://", "https://", "/"].iter().any(|start| to.literal_start().starts_with(start)) {
         fault(format!("`redirect` leads to a URL or a path; `{text}` is neither"));
     }
@@ -121,5 +121,5 @@ fn redirect(spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Option<Redirect
     if let Some(code) = spec.redirect_status.filter(|_| status.is_none()) {
         fault(format!("`redirect_status` is 301, 302, 303, 307 or 308; {code} is none of them"));
     }
-    Some(Redirect { to, status: status.and_then(|code| StatusCode::from_u16(code).ok()) })
+    Some(RedirectTarget { to, status: status.and_then(|code| StatusCode::from_u16(code).ok()) })
 }

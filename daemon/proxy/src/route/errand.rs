@@ -11,9 +11,9 @@ use http::{Response, StatusCode, Uri, response};
 use isochrone_freshness::remove_hop_by_hop;
 
 use super::client::OwnMark;
-use super::compiled::Route;
+use super::compiled::CompiledRoute;
 use super::fields::{set_upgrade, words};
-use super::host::Host;
+use super::host::RequestHost;
 use super::prepare::with_query;
 use super::target::TargetPath;
 use super::{Origin, PageKey, Policy, RefusalForm};
@@ -86,7 +86,7 @@ pub struct Errand {
     pub accept_encoding: Option<HeaderValue>,
     /// What the origin gets to see: target, `Host`, fields. Hop-by-hop fields are gone, what is not in the key as well. These are the fields that `Vary` is compared by.
     pub head: Parts,
-    pub(super) route: Arc<Route>,
+    pub(super) route: Arc<CompiledRoute>,
     /// The port that the visitor named.
     pub(super) port: Option<u16>,
     pub(super) mark: Arc<OwnMark>,
@@ -115,7 +115,7 @@ impl Errand {
         if !fields.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
             return;
         }
-        let own = Host { name: self.key.host.clone(), port: self.port };
+        let own = RequestHost { name: self.key.host.clone(), port: self.port };
         for name in [LOCATION, CONTENT_LOCATION] {
             let public = fields.get(&name).and_then(|value| self.route.paths.location(value.to_str().ok()?, &own, &self.origin.inner));
             if let Some(public) = public.and_then(|public| HeaderValue::from_str(&public).ok()) {
@@ -129,7 +129,7 @@ impl Errand {
         }
     }
 
-    fn receive_cookies(&self, fields: &mut HeaderMap, own: &Host) {
+    fn receive_cookies(&self, fields: &mut HeaderMap, own: &RequestHost) {
         if let http::header::Entry::Occupied(mut cookies) = fields.entry(SET_COOKIE) {
             for cookie in cookies.iter_mut() {
                 let public = cookie.to_str().ok().and_then(|text| self.route.paths.cookie(text, own, &self.origin.inner));
@@ -147,7 +147,7 @@ impl Errand {
         let target = match location.split_once("//") {
             Some((scheme, rest)) if scheme.is_empty() || scheme.ends_with(':') => {
                 let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-                if Host::parse(authority.as_bytes()).is_none_or(|host| host.name != self.key.host) {
+                if RequestHost::parse(authority.as_bytes()).is_none_or(|host| host.name != self.key.host) {
                     return false;
                 }
                 target

@@ -9,13 +9,13 @@ const NAME_MAX: usize = 253;
 
 /// The host of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Host {
+pub(super) struct RequestHost {
     /// In lower case, without a port and without a dot at its end. IPv6 addresses have their brackets.
     pub(super) name: Box<str>,
     pub(super) port: Option<u16>,
 }
 
-impl Host {
+impl RequestHost {
     /// Reads the value of `Host` or an authority. `None`: it is neither a name nor an address.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
@@ -37,7 +37,7 @@ impl Host {
         self.port.filter(|port| *port != if is_https { 443 } else { 80 })
     }
 
-    /// Whether a text is just what [`Host::authority`] gives.
+    /// Whether a text is just what [`RequestHost::authority`] gives.
     pub(super) fn is_written(&self, text: &[u8], is_https: bool) -> bool {
         match (text.strip_prefix(self.name.as_bytes()), self.odd_port(is_https)) {
             (Some(rest), None) => rest.is_empty(),
@@ -147,10 +147,10 @@ mod tests {
             ("a,b", None),
         ];
         for (text, expected) in cases {
-            let found = Host::parse(text.as_bytes());
+            let found = RequestHost::parse(text.as_bytes());
             assert_eq!(found.as_ref().map(|host| (&*host.name, host.port)), expected, "{text}");
         }
-        assert_eq!(Host::parse("a".repeat(254).as_bytes()), None);
+        assert_eq!(RequestHost::parse("a".repeat(254).as_bytes()), None);
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
             "shop.example.",
             "[::1]:81",
         ] {
-            let host = Host::parse(text.as_bytes()).expect("a host");
+            let host = RequestHost::parse(text.as_bytes()).expect("a host");
             for is_https in [true, false] {
                 assert_eq!(host.is_written(text.as_bytes(), is_https), host.authority(is_https) == text, "{text} {is_https}");
             }

@@ -5,12 +5,12 @@ use http::{HeaderMap, HeaderValue};
 
 /// The kind of a visitor's device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Device {
+pub(super) enum DeviceKind {
     Mobile,
     Desktop,
 }
 
-impl Device {
+impl DeviceKind {
     /// By the browser's own word, or by its name: browsers of phones say `Mobi` in it. Tablets count as desktops.
     pub(super) fn of(fields: &HeaderMap) -> Self {
         if let Some(hint) = fields.get("sec-ch-ua-mobile") {
@@ -101,16 +101,16 @@ mod tests {
 
     #[test]
     fn phones_are_told_from_all_else() {
-        let device = |agent: &'static str| Device::of(&HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]));
+        let device = |agent: &'static str| DeviceKind::of(&HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]));
         assert_eq!(
             device("Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) Version/18.0 Mobile/15E148 Safari/604.1"),
-            Device::Mobile
+            DeviceKind::Mobile
         );
-        assert_eq!(device("Mozilla/5.0 (iPad; CPU OS 12_0 like Mac OS X) Version/12.0 Mobile/15E148 Safari/604.1"), Device::Desktop);
-        assert_eq!(device("curl/8.0"), Device::Desktop);
-        for device in [Device::Mobile, Device::Desktop] {
+        assert_eq!(device("Mozilla/5.0 (iPad; CPU OS 12_0 like Mac OS X) Version/12.0 Mobile/15E148 Safari/604.1"), DeviceKind::Desktop);
+        assert_eq!(device("curl/8.0"), DeviceKind::Desktop);
+        for device in [DeviceKind::Mobile, DeviceKind::Desktop] {
             let fields = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(device.user_agent()))]);
-            assert_eq!(Device::of(&fields), device, "what stands for a kind is of that kind");
+            assert_eq!(DeviceKind::of(&fields), device, "what stands for a kind is of that kind");
         }
     }
 }

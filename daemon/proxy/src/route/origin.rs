@@ -9,13 +9,13 @@ use http::{HeaderValue, Response, StatusCode};
 use isochrone_config::{OriginSpec, RuleSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::compiled::{OwnUrl, Route};
-use super::host::Host;
+use super::compiled::{CompiledRoute, OwnUrl};
+use super::host::RequestHost;
 use super::policy::overlay;
 use super::public_path::InnerAddresses;
 use super::ranges::AddressSet;
 use super::refusal::{RefusalForm, refuse, word_of};
-use super::rules::{Conditions, RuleFound, RuleInput, RuleList};
+use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
 use super::table::TableFault;
 use crate::body::ResponseBody;
 use crate::cache::OriginId;
@@ -34,9 +34,9 @@ pub struct Origin {
     /// Clients that get 403, beside those in its sets.
     pub(crate) denied: AddressSet,
     /// What holds where no rule does.
-    pub(super) base: Arc<Route>,
+    pub(super) base: Arc<CompiledRoute>,
     /// What holds with each rule.
-    pub(super) routes: Vec<Arc<Route>>,
+    pub(super) routes: Vec<Arc<CompiledRoute>>,
     pub(super) rules: RuleList,
     pub(super) inner: InnerAddresses,
     /// The `Host` that upstreams get in place of the visitor's.
@@ -58,7 +58,7 @@ impl Origin {
     pub(super) fn new(spec: &OriginSpec, purge_clients: &AddressSet, faults: &mut Vec<TableFault>) -> Self {
         let mut general = Vec::new();
         let mut fault = |reason: String| general.push(reason);
-        let base = Arc::new(Route::new(spec.profile, &spec.route, &mut fault));
+        let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &mut fault));
         let told_host = told_host(spec, &mut fault);
         let pages = pages(&spec.errors, &mut fault);
         let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut fault);
@@ -67,9 +67,9 @@ impl Origin {
         let (mut conditions, mut routes) = (Vec::new(), Vec::new());
         for rule in &spec.rules {
             let mut reasons = Vec::new();
-            conditions.push(Conditions::new(&rule.when, &mut |reason| reasons.push(reason)));
+            conditions.push(CompiledConditions::new(&rule.when, &mut |reason| reasons.push(reason)));
             let route = overlay(&spec.route, &rule.route);
-            routes.push(Arc::new(Route::new(spec.profile, &route, &mut |reason| reasons.push(reason))));
+            routes.push(Arc::new(CompiledRoute::new(spec.profile, &route, &mut |reason| reasons.push(reason))));
             // A bad setting of the origin would be told again by each of its rules.
             reasons.retain(|reason| !general.contains(reason));
             faults.extend(reasons.into_iter().map(|reason| TableFault::error(&spec.name, rule.line, reason)));
@@ -133,7 +133,7 @@ impl Origin {
     }
 
     /// What holds with that rule, or without any.
-    pub(super) fn route(&self, rule: Option<usize>) -> &Arc<Route> {
+    pub(super) fn route(&self, rule: Option<usize>) -> &Arc<CompiledRoute> {
         rule.map_or(&self.base, |place| &self.routes[place])
     }
 }
@@ -147,7 +147,7 @@ fn digest(spec: &OriginSpec) -> u64 {
 
 fn told_host(spec: &OriginSpec, fault: &mut impl FnMut(String)) -> Option<HeaderValue> {
     let text = spec.transfer.host.as_deref()?;
-    let value = HeaderValue::from_str(text).ok().filter(|value| Host::parse(value.as_bytes()).is_some());
+    let value = HeaderValue::from_str(text).ok().filter(|value| RequestHost::parse(value.as_bytes()).is_some());
     if value.is_none() {
         fault(format!("`{text}` is no host that an upstream could be told"));
     }
@@ -170,7 +170,7 @@ fn pages(errors: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> V
 }
 
 /// Rules that can never hold.
-fn without_effect(spec: &OriginSpec, conditions: &[Conditions], routes: &[Arc<Route>]) -> Vec<TableFault> {
+fn without_effect(spec: &OriginSpec, conditions: &[CompiledConditions], routes: &[Arc<CompiledRoute>]) -> Vec<TableFault> {
     let mut found = Vec::new();
     let name =
         |place: usize, rule: &RuleSpec| rule.line.map_or_else(|| format!("rule {}", place + 1), |line| format!("the rule in line {line}"));

@@ -5,7 +5,7 @@ use regex::bytes::Regex;
 
 /// One pattern. Most globs are a text with a star at one end, and cost a comparison.
 #[derive(Debug, Clone)]
-pub(super) enum Pattern {
+pub(super) enum RulePattern {
     /// `*`
     Any,
     Exact(Box<str>),
@@ -16,7 +16,7 @@ pub(super) enum Pattern {
     Regex(Regex),
 }
 
-impl Pattern {
+impl RulePattern {
     /// A glob in which `*` stands for any text, slashes too; after `re:` a regular expression that is found anywhere unless it has anchors.
     pub(super) fn new(text: &str) -> Result<Self, String> {
         if let Some(expression) = text.strip_prefix("re:") {
@@ -90,17 +90,17 @@ fn last_line(error: &regex::Error) -> String {
 
 /// Patterns of which one has to match. Without any, none does.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AnyOf(Box<[Pattern]>);
+pub(super) struct AnyOf(Box<[RulePattern]>);
 
 impl AnyOf {
     /// Those texts. Each bad one is told to `fault`, and left out.
     pub(super) fn new<T: AsRef<str>>(texts: &[T], fault: &mut impl FnMut(String)) -> Self {
-        Self(texts.iter().filter_map(|text| Pattern::new(text.as_ref()).map_err(&mut *fault).ok()).collect())
+        Self(texts.iter().filter_map(|text| RulePattern::new(text.as_ref()).map_err(&mut *fault).ok()).collect())
     }
 
     /// The same for paths.
     pub(super) fn for_paths(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
-        Self(texts.iter().filter_map(|text| Pattern::for_path(text).map_err(&mut *fault).ok()).collect())
+        Self(texts.iter().filter_map(|text| RulePattern::for_path(text).map_err(&mut *fault).ok()).collect())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -116,7 +116,7 @@ impl AnyOf {
         others.0.iter().all(|other| self.0.iter().any(|pattern| pattern.covers(other)))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Pattern> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &RulePattern> {
         self.0.iter()
     }
 }
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     fn matches(pattern: &str, text: &str) -> bool {
-        Pattern::new(pattern).expect("a pattern").matches(text.as_bytes())
+        RulePattern::new(pattern).expect("a pattern").matches(text.as_bytes())
     }
 
     #[test]
@@ -156,19 +156,19 @@ mod tests {
 
     #[test]
     fn a_pattern_that_cannot_be_read_says_why() {
-        let error = Pattern::new("re:a(b").expect_err("unclosed");
+        let error = RulePattern::new("re:a(b").expect_err("unclosed");
         assert_eq!(error, "`re:a(b` is no regular expression: unclosed group");
-        assert!(Pattern::new("/a/[b").expect_err("unclosed").starts_with("`/a/[b` is no glob: "));
+        assert!(RulePattern::new("/a/[b").expect_err("unclosed").starts_with("`/a/[b` is no glob: "));
     }
 
     #[test]
     fn paths_outside_ascii_are_matched_as_they_are_requested() {
-        assert!(Pattern::for_path("/café/*").expect("a glob").matches(b"/caf%C3%A9/x"));
+        assert!(RulePattern::for_path("/café/*").expect("a glob").matches(b"/caf%C3%A9/x"));
     }
 
     #[test]
     fn a_pattern_covers_those_that_match_less() {
-        let covers = |wide: &str, narrow: &str| Pattern::new(wide).expect("wide").covers(&Pattern::new(narrow).expect("narrow"));
+        let covers = |wide: &str, narrow: &str| RulePattern::new(wide).expect("wide").covers(&RulePattern::new(narrow).expect("narrow"));
         assert!(
             covers("*", "re:x")
                 && covers("/a/*", "/a/b/*")

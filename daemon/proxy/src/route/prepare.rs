@@ -10,14 +10,14 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::client::Approach;
-use super::compiled::{OwnUrl, Route};
+use super::client::ClientApproach;
+use super::compiled::{CompiledRoute, OwnUrl};
 use super::errand::{Errand, Upgrade};
 use super::fields::{FieldKind, join_in_place, join_lines, remove_ended, set_upgrade, wanted_protocol};
-use super::host::Host;
+use super::host::RequestHost;
 use super::policy::apply;
 use super::recipe::KeyRest;
-use super::refusal::{Refusal, RefusalForm, is_answered_here, refuse};
+use super::refusal::{RefusalForm, RouteRefusal, is_answered_here, refuse};
 use super::rules::{RuleFound, RuleInput, cookie_name, cookies};
 use super::target::TargetPath;
 use super::{DirectAnswer, Origin, PageKey, Table};
@@ -29,15 +29,15 @@ pub(crate) const ADDED_FIELDS: usize = 6;
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
 /// A request whose site and page are known.
-pub(super) struct Located<'a> {
+pub(super) struct LocatedRequest<'a> {
     pub(super) origin: &'a Arc<Origin>,
-    pub(super) host: Host,
+    pub(super) host: RequestHost,
     pub(super) path: TargetPath<'a>,
     pub(super) query: &'a str,
 }
 
 /// The rule for a page.
-pub(super) struct Ruled {
+pub(super) struct RuledPage {
     pub(super) found: RuleFound,
     /// Whether servers may disagree on which page it is, though not on what to do with it.
     pub(super) is_doubtful: bool,
@@ -46,7 +46,7 @@ pub(super) struct Ruled {
 impl Table {
     /// Everything that [`Table::prepare`] does.
     pub(super) fn route(&self, mut head: Parts, visitor: &Visitor) -> Result<Box<Errand>, Box<DirectAnswer>> {
-        let approach = Approach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded);
+        let approach = ClientApproach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded);
         let text = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
         let refuse = |refusal, origin, fields: &HeaderMap| refused(refusal, origin, approach.client, fields);
         let located = self.locate(&head, &text, visitor).map_err(|(refusal, origin)| refuse(refusal, origin, &head.headers))?;
@@ -100,55 +100,55 @@ impl Table {
         head: &Parts,
         text: &'a PathAndQuery,
         visitor: &Visitor,
-    ) -> Result<Located<'a>, (Refusal, Option<&'a Arc<Origin>>)> {
+    ) -> Result<LocatedRequest<'a>, (RouteRefusal, Option<&'a Arc<Origin>>)> {
         let host = self.host_of(head, visitor).map_err(|refusal| (refusal, None))?;
-        let origin = self.origin_of(&host.name).ok_or((Refusal::UnknownHost, None))?;
+        let origin = self.origin_of(&host.name).ok_or((RouteRefusal::UnknownHost, None))?;
         let path = match text.path() {
             "*" if head.method == Method::OPTIONS => TargetPath { text: Cow::Borrowed("*"), lenient: None },
             path if path.starts_with('/') || path.is_empty() => TargetPath::parse(path).map_err(|fault| (fault.into(), Some(origin)))?,
-            _ => return Err((Refusal::Target, Some(origin))),
+            _ => return Err((RouteRefusal::Target, Some(origin))),
         };
-        Ok(Located { origin, host, path, query: text.query().unwrap_or_default() })
+        Ok(LocatedRequest { origin, host, path, query: text.query().unwrap_or_default() })
     }
 
     /// The host that a request is for (RFC 9112 section 3.2, RFC 9113 section 8.3.1).
-    pub(super) fn host_of(&self, head: &Parts, visitor: &Visitor) -> Result<Host, Refusal> {
+    pub(super) fn host_of(&self, head: &Parts, visitor: &Visitor) -> Result<RequestHost, RouteRefusal> {
         let mut lines = head.headers.get_all(HOST).into_iter();
         let field = lines.next();
         if lines.next().is_some() {
-            return Err(Refusal::Host);
+            return Err(RouteRefusal::Host);
         }
-        let parse = |text: &[u8]| Host::parse(text).ok_or(Refusal::Host);
+        let parse = |text: &[u8]| RequestHost::parse(text).ok_or(RouteRefusal::Host);
         let field = field.map(|field| parse(field.as_bytes())).transpose()?;
         if let Some(authority) = head.uri.authority() {
             let host = parse(authority.as_str().as_bytes())?;
             if !matches!(head.uri.scheme_str(), None | Some("http" | "https")) {
-                return Err(Refusal::Target);
+                return Err(RouteRefusal::Target);
             }
             // Over HTTP/1.1 the target counts alone; later versions have no second opinion to begin with.
             let is_conflict = head.version > Version::HTTP_11 && field.is_some_and(|field| field != host);
-            return if is_conflict { Err(Refusal::HostConflict) } else { Ok(host) };
+            return if is_conflict { Err(RouteRefusal::HostConflict) } else { Ok(host) };
         }
         match field {
             Some(host) => Ok(host),
             // Health checks of load balancers ask so.
-            None if head.version < Version::HTTP_11 => self.host_unasked(visitor).ok_or(Refusal::Host),
-            None => Err(Refusal::Host),
+            None if head.version < Version::HTTP_11 => self.host_unasked(visitor).ok_or(RouteRefusal::Host),
+            None => Err(RouteRefusal::Host),
         }
     }
 
     /// The host where HTTP/1.0 names none: the one that TLS was asked for, or the upstream's own where one origin takes all hosts.
-    fn host_unasked(&self, visitor: &Visitor) -> Option<Host> {
-        let by_tls = visitor.server_name.as_ref().and_then(|name| Host::parse(name.as_bytes()));
+    fn host_unasked(&self, visitor: &Visitor) -> Option<RequestHost> {
+        let by_tls = visitor.server_name.as_ref().and_then(|name| RequestHost::parse(name.as_bytes()));
         by_tls.or_else(|| self.any_origin()?.inner.first_host().cloned())
     }
 
     /// What no rule decides: loops, methods that are for this daemon, maintenance.
-    fn turn_back(&self, head: &mut Parts, approach: &Approach, origin: &Arc<Origin>) -> Option<Box<DirectAnswer>> {
+    fn turn_back(&self, head: &mut Parts, approach: &ClientApproach, origin: &Arc<Origin>) -> Option<Box<DirectAnswer>> {
         let refusal = match () {
-            () if self.own_mark.is_in(&head.headers) => Refusal::Loop,
-            () if is_answered_here(&head.method) => Refusal::Method,
-            () if origin.is_closed_for(approach.client) => Refusal::Maintenance,
+            () if self.own_mark.is_in(&head.headers) => RouteRefusal::Loop,
+            () if is_answered_here(&head.method) => RouteRefusal::Method,
+            () if origin.is_closed_for(approach.client) => RouteRefusal::Maintenance,
             () => return answer_options(head, origin, approach.client),
         };
         Some(refused(refusal, Some(origin), approach.client, &head.headers))
@@ -170,15 +170,15 @@ fn answer_options(head: &mut Parts, origin: &Arc<Origin>, client: IpAddr) -> Opt
     Some(Box::new(DirectAnswer { response, reason: "max-forwards", client, origin: Some(Arc::clone(origin)), rule: None }))
 }
 
-pub(super) fn refused(refusal: Refusal, origin: Option<&Arc<Origin>>, client: IpAddr, fields: &HeaderMap) -> Box<DirectAnswer> {
+pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, client: IpAddr, fields: &HeaderMap) -> Box<DirectAnswer> {
     let (status, word, detail, form) = (refusal.status(), refusal.word(), refusal.to_string(), RefusalForm::of(fields));
     let response = origin.map_or_else(|| refuse(status, word, &detail, form, None), |origin| origin.refuse(status, word, &detail, form));
     Box::new(DirectAnswer { response, reason: word, client, origin: origin.cloned(), rule: None })
 }
 
-impl Located<'_> {
+impl LocatedRequest<'_> {
     /// The rule that holds, whichever way servers read the path.
-    pub(super) fn rule(&self, head: &Parts, own: &OwnUrl<'_>) -> Result<Ruled, Refusal> {
+    pub(super) fn rule(&self, head: &Parts, own: &OwnUrl<'_>) -> Result<RuledPage, RouteRefusal> {
         let input = RuleInput {
             path: &self.path.text,
             query: self.query,
@@ -187,19 +187,25 @@ impl Located<'_> {
             client: own.approach.client,
         };
         let found = self.origin.find_rule(&input, own);
-        let Some(lenient) = &self.path.lenient else { return Ok(Ruled { found, is_doubtful: false }) };
+        let Some(lenient) = &self.path.lenient else { return Ok(RuledPage { found, is_doubtful: false }) };
         let other = self.origin.find_rule(&RuleInput { path: &lenient.path, ..input }, own);
         match other.rule == found.rule {
-            true => Ok(Ruled { found, is_doubtful: false }),
-            false if lenient.has_hidden_slash => Err(Refusal::HiddenSlash),
+            true => Ok(RuledPage { found, is_doubtful: false }),
+            false if lenient.has_hidden_slash => Err(RouteRefusal::HiddenSlash),
             // Links with a doubled slash are common and have to work. The lenient reading keeps what a rule protects protected, and nothing is stored under the wrong rule.
-            false => Ok(Ruled { found: other, is_doubtful: true }),
+            false => Ok(RuledPage { found: other, is_doubtful: true }),
         }
     }
 }
 
 /// A redirect, or a status that a rule gives.
-fn answered_by_rule(origin: &Arc<Origin>, route: &Route, ruled: &Ruled, own: &OwnUrl<'_>, fields: &HeaderMap) -> Option<Box<DirectAnswer>> {
+fn answered_by_rule(
+    origin: &Arc<Origin>,
+    route: &CompiledRoute,
+    ruled: &RuledPage,
+    own: &OwnUrl<'_>,
+    fields: &HeaderMap,
+) -> Option<Box<DirectAnswer>> {
     let (mut response, reason) = if let Some((status, location)) = route.redirect(own) {
         let mut response = refuse(status, "redirect", &location, RefusalForm::of(fields), None);
         response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
@@ -218,7 +224,7 @@ struct OriginRequest<'a> {
     head: Parts,
     own: OwnUrl<'a>,
     origin: &'a Arc<Origin>,
-    route: &'a Route,
+    route: &'a CompiledRoute,
     /// The host as the visitor's URL has it.
     authority: HeaderValue,
     rest: KeyRest,
@@ -303,7 +309,7 @@ impl OriginRequest<'_> {
     }
 
     /// The page in its key, the public target, and the target that the origin gets.
-    fn settle_target(&mut self, text: &PathAndQuery, uses_cache: bool) -> Result<(Box<str>, Uri), Refusal> {
+    fn settle_target(&mut self, text: &PathAndQuery, uses_cache: bool) -> Result<(Box<str>, Uri), RouteRefusal> {
         let OwnUrl { path, query, host, approach } = self.own;
         if let Some(port) = host.odd_port(approach.is_https) {
             self.rest.add("port", port.to_string().as_bytes());
@@ -339,14 +345,14 @@ fn websocket_key(client: IpAddr, target: &Uri) -> HeaderValue {
 }
 
 /// The host as the visitor's URL has it: mostly `Host` as it came.
-fn authority_of(fields: &HeaderMap, host: &Host, is_https: bool) -> HeaderValue {
+fn authority_of(fields: &HeaderMap, host: &RequestHost, is_https: bool) -> HeaderValue {
     let written = fields.get(HOST).filter(|value| host.is_written(value.as_bytes(), is_https));
     written.cloned().unwrap_or_else(|| HeaderValue::from_str(&host.authority(is_https)).expect("a host is ASCII"))
 }
 
 /// Only its length can be wrong with a text that was made of a valid target.
-fn parse_target(text: &str) -> Result<PathAndQuery, Refusal> {
-    PathAndQuery::try_from(text).map_err(|_| Refusal::TooLong)
+fn parse_target(text: &str) -> Result<PathAndQuery, RouteRefusal> {
+    PathAndQuery::try_from(text).map_err(|_| RouteRefusal::TooLong)
 }
 
 pub(super) fn with_query<'a>(path: &'a str, query: &str) -> Cow<'a, str> {

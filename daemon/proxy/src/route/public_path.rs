@@ -2,13 +2,13 @@
 
 use isochrone_config::OriginSpec;
 
-use super::host::Host;
-use super::template::{Template, TemplateValues};
+use super::host::RequestHost;
+use super::template::{TemplateValues, UrlTemplate};
 
 /// An address under which an origin may speak of itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct InnerAddress {
-    host: Host,
+    host: RequestHost,
     /// In front of all its paths; empty mostly.
     base: Box<str>,
 }
@@ -23,14 +23,15 @@ impl InnerAddresses {
             let (_, rest) = upstream.url.split_once("://")?;
             let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
             let base = if path.is_empty() { String::new() } else { format!("/{}", path.trim_end_matches('/')) };
-            Some(InnerAddress { host: Host::parse(authority.as_bytes())?, base: base.into() })
+            Some(InnerAddress { host: RequestHost::parse(authority.as_bytes())?, base: base.into() })
         });
-        let told = spec.transfer.host.iter().filter_map(|host| Some(InnerAddress { host: Host::parse(host.as_bytes())?, base: "".into() }));
+        let told =
+            spec.transfer.host.iter().filter_map(|host| Some(InnerAddress { host: RequestHost::parse(host.as_bytes())?, base: "".into() }));
         Self(upstreams.chain(told).collect())
     }
 
     /// The host of the first upstream.
-    pub(super) fn first_host(&self) -> Option<&Host> {
+    pub(super) fn first_host(&self) -> Option<&RequestHost> {
         self.0.first().map(|address| &address.host)
     }
 
@@ -48,7 +49,7 @@ impl InnerAddresses {
 pub(super) struct PathChange {
     /// Without a slash at its end.
     stripped: Option<Box<str>>,
-    rewrite: Option<Template>,
+    rewrite: Option<UrlTemplate>,
 }
 
 impl PathChange {
@@ -58,7 +59,7 @@ impl PathChange {
         if let Some(prefix) = stripped.filter(|prefix| !prefix.starts_with('/')) {
             fault(format!("`strip_prefix` begins with a slash; `{prefix}` does not"));
         }
-        let rewrite = rewrite.and_then(|text| Template::new(text).map_err(&mut *fault).ok());
+        let rewrite = rewrite.and_then(|text| UrlTemplate::new(text).map_err(&mut *fault).ok());
         if rewrite.as_ref().is_some_and(|template| !template.literal_start().starts_with('/')) {
             fault("`rewrite` gives a path, which begins with a slash".to_owned());
         }
@@ -81,12 +82,12 @@ impl PathChange {
 
     /// Whether paths of the origin are other ones for visitors.
     fn is_trivial(&self) -> bool {
-        self.stripped.is_none() && self.rewrite.as_ref().and_then(Template::prefix_of_path).is_none_or(str::is_empty)
+        self.stripped.is_none() && self.rewrite.as_ref().and_then(UrlTemplate::prefix_of_path).is_none_or(str::is_empty)
     }
 
     /// What visitors call a path of the origin. One that begins with the stripped prefix is taken for an origin's that knows where it is seen.
     fn outward(&self, path: &str) -> String {
-        let path = match self.rewrite.as_ref().and_then(Template::prefix_of_path) {
+        let path = match self.rewrite.as_ref().and_then(UrlTemplate::prefix_of_path) {
             Some(prefix) if !prefix.is_empty() => below(path, prefix.trim_end_matches('/')).unwrap_or(path),
             _ => path,
         };
@@ -97,7 +98,7 @@ impl PathChange {
     }
 
     /// `Location` and `Content-Location` as visitors have to see them; `None` where they are right. The origin's own addresses become paths, which hold for http and https alike.
-    pub(super) fn location(&self, value: &str, own: &Host, inner: &InnerAddresses) -> Option<String> {
+    pub(super) fn location(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
         let is_trivial = self.is_trivial() && !inner.has_bases();
         let (front, rest) = match value.find("//") {
             Some(at) if at == 0 || value[..at].ends_with(':') && !value[..at].contains('/') => {
@@ -106,7 +107,7 @@ impl PathChange {
             }
             _ => ("", value),
         };
-        let host = front.split_once("//").and_then(|(_, authority)| Host::parse(authority.as_bytes()));
+        let host = front.split_once("//").and_then(|(_, authority)| RequestHost::parse(authority.as_bytes()));
         let is_own = host.as_ref().is_none_or(|host| host.name == own.name && own_port_of(host) == own_port_of(own));
         let is_inner = !is_own && inner.0.iter().any(|address| host.as_ref().is_some_and(|host| is_same(host, &address.host, front)));
         if !is_inner && (!is_own || is_trivial || !rest.starts_with('/') || (host.is_none() && !front.is_empty())) {
@@ -123,7 +124,7 @@ impl PathChange {
     }
 
     /// `Set-Cookie` as visitors have to get it; `None` where it is right. A domain that only the inside knows is left out, since browsers would refuse the cookie.
-    pub(super) fn cookie(&self, value: &str, own: &Host, inner: &InnerAddresses) -> Option<String> {
+    pub(super) fn cookie(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
         let mut is_changed = false;
         let mut parts = Vec::new();
         for (place, part) in value.split(';').enumerate() {
@@ -156,17 +157,17 @@ fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
 }
 
 /// The port that tells one site from another; those of http and https do not.
-fn own_port_of(host: &Host) -> Option<u16> {
+fn own_port_of(host: &RequestHost) -> Option<u16> {
     host.port.filter(|port| !matches!(port, 80 | 443))
 }
 
-fn is_same(host: &Host, inner: &Host, front: &str) -> bool {
+fn is_same(host: &RequestHost, inner: &RequestHost, front: &str) -> bool {
     let default = if front.starts_with("https:") { 443 } else { 80 };
     let ports = (host.port.unwrap_or(default), inner.port.unwrap_or(default));
     host.name == inner.name && ports.0 == ports.1
 }
 
-fn is_inner_domain(domain: &str, own: &Host, inner: &InnerAddresses) -> bool {
+fn is_inner_domain(domain: &str, own: &RequestHost, inner: &InnerAddresses) -> bool {
     let domain = domain.trim_start_matches('.').to_ascii_lowercase();
     let covers_own = own.name.strip_suffix(domain.as_str()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
     !covers_own && inner.0.iter().any(|address| *address.host.name == *domain)
@@ -188,8 +189,8 @@ mod tests {
         InnerAddresses::of(&OriginSpec { upstreams, transfer, ..OriginSpec::default() })
     }
 
-    fn own() -> Host {
-        Host::parse(b"shop.example").expect("a host")
+    fn own() -> RequestHost {
+        RequestHost::parse(b"shop.example").expect("a host")
     }
 
     #[test]

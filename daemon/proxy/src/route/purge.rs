@@ -7,7 +7,7 @@ use http::HeaderMap;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
-use super::host::Host;
+use super::host::RequestHost;
 use super::prepare::with_query;
 use super::target::TargetPath;
 use super::{Origin, Table};
@@ -116,7 +116,7 @@ impl Table {
         let rest = rest.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])).map_or(rest, |(_, rest)| rest);
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let lacks_host = || PurgeFault::Malformed(format!("{url:?} does not begin with a host, as shop.example/news does"));
-        let host = Host::parse(authority.as_bytes()).ok_or_else(lacks_host)?.name;
+        let host = RequestHost::parse(authority.as_bytes()).ok_or_else(lacks_host)?.name;
         let origin = self.origin_of(&host).ok_or_else(|| PurgeFault::UnknownHost(host.to_string()))?;
         if !rights.is_for_all && !rights.origins.iter().any(|allowed| allowed.name == origin.name) {
             return Err(PurgeFault::Forbidden(host.into()));

@@ -7,11 +7,11 @@ use http::header::CACHE_CONTROL;
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
 
-use super::client::Approach;
+use super::client::ClientApproach;
 use super::fields::words;
 use super::prepare::refused;
 use super::purge_regex::{matches_all, prefix_of, tags_of};
-use super::refusal::{PURGES, Refusal, refuse};
+use super::refusal::{PURGES, RouteRefusal, refuse};
 use super::{Origin, PurgeFault, PurgeRights, RefusalForm, Table};
 use crate::body::ResponseBody;
 use crate::cache::{PagePattern, PurgeBatch, PurgeWhat, typo3_tag};
@@ -46,7 +46,7 @@ enum PurgeAim {
 
 impl Table {
     fn client_of(&self, head: &Parts, visitor: &Visitor) -> IpAddr {
-        Approach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded).client
+        ClientApproach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded).client
     }
 
     /// Whether a request asks for a purge.
@@ -75,9 +75,9 @@ impl Table {
         let host = self.host_of(head, visitor).map_err(|refusal| turn_away(refusal, None))?.name;
         let named = self.named_origin_of(&host);
         let origins = named.map_or(self.origins(), std::slice::from_ref).iter().filter(|origin| origin.takes_purges_of(client, fields));
-        let rights = PurgeRights::of(origins).ok_or_else(|| turn_away(Refusal::Purge, named))?;
+        let rights = PurgeRights::of(origins).ok_or_else(|| turn_away(RouteRefusal::Purge, named))?;
         self.read_purge(head, &host, &rights).map_err(|fault| match fault {
-            PurgeFault::Forbidden(_) => turn_away(Refusal::Purge, named),
+            PurgeFault::Forbidden(_) => turn_away(RouteRefusal::Purge, named),
             fault => Box::new(refuse(StatusCode::BAD_REQUEST, "bad-purge", &fault.to_string(), RefusalForm::Problem, None)),
         })
     }

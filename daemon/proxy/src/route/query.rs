@@ -57,7 +57,7 @@ const MARKETING: &[&str] = &[
 ];
 
 #[derive(Debug, Clone)]
-enum Kept {
+enum KeptParameters {
     All,
     Only(AnyOf),
     AllBut(AnyOf),
@@ -66,7 +66,7 @@ enum Kept {
 /// Which parameters count, and whether their order does.
 #[derive(Debug, Clone)]
 pub(super) struct QueryRecipe {
-    kept: Kept,
+    kept: KeptParameters,
     is_sorted: bool,
 }
 
@@ -84,16 +84,16 @@ impl QueryRecipe {
     pub(super) fn new(spec: Option<&QueryKeySpec>, is_sorted: bool, fault: &mut impl FnMut(String)) -> Self {
         let mut names = |texts: &[String]| AnyOf::new(&spelled_out(texts), fault);
         let kept = match spec {
-            None | Some(QueryKeySpec::All) => Kept::All,
-            Some(QueryKeySpec::Only(texts)) => Kept::Only(names(texts)),
-            Some(QueryKeySpec::Drop(texts)) => Kept::AllBut(names(texts)),
+            None | Some(QueryKeySpec::All) => KeptParameters::All,
+            Some(QueryKeySpec::Only(texts)) => KeptParameters::Only(names(texts)),
+            Some(QueryKeySpec::Drop(texts)) => KeptParameters::AllBut(names(texts)),
         };
         Self { kept, is_sorted }
     }
 
     /// Whether some parameters may be left out.
     pub(super) fn leaves_out(&self) -> bool {
-        !matches!(self.kept, Kept::All)
+        !matches!(self.kept, KeptParameters::All)
     }
 
     pub(super) fn choose<'a>(&self, raw: &'a str) -> ChosenQuery<'a> {
@@ -118,9 +118,9 @@ impl QueryRecipe {
 
     fn keeps(&self, parameter: &str) -> bool {
         match &self.kept {
-            Kept::All => true,
-            Kept::Only(names) => names.matches(&decoded_name(parameter)),
-            Kept::AllBut(names) => !names.matches(&decoded_name(parameter)),
+            KeptParameters::All => true,
+            KeptParameters::Only(names) => names.matches(&decoded_name(parameter)),
+            KeptParameters::AllBut(names) => !names.matches(&decoded_name(parameter)),
         }
     }
 }

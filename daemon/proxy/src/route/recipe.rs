@@ -4,7 +4,7 @@ use http::header::{ACCEPT_LANGUAGE, COOKIE, HeaderMap, HeaderName, HeaderValue, 
 use isochrone_config::CacheKeySpec;
 
 use super::fields::join_lines;
-use super::negotiate::{Device, language};
+use super::negotiate::{DeviceKind, language};
 use super::pattern::AnyOf;
 use super::query::QueryRecipe;
 use super::rules::{cookie_name, cookies};
@@ -111,7 +111,7 @@ impl KeyRecipe {
             }
         }
         if self.has_device {
-            let device = Device::of(fields);
+            let device = DeviceKind::of(fields);
             rest.add("device", device.as_str().as_bytes());
             CLIENT_HINTS.iter().for_each(|name| drop(fields.remove(name)));
             fields.insert(X_DEVICE, HeaderValue::from_static(device.as_str()));

@@ -23,7 +23,7 @@ pub(super) fn is_answered_here(method: &Method) -> bool {
 
 /// Why a request gets no further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum RouteRefusal {
     #[error("the request has no Host, several, or one that is no host name")]
     Host,
     #[error("the request's Host is not the host of its target")]
@@ -48,7 +48,7 @@ pub(super) enum Refusal {
     Maintenance,
 }
 
-impl Refusal {
+impl RouteRefusal {
     /// In one word, for `Cache-Status` and the log.
     pub(super) const fn word(self) -> &'static str {
         match self {

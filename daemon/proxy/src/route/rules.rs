@@ -8,7 +8,7 @@ use http::header::COOKIE;
 use http::{HeaderMap, HeaderName, Method};
 use isochrone_config::RuleMatch;
 
-use super::pattern::{AnyOf, Pattern};
+use super::pattern::{AnyOf, RulePattern};
 use super::query::decoded_name;
 use super::ranges::AddressSet;
 
@@ -29,16 +29,16 @@ pub(super) type ConditionName = &'static str;
 
 /// When a rule holds. All conditions that it has must.
 #[derive(Debug)]
-pub(super) struct Conditions {
+pub(super) struct CompiledConditions {
     paths: Option<AnyOf>,
     methods: Vec<Method>,
     parameters: Option<AnyOf>,
-    fields: Vec<(HeaderName, Pattern)>,
+    fields: Vec<(HeaderName, RulePattern)>,
     cookies: Option<AnyOf>,
     clients: Option<AddressSet>,
 }
 
-impl Conditions {
+impl CompiledConditions {
     /// Bad conditions are told to `fault`.
     pub(super) fn new(spec: &RuleMatch, fault: &mut impl FnMut(String)) -> Self {
         let mut some = |texts: &[String]| (!texts.is_empty()).then(|| AnyOf::new(texts, fault));
@@ -53,7 +53,7 @@ impl Conditions {
         }
         let mut fields = Vec::new();
         for (name, pattern) in &spec.fields {
-            match (HeaderName::from_bytes(name.as_bytes()), Pattern::new(pattern)) {
+            match (HeaderName::from_bytes(name.as_bytes()), RulePattern::new(pattern)) {
                 (Ok(name), Ok(pattern)) => fields.push((name, pattern)),
                 (Err(_), _) => fault(format!("`{name}` is no name of a field")),
                 (_, Err(error)) => fault(error),
@@ -88,7 +88,7 @@ impl Conditions {
 
     fn lacking_beside_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
         let has_field =
-            |(name, pattern): &(HeaderName, Pattern)| input.fields.get_all(name).iter().any(|value| pattern.matches(value.as_bytes()));
+            |(name, pattern): &(HeaderName, RulePattern)| input.fields.get_all(name).iter().any(|value| pattern.matches(value.as_bytes()));
         match () {
             () if !self.fields.iter().all(has_field) => Some("fields"),
             () if !self.cookies.as_ref().is_none_or(|names| has_cookie(input.fields, names)) => Some("cookie"),
@@ -108,12 +108,13 @@ impl Conditions {
         let covers = |wide: &Option<AnyOf>, narrow: &Option<AnyOf>| match (wide, narrow) {
             (None, _) => true,
             (Some(wide), Some(narrow)) => !narrow.is_empty() && wide.covers(narrow),
-            (Some(wide), None) => wide.iter().any(|pattern| matches!(pattern, Pattern::Any)),
+            (Some(wide), None) => wide.iter().any(|pattern| matches!(pattern, RulePattern::Any)),
         };
-        let has_same =
-            |(name, pattern): &(HeaderName, Pattern)| other.fields.iter().any(|(named, narrow)| named == name && pattern.covers(narrow));
+        let has_same = |(name, pattern): &(HeaderName, RulePattern)| {
+            other.fields.iter().any(|(named, narrow)| named == name && pattern.covers(narrow))
+        };
         let all_paths =
-            self.paths.as_ref().is_some_and(|paths| paths.iter().any(|path| matches!(path, Pattern::Prefix(start) if &**start == "/")));
+            self.paths.as_ref().is_some_and(|paths| paths.iter().any(|path| matches!(path, RulePattern::Prefix(start) if &**start == "/")));
         let takes = |method: &Method| self.methods.contains(method) || self.takes_head(method);
         (all_paths || covers(&self.paths, &other.paths))
             && (self.methods.is_empty() || !other.methods.is_empty() && other.methods.iter().all(takes))
@@ -130,7 +131,7 @@ impl Conditions {
     /// Why no request can ever fulfil them.
     pub(super) fn impossible(&self) -> Option<String> {
         if let Some(paths) = &self.paths
-            && let Some(start) = paths.iter().map(Pattern::literal_start).find(|start| !start.is_empty() && !start.starts_with('/'))
+            && let Some(start) = paths.iter().map(RulePattern::literal_start).find(|start| !start.is_empty() && !start.starts_with('/'))
         {
             return Some(format!("paths begin with a slash, so `{start}` matches none"));
         }
@@ -166,7 +167,7 @@ pub(super) struct RuleFound {
 /// An origin's rules.
 #[derive(Debug, Default)]
 pub(super) struct RuleList {
-    rules: Vec<Conditions>,
+    rules: Vec<CompiledConditions>,
     /// Rules whose paths all begin with a whole first segment, by that segment; in order.
     by_segment: HashMap<Box<str>, Vec<usize>, FixedState>,
     /// All others; in order.
@@ -174,7 +175,7 @@ pub(super) struct RuleList {
 }
 
 impl RuleList {
-    pub(super) fn new(rules: Vec<Conditions>) -> Self {
+    pub(super) fn new(rules: Vec<CompiledConditions>) -> Self {
         let mut list = Self::default();
         for (place, rule) in rules.iter().enumerate() {
             match segments_of(rule) {
@@ -191,7 +192,7 @@ impl RuleList {
         list
     }
 
-    pub(super) fn as_slice(&self) -> &[Conditions] {
+    pub(super) fn as_slice(&self) -> &[CompiledConditions] {
         &self.rules
     }
 
@@ -235,11 +236,11 @@ fn first_segment(path: &str) -> Option<&str> {
 }
 
 /// The first segments that the paths of a rule begin with; `None` where one of them may begin with any.
-fn segments_of(rule: &Conditions) -> Option<Vec<&str>> {
+fn segments_of(rule: &CompiledConditions) -> Option<Vec<&str>> {
     rule.paths.as_ref()?.iter().map(segment_of).collect()
 }
 
-fn segment_of(path: &Pattern) -> Option<&str> {
+fn segment_of(path: &RulePattern) -> Option<&str> {
     let start = path.literal_start();
-    first_segment(start).or_else(|| matches!(path, Pattern::Exact(_)).then_some(start))
+    first_segment(start).or_else(|| matches!(path, RulePattern::Exact(_)).then_some(start))
 }

@@ -2,7 +2,7 @@
 
 /// A part of a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Piece {
+enum TemplatePiece {
     Text(Box<str>),
     Host,
     Path,
@@ -20,42 +20,42 @@ pub(super) struct TemplateValues<'a> {
 
 /// A URL or path with `{host}`, `{path}` and `{query}` in it. One without any `?` or `{query}` keeps the request's query; one with a `?` at its end drops it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Template {
-    pieces: Box<[Piece]>,
+pub(super) struct UrlTemplate {
+    pieces: Box<[TemplatePiece]>,
     keeps_query: bool,
 }
 
-impl Template {
+impl UrlTemplate {
     /// Reads a template; the error says what is wrong.
     pub(super) fn new(text: &str) -> Result<Self, String> {
         let mut pieces = Vec::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('{') {
             let (name, after) = after.split_once('}').ok_or_else(|| format!("`{text}` has a `{{` without its `}}`"))?;
-            pieces.push(Piece::Text(escaped(before)));
+            pieces.push(TemplatePiece::Text(escaped(before)));
             pieces.push(match name {
-                "host" => Piece::Host,
-                "path" => Piece::Path,
-                "query" => Piece::Query,
+                "host" => TemplatePiece::Host,
+                "path" => TemplatePiece::Path,
+                "query" => TemplatePiece::Query,
                 _ => return Err(format!("`{{{name}}}` in `{text}` is none of `{{host}}`, `{{path}}` and `{{query}}`")),
             });
             rest = after;
         }
-        pieces.push(Piece::Text(escaped(rest)));
-        pieces.retain(|piece| !matches!(piece, Piece::Text(text) if text.is_empty()));
-        Ok(Self { keeps_query: !text.contains('?') && !pieces.contains(&Piece::Query), pieces: pieces.into() })
+        pieces.push(TemplatePiece::Text(escaped(rest)));
+        pieces.retain(|piece| !matches!(piece, TemplatePiece::Text(text) if text.is_empty()));
+        Ok(Self { keeps_query: !text.contains('?') && !pieces.contains(&TemplatePiece::Query), pieces: pieces.into() })
     }
 
     pub(super) fn fill(&self, values: TemplateValues<'_>) -> String {
         let mut text = String::with_capacity(values.path.len() + values.query.len() + 64);
         for piece in &self.pieces {
             match piece {
-                Piece::Text(piece) => text.push_str(piece),
-                Piece::Host => text.push_str(values.host),
+                TemplatePiece::Text(piece) => text.push_str(piece),
+                TemplatePiece::Host => text.push_str(values.host),
                 // In a query a path is one value, and cannot end it to begin another.
-                Piece::Path if text.contains('?') => text.push_str(&values.path.replace('&', "%26").replace('+', "%2B")),
-                Piece::Path => text.push_str(values.path),
-                Piece::Query => text.push_str(values.query),
+                TemplatePiece::Path if text.contains('?') => text.push_str(&values.path.replace('&', "%26").replace('+', "%2B")),
+                TemplatePiece::Path => text.push_str(values.path),
+                TemplatePiece::Query => text.push_str(values.query),
             }
         }
         if self.keeps_query && !values.query.is_empty() {
@@ -69,8 +69,8 @@ impl Template {
     /// What stands before the path, where the template is that and the path alone: such a change can be turned back.
     pub(super) fn prefix_of_path(&self) -> Option<&str> {
         match &*self.pieces {
-            [Piece::Path] => Some(""),
-            [Piece::Text(prefix), Piece::Path] if !prefix.contains('?') => Some(prefix),
+            [TemplatePiece::Path] => Some(""),
+            [TemplatePiece::Text(prefix), TemplatePiece::Path] if !prefix.contains('?') => Some(prefix),
             _ => None,
         }
     }
@@ -78,15 +78,15 @@ impl Template {
     /// What every text made of it begins with.
     pub(super) fn literal_start(&self) -> &str {
         match self.pieces.first() {
-            Some(Piece::Text(text)) => text,
-            Some(Piece::Path) => "/",
+            Some(TemplatePiece::Text(text)) => text,
+            Some(TemplatePiece::Path) => "/",
             _ => "",
         }
     }
 
     /// Whether it follows the request's path, so that it may lead a request back to itself.
     pub(super) fn follows_path(&self) -> bool {
-        self.pieces.contains(&Piece::Path)
+        self.pieces.contains(&TemplatePiece::Path)
     }
 }
 
@@ -112,21 +112,21 @@ mod tests {
             ("/ü b", "", "/%C3%BC%20b"),
         ];
         for (text, query, expected) in cases {
-            let template = Template::new(text).expect("a template");
+            let template = UrlTemplate::new(text).expect("a template");
             assert_eq!(template.fill(TemplateValues { host: "shop.example", path: "/x", query }), expected, "{text} with {query}");
         }
     }
 
     #[test]
     fn a_path_in_a_query_adds_no_parameter() {
-        let template = Template::new("/index.php?p={path}").expect("a template");
+        let template = UrlTemplate::new("/index.php?p={path}").expect("a template");
         let values = TemplateValues { host: "", path: "/x&admin=1+1", query: "" };
         assert_eq!(template.fill(values), "/index.php?p=/x%26admin=1%2B1");
     }
 
     #[test]
     fn unknown_names_are_faults() {
-        assert_eq!(Template::new("/{uri}").expect_err("unknown"), "`{uri}` in `/{uri}` is none of `{host}`, `{path}` and `{query}`");
-        assert_eq!(Template::new("/{path").expect_err("open"), "`/{path` has a `{` without its `}`");
+        assert_eq!(UrlTemplate::new("/{uri}").expect_err("unknown"), "`{uri}` in `/{uri}` is none of `{host}`, `{path}` and `{query}`");
+        assert_eq!(UrlTemplate::new("/{path").expect_err("open"), "`/{path` has a `{` without its `}`");
     }
 }

@@ -4,7 +4,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use serde::Serialize;
 
-use super::client::Approach;
+use super::client::ClientApproach;
 use super::compiled::OwnUrl;
 use super::fields::remove_ended;
 use super::rules::RuleInput;
@@ -59,7 +59,7 @@ impl Table {
 
     /// What each rule before that one lacked.
     fn passed_over(&self, mut head: Parts, visitor: &Visitor, rule: Option<usize>) -> Option<Vec<String>> {
-        let approach = Approach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded);
+        let approach = ClientApproach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded);
         let text = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
         let located = self.locate(&head, &text, visitor).ok()?;
         remove_ended(&mut head.headers, approach.is_proxied);

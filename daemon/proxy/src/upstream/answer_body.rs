@@ -11,17 +11,17 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::connections::Connection;
-use super::direct::Framing;
+use super::connections::UpstreamConnection;
+use super::direct::BodyFraming;
 use super::fault::describe;
-use super::server::Lease;
-use super::task::Task;
+use super::server::ConnectionLease;
+use super::task::BackgroundTask;
 use crate::body::{BodyError, ResponseBody};
 
 /// Where the bytes come from.
 pub(super) enum AnswerSource {
     /// Out of the connection, by whoever asks.
-    Direct(Framing),
+    Direct(BodyFraming),
     Http1(Incoming),
     Http2 {
         stream: RecvStream,
@@ -29,14 +29,14 @@ pub(super) enum AnswerSource {
         left: Option<u64>,
         is_at_trailers: bool,
         /// The request's body, which may still be on its way. Ends with the answer.
-        _upload: Option<Task>,
+        _upload: Option<BackgroundTask>,
     },
 }
 
 pin_project! {
     struct AnswerBody {
         source: AnswerSource,
-        lease: Option<Lease>,
+        lease: Option<ConnectionLease>,
         silence_max: Option<Duration>,
         is_silent: bool,
         #[pin]
@@ -45,7 +45,7 @@ pin_project! {
 }
 
 /// The answer as a visitor gets it. `silence_max` bounds the time between two pieces; event streams have no such bound.
-pub(super) fn answer(response: Response<AnswerSource>, lease: Lease, silence_max: Duration) -> Response<ResponseBody> {
+pub(super) fn answer(response: Response<AnswerSource>, lease: ConnectionLease, silence_max: Duration) -> Response<ResponseBody> {
     let (head, source) = response.into_parts();
     if source.is_end_stream() {
         lease.finish();
@@ -58,7 +58,7 @@ pub(super) fn answer(response: Response<AnswerSource>, lease: Lease, silence_max
 }
 
 impl AnswerSource {
-    pub(super) fn http2(response: Response<RecvStream>, upload: Option<Task>) -> Response<Self> {
+    pub(super) fn http2(response: Response<RecvStream>, upload: Option<BackgroundTask>) -> Response<Self> {
         let left = response.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         response.map(|stream| Self::Http2 { stream, left, is_at_trailers: false, _upload: upload })
     }
@@ -79,10 +79,10 @@ impl AnswerSource {
         }
     }
 
-    fn poll_frame(&mut self, lease: &mut Lease, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, String>>> {
+    fn poll_frame(&mut self, lease: &mut ConnectionLease, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, String>>> {
         match self {
             Self::Direct(framing) => {
-                let connection = if let Connection::Http1(connection) = lease.connection() { connection.direct() } else { None };
+                let connection = if let UpstreamConnection::Http1(connection) = lease.connection() { connection.direct() } else { None };
                 match connection {
                     Some((connection, _)) => connection.poll_frame(framing, cx),
                     None => Poll::Ready(Some(Err("the connection is somebody else's".to_owned()))),

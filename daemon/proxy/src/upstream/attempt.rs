@@ -13,16 +13,16 @@ use tokio::time::{Instant, sleep};
 
 use super::UpstreamError;
 use super::answer_body::{AnswerSource, answer};
-use super::connections::Connection;
+use super::connections::UpstreamConnection;
 use super::extended_connect::upgrade;
 use super::fault::ExchangeFault;
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingRequest;
 use super::retry::is_worth_another;
-use super::server::{Lease, NoConnection, UpstreamServer};
+use super::server::{ConnectionLease, NoConnection, UpstreamServer};
 use crate::body::ResponseBody;
 
 /// What came of a try.
-pub(super) struct Tried {
+pub(super) struct AttemptEnd {
     pub(super) result: Result<Response<ResponseBody>, TryFault>,
     /// How long it took to have a connection; zero for one that was there.
     pub(super) connected: Duration,
@@ -43,9 +43,9 @@ pub(super) enum TryFault {
 pub(super) async fn try_once(
     server: &Arc<UpstreamServer>,
     transfer: &TransferSpec,
-    outgoing: &mut Outgoing,
+    outgoing: &mut OutgoingRequest,
     opened_after: Option<Instant>,
-) -> Tried {
+) -> AttemptEnd {
     let began = Instant::now();
     server.meter.tries.increment(1);
     let need = outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after);
@@ -57,7 +57,7 @@ pub(super) async fn try_once(
                 server.health.fail(reason);
             }
             let took = began.elapsed();
-            return Tried { result: Err(TryFault::NoConnection(fault)), connected: took, took, was_used: false };
+            return AttemptEnd { result: Err(TryFault::NoConnection(fault)), connected: took, took, was_used: false };
         }
     };
     let was_used = lease.was_used;
@@ -78,7 +78,7 @@ pub(super) async fn try_once(
         Ok(_) => server.succeed(took, now),
         Err(fault) => note(server, fault, was_used),
     }
-    Tried { result: result.map_err(TryFault::Exchange), connected, took, was_used }
+    AttemptEnd { result: result.map_err(TryFault::Exchange), connected, took, was_used }
 }
 
 /// Counts a failure; it tells of the upstream's health unless an idle connection had died or the visitor left.
@@ -98,13 +98,17 @@ fn note(server: &UpstreamServer, fault: &ExchangeFault, was_used: bool) {
 }
 
 /// Sends the request over a connection that a task of its own drives, and gives the answer with its body still to come.
-async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outgoing) -> Result<Response<ResponseBody>, ExchangeFault> {
+async fn exchange(
+    mut lease: ConnectionLease,
+    transfer: &TransferSpec,
+    outgoing: &mut OutgoingRequest,
+) -> Result<Response<ResponseBody>, ExchangeFault> {
     let server = lease.server();
     let was_used = lease.was_used;
     let unsent = |error: UpstreamError| ExchangeFault::Unsent(error.to_string());
     let limit = transfer.first_byte_timeout;
     let response = match lease.connection() {
-        Connection::Http1(connection) => {
+        UpstreamConnection::Http1(connection) => {
             let may_be_repeated = outgoing.is_idempotent() && (was_used || transfer.retry_on_5xx);
             let mut request = outgoing.http1(&server.opener.url, may_be_repeated).map_err(unsent)?;
             outgoing.interim.listen(&mut request);
@@ -116,13 +120,13 @@ async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outg
                 fault
             })?
         }
-        Connection::Http2(connection) => {
+        UpstreamConnection::Http2(connection) => {
             let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
             let interim = Arc::clone(&outgoing.interim);
             let sent = wait(pin!(connection.send(request, &interim)), outgoing, limit).await??;
             AnswerSource::http2(sent.response, sent.upload)
         }
-        Connection::Dedicated(wire, _) => {
+        UpstreamConnection::Dedicated(wire, _) => {
             let protocol = outgoing.upgrade.clone().ok_or_else(|| ExchangeFault::Garbage("no protocol was asked for".to_owned()))?;
             let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
             let wire = wire.take().ok_or_else(|| ExchangeFault::Unsent("the connection was used before".to_owned()))?;
@@ -137,28 +141,28 @@ async fn exchange(mut lease: Lease, transfer: &TransferSpec, outgoing: &mut Outg
 }
 
 /// Waits for the head of an answer, and passes interim ones on meanwhile. An upload that moves is no silence.
-async fn wait<T>(mut answer: Pin<&mut impl Future<Output = T>>, outgoing: &Outgoing, limit: Duration) -> Result<T, ExchangeFault> {
+async fn wait<T>(mut answer: Pin<&mut impl Future<Output = T>>, outgoing: &OutgoingRequest, limit: Duration) -> Result<T, ExchangeFault> {
     let mut silence = pin!(sleep(limit));
     let mut heard = Instant::now();
     loop {
         let event = poll_fn(|cx| {
             if let Some((status, fields)) = outgoing.interim.poll_next(cx) {
-                return Poll::Ready(Event::Interim(status, fields));
+                return Poll::Ready(AttemptEvent::Interim(status, fields));
             }
             if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
-                return Poll::Ready(Event::Answer(answer));
+                return Poll::Ready(AttemptEvent::Answer(answer));
             }
-            Pin::new(&mut silence).as_mut().poll(cx).map(|()| Event::Silence)
+            Pin::new(&mut silence).as_mut().poll(cx).map(|()| AttemptEvent::Silence)
         });
         match event.await {
-            Event::Answer(answer) => {
+            AttemptEvent::Answer(answer) => {
                 while let Some((status, fields)) = outgoing.interim.take() {
                     outgoing.pass(status, fields).await;
                 }
                 return Ok(answer);
             }
-            Event::Interim(status, fields) => outgoing.pass(status, fields).await,
-            Event::Silence => {
+            AttemptEvent::Interim(status, fields) => outgoing.pass(status, fields).await,
+            AttemptEvent::Silence => {
                 heard = outgoing.body.moved_since(heard).ok_or(ExchangeFault::Late)?;
                 silence.as_mut().reset(heard + limit);
             }
@@ -166,7 +170,7 @@ async fn wait<T>(mut answer: Pin<&mut impl Future<Output = T>>, outgoing: &Outgo
     }
 }
 
-enum Event<T> {
+enum AttemptEvent<T> {
     Answer(T),
     Interim(StatusCode, http::HeaderMap),
     Silence,

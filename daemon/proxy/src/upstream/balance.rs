@@ -14,7 +14,7 @@ const SAME_COST: f64 = 1.5;
 
 /// What speaks for and against one upstream.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Candidate {
+pub(super) struct UpstreamCandidate {
     /// Its place in the pool.
     pub(super) index: usize,
     /// Its weight times its share by health: above 0.
@@ -25,7 +25,7 @@ pub(super) struct Candidate {
 }
 
 /// Two drawn at random by weight; the second one gets the request if it is clearly the better one. `candidates` has one at least.
-pub(super) fn least(candidates: &[Candidate], rng: &mut impl RngExt) -> usize {
+pub(super) fn least(candidates: &[UpstreamCandidate], rng: &mut impl RngExt) -> usize {
     let first = draw(candidates, None, rng);
     if candidates.len() == 1 {
         return candidates[first].index;
@@ -34,7 +34,7 @@ pub(super) fn least(candidates: &[Candidate], rng: &mut impl RngExt) -> usize {
     let mean = candidates.iter().map(|candidate| candidate.weight).sum::<f64>() / candidates.len() as f64;
     // Where one was never measured, load alone decides.
     let is_measured = !candidates[first].latency.is_zero() && !candidates[second].latency.is_zero();
-    let cost = |candidate: &Candidate| {
+    let cost = |candidate: &UpstreamCandidate| {
         let load = candidate.in_flight as f64 * mean / candidate.weight + 1.0;
         if is_measured { load * candidate.latency.as_secs_f64() } else { load }
     };
@@ -43,7 +43,7 @@ pub(super) fn least(candidates: &[Candidate], rng: &mut impl RngExt) -> usize {
 }
 
 /// The place in `candidates` of one drawn by weight.
-fn draw(candidates: &[Candidate], without: Option<usize>, rng: &mut impl RngExt) -> usize {
+fn draw(candidates: &[UpstreamCandidate], without: Option<usize>, rng: &mut impl RngExt) -> usize {
     let weights = || candidates.iter().enumerate().filter(|(place, _)| Some(*place) != without);
     let mut left = rng.random::<f64>() * weights().map(|(_, candidate)| candidate.weight).sum::<f64>();
     let mut last = 0;
@@ -58,8 +58,8 @@ fn draw(candidates: &[Candidate], without: Option<usize>, rng: &mut impl RngExt)
 }
 
 /// The same upstream for the same key, as long as it is there; others keep theirs when one comes or goes (rendezvous hashing by weight). `seed` names an upstream by its place.
-pub(super) fn by_key(candidates: &[Candidate], key: &[u8], seed: impl Fn(usize) -> u64) -> usize {
-    let score = |candidate: &Candidate| {
+pub(super) fn by_key(candidates: &[UpstreamCandidate], key: &[u8], seed: impl Fn(usize) -> u64) -> usize {
+    let score = |candidate: &UpstreamCandidate| {
         let hash = xxh3_64_with_seed(key, seed(candidate.index)) >> 11;
         let chance = (hash as f64 + 0.5) / (1_u64 << 53) as f64;
         candidate.weight / -chance.ln()
@@ -70,13 +70,13 @@ pub(super) fn by_key(candidates: &[Candidate], key: &[u8], seed: impl Fn(usize) 
 
 /// How long an upstream takes to answer, smoothed over time. What was not measured for long fades, so that a slow one is asked again some day.
 #[derive(Debug)]
-pub(super) struct Latency {
+pub(super) struct SmoothedLatency {
     began: Instant,
     /// Microseconds in the upper half, when they were measured in milliseconds since `began` in the lower one.
     packed: AtomicU64,
 }
 
-impl Latency {
+impl SmoothedLatency {
     pub(super) fn new(now: Instant) -> Self {
         Self { began: now, packed: AtomicU64::new(0) }
     }
@@ -116,11 +116,11 @@ mod tests {
 
     use super::*;
 
-    fn candidate(index: usize, weight: f64, in_flight: usize, millis: u64) -> Candidate {
-        Candidate { index, weight, in_flight, latency: Duration::from_millis(millis) }
+    fn candidate(index: usize, weight: f64, in_flight: usize, millis: u64) -> UpstreamCandidate {
+        UpstreamCandidate { index, weight, in_flight, latency: Duration::from_millis(millis) }
     }
 
-    fn share_of_first(candidates: &[Candidate]) -> f64 {
+    fn share_of_first(candidates: &[UpstreamCandidate]) -> f64 {
         let mut rng = SmallRng::seed_from_u64(3);
         (0..10_000).filter(|_| least(candidates, &mut rng) == 0).count() as f64 / 10_000.0
     }
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_key_keeps_its_upstream_when_another_one_leaves() {
-        let all: Vec<Candidate> = (0..5).map(|index| candidate(index, 1.0, 0, 0)).collect();
+        let all: Vec<UpstreamCandidate> = (0..5).map(|index| candidate(index, 1.0, 0, 0)).collect();
         let seed = |index: usize| 1000 + index as u64;
         let mut counts = [0; 5];
         for key in 0..5000_u32 {
@@ -170,7 +170,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn latencies_are_smoothed_and_fade() {
-        let latency = Latency::new(Instant::now());
+        let latency = SmoothedLatency::new(Instant::now());
         latency.record(Duration::from_millis(100), Instant::now());
         assert_eq!(latency.last(), Duration::from_millis(100));
         for _ in 0..200 {

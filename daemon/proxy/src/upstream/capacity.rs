@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// Counts the open connections of an upstream. Without a bound it only counts.
-pub(super) struct Capacity {
+pub(super) struct UpstreamCapacity {
     /// 0: no bound.
     connections_max: usize,
     /// 0: no bound.
@@ -16,7 +16,7 @@ pub(super) struct Capacity {
     freed: Notify,
 }
 
-impl Capacity {
+impl UpstreamCapacity {
     pub(super) fn new(connections_max: u32, waiting_max: u32) -> Arc<Self> {
         Arc::new(Self {
             connections_max: connections_max as usize,
@@ -32,10 +32,10 @@ impl Capacity {
     }
 
     /// Room for one more connection, if there is any.
-    pub(super) fn slot(self: &Arc<Self>) -> Option<Slot> {
+    pub(super) fn slot(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let bound = if self.is_bounded() { self.connections_max } else { usize::MAX };
         let taken = self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| (open < bound).then_some(open + 1));
-        taken.ok().map(|_| Slot(Arc::clone(self)))
+        taken.ok().map(|_| ConnectionPermit(Arc::clone(self)))
     }
 
     /// Whether others wait already, so that a newcomer does not pass them.
@@ -54,12 +54,12 @@ impl Capacity {
     ///
     /// # Errors
     /// The queue is full; the text names the setting.
-    pub(super) fn queue(&self) -> Result<Place<'_>, String> {
+    pub(super) fn queue(&self) -> Result<ConnectionWaiter<'_>, String> {
         let bound = if self.waiting_max > 0 { self.waiting_max } else { usize::MAX };
         let taken = self.waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |waiting| (waiting < bound).then_some(waiting + 1));
         let full =
             |_| format!("max_pending = {}: as many requests wait for one of max_connections = {}", self.waiting_max, self.connections_max);
-        taken.map(|_| Place(self)).map_err(full)
+        taken.map(|_| ConnectionWaiter(self)).map_err(full)
     }
 
     /// What a request is told that waited in vain.
@@ -69,9 +69,9 @@ impl Capacity {
 }
 
 /// A connection that is open, or being opened. Dropping it makes room.
-pub(super) struct Slot(Arc<Capacity>);
+pub(super) struct ConnectionPermit(Arc<UpstreamCapacity>);
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
         self.0.release();
@@ -79,16 +79,16 @@ impl Drop for Slot {
 }
 
 /// A request that waits for a connection.
-pub(super) struct Place<'a>(&'a Capacity);
+pub(super) struct ConnectionWaiter<'a>(&'a UpstreamCapacity);
 
-impl Place<'_> {
+impl ConnectionWaiter<'_> {
     /// Until it is worth looking again.
     pub(super) async fn wait(&self) {
         self.0.freed.notified().await;
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for ConnectionWaiter<'_> {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Ordering::Relaxed);
     }
@@ -100,17 +100,17 @@ mod tests {
 
     #[test]
     fn connections_are_bounded_and_dropping_one_makes_room() {
-        let capacity = Capacity::new(2, 0);
+        let capacity = UpstreamCapacity::new(2, 0);
         let (first, _second) = (capacity.slot(), capacity.slot());
         assert!(capacity.slot().is_none());
         drop(first);
         assert!(capacity.slot().is_some());
-        assert!((0..5000).map(|_| Capacity::new(0, 0).slot()).all(|slot| slot.is_some()));
+        assert!((0..5000).map(|_| UpstreamCapacity::new(0, 0).slot()).all(|slot| slot.is_some()));
     }
 
     #[test]
     fn a_full_queue_names_its_setting() {
-        let capacity = Capacity::new(1, 1);
+        let capacity = UpstreamCapacity::new(1, 1);
         let place = capacity.queue().ok();
         assert!(capacity.has_queue());
         assert!(capacity.queue().err().is_some_and(|full| full.contains("max_pending = 1")));

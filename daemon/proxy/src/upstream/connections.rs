@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::http1::Http1Connection;
 use super::http2::Http2Connection;
-use super::names::Names;
-use super::wire::{Wire, WireNotes};
+use super::names::UpstreamNames;
+use super::wire::{UpstreamWire, WireNotes};
 
 /// Threads beyond these share lanes.
 const LANES: usize = 32;
@@ -29,7 +29,7 @@ const LOANS_BEFORE_OWN: usize = 8;
 
 /// For whom a connection was opened: it serves no others.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Identity {
+pub(super) struct ConnectionIdentity {
     /// The name that was proved by TLS.
     pub(super) server_name: Option<Arc<str>>,
     /// The client that the PROXY protocol named.
@@ -38,8 +38,8 @@ pub(super) struct Identity {
 
 /// What a request asks of a connection.
 #[derive(Debug, Clone)]
-pub(super) struct Need {
-    pub(super) identity: Identity,
+pub(super) struct ConnectionNeed {
+    pub(super) identity: ConnectionIdentity,
     /// Whether it may be sent again when the connection turns out to be dead.
     pub(super) is_idempotent: bool,
     /// An upgrade: no HTTP/2.
@@ -50,25 +50,25 @@ pub(super) struct Need {
 
 /// What is known of a connection beside how it is spoken to.
 #[derive(Debug, Clone)]
-pub(super) struct About {
+pub(super) struct ConnectionFacts {
     pub(super) address: SocketAddr,
-    pub(super) identity: Identity,
+    pub(super) identity: ConnectionIdentity,
     /// The names' epoch at which `address` was last found among the upstream's addresses.
     pub(super) epoch: u64,
     pub(super) lane: usize,
 }
 
 /// A connection in somebody's hands.
-pub(super) enum Connection {
+pub(super) enum UpstreamConnection {
     /// For this request alone.
     Http1(Http1Connection),
     /// Shared with others.
     Http2(Arc<Http2Connection>),
     /// For one upgrade, to an upstream that speaks HTTP/2 alone. The bytes are taken by it.
-    Dedicated(Option<Wire>, Arc<WireNotes>),
+    Dedicated(Option<UpstreamWire>, Arc<WireNotes>),
 }
 
-impl Connection {
+impl UpstreamConnection {
     /// Whether the upstream has closed an idle connection and this thread has not looked yet. A request that must not run twice asks first.
     pub(super) async fn closes_now(&mut self) -> bool {
         // Has the runtime look at its sockets, and the connection's task run, before this one goes on.
@@ -83,13 +83,13 @@ impl Connection {
 
 struct IdleConnection {
     connection: Http1Connection,
-    about: About,
+    about: ConnectionFacts,
     since: Instant,
 }
 
 struct SharedConnection {
     connection: Arc<Http2Connection>,
-    about: About,
+    about: ConnectionFacts,
     requests: usize,
     opened: Instant,
     /// When the last request ended, or the connection was opened.
@@ -97,13 +97,13 @@ struct SharedConnection {
 }
 
 #[derive(Default)]
-struct Lane {
+struct ConnectionLane {
     idle: VecDeque<IdleConnection>,
     shared: Vec<SharedConnection>,
 }
 
-pub(super) struct Connections {
-    lanes: Vec<Mutex<Lane>>,
+pub(super) struct UpstreamConnections {
+    lanes: Vec<Mutex<ConnectionLane>>,
     idle: AtomicUsize,
     loans: AtomicUsize,
     keep_alive: Duration,
@@ -121,18 +121,23 @@ pub(super) fn own_lane() -> usize {
     })
 }
 
-impl Connections {
+impl UpstreamConnections {
     pub(super) fn new(keep_alive: Duration) -> Self {
         let lanes = (0..LANES).map(|_| Mutex::default()).collect();
         Self { lanes, idle: AtomicUsize::new(0), loans: AtomicUsize::new(0), keep_alive }
     }
 
-    fn lane(&self, lane: usize) -> MutexGuard<'_, Lane> {
+    fn lane(&self, lane: usize) -> MutexGuard<'_, ConnectionLane> {
         lock(&self.lanes[lane])
     }
 
     /// A connection that is there. `is_scarce` says that no further one can be opened.
-    pub(super) fn take(&self, need: &Need, names: &Names, is_scarce: bool) -> Option<(Connection, About)> {
+    pub(super) fn take(
+        &self,
+        need: &ConnectionNeed,
+        names: &UpstreamNames,
+        is_scarce: bool,
+    ) -> Option<(UpstreamConnection, ConnectionFacts)> {
         let (own, now) = (own_lane(), Instant::now());
         if let Some(found) = self.take_from(own, need, names, now) {
             return Some(found);
@@ -146,7 +151,13 @@ impl Connections {
         (1..LANES).find_map(|step| self.take_from((own + step) % LANES, need, names, now))
     }
 
-    fn take_from(&self, lane: usize, need: &Need, names: &Names, now: Instant) -> Option<(Connection, About)> {
+    fn take_from(
+        &self,
+        lane: usize,
+        need: &ConnectionNeed,
+        names: &UpstreamNames,
+        now: Instant,
+    ) -> Option<(UpstreamConnection, ConnectionFacts)> {
         let mut lane = self.lane(lane);
         let taken = if need.needs_http1 { None } else { lane.take_shared(need, names, now) };
         taken.or_else(|| {
@@ -158,11 +169,11 @@ impl Connections {
     }
 
     /// Takes a connection back whose request is over.
-    pub(super) fn put_back(&self, connection: Connection, about: About) {
+    pub(super) fn put_back(&self, connection: UpstreamConnection, about: ConnectionFacts) {
         let now = Instant::now();
         let mut lane = self.lane(about.lane);
         match connection {
-            Connection::Http1(mut connection) => {
+            UpstreamConnection::Http1(mut connection) => {
                 if connection.is_closed() {
                     return;
                 }
@@ -173,8 +184,8 @@ impl Connections {
                     self.idle.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            Connection::Dedicated(..) => {}
-            Connection::Http2(connection) => {
+            UpstreamConnection::Dedicated(..) => {}
+            UpstreamConnection::Http2(connection) => {
                 if let Some(shared) = lane.shared.iter_mut().find(|shared| Arc::ptr_eq(&shared.connection, &connection)) {
                     shared.requests -= 1;
                     shared.since = now;
@@ -184,7 +195,7 @@ impl Connections {
     }
 
     /// Lets others use a new connection beside its first request.
-    pub(super) fn share(&self, connection: &Arc<Http2Connection>, about: &About) {
+    pub(super) fn share(&self, connection: &Arc<Http2Connection>, about: &ConnectionFacts) {
         let now = Instant::now();
         let shared = SharedConnection { connection: Arc::clone(connection), about: about.clone(), requests: 1, opened: now, since: now };
         self.lane(about.lane).shared.push(shared);
@@ -218,8 +229,14 @@ impl Connections {
     }
 }
 
-impl Lane {
-    fn take_idle(&mut self, need: &Need, names: &Names, now: Instant, keep_alive: Duration) -> Option<(Connection, About)> {
+impl ConnectionLane {
+    fn take_idle(
+        &mut self,
+        need: &ConnectionNeed,
+        names: &UpstreamNames,
+        now: Instant,
+        keep_alive: Duration,
+    ) -> Option<(UpstreamConnection, ConnectionFacts)> {
         if need.opened_after.is_some() {
             return None;
         }
@@ -234,13 +251,13 @@ impl Lane {
                 self.idle.remove(index);
             } else if idle.about.identity == need.identity && idle.connection.is_ready() {
                 let idle = self.idle.remove(index)?;
-                return Some((Connection::Http1(idle.connection), idle.about));
+                return Some((UpstreamConnection::Http1(idle.connection), idle.about));
             }
         }
         None
     }
 
-    fn take_shared(&mut self, need: &Need, names: &Names, now: Instant) -> Option<(Connection, About)> {
+    fn take_shared(&mut self, need: &ConnectionNeed, names: &UpstreamNames, now: Instant) -> Option<(UpstreamConnection, ConnectionFacts)> {
         if self.shared.is_empty() {
             return None;
         }
@@ -252,13 +269,13 @@ impl Lane {
         };
         let shared = self.shared.iter_mut().find(fits)?;
         shared.requests += 1;
-        Some((Connection::Http2(Arc::clone(&shared.connection)), shared.about.clone()))
+        Some((UpstreamConnection::Http2(Arc::clone(&shared.connection)), shared.about.clone()))
     }
 }
 
-impl About {
+impl ConnectionFacts {
     /// Whether the upstream's name still leads to this connection's address.
-    fn is_current(&mut self, names: &Names) -> bool {
+    fn is_current(&mut self, names: &UpstreamNames) -> bool {
         let epoch = names.epoch();
         if self.epoch != epoch && names.lead_to(self.address) {
             self.epoch = epoch;

@@ -9,14 +9,14 @@ use futures_util::stream::FuturesUnordered;
 use rand::RngExt;
 use tokio::time::sleep;
 
-use super::names::Endpoint;
+use super::names::UpstreamEndpoint;
 use super::{Io, Net};
 
 /// The next address is tried after so long, while the first is still being tried (RFC 8305 section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// The order in which addresses are tried: by priority; within one, at random by weight, so that connections spread; then families in turn (RFC 8305 section 4), `starts_with_v4` telling which one begins.
-pub(super) fn order(endpoints: &[Endpoint], starts_with_v4: bool, rng: &mut impl RngExt) -> Vec<SocketAddr> {
+pub(super) fn order(endpoints: &[UpstreamEndpoint], starts_with_v4: bool, rng: &mut impl RngExt) -> Vec<SocketAddr> {
     let mut ordered = Vec::with_capacity(endpoints.len());
     for group in endpoints.chunk_by(|one, other| one.priority == other.priority) {
         let mut drawn: Vec<(f64, SocketAddr)> = group.iter().map(|endpoint| (draw(endpoint.weight, rng), endpoint.address)).collect();
@@ -116,8 +116,8 @@ mod tests {
         assert_eq!(dial(&["10.0.0.9:1", "10.1.0.9:1"]).await, (Err("10.1.0.9:1: connection refused".to_owned()), 0));
     }
 
-    fn endpoint(address: &str, priority: u16, weight: u16) -> Endpoint {
-        Endpoint { address: address.parse().unwrap(), priority, weight }
+    fn endpoint(address: &str, priority: u16, weight: u16) -> UpstreamEndpoint {
+        UpstreamEndpoint { address: address.parse().unwrap(), priority, weight }
     }
 
     #[test]

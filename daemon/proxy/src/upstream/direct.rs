@@ -15,9 +15,9 @@ use hyper::body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 
 use super::fault::ExchangeFault;
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingRequest;
 use super::url::UpstreamUrl;
-use super::wire::{Wire, WireNotes};
+use super::wire::{UpstreamWire, WireNotes};
 use super::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
 
 /// What is read at a time, at least and at most.
@@ -29,7 +29,7 @@ const CHUNK_LINE_MAX: usize = 4 << 10;
 
 /// A connection that nobody reads but who holds it.
 pub(super) struct DirectConnection {
-    wire: Wire,
+    wire: UpstreamWire,
     /// What has come and was not read.
     input: BytesMut,
     /// No further request can be sent.
@@ -40,18 +40,18 @@ pub(super) struct DirectConnection {
 
 /// How an answer's body ends (RFC 9112 section 6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(super) enum BodyFraming {
     /// After so many more bytes.
     Length(u64),
     /// With the last chunk.
-    Chunks(Chunk),
+    Chunks(ChunkPosition),
     /// With the connection.
     Close,
 }
 
 /// Where in a chunked body the next byte stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Chunk {
+pub(super) enum ChunkPosition {
     Size,
     Data(u64),
     DataEnd,
@@ -60,19 +60,19 @@ pub(super) enum Chunk {
 }
 
 /// What the head of an answer says beside its fields.
-struct Head {
+struct UpstreamHead {
     response: Response<()>,
-    framing: Framing,
+    framing: BodyFraming,
     is_last: bool,
 }
 
 impl DirectConnection {
-    pub(super) fn new(wire: Wire) -> Self {
+    pub(super) fn new(wire: UpstreamWire) -> Self {
         Self { wire, input: BytesMut::new(), is_over: false, fault: None }
     }
 
     /// The bytes beneath it, for another way to speak over them.
-    pub(super) fn into_wire(self) -> Wire {
+    pub(super) fn into_wire(self) -> UpstreamWire {
         self.wire
     }
 
@@ -90,10 +90,10 @@ impl DirectConnection {
     /// Sends a request without a body, and reads the head of its answer. The fault says whether any of it left.
     pub(super) async fn ask(
         &mut self,
-        request: &Outgoing,
+        request: &OutgoingRequest,
         url: &UpstreamUrl,
         notes: &WireNotes,
-    ) -> Result<Response<Framing>, ExchangeFault> {
+    ) -> Result<Response<BodyFraming>, ExchangeFault> {
         notes.listen();
         if self.is_closed() {
             return Err(ExchangeFault::Unsent("the upstream has closed the connection".to_owned()));
@@ -115,13 +115,13 @@ impl DirectConnection {
         self.wire.flush().await.map_err(|error| broken(error.to_string()))?;
         loop {
             match read_head(&mut self.input, &request.method).map_err(ExchangeFault::Garbage)? {
-                ControlFlow::Break(Head { response, .. }) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                ControlFlow::Break(UpstreamHead { response, .. }) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                     return Err(ExchangeFault::Garbage("it changed to another protocol, which was not asked for".to_owned()));
                 }
-                ControlFlow::Break(Head { response, .. }) if response.status().is_informational() => {
+                ControlFlow::Break(UpstreamHead { response, .. }) if response.status().is_informational() => {
                     request.interim.push(response.status(), response.headers());
                 }
-                ControlFlow::Break(Head { response, framing, is_last }) => {
+                ControlFlow::Break(UpstreamHead { response, framing, is_last }) => {
                     self.is_over = is_last;
                     return Ok(response.map(|()| framing));
                 }
@@ -141,21 +141,21 @@ impl DirectConnection {
     }
 
     /// The next part of an answer's body.
-    pub(super) fn poll_frame(&mut self, framing: &mut Framing, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, String>>> {
+    pub(super) fn poll_frame(&mut self, framing: &mut BodyFraming, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, String>>> {
         if let Some(text) = self.fault.take() {
             return Poll::Ready(Some(Err(text)));
         }
         loop {
             match framing.take(&mut self.input) {
-                Ok(Taken::Data(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                Ok(Taken::Trailers(trailers)) => return Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
-                Ok(Taken::End) => return Poll::Ready(None),
-                Ok(Taken::Nothing) => {}
+                Ok(TakenBytes::Data(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
+                Ok(TakenBytes::Trailers(trailers)) => return Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
+                Ok(TakenBytes::End) => return Poll::Ready(None),
+                Ok(TakenBytes::Nothing) => {}
                 Err(text) => return self.break_off(text, cx),
             }
             match ready!(self.poll_more(cx, framing.wanted())) {
-                Ok(0) if *framing == Framing::Close => {
-                    *framing = Framing::Length(0);
+                Ok(0) if *framing == BodyFraming::Close => {
+                    *framing = BodyFraming::Length(0);
                     return Poll::Ready(None);
                 }
                 Ok(0) => return self.break_off("the connection ended in mid-answer".to_owned(), cx),
@@ -175,7 +175,7 @@ impl DirectConnection {
 
 /// What is at hand of a body.
 #[derive(Debug, PartialEq, Eq)]
-enum Taken {
+enum TakenBytes {
     Data(Bytes),
     Trailers(HeaderMap),
     End,
@@ -183,9 +183,9 @@ enum Taken {
     Nothing,
 }
 
-impl Framing {
+impl BodyFraming {
     pub(super) const fn is_end(&self) -> bool {
-        matches!(self, Self::Length(0) | Self::Chunks(Chunk::Over))
+        matches!(self, Self::Length(0) | Self::Chunks(ChunkPosition::Over))
     }
 
     pub(super) fn size_hint(&self) -> SizeHint {
@@ -195,7 +195,7 @@ impl Framing {
     /// How much is worth reading at once.
     fn wanted(&self) -> usize {
         match self {
-            Self::Length(left) | Self::Chunks(Chunk::Data(left)) => {
+            Self::Length(left) | Self::Chunks(ChunkPosition::Data(left)) => {
                 usize::try_from(*left).unwrap_or(READ_BYTES.1).clamp(READ_BYTES.0, READ_BYTES.1)
             }
             Self::Close => READ_BYTES.1,
@@ -204,33 +204,33 @@ impl Framing {
     }
 
     /// Takes what it can out of what has come.
-    fn take(&mut self, input: &mut BytesMut) -> Result<Taken, String> {
+    fn take(&mut self, input: &mut BytesMut) -> Result<TakenBytes, String> {
         match self {
             Self::Length(left) => Ok(data(left, input)),
-            Self::Close if input.is_empty() => Ok(Taken::Nothing),
-            Self::Close => Ok(Taken::Data(input.split().freeze())),
+            Self::Close if input.is_empty() => Ok(TakenBytes::Nothing),
+            Self::Close => Ok(TakenBytes::Data(input.split().freeze())),
             Self::Chunks(chunk) => chunk.take(input),
         }
     }
 }
 
-fn data(left: &mut u64, input: &mut BytesMut) -> Taken {
+fn data(left: &mut u64, input: &mut BytesMut) -> TakenBytes {
     if *left == 0 {
-        return Taken::End;
+        return TakenBytes::End;
     }
     if input.is_empty() {
-        return Taken::Nothing;
+        return TakenBytes::Nothing;
     }
     let count = input.len().min(usize::try_from(*left).unwrap_or(usize::MAX));
     *left -= count as u64;
-    Taken::Data(input.split_to(count).freeze())
+    TakenBytes::Data(input.split_to(count).freeze())
 }
 
-impl Chunk {
-    fn take(&mut self, input: &mut BytesMut) -> Result<Taken, String> {
+impl ChunkPosition {
+    fn take(&mut self, input: &mut BytesMut) -> Result<TakenBytes, String> {
         loop {
             match self {
-                Self::Over => return Ok(Taken::End),
+                Self::Over => return Ok(TakenBytes::End),
                 Self::Size => match input.iter().position(|byte| *byte == b'\n') {
                     Some(end) => {
                         let size = chunk_size(&input[..end]).ok_or_else(|| "a chunk's size is none".to_owned())?;
@@ -238,7 +238,7 @@ impl Chunk {
                         *self = if size == 0 { Self::Trailers } else { Self::Data(size) };
                     }
                     None if input.len() > CHUNK_LINE_MAX => return Err("a chunk's size is none".to_owned()),
-                    None => return Ok(Taken::Nothing),
+                    None => return Ok(TakenBytes::Nothing),
                 },
                 Self::Data(left) => {
                     let taken = data(left, input);
@@ -253,18 +253,18 @@ impl Chunk {
                         *self = Self::Size;
                     }
                     Some(_) => return Err("a chunk is longer than announced".to_owned()),
-                    None => return Ok(Taken::Nothing),
+                    None => return Ok(TakenBytes::Nothing),
                 },
                 Self::Trailers => {
                     let mut lines = [EMPTY_HEADER; HEAD_LINES_MAX];
                     let (length, trailers) = match httparse::parse_headers(input, &mut lines) {
                         Ok(Status::Complete((length, lines))) => (length, fields_of(lines, |value| HeaderValue::from_bytes(value).ok())?),
-                        Ok(Status::Partial) if input.len() <= HEAD_BYTES_MAX => return Ok(Taken::Nothing),
+                        Ok(Status::Partial) if input.len() <= HEAD_BYTES_MAX => return Ok(TakenBytes::Nothing),
                         _ => return Err("the trailers are no fields".to_owned()),
                     };
                     input.advance(length);
                     *self = Self::Over;
-                    return Ok(if trailers.is_empty() { Taken::End } else { Taken::Trailers(trailers) });
+                    return Ok(if trailers.is_empty() { TakenBytes::End } else { TakenBytes::Trailers(trailers) });
                 }
             }
         }
@@ -279,7 +279,7 @@ fn chunk_size(line: &[u8]) -> Option<u64> {
 }
 
 /// Takes the head of an answer out of what has come, once all of it is there.
-fn read_head(input: &mut BytesMut, method: &Method) -> Result<ControlFlow<Head>, String> {
+fn read_head(input: &mut BytesMut, method: &Method) -> Result<ControlFlow<UpstreamHead>, String> {
     if input.is_empty() {
         return Ok(ControlFlow::Continue(()));
     }
@@ -304,11 +304,11 @@ fn read_head(input: &mut BytesMut, method: &Method) -> Result<ControlFlow<Head>,
     }
     input.advance(length);
     let framing = framing_of(method, status, &mut fields)?;
-    let is_last = framing == Framing::Close || !is_kept(is_http11, &fields);
+    let is_last = framing == BodyFraming::Close || !is_kept(is_http11, &fields);
     let mut response = Response::new(());
     (*response.status_mut(), *response.headers_mut()) = (status, fields);
     *response.version_mut() = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
-    Ok(ControlFlow::Break(Head { response, framing, is_last }))
+    Ok(ControlFlow::Break(UpstreamHead { response, framing, is_last }))
 }
 
 fn fields_of(lines: &[Header<'_>], value: impl Fn(&[u8]) -> Option<HeaderValue>) -> Result<HeaderMap, String> {
@@ -331,26 +331,26 @@ fn is_kept(is_http11: bool, fields: &HeaderMap) -> bool {
 }
 
 /// How the body ends. A length beside a transfer coding says nothing, and is not passed on.
-fn framing_of(method: &Method, status: StatusCode, fields: &mut HeaderMap) -> Result<Framing, String> {
+fn framing_of(method: &Method, status: StatusCode, fields: &mut HeaderMap) -> Result<BodyFraming, String> {
     let has_none = status.is_informational() || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     if has_none || *method == Method::HEAD {
-        return Ok(Framing::Length(0));
+        return Ok(BodyFraming::Length(0));
     }
     if let Some(last) = fields.get_all(TRANSFER_ENCODING).iter().next_back() {
         let coding = last.as_bytes().rsplit(|byte| *byte == b',').next().unwrap_or_default().trim_ascii();
         let is_chunked = coding.eq_ignore_ascii_case(b"chunked");
         fields.remove(CONTENT_LENGTH);
-        return Ok(if is_chunked { Framing::Chunks(Chunk::Size) } else { Framing::Close });
+        return Ok(if is_chunked { BodyFraming::Chunks(ChunkPosition::Size) } else { BodyFraming::Close });
     }
     let mut lengths = fields.get_all(CONTENT_LENGTH).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    let Some(first) = lengths.next() else { return Ok(Framing::Close) };
+    let Some(first) = lengths.next() else { return Ok(BodyFraming::Close) };
     let length = |text: &[u8]| {
         let text =
             std::str::from_utf8(text.trim_ascii()).ok().filter(|text| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()))?;
         text.parse::<u64>().ok()
     };
     let is_one = lengths.all(|other| length(other) == length(first));
-    length(first).filter(|_| is_one).map(Framing::Length).ok_or_else(|| "`Content-Length` is not one number".to_owned())
+    length(first).filter(|_| is_one).map(BodyFraming::Length).ok_or_else(|| "`Content-Length` is not one number".to_owned())
 }
 
 #[cfg(test)]
@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     /// What a head says, in short; `None`: there is more to come.
-    fn head(text: &str, method: &Method) -> Option<Result<(u16, Framing, bool), String>> {
+    fn head(text: &str, method: &Method) -> Option<Result<(u16, BodyFraming, bool), String>> {
         match read_head(&mut BytesMut::from(text), method) {
             Ok(ControlFlow::Continue(())) => None,
             Ok(ControlFlow::Break(head)) => Some(Ok((head.response.status().as_u16(), head.framing, head.is_last))),
@@ -371,20 +371,20 @@ mod tests {
     #[test]
     fn a_head_says_how_its_body_ends() {
         for (fields, framing, is_last) in [
-            ("content-length: 5", Framing::Length(5), false),
-            ("content-length: 5, 5\r\ncontent-length: 5", Framing::Length(5), false),
-            ("content-length: 5\r\nconnection: Close", Framing::Length(5), true),
-            ("transfer-encoding: chunked", Framing::Chunks(Chunk::Size), false),
-            ("transfer-encoding: gzip, Chunked\r\ncontent-length: 5", Framing::Chunks(Chunk::Size), false),
-            ("transfer-encoding: gzip", Framing::Close, true),
-            ("x: y", Framing::Close, true),
+            ("content-length: 5", BodyFraming::Length(5), false),
+            ("content-length: 5, 5\r\ncontent-length: 5", BodyFraming::Length(5), false),
+            ("content-length: 5\r\nconnection: Close", BodyFraming::Length(5), true),
+            ("transfer-encoding: chunked", BodyFraming::Chunks(ChunkPosition::Size), false),
+            ("transfer-encoding: gzip, Chunked\r\ncontent-length: 5", BodyFraming::Chunks(ChunkPosition::Size), false),
+            ("transfer-encoding: gzip", BodyFraming::Close, true),
+            ("x: y", BodyFraming::Close, true),
         ] {
             let answer = head(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n"), &Method::GET);
             assert_eq!(answer, Some(Ok((200, framing, is_last))), "{fields}");
         }
-        assert_eq!(head("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n", &Method::HEAD), Some(Ok((200, Framing::Length(0), false))));
-        assert_eq!(head("HTTP/1.1 304 X\r\ncontent-length: 5\r\n\r\n", &Method::GET), Some(Ok((304, Framing::Length(0), false))));
-        assert_eq!(head("HTTP/1.0 200 OK\r\ncontent-length: 0\r\n\r\n", &Method::GET), Some(Ok((200, Framing::Length(0), true))));
+        assert_eq!(head("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n", &Method::HEAD), Some(Ok((200, BodyFraming::Length(0), false))));
+        assert_eq!(head("HTTP/1.1 304 X\r\ncontent-length: 5\r\n\r\n", &Method::GET), Some(Ok((304, BodyFraming::Length(0), false))));
+        assert_eq!(head("HTTP/1.0 200 OK\r\ncontent-length: 0\r\n\r\n", &Method::GET), Some(Ok((200, BodyFraming::Length(0), true))));
         assert_eq!(head("HTTP/1.1 200 OK\r\ncontent-", &Method::GET), None);
         for bad in [
             "HTTP/1.1 200 OK\r\ncontent-length: 5\r\ncontent-length: 6\r\n\r\n",
@@ -396,15 +396,15 @@ mod tests {
     }
 
     /// What a body gives when it comes in pieces of that size; `Err`: it is none.
-    fn read(mut framing: Framing, bytes: &[u8], size: usize) -> Result<(Vec<u8>, Option<HeaderMap>, bool, usize), String> {
+    fn read(mut framing: BodyFraming, bytes: &[u8], size: usize) -> Result<(Vec<u8>, Option<HeaderMap>, bool, usize), String> {
         let (mut input, mut body, mut trailers) = (BytesMut::new(), Vec::new(), None);
         let mut pieces = bytes.chunks(size);
         loop {
             match framing.take(&mut input)? {
-                Taken::Data(data) => body.extend_from_slice(&data),
-                Taken::Trailers(fields) => trailers = Some(fields),
-                Taken::End => return Ok((body, trailers, true, input.len() + pieces.map(<[u8]>::len).sum::<usize>())),
-                Taken::Nothing => match pieces.next() {
+                TakenBytes::Data(data) => body.extend_from_slice(&data),
+                TakenBytes::Trailers(fields) => trailers = Some(fields),
+                TakenBytes::End => return Ok((body, trailers, true, input.len() + pieces.map(<[u8]>::len).sum::<usize>())),
+                TakenBytes::Nothing => match pieces.next() {
                     Some(piece) => input.extend_from_slice(piece),
                     None => return Ok((body, trailers, false, 0)),
                 },
@@ -416,13 +416,13 @@ mod tests {
     fn chunks_are_joined_however_they_come() {
         let text = b"5\r\nhello\r\n6;a=\"b\"\r\n world\r\n0\r\nx-end: 1\r\n\r\nHTTP";
         for size in 1..text.len() {
-            let (body, trailers, is_whole, rest) = read(Framing::Chunks(Chunk::Size), text, size).unwrap();
+            let (body, trailers, is_whole, rest) = read(BodyFraming::Chunks(ChunkPosition::Size), text, size).unwrap();
             assert_eq!((&body[..], is_whole, rest), (&b"hello world"[..], true, 4), "{size}");
             assert_eq!(trailers.unwrap()["x-end"], "1");
         }
-        assert!(!read(Framing::Chunks(Chunk::Size), &text[..20], 7).unwrap().2);
+        assert!(!read(BodyFraming::Chunks(ChunkPosition::Size), &text[..20], 7).unwrap().2);
         for bad in ["x\r\n", "-1\r\n", "5\r\nhello!\r\n", "11111111111111111\r\n", "\r\n"] {
-            assert!(read(Framing::Chunks(Chunk::Size), bad.as_bytes(), 3).is_err(), "{bad:?}");
+            assert!(read(BodyFraming::Chunks(ChunkPosition::Size), bad.as_bytes(), 3).is_err(), "{bad:?}");
         }
     }
 
@@ -431,8 +431,8 @@ mod tests {
         fn no_bytes_make_it_panic(bytes: Vec<u8>, text in "(HTTP/1.1 200 OK\r\n)?([a-z-]{1,9}: ?[0-9a-f,; ]{0,5}\r?\n){0,4}(\r\n)?", size in 1usize..9) {
             for bytes in [bytes.as_slice(), text.as_bytes()] {
                 let _ = read_head(&mut BytesMut::from(bytes), &Method::GET);
-                let whole = read(Framing::Chunks(Chunk::Size), bytes, bytes.len().max(1));
-                let pieces = read(Framing::Chunks(Chunk::Size), bytes, size);
+                let whole = read(BodyFraming::Chunks(ChunkPosition::Size), bytes, bytes.len().max(1));
+                let pieces = read(BodyFraming::Chunks(ChunkPosition::Size), bytes, size);
                 prop_assert_eq!(whole.is_ok(), pieces.is_ok());
             }
         }

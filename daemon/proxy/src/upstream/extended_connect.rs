@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::fault::{ExchangeFault, describe};
 use super::request_body::SentBody;
-use super::wire::Wire;
+use super::wire::UpstreamWire;
 
 /// What the accepted key of a WebSocket is made with (RFC 6455 section 1.3).
 const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -24,7 +24,11 @@ const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 
 /// Sends an HTTP/2 request that asks for that protocol, over a connection of its own. An answer that accepts it becomes the 101 of HTTP/1.1, with the connection's bytes in its extensions.
-pub(super) async fn upgrade(wire: Wire, request: Request<SentBody>, protocol: &HeaderValue) -> Result<Response<Incoming>, ExchangeFault> {
+pub(super) async fn upgrade(
+    wire: UpstreamWire,
+    request: Request<SentBody>,
+    protocol: &HeaderValue,
+) -> Result<Response<Incoming>, ExchangeFault> {
     let begun = http2::Builder::new(TokioExecutor::new()).handshake(TokioIo::new(wire)).await;
     let (mut sender, connection) = begun.map_err(|error| ExchangeFault::Unsent(describe(&error)))?;
     let began = Instant::now();

@@ -36,7 +36,7 @@ pub(super) struct HealthLimits {
 
 /// What is known of an upstream. Goes from one state to the next by what it is told, and the time.
 #[derive(Debug, Default)]
-struct Record {
+struct HealthRecord {
     failures: VecDeque<Instant>,
     /// Since the first of `failures`.
     successes: usize,
@@ -50,7 +50,7 @@ struct Record {
     reason: Option<String>,
 }
 
-impl Record {
+impl HealthRecord {
     fn fail(&mut self, reason: &str, limits: &HealthLimits, now: Instant) {
         if limits.max_fails == 0 || self.out_until.is_some_and(|until| now < until) {
             return;
@@ -132,18 +132,18 @@ impl Record {
 
 /// How an upstream is. One that is well costs no lock.
 #[derive(Debug)]
-pub(super) struct Health {
+pub(super) struct ServerHealth {
     limits: HealthLimits,
-    record: Mutex<Record>,
+    record: Mutex<HealthRecord>,
     is_steady: AtomicBool,
 }
 
-impl Health {
+impl ServerHealth {
     pub(super) fn new(limits: HealthLimits) -> Self {
         Self { limits, record: Mutex::default(), is_steady: AtomicBool::new(true) }
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
+    fn record(&self) -> MutexGuard<'_, HealthRecord> {
         lock(&self.record)
     }
 
@@ -174,7 +174,7 @@ impl Health {
         self.record().reason.clone()
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Record, &HealthLimits, Instant) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut HealthRecord, &HealthLimits, Instant) -> T) -> T {
         let mut record = self.record();
         let result = change(&mut record, &self.limits, Instant::now());
         self.is_steady.store(record.is_steady(), Ordering::Relaxed);
@@ -195,7 +195,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn three_failures_within_ten_seconds_take_an_upstream_out_for_ten() {
-        let health = Health::new(LIMITS);
+        let health = ServerHealth::new(LIMITS);
         health.fail("refused");
         health.fail("refused");
         pass(11).await;
@@ -210,7 +210,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_first_request_after_its_return_decides() {
-        let health = Health::new(LIMITS);
+        let health = ServerHealth::new(LIMITS);
         (0..3).for_each(|_| health.fail("refused"));
         pass(10).await;
         health.fail("refused");
@@ -228,7 +228,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_late_success_of_an_old_request_brings_nobody_back() {
-        let health = Health::new(LIMITS);
+        let health = ServerHealth::new(LIMITS);
         (0..3).for_each(|_| health.fail("refused"));
         health.succeed();
         assert_eq!(health.share(), 0.0);
@@ -236,7 +236,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn health_checks_need_two_answers_in_a_row_for_either_verdict() {
-        let health = Health::new(LIMITS);
+        let health = ServerHealth::new(LIMITS);
         let bad = || Err("500".to_owned());
         health.check(bad());
         health.check(Ok(()));
@@ -252,7 +252,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_few_failures_among_many_good_answers_take_nobody_out() {
-        let health = Health::new(LIMITS);
+        let health = ServerHealth::new(LIMITS);
         for _ in 0..20 {
             health.fail("reset");
             (0..50).for_each(|_| health.succeed());
@@ -265,7 +265,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_max_fails_requests_say_nothing() {
-        let health = Health::new(HealthLimits { max_fails: 0, ..LIMITS });
+        let health = ServerHealth::new(HealthLimits { max_fails: 0, ..LIMITS });
         (0..50).for_each(|_| health.fail("refused"));
         assert_eq!(health.share(), 1.0);
     }

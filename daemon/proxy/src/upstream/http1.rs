@@ -12,18 +12,18 @@ use hyper_util::rt::TokioIo;
 use super::direct::DirectConnection;
 use super::fault::{ExchangeFault, describe};
 use super::request_body::SentBody;
-use super::server::InFlight;
-use super::wire::{Wire, WireNotes};
+use super::server::FetchInFlight;
+use super::wire::{UpstreamWire, WireNotes};
 use super::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
 
 /// An open connection. Dropping it closes it, unless it has left HTTP.
 pub(super) struct Http1Connection {
-    way: Way,
+    way: Http1Speaker,
     notes: Arc<WireNotes>,
 }
 
 /// Who speaks over the connection.
-enum Way {
+enum Http1Speaker {
     Direct(DirectConnection),
     Hyper(http1::SendRequest<SentBody>),
     /// It could not be handed over.
@@ -32,30 +32,30 @@ enum Way {
 
 impl Http1Connection {
     /// One that nothing was sent over yet.
-    pub(super) fn new(wire: Wire, notes: Arc<WireNotes>) -> Self {
-        Self { way: Way::Direct(DirectConnection::new(wire)), notes }
+    pub(super) fn new(wire: UpstreamWire, notes: Arc<WireNotes>) -> Self {
+        Self { way: Http1Speaker::Direct(DirectConnection::new(wire)), notes }
     }
 
     pub(super) fn is_closed(&mut self) -> bool {
         match &mut self.way {
-            Way::Direct(connection) => connection.is_closed(),
-            Way::Hyper(sender) => sender.is_closed(),
-            Way::Lost => true,
+            Http1Speaker::Direct(connection) => connection.is_closed(),
+            Http1Speaker::Hyper(sender) => sender.is_closed(),
+            Http1Speaker::Lost => true,
         }
     }
 
     /// Whether the last answer was read, and the last request written, to the end.
     pub(super) fn is_ready(&self) -> bool {
         match &self.way {
-            Way::Direct(_) => true,
-            Way::Hyper(sender) => sender.is_ready(),
-            Way::Lost => false,
+            Http1Speaker::Direct(_) => true,
+            Http1Speaker::Hyper(sender) => sender.is_ready(),
+            Http1Speaker::Lost => false,
         }
     }
 
     /// The connection itself, where whoever asks can speak over it.
     pub(super) fn direct(&mut self) -> Option<(&mut DirectConnection, &WireNotes)> {
-        if let Way::Direct(connection) = &mut self.way { Some((connection, &self.notes)) } else { None }
+        if let Http1Speaker::Direct(connection) = &mut self.way { Some((connection, &self.notes)) } else { None }
     }
 
     /// Sends a request and waits for the head of its answer. Where the request never left, its head comes back with the fault.
@@ -64,7 +64,7 @@ impl Http1Connection {
             return Err((ExchangeFault::Unsent(text), Some(request.into_parts().0)));
         }
         self.notes.listen();
-        let Way::Hyper(sender) = &mut self.way else {
+        let Http1Speaker::Hyper(sender) = &mut self.way else {
             return Err((ExchangeFault::Unsent("it is closed".to_owned()), Some(request.into_parts().0)));
         };
         match sender.try_send_request(request).await {
@@ -75,13 +75,13 @@ impl Http1Connection {
 
     /// Leaves the connection to hyper, which is driven by the runtime that this is called on.
     async fn hand_over(&mut self) -> Result<(), String> {
-        if matches!(self.way, Way::Hyper(_)) {
+        if matches!(self.way, Http1Speaker::Hyper(_)) {
             return Ok(());
         }
         if self.is_closed() {
             return Err("the upstream has closed the connection".to_owned());
         }
-        let Way::Direct(connection) = std::mem::replace(&mut self.way, Way::Lost) else { return Ok(()) };
+        let Http1Speaker::Direct(connection) = std::mem::replace(&mut self.way, Http1Speaker::Lost) else { return Ok(()) };
         let mut builder = http1::Builder::new();
         builder.max_headers(HEAD_LINES_MAX).max_header_size(HEAD_BYTES_MAX);
         let (sender, connection) = builder.handshake(TokioIo::new(connection.into_wire())).await.map_err(|error| describe(&error))?;
@@ -89,12 +89,12 @@ impl Http1Connection {
             // Whoever waits for an answer is told the error as well.
             let _ = connection.with_upgrades().await;
         });
-        self.way = Way::Hyper(sender);
+        self.way = Http1Speaker::Hyper(sender);
         Ok(())
     }
 
     /// The connection has left HTTP with that request.
-    pub(super) fn upgrade(&self, request: InFlight) {
+    pub(super) fn upgrade(&self, request: FetchInFlight) {
         self.notes.upgrade(request);
     }
 

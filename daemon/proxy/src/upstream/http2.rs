@@ -17,10 +17,10 @@ use hyper::body::Body;
 
 use super::HEAD_BYTES_MAX;
 use super::fault::ExchangeFault;
-use super::interim::InterimAnswers;
+use super::interim::UpstreamInterims;
 use super::request_body::SentBody;
-use super::task::Task;
-use super::wire::Wire;
+use super::task::BackgroundTask;
+use super::wire::UpstreamWire;
 
 /// So much of one answer may wait for its visitor.
 const STREAM_WINDOW: u32 = 1 << 20;
@@ -36,12 +36,12 @@ pub(super) struct Http2Connection {
 /// The head of an answer, and the upload that may still go on beside its body.
 pub(super) struct Http2Answer {
     pub(super) response: Response<RecvStream>,
-    pub(super) upload: Option<Task>,
+    pub(super) upload: Option<BackgroundTask>,
 }
 
 impl Http2Connection {
     /// Begins to speak HTTP/2 over these bytes. The connection is driven by the runtime that this is called on.
-    pub(super) async fn begin(wire: Wire) -> Result<Self, String> {
+    pub(super) async fn begin(wire: UpstreamWire) -> Result<Self, String> {
         let mut builder = client::Builder::new();
         builder.enable_push(false).max_header_list_size(HEAD_BYTES_MAX as u32);
         builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
@@ -66,7 +66,7 @@ impl Http2Connection {
     }
 
     /// Sends a request and waits for the head of its answer.
-    pub(super) async fn send(&self, request: Request<SentBody>, interim: &InterimAnswers) -> Result<Http2Answer, ExchangeFault> {
+    pub(super) async fn send(&self, request: Request<SentBody>, interim: &UpstreamInterims) -> Result<Http2Answer, ExchangeFault> {
         let mut sender = self.sender.clone();
         if let Err(error) = poll_fn(|cx| sender.poll_ready(cx)).await {
             self.is_closed.store(true, Ordering::Relaxed);
@@ -76,14 +76,14 @@ impl Http2Connection {
         let is_over = body.is_end_stream();
         let sent = sender.send_request(Request::from_parts(head, ()), is_over);
         let (answer, stream) = sent.map_err(|error| ExchangeFault::Unsent(error.to_string()))?;
-        let upload = (!is_over).then(|| Task(tokio::spawn(upload(body, stream))));
+        let upload = (!is_over).then(|| BackgroundTask(tokio::spawn(upload(body, stream))));
         let response = final_answer(answer, interim).await.map_err(|error| judge(&error))?;
         Ok(Http2Answer { response, upload })
     }
 }
 
 /// Waits for the final answer, and hands interim ones on before it.
-async fn final_answer(mut answer: ResponseFuture, interim: &InterimAnswers) -> Result<Response<RecvStream>, h2::Error> {
+async fn final_answer(mut answer: ResponseFuture, interim: &UpstreamInterims) -> Result<Response<RecvStream>, h2::Error> {
     poll_fn(|cx| {
         while let Poll::Ready(Some(Ok(head))) = answer.poll_informational(cx) {
             interim.push(head.status(), head.headers());

@@ -14,14 +14,14 @@ const WAITING_MAX: usize = 16;
 
 /// Interim answers that were not passed on yet.
 #[derive(Default)]
-pub(super) struct InterimAnswers {
+pub(super) struct UpstreamInterims {
     /// Whether any came: mostly none does, and then nothing is locked.
     came: AtomicBool,
     waiting: Mutex<VecDeque<(StatusCode, HeaderMap)>>,
     waker: AtomicWaker,
 }
 
-impl InterimAnswers {
+impl UpstreamInterims {
     /// Has those to this HTTP/1.1 request come here.
     pub(super) fn listen<B>(self: &Arc<Self>, request: &mut Request<B>) {
         let answers = Arc::clone(self);

@@ -18,10 +18,10 @@ const BUFFER: usize = 64 * 1024;
 
 /// Names and listeners in memory. Cloning shares them.
 #[derive(Clone, Default)]
-pub struct MemoryNet(Arc<Mutex<Tables>>);
+pub struct MemoryNet(Arc<Mutex<MemoryNetTables>>);
 
 #[derive(Default)]
-struct Tables {
+struct MemoryNetTables {
     names: HashMap<String, Resolved>,
     services: HashMap<String, (Vec<ServiceRecord>, Duration)>,
     listeners: HashMap<SocketAddr, mpsc::UnboundedSender<DuplexStream>>,
@@ -29,7 +29,7 @@ struct Tables {
 }
 
 impl MemoryNet {
-    fn tables(&self) -> MutexGuard<'_, Tables> {
+    fn tables(&self) -> MutexGuard<'_, MemoryNetTables> {
         lock(&self.0)
     }
 

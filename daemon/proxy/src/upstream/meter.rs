@@ -20,7 +20,7 @@ pub fn describe() {
 }
 
 /// The counts of one origin.
-pub(super) struct Meter {
+pub(super) struct UpstreamMeter {
     pub(super) requests: Counter,
     pub(super) tries: Counter,
     pub(super) opened: Counter,
@@ -33,7 +33,7 @@ pub(super) struct Meter {
     seconds: Histogram,
 }
 
-impl Meter {
+impl UpstreamMeter {
     pub(super) fn new(origin: &str) -> Self {
         let origin = origin.to_owned();
         let failures = |kind: &'static str| counter!("isochrone_upstream_failures_total", "origin" => origin.clone(), "kind" => kind);

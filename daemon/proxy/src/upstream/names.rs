@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::task::Task;
+use super::task::BackgroundTask;
 use super::url::UpstreamUrl;
 use super::{Net, ServiceRecord};
 
@@ -31,7 +31,7 @@ const SERVICES_MAX: usize = 64;
 
 /// Where one connection can go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Endpoint {
+pub(super) struct UpstreamEndpoint {
     pub(super) address: SocketAddr,
     /// Those with the lowest number are tried first.
     pub(super) priority: u16,
@@ -41,9 +41,9 @@ pub(super) struct Endpoint {
 
 /// What is known of a name.
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct KnownName {
     /// The last good answer; empty where there was none.
-    endpoints: Arc<[Endpoint]>,
+    endpoints: Arc<[UpstreamEndpoint]>,
     /// Why the last lookup failed.
     fault: Option<Arc<str>>,
     lookups: u64,
@@ -52,31 +52,31 @@ struct Known {
 }
 
 /// The addresses behind an upstream's URL.
-pub(super) struct Names {
-    known: watch::Sender<Known>,
+pub(super) struct UpstreamNames {
+    known: watch::Sender<KnownName>,
     /// Grows whenever the addresses change.
     epoch: AtomicU64,
     /// Asks for a lookup before its time.
     asked: Notify,
 }
 
-impl Names {
+impl UpstreamNames {
     /// Follows the name until the task is dropped. An address needs none.
-    pub(super) fn follow(net: &Arc<dyn Net>, url: &UpstreamUrl, background: &Handle) -> (Arc<Self>, Option<Task>) {
+    pub(super) fn follow(net: &Arc<dyn Net>, url: &UpstreamUrl, background: &Handle) -> (Arc<Self>, Option<BackgroundTask>) {
         let names = Arc::new(Self { known: watch::Sender::default(), epoch: AtomicU64::new(0), asked: Notify::new() });
         if let Ok(ip) = url.host.parse::<IpAddr>() {
-            names.learn(Ok(vec![Endpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 }]));
+            names.learn(Ok(vec![UpstreamEndpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 }]));
             return (names, None);
         }
         let task = Arc::clone(&names).keep_up(Arc::clone(net), url.clone());
-        (names, Some(Task(background.spawn(task))))
+        (names, Some(BackgroundTask(background.spawn(task))))
     }
 
     /// The addresses, once they are known.
     ///
     /// # Errors
     /// Why there is none, in words.
-    pub(super) async fn endpoints(&self) -> Result<Arc<[Endpoint]>, String> {
+    pub(super) async fn endpoints(&self) -> Result<Arc<[UpstreamEndpoint]>, String> {
         let mut known = self.known.subscribe();
         let known = known.wait_for(|known| known.lookups > 0).await.expect("the sender is in self").clone();
         match known.fault {
@@ -86,7 +86,7 @@ impl Names {
     }
 
     /// Has the name looked up anew, after nobody answered at `old`, and gives the addresses if they are others now. What was looked up a moment ago is not asked for again.
-    pub(super) async fn renewed(&self, old: &Arc<[Endpoint]>) -> Option<Arc<[Endpoint]>> {
+    pub(super) async fn renewed(&self, old: &Arc<[UpstreamEndpoint]>) -> Option<Arc<[UpstreamEndpoint]>> {
         let mut known = self.known.subscribe();
         let lookups = {
             let known = known.borrow();
@@ -126,7 +126,7 @@ impl Names {
         }
     }
 
-    fn learn(&self, answer: Result<Vec<Endpoint>, String>) {
+    fn learn(&self, answer: Result<Vec<UpstreamEndpoint>, String>) {
         self.known.send_modify(|known| {
             known.lookups += 1;
             known.looked_up = Some(Instant::now());
@@ -145,13 +145,13 @@ impl Names {
 }
 
 /// The endpoints in an order of their own, so that another order of the same answer is no change.
-async fn look_up(net: &dyn Net, url: &UpstreamUrl) -> io::Result<(Vec<Endpoint>, Duration)> {
+async fn look_up(net: &dyn Net, url: &UpstreamUrl) -> io::Result<(Vec<UpstreamEndpoint>, Duration)> {
     let (mut endpoints, ttl) = if url.is_service {
         let (records, ttl) = net.services(&url.host).await?;
         service_endpoints(net, records, ttl).await?
     } else {
         let resolved = net.resolve(&url.host).await?;
-        let endpoint = |ip| Endpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 };
+        let endpoint = |ip| UpstreamEndpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 };
         (resolved.addresses.into_iter().map(endpoint).collect(), resolved.ttl)
     };
     endpoints.sort_by_key(|endpoint| (endpoint.priority, endpoint.address));
@@ -160,7 +160,7 @@ async fn look_up(net: &dyn Net, url: &UpstreamUrl) -> io::Result<(Vec<Endpoint>,
 }
 
 /// The servers that have an address; those without are left out as long as one has.
-async fn service_endpoints(net: &dyn Net, records: Vec<ServiceRecord>, ttl: Duration) -> io::Result<(Vec<Endpoint>, Duration)> {
+async fn service_endpoints(net: &dyn Net, records: Vec<ServiceRecord>, ttl: Duration) -> io::Result<(Vec<UpstreamEndpoint>, Duration)> {
     let lookups = records.into_iter().take(SERVICES_MAX).map(|record| async move { (net.resolve(&record.target).await, record) });
     let (mut endpoints, mut ttl, mut fault) = (Vec::new(), ttl, None);
     for (answer, record) in join_all(lookups).await {
@@ -168,7 +168,7 @@ async fn service_endpoints(net: &dyn Net, records: Vec<ServiceRecord>, ttl: Dura
             Ok(resolved) => {
                 ttl = ttl.min(resolved.ttl);
                 let endpoint =
-                    |ip| Endpoint { address: SocketAddr::new(ip, record.port), priority: record.priority, weight: record.weight };
+                    |ip| UpstreamEndpoint { address: SocketAddr::new(ip, record.port), priority: record.priority, weight: record.weight };
                 endpoints.extend(resolved.addresses.into_iter().map(endpoint));
             }
             Err(error) => fault = Some(error),

@@ -11,27 +11,27 @@ use rand::rngs::SmallRng;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
-use super::capacity::Slot;
-use super::connections::{About, Connection, Need, own_lane};
+use super::capacity::ConnectionPermit;
+use super::connections::{ConnectionFacts, ConnectionNeed, UpstreamConnection, own_lane};
 use super::dial::{dial, order};
 use super::http1::Http1Connection;
 use super::http2::Http2Connection;
-use super::names::{Endpoint, Names};
-use super::tls::TlsFiles;
-use super::url::{Speech, UpstreamUrl};
-use super::wire::Wire;
+use super::names::{UpstreamEndpoint, UpstreamNames};
+use super::tls::UpstreamTlsFiles;
+use super::url::{UpstreamProtocol, UpstreamUrl};
+use super::wire::UpstreamWire;
 use super::{Io, Net, proxy_protocol};
 
 /// New addresses are waited for that long when nobody answers at the old ones.
 const RENEWAL_MAX: Duration = Duration::from_secs(1);
 
 /// What connections to one upstream are made of.
-pub(super) struct Opener {
+pub(super) struct ConnectionOpener {
     pub(super) net: Arc<dyn Net>,
     pub(super) url: UpstreamUrl,
-    pub(super) names: Arc<Names>,
+    pub(super) names: Arc<UpstreamNames>,
     /// Missing where the upstream has no TLS.
-    pub(super) tls: Option<Arc<TlsFiles>>,
+    pub(super) tls: Option<Arc<UpstreamTlsFiles>>,
     pub(super) send_proxy: u8,
     pub(super) connect_timeout: Duration,
     /// Grows with each connection: chance starts from it.
@@ -40,12 +40,16 @@ pub(super) struct Opener {
     pub(super) starts_with_v4: AtomicBool,
 }
 
-impl Opener {
+impl ConnectionOpener {
     /// Opens a connection that serves that need.
     ///
     /// # Errors
     /// Why there is none, in words. Nothing of a request was sent.
-    pub(super) async fn open(&self, need: &Need, slot: Slot) -> Result<(Connection, About), String> {
+    pub(super) async fn open(
+        &self,
+        need: &ConnectionNeed,
+        slot: ConnectionPermit,
+    ) -> Result<(UpstreamConnection, ConnectionFacts), String> {
         let epoch = self.names.epoch();
         let (address, mut io) = self.reach().await?;
         if self.send_proxy > 0 {
@@ -53,22 +57,22 @@ impl Opener {
             io.write_all(&header).await.map_err(|error| format!("{address}: {error}"))?;
         }
         let (io, is_http2) = match &self.tls {
-            None => (io, self.url.speech == Speech::PlainHttp2),
+            None => (io, self.url.speech == UpstreamProtocol::PlainHttp2),
             Some(tls) => {
                 let name = need.identity.server_name.as_deref().unwrap_or(&self.url.host);
                 let (stream, is_http2) = tls.load()?.connect(io, name, need.needs_http1).await?;
                 (Box::new(stream) as Box<dyn Io>, is_http2)
             }
         };
-        let (wire, notes) = Wire::new(io, slot);
+        let (wire, notes) = UpstreamWire::new(io, slot);
         let connection = if is_http2 && need.needs_http1 {
-            Connection::Dedicated(Some(wire), notes)
+            UpstreamConnection::Dedicated(Some(wire), notes)
         } else if is_http2 {
-            Connection::Http2(Arc::new(Http2Connection::begin(wire).await?))
+            UpstreamConnection::Http2(Arc::new(Http2Connection::begin(wire).await?))
         } else {
-            Connection::Http1(Http1Connection::new(wire, notes))
+            UpstreamConnection::Http1(Http1Connection::new(wire, notes))
         };
-        Ok((connection, About { address, identity: need.identity.clone(), epoch, lane: own_lane() }))
+        Ok((connection, ConnectionFacts { address, identity: need.identity.clone(), epoch, lane: own_lane() }))
     }
 
     /// Connects to one of the upstream's addresses. When all of them fail, the name may lead elsewhere by now.
@@ -84,7 +88,7 @@ impl Opener {
         }
     }
 
-    async fn dial(&self, endpoints: &[Endpoint]) -> io::Result<(SocketAddr, Box<dyn Io>)> {
+    async fn dial(&self, endpoints: &[UpstreamEndpoint]) -> io::Result<(SocketAddr, Box<dyn Io>)> {
         let mut rng = SmallRng::seed_from_u64(self.seed.fetch_add(1, Ordering::Relaxed));
         let addresses = order(endpoints, self.starts_with_v4.load(Ordering::Relaxed), &mut rng);
         let (address, io) = dial(&*self.net, &addresses).await?;

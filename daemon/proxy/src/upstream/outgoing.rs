@@ -9,29 +9,29 @@ use hyper::body::Body;
 use isochrone_edge::serving::put_field;
 use tokio::time::Instant;
 
-use super::connections::{Identity, Need};
-use super::interim::InterimAnswers;
+use super::connections::{ConnectionIdentity, ConnectionNeed};
+use super::interim::UpstreamInterims;
 use super::request_body::{KeptBody, SentBody};
 use super::retry::is_idempotent;
-use super::url::{Speech, UpstreamUrl};
+use super::url::{UpstreamProtocol, UpstreamUrl};
 use super::{Sending, UpstreamError};
 use crate::body::RequestBody;
 
 /// A request on its way out.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingRequest {
     pub(super) method: Method,
     path: PathAndQuery,
     /// `None` while a try has them and none was kept.
     fields: Option<HeaderMap>,
     pub(super) body: KeptBody,
     pub(super) sending: Sending,
-    pub(super) interim: Arc<InterimAnswers>,
+    pub(super) interim: Arc<UpstreamInterims>,
     /// The protocol that it wants to change to.
     pub(super) upgrade: Option<HeaderValue>,
     expects_continue: bool,
 }
 
-impl Outgoing {
+impl OutgoingRequest {
     pub(super) fn new(request: Request<RequestBody>, sending: Sending, now: Instant) -> Self {
         let (mut head, body) = request.into_parts();
         // HTTP/2 is chosen for each connection by itself, and so is nothing to pass on.
@@ -68,13 +68,13 @@ impl Outgoing {
     }
 
     /// What it asks of a connection to that upstream.
-    pub(super) fn need(&self, url: &UpstreamUrl, tells_client: bool, opened_after: Option<Instant>) -> Need {
+    pub(super) fn need(&self, url: &UpstreamUrl, tells_client: bool, opened_after: Option<Instant>) -> ConnectionNeed {
         let server_name = || Some(self.host()?.host().trim_start_matches('[').trim_end_matches(']').into());
-        let identity = Identity {
-            server_name: if url.speech == Speech::Tls { server_name() } else { None },
+        let identity = ConnectionIdentity {
+            server_name: if url.speech == UpstreamProtocol::Tls { server_name() } else { None },
             client: tells_client.then_some(self.sending.client),
         };
-        Need { identity, is_idempotent: self.is_idempotent(), needs_http1: self.upgrade.is_some(), opened_after }
+        ConnectionNeed { identity, is_idempotent: self.is_idempotent(), needs_http1: self.upgrade.is_some(), opened_after }
     }
 
     fn host(&self) -> Option<Authority> {

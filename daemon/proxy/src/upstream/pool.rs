@@ -11,12 +11,12 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::attempt::{Tried, TryFault, try_once};
-use super::balance::{Candidate, by_key, least};
+use super::attempt::{AttemptEnd, TryFault, try_once};
+use super::balance::{UpstreamCandidate, by_key, least};
 use super::fault::ExchangeFault;
-use super::meter::Meter;
-use super::outgoing::Outgoing;
-use super::retry::{RetryBudget, deserves_new_connection, is_worth_another};
+use super::meter::UpstreamMeter;
+use super::outgoing::OutgoingRequest;
+use super::retry::{UpstreamRetryBudget, deserves_new_connection, is_worth_another};
 use super::server::{NoConnection, UpstreamServer};
 use super::{FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHealth};
 use crate::body::{RequestBody, ResponseBody};
@@ -28,7 +28,7 @@ const RENEWALS_MAX: usize = 2;
 const SHARED_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// An upstream's place in a pool.
-pub(super) struct Member {
+pub(super) struct PoolMember {
     pub(super) server: Arc<UpstreamServer>,
     pub(super) weight: u32,
     pub(super) is_backup: bool,
@@ -37,18 +37,18 @@ pub(super) struct Member {
 /// The upstreams of one origin.
 pub struct Pool {
     pub(super) name: Arc<str>,
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<PoolMember>,
     pub(super) transfer: TransferSpec,
     /// What is wrong with upstreams that were left out.
     pub(super) faults: Vec<String>,
-    pub(super) budget: RetryBudget,
+    pub(super) budget: UpstreamRetryBudget,
     /// Grows with each choice: chance starts from it.
     pub(super) seed: AtomicU64,
-    pub(super) meter: Arc<Meter>,
+    pub(super) meter: Arc<UpstreamMeter>,
 }
 
 /// Where a request stands.
-struct Course {
+struct FetchCourse {
     tries: Vec<Try>,
     /// Tries that took a new connection in place of a dead one.
     renewals: usize,
@@ -66,8 +66,8 @@ impl Pool {
     pub async fn send(&self, request: Request<RequestBody>, sending: Sending) -> Result<Fetched, FetchFailure> {
         self.meter.requests.increment(1);
         self.budget.earn();
-        let mut outgoing = Outgoing::new(request, sending, Instant::now());
-        let mut course = Course { tries: Vec::with_capacity(1), renewals: 0, again: None };
+        let mut outgoing = OutgoingRequest::new(request, sending, Instant::now());
+        let mut course = FetchCourse { tries: Vec::with_capacity(1), renewals: 0, again: None };
         let mut error = None;
         loop {
             let again = course.again.take();
@@ -78,17 +78,17 @@ impl Pool {
             let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(&outgoing));
             let tried = try_once(&self.members[index].server, &self.transfer, &mut outgoing, opened_after).await;
             match self.judge(tried, index, &outgoing, &mut course) {
-                Verdict::Answer(response) => return Ok(Fetched { response: *response, tries: course.tries }),
-                Verdict::Again(because) => error = Some(because),
-                Verdict::GiveUp(error) => return Err(FetchFailure { error, tries: course.tries }),
+                RetryVerdict::Answer(response) => return Ok(Fetched { response: *response, tries: course.tries }),
+                RetryVerdict::Again(because) => error = Some(because),
+                RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: course.tries }),
             }
         }
     }
 
     /// What follows from a try, which is noted.
-    fn judge(&self, tried: Tried, index: usize, outgoing: &Outgoing, course: &mut Course) -> Verdict {
+    fn judge(&self, tried: AttemptEnd, index: usize, outgoing: &OutgoingRequest, course: &mut FetchCourse) -> RetryVerdict {
         let upstream = Arc::clone(&self.members[index].server.url);
-        let Tried { result, connected, took, was_used } = tried;
+        let AttemptEnd { result, connected, took, was_used } = tried;
         let failure = result.as_ref().err().map(TryFault::to_string);
         course.tries.push(Try { upstream, connected, took, failure });
         let may_go_on = course.tries.len() - course.renewals < self.transfer.tries as usize && outgoing.can_repeat();
@@ -98,14 +98,14 @@ impl Pool {
                 if is_worth_it && may_go_on && self.budget.spend() {
                     let has_other = self.members.iter().any(|member| is_untried(member, &course.tries));
                     course.again = (!has_other).then_some((index, None));
-                    return Verdict::Again(UpstreamError::Broken(format!("the origin answered {}", response.status())));
+                    return RetryVerdict::Again(UpstreamError::Broken(format!("the origin answered {}", response.status())));
                 }
-                Verdict::Answer(Box::new(response))
+                RetryVerdict::Answer(Box::new(response))
             }
             Err(TryFault::NoConnection(fault)) => {
                 let is_full = matches!(fault, NoConnection::Full(_));
                 let error = UpstreamError::from(fault);
-                if may_go_on && (is_full || self.budget.spend()) { Verdict::Again(error) } else { Verdict::GiveUp(error) }
+                if may_go_on && (is_full || self.budget.spend()) { RetryVerdict::Again(error) } else { RetryVerdict::GiveUp(error) }
             }
             Err(TryFault::Exchange(fault)) => {
                 let deserves = deserves_new_connection(&fault, was_used, outgoing.is_idempotent());
@@ -113,30 +113,30 @@ impl Pool {
                     self.budget.owe();
                     course.renewals += 1;
                     course.again = Some((index, Some(Instant::now())));
-                    return Verdict::Again(fault.into());
+                    return RetryVerdict::Again(fault.into());
                 }
-                Verdict::GiveUp(fault.into())
+                RetryVerdict::GiveUp(fault.into())
             }
         }
     }
 
     /// Idle connections died too often of late: idempotent requests do without them for a while, and so need no retries.
-    fn avoids_idle(&self, outgoing: &Outgoing) -> Option<Instant> {
+    fn avoids_idle(&self, outgoing: &OutgoingRequest) -> Option<Instant> {
         let now = (outgoing.is_idempotent() && self.budget.is_in_debt()).then(Instant::now)?;
         Some(now.checked_sub(SHARED_AGE_MAX).unwrap_or(now))
     }
 
     /// An upstream that was not tried yet, by the place in the pool.
-    fn choose(&self, outgoing: &Outgoing, tries: &[Try]) -> Option<usize> {
+    fn choose(&self, outgoing: &OutgoingRequest, tries: &[Try]) -> Option<usize> {
         if let ([_], []) = (&*self.members, tries) {
             return Some(0);
         }
         let now = Instant::now();
-        let candidates = |is_wanted: &dyn Fn(&Member, f64) -> bool| -> Vec<Candidate> {
+        let candidates = |is_wanted: &dyn Fn(&PoolMember, f64) -> bool| -> Vec<UpstreamCandidate> {
             let members = self.members.iter().enumerate().filter(|(_, member)| is_untried(member, tries));
             let wanted = members.map(|(index, member)| (index, member, member.server.health.share()));
             let wanted = wanted.filter(|(_, member, share)| is_wanted(member, *share));
-            let candidate = |(index, member, share): (usize, &Member, f64)| Candidate {
+            let candidate = |(index, member, share): (usize, &PoolMember, f64)| UpstreamCandidate {
                 index,
                 // Where nobody is well, weights alone count.
                 weight: f64::from(member.weight.max(1)) * if share > 0.0 { share } else { 1.0 },
@@ -155,7 +155,7 @@ impl Pool {
         (!found.is_empty()).then(|| self.pick(&found, outgoing))
     }
 
-    fn pick(&self, candidates: &[Candidate], outgoing: &Outgoing) -> usize {
+    fn pick(&self, candidates: &[UpstreamCandidate], outgoing: &OutgoingRequest) -> usize {
         let by_key = |key: &[u8]| by_key(candidates, key, |index| xxh3_64(self.members[index].server.url.as_bytes()));
         let cookie = match &self.transfer.balance {
             BalanceSpec::Client => return by_key(outgoing.sending.client.to_string().as_bytes()),
@@ -176,7 +176,7 @@ impl Pool {
     /// How its upstreams are.
     #[must_use]
     pub fn health(&self) -> Vec<UpstreamHealth> {
-        let health = |member: &Member| {
+        let health = |member: &PoolMember| {
             let server = &member.server;
             let is_up = server.health.share() > 0.0;
             UpstreamHealth {
@@ -191,12 +191,12 @@ impl Pool {
     }
 }
 
-fn is_untried(member: &Member, tries: &[Try]) -> bool {
+fn is_untried(member: &PoolMember, tries: &[Try]) -> bool {
     tries.iter().all(|tried| !Arc::ptr_eq(&tried.upstream, &member.server.url))
 }
 
 /// What becomes of a request after a try.
-enum Verdict {
+enum RetryVerdict {
     Answer(Box<Response<ResponseBody>>),
     Again(UpstreamError),
     GiveUp(UpstreamError),

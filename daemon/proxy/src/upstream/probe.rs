@@ -11,22 +11,22 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Sending;
-use super::capacity::Capacity;
-use super::connections::Connection;
-use super::outgoing::Outgoing;
+use super::capacity::UpstreamCapacity;
+use super::connections::UpstreamConnection;
+use super::outgoing::OutgoingRequest;
 use super::server::UpstreamServer;
 use crate::visitor::NoInterim;
 
 /// How one upstream is asked.
 #[derive(Debug, Clone)]
-pub(super) struct Probe {
+pub(super) struct HealthProbe {
     pub(super) spec: HealthSpec,
     /// The `Host` that it sees; `None`: its own name.
     pub(super) host: Option<HeaderValue>,
     pub(super) seed: u64,
 }
 
-impl Probe {
+impl HealthProbe {
     /// Asks until the upstream is gone. The first question comes after a part of the interval, so that those of many daemons spread.
     pub(super) async fn run(self, server: Weak<UpstreamServer>) {
         let mut pause = self.spec.every.mul_f64(SmallRng::seed_from_u64(self.seed).random());
@@ -49,23 +49,23 @@ impl Probe {
             request.headers_mut().insert(header::HOST, host.clone());
         }
         let sending = Sending { client: IpAddr::V4(Ipv4Addr::UNSPECIFIED), interim: Arc::new(NoInterim) };
-        let mut outgoing = Outgoing::new(request, sending, Instant::now());
+        let mut outgoing = OutgoingRequest::new(request, sending, Instant::now());
         let url = &server.opener.url;
         let need = outgoing.need(url, false, None);
         // What a busy upstream may have is not taken from its visitors.
-        let slot = Capacity::new(0, 0).slot().expect("there is no bound");
+        let slot = UpstreamCapacity::new(0, 0).slot().expect("there is no bound");
         let (connection, _) = server.opener.open(&need, slot).await?;
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let status = match connection {
-            Connection::Http1(mut connection) => {
+            UpstreamConnection::Http1(mut connection) => {
                 let request = outgoing.http1(url, false).map_err(|error| text(&error))?;
                 connection.send(request).await.map_err(|(fault, _)| text(&fault))?.status()
             }
-            Connection::Http2(connection) => {
+            UpstreamConnection::Http2(connection) => {
                 let request = outgoing.http2(url, false).map_err(|error| text(&error))?;
                 connection.send(request, &outgoing.interim).await.map_err(|fault| text(&fault))?.response.status()
             }
-            Connection::Dedicated(..) => return Err("a health check asks for no upgrade".to_owned()),
+            UpstreamConnection::Dedicated(..) => return Err("a health check asks for no upgrade".to_owned()),
         };
         verdict(status)
     }

@@ -26,9 +26,9 @@ const KEPT_BYTES: usize = 64 * 1024;
 const CONTINUE_WAIT: Duration = Duration::from_secs(1);
 
 /// A body that can be sent again as long as it is short or has hardly begun. Nothing is held for requests without one.
-pub(super) struct KeptBody(Option<Arc<Mutex<Source>>>);
+pub(super) struct KeptBody(Option<Arc<Mutex<UploadSource>>>);
 
-struct Source {
+struct UploadSource {
     visitor: RequestBody,
     /// Of the whole body.
     size: SizeHint,
@@ -52,7 +52,7 @@ impl KeptBody {
         if visitor.is_end_stream() {
             return Self(None);
         }
-        Self(Some(Arc::new(Mutex::new(Source {
+        Self(Some(Arc::new(Mutex::new(UploadSource {
             size: visitor.size_hint(),
             visitor,
             kept: Vec::new(),
@@ -83,7 +83,7 @@ impl KeptBody {
         held.tries += 1;
         held.awaits_continue = expects_continue;
         let patience = expects_continue.then(|| Box::pin(sleep(CONTINUE_WAIT)));
-        SentBody(Some(Reading { source: Arc::clone(source), try_number: held.tries, next: 0, is_over: false, patience }))
+        SentBody(Some(UploadReading { source: Arc::clone(source), try_number: held.tries, next: 0, is_over: false, patience }))
     }
 
     /// The origin wants the body: it said 100.
@@ -104,10 +104,10 @@ impl KeptBody {
 }
 
 /// The body as one try sends it.
-pub(super) struct SentBody(Option<Reading>);
+pub(super) struct SentBody(Option<UploadReading>);
 
-struct Reading {
-    source: Arc<Mutex<Source>>,
+struct UploadReading {
+    source: Arc<Mutex<UploadSource>>,
     try_number: u32,
     /// The next of the kept pieces; beyond them the visitor is read.
     next: usize,
@@ -115,7 +115,7 @@ struct Reading {
     patience: Option<Pin<Box<Sleep>>>,
 }
 
-impl Source {
+impl UploadSource {
     /// The next piece from the visitor, remembered if there is room.
     fn poll_visitor(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let frame = match Pin::new(&mut self.visitor).poll_frame(cx) {
@@ -147,7 +147,7 @@ impl Source {
     }
 }
 
-impl Reading {
+impl UploadReading {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let mut source = lock(&self.source);
         if self.try_number != source.tries {
@@ -193,7 +193,7 @@ impl Body for SentBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(Reading::is_end_stream)
+        self.0.as_ref().is_none_or(UploadReading::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -41,9 +41,9 @@ pub(super) fn is_worth_another(method: &Method, status: StatusCode) -> bool {
 
 /// Keeps retries from making a bad moment worse: they are a fifth of all requests at most.
 #[derive(Debug)]
-pub(super) struct RetryBudget(AtomicI64);
+pub(super) struct UpstreamRetryBudget(AtomicI64);
 
-impl RetryBudget {
+impl UpstreamRetryBudget {
     pub(super) fn new() -> Self {
         Self(AtomicI64::new(RETRIES_MAX * REQUESTS_PER_RETRY))
     }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_fifth_of_all_requests_are_repeated_at_most() {
-        let budget = RetryBudget::new();
+        let budget = UpstreamRetryBudget::new();
         let repeated = (0..10_000).filter(|_| {
             budget.earn();
             budget.spend()

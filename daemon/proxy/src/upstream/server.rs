@@ -7,26 +7,26 @@ use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncMutexGuard};
 use tokio::time::{Instant, timeout};
 
-use super::balance::Latency;
-use super::capacity::{Capacity, Slot};
-use super::connections::{About, Connection, Connections, Need};
+use super::balance::SmoothedLatency;
+use super::capacity::{ConnectionPermit, UpstreamCapacity};
+use super::connections::{ConnectionFacts, ConnectionNeed, UpstreamConnection, UpstreamConnections};
 use super::direct::DirectConnection;
-use super::health::Health;
-use super::meter::Meter;
-use super::open::Opener;
-use super::task::Task;
-use super::url::{Speech, UpstreamUrl};
+use super::health::ServerHealth;
+use super::meter::UpstreamMeter;
+use super::open::ConnectionOpener;
+use super::task::BackgroundTask;
+use super::url::{UpstreamProtocol, UpstreamUrl};
 use super::wire::WireNotes;
 
 /// An upstream of an origin. Outlives changes of settings that do not concern its connections.
 pub(super) struct UpstreamServer {
     /// As it is set.
     pub(super) url: Arc<str>,
-    pub(super) opener: Opener,
-    pub(super) connections: Connections,
-    pub(super) capacity: Arc<Capacity>,
-    pub(super) health: Health,
-    pub(super) latency: Latency,
+    pub(super) opener: ConnectionOpener,
+    pub(super) connections: UpstreamConnections,
+    pub(super) capacity: Arc<UpstreamCapacity>,
+    pub(super) health: ServerHealth,
+    pub(super) latency: SmoothedLatency,
     pub(super) in_flight: AtomicUsize,
     /// How long a request waits for one of `max_connections`.
     pub(super) patience: Duration,
@@ -34,11 +34,11 @@ pub(super) struct UpstreamServer {
     pub(super) opening: AsyncMutex<()>,
     /// Whether TLS connections turned out to speak HTTP/1.1.
     pub(super) is_http1: AtomicBool,
-    pub(super) meter: Arc<Meter>,
+    pub(super) meter: Arc<UpstreamMeter>,
     /// Follows its name.
-    pub(super) _names: Option<Task>,
+    pub(super) _names: Option<BackgroundTask>,
     /// Asks for its health.
-    pub(super) probe: OnceLock<Task>,
+    pub(super) probe: OnceLock<BackgroundTask>,
 }
 
 /// Why a request could not even begin.
@@ -51,31 +51,31 @@ pub(super) enum NoConnection {
 }
 
 /// A request that is under way at an upstream.
-pub(super) struct InFlight(Arc<UpstreamServer>);
+pub(super) struct FetchInFlight(Arc<UpstreamServer>);
 
-impl Drop for InFlight {
+impl Drop for FetchInFlight {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// A connection for one request. Dropping it closes the connection, unless others share it.
-pub(super) struct Lease {
-    request: Option<InFlight>,
+pub(super) struct ConnectionLease {
+    request: Option<FetchInFlight>,
     server: Arc<UpstreamServer>,
-    connection: Option<(Connection, About)>,
+    connection: Option<(UpstreamConnection, ConnectionFacts)>,
     /// Whether it had served others before.
     pub(super) was_used: bool,
 }
 
-impl Lease {
-    pub(super) fn connection(&mut self) -> &mut Connection {
+impl ConnectionLease {
+    pub(super) fn connection(&mut self) -> &mut UpstreamConnection {
         &mut self.connection.as_mut().expect("it is given back by value").0
     }
 
     /// The connection where whoever asks can speak over it, and the upstream's URL.
     pub(super) fn direct(&mut self) -> Option<(&mut DirectConnection, &WireNotes, &UpstreamUrl)> {
-        let Some((Connection::Http1(connection), _)) = &mut self.connection else { return None };
+        let Some((UpstreamConnection::Http1(connection), _)) = &mut self.connection else { return None };
         connection.direct().map(|(connection, notes)| (connection, notes, &self.server.opener.url))
     }
 
@@ -92,8 +92,8 @@ impl Lease {
     /// The connection leaves HTTP.
     pub(super) fn upgrade(mut self) {
         match (&self.connection, self.request.take()) {
-            (Some((Connection::Http1(connection), _)), Some(request)) => connection.upgrade(request),
-            (Some((Connection::Dedicated(_, notes), _)), Some(request)) => notes.upgrade(request),
+            (Some((UpstreamConnection::Http1(connection), _)), Some(request)) => connection.upgrade(request),
+            (Some((UpstreamConnection::Dedicated(_, notes), _)), Some(request)) => notes.upgrade(request),
             _ => {}
         }
     }
@@ -112,9 +112,9 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
+impl Drop for ConnectionLease {
     fn drop(&mut self) {
-        if matches!(self.connection, Some((Connection::Http2(_), _))) {
+        if matches!(self.connection, Some((UpstreamConnection::Http2(_), _))) {
             self.give_back();
         }
     }
@@ -122,13 +122,13 @@ impl Drop for Lease {
 
 impl UpstreamServer {
     /// Counts a request from now on.
-    pub(super) fn begin(self: &Arc<Self>) -> InFlight {
+    pub(super) fn begin(self: &Arc<Self>) -> FetchInFlight {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        InFlight(Arc::clone(self))
+        FetchInFlight(Arc::clone(self))
     }
 
     /// A connection that serves that need: an idle one, or a new one, or one that comes free.
-    pub(super) async fn connect(self: &Arc<Self>, need: &Need) -> Result<Lease, NoConnection> {
+    pub(super) async fn connect(self: &Arc<Self>, need: &ConnectionNeed) -> Result<ConnectionLease, NoConnection> {
         let request = self.begin();
         let (connection, was_used) = loop {
             let (mut connection, was_used) = self.obtain(need).await?;
@@ -137,10 +137,10 @@ impl UpstreamServer {
             }
         };
         if was_used { &self.meter.reused } else { &self.meter.opened }.increment(1);
-        Ok(Lease { request: Some(request), server: Arc::clone(self), connection: Some(connection), was_used })
+        Ok(ConnectionLease { request: Some(request), server: Arc::clone(self), connection: Some(connection), was_used })
     }
 
-    async fn obtain(&self, need: &Need) -> Result<((Connection, About), bool), NoConnection> {
+    async fn obtain(&self, need: &ConnectionNeed) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         if self.capacity.is_bounded() {
             let connection = Box::pin(timeout(self.patience, self.queue(need))).await;
             connection.unwrap_or_else(|_| Err(NoConnection::Full(self.capacity.exhausted())))
@@ -152,7 +152,7 @@ impl UpstreamServer {
     }
 
     /// The same where connections are bounded: first come, first served.
-    async fn queue(&self, need: &Need) -> Result<((Connection, About), bool), NoConnection> {
+    async fn queue(&self, need: &ConnectionNeed) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         let mut place = None;
         loop {
             if place.is_some() || !self.capacity.has_queue() {
@@ -178,7 +178,11 @@ impl UpstreamServer {
     }
 
     /// Opens a connection, unless another request has just opened one that both can share.
-    async fn open(&self, need: &Need, slot: Slot) -> Result<((Connection, About), bool), NoConnection> {
+    async fn open(
+        &self,
+        need: &ConnectionNeed,
+        slot: ConnectionPermit,
+    ) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         // Apart: the state of a TLS handshake would else be part of every request's future, and be copied with it.
         let opened = Box::pin(timeout(self.opener.connect_timeout, async {
             let opening = self.wait_for_shared(need).await;
@@ -189,9 +193,9 @@ impl UpstreamServer {
             }
             let (connection, about) = self.opener.open(need, slot).await?;
             match &connection {
-                Connection::Http1(_) if !need.needs_http1 => self.is_http1.store(true, Ordering::Relaxed),
-                Connection::Http1(_) | Connection::Dedicated(..) => {}
-                Connection::Http2(shared) => self.connections.share(shared, &about),
+                UpstreamConnection::Http1(_) if !need.needs_http1 => self.is_http1.store(true, Ordering::Relaxed),
+                UpstreamConnection::Http1(_) | UpstreamConnection::Dedicated(..) => {}
+                UpstreamConnection::Http2(shared) => self.connections.share(shared, &about),
             }
             Ok(((connection, about), false))
         }));
@@ -200,8 +204,8 @@ impl UpstreamServer {
     }
 
     /// Where many requests can share one connection, they wait for the first to open it.
-    async fn wait_for_shared(&self, need: &Need) -> Option<AsyncMutexGuard<'_, ()>> {
-        let may_share = || self.opener.url.speech != Speech::Plain && !need.needs_http1 && !self.is_http1.load(Ordering::Relaxed);
+    async fn wait_for_shared(&self, need: &ConnectionNeed) -> Option<AsyncMutexGuard<'_, ()>> {
+        let may_share = || self.opener.url.speech != UpstreamProtocol::Plain && !need.needs_http1 && !self.is_http1.load(Ordering::Relaxed);
         let opening = if may_share() { Some(self.opening.lock().await) } else { None };
         opening.filter(|_| may_share())
     }

@@ -3,9 +3,9 @@
 use tokio::task::JoinHandle;
 
 /// Work in the background. Dropping it ends the work.
-pub(super) struct Task(pub(super) JoinHandle<()>);
+pub(super) struct BackgroundTask(pub(super) JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for BackgroundTask {
     fn drop(&mut self) {
         self.0.abort();
     }

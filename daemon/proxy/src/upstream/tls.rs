@@ -20,26 +20,26 @@ const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
 /// TLS as an origin's settings want it. Its files are read anew when they change; what was read last stays where they cannot be used.
-pub(super) struct TlsFiles {
+pub(super) struct UpstreamTlsFiles {
     transfer: TransferSpec,
-    loaded: ArcSwap<Loaded>,
+    loaded: ArcSwap<LoadedTls>,
 }
 
-struct Loaded {
-    tls: Result<Arc<Tls>, String>,
+struct LoadedTls {
+    tls: Result<Arc<TlsDialer>, String>,
     /// Tells whether a file has changed.
     stamps: Vec<Option<(u64, u64, i64, i64)>>,
 }
 
-impl TlsFiles {
+impl UpstreamTlsFiles {
     pub(super) fn new(transfer: &TransferSpec) -> Self {
-        let loaded = Loaded { stamps: stamps(transfer), tls: Tls::new(transfer).map(Arc::new) };
+        let loaded = LoadedTls { stamps: stamps(transfer), tls: TlsDialer::new(transfer).map(Arc::new) };
         Self { transfer: transfer.clone(), loaded: ArcSwap::from_pointee(loaded) }
     }
 
     /// # Errors
     /// Which file cannot be used, and why.
-    pub(super) fn load(&self) -> Result<Arc<Tls>, String> {
+    pub(super) fn load(&self) -> Result<Arc<TlsDialer>, String> {
         self.loaded.load().tls.clone()
     }
 
@@ -49,7 +49,7 @@ impl TlsFiles {
         if old.stamps == stamps {
             return;
         }
-        let tls = match (Tls::new(&self.transfer), &old.tls) {
+        let tls = match (TlsDialer::new(&self.transfer), &old.tls) {
             (Ok(tls), _) => Ok(Arc::new(tls)),
             (Err(fault), Ok(old)) => {
                 tracing::warn!(%fault, "new files for TLS to upstreams cannot be used: the old ones stay in force");
@@ -57,7 +57,7 @@ impl TlsFiles {
             }
             (Err(fault), Err(_)) => Err(fault),
         };
-        self.loaded.store(Arc::new(Loaded { tls, stamps }));
+        self.loaded.store(Arc::new(LoadedTls { tls, stamps }));
     }
 }
 
@@ -72,14 +72,14 @@ fn stamps(transfer: &TransferSpec) -> Vec<Option<(u64, u64, i64, i64)>> {
 }
 
 /// How TLS connections of one origin are made.
-pub(super) struct Tls {
+pub(super) struct TlsDialer {
     /// Offers what the settings allow.
     any: TlsConnector,
     /// Offers HTTP/1.1 alone, for requests that ask for an upgrade.
     http1: TlsConnector,
 }
 
-impl Tls {
+impl TlsDialer {
     /// # Errors
     /// Which file cannot be used, and why.
     pub(super) fn new(transfer: &TransferSpec) -> Result<Self, String> {

@@ -14,20 +14,20 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Net;
-use super::balance::Latency;
-use super::capacity::Capacity;
-use super::connections::Connections;
-use super::health::{Health, HealthLimits};
-use super::meter::Meter;
-use super::names::Names;
-use super::open::Opener;
-use super::pool::{Member, Pool};
-use super::probe::Probe;
-use super::retry::RetryBudget;
+use super::balance::SmoothedLatency;
+use super::capacity::UpstreamCapacity;
+use super::connections::UpstreamConnections;
+use super::health::{HealthLimits, ServerHealth};
+use super::meter::UpstreamMeter;
+use super::names::UpstreamNames;
+use super::open::ConnectionOpener;
+use super::pool::{Pool, PoolMember};
+use super::probe::HealthProbe;
+use super::retry::UpstreamRetryBudget;
 use super::server::UpstreamServer;
-use super::task::Task;
-use super::tls::TlsFiles;
-use super::url::{Speech, UpstreamUrl};
+use super::task::BackgroundTask;
+use super::tls::UpstreamTlsFiles;
+use super::url::{UpstreamProtocol, UpstreamUrl};
 
 /// Idle connections and files for TLS are looked at that often.
 const SWEEP: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ const FORGOTTEN_AFTER: u32 = 60;
 
 /// What a pool depends on.
 #[derive(Debug, Clone, PartialEq)]
-struct Basis {
+struct PoolBasis {
     upstreams: Vec<UpstreamSpec>,
     transfer: TransferSpec,
     health: Option<HealthSpec>,
@@ -44,7 +44,7 @@ struct Basis {
     host: Option<String>,
 }
 
-impl Basis {
+impl PoolBasis {
     fn of(spec: &OriginSpec) -> Self {
         let host = probe_host(spec).map(str::to_owned);
         Self { upstreams: spec.upstreams.clone(), transfer: spec.transfer.clone(), health: spec.health.clone(), host }
@@ -69,33 +69,33 @@ fn probe_host(spec: &OriginSpec) -> Option<&str> {
 }
 
 /// A pool and who still wants it.
-struct Kept {
-    basis: Basis,
+struct KeptPool {
+    basis: PoolBasis,
     pool: Arc<Pool>,
     is_wanted: AtomicBool,
     sweeps: AtomicU32,
 }
 
 /// By the origin's name. One has several while requests that began before a change of its settings are under way.
-type Pools = HashMap<String, Vec<Arc<Kept>>>;
+type OriginPools = HashMap<String, Vec<Arc<KeptPool>>>;
 
 /// The pools of all origins. Those whose settings stay keep their connections and what is known of their health.
 pub struct Upstreams {
     net: Arc<dyn Net>,
     seed: AtomicU64,
     background: Handle,
-    pools: Arc<ArcSwap<Pools>>,
+    pools: Arc<ArcSwap<OriginPools>>,
     /// Held while pools are added or forgotten.
     changing: Arc<Mutex<()>>,
-    _sweep: Task,
+    _sweep: BackgroundTask,
 }
 
 impl Upstreams {
     /// Without any pool. Names are followed and health is asked for on `background`; chance grows from `seed`.
     #[must_use]
     pub fn new(net: Arc<dyn Net>, seed: u64, background: Handle) -> Self {
-        let (pools, changing) = (Arc::new(ArcSwap::<Pools>::default()), Arc::new(Mutex::new(())));
-        let _sweep = Task(background.spawn(sweep(Arc::clone(&pools), Arc::clone(&changing))));
+        let (pools, changing) = (Arc::new(ArcSwap::<OriginPools>::default()), Arc::new(Mutex::new(())));
+        let _sweep = BackgroundTask(background.spawn(sweep(Arc::clone(&pools), Arc::clone(&changing))));
         Self { net, seed: AtomicU64::new(seed), background, pools, changing, _sweep }
     }
 
@@ -111,26 +111,27 @@ impl Upstreams {
         if let Some(pool) = find(&old, spec) {
             return pool;
         }
-        let basis = Basis::of(spec);
+        let basis = PoolBasis::of(spec);
         let earlier = old.get(&spec.name).map(Vec::as_slice).unwrap_or_default();
         let pool = Arc::new(self.build(spec, &basis, earlier));
-        let kept = Kept { basis, pool: Arc::clone(&pool), is_wanted: AtomicBool::new(true), sweeps: AtomicU32::new(0) };
-        let mut pools = Pools::clone(&old);
+        let kept = KeptPool { basis, pool: Arc::clone(&pool), is_wanted: AtomicBool::new(true), sweeps: AtomicU32::new(0) };
+        let mut pools = OriginPools::clone(&old);
         pools.entry(spec.name.clone()).or_default().insert(0, Arc::new(kept));
         self.pools.store(Arc::new(pools));
         pool
     }
 
-    fn build(&self, spec: &OriginSpec, basis: &Basis, earlier: &[Arc<Kept>]) -> Pool {
-        let meter = Arc::new(Meter::new(&spec.name));
-        let alike: Vec<&Member> = earlier.iter().filter(|kept| kept.basis.is_alike(basis)).flat_map(|kept| &kept.pool.members).collect();
+    fn build(&self, spec: &OriginSpec, basis: &PoolBasis, earlier: &[Arc<KeptPool>]) -> Pool {
+        let meter = Arc::new(UpstreamMeter::new(&spec.name));
+        let alike: Vec<&PoolMember> =
+            earlier.iter().filter(|kept| kept.basis.is_alike(basis)).flat_map(|kept| &kept.pool.members).collect();
         let tls = OnceLock::new();
         let (mut members, mut faults) = (Vec::new(), Vec::new());
         for upstream in &spec.upstreams {
             let known = alike.iter().find(|member| *member.server.url == *upstream.url).map(|member| Arc::clone(&member.server));
             let server = known.map_or_else(|| self.serve(&upstream.url, basis, &tls, &meter), Ok);
             match server {
-                Ok(server) => members.push(Member { server, weight: upstream.weight, is_backup: upstream.backup }),
+                Ok(server) => members.push(PoolMember { server, weight: upstream.weight, is_backup: upstream.backup }),
                 Err(fault) => faults.push(fault),
             }
         }
@@ -139,18 +140,25 @@ impl Upstreams {
             members,
             transfer: spec.transfer.clone(),
             faults,
-            budget: RetryBudget::new(),
+            budget: UpstreamRetryBudget::new(),
             seed: AtomicU64::new(self.next_seed()),
             meter,
         }
     }
 
-    fn serve(&self, url: &str, basis: &Basis, tls: &OnceLock<Arc<TlsFiles>>, meter: &Arc<Meter>) -> Result<Arc<UpstreamServer>, String> {
+    fn serve(
+        &self,
+        url: &str,
+        basis: &PoolBasis,
+        tls: &OnceLock<Arc<UpstreamTlsFiles>>,
+        meter: &Arc<UpstreamMeter>,
+    ) -> Result<Arc<UpstreamServer>, String> {
         let parsed = UpstreamUrl::parse(url)?;
         let transfer = &basis.transfer;
-        let (names, following) = Names::follow(&self.net, &parsed, &self.background);
-        let tls = (parsed.speech == Speech::Tls).then(|| Arc::clone(tls.get_or_init(|| Arc::new(TlsFiles::new(transfer)))));
-        let opener = Opener {
+        let (names, following) = UpstreamNames::follow(&self.net, &parsed, &self.background);
+        let tls =
+            (parsed.speech == UpstreamProtocol::Tls).then(|| Arc::clone(tls.get_or_init(|| Arc::new(UpstreamTlsFiles::new(transfer)))));
+        let opener = ConnectionOpener {
             net: Arc::clone(&self.net),
             url: parsed,
             names,
@@ -163,10 +171,10 @@ impl Upstreams {
         let server = Arc::new(UpstreamServer {
             url: url.into(),
             opener,
-            connections: Connections::new(transfer.keep_alive),
-            capacity: Capacity::new(transfer.max_connections, transfer.max_pending),
-            health: Health::new(limits(basis)),
-            latency: Latency::new(Instant::now()),
+            connections: UpstreamConnections::new(transfer.keep_alive),
+            capacity: UpstreamCapacity::new(transfer.max_connections, transfer.max_pending),
+            health: ServerHealth::new(limits(basis)),
+            latency: SmoothedLatency::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
             patience: transfer.first_byte_timeout,
             opening: tokio::sync::Mutex::new(()),
@@ -177,8 +185,8 @@ impl Upstreams {
         });
         if let Some(spec) = &basis.health {
             let host = basis.host.as_deref().and_then(|host| HeaderValue::from_str(host).ok());
-            let probe = Probe { spec: spec.clone(), host, seed: self.next_seed() };
-            let _ = server.probe.set(Task(self.background.spawn(probe.run(Arc::downgrade(&server)))));
+            let probe = HealthProbe { spec: spec.clone(), host, seed: self.next_seed() };
+            let _ = server.probe.set(BackgroundTask(self.background.spawn(probe.run(Arc::downgrade(&server)))));
         }
         Ok(server)
     }
@@ -188,7 +196,7 @@ impl Upstreams {
     }
 }
 
-fn find(pools: &Pools, spec: &OriginSpec) -> Option<Arc<Pool>> {
+fn find(pools: &OriginPools, spec: &OriginSpec) -> Option<Arc<Pool>> {
     let kept = pools.get(&spec.name)?.iter().find(|kept| kept.basis.holds_for(spec))?;
     if !kept.is_wanted.load(Ordering::Relaxed) {
         kept.is_wanted.store(true, Ordering::Relaxed);
@@ -196,7 +204,7 @@ fn find(pools: &Pools, spec: &OriginSpec) -> Option<Arc<Pool>> {
     Some(Arc::clone(&kept.pool))
 }
 
-fn limits(basis: &Basis) -> HealthLimits {
+fn limits(basis: &PoolBasis) -> HealthLimits {
     let transfer = &basis.transfer;
     HealthLimits {
         max_fails: transfer.max_fails,
@@ -208,7 +216,7 @@ fn limits(basis: &Basis) -> HealthLimits {
 }
 
 /// Closes connections that were idle for too long, reads changed files for TLS, and forgets pools that nobody asks for.
-async fn sweep(pools: Arc<ArcSwap<Pools>>, changing: Arc<Mutex<()>>) {
+async fn sweep(pools: Arc<ArcSwap<OriginPools>>, changing: Arc<Mutex<()>>) {
     loop {
         sleep(SWEEP).await;
         let now = Instant::now();
@@ -226,7 +234,7 @@ async fn sweep(pools: Arc<ArcSwap<Pools>>, changing: Arc<Mutex<()>>) {
         drop(current);
         if is_any_forgotten {
             let _changing = lock(&changing);
-            let mut left = Pools::clone(&pools.load());
+            let mut left = OriginPools::clone(&pools.load());
             left.values_mut().for_each(|kept| kept.retain(|kept| !kept.is_forgotten()));
             left.retain(|_, kept| !kept.is_empty());
             pools.store(Arc::new(left));
@@ -234,7 +242,7 @@ async fn sweep(pools: Arc<ArcSwap<Pools>>, changing: Arc<Mutex<()>>) {
     }
 }
 
-impl Kept {
+impl KeptPool {
     /// Notes whether it was asked for since the last sweep. Tells whether it is forgotten.
     fn grow_old(&self) -> bool {
         if self.is_wanted.swap(false, Ordering::Relaxed) || Arc::strong_count(&self.pool) > 1 {

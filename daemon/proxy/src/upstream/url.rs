@@ -5,7 +5,7 @@ use http::uri::{Authority, Scheme};
 
 /// What an upstream speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Speech {
+pub(super) enum UpstreamProtocol {
     /// HTTP/1.1.
     Plain,
     /// HTTP/2 from the first byte, without TLS.
@@ -17,7 +17,7 @@ pub(super) enum Speech {
 /// Where an upstream is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UpstreamUrl {
-    pub(super) speech: Speech,
+    pub(super) speech: UpstreamProtocol,
     /// A name or an address, without brackets.
     pub(super) host: String,
     pub(super) port: u16,
@@ -35,9 +35,9 @@ impl UpstreamUrl {
     pub(super) fn parse(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|error| format!("{url} is no URL: {error}"))?;
         let (speech, port) = match uri.scheme_str() {
-            Some("http") => (Speech::Plain, 80),
-            Some("h2c") => (Speech::PlainHttp2, 80),
-            Some("https") => (Speech::Tls, 443),
+            Some("http") => (UpstreamProtocol::Plain, 80),
+            Some("h2c") => (UpstreamProtocol::PlainHttp2, 80),
+            Some("https") => (UpstreamProtocol::Tls, 443),
             _ => return Err(format!("{url} begins with none of http://, https://, h2c://")),
         };
         let authority = uri.authority().ok_or_else(|| format!("{url} names no host"))?.clone();
@@ -53,7 +53,7 @@ impl UpstreamUrl {
 
     /// The scheme that HTTP/2 names.
     pub(super) fn scheme(&self) -> Scheme {
-        if self.speech == Speech::Tls { Scheme::HTTPS } else { Scheme::HTTP }
+        if self.speech == UpstreamProtocol::Tls { Scheme::HTTPS } else { Scheme::HTTP }
     }
 }
 
@@ -64,10 +64,10 @@ mod tests {
     #[test]
     fn urls_tell_what_is_spoken_and_where() {
         let cases = [
-            ("http://app", Speech::Plain, "app", 80, ""),
-            ("http://app:3000/", Speech::Plain, "app", 3000, ""),
-            ("https://app.internal/shop/", Speech::Tls, "app.internal", 443, "/shop"),
-            ("h2c://[::1]:50051/a/b", Speech::PlainHttp2, "::1", 50051, "/a/b"),
+            ("http://app", UpstreamProtocol::Plain, "app", 80, ""),
+            ("http://app:3000/", UpstreamProtocol::Plain, "app", 3000, ""),
+            ("https://app.internal/shop/", UpstreamProtocol::Tls, "app.internal", 443, "/shop"),
+            ("h2c://[::1]:50051/a/b", UpstreamProtocol::PlainHttp2, "::1", 50051, "/a/b"),
         ];
         for (url, speech, host, port, prefix) in cases {
             let parsed = UpstreamUrl::parse(url).unwrap();

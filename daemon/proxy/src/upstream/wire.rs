@@ -9,8 +9,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::Io;
-use super::capacity::Slot;
-use super::server::InFlight;
+use super::capacity::ConnectionPermit;
+use super::server::FetchInFlight;
 
 /// What is noted beside a connection's bytes, for whoever sends requests over it.
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(super) struct WireNotes {
     /// Whether anything has come since the last request left.
     has_heard: AtomicBool,
     /// The request that took the connection out of HTTP: it is under way for as long as the connection lives.
-    upgraded: OnceLock<InFlight>,
+    upgraded: OnceLock<FetchInFlight>,
 }
 
 impl WireNotes {
@@ -31,26 +31,26 @@ impl WireNotes {
         self.has_heard.load(Ordering::Relaxed)
     }
 
-    pub(super) fn upgrade(&self, request: InFlight) {
+    pub(super) fn upgrade(&self, request: FetchInFlight) {
         let _ = self.upgraded.set(request);
     }
 }
 
 /// A connection's bytes. It counts as open until they are dropped, also when it has left HTTP.
-pub(super) struct Wire {
+pub(super) struct UpstreamWire {
     io: Box<dyn Io>,
     notes: Arc<WireNotes>,
-    _slot: Slot,
+    _slot: ConnectionPermit,
 }
 
-impl Wire {
-    pub(super) fn new(io: Box<dyn Io>, slot: Slot) -> (Self, Arc<WireNotes>) {
+impl UpstreamWire {
+    pub(super) fn new(io: Box<dyn Io>, slot: ConnectionPermit) -> (Self, Arc<WireNotes>) {
         let notes = Arc::new(WireNotes::default());
         (Self { io, notes: Arc::clone(&notes), _slot: slot }, notes)
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for UpstreamWire {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let result = Pin::new(&mut self.io).poll_read(cx, buffer);
@@ -61,7 +61,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for UpstreamWire {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }

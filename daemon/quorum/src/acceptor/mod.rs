@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use isochrone_ident::Slot;
 
-use rows::{PageBounds, Staged};
+use rows::{PageBounds, StagedRows};
 pub use rows::{Place, Row, SlotState, View};
 
 use crate::{Answer, Configuration, Member, Mutation, Nack, Phase, Request, Told, Why};
@@ -60,21 +60,21 @@ pub struct Effects<T> {
 pub struct Acceptor<T> {
     me: Member,
     options: AcceptorOptions,
-    staged: Staged,
+    staged: StagedRows,
     last: Place,
     held: BTreeMap<Place, Vec<(T, Answer)>>,
     held_count: usize,
 }
 
 /// What a request made: rows, and what to say once they are durable.
-struct Taken {
+struct TakenRequest {
     rows: Vec<Row>,
     told: Told,
     /// A broken rule: the rows are remembered and never written.
     is_volatile: bool,
 }
 
-impl Taken {
+impl TakenRequest {
     fn unchanged(told: Told) -> Self {
         Self { rows: Vec::new(), told, is_volatile: false }
     }
@@ -88,7 +88,7 @@ impl<T> Acceptor<T> {
     /// The acceptor of this member's store, at a start.
     #[must_use]
     pub fn new(me: Member, options: AcceptorOptions) -> Self {
-        Self { me, options, staged: Staged::default(), last: Place::default(), held: BTreeMap::new(), held_count: 0 }
+        Self { me, options, staged: StagedRows::default(), last: Place::default(), held: BTreeMap::new(), held_count: 0 }
     }
 
     /// Takes a request. `known` is the newest configuration of its slot that the council has told this daemon; where it is newer than what the
@@ -183,12 +183,12 @@ impl<T> Acceptor<T> {
 }
 
 /// A refusal as a whole answer.
-fn refuse(why: Why, phase: Phase, state: &SlotState, key_promised: crate::Ballot) -> Taken {
-    Taken::unchanged(Told::Refused(Nack { why, phase, promised: key_promised.max(state.promised), floor: state.floor }))
+fn refuse(why: Why, phase: Phase, state: &SlotState, key_promised: crate::Ballot) -> TakenRequest {
+    TakenRequest::unchanged(Told::Refused(Nack { why, phase, promised: key_promised.max(state.promised), floor: state.floor }))
 }
 
 /// A request about a slot that the acceptor is asked to decide on, after the checks of Q4.
-struct Case<'a> {
+struct SlotRequest<'a> {
     slot: Slot,
     state: SlotState,
     request: &'a Request,

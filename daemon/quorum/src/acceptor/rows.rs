@@ -62,13 +62,13 @@ pub(crate) struct PageBounds {
 
 /// Keys in order, and whether there are more.
 #[derive(Debug, Default)]
-pub(crate) struct Page {
+pub(crate) struct KeyPage {
     pub(crate) keys: Vec<(KeyName, KeyState)>,
     bytes: usize,
     pub(crate) more: bool,
 }
 
-impl Page {
+impl KeyPage {
     /// Takes a key if it fits; the first always does. False once one did not.
     fn add(&mut self, key: KeyName, state: KeyState, bounds: PageBounds) -> bool {
         let bytes = key.key.as_bytes().len() + state.bytes();
@@ -84,7 +84,7 @@ impl Page {
 
 /// What a staged row is about.
 #[derive(Debug, Clone)]
-enum Subject {
+enum RowSubject {
     Slot(Slot),
     Key(Slot, KeyName),
     Wiped(Slot),
@@ -92,27 +92,27 @@ enum Subject {
 
 /// Rows that are written and not synced, over the durable ones.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Staged {
+pub(crate) struct StagedRows {
     slots: BTreeMap<Slot, (SlotState, Place)>,
     keys: BTreeMap<Slot, BTreeMap<KeyName, (Option<KeyState>, Place)>>,
     wiped: BTreeMap<Slot, Place>,
     /// What was staged, in order: a sync looks at what it covers, and at nothing else.
-    order: VecDeque<(Place, Subject)>,
+    order: VecDeque<(Place, RowSubject)>,
 }
 
-impl Staged {
+impl StagedRows {
     pub(crate) fn stage(&mut self, row: &Row, place: Place) {
         let subject = match row {
             Row::Slot(slot, state) => {
                 self.slots.insert(*slot, (*state, place));
-                Subject::Slot(*slot)
+                RowSubject::Slot(*slot)
             }
             Row::Key(slot, key, state) => self.stage_key(*slot, key, Some(state.clone()), place),
             Row::Erase(slot, key) => self.stage_key(*slot, key, None, place),
             Row::Wipe(slot) => {
                 self.keys.remove(slot);
                 self.wiped.insert(*slot, place);
-                Subject::Wiped(*slot)
+                RowSubject::Wiped(*slot)
             }
         };
         if place != Place::NEVER {
@@ -120,9 +120,9 @@ impl Staged {
         }
     }
 
-    fn stage_key(&mut self, slot: Slot, key: &KeyName, state: Option<KeyState>, place: Place) -> Subject {
+    fn stage_key(&mut self, slot: Slot, key: &KeyName, state: Option<KeyState>, place: Place) -> RowSubject {
         self.keys.entry(slot).or_default().insert(key.clone(), (state, place));
-        Subject::Key(slot, key.clone())
+        RowSubject::Key(slot, key.clone())
     }
 
     /// The disk has synced everything up to `through`: the view shows it from now on.
@@ -135,11 +135,11 @@ impl Staged {
     }
 
     /// Drops what is staged of it, unless it has changed since.
-    fn settle(&mut self, subject: &Subject, through: Place) {
+    fn settle(&mut self, subject: &RowSubject, through: Place) {
         match subject {
-            Subject::Slot(slot) if self.slots.get(slot).is_some_and(|(_, place)| *place <= through) => drop(self.slots.remove(slot)),
-            Subject::Wiped(slot) if self.wiped.get(slot).is_some_and(|place| *place <= through) => drop(self.wiped.remove(slot)),
-            Subject::Key(slot, key) => {
+            RowSubject::Slot(slot) if self.slots.get(slot).is_some_and(|(_, place)| *place <= through) => drop(self.slots.remove(slot)),
+            RowSubject::Wiped(slot) if self.wiped.get(slot).is_some_and(|place| *place <= through) => drop(self.wiped.remove(slot)),
+            RowSubject::Key(slot, key) => {
                 let Some(keys) = self.keys.get_mut(slot) else { return };
                 if keys.get(key).is_some_and(|(_, place)| *place <= through) {
                     keys.remove(key);
@@ -148,7 +148,7 @@ impl Staged {
                     self.keys.remove(slot);
                 }
             }
-            Subject::Slot(_) | Subject::Wiped(_) => {}
+            RowSubject::Slot(_) | RowSubject::Wiped(_) => {}
         }
     }
 
@@ -165,12 +165,12 @@ impl Staged {
     }
 
     /// A page of the keys after `after`.
-    pub(crate) fn page(&self, view: &impl View, slot: Slot, after: Option<&KeyName>, bounds: PageBounds) -> Page {
-        let mut page = Page::default();
+    pub(crate) fn page(&self, view: &impl View, slot: Slot, after: Option<&KeyName>, bounds: PageBounds) -> KeyPage {
+        let mut page = KeyPage::default();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let staged = self.keys.get(&slot).into_iter().flat_map(|keys| keys.range::<KeyName, _>((from, Bound::Unbounded)));
         let mut staged = staged.map(|(key, (state, _))| (key, state)).peekable();
-        let add = |page: &mut Page, key: &KeyName, state: &Option<KeyState>| match state {
+        let add = |page: &mut KeyPage, key: &KeyName, state: &Option<KeyState>| match state {
             Some(state) => page.add(key.clone(), state.clone(), bounds),
             None => true,
         };

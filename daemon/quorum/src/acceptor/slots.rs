@@ -1,11 +1,11 @@
 //! Adopting phases (Q4, Q14h), and what concerns a slot as a whole: promises, listings, floors, copies.
 
 use super::rows::{Row, SlotState, View};
-use super::{Acceptor, Case, Taken, refuse};
+use super::{Acceptor, SlotRequest, TakenRequest, refuse};
 use crate::{Accepted, Ballot, Configuration, Content, KeyName, KeyState, Mutation, Told, Why, accepted_ballot};
 
 /// What a copy brings besides its key (Q14e).
-pub(super) struct Carried<'a> {
+pub(super) struct CarriedState<'a> {
     pub(super) record: Option<&'a Accepted>,
     pub(super) promised: Ballot,
     pub(super) slot_promised: Ballot,
@@ -33,31 +33,31 @@ impl<T> Acceptor<T> {
     }
 
     /// Q18b: the first page makes the promise, the others go on while it stands.
-    pub(super) fn slot_prepare(&self, view: &impl View, case: &Case<'_>, ballot: Ballot, after: Option<&KeyName>) -> Taken {
+    pub(super) fn slot_prepare(&self, view: &impl View, case: &SlotRequest<'_>, ballot: Ballot, after: Option<&KeyName>) -> TakenRequest {
         let mut state = case.state;
         let phase = state.phase;
         if ballot.counter <= state.floor {
             return refuse(Why::Floor, phase, &state, Ballot::NONE);
         }
         if after.is_some() && state.promised == ballot {
-            return Taken::unchanged(self.page(view, case, &state, after));
+            return TakenRequest::unchanged(self.page(view, case, &state, after));
         }
         if after.is_some() || ballot <= state.promised {
             return refuse(Why::Promised, phase, &state, Ballot::NONE);
         }
         state.promised = ballot;
         let told = self.page(view, case, &state, None);
-        Taken { rows: vec![Row::Slot(case.slot, state)], told, is_volatile: self.breaks(Mutation::VolatileSlotPromise) }
+        TakenRequest { rows: vec![Row::Slot(case.slot, state)], told, is_volatile: self.breaks(Mutation::VolatileSlotPromise) }
     }
 
     /// Keys of the slot from the key after `after` on.
-    pub(super) fn page(&self, view: &impl View, case: &Case<'_>, state: &SlotState, after: Option<&KeyName>) -> Told {
+    pub(super) fn page(&self, view: &impl View, case: &SlotRequest<'_>, state: &SlotState, after: Option<&KeyName>) -> Told {
         let page = self.staged.page(view, case.slot, after, self.page_bounds());
         Told::Page { slot_promised: state.promised, floor: state.floor, keys: page.keys, more: page.more }
     }
 
     /// Q14d, e: takes a certified record where the key's own promise allows it, and raises what is promised to what the sealed majority showed.
-    pub(super) fn copy(&self, case: &Case<'_>, key: Option<&KeyName>, own: &KeyState, carried: &Carried<'_>) -> Taken {
+    pub(super) fn copy(&self, case: &SlotRequest<'_>, key: Option<&KeyName>, own: &KeyState, carried: &CarriedState<'_>) -> TakenRequest {
         let mut slot_state = case.state;
         let ballot = accepted_ballot(carried.record);
         // Whether it is taken depends on the key's own promise alone: not on the slot's, nor on the floor.
@@ -75,11 +75,11 @@ impl<T> Acceptor<T> {
         if let Some(key) = key {
             rows.extend(self.copied(own, carried).map(|state| Row::Key(case.slot, key.clone(), state)));
         }
-        Taken::after(rows, done(&slot_state))
+        TakenRequest::after(rows, done(&slot_state))
     }
 
     /// The key's state with what the copy brings; `None` when that changes nothing.
-    fn copied(&self, own: &KeyState, carried: &Carried<'_>) -> Option<KeyState> {
+    fn copied(&self, own: &KeyState, carried: &CarriedState<'_>) -> Option<KeyState> {
         let mut state = own.clone();
         if let Some(record) = carried.record.filter(|record| record.ballot > own.ballot()) {
             state.promised = state.promised.max(record.ballot);
@@ -92,19 +92,19 @@ impl<T> Acceptor<T> {
     }
 
     /// Q16c: from now on every ballot at or below the floor is refused.
-    pub(super) fn set_floor(&self, case: &Case<'_>, floor: u64) -> Taken {
+    pub(super) fn set_floor(&self, case: &SlotRequest<'_>, floor: u64) -> TakenRequest {
         let state = SlotState { floor: case.state.floor.max(floor), ..case.state };
         if self.breaks(Mutation::NoFloor) || state == case.state {
-            return Taken::unchanged(done(&state));
+            return TakenRequest::unchanged(done(&state));
         }
-        Taken::after(vec![Row::Slot(case.slot, state)], done(&state))
+        TakenRequest::after(vec![Row::Slot(case.slot, state)], done(&state))
     }
 
     /// Q16d: forgets a tombstone that is still exactly the one that everybody showed. A key of which nothing is held is forgotten already; one of
     /// which nothing was ever accepted may go too, since the floor refuses all that its promise did.
-    pub(super) fn erase(&self, case: &Case<'_>, key: &KeyName, own: Option<KeyState>, ballot: Ballot, floor: u64) -> Taken {
+    pub(super) fn erase(&self, case: &SlotRequest<'_>, key: &KeyName, own: Option<KeyState>, ballot: Ballot, floor: u64) -> TakenRequest {
         let state = case.state;
-        let Some(own) = own else { return Taken::unchanged(done(&state)) };
+        let Some(own) = own else { return TakenRequest::unchanged(done(&state)) };
         let is_tombstone = own.accepted.as_ref().is_none_or(|accepted| accepted.envelope.content == Content::Tombstone);
         // The key's promise alone: a slot's promise is not lowered by this and needs no floor above it (Q18g).
         let is_below = own.promised.counter <= floor || self.breaks(Mutation::EraseBelowPromise);
@@ -112,7 +112,7 @@ impl<T> Acceptor<T> {
         if own.ballot() != ballot || !is_tombstone || !is_below || !has_floor {
             return refuse(Why::Changed, state.phase, &state, own.promised);
         }
-        Taken::after(vec![Row::Erase(case.slot, key.clone())], done(&state))
+        TakenRequest::after(vec![Row::Erase(case.slot, key.clone())], done(&state))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use futures_util::future::{Either, join, select};
 use isochrone_ident::{WallMicros, lock};
 
-use super::vigil::{Vigil, begin_request, end_change, evict};
+use super::vigil::{SessionVigil, begin_request, end_change, evict};
 use super::{Holder, Lock, LockAct, LockOptions, Party, SessionAct, SessionId};
 use crate::registers::{fresh_request, hinted, insist, read};
 use crate::{
@@ -76,7 +76,7 @@ pub async fn acquire(registers: &impl Registers, options: &LockOptions, request:
 /// # Errors
 /// [`NotGranted`]. After [`NotGranted::Held`] the caller has to [`abandon`] the request, once its client is answered.
 pub async fn acquire_on_time(registers: &impl Registers, options: &LockOptions, request: &LockRequest) -> Result<Grant, NotGranted> {
-    let this = Acquiring { registers, options, request, take: take_request(request) };
+    let this = AcquiringLock { registers, options, request, take: take_request(request) };
     let sent = registers.elapsed_micros();
     let result = match join(this.begin(), this.take()).await {
         (Ok(()), Ok(Some(token))) => Ok(this.grant(token, sent)),
@@ -95,7 +95,7 @@ pub async fn acquire_on_time(registers: &impl Registers, options: &LockOptions, 
 
 /// Gives up what [`acquire`] was dropped over: its place in the line, or the lock (L6). Without it the session ends by itself, once its time to live is over.
 pub async fn abandon(registers: &impl Registers, options: &LockOptions, request: &LockRequest) {
-    let this = Acquiring { registers, options, request, take: take_request(request) };
+    let this = AcquiringLock { registers, options, request, take: take_request(request) };
     this.give_up(NotGranted::Ended).await;
 }
 
@@ -108,14 +108,14 @@ fn swap(seen: &Mutex<Option<Holder>>, holder: Option<Holder>) -> Option<Holder> 
     std::mem::replace(&mut *lock(&seen), holder)
 }
 
-struct Acquiring<'a, R> {
+struct AcquiringLock<'a, R> {
     registers: &'a R,
     options: &'a LockOptions,
     request: &'a LockRequest,
     take: RequestId,
 }
 
-impl<R: Registers> Acquiring<'_, R> {
+impl<R: Registers> AcquiringLock<'_, R> {
     async fn ask(&self, key: &KeyName, id: RequestId, act: Act) -> Result<Verdict, Failure> {
         insist(self.registers, key, Change { id, expect: Expect::Anything, fence: None, act }, 0).await
     }
@@ -176,7 +176,7 @@ impl<R: Registers> Acquiring<'_, R> {
     /// L6. It keeps its session, watches the holder and whoever is before it, and looks at the lock when that may have changed.
     async fn stand_in_line(&self, mut renewed: u64, other: &Mutex<Option<Holder>>) -> Result<Grant, NotGranted> {
         let (until, ttl_micros) = (renewed.saturating_add(self.request.wait_micros), self.request.party.ttl_micros);
-        let mut vigil = Vigil::default();
+        let mut vigil = SessionVigil::default();
         loop {
             let changed = self.registers.changed(&self.request.lock);
             let (kept, held) = join(self.keep(renewed, ttl_micros / 3), read(self.registers, &self.request.lock, Want::Read)).await;
@@ -218,7 +218,7 @@ impl<R: Registers> Acquiring<'_, R> {
 
     /// Looks after the holder and whoever is next before this one: with each watching the one before it, nobody who is dead keeps the line waiting for long. Whether one of them
     /// is gone.
-    async fn watch(&self, vigil: &mut Vigil, lock: &Lock) -> bool {
+    async fn watch(&self, vigil: &mut SessionVigil, lock: &Lock) -> bool {
         let before = lock.place(self.session()).and_then(|place| lock.line.get(place.checked_sub(2)?));
         let mut ended = Vec::new();
         for party in std::iter::once(&lock.holder.party).chain(before) {
@@ -229,7 +229,7 @@ impl<R: Registers> Acquiring<'_, R> {
         !ended.is_empty() && evict(self.registers, &self.request.lock, &ended).await.is_ok()
     }
 
-    async fn rest(&self, changed: impl Future<Output = ()>, vigil: &Vigil, renewed: u64, until: u64) -> Result<(), NotGranted> {
+    async fn rest(&self, changed: impl Future<Output = ()>, vigil: &SessionVigil, renewed: u64, until: u64) -> Result<(), NotGranted> {
         let now = self.registers.elapsed_micros();
         if now >= until.saturating_add(self.options.look_micros) {
             return Err(NotGranted::Failed(Failure::NothingHappened(Because::NoQuorum)));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use isochrone_ident::{Key, WallMicros};
 use serde::{Deserialize, Serialize};
 
-use crate::change::{Next, Setting, next_revision};
+use crate::change::{NextRegister, Setting, next_revision};
 use crate::envelope::NUMBER_BYTES;
 use crate::{Content, Effect, Envelope, Mutation, Refusal, RequestId, Revision, Token, Verdict};
 
@@ -141,12 +141,14 @@ impl Envelope {
 }
 
 impl LockAct {
-    pub(crate) fn apply(&self, current: Option<&Envelope>, setting: &Setting) -> Result<Next, Verdict> {
+    pub(crate) fn apply(&self, current: Option<&Envelope>, setting: &Setting) -> Result<NextRegister, Verdict> {
         let (held, revision) = (current.and_then(Envelope::lock), next_revision(current, setting));
         match self {
             Self::Acquire { party, waits } => acquire(held, party, *waits, revision, setting),
             Self::Leave { session, ended, forgo } => match held.filter(|held| held.place(*session).is_some()) {
-                Some(held) => Ok(Next { forgone: unanswered(current, *forgo, setting), ..leave(held, *session, ended, revision, setting) }),
+                Some(held) => {
+                    Ok(NextRegister { forgone: unanswered(current, *forgo, setting), ..leave(held, *session, ended, revision, setting) })
+                }
                 None => forgo_request(current, *forgo, Effect::Left, setting),
             },
             Self::Raise { session, above } => match held.filter(|held| held.place(*session) == Some(0)) {
@@ -157,10 +159,10 @@ impl LockAct {
     }
 }
 
-fn acquire(held: Option<&Lock>, party: &Party, waits: bool, revision: Revision, setting: &Setting) -> Result<Next, Verdict> {
+fn acquire(held: Option<&Lock>, party: &Party, waits: bool, revision: Revision, setting: &Setting) -> Result<NextRegister, Verdict> {
     let Some(held) = held else {
         let holder = Holder { party: party.clone(), token: Token(revision.0), since: setting.now };
-        return Ok(Next::new(Content::Lock(Lock { holder, line: Vec::new() }), Effect::Granted));
+        return Ok(NextRegister::new(Content::Lock(Lock { holder, line: Vec::new() }), Effect::Granted));
     };
     if held.place(party.session).is_some() || !waits {
         return Err(Verdict::Refused(Refusal::Held(held.holder.clone())));
@@ -171,43 +173,44 @@ fn acquire(held: Option<&Lock>, party: &Party, waits: bool, revision: Revision, 
     let mut lock = held.clone();
     let last = if setting.mutation == Some(Mutation::LastComeFirstServed) { 0 } else { lock.line.len() };
     lock.line.insert(last, party.clone());
-    Ok(Next::new(Content::Lock(lock), Effect::Queued))
+    Ok(NextRegister::new(Content::Lock(lock), Effect::Queued))
 }
 
 /// L6: whoever is next holds the lock, in the same change, under a new token (L4).
-fn leave(held: &Lock, session: SessionId, ended: &[SessionId], revision: Revision, setting: &Setting) -> Next {
+fn leave(held: &Lock, session: SessionId, ended: &[SessionId], revision: Revision, setting: &Setting) -> NextRegister {
     let mut line = held.line.iter().filter(|party| party.session != session && !ended.contains(&party.session)).cloned();
     if held.holder.party.session != session {
         let lock = Lock { holder: held.holder.clone(), line: line.collect() };
-        return Next::new(Content::Lock(lock), Effect::Left);
+        return NextRegister::new(Content::Lock(lock), Effect::Left);
     }
-    let Some(party) = line.next() else { return Next::new(Content::Tombstone, Effect::Left) };
+    let Some(party) = line.next() else { return NextRegister::new(Content::Tombstone, Effect::Left) };
     let token = if setting.mutation == Some(Mutation::KeepTokenAtHandOver) { held.holder.token } else { Token(revision.0) };
     let holder = Holder { party, token, since: setting.now };
-    Next::new(Content::Lock(Lock { holder, line: line.collect() }), Effect::Left)
+    NextRegister::new(Content::Lock(Lock { holder, line: line.collect() }), Effect::Left)
 }
 
 /// L5: the revision grows with the token, so that later tokens are above both.
-fn raise(held: &Lock, above: u64, revision: Revision) -> Next {
+fn raise(held: &Lock, above: u64, revision: Revision) -> NextRegister {
     let token = revision.0.max(above.saturating_add(1));
     let holder = Holder { token: Token(token), ..held.holder.clone() };
     let content = Content::Lock(Lock { holder, line: held.line.clone() });
-    Next { above: token, ..Next::new(content, Effect::Raised) }
+    NextRegister { above: token, ..NextRegister::new(content, Effect::Raised) }
 }
 
 impl SessionAct {
-    pub(crate) fn apply(&self, current: Option<&Envelope>, setting: &Setting) -> Result<Next, Verdict> {
+    pub(crate) fn apply(&self, current: Option<&Envelope>, setting: &Setting) -> Result<NextRegister, Verdict> {
         let lives = current.is_some_and(|envelope| envelope.session().is_some());
         let renewed = |ttl_micros: &u64, lock: &Key| {
             let session = Session { ttl_micros: *ttl_micros, lock: lock.clone(), renewed: setting.now };
-            Ok(Next::new(Content::Session(session), Effect::Renewed))
+            Ok(NextRegister::new(Content::Session(session), Effect::Renewed))
         };
         match self {
             Self::Begin { ttl_micros, lock } if !lives => renewed(ttl_micros, lock),
             Self::Renew { ttl_micros, lock } if lives || setting.mutation == Some(Mutation::ReviveSession) => renewed(ttl_micros, lock),
-            Self::End { begin } if lives => {
-                Ok(Next { forgone: unanswered(current, Some(*begin), setting), ..Next::new(Content::Tombstone, Effect::Ended) })
-            }
+            Self::End { begin } if lives => Ok(NextRegister {
+                forgone: unanswered(current, Some(*begin), setting),
+                ..NextRegister::new(Content::Tombstone, Effect::Ended)
+            }),
             Self::End { begin } => forgo_request(current, Some(*begin), Effect::Ended, setting),
             Self::Begin { .. } | Self::Renew { .. } => Err(Verdict::NothingThere),
         }
@@ -221,8 +224,13 @@ fn unanswered(current: Option<&Envelope>, request: Option<RequestId>, setting: &
 }
 
 /// L6: nothing is there to be left, but the request that asks for it may still come. It stays in the ring as answered.
-fn forgo_request(current: Option<&Envelope>, request: Option<RequestId>, effect: Effect, setting: &Setting) -> Result<Next, Verdict> {
+fn forgo_request(
+    current: Option<&Envelope>,
+    request: Option<RequestId>,
+    effect: Effect,
+    setting: &Setting,
+) -> Result<NextRegister, Verdict> {
     let request = unanswered(current, request, setting).ok_or(Verdict::NothingThere)?;
     let content = current.map_or(Content::Tombstone, |envelope| envelope.content.clone());
-    Ok(Next { forgone: Some(request), ..Next::new(content, effect) })
+    Ok(NextRegister { forgone: Some(request), ..NextRegister::new(content, effect) })
 }

@@ -13,7 +13,7 @@ const SIGHTS: u64 = 8;
 
 /// How a session was seen.
 #[derive(Debug, Clone, Copy)]
-struct Sight {
+struct SessionSight {
     /// Its revision; `None`: there was none.
     revision: Option<Revision>,
     /// From when on it is silent, by the clock that never jumps.
@@ -25,9 +25,9 @@ struct Sight {
 
 /// What one watcher has seen of sessions.
 #[derive(Debug, Default)]
-pub(super) struct Vigil(BTreeMap<SessionId, Sight>);
+pub(super) struct SessionVigil(BTreeMap<SessionId, SessionSight>);
 
-impl Vigil {
+impl SessionVigil {
     /// Looks after a party's session: sees it for the first time, or ends it where it has been silent for long enough. Whether it has ended.
     ///
     /// # Errors
@@ -69,7 +69,7 @@ impl Vigil {
         let seen_before = self.0.get(&party.session).filter(|sight| sight.revision == revision).map(|sight| sight.since_micros);
         let accepted = held.as_deref().and_then(|held| registers.accepted_micros(&party.session.register(), held));
         let since_micros = seen_before.into_iter().chain(accepted).fold(since_micros, u64::min);
-        self.0.insert(party.session, Sight { revision, since_micros, seen_micros: registers.elapsed_micros(), ttl_micros });
+        self.0.insert(party.session, SessionSight { revision, since_micros, seen_micros: registers.elapsed_micros(), ttl_micros });
         Ok(false)
     }
 
@@ -79,7 +79,7 @@ impl Vigil {
     }
 }
 
-impl Sight {
+impl SessionSight {
     const fn ends_micros(&self, options: &LockOptions) -> u64 {
         self.since_micros.saturating_add(options.silent_micros(self.ttl_micros))
     }
@@ -115,7 +115,7 @@ pub(super) async fn evict(registers: &impl Registers, lock: &KeyName, ended: &[S
 ///
 /// So a lock becomes free although nobody waits for it.
 pub async fn evict_when_silent(registers: &impl Registers, options: &LockOptions, lock: &KeyName, party: &Party, renewals: u32) -> bool {
-    let (mut vigil, mut seen) = (Vigil::default(), 0);
+    let (mut vigil, mut seen) = (SessionVigil::default(), 0);
     loop {
         match vigil.has_ended(registers, options, party).await {
             Ok(true) => match evict(registers, lock, &[party.session]).await {

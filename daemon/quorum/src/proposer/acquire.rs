@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use isochrone_ident::Slot;
 
-use super::grant::{Grant, GrantBounds, Granted, bytes_of};
-use super::memory::Warm;
+use super::grant::{GrantBounds, GrantedKey, SlotGrant, bytes_of};
+use super::memory::WarmPromise;
 use super::{Output, Proposer, Timer};
 use crate::{Ask, Ballot, Configuration, KeyName, KeyState, Member, Mutation, Nack, Phase, Request, Tag, Told, Votes, accepted_ballot};
 
 /// A slot's promise that is being asked for.
 #[derive(Debug, Clone)]
-pub(super) struct Acquiring {
+pub(super) struct AcquiringSlot {
     pub(super) slot: Slot,
     tag: Tag,
     ballot: Ballot,
@@ -40,7 +40,7 @@ impl Proposer {
             out.push(page_request(&known.configuration, to, tag, ballot, None));
         }
         let (complete, refused) = (Votes::NOBODY, Votes::NOBODY);
-        self.acquiring.insert(id, Acquiring { slot, tag, ballot, listed: BTreeMap::new(), bytes: 0, complete, refused });
+        self.acquiring.insert(id, AcquiringSlot { slot, tag, ballot, listed: BTreeMap::new(), bytes: 0, complete, refused });
         out.push(Output::After { micros: self.options.step_micros, timer: Timer::Step(tag) });
         out
     }
@@ -85,7 +85,14 @@ impl Proposer {
     }
 
     /// A page of somebody's keys. False when the slot is acquired, or never will be.
-    fn page(&mut self, acquiring: &mut Acquiring, from: Member, keys: Vec<(KeyName, KeyState)>, more: bool, out: &mut Vec<Output>) -> bool {
+    fn page(
+        &mut self,
+        acquiring: &mut AcquiringSlot,
+        from: Member,
+        keys: Vec<(KeyName, KeyState)>,
+        more: bool,
+        out: &mut Vec<Output>,
+    ) -> bool {
         let taken = self.grants.bytes() + self.acquiring.values().map(|acquiring| acquiring.bytes).sum::<usize>();
         let room = self.options.grant_bytes.saturating_sub(taken);
         let Some(known) = self.slots.get(&acquiring.slot) else { return false };
@@ -111,7 +118,7 @@ impl Proposer {
         end(acquiring, self.holds(slot), out)
     }
 
-    fn page_refused(&mut self, acquiring: &mut Acquiring, from: Member, nack: &Nack, out: &mut Vec<Output>) -> bool {
+    fn page_refused(&mut self, acquiring: &mut AcquiringSlot, from: Member, nack: &Nack, out: &mut Vec<Output>) -> bool {
         let Some(known) = self.slots.get_mut(&acquiring.slot) else { return false };
         known.slot_seen = known.slot_seen.max(nack.promised.counter).max(nack.floor);
         if nack.phase > known.configuration.phase {
@@ -138,7 +145,7 @@ impl Proposer {
     }
 
     /// Q18d: what a grant gives for a key's first write.
-    pub(super) fn granted(&mut self, key: &KeyName, slot: Slot, phase: Phase) -> Option<Warm> {
+    pub(super) fn granted(&mut self, key: &KeyName, slot: Slot, phase: Phase) -> Option<WarmPromise> {
         let phase = (!self.breaks(Mutation::GrantsOutlivePhase)).then_some(phase);
         let given = self.grants.take(slot, key, phase, self.grant_bounds());
         if let Some(warm) = given.as_ref().filter(|_| self.breaks(Mutation::ReuseGrant)) {
@@ -154,7 +161,7 @@ impl Proposer {
     }
 }
 
-impl Acquiring {
+impl AcquiringSlot {
     /// Somebody holds this: the highest of what was accepted counts. A key that somebody has promised above the slot's ballot is not granted (Q18d), nor
     /// is one for whose record there is no room.
     fn list(&mut self, key: KeyName, state: KeyState, room: usize) {
@@ -171,15 +178,15 @@ impl Acquiring {
         }
     }
 
-    fn grant(&mut self, phase: Phase) -> Grant {
-        let granted = |state: Option<KeyState>| state.map_or(Granted::Closed, |state| Granted::Open(state.accepted));
+    fn grant(&mut self, phase: Phase) -> SlotGrant {
+        let granted = |state: Option<KeyState>| state.map_or(GrantedKey::Closed, |state| GrantedKey::Open(state.accepted));
         let keys = std::mem::take(&mut self.listed).into_iter().map(|(key, state)| (key, granted(state))).collect();
-        Grant { phase, ballot: self.ballot, keys }
+        SlotGrant { phase, ballot: self.ballot, keys }
     }
 }
 
 /// False: it goes on no longer.
-fn end(acquiring: &Acquiring, granted: bool, out: &mut Vec<Output>) -> bool {
+fn end(acquiring: &AcquiringSlot, granted: bool, out: &mut Vec<Output>) -> bool {
     out.push(Output::Acquired { slot: acquiring.slot, granted });
     false
 }

@@ -7,7 +7,7 @@ use crate::{Accepted, Ballot, Configuration, KeyName, Phase};
 
 /// What is known of a slot.
 #[derive(Debug, Clone)]
-pub(super) struct Known {
+pub(super) struct KnownSlot {
     pub(super) configuration: Arc<Configuration>,
     /// The highest floor seen.
     pub(super) floor: u64,
@@ -15,7 +15,7 @@ pub(super) struct Known {
     pub(super) slot_seen: u64,
 }
 
-impl Known {
+impl KnownSlot {
     pub(super) fn new(configuration: Arc<Configuration>) -> Self {
         Self { configuration, floor: 0, slot_seen: 0 }
     }
@@ -23,14 +23,14 @@ impl Known {
 
 /// A promise that a quorum gave in advance (Q8).
 #[derive(Debug, Clone)]
-pub(super) struct Warm {
+pub(super) struct WarmPromise {
     pub(super) phase: Phase,
     pub(super) ballot: Ballot,
     /// What was chosen; `None` where the quorum held nothing.
     pub(super) accepted: Option<Accepted>,
 }
 
-impl Warm {
+impl WarmPromise {
     fn bytes(&self) -> usize {
         self.accepted.as_ref().map_or(0, |accepted| accepted.envelope.bytes())
     }
@@ -42,7 +42,7 @@ const KEY_BYTES: usize = 256;
 /// A key that was warm; without a promise while a write uses it.
 #[derive(Debug, Clone, Default)]
 struct WarmKey {
-    warm: Option<Warm>,
+    warm: Option<WarmPromise>,
     /// Whether it was written since it was last looked at: then it stays once more.
     is_used: bool,
 }
@@ -64,7 +64,7 @@ impl WarmKeys {
         Self { keys_max, bytes_max, bytes: 0, keys: BTreeMap::new(), order: VecDeque::new() }
     }
 
-    pub(super) fn insert(&mut self, key: KeyName, warm: Warm) {
+    pub(super) fn insert(&mut self, key: KeyName, warm: WarmPromise) {
         self.bytes += warm.bytes();
         if let Some(entry) = self.keys.get_mut(&key) {
             self.bytes -= entry.warm.replace(warm).map_or(0, |before| before.bytes());
@@ -94,7 +94,7 @@ impl WarmKeys {
     }
 
     /// Takes a promise: a ballot is used once.
-    pub(super) fn take(&mut self, key: &KeyName) -> Option<Warm> {
+    pub(super) fn take(&mut self, key: &KeyName) -> Option<WarmPromise> {
         let warm = self.keys.get_mut(key)?.warm.take()?;
         self.bytes -= warm.bytes();
         Some(warm)
@@ -113,9 +113,9 @@ impl WarmKeys {
 
 /// SplitMix64 (Steele, Lea, Flood 2014): back-offs need to differ between daemons, and nothing more.
 #[derive(Debug, Clone)]
-pub(super) struct Random(pub(super) u64);
+pub(super) struct SplitMix(pub(super) u64);
 
-impl Random {
+impl SplitMix {
     /// Uniform in `0..=max`, but for a bias of at most max / 2^64.
     pub(super) fn up_to(&mut self, max: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -140,11 +140,11 @@ mod tests {
         KeyName { namespace: Namespace::new("warm").expect("a name"), key }
     }
 
-    fn warm(bytes: usize) -> Warm {
+    fn warm(bytes: usize) -> WarmPromise {
         let value =
             Value { bytes: Bytes::from(vec![0; bytes]), content_type: None, expires: None, written: isochrone_ident::WallMicros(0) };
         let envelope = Arc::new(crate::Envelope { content: Content::Live(value), ..crate::change::unborn(0) });
-        Warm { phase: Phase(0), ballot: Ballot::NONE, accepted: Some(Accepted { ballot: Ballot::NONE, envelope }) }
+        WarmPromise { phase: Phase(0), ballot: Ballot::NONE, accepted: Some(Accepted { ballot: Ballot::NONE, envelope }) }
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
         let mut keys = WarmKeys::new(1_000, 100_000);
         for number in 0..500 {
             keys.insert(key(number % 200), warm(usize::try_from(number * 37 % 5_000).expect("small")));
-            let counted: usize = keys.keys.values().map(|entry| KEY_BYTES + 8 + entry.warm.as_ref().map_or(0, Warm::bytes)).sum();
+            let counted: usize = keys.keys.values().map(|entry| KEY_BYTES + 8 + entry.warm.as_ref().map_or(0, WarmPromise::bytes)).sum();
             assert!(keys.bytes == counted && counted <= 100_000);
             keys.take(&key(number * 7 % 200));
         }

@@ -22,11 +22,11 @@ use std::sync::Arc;
 use isochrone_ident::{NodeId, Slot, WallMicros};
 use serde::{Deserialize, Serialize};
 
-use acquire::Acquiring;
-use grant::Grants;
+use acquire::AcquiringSlot;
+use grant::SlotGrants;
 pub use left::{Because, Failure, Left, Want, Wish};
-use memory::{Known, Random, WarmKeys};
-use round::{Round, Running};
+use memory::{KnownSlot, SplitMix, WarmKeys};
+use round::{ProposerRound, RunningWish};
 
 use crate::{
     Accepted, Answer, Ask, Asker, Ballot, Bounds, Configuration, Envelope, KeyName, Member, Mutation, Nack, Phase, ProposerId, Request,
@@ -203,15 +203,15 @@ pub fn transfer_micros(bytes: usize, bytes_per_second_min: u64) -> u64 {
 pub struct Proposer {
     me: ProposerId,
     options: ProposerOptions,
-    random: Random,
+    random: SplitMix,
     /// The highest counter, floor or revision seen or used (Q2).
     seen: u64,
-    slots: BTreeMap<Slot, Known>,
+    slots: BTreeMap<Slot, KnownSlot>,
     warm: WarmKeys,
-    grants: Grants,
+    grants: SlotGrants,
     writing: BTreeMap<KeyName, RoundId>,
-    rounds: BTreeMap<RoundId, Box<Round>>,
-    acquiring: BTreeMap<RoundId, Acquiring>,
+    rounds: BTreeMap<RoundId, Box<ProposerRound>>,
+    acquiring: BTreeMap<RoundId, AcquiringSlot>,
     operations: BTreeMap<OperationId, RoundId>,
     last_round: u64,
 }
@@ -223,11 +223,11 @@ impl Proposer {
         Self {
             me,
             options,
-            random: Random(seed),
+            random: SplitMix(seed),
             seen: 0,
             slots: BTreeMap::new(),
             warm: WarmKeys::new(options.warm_keys, options.warm_bytes),
-            grants: Grants::default(),
+            grants: SlotGrants::default(),
             writing: BTreeMap::new(),
             rounds: BTreeMap::new(),
             acquiring: BTreeMap::new(),
@@ -279,7 +279,7 @@ impl Proposer {
         match self.slots.get_mut(&slot) {
             Some(known) if known.configuration.phase >= configuration.phase => return out,
             Some(known) => known.configuration = configuration,
-            None => drop(self.slots.insert(slot, Known::new(configuration))),
+            None => drop(self.slots.insert(slot, KnownSlot::new(configuration))),
         }
         if !self.breaks(Mutation::GrantsOutlivePhase) {
             self.grants.end(slot);
@@ -323,14 +323,14 @@ impl Proposer {
     ) -> Vec<Output> {
         let mut out = Vec::new();
         let bytes = wish.bytes().max(own.as_ref().map_or(0, |own| own.envelope.bytes()));
-        let running = Running { operation, wish, bytes, before: Course::default() };
+        let running = RunningWish { operation, wish, bytes, before: Course::default() };
         // Handed over, it lost against writes that this proposer makes: it is answered with the next of them.
         let is_among_writes = running.wish.handed_over && self.writing.contains_key(&key);
         match running.wish.want {
             Want::Read if !is_among_writes => {
                 let id = self.fresh_round();
                 self.operations.insert(operation, id);
-                self.rounds.insert(id, Box::new(Round::read(id, slot, key, running, own)));
+                self.rounds.insert(id, Box::new(ProposerRound::read(id, slot, key, running, own)));
                 self.with_round(id, |this, round| this.begin(now, round, &mut out));
             }
             Want::Read | Want::ReadForUpdate | Want::Change(_) => self.enqueue(now, slot, key, running, &mut out),
@@ -417,7 +417,7 @@ impl Proposer {
     }
 
     /// Runs `step` on a round, which stays if that says so.
-    fn with_round(&mut self, id: RoundId, step: impl FnOnce(&mut Self, &mut Round) -> bool) {
+    fn with_round(&mut self, id: RoundId, step: impl FnOnce(&mut Self, &mut ProposerRound) -> bool) {
         let Some(mut round) = self.rounds.remove(&id) else { return };
         if step(self, &mut round) {
             self.rounds.insert(id, round);
@@ -439,7 +439,7 @@ impl Proposer {
     }
 
     /// A step's request, to those.
-    fn send(configuration: &Configuration, round: &Round, to: Votes, ask: &Ask, out: &mut Vec<Output>) {
+    fn send(configuration: &Configuration, round: &ProposerRound, to: Votes, ask: &Ask, out: &mut Vec<Output>) {
         let (scope, tag) = (configuration.scope(), round.tag());
         out.extend(configuration.those(to).map(|to| Output::Send { to, request: Request { scope, tag, ask: ask.clone() } }));
     }

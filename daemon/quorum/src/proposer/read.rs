@@ -2,7 +2,7 @@
 
 use isochrone_ident::WallMicros;
 
-use super::round::{Kind, Round, Running, Stage, Views, read_outcome};
+use super::round::{AcceptorViews, ProposerRound, RoundKind, RoundStage, RunningWish, read_outcome};
 use super::{Began, Output, Proposer};
 use crate::{Accepted, Ask, Configuration, Mutation, Votes, accepted_ballot};
 
@@ -12,19 +12,25 @@ const READ_LOSSES_MAX: u32 = 1;
 
 impl Proposer {
     /// Begins a read, or begins it again.
-    pub(super) fn begin_read(&mut self, now: WallMicros, round: &mut Round, configuration: &Configuration, out: &mut Vec<Output>) -> bool {
+    pub(super) fn begin_read(
+        &mut self,
+        now: WallMicros,
+        round: &mut ProposerRound,
+        configuration: &Configuration,
+        out: &mut Vec<Output>,
+    ) -> bool {
         if round.losses > READ_LOSSES_MAX {
             return self.escalate(now, round, out);
         }
-        round.enter(Stage::Reading { views: Views::default() });
+        round.enter(RoundStage::Reading { views: AcceptorViews::default() });
         round.trip(Began::Read);
         let ask = Ask::Read { key: round.key.clone(), known: accepted_ballot(round.own.as_ref()) };
         self.ask_all(configuration, round, &ask, out)
     }
 
     /// A read that is only late asks those again who are silent, and still takes what is on its way: a large value may need more than a step. False for any other round.
-    pub(super) fn read_on(&self, round: &mut Round, out: &mut Vec<Output>) -> bool {
-        let (Stage::Reading { views }, Some(configuration)) = (&round.stage, self.configuration(round.slot)) else { return false };
+    pub(super) fn read_on(&self, round: &mut ProposerRound, out: &mut Vec<Output>) -> bool {
+        let (RoundStage::Reading { views }, Some(configuration)) = (&round.stage, self.configuration(round.slot)) else { return false };
         if round.refused != Votes::NOBODY {
             return false;
         }
@@ -36,8 +42,8 @@ impl Proposer {
     }
 
     /// An identity round in place of a read that never found replicas agreed: it takes its turn among the key's writes.
-    fn escalate(&mut self, now: WallMicros, round: &mut Round, out: &mut Vec<Output>) -> bool {
-        debug_assert_eq!(round.kind, Kind::Read);
+    fn escalate(&mut self, now: WallMicros, round: &mut ProposerRound, out: &mut Vec<Output>) -> bool {
+        debug_assert_eq!(round.kind, RoundKind::Read);
         for mut running in round.running.drain(..) {
             running.before = running.before.then(round.course);
             self.operations.remove(&running.operation);
@@ -50,12 +56,12 @@ impl Proposer {
     pub(super) fn shown(
         &mut self,
         configuration: &Configuration,
-        round: &mut Round,
+        round: &mut ProposerRound,
         from: Votes,
         accepted: Option<Accepted>,
         out: &mut Vec<Output>,
     ) -> bool {
-        let Stage::Reading { views } = &mut round.stage else { return true };
+        let RoundStage::Reading { views } = &mut round.stage else { return true };
         views.add(from, accepted);
         let is_quorum = views.is_quorum(configuration);
         let is_enough = views.is_confirmed(configuration) || is_quorum && self.breaks(Mutation::NoWriteBack);
@@ -64,7 +70,7 @@ impl Proposer {
             best if is_enough => self.end_read(round, best.as_ref(), out),
             Some(record) if is_quorum => {
                 let ask = Ask::Accept { key: round.key.clone(), record: record.clone(), next: None };
-                round.enter(Stage::WritingBack { record, acknowledged: holders });
+                round.enter(RoundStage::WritingBack { record, acknowledged: holders });
                 round.trip(Began::Read);
                 Self::send(configuration, round, configuration.everybody().without(holders), &ask, out);
                 self.watch(round, out);
@@ -75,8 +81,14 @@ impl Proposer {
     }
 
     /// Somebody has taken what was read, under the ballot that it was read with.
-    pub(super) fn written_back(&mut self, configuration: &Configuration, round: &mut Round, from: Votes, out: &mut Vec<Output>) -> bool {
-        let Stage::WritingBack { record, acknowledged } = &mut round.stage else { return true };
+    pub(super) fn written_back(
+        &mut self,
+        configuration: &Configuration,
+        round: &mut ProposerRound,
+        from: Votes,
+        out: &mut Vec<Output>,
+    ) -> bool {
+        let RoundStage::WritingBack { record, acknowledged } = &mut round.stage else { return true };
         *acknowledged |= from;
         if !configuration.is_quorum(*acknowledged) {
             return true;
@@ -85,11 +97,11 @@ impl Proposer {
         self.end_read(round, Some(&record), out)
     }
 
-    fn end_read(&mut self, round: &mut Round, accepted: Option<&Accepted>, out: &mut Vec<Output>) -> bool {
+    fn end_read(&mut self, round: &mut ProposerRound, accepted: Option<&Accepted>, out: &mut Vec<Output>) -> bool {
         if let Some(accepted) = accepted {
             self.seen = self.seen.max(accepted.ballot.counter).max(accepted.envelope.revision.0);
         }
-        for Running { operation, before, .. } in round.running.drain(..) {
+        for RunningWish { operation, before, .. } in round.running.drain(..) {
             let envelope = accepted.map(|accepted| &accepted.envelope);
             self.done(operation, Ok(read_outcome(envelope)), before.then(round.course), out);
         }

@@ -10,7 +10,7 @@ use crate::{Accepted, Ballot, Configuration, Envelope, KeyName, KeyState, RoundI
 
 /// A wish under way.
 #[derive(Debug, Clone)]
-pub(super) struct Running {
+pub(super) struct RunningWish {
     pub(super) operation: OperationId,
     pub(super) wish: Wish,
     /// The size of its value or of the one that it replaces, as far as known.
@@ -21,29 +21,29 @@ pub(super) struct Running {
 
 /// Which half of the protocol serves the wishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RoundKind {
     Read,
     Write,
 }
 
 /// What a round is waiting for.
 #[derive(Debug, Clone)]
-pub(super) enum Stage {
+pub(super) enum RoundStage {
     /// A pause, or a configuration.
     Resting,
     /// Promises of a quorum (Q5).
-    Preparing { ballot: Ballot, floor: u64, views: Views },
+    Preparing { ballot: Ballot, floor: u64, views: AcceptorViews },
     /// Acknowledgements of a quorum (Q6), and the promises of `next` that come with them (Q8).
-    Accepting { record: Accepted, next: Ballot, acknowledged: Votes, promised_next: Votes, ends: Vec<End> },
+    Accepting { record: Accepted, next: Ballot, acknowledged: Votes, promised_next: Votes, ends: Vec<WishEnd> },
     /// What a quorum holds (Q9).
-    Reading { views: Views },
+    Reading { views: AcceptorViews },
     /// Acknowledgements of what was read, under its own ballot (Q9).
     WritingBack { record: Accepted, acknowledged: Votes },
 }
 
 /// How a wish ends once the accept that is under way is chosen.
 #[derive(Debug, Clone)]
-pub(super) struct End {
+pub(super) struct WishEnd {
     pub(super) operation: OperationId,
     /// What earlier rounds have done for it.
     pub(super) before: Course,
@@ -51,15 +51,15 @@ pub(super) struct End {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Round {
+pub(super) struct ProposerRound {
     pub(super) id: RoundId,
     pub(super) step: u32,
     pub(super) slot: Slot,
     pub(super) key: KeyName,
-    pub(super) kind: Kind,
-    pub(super) running: Vec<Running>,
-    pub(super) queue: VecDeque<Running>,
-    pub(super) stage: Stage,
+    pub(super) kind: RoundKind,
+    pub(super) running: Vec<RunningWish>,
+    pub(super) queue: VecDeque<RunningWish>,
+    pub(super) stage: RoundStage,
     /// Of a read: what the acceptor of this daemon held when it began.
     pub(super) own: Option<Accepted>,
     pub(super) refused: Votes,
@@ -71,9 +71,9 @@ pub(super) struct Round {
     pub(super) course: Course,
 }
 
-impl Round {
-    pub(super) fn read(id: RoundId, slot: Slot, key: KeyName, running: Running, own: Option<Accepted>) -> Self {
-        Self { running: vec![running], kind: Kind::Read, own, ..Self::write(id, slot, key) }
+impl ProposerRound {
+    pub(super) fn read(id: RoundId, slot: Slot, key: KeyName, running: RunningWish, own: Option<Accepted>) -> Self {
+        Self { running: vec![running], kind: RoundKind::Read, own, ..Self::write(id, slot, key) }
     }
 
     pub(super) fn write(id: RoundId, slot: Slot, key: KeyName) -> Self {
@@ -82,10 +82,10 @@ impl Round {
             step: 0,
             slot,
             key,
-            kind: Kind::Write,
+            kind: RoundKind::Write,
             running: Vec::new(),
             queue: VecDeque::new(),
-            stage: Stage::Resting,
+            stage: RoundStage::Resting,
             own: None,
             refused: Votes::NOBODY,
             losses: 0,
@@ -99,7 +99,7 @@ impl Round {
     }
 
     /// The next step: answers to the one before mean nothing any more.
-    pub(super) fn enter(&mut self, stage: Stage) {
+    pub(super) fn enter(&mut self, stage: RoundStage) {
         self.step += 1;
         self.stage = stage;
         self.refused = Votes::NOBODY;
@@ -141,23 +141,23 @@ impl Round {
     /// Whether an acceptor has said yes in this step: a refusal after that is of a repeated message.
     pub(super) fn has_answered(&self, from: Votes) -> bool {
         match &self.stage {
-            Stage::Resting => false,
-            Stage::Preparing { views, .. } | Stage::Reading { views } => views.answered.has(from),
-            Stage::Accepting { acknowledged, .. } | Stage::WritingBack { acknowledged, .. } => acknowledged.has(from),
+            RoundStage::Resting => false,
+            RoundStage::Preparing { views, .. } | RoundStage::Reading { views } => views.answered.has(from),
+            RoundStage::Accepting { acknowledged, .. } | RoundStage::WritingBack { acknowledged, .. } => acknowledged.has(from),
         }
     }
 }
 
 /// What acceptors have shown of a key. What an acceptor holds only grows, so a record that it has shown stays shown.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Views {
+pub(super) struct AcceptorViews {
     answered: Votes,
     /// Those who hold the highest record, or nothing where nobody holds anything.
     holders: Votes,
     best: Option<Accepted>,
 }
 
-impl Views {
+impl AcceptorViews {
     /// Adds what one of those who count has shown.
     pub(super) fn add(&mut self, from: Votes, accepted: Option<Accepted>) {
         let (ballot, highest) = (accepted_ballot(accepted.as_ref()), accepted_ballot(self.best.as_ref()));

@@ -32,7 +32,7 @@ pub enum Driven {
 
 /// A saga's record, as it was seen.
 #[derive(Debug, Clone)]
-struct Held {
+struct HeldSaga {
     revision: Revision,
     saga: Arc<Saga>,
 }
@@ -45,11 +45,11 @@ pub async fn look_at_saga(registers: &impl Registers, options: &SagaOptions, id:
     Ok(look(registers, options, id).await?.map(|held| held.saga))
 }
 
-async fn look(registers: &impl Registers, options: &SagaOptions, id: SagaId) -> Result<Option<Held>, Failure> {
+async fn look(registers: &impl Registers, options: &SagaOptions, id: SagaId) -> Result<Option<HeldSaga>, Failure> {
     let name = id.record();
     let shown = read(registers, &name, Want::Read).await?;
     let shown = view(registers, &options.transactions, &name, shown).await?;
-    Ok(shown.and_then(|envelope| Some(Held { revision: envelope.revision, saga: Arc::clone(envelope.saga()?) })))
+    Ok(shown.and_then(|envelope| Some(HeldSaga { revision: envelope.revision, saga: Arc::clone(envelope.saga()?) })))
 }
 
 /// Begins a saga, for `driver` to drive. What is there now: the same saga, or further on, where an earlier request of the same name has
@@ -106,7 +106,7 @@ async fn replace(
     id: SagaId,
     seen: Revision,
     saga: Saga,
-) -> Result<Option<Held>, Failure> {
+) -> Result<Option<HeldSaga>, Failure> {
     let (name, saga) = (id.record(), Arc::new(saga));
     let age = Age { since: registers.now(), tie: registers.draw() as u64 };
     let until = registers.elapsed_micros().saturating_add(MOVE_MICROS);
@@ -114,7 +114,7 @@ async fn replace(
     let change = Change { id: fresh_request(registers), expect: Expect::Revision(seen), fence: None, act };
     loop {
         match insist(registers, &name, change.clone(), 0).await? {
-            Verdict::Applied { revision, .. } => return Ok(Some(Held { revision, saga })),
+            Verdict::Applied { revision, .. } => return Ok(Some(HeldSaga { revision, saga })),
             Verdict::Refused(Refusal::Blocked(by)) => clear(registers, &options.transactions, &name, &by, age, until).await?,
             Verdict::NothingThere | Verdict::Refused(_) => return Ok(None),
         }
@@ -134,12 +134,12 @@ pub async fn drive_saga(
     id: SagaId,
     driver: u128,
 ) -> Result<Driven, Failure> {
-    let this = Driver { registers, steps, options, id, me: driver, kept: AtomicU64::new(registers.elapsed_micros()) };
+    let this = SagaRun { registers, steps, options, id, me: driver, kept: AtomicU64::new(registers.elapsed_micros()) };
     let (mut held, mut reached, mut tries) = (None, registers.elapsed_micros(), 0);
     loop {
         match this.go_on(held.take()).await {
-            Ok(Next::Over(driven)) => return Ok(driven),
-            Ok(Next::On(next)) => (held, reached, tries) = (next, registers.elapsed_micros(), 0),
+            Ok(NextSagaMove::Over(driven)) => return Ok(driven),
+            Ok(NextSagaMove::On(next)) => (held, reached, tries) = (next, registers.elapsed_micros(), 0),
             Err(failure) if registers.elapsed_micros().saturating_sub(reached) > options.lease_micros => return Err(failure),
             Err(_) => {
                 this.rest(tries).await;
@@ -149,7 +149,7 @@ pub async fn drive_saga(
     }
 }
 
-struct Driver<'a, R, S> {
+struct SagaRun<'a, R, S> {
     registers: &'a R,
     steps: &'a S,
     options: &'a SagaOptions,
@@ -159,35 +159,35 @@ struct Driver<'a, R, S> {
     kept: AtomicU64,
 }
 
-enum Next {
+enum NextSagaMove {
     /// Nothing is left to be done here.
     Over(Driven),
     /// The record as it is now, where that is known.
-    On(Option<Held>),
+    On(Option<HeldSaga>),
 }
 
-impl<R: Registers, S: Steps> Driver<'_, R, S> {
+impl<R: Registers, S: Steps> SagaRun<'_, R, S> {
     /// Does one thing: takes the saga over, or carries out a step.
-    async fn go_on(&self, held: Option<Held>) -> Result<Next, Failure> {
+    async fn go_on(&self, held: Option<HeldSaga>) -> Result<NextSagaMove, Failure> {
         let held = match held {
             Some(held) => held,
             None => match look(self.registers, self.options, self.id).await? {
                 Some(held) => held,
-                None => return Ok(Next::Over(Driven::Gone)),
+                None => return Ok(NextSagaMove::Over(Driven::Gone)),
             },
         };
         let saga = &held.saga;
-        let Some((way, act)) = saga.under_way() else { return Ok(Next::Over(Driven::Ended(saga.standing))) };
+        let Some((way, act)) = saga.under_way() else { return Ok(NextSagaMove::Over(Driven::Ended(saga.standing))) };
         if saga.driver != self.me {
             if self.registers.now() <= saga.due {
-                return Ok(Next::Over(Driven::Elsewhere));
+                return Ok(NextSagaMove::Over(Driven::Elsewhere));
             }
-            return self.store(&held, Saga { doubt: true, ..Saga::clone(saga) }).await.map(Next::On);
+            return self.store(&held, Saga { doubt: true, ..Saga::clone(saga) }).await.map(NextSagaMove::On);
         }
         self.keep(saga).await;
         match act {
-            SagaAct::Other(act) => self.ask(&held, way, act).await.map(Next::On),
-            SagaAct::Put { .. } | SagaAct::Delete { .. } => self.write(&held, way, act).await.map(Next::On),
+            SagaAct::Other(act) => self.ask(&held, way, act).await.map(NextSagaMove::On),
+            SagaAct::Put { .. } | SagaAct::Delete { .. } => self.write(&held, way, act).await.map(NextSagaMove::On),
         }
     }
 
@@ -215,12 +215,12 @@ impl<R: Registers, S: Steps> Driver<'_, R, S> {
         Saga { driver: self.me, due: WallMicros(self.registers.now().0.saturating_add(micros)), ..saga }
     }
 
-    async fn store(&self, held: &Held, saga: Saga) -> Result<Option<Held>, Failure> {
+    async fn store(&self, held: &HeldSaga, saga: Saga) -> Result<Option<HeldSaga>, Failure> {
         replace(self.registers, self.options, self.id, held.revision, self.signed(saga)).await
     }
 
     /// Writes down how a step went, over whatever was written meanwhile: a pulse, or that the saga is to turn back.
-    async fn note(&self, held: &Held, outcome: StepOutcome) -> Result<Option<Held>, Failure> {
+    async fn note(&self, held: &HeldSaga, outcome: StepOutcome) -> Result<Option<HeldSaga>, Failure> {
         let place = |saga: &Saga| (saga.driver, saga.standing, saga.at);
         let mut now = held.clone();
         while place(&now.saga) == place(&held.saga) {
@@ -243,7 +243,7 @@ impl<R: Registers, S: Steps> Driver<'_, R, S> {
     }
 
     /// T5a: writes a register, and in the same transaction what the saga is after that.
-    async fn write(&self, held: &Held, way: StepWay, act: &SagaAct) -> Result<Option<Held>, Failure> {
+    async fn write(&self, held: &HeldSaga, way: StepWay, act: &SagaAct) -> Result<Option<HeldSaga>, Failure> {
         let (registers, now) = (self.registers, self.registers.now());
         let Some((expect, operation)) = act.operation(now) else { return Ok(None) };
         let next = Arc::new(self.signed(held.saga.after(StepOutcome::Done(bytes::Bytes::new()), now)));
@@ -265,7 +265,7 @@ impl<R: Registers, S: Steps> Driver<'_, R, S> {
             Ok(committed) if committed.answer.held => {
                 committed.rest.settle(registers, until).await;
                 match committed.answer.given.last() {
-                    Some(Given::Put(revision)) if !apart => Ok(Some(Held { revision: *revision, saga: next })),
+                    Some(Given::Put(revision)) if !apart => Ok(Some(HeldSaga { revision: *revision, saga: next })),
                     _ => self.note(held, StepOutcome::Done(bytes::Bytes::new())).await,
                 }
             }
@@ -281,7 +281,7 @@ impl<R: Registers, S: Steps> Driver<'_, R, S> {
     }
 
     /// The record had changed, or the step's precondition did not hold at a moment when the record was as it still is.
-    async fn not_as_expected(&self, held: &Held, key: &KeyName) -> Result<Option<Held>, Failure> {
+    async fn not_as_expected(&self, held: &HeldSaga, key: &KeyName) -> Result<Option<HeldSaga>, Failure> {
         let now = look(self.registers, self.options, self.id).await?;
         if now.as_ref().is_none_or(|now| now.revision != held.revision) {
             return Ok(now);
@@ -292,7 +292,7 @@ impl<R: Registers, S: Steps> Driver<'_, R, S> {
     }
 
     /// T5b: has somebody else carry out a step, and gives signs of life meanwhile.
-    async fn ask(&self, held: &Held, way: StepWay, act: &[u8]) -> Result<Option<Held>, Failure> {
+    async fn ask(&self, held: &HeldSaga, way: StepWay, act: &[u8]) -> Result<Option<HeldSaga>, Failure> {
         let is_forgotten = self.registers.now().0 > held.saga.since.0.saturating_add(self.options.window_micros);
         if is_forgotten {
             let why = "nobody drove the saga for longer than a repeated request is recognised";
@@ -327,7 +327,7 @@ impl<R: Registers, S: Steps> Driver<'_, R, S> {
     }
 
     /// Pushes `due` ahead. Ends when the saga is no longer this driver's, or no longer where it was.
-    async fn pulse(&self, held: &Held) -> Result<Option<Held>, Failure> {
+    async fn pulse(&self, held: &HeldSaga) -> Result<Option<HeldSaga>, Failure> {
         let mut now = held.clone();
         loop {
             self.registers.pause(self.pulse_micros()).await;

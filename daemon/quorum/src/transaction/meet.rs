@@ -10,15 +10,15 @@ use crate::{Act, Because, Change, Content, Envelope, Expect, Failure, KeyName, M
 
 /// How a transaction has ended, as far as one of its intents goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum TransactionFate {
     Committed,
     Aborted,
 }
 
 /// What a record says of an intent.
-pub(super) enum Word {
+pub(super) enum IntentVerdict {
     /// It is decided; also where the record is another try's (T1c).
-    Decided(Fate),
+    Decided(TransactionFate),
     /// It is under way; `None`: there is no record.
     Open(Option<Revision>),
     /// It is committed if every one of these keys carries its intent (T4).
@@ -26,16 +26,18 @@ pub(super) enum Word {
 }
 
 /// What the register that should be a transaction's record says of one of its attempts.
-pub(super) fn word(record: Option<&Envelope>, by: &Attempt, mutation: Option<Mutation>) -> Word {
-    let Some((envelope, record)) = record.and_then(|envelope| Some((envelope, envelope.transaction()?))) else { return Word::Open(None) };
+pub(super) fn word(record: Option<&Envelope>, by: &Attempt, mutation: Option<Mutation>) -> IntentVerdict {
+    let Some((envelope, record)) = record.and_then(|envelope| Some((envelope, envelope.transaction()?))) else {
+        return IntentVerdict::Open(None);
+    };
     if record.nonce != by.nonce && mutation != Some(Mutation::NoNonce) {
-        return Word::Decided(Fate::Aborted);
+        return IntentVerdict::Decided(TransactionFate::Aborted);
     }
     match record.standing {
-        Standing::Pending => Word::Open(Some(envelope.revision)),
-        Standing::Staged => Word::Staged(envelope.revision, record.keys.clone()),
-        Standing::Committed => Word::Decided(Fate::Committed),
-        Standing::Aborted => Word::Decided(Fate::Aborted),
+        Standing::Pending => IntentVerdict::Open(Some(envelope.revision)),
+        Standing::Staged => IntentVerdict::Staged(envelope.revision, record.keys.clone()),
+        Standing::Committed => IntentVerdict::Decided(TransactionFate::Committed),
+        Standing::Aborted => IntentVerdict::Decided(TransactionFate::Aborted),
     }
 }
 
@@ -59,14 +61,15 @@ pub(super) async fn recover(
     by: &Attempt,
     (seen, keys): (Revision, &[KeyName]),
     until_micros: u64,
-) -> Result<Option<Fate>, Failure> {
+) -> Result<Option<TransactionFate>, Failure> {
     let bar = |key| {
         let change = Change { id: fresh_request(registers), expect: Expect::Anything, fence: None, act: Act::Bar(*by) };
         insist(registers, key, change, until_micros)
     };
     let barred = try_join_all(keys.iter().map(bar)).await?;
     let is_missing = barred.iter().any(|verdict| *verdict != Verdict::NothingThere);
-    let (fate, standing) = if is_missing { (Fate::Aborted, Standing::Aborted) } else { (Fate::Committed, Standing::Committed) };
+    let (fate, standing) =
+        if is_missing { (TransactionFate::Aborted, Standing::Aborted) } else { (TransactionFate::Committed, Standing::Committed) };
     let change = write_down(registers, by, seen, keys, standing);
     let verdict = insist(registers, &by.transaction.record(), change, until_micros).await?;
     Ok(matches!(verdict, Verdict::Applied { .. }).then_some(fate))
@@ -87,7 +90,7 @@ pub(super) async fn is_committed(
     };
     if !held.iter().all(is_marked) {
         let record = read(registers, &by.transaction.record(), Want::Read).await?;
-        return Ok(matches!(word(record.as_deref(), by, None), Word::Staged(..)).then_some(false));
+        return Ok(matches!(word(record.as_deref(), by, None), IntentVerdict::Staged(..)).then_some(false));
     }
     let change = write_down(registers, by, seen, keys, Standing::Committed);
     let verdict = insist(registers, &by.transaction.record(), change, 0).await?;
@@ -96,7 +99,7 @@ pub(super) async fn is_committed(
 
 /// A transaction that somebody has met, and where.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Met<'a> {
+pub(super) struct MetTransaction<'a> {
     pub(super) by: &'a Attempt,
     pub(super) at: &'a KeyName,
 }
@@ -109,10 +112,10 @@ pub(super) struct Met<'a> {
 pub(super) async fn fate(
     registers: &impl Registers,
     options: &TransactionOptions,
-    met: Met<'_>,
+    met: MetTransaction<'_>,
     age: Age,
     until_micros: u64,
-) -> Result<Fate, Failure> {
+) -> Result<TransactionFate, Failure> {
     let name = met.by.transaction.record();
     let mut still = (None, registers.elapsed_micros());
     let may_end = |now: u64, since: u64| age <= met.by.age || now.saturating_sub(since) >= options.patience_micros;
@@ -120,9 +123,9 @@ pub(super) async fn fate(
         let changed = registers.changed(&name);
         let record = read(registers, &name, Want::Read).await?;
         let (seen, staged) = match word(record.as_deref(), met.by, options.mutation) {
-            Word::Decided(fate) => return Ok(fate),
-            Word::Open(seen) => (seen, None),
-            Word::Staged(seen, keys) => (Some(seen), Some((seen, keys))),
+            IntentVerdict::Decided(fate) => return Ok(fate),
+            IntentVerdict::Open(seen) => (seen, None),
+            IntentVerdict::Staged(seen, keys) => (Some(seen), Some((seen, keys))),
         };
         let now = registers.elapsed_micros();
         if still.0 != seen {
@@ -134,12 +137,12 @@ pub(super) async fn fate(
             }
         } else if may_end(now, still.1) {
             if options.breaks_for(seen) {
-                return Ok(Fate::Aborted);
+                return Ok(TransactionFate::Aborted);
             }
             let keys = record.as_deref().and_then(Envelope::transaction).map_or(std::slice::from_ref(met.at), |record| &record.keys);
             let change = abort(registers, met.by, seen, keys);
             if let Verdict::Applied { .. } = insist(registers, &name, change, until_micros).await? {
-                return Ok(Fate::Aborted);
+                return Ok(TransactionFate::Aborted);
             }
         } else if now >= until_micros {
             return Err(Failure::NothingHappened(Because::Busy));
@@ -153,8 +156,14 @@ pub(super) async fn fate(
 ///
 /// # Errors
 /// It is not known whether it is gone.
-pub(super) async fn settle(registers: &impl Registers, key: &KeyName, by: &Attempt, fate: Fate, until_micros: u64) -> Result<(), Failure> {
-    let act = Act::Settle(Settle { by: *by, forward: fate == Fate::Committed });
+pub(super) async fn settle(
+    registers: &impl Registers,
+    key: &KeyName,
+    by: &Attempt,
+    fate: TransactionFate,
+    until_micros: u64,
+) -> Result<(), Failure> {
+    let act = Act::Settle(Settle { by: *by, forward: fate == TransactionFate::Committed });
     let change = Change { id: fresh_request(registers), expect: Expect::Anything, fence: None, act };
     insist(registers, key, change, until_micros).await.map(drop)
 }
@@ -172,7 +181,7 @@ pub async fn clear(
     until_micros: u64,
 ) -> Result<(), Failure> {
     for by in blockers {
-        let fate = fate(registers, options, Met { by, at: key }, age, until_micros).await?;
+        let fate = fate(registers, options, MetTransaction { by, at: key }, age, until_micros).await?;
         settle(registers, key, by, fate, until_micros).await?;
     }
     Ok(())
@@ -194,16 +203,16 @@ pub async fn view(
         let Some(Intent::Write { by, content, becomes }) = &envelope.intent else { return Ok(shown) };
         let record = read(registers, &by.transaction.record(), Want::Read).await?;
         match word(record.as_deref(), by, options.mutation) {
-            Word::Decided(Fate::Committed) => return Ok(Some(Arc::new(carried_out(envelope, content, *becomes)))),
-            Word::Decided(Fate::Aborted) | Word::Open(Some(_)) => return Ok(shown),
-            Word::Staged(..) if options.breaks(Mutation::ReadPastStaged) => return Ok(shown),
-            Word::Staged(seen, keys) => match is_committed(registers, by, (seen, &keys)).await? {
+            IntentVerdict::Decided(TransactionFate::Committed) => return Ok(Some(Arc::new(carried_out(envelope, content, *becomes)))),
+            IntentVerdict::Decided(TransactionFate::Aborted) | IntentVerdict::Open(Some(_)) => return Ok(shown),
+            IntentVerdict::Staged(..) if options.breaks(Mutation::ReadPastStaged) => return Ok(shown),
+            IntentVerdict::Staged(seen, keys) => match is_committed(registers, by, (seen, &keys)).await? {
                 Some(true) => return Ok(Some(Arc::new(carried_out(envelope, content, *becomes)))),
                 Some(false) => return Ok(shown),
                 None => {}
             },
             // It has not begun, or all of it is over, its record included: then the key has changed.
-            Word::Open(None) => {
+            IntentVerdict::Open(None) => {
                 let again = read(registers, key, Want::Read).await?;
                 let is_same = again.as_ref().is_some_and(|now| now.revision == envelope.revision && now.intent == envelope.intent);
                 if is_same {

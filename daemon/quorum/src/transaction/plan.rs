@@ -60,19 +60,19 @@ pub struct TransactionRequest {
 }
 
 /// What was read: by key, the register, or that there is none.
-pub(super) type Reads = BTreeMap<KeyName, Option<Arc<Envelope>>>;
+pub(super) type TransactionReads = BTreeMap<KeyName, Option<Arc<Envelope>>>;
 
 /// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct TransactionPlan {
     held: bool,
     /// What each key that is written will hold.
     pub(super) writes: BTreeMap<KeyName, Content>,
-    given: Vec<Draft>,
+    given: Vec<PlanDraft>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Draft {
+enum PlanDraft {
     Given(Given),
     /// The revision is known once the key is marked: every put of one key in a transaction has the same.
     Put(KeyName),
@@ -106,7 +106,7 @@ impl TransactionRequest {
 }
 
 /// Decides which branch runs, and carries it out on paper.
-pub(super) fn plan(request: &TransactionRequest, reads: &Reads, now: WallMicros, skew_micros: u64) -> Plan {
+pub(super) fn plan(request: &TransactionRequest, reads: &TransactionReads, now: WallMicros, skew_micros: u64) -> TransactionPlan {
     let live = |key: &KeyName| {
         let envelope = reads.get(key)?.as_ref()?;
         envelope.live(now, skew_micros).map(|value| (envelope.revision, value.clone()))
@@ -120,32 +120,32 @@ pub(super) fn plan(request: &TransactionRequest, reads: &Reads, now: WallMicros,
     let mut writes: BTreeMap<KeyName, Content> = BTreeMap::new();
     let given = |Operation { key, deed }: &Operation| match deed {
         Deed::Get => match writes.get(key) {
-            Some(Content::Live(value)) => Draft::Own(key.clone(), value.clone()),
-            Some(_) => Draft::Given(Given::Got(None)),
-            None => Draft::Given(Given::Got(live(key))),
+            Some(Content::Live(value)) => PlanDraft::Own(key.clone(), value.clone()),
+            Some(_) => PlanDraft::Given(Given::Got(None)),
+            None => PlanDraft::Given(Given::Got(live(key))),
         },
         Deed::Put(value) => {
             writes.insert(key.clone(), Content::Live(value.clone()));
-            Draft::Put(key.clone())
+            PlanDraft::Put(key.clone())
         }
         Deed::Record(saga) => {
             writes.insert(key.clone(), Content::Saga(Arc::clone(saga)));
-            Draft::Put(key.clone())
+            PlanDraft::Put(key.clone())
         }
         Deed::Delete => {
             writes.insert(key.clone(), Content::Tombstone);
-            Draft::Given(Given::Deleted)
+            PlanDraft::Given(Given::Deleted)
         }
     };
     let given = if held { &request.then } else { &request.or_else }.iter().map(given).collect();
-    Plan { held, writes, given }
+    TransactionPlan { held, writes, given }
 }
 
-impl Plan {
+impl TransactionPlan {
     /// Bytes of the values that the client is given.
     pub(super) fn read_bytes(&self) -> u64 {
-        let got = |draft: &Draft| match draft {
-            Draft::Given(Given::Got(Some((_, value)))) => value.bytes.len() as u64,
+        let got = |draft: &PlanDraft| match draft {
+            PlanDraft::Given(Given::Got(Some((_, value)))) => value.bytes.len() as u64,
             _ => 0,
         };
         self.given.iter().map(got).sum()
@@ -155,9 +155,9 @@ impl Plan {
     pub(super) fn answer(&self, becomes: &BTreeMap<KeyName, Revision>) -> TransactionAnswer {
         let revision = |key| becomes.get(key).copied().unwrap_or_default();
         let given = self.given.iter().map(|draft| match draft {
-            Draft::Given(given) => given.clone(),
-            Draft::Put(key) => Given::Put(revision(key)),
-            Draft::Own(key, value) => Given::Got(Some((revision(key), value.clone()))),
+            PlanDraft::Given(given) => given.clone(),
+            PlanDraft::Put(key) => Given::Put(revision(key)),
+            PlanDraft::Own(key, value) => Given::Got(Some((revision(key), value.clone()))),
         });
         TransactionAnswer { held: self.held, given: given.collect() }
     }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::plan::Reads;
+use super::plan::TransactionReads;
 use super::{Committed, Rest, TransactionAnswer, TransactionRequest};
 use crate::change::unborn;
 use crate::{Content, Envelope, KeyName, Registers, Revision};
 
 /// The keys as they are recalled, if all of them are.
-pub(super) fn recalled(registers: &impl Registers, keys: &[KeyName]) -> Option<Reads> {
+pub(super) fn recalled(registers: &impl Registers, keys: &[KeyName]) -> Option<TransactionReads> {
     let envelope = |(revision, content)| Arc::new(Envelope { revision, content, ..unborn(0) });
     keys.iter().map(|key| Some((key.clone(), Some(envelope(registers.recall(key)?))))).collect()
 }

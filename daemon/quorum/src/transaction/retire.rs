@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join_all;
 
-use super::meet::{Fate, abort, recover, settle};
+use super::meet::{TransactionFate, abort, recover, settle};
 use super::{Age, Attempt, Standing, TransactionId, TransactionOptions};
 use crate::registers::{fresh_request, insist};
 use crate::{Act, Change, Envelope, Expect, Failure, Mutation, Registers, Verdict};
@@ -35,7 +35,7 @@ pub async fn retire(
         recover(registers, &by, (held.revision, &record.keys), until_micros).await?;
         return Ok(false);
     }
-    let ended = if record.standing == Standing::Committed { Fate::Committed } else { Fate::Aborted };
+    let ended = if record.standing == Standing::Committed { TransactionFate::Committed } else { TransactionFate::Aborted };
     if !options.breaks(Mutation::RetireUnsettled) {
         try_join_all(record.keys.iter().map(|key| settle(registers, key, &by, ended, until_micros))).await?;
     }

@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
-use super::meet::{Word, is_committed, settle, word};
-use super::plan::Reads;
+use super::meet::{IntentVerdict, is_committed, settle, word};
+use super::plan::TransactionReads;
 use super::recall::with_known_commit;
 use super::{Attempt, Intent, TransactionOptions};
 use crate::registers::read;
 use crate::{Because, Envelope, Failure, KeyName, Mutation, Registers, Revision, Want};
 
 /// Reads keys side by side, as they are held.
-pub(super) async fn collect(registers: &impl Registers, keys: &[KeyName], want: &Want) -> Result<Reads, Failure> {
+pub(super) async fn collect(registers: &impl Registers, keys: &[KeyName], want: &Want) -> Result<TransactionReads, Failure> {
     let each = keys.iter().map(|key| async { Ok((key.clone(), read(registers, key, want.clone()).await?)) });
     Ok(try_join_all(each).await?.into_iter().collect())
 }
 
 /// Reads keys side by side, with the commits that are known here carried out.
-async fn collect_committed(registers: &impl Registers, keys: &[KeyName]) -> Result<Reads, Failure> {
+async fn collect_committed(registers: &impl Registers, keys: &[KeyName]) -> Result<TransactionReads, Failure> {
     let known: Vec<_> = keys.iter().map(|key| registers.recall(key)).collect();
     let mut reads = collect(registers, keys, &Want::Read).await?;
     for (key, known) in keys.iter().zip(known) {
@@ -28,7 +28,7 @@ async fn collect_committed(registers: &impl Registers, keys: &[KeyName]) -> Resu
     Ok(reads)
 }
 
-fn revisions(reads: &Reads) -> impl Iterator<Item = Revision> + '_ {
+fn revisions(reads: &TransactionReads) -> impl Iterator<Item = Revision> + '_ {
     reads.values().map(|envelope| envelope.as_ref().map_or(Revision(0), |envelope| envelope.revision))
 }
 
@@ -50,9 +50,9 @@ pub async fn snapshot(
 pub(super) async fn settled_since(
     registers: &impl Registers,
     options: &TransactionOptions,
-    mut first: Reads,
+    mut first: TransactionReads,
     until_micros: u64,
-) -> Result<Reads, Failure> {
+) -> Result<TransactionReads, Failure> {
     let keys: Vec<KeyName> = first.keys().cloned().collect();
     if options.breaks(Mutation::CollectOnce) {
         return Ok(first);
@@ -77,7 +77,12 @@ pub(super) async fn settled_since(
 }
 
 /// Whether every transaction whose write intent was met is pending still. Those that are decided are settled.
-async fn are_pending(registers: &impl Registers, options: &TransactionOptions, reads: &Reads, until_micros: u64) -> Result<bool, Failure> {
+async fn are_pending(
+    registers: &impl Registers,
+    options: &TransactionOptions,
+    reads: &TransactionReads,
+    until_micros: u64,
+) -> Result<bool, Failure> {
     let marked = reads.iter().filter_map(|(key, envelope)| match envelope.as_ref()?.intent.as_ref()? {
         Intent::Write { by, .. } => Some((key, by)),
         Intent::Read(_) => None,
@@ -96,15 +101,15 @@ async fn is_pending(
     registers.note_contest(key);
     let record = read(registers, &by.transaction.record(), Want::Read).await?;
     match word(record.as_deref(), by, options.mutation) {
-        Word::Open(Some(_)) => Ok(true),
+        IntentVerdict::Open(Some(_)) => Ok(true),
         // Written down, it is settled the next time that it is met.
-        Word::Staged(seen, keys) => Ok(is_committed(registers, by, (seen, &keys)).await? == Some(false)),
-        Word::Decided(fate) => {
+        IntentVerdict::Staged(seen, keys) => Ok(is_committed(registers, by, (seen, &keys)).await? == Some(false)),
+        IntentVerdict::Decided(fate) => {
             settle(registers, key, by, fate, until_micros).await?;
             Ok(false)
         }
         // Not begun yet; or over and gone, but then the key has been settled (T2a, T2d).
-        Word::Open(None) => {
+        IntentVerdict::Open(None) => {
             let again = read(registers, key, Want::Read).await?;
             Ok(again.is_some_and(|envelope| envelope.intent.iter().flat_map(Intent::attempts).any(|there| there.is(by))))
         }

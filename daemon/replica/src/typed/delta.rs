@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use super::Typed;
 use super::change::Actor;
-use super::counter::{Bases, Part};
-use super::dots::Member;
-use super::map::Element;
-use super::register::Sibling;
+use super::counter::{ActorPart, RemovalBases};
+use super::dots::DottedMember;
+use super::map::MapElement;
+use super::register::RegisterSibling;
 
 /// Two parts of a state cannot both be true (E3). Becomes a [`Conflict`](crate::Conflict) once it is known where.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Clash;
+pub(crate) struct StateClash;
 
 /// Where a write stands in the order of its actor's (E2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fit {
+pub(crate) enum DeltaFit {
     Next,
     Covered,
     Gap,
@@ -27,20 +27,20 @@ pub(crate) enum Fit {
 /// What one write changes in a typed key. Of one daemon, the deltas of a set, a map or a register are applied in the order in which they were made; a
 /// counter's carry all that the actor has contributed, so that of several only the last is needed, in any order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Delta(pub(crate) Body);
+pub struct Delta(pub(crate) DeltaBody);
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Body {
+pub(crate) enum DeltaBody {
     Counter(Vec<LifePart>),
-    Set(Write<Bytes>),
-    Map(Write<Element>, Vec<FieldPart>),
-    Register(Write<Sibling>),
+    Set(MembersWrite<Bytes>),
+    Map(MembersWrite<MapElement>, Vec<FieldPart>),
+    Register(MembersWrite<RegisterSibling>),
 }
 
-impl Body {
+impl DeltaBody {
     /// Bytes of what it adds, and of what it takes away.
     pub(crate) fn weight(&self) -> (usize, usize) {
-        fn of<M: Member>(write: &Write<M>) -> (usize, usize) {
+        fn of<M: DottedMember>(write: &MembersWrite<M>) -> (usize, usize) {
             (write.added.iter().map(M::bytes).sum(), write.removed.iter().map(|removed| removed.member.bytes()).sum())
         }
         match self {
@@ -57,10 +57,10 @@ impl Delta {
     #[must_use]
     pub const fn kind(&self) -> Kind {
         match &self.0 {
-            Body::Counter(_) => Kind::Counter,
-            Body::Set(_) => Kind::Set,
-            Body::Map(..) => Kind::Map,
-            Body::Register(_) => Kind::Register,
+            DeltaBody::Counter(_) => Kind::Counter,
+            DeltaBody::Set(_) => Kind::Set,
+            DeltaBody::Map(..) => Kind::Map,
+            DeltaBody::Register(_) => Kind::Register,
         }
     }
 
@@ -69,10 +69,10 @@ impl Delta {
     pub fn latest(&self) -> Hlc {
         let of_parts = |parts: &[LifePart]| parts.iter().map(|part| part.part.latest.max(part.life.hlc)).max().unwrap_or(Hlc::ZERO);
         match &self.0 {
-            Body::Counter(parts) => of_parts(parts),
-            Body::Set(write) => write.latest(),
-            Body::Map(write, _) => write.latest(),
-            Body::Register(write) => write.latest(),
+            DeltaBody::Counter(parts) => of_parts(parts),
+            DeltaBody::Set(write) => write.latest(),
+            DeltaBody::Map(write, _) => write.latest(),
+            DeltaBody::Register(write) => write.latest(),
         }
     }
 }
@@ -83,22 +83,22 @@ pub(crate) struct LifePart {
     pub(crate) life: Version,
     pub(crate) expires_at: Option<WallMicros>,
     pub(crate) actor: Actor,
-    pub(crate) part: Part,
+    pub(crate) part: ActorPart,
 }
 
 /// One write of members. It takes the dot `first` for itself and one more for each added member, all of the life `life`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Write<M> {
+pub(crate) struct MembersWrite<M> {
     pub(crate) life: Version,
     pub(crate) expires_at: Option<WallMicros>,
     pub(crate) actor: Actor,
     pub(crate) first: u64,
     pub(crate) at: Hlc,
-    pub(crate) removed: Vec<Removed<M>>,
+    pub(crate) removed: Vec<RemovedDots<M>>,
     pub(crate) added: Vec<M>,
 }
 
-impl<M> Write<M> {
+impl<M> MembersWrite<M> {
     fn latest(&self) -> Hlc {
         self.at.max(self.life.hlc)
     }
@@ -111,7 +111,7 @@ impl<M> Write<M> {
 
 /// The dots of a member that a removal has seen, in any life of the key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Removed<M> {
+pub(crate) struct RemovedDots<M> {
     pub(crate) life: Version,
     pub(crate) member: M,
     pub(crate) dots: VClock<Actor>,
@@ -123,9 +123,9 @@ pub(crate) struct FieldPart {
     pub(crate) life: Version,
     pub(crate) name: Bytes,
     /// The writer's part, where it counted.
-    pub(crate) part: Option<(Actor, Part)>,
+    pub(crate) part: Option<(Actor, ActorPart)>,
     /// What the write removed, where it did.
-    pub(crate) bases: Bases,
+    pub(crate) bases: RemovalBases,
 }
 
 /// What came of applying a [`Delta`].

@@ -11,11 +11,11 @@ use crdts::{CmRDT, CvRDT, Dot, Orswot, VClock};
 use isochrone_ident::Hlc;
 
 use super::change::Actor;
-use super::delta::{Clash, Fit, Removed, Write};
+use super::delta::{DeltaFit, MembersWrite, RemovedDots, StateClash};
 use super::shared_map::SharedMap;
 
-/// What a member of a [`Dots`] must be.
-pub(crate) trait Member: Clone + Ord + Hash + Debug {
+/// What a member of a [`DottedSet`] must be.
+pub(crate) trait DottedMember: Clone + Ord + Hash + Debug {
     /// About how many bytes it takes up, encoded, without its dots.
     fn bytes(&self) -> usize;
 }
@@ -25,7 +25,7 @@ pub(crate) const DOT_BYTES: usize = 6;
 /// What the version in a member takes.
 pub(crate) const VERSION_BYTES: usize = 40;
 
-impl Member for Bytes {
+impl DottedMember for Bytes {
     fn bytes(&self) -> usize {
         DOT_BYTES + self.len()
     }
@@ -33,7 +33,7 @@ impl Member for Bytes {
 
 /// How far an actor has come in one life of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct ActorHead {
     /// Its dots 1 to this one are known. Never 0.
     pub(crate) dots: u64,
     /// Its latest write.
@@ -46,39 +46,39 @@ pub(crate) type MemberDots = Vec<(Actor, u64)>;
 /// An observed-remove set, joined as an `Orswot` of `crdts` and kept in order, so that a write touches only its own members.
 /// Each added member takes a dot of its own, and each write takes one more before them, so that a lost removal shows as a gap too.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Dots<M: Member> {
+pub(crate) struct DottedSet<M: DottedMember> {
     members: SharedMap<M, MemberDots>,
     /// The set's clock, and the time of each actor's latest write.
-    heads: BTreeMap<Actor, Head>,
+    heads: BTreeMap<Actor, ActorHead>,
     /// What the members take up together: asked for with every write and every copy in memory.
     bytes: usize,
 }
 
-impl<M: Member> Default for Dots<M> {
+impl<M: DottedMember> Default for DottedSet<M> {
     fn default() -> Self {
         Self { members: SharedMap::default(), heads: BTreeMap::new(), bytes: 0 }
     }
 }
 
-impl<M: Member> Dots<M> {
+impl<M: DottedMember> DottedSet<M> {
     /// Builds a state from its plain parts: the heads, and each member with its dots.
     ///
     /// # Errors
-    /// [`Clash`] when a member has no dot, a dot two members, or a dot is beyond its actor's head.
-    pub(crate) fn new(heads: BTreeMap<Actor, Head>, members: Vec<(M, MemberDots)>) -> Result<Self, Clash> {
+    /// [`StateClash`] when a member has no dot, a dot two members, or a dot is beyond its actor's head.
+    pub(crate) fn new(heads: BTreeMap<Actor, ActorHead>, members: Vec<(M, MemberDots)>) -> Result<Self, StateClash> {
         let mut spent: Vec<(u64, &Actor)> = members.iter().flat_map(|(_, dots)| dots).map(|(actor, counter)| (*counter, actor)).collect();
         spent.sort_unstable();
         let twice = spent.windows(2).any(|pair| pair[0] == pair[1]);
         let beyond = spent.iter().any(|(counter, actor)| *counter == 0 || heads.get(actor).is_none_or(|head| head.dots < *counter));
         if twice || beyond || heads.values().any(|head| head.dots == 0) || members.iter().any(|(_, dots)| dots.is_empty()) {
-            return Err(Clash);
+            return Err(StateClash);
         }
         let mut built = Self { heads, ..Self::default() };
         members.into_iter().for_each(|(member, dots)| built.put(member, dots));
         Ok(built)
     }
 
-    pub(crate) const fn heads(&self) -> &BTreeMap<Actor, Head> {
+    pub(crate) const fn heads(&self) -> &BTreeMap<Actor, ActorHead> {
         &self.heads
     }
 
@@ -127,17 +127,17 @@ impl<M: Member> Dots<M> {
     }
 
     /// Whether a write is the next of its actor (E2).
-    pub(crate) fn fit(&self, write: &Write<M>) -> Fit {
+    pub(crate) fn fit(&self, write: &MembersWrite<M>) -> DeltaFit {
         let known = self.heads.get(&write.actor).map_or(0, |head| head.dots);
         match write.last() {
-            Some(last) if last <= known => Fit::Covered,
-            Some(_) if known.checked_add(1) == Some(write.first) => Fit::Next,
-            _ => Fit::Gap,
+            Some(last) if last <= known => DeltaFit::Covered,
+            Some(_) if known.checked_add(1) == Some(write.first) => DeltaFit::Next,
+            _ => DeltaFit::Gap,
         }
     }
 
     /// Removes what a removal has seen of a member.
-    pub(crate) fn remove(&mut self, removed: &Removed<M>) {
+    pub(crate) fn remove(&mut self, removed: &RemovedDots<M>) {
         let Some(mut dots) = self.members.remove(&removed.member) else { return };
         self.bytes -= removed.member.bytes();
         dots.retain(|(actor, counter)| *counter > removed.dots.get(actor));
@@ -160,24 +160,24 @@ impl<M: Member> Dots<M> {
     /// Takes a write's dots and members; its removals were carried out before. Only for one that [fits](Self::fit) as the next.
     ///
     /// # Errors
-    /// [`Clash`] when a dot is out of order after all; the state must be thrown away.
-    pub(crate) fn add(&mut self, write: &Write<M>) -> Result<(), Clash> {
-        if !matches!(self.fit(write), Fit::Next) {
-            return Err(Clash);
+    /// [`StateClash`] when a dot is out of order after all; the state must be thrown away.
+    pub(crate) fn add(&mut self, write: &MembersWrite<M>) -> Result<(), StateClash> {
+        if !matches!(self.fit(write), DeltaFit::Next) {
+            return Err(StateClash);
         }
         for (place, member) in (1..).zip(&write.added) {
             self.put(member.clone(), vec![(write.actor, write.first.saturating_add(place))]);
         }
         let latest = self.heads.get(&write.actor).map_or(write.at, |head| head.latest.max(write.at));
-        self.heads.insert(write.actor, Head { dots: write.last().ok_or(Clash)?, latest });
+        self.heads.insert(write.actor, ActorHead { dots: write.last().ok_or(StateClash)?, latest });
         Ok(())
     }
 
     /// Joins.
     ///
     /// # Errors
-    /// [`Clash`] when one dot was spent on two members (E3); nothing has changed.
-    pub(crate) fn join(&mut self, other: &Self) -> Result<(), Clash> {
+    /// [`StateClash`] when one dot was spent on two members (E3); nothing has changed.
+    pub(crate) fn join(&mut self, other: &Self) -> Result<(), StateClash> {
         if self.heads.is_empty() {
             self.clone_from(other);
             return Ok(());
@@ -194,7 +194,7 @@ impl<M: Member> Dots<M> {
         }
         for (actor, theirs) in &other.heads {
             let head = self.heads.entry(*actor).or_insert(*theirs);
-            *head = Head { dots: head.dots.max(theirs.dots), latest: head.latest.max(theirs.latest) };
+            *head = ActorHead { dots: head.dots.max(theirs.dots), latest: head.latest.max(theirs.latest) };
         }
         Ok(())
     }
@@ -214,10 +214,10 @@ impl<M: Member> Dots<M> {
     }
 
     /// What the crate's `validate_merge` checks, in linear instead of quadratic time (1,000 members took it 6 ms).
-    fn validate(&self, other: &Self) -> Result<(), Clash> {
+    fn validate(&self, other: &Self) -> Result<(), StateClash> {
         let ours: BTreeMap<(Actor, u64), &M> = self.spent().collect();
         let twice = |(dot, theirs): ((Actor, u64), &M)| ours.get(&dot).is_some_and(|ours| *ours != theirs);
-        if other.spent().any(twice) { Err(Clash) } else { Ok(()) }
+        if other.spent().any(twice) { Err(StateClash) } else { Ok(()) }
     }
 
     fn spent(&self) -> impl Iterator<Item = ((Actor, u64), &M)> {

@@ -4,22 +4,22 @@ use bytes::Bytes;
 use isochrone_ident::{Hlc, Kind, NodeId, WallMicros};
 
 use super::change::Actor;
-use super::counter::Counter;
-use super::delta::Clash;
-use super::dots::Dots;
-use super::map::Fields;
-use super::register::Sibling;
+use super::counter::CounterState;
+use super::delta::StateClash;
+use super::dots::DottedSet;
+use super::map::MapFields;
+use super::register::RegisterSibling;
 
 /// What a life holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Content {
-    Counter(Counter),
-    Set(Dots<Bytes>),
-    Map(Fields),
-    Register(Dots<Sibling>),
+pub(crate) enum LifeContent {
+    Counter(CounterState),
+    Set(DottedSet<Bytes>),
+    Map(MapFields),
+    Register(DottedSet<RegisterSibling>),
 }
 
-impl Content {
+impl LifeContent {
     pub(crate) const fn kind(&self) -> Kind {
         match self {
             Self::Counter(_) => Kind::Counter,
@@ -29,14 +29,14 @@ impl Content {
         }
     }
 
-    pub(crate) const fn counter(&self) -> Option<&Counter> {
+    pub(crate) const fn counter(&self) -> Option<&CounterState> {
         match self {
             Self::Counter(counter) => Some(counter),
             _ => None,
         }
     }
 
-    pub(crate) const fn fields(&self) -> Option<&Fields> {
+    pub(crate) const fn fields(&self) -> Option<&MapFields> {
         match self {
             Self::Map(fields) => Some(fields),
             _ => None,
@@ -46,21 +46,21 @@ impl Content {
 
 /// One life of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Life {
+pub(crate) struct KeyLife {
     /// The longest deadline of its writes; `None`, which beats all, persists.
     pub(crate) expires_at: Option<WallMicros>,
-    pub(crate) content: Content,
+    pub(crate) content: LifeContent,
 }
 
-impl Life {
+impl KeyLife {
     /// A life of which no write is known yet. `None` for a kind that has none.
     pub(crate) fn new(kind: Kind, expires_at: Option<WallMicros>) -> Option<Self> {
         let content = match kind {
             Kind::Value => return None,
-            Kind::Counter => Content::Counter(Counter::default()),
-            Kind::Set => Content::Set(Dots::default()),
-            Kind::Map => Content::Map(Fields::default()),
-            Kind::Register => Content::Register(Dots::default()),
+            Kind::Counter => LifeContent::Counter(CounterState::default()),
+            Kind::Set => LifeContent::Set(DottedSet::default()),
+            Kind::Map => LifeContent::Map(MapFields::default()),
+            Kind::Register => LifeContent::Register(DottedSet::default()),
         };
         Some(Self { expires_at, content })
     }
@@ -81,24 +81,24 @@ impl Life {
         self.expires_at = self.expires_at.zip(deadline).map(|(ours, theirs)| ours.max(theirs));
     }
 
-    pub(crate) fn join(&mut self, other: &Self) -> Result<(), Clash> {
+    pub(crate) fn join(&mut self, other: &Self) -> Result<(), StateClash> {
         self.extend(other.expires_at);
         match (&mut self.content, &other.content) {
-            (Content::Counter(ours), Content::Counter(theirs)) => ours.join(theirs).map(|_| ()),
-            (Content::Set(ours), Content::Set(theirs)) => ours.join(theirs),
-            (Content::Map(ours), Content::Map(theirs)) => ours.join(theirs),
-            (Content::Register(ours), Content::Register(theirs)) => ours.join(theirs),
-            _ => Err(Clash),
+            (LifeContent::Counter(ours), LifeContent::Counter(theirs)) => ours.join(theirs).map(|_| ()),
+            (LifeContent::Set(ours), LifeContent::Set(theirs)) => ours.join(theirs),
+            (LifeContent::Map(ours), LifeContent::Map(theirs)) => ours.join(theirs),
+            (LifeContent::Register(ours), LifeContent::Register(theirs)) => ours.join(theirs),
+            _ => Err(StateClash),
         }
     }
 
     /// Each actor that has written in it, with its latest write.
     pub(crate) fn latest(&self) -> Vec<(Actor, Hlc)> {
         match &self.content {
-            Content::Counter(counter) => counter.latest().collect(),
-            Content::Set(set) => set.latest().collect(),
-            Content::Map(fields) => fields.elements.latest().collect(),
-            Content::Register(values) => values.latest().collect(),
+            LifeContent::Counter(counter) => counter.latest().collect(),
+            LifeContent::Set(set) => set.latest().collect(),
+            LifeContent::Map(fields) => fields.elements.latest().collect(),
+            LifeContent::Register(values) => values.latest().collect(),
         }
     }
 
@@ -120,10 +120,12 @@ impl Life {
     pub(crate) fn bytes(&self) -> usize {
         const ACTOR_BYTES: usize = 40;
         let members = match &self.content {
-            Content::Counter(_) => 0,
-            Content::Set(set) => set.bytes(),
-            Content::Map(fields) => fields.elements.bytes() + fields.counters.keys().map(|name| name.len() + ACTOR_BYTES).sum::<usize>(),
-            Content::Register(values) => values.bytes(),
+            LifeContent::Counter(_) => 0,
+            LifeContent::Set(set) => set.bytes(),
+            LifeContent::Map(fields) => {
+                fields.elements.bytes() + fields.counters.keys().map(|name| name.len() + ACTOR_BYTES).sum::<usize>()
+            }
+            LifeContent::Register(values) => values.bytes(),
         };
         members + ACTOR_BYTES * (1 + self.latest().len())
     }

@@ -11,20 +11,20 @@ use bytes::Bytes;
 use isochrone_ident::Version;
 use serde::{Deserialize, Serialize};
 
-use super::counter::{Bases, Counter};
-use super::delta::{Clash, FieldPart};
-use super::dots::{DOT_BYTES, Dots, Member, VERSION_BYTES};
+use super::counter::{CounterState, RemovalBases};
+use super::delta::{FieldPart, StateClash};
+use super::dots::{DOT_BYTES, DottedMember, DottedSet, VERSION_BYTES};
 
 /// A member of the set under a map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) enum Element {
+pub(crate) enum MapElement {
     /// The mark of a counter.
     Counter(Bytes),
     /// A value.
     Value { name: Bytes, version: Version, value: Bytes },
 }
 
-impl Element {
+impl MapElement {
     pub(crate) const fn name(&self) -> &Bytes {
         match self {
             Self::Counter(name) | Self::Value { name, .. } => name,
@@ -32,7 +32,7 @@ impl Element {
     }
 }
 
-impl Member for Element {
+impl DottedMember for MapElement {
     fn bytes(&self) -> usize {
         match self {
             Self::Counter(name) => DOT_BYTES + name.len(),
@@ -43,14 +43,14 @@ impl Member for Element {
 
 /// A counter in a map, shown while its mark is in the set. It outlives its removal, else what its actors have counted would count again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Field {
-    pub(crate) counter: Counter,
+pub(crate) struct CounterField {
+    pub(crate) counter: CounterState,
     /// What removals have seen of it.
-    pub(crate) bases: Bases,
+    pub(crate) bases: RemovalBases,
 }
 
-impl Field {
-    pub(crate) fn cover(&mut self, bases: &Bases) {
+impl CounterField {
+    pub(crate) fn cover(&mut self, bases: &RemovalBases) {
         for (actor, theirs) in bases {
             let ours = self.bases.entry(*actor).or_default();
             if theirs.revision > ours.revision {
@@ -62,13 +62,13 @@ impl Field {
 
 /// The fields of a map in one life.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Fields {
-    pub(crate) elements: Dots<Element>,
-    pub(crate) counters: BTreeMap<Bytes, Field>,
+pub(crate) struct MapFields {
+    pub(crate) elements: DottedSet<MapElement>,
+    pub(crate) counters: BTreeMap<Bytes, CounterField>,
 }
 
-impl Fields {
-    pub(crate) fn join(&mut self, other: &Self) -> Result<(), Clash> {
+impl MapFields {
+    pub(crate) fn join(&mut self, other: &Self) -> Result<(), StateClash> {
         self.elements.join(&other.elements)?;
         for (name, theirs) in &other.counters {
             let ours = self.counters.entry(name.clone()).or_default();
@@ -78,7 +78,7 @@ impl Fields {
         Ok(())
     }
 
-    pub(crate) fn take(&mut self, change: &FieldPart) -> Result<(), Clash> {
+    pub(crate) fn take(&mut self, change: &FieldPart) -> Result<(), StateClash> {
         let field = self.counters.entry(change.name.clone()).or_default();
         if let Some((actor, part)) = &change.part {
             field.counter.put(*actor, part)?;

@@ -49,11 +49,11 @@ pub use delta::{Applied, Delta};
 pub use register::{RegisterContext, RegisterValue};
 pub use view::{FieldView, View};
 
-use counter::Counter;
-use delta::{Body, Clash, FieldPart, Fit, LifePart, Removed, Write};
-use dots::{Dots, Member};
-use lives::{Content, Life};
-use map::Element;
+use counter::CounterState;
+use delta::{DeltaBody, DeltaFit, FieldPart, LifePart, MembersWrite, RemovedDots, StateClash};
+use dots::{DottedMember, DottedSet};
+use lives::{KeyLife, LifeContent};
+use map::MapElement;
 
 /// Lives that are kept whether they have expired or not.
 const LIVES_KEPT: usize = 8;
@@ -64,7 +64,7 @@ pub struct Typed {
     kind: Kind,
     /// Nobody writes into lives that began then or before; only grows.
     floor: Hlc,
-    lives: BTreeMap<Version, Life>,
+    lives: BTreeMap<Version, KeyLife>,
 }
 
 impl Typed {
@@ -93,7 +93,7 @@ impl Typed {
                 None => theirs.clone(),
                 Some(ours) => {
                     let mut life = ours.clone();
-                    life.join(theirs).map_err(|Clash| Conflict(*id))?;
+                    life.join(theirs).map_err(|StateClash| Conflict(*id))?;
                     if life == *ours {
                         continue;
                     }
@@ -152,10 +152,10 @@ impl Typed {
             return Err(held.conflict());
         }
         match &delta.0 {
-            Body::Counter(parts) => held.apply_parts(parts),
-            Body::Set(write) => held.apply_write(write, &[], set_of),
-            Body::Map(write, counters) => held.apply_write(write, counters, elements_of),
-            Body::Register(write) => held.apply_write(write, &[], values_of),
+            DeltaBody::Counter(parts) => held.apply_parts(parts),
+            DeltaBody::Set(write) => held.apply_write(write, &[], set_of),
+            DeltaBody::Map(write, counters) => held.apply_write(write, counters, elements_of),
+            DeltaBody::Register(write) => held.apply_write(write, &[], values_of),
         }
     }
 
@@ -164,26 +164,26 @@ impl Typed {
         let mut changed = false;
         for LifePart { life: id, expires_at, actor, part } in parts {
             let life = next.life(*id, *expires_at).ok_or(Conflict(*id))?;
-            let Content::Counter(counter) = &mut life.content else { return Err(Conflict(*id)) };
-            changed |= counter.put(*actor, part).map_err(|Clash| Conflict(*id))?;
+            let LifeContent::Counter(counter) = &mut life.content else { return Err(Conflict(*id)) };
+            changed |= counter.put(*actor, part).map_err(|StateClash| Conflict(*id))?;
         }
         next.drop_dead_lives();
         Ok(if changed || next != *self { Applied::Changed(next) } else { Applied::Covered })
     }
 
-    fn apply_write<M: Member>(
+    fn apply_write<M: DottedMember>(
         &self,
-        write: &Write<M>,
+        write: &MembersWrite<M>,
         counters: &[FieldPart],
-        dots_of: fn(&mut Content) -> Option<&mut Dots<M>>,
+        dots_of: fn(&mut LifeContent) -> Option<&mut DottedSet<M>>,
     ) -> Result<Applied, Conflict> {
         let conflict = || Conflict(write.life);
         let mut next = self.clone();
         let life = next.life(write.life, write.expires_at).ok_or_else(conflict)?;
         match dots_of(&mut life.content).ok_or_else(conflict)?.fit(write) {
-            Fit::Covered => return Ok(Applied::Covered),
-            Fit::Gap => return Ok(Applied::Gap),
-            Fit::Next => {}
+            DeltaFit::Covered => return Ok(Applied::Covered),
+            DeltaFit::Gap => return Ok(Applied::Gap),
+            DeltaFit::Next => {}
         }
         for removed in &write.removed {
             if !next.remove(removed, dots_of) {
@@ -191,19 +191,19 @@ impl Typed {
             }
         }
         for change in counters {
-            if !next.take_counter(change).map_err(|Clash| conflict())? {
+            if !next.take_counter(change).map_err(|StateClash| conflict())? {
                 return Ok(Applied::Gap);
             }
         }
         let life = next.lives.get_mut(&write.life).ok_or_else(conflict)?;
-        dots_of(&mut life.content).ok_or_else(conflict)?.add(write).map_err(|Clash| conflict())?;
+        dots_of(&mut life.content).ok_or_else(conflict)?.add(write).map_err(|StateClash| conflict())?;
         next.drop_dead_lives();
         Ok(Applied::Changed(next))
     }
 
     /// A removal of dots that are not known here is a gap, and not put off as the crate can do it: what was put off would be a part of the state that
     /// nobody sees, and of the bytes that replicas compare, until a write arrives that may have been pruned elsewhere.
-    fn remove<M: Member>(&mut self, removed: &Removed<M>, dots_of: fn(&mut Content) -> Option<&mut Dots<M>>) -> bool {
+    fn remove<M: DottedMember>(&mut self, removed: &RemovedDots<M>, dots_of: fn(&mut LifeContent) -> Option<&mut DottedSet<M>>) -> bool {
         let Some(life) = self.lives.get_mut(&removed.life) else { return removed.life.hlc <= self.floor };
         match dots_of(&mut life.content) {
             Some(dots) if dots.covers(&removed.dots) => {
@@ -214,16 +214,16 @@ impl Typed {
         }
     }
 
-    fn take_counter(&mut self, change: &FieldPart) -> Result<bool, Clash> {
+    fn take_counter(&mut self, change: &FieldPart) -> Result<bool, StateClash> {
         match self.lives.get_mut(&change.life).map(|life| &mut life.content) {
-            Some(Content::Map(fields)) => fields.take(change).map(|()| true),
-            Some(_) => Err(Clash),
+            Some(LifeContent::Map(fields)) => fields.take(change).map(|()| true),
+            Some(_) => Err(StateClash),
             None => Ok(change.life.hlc <= self.floor),
         }
     }
 
     /// The life that began with that write, at least until `deadline`; begun now if it is not known.
-    fn life(&mut self, id: Version, deadline: Option<WallMicros>) -> Option<&mut Life> {
+    fn life(&mut self, id: Version, deadline: Option<WallMicros>) -> Option<&mut KeyLife> {
         use std::collections::btree_map::Entry;
         match self.lives.entry(id) {
             Entry::Occupied(held) => {
@@ -231,7 +231,7 @@ impl Typed {
                 life.extend(deadline);
                 Some(life)
             }
-            Entry::Vacant(free) => Some(free.insert(Life::new(self.kind, deadline)?)),
+            Entry::Vacant(free) => Some(free.insert(KeyLife::new(self.kind, deadline)?)),
         }
     }
 
@@ -255,11 +255,11 @@ impl Typed {
     pub fn part_of(&self, node: NodeId) -> Option<Delta> {
         let mut parts = Vec::new();
         for (id, life) in &self.lives {
-            let Content::Counter(counter) = &life.content else { return None };
+            let LifeContent::Counter(counter) = &life.content else { return None };
             let own = counter.parts().filter(|(actor, _)| actor.node == node);
             parts.extend(own.map(|(actor, part)| LifePart { life: *id, expires_at: life.expires_at, actor, part }));
         }
-        (!parts.is_empty()).then_some(Delta(Body::Counter(parts)))
+        (!parts.is_empty()).then_some(Delta(DeltaBody::Counter(parts)))
     }
 
     /// When the last of it expires, the skew bound not included; `None` if never.
@@ -294,12 +294,12 @@ impl Typed {
     fn tidy_counters(&mut self, upkeep: &Upkeep) -> bool {
         let parts: Vec<_> = {
             let counters = || self.lives.iter().filter_map(|(id, life)| Some((*id, life.content.counter()?)));
-            let lives: Vec<&Counter> = counters().map(|(_, counter)| counter).collect();
+            let lives: Vec<&CounterState> = counters().map(|(_, counter)| counter).collect();
             counters().filter_map(|(id, counter)| Some((id, counter.tidied(upkeep, &lives, true)?))).collect()
         };
         let mut changed = false;
         for (id, part) in parts {
-            if let Some(Content::Counter(counter)) = self.lives.get_mut(&id).map(|life| &mut life.content) {
+            if let Some(LifeContent::Counter(counter)) = self.lives.get_mut(&id).map(|life| &mut life.content) {
                 changed |= counter.put(upkeep.actor, &part).unwrap_or(false);
             }
         }
@@ -311,14 +311,14 @@ impl Typed {
         let mut parts = Vec::new();
         for (id, map) in fields() {
             for (name, field) in &map.counters {
-                let lives: Vec<&Counter> = fields().filter_map(|(_, map)| Some(&map.counters.get(name)?.counter)).collect();
+                let lives: Vec<&CounterState> = fields().filter_map(|(_, map)| Some(&map.counters.get(name)?.counter)).collect();
                 let part = field.counter.tidied(upkeep, &lives, false);
                 parts.extend(part.map(|part| (id, name.clone(), part)));
             }
         }
         let mut changed = false;
         for (id, name, part) in parts {
-            if let Some(Content::Map(map)) = self.lives.get_mut(&id).map(|life| &mut life.content) {
+            if let Some(LifeContent::Map(map)) = self.lives.get_mut(&id).map(|life| &mut life.content) {
                 changed |= map.counters.get_mut(&name).is_some_and(|field| field.counter.put(upkeep.actor, &part).unwrap_or(false));
             }
         }
@@ -328,27 +328,27 @@ impl Typed {
     /// About how many bytes it takes up, encoded.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.lives.values().map(Life::bytes).sum()
+        self.lives.values().map(KeyLife::bytes).sum()
     }
 }
 
-fn set_of(content: &mut Content) -> Option<&mut Dots<bytes::Bytes>> {
+fn set_of(content: &mut LifeContent) -> Option<&mut DottedSet<bytes::Bytes>> {
     match content {
-        Content::Set(set) => Some(set),
+        LifeContent::Set(set) => Some(set),
         _ => None,
     }
 }
 
-fn elements_of(content: &mut Content) -> Option<&mut Dots<Element>> {
+fn elements_of(content: &mut LifeContent) -> Option<&mut DottedSet<MapElement>> {
     match content {
-        Content::Map(fields) => Some(&mut fields.elements),
+        LifeContent::Map(fields) => Some(&mut fields.elements),
         _ => None,
     }
 }
 
-fn values_of(content: &mut Content) -> Option<&mut Dots<register::Sibling>> {
+fn values_of(content: &mut LifeContent) -> Option<&mut DottedSet<register::RegisterSibling>> {
     match content {
-        Content::Register(values) => Some(values),
+        LifeContent::Register(values) => Some(values),
         _ => None,
     }
 }

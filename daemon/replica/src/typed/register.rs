@@ -9,17 +9,17 @@ use isochrone_ident::Version;
 use serde::{Deserialize, Serialize};
 
 use super::change::Actor;
-use super::dots::{Member, VERSION_BYTES};
+use super::dots::{DottedMember, VERSION_BYTES};
 
 /// One value of a register, made unique by the version of its write.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct Sibling {
+pub(crate) struct RegisterSibling {
     pub(crate) version: Version,
     pub(crate) content_type: Option<Arc<str>>,
     pub(crate) value: Bytes,
 }
 
-impl Member for Sibling {
+impl DottedMember for RegisterSibling {
     fn bytes(&self) -> usize {
         VERSION_BYTES + self.value.len()
     }
@@ -41,8 +41,8 @@ pub struct RegisterValue {
     pub value: Bytes,
 }
 
-impl From<&Sibling> for RegisterValue {
-    fn from(sibling: &Sibling) -> Self {
+impl From<&RegisterSibling> for RegisterValue {
+    fn from(sibling: &RegisterSibling) -> Self {
         Self { version: sibling.version, content_type: sibling.content_type.clone(), value: sibling.value.clone() }
     }
 }

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use isochrone_ident::{Hlc, Kind, NodeId, Version, WallMicros};
 
 use super::Typed;
-use super::counter::{Bases, Counter, saturated, sum};
-use super::dots::Dots;
-use super::lives::{Content, Life};
-use super::map::{Element, Field, Fields};
-use super::register::{RegisterContext, RegisterValue, Sibling};
+use super::counter::{CounterState, RemovalBases, saturated, sum};
+use super::dots::DottedSet;
+use super::lives::{KeyLife, LifeContent};
+use super::map::{CounterField, MapElement, MapFields};
+use super::register::{RegisterContext, RegisterSibling, RegisterValue};
 
 /// A typed key as a client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum FieldView {
     Counter(i64),
 }
 
-static NO_BASES: Bases = Bases::new();
+static NO_BASES: RemovalBases = RemovalBases::new();
 
 impl Typed {
     /// What a reader sees, by the reader's wall time. `None`: nothing was written, or all of it has expired, which it does everywhere at its deadline
@@ -68,7 +68,7 @@ impl Typed {
     /// The latest write of each daemon that is in this state (for sessions, E9).
     pub fn seen(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
         let mut seen: BTreeMap<NodeId, Hlc> = BTreeMap::new();
-        for (actor, latest) in self.lives.values().flat_map(Life::latest) {
+        for (actor, latest) in self.lives.values().flat_map(KeyLife::latest) {
             let mark = seen.entry(actor.node).or_default();
             *mark = latest.max(*mark);
         }
@@ -76,44 +76,44 @@ impl Typed {
     }
 
     /// The lives that a reader sees, oldest first.
-    pub(super) fn open(&self, now: WallMicros, skew_ms: u64) -> impl DoubleEndedIterator<Item = (&Version, &Life)> {
+    pub(super) fn open(&self, now: WallMicros, skew_ms: u64) -> impl DoubleEndedIterator<Item = (&Version, &KeyLife)> {
         self.lives.iter().filter(move |(_, life)| life.is_open(now, skew_ms))
     }
 }
 
 /// The lives that somebody sees.
-pub(super) type Open<'a> = [(&'a Version, &'a Life)];
+pub(super) type OpenLives<'a> = [(&'a Version, &'a KeyLife)];
 
-pub(super) fn counters<'a>(open: &Open<'a>) -> Vec<(&'a Counter, &'static Bases)> {
-    let of_life = |(_, life): &(&'a Version, &'a Life)| match &life.content {
-        Content::Counter(counter) => Some((counter, &NO_BASES)),
+pub(super) fn counters<'a>(open: &OpenLives<'a>) -> Vec<(&'a CounterState, &'static RemovalBases)> {
+    let of_life = |(_, life): &(&'a Version, &'a KeyLife)| match &life.content {
+        LifeContent::Counter(counter) => Some((counter, &NO_BASES)),
         _ => None,
     };
     open.iter().filter_map(of_life).collect()
 }
 
-pub(super) fn sets<'a>(open: &Open<'a>) -> impl Iterator<Item = (Version, &'a Dots<Bytes>)> + Clone {
+pub(super) fn sets<'a>(open: &OpenLives<'a>) -> impl Iterator<Item = (Version, &'a DottedSet<Bytes>)> + Clone {
     open.iter().filter_map(|(id, life)| match &life.content {
-        Content::Set(set) => Some((**id, set)),
+        LifeContent::Set(set) => Some((**id, set)),
         _ => None,
     })
 }
 
-pub(super) fn maps<'a>(open: &Open<'a>) -> impl Iterator<Item = (Version, &'a Fields)> + Clone {
+pub(super) fn maps<'a>(open: &OpenLives<'a>) -> impl Iterator<Item = (Version, &'a MapFields)> + Clone {
     open.iter().filter_map(|(id, life)| match &life.content {
-        Content::Map(fields) => Some((**id, fields)),
+        LifeContent::Map(fields) => Some((**id, fields)),
         _ => None,
     })
 }
 
-pub(super) fn registers<'a>(open: &Open<'a>) -> impl Iterator<Item = (Version, &'a Dots<Sibling>)> + Clone {
+pub(super) fn registers<'a>(open: &OpenLives<'a>) -> impl Iterator<Item = (Version, &'a DottedSet<RegisterSibling>)> + Clone {
     open.iter().filter_map(|(id, life)| match &life.content {
-        Content::Register(values) => Some((**id, values)),
+        LifeContent::Register(values) => Some((**id, values)),
         _ => None,
     })
 }
 
-pub(super) fn members<'a>(open: &Open<'a>) -> Vec<&'a Bytes> {
+pub(super) fn members<'a>(open: &OpenLives<'a>) -> Vec<&'a Bytes> {
     let mut members: Vec<_> = sets(open).flat_map(|(_, set)| set.members()).collect();
     if open.len() > 1 {
         members.sort();
@@ -123,24 +123,24 @@ pub(super) fn members<'a>(open: &Open<'a>) -> Vec<&'a Bytes> {
 }
 
 /// The lives of one counter of a map.
-pub(super) fn field_counters<'a>(open: &Open<'a>, name: &Bytes) -> Vec<(&'a Counter, &'a Bases)> {
-    let of_field = |field: &'a Field| (&field.counter, &field.bases);
+pub(super) fn field_counters<'a>(open: &OpenLives<'a>, name: &Bytes) -> Vec<(&'a CounterState, &'a RemovalBases)> {
+    let of_field = |field: &'a CounterField| (&field.counter, &field.bases);
     maps(open).filter_map(|(_, fields)| fields.counters.get(name).map(of_field)).collect()
 }
 
-fn fields(open: &Open<'_>) -> BTreeMap<Bytes, FieldView> {
+fn fields(open: &OpenLives<'_>) -> BTreeMap<Bytes, FieldView> {
     let mut elements: Vec<_> = maps(open).flat_map(|(_, fields)| fields.elements.members()).collect();
     // Of a name the last one stays: counters come before values, and values in the order of their versions.
     elements.sort_by_key(|element| (element.name(), *element));
-    let shown = |element: &Element| match element {
-        Element::Counter(name) => (name.clone(), FieldView::Counter(saturated(sum(&field_counters(open, name))))),
-        Element::Value { name, value, .. } => (name.clone(), FieldView::Value(value.clone())),
+    let shown = |element: &MapElement| match element {
+        MapElement::Counter(name) => (name.clone(), FieldView::Counter(saturated(sum(&field_counters(open, name))))),
+        MapElement::Value { name, value, .. } => (name.clone(), FieldView::Value(value.clone())),
     };
     elements.chunk_by(|one, other| one.name() == other.name()).filter_map(|of_name| of_name.last().copied()).map(shown).collect()
 }
 
-fn register(open: &Open<'_>) -> View {
-    let siblings: BTreeSet<&Sibling> = registers(open).flat_map(|(_, values)| values.members()).collect();
+fn register(open: &OpenLives<'_>) -> View {
+    let siblings: BTreeSet<&RegisterSibling> = registers(open).flat_map(|(_, values)| values.members()).collect();
     let context = RegisterContext(registers(open).map(|(life, values)| (life, values.clock())).collect());
     View::Register { values: siblings.into_iter().map(RegisterValue::from).collect(), context }
 }

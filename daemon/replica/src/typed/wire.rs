@@ -21,16 +21,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Typed;
 use super::change::{Actor, ClaimId};
-use super::counter::{Base, Bases, Claim, Counter, Part};
-use super::delta::Clash;
-use super::dots::{Dots, Head, Member, MemberDots};
-use super::lives::{Content, Life};
-use super::map::{Element, Field, Fields};
-use super::register::Sibling;
+use super::counter::{ActorPart, CounterState, RemovalBase, RemovalBases, RequestClaim};
+use super::delta::StateClash;
+use super::dots::{ActorHead, DottedMember, DottedSet, MemberDots};
+use super::lives::{KeyLife, LifeContent};
+use super::map::{CounterField, MapElement, MapFields};
+use super::register::RegisterSibling;
 use super::shared_map::SharedMap;
 
 #[derive(Serialize, Deserialize)]
-struct Whole {
+struct WholeState {
     kind: Kind,
     floor: u64,
     nodes: Vec<[u8; 16]>,
@@ -44,15 +44,15 @@ struct OneLife {
     node: u32,
     incarnation: u64,
     expires_at: Option<u64>,
-    content: Plain,
+    content: PlainContent,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Plain {
+enum PlainContent {
     Counter(Vec<PlainPart>),
     Set(PlainDots<Bytes>),
-    Map(PlainDots<Element>, Vec<PlainField>),
-    Register(PlainDots<Sibling>),
+    Map(PlainDots<MapElement>, Vec<PlainField>),
+    Register(PlainDots<RegisterSibling>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -112,16 +112,16 @@ struct PlainField {
 }
 
 /// The nodes and actors of a state, each once, in order.
-struct Places {
+struct ActorTable {
     nodes: Vec<NodeId>,
     actors: Vec<Actor>,
     /// The time that the others are told by.
     origin: Hlc,
 }
 
-impl Places {
+impl ActorTable {
     fn of(typed: &Typed) -> Self {
-        let actors: BTreeSet<Actor> = typed.lives.values().flat_map(Life::actors).collect();
+        let actors: BTreeSet<Actor> = typed.lives.values().flat_map(KeyLife::actors).collect();
         let nodes: BTreeSet<NodeId> = actors.iter().map(|actor| actor.node).chain(typed.lives.keys().map(|id| id.node)).collect();
         Self { nodes: nodes.into_iter().collect(), actors: actors.into_iter().collect(), origin: Hlc::ZERO }
     }
@@ -138,12 +138,12 @@ impl Places {
         hlc.0.wrapping_sub(self.origin.0).cast_signed()
     }
 
-    fn node_at(&self, at: u32) -> Result<NodeId, Clash> {
-        usize::try_from(at).ok().and_then(|at| self.nodes.get(at)).copied().ok_or(Clash)
+    fn node_at(&self, at: u32) -> Result<NodeId, StateClash> {
+        usize::try_from(at).ok().and_then(|at| self.nodes.get(at)).copied().ok_or(StateClash)
     }
 
-    fn actor_at(&self, at: u32) -> Result<Actor, Clash> {
-        usize::try_from(at).ok().and_then(|at| self.actors.get(at)).copied().ok_or(Clash)
+    fn actor_at(&self, at: u32) -> Result<Actor, StateClash> {
+        usize::try_from(at).ok().and_then(|at| self.actors.get(at)).copied().ok_or(StateClash)
     }
 
     fn after(&self, distance: i64) -> Hlc {
@@ -164,13 +164,13 @@ impl Serialize for Typed {
 
 impl<'de> Deserialize<'de> for Typed {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let whole = Whole::deserialize(deserializer)?;
-        build(whole).map_err(|Clash| serde::de::Error::custom("a typed state that no daemon can have made"))
+        let whole = WholeState::deserialize(deserializer)?;
+        build(whole).map_err(|StateClash| serde::de::Error::custom("a typed state that no daemon can have made"))
     }
 }
 
-fn flatten(typed: &Typed) -> Whole {
-    let mut places = Places::of(typed);
+fn flatten(typed: &Typed) -> WholeState {
+    let mut places = ActorTable::of(typed);
     let mut lives = Vec::with_capacity(typed.lives.len());
     for (id, life) in &typed.lives {
         places.origin = id.hlc;
@@ -180,24 +180,24 @@ fn flatten(typed: &Typed) -> Whole {
     }
     let nodes = places.nodes.iter().map(|node| node.0.to_be_bytes()).collect();
     let actors = places.actors.iter().map(|actor| (places.node(actor.node), actor.life)).collect();
-    Whole { kind: typed.kind, floor: typed.floor.0, nodes, actors, lives }
+    WholeState { kind: typed.kind, floor: typed.floor.0, nodes, actors, lives }
 }
 
-fn flat_content(content: &Content, places: &Places) -> Plain {
+fn flat_content(content: &LifeContent, places: &ActorTable) -> PlainContent {
     match content {
-        Content::Counter(counter) => Plain::Counter(flat_counter(counter, places)),
-        Content::Set(set) => Plain::Set(flat_dots(set, places)),
-        Content::Map(fields) => {
+        LifeContent::Counter(counter) => PlainContent::Counter(flat_counter(counter, places)),
+        LifeContent::Set(set) => PlainContent::Set(flat_dots(set, places)),
+        LifeContent::Map(fields) => {
             let counters = fields.counters.iter().map(|(name, field)| flat_field(name, field, places)).collect();
-            Plain::Map(flat_dots(&fields.elements, places), counters)
+            PlainContent::Map(flat_dots(&fields.elements, places), counters)
         }
-        Content::Register(values) => Plain::Register(flat_dots(values, places)),
+        LifeContent::Register(values) => PlainContent::Register(flat_dots(values, places)),
     }
 }
 
-fn flat_counter(counter: &Counter, places: &Places) -> Vec<PlainPart> {
-    let claim = |(id, claim): (ClaimId, Claim)| (id.0.to_be_bytes(), places.since(claim.at), claim.amount, claim.revision);
-    let part = |(actor, part): (Actor, Part)| PlainPart {
+fn flat_counter(counter: &CounterState, places: &ActorTable) -> Vec<PlainPart> {
+    let claim = |(id, claim): (ClaimId, RequestClaim)| (id.0.to_be_bytes(), places.since(claim.at), claim.amount, claim.revision);
+    let part = |(actor, part): (Actor, ActorPart)| PlainPart {
         actor: places.actor(&actor),
         revision: part.revision,
         latest: places.since(part.latest),
@@ -208,19 +208,19 @@ fn flat_counter(counter: &Counter, places: &Places) -> Vec<PlainPart> {
     counter.parts().map(part).collect()
 }
 
-fn flat_dots<M: Member>(dots: &Dots<M>, places: &Places) -> PlainDots<M> {
+fn flat_dots<M: DottedMember>(dots: &DottedSet<M>, places: &ActorTable) -> PlainDots<M> {
     let heads = dots.heads().iter().map(|(actor, head)| (places.actor(actor), head.dots, places.since(head.latest))).collect();
     PlainDots { heads, members: PlainMembers::Held(dots.dotted().clone(), places.actors.clone()) }
 }
 
-fn flat_field(name: &Bytes, field: &Field, places: &Places) -> PlainField {
+fn flat_field(name: &Bytes, field: &CounterField, places: &ActorTable) -> PlainField {
     let bases = field.bases.iter().map(|(actor, base)| (places.actor(actor), base.revision, base.p, base.n)).collect();
     PlainField { name: name.clone(), parts: flat_counter(&field.counter, places), bases }
 }
 
-fn build(whole: Whole) -> Result<Typed, Clash> {
+fn build(whole: WholeState) -> Result<Typed, StateClash> {
     let nodes: Vec<NodeId> = whole.nodes.into_iter().map(|bytes| NodeId(u128::from_be_bytes(bytes))).collect();
-    let mut places = Places { nodes, actors: Vec::new(), origin: Hlc::ZERO };
+    let mut places = ActorTable { nodes, actors: Vec::new(), origin: Hlc::ZERO };
     for (node, life) in whole.actors {
         let node = places.node_at(node)?;
         places.actors.push(Actor { node, life });
@@ -230,48 +230,48 @@ fn build(whole: Whole) -> Result<Typed, Clash> {
         places.origin = Hlc(life.hlc);
         let id = Version { hlc: places.origin, node: places.node_at(life.node)?, incarnation: Incarnation(life.incarnation) };
         let content = build_content(life.content, &places)?;
-        if content.kind() != whole.kind || lives.insert(id, Life { expires_at: life.expires_at.map(WallMicros), content }).is_some() {
-            return Err(Clash);
+        if content.kind() != whole.kind || lives.insert(id, KeyLife { expires_at: life.expires_at.map(WallMicros), content }).is_some() {
+            return Err(StateClash);
         }
     }
-    if whole.kind == Kind::Value { Err(Clash) } else { Ok(Typed { kind: whole.kind, floor: Hlc(whole.floor), lives }) }
+    if whole.kind == Kind::Value { Err(StateClash) } else { Ok(Typed { kind: whole.kind, floor: Hlc(whole.floor), lives }) }
 }
 
-fn build_content(plain: Plain, places: &Places) -> Result<Content, Clash> {
+fn build_content(plain: PlainContent, places: &ActorTable) -> Result<LifeContent, StateClash> {
     Ok(match plain {
-        Plain::Counter(parts) => Content::Counter(build_counter(parts, places)?),
-        Plain::Set(set) => Content::Set(build_dots(set, places)?),
-        Plain::Map(elements, plain) => {
+        PlainContent::Counter(parts) => LifeContent::Counter(build_counter(parts, places)?),
+        PlainContent::Set(set) => LifeContent::Set(build_dots(set, places)?),
+        PlainContent::Map(elements, plain) => {
             let mut counters = BTreeMap::new();
             for field in plain {
                 let (name, field) = build_field(field, places)?;
                 counters.insert(name, field);
             }
-            Content::Map(Fields { elements: build_dots(elements, places)?, counters })
+            LifeContent::Map(MapFields { elements: build_dots(elements, places)?, counters })
         }
-        Plain::Register(values) => Content::Register(build_dots(values, places)?),
+        PlainContent::Register(values) => LifeContent::Register(build_dots(values, places)?),
     })
 }
 
-fn build_counter(parts: Vec<PlainPart>, places: &Places) -> Result<Counter, Clash> {
-    let mut counter = Counter::default();
+fn build_counter(parts: Vec<PlainPart>, places: &ActorTable) -> Result<CounterState, StateClash> {
+    let mut counter = CounterState::default();
     for plain in parts {
         let claim = |(id, at, amount, revision): ([u8; 16], i64, i64, u64)| {
-            (ClaimId(u128::from_be_bytes(id)), Claim { at: places.after(at), amount, revision })
+            (ClaimId(u128::from_be_bytes(id)), RequestClaim { at: places.after(at), amount, revision })
         };
         let claims = plain.claims.into_iter().map(claim).collect();
-        let part = Part { revision: plain.revision, latest: places.after(plain.latest), p: plain.p, n: plain.n, claims };
+        let part = ActorPart { revision: plain.revision, latest: places.after(plain.latest), p: plain.p, n: plain.n, claims };
         counter.put(places.actor_at(plain.actor)?, &part)?;
     }
     Ok(counter)
 }
 
-fn build_dots<M: Member>(plain: PlainDots<M>, places: &Places) -> Result<Dots<M>, Clash> {
+fn build_dots<M: DottedMember>(plain: PlainDots<M>, places: &ActorTable) -> Result<DottedSet<M>, StateClash> {
     let mut heads = BTreeMap::new();
     for (actor, dots, latest) in plain.heads {
-        heads.insert(places.actor_at(actor)?, Head { dots, latest: places.after(latest) });
+        heads.insert(places.actor_at(actor)?, ActorHead { dots, latest: places.after(latest) });
     }
-    let PlainMembers::Read(read) = plain.members else { return Err(Clash) };
+    let PlainMembers::Read(read) = plain.members else { return Err(StateClash) };
     let mut members = Vec::with_capacity(read.len());
     for (member, of_member) in read {
         let mut dots = Vec::with_capacity(of_member.len());
@@ -280,13 +280,13 @@ fn build_dots<M: Member>(plain: PlainDots<M>, places: &Places) -> Result<Dots<M>
         }
         members.push((member, dots));
     }
-    Dots::new(heads, members)
+    DottedSet::new(heads, members)
 }
 
-fn build_field(plain: PlainField, places: &Places) -> Result<(Bytes, Field), Clash> {
-    let mut bases = Bases::new();
+fn build_field(plain: PlainField, places: &ActorTable) -> Result<(Bytes, CounterField), StateClash> {
+    let mut bases = RemovalBases::new();
     for (actor, revision, p, n) in plain.bases {
-        bases.insert(places.actor_at(actor)?, Base { revision, p, n });
+        bases.insert(places.actor_at(actor)?, RemovalBase { revision, p, n });
     }
-    Ok((plain.name, Field { counter: build_counter(plain.parts, places)?, bases }))
+    Ok((plain.name, CounterField { counter: build_counter(plain.parts, places)?, bases }))
 }

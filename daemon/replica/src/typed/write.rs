@@ -9,34 +9,34 @@ use isochrone_ident::{Version, WallMicros};
 
 use super::Typed;
 use super::change::{Actor, Change, ChangeRefused, ClaimId, Stamp, TypedLimits};
-use super::counter::{Bases, Counter, sum};
-use super::delta::{Body, FieldPart, LifePart, Removed, Write};
-use super::dots::{Dots, Member, clock_of};
-use super::lives::{Content, Life};
-use super::map::{Element, Fields};
-use super::register::{RegisterContext, Sibling};
-use super::view::{Open, counters, field_counters, maps, members, registers, sets};
+use super::counter::{CounterState, RemovalBases, sum};
+use super::delta::{DeltaBody, FieldPart, LifePart, MembersWrite, RemovedDots};
+use super::dots::{DottedMember, DottedSet, clock_of};
+use super::lives::{KeyLife, LifeContent};
+use super::map::{MapElement, MapFields};
+use super::register::{RegisterContext, RegisterSibling};
+use super::view::{OpenLives, counters, field_counters, maps, members, registers, sets};
 
 /// What a write finds: the lives that its stamp sees, and the one that it joins or begins.
-struct Writing<'a> {
-    open: Vec<(&'a Version, &'a Life)>,
+struct WriteContext<'a> {
+    open: Vec<(&'a Version, &'a KeyLife)>,
     held: &'a Typed,
     life: Version,
-    joined: Option<&'a Life>,
+    joined: Option<&'a KeyLife>,
     /// The longest deadline of the life with this write. Told with each delta, since a counter's stands for earlier ones that may be lost.
     expires_at: Option<WallMicros>,
     stamp: &'a Stamp,
     limits: &'a TypedLimits,
 }
 
-pub(super) fn prepare(held: &Typed, change: &Change, stamp: &Stamp, limits: &TypedLimits) -> Result<Body, ChangeRefused> {
+pub(super) fn prepare(held: &Typed, change: &Change, stamp: &Stamp, limits: &TypedLimits) -> Result<DeltaBody, ChangeRefused> {
     let open: Vec<_> = held.open(stamp.now, stamp.skew_ms).collect();
     // Into a life at or below the floor nobody writes: part of it may have been dropped here, and with it the dots given out in it (E3).
     let target = open.iter().rev().find(|(id, _)| id.hlc > held.floor).copied();
     let (life, joined) = target.map_or((stamp.version, None), |(id, life)| (*id, Some(life)));
-    let longest = |life: &Life| life.expires_at.zip(stamp.expires_at).map(|(held, new)| held.max(new));
+    let longest = |life: &KeyLife| life.expires_at.zip(stamp.expires_at).map(|(held, new)| held.max(new));
     let expires_at = joined.map_or(stamp.expires_at, longest);
-    let writing = Writing { open, held, life, joined, expires_at, stamp, limits };
+    let writing = WriteContext { open, held, life, joined, expires_at, stamp, limits };
     let body = match change {
         Change::Count { add, claim } => writing.count(*add, *claim),
         Change::UpdateSet { add, remove } => writing.update_set(add, remove),
@@ -48,27 +48,27 @@ pub(super) fn prepare(held: &Typed, change: &Change, stamp: &Stamp, limits: &Typ
 }
 
 /// What makes a key that is too large smaller is taken.
-fn refuse_large(held: &Typed, body: &Body, max: usize) -> Result<(), ChangeRefused> {
+fn refuse_large(held: &Typed, body: &DeltaBody, max: usize) -> Result<(), ChangeRefused> {
     let (added, removed) = body.weight();
     let is_too_much = added > removed && held.bytes() + added - removed > max;
     if is_too_much || added + removed > max { Err(ChangeRefused::TooLarge { max }) } else { Ok(()) }
 }
 
-impl<'a> Writing<'a> {
-    fn count(&self, add: i64, claim: Option<ClaimId>) -> Result<Body, ChangeRefused> {
+impl<'a> WriteContext<'a> {
+    fn count(&self, add: i64, claim: Option<ClaimId>) -> Result<DeltaBody, ChangeRefused> {
         let lives = counters(&self.open);
         refuse_counted(&lives, claim)?;
         refuse_overflow(&lives, add)?;
-        let empty = Counter::default();
+        let empty = CounterState::default();
         let counter = match self.joined.map(|life| &life.content) {
-            Some(Content::Counter(counter)) => counter,
+            Some(LifeContent::Counter(counter)) => counter,
             _ => &empty,
         };
         let part = counter.counting(add, claim, self.stamp, self.limits.claims)?;
-        Ok(Body::Counter(vec![LifePart { life: self.life, expires_at: self.expires_at, actor: self.stamp.actor, part }]))
+        Ok(DeltaBody::Counter(vec![LifePart { life: self.life, expires_at: self.expires_at, actor: self.stamp.actor, part }]))
     }
 
-    fn update_set(&self, add: &[Bytes], remove: &[Bytes]) -> Result<Body, ChangeRefused> {
+    fn update_set(&self, add: &[Bytes], remove: &[Bytes]) -> Result<DeltaBody, ChangeRefused> {
         let lives = || sets(&self.open);
         self.refuse_long(add)?;
         let added: BTreeSet<&Bytes> = add.iter().collect();
@@ -83,10 +83,10 @@ impl<'a> Writing<'a> {
         }
         let removed = gone.into_iter().flat_map(|member| seen(lives(), member)).collect();
         let first = match self.joined.map(|life| &life.content) {
-            Some(Content::Set(set)) => set.next(&self.stamp.actor),
+            Some(LifeContent::Set(set)) => set.next(&self.stamp.actor),
             _ => Some(1),
         };
-        Ok(Body::Set(self.write(first, removed, added.into_iter().cloned().collect())?))
+        Ok(DeltaBody::Set(self.write(first, removed, added.into_iter().cloned().collect())?))
     }
 
     fn update_map(
@@ -95,12 +95,12 @@ impl<'a> Writing<'a> {
         remove: &[Bytes],
         add: &[(Bytes, i64)],
         claim: Option<ClaimId>,
-    ) -> Result<Body, ChangeRefused> {
+    ) -> Result<DeltaBody, ChangeRefused> {
         let set: BTreeMap<&Bytes, &Bytes> = set.iter().map(|(name, value)| (name, value)).collect();
         let remove: BTreeSet<&Bytes> = remove.iter().collect();
         self.refuse_long(set.keys().copied().chain(add.iter().map(|(name, _)| name)))?;
         let sums = added_up(add, &set)?;
-        let shown = Shown::of(&self.open, |name| set.contains_key(name) || remove.contains(name) || sums.contains_key(name));
+        let shown = ShownFields::of(&self.open, |name| set.contains_key(name) || remove.contains(name) || sums.contains_key(name));
         shown.refuse_other_type(&set, &remove, &sums)?;
         self.refuse_fields(&shown, &set, &remove, &sums)?;
         let mut changes = self.uncounted(&remove);
@@ -109,10 +109,10 @@ impl<'a> Writing<'a> {
         }
         let removed = shown.removed(&set, &remove);
         let version = self.stamp.version;
-        let values = set.into_iter().map(|(name, value)| Element::Value { name: name.clone(), version, value: value.clone() });
-        let added = values.chain(sums.into_keys().map(|name| Element::Counter(name.clone()))).collect();
+        let values = set.into_iter().map(|(name, value)| MapElement::Value { name: name.clone(), version, value: value.clone() });
+        let added = values.chain(sums.into_keys().map(|name| MapElement::Counter(name.clone()))).collect();
         let first = self.joined_fields().map_or(Some(1), |fields| fields.elements.next(&self.stamp.actor));
-        Ok(Body::Map(self.write(first, removed, added)?, changes.into_values().collect()))
+        Ok(DeltaBody::Map(self.write(first, removed, added)?, changes.into_values().collect()))
     }
 
     fn put_register(
@@ -120,7 +120,7 @@ impl<'a> Writing<'a> {
         value: &Bytes,
         content_type: Option<&Arc<str>>,
         context: Option<&RegisterContext>,
-    ) -> Result<Body, ChangeRefused> {
+    ) -> Result<DeltaBody, ChangeRefused> {
         let nothing = RegisterContext::default();
         let context = context.unwrap_or(&nothing);
         self.refuse_unknown(context)?;
@@ -131,27 +131,32 @@ impl<'a> Writing<'a> {
             registers(&self.open)
                 .flat_map(|(life, values)| values.dotted().iter().map(move |(member, dots)| (life, member, clock_of(dots))))
         };
-        let replaced = |(life, member, dots): (Version, &Sibling, VClock<_>)| {
-            has_read(&life, &dots).then(|| Removed { life, member: member.clone(), dots })
+        let replaced = |(life, member, dots): (Version, &RegisterSibling, VClock<_>)| {
+            has_read(&life, &dots).then(|| RemovedDots { life, member: member.clone(), dots })
         };
         let removed: Vec<_> = siblings().filter_map(replaced).collect();
         let max = self.limits.register_values;
         if siblings().count() - removed.len() >= max {
             return Err(ChangeRefused::TooManyValues { max });
         }
-        let added = vec![Sibling { version: self.stamp.version, content_type: content_type.cloned(), value: value.clone() }];
+        let added = vec![RegisterSibling { version: self.stamp.version, content_type: content_type.cloned(), value: value.clone() }];
         let first = match self.joined.map(|life| &life.content) {
-            Some(Content::Register(values)) => values.next(&self.stamp.actor),
+            Some(LifeContent::Register(values)) => values.next(&self.stamp.actor),
             _ => Some(1),
         };
-        Ok(Body::Register(self.write(first, removed, added)?))
+        Ok(DeltaBody::Register(self.write(first, removed, added)?))
     }
 
-    fn write<M: Member>(&self, first: Option<u64>, mut removed: Vec<Removed<M>>, added: Vec<M>) -> Result<Write<M>, ChangeRefused> {
+    fn write<M: DottedMember>(
+        &self,
+        first: Option<u64>,
+        mut removed: Vec<RemovedDots<M>>,
+        added: Vec<M>,
+    ) -> Result<MembersWrite<M>, ChangeRefused> {
         removed.sort_by(|a, b| (a.life, &a.member).cmp(&(b.life, &b.member)));
         let first = first.ok_or(ChangeRefused::Exhausted)?;
         let (life, expires_at, actor, at) = (self.life, self.expires_at, self.stamp.actor, self.stamp.version.hlc);
-        let write = Write { life, expires_at, actor, first, at, removed, added };
+        let write = MembersWrite { life, expires_at, actor, first, at, removed, added };
         write.last().map(|_| write).ok_or(ChangeRefused::Exhausted)
     }
 
@@ -163,7 +168,7 @@ impl<'a> Writing<'a> {
 
     fn refuse_unknown(&self, context: &RegisterContext) -> Result<(), ChangeRefused> {
         let known = |(life, clock): (&Version, &VClock<_>)| match self.held.lives.get(life).map(|life| &life.content) {
-            Some(Content::Register(values)) => values.covers(clock),
+            Some(LifeContent::Register(values)) => values.covers(clock),
             _ => false,
         };
         if context.0.iter().all(known) { Ok(()) } else { Err(ChangeRefused::UnknownContext) }
@@ -171,7 +176,7 @@ impl<'a> Writing<'a> {
 
     fn refuse_fields(
         &self,
-        shown: &Shown<'_>,
+        shown: &ShownFields<'_>,
         set: &BTreeMap<&Bytes, &Bytes>,
         remove: &BTreeSet<&Bytes>,
         sums: &BTreeMap<&Bytes, i64>,
@@ -189,9 +194,9 @@ impl<'a> Writing<'a> {
         if is_new && kept > max.saturating_mul(4) { Err(ChangeRefused::TooManyFields { max }) } else { Ok(()) }
     }
 
-    fn joined_fields(&self) -> Option<&'a Fields> {
+    fn joined_fields(&self) -> Option<&'a MapFields> {
         match self.joined.map(|life| &life.content) {
-            Some(Content::Map(fields)) => Some(fields),
+            Some(LifeContent::Map(fields)) => Some(fields),
             _ => None,
         }
     }
@@ -199,10 +204,10 @@ impl<'a> Writing<'a> {
     /// What removing counters leaves in each life that shows them. Where one was removed already, whoever did that tells what it had seen: told here as well, it would reach
     /// replicas before the removal itself, which would show an empty counter meanwhile.
     fn uncounted(&self, remove: &BTreeSet<&Bytes>) -> BTreeMap<(Version, Bytes), FieldPart> {
-        let of_life = |(life, fields): (Version, &'a Fields)| {
+        let of_life = |(life, fields): (Version, &'a MapFields)| {
             let change = move |name: &&Bytes| {
                 let name = (*name).clone();
-                fields.elements.dots_of(&Element::Counter(name.clone()))?;
+                fields.elements.dots_of(&MapElement::Counter(name.clone()))?;
                 let bases = fields.counters.get(&name)?.counter.observed();
                 Some(((life, name.clone()), FieldPart { life, name, part: None, bases }))
             };
@@ -222,26 +227,26 @@ impl<'a> Writing<'a> {
         let lives = field_counters(&self.open, name);
         refuse_counted(&lives, claim)?;
         refuse_overflow(if starts_over { &[] } else { &lives }, amount)?;
-        let empty = Counter::default();
+        let empty = CounterState::default();
         let counter = self.joined_fields().and_then(|fields| fields.counters.get(name)).map_or(&empty, |field| &field.counter);
         let part = counter.counting(amount, claim, self.stamp, self.limits.claims)?;
-        let blank = || FieldPart { life: self.life, name: name.clone(), part: None, bases: Bases::new() };
+        let blank = || FieldPart { life: self.life, name: name.clone(), part: None, bases: RemovalBases::new() };
         changes.entry((self.life, name.clone())).or_insert_with(blank).part = Some((self.stamp.actor, part));
         Ok(())
     }
 }
 
 /// The dots of a member in every life that has it.
-fn seen<'a, M: Member + 'a>(lives: impl Iterator<Item = (Version, &'a Dots<M>)>, member: &M) -> Vec<Removed<M>> {
-    lives.filter_map(|(life, set)| Some(Removed { life, member: member.clone(), dots: set.dots_of(member)? })).collect()
+fn seen<'a, M: DottedMember + 'a>(lives: impl Iterator<Item = (Version, &'a DottedSet<M>)>, member: &M) -> Vec<RemovedDots<M>> {
+    lives.filter_map(|(life, set)| Some(RemovedDots { life, member: member.clone(), dots: set.dots_of(member)? })).collect()
 }
 
-fn refuse_counted(lives: &[(&Counter, &Bases)], claim: Option<ClaimId>) -> Result<(), ChangeRefused> {
+fn refuse_counted(lives: &[(&CounterState, &RemovalBases)], claim: Option<ClaimId>) -> Result<(), ChangeRefused> {
     let counted = claim.is_some_and(|id| lives.iter().any(|(counter, _)| counter.has_claim(&id)));
     if counted { Err(ChangeRefused::AlreadyCounted) } else { Ok(()) }
 }
 
-fn refuse_overflow(lives: &[(&Counter, &Bases)], add: i64) -> Result<(), ChangeRefused> {
+fn refuse_overflow(lives: &[(&CounterState, &RemovalBases)], add: i64) -> Result<(), ChangeRefused> {
     let before = sum(lives);
     let after = before + i128::from(add);
     let towards_range = after.unsigned_abs() < before.unsigned_abs();
@@ -262,30 +267,30 @@ fn added_up<'m>(add: &'m [(Bytes, i64)], set: &BTreeMap<&Bytes, &Bytes>) -> Resu
 }
 
 /// The fields that a writer sees.
-struct Shown<'a> {
+struct ShownFields<'a> {
     count: usize,
     /// Those that the write names, each with its elements.
     names: BTreeMap<&'a Bytes, Vec<ShownElement<'a>>>,
 }
 
 /// An element with its life and its dots.
-type ShownElement<'a> = (Version, &'a Element, VClock<Actor>);
+type ShownElement<'a> = (Version, &'a MapElement, VClock<Actor>);
 
-impl<'a> Shown<'a> {
-    fn of(open: &Open<'a>, is_named: impl Fn(&Bytes) -> bool) -> Self {
+impl<'a> ShownFields<'a> {
+    fn of(open: &OpenLives<'a>, is_named: impl Fn(&Bytes) -> bool) -> Self {
         let mut names: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (life, fields) in maps(open) {
             for (element, dots) in fields.elements.dotted().iter().filter(|(element, _)| is_named(element.name())) {
                 names.entry(element.name()).or_default().push((life, element, clock_of(dots)));
             }
         }
-        let mut all: Vec<_> = maps(open).flat_map(|(_, fields)| fields.elements.members().map(Element::name)).collect();
+        let mut all: Vec<_> = maps(open).flat_map(|(_, fields)| fields.elements.members().map(MapElement::name)).collect();
         all.sort();
         all.dedup();
         Self { count: all.len(), names }
     }
 
-    fn holds(&self, name: &Bytes, is: fn(&Element) -> bool) -> bool {
+    fn holds(&self, name: &Bytes, is: fn(&MapElement) -> bool) -> bool {
         self.names.get(name).is_some_and(|elements| elements.iter().any(|(_, element, _)| is(element)))
     }
 
@@ -296,20 +301,21 @@ impl<'a> Shown<'a> {
         remove: &BTreeSet<&Bytes>,
         sums: &BTreeMap<&Bytes, i64>,
     ) -> Result<(), ChangeRefused> {
-        let is_value = |name: &Bytes| self.holds(name, |element| matches!(element, Element::Value { .. }));
-        let is_counter = |name: &Bytes| !is_value(name) && self.holds(name, |element| matches!(element, Element::Counter(_)));
+        let is_value = |name: &Bytes| self.holds(name, |element| matches!(element, MapElement::Value { .. }));
+        let is_counter = |name: &Bytes| !is_value(name) && self.holds(name, |element| matches!(element, MapElement::Counter(_)));
         let kept = |name: &&&Bytes| !remove.contains(**name);
         let wrong = set.keys().filter(kept).find(|name| is_counter(name)).or_else(|| sums.keys().filter(kept).find(|name| is_value(name)));
         wrong.map_or(Ok(()), |name| Err(ChangeRefused::FieldType { field: (*name).clone() }))
     }
 
     /// What a write takes away: all of the fields that it removes, and the values that it sets anew.
-    fn removed(&self, set: &BTreeMap<&Bytes, &Bytes>, remove: &BTreeSet<&Bytes>) -> Vec<Removed<Element>> {
-        let goes =
-            |name: &Bytes, element: &Element| remove.contains(name) || (set.contains_key(name) && matches!(element, Element::Value { .. }));
+    fn removed(&self, set: &BTreeMap<&Bytes, &Bytes>, remove: &BTreeSet<&Bytes>) -> Vec<RemovedDots<MapElement>> {
+        let goes = |name: &Bytes, element: &MapElement| {
+            remove.contains(name) || (set.contains_key(name) && matches!(element, MapElement::Value { .. }))
+        };
         let all = self.names.iter().flat_map(|(name, elements)| elements.iter().map(move |element| (*name, element)));
         all.filter(|(name, (_, element, _))| goes(name, element))
-            .map(|(_, (life, element, dots))| Removed { life: *life, member: (*element).clone(), dots: dots.clone() })
+            .map(|(_, (life, element, dots))| RemovedDots { life: *life, member: (*element).clone(), dots: dots.clone() })
             .collect()
     }
 }

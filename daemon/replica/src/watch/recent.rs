@@ -64,7 +64,7 @@ pub struct NotedPage {
     pub through: Place,
 }
 
-struct Entry {
+struct RecentEntry {
     ns: Namespace,
     change: Noted,
     /// The latest time in this entry and all before it.
@@ -73,7 +73,7 @@ struct Entry {
 
 /// What has been dropped of a namespace.
 #[derive(Default)]
-struct Dropped {
+struct DroppedChanges {
     last: Place,
     latest: BTreeMap<NodeId, Hlc>,
 }
@@ -81,7 +81,7 @@ struct Dropped {
 /// The list. Bounded in entries and in bytes; the oldest go first.
 pub struct Recent {
     life: (NodeId, Incarnation),
-    entries: VecDeque<Entry>,
+    entries: VecDeque<RecentEntry>,
     /// Where the expiries are among them.
     expiries: VecDeque<Place>,
     head: Place,
@@ -92,7 +92,7 @@ pub struct Recent {
     began: Hlc,
     /// Where it began anew last: who was told up to there may have been so before that.
     anew: Option<Place>,
-    dropped: BTreeMap<Namespace, Dropped>,
+    dropped: BTreeMap<Namespace, DroppedChanges>,
 }
 
 impl Recent {
@@ -133,7 +133,7 @@ impl Recent {
         if change.is_expiry {
             self.expiries.push_back(self.head);
         }
-        self.entries.push_back(Entry { ns: ns.clone(), change, reached });
+        self.entries.push_back(RecentEntry { ns: ns.clone(), change, reached });
         while self.entries.len() > self.entries_max || self.bytes > self.bytes_max {
             self.drop_oldest();
         }
@@ -142,7 +142,7 @@ impl Recent {
 
     fn drop_oldest(&mut self) {
         let last = self.first();
-        let Some(Entry { ns, change, .. }) = self.entries.pop_front() else { return };
+        let Some(RecentEntry { ns, change, .. }) = self.entries.pop_front() else { return };
         self.bytes -= cost(&change);
         self.expiries.pop_front_if(|place| *place == last);
         let dropped = self.dropped.entry(ns).or_default();
@@ -223,7 +223,7 @@ impl Recent {
     fn expired_since(&self, ns: &Namespace, covered: Hlc) -> impl DoubleEndedIterator<Item = Noted> + use<> {
         let first = self.first().0;
         let index = |place: &Place| usize::try_from(place.0 - first).unwrap_or(usize::MAX);
-        let is_recent = |entry: &Entry| entry.change.at.wall().0.saturating_add(EXPIRY_MICROS) > covered.wall().0;
+        let is_recent = |entry: &RecentEntry| entry.change.at.wall().0.saturating_add(EXPIRY_MICROS) > covered.wall().0;
         let recent = self.expiries.iter().rev().map(index).take_while(|&index| self.entries.get(index).is_some_and(is_recent));
         let recent: Vec<usize> = recent.filter(|&index| self.entries[index].ns == *ns).collect();
         let mut open: BTreeSet<&Key> = recent.iter().map(|&index| &self.entries[index].change.key).collect();

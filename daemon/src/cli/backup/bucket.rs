@@ -6,14 +6,14 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting}
 use object_store::{ClientConfigKey, RetryConfig};
 
 use super::args::BucketArgs;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 
 /// How long one request is repeated.
 const RETRIED_FOR: Duration = Duration::from_secs(30);
 
 /// Sends nothing yet. Left to itself the library would turn to Amazon and to the cloud's metadata service: both have to be asked for.
-pub(super) fn client(mut builder: AmazonS3Builder, name: &str, args: &BucketArgs) -> Result<AmazonS3, Failure> {
-    let wrong = |detail: String| Failure::new(Exit::Usage, format!("cannot use the bucket {name:?}"), detail);
+pub(super) fn client(mut builder: AmazonS3Builder, name: &str, args: &BucketArgs) -> Result<AmazonS3, CommandFailure> {
+    let wrong = |detail: String| CommandFailure::new(ExitReason::Usage, format!("cannot use the bucket {name:?}"), detail);
     let set = |key| builder.get_config_value(&key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
         return Err(wrong("s3://BUCKET/PREFIX is wanted; the server is given by --s3-endpoint".to_owned()));

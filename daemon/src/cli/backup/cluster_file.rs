@@ -6,30 +6,38 @@ use isochrone_config::{ClusterSpec, Mode};
 use isochrone_ident::{ClusterName, Namespace};
 use toml::{Table, Value};
 
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 
 /// The token that a cluster is founded with.
 const FIRST_TOKEN: &str = "first";
 
-fn unreadable(error: impl std::fmt::Display) -> Failure {
-    Failure::failed("this version cannot read the cluster file", format!("{error}"))
+fn unreadable(error: impl std::fmt::Display) -> CommandFailure {
+    CommandFailure::failed("this version cannot read the cluster file", format!("{error}"))
 }
 
-pub(super) fn modes(text: &str) -> Result<BTreeMap<Namespace, Mode>, Failure> {
+pub(super) fn modes(text: &str) -> Result<BTreeMap<Namespace, Mode>, CommandFailure> {
     Ok(ClusterSpec::parse(text, "cluster file").map_err(unreadable)?.namespaces().map(|spec| (spec.name.clone(), spec.mode)).collect())
 }
 
 /// Those that `--namespace` names, or all.
-pub(super) fn chosen<T>(mut all: BTreeMap<Namespace, T>, names: &[Namespace], whose: &str) -> Result<BTreeMap<Namespace, T>, Failure> {
+pub(super) fn chosen<T>(
+    mut all: BTreeMap<Namespace, T>,
+    names: &[Namespace],
+    whose: &str,
+) -> Result<BTreeMap<Namespace, T>, CommandFailure> {
     if let Some(unknown) = names.iter().find(|name| !all.contains_key(*name)) {
         let known: Vec<_> = all.keys().map(Namespace::as_str).collect();
-        return Err(Failure::new(Exit::Absent, format!("{whose} has no namespace {unknown}"), format!("it has {}", known.join(", "))));
+        return Err(CommandFailure::new(
+            ExitReason::Absent,
+            format!("{whose} has no namespace {unknown}"),
+            format!("it has {}", known.join(", ")),
+        ));
     }
     all.retain(|name, _| names.is_empty() || names.contains(name));
     Ok(all)
 }
 
-fn table(text: &str) -> Result<Table, Failure> {
+fn table(text: &str) -> Result<Table, CommandFailure> {
     isochrone_text::plain_syntax(text).parse().map_err(unreadable)
 }
 
@@ -42,7 +50,7 @@ fn name(row: &Value) -> &str {
 }
 
 /// Whether nobody has declared anything in it.
-pub(super) fn is_untouched(text: &str) -> Result<bool, Failure> {
+pub(super) fn is_untouched(text: &str) -> Result<bool, CommandFailure> {
     let file = table(text)?;
     Ok(rows(&file, "namespace").is_empty()
         && rows(&file, "origin").is_empty()
@@ -50,7 +58,7 @@ pub(super) fn is_untouched(text: &str) -> Result<bool, Failure> {
 }
 
 /// The backup's file for a new cluster. That one's first token stays, since the restore itself may be using it.
-pub(super) fn taken_over(saved: &str, in_force: &str, cluster: &ClusterName) -> Result<String, Failure> {
+pub(super) fn taken_over(saved: &str, in_force: &str, cluster: &ClusterName) -> Result<String, CommandFailure> {
     let (mut file, mut tokens) = (table(saved)?, rows(&table(in_force)?, "token").to_vec());
     if let Some(name) = file.get_mut("cluster") {
         *name = cluster.as_str().into();
@@ -65,7 +73,7 @@ pub(super) fn taken_over(saved: &str, in_force: &str, cluster: &ClusterName) -> 
 }
 
 /// The file in force, with these namespaces as the backup declares them.
-pub(super) fn with_namespaces(in_force: &str, saved: &str, names: &[&str]) -> Result<String, Failure> {
+pub(super) fn with_namespaces(in_force: &str, saved: &str, names: &[&str]) -> Result<String, CommandFailure> {
     let declared = rows(&table(saved)?, "namespace").iter().filter(|row| names.contains(&name(row))).cloned().collect();
     Ok(extended(in_force, table(in_force)?, "namespace", declared))
 }

@@ -16,7 +16,7 @@ use super::manifest::{self, BackupManifest, SavedNamespace};
 use super::pace::KeyPace;
 use super::upkeep::summary_text;
 use crate::cli::args::OutputFormat;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::show;
 
 /// A backup under way.
@@ -31,7 +31,7 @@ struct BackupRun<'a> {
     saved: BTreeMap<Namespace, SavedNamespace>,
 }
 
-pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let location = &BackupLocation::open(args.to.as_deref().expect("required without a subcommand"), &args.bucket)?;
     let (daemon, first) = BackupDaemon::connect(&args.daemon).await?;
     let wanted = chosen(modes(&first.cluster_file)?, &args.namespaces, "the cluster")?;
@@ -64,12 +64,12 @@ pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<()
     };
     let there = location.list("data").await?;
     if let Some(gone) = manifest.files().find(|file| !there.contains(&file.name)) {
-        return Err(Failure::failed("no backup was made", format!("{} was deleted meanwhile", gone.name)));
+        return Err(CommandFailure::failed("no backup was made", format!("{} was deleted meanwhile", gone.name)));
     }
     manifest.write(location).await?;
     show(format, &manifest.summary(), |summary| summary_text("made", summary))?;
     manifest.lag_text().zip(survey).map_or(Ok(()), |(lag, survey)| {
-        Err(Failure::new(Exit::Partly, format!("the backup can be restored, but {lag}"), lag_cause(&survey)))
+        Err(CommandFailure::new(ExitReason::Partly, format!("the backup can be restored, but {lag}"), lag_cause(&survey)))
     })
 }
 
@@ -79,14 +79,14 @@ async fn base(
     survey: &ClusterSurvey,
     only: &BTreeSet<Namespace>,
     is_full: bool,
-) -> Result<BTreeMap<Namespace, SavedNamespace>, Failure> {
+) -> Result<BTreeMap<Namespace, SavedNamespace>, CommandFailure> {
     let Some(id) = manifest::ids(location).await?.pop() else { return Ok(BTreeMap::new()) };
     match BackupManifest::read(location, &id).await {
         Ok(last) if last.cluster != survey.cluster || last.only != *only => {
             let names: Vec<_> = last.only.iter().map(Namespace::as_str).collect();
             let what = if names.is_empty() { "all namespaces".to_owned() } else { names.join(", ") };
             let title = format!("{} holds other backups", location.root.display());
-            Err(Failure::failed(title, format!("they are of {what} in cluster {}", last.cluster))
+            Err(CommandFailure::failed(title, format!("they are of {what} in cluster {}", last.cluster))
                 .advise("Give another directory or prefix."))
         }
         _ if is_full => Ok(BTreeMap::new()),
@@ -96,7 +96,7 @@ async fn base(
 
 impl BackupRun<'_> {
     /// Gives the sagas that were under way.
-    async fn save_cut(&mut self, source: PageSource) -> Result<Vec<String>, Failure> {
+    async fn save_cut(&mut self, source: PageSource) -> Result<Vec<String>, CommandFailure> {
         self.save_all(Mode::Strong, source.clone()).await?;
         // Locks are no entries. They are read for the height of their tokens.
         self.daemon.read(locks_namespace(), source.clone()).next().await?;
@@ -107,7 +107,7 @@ impl BackupRun<'_> {
         Ok(ids)
     }
 
-    async fn save_all(&mut self, mode: Mode, source: PageSource) -> Result<(), Failure> {
+    async fn save_all(&mut self, mode: Mode, source: PageSource) -> Result<(), CommandFailure> {
         for (ns, _) in self.wanted.clone().into_iter().filter(|(_, own)| *own == mode) {
             let saved = self.save(&ns, mode, source.clone()).await?;
             self.saved.insert(ns, saved);
@@ -115,7 +115,7 @@ impl BackupRun<'_> {
         Ok(())
     }
 
-    async fn save(&mut self, ns: &Namespace, mode: Mode, source: PageSource) -> Result<SavedNamespace, Failure> {
+    async fn save(&mut self, ns: &Namespace, mode: Mode, source: PageSource) -> Result<SavedNamespace, CommandFailure> {
         let base =
             self.base.remove(ns).map(|saved| saved.layers).filter(|layers| layers.len() < self.args.chain_max.get()).unwrap_or_default();
         let (mut before, mut now) = (layers::read(self.location, &base), self.daemon.read(ns, source));

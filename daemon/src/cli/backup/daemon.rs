@@ -12,18 +12,18 @@ use tokio::task::JoinHandle;
 
 use super::args::StepArgs;
 use super::runs::EntryRun;
-use crate::cli::args::Access;
-use crate::cli::client::{Ask, Client, Patience, Payload};
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::args::DaemonAccess;
+use crate::cli::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
+use crate::cli::failure::{CommandFailure, ExitReason};
 
 /// Steps that write are under way side by side.
 pub(super) const STEPS_AT_A_TIME: usize = 4;
 
 /// The daemon at `--admin-url`.
 pub(super) struct BackupDaemon {
-    pub(super) client: Client,
+    pub(super) client: DaemonClient,
     /// For what is not worth a second try.
-    hasty: Client,
+    hasty: DaemonClient,
     pause_max: Duration,
     catch_up: Duration,
     /// The highest revision, token or floor that was read.
@@ -60,45 +60,47 @@ pub(super) fn lag_cause(survey: &ClusterSurvey) -> String {
     }
 }
 
-async fn take<T: DeserializeOwned>(client: Client, step: BackupStep) -> Result<T, Failure> {
+async fn take<T: DeserializeOwned>(client: DaemonClient, step: BackupStep) -> Result<T, CommandFailure> {
     let body = postcard::to_allocvec(&step).expect("plain values always encode");
-    let ask =
-        Ask::new(Method::POST, "/v1/admin/backup").header("content-type", "application/octet-stream")?.payload(Payload::Bytes(body.into()));
+    let ask = ApiRequest::new(Method::POST, "/v1/admin/backup")
+        .header("content-type", "application/octet-stream")?
+        .payload(RequestPayload::Bytes(body.into()));
     let (_, answer) = client.document(&ask).await.map_err(|failure| match failure.exit {
-        Exit::OutcomeUnknown => {
-            Failure::failed("the cluster could not go on", failure.detail).advise("It is safe to run the command again.")
+        ExitReason::OutcomeUnknown => {
+            CommandFailure::failed("the cluster could not go on", failure.detail).advise("It is safe to run the command again.")
         }
-        Exit::Absent => failure.advise("--admin-url has to name the admin listener of a daemon that is new enough to make backups."),
+        ExitReason::Absent => failure.advise("--admin-url has to name the admin listener of a daemon that is new enough to make backups."),
         _ => failure,
     })?;
-    postcard::from_bytes(&answer).map_err(|error| Failure::failed("the answer is not one of a daemon of this version", error.to_string()))
+    postcard::from_bytes(&answer)
+        .map_err(|error| CommandFailure::failed("the answer is not one of a daemon of this version", error.to_string()))
 }
 
 /// The outcome of a step that was begun.
-pub(super) async fn outcome<T>(step: JoinHandle<Result<T, Failure>>) -> Result<T, Failure> {
-    step.await.map_err(|error| Failure::failed("a step broke off", error.to_string()))?
+pub(super) async fn outcome<T>(step: JoinHandle<Result<T, CommandFailure>>) -> Result<T, CommandFailure> {
+    step.await.map_err(|error| CommandFailure::failed("a step broke off", error.to_string()))?
 }
 
 impl BackupDaemon {
     /// Also tells how the cluster is. A wrong address fails at once.
-    pub(super) async fn connect(args: &StepArgs) -> Result<(Self, ClusterSurvey), Failure> {
-        let access = Access { timeout: args.admin.access.timeout.saturating_add(args.catch_up), ..args.admin.access.clone() };
-        let client = |patience| Client::new(&args.admin.admin_url, &access, patience, STEPS_AT_A_TIME + 1);
-        let (client, hasty) = (client(Patience::of(args.attempts))?, client(Patience::NONE)?);
+    pub(super) async fn connect(args: &StepArgs) -> Result<(Self, ClusterSurvey), CommandFailure> {
+        let access = DaemonAccess { timeout: args.admin.access.timeout.saturating_add(args.catch_up), ..args.admin.access.clone() };
+        let client = |patience| DaemonClient::new(&args.admin.admin_url, &access, patience, STEPS_AT_A_TIME + 1);
+        let (client, hasty) = (client(RetryPatience::of(args.attempts))?, client(RetryPatience::NONE)?);
         let survey = take(hasty.clone(), BackupStep::Survey(Duration::ZERO)).await?;
         Ok((Self { client, hasty, pause_max: args.pause_max, catch_up: args.catch_up, height: Cell::new(0) }, survey))
     }
 
-    pub(super) fn begin<T: DeserializeOwned + Send + 'static>(&self, step: BackupStep) -> JoinHandle<Result<T, Failure>> {
+    pub(super) fn begin<T: DeserializeOwned + Send + 'static>(&self, step: BackupStep) -> JoinHandle<Result<T, CommandFailure>> {
         tokio::spawn(take(self.client.clone(), step))
     }
 
     /// Waits for the eventual writes so far.
-    pub(super) async fn survey(&self) -> Result<ClusterSurvey, Failure> {
+    pub(super) async fn survey(&self) -> Result<ClusterSurvey, CommandFailure> {
         outcome(self.begin(BackupStep::Survey(self.catch_up))).await
     }
 
-    pub(super) async fn cut(&self) -> Result<KeptCut, Failure> {
+    pub(super) async fn cut(&self) -> Result<KeptCut, CommandFailure> {
         let cut: StrongCut = outcome(self.begin(BackupStep::Cut(self.pause_max))).await?;
         self.height.update(|height| height.max(cut.floor));
         let (client, keep) = (self.hasty.clone(), BackupStep::Keep(cut.clone()));

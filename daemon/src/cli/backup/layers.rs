@@ -7,7 +7,7 @@ use isochrone_node::backup::BackupEntry;
 use super::location::BackupLocation;
 use super::manifest::{LayerFile, sha256};
 use super::runs::EntryRun;
-use crate::cli::failure::Failure;
+use crate::cli::failure::CommandFailure;
 
 /// A file ends once its entries take about so much memory. A reader holds one file of each layer.
 const FILE_BYTES: usize = 4 << 20;
@@ -28,23 +28,23 @@ impl<'a> LayerWriter<'a> {
         Self { location, id, last_number: 0, files: Vec::new(), encoded: Vec::new(), entries: 0 }
     }
 
-    pub(super) async fn push(&mut self, entry: &BackupEntry) -> Result<(), Failure> {
+    pub(super) async fn push(&mut self, entry: &BackupEntry) -> Result<(), CommandFailure> {
         postcard::to_io(entry, &mut self.encoded).expect("plain values always encode");
         self.entries += 1;
         if self.encoded.len() + self.entries * size_of::<BackupEntry>() >= FILE_BYTES { self.end_file().await } else { Ok(()) }
     }
 
     /// `None` for a layer without entries.
-    pub(super) async fn end_layer(&mut self) -> Result<Option<Vec<LayerFile>>, Failure> {
+    pub(super) async fn end_layer(&mut self) -> Result<Option<Vec<LayerFile>>, CommandFailure> {
         if self.entries > 0 {
             self.end_file().await?;
         }
         Ok(Some(std::mem::take(&mut self.files)).filter(|files| !files.is_empty()))
     }
 
-    async fn end_file(&mut self) -> Result<(), Failure> {
-        let bytes =
-            zstd::bulk::compress(&self.encoded, ZSTD_LEVEL).map_err(|error| Failure::failed("cannot compress", error.to_string()))?;
+    async fn end_file(&mut self) -> Result<(), CommandFailure> {
+        let bytes = zstd::bulk::compress(&self.encoded, ZSTD_LEVEL)
+            .map_err(|error| CommandFailure::failed("cannot compress", error.to_string()))?;
         self.encoded.clear();
         (self.entries, self.last_number) = (0, self.last_number + 1);
         let name = format!("data/{}/{:06}.zst", self.id, self.last_number);
@@ -61,7 +61,7 @@ pub(super) fn read<'a>(location: &'a BackupLocation, layers: &'a [Vec<LayerFile>
 }
 
 /// A file's bytes, if they are what was written.
-pub(super) async fn checked(location: &BackupLocation, file: &LayerFile) -> Result<Bytes, Failure> {
+pub(super) async fn checked(location: &BackupLocation, file: &LayerFile) -> Result<Bytes, CommandFailure> {
     let failure = match location.read(&file.name).await {
         Ok(bytes) if sha256(&bytes) == file.sha256 => return Ok(bytes),
         Ok(bytes) => location.damaged(&file.name, format!("it fails its checksum, and has {} of {} bytes", bytes.len(), file.bytes)),
@@ -70,7 +70,7 @@ pub(super) async fn checked(location: &BackupLocation, file: &LayerFile) -> Resu
     Err(failure.advise("`backup --full` makes a backup that does not need this file. An older one (--id) may not need it either."))
 }
 
-async fn entries(location: &BackupLocation, file: &LayerFile) -> Result<Vec<BackupEntry>, Failure> {
+async fn entries(location: &BackupLocation, file: &LayerFile) -> Result<Vec<BackupEntry>, CommandFailure> {
     let encoded = zstd::decode_all(&checked(location, file).await?[..]).map_err(|error| location.damaged(&file.name, error.to_string()))?;
     let (mut rest, mut entries) = (encoded.as_slice(), Vec::new());
     while !rest.is_empty() {

@@ -13,7 +13,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use super::args::BucketArgs;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 
 /// Files by names such as `backups/ID.json`. A directory is read and written on the command's own thread.
 pub(super) struct BackupLocation {
@@ -23,8 +23,8 @@ pub(super) struct BackupLocation {
 }
 
 impl BackupLocation {
-    pub(super) fn open(root: &Path, args: &BucketArgs) -> Result<Self, Failure> {
-        let wrong = |detail: String| Failure::new(Exit::Usage, format!("cannot use {}", root.display()), detail);
+    pub(super) fn open(root: &Path, args: &BucketArgs) -> Result<Self, CommandFailure> {
+        let wrong = |detail: String| CommandFailure::new(ExitReason::Usage, format!("cannot use {}", root.display()), detail);
         let bucket = match root.to_str().and_then(|text| text.trim().split_once(":/")) {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") && rest.starts_with('/') => {
                 let (name, prefix) = rest[1..].split_once('/').unwrap_or((&rest[1..], ""));
@@ -37,15 +37,15 @@ impl BackupLocation {
         Ok(Self { root: root.to_owned(), bucket })
     }
 
-    fn failure(&self, doing: &str, name: &str, error: impl Into<io::Error>) -> Failure {
-        Failure::file(doing, &self.root.join(name), &error.into())
+    fn failure(&self, doing: &str, name: &str, error: impl Into<io::Error>) -> CommandFailure {
+        CommandFailure::file(doing, &self.root.join(name), &error.into())
     }
 
-    pub(super) fn damaged(&self, name: &str, detail: impl Into<String>) -> Failure {
-        Failure::failed(format!("{} is damaged", self.root.join(name).display()), detail)
+    pub(super) fn damaged(&self, name: &str, detail: impl Into<String>) -> CommandFailure {
+        CommandFailure::failed(format!("{} is damaged", self.root.join(name).display()), detail)
     }
 
-    pub(super) async fn read(&self, name: &str) -> Result<Bytes, Failure> {
+    pub(super) async fn read(&self, name: &str) -> Result<Bytes, CommandFailure> {
         match &self.bucket {
             Some(bucket) => {
                 async { bucket.get(&name.into()).await?.bytes().await }.await.map_err(|error| self.failure("read", name, error))
@@ -54,14 +54,14 @@ impl BackupLocation {
         }
     }
 
-    pub(super) async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), Failure> {
+    pub(super) async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), CommandFailure> {
         match &self.bucket {
             Some(bucket) => bucket.put(&name.into(), bytes.into()).await.map(drop).map_err(|error| self.failure("write", name, error)),
             None => write_file(&self.root.join(name), &bytes).map_err(|error| self.failure("write", name, error)),
         }
     }
 
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Failure> {
+    pub(super) async fn delete(&self, name: &str) -> Result<(), CommandFailure> {
         if let Some(bucket) = &self.bucket {
             return bucket.delete(&name.into()).await.map_err(|error| self.failure("delete", name, error));
         }
@@ -73,7 +73,7 @@ impl BackupLocation {
     }
 
     /// The names of all files beneath a folder, which may be absent.
-    pub(super) async fn list(&self, folder: &str) -> Result<BTreeSet<String>, Failure> {
+    pub(super) async fn list(&self, folder: &str) -> Result<BTreeSet<String>, CommandFailure> {
         let Some(bucket) = &self.bucket else { return list_files(&self.root, folder).map_err(|error| self.failure("list", folder, error)) };
         let names = bucket.list(Some(&folder.into())).map_ok(|file| file.location.to_string());
         names.try_collect().await.map_err(|error| self.failure("list", folder, error))

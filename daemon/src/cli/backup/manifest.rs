@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::args::ChosenBackup;
 use super::location::BackupLocation;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 
 /// Of manifests and of the files that they name.
 const FORMAT: u64 = 1;
@@ -81,27 +81,36 @@ pub(super) fn name_of(id: &str) -> String {
 }
 
 /// The backups of a location, oldest first.
-pub(super) async fn ids(location: &BackupLocation) -> Result<Vec<String>, Failure> {
+pub(super) async fn ids(location: &BackupLocation) -> Result<Vec<String>, CommandFailure> {
     let names = location.list("backups").await?;
     let ids = names.iter().filter_map(|name| name.strip_prefix("backups/")?.strip_suffix(".json"));
     Ok(ids.filter(|id| time_of(id).is_some()).map(str::to_owned).collect())
 }
 
 /// The same where there has to be one.
-pub(super) async fn some_ids(location: &BackupLocation) -> Result<Vec<String>, Failure> {
-    let none =
-        || Failure::new(Exit::Absent, format!("there is no backup in {}", location.root.display()), "give what `backup --to` was given");
+pub(super) async fn some_ids(location: &BackupLocation) -> Result<Vec<String>, CommandFailure> {
+    let none = || {
+        CommandFailure::new(
+            ExitReason::Absent,
+            format!("there is no backup in {}", location.root.display()),
+            "give what `backup --to` was given",
+        )
+    };
     Some(ids(location).await?).filter(|ids| !ids.is_empty()).ok_or_else(none)
 }
 
 impl ChosenBackup {
-    pub(super) async fn open(&self) -> Result<(BackupLocation, BackupManifest), Failure> {
+    pub(super) async fn open(&self) -> Result<(BackupLocation, BackupManifest), CommandFailure> {
         let location = BackupLocation::open(&self.location.from, &self.location.bucket)?;
         let ids = some_ids(&location).await?;
         let fits =
             |id: &&String| self.id.as_ref().is_none_or(|wanted| wanted.trim() == *id) && self.at.is_none_or(|at| time_of(id) <= Some(at));
         let none = || {
-            Failure::new(Exit::Absent, "there is no such backup", format!("the oldest is {}; `isochrone backup list` shows all", ids[0]))
+            CommandFailure::new(
+                ExitReason::Absent,
+                "there is no such backup",
+                format!("the oldest is {}; `isochrone backup list` shows all", ids[0]),
+            )
         };
         let manifest = BackupManifest::read(&location, ids.iter().rfind(fits).ok_or_else(none)?).await?;
         Ok((location, manifest))
@@ -109,14 +118,14 @@ impl ChosenBackup {
 }
 
 impl BackupManifest {
-    pub(super) async fn read(location: &BackupLocation, id: &str) -> Result<Self, Failure> {
+    pub(super) async fn read(location: &BackupLocation, id: &str) -> Result<Self, CommandFailure> {
         let name = name_of(id);
         let bytes = location.read(&name).await?;
         let damaged = |detail: &dyn ToString| location.damaged(&name, detail.to_string());
         let file: Value =
             serde_json::from_str(&isochrone_text::decode(&bytes).map_err(|error| damaged(&error))?).map_err(|error| damaged(&error))?;
         if let Some(format) = file["format"].as_u64().filter(|format| *format != FORMAT) {
-            return Err(Failure::failed(
+            return Err(CommandFailure::failed(
                 format!("backup {id} has format {format}"),
                 format!("this version reads format {FORMAT}; use a newer one"),
             ));
@@ -125,7 +134,7 @@ impl BackupManifest {
         if file["sha256"] == manifest.checksum() { Ok(manifest) } else { Err(damaged(&"it fails its checksum")) }
     }
 
-    pub(super) async fn write(&self, location: &BackupLocation) -> Result<(), Failure> {
+    pub(super) async fn write(&self, location: &BackupLocation) -> Result<(), CommandFailure> {
         let file = json!({"format": FORMAT, "sha256": self.checksum(), "backup": self});
         location.write(&name_of(&self.id), format!("{file:#}\n").into_bytes()).await
     }

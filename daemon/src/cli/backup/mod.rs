@@ -26,13 +26,13 @@ pub(crate) use args::{BackupArgs, RestoreArgs};
 pub(crate) use restore::restore;
 
 use super::args::OutputFormat;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 
 /// `isochrone backup`.
 ///
 /// # Errors
 /// What the daemon or the location says.
-pub(crate) async fn backup(args: &BackupArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn backup(args: &BackupArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     match &args.command {
         None => Box::pin(create::create(args, format)).await,
         Some(BackupCommand::List(location)) => upkeep::list(location, format).await,

@@ -18,8 +18,8 @@ use super::manifest::{BackupManifest, SavedNamespace};
 use super::pace::KeyPace;
 use super::runs::EntryRun;
 use crate::cli::args::OutputFormat;
-use crate::cli::client::{Ask, Payload};
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::client::{ApiRequest, RequestPayload};
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{show, table, tell};
 
 /// A step ends with so many keys or bytes.
@@ -73,8 +73,8 @@ struct RestoreRun<'a> {
 /// `isochrone restore`.
 ///
 /// # Errors
-/// With [`Exit::Partly`] once something may have been written.
-pub(crate) async fn restore(args: &RestoreArgs, format: OutputFormat) -> Result<(), Failure> {
+/// With [`ExitReason::Partly`] once something may have been written.
+pub(crate) async fn restore(args: &RestoreArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let (location, mut manifest) = args.backup.open().await?;
     manifest.namespaces = chosen(manifest.namespaces, &args.namespaces, "the backup")?;
     let (daemon, survey) = BackupDaemon::connect(&args.daemon).await?;
@@ -83,9 +83,10 @@ pub(crate) async fn restore(args: &RestoreArgs, format: OutputFormat) -> Result<
     if !args.dry_run {
         run.prepare().await?;
     }
-    let broke_off = |failure: Failure| match args.dry_run {
+    let broke_off = |failure: CommandFailure| match args.dry_run {
         true => failure,
-        false => Failure { exit: Exit::Partly, ..failure }.advise("The restore is incomplete. Run it again: it writes only what is left."),
+        false => CommandFailure { exit: ExitReason::Partly, ..failure }
+            .advise("The restore is incomplete. Run it again: it writes only what is left."),
     };
     let mut counts = BTreeMap::new();
     for (ns, saved) in &run.manifest.namespaces {
@@ -104,19 +105,19 @@ impl RestoreRun<'_> {
     }
 
     /// A difference that an absent member has already added to a counter would be added twice.
-    async fn catch_up(&self) -> Result<ClusterSurvey, Failure> {
+    async fn catch_up(&self) -> Result<ClusterSurvey, CommandFailure> {
         if !self.has(Mode::Eventual) {
             return Ok(self.survey.clone());
         }
         let survey = self.daemon.survey().await?;
         if survey.lags_since.is_some() && !self.args.dry_run {
-            let failure = Failure::new(Exit::NothingApplied, "restoring eventual keys needs every member", lag_cause(&survey));
+            let failure = CommandFailure::new(ExitReason::NothingApplied, "restoring eventual keys needs every member", lag_cause(&survey));
             return Err(failure.advise("Run it again when `isochrone members` shows all alive, or remove those that are lost."));
         }
         Ok(survey)
     }
 
-    async fn check(&mut self) -> Result<(), Failure> {
+    async fn check(&mut self) -> Result<(), CommandFailure> {
         for file in self.manifest.files().filter(|_| !self.args.dry_run) {
             layers::checked(&self.location, file).await?;
         }
@@ -124,7 +125,7 @@ impl RestoreRun<'_> {
         let in_force = modes(&self.survey.cluster_file)?;
         for (ns, saved) in &self.manifest.namespaces {
             if let Some(mode) = in_force.get(ns).filter(|mode| **mode != saved.mode) {
-                return Err(Failure::failed(
+                return Err(CommandFailure::failed(
                     "nothing was restored",
                     format!("{ns} is {} here, and {} in the backup", mode.as_str(), saved.mode.as_str()),
                 ));
@@ -139,7 +140,7 @@ impl RestoreRun<'_> {
         Ok(())
     }
 
-    async fn refuse_conflicts(&self, ns: &Namespace, saved: &SavedNamespace, cut: Option<&KeptCut>) -> Result<(), Failure> {
+    async fn refuse_conflicts(&self, ns: &Namespace, saved: &SavedNamespace, cut: Option<&KeptCut>) -> Result<(), CommandFailure> {
         let ((mut wanted, mut held), mut pace) = (self.runs(ns, saved, cut), KeyPace::new(format!("comparing {ns}"), self.args.rate));
         while held.peek().await?.is_some() {
             let Some((standing, entry)) = wanted.beside(&mut held).await?.and_then(|(wanted, held)| compare(wanted, held)) else {
@@ -151,7 +152,7 @@ impl RestoreRun<'_> {
                 KeyStanding::Different => "differs from the backup",
                 KeyStanding::Extra => "is not in the backup",
             };
-            return Err(Failure::failed(
+            return Err(CommandFailure::failed(
                 "nothing was restored",
                 format!("the cluster's {} {ns}/{} {how}", entry.place.kind, entry.place.key),
             )
@@ -161,7 +162,7 @@ impl RestoreRun<'_> {
     }
 
     /// Raises the floors of another cluster (B4), and applies the cluster file.
-    async fn prepare(&self) -> Result<(), Failure> {
+    async fn prepare(&self) -> Result<(), CommandFailure> {
         let (saved, in_force) = (&self.manifest.cluster_file, &self.survey.cluster_file);
         let is_another = !self.survey.stores.iter().any(|store| self.manifest.stores.contains(&store.to_string()));
         if is_another && self.has(Mode::Strong) {
@@ -182,13 +183,13 @@ impl RestoreRun<'_> {
             cluster_file::with_namespaces(in_force, saved, &lacking)?
         };
         if text != *in_force {
-            let ask = Ask::new(Method::POST, "/v1/admin/apply").header("if-match", &format!("\"{}\"", self.survey.revision))?;
-            self.daemon.client.json(&ask.header("content-type", "application/toml")?.payload(Payload::Bytes(text.into()))).await?;
+            let ask = ApiRequest::new(Method::POST, "/v1/admin/apply").header("if-match", &format!("\"{}\"", self.survey.revision))?;
+            self.daemon.client.json(&ask.header("content-type", "application/toml")?.payload(RequestPayload::Bytes(text.into()))).await?;
         }
         Ok(())
     }
 
-    async fn cut_for(&self, saved: &SavedNamespace) -> Result<Option<KeptCut>, Failure> {
+    async fn cut_for(&self, saved: &SavedNamespace) -> Result<Option<KeptCut>, CommandFailure> {
         Ok(if saved.mode == Mode::Strong { Some(self.daemon.cut().await?) } else { None })
     }
 
@@ -200,7 +201,7 @@ impl RestoreRun<'_> {
         (layers::read(&self.location, &saved.layers).only(is_chosen), self.daemon.read(ns, source).only(is_chosen))
     }
 
-    async fn restore_namespace(&self, ns: &Namespace, saved: &SavedNamespace) -> Result<RestoreCounts, Failure> {
+    async fn restore_namespace(&self, ns: &Namespace, saved: &SavedNamespace) -> Result<RestoreCounts, CommandFailure> {
         let mut cut = self.cut_for(saved).await?;
         let ((mut wanted, mut held), mut pace) =
             (self.runs(ns, saved, cut.as_ref()), KeyPace::new(format!("restoring {ns}"), self.args.rate));
@@ -228,7 +229,7 @@ impl RestoreRun<'_> {
         writes.send(0).await.map(|()| counts)
     }
 
-    fn report(&self, counts: &BTreeMap<&Namespace, RestoreCounts>, format: OutputFormat) -> Result<(), Failure> {
+    fn report(&self, counts: &BTreeMap<&Namespace, RestoreCounts>, format: OutputFormat) -> Result<(), CommandFailure> {
         const COLUMNS: [&str; 6] = ["namespace", "same", "missing", "different", "extra", "written"];
         self.manifest.lag_text().iter().for_each(|lag| tell(&format!("warning: {lag}")));
         if !self.manifest.sagas_under_way.is_empty() {
@@ -252,18 +253,18 @@ struct RestoreWrites<'a> {
     ns: &'a Namespace,
     entries: Vec<BackupEntry>,
     bytes: usize,
-    under_way: VecDeque<JoinHandle<Result<(), Failure>>>,
+    under_way: VecDeque<JoinHandle<Result<(), CommandFailure>>>,
 }
 
 impl RestoreWrites<'_> {
-    async fn push(&mut self, entry: BackupEntry) -> Result<(), Failure> {
+    async fn push(&mut self, entry: BackupEntry) -> Result<(), CommandFailure> {
         self.bytes += entry.bytes();
         self.entries.push(entry);
         if self.entries.len() >= STEP_KEYS || self.bytes >= STEP_BYTES { self.send(STEPS_AT_A_TIME - 1).await } else { Ok(()) }
     }
 
     /// Sends what is gathered, and waits until no more than so many steps are under way.
-    async fn send(&mut self, left_max: usize) -> Result<(), Failure> {
+    async fn send(&mut self, left_max: usize) -> Result<(), CommandFailure> {
         if std::mem::take(&mut self.bytes) > 0 {
             self.under_way.push_back(self.daemon.begin(BackupStep::Write(self.ns.clone(), std::mem::take(&mut self.entries))));
         }

@@ -7,16 +7,16 @@ use futures_util::stream::{self, Fuse, LocalBoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use isochrone_node::backup::BackupEntry;
 
-use crate::cli::failure::Failure;
+use crate::cli::failure::CommandFailure;
 
 /// Entries in the order of their places.
 pub(super) struct EntryRun<'a> {
-    pages: Fuse<LocalBoxStream<'a, Result<Vec<BackupEntry>, Failure>>>,
+    pages: Fuse<LocalBoxStream<'a, Result<Vec<BackupEntry>, CommandFailure>>>,
     page: VecDeque<BackupEntry>,
 }
 
 impl<'a> EntryRun<'a> {
-    pub(super) fn of(pages: impl Stream<Item = Result<Vec<BackupEntry>, Failure>> + 'a) -> Self {
+    pub(super) fn of(pages: impl Stream<Item = Result<Vec<BackupEntry>, CommandFailure>> + 'a) -> Self {
         Self { pages: pages.boxed_local().fuse(), page: VecDeque::new() }
     }
 
@@ -44,7 +44,7 @@ impl<'a> EntryRun<'a> {
         }))
     }
 
-    pub(super) async fn peek(&mut self) -> Result<Option<&BackupEntry>, Failure> {
+    pub(super) async fn peek(&mut self) -> Result<Option<&BackupEntry>, CommandFailure> {
         while self.page.is_empty()
             && let Some(page) = self.pages.try_next().await?
         {
@@ -53,13 +53,13 @@ impl<'a> EntryRun<'a> {
         Ok(self.page.front())
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<BackupEntry>, Failure> {
+    pub(super) async fn next(&mut self) -> Result<Option<BackupEntry>, CommandFailure> {
         self.peek().await?;
         Ok(self.page.pop_front())
     }
 
     /// The next key of either run, as this one has it and as the other does.
-    pub(super) async fn beside(&mut self, other: &mut Self) -> Result<Option<(Option<BackupEntry>, Option<BackupEntry>)>, Failure> {
+    pub(super) async fn beside(&mut self, other: &mut Self) -> Result<Option<(Option<BackupEntry>, Option<BackupEntry>)>, CommandFailure> {
         let order = match (self.peek().await?, other.peek().await?) {
             (None, None) => return Ok(None),
             (Some(own), Some(other)) => own.place.cmp(&other.place),

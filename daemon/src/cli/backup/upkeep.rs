@@ -10,7 +10,7 @@ use super::location::BackupLocation;
 use super::manifest::{self, BackupManifest};
 use super::pace::KeyPace;
 use crate::cli::args::OutputFormat;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{cell, show, table, tell};
 use crate::cli::units;
 
@@ -23,7 +23,7 @@ pub(super) fn summary_text(verb: &str, summary: &Value) -> String {
     format!("{verb} backup {}: {} keys in {all}, of which {new} are new\n", cell(&summary["id"]), summary["keys"])
 }
 
-pub(super) async fn list(args: &LocationArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(super) async fn list(args: &LocationArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let location = BackupLocation::open(&args.from, &args.bucket)?;
     let (mut backups, mut unread) = (Vec::new(), Vec::new());
     for id in manifest::some_ids(&location).await? {
@@ -44,10 +44,10 @@ pub(super) async fn list(args: &LocationArgs, format: OutputFormat) -> Result<()
     };
     let rows: Vec<_> = backups.iter().map(row).collect();
     show(format, &json!({"backups": backups}), |_| table(&["id", "time", "keys", "size", "new", "lags since"], &rows))?;
-    if unread.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Partly, "some backups cannot be read", unread.join("; "))) }
+    if unread.is_empty() { Ok(()) } else { Err(CommandFailure::new(ExitReason::Partly, "some backups cannot be read", unread.join("; "))) }
 }
 
-pub(super) async fn verify(args: &ChosenBackup, format: OutputFormat) -> Result<(), Failure> {
+pub(super) async fn verify(args: &ChosenBackup, format: OutputFormat) -> Result<(), CommandFailure> {
     let (location, manifest) = args.open().await?;
     let damaged = |detail| location.damaged(&manifest::name_of(&manifest.id), detail);
     super::cluster_file::modes(&manifest.cluster_file)?;
@@ -69,13 +69,13 @@ pub(super) async fn verify(args: &ChosenBackup, format: OutputFormat) -> Result<
     Ok(show(format, &manifest.summary(), |summary| summary_text("verified", summary))?)
 }
 
-pub(super) async fn show_cluster_file(args: &ChosenBackup, format: OutputFormat) -> Result<(), Failure> {
+pub(super) async fn show_cluster_file(args: &ChosenBackup, format: OutputFormat) -> Result<(), CommandFailure> {
     let text = args.open().await?.1.cluster_file;
     Ok(show(format, &json!({"text": text}), |_| text)?)
 }
 
 /// Manifests go first, so that an interruption leaves no backup without its files.
-pub(super) async fn prune(args: &LocationArgs, keep: usize, format: OutputFormat) -> Result<(), Failure> {
+pub(super) async fn prune(args: &LocationArgs, keep: usize, format: OutputFormat) -> Result<(), CommandFailure> {
     let location = BackupLocation::open(&args.from, &args.bucket)?;
     let ids = manifest::some_ids(&location).await?;
     let (old, kept) = ids.split_at(ids.len().saturating_sub(keep));
@@ -85,7 +85,7 @@ pub(super) async fn prune(args: &LocationArgs, keep: usize, format: OutputFormat
     }
     let there = location.list("data").await?;
     if let Some(gone) = needed.difference(&there).next() {
-        return Err(Failure::failed("nothing was deleted", format!("a backup that would stay lacks {gone}")));
+        return Err(CommandFailure::failed("nothing was deleted", format!("a backup that would stay lacks {gone}")));
     }
     for id in old {
         location.delete(&manifest::name_of(id)).await?;

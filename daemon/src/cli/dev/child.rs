@@ -10,7 +10,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 use super::super::output::tell;
 
 /// How long a daemon may take to end when asked, before it is killed.
@@ -25,7 +25,7 @@ const TAIL_CHARS: usize = 240;
 
 /// How to start a daemon.
 #[derive(Debug, Clone)]
-pub(super) struct Recipe {
+pub(super) struct DaemonRecipe {
     /// Its region.
     pub(super) region: &'static str,
     /// The program: this one.
@@ -38,7 +38,7 @@ pub(super) struct Recipe {
     pub(super) log: PathBuf,
 }
 
-impl Recipe {
+impl DaemonRecipe {
     fn arguments(&self) -> Vec<String> {
         let mut arguments = vec!["serve".to_owned(), "--config".to_owned(), self.config.display().to_string()];
         for (key, value) in &self.settings {
@@ -74,21 +74,21 @@ fn quoted(word: &str) -> String {
 
 /// A running daemon.
 #[derive(Debug)]
-pub(super) struct Running {
-    recipe: Recipe,
+pub(super) struct RunningDaemon {
+    recipe: DaemonRecipe,
     child: Child,
     /// Kept apart from the child, whose `wait` would close it.
     stdin: Option<ChildStdin>,
 }
 
-impl Running {
+impl RunningDaemon {
     /// Starts a daemon with an empty log; the one before is kept as `.1`.
     ///
     /// # Errors
     /// When log or process cannot be had.
-    pub(super) fn start(recipe: Recipe) -> Result<Self, Failure> {
+    pub(super) fn start(recipe: DaemonRecipe) -> Result<Self, CommandFailure> {
         let _ = fs::rename(&recipe.log, recipe.log.with_extension("log.1"));
-        let mut child = recipe.start().map_err(|error| Failure::file("start", &recipe.program, &error))?;
+        let mut child = recipe.start().map_err(|error| CommandFailure::file("start", &recipe.program, &error))?;
         let stdin = child.stdin.take();
         Ok(Self { recipe, child, stdin })
     }
@@ -145,7 +145,7 @@ impl Running {
     }
 }
 
-fn obituary(recipe: &Recipe, status: Option<ExitStatus>, restarts: bool) -> String {
+fn obituary(recipe: &DaemonRecipe, status: Option<ExitStatus>, restarts: bool) -> String {
     let how = status.map_or_else(|| "for an unknown reason".to_owned(), |status| status.to_string());
     let tail = tail(&recipe.log).unwrap_or_default();
     let next = if restarts {
@@ -175,12 +175,12 @@ mod tests {
 
     /// A recipe whose program is `script`. A shell writes it: were it written from here, another test's child could hold the file open
     /// between its fork and its exec, and a file open for writing cannot be run.
-    fn recipe(dir: &Path, script: &str) -> Recipe {
+    fn recipe(dir: &Path, script: &str) -> DaemonRecipe {
         let program = dir.join("daemon");
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$2" > "$1" && chmod 700 "$1""#, "sh"]).arg(&program).arg(script);
         assert!(shell.status().expect("a shell").success(), "written");
-        Recipe { region: "us-east", program, config: dir.join("node.toml"), settings: Vec::new(), log: dir.join("daemon.log") }
+        DaemonRecipe { region: "us-east", program, config: dir.join("node.toml"), settings: Vec::new(), log: dir.join("daemon.log") }
     }
 
     #[test]
@@ -195,7 +195,7 @@ mod tests {
     #[tokio::test]
     async fn a_closed_stdin_ends_the_daemon() {
         let dir = tempfile::tempdir().expect("a directory");
-        let running = Running::start(recipe(dir.path(), "cat > /dev/null; echo drained")).expect("started");
+        let running = RunningDaemon::start(recipe(dir.path(), "cat > /dev/null; echo drained")).expect("started");
         let (stop, stopped) = watch::channel(false);
         let minded = tokio::spawn(running.mind(stopped, false));
         sleep(Duration::from_millis(300)).await;
@@ -209,7 +209,7 @@ mod tests {
     async fn a_death_is_reported_with_the_end_of_the_log() {
         let dir = tempfile::tempdir().expect("a directory");
         let recipe = recipe(dir.path(), "for i in 1 2 3 4 5 6 7 8 9 10 11 12; do echo line $i; done; exit 3");
-        let mut running = Running::start(recipe.clone()).expect("started");
+        let mut running = RunningDaemon::start(recipe.clone()).expect("started");
         let status = running.child.wait().await.expect("ended");
         let text = obituary(&recipe, Some(status), false);
         assert!(text.contains("exit status: 3"), "{text}");

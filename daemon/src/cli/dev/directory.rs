@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 
 /// The mark: a file that only `dev` makes.
 const MARK: &str = "isochrone-dev.json";
@@ -15,7 +15,7 @@ const LOCK: &str = "dev.lock";
 
 /// What the mark remembers between runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Memory {
+pub(super) struct DevMemory {
     /// The format's version.
     pub(super) isochrone_dev: u32,
     /// The peer port of each region by its place in the order: members know each other by it, so it stays.
@@ -25,20 +25,20 @@ pub(super) struct Memory {
 
 /// The directory while this process owns it. Dropping it unlocks.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(super) struct DevDirectory {
     root: PathBuf,
     _lock: File,
     /// What earlier runs left.
-    pub(super) memory: Memory,
+    pub(super) memory: DevMemory,
 }
 
-impl Directory {
+impl DevDirectory {
     /// Takes the directory, making it when absent, emptying it when `is_fresh`.
     ///
     /// # Errors
     /// When another `dev` holds it, or it holds something that `dev` did not make: it is left as it was.
-    pub(super) fn take(root: &Path, is_fresh: bool) -> Result<Self, Failure> {
-        let unusable = |error: io::Error| Failure::file("use", root, &error);
+    pub(super) fn take(root: &Path, is_fresh: bool) -> Result<Self, CommandFailure> {
+        let unusable = |error: io::Error| CommandFailure::file("use", root, &error);
         fs::create_dir_all(root).map_err(unusable)?;
         let root = &fs::canonicalize(root).map_err(unusable)?;
         refuse_foreign(root)?;
@@ -67,26 +67,29 @@ impl Directory {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub(super) fn remember(&self) -> Result<(), Failure> {
+    pub(super) fn remember(&self) -> Result<(), CommandFailure> {
         let path = self.root.join(MARK);
-        let text = serde_json::to_string(&self.memory).map_err(|error| Failure::failed("cannot write the mark", error.to_string()))?;
-        fs::write(&path, text + "\n").map_err(|error| Failure::file("write", &path, &error))
+        let text =
+            serde_json::to_string(&self.memory).map_err(|error| CommandFailure::failed("cannot write the mark", error.to_string()))?;
+        fs::write(&path, text + "\n").map_err(|error| CommandFailure::file("write", &path, &error))
     }
 }
 
-fn refuse_foreign(root: &Path) -> Result<(), Failure> {
+fn refuse_foreign(root: &Path) -> Result<(), CommandFailure> {
     let is_ours = |name: &std::ffi::OsStr| name == MARK || name == LOCK;
-    let mut names = fs::read_dir(root).map_err(|error| Failure::file("read", root, &error))?.filter_map(Result::ok).map(|e| e.file_name());
+    let mut names =
+        fs::read_dir(root).map_err(|error| CommandFailure::file("read", root, &error))?.filter_map(Result::ok).map(|e| e.file_name());
     if root.join(MARK).is_file() || names.all(|name| is_ours(&name)) {
         return Ok(());
     }
     let detail = format!("it is not empty and has no {MARK}; nothing was touched");
-    Err(Failure::failed(format!("{} was not made by `isochrone dev`", root.display()), detail).advise("Give another one by --data-dir."))
+    Err(CommandFailure::failed(format!("{} was not made by `isochrone dev`", root.display()), detail)
+        .advise("Give another one by --data-dir."))
 }
 
-fn lock(root: &Path) -> Result<File, Failure> {
+fn lock(root: &Path) -> Result<File, CommandFailure> {
     let path = root.join(LOCK);
-    let failed = |error: io::Error| Failure::file("lock", &path, &error);
+    let failed = |error: io::Error| CommandFailure::file("lock", &path, &error);
     let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(failed)?;
     match file.try_lock() {
         Ok(()) => {
@@ -100,7 +103,7 @@ fn lock(root: &Path) -> Result<File, Failure> {
             let detail = format!("process {} holds {}", pid.trim(), path.display());
             let advice =
                 format!("Stop it (Ctrl-C there, or `kill {}`), or run a second one with --data-dir DIR --port-base 0.", pid.trim());
-            Err(Failure::failed("another `isochrone dev` is running", detail).advise(advice))
+            Err(CommandFailure::failed("another `isochrone dev` is running", detail).advise(advice))
         }
         Err(TryLockError::Error(error)) => Err(failed(error)),
     }
@@ -126,18 +129,18 @@ mod tests {
     fn fresh_wipes_what_dev_made_and_nothing_else() {
         let dir = tempfile::tempdir().expect("a directory");
         let own = dir.path().join("own");
-        drop(Directory::take(&own, false).expect("taken"));
+        drop(DevDirectory::take(&own, false).expect("taken"));
         fs::create_dir(own.join("us-east")).expect("made");
-        drop(Directory::take(&own, false).expect("taken again"));
+        drop(DevDirectory::take(&own, false).expect("taken again"));
         assert!(own.join("us-east").exists(), "a restart keeps data");
-        drop(Directory::take(&own, true).expect("taken"));
+        drop(DevDirectory::take(&own, true).expect("taken"));
         assert!(!own.join("us-east").exists());
 
         let foreign = dir.path().join("foreign");
         fs::create_dir(&foreign).expect("made");
         fs::write(foreign.join("thesis.tex"), "years").expect("written");
         for is_fresh in [true, false] {
-            let failure = Directory::take(&foreign, is_fresh).expect_err("refused");
+            let failure = DevDirectory::take(&foreign, is_fresh).expect_err("refused");
             assert!(failure.to_string().contains("--data-dir"), "{failure}");
         }
         assert_eq!(fs::read(foreign.join("thesis.tex")).expect("read"), b"years");
@@ -147,20 +150,20 @@ mod tests {
     #[test]
     fn a_second_dev_is_told_who_is_in_the_way() {
         let dir = tempfile::tempdir().expect("a directory");
-        let first = Directory::take(dir.path(), false).expect("taken");
-        let failure = Directory::take(dir.path(), true).expect_err("refused");
+        let first = DevDirectory::take(dir.path(), false).expect("taken");
+        let failure = DevDirectory::take(dir.path(), true).expect_err("refused");
         assert!(failure.to_string().contains(&format!("process {}", std::process::id())), "{failure}");
         drop(first);
-        assert!(Directory::take(dir.path(), false).is_ok());
+        assert!(DevDirectory::take(dir.path(), false).is_ok());
     }
 
     #[test]
     fn what_is_remembered_is_there_at_the_next_run() {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut first = Directory::take(dir.path(), false).expect("taken");
+        let mut first = DevDirectory::take(dir.path(), false).expect("taken");
         first.memory.peer_ports = vec![1, 2, 3];
         first.remember().expect("written");
         drop(first);
-        assert_eq!(Directory::take(dir.path(), false).expect("taken").memory.peer_ports, [1, 2, 3]);
+        assert_eq!(DevDirectory::take(dir.path(), false).expect("taken").memory.peer_ports, [1, 2, 3]);
     }
 }

@@ -4,11 +4,11 @@ use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 
 /// The ports of one region's daemon, all on loopback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ports {
+pub(super) struct RegionPorts {
     /// Client API, TCP.
     pub(super) http: u16,
     /// Admin API, TCP.
@@ -21,14 +21,14 @@ pub(super) struct Ports {
 
 /// What a port is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum PortPurpose {
     Http,
     Admin,
     Peer,
     Proxy,
 }
 
-impl Purpose {
+impl PortPurpose {
     const ALL: [Self; 4] = [Self::Http, Self::Admin, Self::Peer, Self::Proxy];
 
     const fn name(self) -> &'static str {
@@ -55,19 +55,19 @@ impl Purpose {
         }
     }
 
-    fn bind(self, port: u16) -> io::Result<Bound> {
+    fn bind(self, port: u16) -> io::Result<BoundPort> {
         let address = (Ipv4Addr::LOCALHOST, port);
-        if self == Self::Peer { UdpSocket::bind(address).map(Bound::Udp) } else { TcpListener::bind(address).map(Bound::Tcp) }
+        if self == Self::Peer { UdpSocket::bind(address).map(BoundPort::Udp) } else { TcpListener::bind(address).map(BoundPort::Tcp) }
     }
 }
 
 /// A port held for a moment, so that no two regions get the same free one.
-enum Bound {
+enum BoundPort {
     Tcp(TcpListener),
     Udp(UdpSocket),
 }
 
-impl Bound {
+impl BoundPort {
     fn port(&self) -> io::Result<u16> {
         match self {
             Self::Tcp(socket) => socket.local_addr(),
@@ -81,13 +81,13 @@ impl Bound {
 ///
 /// # Errors
 /// Every port that is taken, by whom, and what to do.
-pub(super) fn choose(regions: &[&str], base: Option<u16>, peers: &[u16]) -> Result<Vec<Ports>, Failure> {
+pub(super) fn choose(regions: &[&str], base: Option<u16>, peers: &[u16]) -> Result<Vec<RegionPorts>, CommandFailure> {
     let mut held = Vec::new();
     let mut taken = Vec::new();
     let mut chosen = Vec::new();
     for (index, region) in regions.iter().enumerate() {
         let mut ports = [0; 4];
-        for (purpose, port) in Purpose::ALL.into_iter().zip(&mut ports) {
+        for (purpose, port) in PortPurpose::ALL.into_iter().zip(&mut ports) {
             let wanted = wanted(purpose, base, peers, index);
             match purpose.bind(wanted).and_then(|bound| Ok((bound.port()?, bound))) {
                 Ok((got, bound)) => {
@@ -97,29 +97,29 @@ pub(super) fn choose(regions: &[&str], base: Option<u16>, peers: &[u16]) -> Resu
                 Err(error) => taken.push(in_the_way(purpose, region, wanted, &error)),
             }
         }
-        chosen.push(Ports { http: ports[0], admin: ports[1], peer: ports[2], proxy: ports[3] });
+        chosen.push(RegionPorts { http: ports[0], admin: ports[1], peer: ports[2], proxy: ports[3] });
     }
     if taken.is_empty() {
         return Ok(chosen);
     }
-    Err(Failure::failed("ports that are needed are taken", format!("\n  {}", taken.join("\n  ")))
+    Err(CommandFailure::failed("ports that are needed are taken", format!("\n  {}", taken.join("\n  ")))
         .advise("Stop what holds them, or choose others: --port-base 18080, or --port-base 0 for any free ones (a second `dev` also wants its own --data-dir)."))
 }
 
-fn wanted(purpose: Purpose, base: Option<u16>, peers: &[u16], index: usize) -> u16 {
+fn wanted(purpose: PortPurpose, base: Option<u16>, peers: &[u16], index: usize) -> u16 {
     match (purpose, peers.get(index), purpose.first(base)) {
-        (Purpose::Peer, Some(&kept), _) => kept,
+        (PortPurpose::Peer, Some(&kept), _) => kept,
         (_, _, 0) => 0,
         (_, _, first) => first.saturating_add(u16::try_from(index).unwrap_or(u16::MAX)),
     }
 }
 
-fn in_the_way(purpose: Purpose, region: &str, port: u16, error: &io::Error) -> String {
+fn in_the_way(purpose: PortPurpose, region: &str, port: u16, error: &io::Error) -> String {
     let what = format!("port {port}, {} of {region}", purpose.name());
     if error.kind() != io::ErrorKind::AddrInUse {
         return format!("{what}: {error}");
     }
-    let tables: &[&str] = if purpose == Purpose::Peer { &["udp", "udp6"] } else { &["tcp", "tcp6"] };
+    let tables: &[&str] = if purpose == PortPurpose::Peer { &["udp", "udp6"] } else { &["tcp", "tcp6"] };
     match tables.iter().find_map(|table| inode_of(table, port)).and_then(holder) {
         Some(holder) => format!("{what}, by {holder}"),
         None => format!("{what}, by another program"),
@@ -174,19 +174,19 @@ mod tests {
 
     #[test]
     fn defaults_and_bases_count_up_region_by_region() {
-        assert_eq!(wanted(Purpose::Http, None, &[], 2), 8082);
-        assert_eq!(wanted(Purpose::Admin, None, &[], 1), 9091);
-        assert_eq!(wanted(Purpose::Peer, None, &[], 0), 7946);
-        assert_eq!(wanted(Purpose::Admin, Some(18080), &[], 1), 18091);
-        assert_eq!(wanted(Purpose::Peer, Some(18080), &[], 1), 18101);
-        assert_eq!(wanted(Purpose::Proxy, Some(18080), &[], 1), 18111);
+        assert_eq!(wanted(PortPurpose::Http, None, &[], 2), 8082);
+        assert_eq!(wanted(PortPurpose::Admin, None, &[], 1), 9091);
+        assert_eq!(wanted(PortPurpose::Peer, None, &[], 0), 7946);
+        assert_eq!(wanted(PortPurpose::Admin, Some(18080), &[], 1), 18091);
+        assert_eq!(wanted(PortPurpose::Peer, Some(18080), &[], 1), 18101);
+        assert_eq!(wanted(PortPurpose::Proxy, Some(18080), &[], 1), 18111);
     }
 
     #[test]
     fn peer_ports_of_earlier_runs_are_kept() {
-        assert_eq!(wanted(Purpose::Peer, Some(0), &[5555], 0), 5555);
-        assert_eq!(wanted(Purpose::Peer, Some(0), &[5555], 1), 0);
-        assert_eq!(wanted(Purpose::Http, Some(0), &[5555], 0), 0);
+        assert_eq!(wanted(PortPurpose::Peer, Some(0), &[5555], 0), 5555);
+        assert_eq!(wanted(PortPurpose::Peer, Some(0), &[5555], 1), 0);
+        assert_eq!(wanted(PortPurpose::Http, Some(0), &[5555], 0), 0);
     }
 
     #[test]

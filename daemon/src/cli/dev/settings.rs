@@ -9,11 +9,11 @@ use isochrone_ident::{ClusterName, NodeId, Region};
 use rand::RngExt;
 use serde::Serialize;
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 use super::super::wall_now;
 use super::delays::{JITTER_MEAN_MS, OneWayMs};
-use super::directory::Directory;
-use super::ports::{Ports, loopback};
+use super::directory::DevDirectory;
+use super::ports::{RegionPorts, loopback};
 
 /// The cluster's name.
 const CLUSTER: &str = "dev";
@@ -26,8 +26,8 @@ const DRAIN: &str = "5s";
 ///
 /// # Errors
 /// When a file cannot be read, written or understood.
-pub(super) fn ensure_certificates(directory: &Directory, regions: &[&str]) -> Result<(), Failure> {
-    let failed = |error: &dyn std::error::Error| Failure::failed("cannot make certificates", error.to_string());
+pub(super) fn ensure_certificates(directory: &DevDirectory, regions: &[&str]) -> Result<(), CommandFailure> {
+    let failed = |error: &dyn std::error::Error| CommandFailure::failed("cannot make certificates", error.to_string());
     let cluster = ClusterName::new(CLUSTER).map_err(|error| failed(&error))?;
     let ca_dir = directory.root().join("ca");
     if !ca_dir.join("ca.crt").exists() {
@@ -48,19 +48,21 @@ pub(super) fn ensure_certificates(directory: &Directory, regions: &[&str]) -> Re
     Ok(())
 }
 
-fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), Failure> {
-    fs::create_dir_all(dir).and_then(|()| pem.write(dir, stem)).map_err(|error| Failure::file("write certificates into", dir, &error))
+fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), CommandFailure> {
+    fs::create_dir_all(dir)
+        .and_then(|()| pem.write(dir, stem))
+        .map_err(|error| CommandFailure::file("write certificates into", dir, &error))
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
-    fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))
+fn read(path: &Path) -> Result<String, CommandFailure> {
+    fs::read_to_string(path).map_err(|error| CommandFailure::file("read", path, &error))
 }
 
 #[derive(Serialize)]
 struct NodeFile<'a> {
     node: NodeSection<'a>,
     http: HttpSection,
-    admin: Listen,
+    admin: ListenSection,
     survey: SurveySection,
     peer: PeerSection,
     proxy: ProxySection<'a>,
@@ -88,7 +90,7 @@ struct SurveySection {
 }
 
 #[derive(Serialize)]
-struct Listen {
+struct ListenSection {
     listen: String,
 }
 
@@ -127,11 +129,11 @@ struct LogSection {
 #[derive(Serialize)]
 struct EmulationSection<'a> {
     enabled: bool,
-    links: Vec<Link<'a>>,
+    links: Vec<LinkSection<'a>>,
 }
 
 #[derive(Serialize)]
-struct Link<'a> {
+struct LinkSection<'a> {
     address: String,
     region: &'a str,
     one_way: String,
@@ -141,7 +143,7 @@ struct Link<'a> {
 
 /// What surrounds the daemons: the network between the regions, and the site that they stand before.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Surroundings<'a> {
+pub(super) struct DevSurroundings<'a> {
     /// One-way delays.
     pub(super) one_way_ms: &'a OneWayMs,
     /// Share of packets lost, 0 to 1.
@@ -151,11 +153,16 @@ pub(super) struct Surroundings<'a> {
 }
 
 /// The node file of the region at `index`. Paths count from the file's own directory. Later regions join through earlier ones.
-pub(super) fn node_file(regions: &[&str], ports: &[Ports], index: usize, around: Surroundings<'_>) -> Result<String, toml::ser::Error> {
+pub(super) fn node_file(
+    regions: &[&str],
+    ports: &[RegionPorts],
+    index: usize,
+    around: DevSurroundings<'_>,
+) -> Result<String, toml::ser::Error> {
     let (region, own) = (regions[index], ports[index]);
-    let address = |ports: &Ports| loopback(ports.peer).to_string();
+    let address = |ports: &RegionPorts| loopback(ports.peer).to_string();
     let others = regions.iter().zip(ports).filter(|(other, _)| **other != region);
-    let links = others.map(|(other, ports)| Link {
+    let links = others.map(|(other, ports)| LinkSection {
         address: address(ports),
         region: other,
         one_way: format!("{}ms", around.one_way_ms[region][other]),
@@ -165,7 +172,7 @@ pub(super) fn node_file(regions: &[&str], ports: &[Ports], index: usize, around:
     let file = NodeFile {
         node: NodeSection { cluster: CLUSTER, region, data_dir: "data" },
         http: HttpSection { listen: loopback(own.http).to_string(), drain_timeout: DRAIN },
-        admin: Listen { listen: loopback(own.admin).to_string() },
+        admin: ListenSection { listen: loopback(own.admin).to_string() },
         survey: SurveySection { public_url: format!("http://{}", loopback(own.http)) },
         peer: PeerSection {
             listen: address(&own),
@@ -188,14 +195,14 @@ mod tests {
     use super::super::delays::{one_way_ms, regions};
     use super::*;
 
-    fn ports(count: u16) -> Vec<Ports> {
-        (0..count).map(|i| Ports { http: 8080 + i, admin: 9090 + i, peer: 7946 + i, proxy: 8180 + i }).collect()
+    fn ports(count: u16) -> Vec<RegionPorts> {
+        (0..count).map(|i| RegionPorts { http: 8080 + i, admin: 9090 + i, peer: 7946 + i, proxy: 8180 + i }).collect()
     }
 
     #[test]
     fn a_node_file_joins_through_earlier_regions_and_delays_all_others() {
         let delays = one_way_ms(3, 1.0);
-        let text = node_file(regions(3), &ports(3), 2, Surroundings { one_way_ms: &delays, loss: 0.01, site: "http://127.0.0.1:3000" })
+        let text = node_file(regions(3), &ports(3), 2, DevSurroundings { one_way_ms: &delays, loss: 0.01, site: "http://127.0.0.1:3000" })
             .expect("TOML");
         let file: toml::Value = toml::from_str(&text).expect("TOML");
         assert_eq!(file["peer"]["join"].as_array().expect("a list").len(), 2);
@@ -210,7 +217,7 @@ mod tests {
     #[test]
     fn the_first_region_joins_nobody() {
         let delays = one_way_ms(3, 1.0);
-        let text = node_file(regions(3), &ports(3), 0, Surroundings { one_way_ms: &delays, loss: 0.0, site: "http://127.0.0.1:3000" })
+        let text = node_file(regions(3), &ports(3), 0, DevSurroundings { one_way_ms: &delays, loss: 0.0, site: "http://127.0.0.1:3000" })
             .expect("TOML");
         assert!(text.contains("join = []"), "{text}");
     }
@@ -218,7 +225,7 @@ mod tests {
     #[test]
     fn certificates_are_kept_over_restarts() {
         let dir = tempfile::tempdir().expect("a directory");
-        let directory = Directory::take(dir.path(), false).expect("taken");
+        let directory = DevDirectory::take(dir.path(), false).expect("taken");
         ensure_certificates(&directory, &["us-east"]).expect("made");
         let first = fs::read(directory.region("us-east").join("node.crt")).expect("read");
         ensure_certificates(&directory, &["us-east", "eu-west"]).expect("made");

@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 
 /// Connections at a time; the proxies keep a few each.
 const CONNECTIONS_MAX: usize = 1024;
@@ -27,35 +27,35 @@ const SLOW: Duration = Duration::from_millis(300);
 const TAGS: HeaderName = HeaderName::from_static("surrogate-key");
 
 /// A page: its path, what it tells caches, its tag, what it is there to show.
-struct Page(&'static str, &'static str, &'static str, &'static str);
+struct DemoPage(&'static str, &'static str, &'static str, &'static str);
 
-const PAGES: [Page; 5] = [
-    Page("/", "max-age=60", "front", "is kept for a minute: the second visitor gets it from the region nearby"),
-    Page(
+const PAGES: [DemoPage; 5] = [
+    DemoPage("/", "max-age=60", "front", "is kept for a minute: the second visitor gets it from the region nearby"),
+    DemoPage(
         "/news",
         "max-age=5, stale-while-revalidate=60",
         "news",
         "is kept for five seconds, and given out for a minute more while a new one is fetched",
     ),
-    Page("/slow", "max-age=60", "news", "takes the site 300 ms: a hundred visitors at once cost one request"),
-    Page("/basket", "max-age=60", "basket", "sets a cookie, so it is never shared"),
-    Page("/account", "private", "account", "is private, so it is never stored"),
+    DemoPage("/slow", "max-age=60", "news", "takes the site 300 ms: a hundred visitors at once cost one request"),
+    DemoPage("/basket", "max-age=60", "basket", "sets a cookie, so it is never shared"),
+    DemoPage("/account", "private", "account", "is private, so it is never stored"),
 ];
 
 /// A running site. Dropping it ends it.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct DemoSite {
     address: SocketAddr,
     serving: JoinHandle<()>,
 }
 
-impl Site {
+impl DemoSite {
     /// Starts it on a free port of this machine.
     ///
     /// # Errors
     /// When there is none.
-    pub(super) async fn start() -> Result<Self, Failure> {
-        let failed = |error: std::io::Error| Failure::failed("the demonstration site cannot start", error.to_string());
+    pub(super) async fn start() -> Result<Self, CommandFailure> {
+        let failed = |error: std::io::Error| CommandFailure::failed("the demonstration site cannot start", error.to_string());
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         Ok(Self { address, serving: tokio::spawn(serve(listener)) })
@@ -67,7 +67,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for DemoSite {
     fn drop(&mut self) {
         self.serving.abort();
     }
@@ -117,8 +117,8 @@ async fn answer(request: Request<Incoming>, made: Arc<AtomicU64>) -> Result<Resp
     Ok(response)
 }
 
-fn text(page: &Page, number: u64) -> String {
-    let links: String = PAGES.iter().map(|Page(path, _, _, what)| format!("<li><a href=\"{path}\">{path}</a> {what}</li>\n")).collect();
+fn text(page: &DemoPage, number: u64) -> String {
+    let links: String = PAGES.iter().map(|DemoPage(path, _, _, what)| format!("<li><a href=\"{path}\">{path}</a> {what}</li>\n")).collect();
     format!(
         "<!doctype html>\n<html lang=\"en\">\n<head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\"><title>{0}</title>\n\
          <style>body{{font:17px/1.6 system-ui,sans-serif;max-width:42rem;margin:3rem auto;padding:0 1rem}}</style></head>\n\
@@ -136,7 +136,7 @@ mod tests {
     async fn each_page_is_made_anew_and_says_what_caches_may_do() {
         // An error means that one is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let site = Site::start().await.expect("a port");
+        let site = DemoSite::start().await.expect("a port");
         let client = reqwest::Client::new();
         for number in 1..=2 {
             let answer = client.get(format!("{}/basket", site.url())).send().await.expect("an answer");

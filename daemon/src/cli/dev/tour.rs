@@ -7,15 +7,15 @@ use serde_json::json;
 
 use super::super::cluster::matrix_text;
 use super::super::output::table;
-use super::child::Recipe;
+use super::child::DaemonRecipe;
 use super::delays::OneWayMs;
-use super::directory::Directory;
-use super::ports::{Ports, loopback};
+use super::directory::DevDirectory;
+use super::ports::{RegionPorts, loopback};
 use super::shown;
 
 /// One region, as the contract's ready line shows it.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Region {
+pub(super) struct ReadyRegion {
     region: &'static str,
     http: String,
     admin: String,
@@ -27,13 +27,13 @@ pub(super) struct Region {
 #[derive(Serialize)]
 struct ReadyLine<'a> {
     ready: bool,
-    regions: &'a [Region],
+    regions: &'a [ReadyRegion],
     one_way_ms: &'a BTreeMap<&'static str, BTreeMap<&'static str, f64>>,
 }
 
-impl Region {
+impl ReadyRegion {
     /// A region as it was started.
-    pub(super) fn new(recipe: &Recipe, ports: Ports, pid: u32, directory: &Directory) -> Self {
+    pub(super) fn new(recipe: &DaemonRecipe, ports: RegionPorts, pid: u32, directory: &DevDirectory) -> Self {
         let url = |port| format!("http://{}", loopback(port));
         let data = shown(&directory.region(recipe.region));
         Self { region: recipe.region, http: url(ports.http), admin: url(ports.admin), proxy: url(ports.proxy), pid, data }
@@ -41,13 +41,14 @@ impl Region {
 }
 
 /// The one line of `dev -o json`.
-pub(super) fn json_line(regions: &[Region], one_way_ms: &OneWayMs) -> String {
+pub(super) fn json_line(regions: &[ReadyRegion], one_way_ms: &OneWayMs) -> String {
     serde_json::to_string(&ReadyLine { ready: true, regions, one_way_ms }).expect("strings and finite numbers are JSON")
 }
 
 /// For people: where the regions are, how far apart, and what to try.
-pub(super) fn text(regions: &[Region], one_way_ms: &OneWayMs) -> String {
-    let row = |r: &Region| vec![r.region.to_owned(), r.http.clone(), r.admin.clone(), r.proxy.clone(), r.pid.to_string(), r.data.clone()];
+pub(super) fn text(regions: &[ReadyRegion], one_way_ms: &OneWayMs) -> String {
+    let row =
+        |r: &ReadyRegion| vec![r.region.to_owned(), r.http.clone(), r.admin.clone(), r.proxy.clone(), r.pid.to_string(), r.data.clone()];
     let listed = table(&["region", "http", "admin", "proxy", "pid", "data"], &regions.iter().map(row).collect::<Vec<_>>());
     let delays = matrix_text(&json!(one_way_ms));
     format!(
@@ -60,7 +61,7 @@ pub(super) fn text(regions: &[Region], one_way_ms: &OneWayMs) -> String {
 /// Requests that work as they stand, in this order, however fast they are pasted: what is written in one region takes its time
 /// to the next, so reads of what another region took wait for it. Two regions add to one counter and to one set, and nothing is lost. A strong key needs no
 /// wait: every region reads what was written last, and of two writes that both want to be the first, the second is refused (412).
-fn curl_lines(regions: &[Region]) -> [String; 16] {
+fn curl_lines(regions: &[ReadyRegion]) -> [String; 16] {
     let (first, second, last) = (&regions[0], &regions[1], &regions[regions.len() - 1]);
     [
         format!("curl -i {}/     # the site, seen from {}: Cache-Status tells why it was asked", last.proxy, last.region),
@@ -87,8 +88,8 @@ mod tests {
     use super::super::delays::one_way_ms;
     use super::*;
 
-    fn regions() -> Vec<Region> {
-        let region = |(index, &region): (usize, &&'static str)| Region {
+    fn regions() -> Vec<ReadyRegion> {
+        let region = |(index, &region): (usize, &&'static str)| ReadyRegion {
             region,
             http: format!("http://127.0.0.1:808{index}"),
             admin: format!("http://127.0.0.1:909{index}"),

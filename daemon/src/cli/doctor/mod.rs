@@ -15,8 +15,8 @@ use isochrone_ident::WallMicros;
 use serde_json::json;
 
 use super::args::{AdminAccess, OutputFormat};
-use super::client::{Ask, Client, Patience};
-use super::failure::Failure;
+use super::client::{ApiRequest, DaemonClient, RetryPatience};
+use super::failure::CommandFailure;
 use super::output::show;
 use super::{units, wall_now};
 use crate::survey::SurveyedDaemon;
@@ -40,7 +40,7 @@ pub(crate) struct DoctorArgs {
 
 /// # Errors
 /// When a daemon cannot be asked, or a problem is found.
-pub(crate) async fn doctor(args: &DoctorArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn doctor(args: &DoctorArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let mut examined = examine(args).await?;
     if !cluster::views(&examined).findings.is_empty() {
         tokio::time::sleep(args.settle).await;
@@ -52,19 +52,19 @@ pub(crate) async fn doctor(args: &DoctorArgs, format: OutputFormat) -> Result<()
     let told = json!({ "problems": problems, "warnings": warnings, "checks": checks, "daemons": examined.0 });
     show(format, &told, |_| checks.iter().map(CheckOutcome::text).collect())?;
     if problems > 0 || (args.strict && warnings > 0) {
-        return Err(Failure::failed("the cluster needs attention", format!("problems: {problems}, warnings: {warnings}")));
+        return Err(CommandFailure::failed("the cluster needs attention", format!("problems: {problems}, warnings: {warnings}")));
     }
     Ok(())
 }
 
-async fn examine(args: &DoctorArgs) -> Result<ExaminedCluster, Failure> {
+async fn examine(args: &DoctorArgs) -> Result<ExaminedCluster, CommandFailure> {
     let mut daemons: Vec<SurveyedDaemon> = Vec::new();
     for url in std::iter::once(&args.admin.admin_url).chain(&args.also) {
-        let client = Client::new(url.trim(), &args.admin.access, Patience::NONE, 1)?;
+        let client = DaemonClient::new(url.trim(), &args.admin.access, RetryPatience::NONE, 1)?;
         let other = |detail: String| {
-            Failure::failed(format!("{url} cannot be examined"), detail).advise("Give the admin port of a daemon of this release.")
+            CommandFailure::failed(format!("{url} cannot be examined"), detail).advise("Give the admin port of a daemon of this release.")
         };
-        let answer = client.json(&Ask::new(Method::POST, "/v1/admin/examine")).await;
+        let answer = client.json(&ApiRequest::new(Method::POST, "/v1/admin/examine")).await;
         let answer = answer.map_err(|failure| if failure.kind() == Some("no-such-route") { other(String::new()) } else { failure })?;
         daemons.extend(serde_json::from_value::<Vec<_>>(answer["daemons"].clone()).map_err(|error| other(error.to_string()))?);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use isochrone_edge::LockName;
 
-use crate::cli::args::Access;
+use crate::cli::args::DaemonAccess;
 use crate::cli::units;
 
 /// What the help of `isochrone lock` ends with.
@@ -54,7 +54,7 @@ pub(crate) struct LockArgs {
     pub(crate) urls: Vec<String>,
     /// How they are spoken to.
     #[command(flatten)]
-    pub(crate) access: Access,
+    pub(crate) access: DaemonAccess,
 }
 
 fn lock_name(text: &str) -> Result<LockName, String> {

@@ -7,9 +7,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::super::address::{encoded, url_query};
-use super::super::args::Access;
-use super::super::client::{Ask, Client, Patience, Payload};
-use super::super::failure::{Exit, Failure};
+use super::super::args::DaemonAccess;
+use super::super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
+use super::super::failure::{CommandFailure, ExitReason};
 use super::super::keys::random_name;
 use super::args::LockArgs;
 use super::clock::BootTime;
@@ -26,11 +26,11 @@ const AGAIN: Duration = Duration::from_millis(250);
 const RENEWAL_MIN: Duration = Duration::from_millis(500);
 
 /// The same lock at one daemon after the other.
-pub(super) struct Daemons {
+pub(super) struct LockDaemons {
     /// For acquisitions, which may wait in line.
-    patient: Vec<Client>,
+    patient: Vec<DaemonClient>,
     /// For all else: who does not answer soon is passed over while the lease is still good.
-    quick: Vec<Client>,
+    quick: Vec<DaemonClient>,
     current: usize,
     /// The lock's path.
     path: String,
@@ -38,27 +38,27 @@ pub(super) struct Daemons {
 
 /// What a daemon answers to an acquisition or a renewal.
 #[derive(Debug, Deserialize)]
-struct Granted {
+struct GrantedLease {
     token: u64,
     lease: String,
 }
 
-impl Daemons {
+impl LockDaemons {
     /// Nothing is sent yet.
     ///
     /// # Errors
-    /// As [`Client::new`].
-    pub(super) fn new(args: &LockArgs, path: String) -> Result<Self, Failure> {
+    /// As [`DaemonClient::new`].
+    pub(super) fn new(args: &LockArgs, path: String) -> Result<Self, CommandFailure> {
         let clients = |timeout: Duration| {
-            let access = Access { timeout, ..args.access.clone() };
-            args.urls.iter().map(|url| Client::new(url, &access, Patience::NONE, 1)).collect::<Result<Vec<_>, _>>()
+            let access = DaemonAccess { timeout, ..args.access.clone() };
+            args.urls.iter().map(|url| DaemonClient::new(url, &access, RetryPatience::NONE, 1)).collect::<Result<Vec<_>, _>>()
         };
         let soon = (args.ttl / 6).max(RENEWAL_MIN).min(args.access.timeout);
         Ok(Self { patient: clients(args.wait.min(LINE).saturating_add(args.access.timeout))?, quick: clients(soon)?, current: 0, path })
     }
 
     /// Asks the current daemon; after a failure the next one is current.
-    async fn ask(&mut self, clients: fn(&Self) -> &[Client], ask: &Ask) -> Result<Value, Failure> {
+    async fn ask(&mut self, clients: fn(&Self) -> &[DaemonClient], ask: &ApiRequest) -> Result<Value, CommandFailure> {
         let answer = clients(self)[self.current].json(ask).await;
         if answer.as_ref().is_err_and(|failure| failure.kind() != Some("held")) {
             self.current = (self.current + 1) % self.quick.len();
@@ -76,15 +76,15 @@ impl Daemons {
 }
 
 /// Whether another daemon, or the same a little later, may answer otherwise.
-fn is_passing(failure: &Failure) -> bool {
-    matches!(failure.exit, Exit::Unreachable | Exit::NothingApplied | Exit::OutcomeUnknown)
+fn is_passing(failure: &CommandFailure) -> bool {
+    matches!(failure.exit, ExitReason::Unreachable | ExitReason::NothingApplied | ExitReason::OutcomeUnknown)
         || matches!(failure.kind(), Some("request-in-progress" | "overloaded"))
 }
 
 /// A lock that this process holds.
-pub(super) struct Lease {
-    daemons: Daemons,
-    granted: Granted,
+pub(super) struct HeldLease {
+    daemons: LockDaemons,
+    granted: GrantedLease,
     ttl: Duration,
     /// When the last renewal was sent that succeeded.
     since: BootTime,
@@ -94,15 +94,21 @@ pub(super) struct Lease {
 ///
 /// # Errors
 /// Why it was not had. If it was granted after all, it ends with its lease.
-pub(super) async fn acquire(mut daemons: Daemons, args: &LockArgs, owner: &str, on_wait: impl FnOnce(&Failure)) -> Result<Lease, Failure> {
+pub(super) async fn acquire(
+    mut daemons: LockDaemons,
+    args: &LockArgs,
+    owner: &str,
+    on_wait: impl FnOnce(&CommandFailure),
+) -> Result<HeldLease, CommandFailure> {
     let end = BootTime::now() + args.wait;
     // The first time without waiting: whoever has to wait is to know for whom.
     let (mut wait, mut on_wait) = (Duration::ZERO, Some(on_wait));
     let (mut name, mut sent, mut failures) = (random_name("lock"), BootTime::now(), 0);
     let granted = loop {
         let body = json!({ "owner": owner, "ttl_ms": millis(args.ttl), "wait_ms": millis(wait) }).to_string();
-        let ask = Ask::new(Method::POST, &*daemons.path).header("idempotency-key", &name)?.header("content-type", "application/json")?;
-        let refused = match daemons.ask(|all| &all.patient, &ask.payload(Payload::Bytes(body.into()))).await {
+        let ask =
+            ApiRequest::new(Method::POST, &*daemons.path).header("idempotency-key", &name)?.header("content-type", "application/json")?;
+        let refused = match daemons.ask(|all| &all.patient, &ask.payload(RequestPayload::Bytes(body.into()))).await {
             Ok(answer) => break understood(answer)?,
             Err(refused) => refused,
         };
@@ -123,7 +129,7 @@ pub(super) async fn acquire(mut daemons: Daemons, args: &LockArgs, owner: &str, 
         }
         daemons.pause(failures).await;
     };
-    let mut lease = Lease { daemons, granted, ttl: args.ttl, since: sent };
+    let mut lease = HeldLease { daemons, granted, ttl: args.ttl, since: sent };
     if sent.ago() > args.ttl / 3 {
         // It waited in line, and cannot know when its time began. That of a renewal begins when it is sent.
         lease.since = BootTime::now();
@@ -132,11 +138,11 @@ pub(super) async fn acquire(mut daemons: Daemons, args: &LockArgs, owner: &str, 
     Ok(lease)
 }
 
-fn understood(answer: Value) -> Result<Granted, Failure> {
-    serde_json::from_value(answer).map_err(|error| Failure::failed("the daemon's answer is not that of a lock", error.to_string()))
+fn understood(answer: Value) -> Result<GrantedLease, CommandFailure> {
+    serde_json::from_value(answer).map_err(|error| CommandFailure::failed("the daemon's answer is not that of a lock", error.to_string()))
 }
 
-impl Lease {
+impl HeldLease {
     /// The fencing token.
     pub(super) fn token(&self) -> u64 {
         self.granted.token
@@ -153,7 +159,7 @@ impl Lease {
     }
 
     /// Renews it every third of its time, and returns only when it is lost, with the reason.
-    pub(super) async fn keep(&mut self) -> Failure {
+    pub(super) async fn keep(&mut self) -> CommandFailure {
         loop {
             (self.since + self.ttl / 3).reached().await;
             if let Err(lost) = self.renew().await {
@@ -163,10 +169,11 @@ impl Lease {
     }
 
     /// Renews it through the first daemon that does, while it is still good.
-    async fn renew(&mut self) -> Result<(), Failure> {
+    async fn renew(&mut self) -> Result<(), CommandFailure> {
         let body = json!({ "lease": self.granted.lease, "ttl_ms": millis(self.ttl) }).to_string();
-        let ask =
-            Ask::new(Method::PUT, &*self.daemons.path).header("content-type", "application/json")?.payload(Payload::Bytes(body.into()));
+        let ask = ApiRequest::new(Method::PUT, &*self.daemons.path)
+            .header("content-type", "application/json")?
+            .payload(RequestPayload::Bytes(body.into()));
         let (until, mut failures, mut last) = (self.until(), 0, None);
         loop {
             let sent = BootTime::now();
@@ -196,9 +203,9 @@ impl Lease {
     ///
     /// # Errors
     /// When no daemon took it; it ends by itself then.
-    pub(super) async fn release(mut self) -> Result<(), Failure> {
+    pub(super) async fn release(mut self) -> Result<(), CommandFailure> {
         let path = format!("{}?lease={}", self.daemons.path, url_query(self.granted.lease.as_bytes()));
-        let (ask, mut failures) = (Ask::new(Method::DELETE, path), 0);
+        let (ask, mut failures) = (ApiRequest::new(Method::DELETE, path), 0);
         while !self.until().left().is_zero() {
             match self.daemons.ask(|all| &all.quick, &ask).await {
                 Ok(_) => return Ok(()),
@@ -212,9 +219,9 @@ impl Lease {
     }
 }
 
-fn expired(last: Option<Failure>) -> Failure {
+fn expired(last: Option<CommandFailure>) -> CommandFailure {
     let detail = last.map_or_else(|| "this machine slept, or was too busy to renew it".to_owned(), |failure| failure.to_string());
-    Failure::failed("the lease has ended and could not be renewed", detail)
+    CommandFailure::failed("the lease has ended and could not be renewed", detail)
 }
 
 fn millis(time: Duration) -> u64 {

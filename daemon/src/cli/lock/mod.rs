@@ -25,13 +25,13 @@ use rustix::system::uname;
 use serde_json::Value;
 
 pub(crate) use self::args::LockArgs;
-use self::lease::{Daemons, Lease, acquire, fence};
-use self::process::{Running, Signals, exit_code};
+use self::lease::{HeldLease, LockDaemons, acquire, fence};
+use self::process::{IncomingSignals, RunningCommand, exit_code};
 pub(crate) use self::watchdog::keep_watch;
 use super::address::url_path;
 use super::args::OutputFormat;
-use super::client::{Ask, Client, Patience};
-use super::failure::{Exit, Failure};
+use super::client::{ApiRequest, DaemonClient, RetryPatience};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::{self, cell, show};
 
 /// What shells exit with when a command cannot be run, or does not exist.
@@ -42,15 +42,15 @@ const NOT_FOUND: u8 = 127;
 ///
 /// # Errors
 /// Exit code 1 when the lock is not had: the command was not started.
-pub(crate) async fn lock(args: &LockArgs, format: OutputFormat) -> Result<ExitCode, Failure> {
+pub(crate) async fn lock(args: &LockArgs, format: OutputFormat) -> Result<ExitCode, CommandFailure> {
     let path = lock_path(args.name.as_str())?;
     if args.show {
         return tell(args, &path, format).await.map(|()| ExitCode::SUCCESS);
     }
-    let mut signals = Signals::catch().map_err(|error| Failure::failed("cannot listen for signals", error.to_string()))?;
-    let daemons = Daemons::new(args, path)?;
+    let mut signals = IncomingSignals::catch().map_err(|error| CommandFailure::failed("cannot listen for signals", error.to_string()))?;
+    let daemons = LockDaemons::new(args, path)?;
     let owner = args.owner.clone().unwrap_or_else(this_process);
-    let on_wait = |held: &Failure| {
+    let on_wait = |held: &CommandFailure| {
         if format == OutputFormat::Text {
             let who = held.detail.split(';').next().unwrap_or_default();
             output::tell(&format!("{who}; waiting for up to {} s", args.wait.as_secs_f64()));
@@ -65,15 +65,17 @@ pub(crate) async fn lock(args: &LockArgs, format: OutputFormat) -> Result<ExitCo
     run(args, format, lease, signals).await.map(ExitCode::from)
 }
 
-fn lock_path(name: &str) -> Result<String, Failure> {
+fn lock_path(name: &str) -> Result<String, CommandFailure> {
     let key = Key::new(name.as_bytes().to_vec()).ok();
     let path = key.as_ref().and_then(url_path).map(|path| format!("/v1/locks/{path}"));
-    path.ok_or_else(|| Failure::new(Exit::Usage, format!("{name:?} cannot stand in a URL"), "choose another name for the lock"))
+    path.ok_or_else(|| {
+        CommandFailure::new(ExitReason::Usage, format!("{name:?} cannot stand in a URL"), "choose another name for the lock")
+    })
 }
 
-fn not_had(mut failure: Failure) -> Failure {
-    if failure.exit != Exit::Usage {
-        failure.exit = Exit::Failed;
+fn not_had(mut failure: CommandFailure) -> CommandFailure {
+    if failure.exit != ExitReason::Usage {
+        failure.exit = ExitReason::Failed;
         failure.advice = Some("The command was not started.".to_owned());
     }
     failure
@@ -86,67 +88,67 @@ fn this_process() -> String {
 }
 
 /// Runs the command until it ends or the lock is lost.
-async fn run(args: &LockArgs, format: OutputFormat, mut lease: Lease, mut signals: Signals) -> Result<u8, Failure> {
+async fn run(args: &LockArgs, format: OutputFormat, mut lease: HeldLease, mut signals: IncomingSignals) -> Result<u8, CommandFailure> {
     let environment = [
         ("ISOCHRONE_FENCE", fence(args.name.as_str(), lease.token())),
         ("ISOCHRONE_LOCK_TOKEN", lease.token().to_string()),
         ("ISOCHRONE_LOCK_LEASE", lease.text().to_owned()),
     ];
-    let mut running = match Running::start(&args.command, &environment) {
+    let mut running = match RunningCommand::start(&args.command, &environment) {
         Ok(running) => running,
         Err(error) => {
             give_back(lease, format).await;
             let program = args.command.first().map(|program| program.to_string_lossy().into_owned()).unwrap_or_default();
-            Failure::failed(format!("cannot run {program}"), error.to_string()).report(format);
+            CommandFailure::failed(format!("cannot run {program}"), error.to_string()).report(format);
             return Ok(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_RUN });
         }
     };
-    let unknown = |error: io::Error| Failure::failed("the command's end cannot be known", error.to_string());
+    let unknown = |error: io::Error| CommandFailure::failed("the command's end cannot be known", error.to_string());
     match watch(&mut lease, &mut running, &mut signals).await.map_err(unknown)? {
-        End::Done(status) => {
+        LockEnd::Done(status) => {
             give_back(lease, format).await;
             Ok(exit_code(status))
         }
-        End::Lost(reason) => {
+        LockEnd::Lost(reason) => {
             let title = format!("the lock `{}` is lost, and the command is ended", args.name);
-            Failure::failed(title, reason.to_string()).report(format);
+            CommandFailure::failed(title, reason.to_string()).report(format);
             let status = running.end(args.grace).await.map_err(unknown)?;
             // Whatever it says of its end: nobody is to take its work for done.
-            Ok(exit_code(status).max(Exit::Failed as u8))
+            Ok(exit_code(status).max(ExitReason::Failed as u8))
         }
     }
 }
 
 /// What came first.
-enum End {
+enum LockEnd {
     Done(ExitStatus),
-    Lost(Failure),
+    Lost(CommandFailure),
 }
 
-async fn watch(lease: &mut Lease, running: &mut Running, signals: &mut Signals) -> io::Result<End> {
+async fn watch(lease: &mut HeldLease, running: &mut RunningCommand, signals: &mut IncomingSignals) -> io::Result<LockEnd> {
     let mut kept = pin!(lease.keep());
     loop {
         tokio::select! {
             biased;
-            status = running.ended() => return status.map(End::Done),
-            lost = &mut kept => return Ok(End::Lost(lost)),
+            status = running.ended() => return status.map(LockEnd::Done),
+            lost = &mut kept => return Ok(LockEnd::Lost(lost)),
             signal = signals.next() => running.pass_on(signal),
         }
     }
 }
 
-async fn give_back(lease: Lease, format: OutputFormat) {
+async fn give_back(lease: HeldLease, format: OutputFormat) {
     if let Err(failure) = lease.release().await {
-        Failure::failed("the lock was not given back; it ends by itself", failure.to_string()).report(format);
+        CommandFailure::failed("the lock was not given back; it ends by itself", failure.to_string()).report(format);
     }
 }
 
 /// `--show`: who holds it, by the first daemon that answers.
-async fn tell(args: &LockArgs, path: &str, format: OutputFormat) -> Result<(), Failure> {
-    let mut result = Err(Failure::failed("no daemon was asked", ""));
+async fn tell(args: &LockArgs, path: &str, format: OutputFormat) -> Result<(), CommandFailure> {
+    let mut result = Err(CommandFailure::failed("no daemon was asked", ""));
     for url in &args.urls {
-        result = Client::new(url, &args.access, Patience::of(2), 1)?.json(&Ask::new(Method::GET, path)).await;
-        if !matches!(&result, Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::NothingApplied)) {
+        result = DaemonClient::new(url, &args.access, RetryPatience::of(2), 1)?.json(&ApiRequest::new(Method::GET, path)).await;
+        if !matches!(&result, Err(failure) if matches!(failure.exit, ExitReason::Unreachable | ExitReason::NothingApplied)) {
             break;
         }
     }

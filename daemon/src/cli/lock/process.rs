@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use super::super::output::tell;
-use super::watchdog::Watchdog;
+use super::watchdog::LockWatchdog;
 
 /// What is passed on. None of them ends `isochrone lock` itself while the command runs.
 const PASSED_ON: [Signal; 6] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
@@ -27,9 +27,9 @@ const PASSED_ON: [Signal; 6] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::
 const LOOK: Duration = Duration::from_millis(20);
 
 /// The signals that come in.
-pub(super) struct Signals(Vec<(Signal, tokio::signal::unix::Signal)>);
+pub(super) struct IncomingSignals(Vec<(Signal, tokio::signal::unix::Signal)>);
 
-impl Signals {
+impl IncomingSignals {
     /// From now on none of them ends this process. Those that whoever started it had ignored, as `nohup` does, stay so, for the command too.
     pub(super) fn catch() -> io::Result<Self> {
         let ignored = ignored(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
@@ -54,7 +54,7 @@ fn ignored(status: &str) -> u64 {
 
 /// Who is reached when the command and all that it has started are signalled.
 #[derive(Debug, Clone, Copy)]
-enum Group {
+enum ProcessGroup {
     /// A group of its own.
     Own(Pid),
     /// That of `isochrone lock`, which a shell has made for this job alone and has given the terminal: another group could not read from it.
@@ -62,14 +62,14 @@ enum Group {
 }
 
 /// The running command.
-pub(super) struct Running {
+pub(super) struct RunningCommand {
     child: Child,
     pid: Pid,
-    group: Group,
-    watchdog: Option<Watchdog>,
+    group: ProcessGroup,
+    watchdog: Option<LockWatchdog>,
 }
 
-impl Running {
+impl RunningCommand {
     /// Starts a command with more in its environment.
     pub(super) fn start(command: &[OsString], environment: &[(&str, String)]) -> io::Result<Self> {
         let is_job = has_terminal();
@@ -79,11 +79,11 @@ impl Running {
         if !is_job {
             command.process_group(0);
         }
-        let mut watchdog = Watchdog::start()?;
+        let mut watchdog = LockWatchdog::start()?;
         let child = command.spawn()?;
         let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
         watchdog.watch(if is_job { getpgrp() } else { pid })?;
-        Ok(Self { child, pid, group: if is_job { Group::Job } else { Group::Own(pid) }, watchdog: Some(watchdog) })
+        Ok(Self { child, pid, group: if is_job { ProcessGroup::Job } else { ProcessGroup::Own(pid) }, watchdog: Some(watchdog) })
     }
 
     /// Its end.
@@ -99,10 +99,10 @@ impl Running {
     pub(super) fn pass_on(&self, signal: Signal) {
         // An error says that nobody is left, which its end tells as well.
         let _ = match self.group {
-            Group::Own(group) => kill_process_group(group, signal),
+            ProcessGroup::Own(group) => kill_process_group(group, signal),
             // Ctrl-C and Ctrl-\ reach the whole job by themselves, and twice means something else to many programs.
-            Group::Job if signal == Signal::INT || signal == Signal::QUIT => Ok(()),
-            Group::Job => kill_process(self.pid, signal),
+            ProcessGroup::Job if signal == Signal::INT || signal == Signal::QUIT => Ok(()),
+            ProcessGroup::Job => kill_process(self.pid, signal),
         };
     }
 
@@ -127,14 +127,14 @@ impl Running {
     }
 
     fn is_anybody_left(&self) -> bool {
-        matches!(self.group, Group::Own(group) if test_kill_process_group(group).is_ok())
+        matches!(self.group, ProcessGroup::Own(group) if test_kill_process_group(group).is_ok())
     }
 
     fn signal_all(&self, signal: Signal) {
         // As for `pass_on`.
         let _ = match self.group {
-            Group::Own(group) => kill_process_group(group, signal),
-            Group::Job => kill_current_process_group(signal),
+            ProcessGroup::Own(group) => kill_process_group(group, signal),
+            ProcessGroup::Job => kill_current_process_group(signal),
         };
     }
 }

@@ -17,9 +17,9 @@ use super::super::args::WATCHDOG;
 const DONE: &[u8] = b".";
 
 /// The end of the pipe that `isochrone lock` holds.
-pub(super) struct Watchdog(ChildStdin);
+pub(super) struct LockWatchdog(ChildStdin);
 
-impl Watchdog {
+impl LockWatchdog {
     /// Starts one, which does not know its group yet.
     pub(super) fn start() -> io::Result<Self> {
         // The program itself, also where another release has taken its place meanwhile.

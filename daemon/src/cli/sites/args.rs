@@ -17,8 +17,8 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8180")]
     pub(crate) listen: SocketAddr,
     /// Who decides what is cached: what is safe for every site, or RFC 9111 alone.
-    #[arg(long, value_enum, default_value_t = Profile::Safe)]
-    pub(crate) profile: Profile,
+    #[arg(long, value_enum, default_value_t = ProfileFlag::Safe)]
+    pub(crate) profile: ProfileFlag,
     /// Where operators connect: status page, metrics, `isochrone why` and `purge`.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9090")]
     pub(crate) admin_listen: SocketAddr,
@@ -29,14 +29,14 @@ pub(crate) struct ProxyArgs {
 
 /// Who decides what is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Profile {
+pub(crate) enum ProfileFlag {
     /// No answer with Set-Cookie, and no guesses for visitors with cookies.
     Safe,
     /// RFC 9111 alone.
     Rfc9111,
 }
 
-impl Profile {
+impl ProfileFlag {
     /// As settings have it.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {

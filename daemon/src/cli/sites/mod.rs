@@ -10,18 +10,20 @@ use isochrone_config::{ClusterSpec, Row};
 use serde_json::{Map, Value, json};
 
 use super::args::OutputFormat;
-use super::client::{Ask, Payload};
+use super::client::{ApiRequest, RequestPayload};
 use super::cluster::admin;
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::{cell, line, outline, show, table};
-use super::repair::Lines;
+use super::repair::ProgressLines;
 
 pub(crate) use args::{ProxyArgs, PurgeArgs, WarmArgs, WhyArgs};
 pub(crate) use proxy::proxy;
 pub(crate) use warm::warm;
 
-fn ask(path: &str, question: &Value) -> Result<Ask, Failure> {
-    Ok(Ask::new(Method::POST, path).header("content-type", "application/json")?.payload(Payload::Bytes(question.to_string().into())))
+fn ask(path: &str, question: &Value) -> Result<ApiRequest, CommandFailure> {
+    Ok(ApiRequest::new(Method::POST, path)
+        .header("content-type", "application/json")?
+        .payload(RequestPayload::Bytes(question.to_string().into())))
 }
 
 /// A URL may be typed without its scheme.
@@ -33,11 +35,11 @@ fn whole_url(typed: &str) -> String {
 ///
 /// # Errors
 /// When the daemon cannot be asked, or no origin has the host.
-pub(crate) async fn why(args: &WhyArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn why(args: &WhyArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let mut fields = Map::new();
     for field in &args.fields {
         let Some((name, value)) = field.split_once(':') else {
-            return Err(Failure::new(Exit::Usage, format!("{field:?} is no header"), "it is written NAME: VALUE"));
+            return Err(CommandFailure::new(ExitReason::Usage, format!("{field:?} is no header"), "it is written NAME: VALUE"));
         };
         fields.insert(name.trim().to_owned(), value.trim().into());
     }
@@ -70,7 +72,7 @@ fn why_text(answer: &Value) -> String {
 ///
 /// # Errors
 /// When nothing can be printed.
-pub(crate) fn show_origins(spec: &ClusterSpec, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) fn show_origins(spec: &ClusterSpec, format: OutputFormat) -> Result<(), CommandFailure> {
     let text: String = spec.origin_tables().iter().map(|origin| table_text("origin", origin)).collect();
     let tables = text.replace(" = (hidden)", " = '(hidden)'").parse::<toml::Table>().unwrap_or_default();
     Ok(show(format, &json!(tables), |_| if text.is_empty() { "# the file has no origins\n".to_owned() } else { text })?)
@@ -91,7 +93,7 @@ fn table_text(name: &str, table: &Row) -> String {
 ///
 /// # Errors
 /// When the daemon cannot be asked, or refuses; exit code 7 when the purge has reached no majority.
-pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let what = match args {
         PurgeArgs { url: Some(url), .. } => ("url", whole_url(url).into()),
         PurgeArgs { tag: Some(tag), .. } => ("tag", tag.as_str().into()),
@@ -101,7 +103,7 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
     };
     let client = admin(&args.admin)?;
     let ask = ask("/v1/admin/purge", &json!({ what.0: what.1, "soft": args.soft }))?.header("accept", "application/x-ndjson")?;
-    let (mut answer, mut lines, mut told) = (client.send(&ask).await?, Lines::default(), Value::Null);
+    let (mut answer, mut lines, mut told) = (client.send(&ask).await?, ProgressLines::default(), Value::Null);
     while let Some(piece) = answer.chunk().await.map_err(|error| client.broke_off(&error))? {
         for text in lines.take(&piece)? {
             told = serde_json::from_slice(&text).unwrap_or_default();
@@ -111,12 +113,13 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
         }
     }
     let is_settled = told["settled"].as_bool();
-    let is_settled = is_settled.ok_or_else(|| Failure::new(Exit::OutcomeUnknown, "the answer ended before its receipt", "purge again"))?;
+    let is_settled =
+        is_settled.ok_or_else(|| CommandFailure::new(ExitReason::OutcomeUnknown, "the answer ended before its receipt", "purge again"))?;
     show(format, &told, receipt_text)?;
     let detail = "regions that lack it may go on serving these pages until they hear from this daemon";
-    is_settled
-        .then_some(())
-        .ok_or_else(|| Failure::new(Exit::Partly, "no majority has the purge on disk", detail).advise("send it to another region too"))
+    is_settled.then_some(()).ok_or_else(|| {
+        CommandFailure::new(ExitReason::Partly, "no majority has the purge on disk", detail).advise("send it to another region too")
+    })
 }
 
 /// What is left to say after the regions that have confirmed.

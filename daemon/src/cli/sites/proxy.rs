@@ -11,11 +11,11 @@ use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, LEAF_VALIDITY, create
 use isochrone_ident::{ClusterName, NodeId, Region};
 use rand::RngExt;
 
-use super::super::args::{Access, OutputFormat};
-use super::super::bearer::Bearer;
-use super::super::client::{Ask, Client, Patience};
+use super::super::args::{DaemonAccess, OutputFormat};
+use super::super::bearer::BearerSource;
+use super::super::client::{ApiRequest, DaemonClient, RetryPatience};
 use super::super::config::{environment, invalid};
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 use super::super::{output, serve, wait, wall_now};
 use super::args::ProxyArgs;
 
@@ -28,17 +28,17 @@ const POLL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// When the settings cannot be used, or the daemon cannot start.
-pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     serve::prepare_process();
     let folder = tempfile::Builder::new()
         .prefix("isochrone-proxy-")
         .tempdir()
-        .map_err(|error| Failure::failed("cannot make a directory for what the daemon keeps while it runs", error.to_string()))?;
+        .map_err(|error| CommandFailure::failed("cannot make a directory for what the daemon keeps while it runs", error.to_string()))?;
     let node = make_certificates(folder.path())?;
     let flags = settings(args, folder.path());
     let load = move || NodeSettings::load(None, environment(), &flags);
     let loaded = load().map_err(|problems| invalid(&problems))?;
-    let (admin, tour) = (args.admin_listen, Tour { site: args.to.clone(), proxy: args.listen, admin: args.admin_listen });
+    let (admin, tour) = (args.admin_listen, ProxyTour { site: args.to.clone(), proxy: args.listen, admin: args.admin_listen });
     std::thread::spawn(move || {
         let ready = wait(ready(admin, node));
         if ready.is_ok() {
@@ -46,7 +46,7 @@ pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Failur
             let _ = output::line(&tour.text(format));
         }
     });
-    crate::process::run(loaded, Box::new(load)).map_err(Failure::from)
+    crate::process::run(loaded, Box::new(load)).map_err(CommandFailure::from)
 }
 
 /// What a node file would say. What was typed with `--set` comes last, and wins.
@@ -71,8 +71,8 @@ fn settings(args: &ProxyArgs, folder: &Path) -> Vec<(String, String)> {
 }
 
 /// Daemons prove who they are even where there is only one.
-fn make_certificates(folder: &Path) -> Result<NodeId, Failure> {
-    let failed = |error: &dyn std::error::Error| Failure::failed("cannot make certificates", error.to_string());
+fn make_certificates(folder: &Path) -> Result<NodeId, CommandFailure> {
+    let failed = |error: &dyn std::error::Error| CommandFailure::failed("cannot make certificates", error.to_string());
     let cluster = ClusterName::new("isochrone").map_err(|error| failed(&error))?;
     let region = Region::new(REGION).map_err(|error| failed(&error))?;
     let ca = create_ca(&cluster, wall_now(), CA_VALIDITY).map_err(|error| failed(&error))?;
@@ -86,28 +86,28 @@ fn make_certificates(folder: &Path) -> Result<NodeId, Failure> {
 }
 
 /// Waits until the daemon is ready: this one, and not another that has its port.
-async fn ready(admin: SocketAddr, node: NodeId) -> Result<(), Failure> {
-    let access = Access { bearer: Bearer::Nobody, ca_file: None, timeout: Duration::from_secs(2) };
-    let client = Client::new(&format!("http://{admin}"), &access, Patience::NONE, 1)?;
+async fn ready(admin: SocketAddr, node: NodeId) -> Result<(), CommandFailure> {
+    let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: Duration::from_secs(2) };
+    let client = DaemonClient::new(&format!("http://{admin}"), &access, RetryPatience::NONE, 1)?;
     let begin = tokio::time::Instant::now();
     while begin.elapsed() < READY_MAX {
-        let status = client.json(&Ask::new(Method::GET, "/v1/admin/status")).await.unwrap_or_default();
+        let status = client.json(&ApiRequest::new(Method::GET, "/v1/admin/status")).await.unwrap_or_default();
         if status["ready"] == true && status["node"] == node.to_string() {
             return Ok(());
         }
         tokio::time::sleep(POLL).await;
     }
-    Err(Failure::failed("the daemon is not ready", format!("{} s are over", READY_MAX.as_secs())))
+    Err(CommandFailure::failed("the daemon is not ready", format!("{} s are over", READY_MAX.as_secs())))
 }
 
 /// What is told once the daemon is ready.
-struct Tour {
+struct ProxyTour {
     site: String,
     proxy: SocketAddr,
     admin: SocketAddr,
 }
 
-impl Tour {
+impl ProxyTour {
     fn text(&self, format: OutputFormat) -> String {
         let Self { site, proxy, admin } = self;
         if format == OutputFormat::Json {

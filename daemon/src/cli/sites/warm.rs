@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use tokio::time::MissedTickBehavior;
 
 use super::super::args::OutputFormat;
-use super::super::client::{Client, Patience};
-use super::super::failure::{Exit, Failure};
+use super::super::client::{DaemonClient, RetryPatience};
+use super::super::failure::{CommandFailure, ExitReason};
 use super::super::output::{cell, show, tell};
 use super::page_list::{DOCUMENT_BYTES_MAX, PageList};
 use super::{WarmArgs, ask, whole_url};
@@ -20,8 +20,8 @@ use super::{WarmArgs, ask, whole_url};
 ///
 /// # Errors
 /// When the source cannot be read or the daemon not be asked; exit code 7 when some page is not cached everywhere.
-pub(crate) async fn warm(args: &WarmArgs, format: OutputFormat) -> Result<(), Failure> {
-    let client = &Client::new(&args.admin.admin_url, &args.admin.access, Patience::NONE, args.parallel.into())?;
+pub(crate) async fn warm(args: &WarmArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let client = &DaemonClient::new(&args.admin.admin_url, &args.admin.access, RetryPatience::NONE, args.parallel.into())?;
     let urls = pages(args).await?;
     let mut pace = tokio::time::interval(args.pause);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -38,11 +38,13 @@ pub(crate) async fn warm(args: &WarmArgs, format: OutputFormat) -> Result<(), Fa
     bar.finish_and_clear();
     let pages = urls.len();
     show(format, &json!({ "pages": pages, "cached": cached }), |_| format!("{cached} of {pages} pages are cached in every region\n"))?;
-    (cached == pages).then_some(()).ok_or_else(|| Failure::new(Exit::Partly, "not all pages are cached", "the reasons are above"))
+    (cached == pages)
+        .then_some(())
+        .ok_or_else(|| CommandFailure::new(ExitReason::Partly, "not all pages are cached", "the reasons are above"))
 }
 
 /// Why a page is not cached everywhere afterwards.
-async fn warm_page(client: &Client, url: &str) -> Result<Option<String>, Failure> {
+async fn warm_page(client: &DaemonClient, url: &str) -> Result<Option<String>, CommandFailure> {
     let answer = match client.json(&ask("/v1/admin/warm", &json!({ "url": url }))?).await {
         Err(failure) if matches!(failure.kind(), Some("no-such-thing" | "invalid-document")) => return Ok(Some(failure.detail)),
         answer => answer?,
@@ -52,7 +54,7 @@ async fn warm_page(client: &Client, url: &str) -> Result<Option<String>, Failure
     Ok(lacking.map(|one| format!("not cached in {}: {}", cell(&one["region"]), reason(one))))
 }
 
-async fn pages(args: &WarmArgs) -> Result<Vec<String>, Failure> {
+async fn pages(args: &WarmArgs) -> Result<Vec<String>, CommandFailure> {
     let (mut list, site) = (PageList::default(), args.site.as_deref().map(whole_url));
     let mut read = async |source: &str, is_url: bool| {
         let sitemaps = async {
@@ -62,7 +64,7 @@ async fn pages(args: &WarmArgs) -> Result<Vec<String>, Failure> {
             };
             anyhow::Ok(list.read(reader, site.as_deref())?)
         };
-        sitemaps.await.map_err(|error| Failure::failed(format!("cannot read {}", source.escape_debug()), format!("{error:#}")))
+        sitemaps.await.map_err(|error| CommandFailure::failed(format!("cannot read {}", source.escape_debug()), format!("{error:#}")))
     };
     // An index names sitemaps, and no further index.
     for sitemap in read(&args.from, args.from.contains("://")).await? {
@@ -73,7 +75,7 @@ async fn pages(args: &WarmArgs) -> Result<Vec<String>, Failure> {
     }
     let urls: Vec<_> = list.into_urls().into_iter().take(args.limit.unwrap_or(usize::MAX)).collect();
     let detail = "it is to be a sitemap, an access log in JSON lines or the combined format, or a URL on each line";
-    if urls.is_empty() { Err(Failure::failed(format!("{} names no page", args.from), detail)) } else { Ok(urls) }
+    if urls.is_empty() { Err(CommandFailure::failed(format!("{} names no page", args.from), detail)) } else { Ok(urls) }
 }
 
 /// By a client of its own: the daemon's token is not for the site.

@@ -17,16 +17,16 @@ use tokio::sync::Semaphore;
 
 use super::super::address::{KeyAddress, encoded, url_query};
 use super::super::args::{ExportArgs, OutputFormat};
-use super::super::client::{Ask, Client, Patience};
-use super::super::failure::{Exit, Failure};
+use super::super::client::{ApiRequest, DaemonClient, RetryPatience};
+use super::super::failure::{CommandFailure, ExitReason};
 use super::super::keys::{path_of, random_name, space};
 use super::super::output::tell;
-use super::line::Entry;
+use super::line::NdjsonEntry;
 use super::paths::{make_parents, relative_path};
-use super::progress::Progress;
+use super::progress::TransferProgress;
 use super::typed;
 use super::verify::verify;
-use super::{MEMORY_BYTES, Outcome, Summary, label, text_of};
+use super::{MEMORY_BYTES, TransferOutcome, TransferSummary, label, text_of};
 
 /// Keys a page of the listing.
 const PAGE: usize = 1000;
@@ -35,15 +35,15 @@ const FETCHES: u32 = 3;
 
 /// Where keys are read from: what every request of a run shares.
 #[derive(Debug, Clone)]
-pub(super) struct Source {
-    pub(super) client: Client,
+pub(super) struct ExportSource {
+    pub(super) client: DaemonClient,
     pub(super) namespace: Namespace,
     pub(super) prefix: Vec<u8>,
 }
 
 /// A key as the listing tells of it.
 #[derive(Debug, Clone)]
-pub(super) struct Listed {
+pub(super) struct ListedKey {
     pub(super) kind: Kind,
     pub(super) key: Key,
     pub(super) bytes: u64,
@@ -63,10 +63,10 @@ struct ListedLine {
 ///
 /// # Errors
 /// When the listing or the target fails; exit code 7 when some keys failed, differ, or the run was stopped.
-pub(crate) async fn export(args: &ExportArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn export(args: &ExportArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let concurrency = usize::from(args.concurrency);
-    let client = Client::new(&args.data.url, &args.data.access, Patience::of(args.attempts), concurrency)?;
-    let source = Arc::new(Source { client, namespace: args.namespace.clone(), prefix: args.prefix.clone().into_bytes() });
+    let client = DaemonClient::new(&args.data.url, &args.data.access, RetryPatience::of(args.attempts), concurrency)?;
+    let source = Arc::new(ExportSource { client, namespace: args.namespace.clone(), prefix: args.prefix.clone().into_bytes() });
     if let Some(dir) = &args.verify {
         let summary = verify(&source, dir, concurrency).await?;
         return summary.finish(format, false, "Import the directory again, then compare again.");
@@ -76,7 +76,7 @@ pub(crate) async fn export(args: &ExportArgs, format: OutputFormat) -> Result<()
         match (&args.dir, &args.ndjson) {
             (Some(dir), _) => to_dir(&source, dir, concurrency).await,
             (None, Some(path)) => to_lines(&source, path, concurrency).await,
-            (None, None) => Err(Failure::new(Exit::Usage, "one of --dir, --ndjson and --verify is wanted", "")),
+            (None, None) => Err(CommandFailure::new(ExitReason::Usage, "one of --dir, --ndjson and --verify is wanted", "")),
         }
     };
     let summary = run.await?;
@@ -89,7 +89,7 @@ pub(crate) async fn export(args: &ExportArgs, format: OutputFormat) -> Result<()
 }
 
 /// What else the namespace holds under the prefix, in a sentence.
-async fn left_out(source: &Source) -> Option<String> {
+async fn left_out(source: &ExportSource) -> Option<String> {
     let mut kinds = Vec::new();
     for kind in typed::KINDS {
         let Ok((page, next)) = fetch_page(source, kind, first_page(source, kind)).await else { continue };
@@ -101,7 +101,7 @@ async fn left_out(source: &Source) -> Option<String> {
 }
 
 /// Every key of a kind with the prefix, page by page, in order.
-pub(super) fn listing(source: &Arc<Source>, kind: Kind) -> impl Stream<Item = Result<Listed, Failure>> + use<> {
+pub(super) fn listing(source: &Arc<ExportSource>, kind: Kind) -> impl Stream<Item = Result<ListedKey, CommandFailure>> + use<> {
     let state = (Arc::clone(source), Some(first_page(source, kind)), VecDeque::new());
     stream::try_unfold(state, move |(source, mut next, mut page)| async move {
         loop {
@@ -114,27 +114,27 @@ pub(super) fn listing(source: &Arc<Source>, kind: Kind) -> impl Stream<Item = Re
     })
 }
 
-fn first_page(source: &Source, kind: Kind) -> String {
+fn first_page(source: &ExportSource, kind: Kind) -> String {
     format!("/v1/{}/{}?prefix={}&limit={PAGE}", space(kind), source.namespace, url_query(&source.prefix))
 }
 
-async fn fetch_page(source: &Source, kind: Kind, path: String) -> Result<(VecDeque<Listed>, Option<String>), Failure> {
-    let (headers, body) = match source.client.document(&Ask::new(Method::GET, path.clone())).await {
+async fn fetch_page(source: &ExportSource, kind: Kind, path: String) -> Result<(VecDeque<ListedKey>, Option<String>), CommandFailure> {
+    let (headers, body) = match source.client.document(&ApiRequest::new(Method::GET, path.clone())).await {
         // A strong namespace has values alone.
         Err(failure) if kind != Kind::Value && failure.kind() == Some("wrong-mode") => return Ok((VecDeque::new(), None)),
         other => other?,
     };
     let lines = body.split(|&b| b == b'\n').filter(|line| !line.trim_ascii().is_empty());
-    let page = lines.map(|line| listed(kind, line)).collect::<Result<VecDeque<_>, Failure>>()?;
+    let page = lines.map(|line| listed(kind, line)).collect::<Result<VecDeque<_>, CommandFailure>>()?;
     let next = next_page(&headers, &path);
     if next.as_ref() == Some(&path) {
-        return Err(Failure::failed("the listing goes round in circles", path));
+        return Err(CommandFailure::failed("the listing goes round in circles", path));
     }
     Ok((page, next))
 }
 
-fn listed(kind: Kind, line: &[u8]) -> Result<Listed, Failure> {
-    let wrong = |why: String| Failure::failed("the listing has a line that is none", why);
+fn listed(kind: Kind, line: &[u8]) -> Result<ListedKey, CommandFailure> {
+    let wrong = |why: String| CommandFailure::failed("the listing has a line that is none", why);
     let line: ListedLine = serde_json::from_slice(line).map_err(|error| wrong(error.to_string()))?;
     let key = match (line.key_base64, line.key) {
         (Some(encoded), _) => BASE64.decode(encoded).map_err(|error| wrong(error.to_string()))?,
@@ -142,7 +142,7 @@ fn listed(kind: Kind, line: &[u8]) -> Result<Listed, Failure> {
         (None, None) => return Err(wrong("it names no key".to_owned())),
     };
     let key = Key::new(key).map_err(|error| wrong(error.to_string()))?;
-    Ok(Listed { kind, key, bytes: line.bytes, ttl: line.expires_in_ms.map(Duration::from_millis) })
+    Ok(ListedKey { kind, key, bytes: line.bytes, ttl: line.expires_in_ms.map(Duration::from_millis) })
 }
 
 /// The target of `Link: <...>; rel="next"` (RFC 8288), as path and query; relative to `path` where it starts with a question mark.
@@ -164,18 +164,18 @@ fn next_page(headers: &HeaderMap, path: &str) -> Option<String> {
 /// # Errors
 /// When the daemon cannot give it, or the sink fails.
 pub(super) async fn fetch<S>(
-    source: &Source,
+    source: &ExportSource,
     kind: Kind,
     key: &Key,
-    mut start: impl FnMut() -> Result<S, Failure>,
-    mut take: impl FnMut(&mut S, &[u8]) -> Result<(), Failure>,
-) -> Result<Option<(HeaderMap, S)>, Failure> {
+    mut start: impl FnMut() -> Result<S, CommandFailure>,
+    mut take: impl FnMut(&mut S, &[u8]) -> Result<(), CommandFailure>,
+) -> Result<Option<(HeaderMap, S)>, CommandFailure> {
     let address = KeyAddress { namespace: source.namespace.clone(), key: key.clone() };
-    let ask = Ask::new(Method::GET, format!("{}{}", path_of(kind, &address)?, typed::query(kind)));
+    let ask = ApiRequest::new(Method::GET, format!("{}{}", path_of(kind, &address)?, typed::query(kind)));
     let mut attempt = 1;
     'again: loop {
         let mut answer = match source.client.send(&ask).await {
-            Err(failure) if failure.exit == Exit::Absent => return Ok(None),
+            Err(failure) if failure.exit == ExitReason::Absent => return Ok(None),
             other => other?,
         };
         let mut sink = start()?;
@@ -198,14 +198,14 @@ pub(super) fn content_type_of(headers: &HeaderMap) -> Option<String> {
     text_of(headers, "content-type")
 }
 
-async fn to_dir(source: &Arc<Source>, dir: &Path, concurrency: usize) -> Result<Summary, Failure> {
-    std::fs::create_dir_all(dir).map_err(|error| Failure::file("make", dir, &error))?;
+async fn to_dir(source: &Arc<ExportSource>, dir: &Path, concurrency: usize) -> Result<TransferSummary, CommandFailure> {
+    std::fs::create_dir_all(dir).map_err(|error| CommandFailure::file("make", dir, &error))?;
     let root: Arc<Path> = Arc::from(dir);
     let keys = listing(source, Kind::Value).map(|listed| {
         let (source, root) = (Arc::clone(source), Arc::clone(&root));
         async move {
             let listed = listed?;
-            let outcome = write_file(&source, &root, &listed).await.unwrap_or_else(Outcome::Failed);
+            let outcome = write_file(&source, &root, &listed).await.unwrap_or_else(TransferOutcome::Failed);
             Ok((encoded(listed.key.as_bytes()), outcome))
         }
     });
@@ -216,9 +216,9 @@ async fn to_dir(source: &Arc<Source>, dir: &Path, concurrency: usize) -> Result<
 pub(super) async fn collect(
     doing: &'static str,
     done: &'static str,
-    outcomes: impl Stream<Item = Result<(String, Outcome), Failure>>,
-) -> Result<Summary, Failure> {
-    let (mut summary, progress) = (Summary::new(done), Progress::new(doing));
+    outcomes: impl Stream<Item = Result<(String, TransferOutcome), CommandFailure>>,
+) -> Result<TransferSummary, CommandFailure> {
+    let (mut summary, progress) = (TransferSummary::new(done), TransferProgress::new(doing));
     let mut outcomes = std::pin::pin!(outcomes);
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
@@ -232,7 +232,7 @@ pub(super) async fn collect(
                 if let Some(line) = summary.count(&label, &outcome) {
                     progress.tell(&line);
                 }
-                progress.advance(if let Outcome::Done { bytes } = outcome { bytes } else { 0 });
+                progress.advance(if let TransferOutcome::Done { bytes } = outcome { bytes } else { 0 });
             }
             // Nothing was done: the reason says more than a summary of nothing.
             Some(Err(failure)) if summary.is_empty() => return Err(failure),
@@ -247,44 +247,44 @@ pub(super) async fn collect(
 }
 
 /// A file that is written beside its place and takes it at once when whole.
-struct Part {
+struct PartialFile {
     file: File,
     path: PathBuf,
     bytes: u64,
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // Only there when the file never became whole.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-async fn write_file(source: &Source, root: &Path, listed: &Listed) -> Result<Outcome, Failure> {
+async fn write_file(source: &ExportSource, root: &Path, listed: &ListedKey) -> Result<TransferOutcome, CommandFailure> {
     let rest = listed.key.as_bytes().strip_prefix(&source.prefix[..]).unwrap_or_default();
-    let relative = relative_path(rest).map_err(|error| Failure::failed("the key is refused as a path", error.to_string()))?;
+    let relative = relative_path(rest).map_err(|error| CommandFailure::failed("the key is refused as a path", error.to_string()))?;
     let target = root.join(&relative);
-    let unwritable = |error: io::Error| Failure::file("write", &target, &error);
+    let unwritable = |error: io::Error| CommandFailure::file("write", &target, &error);
     make_parents(root, &relative).map_err(unwritable)?;
     let start = || {
         let path = target.with_file_name(random_name(".isochrone"));
         let file = OpenOptions::new().write(true).create_new(true).open(&path).map_err(unwritable)?;
-        Ok(Part { file, path, bytes: 0 })
+        Ok(PartialFile { file, path, bytes: 0 })
     };
-    let take = |part: &mut Part, piece: &[u8]| {
+    let take = |part: &mut PartialFile, piece: &[u8]| {
         part.bytes += piece.len() as u64;
         part.file.write_all(piece).map_err(unwritable)
     };
     match fetch(source, Kind::Value, &listed.key, start, take).await? {
-        None => Ok(Outcome::Skipped { why: None }),
+        None => Ok(TransferOutcome::Skipped { why: None }),
         Some((_, part)) => {
             std::fs::rename(&part.path, &target).map_err(unwritable)?;
-            Ok(Outcome::Done { bytes: part.bytes })
+            Ok(TransferOutcome::Done { bytes: part.bytes })
         }
     }
 }
 
-async fn to_lines(source: &Arc<Source>, path: &Path, concurrency: usize) -> Result<Summary, Failure> {
+async fn to_lines(source: &Arc<ExportSource>, path: &Path, concurrency: usize) -> Result<TransferSummary, CommandFailure> {
     let (mut sink, namespace) = (line_sink(path)?, source.namespace.clone());
     let memory = Arc::new(Semaphore::new(MEMORY_BYTES));
     // Shares are taken in the order of the listing, so that the line whose turn it is always has its own.
@@ -294,7 +294,7 @@ async fn to_lines(source: &Arc<Source>, path: &Path, concurrency: usize) -> Resu
         async move {
             let listed = listed?;
             let share = u32::try_from(listed.bytes.min(MEMORY_BYTES as u64)).unwrap_or(0);
-            Ok::<_, Failure>((memory.acquire_many_owned(share).await.ok(), listed))
+            Ok::<_, CommandFailure>((memory.acquire_many_owned(share).await.ok(), listed))
         }
     });
     let lines = shared.map(|next| {
@@ -302,7 +302,7 @@ async fn to_lines(source: &Arc<Source>, path: &Path, concurrency: usize) -> Resu
         async move {
             let (permit, listed) = next?;
             let lines = lines_of(&source, &listed).await;
-            Ok::<_, Failure>((label(listed.kind, &listed.key), lines, permit))
+            Ok::<_, CommandFailure>((label(listed.kind, &listed.key), lines, permit))
         }
     });
     let outcomes = lines.buffered(concurrency).map(|next| {
@@ -310,20 +310,20 @@ async fn to_lines(source: &Arc<Source>, path: &Path, concurrency: usize) -> Resu
         Ok((label, write_lines(&mut sink, lines, &namespace, path)?))
     });
     let summary = collect("exporting", "exported", outcomes.boxed_local()).await?;
-    sink.flush().map_err(|error| Failure::file("write", path, &error))?;
+    sink.flush().map_err(|error| CommandFailure::file("write", path, &error))?;
     Ok(summary)
 }
 
-fn line_sink(path: &Path) -> Result<Box<dyn Write + Send>, Failure> {
+fn line_sink(path: &Path) -> Result<Box<dyn Write + Send>, CommandFailure> {
     if path == Path::new("-") {
         return Ok(Box::new(BufWriter::new(io::stdout())));
     }
-    let file = File::create(path).map_err(|error| Failure::file("write", path, &error))?;
+    let file = File::create(path).map_err(|error| CommandFailure::file("write", path, &error))?;
     Ok(Box::new(BufWriter::with_capacity(1 << 20, file)))
 }
 
 /// The lines of one key: none where it is gone or holds nothing, several for a register with several values.
-async fn lines_of(source: &Source, listed: &Listed) -> Result<Vec<Entry>, Failure> {
+async fn lines_of(source: &ExportSource, listed: &ListedKey) -> Result<Vec<NdjsonEntry>, CommandFailure> {
     let take = |value: &mut Vec<u8>, piece: &[u8]| {
         value.extend_from_slice(piece);
         Ok(())
@@ -331,21 +331,26 @@ async fn lines_of(source: &Source, listed: &Listed) -> Result<Vec<Entry>, Failur
     let Some((headers, value)) = fetch(source, listed.kind, &listed.key, || Ok(Vec::new()), take).await? else { return Ok(Vec::new()) };
     let entry = |value: Vec<u8>, content_type, content_encoding| {
         let (kind, key, ttl) = (listed.kind, listed.key.clone(), listed.ttl);
-        Entry { kind, key, value: value.into(), content_type, content_encoding, ttl }
+        NdjsonEntry { kind, key, value: value.into(), content_type, content_encoding, ttl }
     };
     if listed.kind == Kind::Value {
         return Ok(vec![entry(value, content_type_of(&headers), text_of(&headers, "content-encoding"))]);
     }
     let updates = typed::updates(listed.kind, &value);
-    let updates = updates.map_err(|error| Failure::failed("the daemon's answer is of another form", error.to_string()))?;
+    let updates = updates.map_err(|error| CommandFailure::failed("the daemon's answer is of another form", error.to_string()))?;
     Ok(updates.into_iter().map(|body| entry(body, None, None)).collect())
 }
 
-fn write_lines(sink: &mut impl Write, lines: Result<Vec<Entry>, Failure>, namespace: &Namespace, path: &Path) -> Result<Outcome, Failure> {
+fn write_lines(
+    sink: &mut impl Write,
+    lines: Result<Vec<NdjsonEntry>, CommandFailure>,
+    namespace: &Namespace,
+    path: &Path,
+) -> Result<TransferOutcome, CommandFailure> {
     let entries = match lines {
-        Ok(entries) if entries.is_empty() => return Ok(Outcome::Skipped { why: None }),
+        Ok(entries) if entries.is_empty() => return Ok(TransferOutcome::Skipped { why: None }),
         Ok(entries) => entries,
-        Err(failure) => return Ok(Outcome::Failed(failure)),
+        Err(failure) => return Ok(TransferOutcome::Failed(failure)),
     };
     let mut bytes = 0;
     for entry in entries {
@@ -353,10 +358,10 @@ fn write_lines(sink: &mut impl Write, lines: Result<Vec<Entry>, Failure>, namesp
             line.push(b'\n');
             sink.write_all(&line)
         });
-        line.map_err(|error| Failure::file("write", path, &error))?;
+        line.map_err(|error| CommandFailure::file("write", path, &error))?;
         bytes += entry.value.len() as u64;
     }
-    Ok(Outcome::Done { bytes })
+    Ok(TransferOutcome::Done { bytes })
 }
 
 #[cfg(test)]

@@ -18,19 +18,19 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::address::{KeyAddress, os_string};
 use super::super::args::{ImportArgs, OutputFormat};
-use super::super::client::{Ask, Client, Patience, Payload};
+use super::super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use super::super::content_type;
-use super::super::failure::{Exit, Failure};
+use super::super::failure::{CommandFailure, ExitReason};
 use super::super::keys::{kv_path, random_name, ttl_text};
 use super::super::state_dir;
 use super::foreign::{self, ForeignKeys};
-use super::journal::{Head, Journal, Stamp};
-use super::line::Entry;
-use super::progress::Progress;
-use super::restore::{Begun, Wanted, restore};
+use super::journal::{ContentStamp, ImportJournal, JournalHead};
+use super::line::NdjsonEntry;
+use super::progress::TransferProgress;
+use super::restore::{BegunRegisters, WantedState, restore};
 use super::source::lines_of;
-use super::walk::{FoundFile, Met, Walk};
-use super::{MEMORY_BYTES, Outcome, Summary, label, text_of};
+use super::walk::{DirectoryWalk, FoundFile, WalkEntry};
+use super::{MEMORY_BYTES, TransferOutcome, TransferSummary, label, text_of};
 
 /// Files up to this size are read at once, larger ones as they are sent.
 const WHOLE_BYTES_MAX: u64 = 256 << 10;
@@ -44,55 +44,55 @@ const DRAIN: Duration = Duration::from_secs(5);
 const BAD_LINE: &str = "the line cannot be imported";
 
 /// One key to write.
-struct Item {
+struct ImportItem {
     key: Key,
-    stamp: Stamp,
-    value: Value,
+    stamp: ContentStamp,
+    value: ImportValue,
     /// Its share of the memory that lines may take.
     permit: Option<OwnedSemaphorePermit>,
 }
 
-enum Value {
+enum ImportValue {
     File(PathBuf),
-    Line(Entry),
+    Line(NdjsonEntry),
 }
 
-impl Item {
+impl ImportItem {
     fn label(&self) -> String {
-        let kind = if let Value::Line(entry) = &self.value { entry.kind } else { Kind::Value };
+        let kind = if let ImportValue::Line(entry) = &self.value { entry.kind } else { Kind::Value };
         label(kind, &self.key)
     }
 }
 
 /// What the source gives: a key to write, or something that cannot be one.
-type Fed = Result<Item, Box<(String, Outcome)>>;
+type FedItem = Result<ImportItem, Box<(String, TransferOutcome)>>;
 
 /// What one request ended as.
-struct Written {
+struct WrittenItem {
     label: String,
-    stamp: Stamp,
-    result: Result<Option<String>, Failure>,
+    stamp: ContentStamp,
+    result: Result<Option<String>, CommandFailure>,
 }
 
 /// What every request of a run shares.
-struct Run {
-    client: Client,
+struct ImportRun {
+    client: DaemonClient,
     namespace: Namespace,
     ttl: Option<Duration>,
     name: String,
-    begun: Begun,
+    begun: BegunRegisters,
 }
 
 /// Imports.
 ///
 /// # Errors
 /// When source or journal cannot be used; exit code 7 when some files failed or the run was stopped.
-pub(crate) async fn import(args: &ImportArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn import(args: &ImportArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let concurrency = usize::from(args.concurrency);
-    let client = Client::new(&args.data.url, &args.data.access, Patience::of(args.attempts), concurrency)?;
+    let client = DaemonClient::new(&args.data.url, &args.data.access, RetryPatience::of(args.attempts), concurrency)?;
     let is_resumed = args.resume || args.state.is_some();
     let mut journal = open_journal(args, is_resumed)?;
-    let progress = Arc::new(Progress::new("importing"));
+    let progress = Arc::new(TransferProgress::new("importing"));
     if is_resumed && is_of_former_cluster(&client, &args.namespace, &journal).await {
         progress.tell("nothing is there of what the journal says was written, so all of it is imported anew");
         journal = open_journal(args, false)?;
@@ -101,8 +101,13 @@ pub(crate) async fn import(args: &ImportArgs, format: OutputFormat) -> Result<()
     }
     let stop = Arc::new(AtomicBool::new(false));
     let fed = feed(args, &stop, &progress)?;
-    let run =
-        Arc::new(Run { client, namespace: args.namespace.clone(), ttl: args.ttl, name: random_name("import"), begun: Begun::default() });
+    let run = Arc::new(ImportRun {
+        client,
+        namespace: args.namespace.clone(),
+        ttl: args.ttl,
+        name: random_name("import"),
+        begun: BegunRegisters::default(),
+    });
     let summary = pump(&run, fed, concurrency, &mut journal, &progress, &stop).await?;
     progress.finish();
     let has_bad_lines = summary.named.iter().any(|failed| failed["title"] == BAD_LINE);
@@ -111,17 +116,17 @@ pub(crate) async fn import(args: &ImportArgs, format: OutputFormat) -> Result<()
 }
 
 /// Whether the daemon has none of some keys that earlier runs have written: then the cluster was set up anew since, or everything was deleted.
-async fn is_of_former_cluster(client: &Client, namespace: &Namespace, journal: &Journal) -> bool {
+async fn is_of_former_cluster(client: &DaemonClient, namespace: &Namespace, journal: &ImportJournal) -> bool {
     let (mut looked, mut absent) = (0, 0);
     for key in journal.values().take(LOOKED_UP) {
-        let answer = client.send(&Ask::new(Method::HEAD, format!("/v1/kv/{namespace}/{key}"))).await;
+        let answer = client.send(&ApiRequest::new(Method::HEAD, format!("/v1/kv/{namespace}/{key}"))).await;
         looked += 1;
-        absent += usize::from(answer.is_err_and(|failure| failure.exit == Exit::Absent));
+        absent += usize::from(answer.is_err_and(|failure| failure.exit == ExitReason::Absent));
     }
     looked > 0 && absent == looked
 }
 
-fn open_journal(args: &ImportArgs, is_resumed: bool) -> Result<Journal, Failure> {
+fn open_journal(args: &ImportArgs, is_resumed: bool) -> Result<ImportJournal, CommandFailure> {
     let source = args.foreign.name()?;
     let source = source
         .as_ref()
@@ -129,22 +134,22 @@ fn open_journal(args: &ImportArgs, is_resumed: bool) -> Result<Journal, Failure>
         .or(args.ndjson.as_ref())
         .map(|path| std::fs::canonicalize(path).unwrap_or_else(|_| path.clone()));
     let source = source.unwrap_or_default().to_string_lossy().into_owned();
-    let head = Head::new(source, args.namespace.to_string(), args.prefix.clone(), args.data.url.clone());
+    let head = JournalHead::new(source, args.namespace.to_string(), args.prefix.clone(), args.data.url.clone());
     let path = args.state.clone().map_or_else(|| state_dir().map(|dir| head.default_path(&dir)), Ok)?;
-    Journal::open(&path, &head, is_resumed)
+    ImportJournal::open(&path, &head, is_resumed)
 }
 
 /// Starts reading the source on a thread of its own, a little ahead of the requests.
-fn feed(args: &ImportArgs, stop: &Arc<AtomicBool>, progress: &Arc<Progress>) -> Result<mpsc::Receiver<Fed>, Failure> {
+fn feed(args: &ImportArgs, stop: &Arc<AtomicBool>, progress: &Arc<TransferProgress>) -> Result<mpsc::Receiver<FedItem>, CommandFailure> {
     let (sender, fed) = mpsc::channel(usize::from(args.concurrency) * 2);
     let (prefix, stop) = (args.prefix.clone().into_bytes(), Arc::clone(stop));
     if let Some(dir) = &args.dir {
-        let unusable = |error| Failure::file("import", dir, &error);
+        let unusable = |error| CommandFailure::file("import", dir, &error);
         if progress.is_shown() {
-            let (walk, progress) = (Walk::new(dir).map_err(unusable)?, Arc::clone(progress));
-            std::thread::spawn(move || progress.set_total(walk.filter(|met| matches!(met, Met::File(_))).count() as u64));
+            let (walk, progress) = (DirectoryWalk::new(dir).map_err(unusable)?, Arc::clone(progress));
+            std::thread::spawn(move || progress.set_total(walk.filter(|met| matches!(met, WalkEntry::File(_))).count() as u64));
         }
-        let walk = Walk::new(dir).map_err(unusable)?;
+        let walk = DirectoryWalk::new(dir).map_err(unusable)?;
         std::thread::spawn(move || feed_files(walk, &prefix, &stop, &sender));
     } else if let Some(path) = &args.ndjson {
         let source = lines_of(path)?;
@@ -157,11 +162,11 @@ fn feed(args: &ImportArgs, stop: &Arc<AtomicBool>, progress: &Arc<Progress>) -> 
     Ok(fed)
 }
 
-fn feed_files(walk: Walk, prefix: &[u8], stop: &AtomicBool, sender: &mpsc::Sender<Fed>) {
+fn feed_files(walk: DirectoryWalk, prefix: &[u8], stop: &AtomicBool, sender: &mpsc::Sender<FedItem>) {
     for met in walk {
         let fed = match met {
-            Met::File(file) => file_item(file, prefix),
-            Met::Skipped { path, why } => Err(Box::new((path.display().to_string(), Outcome::Skipped { why: Some(why) }))),
+            WalkEntry::File(file) => file_item(file, prefix),
+            WalkEntry::Skipped { path, why } => Err(Box::new((path.display().to_string(), TransferOutcome::Skipped { why: Some(why) }))),
         };
         if stop.load(Ordering::Relaxed) || sender.blocking_send(fed).is_err() {
             return;
@@ -169,12 +174,17 @@ fn feed_files(walk: Walk, prefix: &[u8], stop: &AtomicBool, sender: &mpsc::Sende
     }
 }
 
-fn file_item(file: FoundFile, prefix: &[u8]) -> Fed {
+fn file_item(file: FoundFile, prefix: &[u8]) -> FedItem {
     let key = key_of(prefix, &file.relative).map_err(|error| {
-        let failure = Failure::failed("its path is no key", error.to_string());
-        Box::new((file.path.display().to_string(), Outcome::Failed(failure)))
+        let failure = CommandFailure::failed("its path is no key", error.to_string());
+        Box::new((file.path.display().to_string(), TransferOutcome::Failed(failure)))
     })?;
-    Ok(Item { key, stamp: Stamp { bytes: file.bytes, mark: file.modified_ns }, value: Value::File(file.path), permit: None })
+    Ok(ImportItem {
+        key,
+        stamp: ContentStamp { bytes: file.bytes, mark: file.modified_ns },
+        value: ImportValue::File(file.path),
+        permit: None,
+    })
 }
 
 fn key_of(prefix: &[u8], rest: &[u8]) -> Result<Key, InvalidName> {
@@ -185,7 +195,7 @@ fn feed_lines(
     mut source: Box<dyn BufRead + Send>,
     prefix: &[u8],
     stop: &AtomicBool,
-    sender: &mpsc::Sender<Fed>,
+    sender: &mpsc::Sender<FedItem>,
     handle: &tokio::runtime::Handle,
 ) {
     let memory = Arc::new(Semaphore::new(MEMORY_BYTES));
@@ -200,20 +210,20 @@ fn feed_lines(
             Ok(_) => (line_item(&line, prefix, number), false),
             Err(error) => (Err(bad_line(number, &error.to_string())), true),
         };
-        let fed = fed.map(|item| Item { permit: handle.block_on(share_of(&memory, item.stamp.bytes)), ..item });
+        let fed = fed.map(|item| ImportItem { permit: handle.block_on(share_of(&memory, item.stamp.bytes)), ..item });
         if stop.load(Ordering::Relaxed) || sender.blocking_send(fed).is_err() || is_last {
             return;
         }
     }
 }
 
-fn feed_foreign(keys: ForeignKeys, prefix: &[u8], stop: &AtomicBool, sender: &mpsc::Sender<Fed>, handle: &tokio::runtime::Handle) {
+fn feed_foreign(keys: ForeignKeys, prefix: &[u8], stop: &AtomicBool, sender: &mpsc::Sender<FedItem>, handle: &tokio::runtime::Handle) {
     let memory = Arc::new(Semaphore::new(MEMORY_BYTES));
     for found in keys {
         let fed = found.and_then(|entry| {
             let key = entry.key.clone();
             let item = entry_item(entry, prefix).map_err(|error| foreign::refused(key.as_bytes(), &error.to_string()))?;
-            Ok(Item { permit: handle.block_on(share_of(&memory, item.stamp.bytes)), ..item })
+            Ok(ImportItem { permit: handle.block_on(share_of(&memory, item.stamp.bytes)), ..item })
         });
         if stop.load(Ordering::Relaxed) || sender.blocking_send(fed).is_err() {
             return;
@@ -226,38 +236,38 @@ async fn share_of(memory: &Arc<Semaphore>, bytes: u64) -> Option<OwnedSemaphoreP
     Arc::clone(memory).acquire_many_owned(share).await.ok()
 }
 
-fn bad_line(number: u64, why: &str) -> Box<(String, Outcome)> {
-    Box::new((format!("line {number}"), Outcome::Failed(Failure::failed(BAD_LINE, why))))
+fn bad_line(number: u64, why: &str) -> Box<(String, TransferOutcome)> {
+    Box::new((format!("line {number}"), TransferOutcome::Failed(CommandFailure::failed(BAD_LINE, why))))
 }
 
-fn line_item(line: &[u8], prefix: &[u8], number: u64) -> Fed {
-    let entry = Entry::parse(line).map_err(|error| bad_line(number, &error.to_string()))?;
+fn line_item(line: &[u8], prefix: &[u8], number: u64) -> FedItem {
+    let entry = NdjsonEntry::parse(line).map_err(|error| bad_line(number, &error.to_string()))?;
     entry_item(entry, prefix).map_err(|error| bad_line(number, &error.to_string()))
 }
 
-fn entry_item(entry: Entry, prefix: &[u8]) -> Result<Item, InvalidName> {
+fn entry_item(entry: NdjsonEntry, prefix: &[u8]) -> Result<ImportItem, InvalidName> {
     let key = key_of(prefix, entry.key.as_bytes())?;
-    let stamp = Stamp { bytes: entry.value.len() as u64, mark: xxh3_64(&entry.value) };
-    Ok(Item { key, stamp, value: Value::Line(entry), permit: None })
+    let stamp = ContentStamp { bytes: entry.value.len() as u64, mark: xxh3_64(&entry.value) };
+    Ok(ImportItem { key, stamp, value: ImportValue::Line(entry), permit: None })
 }
 
 /// Sends what is fed, at most `concurrency` at a time, and keeps the books.
 async fn pump(
-    run: &Arc<Run>,
-    mut fed: mpsc::Receiver<Fed>,
+    run: &Arc<ImportRun>,
+    mut fed: mpsc::Receiver<FedItem>,
     concurrency: usize,
-    journal: &mut Journal,
-    progress: &Progress,
+    journal: &mut ImportJournal,
+    progress: &TransferProgress,
     stop: &AtomicBool,
-) -> Result<Summary, Failure> {
-    let summary = Summary::new("imported");
-    let mut books = Books { summary, journal, progress, under_way: HashSet::new(), hopeless: 0, hopeless_max: concurrency };
+) -> Result<TransferSummary, CommandFailure> {
+    let summary = TransferSummary::new("imported");
+    let mut books = ImportBooks { summary, journal, progress, under_way: HashSet::new(), hopeless: 0, hopeless_max: concurrency };
     let (mut next, mut number) = (None, 0);
     let mut under_way = JoinSet::new();
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     let mut is_fed = true;
     while books.summary.stopped.is_none() && (is_fed || next.is_some() || !under_way.is_empty()) {
-        if let Some(item) = next.take_if(|item: &mut Item| books.may_begin(item)) {
+        if let Some(item) = next.take_if(|item: &mut ImportItem| books.may_begin(item)) {
             number += 1;
             under_way.spawn(write(Arc::clone(run), item, number));
         }
@@ -278,10 +288,10 @@ async fn pump(
 }
 
 /// What is written down about a run: journal, progress, summary.
-struct Books<'a> {
-    summary: Summary,
-    journal: &'a mut Journal,
-    progress: &'a Progress,
+struct ImportBooks<'a> {
+    summary: TransferSummary,
+    journal: &'a mut ImportJournal,
+    progress: &'a TransferProgress,
     /// The keys that are being written.
     under_way: HashSet<String>,
     /// How many requests in a row failed for a reason that all others will meet too.
@@ -290,31 +300,32 @@ struct Books<'a> {
     hopeless_max: usize,
 }
 
-impl Books<'_> {
-    fn unless_done(&mut self, item: Item) -> Option<Item> {
+impl ImportBooks<'_> {
+    fn unless_done(&mut self, item: ImportItem) -> Option<ImportItem> {
         if self.journal.has(&item.label(), item.stamp) {
-            self.count("", &Outcome::Skipped { why: None });
+            self.count("", &TransferOutcome::Skipped { why: None });
             return None;
         }
         Some(item)
     }
 
     /// A key that stands twice in a file is written twice, one after the other, so that the last line counts.
-    fn may_begin(&mut self, item: &Item) -> bool {
+    fn may_begin(&mut self, item: &ImportItem) -> bool {
         let label = item.label();
         self.journal.begin(&label);
         self.under_way.insert(label)
     }
 
-    fn count(&mut self, label: &str, outcome: &Outcome) {
+    fn count(&mut self, label: &str, outcome: &TransferOutcome) {
         if let Some(line) = self.summary.count(label, outcome) {
             self.progress.tell(&line);
         }
-        self.progress.advance(if let Outcome::Done { bytes } = outcome { *bytes } else { 0 });
+        self.progress.advance(if let TransferOutcome::Done { bytes } = outcome { *bytes } else { 0 });
     }
 
-    fn written(&mut self, done: Result<Written, JoinError>) -> Result<(), Failure> {
-        let Written { label, stamp, result } = done.map_err(|error| Failure::failed("a request's task ended early", error.to_string()))?;
+    fn written(&mut self, done: Result<WrittenItem, JoinError>) -> Result<(), CommandFailure> {
+        let WrittenItem { label, stamp, result } =
+            done.map_err(|error| CommandFailure::failed("a request's task ended early", error.to_string()))?;
         self.under_way.remove(&label);
         match result {
             Ok(etag) => {
@@ -322,60 +333,60 @@ impl Books<'_> {
                 self.journal.note(&label, stamp, etag)?;
                 // Cheap beside a request, and a run that is killed loses no more than what is under way.
                 self.journal.flush()?;
-                self.count(&label, &Outcome::Done { bytes: stamp.bytes });
+                self.count(&label, &TransferOutcome::Done { bytes: stamp.bytes });
             }
             Err(failure) => {
                 self.hopeless = if is_hopeless(&failure) { self.hopeless + 1 } else { 0 };
                 if self.hopeless >= self.hopeless_max {
                     self.summary.stopped.get_or_insert(format!("{}: {}", failure.title, failure.detail));
                 }
-                self.count(&label, &Outcome::Failed(failure));
+                self.count(&label, &TransferOutcome::Failed(failure));
             }
         }
         Ok(())
     }
 
     /// Waits a little for what is under way; what then still is counts as failed.
-    async fn drain(&mut self, mut under_way: JoinSet<Written>) -> Result<(), Failure> {
+    async fn drain(&mut self, mut under_way: JoinSet<WrittenItem>) -> Result<(), CommandFailure> {
         let end = Instant::now() + DRAIN;
         while let Ok(Some(done)) = tokio::time::timeout_at(end, under_way.join_next()).await {
             self.written(done)?;
         }
         for _ in 0..under_way.len() {
-            self.count("a request", &Outcome::Failed(Failure::failed("cut off", "the run was stopped")));
+            self.count("a request", &TransferOutcome::Failed(CommandFailure::failed("cut off", "the run was stopped")));
         }
         self.journal.flush()
     }
 }
 
 /// No daemon, no right, no such namespace, no room: what one write meets, the next one will.
-fn is_hopeless(failure: &Failure) -> bool {
+fn is_hopeless(failure: &CommandFailure) -> bool {
     let status = failure.problem.as_ref().and_then(|problem| problem["status"].as_u64());
-    failure.exit == Exit::Unreachable || matches!(status, Some(401 | 403 | 404 | 507))
+    failure.exit == ExitReason::Unreachable || matches!(status, Some(401 | 403 | 404 | 507))
 }
 
-async fn write(run: Arc<Run>, item: Item, number: u64) -> Written {
+async fn write(run: Arc<ImportRun>, item: ImportItem, number: u64) -> WrittenItem {
     let label = item.label();
     let result = put(&run, &item, number).await;
     drop(item.permit);
-    Written { label, stamp: item.stamp, result }
+    WrittenItem { label, stamp: item.stamp, result }
 }
 
 /// Writes one key, and gives its `ETag`. The name makes every attempt the same write.
-async fn put(run: &Run, item: &Item, number: u64) -> Result<Option<String>, Failure> {
+async fn put(run: &ImportRun, item: &ImportItem, number: u64) -> Result<Option<String>, CommandFailure> {
     let address = KeyAddress { namespace: run.namespace.clone(), key: item.key.clone() };
-    let ttl = if let Value::Line(entry) = &item.value { entry.ttl } else { None };
+    let ttl = if let ImportValue::Line(entry) = &item.value { entry.ttl } else { None };
     let query = ttl.or(run.ttl).map(|ttl| format!("?ttl={}", ttl_text(ttl))).unwrap_or_default();
     let name = format!("{}-{number}", run.name);
-    if let Value::Line(Entry { kind, value, .. }) = &item.value
+    if let ImportValue::Line(NdjsonEntry { kind, value, .. }) = &item.value
         && *kind != Kind::Value
     {
-        return restore(&run.client, &run.begun, &Wanted { kind: *kind, address, body: value, query: &query, name: &name }).await;
+        return restore(&run.client, &run.begun, &WantedState { kind: *kind, address, body: value, query: &query, name: &name }).await;
     }
     let (payload, kind) = load(item)?;
-    let ask = Ask::new(Method::PUT, format!("{}{query}", kv_path(&address)?));
+    let ask = ApiRequest::new(Method::PUT, format!("{}{query}", kv_path(&address)?));
     let ask = match &item.value {
-        Value::Line(Entry { content_encoding: Some(coding), .. }) => ask.header("content-encoding", coding)?,
+        ImportValue::Line(NdjsonEntry { content_encoding: Some(coding), .. }) => ask.header("content-encoding", coding)?,
         _ => ask,
     };
     let ask = ask.header("content-type", &kind)?.header("idempotency-key", &name)?.payload(payload);
@@ -384,25 +395,25 @@ async fn put(run: &Run, item: &Item, number: u64) -> Result<Option<String>, Fail
 }
 
 /// A value, and its content type.
-fn load(item: &Item) -> Result<(Payload, String), Failure> {
+fn load(item: &ImportItem) -> Result<(RequestPayload, String), CommandFailure> {
     match &item.value {
-        Value::File(path) => load_file(path, item.stamp.bytes).map_err(|error| Failure::file("read", path, &error)),
-        Value::Line(entry) => {
+        ImportValue::File(path) => load_file(path, item.stamp.bytes).map_err(|error| CommandFailure::file("read", path, &error)),
+        ImportValue::Line(entry) => {
             let name = os_string(item.key.as_bytes());
             let kind = entry.content_type.clone().unwrap_or_else(|| content_type::of_bytes(Path::new(&name), &entry.value));
-            Ok((Payload::Bytes(entry.value.clone()), kind))
+            Ok((RequestPayload::Bytes(entry.value.clone()), kind))
         }
     }
 }
 
-fn load_file(path: &Path, bytes: u64) -> io::Result<(Payload, String)> {
+fn load_file(path: &Path, bytes: u64) -> io::Result<(RequestPayload, String)> {
     if bytes <= WHOLE_BYTES_MAX {
         let mut value = Vec::with_capacity(usize::try_from(bytes).unwrap_or(0));
         File::open(path)?.take(WHOLE_BYTES_MAX + 1).read_to_end(&mut value)?;
         if value.len() as u64 <= WHOLE_BYTES_MAX {
             let kind = content_type::of_bytes(path, &value);
-            return Ok((Payload::Bytes(Bytes::from(value)), kind));
+            return Ok((RequestPayload::Bytes(Bytes::from(value)), kind));
         }
     }
-    Ok((Payload::File(path.to_owned()), content_type::of_file(path)?))
+    Ok((RequestPayload::File(path.to_owned()), content_type::of_file(path)?))
 }

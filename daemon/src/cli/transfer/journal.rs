@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 
 /// The format's version.
 const VERSION: u32 = 1;
 
 /// Which import a journal belongs to. A resumed run must be the same one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct JournalHead {
     /// The format's version.
     pub(super) isochrone_import: u32,
     /// The directory or file that is imported.
@@ -31,7 +31,7 @@ pub(super) struct Head {
     pub(super) url: String,
 }
 
-impl Head {
+impl JournalHead {
     /// A head of this version.
     pub(super) fn new(source: String, namespace: String, prefix: String, url: String) -> Self {
         Self { isochrone_import: VERSION, source, namespace, prefix, url }
@@ -50,7 +50,7 @@ impl Head {
 
 /// What tells one content of a file from another without reading it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stamp {
+pub(super) struct ContentStamp {
     /// Its size.
     pub(super) bytes: u64,
     /// When it was changed, in nanoseconds since 1970; of a line the xxh3 hash of its value.
@@ -58,28 +58,28 @@ pub(super) struct Stamp {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Acknowledged {
+struct AcknowledgedLine {
     key: String,
     #[serde(flatten)]
-    stamp: Stamp,
+    stamp: ContentStamp,
     etag: Option<String>,
 }
 
 /// The journal of one import.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct ImportJournal {
     path: PathBuf,
     file: BufWriter<File>,
-    done: HashMap<String, Stamp>,
+    done: HashMap<String, ContentStamp>,
 }
 
-impl Journal {
+impl ImportJournal {
     /// Opens the journal to go on with (`is_resumed`), or begins it anew.
     ///
     /// # Errors
     /// When it cannot be read or written, or belongs to another import. It is left as it was.
-    pub(super) fn open(path: &Path, head: &Head, is_resumed: bool) -> Result<Self, Failure> {
-        let failed = |error: io::Error| Failure::file("use the journal", path, &error);
+    pub(super) fn open(path: &Path, head: &JournalHead, is_resumed: bool) -> Result<Self, CommandFailure> {
+        let failed = |error: io::Error| CommandFailure::file("use the journal", path, &error);
         if let Some(parent) = path.parent() {
             std::fs::create_dir_all(parent).map_err(failed)?;
         }
@@ -95,7 +95,7 @@ impl Journal {
     }
 
     /// Whether this very content was acknowledged by an earlier run.
-    pub(super) fn has(&self, key: &str, stamp: Stamp) -> bool {
+    pub(super) fn has(&self, key: &str, stamp: ContentStamp) -> bool {
         self.done.get(key) == Some(&stamp)
     }
 
@@ -114,12 +114,13 @@ impl Journal {
         self.done.remove(key);
     }
 
-    /// Notes an acknowledged write. It is on its way to disk after [`Journal::flush`].
+    /// Notes an acknowledged write. It is on its way to disk after [`ImportJournal::flush`].
     ///
     /// # Errors
     /// When it cannot be written.
-    pub(super) fn note(&mut self, key: &str, stamp: Stamp, etag: Option<String>) -> Result<(), Failure> {
-        let line = serde_json::to_string(&Acknowledged { key: key.to_owned(), stamp, etag }).map_err(|error| self.failed(&error.into()))?;
+    pub(super) fn note(&mut self, key: &str, stamp: ContentStamp, etag: Option<String>) -> Result<(), CommandFailure> {
+        let line =
+            serde_json::to_string(&AcknowledgedLine { key: key.to_owned(), stamp, etag }).map_err(|error| self.failed(&error.into()))?;
         writeln!(self.file, "{line}").map_err(|error| self.failed(&error))
     }
 
@@ -127,12 +128,12 @@ impl Journal {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub(super) fn flush(&mut self) -> Result<(), Failure> {
+    pub(super) fn flush(&mut self) -> Result<(), CommandFailure> {
         self.file.flush().map_err(|error| self.failed(&error))
     }
 
-    fn failed(&self, error: &io::Error) -> Failure {
-        Failure::file("write the journal", &self.path, error)
+    fn failed(&self, error: &io::Error) -> CommandFailure {
+        CommandFailure::file("write the journal", &self.path, error)
     }
 
     /// Where it is.
@@ -142,8 +143,8 @@ impl Journal {
 }
 
 /// Reads what is there: the acknowledged keys, and where the last whole line ends.
-fn read(file: &File, path: &Path, head: &Head) -> Result<(HashMap<String, Stamp>, u64), Failure> {
-    let failed = |error: io::Error| Failure::file("read the journal", path, &error);
+fn read(file: &File, path: &Path, head: &JournalHead) -> Result<(HashMap<String, ContentStamp>, u64), CommandFailure> {
+    let failed = |error: io::Error| CommandFailure::file("read the journal", path, &error);
     let mut reader = BufReader::new(file);
     let (mut done, mut end, mut line) = (HashMap::new(), 0, Vec::new());
     loop {
@@ -154,37 +155,37 @@ fn read(file: &File, path: &Path, head: &Head) -> Result<(HashMap<String, Stamp>
         }
         if end == 0 {
             check_head(&line, path, head)?;
-        } else if let Ok(entry) = serde_json::from_slice::<Acknowledged>(&line) {
+        } else if let Ok(entry) = serde_json::from_slice::<AcknowledgedLine>(&line) {
             done.insert(entry.key, entry.stamp);
         }
         end += count as u64;
     }
 }
 
-fn check_head(line: &[u8], path: &Path, head: &Head) -> Result<(), Failure> {
+fn check_head(line: &[u8], path: &Path, head: &JournalHead) -> Result<(), CommandFailure> {
     let title = || format!("{} is not this import's journal", path.display());
-    let found: Head = serde_json::from_slice(line).map_err(|error| Failure::failed(title(), error.to_string()))?;
+    let found: JournalHead = serde_json::from_slice(line).map_err(|error| CommandFailure::failed(title(), error.to_string()))?;
     if found.is_same_import(head) {
         return Ok(());
     }
     let detail = format!("it is of {} into {} with prefix {:?}", found.source, found.namespace, found.prefix);
-    Err(Failure::failed(title(), detail).advise("Give another file by --state, or leave it out."))
+    Err(CommandFailure::failed(title(), detail).advise("Give another file by --state, or leave it out."))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn head() -> Head {
-        Head::new("/srv/doc".to_owned(), "data".to_owned(), "doc/".to_owned(), "http://a".to_owned())
+    fn head() -> JournalHead {
+        JournalHead::new("/srv/doc".to_owned(), "data".to_owned(), "doc/".to_owned(), "http://a".to_owned())
     }
 
-    const STAMP: Stamp = Stamp { bytes: 5, mark: 7 };
+    const STAMP: ContentStamp = ContentStamp { bytes: 5, mark: 7 };
 
     fn written() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("deep/journal");
-        let mut journal = Journal::open(&path, &head(), true).expect("opens");
+        let mut journal = ImportJournal::open(&path, &head(), true).expect("opens");
         journal.note("a", STAMP, Some("\"1\"".to_owned())).expect("noted");
         journal.note("b", STAMP, None).expect("noted");
         journal.flush().expect("flushed");
@@ -194,9 +195,9 @@ mod tests {
     #[test]
     fn a_resumed_run_knows_what_was_acknowledged() {
         let (_dir, path) = written();
-        let journal = Journal::open(&path, &Head { url: "http://b".to_owned(), ..head() }, true).expect("opens");
+        let journal = ImportJournal::open(&path, &JournalHead { url: "http://b".to_owned(), ..head() }, true).expect("opens");
         assert!(journal.has("a", STAMP) && journal.has("b", STAMP));
-        assert!(!journal.has("a", Stamp { mark: 8, ..STAMP }), "a changed file is written again");
+        assert!(!journal.has("a", ContentStamp { mark: 8, ..STAMP }), "a changed file is written again");
         assert!(!journal.has("c", STAMP));
         assert_eq!(journal.len(), 2);
     }
@@ -204,7 +205,7 @@ mod tests {
     #[test]
     fn a_fresh_run_forgets() {
         let (_dir, path) = written();
-        assert_eq!(Journal::open(&path, &head(), false).expect("opens").len(), 0);
+        assert_eq!(ImportJournal::open(&path, &head(), false).expect("opens").len(), 0);
     }
 
     #[test]
@@ -212,11 +213,11 @@ mod tests {
         let (_dir, path) = written();
         let whole = std::fs::read(&path).expect("read");
         std::fs::write(&path, &whole[..whole.len() - 3]).expect("written");
-        let mut journal = Journal::open(&path, &head(), true).expect("opens");
+        let mut journal = ImportJournal::open(&path, &head(), true).expect("opens");
         assert!(journal.has("a", STAMP) && !journal.has("b", STAMP));
         journal.note("b", STAMP, None).expect("noted");
         journal.flush().expect("flushed");
-        let journal = Journal::open(&path, &head(), true).expect("opens");
+        let journal = ImportJournal::open(&path, &head(), true).expect("opens");
         assert!(journal.has("a", STAMP) && journal.has("b", STAMP));
     }
 
@@ -224,12 +225,12 @@ mod tests {
     fn another_imports_journal_is_refused_and_left_alone() {
         let (_dir, path) = written();
         let before = std::fs::read(&path).expect("read");
-        let other = Head { prefix: "x/".to_owned(), ..head() };
-        let failure = Journal::open(&path, &other, true).expect_err("refused");
+        let other = JournalHead { prefix: "x/".to_owned(), ..head() };
+        let failure = ImportJournal::open(&path, &other, true).expect_err("refused");
         assert!(failure.detail.contains("doc/"), "{failure}");
         assert_eq!(std::fs::read(&path).expect("read"), before);
         std::fs::write(&path, "precious\n").expect("written");
-        assert!(Journal::open(&path, &head(), true).is_err());
+        assert!(ImportJournal::open(&path, &head(), true).is_err());
         assert_eq!(std::fs::read(&path).expect("read"), b"precious\n");
     }
 }

@@ -14,7 +14,7 @@ use super::super::keys::{key_member, value_member};
 /// The line as it is written. Members that are absent are left out.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Line {
+pub(super) struct NdjsonLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     op: Option<String>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
@@ -67,7 +67,7 @@ pub(super) enum InvalidLine {
 
 /// What a line says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct NdjsonEntry {
     /// What the key is.
     pub(super) kind: Kind,
     /// The key.
@@ -82,13 +82,13 @@ pub(super) struct Entry {
     pub(super) ttl: Option<Duration>,
 }
 
-impl Entry {
+impl NdjsonEntry {
     /// Reads a line. Its `ns` is not looked at: the import's own says where keys go.
     ///
     /// # Errors
     /// See [`InvalidLine`].
     pub(super) fn parse(line: &[u8]) -> Result<Self, InvalidLine> {
-        let line: Line = isochrone_edge::json_object(line)?;
+        let line: NdjsonLine = isochrone_edge::json_object(line)?;
         let kind = line.kind.map_or(Ok(Kind::Value), |kind| kind.parse())?;
         if let Some(op) = line.op.filter(|op| op != op_of(kind)) {
             return Err(InvalidLine::Op(op));
@@ -115,14 +115,14 @@ impl Entry {
     /// # Errors
     /// When the body of an update is no JSON.
     pub(super) fn format(&self, namespace: &Namespace) -> serde_json::Result<Vec<u8>> {
-        let mut line = Line {
+        let mut line = NdjsonLine {
             op: Some(op_of(self.kind).to_owned()),
             kind: (self.kind != Kind::Value).then(|| self.kind.to_string()),
             ns: Some(namespace.clone()),
             content_type: self.content_type.clone(),
             content_encoding: self.content_encoding.clone(),
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-            ..Line::default()
+            ..NdjsonLine::default()
         };
         match key_member(&self.key) {
             ("key", key) => line.key = Some(key),
@@ -142,9 +142,9 @@ const fn op_of(kind: Kind) -> &'static str {
     if matches!(kind, Kind::Value) { "put" } else { "update" }
 }
 
-type Member = (&'static str, Option<String>);
+type NdjsonMember = (&'static str, Option<String>);
 
-pub(super) fn one_of(text: Member, base64: Member) -> Result<Vec<u8>, InvalidLine> {
+pub(super) fn one_of(text: NdjsonMember, base64: NdjsonMember) -> Result<Vec<u8>, InvalidLine> {
     match (text.1, base64.1) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| InvalidLine::Base64(base64.0, error)),
@@ -163,35 +163,35 @@ mod tests {
             value: Vec<u8>, content_type: Option<String>, content_encoding: Option<String>, ttl: Option<u64>,
         ) {
             let (key, ttl) = (Key::new(key).expect("a key"), ttl.map(Duration::from_millis));
-            let entry = Entry { kind: Kind::Value, key, value: value.into(), content_type, content_encoding, ttl };
+            let entry = NdjsonEntry { kind: Kind::Value, key, value: value.into(), content_type, content_encoding, ttl };
             let line = entry.format(&Namespace::new("data").expect("a name")).expect("JSON");
             proptest::prop_assert!(!line.contains(&b'\n'));
-            proptest::prop_assert_eq!(Entry::parse(&line).expect("parses"), entry);
+            proptest::prop_assert_eq!(NdjsonEntry::parse(&line).expect("parses"), entry);
         }
 
         #[test]
         fn any_bytes_are_a_line_or_an_error(bytes: Vec<u8>) {
-            let _ = Entry::parse(&bytes);
+            let _ = NdjsonEntry::parse(&bytes);
         }
     }
 
     #[test]
     fn a_line_means_the_same_as_editors_save_it() {
-        let plain = Entry::parse(br#"{"key":"a","text":"b"}"#).expect("parses");
-        assert_eq!(Entry::parse(b"\xef\xbb\xbf{\"key\":\"a\",\"text\":\"b\"}\r\n").expect("parses"), plain);
+        let plain = NdjsonEntry::parse(br#"{"key":"a","text":"b"}"#).expect("parses");
+        assert_eq!(NdjsonEntry::parse(b"\xef\xbb\xbf{\"key\":\"a\",\"text\":\"b\"}\r\n").expect("parses"), plain);
     }
 
     #[test]
     fn a_counters_line_is_a_batchs_update() {
         let line = br#"{"op":"update","type":"counter","ns":"data","key":"visits","body":{"add":7},"ttl_ms":5}"#;
-        let entry = Entry::parse(line).expect("parses");
+        let entry = NdjsonEntry::parse(line).expect("parses");
         assert_eq!((entry.kind, &entry.value[..]), (Kind::Counter, &br#"{"add":7}"#[..]));
         assert_eq!(entry.format(&Namespace::new("data").expect("a name")).expect("JSON"), line);
     }
 
     #[test]
     fn wrong_lines_say_what_is_wrong() {
-        let error = |line: &str| Entry::parse(line.as_bytes()).expect_err("wrong").to_string();
+        let error = |line: &str| NdjsonEntry::parse(line.as_bytes()).expect_err("wrong").to_string();
         assert!(error(r#"{"op":"delete","key":"a"}"#).contains("only \"put\""));
         assert!(error(r#"{"key":"a"}"#).contains("\"text\" and \"base64\""));
         assert!(error(r#"{"key":"a","text":"b","base64":"Yg=="}"#).contains("exactly one"));

@@ -39,7 +39,7 @@ pub(crate) use sync::{SyncArgs, sync};
 
 use super::address::encoded;
 use super::args::OutputFormat;
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::{show, tell};
 use super::units;
 
@@ -50,50 +50,50 @@ const MEMORY_BYTES: usize = 64 << 20;
 
 /// What became of one file or key.
 #[derive(Debug)]
-enum Outcome {
+enum TransferOutcome {
     /// Written, read or found equal; so many bytes.
     Done { bytes: u64 },
     /// Left out on purpose, with the reason where it is worth telling.
     Skipped { why: Option<String> },
     /// Not done.
-    Failed(Failure),
+    Failed(CommandFailure),
 }
 
 /// The count of a whole run.
 #[derive(Debug)]
-struct Summary {
+struct TransferSummary {
     verb: &'static str,
     started: Instant,
     files: u64,
     bytes: u64,
     skipped: u64,
     failed: u64,
-    /// How all that failed did; [`Exit::Partly`] where they differ.
-    exit: Option<Exit>,
+    /// How all that failed did; [`ExitReason::Partly`] where they differ.
+    exit: Option<ExitReason>,
     named: Vec<Value>,
     stopped: Option<String>,
 }
 
-impl Summary {
+impl TransferSummary {
     fn new(verb: &'static str) -> Self {
         Self { verb, started: Instant::now(), files: 0, bytes: 0, skipped: 0, failed: 0, exit: None, named: Vec::new(), stopped: None }
     }
 
     /// Counts one outcome, and gives the line that tells of it, if it is one to be told.
-    fn count(&mut self, label: &str, outcome: &Outcome) -> Option<String> {
+    fn count(&mut self, label: &str, outcome: &TransferOutcome) -> Option<String> {
         match outcome {
-            Outcome::Done { bytes } => {
+            TransferOutcome::Done { bytes } => {
                 self.files += 1;
                 self.bytes += bytes;
                 None
             }
-            Outcome::Skipped { why } => {
+            TransferOutcome::Skipped { why } => {
                 self.skipped += 1;
                 why.as_ref().map(|why| format!("skipped {label}: {why}"))
             }
-            Outcome::Failed(failure) => {
+            TransferOutcome::Failed(failure) => {
                 self.failed += 1;
-                self.exit = Some(self.exit.map_or(failure.exit, |exit| if exit == failure.exit { exit } else { Exit::Partly }));
+                self.exit = Some(self.exit.map_or(failure.exit, |exit| if exit == failure.exit { exit } else { ExitReason::Partly }));
                 if self.named.len() >= NAMED_FAILURES_MAX {
                     return None;
                 }
@@ -138,12 +138,12 @@ impl Summary {
     }
 
     /// Where nothing at all was done, the exit code says why, as that of a single request does.
-    fn exit(&self) -> Exit {
-        self.exit.filter(|_| self.files + self.skipped == 0).unwrap_or(Exit::Partly)
+    fn exit(&self) -> ExitReason {
+        self.exit.filter(|_| self.files + self.skipped == 0).unwrap_or(ExitReason::Partly)
     }
 
     /// Writes the summary (to stderr when stdout carries the data), and turns failures into an exit code: 7 where some of it was done.
-    fn finish(self, format: OutputFormat, is_stdout_taken: bool, advice: &str) -> Result<(), Failure> {
+    fn finish(self, format: OutputFormat, is_stdout_taken: bool, advice: &str) -> Result<(), CommandFailure> {
         let (took, exit) = (self.started.elapsed(), self.exit());
         match (is_stdout_taken, format) {
             (false, _) => show(format, &self.json(took), |_| self.text(took))?,
@@ -151,11 +151,11 @@ impl Summary {
             (true, OutputFormat::Text) => tell(&self.text(took)),
         }
         if let Some(reason) = self.stopped {
-            return Err(Failure::new(exit, "stopped before the end", reason).advise(advice));
+            return Err(CommandFailure::new(exit, "stopped before the end", reason).advise(advice));
         }
         if self.failed > 0 {
             let detail = format!("{} of {}", self.failed, self.files + self.skipped + self.failed);
-            return Err(Failure::new(exit, "not all of it was done", detail).advise(advice));
+            return Err(CommandFailure::new(exit, "not all of it was done", detail).advise(advice));
         }
         Ok(())
     }

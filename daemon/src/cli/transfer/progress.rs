@@ -12,12 +12,12 @@ const DRAWS_PER_SECOND: u8 = 10;
 
 /// How far a run is.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct TransferProgress {
     bar: ProgressBar,
     bytes: AtomicU64,
 }
 
-impl Progress {
+impl TransferProgress {
     /// A bar for a run that does `verb`, such as "importing". Its length is not known yet.
     pub(super) fn new(verb: &'static str) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr_with_hz(DRAWS_PER_SECOND));

@@ -6,21 +6,22 @@ use std::path::Path;
 
 use isochrone_text::Transcoder;
 
-use super::super::failure::Failure;
+use super::super::failure::CommandFailure;
 
 /// Opens a file, or with `-` stdin, and looks at its beginning: what is no NDJSON as a whole is told once and not line by line.
 ///
 /// # Errors
 /// When it cannot be read, or is of another form.
-pub(super) fn lines_of(path: &Path) -> Result<Box<dyn BufRead + Send>, Failure> {
-    let unusable = |error| Failure::file("import", path, &error);
+pub(super) fn lines_of(path: &Path) -> Result<Box<dyn BufRead + Send>, CommandFailure> {
+    let unusable = |error| CommandFailure::file("import", path, &error);
     let saved: Box<dyn Read + Send> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(unusable)?) };
     let mut source = Box::new(BufReader::with_capacity(1 << 20, Utf8Reader::new(saved)));
     match other_form(source.fill_buf().map_err(unusable)?) {
         None => Ok(source),
         Some((form, advice)) => {
-            Err(Failure::failed(format!("{} cannot be imported", path.display()), format!("it is {form}, not NDJSON")).advise(advice))
+            Err(CommandFailure::failed(format!("{} cannot be imported", path.display()), format!("it is {form}, not NDJSON"))
+                .advise(advice))
         }
     }
 }

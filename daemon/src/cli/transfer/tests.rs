@@ -7,18 +7,18 @@ use std::path::Path;
 
 use clap::Parser;
 
-use super::super::args::{Cli, Command, OutputFormat};
-use super::super::failure::{Exit, Failure};
+use super::super::args::{CliCommand, CommandLine, OutputFormat};
+use super::super::failure::{CommandFailure, ExitReason};
 use super::fake_daemon::{FakeDaemon, Fault};
 use super::{export, import};
 
-async fn run(fake: &FakeDaemon, line: &str) -> Result<(), Failure> {
+async fn run(fake: &FakeDaemon, line: &str) -> Result<(), CommandFailure> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let url = fake.url();
-    let cli = Cli::try_parse_from(line.split(' ').chain(["--url", &url])).expect("parses");
+    let cli = CommandLine::try_parse_from(line.split(' ').chain(["--url", &url])).expect("parses");
     match cli.command {
-        Command::Import(args) => import(&args, OutputFormat::Text).await,
-        Command::Export(args) => export(&args, OutputFormat::Json).await,
+        CliCommand::Import(args) => import(&args, OutputFormat::Text).await,
+        CliCommand::Export(args) => export(&args, OutputFormat::Json).await,
         other => panic!("{other:?}"),
     }
 }
@@ -44,7 +44,7 @@ impl Scene {
     }
 
     /// Imports `in`, with a journal of its own.
-    async fn import(&self, more: &str) -> Result<(), Failure> {
+    async fn import(&self, more: &str) -> Result<(), CommandFailure> {
         let line = format!("isochrone import --namespace data --dir {} --state {}{more}", self.path("in"), self.path("journal"));
         run(&self.fake, &line).await
     }
@@ -102,7 +102,7 @@ async fn what_cannot_help_is_not_repeated_and_counted() {
     scene.write(b"large", b"2");
     scene.fake.fail(b"large", &[Fault::TooLarge, Fault::TooLarge]);
     let failure = scene.import("").await.expect_err("one failed");
-    assert_eq!((failure.exit, &failure.detail[..]), (Exit::Partly, "1 of 2"));
+    assert_eq!((failure.exit, &failure.detail[..]), (ExitReason::Partly, "1 of 2"));
     assert_eq!(scene.writes(b"large").len(), 1);
     assert!(scene.fake.holds(b"good").is_some());
 }
@@ -141,7 +141,7 @@ async fn without_a_daemon_the_run_stops_early_and_can_be_taken_up_again() {
     let state = scene.path("journal");
     let line = format!("isochrone import --namespace data --dir {} --state {state} --concurrency 4 --attempts 1", scene.path("in"));
     let failure = run(&dead, &line).await.expect_err("nobody there");
-    assert_eq!(failure.exit, Exit::Unreachable);
+    assert_eq!(failure.exit, ExitReason::Unreachable);
     assert!(failure.to_string().contains("--resume"), "{failure}");
     scene.import("").await.expect("imported");
     assert_eq!(scene.applied(), 200);
@@ -167,7 +167,7 @@ async fn keys_that_would_leave_the_directory_are_refused_and_the_rest_is_written
         scene.fake.put(key, b"x", "text/plain");
     }
     let failure = run(&scene.fake, &format!("isochrone export --namespace data --dir {}", scene.path("out"))).await.expect_err("refused");
-    assert_eq!(failure.exit, Exit::Partly);
+    assert_eq!(failure.exit, ExitReason::Partly);
     assert!(scene.dir.path().join("out/fine").exists());
     assert!(!scene.dir.path().join("escaped").exists());
     assert!(!Path::new("/absolute").exists());
@@ -248,7 +248,7 @@ async fn a_comparison_finds_every_kind_of_difference() {
     scene.fake.state.lock().expect("not poisoned").keys.remove(&b"missing.txt"[..]);
     let failure =
         run(&scene.fake, &format!("isochrone export --namespace data --verify {}", scene.path("in"))).await.expect_err("they differ");
-    assert_eq!((failure.exit, &failure.detail[..]), (Exit::Partly, "5 of 6"));
+    assert_eq!((failure.exit, &failure.detail[..]), (ExitReason::Partly, "5 of 6"));
 }
 
 #[tokio::test]
@@ -257,8 +257,8 @@ async fn a_namespace_that_does_not_exist_ends_the_run_early() {
     (0..200).for_each(|i| scene.write(format!("{i}").as_bytes(), b"x"));
     let line = format!("isochrone import --namespace nowhere --dir {} --state {}", scene.path("in"), scene.path("journal"));
     let failure = run(&scene.fake, &format!("{line} --concurrency 4")).await.expect_err("refused");
-    assert!(failure.exit == Exit::Absent && failure.detail.contains("no-such-namespace"), "{failure}");
+    assert!(failure.exit == ExitReason::Absent && failure.detail.contains("no-such-namespace"), "{failure}");
     let failure =
         run(&scene.fake, &format!("isochrone export --namespace nowhere --dir {}", scene.path("out"))).await.expect_err("refused");
-    assert_eq!(failure.exit, Exit::Absent);
+    assert_eq!(failure.exit, ExitReason::Absent);
 }

@@ -20,7 +20,7 @@ pub(super) const fn query(kind: Kind) -> &'static str {
 
 /// An update that brings a key nearer to its line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Update {
+pub(super) struct TypedUpdate {
     /// What the key's path takes.
     pub(super) body: Vec<u8>,
     /// Whether another one has to follow.
@@ -29,7 +29,7 @@ pub(super) struct Update {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CounterBody {
+struct ExportedCounter {
     add: i64,
 }
 
@@ -41,7 +41,7 @@ struct CounterHeld {
 /// A member of a set. As text where it is some, however it was written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "AnyMember", untagged)]
-enum Member {
+enum ExportedMember {
     Text(String),
     Base64 { base64: String },
 }
@@ -54,7 +54,7 @@ enum AnyMember {
     Base64 { base64: String },
 }
 
-impl From<AnyMember> for Member {
+impl From<AnyMember> for ExportedMember {
     fn from(member: AnyMember) -> Self {
         match member {
             AnyMember::Plain(text) | AnyMember::Text { text } => Self::Text(text),
@@ -68,21 +68,21 @@ impl From<AnyMember> for Member {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct SetBody {
+struct ExportedSet {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    add: BTreeSet<Member>,
+    add: BTreeSet<ExportedMember>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    remove: BTreeSet<Member>,
+    remove: BTreeSet<ExportedMember>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 struct SetHeld {
-    members: BTreeSet<Member>,
+    members: BTreeSet<ExportedMember>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct MapBody {
+struct ExportedMap {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     set: BTreeMap<String, Box<RawValue>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -101,8 +101,8 @@ struct MapHeld {
 
 impl MapHeld {
     /// The update that makes it out of nothing.
-    fn into_body(self) -> Result<MapBody, serde_json::Error> {
-        let mut body = MapBody::default();
+    fn into_body(self) -> Result<ExportedMap, serde_json::Error> {
+        let mut body = ExportedMap::default();
         for (name, held) in self.fields {
             if self.counters.contains(&name) {
                 body.add.insert(name, serde_json::from_str(held.get())?);
@@ -116,7 +116,7 @@ impl MapHeld {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RegisterValue {
+struct ExportedSibling {
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,16 +126,16 @@ struct RegisterValue {
 }
 
 #[derive(Serialize)]
-struct RegisterBody<'a> {
+struct ExportedRegister<'a> {
     #[serde(flatten)]
-    value: &'a RegisterValue,
+    value: &'a ExportedSibling,
     #[serde(skip_serializing_if = "Option::is_none")]
     context: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 struct RegisterHeld {
-    values: Vec<RegisterValue>,
+    values: Vec<ExportedSibling>,
     context: String,
 }
 
@@ -146,10 +146,10 @@ struct RegisterHeld {
 pub(super) fn updates(kind: Kind, answer: &[u8]) -> Result<Vec<Vec<u8>>, serde_json::Error> {
     let bodies = match kind {
         Kind::Value => Vec::new(),
-        Kind::Counter => vec![serde_json::to_vec(&CounterBody { add: serde_json::from_slice::<CounterHeld>(answer)?.value })?],
+        Kind::Counter => vec![serde_json::to_vec(&ExportedCounter { add: serde_json::from_slice::<CounterHeld>(answer)?.value })?],
         Kind::Set => {
             let add = serde_json::from_slice::<SetHeld>(answer)?.members;
-            if add.is_empty() { Vec::new() } else { vec![serde_json::to_vec(&SetBody { add, ..SetBody::default() })?] }
+            if add.is_empty() { Vec::new() } else { vec![serde_json::to_vec(&ExportedSet { add, ..ExportedSet::default() })?] }
         }
         Kind::Map => {
             let held: MapHeld = serde_json::from_slice(answer)?;
@@ -168,18 +168,18 @@ pub(super) fn updates(kind: Kind, answer: &[u8]) -> Result<Vec<Vec<u8>>, serde_j
 ///
 /// # Errors
 /// When body or answer are of another form.
-pub(super) fn update(kind: Kind, body: &[u8], answer: Option<&[u8]>, is_first: bool) -> Result<Option<Update>, serde_json::Error> {
+pub(super) fn update(kind: Kind, body: &[u8], answer: Option<&[u8]>, is_first: bool) -> Result<Option<TypedUpdate>, serde_json::Error> {
     match kind {
         Kind::Value => Ok(None),
         Kind::Counter => {
             let held = answer.map(serde_json::from_slice::<CounterHeld>).transpose()?;
-            let change = counter(serde_json::from_slice::<CounterBody>(body)?.add, held.map(|held| held.value));
-            written(change.map(|(add, is_partial)| (CounterBody { add }, is_partial)))
+            let change = counter(serde_json::from_slice::<ExportedCounter>(body)?.add, held.map(|held| held.value));
+            written(change.map(|(add, is_partial)| (ExportedCounter { add }, is_partial)))
         }
         Kind::Set => {
-            let wanted: SetBody = serde_json::from_slice(body)?;
+            let wanted: ExportedSet = serde_json::from_slice(body)?;
             let held = answer.map(serde_json::from_slice::<SetHeld>).transpose()?.unwrap_or_default().members;
-            let change = SetBody { add: &wanted.add - &held, remove: &held - &wanted.add };
+            let change = ExportedSet { add: &wanted.add - &held, remove: &held - &wanted.add };
             written((!change.add.is_empty() || !change.remove.is_empty()).then_some((change, false)))
         }
         Kind::Map => {
@@ -187,17 +187,17 @@ pub(super) fn update(kind: Kind, body: &[u8], answer: Option<&[u8]>, is_first: b
             written(map(serde_json::from_slice(body)?, &held))
         }
         Kind::Register => {
-            let wanted: RegisterValue = serde_json::from_slice(body)?;
+            let wanted: ExportedSibling = serde_json::from_slice(body)?;
             let held = answer.map(serde_json::from_slice::<RegisterHeld>).transpose()?.unwrap_or_default();
             let is_there = if is_first { held.values == [wanted.clone()] } else { held.values.contains(&wanted) };
             let context = Some(held.context).filter(|context| is_first && !context.is_empty());
-            written((!is_there).then_some((RegisterBody { value: &wanted, context }, false)))
+            written((!is_there).then_some((ExportedRegister { value: &wanted, context }, false)))
         }
     }
 }
 
-fn written(update: Option<(impl Serialize, bool)>) -> Result<Option<Update>, serde_json::Error> {
-    update.map(|(body, is_partial)| Ok(Update { body: serde_json::to_vec(&body)?, is_partial })).transpose()
+fn written(update: Option<(impl Serialize, bool)>) -> Result<Option<TypedUpdate>, serde_json::Error> {
+    update.map(|(body, is_partial)| Ok(TypedUpdate { body: serde_json::to_vec(&body)?, is_partial })).transpose()
 }
 
 /// What to add, and whether that is not all: a difference may take 65 bits.
@@ -208,7 +208,7 @@ fn counter(wanted: i64, held: Option<i64>) -> Option<(i64, bool)> {
 }
 
 /// A field that is a counter and shall be a value, or the other way round, is removed first.
-fn map(wanted: MapBody, held: &MapBody) -> Option<(MapBody, bool)> {
+fn map(wanted: ExportedMap, held: &ExportedMap) -> Option<(ExportedMap, bool)> {
     let no_values = held.set.keys().filter(|name| !wanted.set.contains_key(*name));
     let no_counters = held.add.keys().filter(|name| !wanted.add.contains_key(*name));
     let remove: BTreeSet<String> = no_values.chain(no_counters).cloned().collect();
@@ -222,7 +222,7 @@ fn map(wanted: MapBody, held: &MapBody) -> Option<(MapBody, bool)> {
             add.insert(name, difference);
         }
     }
-    let change = MapBody { set, add, remove };
+    let change = ExportedMap { set, add, remove };
     (!change.set.is_empty() || !change.add.is_empty() || !change.remove.is_empty()).then_some((change, is_partial))
 }
 

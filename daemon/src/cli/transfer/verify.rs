@@ -10,17 +10,17 @@ use isochrone_ident::{Key, Kind};
 
 use super::super::address::encoded;
 use super::super::content_type;
-use super::super::failure::Failure;
-use super::export::{Source, collect, content_type_of, fetch, listing};
+use super::super::failure::CommandFailure;
+use super::export::{ExportSource, collect, content_type_of, fetch, listing};
 use super::paths::relative_path;
-use super::walk::{FoundFile, Met, Walk};
-use super::{Outcome, Summary};
+use super::walk::{DirectoryWalk, FoundFile, WalkEntry};
+use super::{TransferOutcome, TransferSummary};
 
-type Compared = Result<(String, Outcome), Failure>;
+type ComparedFile = Result<(String, TransferOutcome), CommandFailure>;
 
 /// Compares every file with its key, then looks for keys that have no file.
-pub(super) async fn verify(source: &Arc<Source>, dir: &Path, concurrency: usize) -> Result<Summary, Failure> {
-    let walk = Walk::new(dir).map_err(|error| Failure::file("compare with", dir, &error))?;
+pub(super) async fn verify(source: &Arc<ExportSource>, dir: &Path, concurrency: usize) -> Result<TransferSummary, CommandFailure> {
+    let walk = DirectoryWalk::new(dir).map_err(|error| CommandFailure::file("compare with", dir, &error))?;
     let files = stream::iter(walk).map(|met| {
         let source = Arc::clone(source);
         async move { Ok(compare(&source, met).await) }
@@ -29,7 +29,7 @@ pub(super) async fn verify(source: &Arc<Source>, dir: &Path, concurrency: usize)
     collect("comparing", "compared", all).await
 }
 
-fn keys_without_file(source: &Arc<Source>, dir: &Path) -> impl Stream<Item = Compared> + use<> {
+fn keys_without_file(source: &Arc<ExportSource>, dir: &Path) -> impl Stream<Item = ComparedFile> + use<> {
     let (dir, prefix) = (dir.to_owned(), source.prefix.clone());
     listing(source, Kind::Value).filter_map(move |listed| {
         let found = listed.map(|listed| {
@@ -41,33 +41,33 @@ fn keys_without_file(source: &Arc<Source>, dir: &Path) -> impl Stream<Item = Com
     })
 }
 
-async fn compare(source: &Source, met: Met) -> (String, Outcome) {
+async fn compare(source: &ExportSource, met: WalkEntry) -> (String, TransferOutcome) {
     match met {
-        Met::Skipped { path, why } => (path.display().to_string(), Outcome::Skipped { why: Some(why) }),
-        Met::File(file) => {
-            let outcome = compare_file(source, &file).await.unwrap_or_else(Outcome::Failed);
+        WalkEntry::Skipped { path, why } => (path.display().to_string(), TransferOutcome::Skipped { why: Some(why) }),
+        WalkEntry::File(file) => {
+            let outcome = compare_file(source, &file).await.unwrap_or_else(TransferOutcome::Failed);
             (encoded(&[&source.prefix[..], &file.relative].concat()), outcome)
         }
     }
 }
 
-fn differs(title: &str, detail: impl Into<String>) -> Outcome {
-    Outcome::Failed(Failure::failed(title, detail))
+fn differs(title: &str, detail: impl Into<String>) -> TransferOutcome {
+    TransferOutcome::Failed(CommandFailure::failed(title, detail))
 }
 
 /// How far the value agrees with the file.
-struct Comparison {
+struct FileComparison {
     file: File,
     bytes: u64,
     first_difference: Option<u64>,
 }
 
-async fn compare_file(source: &Source, found: &FoundFile) -> Result<Outcome, Failure> {
-    let unreadable = |error| Failure::file("read", &found.path, &error);
+async fn compare_file(source: &ExportSource, found: &FoundFile) -> Result<TransferOutcome, CommandFailure> {
+    let unreadable = |error| CommandFailure::file("read", &found.path, &error);
     let key = Key::new([&source.prefix[..], &found.relative].concat())
-        .map_err(|error| Failure::failed("its path is no key", error.to_string()))?;
-    let start = || Ok(Comparison { file: File::open(&found.path).map_err(unreadable)?, bytes: 0, first_difference: None });
-    let take = |comparison: &mut Comparison, piece: &[u8]| comparison.take(piece).map_err(unreadable);
+        .map_err(|error| CommandFailure::failed("its path is no key", error.to_string()))?;
+    let start = || Ok(FileComparison { file: File::open(&found.path).map_err(unreadable)?, bytes: 0, first_difference: None });
+    let take = |comparison: &mut FileComparison, piece: &[u8]| comparison.take(piece).map_err(unreadable);
     let Some((headers, comparison)) = fetch(source, Kind::Value, &key, start, take).await? else {
         return Ok(differs("the key is absent", "only the file is there"));
     };
@@ -80,14 +80,14 @@ async fn compare_file(source: &Source, found: &FoundFile) -> Result<Outcome, Fai
     }
     let wanted = content_type::of_file(&found.path).map_err(unreadable)?;
     match content_type_of(&headers) {
-        Some(kind) if kind == wanted => Ok(Outcome::Done { bytes }),
+        Some(kind) if kind == wanted => Ok(TransferOutcome::Done { bytes }),
         kind => {
             Ok(differs("the content types differ", format!("{} under the key, {wanted} for the file", kind.as_deref().unwrap_or("none"))))
         }
     }
 }
 
-impl Comparison {
+impl FileComparison {
     /// Compares the next piece. After a difference nothing is read any more.
     fn take(&mut self, piece: &[u8]) -> std::io::Result<()> {
         let offset = self.bytes;

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 /// What the walk met.
 #[derive(Debug)]
-pub(super) enum Met {
+pub(super) enum WalkEntry {
     /// A regular file.
     File(FoundFile),
     /// Something that is not imported, and why.
@@ -35,13 +35,13 @@ pub(super) struct FoundFile {
 
 /// Walks a directory. Only directories that are being looked into are held in memory.
 #[derive(Debug)]
-pub(super) struct Walk {
+pub(super) struct DirectoryWalk {
     root: PathBuf,
     /// What is still to be visited, the next one last, each with its path from the root.
     pending: Vec<(PathBuf, Vec<u8>)>,
 }
 
-impl Walk {
+impl DirectoryWalk {
     /// A walk of `root`, which must be a directory.
     ///
     /// # Errors
@@ -54,8 +54,8 @@ impl Walk {
         Ok(Self { pending: vec![(root.clone(), Vec::new())], root })
     }
 
-    fn visit(&mut self, path: PathBuf, relative: Vec<u8>) -> Option<Met> {
-        let skipped = |path: PathBuf, why: &str| Some(Met::Skipped { path, why: why.to_owned() });
+    fn visit(&mut self, path: PathBuf, relative: Vec<u8>) -> Option<WalkEntry> {
+        let skipped = |path: PathBuf, why: &str| Some(WalkEntry::Skipped { path, why: why.to_owned() });
         let found = match fs::symlink_metadata(&path) {
             Ok(found) => found,
             Err(error) => return skipped(path, &error.to_string()),
@@ -69,20 +69,24 @@ impl Walk {
                 Err(error) => skipped(path, &error.to_string()),
             };
         }
-        if found.is_file() { Some(Met::File(found_file(path, relative, &found))) } else { skipped(path, "neither a file nor a directory") }
+        if found.is_file() {
+            Some(WalkEntry::File(found_file(path, relative, &found)))
+        } else {
+            skipped(path, "neither a file nor a directory")
+        }
     }
 
     /// A link is followed only to a file inside the root: one to a directory could go round in circles, one that leads out
     /// could give away what was not meant.
-    fn follow(&self, path: PathBuf, relative: Vec<u8>) -> Option<Met> {
+    fn follow(&self, path: PathBuf, relative: Vec<u8>) -> Option<WalkEntry> {
         let target = fs::canonicalize(&path).and_then(|target| fs::metadata(&target).map(|found| (target, found)));
         let why = match target {
             Ok((target, _)) if !target.starts_with(&self.root) => "a link that leads out of the directory".to_owned(),
-            Ok((_, found)) if found.is_file() => return Some(Met::File(found_file(path, relative, &found))),
+            Ok((_, found)) if found.is_file() => return Some(WalkEntry::File(found_file(path, relative, &found))),
             Ok(_) => "a link to a directory".to_owned(),
             Err(error) => format!("a link that leads nowhere: {error}"),
         };
-        Some(Met::Skipped { path, why })
+        Some(WalkEntry::Skipped { path, why })
     }
 
     fn descend(&mut self, path: &Path, relative: &[u8]) -> io::Result<()> {
@@ -100,10 +104,10 @@ impl Walk {
     }
 }
 
-impl Iterator for Walk {
-    type Item = Met;
+impl Iterator for DirectoryWalk {
+    type Item = WalkEntry;
 
-    fn next(&mut self) -> Option<Met> {
+    fn next(&mut self) -> Option<WalkEntry> {
         loop {
             let (path, relative) = self.pending.pop()?;
             if let Some(met) = self.visit(path, relative) {
@@ -127,10 +131,10 @@ mod tests {
 
     fn names(root: &Path) -> (Vec<String>, Vec<String>) {
         let (mut files, mut skipped) = (Vec::new(), Vec::new());
-        for met in Walk::new(root).expect("a directory") {
+        for met in DirectoryWalk::new(root).expect("a directory") {
             match met {
-                Met::File(file) => files.push(String::from_utf8_lossy(&file.relative).into_owned()),
-                Met::Skipped { path, why } => skipped.push(format!("{}: {why}", path.file_name().expect("a name").display())),
+                WalkEntry::File(file) => files.push(String::from_utf8_lossy(&file.relative).into_owned()),
+                WalkEntry::Skipped { path, why } => skipped.push(format!("{}: {why}", path.file_name().expect("a name").display())),
             }
         }
         (files, skipped)
@@ -159,7 +163,7 @@ mod tests {
     fn names_that_are_not_utf8_keep_their_bytes() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join(std::ffi::OsStr::from_bytes(b"\xff.txt")), "1").expect("written");
-        let Some(Met::File(file)) = Walk::new(dir.path()).expect("a directory").next() else { panic!("a file") };
+        let Some(WalkEntry::File(file)) = DirectoryWalk::new(dir.path()).expect("a directory").next() else { panic!("a file") };
         assert_eq!(file.relative, b"\xff.txt");
     }
 }

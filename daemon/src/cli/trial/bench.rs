@@ -19,8 +19,8 @@ use super::scratch::ScratchKeys;
 use super::targets::{TargetArgs, TargetDaemon, TryOutcome};
 use super::{EarlyEnd, PAUSE, run_time};
 use crate::cli::args::OutputFormat;
-use crate::cli::client::Ask;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::client::ApiRequest;
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{cell, show, table, tell};
 
 const COLUMNS: [&str; 10] = ["region", "url", "namespace", "operation", "answered", "failed", "per_second", "p50_ms", "p99_ms", "max_ms"];
@@ -59,7 +59,7 @@ fn value_bytes(text: &str) -> Result<usize, String> {
 struct BenchCase {
     daemon: TargetDaemon,
     /// Sent in turn.
-    asks: Vec<Ask>,
+    asks: Vec<ApiRequest>,
     sent: AtomicUsize,
     rate: Option<u32>,
     began: Instant,
@@ -77,7 +77,7 @@ struct BenchTally {
 
 /// # Errors
 /// When a daemon refuses for good, or requests failed.
-pub(crate) async fn bench(args: &BenchArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn bench(args: &BenchArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let (daemons, early) = (args.targets.find(args.clients.into()).await?, EarlyEnd::on_signal()?);
     let mut value = vec![0_u8; args.value_bytes];
     rand::fill(&mut value[..]);
@@ -91,8 +91,8 @@ pub(crate) async fn bench(args: &BenchArgs, format: OutputFormat) -> Result<(), 
     let told = json!({ "clients": args.clients, "rate": args.rate, "keys": args.keys, "value_bytes": args.value_bytes, "results": rows });
     show(format, &told, |_| table(&COLUMNS, &Vec::from_iter(rows.iter().map(|row| COLUMNS.map(|name| cell(&row[name])).to_vec()))))?;
     match rows.iter().find_map(|row| row["first_failure"].as_str()) {
-        Some(first) => Err(Failure::new(Exit::Partly, "some requests failed", first)),
-        None if early.is_asked() => Err(Failure::new(Exit::Partly, "interrupted", "")),
+        Some(first) => Err(CommandFailure::new(ExitReason::Partly, "some requests failed", first)),
+        None if early.is_asked() => Err(CommandFailure::new(ExitReason::Partly, "interrupted", "")),
         None => Ok(()),
     }
 }
@@ -103,13 +103,14 @@ async fn write_and_read(
     ns: &Namespace,
     value: &Bytes,
     early: &EarlyEnd,
-) -> Result<Vec<Value>, Failure> {
+) -> Result<Vec<Value>, CommandFailure> {
     let keys = ScratchKeys::new("bench", args.time * 2);
     let puts = (0..args.keys).map(|key| keys.write(Method::PUT, "kv", ns, &key.to_string(), value.clone()));
     let writes = BenchCase::new(args, daemon, puts.collect());
     let measured = async {
         let mut rows = vec![writes.run(args.clients, ns, "write", early).await?];
-        let gets: Vec<Ask> = lock(&writes.tally).succeeded.iter().map(|key| keys.ask(Method::GET, "kv", ns, &key.to_string())).collect();
+        let gets: Vec<ApiRequest> =
+            lock(&writes.tally).succeeded.iter().map(|key| keys.ask(Method::GET, "kv", ns, &key.to_string())).collect();
         if !gets.is_empty() && !early.is_asked() {
             rows.push(BenchCase::new(args, daemon, gets).run(args.clients, ns, "read", early).await?);
         }
@@ -122,15 +123,15 @@ async fn write_and_read(
 }
 
 impl BenchCase {
-    fn new(args: &BenchArgs, daemon: &TargetDaemon, asks: Vec<Ask>) -> Arc<Self> {
+    fn new(args: &BenchArgs, daemon: &TargetDaemon, asks: Vec<ApiRequest>) -> Arc<Self> {
         let micros = Histogram::new(3).expect("up to five digits are allowed");
         let tally = Mutex::new(BenchTally { micros, succeeded: BTreeSet::new(), failed: 0, first_failure: None });
         Arc::new(Self { daemon: daemon.clone(), asks, sent: 0.into(), rate: args.rate, began: Instant::now(), time: args.time, tally })
     }
 
-    async fn run(self: &Arc<Self>, clients: u16, ns: &Namespace, operation: &str, early: &EarlyEnd) -> Result<Value, Failure> {
+    async fn run(self: &Arc<Self>, clients: u16, ns: &Namespace, operation: &str, early: &EarlyEnd) -> Result<Value, CommandFailure> {
         let clients: JoinSet<_> = (0..clients).map(|_| Arc::clone(self).client(early.clone())).collect();
-        clients.join_all().await.into_iter().collect::<Result<(), Failure>>()?;
+        clients.join_all().await.into_iter().collect::<Result<(), CommandFailure>>()?;
         let took = if early.is_asked() { self.began.elapsed() } else { self.began.elapsed().max(self.time) };
         let BenchTally { micros, failed, first_failure, .. } = &*lock(&self.tally);
         let ms = |share| (!micros.is_empty()).then(|| (micros.value_at_quantile(share) as f64 / 10.0).round() / 100.0);
@@ -141,7 +142,7 @@ impl BenchCase {
         }))
     }
 
-    async fn client(self: Arc<Self>, early: EarlyEnd) -> Result<(), Failure> {
+    async fn client(self: Arc<Self>, early: EarlyEnd) -> Result<(), CommandFailure> {
         let end = self.began + self.time;
         while early.goes_on_until(end) {
             let number = self.sent.fetch_add(1, Ordering::Relaxed);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 pub(crate) use bench::{BenchArgs, bench};
 pub(crate) use verify::{VerifyArgs, verify};
 
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, ExitReason};
 use super::output::tell;
 use super::units;
 
@@ -36,7 +36,7 @@ fn run_time(text: &str) -> Result<Duration, String> {
 struct EarlyEnd(Arc<AtomicBool>);
 
 impl EarlyEnd {
-    fn on_signal() -> Result<Self, Failure> {
+    fn on_signal() -> Result<Self, CommandFailure> {
         let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let end = Self::default();
         let shared = end.clone();
@@ -52,7 +52,7 @@ impl EarlyEnd {
                 }
                 shared.ask();
             }
-            std::process::exit(Exit::Partly as i32);
+            std::process::exit(ExitReason::Partly as i32);
         });
         Ok(end)
     }

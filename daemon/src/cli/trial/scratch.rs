@@ -9,7 +9,7 @@ use http::Method;
 use isochrone_ident::Namespace;
 
 use super::targets::{TargetDaemon, TryOutcome};
-use crate::cli::client::{Ask, Payload};
+use crate::cli::client::{ApiRequest, RequestPayload};
 
 /// Keys outlive the run by so much.
 const MARGIN: Duration = Duration::from_secs(600);
@@ -27,12 +27,12 @@ impl ScratchKeys {
     }
 
     /// A request without a body. `collection` is `kv` or `counters`.
-    pub(super) fn ask(&self, method: Method, collection: &str, ns: &Namespace, name: &str) -> Ask {
-        Ask::new(method, format!("/v1/{collection}/{ns}/{}{name}", self.prefix))
+    pub(super) fn ask(&self, method: Method, collection: &str, ns: &Namespace, name: &str) -> ApiRequest {
+        ApiRequest::new(method, format!("/v1/{collection}/{ns}/{}{name}", self.prefix))
     }
 
-    pub(super) fn write(&self, method: Method, collection: &str, ns: &Namespace, name: &str, body: impl Into<Bytes>) -> Ask {
-        self.ask(method, collection, ns, &format!("{name}?ttl={}s", self.ttl_seconds)).payload(Payload::Bytes(body.into()))
+    pub(super) fn write(&self, method: Method, collection: &str, ns: &Namespace, name: &str, body: impl Into<Bytes>) -> ApiRequest {
+        self.ask(method, collection, ns, &format!("{name}?ttl={}s", self.ttl_seconds)).payload(RequestPayload::Bytes(body.into()))
     }
 
     /// Deletes values. A daemon that fails once is not asked again; what none deletes expires.

@@ -4,9 +4,9 @@ use clap::Args;
 use http::{HeaderMap, Method};
 use isochrone_edge::RegionList;
 
-use crate::cli::args::Access;
-use crate::cli::client::{Ask, Client, Patience};
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::args::DaemonAccess;
+use crate::cli::client::{ApiRequest, DaemonClient, RetryPatience};
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::tell;
 
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub(super) struct TargetArgs {
     #[arg(long)]
     only: bool,
     #[command(flatten)]
-    pub(super) access: Access,
+    pub(super) access: DaemonAccess,
 }
 
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub(super) struct TargetDaemon {
     pub(super) url: String,
     /// `None` for a release that does not tell.
     pub(super) region: Option<String>,
-    client: Client,
+    client: DaemonClient,
 }
 
 /// What became of one request that was sent once.
@@ -39,17 +39,17 @@ pub(super) enum TryOutcome {
     Absent,
     PreconditionFailed,
     /// It is promised that nothing was applied.
-    NotApplied(Failure),
-    Unknown(Failure),
+    NotApplied(CommandFailure),
+    Unknown(CommandFailure),
 }
 
 impl TargetArgs {
     /// # Errors
     /// When a daemon that was named cannot be asked.
-    pub(super) async fn find(&self, connections: usize) -> Result<Vec<TargetDaemon>, Failure> {
-        let daemon = |url: &str, region| -> Result<_, Failure> {
+    pub(super) async fn find(&self, connections: usize) -> Result<Vec<TargetDaemon>, CommandFailure> {
+        let daemon = |url: &str, region| -> Result<_, CommandFailure> {
             let url = url.trim().trim_end_matches('/').to_owned();
-            Ok(TargetDaemon { client: Client::new(&url, &self.access, Patience::NONE, connections)?, url, region })
+            Ok(TargetDaemon { client: DaemonClient::new(&url, &self.access, RetryPatience::NONE, connections)?, url, region })
         };
         let (mut daemons, mut list) = (Vec::new(), None);
         for url in &self.url {
@@ -76,16 +76,16 @@ impl TargetArgs {
 
 impl TargetDaemon {
     /// `None` where it has no such list.
-    pub(super) async fn regions(&self) -> Result<Option<RegionList>, Failure> {
-        match self.client.json(&Ask::new(Method::GET, "/v1/regions")).await {
-            Err(failure) if failure.exit == Exit::Absent => Ok(None),
+    pub(super) async fn regions(&self) -> Result<Option<RegionList>, CommandFailure> {
+        match self.client.json(&ApiRequest::new(Method::GET, "/v1/regions")).await {
+            Err(failure) if failure.exit == ExitReason::Absent => Ok(None),
             answer => Ok(serde_json::from_value(answer?).ok()),
         }
     }
 
     /// # Errors
     /// A refusal that no repeat would change, such as a missing right or namespace.
-    pub(super) async fn try_once(&self, ask: &Ask) -> Result<TryOutcome, Failure> {
+    pub(super) async fn try_once(&self, ask: &ApiRequest) -> Result<TryOutcome, CommandFailure> {
         let failure = match self.client.send(ask).await {
             Ok(mut answer) => {
                 let (is_created, headers) = (answer.status() == 201, std::mem::take(answer.headers_mut()));
@@ -101,8 +101,8 @@ impl TargetDaemon {
             (_, Some("not-found")) => Ok(TryOutcome::Absent),
             (_, Some("precondition-failed")) => Ok(TryOutcome::PreconditionFailed),
             (Some(408 | 429 | 503), Some(_)) => Ok(TryOutcome::NotApplied(failure)),
-            (None, _) if failure.exit == Exit::Unreachable => Ok(TryOutcome::NotApplied(failure)),
-            (None, _) if failure.exit == Exit::Absent => Err(failure),
+            (None, _) if failure.exit == ExitReason::Unreachable => Ok(TryOutcome::NotApplied(failure)),
+            (None, _) if failure.exit == ExitReason::Absent => Err(failure),
             (None | Some(500..=504), _) | (_, Some("request-in-progress")) => Ok(TryOutcome::Unknown(failure)),
             _ => Err(failure),
         }

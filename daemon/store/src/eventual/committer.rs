@@ -18,46 +18,46 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::digests::Counting;
-use super::engine::{Engine, Round, Settling};
+use super::digests::DigestCounting;
+use super::engine::{CheckpointRound, EventualEngine, SettlingTables};
 use super::frames;
-use super::layers::Layer;
-use super::memory::Name;
-use super::shared::Shared;
-use super::tables::{Sums, Table, write_sums};
+use super::layers::RowLayer;
+use super::memory::BorrowedName;
+use super::shared::EventualShared;
+use super::tables::{EventualSums, RowTable, write_sums};
 use super::words::{Changed, Committed, Durability, Outcome, Placed, SlotTotals, Write, WriteSet};
-use super::work::{Changes, Note, Standing, TIDY_ROWS_MAX, Work};
-use super::write_back::{Facts, Noted};
+use super::work::{CommitChanges, CommitWork, StoreStanding, TIDY_ROWS_MAX, UnwrittenNote};
+use super::write_back::{NotedNews, PendingFacts};
 use crate::disk::{DiskHealth, is_full};
-use crate::log::checkpoint::{Checkpoints, Spoiled};
-use crate::log::redo::{self, Redo, new_frame};
+use crate::log::checkpoint::{SpoiledRound, TableCheckpoints};
+use crate::log::redo::{self, WriteAheadLog, new_frame};
 use crate::{Driver, OnEnded, StoreOptions, WriteError};
 
 /// Gets the result of a job; whoever asked may be gone.
-type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+type JobReply<T> = oneshot::Sender<Result<T, WriteError>>;
 
 /// A record to forget, if it has that version still.
-pub(crate) type Forgotten = (Slot, Namespace, Kind, Key, Version);
+pub(crate) type ForgottenRecord = (Slot, Namespace, Kind, Key, Version);
 
 /// What is asked of the committer.
-pub(crate) enum Job {
+pub(crate) enum CommitJob {
     Write {
         set: WriteSet,
-        _room: Room,
-        ended: Told,
-        reply: Reply<Committed>,
+        _room: QueueRoom,
+        ended: CommitListener,
+        reply: JobReply<Committed>,
     },
     Forget {
-        records: Vec<Forgotten>,
-        reply: Reply<u64>,
+        records: Vec<ForgottenRecord>,
+        reply: JobReply<u64>,
     },
     DropOfSlot {
         slot: Slot,
-        reply: Reply<u64>,
+        reply: JobReply<u64>,
     },
     /// Sync what is not synced yet.
     Sync {
-        reply: Reply<()>,
+        reply: JobReply<()>,
     },
     /// The engine refuses to read.
     Reopen,
@@ -67,9 +67,9 @@ pub(crate) enum Job {
 }
 
 /// Somebody who is told how a write ended, in any case.
-pub(crate) struct Told(Option<OnEnded>);
+pub(crate) struct CommitListener(Option<OnEnded>);
 
-impl Told {
+impl CommitListener {
     pub(crate) const fn of(ended: OnEnded) -> Self {
         Self(Some(ended))
     }
@@ -85,7 +85,7 @@ impl Told {
     }
 }
 
-impl Drop for Told {
+impl Drop for CommitListener {
     /// Only a job that nobody looks at any more goes untold.
     fn drop(&mut self) {
         self.tell(&Err(WriteError::Closed));
@@ -93,34 +93,34 @@ impl Drop for Told {
 }
 
 /// Room taken in the queue, in bytes; given back when the job is done.
-pub(crate) struct Room {
-    shared: Arc<Shared>,
+pub(crate) struct QueueRoom {
+    shared: Arc<EventualShared>,
     bytes: u64,
 }
 
-impl Room {
+impl QueueRoom {
     /// Takes room for `bytes`, or says that there is none. An empty queue takes anything.
-    pub(crate) fn take(shared: &Arc<Shared>, bytes: u64, bytes_max: u64) -> Option<Self> {
+    pub(crate) fn take(shared: &Arc<EventualShared>, bytes: u64, bytes_max: u64) -> Option<Self> {
         let before = shared.queue_bytes.fetch_add(bytes, Ordering::AcqRel);
         let room = Self { shared: Arc::clone(shared), bytes };
         (before == 0 || before + bytes <= bytes_max).then_some(room)
     }
 }
 
-impl Drop for Room {
+impl Drop for QueueRoom {
     fn drop(&mut self) {
         self.shared.queue_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 
 /// The answer to a job, kept back until its transaction is committed.
-enum Answer {
-    Written(Told, Reply<Committed>, Result<Committed, WriteError>),
-    Counted(Reply<u64>, u64),
-    Synced(Reply<()>),
+enum JobAnswer {
+    Written(CommitListener, JobReply<Committed>, Result<Committed, WriteError>),
+    Counted(JobReply<u64>, u64),
+    Synced(JobReply<()>),
 }
 
-impl Answer {
+impl JobAnswer {
     fn give(self) {
         // Whoever asked may have stopped waiting: then nobody is told.
         let _ = match self {
@@ -134,7 +134,7 @@ impl Answer {
     }
 }
 
-impl Job {
+impl CommitJob {
     fn refuse(self, error: WriteError) {
         let _ = match self {
             Self::Write { mut ended, reply, .. } => {
@@ -170,32 +170,34 @@ impl Job {
     }
 
     /// Applies it to the transaction.
-    fn apply<'j>(&'j self, work: &mut Work<'j>, shared: &Shared) -> Result<Applied, redb::Error> {
+    fn apply<'j>(&'j self, work: &mut CommitWork<'j>, shared: &EventualShared) -> Result<AppliedJobs, redb::Error> {
         Ok(match self {
-            Self::Write { set, .. } => Applied::Written(work.apply(set, (shared.wall)())?),
+            Self::Write { set, .. } => AppliedJobs::Written(work.apply(set, (shared.wall)())?),
             Self::Forget { records, .. } => {
                 let mut count = 0;
                 for (slot, ns, kind, key, version) in records {
                     count += u64::from(work.forget(*slot, ns, *kind, key, *version)?);
                 }
-                Applied::Counted(count)
+                AppliedJobs::Counted(count)
             }
-            Self::DropOfSlot { slot, .. } => Applied::Counted(work.drop_of_slot(*slot)?),
-            Self::Sync { .. } | Self::Reopen | Self::Close { .. } => Applied::Nothing,
+            Self::DropOfSlot { slot, .. } => AppliedJobs::Counted(work.drop_of_slot(*slot)?),
+            Self::Sync { .. } | Self::Reopen | Self::Close { .. } => AppliedJobs::Nothing,
         })
     }
 
-    fn answered(self, applied: Applied) -> Option<Answer> {
+    fn answered(self, applied: AppliedJobs) -> Option<JobAnswer> {
         match (self, applied) {
-            (Self::Write { ended, reply, .. }, Applied::Written(result)) => Some(Answer::Written(ended, reply, result)),
-            (Self::Forget { reply, .. } | Self::DropOfSlot { reply, .. }, Applied::Counted(count)) => Some(Answer::Counted(reply, count)),
-            (Self::Sync { reply }, _) => Some(Answer::Synced(reply)),
+            (Self::Write { ended, reply, .. }, AppliedJobs::Written(result)) => Some(JobAnswer::Written(ended, reply, result)),
+            (Self::Forget { reply, .. } | Self::DropOfSlot { reply, .. }, AppliedJobs::Counted(count)) => {
+                Some(JobAnswer::Counted(reply, count))
+            }
+            (Self::Sync { reply }, _) => Some(JobAnswer::Synced(reply)),
             _ => None,
         }
     }
 }
 
-enum Applied {
+enum AppliedJobs {
     Written(Result<Committed, WriteError>),
     Counted(u64),
     Nothing,
@@ -215,34 +217,34 @@ const WRITTEN_BACK_AT_ONCE: usize = 100;
 const SLOTS_AT_ONCE: usize = SLOTS as usize / 20;
 
 /// What is committed together.
-struct Batch {
-    jobs: Vec<Job>,
+struct CommitBatch {
+    jobs: Vec<CommitJob>,
     /// Of values that only memory has.
-    noted: Vec<Noted>,
-    facts: Facts,
+    noted: Vec<NotedNews>,
+    facts: PendingFacts,
     /// Such values that the tables are to have.
     returning: Vec<Placed>,
 }
 
 /// What a commit is told.
 #[derive(Debug, Clone, Copy)]
-struct Terms {
+struct CommitTerms {
     trim_through: Sequence,
     now: WallMicros,
 }
 
 /// A batch that was carried out and is not visible yet.
-struct Done {
-    results: Vec<Applied>,
-    notes: Vec<Option<Note>>,
-    changes: Changes,
+struct DoneBatch {
+    results: Vec<AppliedJobs>,
+    notes: Vec<Option<UnwrittenNote>>,
+    changes: CommitChanges,
     /// Whether tidying is left to do.
     untidy: bool,
 }
 
 /// What has come of a batch on its way to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kept {
+enum KeptBatch {
     /// It waits in the next frame.
     Unsynced,
     /// It is in the log.
@@ -252,8 +254,8 @@ enum Kept {
 }
 
 /// Why the committer woke.
-enum Woken {
-    Asked(Job),
+enum WakeReason {
+    Asked(CommitJob),
     /// Something is to be synced or tidied up.
     Due,
     /// The log or the tables were seen to.
@@ -262,19 +264,19 @@ enum Woken {
     Left,
 }
 
-pub(crate) struct Committer {
-    shared: Arc<Shared>,
+pub(crate) struct EventualCommitter {
+    shared: Arc<EventualShared>,
     options: StoreOptions,
-    queue: mpsc::Receiver<Job>,
-    redo: Redo,
+    queue: mpsc::Receiver<CommitJob>,
+    redo: WriteAheadLog,
     /// The next frame, with what is visible and not synced yet.
     frame: Vec<u8>,
-    checkpoints: Checkpoints<Settling>,
+    checkpoints: TableCheckpoints<SettlingTables>,
     tables_health: Arc<DiskHealth>,
     log_syncs: u64,
-    standing: Standing,
+    standing: StoreStanding,
     logged: frames::LoggedRecords,
-    counting: Counting,
+    counting: DigestCounting,
     /// When the oldest commit was made that is not synced.
     unsynced_since: Option<Instant>,
     /// When the first row came that the tables don't have.
@@ -290,28 +292,28 @@ pub(crate) struct Committer {
     is_closing: bool,
 }
 
-impl Committer {
+impl EventualCommitter {
     pub(crate) fn new(
-        engine: Engine,
-        redo: Redo,
-        standing: Standing,
-        shared: Arc<Shared>,
+        engine: EventualEngine,
+        redo: WriteAheadLog,
+        standing: StoreStanding,
+        shared: Arc<EventualShared>,
         options: StoreOptions,
-        queue: mpsc::Receiver<Job>,
+        queue: mpsc::Receiver<CommitJob>,
     ) -> Self {
         let tables_health = Arc::clone(engine.health());
-        let settling = Settling { engine, shared: Arc::clone(&shared), options: options.clone() };
+        let settling = SettlingTables { engine, shared: Arc::clone(&shared), options: options.clone() };
         Self {
             shared,
             queue,
             redo,
             frame: new_frame(),
-            checkpoints: Checkpoints::new(settling, false),
+            checkpoints: TableCheckpoints::new(settling, false),
             tables_health,
             log_syncs: 0,
             standing,
             logged: frames::LoggedRecords::default(),
-            counting: Counting::new(options.digest_key),
+            counting: DigestCounting::new(options.digest_key),
             options,
             unsynced_since: None,
             fresh_since: None,
@@ -344,27 +346,27 @@ impl Committer {
 
     /// Waits for the next job, and takes along what else is there, within the bounds of a batch. An empty batch when something unsynced, or untidy, is
     /// due; `None` when nobody holds the store any more.
-    async fn next(&mut self) -> Option<Vec<Job>> {
+    async fn next(&mut self) -> Option<Vec<CommitJob>> {
         loop {
             let woken = match self.count_until_asked().await {
-                Some(job) => Woken::Asked(job),
+                Some(job) => WakeReason::Asked(job),
                 None => self.wait().await,
             };
             match woken {
-                Woken::Asked(job) => return Some(self.drain(job)),
-                Woken::Due => return Some(Vec::new()),
-                Woken::Busied => {}
-                Woken::Left => return None,
+                WakeReason::Asked(job) => return Some(self.drain(job)),
+                WakeReason::Due => return Some(Vec::new()),
+                WakeReason::Busied => {}
+                WakeReason::Left => return None,
             }
         }
     }
 
-    async fn wait(&mut self) -> Woken {
+    async fn wait(&mut self) -> WakeReason {
         if self.untidy {
             return match self.queue.try_recv() {
-                Ok(job) => Woken::Asked(job),
-                Err(mpsc::error::TryRecvError::Empty) => Woken::Due,
-                Err(mpsc::error::TryRecvError::Disconnected) => Woken::Left,
+                Ok(job) => WakeReason::Asked(job),
+                Err(mpsc::error::TryRecvError::Empty) => WakeReason::Due,
+                Err(mpsc::error::TryRecvError::Disconnected) => WakeReason::Left,
             };
         }
         // Without room on the disk nothing is tried before it is time.
@@ -376,14 +378,14 @@ impl Committer {
         let has_failed = self.failed.is_some();
         let woken = select! {
             biased;
-            job = self.queue.recv() => return job.map_or(Woken::Left, Woken::Asked),
+            job = self.queue.recv() => return job.map_or(WakeReason::Left, WakeReason::Asked),
             further = self.checkpoints.further(), if !has_failed => further,
-            () = until(sync_at), if !has_failed => return Woken::Due,
-            () = until(note_at), if !has_failed => return Woken::Due,
-            () = until(write_back_at), if !has_failed => return Woken::Due,
+            () = until(sync_at), if !has_failed => return WakeReason::Due,
+            () = until(note_at), if !has_failed => return WakeReason::Due,
+            () = until(write_back_at), if !has_failed => return WakeReason::Due,
             () = self.shared.write_back.heard(), if note_at.is_none() && !has_failed => {
                 self.note_at = Some(Instant::now() + GATHERED_FOR);
-                return Woken::Busied;
+                return WakeReason::Busied;
             }
             () = until(settle_at), if !has_failed => Ok(()),
         };
@@ -392,11 +394,11 @@ impl Committer {
             Ok(()) => self.wait_out_sync().await,
             Err(detail) => self.fail(&detail),
         }
-        Woken::Busied
+        WakeReason::Busied
     }
 
     /// Counts records for their digests (E6) until there is a job, or nothing left to count, or something else to do.
-    async fn count_until_asked(&mut self) -> Option<Job> {
+    async fn count_until_asked(&mut self) -> Option<CommitJob> {
         while self.counting.is_running() && !self.untidy && !self.is_sync_due() && !self.shared.write_back.has_news() {
             match self.queue.try_recv() {
                 Ok(job) => return Some(job),
@@ -409,7 +411,7 @@ impl Committer {
     }
 
     /// A close is the last of its batch: what was queued after it finds the queue gone.
-    fn drain(&mut self, first: Job) -> Vec<Job> {
+    fn drain(&mut self, first: CommitJob) -> Vec<CommitJob> {
         let mut bytes = first.bytes();
         let mut closes = first.is_close();
         let mut jobs = Vec::with_capacity(self.options.batch_max.min(1 + self.queue.len()));
@@ -424,17 +426,17 @@ impl Committer {
     }
 
     /// Commits a batch, with what there is to do for values that only memory has, and answers it.
-    async fn commit(&mut self, jobs: Vec<Job>, sync: bool) {
+    async fn commit(&mut self, jobs: Vec<CommitJob>, sync: bool) {
         if let Some(error) = self.refusal() {
             jobs.into_iter().for_each(|job| job.refuse(error.clone()));
             return;
         }
         let (noted, facts) = self.shared.write_back.take_news();
-        let batch = Batch { jobs, noted, facts, returning: self.returning() };
+        let batch = CommitBatch { jobs, noted, facts, returning: self.returning() };
         match self.try_commit(&batch, sync).await {
             Ok((results, notes)) => {
                 self.release(batch.noted, &notes, &batch.returning);
-                batch.jobs.into_iter().zip(results).filter_map(|(job, applied)| job.answered(applied)).for_each(Answer::give);
+                batch.jobs.into_iter().zip(results).filter_map(|(job, applied)| job.answered(applied)).for_each(JobAnswer::give);
             }
             Err(spoiled) => self.spoil(batch, spoiled),
         }
@@ -462,24 +464,24 @@ impl Committer {
     }
 
     /// Values in memory that a commit took note of, or that it has written back, are what it made of them; whoever waits for that is told.
-    fn release(&self, noted: Vec<Noted>, notes: &[Option<Note>], returned: &[Placed]) {
+    fn release(&self, noted: Vec<NotedNews>, notes: &[Option<UnwrittenNote>], returned: &[Placed]) {
         let write_back = &self.shared.write_back;
         for placed in returned {
             if let Write::Merge(record) = &placed.write {
-                write_back.remove(placed.slot, Name::new(&placed.ns, placed.kind, placed.key.as_bytes()), record.version);
+                write_back.remove(placed.slot, BorrowedName::new(&placed.ns, placed.kind, placed.key.as_bytes()), record.version);
             }
         }
         self.shared.memory.lend(write_back.totals().bytes);
-        let last = notes.iter().filter_map(|note| if let Some(Note::Taken(logged)) = note { *logged } else { None }).max();
+        let last = notes.iter().filter_map(|note| if let Some(UnwrittenNote::Taken(logged)) = note { *logged } else { None }).max();
         // The first to be told learns how far the log goes now, before anybody takes a write for one that is there.
         let mut committed: Result<Committed, WriteError> =
             Ok(Committed { outcomes: last.map(Outcome::logged).into_iter().collect(), earlier: None });
-        for (Noted { mut news, value }, note) in noted.into_iter().zip(notes) {
+        for (NotedNews { mut news, value }, note) in noted.into_iter().zip(notes) {
             match (note, value) {
-                (Some(Note::Outdated), Some(value)) => {
+                (Some(UnwrittenNote::Outdated), Some(value)) => {
                     write_back.remove(news.slot, news.name(), value.version);
                 }
-                (Some(Note::Taken(_)), Some(value)) => write_back.leave_alone(&news, value.version),
+                (Some(UnwrittenNote::Taken(_)), Some(value)) => write_back.leave_alone(&news, value.version),
                 _ => {}
             }
             if news.ended.tell(&committed) {
@@ -488,20 +490,24 @@ impl Committer {
         }
     }
 
-    async fn try_commit(&mut self, batch: &Batch, sync: bool) -> Result<(Vec<Applied>, Vec<Option<Note>>), Spoiled> {
+    async fn try_commit(
+        &mut self,
+        batch: &CommitBatch,
+        sync: bool,
+    ) -> Result<(Vec<AppliedJobs>, Vec<Option<UnwrittenNote>>), SpoiledRound> {
         let jobs = &batch.jobs;
-        self.checkpoints.look().await.map_err(Spoiled::Fatal)?;
+        self.checkpoints.look().await.map_err(SpoiledRound::Fatal)?;
         if self.shared.reopen_wanted.load(Ordering::Acquire) {
             self.mend().await?;
         }
         let started = Instant::now();
-        let sync = sync || jobs.iter().any(Job::wants_sync) || self.is_sync_due();
-        let terms = Terms { trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)), now: (self.shared.wall)() };
+        let sync = sync || jobs.iter().any(CommitJob::wants_sync) || self.is_sync_due();
+        let terms = CommitTerms { trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)), now: (self.shared.wall)() };
         let done = match self.carry_out(batch, terms) {
             Ok(done) => done,
             Err(_) => {
                 self.mend().await?;
-                self.carry_out(batch, terms).map_err(|error| Spoiled::Fatal(error.to_string()))?
+                self.carry_out(batch, terms).map_err(|error| SpoiledRound::Fatal(error.to_string()))?
             }
         };
         let results = self.finish(done, sync).await?;
@@ -511,23 +517,23 @@ impl Committer {
     }
 
     /// Carries out a batch on what is there. Nothing has changed afterwards but what is given back.
-    fn carry_out(&self, batch: &Batch, terms: Terms) -> Result<Done, redb::Error> {
+    fn carry_out(&self, batch: &CommitBatch, terms: CommitTerms) -> Result<DoneBatch, redb::Error> {
         let layers = self.shared.layers();
         let (standing, write_back) = (&self.standing, &self.shared.write_back);
-        let mut work = Work::on(&layers, standing, (&self.counting, write_back), &self.options, &self.shared.meters);
+        let mut work = CommitWork::on(&layers, standing, (&self.counting, write_back), &self.options, &self.shared.meters);
         work.set_facts(&batch.facts);
-        let note = |noted: &Noted| noted.value.map(|value| work.note(&noted.news, value)).transpose();
+        let note = |noted: &NotedNews| noted.value.map(|value| work.note(&noted.news, value)).transpose();
         let notes = batch.noted.iter().map(note).collect::<Result<_, _>>()?;
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
         batch.returning.iter().try_for_each(|placed| work.write_back(placed))?;
         let untidy = work.tidy(terms.trim_through, terms.now)? || write_back.is_short_of_room();
-        Ok(Done { results, notes, changes: work.finish(), untidy })
+        Ok(DoneBatch { results, notes, changes: work.finish(), untidy })
     }
 
     /// The engine refuses to read: what is on its way into the tables meets that too, and opens them again.
-    async fn mend(&mut self) -> Result<(), Spoiled> {
+    async fn mend(&mut self) -> Result<(), SpoiledRound> {
         while self.checkpoints.is_under_way() && !self.checkpoints.is_stuck() {
-            self.checkpoints.further().await.map_err(Spoiled::Fatal)?;
+            self.checkpoints.further().await.map_err(SpoiledRound::Fatal)?;
         }
         let shared = Arc::clone(&self.shared);
         match self.checkpoints.idle() {
@@ -556,16 +562,16 @@ impl Committer {
     }
 
     /// Puts a batch into the log, makes it visible, and waits out the simulated sync.
-    async fn finish(&mut self, done: Done, sync: bool) -> Result<(Vec<Applied>, Vec<Option<Note>>), Spoiled> {
-        let Done { results, notes, changes, untidy } = done;
-        let Changes { batch, ledger, fronts, slots, touched, told, differences, recount } = changes;
+    async fn finish(&mut self, done: DoneBatch, sync: bool) -> Result<(Vec<AppliedJobs>, Vec<Option<UnwrittenNote>>), SpoiledRound> {
+        let DoneBatch { results, notes, changes, untidy } = done;
+        let CommitChanges { batch, ledger, fronts, slots, touched, told, differences, recount } = changes;
         let has_changed = !batch.is_empty();
         let (kept, batch) = self.keep(batch, (&ledger, &slots), &touched, sync).await?;
         self.untidy = untidy;
-        if has_changed && kept != Kept::Settled {
+        if has_changed && kept != KeptBatch::Settled {
             self.fresh_since.get_or_insert_with(Instant::now);
         }
-        if (has_changed || !touched.is_empty()) && kept != Kept::Settled {
+        if (has_changed || !touched.is_empty()) && kept != KeptBatch::Settled {
             self.shared.show(&touched, |layers| layers.fresh.absorb(batch));
         }
         for changed in [&touched, &told].into_iter().filter(|changed| !changed.is_empty()) {
@@ -575,7 +581,7 @@ impl Committer {
         (self.standing.ledger, self.standing.fronts) = (ledger, fronts);
         self.standing.slots.adopt(&slots);
         self.publish(slots.into_iter());
-        if kept == Kept::Unsynced {
+        if kept == KeptBatch::Unsynced {
             if has_changed {
                 self.unsynced_since.get_or_insert_with(Instant::now);
             }
@@ -584,7 +590,7 @@ impl Committer {
             self.wait_out_sync().await;
         }
         if self.begins_round() {
-            self.turn(None).map_err(Spoiled::Fatal)?;
+            self.turn(None).map_err(SpoiledRound::Fatal)?;
         }
         Ok((results, notes))
     }
@@ -604,23 +610,29 @@ impl Committer {
     }
 
     /// Has the disk keep a batch, if it is to be synced now or what waits for that has become too much. Gives the batch back; one that is in the tables is empty then.
-    async fn keep(&mut self, mut batch: Layer, sums: Sums<'_>, touched: &[Changed], sync: bool) -> Result<(Kept, Layer), Spoiled> {
+    async fn keep(
+        &mut self,
+        mut batch: RowLayer,
+        sums: EventualSums<'_>,
+        touched: &[Changed],
+        sync: bool,
+    ) -> Result<(KeptBatch, RowLayer), SpoiledRound> {
         while self.shared.layers().fresh.bytes() > 2 * self.options.fresh_bytes_max() {
             self.make_room().await?;
         }
         let before = self.frame.len();
         frames::append(&batch, &mut self.frame);
         if !batch.is_empty() {
-            write_sums(sums, |name, sealed| frames::append_row(Table::Sums, name, Some(sealed), &mut self.frame));
+            write_sums(sums, |name, sealed| frames::append_row(RowTable::Sums, name, Some(sealed), &mut self.frame));
         }
         if redo::is_empty(&self.frame) || !sync && self.frame.len() < UNSYNCED_BYTES_MAX {
-            return Ok((Kept::Unsynced, batch));
+            return Ok((KeptBatch::Unsynced, batch));
         }
         let kept = if self.redo.takes(&self.frame) {
-            self.log().await.map(|()| (Kept::Logged, batch))
+            self.log().await.map(|()| (KeptBatch::Logged, batch))
         } else {
-            write_sums(sums, |name, sealed| batch.insert(Table::Sums, name, sealed, false));
-            self.settle_at_once(batch, touched).await.map(|()| (Kept::Settled, Layer::default()))
+            write_sums(sums, |name, sealed| batch.insert(RowTable::Sums, name, sealed, false));
+            self.settle_at_once(batch, touched).await.map(|()| (KeptBatch::Settled, RowLayer::default()))
         };
         if kept.is_ok() {
             redo::empty(&mut self.frame);
@@ -631,7 +643,7 @@ impl Committer {
     }
 
     /// Writes the frame and syncs it.
-    async fn log(&mut self) -> Result<(), Spoiled> {
+    async fn log(&mut self) -> Result<(), SpoiledRound> {
         while !self.redo.fits(&self.frame) {
             self.make_room().await?;
         }
@@ -641,19 +653,19 @@ impl Committer {
         self.redo.append(shortened.as_mut().unwrap_or(&mut self.frame)).map_err(|error| {
             self.logged = frames::LoggedRecords::default();
             if is_full(&error) {
-                Spoiled::Full(error.to_string())
+                SpoiledRound::Full(error.to_string())
             } else {
-                Spoiled::Fatal(format!("the log could not be written and synced: {error}"))
+                SpoiledRound::Fatal(format!("the log could not be written and synced: {error}"))
             }
         })
     }
 
     /// A batch that no half of the log could hold goes to the tables at once, with all before it.
-    async fn settle_at_once(&mut self, batch: Layer, touched: &[Changed]) -> Result<(), Spoiled> {
+    async fn settle_at_once(&mut self, batch: RowLayer, touched: &[Changed]) -> Result<(), SpoiledRound> {
         while self.checkpoints.is_under_way() {
             self.make_room().await?;
         }
-        self.turn(Some((batch, touched.to_vec()))).map_err(Spoiled::Fatal)?;
+        self.turn(Some((batch, touched.to_vec()))).map_err(SpoiledRound::Fatal)?;
         while self.checkpoints.is_under_way() {
             self.make_room().await?;
         }
@@ -661,12 +673,12 @@ impl Committer {
     }
 
     /// Ends the round, or waits until the tables have what the one before it held.
-    async fn make_room(&mut self) -> Result<(), Spoiled> {
+    async fn make_room(&mut self) -> Result<(), SpoiledRound> {
         if self.checkpoints.is_stuck() {
-            return Err(Spoiled::Full("the tables have no room on the disk".to_owned()));
+            return Err(SpoiledRound::Full("the tables have no room on the disk".to_owned()));
         }
         let made = if self.checkpoints.is_under_way() { self.checkpoints.further().await } else { self.turn(None) };
-        made.map_err(Spoiled::Fatal)
+        made.map_err(SpoiledRound::Fatal)
     }
 
     /// Whether it is time to bring the tables up.
@@ -678,17 +690,17 @@ impl Committer {
     }
 
     /// Ends the round and sends it on its way into the tables.
-    fn turn(&mut self, large: Option<(Layer, Vec<Changed>)>) -> Result<(), String> {
+    fn turn(&mut self, large: Option<(RowLayer, Vec<Changed>)>) -> Result<(), String> {
         self.fresh_since = None;
         self.logged = frames::LoggedRecords::default();
         let mark = self.redo.turn(self.options.seed);
         let slots = self.standing.slots.take_changed();
         let settling = {
             let mut layers = self.shared.layers_mut();
-            write_sums((&self.standing.ledger, &slots), |name, sealed| layers.fresh.insert(Table::Sums, name, sealed, false));
+            write_sums((&self.standing.ledger, &slots), |name, sealed| layers.fresh.insert(RowTable::Sums, name, sealed, false));
             layers.settle()
         };
-        self.checkpoints.begin(Round { settling, mark, large })
+        self.checkpoints.begin(CheckpointRound { settling, mark, large })
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
@@ -707,11 +719,11 @@ impl Committer {
     }
 
     /// Nothing of the batch is acknowledged. What memory has stays there.
-    fn spoil(&mut self, batch: Batch, spoiled: Spoiled) {
-        let Batch { jobs, noted, facts, .. } = batch;
+    fn spoil(&mut self, batch: CommitBatch, spoiled: SpoiledRound) {
+        let CommitBatch { jobs, noted, facts, .. } = batch;
         self.untidy = false;
         let error = match spoiled {
-            Spoiled::Full(detail) => {
+            SpoiledRound::Full(detail) => {
                 self.full_until = Some(Instant::now() + self.options.full_retry);
                 self.shared.meters.refused_full.add(jobs.len() as u64);
                 tracing::warn!(detail, "the store's disk is full: writes are refused, reads go on");
@@ -719,7 +731,7 @@ impl Committer {
                 self.shared.write_back.give_back_news(noted, facts);
                 WriteError::Full(detail)
             }
-            Spoiled::Fatal(detail) => {
+            SpoiledRound::Fatal(detail) => {
                 self.fail(&detail);
                 WriteError::Failed(detail)
             }
@@ -782,9 +794,9 @@ async fn until(time: Option<Instant>) {
 }
 
 /// Takes the close off the end of a batch.
-fn take_close(jobs: &mut Vec<Job>) -> Option<oneshot::Sender<()>> {
+fn take_close(jobs: &mut Vec<CommitJob>) -> Option<oneshot::Sender<()>> {
     match jobs.pop()? {
-        Job::Close { reply } => Some(reply),
+        CommitJob::Close { reply } => Some(reply),
         job => {
             jobs.push(job);
             None

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_replica::{BUCKETS, DigestKey, Item, SlotDigest, bucket_of};
 
-use super::tables::Table;
-use crate::codec::{Stored, fingerprint, name_row, namespace_of_row, parse_name_row, parse_record_row, slot_range};
+use super::tables::RowTable;
+use crate::codec::{StoredRecord, fingerprint, name_row, namespace_of_row, parse_name_row, parse_record_row, slot_range};
 use crate::{ReadError, Store};
 
 /// One page of the records of some buckets.
@@ -83,7 +83,7 @@ impl Store {
         self.shared.read(|layers| {
             let mut page = BucketPage::default();
             let range = (Bound::Excluded(start.as_slice()), Bound::Excluded(end.as_slice()));
-            for row in layers.range(Table::Records, range).map_err(|error| self.disk_error(&error))? {
+            for row in layers.range(RowTable::Records, range).map_err(|error| self.disk_error(&error))? {
                 let (row, sealed) = row.map_err(|error| self.disk_error(&error))?;
                 let name = &row.value()[first.len()..];
                 if !wanted[usize::from(bucket_of(name))] || !namespace_of_row(row.value()).is_ok_and(|ns| counts(&ns)) {
@@ -100,7 +100,7 @@ impl Store {
     }
 
     fn item(&self, key: DigestKey, row: &[u8], sealed: &[u8]) -> Option<Item> {
-        let Ok(stored) = Stored::unseal(row, sealed) else {
+        let Ok(stored) = StoredRecord::unseal(row, sealed) else {
             if let Ok((_, ns, kind, key)) = parse_record_row(row) {
                 self.corrupt_record(&ns, kind, key.as_bytes());
             }

@@ -27,10 +27,10 @@ use std::sync::{Mutex, MutexGuard};
 use isochrone_ident::{Namespace, SLOTS, Slot, lock};
 use isochrone_replica::{DigestKey, Fingerprint, SlotDigest, bucket_of};
 
-use super::layers::Layers;
-use super::shared::Shared;
-use super::tables::Table;
-use crate::codec::{Stored, fingerprint, namespace_of_row, slot_of_row, slot_range};
+use super::layers::RowLayers;
+use super::shared::EventualShared;
+use super::tables::RowTable;
+use crate::codec::{StoredRecord, fingerprint, namespace_of_row, slot_of_row, slot_range};
 
 /// Most rows of a page, so that a writer waits for a millisecond at most when the pages are in memory.
 const PAGE_ROWS_MAX: usize = 512;
@@ -39,14 +39,14 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// What is to be added to the sum of a bucket; a wrapping number, so that it may take away as well.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub(crate) struct BucketDifference {
     pub(crate) slot: Slot,
     ns: Namespace,
     bucket: u8,
     by: Fingerprint,
 }
 
-impl Difference {
+impl BucketDifference {
     /// What the change of a row makes.
     pub(crate) fn of(slot: Slot, ns: Namespace, row: &[u8], old: Option<Fingerprint>, new: Option<Fingerprint>) -> Self {
         let [old, new] = [old, new].map(|print| print.map_or(0, |print| print.0));
@@ -59,12 +59,12 @@ impl Difference {
 type ByNamespace = BTreeMap<Namespace, SlotDigest>;
 
 /// The sums as readers see them. A namespace without rows in a slot has none there.
-pub(crate) struct Digests {
+pub(crate) struct StoreDigests {
     slots: Box<[Mutex<ByNamespace>]>,
     ready: AtomicBool,
 }
 
-impl Digests {
+impl StoreDigests {
     pub(crate) fn new() -> Self {
         Self { slots: (0..SLOTS).map(|_| Mutex::default()).collect(), ready: AtomicBool::new(false) }
     }
@@ -82,7 +82,7 @@ impl Digests {
         sum
     }
 
-    fn apply(&self, differences: &[Difference]) {
+    fn apply(&self, differences: &[BucketDifference]) {
         for difference in differences {
             let mut digests = self.lock(difference.slot);
             if let Some(digest) = digests.get_mut(&difference.ns) {
@@ -109,48 +109,53 @@ impl Digests {
 
 /// How far the rows are counted: the committer's part.
 #[derive(Debug, Clone)]
-pub(crate) struct Counting {
+pub(crate) struct DigestCounting {
     /// `None`: no digests are kept.
     key: Option<DigestKey>,
-    mark: Mark,
+    mark: CountingMark,
     /// A page could not be read; goes on after the next commit.
     paused: bool,
 }
 
 /// Up to which row.
 #[derive(Debug, Clone)]
-enum Mark {
+enum CountingMark {
     /// Up to and with this one; before the first when it is empty.
     Through(Vec<u8>),
     All,
 }
 
-impl Counting {
+impl DigestCounting {
     pub(crate) const fn new(key: Option<DigestKey>) -> Self {
-        Self { key, mark: Mark::Through(Vec::new()), paused: false }
+        Self { key, mark: CountingMark::Through(Vec::new()), paused: false }
     }
 
     /// The key to fingerprint a row with, if it is counted.
     pub(crate) fn key_for(&self, row: &[u8]) -> Option<DigestKey> {
         match &self.mark {
-            Mark::Through(mark) if row > mark.as_slice() => None,
+            CountingMark::Through(mark) if row > mark.as_slice() => None,
             _ => self.key,
         }
     }
 
     /// Whether there are pages to be counted.
     pub(crate) const fn is_running(&self) -> bool {
-        self.key.is_some() && !self.paused && matches!(self.mark, Mark::Through(_))
+        self.key.is_some() && !self.paused && matches!(self.mark, CountingMark::Through(_))
     }
 
     /// Starts over.
-    pub(crate) fn restart(&mut self, shared: &Shared) {
+    pub(crate) fn restart(&mut self, shared: &EventualShared) {
         shared.digests.reset();
         *self = Self::new(self.key);
     }
 
     /// A commit has become visible.
-    pub(crate) fn committed<'s>(&mut self, shared: &Shared, differences: &[Difference], recount: impl Iterator<Item = &'s Slot>) {
+    pub(crate) fn committed<'s>(
+        &mut self,
+        shared: &EventualShared,
+        differences: &[BucketDifference],
+        recount: impl Iterator<Item = &'s Slot>,
+    ) {
         shared.digests.apply(differences);
         for &slot in recount {
             if let Err(error) = self.recount(shared, slot) {
@@ -164,14 +169,14 @@ impl Counting {
     }
 
     /// Counts the next page.
-    pub(crate) fn count_page(&mut self, shared: &Shared) {
-        let (Some(key), Mark::Through(mark), false) = (self.key, &self.mark, self.paused) else { return };
-        match read(shared, |layers| Page::after(layers, key, mark, None)) {
+    pub(crate) fn count_page(&mut self, shared: &EventualShared) {
+        let (Some(key), CountingMark::Through(mark), false) = (self.key, &self.mark, self.paused) else { return };
+        match read(shared, |layers| CountedPage::after(layers, key, mark, None)) {
             Ok(page) => {
                 shared.digests.apply(&page.rows);
                 shared.meters.corrupt.add(page.corrupt);
-                self.mark = page.last.map_or(Mark::All, Mark::Through);
-                shared.digests.ready.store(matches!(self.mark, Mark::All), Ordering::Release);
+                self.mark = page.last.map_or(CountingMark::All, CountingMark::Through);
+                shared.digests.ready.store(matches!(self.mark, CountingMark::All), Ordering::Release);
             }
             Err(error) => {
                 tracing::warn!(error, "the records could not be read for their digests; tried again after the next commit");
@@ -181,13 +186,13 @@ impl Counting {
     }
 
     /// Makes the digest of a slot anew, of its rows up to the mark.
-    fn recount(&self, shared: &Shared, slot: Slot) -> Result<(), String> {
+    fn recount(&self, shared: &EventualShared, slot: Slot) -> Result<(), String> {
         let Some(key) = self.key else { return Ok(()) };
         let (first, end) = slot_range(slot);
         let mut digests = ByNamespace::new();
         let mut next = Some(first.to_vec());
         while let Some(from) = next {
-            let page = read(shared, |layers| Page::after(layers, key, &from, Some(&end)))?;
+            let page = read(shared, |layers| CountedPage::after(layers, key, &from, Some(&end)))?;
             let is_counted = |row: &Vec<u8>| self.key_for(row).is_some();
             for (row, _) in page.rows.into_iter().zip(&page.names).filter(|(_, row)| is_counted(row)) {
                 digests.entry(row.ns).or_default().add(row.bucket, row.by);
@@ -199,14 +204,14 @@ impl Counting {
     }
 }
 
-fn read<T>(shared: &Shared, read: impl FnOnce(&Layers) -> Result<T, redb::Error>) -> Result<T, String> {
+fn read<T>(shared: &EventualShared, read: impl FnOnce(&RowLayers) -> Result<T, redb::Error>) -> Result<T, String> {
     read(&shared.layers()).map_err(|error| error.to_string())
 }
 
 /// Rows in order.
 #[derive(Default)]
-struct Page {
-    rows: Vec<Difference>,
+struct CountedPage {
+    rows: Vec<BucketDifference>,
     /// The names of `rows`.
     names: Vec<Vec<u8>>,
     corrupt: u64,
@@ -214,12 +219,12 @@ struct Page {
     last: Option<Vec<u8>>,
 }
 
-impl Page {
+impl CountedPage {
     /// The rows after `mark` and before `end`.
-    fn after(layers: &Layers, key: DigestKey, mark: &[u8], end: Option<&[u8]>) -> Result<Self, redb::Error> {
+    fn after(layers: &RowLayers, key: DigestKey, mark: &[u8], end: Option<&[u8]>) -> Result<Self, redb::Error> {
         let (mut page, mut bytes) = (Self::default(), 0);
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
-        for (count, row) in (1..).zip(layers.range(Table::Records, (Bound::Excluded(mark), end))?) {
+        for (count, row) in (1..).zip(layers.range(RowTable::Records, (Bound::Excluded(mark), end))?) {
             let (name, sealed) = row?;
             page.take(key, name.value(), sealed.value());
             bytes += name.value().len() + sealed.value().len();
@@ -232,12 +237,12 @@ impl Page {
     }
 
     fn take(&mut self, key: DigestKey, row: &[u8], sealed: &[u8]) {
-        let (Ok(slot), Ok(ns), Ok(_)) = (slot_of_row(row), namespace_of_row(row), Stored::unseal(row, sealed)) else {
+        let (Ok(slot), Ok(ns), Ok(_)) = (slot_of_row(row), namespace_of_row(row), StoredRecord::unseal(row, sealed)) else {
             self.corrupt += 1;
             return;
         };
         let Some(print) = fingerprint(key, row, sealed) else { return };
-        self.rows.push(Difference::of(slot, ns, row, None, Some(print)));
+        self.rows.push(BucketDifference::of(slot, ns, row, None, Some(print)));
         self.names.push(row.to_vec());
     }
 }

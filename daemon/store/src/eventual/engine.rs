@@ -10,51 +10,51 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableError};
 use tokio::time::{Instant, sleep_until};
 
 use super::frames::{self, EARLIER_SHAPE, shape_for};
-use super::layers::Layer;
-use super::shared::Shared;
-use super::tables::{Base, FORMAT, FORMAT_ROW, MARK_ROW, META, Table};
+use super::layers::RowLayer;
+use super::shared::EventualShared;
+use super::tables::{BaseTables, FORMAT, FORMAT_ROW, MARK_ROW, META, RowTable};
 use super::words::Changed;
 use crate::codec::{seal, unseal};
 use crate::disk::DiskHealth;
-use crate::log::checkpoint::{Spoiled, Tables};
-use crate::log::file::Parts;
-use crate::log::redo::{Mark, Redo, ReplayError};
-use crate::log::shape::Shape;
+use crate::log::checkpoint::{CheckpointTables, SpoiledRound};
+use crate::log::file::StoreFile;
+use crate::log::redo::{LogMark, ReplayError, WriteAheadLog};
+use crate::log::shape::FileShape;
 use crate::{Driver, Medium, OpenError, StoreOptions};
 
 /// What a database file begins with. That is how stores of format 1 began, which had no log.
 const DATABASE_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
 const FORMAT_WITHOUT_LOG: u32 = 1;
 
-pub(crate) struct Engine {
+pub(crate) struct EventualEngine {
     medium: Medium,
-    parts: Parts,
+    parts: StoreFile,
     health: Arc<DiskHealth>,
     cache_bytes: usize,
     /// `None` while, or because, it could not be opened again.
     database: Option<Database>,
 }
 
-impl Engine {
+impl EventualEngine {
     /// Opens what is on the medium, or makes it, and brings the tables up with the log. Gives the log besides, at a round's beginning.
-    pub(crate) fn open(medium: Medium, options: &StoreOptions) -> Result<(Self, Redo), OpenError> {
+    pub(crate) fn open(medium: Medium, options: &StoreOptions) -> Result<(Self, WriteAheadLog), OpenError> {
         refuse_older(&medium)?;
         medium.make_whole(|new| Self::open_there(new, options).map(drop))?;
         Self::open_there(medium, options)
     }
 
-    fn open_there(medium: Medium, options: &StoreOptions) -> Result<(Self, Redo), OpenError> {
+    fn open_there(medium: Medium, options: &StoreOptions) -> Result<(Self, WriteAheadLog), OpenError> {
         let shape = shape_for(medium.bytes_for_log(options.disk_bytes_max));
         Self::open_in(medium, options, shape)
     }
 
     /// The same, in that shape when it isn't there.
-    fn open_in(medium: Medium, options: &StoreOptions, new: Shape) -> Result<(Self, Redo), OpenError> {
-        let parts = Parts::open(&medium, new, EARLIER_SHAPE)?;
+    fn open_in(medium: Medium, options: &StoreOptions, new: FileShape) -> Result<(Self, WriteAheadLog), OpenError> {
+        let parts = StoreFile::open(&medium, new, EARLIER_SHAPE)?;
         let (health, cache_bytes) = (Arc::new(DiskHealth::default()), options.page_cache_bytes());
         let database = parts.open_tables(cache_bytes, &health).map_err(|error| medium.explain(error))?;
-        let mark = prepare(&database, &medium, Mark::first(options.seed))?;
-        let mut redo = Redo::new(parts.log(), parts.shape, mark);
+        let mark = prepare(&database, &medium, LogMark::first(options.seed))?;
+        let mut redo = WriteAheadLog::new(parts.log(), parts.shape, mark);
         let engine = Self { medium, parts, health, cache_bytes, database: Some(database) };
         engine.bring_up(&mut redo, options.seed)?;
         if matches!(engine.medium, Medium::File(_)) {
@@ -63,8 +63,8 @@ impl Engine {
         Ok((engine, redo))
     }
 
-    fn bring_up(&self, redo: &mut Redo, seed: u64) -> Result<(), OpenError> {
-        let mut layer = Layer::default();
+    fn bring_up(&self, redo: &mut WriteAheadLog, seed: u64) -> Result<(), OpenError> {
+        let mut layer = RowLayer::default();
         redo.replay(|body| frames::read(body, &mut layer).is_some()).map_err(|error| match error {
             ReplayError::Io(error) => self.medium.refused(&format!("its log: {error}")),
             ReplayError::Damaged(number) => {
@@ -86,17 +86,17 @@ impl Engine {
     }
 
     /// The tables as the last commit left them.
-    pub(crate) fn base(&self) -> Result<Base, redb::Error> {
-        Base::read(self.database.as_ref().ok_or(redb::Error::DatabaseClosed)?)
+    pub(crate) fn base(&self) -> Result<BaseTables, redb::Error> {
+        BaseTables::read(self.database.as_ref().ok_or(redb::Error::DatabaseClosed)?)
     }
 
     /// Commits layers, the later ones last, with the mark that they reach, in one transaction with one sync.
-    fn try_commit<'l>(&self, layers: impl IntoIterator<Item = &'l Layer>, mark: Mark) -> Result<(), redb::Error> {
+    fn try_commit<'l>(&self, layers: impl IntoIterator<Item = &'l RowLayer>, mark: LogMark) -> Result<(), redb::Error> {
         let mut write = self.database.as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_write()?;
         // After a crash the tables are there at once, however large; what may have been damaged in them is for the checksums of rows and for anti-entropy (E6) to find.
         write.set_quick_repair(true);
         for layer in layers {
-            for table in Table::ALL {
+            for table in RowTable::ALL {
                 let mut rows = write.open_table(table.definition())?;
                 for (name, value) in layer.of(table) {
                     match value {
@@ -115,7 +115,7 @@ impl Engine {
 
     /// Closes the database and opens it again: after an error of the disk the engine refuses everything. Nothing is lost by that, since what the tables lack is in the log and
     /// in memory. Readers wait meanwhile.
-    pub(crate) fn reopen(&mut self, shared: &Shared) -> Result<(), Spoiled> {
+    pub(crate) fn reopen(&mut self, shared: &EventualShared) -> Result<(), SpoiledRound> {
         let mut layers = shared.layers_mut();
         layers.base = None;
         self.database = None;
@@ -129,50 +129,50 @@ impl Engine {
     }
 
     /// For want of room it is tried again. A disk that cannot be opened for another reason will not come back by that: a new start may find it well, or says what is wrong.
-    fn not_opened(&self, detail: String) -> Spoiled {
-        if self.health.take_full() { Spoiled::Full(detail) } else { Spoiled::Fatal(detail) }
+    fn not_opened(&self, detail: String) -> SpoiledRound {
+        if self.health.take_full() { SpoiledRound::Full(detail) } else { SpoiledRound::Fatal(detail) }
     }
 }
 
 /// The tables, with what readers see of them.
-pub(crate) struct Settling {
-    pub(crate) engine: Engine,
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct SettlingTables {
+    pub(crate) engine: EventualEngine,
+    pub(crate) shared: Arc<EventualShared>,
     pub(crate) options: StoreOptions,
 }
 
 /// What the tables are to take over.
-pub(crate) struct Round {
-    pub(crate) settling: Arc<Layer>,
-    pub(crate) mark: Mark,
+pub(crate) struct CheckpointRound {
+    pub(crate) settling: Arc<RowLayer>,
+    pub(crate) mark: LogMark,
     /// A batch that no half of the log could hold. Nobody has seen it yet.
-    pub(crate) large: Option<(Layer, Vec<Changed>)>,
+    pub(crate) large: Option<(RowLayer, Vec<Changed>)>,
 }
 
-impl Settling {
-    fn commit(&mut self, round: &Round) -> Result<(), Spoiled> {
+impl SettlingTables {
+    fn commit(&mut self, round: &CheckpointRound) -> Result<(), SpoiledRound> {
         if self.shared.reopen_wanted.load(Ordering::Acquire) || self.engine.database.is_none() {
             self.engine.reopen(&self.shared)?;
         }
         let layers = || [Some(&*round.settling), round.large.as_ref().map(|(batch, _)| batch)].into_iter().flatten();
         let Err(error) = self.engine.try_commit(layers(), round.mark) else { return Ok(()) };
         if self.engine.health.sync_failed() {
-            return Err(Spoiled::Fatal(format!("a sync failed: {error}")));
+            return Err(SpoiledRound::Fatal(format!("a sync failed: {error}")));
         }
         if self.engine.health.write_failed() {
-            return Err(Spoiled::Fatal(error.to_string()));
+            return Err(SpoiledRound::Fatal(error.to_string()));
         }
         let is_full = self.engine.health.take_full();
         self.engine.reopen(&self.shared)?;
         if is_full {
-            return Err(Spoiled::Full(error.to_string()));
+            return Err(SpoiledRound::Full(error.to_string()));
         }
         // A reader may have met an error of the disk, after which the engine refused this as well.
-        self.engine.try_commit(layers(), round.mark).map_err(|error| Spoiled::Fatal(error.to_string()))
+        self.engine.try_commit(layers(), round.mark).map_err(|error| SpoiledRound::Fatal(error.to_string()))
     }
 
-    fn show(&self, round: &Round) -> Result<(), Spoiled> {
-        let base = self.engine.base().map_err(|error| Spoiled::Fatal(error.to_string()))?;
+    fn show(&self, round: &CheckpointRound) -> Result<(), SpoiledRound> {
+        let base = self.engine.base().map_err(|error| SpoiledRound::Fatal(error.to_string()))?;
         let touched = round.large.as_ref().map_or(&[][..], |(_, touched)| touched);
         self.shared.show(touched, |layers| {
             layers.settling = None;
@@ -182,10 +182,10 @@ impl Settling {
     }
 }
 
-impl Tables for Settling {
-    type Round = Round;
+impl CheckpointTables for SettlingTables {
+    type Round = CheckpointRound;
 
-    fn take_over(&mut self, round: &mut Round) -> Result<bool, Spoiled> {
+    fn take_over(&mut self, round: &mut CheckpointRound) -> Result<bool, SpoiledRound> {
         let started = Instant::now();
         let shared = Arc::clone(&self.shared);
         let _turn = shared.turn();
@@ -193,7 +193,7 @@ impl Tables for Settling {
         let meters = &shared.meters;
         meters.settle_seconds.record(started.elapsed());
         meters.settle_rows.record(u32::try_from(round.settling.rows()).unwrap_or(u32::MAX));
-        if let Err(Spoiled::Full(detail)) = &result {
+        if let Err(SpoiledRound::Full(detail)) = &result {
             tracing::warn!(
                 detail,
                 "the disk has no room for what the store's log holds: tried again, and the log goes on while it has room"
@@ -234,7 +234,7 @@ fn refuse_older(medium: &Medium) -> Result<(), OpenError> {
 }
 
 /// Makes the tables of a new database; refuses one of another format. Gives the mark that they hold.
-fn prepare(database: &Database, medium: &Medium, first: Mark) -> Result<Mark, OpenError> {
+fn prepare(database: &Database, medium: &Medium, first: LogMark) -> Result<LogMark, OpenError> {
     let corrupt = |error: redb::Error| medium.corrupt(&error.to_string());
     let read = database.begin_read().map_err(|error| corrupt(error.into()))?;
     let meta = match read.open_table(META) {
@@ -254,9 +254,9 @@ fn prepare(database: &Database, medium: &Medium, first: Mark) -> Result<Mark, Op
     mark.ok_or_else(|| medium.corrupt("it does not say where its log goes on"))
 }
 
-fn create(database: &Database, mark: Mark) -> Result<(), redb::Error> {
+fn create(database: &Database, mark: LogMark) -> Result<(), redb::Error> {
     let write = database.begin_write()?;
-    for table in Table::ALL {
+    for table in RowTable::ALL {
         write.open_table(table.definition())?;
     }
     let mut sealed = Vec::new();
@@ -286,12 +286,12 @@ mod tests {
     #[test]
     fn a_later_format_is_refused_with_both_formats() {
         let medium = Medium::Simulated(SimDisk::new());
-        let (engine, _) = Engine::open(medium.clone(), &options()).expect("opens");
+        let (engine, _) = EventualEngine::open(medium.clone(), &options()).expect("opens");
         let write = engine.database.as_ref().expect("open").begin_write().expect("begins");
         write.open_table(META).expect("opens").insert(FORMAT_ROW, 99_u32.to_le_bytes().as_slice()).expect("writes");
         write.commit().expect("commits");
         drop(engine);
-        let refused = Engine::open(medium, &options()).map(drop);
+        let refused = EventualEngine::open(medium, &options()).map(drop);
         assert!(matches!(refused, Err(OpenError::UnknownFormat { found: 99, supported: FORMAT, .. })), "{refused:?}");
     }
 
@@ -299,14 +299,14 @@ mod tests {
     fn a_store_without_a_first_page_is_opened_with_what_its_log_and_its_tables_hold() {
         let medium = Medium::Simulated(SimDisk::new());
         for (text, shape) in [("one", EARLIER_SHAPE), ("two", shape_for(0)), ("three", shape_for(u64::MAX))] {
-            let (engine, mut redo) = Engine::open_in(medium.clone(), &options(), shape).expect("opens");
+            let (engine, mut redo) = EventualEngine::open_in(medium.clone(), &options(), shape).expect("opens");
             assert_eq!(engine.parts.shape, EARLIER_SHAPE);
             let mut frame = new_frame();
-            frames::append_row(Table::Facts, text.as_bytes(), Some(b"held"), &mut frame);
+            frames::append_row(RowTable::Facts, text.as_bytes(), Some(b"held"), &mut frame);
             redo.append(&mut frame).expect("writes");
         }
-        let (engine, _) = Engine::open(medium, &options()).expect("opens");
-        let facts = engine.base().expect("reads").of(Table::Facts).range(..).expect("reads").count();
+        let (engine, _) = EventualEngine::open(medium, &options()).expect("opens");
+        let facts = engine.base().expect("reads").of(RowTable::Facts).range(..).expect("reads").count();
         assert_eq!(facts, 3);
     }
 
@@ -315,18 +315,18 @@ mod tests {
     fn a_frame_that_is_damaged_before_a_whole_one_keeps_a_file_from_opening() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("store");
-        let (engine, mut redo) = Engine::open(Medium::File(path.clone()), &options()).expect("opens");
+        let (engine, mut redo) = EventualEngine::open(Medium::File(path.clone()), &options()).expect("opens");
         let log_at = engine.parts.shape.log_at;
         for _ in 0..4 {
             let mut frame = new_frame();
-            frames::append_row(Table::Facts, b"fact", Some(&[7; 10_000]), &mut frame);
+            frames::append_row(RowTable::Facts, b"fact", Some(&[7; 10_000]), &mut frame);
             redo.append(&mut frame).expect("writes");
         }
         drop((engine, redo));
         // A frame takes three pages here: the second and the third go.
         let file = File::options().write(true).open(&path).expect("opens");
         file.write_all_at(&[0; 6 * 4096], log_at + 3 * 4096).expect("writes");
-        let refused = Engine::open(Medium::File(path), &options()).map(drop);
+        let refused = EventualEngine::open(Medium::File(path), &options()).map(drop);
         assert!(matches!(&refused, Err(OpenError::Corrupt { detail, .. }) if detail.contains("frame 2")), "{refused:?}");
     }
 }

@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 
 use isochrone_ident::Kind;
 
-use super::layers::Layer;
+use super::layers::RowLayer;
 use super::patch;
-use super::tables::Table;
+use super::tables::RowTable;
 use crate::codec::parse_record_row;
 use crate::log::redo::new_frame;
-use crate::log::shape::Shape;
+use crate::log::shape::FileShape;
 
 /// Of files without a first page.
-pub(crate) const EARLIER_SHAPE: Shape = Shape { magic: *b"isoevent", log_at: 0, half_bytes: 32 << 20 };
+pub(crate) const EARLIER_SHAPE: FileShape = FileShape { magic: *b"isoevent", log_at: 0, half_bytes: 32 << 20 };
 
 /// Five seconds of many writes fit into such a half, and what is written often in that time goes to the tables once.
 const HALF_BYTES_MAX: u64 = 128 << 20;
 
 /// The shape of a new file for a store of so many bytes.
-pub(crate) fn shape_for(disk_bytes: u64) -> Shape {
+pub(crate) fn shape_for(disk_bytes: u64) -> FileShape {
     EARLIER_SHAPE.grown(disk_bytes, HALF_BYTES_MAX)
 }
 
@@ -36,14 +36,14 @@ const PATCHED_BYTES_MIN: usize = 2 << 10;
 const MEMORY_SHARE: u64 = 64;
 
 /// Appends what a layer has changed to a frame.
-pub(crate) fn append(layer: &Layer, frame: &mut Vec<u8>) {
-    for table in Table::ALL {
+pub(crate) fn append(layer: &RowLayer, frame: &mut Vec<u8>) {
+    for table in RowTable::ALL {
         layer.of(table).for_each(|(name, value)| append_row(table, name, value, frame));
     }
 }
 
 /// Appends a row, or with `None` its removal.
-pub(crate) fn append_row(table: Table, name: &[u8], value: Option<&[u8]>, frame: &mut Vec<u8>) {
+pub(crate) fn append_row(table: RowTable, name: &[u8], value: Option<&[u8]>, frame: &mut Vec<u8>) {
     let [name_bytes, value_bytes] = [name, value.unwrap_or_default()].map(|part| u32::try_from(part.len()).unwrap_or(u32::MAX));
     frame.extend_from_slice(&[table as u8, u8::from(value.is_some())]);
     frame.extend_from_slice(&name_bytes.to_le_bytes());
@@ -54,7 +54,7 @@ pub(crate) fn append_row(table: Table, name: &[u8], value: Option<&[u8]>, frame:
 
 /// A row as a frame has it.
 struct FrameRow<'a> {
-    table: Table,
+    table: RowTable,
     name: &'a [u8],
     value: Option<&'a [u8]>,
     is_patch: bool,
@@ -64,7 +64,7 @@ struct FrameRow<'a> {
 fn take_row<'a>(body: &mut &'a [u8]) -> Option<FrameRow<'a>> {
     let (head, rest) = body.split_first_chunk::<HEAD_BYTES>()?;
     let length = |at: usize| head[at..].first_chunk().and_then(|bytes| usize::try_from(u32::from_le_bytes(*bytes)).ok());
-    let table = *Table::ALL.get(usize::from(head[0] & !PATCHED))?;
+    let table = *RowTable::ALL.get(usize::from(head[0] & !PATCHED))?;
     let (name, rest) = rest.split_at_checked(length(2)?)?;
     let (value, rest) = rest.split_at_checked(length(6)?)?;
     *body = rest;
@@ -72,7 +72,7 @@ fn take_row<'a>(body: &mut &'a [u8]) -> Option<FrameRow<'a>> {
 }
 
 /// Puts the rows of a frame's body over what a layer holds, which are the frames before it. `None` when the body does not hold what it should.
-pub(crate) fn read(mut body: &[u8], layer: &mut Layer) -> Option<()> {
+pub(crate) fn read(mut body: &[u8], layer: &mut RowLayer) -> Option<()> {
     while let Some(FrameRow { table, name, value, is_patch }) = take_row(&mut body) {
         match value {
             None => layer.remove(table, name),
@@ -108,7 +108,7 @@ impl LoggedRecords {
 
     /// Takes note of one row, and gives its patch.
     fn note(&mut self, row: &FrameRow<'_>, bytes_max: u64) -> Option<Vec<u8>> {
-        if !matches!(row.table, Table::Records) {
+        if !matches!(row.table, RowTable::Records) {
             return None;
         }
         let before = self.rows.remove(row.name);
@@ -131,16 +131,16 @@ mod tests {
 
     #[test]
     fn a_set_that_grows_is_logged_whole_once_and_again_after_its_removal() {
-        let (mut name, mut logged, mut replayed) = (Vec::new(), LoggedRecords::default(), Layer::default());
+        let (mut name, mut logged, mut replayed) = (Vec::new(), LoggedRecords::default(), RowLayer::default());
         record_row(Slot::of_hash(1), &Namespace::new("data").expect("a name"), Kind::Set, b"s", &mut name);
         let is_short = [Some(5000_u32), Some(5001), Some(5002), None, Some(5003)].map(|members| {
             let value: Option<Vec<u8>> = members.map(|members| (0..members).flat_map(u32::to_le_bytes).collect());
             let mut frame = new_frame();
-            append_row(Table::Records, &name, value.as_deref(), &mut frame);
-            append_row(Table::Facts, b"behind", Some(b"it"), &mut frame);
+            append_row(RowTable::Records, &name, value.as_deref(), &mut frame);
+            append_row(RowTable::Facts, b"behind", Some(b"it"), &mut frame);
             let frame = logged.shorten(&frame, 16 << 20).unwrap_or(frame);
             read(&frame[new_frame().len()..], &mut replayed).expect("reads back");
-            assert_eq!(replayed.value(Table::Records, &name), value.as_deref());
+            assert_eq!(replayed.value(RowTable::Records, &name), value.as_deref());
             frame.len() < 200
         });
         assert_eq!(is_short, [false, true, true, true, false]);

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use redb::{AccessGuard, Range, ReadOnlyTable, ReadableTable};
 
-use super::tables::{Base, TABLES, Table};
+use super::tables::{BaseTables, RowTable, TABLES};
 
 /// What a row costs in memory beyond what follows: an allocation and its share of a node, in which most names lie.
 const ROW_OVERHEAD_BYTES: u64 = 128;
@@ -29,7 +29,7 @@ const HEAD_BYTES: usize = 31;
 
 /// The name of a row. Most are so short that they lie in the tree itself: a search that goes elsewhere costs more than all else.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Name<'n> {
+struct RowName<'n> {
     /// The first bytes, zeros behind a shorter name, and how many they are: one more than there is room for when the name goes on. So the order of heads is that of names, but for
     /// long ones that begin alike.
     head: [u8; HEAD_BYTES + 1],
@@ -37,7 +37,7 @@ struct Name<'n> {
     long: Cow<'n, [u8]>,
 }
 
-impl<'n> Name<'n> {
+impl<'n> RowName<'n> {
     fn of(bytes: &'n [u8]) -> Self {
         let mut head = [0; HEAD_BYTES + 1];
         let inline = bytes.len().min(HEAD_BYTES);
@@ -46,9 +46,9 @@ impl<'n> Name<'n> {
         Self { head, long: Cow::Borrowed(if bytes.len() > HEAD_BYTES { bytes } else { &[] }) }
     }
 
-    fn owned(bytes: &[u8]) -> Name<'static> {
-        let Name { head, long } = Name::of(bytes);
-        Name { head, long: if long.is_empty() { Cow::Borrowed(&[]) } else { Cow::Owned(long.into_owned()) } }
+    fn owned(bytes: &[u8]) -> RowName<'static> {
+        let RowName { head, long } = RowName::of(bytes);
+        RowName { head, long: if long.is_empty() { Cow::Borrowed(&[]) } else { Cow::Owned(long.into_owned()) } }
     }
 
     fn bytes(&self) -> &[u8] {
@@ -56,7 +56,7 @@ impl<'n> Name<'n> {
     }
 }
 
-impl Ord for Name<'_> {
+impl Ord for RowName<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         let [(ours, _), (theirs, _)] = [self, other].map(|name| name.head.as_chunks());
         for (ours, theirs) in ours.iter().zip(theirs) {
@@ -69,7 +69,7 @@ impl Ord for Name<'_> {
     }
 }
 
-impl PartialOrd for Name<'_> {
+impl PartialOrd for RowName<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -77,30 +77,30 @@ impl PartialOrd for Name<'_> {
 
 /// A row as a layer has it.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct LayerRow {
     /// `None`: it has been removed.
     pub(crate) value: Option<Box<[u8]>>,
     /// Whether a layer below may have the row, so that its removal has to be remembered.
     covers: bool,
 }
 
-type Rows = BTreeMap<Name<'static>, Row>;
+type LayerRows = BTreeMap<RowName<'static>, LayerRow>;
 
 /// Some of a layer's rows, in order.
-type Held<'v> = btree_map::Range<'v, Name<'static>, Row>;
+type HeldRows<'v> = btree_map::Range<'v, RowName<'static>, LayerRow>;
 
 /// What a batch, or a round of the log, has changed.
 #[derive(Debug, Default)]
-pub(crate) struct Layer {
-    tables: [Rows; TABLES],
+pub(crate) struct RowLayer {
+    tables: [LayerRows; TABLES],
     bytes: u64,
 }
 
-fn cost(name: &Name<'_>, value: Option<&[u8]>) -> u64 {
+fn cost(name: &RowName<'_>, value: Option<&[u8]>) -> u64 {
     name.long.len() as u64 + value.map_or(0, <[u8]>::len) as u64 + ROW_OVERHEAD_BYTES
 }
 
-impl Layer {
+impl RowLayer {
     /// Bytes of memory that it takes up, about.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
@@ -116,22 +116,22 @@ impl Layer {
     }
 
     /// What it has changed of one table, in the order of the rows' names.
-    pub(crate) fn of(&self, table: Table) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+    pub(crate) fn of(&self, table: RowTable) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.tables[table as usize].iter().map(|(name, row)| (name.bytes(), row.value.as_deref()))
     }
 
     /// Writes a row. `is_new`: no layer below has it.
-    pub(crate) fn insert(&mut self, table: Table, name: &[u8], value: &[u8], is_new: bool) {
-        self.put(table, Name::owned(name), Row { value: Some(value.into()), covers: !is_new });
+    pub(crate) fn insert(&mut self, table: RowTable, name: &[u8], value: &[u8], is_new: bool) {
+        self.put(table, RowName::owned(name), LayerRow { value: Some(value.into()), covers: !is_new });
     }
 
     /// Removes a row, whoever has it.
-    pub(crate) fn remove(&mut self, table: Table, name: &[u8]) {
-        self.put(table, Name::owned(name), Row { value: None, covers: true });
+    pub(crate) fn remove(&mut self, table: RowTable, name: &[u8]) {
+        self.put(table, RowName::owned(name), LayerRow { value: None, covers: true });
     }
 
     /// Puts a row over what this layer has of it. One that has come and gone within the layer leaves no trace.
-    fn put(&mut self, table: Table, name: Name<'static>, row: Row) {
+    fn put(&mut self, table: RowTable, name: RowName<'static>, row: LayerRow) {
         let added = cost(&name, row.value.as_deref());
         match self.tables[table as usize].entry(name) {
             btree_map::Entry::Occupied(mut held) => {
@@ -154,32 +154,32 @@ impl Layer {
 
     /// Takes over what a later layer has changed.
     pub(crate) fn absorb(&mut self, later: Self) {
-        for (table, rows) in Table::ALL.into_iter().zip(later.tables) {
+        for (table, rows) in RowTable::ALL.into_iter().zip(later.tables) {
             rows.into_iter().for_each(|(name, row)| self.put(table, name, row));
         }
     }
 
     /// The value that it has given a row.
-    pub(crate) fn value<'v>(&'v self, table: Table, name: &'v [u8]) -> Option<&'v [u8]> {
-        self.get(table, &Name::of(name)).flatten()
+    pub(crate) fn value<'v>(&'v self, table: RowTable, name: &'v [u8]) -> Option<&'v [u8]> {
+        self.get(table, &RowName::of(name)).flatten()
     }
 
     /// What it says of a row: its value, its absence, or nothing.
-    fn get<'v>(&'v self, table: Table, name: &Name<'v>) -> Option<Option<&'v [u8]>> {
-        let rows: &BTreeMap<Name<'v>, Row> = &self.tables[table as usize];
+    fn get<'v>(&'v self, table: RowTable, name: &RowName<'v>) -> Option<Option<&'v [u8]>> {
+        let rows: &BTreeMap<RowName<'v>, LayerRow> = &self.tables[table as usize];
         rows.get(name).map(|row| row.value.as_deref())
     }
 
-    fn range(&self, table: Table, (from, to): Bounds<'_>) -> Held<'_> {
-        self.tables[table as usize].range((from.map(Name::owned), to.map(Name::owned)))
+    fn range(&self, table: RowTable, (from, to): RowBounds<'_>) -> HeldRows<'_> {
+        self.tables[table as usize].range((from.map(RowName::owned), to.map(RowName::owned)))
     }
 }
 
 /// Where a range of rows begins and ends.
-pub(crate) type Bounds<'b> = (Bound<&'b [u8]>, Bound<&'b [u8]>);
+pub(crate) type RowBounds<'b> = (Bound<&'b [u8]>, Bound<&'b [u8]>);
 
 /// Whether nothing can lie between them.
-fn is_empty((from, to): Bounds<'_>) -> bool {
+fn is_empty((from, to): RowBounds<'_>) -> bool {
     use Bound::{Excluded, Included};
     match (from, to) {
         (Included(from), Included(to)) => from > to,
@@ -189,12 +189,12 @@ fn is_empty((from, to): Bounds<'_>) -> bool {
 }
 
 /// The name or the value of a row, wherever it lies.
-pub(crate) enum Found<'v> {
+pub(crate) enum FoundBytes<'v> {
     Held(&'v [u8]),
     Paged(AccessGuard<'v, &'static [u8]>),
 }
 
-impl Found<'_> {
+impl FoundBytes<'_> {
     pub(crate) fn value(&self) -> &[u8] {
         match self {
             Self::Held(bytes) => bytes,
@@ -204,101 +204,101 @@ impl Found<'_> {
 }
 
 /// The layers that readers see.
-pub(crate) struct Layers {
-    pub(crate) fresh: Layer,
-    pub(crate) settling: Option<Arc<Layer>>,
+pub(crate) struct RowLayers {
+    pub(crate) fresh: RowLayer,
+    pub(crate) settling: Option<Arc<RowLayer>>,
     /// `None` when the store is closed, or its disk could not be opened again.
-    pub(crate) base: Option<Base>,
+    pub(crate) base: Option<BaseTables>,
 }
 
-impl Layers {
-    pub(crate) fn over(base: Base) -> Self {
-        Self { fresh: Layer::default(), settling: None, base: Some(base) }
+impl RowLayers {
+    pub(crate) fn over(base: BaseTables) -> Self {
+        Self { fresh: RowLayer::default(), settling: None, base: Some(base) }
     }
 
     /// The round is over: the tables are to take over what is fresh. None may be settling.
-    pub(crate) fn settle(&mut self) -> Arc<Layer> {
+    pub(crate) fn settle(&mut self) -> Arc<RowLayer> {
         Arc::clone(self.settling.insert(Arc::new(std::mem::take(&mut self.fresh))))
     }
 
     /// The value of a row.
-    pub(crate) fn get<'v>(&'v self, table: Table, name: &'v [u8]) -> Result<Option<Found<'v>>, redb::Error> {
+    pub(crate) fn get<'v>(&'v self, table: RowTable, name: &'v [u8]) -> Result<Option<FoundBytes<'v>>, redb::Error> {
         self.seen(None).get(table, name)
     }
 
     /// The rows of a table between those bounds, in the order of their names.
-    pub(crate) fn range(&self, table: Table, bounds: Bounds<'_>) -> Result<Walk<'_>, redb::Error> {
+    pub(crate) fn range(&self, table: RowTable, bounds: RowBounds<'_>) -> Result<RowWalk<'_>, redb::Error> {
         self.seen(None).range(table, bounds)
     }
 
     /// The same with a batch on top.
-    pub(crate) const fn under<'v>(&'v self, batch: &'v Layer) -> Seen<'v> {
+    pub(crate) const fn under<'v>(&'v self, batch: &'v RowLayer) -> SeenRows<'v> {
         self.seen(Some(batch))
     }
 
-    const fn seen<'v>(&'v self, batch: Option<&'v Layer>) -> Seen<'v> {
-        Seen { batch, layers: self }
+    const fn seen<'v>(&'v self, batch: Option<&'v RowLayer>) -> SeenRows<'v> {
+        SeenRows { batch, layers: self }
     }
 }
 
 /// Layers as one sees them from above.
 #[derive(Clone, Copy)]
-pub(crate) struct Seen<'v> {
-    batch: Option<&'v Layer>,
-    layers: &'v Layers,
+pub(crate) struct SeenRows<'v> {
+    batch: Option<&'v RowLayer>,
+    layers: &'v RowLayers,
 }
 
-impl<'v> Seen<'v> {
-    fn held(self) -> impl Iterator<Item = &'v Layer> {
+impl<'v> SeenRows<'v> {
+    fn held(self) -> impl Iterator<Item = &'v RowLayer> {
         [self.batch, Some(&self.layers.fresh), self.layers.settling.as_deref()].into_iter().flatten()
     }
 
-    fn table(self, table: Table) -> Result<&'v ReadOnlyTable<&'static [u8], &'static [u8]>, redb::Error> {
+    fn table(self, table: RowTable) -> Result<&'v ReadOnlyTable<&'static [u8], &'static [u8]>, redb::Error> {
         self.layers.base.as_ref().map(|base| base.of(table)).ok_or(redb::Error::DatabaseClosed)
     }
 
-    pub(crate) fn get(self, table: Table, name: &'v [u8]) -> Result<Option<Found<'v>>, redb::Error> {
-        let known = Name::of(name);
+    pub(crate) fn get(self, table: RowTable, name: &'v [u8]) -> Result<Option<FoundBytes<'v>>, redb::Error> {
+        let known = RowName::of(name);
         match self.held().find_map(|layer| layer.get(table, &known)) {
-            Some(said) => Ok(said.map(Found::Held)),
-            None => Ok(self.table(table)?.get(name)?.map(Found::Paged)),
+            Some(said) => Ok(said.map(FoundBytes::Held)),
+            None => Ok(self.table(table)?.get(name)?.map(FoundBytes::Paged)),
         }
     }
 
-    pub(crate) fn range(self, table: Table, bounds: Bounds<'_>) -> Result<Walk<'v>, redb::Error> {
+    pub(crate) fn range(self, table: RowTable, bounds: RowBounds<'_>) -> Result<RowWalk<'v>, redb::Error> {
         if is_empty(bounds) {
-            return Ok(Walk { held: Vec::new(), paged: None, next: None });
+            return Ok(RowWalk { held: Vec::new(), paged: None, next: None });
         }
         let held = self.held().map(|layer| layer.range(table, bounds).peekable()).collect();
-        let mut walk = Walk { held, paged: Some(self.table(table)?.range(bounds)?), next: None };
+        let mut walk = RowWalk { held, paged: Some(self.table(table)?.range(bounds)?), next: None };
         walk.turn_page()?;
         Ok(walk)
     }
 }
 
-type Guard<'v> = AccessGuard<'v, &'static [u8]>;
+type PageGuard<'v> = AccessGuard<'v, &'static [u8]>;
 
 /// Rows in the order of their names, out of all layers at once.
-pub(crate) struct Walk<'v> {
+pub(crate) struct RowWalk<'v> {
     /// The upper layers first.
-    held: Vec<Peekable<Held<'v>>>,
+    held: Vec<Peekable<HeldRows<'v>>>,
     paged: Option<Range<'v, &'static [u8], &'static [u8]>>,
     /// The tables' next row.
-    next: Option<(Guard<'v>, Guard<'v>)>,
+    next: Option<(PageGuard<'v>, PageGuard<'v>)>,
 }
 
-impl<'v> Walk<'v> {
-    fn turn_page(&mut self) -> Result<Option<(Guard<'v>, Guard<'v>)>, redb::Error> {
+impl<'v> RowWalk<'v> {
+    fn turn_page(&mut self) -> Result<Option<(PageGuard<'v>, PageGuard<'v>)>, redb::Error> {
         let next = self.paged.as_mut().and_then(Iterator::next).transpose()?;
         Ok(std::mem::replace(&mut self.next, next))
     }
 
     /// The row that comes next in any layer, and the uppermost one's word on it.
-    fn step(&mut self) -> Result<Option<(Found<'v>, Option<Found<'v>>)>, redb::Error> {
+    fn step(&mut self) -> Result<Option<(FoundBytes<'v>, Option<FoundBytes<'v>>)>, redb::Error> {
         let least = self.held.iter_mut().filter_map(|rows| rows.peek().map(|(name, _)| name.bytes())).min();
         let paged = self.next.as_ref().map(|(name, _)| name.value());
         let Some(name) = least.filter(|name| paged.is_none_or(|paged| *name <= paged)) else {
-            return Ok(self.turn_page()?.map(|(name, value)| (Found::Paged(name), Some(Found::Paged(value)))));
+            return Ok(self.turn_page()?.map(|(name, value)| (FoundBytes::Paged(name), Some(FoundBytes::Paged(value)))));
         };
         if paged == Some(name) {
             self.turn_page()?;
@@ -309,12 +309,12 @@ impl<'v> Walk<'v> {
                 said.get_or_insert(row.value.as_deref());
             }
         }
-        Ok(Some((Found::Held(name), said.flatten().map(Found::Held))))
+        Ok(Some((FoundBytes::Held(name), said.flatten().map(FoundBytes::Held))))
     }
 }
 
-impl<'v> Iterator for Walk<'v> {
-    type Item = Result<(Found<'v>, Found<'v>), redb::Error>;
+impl<'v> Iterator for RowWalk<'v> {
+    type Item = Result<(FoundBytes<'v>, FoundBytes<'v>), redb::Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -338,7 +338,7 @@ mod tests {
     use crate::eventual::frames;
     use crate::log::redo::new_frame;
 
-    const TABLE: Table = Table::Facts;
+    const TABLE: RowTable = RowTable::Facts;
 
     #[derive(Debug, Clone)]
     enum Step {
@@ -364,13 +364,13 @@ mod tests {
 
     fn database() -> Database {
         let database = Builder::new().create_with_backend(InMemoryBackend::new()).expect("creates");
-        take_over(&database, &Layer::default());
+        take_over(&database, &RowLayer::default());
         database
     }
 
-    fn take_over(database: &Database, layer: &Layer) {
+    fn take_over(database: &Database, layer: &RowLayer) {
         let write = database.begin_write().expect("begins");
-        for table in Table::ALL {
+        for table in RowTable::ALL {
             let mut rows = write.open_table(table.definition()).expect("opens");
             for (name, value) in layer.of(table) {
                 match value {
@@ -384,7 +384,7 @@ mod tests {
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    fn check(seen: Seen<'_>, model: &Model) {
+    fn check(seen: SeenRows<'_>, model: &Model) {
         for name in 0..12_u8 {
             let found = seen.get(TABLE, &[name]).expect("reads").map(|value| value.value().to_vec());
             assert_eq!(found.as_ref(), model.get([name].as_slice()));
@@ -410,8 +410,8 @@ mod tests {
     proptest! {
         #[test]
         fn names_have_the_order_of_their_bytes(one in name(), other in name()) {
-            let names = [Name::of(&one), Name::owned(&other)];
-            prop_assert_eq!(names.each_ref().map(Name::bytes), [one.as_slice(), other.as_slice()]);
+            let names = [RowName::of(&one), RowName::owned(&other)];
+            prop_assert_eq!(names.each_ref().map(RowName::bytes), [one.as_slice(), other.as_slice()]);
             prop_assert_eq!(names[0].cmp(&names[1]), one.cmp(&other));
             prop_assert_eq!(names[0] == names[1], one == other);
         }
@@ -419,8 +419,8 @@ mod tests {
         #[test]
         fn layers_over_tables_are_one_table(steps in prop::collection::vec(step(), 0..80)) {
             let database = database();
-            let mut layers = Layers::over(Base::read(&database).expect("reads"));
-            let (mut batch, mut model, mut logged) = (Layer::default(), Model::new(), new_frame());
+            let mut layers = RowLayers::over(BaseTables::read(&database).expect("reads"));
+            let (mut batch, mut model, mut logged) = (RowLayer::default(), Model::new(), new_frame());
             for step in steps {
                 match step {
                     Step::Put(name, value) => {
@@ -442,14 +442,14 @@ mod tests {
                     Step::Settled => {
                         if let Some(settling) = layers.settling.take() {
                             take_over(&database, &settling);
-                            layers.base = Some(Base::read(&database).expect("reads"));
+                            layers.base = Some(BaseTables::read(&database).expect("reads"));
                         }
                     }
                 }
                 check(layers.under(&batch), &model);
             }
             frames::append(&batch, &mut logged);
-            let mut replayed = Layer::default();
+            let mut replayed = RowLayer::default();
             frames::read(&logged[new_frame().len()..], &mut replayed).expect("reads back");
             let replayed: Model = replayed.of(TABLE).filter_map(|(name, value)| Some((name.to_vec(), value?.to_vec()))).collect();
             prop_assert_eq!(replayed, model, "the log alone says the same");
@@ -457,19 +457,19 @@ mod tests {
 
         #[test]
         fn what_a_layer_costs_is_what_its_rows_cost(steps in prop::collection::vec((0..12_u8, any::<Option<u8>>()), 0..60)) {
-            let mut layer = Layer::default();
+            let mut layer = RowLayer::default();
             for (name, value) in steps {
                 match value {
                     Some(value) => layer.insert(TABLE, &[name], &vec![0; usize::from(value)], value % 2 == 0),
                     None => layer.remove(TABLE, &[name]),
                 }
             }
-            prop_assert_eq!(layer.bytes(), layer.of(TABLE).map(|(name, value)| cost(&Name::of(name), value)).sum::<u64>());
+            prop_assert_eq!(layer.bytes(), layer.of(TABLE).map(|(name, value)| cost(&RowName::of(name), value)).sum::<u64>());
         }
 
         #[test]
         fn garbage_in_a_frame_is_refused_and_never_a_panic(body: Vec<u8>) {
-            let _ = frames::read(&body, &mut Layer::default());
+            let _ = frames::read(&body, &mut RowLayer::default());
         }
     }
 }

@@ -36,12 +36,12 @@ pub fn describe() {
 }
 
 /// A counter that can also be read back.
-pub(crate) struct Tally {
+pub(crate) struct ReadableCounter {
     count: AtomicU64,
     counter: Counter,
 }
 
-impl Tally {
+impl ReadableCounter {
     fn new(counter: Counter) -> Self {
         Self { count: AtomicU64::new(0), counter }
     }
@@ -59,13 +59,13 @@ impl Tally {
 }
 
 /// The handles, made once.
-pub(crate) struct Meters {
+pub(crate) struct EventualMeters {
     pub(crate) hits: Counter,
     pub(crate) misses: Counter,
-    pub(crate) evicted: Tally,
-    pub(crate) refused_full: Tally,
+    pub(crate) evicted: ReadableCounter,
+    pub(crate) refused_full: ReadableCounter,
     pub(crate) refused_busy: Counter,
-    pub(crate) corrupt: Tally,
+    pub(crate) corrupt: ReadableCounter,
     pub(crate) conflicts: Counter,
     pub(crate) reopened: Counter,
     pub(crate) written_back: Counter,
@@ -86,15 +86,15 @@ pub(crate) struct Meters {
     queue_bytes: Gauge,
 }
 
-impl Meters {
+impl EventualMeters {
     pub(crate) fn new() -> Self {
         Self {
             hits: counter!("isochrone_store_memory_hits_total"),
             misses: counter!("isochrone_store_memory_misses_total"),
-            evicted: Tally::new(counter!("isochrone_store_evicted_total")),
-            refused_full: Tally::new(counter!("isochrone_store_refused_full_total")),
+            evicted: ReadableCounter::new(counter!("isochrone_store_evicted_total")),
+            refused_full: ReadableCounter::new(counter!("isochrone_store_refused_full_total")),
             refused_busy: counter!("isochrone_store_refused_busy_total"),
-            corrupt: Tally::new(counter!("isochrone_store_corrupt_total")),
+            corrupt: ReadableCounter::new(counter!("isochrone_store_corrupt_total")),
             conflicts: counter!("isochrone_store_conflicts_total"),
             reopened: counter!("isochrone_store_reopened_total"),
             written_back: counter!("isochrone_store_written_back_total"),

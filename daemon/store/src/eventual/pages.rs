@@ -6,10 +6,10 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot};
 use isochrone_replica::{Entry, Sequence};
 
-use super::memory::Name;
-use super::tables::{Table, number_of};
+use super::memory::BorrowedName;
+use super::tables::{RowTable, number_of};
 use super::words::{Listed, Listing, LogPage, Logged, Page, RequestKey};
-use crate::codec::{Stored, StoredOperation, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
+use crate::codec::{StoredOperation, StoredRecord, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
 use crate::{ReadError, Store};
 
 /// Most keys looked at for one page of a listing, wanted or not, so that a call's time is bounded.
@@ -64,7 +64,7 @@ impl Store {
         self.shared.read(|layers| {
             let mut names = self.shared.write_back.keys(ns, kind, prefix, after, NAMES_AT_ONCE);
             let unwritten = names.len();
-            for row in layers.range(Table::Names, (from, Bound::Unbounded)).map_err(|error| self.disk_error(&error))? {
+            for row in layers.range(RowTable::Names, (from, Bound::Unbounded)).map_err(|error| self.disk_error(&error))? {
                 let (name, slot) = row.map_err(|error| self.disk_error(&error))?;
                 if names.len() == unwritten + NAMES_AT_ONCE || !name.value().starts_with(&first) {
                     break;
@@ -85,15 +85,15 @@ impl Store {
     fn listed(&self, slot: Slot, (ns, kind): (&Namespace, Kind), key: &Key) -> Result<Option<Listed>, ReadError> {
         let mut row = Vec::new();
         record_row(slot, ns, kind, key.as_bytes(), &mut row);
-        let listed = |stored: &Stored<'_>| {
+        let listed = |stored: &StoredRecord<'_>| {
             let (bytes, live) = (stored.value_bytes(), stored.is_live());
             Listed { key: key.clone(), version: stored.version, bytes, expires_at: stored.expires_at(), live }
         };
         self.shared.read(|layers| {
-            let unwritten = self.shared.write_back.get(slot, Name::new(ns, kind, key.as_bytes()));
-            let unwritten = unwritten.map(|record| listed(&Stored::of(&record, None)));
-            let Some(found) = layers.get(Table::Records, &row).map_err(|error| self.disk_error(&error))? else { return Ok(unwritten) };
-            let Ok(stored) = Stored::unseal(&row, found.value()) else {
+            let unwritten = self.shared.write_back.get(slot, BorrowedName::new(ns, kind, key.as_bytes()));
+            let unwritten = unwritten.map(|record| listed(&StoredRecord::of(&record, None)));
+            let Some(found) = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))? else { return Ok(unwritten) };
+            let Ok(stored) = StoredRecord::unseal(&row, found.value()) else {
                 self.corrupt_record(ns, kind, key.as_bytes());
                 return Ok(unwritten);
             };
@@ -113,16 +113,16 @@ impl Store {
             record_row(slot, ns, *kind, key.as_bytes(), &mut start);
         }
         self.shared.read(|layers| {
-            let after = after.map(|(ns, kind, key)| Name::new(ns, *kind, key.as_bytes()));
+            let after = after.map(|(ns, kind, key)| BorrowedName::new(ns, *kind, key.as_bytes()));
             let (unwritten, is_all) = self.shared.write_back.scan(slot, after, bytes_max);
             let mut page = Page::default();
             let mut bytes = 0;
             let range = (Bound::Excluded(start.as_slice()), Bound::Excluded(end.as_slice()));
-            for row in layers.range(Table::Records, range).map_err(|error| self.disk_error(&error))? {
+            for row in layers.range(RowTable::Records, range).map_err(|error| self.disk_error(&error))? {
                 let (name, sealed) = row.map_err(|error| self.disk_error(&error))?;
                 let Ok((_, ns, kind, key)) = parse_record_row(name.value()) else { continue };
                 let at = (ns.clone(), kind, key.clone());
-                match Stored::unseal(name.value(), sealed.value()).and_then(|stored| stored.to_record()) {
+                match StoredRecord::unseal(name.value(), sealed.value()).and_then(|stored| stored.to_record()) {
                     Ok(record) => page.entries.push(Entry { ns, kind, key, record }),
                     Err(_) => drop(self.corrupt_record(&ns, kind, key.as_bytes())),
                 }
@@ -145,7 +145,7 @@ impl Store {
         let after = after.0.to_be_bytes();
         self.shared.read(|layers| {
             let mut page = first.clone();
-            let rows = layers.range(Table::Log, (Bound::Excluded(&after), Bound::Unbounded)).map_err(|error| self.disk_error(&error))?;
+            let rows = layers.range(RowTable::Log, (Bound::Excluded(&after), Bound::Unbounded)).map_err(|error| self.disk_error(&error))?;
             for row in rows.take(count_max) {
                 let (sequence, sealed) = row.map_err(|error| self.disk_error(&error))?;
                 let sequence = number_of(sequence.value());

@@ -5,26 +5,26 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuar
 
 use isochrone_ident::{SLOTS, Slot, lock};
 
-use super::digests::Digests;
-use super::layers::Layers;
+use super::digests::StoreDigests;
+use super::layers::RowLayers;
 use super::memory::MemoryTier;
-use super::meters::Meters;
-use super::tables::Ledger;
+use super::meters::EventualMeters;
+use super::tables::EventualLedger;
 use super::words::{Changed, SlotTotals, Stats};
 use super::write_back::WriteBack;
 use crate::{Medium, Observer, ReadError, WallClock};
 
-pub(crate) struct Shared {
+pub(crate) struct EventualShared {
     /// What the last commit left.
-    layers: RwLock<Layers>,
+    layers: RwLock<RowLayers>,
     /// Held while the tables take over a round of the log.
     turn: Mutex<()>,
     pub(crate) memory: MemoryTier,
     pub(crate) write_back: WriteBack,
-    pub(crate) digests: Digests,
+    pub(crate) digests: StoreDigests,
     /// Told of every change, once there is somebody to tell.
     pub(crate) observer: OnceLock<Observer>,
-    pub(crate) meters: Meters,
+    pub(crate) meters: EventualMeters,
     pub(crate) wall: WallClock,
     pub(crate) medium: Medium,
     /// The engine refuses to read since an error of the disk.
@@ -40,16 +40,16 @@ pub(crate) struct Shared {
     slots: Box<[(AtomicU64, AtomicU64)]>,
 }
 
-impl Shared {
-    pub(crate) fn new(medium: Medium, layers: Layers, (memory, write_back): (MemoryTier, WriteBack), wall: WallClock) -> Self {
+impl EventualShared {
+    pub(crate) fn new(medium: Medium, layers: RowLayers, (memory, write_back): (MemoryTier, WriteBack), wall: WallClock) -> Self {
         Self {
             layers: RwLock::new(layers),
             turn: Mutex::new(()),
             memory,
             write_back,
-            digests: Digests::new(),
+            digests: StoreDigests::new(),
             observer: OnceLock::new(),
-            meters: Meters::new(),
+            meters: EventualMeters::new(),
             wall,
             medium,
             reopen_wanted: AtomicBool::new(false),
@@ -64,7 +64,7 @@ impl Shared {
 
     /// Reads what the last commit left. After an error of the disk the engine refuses every read until its tables are opened again. Whoever brings them up does that when it
     /// meets the error: so a reader who meets one waits for that to end, and tries once more.
-    pub(crate) fn read<T>(&self, read: impl Fn(&Layers) -> Result<T, ReadError>) -> Result<T, ReadError> {
+    pub(crate) fn read<T>(&self, read: impl Fn(&RowLayers) -> Result<T, ReadError>) -> Result<T, ReadError> {
         match read(&self.layers()) {
             Err(ReadError::Disk(_)) => {
                 drop(self.turn());
@@ -74,12 +74,12 @@ impl Shared {
         }
     }
 
-    pub(crate) fn layers(&self) -> RwLockReadGuard<'_, Layers> {
+    pub(crate) fn layers(&self) -> RwLockReadGuard<'_, RowLayers> {
         self.layers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps readers out.
-    pub(crate) fn layers_mut(&self) -> RwLockWriteGuard<'_, Layers> {
+    pub(crate) fn layers_mut(&self) -> RwLockWriteGuard<'_, RowLayers> {
         self.layers.write().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -89,7 +89,7 @@ impl Shared {
     }
 
     /// Makes a change visible that has touched these keys, in the order that keeps stale copies out of memory: see [`super::memory`].
-    pub(crate) fn show(&self, touched: &[Changed], change: impl FnOnce(&mut Layers)) {
+    pub(crate) fn show(&self, touched: &[Changed], change: impl FnOnce(&mut RowLayers)) {
         self.write_back.begin(touched);
         self.memory.begin(touched);
         change(&mut self.layers_mut());
@@ -98,7 +98,7 @@ impl Shared {
     }
 
     /// Shows what the last commit left.
-    pub(crate) fn publish(&self, ledger: &Ledger, syncs: u64, changed: impl Iterator<Item = (Slot, SlotTotals)>) {
+    pub(crate) fn publish(&self, ledger: &EventualLedger, syncs: u64, changed: impl Iterator<Item = (Slot, SlotTotals)>) {
         for (slot, totals) in changed {
             let (keys, bytes) = &self.slots[slot.index()];
             keys.store(totals.keys, Ordering::Relaxed);

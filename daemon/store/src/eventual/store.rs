@@ -9,23 +9,23 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Causes, DigestKey, Record, Sequence};
 use tokio::sync::{mpsc, oneshot};
 
-use super::committer::{Committer, Forgotten, Job, Room, Told};
-use super::engine::Engine;
-use super::layers::Layers;
-use super::memory::{MemoryTier, Name};
-use super::shared::Shared;
-use super::tables::Table;
+use super::committer::{CommitJob, CommitListener, EventualCommitter, ForgottenRecord, QueueRoom};
+use super::engine::EventualEngine;
+use super::layers::RowLayers;
+use super::memory::{BorrowedName, MemoryTier};
+use super::shared::EventualShared;
+use super::tables::RowTable;
 use super::words::{Committed, FactKey, Placed, RequestKey, SlotTotals, Stats, Write, WriteSet};
-use super::work::{Standing, TIDY_ROWS_MAX};
-use super::write_back::{News, WriteBack};
-use crate::codec::{Stored, StoredAnswer, StoredFact, record_row, unseal};
+use super::work::{StoreStanding, TIDY_ROWS_MAX};
+use super::write_back::{ValueNews, WriteBack};
+use crate::codec::{StoredAnswer, StoredFact, StoredRecord, record_row, unseal};
 use crate::{Driver, Medium, Observer, OnEnded, OpenError, ReadError, StoreOptions, WriteError};
 
 /// The store of one daemon. Cloning shares it; the disk is closed when the last clone is gone, or by [`Store::close`].
 #[derive(Clone)]
 pub struct Store {
-    pub(crate) shared: Arc<Shared>,
-    queue: mpsc::Sender<Job>,
+    pub(crate) shared: Arc<EventualShared>,
+    queue: mpsc::Sender<CommitJob>,
     queue_bytes_max: u64,
     pub(crate) digest_key: Option<DigestKey>,
 }
@@ -42,18 +42,18 @@ impl Store {
         options.check()?;
         let name = medium.to_string();
         let refused = |detail: String| OpenError::Disk { medium: name.clone(), detail };
-        let (engine, redo) = Engine::open(medium.clone(), &options)?;
-        let layers = Layers::over(engine.base().map_err(|error| refused(error.to_string()))?);
-        let standing = Standing::read(&layers)
+        let (engine, redo) = EventualEngine::open(medium.clone(), &options)?;
+        let layers = RowLayers::over(engine.base().map_err(|error| refused(error.to_string()))?);
+        let standing = StoreStanding::read(&layers)
             .map_err(|error| refused(error.to_string()))?
             .map_err(|_| medium.corrupt("its sums fail their checksum"))?;
         let write_back = WriteBack::new(options.write_back_bytes_max(), options.evictable_bytes_max / 2);
         let memory = (MemoryTier::new(options.tier_bytes_max(), options.seed), write_back);
-        let shared = Arc::new(Shared::new(medium, layers, memory, Arc::clone(&options.wall)));
+        let shared = Arc::new(EventualShared::new(medium, layers, memory, Arc::clone(&options.wall)));
         shared.publish(&standing.ledger, engine.health().syncs(), Slot::all().map(|slot| (slot, standing.slots.totals(slot))));
         let (queue, jobs) = mpsc::channel(options.queue_max);
         let (driver, queue_bytes_max, digest_key) = (options.driver, options.queue_bytes_max, options.digest_key);
-        let committer = Committer::new(engine, redo, standing, Arc::clone(&shared), options, jobs);
+        let committer = EventualCommitter::new(engine, redo, standing, Arc::clone(&shared), options, jobs);
         match driver {
             Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
             Driver::Task { .. } => drop(tokio::spawn(committer.run())),
@@ -76,13 +76,13 @@ impl Store {
     /// # Errors
     /// [`WriteError`], as [`Store::commit`].
     pub async fn commit_then(&self, set: WriteSet, ended: OnEnded) -> Result<Committed, WriteError> {
-        let mut ended = Told::of(ended);
-        let Some(room) = Room::take(&self.shared, set.bytes(), self.queue_bytes_max) else {
+        let mut ended = CommitListener::of(ended);
+        let Some(room) = QueueRoom::take(&self.shared, set.bytes(), self.queue_bytes_max) else {
             let busy = Err(self.busy());
             ended.tell(&busy);
             return busy;
         };
-        self.ask(|reply| Job::Write { set, _room: room, ended, reply }).await
+        self.ask(|reply| CommitJob::Write { set, _room: room, ended, reply }).await
     }
 
     /// Takes a set of values into memory alone, and returns at once: they can be read. It is for what may be lost (E11): [`crate::Durability::Relaxed`] sets of whole values in
@@ -102,12 +102,12 @@ impl Store {
         let mut ended = Some(ended);
         let news = entries.into_iter().enumerate().map(|(at, Placed { slot, ns, kind, key, write, .. })| {
             if let Write::Merge(record) = write {
-                write_back.put(slot, Name::new(&ns, kind, key.as_bytes()), &record, log, &self.shared.memory);
+                write_back.put(slot, BorrowedName::new(&ns, kind, key.as_bytes()), &record, log, &self.shared.memory);
             }
-            let ended = ended.take_if(|_| at == last).map_or_else(Told::nobody, |ended| Told::of(ended()));
-            News { slot, ns, key, ended }
+            let ended = ended.take_if(|_| at == last).map_or_else(CommitListener::nobody, |ended| CommitListener::of(ended()));
+            ValueNews { slot, ns, key, ended }
         });
-        let news: Vec<News> = news.collect();
+        let news: Vec<ValueNews> = news.collect();
         write_back.tell(news, facts);
         Ok(())
     }
@@ -118,8 +118,8 @@ impl Store {
     /// # Errors
     /// [`WriteError`].
     pub async fn forget(&self, records: Vec<(Slot, Namespace, Kind, Key, Version)>) -> Result<u64, WriteError> {
-        let records: Vec<Forgotten> = records;
-        self.ask(|reply| Job::Forget { records, reply }).await
+        let records: Vec<ForgottenRecord> = records;
+        self.ask(|reply| CommitJob::Forget { records, reply }).await
     }
 
     /// Removes all records of a slot that is not this daemon's any more, some with each commit. Tells how many were removed.
@@ -129,7 +129,7 @@ impl Store {
     pub async fn drop_slot(&self, slot: Slot) -> Result<u64, WriteError> {
         let mut dropped = 0;
         loop {
-            let count = self.ask(|reply| Job::DropOfSlot { slot, reply }).await?;
+            let count = self.ask(|reply| CommitJob::DropOfSlot { slot, reply }).await?;
             dropped += count;
             if count < TIDY_ROWS_MAX as u64 {
                 return Ok(dropped);
@@ -142,19 +142,19 @@ impl Store {
     /// # Errors
     /// [`WriteError`].
     pub async fn sync(&self) -> Result<(), WriteError> {
-        self.ask(|reply| Job::Sync { reply }).await
+        self.ask(|reply| CommitJob::Sync { reply }).await
     }
 
     /// Syncs, closes the disk and ends the committer; returns when the medium can be opened again. Writes and reads of other clones fail from then on.
     pub async fn close(self) {
         let (reply, closed) = oneshot::channel();
-        if self.queue.send(Job::Close { reply }).await.is_ok() {
+        if self.queue.send(CommitJob::Close { reply }).await.is_ok() {
             // An error says that the committer is gone, which is what was wanted.
             let _ = closed.await;
         }
     }
 
-    async fn ask<T>(&self, job: impl FnOnce(oneshot::Sender<Result<T, WriteError>>) -> Job) -> Result<T, WriteError> {
+    async fn ask<T>(&self, job: impl FnOnce(oneshot::Sender<Result<T, WriteError>>) -> CommitJob) -> Result<T, WriteError> {
         let (reply, answer) = oneshot::channel();
         match self.queue.try_send(job(reply)) {
             Ok(()) => answer.await.unwrap_or(Err(WriteError::Closed)),
@@ -174,7 +174,7 @@ impl Store {
     /// # Errors
     /// [`ReadError`].
     pub fn get(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
-        let name = Name::new(ns, kind, key);
+        let name = BorrowedName::new(ns, kind, key);
         let (memory, write_back) = (&self.shared.memory, &self.shared.write_back);
         let missed = match memory.look(name) {
             Ok(record) => {
@@ -204,8 +204,8 @@ impl Store {
         let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
         record_row(slot, ns, kind, key, &mut row);
         self.shared.read(|layers| {
-            let found = layers.get(Table::Records, &row).map_err(|error| self.disk_error(&error))?;
-            let causes = found.map(|found| Stored::unseal(&row, found.value()).map(|stored| stored.causes)).transpose();
+            let found = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))?;
+            let causes = found.map(|found| StoredRecord::unseal(&row, found.value()).map(|stored| stored.causes)).transpose();
             causes.map(Option::flatten).map_err(|_| self.corrupt_record(ns, kind, key))
         })
     }
@@ -216,9 +216,9 @@ impl Store {
         record_row(slot, ns, kind, key, &mut row);
         self.shared.read(|layers| {
             // Both while no commit can become visible: what goes from one to the other is found in one of them.
-            let unwritten = self.shared.write_back.get(slot, Name::new(ns, kind, key));
-            let found = layers.get(Table::Records, &row).map_err(|error| self.disk_error(&error))?;
-            let durable = found.map(|found| Stored::unseal(&row, found.value()).and_then(|stored| stored.to_record())).transpose();
+            let unwritten = self.shared.write_back.get(slot, BorrowedName::new(ns, kind, key));
+            let found = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))?;
+            let durable = found.map(|found| StoredRecord::unseal(&row, found.value()).and_then(|stored| stored.to_record())).transpose();
             let durable = durable.map_err(|_| self.corrupt_record(ns, kind, key))?;
             let unwritten = unwritten.filter(|record| durable.as_ref().is_none_or(|durable| durable.version <= record.version));
             let is_durable = unwritten.is_none();
@@ -240,7 +240,9 @@ impl Store {
     /// [`ReadError`].
     pub fn kept_answer(&self, key: &RequestKey) -> Result<Option<(Bytes, WallMicros)>, ReadError> {
         self.shared.read(|layers| {
-            let Some(row) = layers.get(Table::Answers, key.as_bytes()).map_err(|error| self.disk_error(&error))? else { return Ok(None) };
+            let Some(row) = layers.get(RowTable::Answers, key.as_bytes()).map_err(|error| self.disk_error(&error))? else {
+                return Ok(None);
+            };
             let kept: StoredAnswer<'_> = unseal(key.as_bytes(), row.value()).map_err(|_| self.corrupt_value("a kept answer"))?;
             Ok(((self.shared.wall)() < kept.until).then(|| (Bytes::copy_from_slice(kept.answer), kept.until)))
         })
@@ -252,7 +254,7 @@ impl Store {
     /// [`ReadError`].
     pub fn fact(&self, key: &FactKey) -> Result<Option<Bytes>, ReadError> {
         self.shared.read(|layers| {
-            let Some(row) = layers.get(Table::Facts, key.as_str().as_bytes()).map_err(|error| self.disk_error(&error))? else {
+            let Some(row) = layers.get(RowTable::Facts, key.as_str().as_bytes()).map_err(|error| self.disk_error(&error))? else {
                 return Ok(None);
             };
             let fact: StoredFact<'_> =
@@ -312,14 +314,14 @@ impl Store {
         if matches!(error, redb::Error::DatabaseClosed) {
             return ReadError::Closed;
         }
-        if !self.shared.reopen_wanted.swap(true, Ordering::AcqRel) && self.queue.try_send(Job::Reopen).is_err() {
+        if !self.shared.reopen_wanted.swap(true, Ordering::AcqRel) && self.queue.try_send(CommitJob::Reopen).is_err() {
             self.shared.reopen_wanted.store(false, Ordering::Release);
         }
         ReadError::Disk(error.to_string())
     }
 }
 
-fn start_thread(committer: Committer) -> std::io::Result<()> {
+fn start_thread(committer: EventualCommitter) -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     thread::Builder::new().name("store".to_owned()).spawn(move || runtime.block_on(committer.run()))?;
     Ok(())

@@ -6,9 +6,9 @@ use isochrone_ident::{SLOTS, Slot};
 use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition};
 use serde::{Deserialize, Serialize};
 
-use super::layers::Layers;
+use super::layers::RowLayers;
 use super::words::SlotTotals;
-use crate::codec::{Corrupt, seal, unseal};
+use crate::codec::{CorruptBytes, seal, unseal};
 
 /// How many tables there are.
 pub(crate) const TABLES: usize = 8;
@@ -16,7 +16,7 @@ pub(crate) const TABLES: usize = 8;
 /// A table: names of rows in the order of their bytes, and a value each. Numbered in order in the log's frames. Numbers in names are big endian.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Table {
+pub(crate) enum RowTable {
     /// Slot, namespace, kind, key -> sealed record.
     Records,
     /// Namespace, kind, key -> slot: the order of listings. Written when a key appears and when it is forgotten.
@@ -35,7 +35,7 @@ pub(crate) enum Table {
     Sums,
 }
 
-impl Table {
+impl RowTable {
     pub(crate) const ALL: [Self; TABLES] =
         [Self::Records, Self::Names, Self::Log, Self::Evictable, Self::Answers, Self::Expiry, Self::Facts, Self::Sums];
 
@@ -88,7 +88,7 @@ pub(crate) fn answer_cost(row: &[u8], sealed_bytes: usize) -> u64 {
 
 /// The sums over all tables, and the counters that only grow. Written by every commit that changes them, so always true of what is there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct Ledger {
+pub(crate) struct EventualLedger {
     pub(crate) last_sequence: u64,
     pub(crate) last_insertion: u64,
     pub(crate) keys: u64,
@@ -101,14 +101,14 @@ pub(crate) struct Ledger {
     pub(crate) answers_bytes: u64,
 }
 
-impl Ledger {
+impl EventualLedger {
     /// Bytes counted against the durable budget.
     pub(crate) fn durable_bytes(&self) -> u64 {
         self.bytes.saturating_sub(self.evictable_bytes) + self.log_bytes + self.answers_bytes
     }
 
-    pub(crate) fn read(layers: &Layers) -> Result<Result<Self, Corrupt>, redb::Error> {
-        Ok(layers.get(Table::Sums, LEDGER_ROW)?.map_or(Ok(Self::default()), |row| unseal(LEDGER_ROW, row.value())))
+    pub(crate) fn read(layers: &RowLayers) -> Result<Result<Self, CorruptBytes>, redb::Error> {
+        Ok(layers.get(RowTable::Sums, LEDGER_ROW)?.map_or(Ok(Self::default()), |row| unseal(LEDGER_ROW, row.value())))
     }
 }
 
@@ -139,12 +139,12 @@ impl SlotLedger {
             .collect()
     }
 
-    pub(crate) fn read(layers: &Layers) -> Result<Result<Self, Corrupt>, redb::Error> {
+    pub(crate) fn read(layers: &RowLayers) -> Result<Result<Self, CorruptBytes>, redb::Error> {
         let mut all = vec![(SlotTotals::default(), false); usize::from(SLOTS)];
         for (slot, (place, _)) in Slot::all().zip(&mut all) {
             let name = slot.number().to_be_bytes();
-            let Some(row) = layers.get(Table::Sums, &name)? else { continue };
-            let Ok((keys, bytes)) = unseal(&name, row.value()) else { return Ok(Err(Corrupt)) };
+            let Some(row) = layers.get(RowTable::Sums, &name)? else { continue };
+            let Ok((keys, bytes)) = unseal(&name, row.value()) else { return Ok(Err(CorruptBytes)) };
             *place = SlotTotals { keys, bytes };
         }
         Ok(Ok(Self(all)))
@@ -152,10 +152,10 @@ impl SlotLedger {
 }
 
 /// The sums over everything, and those of slots that have changed.
-pub(crate) type Sums<'s> = (&'s Ledger, &'s BTreeMap<Slot, SlotTotals>);
+pub(crate) type EventualSums<'s> = (&'s EventualLedger, &'s BTreeMap<Slot, SlotTotals>);
 
 /// Gives the rows of sums to `write`, one after the other.
-pub(crate) fn write_sums((ledger, slots): Sums<'_>, mut write: impl FnMut(&[u8], &[u8])) {
+pub(crate) fn write_sums((ledger, slots): EventualSums<'_>, mut write: impl FnMut(&[u8], &[u8])) {
     let mut sealed = Vec::new();
     for (slot, totals) in slots {
         let name = slot.number().to_be_bytes();
@@ -167,16 +167,16 @@ pub(crate) fn write_sums((ledger, slots): Sums<'_>, mut write: impl FnMut(&[u8],
 }
 
 /// The tables as the last checkpoint left them.
-pub(crate) struct Base(Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>);
+pub(crate) struct BaseTables(Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>);
 
-impl Base {
+impl BaseTables {
     pub(crate) fn read(database: &Database) -> Result<Self, redb::Error> {
         let read = database.begin_read()?;
-        let tables = Table::ALL.iter().map(|table| read.open_table(table.definition()));
+        let tables = RowTable::ALL.iter().map(|table| read.open_table(table.definition()));
         Ok(Self(tables.collect::<Result<_, _>>()?))
     }
 
-    pub(crate) fn of(&self, table: Table) -> &ReadOnlyTable<&'static [u8], &'static [u8]> {
+    pub(crate) fn of(&self, table: RowTable) -> &ReadOnlyTable<&'static [u8], &'static [u8]> {
         &self.0[table as usize]
     }
 }

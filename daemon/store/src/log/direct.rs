@@ -15,13 +15,13 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// A file that is written so.
 #[derive(Debug)]
-pub(crate) struct Direct {
+pub(crate) struct DirectFile {
     file: File,
     /// Has room for what is written at an aligned place.
     buffer: Vec<u8>,
 }
 
-impl Direct {
+impl DirectFile {
     /// Opens a file that is there. `None`: its file system, or this one's, has no such writes.
     #[cfg(target_os = "linux")]
     pub(crate) fn open(path: &Path) -> Option<Self> {
@@ -93,7 +93,7 @@ mod tests {
         let file = File::create(&path).expect("creates");
         file.set_len(64 << 20).expect("resizes");
         file.write_all_at(&[7], 40 << 20).expect("writes");
-        let Some(direct) = Direct::open(&path) else { return };
+        let Some(direct) = DirectFile::open(&path) else { return };
         let next = direct.next_written(4096);
         // A file system without holes says that all was written.
         assert!(next == 4096 || (39 << 20..=40 << 20).contains(&next), "{next}");
@@ -105,7 +105,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("file");
         std::fs::write(&path, vec![1; 4 * ALIGNMENT]).expect("writes");
-        let Some(mut direct) = Direct::open(&path) else { return };
+        let Some(mut direct) = DirectFile::open(&path) else { return };
         for (at, byte) in [(1, 7), (2, 8), (1, 9)] {
             match direct.write(at * ALIGNMENT as u64, &vec![byte; ALIGNMENT]) {
                 Err(error) if is_refused(&error) => return,

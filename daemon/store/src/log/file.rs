@@ -7,27 +7,27 @@ use std::sync::Arc;
 use redb::backends::FileBackend;
 use redb::{BackendError, Builder, Database, DatabaseError, StorageBackend};
 
-use super::direct::{Direct, is_refused};
-use super::shape::{PAGE_BYTES, Shape};
-use crate::disk::{DiskHealth, Watched, open_file};
+use super::direct::{DirectFile, is_refused};
+use super::shape::{FileShape, PAGE_BYTES};
+use crate::disk::{DiskHealth, WatchedBackend, open_file};
 use crate::{Medium, OpenError};
 
 /// The two ways to one file. Each has a descriptor of its own: a system tells a failed sync once to each of those that has the file open, and both must learn it.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct StoreFile {
     log: Arc<dyn StorageBackend>,
     /// `None`: the disk is a simulated one.
     path: Option<PathBuf>,
     /// The tables', as if they began where the file does.
-    tables: Part,
+    tables: FileTail,
     /// How the file is divided.
-    pub(crate) shape: Shape,
+    pub(crate) shape: FileShape,
 }
 
-impl Parts {
+impl StoreFile {
     /// Opens the medium, and makes it in the shape `new` when it isn't there; without a first page it has the shape `earlier`. A file stays locked against other processes for as
     /// long as this lives.
-    pub(crate) fn open(medium: &Medium, new: Shape, earlier: Shape) -> Result<Self, OpenError> {
+    pub(crate) fn open(medium: &Medium, new: FileShape, earlier: FileShape) -> Result<Self, OpenError> {
         let refused = |error: io::Error| medium.refused(&error.to_string());
         let (log, tables) = match medium {
             Medium::File(path) => {
@@ -48,26 +48,26 @@ impl Parts {
         if is_cut_off(PAGE_BYTES) {
             return Err(no_store());
         }
-        let shape = Shape::of(&*log, new, earlier).map_err(|error| match error.kind() {
+        let shape = FileShape::of(&*log, new, earlier).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => medium.corrupt(&error.to_string()),
             _ => refused(error),
         })?;
         if is_cut_off(shape.tables_at()) {
             return Err(no_store());
         }
-        Ok(Self { log, path, tables: Part { inner: tables, from: shape.tables_at() }, shape })
+        Ok(Self { log, path, tables: FileTail { inner: tables, from: shape.tables_at() }, shape })
     }
 
     /// The log's way to the file.
     pub(crate) fn log(&self) -> LogFile {
-        LogFile { backend: Arc::clone(&self.log), direct: self.path.as_deref().and_then(Direct::open) }
+        LogFile { backend: Arc::clone(&self.log), direct: self.path.as_deref().and_then(DirectFile::open) }
     }
 
     /// Opens the tables, or makes them, with `cache_bytes` of page cache. What happens to their part of the disk is noted in `health`.
     pub(crate) fn open_tables(&self, cache_bytes: usize, health: &Arc<DiskHealth>) -> Result<Database, DatabaseError> {
         let mut builder = Builder::new();
         builder.set_cache_size(cache_bytes);
-        builder.create_with_backend(Watched::new(self.tables.clone(), Arc::clone(health)))
+        builder.create_with_backend(WatchedBackend::new(self.tables.clone(), Arc::clone(health)))
     }
 }
 
@@ -75,7 +75,7 @@ impl Parts {
 #[derive(Debug)]
 pub(crate) struct LogFile {
     backend: Arc<dyn StorageBackend>,
-    direct: Option<Direct>,
+    direct: Option<DirectFile>,
 }
 
 impl LogFile {
@@ -125,12 +125,12 @@ fn backend(file: std::fs::File) -> Arc<dyn StorageBackend> {
 
 /// The part of a file from an offset on. Takes no locks of its own: the whole file is locked already.
 #[derive(Debug, Clone)]
-struct Part {
+struct FileTail {
     inner: Arc<dyn StorageBackend>,
     from: u64,
 }
 
-impl StorageBackend for Part {
+impl StorageBackend for FileTail {
     fn len(&self) -> Result<u64, BackendError> {
         self.inner.len().map(|len| len.saturating_sub(self.from))
     }

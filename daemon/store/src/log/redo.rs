@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::file::LogFile;
-use super::shape::{PAGE_BYTES, Shape};
+use super::shape::{FileShape, PAGE_BYTES};
 use crate::disk::DiskHealth;
 
 /// Magic, bytes of the body, salt, number, the checksum before, the checksum: eight bytes each, little endian.
@@ -32,7 +32,7 @@ const AHEAD_BYTES: u64 = 256 << 10;
 
 /// Up to where the tables go, and where the log goes on from there. Committed with them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct Mark {
+pub(crate) struct LogMark {
     /// The last frame that is in the tables.
     pub(crate) number: u64,
     /// The half in which the next frame lies: 0 or 1.
@@ -43,7 +43,7 @@ pub(crate) struct Mark {
     pub(crate) next_salt: u64,
 }
 
-impl Mark {
+impl LogMark {
     /// Of new tables.
     pub(crate) fn first(seed: u64) -> Self {
         Self::default().after(0, seed).after(0, seed)
@@ -91,7 +91,7 @@ pub(crate) const fn is_empty(frame: &[u8]) -> bool {
 }
 
 /// A frame's head, but for its magic.
-struct Head {
+struct FrameHead {
     body_bytes: u64,
     salt: u64,
     number: u64,
@@ -99,7 +99,7 @@ struct Head {
     sum: u64,
 }
 
-impl Head {
+impl FrameHead {
     fn write(&self, magic: [u8; 8], frame: &mut [u8]) {
         let words = [u64::from_le_bytes(magic), self.body_bytes, self.salt, self.number, self.previous, self.sum];
         frame[..HEAD_BYTES].chunks_exact_mut(8).zip(words).for_each(|(chunk, word)| chunk.copy_from_slice(&word.to_le_bytes()));
@@ -125,11 +125,11 @@ const fn pages(bytes: usize) -> u64 {
 
 /// The log of one store, at the end of what was written.
 #[derive(Debug)]
-pub(crate) struct Redo {
+pub(crate) struct WriteAheadLog {
     file: LogFile,
-    shape: Shape,
+    shape: FileShape,
     /// Names the round under way.
-    mark: Mark,
+    mark: LogMark,
     /// The last frame that was written.
     number: u64,
     /// Where in its half the next frame goes.
@@ -142,9 +142,9 @@ pub(crate) struct Redo {
     tables: Option<Arc<DiskHealth>>,
 }
 
-impl Redo {
+impl WriteAheadLog {
     /// The log that goes on after `mark`, which the tables hold.
-    pub(crate) const fn new(file: LogFile, shape: Shape, mark: Mark) -> Self {
+    pub(crate) const fn new(file: LogFile, shape: FileShape, mark: LogMark) -> Self {
         Self { file, shape, mark, number: mark.number, at: 0, previous: mark.salt, prepared: [0; 2], tables: None }
     }
 
@@ -184,7 +184,7 @@ impl Redo {
     pub(crate) fn append(&mut self, frame: &mut Vec<u8>) -> io::Result<()> {
         let body = frame.len();
         let body_bytes = (body - HEAD_BYTES) as u64;
-        let mut head = Head { body_bytes, salt: self.mark.salt, number: self.number + 1, previous: self.previous, sum: 0 };
+        let mut head = FrameHead { body_bytes, salt: self.mark.salt, number: self.number + 1, previous: self.previous, sum: 0 };
         head.write(self.shape.magic, frame);
         head.sum = sum_of(frame, head.salt);
         head.write(self.shape.magic, frame);
@@ -216,14 +216,14 @@ impl Redo {
 
     /// Ends the round: from now on frames go to the other half. Gives the mark for the tables that take over the round that has ended; it must be committed before the next
     /// call.
-    pub(crate) fn turn(&mut self, seed: u64) -> Mark {
+    pub(crate) fn turn(&mut self, seed: u64) -> LogMark {
         self.mark = self.mark.after(self.number, seed);
         (self.at, self.previous) = (0, self.mark.salt);
         self.mark
     }
 
     /// The tables take over everything: both halves are dead. Gives the mark for them, which must be committed before anything is written.
-    pub(crate) fn restart(&mut self, seed: u64) -> Mark {
+    pub(crate) fn restart(&mut self, seed: u64) -> LogMark {
         self.turn(seed);
         self.turn(seed)
     }
@@ -236,7 +236,7 @@ impl Redo {
     /// Gives `take` the body of every frame that follows on the mark, in both halves; it tells whether the body holds what it should. If there are any, the log must
     /// restart before anything is written.
     pub(crate) fn replay(&mut self, mut take: impl FnMut(&[u8]) -> bool) -> Result<(), ReplayError> {
-        let Mark { half, salt, next_salt, .. } = self.mark;
+        let LogMark { half, salt, next_salt, .. } = self.mark;
         for (half, salt) in [(half, salt), (1 - half.min(1), next_salt)] {
             (self.at, self.previous) = (0, salt);
             while let Some((head, body)) = self.frame_at(half, self.at, salt)? {
@@ -271,15 +271,15 @@ impl Redo {
     }
 
     /// The whole frame of that round at that place, and its body.
-    fn frame_at(&self, half: u8, at: u64, salt: u64) -> io::Result<Option<(Head, Vec<u8>)>> {
+    fn frame_at(&self, half: u8, at: u64, salt: u64) -> io::Result<Option<(FrameHead, Vec<u8>)>> {
         let (place, half_bytes) = (self.base_of(half) + at, self.shape.half_bytes);
         if at + HEAD_BYTES as u64 > half_bytes || place + PAGE_BYTES > self.file.len()? {
             return Ok(None);
         }
         let mut bytes = [0; HEAD_BYTES];
         self.file.read(place, &mut bytes)?;
-        let is_possible = |head: &Head| head.salt == salt && head.body_bytes <= half_bytes - at - HEAD_BYTES as u64;
-        let Some(head) = Head::read(self.shape.magic, &bytes).filter(is_possible) else { return Ok(None) };
+        let is_possible = |head: &FrameHead| head.salt == salt && head.body_bytes <= half_bytes - at - HEAD_BYTES as u64;
+        let Some(head) = FrameHead::read(self.shape.magic, &bytes).filter(is_possible) else { return Ok(None) };
         let mut frame = vec![0; HEAD_BYTES + usize::try_from(head.body_bytes).unwrap_or(0)];
         if place + frame.len() as u64 > self.file.len()? {
             return Ok(None);

@@ -22,7 +22,7 @@ const SUM_AT: usize = 24;
 
 /// What the file of one kind of store looks like. Part of the disk's format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct FileShape {
     /// What every frame begins with.
     pub(crate) magic: [u8; 8],
     /// Where in the file the first half begins: behind the first page, or, where there is none, at 0.
@@ -31,7 +31,7 @@ pub(crate) struct Shape {
     pub(crate) half_bytes: u64,
 }
 
-impl Shape {
+impl FileShape {
     /// Where in the file the tables begin.
     pub(crate) const fn tables_at(&self) -> u64 {
         self.log_at + 2 * self.half_bytes
@@ -99,18 +99,18 @@ mod tests {
 
     use super::*;
 
-    const EARLIER: Shape = Shape { magic: *b"isotests", log_at: 0, half_bytes: 8 << 10 };
-    const NEW: Shape = Shape { log_at: PAGE_BYTES, half_bytes: 16 << 10, ..EARLIER };
-    const LATER: Shape = Shape { half_bytes: 64 << 10, ..NEW };
+    const EARLIER: FileShape = FileShape { magic: *b"isotests", log_at: 0, half_bytes: 8 << 10 };
+    const NEW: FileShape = FileShape { log_at: PAGE_BYTES, half_bytes: 16 << 10, ..EARLIER };
+    const LATER: FileShape = FileShape { half_bytes: 64 << 10, ..NEW };
 
     #[test]
     fn a_file_keeps_the_shape_that_it_was_made_with() {
         let file = InMemoryBackend::new();
-        assert_eq!(Shape::of(&file, NEW, EARLIER).expect("memory"), NEW);
+        assert_eq!(FileShape::of(&file, NEW, EARLIER).expect("memory"), NEW);
         file.set_len(NEW.tables_at() + 1).expect("memory");
-        assert_eq!(Shape::of(&file, LATER, EARLIER).expect("memory"), NEW);
+        assert_eq!(FileShape::of(&file, LATER, EARLIER).expect("memory"), NEW);
         file.write(17, &[9]).expect("memory");
-        let refused = Shape::of(&file, LATER, EARLIER).map_err(|error| error.kind());
+        let refused = FileShape::of(&file, LATER, EARLIER).map_err(|error| error.kind());
         assert_eq!(refused, Err(io::ErrorKind::InvalidData), "a damaged page does not move the tables");
     }
 
@@ -118,9 +118,9 @@ mod tests {
     fn a_file_that_begins_with_its_log_has_the_earlier_shape() {
         let file = InMemoryBackend::new();
         file.set_len(EARLIER.tables_at() + 1).expect("memory");
-        assert_eq!(Shape::of(&file, NEW, EARLIER).expect("memory"), EARLIER, "nothing was logged yet");
+        assert_eq!(FileShape::of(&file, NEW, EARLIER).expect("memory"), EARLIER, "nothing was logged yet");
         file.write(0, &EARLIER.magic).expect("memory");
-        assert_eq!(Shape::of(&file, NEW, EARLIER).expect("memory"), EARLIER);
+        assert_eq!(FileShape::of(&file, NEW, EARLIER).expect("memory"), EARLIER);
     }
 
     #[test]

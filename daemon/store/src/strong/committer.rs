@@ -14,15 +14,15 @@ use tokio::select;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::engine::Engine;
+use super::engine::StrongEngine;
 use super::frames::frame_of;
-use super::queue::Group;
-use super::settle::{Round, Settling};
-use super::shared::Shared;
+use super::queue::RowGroup;
+use super::settle::{StrongRound, StrongSettling};
+use super::shared::StrongShared;
 use crate::Driver;
 use crate::disk::is_full;
-use crate::log::checkpoint::Checkpoints;
-use crate::log::redo::Redo;
+use crate::log::checkpoint::TableCheckpoints;
+use crate::log::redo::WriteAheadLog;
 
 /// How often, at most, the gauges are shown.
 const SHOWN_EVERY: Duration = Duration::from_secs(1);
@@ -30,10 +30,10 @@ const SHOWN_EVERY: Duration = Duration::from_secs(1);
 const LARGE_ROUND_BYTES: u64 = 4 << 20;
 const LARGE_ROUND_INTERVALS: u32 = 3;
 
-pub(super) struct Committer {
-    shared: Arc<Shared>,
-    redo: Redo,
-    checkpoints: Checkpoints<Settling>,
+pub(super) struct StrongCommitter {
+    shared: Arc<StrongShared>,
+    redo: WriteAheadLog,
+    checkpoints: TableCheckpoints<StrongSettling>,
     /// When the first row of the round under way came.
     fresh_since: Option<Instant>,
     shown: Instant,
@@ -41,29 +41,29 @@ pub(super) struct Committer {
 
 /// Whether the committer goes on.
 #[derive(Debug, PartialEq, Eq)]
-enum Course {
+enum CommitterCourse {
     GoesOn,
     Ends,
 }
 
 /// Why the committer stopped in the middle.
-enum Stop {
+enum CommitterStop {
     /// The disk, or what is on it.
     Failed(String),
     /// The store was closed while the disk was full.
     Closed,
 }
 
-impl From<String> for Stop {
+impl From<String> for CommitterStop {
     fn from(detail: String) -> Self {
         Self::Failed(detail)
     }
 }
 
-impl Committer {
-    pub(super) fn new(engine: Engine, redo: Redo, shared: Arc<Shared>) -> Self {
+impl StrongCommitter {
+    pub(super) fn new(engine: StrongEngine, redo: WriteAheadLog, shared: Arc<StrongShared>) -> Self {
         let untidy = engine.sums().ledger.stale_keys > 0;
-        let checkpoints = Checkpoints::new(Settling { engine, shared: Arc::clone(&shared) }, untidy);
+        let checkpoints = TableCheckpoints::new(StrongSettling { engine, shared: Arc::clone(&shared) }, untidy);
         Self { shared, redo, checkpoints, fresh_since: None, shown: Instant::now() }
     }
 
@@ -71,10 +71,10 @@ impl Committer {
     pub(super) async fn run(mut self) {
         loop {
             match self.step().await {
-                Ok(Course::GoesOn) => {}
-                Ok(Course::Ends) => break self.leave_tidy().await,
-                Err(Stop::Closed) => break,
-                Err(Stop::Failed(detail)) => break self.shared.fail(&detail),
+                Ok(CommitterCourse::GoesOn) => {}
+                Ok(CommitterCourse::Ends) => break self.leave_tidy().await,
+                Err(CommitterStop::Closed) => break,
+                Err(CommitterStop::Failed(detail)) => break self.shared.fail(&detail),
             }
         }
         self.shared.queue.clear();
@@ -83,25 +83,25 @@ impl Committer {
         self.shared.ended.send_replace(true);
     }
 
-    async fn step(&mut self) -> Result<Course, Stop> {
+    async fn step(&mut self) -> Result<CommitterCourse, CommitterStop> {
         if self.shared.is_failed() {
-            return Err(Stop::Failed("it has failed already".to_owned()));
+            return Err(CommitterStop::Failed("it has failed already".to_owned()));
         }
         self.checkpoints.look().await?;
         let options = &self.shared.options;
         if let Some(group) = self.shared.queue.take(options.group_rows_max, options.group_bytes_max) {
             self.commit(group).await?;
-            return Ok(Course::GoesOn);
+            return Ok(CommitterCourse::GoesOn);
         }
         if self.shared.queue.is_closed() {
-            return Ok(Course::Ends);
+            return Ok(CommitterCourse::Ends);
         }
         self.wait().await?;
-        Ok(Course::GoesOn)
+        Ok(CommitterCourse::GoesOn)
     }
 
     /// Nothing waits for the disk: the tables are brought up when it is time.
-    async fn wait(&mut self) -> Result<(), Stop> {
+    async fn wait(&mut self) -> Result<(), CommitterStop> {
         if self.begins_round() {
             self.turn()?;
             self.wait_out_sync().await;
@@ -139,11 +139,11 @@ impl Committer {
         let mark = self.redo.turn(self.shared.options.seed);
         self.shared.count_round();
         let rows = self.shared.memory.settle();
-        self.checkpoints.begin(Round { rows, mark })
+        self.checkpoints.begin(StrongRound { rows, mark })
     }
 
     /// Makes a group durable and tells of it.
-    async fn commit(&mut self, group: Group) -> Result<(), Stop> {
+    async fn commit(&mut self, group: RowGroup) -> Result<(), CommitterStop> {
         let started = Instant::now();
         let mut frame = frame_of(&group.rows);
         if self.redo.takes(&frame) {
@@ -171,7 +171,7 @@ impl Committer {
     }
 
     /// Writes a frame to the log and syncs it. While the disk is full it is tried again and again: nothing that was given is lost.
-    async fn write(&mut self, frame: &mut Vec<u8>) -> Result<(), Stop> {
+    async fn write(&mut self, frame: &mut Vec<u8>) -> Result<(), CommitterStop> {
         while !self.redo.fits(frame) {
             self.make_room().await?;
         }
@@ -179,7 +179,7 @@ impl Committer {
             match self.redo.append(frame) {
                 Ok(()) => break,
                 Err(error) if is_full(&error) => self.wait_for_room(&error).await?,
-                Err(error) => return Err(Stop::Failed(format!("the log could not be written and synced: {error}"))),
+                Err(error) => return Err(CommitterStop::Failed(format!("the log could not be written and synced: {error}"))),
             }
         }
         if !self.checkpoints.is_stuck() {
@@ -189,22 +189,22 @@ impl Committer {
     }
 
     /// The half is used up: turns to the other one, as soon as the tables have what that holds.
-    async fn make_room(&mut self) -> Result<(), Stop> {
+    async fn make_room(&mut self) -> Result<(), CommitterStop> {
         if !self.checkpoints.is_under_way() {
             return Ok(self.turn()?);
         }
         self.checkpoints.further().await?;
-        if self.checkpoints.is_stuck() && self.shared.queue.is_closed() { Err(Stop::Closed) } else { Ok(()) }
+        if self.checkpoints.is_stuck() && self.shared.queue.is_closed() { Err(CommitterStop::Closed) } else { Ok(()) }
     }
 
-    async fn wait_for_room(&self, error: &io::Error) -> Result<(), Stop> {
+    async fn wait_for_room(&self, error: &io::Error) -> Result<(), CommitterStop> {
         self.shared.note_full(&error.to_string());
         let until = Instant::now() + self.shared.options.full_retry;
-        if self.shared.pause(until).await { Err(Stop::Closed) } else { Ok(()) }
+        if self.shared.pause(until).await { Err(CommitterStop::Closed) } else { Ok(()) }
     }
 
     /// A group that no half of the log could hold goes to the tables at once, with all before it. Readers may see it a little before it is durable, which nobody is told yet.
-    async fn commit_to_tables(&mut self, group: &Group) -> Result<(), Stop> {
+    async fn commit_to_tables(&mut self, group: &RowGroup) -> Result<(), CommitterStop> {
         while self.checkpoints.is_under_way() {
             self.make_room().await?;
         }

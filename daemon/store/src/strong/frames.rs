@@ -5,16 +5,16 @@ use isochrone_quorum::{KeyName, KeyState, Row, SlotState};
 use serde::{Deserialize, Serialize};
 
 use crate::log::redo::new_frame;
-use crate::log::shape::Shape;
+use crate::log::shape::FileShape;
 
 /// Of files without a first page.
-pub(super) const EARLIER_SHAPE: Shape = Shape { magic: *b"isostrng", log_at: 0, half_bytes: 16 << 20 };
+pub(super) const EARLIER_SHAPE: FileShape = FileShape { magic: *b"isostrng", log_at: 0, half_bytes: 16 << 20 };
 
 /// A quarter of a minute of many writes fits into such a half.
 const HALF_BYTES_MAX: u64 = 64 << 20;
 
 /// The shape of a new file for a store of so many bytes.
-pub(super) fn shape_for(disk_bytes: u64) -> Shape {
+pub(super) fn shape_for(disk_bytes: u64) -> FileShape {
     EARLIER_SHAPE.grown(disk_bytes, HALF_BYTES_MAX)
 }
 

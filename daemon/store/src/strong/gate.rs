@@ -7,7 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use isochrone_ident::lock;
 
-use super::tables::Snapshot;
+use super::tables::TableSnapshot;
 
 /// How often, at most, the committer looks whether the last reader has left before it opens the disk again.
 const READERS_CHECKS_MAX: u32 = 20_000;
@@ -15,7 +15,7 @@ const READERS_CHECK_EVERY: Duration = Duration::from_micros(100);
 
 /// Why the tables were not read.
 #[derive(Debug)]
-pub(super) enum Unread {
+pub(super) enum TablesUnread {
     /// The store was closed, or the disk could not be opened again.
     Closed,
     /// The disk, or the engine, refused.
@@ -24,39 +24,39 @@ pub(super) enum Unread {
     Corrupt(String),
 }
 
-impl<E: Into<redb::Error>> From<E> for Unread {
+impl<E: Into<redb::Error>> From<E> for TablesUnread {
     fn from(error: E) -> Self {
         Self::Disk(error.into().to_string())
     }
 }
 
 /// The tables as some commit left them; `None` once the gate was shut.
-pub(super) type PinnedTables = Arc<ArcSwapOption<Snapshot>>;
+pub(super) type PinnedTables = Arc<ArcSwapOption<TableSnapshot>>;
 
 /// The tables as the last commit left them, behind a gate.
-pub(super) struct Gate {
+pub(super) struct TableGate {
     /// `None` while the disk is opened again, and when it is closed.
-    snapshot: ArcSwapOption<Snapshot>,
+    snapshot: ArcSwapOption<TableSnapshot>,
     /// Held by the committer for as long as it works on the disk.
     turn: Mutex<()>,
-    pinned: Mutex<Vec<Weak<ArcSwapOption<Snapshot>>>>,
+    pinned: Mutex<Vec<Weak<ArcSwapOption<TableSnapshot>>>>,
 }
 
-impl Gate {
-    pub(super) fn new(snapshot: Snapshot) -> Self {
+impl TableGate {
+    pub(super) fn new(snapshot: TableSnapshot) -> Self {
         Self { snapshot: ArcSwapOption::from_pointee(snapshot), turn: Mutex::new(()), pinned: Mutex::default() }
     }
 
     /// Reads what the last commit left. After an error of the disk the engine refuses every read until the committer, which had it, has opened the disk again: so whoever
     /// meets one waits for the committer's turn to end and tries once more.
-    pub(super) fn read<T>(&self, read: impl Fn(&Snapshot) -> Result<T, Unread>) -> Result<T, Unread> {
+    pub(super) fn read<T>(&self, read: impl Fn(&TableSnapshot) -> Result<T, TablesUnread>) -> Result<T, TablesUnread> {
         let first = self.snapshot.load().as_deref().map(&read);
         match first {
             Some(Ok(found)) => return Ok(found),
-            Some(Err(Unread::Corrupt(detail))) => return Err(Unread::Corrupt(detail)),
+            Some(Err(TablesUnread::Corrupt(detail))) => return Err(TablesUnread::Corrupt(detail)),
             Some(Err(_)) | None => drop(self.turn()),
         }
-        self.snapshot.load().as_deref().map_or(Err(Unread::Closed), read)
+        self.snapshot.load().as_deref().map_or(Err(TablesUnread::Closed), read)
     }
 
     /// The committer's turn begins: until it ends, readers who meet an error wait.
@@ -74,7 +74,7 @@ impl Gate {
     }
 
     /// Shows a commit.
-    pub(super) fn show(&self, snapshot: Snapshot) {
+    pub(super) fn show(&self, snapshot: TableSnapshot) {
         self.snapshot.store(Some(Arc::new(snapshot)));
     }
 

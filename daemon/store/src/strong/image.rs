@@ -7,7 +7,7 @@ use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, KeyState, SlotState};
 use redb::ReadableTable;
 
-use super::gate::{PinnedTables, Unread};
+use super::gate::{PinnedTables, TablesUnread};
 use super::rows::{key_row, parse_key_row, prefix, unseal_state};
 use super::store::corrupt;
 use crate::{ReadError, StrongStore};
@@ -54,14 +54,14 @@ impl StrongImage {
     /// [`ReadError`]; `Closed` when the image is lost.
     pub fn walk(&self, slot: Slot, from: &KeyName, visit: &mut dyn FnMut(&KeyName, &KeyState) -> bool) -> Result<(), ReadError> {
         self.walk_layers(slot, from, visit).map_err(|unread| match unread {
-            Unread::Closed => ReadError::Closed,
-            Unread::Disk(detail) => ReadError::Disk(detail),
-            Unread::Corrupt(detail) => ReadError::CorruptValue(detail),
+            TablesUnread::Closed => ReadError::Closed,
+            TablesUnread::Disk(detail) => ReadError::Disk(detail),
+            TablesUnread::Corrupt(detail) => ReadError::CorruptValue(detail),
         })
     }
 
-    fn walk_layers(&self, slot: Slot, from: &KeyName, visit: &mut dyn FnMut(&KeyName, &KeyState) -> bool) -> Result<(), Unread> {
-        let (tables, image) = (self.tables.load_full().ok_or(Unread::Closed)?, &self.slots[slot.index()]);
+    fn walk_layers(&self, slot: Slot, from: &KeyName, visit: &mut dyn FnMut(&KeyName, &KeyState) -> bool) -> Result<(), TablesUnread> {
+        let (tables, image) = (self.tables.load_full().ok_or(TablesUnread::Closed)?, &self.slots[slot.index()]);
         let mut fresh = image.fresh.range(from..).take_while(|(name, _)| name.namespace == from.namespace).peekable();
         let (of_slot, mut first) = (prefix(slot, tables.generation(slot)), Vec::new());
         key_row(slot, tables.generation(slot), from, &mut first);

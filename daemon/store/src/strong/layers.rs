@@ -7,11 +7,11 @@ use isochrone_ident::{Key, Slot};
 use isochrone_quorum::{KeyName, KeyState, Row, SlotState};
 
 use super::memory::state_bytes;
-use super::rows::Head;
+use super::rows::KeyHead;
 
 /// What one round has changed, of some slots.
 #[derive(Default)]
-pub(super) struct Layer {
+pub(super) struct StateLayer {
     slots: BTreeMap<Slot, SlotLayer>,
     /// By the count of [`state_bytes`].
     pub(super) bytes: u64,
@@ -26,9 +26,9 @@ pub(super) struct SlotLayer {
 }
 
 /// What layers say of a key: its state or its absence, or nothing.
-pub(super) type Said = Option<Option<KeyState>>;
+pub(super) type LayeredState = Option<Option<KeyState>>;
 
-impl Layer {
+impl StateLayer {
     pub(super) fn apply(&mut self, row: &Row) {
         match row {
             Row::Slot(slot, state) => self.of(*slot).state = Some(*state),
@@ -53,7 +53,7 @@ impl Layer {
         self.bytes = self.bytes + added - replaced.map_or(0, |replaced| bytes(name, replaced.as_ref()));
     }
 
-    pub(super) fn key(&self, slot: Slot, name: &KeyName) -> Said {
+    pub(super) fn key(&self, slot: Slot, name: &KeyName) -> LayeredState {
         let layer = self.slots.get(&slot)?;
         layer.keys.get(name).cloned().or(layer.is_wiped.then_some(None))
     }
@@ -74,7 +74,7 @@ impl Layer {
     }
 
     /// The same for a listing across slots.
-    pub(super) fn cover_names(&self, range: &NameRange<'_>, names: &mut Names) {
+    pub(super) fn cover_names(&self, range: &NameRange<'_>, names: &mut LayeredNames) {
         for (slot, layer) in &self.slots {
             if layer.is_wiped {
                 names.wiped.insert(*slot);
@@ -85,7 +85,7 @@ impl Layer {
                 if is_beyond || name.namespace != range.from.namespace || !name.key.as_bytes().starts_with(range.prefix) {
                     break;
                 }
-                names.keys.insert(name.clone(), (*slot, state.as_ref().map(Head::of)));
+                names.keys.insert(name.clone(), (*slot, state.as_ref().map(KeyHead::of)));
                 if names.keys.len() > range.count_max {
                     names.keys.pop_last();
                     names.through = names.keys.last_key_value().map(|(last, _)| last.key.clone());
@@ -112,8 +112,8 @@ impl Layer {
 
 /// What layers say of the names of a namespace.
 #[derive(Default)]
-pub(super) struct Names {
-    pub(super) keys: BTreeMap<KeyName, (Slot, Option<Head>)>,
+pub(super) struct LayeredNames {
+    pub(super) keys: BTreeMap<KeyName, (Slot, Option<KeyHead>)>,
     pub(super) wiped: BTreeSet<Slot>,
     /// Later names are left out, since there are too many. `None`: none is.
     pub(super) through: Option<Key>,

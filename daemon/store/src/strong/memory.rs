@@ -22,7 +22,7 @@ use foldhash::fast::SeedableRandomState;
 use isochrone_ident::{Slot, lock};
 use isochrone_quorum::{Intent, KeyName, KeyState, Row, SlotState};
 
-use super::layers::{Layer, NameRange, Names, Said};
+use super::layers::{LayeredNames, LayeredState, NameRange, StateLayer};
 
 /// Number of shards; a slot's keys are all in one.
 const SHARDS: usize = 64;
@@ -33,9 +33,9 @@ const STATE_OVERHEAD_BYTES: usize = 900;
 /// Keys that were written, and not asked for before, become copies only while copies take less than one in so many bytes: a bulk load is not all kept.
 const UNASKED_SHARE: usize = 4;
 
-type States = std::collections::HashMap<KeyName, Kept, SeedableRandomState>;
+type KeyStates = std::collections::HashMap<KeyName, KeptState, SeedableRandomState>;
 
-struct Kept {
+struct KeptState {
     slot: Slot,
     state: KeyState,
     bytes: usize,
@@ -43,37 +43,37 @@ struct Kept {
 
 /// What a reader holds between looking into the tables and filling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ticket(u64);
+pub(super) struct StateTicket(u64);
 
-struct Shard {
+struct StateShard {
     /// How often it was changed.
     changes: u64,
-    fresh: Layer,
-    settling: Layer,
-    young: States,
+    fresh: StateLayer,
+    settling: StateLayer,
+    young: KeyStates,
     young_bytes: usize,
-    old: States,
+    old: KeyStates,
     old_bytes: usize,
 }
 
-pub(super) struct Memory {
-    shards: Box<[Mutex<Shard>]>,
+pub(super) struct StateMemory {
+    shards: Box<[Mutex<StateShard>]>,
     slots: RwLock<Vec<Option<SlotState>>>,
     fresh_bytes: AtomicU64,
     /// Bytes of all states in a shard.
     shard_bytes_max: usize,
 }
 
-impl Memory {
+impl StateMemory {
     pub(super) fn new(bytes_max: u64, seed: u64, slots: Vec<Option<SlotState>>) -> Self {
         let hasher = SeedableRandomState::with_seed(seed, SharedSeed::global_fixed());
-        let shard = || Shard {
+        let shard = || StateShard {
             changes: 0,
-            fresh: Layer::default(),
-            settling: Layer::default(),
-            young: States::with_hasher(hasher.clone()),
+            fresh: StateLayer::default(),
+            settling: StateLayer::default(),
+            young: KeyStates::with_hasher(hasher.clone()),
             young_bytes: 0,
-            old: States::with_hasher(hasher.clone()),
+            old: KeyStates::with_hasher(hasher.clone()),
             old_bytes: 0,
         };
         let shard_bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX) / SHARDS;
@@ -97,7 +97,7 @@ impl Memory {
     }
 
     /// What memory says of a key, or what to fill a copy in with later.
-    pub(super) fn key(&self, slot: Slot, name: &KeyName) -> Result<Option<KeyState>, Ticket> {
+    pub(super) fn key(&self, slot: Slot, name: &KeyName) -> Result<Option<KeyState>, StateTicket> {
         let mut shard = self.lock(slot);
         if let Some(said) = shard.said(slot, name) {
             return Ok(said);
@@ -105,17 +105,17 @@ impl Memory {
         if let Some(kept) = shard.young.get(name) {
             return Ok(Some(kept.state.clone()));
         }
-        let Some(kept) = shard.take_old(name) else { return Err(Ticket(shard.changes)) };
+        let Some(kept) = shard.take_old(name) else { return Err(StateTicket(shard.changes)) };
         let state = kept.state.clone();
         shard.keep(name.clone(), kept, self.shard_bytes_max);
         Ok(Some(state))
     }
 
     /// Puts in a copy of what was read from the tables under `ticket`, unless something came between.
-    pub(super) fn fill(&self, ticket: Ticket, slot: Slot, name: &KeyName, state: &KeyState) {
+    pub(super) fn fill(&self, ticket: StateTicket, slot: Slot, name: &KeyName, state: &KeyState) {
         let mut shard = self.lock(slot);
         if shard.changes == ticket.0 {
-            shard.keep(name.clone(), Kept::of(slot, name, state), self.shard_bytes_max);
+            shard.keep(name.clone(), KeptState::of(slot, name, state), self.shard_bytes_max);
         }
     }
 
@@ -135,8 +135,8 @@ impl Memory {
     }
 
     /// What is not in the tables yet of the names in a range.
-    pub(super) fn names(&self, range: &NameRange<'_>) -> Names {
-        let mut names = Names::default();
+    pub(super) fn names(&self, range: &NameRange<'_>) -> LayeredNames {
+        let mut names = LayeredNames::default();
         for shard in &self.shards {
             let shard = lock(&shard);
             shard.settling.cover_names(range, &mut names);
@@ -188,7 +188,7 @@ impl Memory {
                 for (name, state) in layer.keys {
                     let is_kept = shard.forget(&name) || shard.young_bytes + shard.old_bytes < self.shard_bytes_max / UNASKED_SHARE;
                     if let Some(state) = state.filter(|_| is_kept) {
-                        let kept = Kept::of(slot, &name, &state);
+                        let kept = KeptState::of(slot, &name, &state);
                         shard.keep(name, kept, self.shard_bytes_max);
                     }
                 }
@@ -203,24 +203,24 @@ impl Memory {
 
     /// Bytes of all states.
     pub(super) fn bytes(&self) -> u64 {
-        let bytes = |shard: &Mutex<Shard>| {
+        let bytes = |shard: &Mutex<StateShard>| {
             let shard = lock(&shard);
             (shard.young_bytes + shard.old_bytes) as u64 + shard.fresh.bytes + shard.settling.bytes
         };
         self.shards.iter().map(bytes).sum()
     }
 
-    fn lock(&self, slot: Slot) -> MutexGuard<'_, Shard> {
+    fn lock(&self, slot: Slot) -> MutexGuard<'_, StateShard> {
         lock(&self.shards[slot.index() % SHARDS])
     }
 }
 
-impl Shard {
-    fn said(&self, slot: Slot, name: &KeyName) -> Said {
+impl StateShard {
+    fn said(&self, slot: Slot, name: &KeyName) -> LayeredState {
         self.fresh.key(slot, name).or_else(|| self.settling.key(slot, name))
     }
 
-    fn take_old(&mut self, name: &KeyName) -> Option<Kept> {
+    fn take_old(&mut self, name: &KeyName) -> Option<KeptState> {
         let kept = self.old.remove(name)?;
         self.old_bytes -= kept.bytes;
         Some(kept)
@@ -249,24 +249,24 @@ impl Shard {
     fn make_room(&mut self, shard_bytes_max: usize) {
         let max = self.copies_bytes_max(shard_bytes_max);
         if self.young_bytes + self.old_bytes > max {
-            self.old = States::with_hasher(self.old.hasher().clone());
+            self.old = KeyStates::with_hasher(self.old.hasher().clone());
             self.old_bytes = 0;
         }
         if self.young_bytes > max {
-            self.young = States::with_hasher(self.young.hasher().clone());
+            self.young = KeyStates::with_hasher(self.young.hasher().clone());
             self.young_bytes = 0;
         }
     }
 
     /// Keeps a state in the young half; one that alone would take an eighth of it is not kept.
-    fn keep(&mut self, name: KeyName, kept: Kept, shard_bytes_max: usize) {
+    fn keep(&mut self, name: KeyName, kept: KeptState, shard_bytes_max: usize) {
         let half_bytes_max = self.copies_bytes_max(shard_bytes_max) / 2;
         if kept.bytes > half_bytes_max / 8 {
             return;
         }
         if self.young_bytes + kept.bytes > half_bytes_max {
             let hasher = self.young.hasher().clone();
-            self.old = mem::replace(&mut self.young, States::with_hasher(hasher));
+            self.old = mem::replace(&mut self.young, KeyStates::with_hasher(hasher));
             self.old_bytes = mem::take(&mut self.young_bytes);
         }
         self.young_bytes += kept.bytes;
@@ -276,7 +276,7 @@ impl Shard {
     }
 }
 
-impl Kept {
+impl KeptState {
     fn of(slot: Slot, name: &KeyName, state: &KeyState) -> Self {
         Self { slot, state: state.clone(), bytes: state_bytes(name, state) }
     }
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn copies_take_what_the_log_leaves_and_give_it_back() {
         let slot = Slot::new(5).expect("a slot");
-        let memory = Memory::new((SHARDS * SHARD_BYTES) as u64, 1, vec![None; usize::from(isochrone_ident::SLOTS)]);
+        let memory = StateMemory::new((SHARDS * SHARD_BYTES) as u64, 1, vec![None; usize::from(isochrone_ident::SLOTS)]);
         for number in 0..200 {
             let Err(ticket) = memory.key(slot, &key(number)) else { panic!("{number} is in no table yet") };
             memory.fill(ticket, slot, &key(number), &state());
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn a_bulk_load_leaves_few_copies_and_drives_out_none_that_was_asked_for() {
         let slot = Slot::new(5).expect("a slot");
-        let memory = Memory::new((SHARDS * SHARD_BYTES) as u64, 1, vec![None; usize::from(isochrone_ident::SLOTS)]);
+        let memory = StateMemory::new((SHARDS * SHARD_BYTES) as u64, 1, vec![None; usize::from(isochrone_ident::SLOTS)]);
         memory.fill(memory.key(slot, &key(7)).expect_err("not there yet"), slot, &key(7), &state());
         for number in 0..500 {
             memory.commit(&[Row::Key(slot, key(number), state())]);

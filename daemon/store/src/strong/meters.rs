@@ -28,7 +28,7 @@ pub(crate) fn describe() {
 }
 
 /// The handles, made once.
-pub(super) struct Meters {
+pub(super) struct StrongMeters {
     pub(super) hits: Counter,
     pub(super) misses: Counter,
     pub(super) refused_full: Counter,
@@ -50,7 +50,7 @@ pub(super) struct Meters {
     full: Gauge,
 }
 
-impl Meters {
+impl StrongMeters {
     pub(super) fn new() -> Self {
         Self {
             hits: counter!("isochrone_strong_store_memory_hits_total"),

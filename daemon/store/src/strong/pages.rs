@@ -7,11 +7,11 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_quorum::KeyName;
 use redb::ReadableTable;
 
-use super::gate::Unread;
-use super::layers::{NameRange, Names};
-use super::rows::{Generation, Head, Standing, key_row, parse_key_row, parse_name, prefix, unseal_head};
+use super::gate::TablesUnread;
+use super::layers::{LayeredNames, NameRange};
+use super::rows::{KeyHead, RowStanding, SlotGeneration, key_row, parse_key_row, parse_name, prefix, unseal_head};
 use super::store::{corrupt, rows_after};
-use super::tables::Snapshot;
+use super::tables::TableSnapshot;
 use super::words::{Expiring, StrongListed, StrongListing};
 use crate::codec::name_row;
 use crate::{LIST_EXAMINED_MAX, ReadError, StrongStore};
@@ -20,7 +20,7 @@ use crate::{LIST_EXAMINED_MAX, ReadError, StrongStore};
 const FRESH_NAMES_MIN: usize = 256;
 
 /// What a listing is asked for.
-struct Asked<'a> {
+struct ListingAsk<'a> {
     ns: &'a Namespace,
     prefix: &'a [u8],
     after: Option<&'a [u8]>,
@@ -42,7 +42,7 @@ impl StrongStore {
         limit: usize,
         want: &dyn Fn(Slot) -> bool,
     ) -> Result<StrongListing, ReadError> {
-        let asked = Asked { ns, prefix, after, limit: limit.max(1), want };
+        let asked = ListingAsk { ns, prefix, after, limit: limit.max(1), want };
         let least = after.unwrap_or_default().max(prefix).max(&[0]);
         let Ok(key) = Key::new(least[..least.len().min(Key::BYTES_MAX)].to_vec()) else {
             return Ok(StrongListing { items: Vec::new(), next: None });
@@ -105,20 +105,20 @@ impl StrongStore {
         })
     }
 
-    fn read<T>(&self, read: impl Fn(&Snapshot) -> Result<T, Unread>) -> Result<T, ReadError> {
+    fn read<T>(&self, read: impl Fn(&TableSnapshot) -> Result<T, TablesUnread>) -> Result<T, ReadError> {
         self.shared.gate.read(read).map_err(|unread| {
             self.fail_to_read(&unread);
             match unread {
-                Unread::Closed => ReadError::Closed,
-                Unread::Disk(detail) => ReadError::Disk(detail),
-                Unread::Corrupt(detail) => ReadError::CorruptValue(detail),
+                TablesUnread::Closed => ReadError::Closed,
+                TablesUnread::Disk(detail) => ReadError::Disk(detail),
+                TablesUnread::Corrupt(detail) => ReadError::CorruptValue(detail),
             }
         })
     }
 }
 
-impl Asked<'_> {
-    fn page(&self, snapshot: &Snapshot, fresh: &Names) -> Result<StrongListing, Unread> {
+impl ListingAsk<'_> {
+    fn page(&self, snapshot: &TableSnapshot, fresh: &LayeredNames) -> Result<StrongListing, TablesUnread> {
         let mut items = self.fresh(fresh);
         let through = self.settled(snapshot, fresh, &mut items)?.into_iter().chain(fresh.through.clone()).min();
         let is_in_page = |key: &Key| through.as_ref().is_none_or(|through| key <= through);
@@ -132,14 +132,19 @@ impl Asked<'_> {
     }
 
     /// What is not in the tables yet.
-    fn fresh(&self, fresh: &Names) -> BTreeMap<Key, StrongListed> {
+    fn fresh(&self, fresh: &LayeredNames) -> BTreeMap<Key, StrongListed> {
         let is_after = |name: &KeyName| self.after.is_none_or(|after| name.key.as_bytes() > after);
         let wanted = fresh.keys.iter().filter(|(name, (slot, _))| is_after(name) && (self.want)(*slot));
         wanted.filter_map(|(name, (slot, head))| Some((name.key.clone(), listed(name.clone(), *slot, &head.as_ref().copied()?)))).collect()
     }
 
     /// Adds what is in the tables, a page of it. Gives the last key that was looked at, unless that was all.
-    fn settled(&self, snapshot: &Snapshot, fresh: &Names, items: &mut BTreeMap<Key, StrongListed>) -> Result<Option<Key>, Unread> {
+    fn settled(
+        &self,
+        snapshot: &TableSnapshot,
+        fresh: &LayeredNames,
+        items: &mut BTreeMap<Key, StrongListed>,
+    ) -> Result<Option<Key>, TablesUnread> {
         let (mut first, mut start) = (Vec::new(), Vec::new());
         name_row(self.ns, Kind::Value, self.prefix, &mut first);
         name_row(self.ns, Kind::Value, self.after.unwrap_or_default(), &mut start);
@@ -169,26 +174,26 @@ impl Asked<'_> {
     /// What the tables hold of a listed key; nothing of one that a wipe took, or in a slot that is not wanted.
     fn settled_item(
         &self,
-        snapshot: &Snapshot,
-        fresh: &Names,
+        snapshot: &TableSnapshot,
+        fresh: &LayeredNames,
         name: KeyName,
-        (number, generation): (u16, Generation),
-    ) -> Result<Option<StrongListed>, Unread> {
-        let slot = Slot::new(number).map_err(|_| Unread::Corrupt(format!("{name:?} is said to lie in slot {number}")))?;
+        (number, generation): (u16, SlotGeneration),
+    ) -> Result<Option<StrongListed>, TablesUnread> {
+        let slot = Slot::new(number).map_err(|_| TablesUnread::Corrupt(format!("{name:?} is said to lie in slot {number}")))?;
         if generation != snapshot.generation(slot) || fresh.wiped.contains(&slot) || !(self.want)(slot) {
             return Ok(None);
         }
         let mut row = Vec::new();
         key_row(slot, generation, &name, &mut row);
-        let missing = || Unread::Corrupt(format!("{name:?} in slot {slot} is listed and not there"));
+        let missing = || TablesUnread::Corrupt(format!("{name:?} in slot {slot} is listed and not there"));
         let found = snapshot.keys.get(row.as_slice())?.ok_or_else(missing)?;
         let head = unseal_head(&row, found.value()).map_err(|_| corrupt(&row))?;
         Ok(Some(listed(name, slot, &head)))
     }
 }
 
-fn listed(name: KeyName, slot: Slot, head: &Head) -> StrongListed {
-    let Head { ballot, revision, value_bytes: bytes, expires, .. } = *head;
-    let is_marked = head.standing == Standing::Marked;
+fn listed(name: KeyName, slot: Slot, head: &KeyHead) -> StrongListed {
+    let KeyHead { ballot, revision, value_bytes: bytes, expires, .. } = *head;
+    let is_marked = head.standing == RowStanding::Marked;
     StrongListed { name, slot, ballot, revision, is_live: head.is_live(), is_marked, bytes, expires }
 }

@@ -15,7 +15,7 @@ const ROW_BYTES: usize = 64;
 
 /// Rows that share a commit.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct RowGroup {
     pub(super) rows: Vec<Row>,
     /// The highest place in it.
     pub(super) through: Place,
@@ -23,7 +23,7 @@ pub(super) struct Group {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct WaitingRows {
     writes: VecDeque<(Place, Vec<Row>, u64)>,
     /// The last place that was given.
     last: Place,
@@ -32,15 +32,15 @@ struct Waiting {
 
 /// The queue of one store. Its counts include the group under way.
 #[derive(Default)]
-pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+pub(super) struct RowQueue {
+    waiting: Mutex<WaitingRows>,
     rows: AtomicU64,
     bytes: AtomicU64,
     wake: Notify,
     closing: Notify,
 }
 
-impl Queue {
+impl RowQueue {
     /// Puts rows at the end. Tells whether their place follows on the last; otherwise they are not taken.
     pub(super) fn push(&self, place: Place, rows: Vec<Row>) -> bool {
         let bytes = rows.iter().map(row_bytes).sum::<usize>() as u64;
@@ -58,10 +58,10 @@ impl Queue {
     }
 
     /// The rows at the front, as many as a group takes; what was given at one place stays together.
-    pub(super) fn take(&self, rows_max: usize, bytes_max: u64) -> Option<Group> {
+    pub(super) fn take(&self, rows_max: usize, bytes_max: u64) -> Option<RowGroup> {
         let mut waiting = self.lock();
         let (through, rows, bytes) = waiting.writes.pop_front()?;
-        let mut group = Group { rows, through, bytes };
+        let mut group = RowGroup { rows, through, bytes };
         while group.rows.len() < rows_max
             && group.bytes < bytes_max
             && let Some((place, rows, bytes)) = waiting.writes.pop_front()
@@ -74,7 +74,7 @@ impl Queue {
     }
 
     /// A group has left the queue for good.
-    pub(super) fn done(&self, group: &Group) {
+    pub(super) fn done(&self, group: &RowGroup) {
         self.rows.fetch_sub(group.rows.len() as u64, Ordering::Relaxed);
         self.bytes.fetch_sub(group.bytes, Ordering::Relaxed);
     }
@@ -115,7 +115,7 @@ impl Queue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, WaitingRows> {
         lock(&self.waiting)
     }
 }

@@ -1,25 +1,25 @@
 //! The bytes of the strong tables' rows: their names, and what lies sealed in them.
 //!
 //! The row of a key is slot (two bytes), generation (four bytes), both big endian, namespace, a zero, key: one slot's keys of one generation are one
-//! range in the order of their names. Its value is sealed as everywhere in this crate, and begins with a [`Head`], so that what
+//! range in the order of their names. Its value is sealed as everywhere in this crate, and begins with a [`KeyHead`], so that what
 //! listings and indices ask needs no value to be copied.
 
 use isochrone_ident::{Kind, Slot, WallMicros};
 use isochrone_quorum::{Ballot, Content, Intent, KeyName, KeyState, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{Corrupt, name_row, parse_name_row, seal, unseal};
+use crate::codec::{CorruptBytes, name_row, parse_name_row, seal, unseal};
 
 /// Where the name of a key begins in its row.
 const NAME_AT: usize = 6;
 
 /// How often a slot has been wiped. Rows of an earlier generation count as absent, and go when there is time.
-pub(super) type Generation = u32;
+pub(super) type SlotGeneration = u32;
 
 /// What of a key can be asked without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
-    pub(super) standing: Standing,
+pub(super) struct KeyHead {
+    pub(super) standing: RowStanding,
     pub(super) ballot: Ballot,
     pub(super) revision: Revision,
     pub(super) value_bytes: u64,
@@ -28,7 +28,7 @@ pub(super) struct Head {
 
 /// What is held of a key. Numbered in order on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Standing {
+pub(super) enum RowStanding {
     /// Only a promise.
     Promised,
     /// A tombstone.
@@ -39,15 +39,15 @@ pub(super) enum Standing {
     Marked,
 }
 
-impl Head {
+impl KeyHead {
     pub(super) fn of(state: &KeyState) -> Self {
-        let promised = Self { standing: Standing::Promised, ballot: Ballot::NONE, revision: Revision(0), value_bytes: 0, expires: None };
+        let promised = Self { standing: RowStanding::Promised, ballot: Ballot::NONE, revision: Revision(0), value_bytes: 0, expires: None };
         let Some(accepted) = &state.accepted else { return promised };
         let envelope = &accepted.envelope;
         let standing = match (&envelope.intent, &envelope.content) {
-            (Some(Intent::Write { .. }), _) => Standing::Marked,
-            (_, Content::Tombstone) => Standing::Tombstone,
-            _ => Standing::Live,
+            (Some(Intent::Write { .. }), _) => RowStanding::Marked,
+            (_, Content::Tombstone) => RowStanding::Tombstone,
+            _ => RowStanding::Live,
         };
         let value_bytes = match &envelope.content {
             Content::Live(value) => value.bytes.len() as u64,
@@ -58,55 +58,55 @@ impl Head {
 
     /// Whether there is, or may be, a value.
     pub(super) fn is_live(&self) -> bool {
-        matches!(self.standing, Standing::Live | Standing::Marked)
+        matches!(self.standing, RowStanding::Live | RowStanding::Marked)
     }
 }
 
 /// Seals a key's state as the row of that name into `out`, whose earlier content is dropped.
-pub(super) fn seal_state(row: &[u8], head: &Head, state: &KeyState, out: &mut Vec<u8>) {
+pub(super) fn seal_state(row: &[u8], head: &KeyHead, state: &KeyState, out: &mut Vec<u8>) {
     seal(row, &(head, state), out);
 }
 
 /// The head of what [`seal_state`] wrote under the same name.
-pub(super) fn unseal_head(row: &[u8], sealed: &[u8]) -> Result<Head, Corrupt> {
+pub(super) fn unseal_head(row: &[u8], sealed: &[u8]) -> Result<KeyHead, CorruptBytes> {
     unseal(row, sealed)
 }
 
 /// The state that [`seal_state`] wrote under the same name.
-pub(super) fn unseal_state(row: &[u8], sealed: &[u8]) -> Result<KeyState, Corrupt> {
-    unseal::<(Head, KeyState)>(row, sealed).map(|(_, state)| state)
+pub(super) fn unseal_state(row: &[u8], sealed: &[u8]) -> Result<KeyState, CorruptBytes> {
+    unseal::<(KeyHead, KeyState)>(row, sealed).map(|(_, state)| state)
 }
 
 /// The row of a key.
-pub(super) fn key_row(slot: Slot, generation: Generation, name: &KeyName, out: &mut Vec<u8>) {
+pub(super) fn key_row(slot: Slot, generation: SlotGeneration, name: &KeyName, out: &mut Vec<u8>) {
     name_row(&name.namespace, Kind::Value, name.key.as_bytes(), out);
     out.splice(..0, prefix(slot, generation));
 }
 
 /// What the rows of one slot's keys of one generation begin with.
-pub(super) fn prefix(slot: Slot, generation: Generation) -> [u8; NAME_AT] {
+pub(super) fn prefix(slot: Slot, generation: SlotGeneration) -> [u8; NAME_AT] {
     let (slot, generation) = (slot.number().to_be_bytes(), generation.to_be_bytes());
     [slot[0], slot[1], generation[0], generation[1], generation[2], generation[3]]
 }
 
 /// The name of a key, as it lies in its row and in the order of listings.
-pub(super) fn name_of_row(row: &[u8]) -> Result<&[u8], Corrupt> {
-    row.get(NAME_AT..).ok_or(Corrupt)
+pub(super) fn name_of_row(row: &[u8]) -> Result<&[u8], CorruptBytes> {
+    row.get(NAME_AT..).ok_or(CorruptBytes)
 }
 
 /// Takes a key's row apart.
-pub(super) fn parse_key_row(row: &[u8]) -> Result<(Slot, Generation, KeyName), Corrupt> {
-    let (slot, rest) = row.split_first_chunk::<2>().ok_or(Corrupt)?;
-    let (generation, name) = rest.split_first_chunk::<4>().ok_or(Corrupt)?;
-    let slot = Slot::new(u16::from_be_bytes(*slot)).map_err(|_| Corrupt)?;
+pub(super) fn parse_key_row(row: &[u8]) -> Result<(Slot, SlotGeneration, KeyName), CorruptBytes> {
+    let (slot, rest) = row.split_first_chunk::<2>().ok_or(CorruptBytes)?;
+    let (generation, name) = rest.split_first_chunk::<4>().ok_or(CorruptBytes)?;
+    let slot = Slot::new(u16::from_be_bytes(*slot)).map_err(|_| CorruptBytes)?;
     Ok((slot, u32::from_be_bytes(*generation), parse_name(name)?))
 }
 
 /// Takes a key's name apart.
-pub(super) fn parse_name(name: &[u8]) -> Result<KeyName, Corrupt> {
+pub(super) fn parse_name(name: &[u8]) -> Result<KeyName, CorruptBytes> {
     match parse_name_row(name)? {
         (namespace, Kind::Value, key) => Ok(KeyName { namespace, key }),
-        _ => Err(Corrupt),
+        _ => Err(CorruptBytes),
     }
 }
 
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn the_bytes_of_a_head_on_disk_never_change() {
         let head =
-            Head { standing: Standing::Live, ballot: ballot(5), revision: Revision(6), value_bytes: 7, expires: Some(WallMicros(8)) };
+            KeyHead { standing: RowStanding::Live, ballot: ballot(5), revision: Revision(6), value_bytes: 7, expires: Some(WallMicros(8)) };
         assert_eq!(postcard::to_allocvec(&head), Ok(vec![2, 5, 3, 4, 6, 7, 1, 8]));
     }
 
@@ -154,10 +154,10 @@ mod tests {
     fn a_state_reads_back_under_its_own_name_only() {
         let state = tombstone(9);
         let mut sealed = Vec::new();
-        seal_state(b"row", &Head::of(&state), &state, &mut sealed);
+        seal_state(b"row", &KeyHead::of(&state), &state, &mut sealed);
         assert_eq!(unseal_state(b"row", &sealed), Ok(state.clone()));
-        assert_eq!(unseal_head(b"row", &sealed), Ok(Head::of(&state)));
-        assert_eq!(unseal_state(b"other", &sealed), Err(Corrupt));
+        assert_eq!(unseal_head(b"row", &sealed), Ok(KeyHead::of(&state)));
+        assert_eq!(unseal_state(b"other", &sealed), Err(CorruptBytes));
     }
 
     proptest! {
@@ -181,11 +181,11 @@ mod tests {
         #[test]
         fn any_flipped_bit_is_noticed(at: prop::sample::Index, bit in 0..8) {
             let mut sealed = Vec::new();
-            seal_state(b"row", &Head::of(&tombstone(9)), &tombstone(9), &mut sealed);
+            seal_state(b"row", &KeyHead::of(&tombstone(9)), &tombstone(9), &mut sealed);
             let at = at.index(sealed.len());
             sealed[at] ^= 1u8 << bit;
-            prop_assert_eq!(unseal_state(b"row", &sealed), Err(Corrupt));
-            prop_assert_eq!(unseal_head(b"row", &sealed), Err(Corrupt));
+            prop_assert_eq!(unseal_state(b"row", &sealed), Err(CorruptBytes));
+            prop_assert_eq!(unseal_head(b"row", &sealed), Err(CorruptBytes));
         }
     }
 }

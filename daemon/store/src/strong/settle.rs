@@ -6,38 +6,38 @@ use std::time::Duration;
 use isochrone_quorum::Row;
 use tokio::time::Instant;
 
-use super::engine::Engine;
-use super::shared::Shared;
+use super::engine::StrongEngine;
+use super::shared::StrongShared;
 use crate::Driver;
-use crate::log::checkpoint::{Spoiled, Tables};
-use crate::log::redo::Mark;
+use crate::log::checkpoint::{CheckpointTables, SpoiledRound};
+use crate::log::redo::LogMark;
 
 /// What the tables are to take over.
-pub(super) struct Round {
+pub(super) struct StrongRound {
     pub(super) rows: Vec<Row>,
-    pub(super) mark: Mark,
+    pub(super) mark: LogMark,
 }
 
 /// The tables, with what readers see of them.
-pub(super) struct Settling {
-    pub(super) engine: Engine,
-    pub(super) shared: Arc<Shared>,
+pub(super) struct StrongSettling {
+    pub(super) engine: StrongEngine,
+    pub(super) shared: Arc<StrongShared>,
 }
 
-impl Settling {
-    fn commit(&mut self, round: &Round) -> Result<bool, Spoiled> {
+impl StrongSettling {
+    fn commit(&mut self, round: &StrongRound) -> Result<bool, SpoiledRound> {
         let _turn = self.shared.gate.turn();
         let untidy = self.engine.commit(&self.shared.gate, &round.rows, round.mark)?;
-        self.shared.gate.show(self.engine.snapshot().map_err(Spoiled::Fatal)?);
+        self.shared.gate.show(self.engine.snapshot().map_err(SpoiledRound::Fatal)?);
         self.shared.memory.settled();
         Ok(untidy)
     }
 }
 
-impl Tables for Settling {
-    type Round = Round;
+impl CheckpointTables for StrongSettling {
+    type Round = StrongRound;
 
-    fn take_over(&mut self, round: &mut Round) -> Result<bool, Spoiled> {
+    fn take_over(&mut self, round: &mut StrongRound) -> Result<bool, SpoiledRound> {
         let started = Instant::now();
         let result = self.commit(round);
         self.shared.meters.settle_seconds.record(started.elapsed());
@@ -47,8 +47,8 @@ impl Tables for Settling {
                 self.shared.note_room();
                 self.shared.publish(&self.engine);
             }
-            Err(Spoiled::Full(detail)) => self.shared.note_full(detail),
-            Err(Spoiled::Fatal(_)) => {}
+            Err(SpoiledRound::Full(detail)) => self.shared.note_full(detail),
+            Err(SpoiledRound::Fatal(_)) => {}
         }
         result
     }

@@ -8,20 +8,20 @@ use isochrone_quorum::Place;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::engine::Engine;
-use super::gate::Gate;
-use super::memory::Memory;
-use super::meters::Meters;
-use super::queue::Queue;
-use super::tables::Snapshot;
+use super::engine::StrongEngine;
+use super::gate::TableGate;
+use super::memory::StateMemory;
+use super::meters::StrongMeters;
+use super::queue::RowQueue;
+use super::tables::TableSnapshot;
 use super::words::{OnSynced, StrongOptions, StrongStats, StrongTotals};
 use crate::Medium;
 
-pub(super) struct Shared {
-    pub(super) gate: Gate,
-    pub(super) memory: Memory,
-    pub(super) queue: Queue,
-    pub(super) meters: Meters,
+pub(super) struct StrongShared {
+    pub(super) gate: TableGate,
+    pub(super) memory: StateMemory,
+    pub(super) queue: RowQueue,
+    pub(super) meters: StrongMeters,
     pub(super) options: StrongOptions,
     pub(super) on_synced: OnceLock<OnSynced>,
     pub(super) medium: Medium,
@@ -38,15 +38,15 @@ pub(super) struct Shared {
     pub(super) ended: watch::Sender<bool>,
 }
 
-impl Shared {
-    pub(super) fn new(engine: &Engine, snapshot: Snapshot, options: StrongOptions) -> Self {
+impl StrongShared {
+    pub(super) fn new(engine: &StrongEngine, snapshot: TableSnapshot, options: StrongOptions) -> Self {
         let slots = engine.sums().slots.iter().map(|row| row.state).collect();
-        let memory = Memory::new(options.states_bytes_max(), options.seed, slots);
+        let memory = StateMemory::new(options.states_bytes_max(), options.seed, slots);
         let shared = Self {
-            gate: Gate::new(snapshot),
+            gate: TableGate::new(snapshot),
             memory,
-            queue: Queue::default(),
-            meters: Meters::new(),
+            queue: RowQueue::default(),
+            meters: StrongMeters::new(),
             options,
             on_synced: OnceLock::new(),
             medium: engine.medium().clone(),
@@ -133,7 +133,7 @@ impl Shared {
     }
 
     /// Takes note of what the last checkpoint left.
-    pub(super) fn publish(&self, engine: &Engine) {
+    pub(super) fn publish(&self, engine: &StrongEngine) {
         let sums = engine.sums();
         let ledger = &sums.ledger;
         self.stored_bytes.store(ledger.bytes + ledger.stale_bytes, Ordering::Relaxed);

@@ -10,27 +10,27 @@ use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, KeyState, Member, Place, Row, SlotState, View};
 use redb::ReadableTable;
 
-use super::committer::Committer;
-use super::engine::Engine;
-use super::gate::Unread;
+use super::committer::StrongCommitter;
+use super::engine::StrongEngine;
+use super::gate::TablesUnread;
 use super::rows::{key_row, parse_key_row, prefix, unseal_state};
-use super::shared::Shared;
-use super::tables::Snapshot;
+use super::shared::StrongShared;
+use super::tables::TableSnapshot;
 use super::words::{OnSynced, StrongOptions, StrongStats, StrongTotals};
 use crate::{Driver, Medium, OpenError};
 
 /// The durable tier of one daemon's acceptor (Q3). Cloning shares it; the disk is closed when the last clone is gone, or by [`StrongStore::close`].
 #[derive(Clone)]
 pub struct StrongStore {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<StrongShared>,
     is_new: bool,
-    _owner: Arc<Owner>,
+    _owner: Arc<StoreOwner>,
 }
 
 /// Closes the store when the last clone of it goes.
-struct Owner(Arc<Shared>);
+struct StoreOwner(Arc<StrongShared>);
 
-impl Drop for Owner {
+impl Drop for StoreOwner {
     fn drop(&mut self) {
         self.0.queue.close();
     }
@@ -48,16 +48,16 @@ impl StrongStore {
         options.check()?;
         let name = medium.to_string();
         let refused = |detail: String| OpenError::Disk { medium: name.clone(), detail };
-        let (engine, redo) = Engine::open(medium, member, &options)?;
+        let (engine, redo) = StrongEngine::open(medium, member, &options)?;
         let (is_new, driver) = (engine.is_new(), options.driver);
         let snapshot = engine.snapshot().map_err(refused)?;
-        let shared = Arc::new(Shared::new(&engine, snapshot, options));
-        let committer = Committer::new(engine, redo, Arc::clone(&shared));
+        let shared = Arc::new(StrongShared::new(&engine, snapshot, options));
+        let committer = StrongCommitter::new(engine, redo, Arc::clone(&shared));
         match driver {
             Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
             Driver::Task { .. } => drop(tokio::spawn(committer.run())),
         }
-        Ok(Self { _owner: Arc::new(Owner(Arc::clone(&shared))), shared, is_new })
+        Ok(Self { _owner: Arc::new(StoreOwner(Arc::clone(&shared))), shared, is_new })
     }
 
     /// Whether there was nothing on the medium before. A daemon that has had a strong store, and finds a new one, has lost its disk: it is another
@@ -142,7 +142,7 @@ impl StrongStore {
     }
 
     /// What the tables hold of a key.
-    fn key_in_tables(&self, slot: Slot, name: &KeyName) -> Result<Option<KeyState>, Unread> {
+    fn key_in_tables(&self, slot: Slot, name: &KeyName) -> Result<Option<KeyState>, TablesUnread> {
         self.shared.gate.read(|snapshot| {
             let mut row = Vec::with_capacity(8 + name.namespace.as_str().len() + name.key.as_bytes().len());
             key_row(slot, snapshot.generation(slot), name, &mut row);
@@ -151,7 +151,7 @@ impl StrongStore {
     }
 
     /// Some keys of a slot, and whether there are no more.
-    fn keys_in_tables(&self, slot: Slot, after: Option<&KeyName>) -> Result<(Vec<(KeyName, KeyState)>, bool), Unread> {
+    fn keys_in_tables(&self, slot: Slot, after: Option<&KeyName>) -> Result<(Vec<(KeyName, KeyState)>, bool), TablesUnread> {
         self.shared.gate.read(|snapshot| {
             let first = prefix(slot, snapshot.generation(slot));
             let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -172,11 +172,11 @@ impl StrongStore {
     }
 
     /// Marks the store failed for what could not be read.
-    pub(super) fn fail_to_read(&self, unread: &Unread) {
+    pub(super) fn fail_to_read(&self, unread: &TablesUnread) {
         match unread {
-            Unread::Closed => self.shared.fail("it was read after it was closed"),
-            Unread::Disk(detail) => self.shared.fail(&format!("the disk can't be read: {detail}")),
-            Unread::Corrupt(detail) => self.shared.fail(detail),
+            TablesUnread::Closed => self.shared.fail("it was read after it was closed"),
+            TablesUnread::Disk(detail) => self.shared.fail(&format!("the disk can't be read: {detail}")),
+            TablesUnread::Corrupt(detail) => self.shared.fail(detail),
         }
     }
 }
@@ -255,7 +255,7 @@ impl RowsAfter {
 }
 
 /// The rows of a slot's keys as they are now, from the one after `after` on.
-pub(super) fn rows_after(snapshot: &Snapshot, slot: Slot, after: Option<&KeyName>) -> RowsAfter {
+pub(super) fn rows_after(snapshot: &TableSnapshot, slot: Slot, after: Option<&KeyName>) -> RowsAfter {
     let generation = snapshot.generation(slot);
     let mut row = prefix(slot, generation).to_vec();
     if let Some(name) = after {
@@ -264,16 +264,16 @@ pub(super) fn rows_after(snapshot: &Snapshot, slot: Slot, after: Option<&KeyName
     RowsAfter { row, is_excluded: after.is_some() }
 }
 
-fn state_in(row: &[u8], sealed: &[u8]) -> Result<KeyState, Unread> {
+fn state_in(row: &[u8], sealed: &[u8]) -> Result<KeyState, TablesUnread> {
     unseal_state(row, sealed).map_err(|_| corrupt(row))
 }
 
-pub(super) fn corrupt(row: &[u8]) -> Unread {
+pub(super) fn corrupt(row: &[u8]) -> TablesUnread {
     let name = parse_key_row(row).map_or_else(|_| row.escape_ascii().to_string(), |(slot, _, name)| format!("{name:?} in slot {slot}"));
-    Unread::Corrupt(format!("what is stored for {name} fails its checksum"))
+    TablesUnread::Corrupt(format!("what is stored for {name} fails its checksum"))
 }
 
-fn start_thread(committer: Committer) -> std::io::Result<()> {
+fn start_thread(committer: StrongCommitter) -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     thread::Builder::new().name("strong-store".to_owned()).spawn(move || runtime.block_on(committer.run()))?;
     Ok(())

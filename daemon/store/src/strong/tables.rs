@@ -8,17 +8,17 @@ use isochrone_quorum::{Member, SlotState};
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::rows::Generation;
+use super::rows::SlotGeneration;
 use super::words::StrongTotals;
-use crate::codec::{Corrupt, seal, unseal};
-use crate::log::redo::Mark;
+use crate::codec::{CorruptBytes, seal, unseal};
+use crate::log::redo::LogMark;
 
-type Rows = TableDefinition<'static, &'static [u8], &'static [u8]>;
+type StrongRows = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
 /// Slot, generation, name -> sealed state of the key.
-pub(super) const KEYS: Rows = TableDefinition::new("keys");
+pub(super) const KEYS: StrongRows = TableDefinition::new("keys");
 /// Name -> slot and generation: the order of listings.
-pub(super) const NAMES: TableDefinition<'static, &'static [u8], (u16, Generation)> = TableDefinition::new("names");
+pub(super) const NAMES: TableDefinition<'static, &'static [u8], (u16, SlotGeneration)> = TableDefinition::new("names");
 /// The rows of keys without a value: what may be forgotten (Q16).
 pub(super) const DEAD: TableDefinition<'static, &'static [u8], ()> = TableDefinition::new("dead");
 /// Wall time and the row of a key whose value expires then.
@@ -26,7 +26,7 @@ pub(super) const EXPIRY: TableDefinition<'static, (u64, &'static [u8]), ()> = Ta
 /// Slot -> its sealed [`SlotRow`].
 pub(super) const SLOT_ROWS: TableDefinition<'static, u16, &'static [u8]> = TableDefinition::new("slots");
 /// Generations of slots that were wiped and may have rows still.
-pub(super) const STALE: TableDefinition<'static, (u16, Generation), ()> = TableDefinition::new("stale");
+pub(super) const STALE: TableDefinition<'static, (u16, SlotGeneration), ()> = TableDefinition::new("stale");
 /// Group of slots -> sealed totals of each.
 pub(super) const TOTALS: TableDefinition<'static, u16, &'static [u8]> = TableDefinition::new("totals");
 /// The format, whose store it is, and the sealed ledger.
@@ -53,13 +53,13 @@ pub(super) fn cost_of(row: &[u8], sealed_bytes: usize) -> u64 {
 /// What is kept of a slot besides its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct SlotRow {
-    pub(super) generation: Generation,
+    pub(super) generation: SlotGeneration,
     pub(super) state: Option<SlotState>,
 }
 
 /// The sums over all tables. Written by every commit, so always true of what is on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Ledger {
+pub(super) struct StrongLedger {
     /// Number of the commit; tells after a failure whether it got through.
     pub(super) commit: u64,
     pub(super) keys: u64,
@@ -71,28 +71,28 @@ pub(super) struct Ledger {
 
 /// What of the tables is kept in memory: the ledger, and what there is of each slot.
 #[derive(Debug, Clone)]
-pub(super) struct Sums {
-    pub(super) ledger: Ledger,
+pub(super) struct StrongSums {
+    pub(super) ledger: StrongLedger,
     /// Up to where the log is in the tables.
-    pub(super) mark: Mark,
+    pub(super) mark: LogMark,
     pub(super) slots: Vec<SlotRow>,
     pub(super) totals: Vec<StrongTotals>,
     /// The generation of each slot, as readers of the last commit need them.
-    pub(super) generations: Arc<[Generation]>,
+    pub(super) generations: Arc<[SlotGeneration]>,
 }
 
-/// What a transaction changes of the [`Sums`].
+/// What a transaction changes of the [`StrongSums`].
 #[derive(Debug, Default)]
-pub(super) struct Changed {
-    pub(super) ledger: Ledger,
-    pub(super) mark: Mark,
+pub(super) struct ChangedSums {
+    pub(super) ledger: StrongLedger,
+    pub(super) mark: LogMark,
     pub(super) slots: BTreeMap<Slot, SlotRow>,
     pub(super) totals: BTreeMap<Slot, StrongTotals>,
 }
 
-impl Sums {
+impl StrongSums {
     /// What was written has been committed.
-    pub(super) fn adopt(&mut self, changed: Changed) {
+    pub(super) fn adopt(&mut self, changed: ChangedSums) {
         (self.ledger, self.mark) = (changed.ledger, changed.mark);
         let wiped = changed.slots.iter().any(|(slot, row)| row.generation != self.slots[slot.index()].generation);
         for (slot, row) in changed.slots {
@@ -107,26 +107,26 @@ impl Sums {
     }
 
     /// What the last commit wrote.
-    pub(super) fn read(database: &Database) -> Result<Result<Self, Corrupt>, redb::Error> {
+    pub(super) fn read(database: &Database) -> Result<Result<Self, CorruptBytes>, redb::Error> {
         let read = database.begin_read()?;
         let meta = read.open_table(META)?;
         let ledger = match meta.get(LEDGER_ROW)? {
             Some(row) => unseal(LEDGER_ROW.as_bytes(), row.value()),
-            None => Ok(Ledger::default()),
+            None => Ok(StrongLedger::default()),
         };
         let mark = match meta.get(MARK_ROW)? {
             Some(row) => unseal(MARK_ROW.as_bytes(), row.value()),
-            None => Ok(Mark::default()),
+            None => Ok(LogMark::default()),
         };
         let slots = read_slots(&read.open_table(SLOT_ROWS)?)?;
         let totals = read_totals(&read.open_table(TOTALS)?)?;
-        let (Ok(ledger), Ok(mark), Ok(slots), Ok(totals)) = (ledger, mark, slots, totals) else { return Ok(Err(Corrupt)) };
+        let (Ok(ledger), Ok(mark), Ok(slots), Ok(totals)) = (ledger, mark, slots, totals) else { return Ok(Err(CorruptBytes)) };
         let generations = slots.iter().map(|row| row.generation).collect();
         Ok(Ok(Self { ledger, mark, slots, totals, generations }))
     }
 
     /// Writes what `changed` says, in groups of slots.
-    pub(super) fn write(&self, changed: &Changed, write: &WriteTransaction) -> Result<(), redb::Error> {
+    pub(super) fn write(&self, changed: &ChangedSums, write: &WriteTransaction) -> Result<(), redb::Error> {
         let mut sealed = Vec::new();
         seal(LEDGER_ROW.as_bytes(), &changed.ledger, &mut sealed);
         let mut meta = write.open_table(META)?;
@@ -160,27 +160,27 @@ impl Sums {
     }
 }
 
-fn read_slots(table: &ReadOnlyTable<u16, &'static [u8]>) -> Result<Result<Vec<SlotRow>, Corrupt>, redb::Error> {
+fn read_slots(table: &ReadOnlyTable<u16, &'static [u8]>) -> Result<Result<Vec<SlotRow>, CorruptBytes>, redb::Error> {
     let mut all = vec![SlotRow::default(); usize::from(SLOTS)];
     for row in table.iter()? {
         let (number, sealed) = row?;
         let number = number.value();
         let (Some(place), Ok(slot)) = (all.get_mut(usize::from(number)), unseal(&number.to_be_bytes(), sealed.value())) else {
-            return Ok(Err(Corrupt));
+            return Ok(Err(CorruptBytes));
         };
         *place = slot;
     }
     Ok(Ok(all))
 }
 
-fn read_totals(table: &ReadOnlyTable<u16, &'static [u8]>) -> Result<Result<Vec<StrongTotals>, Corrupt>, redb::Error> {
+fn read_totals(table: &ReadOnlyTable<u16, &'static [u8]>) -> Result<Result<Vec<StrongTotals>, CorruptBytes>, redb::Error> {
     let mut all = vec![StrongTotals::default(); usize::from(SLOTS)];
     for row in table.iter()? {
         let (group, sealed) = row?;
         let group = group.value();
         let first = usize::from(group) * usize::from(GROUP_SLOTS);
-        let Ok(totals) = unseal::<Vec<(u64, u64, u64)>>(&group.to_be_bytes(), sealed.value()) else { return Ok(Err(Corrupt)) };
-        let Some(places) = all.get_mut(first..first + totals.len()) else { return Ok(Err(Corrupt)) };
+        let Ok(totals) = unseal::<Vec<(u64, u64, u64)>>(&group.to_be_bytes(), sealed.value()) else { return Ok(Err(CorruptBytes)) };
+        let Some(places) = all.get_mut(first..first + totals.len()) else { return Ok(Err(CorruptBytes)) };
         for (place, (keys, bytes, dead)) in places.iter_mut().zip(totals) {
             *place = StrongTotals { keys, bytes, dead };
         }
@@ -189,16 +189,16 @@ fn read_totals(table: &ReadOnlyTable<u16, &'static [u8]>) -> Result<Result<Vec<S
 }
 
 /// The tables as one commit left them, for readers.
-pub(super) struct Snapshot {
+pub(super) struct TableSnapshot {
     pub(super) keys: ReadOnlyTable<&'static [u8], &'static [u8]>,
-    pub(super) names: ReadOnlyTable<&'static [u8], (u16, Generation)>,
+    pub(super) names: ReadOnlyTable<&'static [u8], (u16, SlotGeneration)>,
     pub(super) dead: ReadOnlyTable<&'static [u8], ()>,
     pub(super) expiry: ReadOnlyTable<(u64, &'static [u8]), ()>,
-    pub(super) generations: Arc<[Generation]>,
+    pub(super) generations: Arc<[SlotGeneration]>,
 }
 
-impl Snapshot {
-    pub(super) fn of(database: &Database, sums: &Sums) -> Result<Self, redb::Error> {
+impl TableSnapshot {
+    pub(super) fn of(database: &Database, sums: &StrongSums) -> Result<Self, redb::Error> {
         let read = database.begin_read()?;
         Ok(Self {
             keys: read.open_table(KEYS)?,
@@ -209,13 +209,13 @@ impl Snapshot {
         })
     }
 
-    pub(super) fn generation(&self, slot: Slot) -> Generation {
+    pub(super) fn generation(&self, slot: Slot) -> SlotGeneration {
         self.generations[slot.index()]
     }
 }
 
 /// Makes every table, and says which format they have and whose they are.
-pub(super) fn create_all(write: &WriteTransaction, member: Member, mark: Mark) -> Result<(), redb::Error> {
+pub(super) fn create_all(write: &WriteTransaction, member: Member, mark: LogMark) -> Result<(), redb::Error> {
     write.open_table(KEYS)?;
     write.open_table(NAMES)?;
     write.open_table(DEAD)?;

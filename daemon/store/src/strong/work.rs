@@ -4,51 +4,51 @@ use isochrone_ident::Slot;
 use isochrone_quorum::{KeyName, KeyState, Row, SlotState};
 use redb::{ReadableTable, Table, WriteTransaction};
 
-use super::rows::{Generation, Head, key_row, name_of_row, prefix, seal_state, unseal_head};
-use super::tables::{Changed, DEAD, EXPIRY, KEYS, NAMES, STALE, SlotRow, Sums, cost_of};
+use super::rows::{KeyHead, SlotGeneration, key_row, name_of_row, prefix, seal_state, unseal_head};
+use super::tables::{ChangedSums, DEAD, EXPIRY, KEYS, NAMES, STALE, SlotRow, StrongSums, cost_of};
 use super::words::StrongTotals;
-use crate::log::redo::Mark;
+use crate::log::redo::LogMark;
 
 /// Most rows of wiped slots that one transaction sweeps away.
 const SWEEP_ROWS_MAX: usize = 512;
 
 /// Why a transaction could not go on.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(super) enum TableTrouble {
     Engine(redb::Error),
     /// What is stored does not read back.
     Corrupt(String),
 }
 
-impl<E: Into<redb::Error>> From<E> for Trouble {
+impl<E: Into<redb::Error>> From<E> for TableTrouble {
     fn from(error: E) -> Self {
         Self::Engine(error.into())
     }
 }
 
 /// What the row of a key held.
-struct Before {
-    head: Head,
+struct RowBefore {
+    head: KeyHead,
     cost: u64,
 }
 
 /// A transaction in progress.
-pub(super) struct Work<'t> {
-    sums: &'t Sums,
-    changed: Changed,
+pub(super) struct TableWork<'t> {
+    sums: &'t StrongSums,
+    changed: ChangedSums,
     keys: Table<'t, &'static [u8], &'static [u8]>,
-    names: Table<'t, &'static [u8], (u16, Generation)>,
+    names: Table<'t, &'static [u8], (u16, SlotGeneration)>,
     dead: Table<'t, &'static [u8], ()>,
     expiry: Table<'t, (u64, &'static [u8]), ()>,
-    stale: Table<'t, (u16, Generation), ()>,
+    stale: Table<'t, (u16, SlotGeneration), ()>,
     /// The row that is being changed.
     row: Vec<u8>,
     sealed: Vec<u8>,
 }
 
-impl<'t> Work<'t> {
-    pub(super) fn open(write: &'t WriteTransaction, sums: &'t Sums, mark: Mark) -> Result<Self, Trouble> {
-        let changed = Changed { ledger: sums.ledger, mark, ..Changed::default() };
+impl<'t> TableWork<'t> {
+    pub(super) fn open(write: &'t WriteTransaction, sums: &'t StrongSums, mark: LogMark) -> Result<Self, TableTrouble> {
+        let changed = ChangedSums { ledger: sums.ledger, mark, ..ChangedSums::default() };
         Ok(Self {
             sums,
             changed,
@@ -63,7 +63,7 @@ impl<'t> Work<'t> {
     }
 
     /// Applies a row, after all that were applied before.
-    pub(super) fn apply(&mut self, row: &Row) -> Result<(), Trouble> {
+    pub(super) fn apply(&mut self, row: &Row) -> Result<(), TableTrouble> {
         match row {
             Row::Slot(slot, state) => self.put_slot(*slot, *state),
             Row::Key(slot, name, state) => self.put(*slot, name, state)?,
@@ -74,7 +74,7 @@ impl<'t> Work<'t> {
     }
 
     /// What is to be written besides the tables, and whether something is left to sweep.
-    pub(super) fn finish(mut self) -> Result<(Changed, bool), Trouble> {
+    pub(super) fn finish(mut self) -> Result<(ChangedSums, bool), TableTrouble> {
         self.changed.ledger.commit += 1;
         let untidy = self.stale.first()?.is_some();
         Ok((self.changed, untidy))
@@ -93,10 +93,10 @@ impl<'t> Work<'t> {
         self.changed.slots.insert(slot, row);
     }
 
-    fn put(&mut self, slot: Slot, name: &KeyName, state: &KeyState) -> Result<(), Trouble> {
+    fn put(&mut self, slot: Slot, name: &KeyName, state: &KeyState) -> Result<(), TableTrouble> {
         let generation = self.slot_row(slot).generation;
         key_row(slot, generation, name, &mut self.row);
-        let head = Head::of(state);
+        let head = KeyHead::of(state);
         seal_state(&self.row, &head, state, &mut self.sealed);
         let before = match self.keys.insert(self.row.as_slice(), self.sealed.as_slice())? {
             Some(old) => Some(before(&self.row, old.value())?),
@@ -111,7 +111,7 @@ impl<'t> Work<'t> {
         Ok(())
     }
 
-    fn erase(&mut self, slot: Slot, name: &KeyName) -> Result<(), Trouble> {
+    fn erase(&mut self, slot: Slot, name: &KeyName) -> Result<(), TableTrouble> {
         key_row(slot, self.slot_row(slot).generation, name, &mut self.row);
         let before = match self.keys.remove(self.row.as_slice())? {
             Some(old) => before(&self.row, old.value())?,
@@ -124,13 +124,13 @@ impl<'t> Work<'t> {
     }
 
     /// The slot starts from empty at once, however much it held: its rows are of an earlier generation from now on.
-    fn wipe(&mut self, slot: Slot) -> Result<(), Trouble> {
+    fn wipe(&mut self, slot: Slot) -> Result<(), TableTrouble> {
         let held = std::mem::take(self.totals(slot));
         if held.keys == 0 {
             return Ok(());
         }
         let row = self.slot_row(slot);
-        let next = row.generation.checked_add(1).ok_or_else(|| Trouble::Corrupt(format!("slot {slot} was wiped too often")))?;
+        let next = row.generation.checked_add(1).ok_or_else(|| TableTrouble::Corrupt(format!("slot {slot} was wiped too often")))?;
         self.stale.insert((slot.number(), row.generation), ())?;
         self.changed.slots.insert(slot, SlotRow { generation: next, ..row });
         let ledger = &mut self.changed.ledger;
@@ -143,8 +143,8 @@ impl<'t> Work<'t> {
     }
 
     /// Keeps the indices of the row at `self.row`.
-    fn index(&mut self, before: Option<&Head>, after: Option<&Head>) -> Result<(), Trouble> {
-        let is_dead = |head: Option<&Head>| head.is_some_and(|head| !head.is_live());
+    fn index(&mut self, before: Option<&KeyHead>, after: Option<&KeyHead>) -> Result<(), TableTrouble> {
+        let is_dead = |head: Option<&KeyHead>| head.is_some_and(|head| !head.is_live());
         match (is_dead(before), is_dead(after)) {
             (false, true) => drop(self.dead.insert(self.row.as_slice(), ())?),
             (true, false) => drop(self.dead.remove(self.row.as_slice())?),
@@ -162,7 +162,7 @@ impl<'t> Work<'t> {
         Ok(())
     }
 
-    fn account(&mut self, slot: Slot, before: Option<&Before>, after: Option<(&Head, u64)>) {
+    fn account(&mut self, slot: Slot, before: Option<&RowBefore>, after: Option<(&KeyHead, u64)>) {
         let mut totals = *self.totals(slot);
         let ledger = &mut self.changed.ledger;
         for (keys, bytes, dead) in
@@ -183,9 +183,9 @@ impl<'t> Work<'t> {
     }
 
     /// Sweeps away rows of wiped slots, a bounded number of them.
-    pub(super) fn sweep(&mut self) -> Result<(), Trouble> {
+    pub(super) fn sweep(&mut self) -> Result<(), TableTrouble> {
         let Some((number, generation)) = self.stale.first()?.map(|(row, _)| row.value()) else { return Ok(()) };
-        let slot = Slot::new(number).map_err(|_| Trouble::Corrupt(format!("slot {number} is said to be stale")))?;
+        let slot = Slot::new(number).map_err(|_| TableTrouble::Corrupt(format!("slot {number} is said to be stale")))?;
         let first = prefix(slot, generation);
         let mut rows = Vec::new();
         for row in self.keys.range(first.as_slice()..)?.take(SWEEP_ROWS_MAX) {
@@ -201,7 +201,7 @@ impl<'t> Work<'t> {
         rows.into_iter().try_for_each(|row| self.sweep_row(row, (number, generation)))
     }
 
-    fn sweep_row(&mut self, row: Vec<u8>, of: (u16, Generation)) -> Result<(), Trouble> {
+    fn sweep_row(&mut self, row: Vec<u8>, of: (u16, SlotGeneration)) -> Result<(), TableTrouble> {
         self.row = row;
         let Some(before) = self.keys.remove(self.row.as_slice())?.map(|old| before(&self.row, old.value())).transpose()? else {
             return Ok(());
@@ -219,7 +219,7 @@ impl<'t> Work<'t> {
     }
 }
 
-fn before(row: &[u8], sealed: &[u8]) -> Result<Before, Trouble> {
-    let head = unseal_head(row, sealed).map_err(|_| Trouble::Corrupt(format!("the row {} fails its checksum", row.escape_ascii())))?;
-    Ok(Before { head, cost: cost_of(row, sealed.len()) })
+fn before(row: &[u8], sealed: &[u8]) -> Result<RowBefore, TableTrouble> {
+    let head = unseal_head(row, sealed).map_err(|_| TableTrouble::Corrupt(format!("the row {} fails its checksum", row.escape_ascii())))?;
+    Ok(RowBefore { head, cost: cost_of(row, sealed.len()) })
 }

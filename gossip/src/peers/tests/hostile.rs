@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// A settled node, and valid datagrams of every kind that its peers sent it.
-fn victim() -> (Peers, Duration, Vec<(NodeId, Bytes)>) {
+fn victim() -> (PeerTracker, Duration, Vec<(NodeId, Bytes)>) {
     let mut net = Net::of(31, &[("us-east", 2), ("eu-west", 2)]);
     net.run(s(4));
     net.start(profile(5, "us-east", 1));
@@ -25,7 +25,7 @@ fn victim() -> (Peers, Duration, Vec<(NodeId, Bytes)>) {
     (net.nodes.remove(&NodeId(1)).expect("it runs").peers, now, seen)
 }
 
-fn survive(peers: &mut Peers, now: Duration, from: NodeId, bytes: &[u8]) {
+fn survive(peers: &mut PeerTracker, now: Duration, from: NodeId, bytes: &[u8]) {
     let wall = WallMicros(WALL_START);
     let _ = peers.datagram(now, wall, from, bytes);
     peers.timeout(now + s(3), wall);
@@ -79,15 +79,15 @@ fn m2_a_pool_datagram_in_anothers_name_is_refused() {
     let (mut peers, now, seen) = victim();
     let pool = seen.iter().find(|(from, bytes)| bytes[0] == 1 && from.0 == 2).expect("there is one");
     let refused = peers.datagram(now, WallMicros(0), NodeId(5), &pool.1);
-    assert_eq!(refused, Err(Malformed::NotFromSender));
+    assert_eq!(refused, Err(MalformedDatagram::NotFromSender));
 }
 
 #[test]
 fn m2_a_farewell_in_anothers_name_is_refused() {
     let (mut peers, now, _) = victim();
-    let me = Identity::of(&profile(2, "us-east", 1)).expect("an address");
-    let forged = message_datagram(&Message::Leave(Fact { identity: me, swim: 0, liveness: Liveness::Left }));
-    assert_eq!(peers.datagram(now, WallMicros(0), NodeId(5), &forged), Err(Malformed::NotFromSender));
+    let me = PoolIdentity::of(&profile(2, "us-east", 1)).expect("an address");
+    let forged = message_datagram(&GossipMessage::Leave(NodeFact { identity: me, swim: 0, liveness: Liveness::Left }));
+    assert_eq!(peers.datagram(now, WallMicros(0), NodeId(5), &forged), Err(MalformedDatagram::NotFromSender));
     peers.refresh(now);
     assert_eq!(peers.table().get(NodeId(2)).map(|peer| peer.liveness), Some(Liveness::Alive));
 }
@@ -96,8 +96,8 @@ fn m2_a_farewell_in_anothers_name_is_refused() {
 fn a_stale_summary_is_ignored() {
     let (mut peers, now, _) = victim();
     let stale = |liveness, incarnation| {
-        let identity = Identity::of(&profile(3, "eu-west", incarnation)).expect("an address");
-        message_datagram(&Message::Summary(vec![Fact { identity, swim: 0, liveness }]))
+        let identity = PoolIdentity::of(&profile(3, "eu-west", incarnation)).expect("an address");
+        message_datagram(&GossipMessage::Summary(vec![NodeFact { identity, swim: 0, liveness }]))
     };
     assert_eq!(peers.datagram(now, WallMicros(0), NodeId(2), &stale(Liveness::Down, 0)), Ok(()));
     peers.refresh(now);
@@ -111,11 +111,11 @@ fn a_stale_summary_is_ignored() {
 #[test]
 fn a_local_pool_takes_no_member_of_another_region() {
     let (mut peers, now, _) = victim();
-    let stranger = Identity::of(&profile(3, "eu-west", 1)).expect("an address");
-    let mut pool = crate::membership::pool::Pool::new(crate::membership::timing::Scope::Local, stranger, 1000, 1);
-    let me = Identity::of(&profile(1, "us-east", 1)).expect("an address");
+    let stranger = PoolIdentity::of(&profile(3, "eu-west", 1)).expect("an address");
+    let mut pool = crate::membership::pool::SwimPool::new(crate::membership::timing::PoolScope::Local, stranger, 1000, 1);
+    let me = PoolIdentity::of(&profile(1, "us-east", 1)).expect("an address");
     pool.announce(now, me, &mut Default::default());
     let (_, bytes) = pool.poll_send().expect("the announcement");
-    let datagram = crate::membership::wire::pool_datagram(crate::membership::timing::Scope::Local, &bytes);
-    assert_eq!(peers.datagram(now, WallMicros(0), NodeId(3), &datagram), Err(Malformed::WrongRegion));
+    let datagram = crate::membership::wire::pool_datagram(crate::membership::timing::PoolScope::Local, &bytes);
+    assert_eq!(peers.datagram(now, WallMicros(0), NodeId(3), &datagram), Err(MalformedDatagram::WrongRegion));
 }

@@ -42,7 +42,7 @@ fn profile(node: u128, place: &str, incarnation: u64) -> Profile {
 
 struct Node {
     profile: Profile,
-    peers: Peers,
+    peers: PeerTracker,
     up: bool,
     /// It handles nothing until then.
     stalled_until: Duration,
@@ -135,7 +135,7 @@ impl Net {
     fn start_alone(&mut self, profile: Profile) {
         let node = profile.identity.node;
         let options = PeersOptions::new(profile.clone(), self.seed ^ u64::try_from(node.0).expect("small") ^ profile.incarnation.0 << 32);
-        let peers = Peers::new(options, self.now).expect("a good address");
+        let peers = PeerTracker::new(options, self.now).expect("a good address");
         self.nodes.insert(node, Node { profile, peers, up: true, stalled_until: Duration::ZERO, skew_ms: 0, woken: 0 });
     }
 
@@ -149,7 +149,7 @@ impl Net {
         }
     }
 
-    fn at(&mut self, node: NodeId) -> &mut Peers {
+    fn at(&mut self, node: NodeId) -> &mut PeerTracker {
         &mut self.nodes.get_mut(&node).expect("it was started").peers
     }
 
@@ -265,7 +265,7 @@ impl Net {
         let (now, wall) = (self.now, self.wall(to));
         if let Err(error) = self.at(to).datagram(now, wall, from, &bytes) {
             // What crosses a change of identity is refused by the pool; anything else is a bug.
-            assert!(matches!(error, Malformed::Pool(_)), "{from} -> {to}: {error}");
+            assert!(matches!(error, MalformedDatagram::Pool(_)), "{from} -> {to}: {error}");
         }
         self.drain(to);
     }

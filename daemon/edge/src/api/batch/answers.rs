@@ -15,9 +15,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::large::LargeValue;
-use crate::budget::Held;
+use crate::budget::HeldBytes;
 use crate::meter::refused;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 
 /// Answers leave together up to about this many bytes.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -25,39 +25,39 @@ const CHUNK_BYTES: usize = 32 << 10;
 const READS_NOTHING: Duration = Duration::from_secs(5);
 
 /// Where a batch's answers are put. Dropping it ends them.
-pub(super) struct Answers(Arc<Shared>);
+pub(super) struct BatchAnswers(Arc<AnswersShared>);
 
 /// The answers as a body. Dropping it ends the work on the batch.
 pub(super) struct AnswerStream {
-    shared: Arc<Shared>,
+    shared: Arc<AnswersShared>,
     work: AbortHandle,
 }
 
-struct Shared {
-    waiting: Mutex<Waiting>,
+struct AnswersShared {
+    waiting: Mutex<WaitingAnswers>,
     reader: AtomicWaker,
     taken: Notify,
     bytes_max: usize,
 }
 
 /// What the client has not taken.
-struct Waiting {
-    parts: VecDeque<Part>,
+struct WaitingAnswers {
+    parts: VecDeque<AnswerPart>,
     bytes: usize,
-    held: Held,
+    held: HeldBytes,
     /// Why the memory for all of it was not to be had.
-    short: Option<Problem>,
+    short: Option<ApiProblem>,
     /// When there was room last, or something was taken.
     since: Instant,
     is_ended: bool,
 }
 
-enum Part {
+enum AnswerPart {
     Lines(Vec<u8>),
     Large(LargeValue),
 }
 
-impl Part {
+impl AnswerPart {
     fn bytes(&self) -> usize {
         match self {
             Self::Lines(text) => text.len(),
@@ -74,14 +74,14 @@ impl Part {
     }
 }
 
-impl Waiting {
+impl WaitingAnswers {
     fn put(&mut self, line: &[u8], large: Option<LargeValue>) {
         self.bytes += line.len() + large.as_ref().map_or(0, LargeValue::bytes_left);
         match self.parts.back_mut() {
-            Some(Part::Lines(text)) if text.len() < CHUNK_BYTES => text.extend_from_slice(line),
-            _ => self.parts.push_back(Part::Lines(line.to_vec())),
+            Some(AnswerPart::Lines(text)) if text.len() < CHUNK_BYTES => text.extend_from_slice(line),
+            _ => self.parts.push_back(AnswerPart::Lines(line.to_vec())),
         }
-        self.parts.extend(large.map(Part::Large));
+        self.parts.extend(large.map(AnswerPart::Large));
         if self.short.is_none() {
             self.hold();
         }
@@ -106,22 +106,22 @@ impl Waiting {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+impl AnswersShared {
+    fn lock(&self) -> MutexGuard<'_, WaitingAnswers> {
         lock(&self.waiting)
     }
 
     /// Whether more may come. A client that takes all that there is always gets some.
-    fn is_roomy(&self, waiting: &Waiting) -> bool {
+    fn is_roomy(&self, waiting: &WaitingAnswers) -> bool {
         waiting.bytes == 0 || (waiting.bytes < self.bytes_max && waiting.short.is_none())
     }
 }
 
-impl Answers {
+impl BatchAnswers {
     /// No further line is begun while so many bytes wait. `held`: their part of the memory for bodies.
-    pub(super) fn new(bytes_max: usize, held: Held) -> Self {
-        let waiting = Waiting { parts: VecDeque::new(), bytes: 0, held, short: None, since: Instant::now(), is_ended: false };
-        Self(Arc::new(Shared { waiting: Mutex::new(waiting), reader: AtomicWaker::new(), taken: Notify::new(), bytes_max }))
+    pub(super) fn new(bytes_max: usize, held: HeldBytes) -> Self {
+        let waiting = WaitingAnswers { parts: VecDeque::new(), bytes: 0, held, short: None, since: Instant::now(), is_ended: false };
+        Self(Arc::new(AnswersShared { waiting: Mutex::new(waiting), reader: AtomicWaker::new(), taken: Notify::new(), bytes_max }))
     }
 
     /// What is put in, as a body. The task that `begin` gives a batch puts it in.
@@ -149,7 +149,7 @@ impl Answers {
     ///
     /// # Errors
     /// Why it may not, when the client takes nothing.
-    pub(super) async fn room(&self) -> Result<(), Problem> {
+    pub(super) async fn room(&self) -> Result<(), ApiProblem> {
         loop {
             let taken = self.0.taken.notified();
             let since = {
@@ -167,13 +167,13 @@ impl Answers {
     }
 }
 
-fn unread(bytes_max: usize) -> Problem {
+fn unread(bytes_max: usize) -> ApiProblem {
     refused("batch_unread");
     let advice = "read answers while lines are still sent, or send fewer at a time; this line and those after it were not carried out";
     Kind::TooLarge.because(format!("{bytes_max} bytes of answers wait for a client that reads none (`limits.batch_bytes_max`): {advice}"))
 }
 
-impl Drop for Answers {
+impl Drop for BatchAnswers {
     fn drop(&mut self) {
         self.0.lock().is_ended = true;
         self.0.reader.wake();

@@ -16,26 +16,26 @@ use tokio::time::Instant;
 
 use super::large::LARGE_BYTES;
 use super::patience::BatchPatience;
-use crate::api::read::Look;
-use crate::api::typed::Change;
-use crate::api::write::{Intent, preconditions_in};
+use crate::api::read::ParsedRead;
+use crate::api::typed::ParsedChange;
+use crate::api::write::{ParsedWrite, preconditions_in};
 use crate::api::{Api, datum, level_in, remember, update};
-use crate::auth::{Identity, Right};
+use crate::auth::{ClientIdentity, Right};
 use crate::command::{IdempotencyKey, Level, Matcher, Preconditions, Receipt, Refusal, WriteOp};
 use crate::fields;
 use crate::json;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::session::SessionToken;
 use crate::typed::a_kind;
 
 /// A key of a batch, or what stands for one that cannot be a key.
-pub(super) type Place = (KeyKind, String, Vec<u8>);
+pub(super) type LineKey = (KeyKind, String, Vec<u8>);
 
 /// What a line asks for.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LineRequest {
-    op: Op,
+    op: LineOp,
     /// What the key is; a value where it is not said.
     #[serde(rename = "type", default)]
     kind: LineKind,
@@ -55,7 +55,7 @@ pub(super) struct LineRequest {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Op {
+enum LineOp {
     Get,
     Put,
     Delete,
@@ -73,7 +73,7 @@ impl<'de> Deserialize<'de> for LineKind {
     }
 }
 
-impl Op {
+impl LineOp {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -84,25 +84,25 @@ impl Op {
     }
 }
 
-pub(super) fn parse(text: &[u8]) -> Result<LineRequest, Problem> {
-    json::object(text).map_err(|e| Problem::malformed(format!("the line is not a batch operation: {e}")))
+pub(super) fn parse(text: &[u8]) -> Result<LineRequest, ApiProblem> {
+    json::object(text).map_err(|e| ApiProblem::malformed(format!("the line is not a batch operation: {e}")))
 }
 
 impl LineRequest {
-    fn key(&self) -> Result<Key, Problem> {
+    fn key(&self) -> Result<Key, ApiProblem> {
         let bytes = match (&self.key, &self.key_base64) {
             (Some(key), None) => key.as_bytes().to_vec(),
             (None, Some(encoded)) => decode(encoded, "key_base64")?,
-            _ => return Err(Problem::malformed("a line has one of `key` and `key_base64`")),
+            _ => return Err(ApiProblem::malformed("a line has one of `key` and `key_base64`")),
         };
-        Key::new(bytes).map_err(|e| Problem::malformed(e.to_string()))
+        Key::new(bytes).map_err(|e| ApiProblem::malformed(e.to_string()))
     }
 
-    fn value(&self) -> Result<Bytes, Problem> {
+    fn value(&self) -> Result<Bytes, ApiProblem> {
         match (&self.text, &self.base64) {
             (Some(text), None) => Ok(Bytes::copy_from_slice(text.as_bytes())),
             (None, Some(encoded)) => decode(encoded, "base64").map(Bytes::from),
-            _ => Err(Problem::malformed("a put has one of `text` and `base64`")),
+            _ => Err(ApiProblem::malformed("a put has one of `text` and `base64`")),
         }
     }
 
@@ -114,50 +114,50 @@ impl LineRequest {
 
     /// Gives a write that names no key of its own its part of the whole batch's.
     pub(super) fn within(mut self, whole: Option<&IdempotencyKey>, number: u64) -> Self {
-        if let (Some(whole), None) = (whole.filter(|_| self.op != Op::Get), &self.idempotency_key) {
+        if let (Some(whole), None) = (whole.filter(|_| self.op != LineOp::Get), &self.idempotency_key) {
             self.idempotency_key = Some(format!("{}/{number}", whole.as_str()));
         }
         self
     }
 
-    fn idempotency_key(&self, asker: &Identity) -> Result<Option<IdempotencyKey>, Problem> {
+    fn idempotency_key(&self, asker: &ClientIdentity) -> Result<Option<IdempotencyKey>, ApiProblem> {
         let key = self.idempotency_key.as_deref().map(IdempotencyKey::new).transpose();
-        key.map(|key| asker.own(key)).map_err(|e| Problem::malformed(e.to_string()))
+        key.map(|key| asker.own(key)).map_err(|e| ApiProblem::malformed(e.to_string()))
     }
 
     /// The key that the line is about, in whichever way it is written.
-    pub(super) fn place(&self) -> Place {
+    pub(super) fn place(&self) -> LineKey {
         let key = self.key().map_or_else(|_| Vec::new(), |key| key.as_bytes().to_vec());
         (self.kind.0, self.ns.clone(), key)
     }
 
     /// What belongs to one operation is an error elsewhere, rather than overlooked.
-    fn check_members(&self) -> Result<(), Problem> {
+    fn check_members(&self) -> Result<(), ApiProblem> {
         let is_value = self.kind.0 == KeyKind::Value;
-        let fits = if is_value { self.op != Op::Update } else { matches!(self.op, Op::Get | Op::Update) };
+        let fits = if is_value { self.op != LineOp::Update } else { matches!(self.op, LineOp::Get | LineOp::Update) };
         if !fits {
             let ops = if is_value { "get, put or delete" } else { "get or update" };
-            return Err(Problem::malformed(format!("the op of {} is {ops}, not {}", a_kind(self.kind.0), self.op.as_str())));
+            return Err(ApiProblem::malformed(format!("the op of {} is {ops}, not {}", a_kind(self.kind.0), self.op.as_str())));
         }
-        if self.op != Op::Put && (self.text.is_some() || self.base64.is_some()) {
-            return Err(Problem::malformed("`text` and `base64` belong to a put"));
+        if self.op != LineOp::Put && (self.text.is_some() || self.base64.is_some()) {
+            return Err(ApiProblem::malformed("`text` and `base64` belong to a put"));
         }
-        if self.ttl_ms.is_some() && !matches!(self.op, Op::Put | Op::Update) {
-            return Err(Problem::malformed("`ttl_ms` belongs to a put or an update"));
+        if self.ttl_ms.is_some() && !matches!(self.op, LineOp::Put | LineOp::Update) {
+            return Err(ApiProblem::malformed("`ttl_ms` belongs to a put or an update"));
         }
-        if self.body.is_some() && self.op != Op::Update {
-            return Err(Problem::malformed("`body` belongs to an update"));
+        if self.body.is_some() && self.op != LineOp::Update {
+            return Err(ApiProblem::malformed("`body` belongs to an update"));
         }
-        if self.op == Op::Get && self.idempotency_key.is_some() {
-            return Err(Problem::malformed("`idempotency_key` belongs to a write"));
+        if self.op == LineOp::Get && self.idempotency_key.is_some() {
+            return Err(ApiProblem::malformed("`idempotency_key` belongs to a write"));
         }
         fields::check_tags("if_match", self.if_match.iter().map(String::as_bytes))?;
         fields::check_tags("if_none_match", self.if_none_match.iter().map(String::as_bytes))
     }
 }
 
-fn decode(encoded: &str, member: &'static str) -> Result<Vec<u8>, Problem> {
-    STANDARD.decode(encoded).map_err(|e| Problem::malformed(format!("`{member}` is not base64 (RFC 4648 section 4): {e}")))
+fn decode(encoded: &str, member: &'static str) -> Result<Vec<u8>, ApiProblem> {
+    STANDARD.decode(encoded).map_err(|e| ApiProblem::malformed(format!("`{member}` is not base64 (RFC 4648 section 4): {e}")))
 }
 
 fn matcher<T>(tags: Option<&str>, weak: bool, read: fn(&[u8], bool) -> Option<T>) -> Option<Matcher<T>> {
@@ -192,12 +192,12 @@ impl LineAnswer {
     }
 
     /// Puts a problem in the place of a value that cannot be sent.
-    pub(super) fn refuse(&mut self, problem: &Problem) {
+    pub(super) fn refuse(&mut self, problem: &ApiProblem) {
         *self = Self { session: self.session.take(), ..Self::refused("get", problem) };
     }
 
     /// A line that is refused before it is known what it is about, or afterwards.
-    pub(super) fn refused(op: &'static str, problem: &Problem) -> Self {
+    pub(super) fn refused(op: &'static str, problem: &ApiProblem) -> Self {
         counter!("isochrone_http_batch_lines_total", "op" => op, "outcome" => "refused").increment(1);
         Self { status: problem.kind.status_code(), problem: Some(problem.to_json()), ..Self::default() }
     }
@@ -205,9 +205,9 @@ impl LineAnswer {
 
 /// Carries out lines.
 #[derive(Clone)]
-pub(super) struct Worker {
+pub(super) struct LineWorker {
     pub(super) api: Api,
-    pub(super) identity: Identity,
+    pub(super) identity: ClientIdentity,
     pub(super) level: Option<Level>,
     pub(super) patience: BatchPatience,
     /// What the client has seen before the batch.
@@ -215,13 +215,13 @@ pub(super) struct Worker {
 }
 
 /// A key, and what is known of the client that asks for it.
-struct Target {
+struct LineTarget {
     ns: Namespace,
     key: Key,
     session: Option<SessionToken>,
 }
 
-impl Worker {
+impl LineWorker {
     /// The line's answer. `before`: what the client has seen by the answer of the batch's line before, for the same key.
     pub(super) async fn answer(&self, request: LineRequest, before: Option<SessionToken>) -> LineAnswer {
         let (op, began) = (request.op, Instant::now());
@@ -239,25 +239,25 @@ impl Worker {
         }
     }
 
-    async fn carry_out(&self, request: &LineRequest, session: Option<SessionToken>) -> Result<LineAnswer, Problem> {
+    async fn carry_out(&self, request: &LineRequest, session: Option<SessionToken>) -> Result<LineAnswer, ApiProblem> {
         request.check_members()?;
         self.patience.check(&request.ns)?;
-        let ns = Namespace::new(&request.ns).map_err(|e| Problem::malformed(e.to_string()))?;
-        let target = Target { ns, key: request.key()?, session };
+        let ns = Namespace::new(&request.ns).map_err(|e| ApiProblem::malformed(e.to_string()))?;
+        let target = LineTarget { ns, key: request.key()?, session };
         match (request.kind.0, request.op) {
-            (KeyKind::Value, Op::Get) => self.get(target, request).await,
+            (KeyKind::Value, LineOp::Get) => self.get(target, request).await,
             (KeyKind::Value, _) => self.write(target, request).await,
-            (kind, Op::Get) => self.get_typed(kind, target, request).await,
+            (kind, LineOp::Get) => self.get_typed(kind, target, request).await,
             (kind, _) => self.update(kind, target, request).await,
         }
     }
 
-    async fn get(&self, target: Target, request: &LineRequest) -> Result<LineAnswer, Problem> {
-        let Target { ns, key, session } = target;
+    async fn get(&self, target: LineTarget, request: &LineRequest) -> Result<LineAnswer, ApiProblem> {
+        let LineTarget { ns, key, session } = target;
         let view = self.api.enter(&self.identity, Right::Read, &ns)?;
         remember(&ns);
         let level = level_in(&ns, &view, self.level)?;
-        let served = self.api.serve(Look { ns, key, level, for_update: false, session }).await?;
+        let served = self.api.serve(ParsedRead { ns, key, level, for_update: false, session }).await?;
         let object = served.object.ok_or_else(|| Kind::NotFound.because("the key is absent"))?;
         let asked = request.preconditions();
         if asked.if_match.is_some_and(|matcher| !matcher.matches(Some(&object.version))) {
@@ -275,15 +275,15 @@ impl Worker {
         Ok(LineAnswer { text, base64, ..answer })
     }
 
-    async fn write(&self, target: Target, request: &LineRequest) -> Result<LineAnswer, Problem> {
-        let Target { ns, key, session } = target;
+    async fn write(&self, target: LineTarget, request: &LineRequest) -> Result<LineAnswer, ApiProblem> {
+        let LineTarget { ns, key, session } = target;
         let view = self.api.enter(&self.identity, Right::Write, &ns)?;
         let level = level_in(&ns, &view, self.level)?;
         let preconditions = preconditions_in(&ns, &view, request.preconditions())?;
         let idempotency_key = request.idempotency_key(&self.identity)?;
-        if request.op == Op::Delete {
+        if request.op == LineOp::Delete {
             let op = WriteOp::Delete;
-            let written = self.api.write(Intent { ns, key, op, preconditions, idempotency_key, level, session }).await?;
+            let written = self.api.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
             return Ok(LineAnswer::of(204, None, written.receipt));
         }
         let value = request.value()?;
@@ -292,13 +292,13 @@ impl Worker {
         }
         let ttl = fields::effective_ttl(request.ttl_ms.map(Duration::from_millis), &view)?;
         let op = WriteOp::Put { value, content_type: None, ttl };
-        let written = self.api.write(Intent { ns, key, op, preconditions, idempotency_key, level, session }).await?;
+        let written = self.api.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
         let status = if written.created == Some(true) { 201 } else { 204 };
         Ok(LineAnswer::of(status, Some(format!("\"{}\"", written.version)), written.receipt))
     }
 
-    async fn get_typed(&self, kind: KeyKind, target: Target, request: &LineRequest) -> Result<LineAnswer, Problem> {
-        let Target { ns, key, session } = target;
+    async fn get_typed(&self, kind: KeyKind, target: LineTarget, request: &LineRequest) -> Result<LineAnswer, ApiProblem> {
+        let LineTarget { ns, key, session } = target;
         let (_, level) = self.api.enter_typed(&self.identity, Right::Read, &ns, kind, self.level)?;
         let served = self.api.serve_typed(kind, ns, key, level, session).await?;
         let held = served.datum.ok_or_else(|| Kind::NotFound.because("the key is absent"))?;
@@ -313,8 +313,8 @@ impl Worker {
         Ok(LineAnswer { body: Some(datum::json(&held)?), ..LineAnswer::of(200, etag, served.receipt) })
     }
 
-    async fn update(&self, kind: KeyKind, target: Target, request: &LineRequest) -> Result<LineAnswer, Problem> {
-        let Target { ns, key, session } = target;
+    async fn update(&self, kind: KeyKind, target: LineTarget, request: &LineRequest) -> Result<LineAnswer, ApiProblem> {
+        let LineTarget { ns, key, session } = target;
         let (view, level) = self.api.enter_typed(&self.identity, Right::Write, &ns, kind, self.level)?;
         preconditions_in(&ns, &view, request.preconditions())?;
         let idempotency_key = request.idempotency_key(&self.identity)?;
@@ -322,7 +322,7 @@ impl Worker {
         let op = self.api.understand(kind, body.get().as_bytes(), &view)?;
         let ttl = fields::effective_ttl(request.ttl_ms.map(Duration::from_millis), &view)?;
         let may_read = self.identity.may(Right::Read, Some(ns.as_str()));
-        let written = self.api.change(Change { ns, key, op, ttl, idempotency_key, level, session }).await?;
+        let written = self.api.change(ParsedChange { ns, key, op, ttl, idempotency_key, level, session }).await?;
         if !may_read {
             return Ok(LineAnswer::of(204, None, written.receipt));
         }
@@ -331,8 +331,8 @@ impl Worker {
     }
 }
 
-fn no_body(kind: KeyKind) -> Problem {
-    Problem::malformed(format!("the update of {} has a `body`: {}", a_kind(kind), update::form(kind)))
+fn no_body(kind: KeyKind) -> ApiProblem {
+    ApiProblem::malformed(format!("the update of {} has a `body`: {}", a_kind(kind), update::form(kind)))
 }
 
 fn state_etag(etag: u128) -> String {

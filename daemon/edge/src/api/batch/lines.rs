@@ -3,17 +3,17 @@
 use bytes::{Buf, Bytes, BytesMut};
 use isochrone_text::Transcoder;
 
-use crate::budget::Held;
+use crate::budget::HeldBytes;
 use crate::limits::EdgeLimits;
-use crate::problem::Problem;
-use crate::upload::{self, Pace, RequestBody};
+use crate::problem::ApiProblem;
+use crate::upload::{self, RequestBody, UploadPace};
 
 /// Cuts a body into lines.
-pub(super) struct Lines<B> {
+pub(super) struct BatchLines<B> {
     body: B,
-    pace: Pace,
+    pace: UploadPace,
     /// Its part of the memory for bodies.
-    memory: Held,
+    memory: HeldBytes,
     transcoder: Transcoder,
     /// So many bytes may still come.
     body_bytes_left: u64,
@@ -31,20 +31,20 @@ pub(super) struct Lines<B> {
 
 /// One line, or why there is none.
 #[derive(Debug, PartialEq)]
-pub(super) enum Line {
+pub(super) enum BatchLine {
     /// Its text, not empty, without its end.
     Text(Bytes),
     /// It was longer than allowed, and was thrown away.
     TooLong,
     /// The body broke off; a line that was begun is not carried out. The last one.
-    Broken(Problem),
+    Broken(ApiProblem),
 }
 
-impl<B: RequestBody> Lines<B> {
-    pub(super) fn new(body: B, limits: &EdgeLimits, memory: Held) -> Self {
+impl<B: RequestBody> BatchLines<B> {
+    pub(super) fn new(body: B, limits: &EdgeLimits, memory: HeldBytes) -> Self {
         Self {
             body,
-            pace: Pace::of_stream(limits),
+            pace: UploadPace::of_stream(limits),
             memory,
             transcoder: Transcoder::default(),
             body_bytes_left: limits.batch_bytes,
@@ -59,7 +59,7 @@ impl<B: RequestBody> Lines<B> {
     }
 
     /// The next line; `None` after the last. `ahead_bytes` of lines that were given are still worked on. Safe to drop half way.
-    pub(super) async fn next(&mut self, ahead_bytes: usize) -> Option<Line> {
+    pub(super) async fn next(&mut self, ahead_bytes: usize) -> Option<BatchLine> {
         self.pace.wait_anew();
         loop {
             if let Some(line) = self.cut() {
@@ -73,13 +73,13 @@ impl<B: RequestBody> Lines<B> {
                 self.buffer.clear();
                 self.searched = 0;
                 self.is_skipping = false;
-                return Some(Line::Broken(problem));
+                return Some(BatchLine::Broken(problem));
             }
         }
     }
 
     /// Reads on, as far as the body's bounds allow.
-    async fn read(&mut self, ahead_bytes: usize) -> Result<(), Problem> {
+    async fn read(&mut self, ahead_bytes: usize) -> Result<(), ApiProblem> {
         self.memory.hold((self.buffer.len() + ahead_bytes) as u64)?;
         let Some(bytes) = self.take_in().await? else {
             self.is_over = true;
@@ -92,7 +92,7 @@ impl<B: RequestBody> Lines<B> {
         Ok(())
     }
 
-    async fn take_in(&mut self) -> Result<Option<Bytes>, Problem> {
+    async fn take_in(&mut self) -> Result<Option<Bytes>, ApiProblem> {
         let taken = upload::next(&mut self.body, &mut self.pace).await;
         self.is_at_end = !matches!(taken, Ok(Some(_)));
         let Some(bytes) = taken? else { return Ok(None) };
@@ -112,7 +112,7 @@ impl<B: RequestBody> Lines<B> {
     }
 
     /// A line out of what is in the buffer.
-    fn cut(&mut self) -> Option<Line> {
+    fn cut(&mut self) -> Option<BatchLine> {
         loop {
             match self.buffer[self.searched..].iter().position(|&b| b == b'\n') {
                 Some(at) => {
@@ -132,19 +132,19 @@ impl<B: RequestBody> Lines<B> {
         }
     }
 
-    fn last(&mut self) -> Option<Line> {
+    fn last(&mut self) -> Option<BatchLine> {
         self.searched = 0;
         let text = self.buffer.split().freeze();
         self.line(text)
     }
 
     /// Blank lines are no lines.
-    fn line(&mut self, text: Bytes) -> Option<Line> {
+    fn line(&mut self, text: Bytes) -> Option<BatchLine> {
         if std::mem::take(&mut self.is_skipping) || text.len() > self.bytes_max {
-            return Some(Line::TooLong);
+            return Some(BatchLine::TooLong);
         }
         let is_blank = isochrone_text::is_blank(&text);
-        (!is_blank).then_some(Line::Text(text))
+        (!is_blank).then_some(BatchLine::Text(text))
     }
 
     /// A line that is already too long is not kept.
@@ -172,15 +172,15 @@ mod tests {
         EdgeLimits { batch_line_bytes: line, ..EdgeLimits::default() }
     }
 
-    fn memory(bytes: u64) -> Held {
+    fn memory(bytes: u64) -> HeldBytes {
         BodyBudget::new(bytes).hold(0).expect("nothing is held")
     }
 
-    fn lines_of(chunks: Vec<Vec<u8>>, line_max: usize) -> Vec<Line> {
+    fn lines_of(chunks: Vec<Vec<u8>>, line_max: usize) -> Vec<BatchLine> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         let frames = chunks.into_iter().map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::from(chunk))));
         runtime.block_on(async move {
-            let mut lines = Lines::new(StreamBody::new(stream::iter(frames)), &limits(line_max), memory(1000));
+            let mut lines = BatchLines::new(StreamBody::new(stream::iter(frames)), &limits(line_max), memory(1000));
             let mut all = Vec::new();
             while let Some(line) = lines.next(0).await {
                 all.push(line);
@@ -192,22 +192,22 @@ mod tests {
     #[test]
     fn a_line_that_is_too_long_fails_alone() {
         let all = lines_of(vec![b"ab\n".to_vec(), b"cdefg".to_vec(), b"hij\nkl\n\n \r\nm".to_vec()], 4);
-        let text = |t: &'static str| Line::Text(Bytes::from(t));
-        assert_eq!(all, vec![text("ab"), Line::TooLong, text("kl"), text("m")]);
+        let text = |t: &'static str| BatchLine::Text(Bytes::from(t));
+        assert_eq!(all, vec![text("ab"), BatchLine::TooLong, text("kl"), text("m")]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_body_that_falls_silent_in_the_midst_of_a_line_breaks_off_without_it() {
         let frames = stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from("a\nhalf")))]).chain(stream::pending());
-        let mut lines = Lines::new(StreamBody::new(frames), &limits(100), memory(1000));
-        assert_eq!(lines.next(0).await, Some(Line::Text(Bytes::from("a"))));
-        assert!(matches!(lines.next(0).await, Some(Line::Broken(problem)) if problem.kind == Kind::TooSlow));
+        let mut lines = BatchLines::new(StreamBody::new(frames), &limits(100), memory(1000));
+        assert_eq!(lines.next(0).await, Some(BatchLine::Text(Bytes::from("a"))));
+        assert!(matches!(lines.next(0).await, Some(BatchLine::Broken(problem)) if problem.kind == Kind::TooSlow));
         assert_eq!(lines.next(0).await, None);
     }
 
     #[tokio::test]
     async fn an_empty_body_has_no_lines() {
-        assert_eq!(Lines::new(Full::new(Bytes::new()), &limits(9), memory(1000)).next(0).await, None);
+        assert_eq!(BatchLines::new(Full::new(Bytes::new()), &limits(9), memory(1000)).next(0).await, None);
     }
 
     proptest! {

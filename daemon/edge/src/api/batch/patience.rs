@@ -8,7 +8,7 @@ use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use crate::meter::refused;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 
 /// What one batch has waited in vain. Cloning shares it.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ impl BatchPatience {
     }
 
     /// 503 when no further line is begun in that namespace.
-    pub(super) fn check(&self, ns: &str) -> Result<(), Problem> {
+    pub(super) fn check(&self, ns: &str) -> Result<(), ApiProblem> {
         if lock(&self.lost).get(ns).is_none_or(|(time, _)| *time < self.lost_max) {
             return Ok(());
         }

@@ -11,11 +11,11 @@ use serde::{Deserialize, Deserializer};
 use super::super::transaction::{decode, demand_of, key_of, value_of};
 use super::super::write::content_type_of;
 use super::super::{Api, forbidden, wrong_mode};
-use crate::auth::{Identity, LOCKS, Right};
+use crate::auth::{ClientIdentity, LOCKS, Right};
 use crate::command::{Mode, NamespaceView, Refusal};
 use crate::fields;
 use crate::lock::LockName;
-use crate::problem::{Kind, Problem};
+use crate::problem::{ApiProblem, Kind};
 use crate::saga::{HttpCall, SagaAct, SagaStep};
 use crate::transaction::Demand;
 use crate::upload;
@@ -41,7 +41,7 @@ fn said<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<ActB
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum ActBody {
-    Put(PutBody),
+    Put(StepPutBody),
     Delete(DeleteBody),
     Add(AddBody),
     Lock(LockBody),
@@ -51,7 +51,7 @@ enum ActBody {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PutBody {
+struct StepPutBody {
     ns: String,
     key: Option<String>,
     key_base64: Option<String>,
@@ -110,27 +110,27 @@ struct HttpBody {
 }
 
 /// Locks that the steps so far have acquired and not given back, and by which step.
-type Held = BTreeMap<LockName, usize>;
+type HeldLocks = BTreeMap<LockName, usize>;
 
 impl Api {
-    pub(super) fn saga_steps(&self, identity: &Identity, bodies: Vec<StepBody>) -> Result<Vec<SagaStep>, Problem> {
+    pub(super) fn saga_steps(&self, identity: &ClientIdentity, bodies: Vec<StepBody>) -> Result<Vec<SagaStep>, ApiProblem> {
         let count = bodies.len();
         if count == 0 {
-            return Err(Problem::malformed("a saga has at least one step"));
+            return Err(ApiProblem::malformed("a saga has at least one step"));
         }
         if count > self.0.limits.saga_steps {
             let max = self.0.limits.saga_steps as u64;
             return Err(Refusal::SagaTooLarge { what: "steps".into(), max, setting: "sagas.steps_max".into() }.into());
         }
-        let mut held = Held::new();
+        let mut held = HeldLocks::new();
         let mut steps = Vec::with_capacity(count);
         for (number, body) in bodies.into_iter().enumerate() {
             let step = self.saga_step(identity, &mut held, number, body, number + 1 == count);
-            steps.push(step.map_err(|problem| Problem { detail: format!("step {number}: {}", problem.detail).into(), ..problem })?);
+            steps.push(step.map_err(|problem| ApiProblem { detail: format!("step {number}: {}", problem.detail).into(), ..problem })?);
         }
         if let Some((name, number)) = held.first_key_value() {
             let name = name.as_str().escape_debug();
-            return Err(Problem::malformed(format!(
+            return Err(ApiProblem::malformed(format!(
                 "step {number}: the lock `{name}` is never given back; add a step {{\"do\": {{\"unlock\": {{\"name\": \"{name}\"}}}}}}"
             )));
         }
@@ -140,30 +140,37 @@ impl Api {
         if bytes > max { Err(too_large().into()) } else { Ok(steps) }
     }
 
-    fn saga_step(&self, identity: &Identity, held: &mut Held, number: usize, body: StepBody, is_last: bool) -> Result<SagaStep, Problem> {
+    fn saga_step(
+        &self,
+        identity: &ClientIdentity,
+        held: &mut HeldLocks,
+        number: usize,
+        body: StepBody,
+        is_last: bool,
+    ) -> Result<SagaStep, ApiProblem> {
         let act = self.saga_act(identity, held, number, body.act)?;
         let undoes_itself = matches!(act, SagaAct::Lock { .. } | SagaAct::Unlock { .. });
         let undo = match body.undo {
             Some(Some(_)) if undoes_itself => {
-                return Err(Problem::malformed("a lock is given back by itself when the saga turns back; leave `undo` out"));
+                return Err(ApiProblem::malformed("a lock is given back by itself when the saga turns back; leave `undo` out"));
             }
-            Some(Some(ActBody::Lock(_) | ActBody::Unlock(_))) => return Err(Problem::malformed("a lock cannot undo anything")),
+            Some(Some(ActBody::Lock(_) | ActBody::Unlock(_))) => return Err(ApiProblem::malformed("a lock cannot undo anything")),
             Some(Some(undo)) => Some(self.saga_act(identity, held, number, undo)?),
             Some(None) => None,
             None if is_last || undoes_itself => None,
             None => {
-                return Err(Problem::malformed(
+                return Err(ApiProblem::malformed(
                     "it has no `undo`, and steps follow that may fail; say what undoes it, or `\"undo\": null` where nothing has to be undone",
                 ));
             }
         };
         if undo.as_ref().is_some_and(has_demand) {
-            return Err(Problem::malformed("an `undo` has no precondition: it must be possible whenever it is needed"));
+            return Err(ApiProblem::malformed("an `undo` has no precondition: it must be possible whenever it is needed"));
         }
         Ok(SagaStep { act, undo })
     }
 
-    fn saga_act(&self, identity: &Identity, held: &mut Held, number: usize, body: ActBody) -> Result<SagaAct, Problem> {
+    fn saga_act(&self, identity: &ClientIdentity, held: &mut HeldLocks, number: usize, body: ActBody) -> Result<SagaAct, ApiProblem> {
         match body {
             ActBody::Put(body) => self.saga_put(identity, body),
             ActBody::Delete(DeleteBody { ns, key, key_base64, etag, exists }) => {
@@ -183,26 +190,26 @@ impl Api {
             ActBody::Lock(LockBody { name, wait_ms }) => {
                 let (name, wait) = (lock_name(identity, &name)?, self.lock_wait(wait_ms)?);
                 if held.insert(name.clone(), number).is_some() {
-                    return Err(Problem::malformed("an earlier step has acquired this lock already, and not given it back"));
+                    return Err(ApiProblem::malformed("an earlier step has acquired this lock already, and not given it back"));
                 }
                 Ok(SagaAct::Lock { name, wait })
             }
             ActBody::Unlock(UnlockBody { name }) => {
                 let name = lock_name(identity, &name)?;
-                let step = held.remove(&name).ok_or_else(|| Problem::malformed("no earlier step has acquired this lock"))?;
+                let step = held.remove(&name).ok_or_else(|| ApiProblem::malformed("no earlier step has acquired this lock"))?;
                 Ok(SagaAct::Unlock { name, step })
             }
             ActBody::Http(body) => self.saga_call(body),
         }
     }
 
-    fn saga_place(&self, identity: &Identity, ns: &str) -> Result<(isochrone_ident::Namespace, NamespaceView), Problem> {
-        let ns = isochrone_ident::Namespace::new(ns).map_err(|e| Problem::malformed(e.to_string()))?;
+    fn saga_place(&self, identity: &ClientIdentity, ns: &str) -> Result<(isochrone_ident::Namespace, NamespaceView), ApiProblem> {
+        let ns = isochrone_ident::Namespace::new(ns).map_err(|e| ApiProblem::malformed(e.to_string()))?;
         let view = self.enter(identity, Right::Write, &ns)?;
         Ok((ns, view))
     }
 
-    fn saga_put(&self, identity: &Identity, body: PutBody) -> Result<SagaAct, Problem> {
+    fn saga_put(&self, identity: &ClientIdentity, body: StepPutBody) -> Result<SagaAct, ApiProblem> {
         let (ns, view) = self.saga_place(identity, &body.ns)?;
         let demand = demand_in(&ns, &view, (body.etag, body.absent, body.exists))?;
         let value = value_of((body.text, body.base64))?;
@@ -212,21 +219,21 @@ impl Api {
         Ok(SagaAct::Put { ns, key: key_of((body.key, body.key_base64))?, demand, value, content_type, ttl })
     }
 
-    fn saga_call(&self, HttpBody { url, method, headers, text, base64 }: HttpBody) -> Result<SagaAct, Problem> {
+    fn saga_call(&self, HttpBody { url, method, headers, text, base64 }: HttpBody) -> Result<SagaAct, ApiProblem> {
         let method = method.unwrap_or_else(|| "POST".to_owned());
         if !matches!(Method::from_bytes(method.as_bytes()), Ok(Method::GET | Method::POST | Method::PUT | Method::PATCH | Method::DELETE)) {
-            return Err(Problem::malformed("`method` is one of GET, POST, PUT, PATCH and DELETE"));
+            return Err(ApiProblem::malformed("`method` is one of GET, POST, PUT, PATCH and DELETE"));
         }
         let body = match (text, base64) {
             (Some(text), None) => Bytes::from(text),
             (None, Some(encoded)) => decode(&encoded, "base64")?.into(),
             (None, None) => Bytes::new(),
-            (Some(_), Some(_)) => return Err(Problem::malformed("a call has one of `text` and `base64`, or no body")),
+            (Some(_), Some(_)) => return Err(ApiProblem::malformed("a call has one of `text` and `base64`, or no body")),
         };
         let headers = headers.into_iter().map(|(name, value)| field(&name, &value)).collect::<Result<Vec<_>, _>>()?;
         let call = HttpCall { method: method.into(), url: url.into(), headers, body };
         let Some(host) = call.host() else {
-            return Err(Problem::malformed("`url` is a whole URL, http or https, without a name or a password in it"));
+            return Err(ApiProblem::malformed("`url` is a whole URL, http or https, without a name or a password in it"));
         };
         if !call.is_allowed(&self.0.limits.saga_hosts) {
             return Err(Kind::HostBarred.because(format!("sagas may not call `{host}`: `sagas.http_hosts` does not list it")));
@@ -235,22 +242,22 @@ impl Api {
     }
 }
 
-fn field(name: &str, value: &str) -> Result<(Arc<str>, Arc<str>), Problem> {
+fn field(name: &str, value: &str) -> Result<(Arc<str>, Arc<str>), ApiProblem> {
     let lower = name.to_ascii_lowercase();
     if OWN_FIELDS.contains(&lower.as_str()) {
-        return Err(Problem::malformed(format!("the header field `{lower}` is the call's own; leave it out")));
+        return Err(ApiProblem::malformed(format!("the header field `{lower}` is the call's own; leave it out")));
     }
     if HeaderName::try_from(lower.as_str()).is_err() || HeaderValue::try_from(value).is_err() {
-        return Err(Problem::malformed(format!("`{}` is no header field with that value", name.escape_debug())));
+        return Err(ApiProblem::malformed(format!("`{}` is no header field with that value", name.escape_debug())));
     }
     Ok((lower.into(), value.into()))
 }
 
-fn lock_name(identity: &Identity, name: &str) -> Result<LockName, Problem> {
+fn lock_name(identity: &ClientIdentity, name: &str) -> Result<LockName, ApiProblem> {
     if !identity.may(Right::Write, Some(LOCKS)) {
         return Err(forbidden(identity, Right::Write, LOCKS));
     }
-    LockName::new(name).map_err(|e| Problem::malformed(e.to_string()))
+    LockName::new(name).map_err(|e| ApiProblem::malformed(e.to_string()))
 }
 
 /// A step's precondition, which only a strong namespace can keep.
@@ -258,7 +265,7 @@ fn demand_in(
     ns: &isochrone_ident::Namespace,
     view: &NamespaceView,
     (etag, absent, exists): (Option<String>, Option<bool>, Option<bool>),
-) -> Result<Option<Demand>, Problem> {
+) -> Result<Option<Demand>, ApiProblem> {
     if etag.is_none() && absent.is_none() && exists.is_none() {
         return Ok(None);
     }

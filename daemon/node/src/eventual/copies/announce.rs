@@ -15,28 +15,28 @@ use isochrone_store::Changed;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::held::Name;
+use super::held::CopiedKey;
 use crate::cluster::local::stopped;
 use crate::eventual::read::ReadPath;
 use crate::wire::error::ExchangeError;
-use crate::wire::frames::Frames;
+use crate::wire::frames::FrameQueue;
 use crate::wire::{self, CopyAsk, CopyNews};
 
 /// Invalidations in one frame, at most: some 40 bytes each.
 const FRAME_MAX: usize = 256;
 
 /// What waits to be sent to a subscriber.
-enum Item {
+enum QueuedNews {
     Changed(Position, KeyHash, Version),
     Heartbeat(CopyHeartbeat),
 }
 
 /// A daemon that holds copies.
-struct Subscriber {
+struct CopySubscriber {
     opening: Opening,
     source: Source,
     slots: SlotSet,
-    queue: mpsc::Sender<Item>,
+    queue: mpsc::Sender<QueuedNews>,
     /// What this node answered reads for when the stream began: when that changes, so does what `shown` speaks of.
     serves: u64,
 }
@@ -51,13 +51,13 @@ enum NotTaken {
 
 /// The daemons that hold copies of this one's keys.
 #[derive(Default)]
-pub(crate) struct Announcer {
+pub(crate) struct CopyAnnouncer {
     /// How many there are: what a commit costs while there are none.
     count: AtomicUsize,
-    subscribers: Mutex<BTreeMap<NodeId, Subscriber>>,
+    subscribers: Mutex<BTreeMap<NodeId, CopySubscriber>>,
 }
 
-impl Announcer {
+impl CopyAnnouncer {
     /// A commit has become visible. Called by the committer, before the commit is answered.
     pub(crate) fn announce(&self, changed: &[Changed]) {
         // Together with the one in `subscribe`: either this sees the subscriber, or what the subscriber reads from then on shows the commit.
@@ -67,7 +67,7 @@ impl Announcer {
         }
         let mut subscribers = lock(&self.subscribers);
         for change in changed {
-            let name = Name { ns: &change.ns, kind: change.kind, key: change.key.as_bytes() };
+            let name = CopiedKey { ns: &change.ns, kind: change.kind, key: change.key.as_bytes() };
             let mut hash = None;
             subscribers.retain(|_, subscriber| {
                 !subscriber.slots.contains(change.slot) || subscriber.tell(*hash.get_or_insert_with(|| name.hash()), change.version)
@@ -81,7 +81,7 @@ impl Announcer {
         self.count.load(Ordering::Relaxed)
     }
 
-    fn subscribe(&self, peer: NodeId, subscriber: Subscriber, subscribers_max: usize) -> Result<(), NotTaken> {
+    fn subscribe(&self, peer: NodeId, subscriber: CopySubscriber, subscribers_max: usize) -> Result<(), NotTaken> {
         let mut subscribers = lock(&self.subscribers);
         match subscribers.get(&peer) {
             Some(there) if there.opening >= subscriber.opening => return Err(NotTaken::Superseded),
@@ -124,15 +124,15 @@ impl Announcer {
     fn beat(&self, peer: NodeId, opening: Opening, shown: Hlc) -> bool {
         let subscribers = lock(&self.subscribers);
         let subscriber = subscribers.get(&peer).filter(|there| there.opening == opening);
-        subscriber.is_some_and(|there| there.queue.try_send(Item::Heartbeat(there.source.heartbeat(shown))).is_ok())
+        subscriber.is_some_and(|there| there.queue.try_send(QueuedNews::Heartbeat(there.source.heartbeat(shown))).is_ok())
     }
 }
 
-impl Subscriber {
+impl CopySubscriber {
     /// Queues an invalidation; `false` when there is no room, which ends the stream.
     fn tell(&mut self, key: KeyHash, version: Version) -> bool {
         let position = self.source.invalidate();
-        let is_told = self.queue.try_send(Item::Changed(position, key, version)).is_ok();
+        let is_told = self.queue.try_send(QueuedNews::Changed(position, key, version)).is_ok();
         if !is_told {
             metrics::counter!("isochrone_copies_overflows_total").increment(1);
         }
@@ -144,7 +144,7 @@ impl ReadPath {
     /// Serves the stream of a daemon that holds copies, until it ends or has to begin anew.
     pub(crate) async fn announce_to(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let (out, asked) = channel.split();
-        let mut asked = Frames::of(asked);
+        let mut asked = FrameQueue::of(asked);
         let first = tokio::time::timeout(self.local.options.read_deadline, asked.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
         let (opening, slots) = match wire::read(&bytes) {
@@ -156,8 +156,8 @@ impl ReadPath {
         };
         let (queue, items) = mpsc::channel(self.local.options.copies.queue);
         let serves = self.local.view.load().serves();
-        let subscriber = Subscriber { opening, source: Source::new(opening), slots, queue, serves };
-        let mut stream = Stream { context: &self, peer: peer.node, opening, serves, out };
+        let subscriber = CopySubscriber { opening, source: Source::new(opening), slots, queue, serves };
+        let mut stream = AnnouncingStream { context: &self, peer: peer.node, opening, serves, out };
         match self.copies.announcer.subscribe(peer.node, subscriber, self.local.options.copies.subscribers_max) {
             Ok(()) => {}
             Err(NotTaken::Superseded) => return,
@@ -172,7 +172,7 @@ impl ReadPath {
 }
 
 /// A stream to one daemon.
-struct Stream<'a> {
+struct AnnouncingStream<'a> {
     context: &'a ReadPath,
     peer: NodeId,
     opening: Opening,
@@ -180,8 +180,8 @@ struct Stream<'a> {
     out: ChannelSender,
 }
 
-impl Stream<'_> {
-    async fn run(&mut self, mut asked: Frames, mut items: mpsc::Receiver<Item>) {
+impl AnnouncingStream<'_> {
+    async fn run(&mut self, mut asked: FrameQueue, mut items: mpsc::Receiver<QueuedNews>) {
         let (mut view, mut stopping) = (self.context.local.view_changed.subscribe(), self.context.local.stopping());
         let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -215,13 +215,13 @@ impl Stream<'_> {
         true
     }
 
-    async fn send_all(&mut self, batch: &mut Vec<Item>) -> Result<(), ExchangeError> {
+    async fn send_all(&mut self, batch: &mut Vec<QueuedNews>) -> Result<(), ExchangeError> {
         let mut news: Vec<CopyNews> = Vec::new();
         for item in batch.drain(..) {
             match (item, news.last_mut()) {
-                (Item::Changed(_, key, version), Some(CopyNews::Changed { keys, .. })) => keys.push((key, version)),
-                (Item::Changed(first, key, version), _) => news.push(CopyNews::Changed { first, keys: vec![(key, version)] }),
-                (Item::Heartbeat(heartbeat), _) => news.push(CopyNews::Heartbeat(heartbeat)),
+                (QueuedNews::Changed(_, key, version), Some(CopyNews::Changed { keys, .. })) => keys.push((key, version)),
+                (QueuedNews::Changed(first, key, version), _) => news.push(CopyNews::Changed { first, keys: vec![(key, version)] }),
+                (QueuedNews::Heartbeat(heartbeat), _) => news.push(CopyNews::Heartbeat(heartbeat)),
             }
         }
         for one in &news {
@@ -247,10 +247,10 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
     const SERVES: u64 = 5;
 
-    fn subscriber(opening: u64, queue: usize) -> (Subscriber, mpsc::Receiver<Item>) {
+    fn subscriber(opening: u64, queue: usize) -> (CopySubscriber, mpsc::Receiver<QueuedNews>) {
         let (queue, items) = mpsc::channel(queue);
         let opening = Opening(opening);
-        (Subscriber { opening, source: Source::new(opening), slots: SlotSet::default(), queue, serves: SERVES }, items)
+        (CopySubscriber { opening, source: Source::new(opening), slots: SlotSet::default(), queue, serves: SERVES }, items)
     }
 
     fn changed(slot: Slot) -> Changed {
@@ -258,13 +258,13 @@ mod tests {
         Changed { slot, ns, kind: Kind::Value, key, version: Version::default(), live: true, removed: false }
     }
 
-    fn position(announcer: &Announcer, opening: u64, slot: Slot) -> Option<u64> {
+    fn position(announcer: &CopyAnnouncer, opening: u64, slot: Slot) -> Option<u64> {
         announcer.ticket(HOLDER, Opening(opening), slot, Hlc::ZERO, SERVES).map(|ticket| ticket.position.0)
     }
 
     #[test]
     fn e10_a_slot_is_told_of_from_its_first_ticket_on_and_no_other() {
-        let announcer = Announcer::default();
+        let announcer = CopyAnnouncer::default();
         let (holder, mut items) = subscriber(1, 8);
         assert!(announcer.subscribe(HOLDER, holder, 1).is_ok());
         let (slot, other) = (Slot::of_hash(1), Slot::of_hash(2));
@@ -273,13 +273,13 @@ mod tests {
         announcer.announce(&[changed(slot), changed(other), changed(slot)]);
         assert_eq!(position(&announcer, 1, slot), Some(2));
         assert!(announcer.beat(HOLDER, Opening(1), Hlc(9)));
-        let kinds: Vec<_> = std::iter::from_fn(|| items.try_recv().ok()).map(|item| matches!(item, Item::Heartbeat(_))).collect();
+        let kinds: Vec<_> = std::iter::from_fn(|| items.try_recv().ok()).map(|item| matches!(item, QueuedNews::Heartbeat(_))).collect();
         assert_eq!(kinds, [false, false, true], "a heartbeat comes behind what it covers");
     }
 
     #[test]
     fn e10_a_subscriber_that_lets_its_queue_fill_up_is_dropped_and_gets_no_more_tickets() {
-        let announcer = Announcer::default();
+        let announcer = CopyAnnouncer::default();
         let (holder, mut items) = subscriber(1, 2);
         assert!(announcer.subscribe(HOLDER, holder, 1).is_ok());
         let slot = Slot::of_hash(1);
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn e10_no_ticket_is_given_under_another_opening_or_once_the_node_serves_other_slots() {
-        let announcer = Announcer::default();
+        let announcer = CopyAnnouncer::default();
         let (holder, _items) = subscriber(2, 8);
         assert!(announcer.subscribe(HOLDER, holder, 1).is_ok());
         let slot = Slot::of_hash(1);
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn e10_streams_are_bounded_and_a_daemons_later_one_takes_the_place_of_its_earlier() {
-        let announcer = Announcer::default();
+        let announcer = CopyAnnouncer::default();
         let add = |node, opening| announcer.subscribe(node, subscriber(opening, 8).0, 1);
         assert!(add(HOLDER, 2).is_ok());
         assert!(matches!(add(OTHER, 1), Err(NotTaken::TooMany)));

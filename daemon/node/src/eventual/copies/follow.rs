@@ -11,13 +11,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
-use super::Meters;
-use super::held::{Fill, Held, Life, News, OwnTicket};
-use super::told::Told;
+use super::CopyMeters;
+use super::held::{AnnouncedWrite, CopyFill, HeldCopies, OwnTicket, StreamLife};
+use super::told::RecentAnnouncements;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::read::ReadPath;
 use crate::wire::error::ExchangeError;
-use crate::wire::frames::Frames;
+use crate::wire::frames::FrameQueue;
 use crate::wire::{self, CopyAsk, CopyNews, CopyWish};
 
 /// A stream that said nothing for so many heartbeats has broken.
@@ -29,27 +29,27 @@ const OPENINGS_BITS: u32 = 40;
 
 /// What is wanted of one daemon, and the stream that brings it.
 #[derive(Default)]
-struct Peer {
+struct FollowedPeer {
     /// The slots that copies are wanted of. Grows for as long as the daemon is a member.
     wanted: SlotSet,
     /// Whether it is a replica of some of them, so that copies may rest on its word.
     vouches: bool,
-    life: Option<Arc<Life>>,
+    life: Option<Arc<StreamLife>>,
     is_followed: bool,
 }
 
 /// All streams of this daemon.
-pub(crate) struct Holder {
+pub(crate) struct CopyHolder {
     streams: Streams,
-    told: Told,
-    peers: BTreeMap<NodeId, Peer>,
+    told: RecentAnnouncements,
+    peers: BTreeMap<NodeId, FollowedPeer>,
     last: Opening,
 }
 
-impl Holder {
+impl CopyHolder {
     /// No streams yet; of each, so many invalidations are remembered.
     pub(crate) fn new(remembered_max: usize, incarnation: u64) -> Self {
-        let (streams, told) = (Streams::new(remembered_max), Told::new(remembered_max));
+        let (streams, told) = (Streams::new(remembered_max), RecentAnnouncements::new(remembered_max));
         Self { streams, told, peers: BTreeMap::new(), last: Opening(incarnation << OPENINGS_BITS) }
     }
 
@@ -71,7 +71,7 @@ impl Holder {
     }
 
     /// Keeps what a replica said, if its ticket is good: in one step with the arrival of invalidations.
-    pub(crate) fn keep(&self, held: &Held, own: OwnTicket, fill: Fill<'_>, is_checked: bool) -> bool {
+    pub(crate) fn keep(&self, held: &HeldCopies, own: OwnTicket, fill: CopyFill<'_>, is_checked: bool) -> bool {
         let hash = fill.name.hash();
         let life = self.peers.get(&fill.from).and_then(|peer| peer.life.clone()).filter(|life| life.opening == fill.ticket.opening);
         let may_keep = || self.streams.may_keep(fill.from, &fill.ticket, hash) && !self.told.is_missing_in(hash, fill.record.as_ref());
@@ -107,16 +107,16 @@ impl Holder {
     }
 
     /// A stream begins: its life, and the slots to ask for.
-    fn open(&mut self, replica: NodeId) -> (Arc<Life>, SlotSet) {
+    fn open(&mut self, replica: NodeId) -> (Arc<StreamLife>, SlotSet) {
         self.last = Opening(self.last.0 + 1);
         let peer = self.peers.entry(replica).or_default();
-        let life = Arc::new(Life::new(self.last));
+        let life = Arc::new(StreamLife::new(self.last));
         peer.life = Some(Arc::clone(&life));
         self.streams.open(replica, self.last);
         (life, peer.wanted.clone())
     }
 
-    fn ended(&mut self, replica: NodeId, life: &Life) {
+    fn ended(&mut self, replica: NodeId, life: &StreamLife) {
         life.end();
         self.streams.broken(replica, life.opening);
     }
@@ -138,7 +138,7 @@ impl Holder {
 }
 
 /// Why a stream came to its end.
-enum Ended {
+enum FollowEnd {
     /// The replica is no member any more.
     Gone,
     /// The replica will not have it, as long as it has so many others: not to be tried again soon.
@@ -169,15 +169,15 @@ async fn follow(context: Arc<ReadPath>, replica: NodeId) {
     loop {
         let began = Instant::now();
         let ended =
-            if context.local.view.load().members.contains_key(&replica) { run_stream(&context, replica).await } else { Ended::Gone };
+            if context.local.view.load().members.contains_key(&replica) { run_stream(&context, replica).await } else { FollowEnd::Gone };
         let pause = match ended {
-            Ended::Gone => return lock(&context.copies.holder).forget(replica),
-            Ended::Refused(reason) => {
+            FollowEnd::Gone => return lock(&context.copies.holder).forget(replica),
+            FollowEnd::Refused(reason) => {
                 tracing::info!(%replica, %reason, "a replica tells this daemon of no changes: its keys are read without copies");
                 lock(&context.copies.holder).unvouched(replica);
                 context.local.options.backoff.1 * REFUSED_PAUSES
             }
-            Ended::Broken(reason) => {
+            FollowEnd::Broken(reason) => {
                 tracing::debug!(%replica, %reason, "copies of its keys grow older until it tells of changes again");
                 metrics::counter!("isochrone_copies_streams_broken_total").increment(1);
                 backoff.after_stream(began.elapsed())
@@ -187,34 +187,34 @@ async fn follow(context: Arc<ReadPath>, replica: NodeId) {
     }
 }
 
-async fn run_stream(context: &ReadPath, replica: NodeId) -> Ended {
+async fn run_stream(context: &ReadPath, replica: NodeId) -> FollowEnd {
     let channel = match context.local.mesh.open(replica, wire::COPIES, Traffic::Foreground).await {
         Ok(channel) => channel,
-        Err(e) => return Ended::Broken(e.to_string()),
+        Err(e) => return FollowEnd::Broken(e.to_string()),
     };
     let (out, news) = channel.split();
     let (life, asked) = lock(&context.copies.holder).open(replica);
-    let mut stream = Stream { context, replica, life, asked, out };
-    let ended = stream.run(Frames::of(news)).await;
+    let mut stream = FollowedStream { context, replica, life, asked, out };
+    let ended = stream.run(FrameQueue::of(news)).await;
     lock(&context.copies.holder).ended(replica, &stream.life);
     ended
 }
 
 /// One stream from one replica.
-struct Stream<'a> {
+struct FollowedStream<'a> {
     context: &'a ReadPath,
     replica: NodeId,
-    life: Arc<Life>,
+    life: Arc<StreamLife>,
     asked: SlotSet,
     out: ChannelSender,
 }
 
-impl Stream<'_> {
-    async fn run(&mut self, mut news: Frames) -> Ended {
+impl FollowedStream<'_> {
+    async fn run(&mut self, mut news: FrameQueue) -> FollowEnd {
         let mut wanted = self.context.copies.wanted.subscribe();
         let mut view = self.context.local.view_changed.subscribe();
         if let Err(reason) = self.send(&CopyAsk::Open { opening: self.life.opening, slots: self.asked.clone() }).await {
-            return Ended::Broken(reason.to_string());
+            return FollowEnd::Broken(reason.to_string());
         }
         let silence = self.context.local.options.heartbeat * SILENCE;
         let mut heard = Instant::now();
@@ -226,12 +226,12 @@ impl Stream<'_> {
                         heard = Instant::now();
                         if let Err(ended) = self.take(&bytes) { return ended }
                     }
-                    None => return Ended::Broken("the replica closed the stream".to_owned()),
-                    Some(Err(reason)) => return Ended::Broken(reason.to_string()),
+                    None => return FollowEnd::Broken("the replica closed the stream".to_owned()),
+                    Some(Err(reason)) => return FollowEnd::Broken(reason.to_string()),
                 },
-                () = tokio::time::sleep_until(heard + silence) => return Ended::Broken("the replica fell silent".to_owned()),
-                _ = view.changed() => if !self.context.local.view.load().members.contains_key(&self.replica) { return Ended::Gone },
-                _ = wanted.changed() => if let Err(reason) = self.ask_for_more().await { return Ended::Broken(reason.to_string()) },
+                () = tokio::time::sleep_until(heard + silence) => return FollowEnd::Broken("the replica fell silent".to_owned()),
+                _ = view.changed() => if !self.context.local.view.load().members.contains_key(&self.replica) { return FollowEnd::Gone },
+                _ = wanted.changed() => if let Err(reason) = self.ask_for_more().await { return FollowEnd::Broken(reason.to_string()) },
             }
         }
     }
@@ -252,34 +252,37 @@ impl Stream<'_> {
     }
 
     /// What the replica says, in its order.
-    fn take(&self, bytes: &PeerBytes) -> Result<(), Ended> {
-        match wire::read(bytes).map_err(|error| Ended::Broken(error.to_string()))? {
+    fn take(&self, bytes: &PeerBytes) -> Result<(), FollowEnd> {
+        match wire::read(bytes).map_err(|error| FollowEnd::Broken(error.to_string()))? {
             CopyNews::Changed { first, keys } => self.changed(first, &keys),
             CopyNews::Heartbeat(heartbeat) => self.beat(heartbeat),
-            CopyNews::Overflowed => Err(Ended::Broken("more changed than the replica keeps for one stream (`copies.queue`)".to_owned())),
-            CopyNews::Refused(reason) => Err(Ended::Refused(reason)),
+            CopyNews::Overflowed => {
+                Err(FollowEnd::Broken("more changed than the replica keeps for one stream (`copies.queue`)".to_owned()))
+            }
+            CopyNews::Refused(reason) => Err(FollowEnd::Refused(reason)),
         }
     }
 
-    fn changed(&self, first: Position, keys: &[(KeyHash, Version)]) -> Result<(), Ended> {
+    fn changed(&self, first: Position, keys: &[(KeyHash, Version)]) -> Result<(), FollowEnd> {
         let copies = &self.context.copies;
         let mut holder = lock(&copies.holder);
         let mut position = first;
         for &(key, version) in keys {
-            let news = News { from: self.replica, opening: self.life.opening, position, version };
-            holder.streams.invalidated(self.replica, self.life.opening, key, position).map_err(|gap| Ended::Broken(gap.to_string()))?;
+            let news = AnnouncedWrite { from: self.replica, opening: self.life.opening, position, version };
+            holder.streams.invalidated(self.replica, self.life.opening, key, position).map_err(|gap| FollowEnd::Broken(gap.to_string()))?;
             holder.told.note(key, version);
             if copies.held.drop_if(key, |copy| copy.is_outdated_by(&news)) {
-                Meters::add(&copies.meters.invalidated);
+                CopyMeters::add(&copies.meters.invalidated);
             }
             position = position.next();
         }
         Ok(())
     }
 
-    fn beat(&self, heartbeat: CopyHeartbeat) -> Result<(), Ended> {
+    fn beat(&self, heartbeat: CopyHeartbeat) -> Result<(), FollowEnd> {
         let mut holder = lock(&self.context.copies.holder);
-        let heard = holder.streams.heartbeat(self.replica, self.life.opening, heartbeat).map_err(|gap| Ended::Broken(gap.to_string()))?;
+        let heard =
+            holder.streams.heartbeat(self.replica, self.life.opening, heartbeat).map_err(|gap| FollowEnd::Broken(gap.to_string()))?;
         self.life.beat(heard);
         Ok(())
     }

@@ -20,13 +20,13 @@ const ENTRY_OVERHEAD_BYTES: usize = 640;
 
 /// A key's name, borrowed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Name<'a> {
+pub(crate) struct CopiedKey<'a> {
     pub(crate) ns: &'a Namespace,
     pub(crate) kind: Kind,
     pub(crate) key: &'a [u8],
 }
 
-impl Name<'_> {
+impl CopiedKey<'_> {
     /// What stands for the key in an invalidation, the same at every daemon: XXH3-64, seeded with the kind's number, over the namespace, a zero byte and
     /// the key. Allocates nothing for a short name.
     pub(crate) fn hash(&self) -> KeyHash {
@@ -44,14 +44,14 @@ impl Name<'_> {
 
 /// One life of a stream from a replica, as the copies kept under it see it. Outlives the stream: what it showed last still bounds their age.
 #[derive(Debug)]
-pub(crate) struct Life {
+pub(crate) struct StreamLife {
     pub(crate) opening: Opening,
     is_live: AtomicBool,
     position: AtomicU64,
     shown: AtomicU64,
 }
 
-impl Life {
+impl StreamLife {
     pub(crate) fn new(opening: Opening) -> Self {
         Self { opening, is_live: AtomicBool::new(true), position: AtomicU64::new(0), shown: AtomicU64::new(0) }
     }
@@ -86,7 +86,7 @@ impl Life {
 
 /// What a replica said of a key, joined with what this daemon had taken itself.
 #[derive(Debug)]
-pub(crate) struct Copy {
+pub(crate) struct ReadCopy {
     ns: Namespace,
     kind: Kind,
     key: Key,
@@ -95,13 +95,13 @@ pub(crate) struct Copy {
     /// The replica.
     pub(crate) from: NodeId,
     ticket: CopyTicket,
-    life: Arc<Life>,
+    life: Arc<StreamLife>,
     /// Set before the heartbeat that would vouch for it is shown: who still holds the copy then sees it.
     is_outdated: AtomicBool,
 }
 
-impl Copy {
-    fn is_of(&self, name: &Name<'_>) -> bool {
+impl ReadCopy {
+    fn is_of(&self, name: &CopiedKey<'_>) -> bool {
         self.key.as_bytes() == name.key && self.kind == name.kind && self.ns == *name.ns
     }
 
@@ -122,7 +122,7 @@ impl Copy {
 
     /// Whether a write that this replica announced there outdates it. One that another replica announced does if it is later than all that
     /// the copy has: the copy's own replica may be further from the writer, and will announce it in its turn.
-    pub(crate) fn is_outdated_by(&self, news: &News) -> bool {
+    pub(crate) fn is_outdated_by(&self, news: &AnnouncedWrite) -> bool {
         if news.from == self.from {
             return self.ticket.is_outdated_by(news.opening, news.position);
         }
@@ -132,7 +132,7 @@ impl Copy {
 
 /// A write that a replica announced.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct News {
+pub(crate) struct AnnouncedWrite {
     pub(crate) from: NodeId,
     pub(crate) opening: Opening,
     pub(crate) position: Position,
@@ -147,27 +147,27 @@ pub(crate) struct OwnTicket {
 }
 
 /// All copies.
-pub(crate) struct Held {
-    cache: Cache<KeyHash, Arc<Copy>, SeedableRandomState>,
+pub(crate) struct HeldCopies {
+    cache: Cache<KeyHash, Arc<ReadCopy>, SeedableRandomState>,
     own: Box<[Mutex<u64>]>,
     /// Whether a copy was ever to be kept: until then commits cost nothing.
     in_use: AtomicBool,
     bytes_max: usize,
 }
 
-impl Held {
+impl HeldCopies {
     /// None yet, and never more than `bytes_max`.
     pub(crate) fn new(bytes_max: u64, seed: u64) -> Self {
         let cache = Cache::builder()
             .max_capacity(bytes_max)
-            .weigher(|_: &KeyHash, copy: &Arc<Copy>| u32::try_from(copy.bytes()).unwrap_or(u32::MAX))
+            .weigher(|_: &KeyHash, copy: &Arc<ReadCopy>| u32::try_from(copy.bytes()).unwrap_or(u32::MAX))
             .build_with_hasher(SeedableRandomState::with_seed(seed, SharedSeed::global_fixed()));
         let own = (0..STRIPES).map(|_| Mutex::default()).collect();
         Self { cache, own, in_use: AtomicBool::new(false), bytes_max: usize::try_from(bytes_max).unwrap_or(usize::MAX) }
     }
 
     /// The copy of a key, if one is held.
-    pub(crate) fn copy_of(&self, name: &Name<'_>) -> Option<Arc<Copy>> {
+    pub(crate) fn copy_of(&self, name: &CopiedKey<'_>) -> Option<Arc<ReadCopy>> {
         if !self.in_use.load(Ordering::Relaxed) {
             return None;
         }
@@ -185,7 +185,7 @@ impl Held {
 
     /// Keeps a copy, unless this daemon's own store has changed since `own`. Refuses what alone would take an eighth of the memory. The caller makes sure that no
     /// invalidation of the key comes in between.
-    pub(crate) fn keep(&self, hash: KeyHash, own: OwnTicket, copy: Copy) {
+    pub(crate) fn keep(&self, hash: KeyHash, own: OwnTicket, copy: ReadCopy) {
         if copy.bytes() > self.bytes_max / 8 {
             return;
         }
@@ -196,7 +196,7 @@ impl Held {
     }
 
     /// This daemon's own store has changed a key, which copies had joined in.
-    pub(crate) fn own_changed(&self, name: &Name<'_>) {
+    pub(crate) fn own_changed(&self, name: &CopiedKey<'_>) {
         let hash = name.hash();
         let stripe = usize::try_from(hash.0 % STRIPES as u64).unwrap_or(0);
         let mut commits = lock(&self.own[stripe]);
@@ -211,7 +211,7 @@ impl Held {
     }
 
     /// Drops the copy of a key if it is to go; says whether it went.
-    pub(crate) fn drop_if(&self, hash: KeyHash, is_to_go: impl FnOnce(&Copy) -> bool) -> bool {
+    pub(crate) fn drop_if(&self, hash: KeyHash, is_to_go: impl FnOnce(&ReadCopy) -> bool) -> bool {
         // Looked for first, since a look-up counts as a read in moka's eyes.
         if !self.cache.contains_key(&hash) {
             return false;
@@ -230,18 +230,18 @@ impl Held {
 }
 
 /// What goes into a copy.
-pub(crate) struct Fill<'a> {
-    pub(crate) name: Name<'a>,
+pub(crate) struct CopyFill<'a> {
+    pub(crate) name: CopiedKey<'a>,
     pub(crate) key: &'a Key,
     pub(crate) record: Option<Record>,
     pub(crate) from: NodeId,
     pub(crate) ticket: CopyTicket,
 }
 
-impl Fill<'_> {
+impl CopyFill<'_> {
     /// The copy, under the life of the stream that its ticket names.
-    pub(crate) fn into_copy(self, life: Arc<Life>) -> Copy {
-        Copy {
+    pub(crate) fn into_copy(self, life: Arc<StreamLife>) -> ReadCopy {
+        ReadCopy {
             ns: self.name.ns.clone(),
             kind: self.name.kind,
             key: self.key.clone(),
@@ -277,32 +277,32 @@ mod tests {
         CopyTicket { opening: LIFE, position: Position(position), shown: at(10) }
     }
 
-    fn news(from: NodeId, position: u64, ms: u64) -> News {
-        News { from, opening: LIFE, position: Position(position), version: version(ms) }
+    fn news(from: NodeId, position: u64, ms: u64) -> AnnouncedWrite {
+        AnnouncedWrite { from, opening: LIFE, position: Position(position), version: version(ms) }
     }
 
     struct Bench {
-        held: Held,
+        held: HeldCopies,
         ns: Namespace,
         key: Key,
-        life: Arc<Life>,
+        life: Arc<StreamLife>,
     }
 
     impl Bench {
         fn new() -> Self {
             let ns = Namespace::new("data").expect("a name");
             let key = Key::new("k".to_owned()).expect("a key");
-            Self { held: Held::new(1 << 20, 1), ns, key, life: Arc::new(Life::new(LIFE)) }
+            Self { held: HeldCopies::new(1 << 20, 1), ns, key, life: Arc::new(StreamLife::new(LIFE)) }
         }
 
-        fn name(&self) -> Name<'_> {
-            Name { ns: &self.ns, kind: Kind::Value, key: self.key.as_bytes() }
+        fn name(&self) -> CopiedKey<'_> {
+            CopiedKey { ns: &self.ns, kind: Kind::Value, key: self.key.as_bytes() }
         }
 
-        fn fill(&self, bytes: usize) -> Copy {
+        fn fill(&self, bytes: usize) -> ReadCopy {
             let value = bytes::Bytes::from(vec![0; bytes]);
             let record = Some(Record::live(version(5), Live { value, content_type: None, expires_at: None }));
-            Fill { name: self.name(), key: &self.key, record, from: R, ticket: ticket(3) }.into_copy(Arc::clone(&self.life))
+            CopyFill { name: self.name(), key: &self.key, record, from: R, ticket: ticket(3) }.into_copy(Arc::clone(&self.life))
         }
 
         fn keep(&self, own: OwnTicket, bytes: usize) -> bool {
@@ -315,7 +315,7 @@ mod tests {
     fn e10_a_copy_goes_with_an_invalidation_that_outdates_it_and_with_no_other() {
         let bench = Bench::new();
         assert!(bench.keep(bench.held.own_ticket(bench.name().hash()), 1));
-        let goes = |news: &News| bench.held.drop_if(bench.name().hash(), |copy| copy.is_outdated_by(news));
+        let goes = |news: &AnnouncedWrite| bench.held.drop_if(bench.name().hash(), |copy| copy.is_outdated_by(news));
         assert!(!goes(&news(R, 3, 9)), "the state has that write");
         assert!(!goes(&news(OTHER, 99, 5)), "another replica, no later write");
         let held = bench.held.copy_of(&bench.name()).expect("held");
@@ -357,7 +357,7 @@ mod tests {
     #[test]
     fn a_long_name_is_hashed_as_a_short_one_and_each_kind_by_itself() {
         let ns = Namespace::new("data").expect("a name");
-        let hash = |kind, key: &[u8]| Name { ns: &ns, kind, key }.hash();
+        let hash = |kind, key: &[u8]| CopiedKey { ns: &ns, kind, key }.hash();
         let long = vec![b'k'; 1000];
         assert_eq!(hash(Kind::Value, &long), KeyHash(xxh3_64_with_seed(&[b"data".as_slice(), &[0], &long].concat(), 0)));
         assert_ne!(hash(Kind::Value, b"k"), hash(Kind::Counter, b"k"));

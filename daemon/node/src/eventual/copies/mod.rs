@@ -41,22 +41,22 @@ use tokio::sync::{Notify, watch};
 
 use crate::eventual::read::ReadPath;
 use crate::options::CopyOptions;
-use announce::Announcer;
-use follow::Holder;
+use announce::CopyAnnouncer;
+use follow::CopyHolder;
 pub(crate) use follow::follow_all;
-use held::Held;
-pub(crate) use held::Name;
+pub(crate) use held::CopiedKey;
+use held::HeldCopies;
 
 /// What is counted on the path of reads: here first, and told to the metrics now and then.
 #[derive(Default)]
-pub(crate) struct Meters {
+pub(crate) struct CopyMeters {
     hits: AtomicU64,
     misses: AtomicU64,
     stale_hits: AtomicU64,
     invalidated: AtomicU64,
 }
 
-impl Meters {
+impl CopyMeters {
     fn add(count: &AtomicU64) {
         count.fetch_add(1, Ordering::Relaxed);
     }
@@ -70,28 +70,28 @@ impl Meters {
 }
 
 /// Both ends of this daemon.
-pub(crate) struct Copies {
-    held: Held,
-    holder: Mutex<Holder>,
+pub(crate) struct ReadCopies {
+    held: HeldCopies,
+    holder: Mutex<CopyHolder>,
     /// Changes when copies of more slots, or of more replicas, are wanted.
     wanted: watch::Sender<()>,
-    announcer: Announcer,
+    announcer: CopyAnnouncer,
     /// Told of each commit here: reads may wait for a write that was announced to who asks.
     committed: Notify,
-    meters: Meters,
+    meters: CopyMeters,
     is_on: bool,
 }
 
-impl Copies {
+impl ReadCopies {
     /// No copies yet, and nobody who has some.
     pub(crate) fn new(options: CopyOptions, incarnation: u64, seed: u64) -> Self {
         Self {
-            held: Held::new(options.bytes, seed),
-            holder: Mutex::new(Holder::new(options.queue, incarnation)),
+            held: HeldCopies::new(options.bytes, seed),
+            holder: Mutex::new(CopyHolder::new(options.queue, incarnation)),
             wanted: watch::Sender::new(()),
-            announcer: Announcer::default(),
+            announcer: CopyAnnouncer::default(),
             committed: Notify::new(),
-            meters: Meters::default(),
+            meters: CopyMeters::default(),
             is_on: options.bytes > 0,
         }
     }
@@ -101,18 +101,18 @@ impl Copies {
         self.announcer.announce(changed);
         self.committed.notify_waiters();
         for change in changed {
-            self.written_here(&Name { ns: &change.ns, kind: change.kind, key: change.key.as_bytes() });
+            self.written_here(&CopiedKey { ns: &change.ns, kind: change.kind, key: change.key.as_bytes() });
         }
     }
 
     /// This daemon's store shows a new state of a key, which a copy would hide.
-    pub(crate) fn written_here(&self, name: &Name<'_>) {
+    pub(crate) fn written_here(&self, name: &CopiedKey<'_>) {
         if self.held.is_in_use() {
             self.held.own_changed(name);
         }
     }
 
-    /// The ticket of a state that is read for a daemon with copies; see [`Announcer::ticket`].
+    /// The ticket of a state that is read for a daemon with copies; see [`CopyAnnouncer::ticket`].
     pub(crate) fn ticket(&self, peer: NodeId, opening: Opening, slot: Slot, shown: Hlc, serves: u64) -> Option<CopyTicket> {
         self.announcer.ticket(peer, opening, slot, shown, serves)
     }

@@ -10,11 +10,11 @@ use isochrone_ident::{Hlc, Kind, Namespace, NodeId, Slot, Version, lock};
 use isochrone_replica::{Record, Session, copy_age_ms, may_serve};
 use tokio::time::{Instant, timeout_at};
 
-use super::Meters;
-use super::held::{Copy, Fill, Name};
+use super::CopyMeters;
+use super::held::{CopiedKey, CopyFill, ReadCopy};
 use crate::cluster::sessions::not_caught_up;
-use crate::cluster::view::View;
-use crate::eventual::find::Wanted;
+use crate::cluster::view::ClusterView;
+use crate::eventual::find::WantedKey;
 use crate::eventual::find::join;
 use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
@@ -25,13 +25,13 @@ const HEDGES: u32 = 3;
 const PATIENCE_MIN: Duration = Duration::from_millis(100);
 
 /// A state that may be served, and how old it may be.
-pub(crate) struct Copied {
+pub(crate) struct CopiedState {
     pub(crate) record: Option<Record>,
     pub(crate) age_ms: Option<u64>,
 }
 
 /// What a copy is worth to a session at this moment.
-enum Worth {
+enum CopyWorth {
     /// It may be served; its age.
     Good(Option<u64>),
     /// It is older than the namespace allows.
@@ -44,15 +44,22 @@ enum Worth {
 
 impl ReadPath {
     /// A copy of the key that may be served without asking anybody. On the path of every read: no lock.
-    pub(crate) fn fresh_copy(&self, spec: &NamespaceSpec, ns: &Namespace, kind: Kind, key: &[u8], session: &Session) -> Option<Copied> {
-        let copy = self.copies.held.copy_of(&Name { ns, kind, key })?;
+    pub(crate) fn fresh_copy(
+        &self,
+        spec: &NamespaceSpec,
+        ns: &Namespace,
+        kind: Kind,
+        key: &[u8],
+        session: &Session,
+    ) -> Option<CopiedState> {
+        let copy = self.copies.held.copy_of(&CopiedKey { ns, kind, key })?;
         let is_live = copy.is_live() || self.local.options.breaks(Mutation::TrustBrokenStream);
         match is_live.then(|| self.worth(spec, &copy, session))? {
-            Worth::Good(age_ms) => {
-                Meters::add(&self.copies.meters.hits);
-                Some(Copied { record: copy.record.clone(), age_ms })
+            CopyWorth::Good(age_ms) => {
+                CopyMeters::add(&self.copies.meters.hits);
+                Some(CopiedState { record: copy.record.clone(), age_ms })
             }
-            Worth::TooOld(_) | Worth::Behind | Worth::Outdated => None,
+            CopyWorth::TooOld(_) | CopyWorth::Behind | CopyWorth::Outdated => None,
         }
     }
 
@@ -60,43 +67,43 @@ impl ReadPath {
     ///
     /// # Errors
     /// [`Refusal::TooStale`], [`Refusal::SessionNotCaughtUp`]: there is a copy that may not be served.
-    pub(crate) fn copy_in_need(&self, wanted: &Wanted<'_>, detail: &str) -> Result<Option<Copied>, Refusal> {
+    pub(crate) fn copy_in_need(&self, wanted: &WantedKey<'_>, detail: &str) -> Result<Option<CopiedState>, Refusal> {
         let Some(copy) = self.copies.held.copy_of(&wanted.name()) else { return Ok(None) };
         match self.worth(wanted.spec, &copy, wanted.session) {
-            Worth::Good(age_ms) => {
-                Meters::add(&self.copies.meters.hits);
-                Meters::add(&self.copies.meters.stale_hits);
-                Ok(Some(Copied { record: copy.record.clone(), age_ms }))
+            CopyWorth::Good(age_ms) => {
+                CopyMeters::add(&self.copies.meters.hits);
+                CopyMeters::add(&self.copies.meters.stale_hits);
+                Ok(Some(CopiedState { record: copy.record.clone(), age_ms }))
             }
-            Worth::TooOld(age_ms) => Err(self.too_stale(wanted, age_ms, detail)),
-            Worth::Behind => Err(not_caught_up("the copy here may lack writes that the session has seen", detail)),
-            Worth::Outdated => Ok(None),
+            CopyWorth::TooOld(age_ms) => Err(self.too_stale(wanted, age_ms, detail)),
+            CopyWorth::Behind => Err(not_caught_up("the copy here may lack writes that the session has seen", detail)),
+            CopyWorth::Outdated => Ok(None),
         }
     }
 
     /// Until when a replica is waited for, while there is a copy that could be served instead.
-    pub(crate) fn patience_with_copy(&self, wanted: &Wanted<'_>, replicas: &[NodeId]) -> Option<Duration> {
+    pub(crate) fn patience_with_copy(&self, wanted: &WantedKey<'_>, replicas: &[NodeId]) -> Option<Duration> {
         let copy = self.copies.held.copy_of(&wanted.name())?;
-        let is_good = matches!(self.worth(wanted.spec, &copy, wanted.session), Worth::Good(_));
+        let is_good = matches!(self.worth(wanted.spec, &copy, wanted.session), CopyWorth::Good(_));
         let nearest = self.local.mesh.rank(replicas).first().copied()?;
         is_good.then(|| (self.local.mesh.hedge_after(nearest) * HEDGES).max(PATIENCE_MIN))
     }
 
-    fn worth(&self, spec: &NamespaceSpec, copy: &Arc<Copy>, session: &Session) -> Worth {
-        let Some(shown) = copy.shown() else { return Worth::Outdated };
+    fn worth(&self, spec: &NamespaceSpec, copy: &Arc<ReadCopy>, session: &Session) -> CopyWorth {
+        let Some(shown) = copy.shown() else { return CopyWorth::Outdated };
         let shown = if self.local.options.breaks(Mutation::TrustBrokenStream) { Hlc::at(self.local.now()) } else { shown };
         let promised = Hlc(self.watermarks.promised.load(Ordering::Acquire));
         if shown < promised || !session.is_shown_by(shown, self.local.id()) {
-            return Worth::Behind;
+            return CopyWorth::Behind;
         }
         let age_ms = copy_age_ms(shown, self.local.now());
         let max_ms = spec.max_staleness.map(isochrone_config::Span::as_millis);
-        if may_serve(age_ms, max_ms) { Worth::Good(age_ms) } else { Worth::TooOld(age_ms) }
+        if may_serve(age_ms, max_ms) { CopyWorth::Good(age_ms) } else { CopyWorth::TooOld(age_ms) }
     }
 
     /// A replica is about to be asked: its stream, and those of all others who may write the key, are to tell of the slot.
-    pub(crate) fn want_copies(&self, view: &View, ns: &Namespace, slot: Slot) {
-        Meters::add(&self.copies.meters.misses);
+    pub(crate) fn want_copies(&self, view: &ClusterView, ns: &Namespace, slot: Slot) {
+        CopyMeters::add(&self.copies.meters.misses);
         if self.copies.is_on {
             let others = view.members.keys().copied().filter(|&node| node != self.local.id());
             let replicas: Vec<NodeId> = view.replicas(ns, slot).read.into_iter().filter(|&node| node != self.local.id()).collect();
@@ -108,7 +115,7 @@ impl ReadPath {
     }
 
     /// What a read at that replica says for a copy to be kept of the answer.
-    pub(crate) fn copy_wish(&self, replica: NodeId, name: &Name<'_>) -> Option<CopyWish> {
+    pub(crate) fn copy_wish(&self, replica: NodeId, name: &CopiedKey<'_>) -> Option<CopyWish> {
         if self.copies.is_on { lock(&self.copies.holder).wish(replica, name.hash()) } else { None }
     }
 
@@ -126,11 +133,11 @@ impl ReadPath {
     }
 
     /// Keeps a replica's answer, joined with what this node took itself, where it came with a ticket that is good still.
-    pub(crate) fn keep_copy(&self, wanted: &Wanted<'_>, from: NodeId, answer: &ReadAnswer) {
+    pub(crate) fn keep_copy(&self, wanted: &WantedKey<'_>, from: NodeId, answer: &ReadAnswer) {
         let Some(ticket) = answer.ticket else { return };
         let own_ticket = self.copies.held.own_ticket(wanted.name().hash());
         let Ok(own) = self.own_record(wanted) else { return };
-        let fill = Fill { name: wanted.name(), key: wanted.key, record: join(own, answer.record.clone()), from, ticket };
+        let fill = CopyFill { name: wanted.name(), key: wanted.key, record: join(own, answer.record.clone()), from, ticket };
         let is_checked = !self.local.options.breaks(Mutation::KeepOvertakenCopy);
         lock(&self.copies.holder).keep(&self.copies.held, own_ticket, fill, is_checked);
     }

@@ -15,13 +15,13 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 /// The last announcements, in their order.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct RecentAnnouncements {
     recent: VecDeque<(Instant, KeyHash)>,
     latest: BTreeMap<KeyHash, (Instant, Version)>,
     remembered_max: usize,
 }
 
-impl Told {
+impl RecentAnnouncements {
     /// None yet, and never more than `remembered_max`.
     pub(super) const fn new(remembered_max: usize) -> Self {
         Self { recent: VecDeque::new(), latest: BTreeMap::new(), remembered_max }
@@ -66,7 +66,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn e10_a_state_that_lacks_an_announced_write_is_known_until_the_write_must_have_arrived() {
-        let mut told = Told::new(8);
+        let mut told = RecentAnnouncements::new(8);
         told.note(KEY, version(9));
         told.note(KEY, version(5));
         let (old, new) = (Record::tombstone(version(8)), Record::tombstone(version(9)));
@@ -80,7 +80,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_more_are_remembered_than_may_be() {
-        let mut told = Told::new(2);
+        let mut told = RecentAnnouncements::new(2);
         for key in 0..5 {
             tokio::time::advance(Duration::from_millis(1)).await;
             told.note(KeyHash(key), version(1));

@@ -9,8 +9,8 @@ use isochrone_ident::{Hlc, NodeId, Slot, lock};
 use isochrone_replica::{GROUPS, Marks, Roots, SlotDigest, Sums};
 
 use super::count_bytes;
-use super::scope::Scope;
-use super::words::{Ask, CompareRequest, ITEMS_MAX, ItemPage, PARTS_MAX, ROOTS_MAX, Shown};
+use super::scope::RepairScope;
+use super::words::{CompareAnswer, CompareAsk, CompareRequest, ITEMS_MAX, ItemPage, PARTS_MAX, ROOTS_MAX};
 use crate::eventual::repair::AntiEntropy;
 use crate::options::Mutation;
 use crate::wire;
@@ -25,18 +25,20 @@ impl AntiEntropy {
     /// Answers a node that compares itself with this one.
     pub(crate) async fn answer_compare(self: &Arc<Self>, from: NodeId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: CompareRequest = wire::read(body)?;
-        let scope = Scope::new(self.local.view.load_full(), from, self.local.id(), request.only.clone());
+        let scope = RepairScope::new(self.local.view.load_full(), from, self.local.id(), request.only.clone());
         if scope.phase() != request.phase {
             return Err(ExchangeError::OtherPlacement { here: scope.phase(), asked: request.phase });
         }
         let shown = match request.ask {
-            Ask::Spans => Shown::Marks(Marks(self.roots(&scope)?.spans().to_vec())),
-            Ask::Roots(slots) => Shown::Sums(Sums(self.digests(&scope, slots, ROOTS_MAX, |digest| vec![digest.root()])?)),
-            Ask::Groups(slots) => Shown::Marks(Marks(self.digests(&scope, slots, PARTS_MAX, |digest| digest.groups().to_vec())?)),
-            Ask::Buckets(groups) => Shown::Sums(Sums(self.buckets(&scope, groups)?)),
-            Ask::Items { wanted, after } => Shown::Items(self.item_pages(&scope, wanted, after)?),
-            Ask::Undelivered { after } => self.undelivered(&scope, after)?,
-            Ask::Look(slots) => Shown::Looked(self.look(from, request.only, slots).await?),
+            CompareAsk::Spans => CompareAnswer::Marks(Marks(self.roots(&scope)?.spans().to_vec())),
+            CompareAsk::Roots(slots) => CompareAnswer::Sums(Sums(self.digests(&scope, slots, ROOTS_MAX, |digest| vec![digest.root()])?)),
+            CompareAsk::Groups(slots) => {
+                CompareAnswer::Marks(Marks(self.digests(&scope, slots, PARTS_MAX, |digest| digest.groups().to_vec())?))
+            }
+            CompareAsk::Buckets(groups) => CompareAnswer::Sums(Sums(self.buckets(&scope, groups)?)),
+            CompareAsk::Items { wanted, after } => CompareAnswer::Items(self.item_pages(&scope, wanted, after)?),
+            CompareAsk::Undelivered { after } => self.undelivered(&scope, after)?,
+            CompareAsk::Look(slots) => CompareAnswer::Looked(self.look(from, request.only, slots).await?),
         };
         let answer = wire::encode(&shown);
         count_bytes(answer.len(), body.len());
@@ -44,17 +46,23 @@ impl AntiEntropy {
     }
 
     /// The roots of all slots.
-    pub(super) fn roots(&self, scope: &Scope) -> Result<Roots, ExchangeError> {
+    pub(super) fn roots(&self, scope: &RepairScope) -> Result<Roots, ExchangeError> {
         let roots = self.store.slot_roots(|slot, ns| scope.counts(slot, ns)).ok_or(ExchangeError::NotNow(COUNTING))?;
         Ok(Roots::of(|slot| roots.get(usize::from(slot)).copied().unwrap_or(0)))
     }
 
     /// The digest of a slot's rows.
-    pub(super) fn digest(&self, scope: &Scope, slot: Slot) -> Result<SlotDigest, ExchangeError> {
+    pub(super) fn digest(&self, scope: &RepairScope, slot: Slot) -> Result<SlotDigest, ExchangeError> {
         self.store.slot_digest(slot, |ns| scope.counts(slot, ns)).ok_or(ExchangeError::NotNow(COUNTING))
     }
 
-    fn digests<T>(&self, scope: &Scope, slots: Vec<Slot>, max: usize, tell: fn(SlotDigest) -> Vec<T>) -> Result<Vec<T>, ExchangeError> {
+    fn digests<T>(
+        &self,
+        scope: &RepairScope,
+        slots: Vec<Slot>,
+        max: usize,
+        tell: fn(SlotDigest) -> Vec<T>,
+    ) -> Result<Vec<T>, ExchangeError> {
         let mut told = Vec::new();
         for slot in slots.into_iter().take(max) {
             told.extend(tell(self.digest(scope, slot)?));
@@ -62,7 +70,7 @@ impl AntiEntropy {
         Ok(told)
     }
 
-    fn buckets(&self, scope: &Scope, groups: Vec<(Slot, u8)>) -> Result<Vec<u128>, ExchangeError> {
+    fn buckets(&self, scope: &RepairScope, groups: Vec<(Slot, u8)>) -> Result<Vec<u128>, ExchangeError> {
         let mut sums = Vec::with_capacity(groups.len().min(PARTS_MAX) * GROUPS);
         let mut last: Option<(Slot, SlotDigest)> = None;
         for (slot, group) in groups.into_iter().take(PARTS_MAX) {
@@ -76,7 +84,12 @@ impl AntiEntropy {
         Ok(sums)
     }
 
-    fn item_pages(&self, scope: &Scope, wanted: Vec<(Slot, Vec<u8>)>, mut after: Option<Bytes>) -> Result<Vec<ItemPage>, ExchangeError> {
+    fn item_pages(
+        &self,
+        scope: &RepairScope,
+        wanted: Vec<(Slot, Vec<u8>)>,
+        mut after: Option<Bytes>,
+    ) -> Result<Vec<ItemPage>, ExchangeError> {
         let (mut pages, mut left) = (Vec::new(), ITEMS_MAX);
         for (slot, buckets) in wanted.into_iter().take(PARTS_MAX) {
             let after = after.take();
@@ -93,7 +106,7 @@ impl AntiEntropy {
 
     /// What this node took for the asker's slots and is not sure to have delivered: until then it stays in the store whoever the slot's replicas are. What is
     /// at or below this node's own promise is delivered, and may be long dead.
-    fn undelivered(&self, scope: &Scope, after: Option<(Slot, Bytes)>) -> Result<Shown, ExchangeError> {
+    fn undelivered(&self, scope: &RepairScope, after: Option<(Slot, Bytes)>) -> Result<CompareAnswer, ExchangeError> {
         let promised: Hlc = lock(&self.watermarks.horizon).heard(self.local.id()).stable_through;
         let promised = if self.local.options.breaks(Mutation::PullSettled) { Hlc::ZERO } else { promised };
         let all: Vec<u8> = (0..=u8::MAX).collect();
@@ -109,17 +122,17 @@ impl AntiEntropy {
                 place = page.next;
                 match &place {
                     Some(next) if items.len() >= ITEMS_MAX || looked_at >= LOOKED_AT_MAX => {
-                        return Ok(Shown::Undelivered(items, Some((slot, next.clone()))));
+                        return Ok(CompareAnswer::Undelivered(items, Some((slot, next.clone()))));
                     }
                     Some(_) => {}
                     None => break,
                 }
             }
             if items.len() >= ITEMS_MAX || looked_at >= LOOKED_AT_MAX {
-                return Ok(Shown::Undelivered(items, next_slot(slot)));
+                return Ok(CompareAnswer::Undelivered(items, next_slot(slot)));
             }
         }
-        Ok(Shown::Undelivered(items, None))
+        Ok(CompareAnswer::Undelivered(items, None))
     }
 
     /// A peer found in these slots that this node lacks something: compares, and takes it.

@@ -9,10 +9,10 @@ use isochrone_ident::{NodeId, Slot};
 use isochrone_replica::{Differing, Item, Sequence, Verdict};
 use isochrone_store::parse_item_name;
 
-use super::compare::{Asking, OTHER, Tally};
-use super::mend::{Source, Wanted};
-use super::words::{Ask, Shown};
-use crate::cluster::view::View;
+use super::compare::{OTHER, PeerComparison, RepairTally};
+use super::mend::{KeyToPull, PullSource};
+use super::words::{CompareAnswer, CompareAsk};
+use crate::cluster::view::ClusterView;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::FeedAnswer;
 use crate::wire::error::ExchangeError;
@@ -34,9 +34,9 @@ impl AntiEntropy {
         }
     }
 
-    async fn try_catch_up(&self, peer: NodeId) -> Result<Tally, ExchangeError> {
+    async fn try_catch_up(&self, peer: NodeId) -> Result<RepairTally, ExchangeError> {
         let asking = self.asking(peer, None, true);
-        let mut tally = Tally::default();
+        let mut tally = RepairTally::default();
         let slots: Vec<Slot> = self.differing_slots(&asking, &mut tally).await?;
         tally.add(&self.mend_slots(&asking, &slots).await?);
         self.take_undelivered(&asking, &mut tally).await?;
@@ -44,15 +44,15 @@ impl AntiEntropy {
     }
 
     /// Takes what the peer took for slots that it is no replica of.
-    async fn take_undelivered(&self, asking: &Asking, tally: &mut Tally) -> Result<(), ExchangeError> {
+    async fn take_undelivered(&self, asking: &PeerComparison, tally: &mut RepairTally) -> Result<(), ExchangeError> {
         let mut after = None;
         loop {
-            let ask = Ask::Undelivered { after };
-            let Shown::Undelivered(items, next) = self.ask_to_compare(asking, ask, tally).await? else {
+            let ask = CompareAsk::Undelivered { after };
+            let CompareAnswer::Undelivered(items, next) = self.ask_to_compare(asking, ask, tally).await? else {
                 return Err(ExchangeError::Protocol(OTHER));
             };
-            let wanted: Vec<Wanted> = items.iter().filter_map(|item| self.lent(asking, item)).collect();
-            self.mend_from(asking, Source::Taker, &wanted, tally).await?;
+            let wanted: Vec<KeyToPull> = items.iter().filter_map(|item| self.lent(asking, item)).collect();
+            self.mend_from(asking, PullSource::Taker, &wanted, tally).await?;
             match next {
                 Some(next) => after = Some(next),
                 None => return Ok(()),
@@ -61,13 +61,13 @@ impl AntiEntropy {
     }
 
     /// The key of a row that this node may lack something of.
-    fn lent(&self, asking: &Asking, theirs: &Item) -> Option<Wanted> {
+    fn lent(&self, asking: &PeerComparison, theirs: &Item) -> Option<KeyToPull> {
         let (ns, kind, key) = parse_item_name(&theirs.name).ok()?;
-        let slot = View::slot(&ns, key.as_bytes());
+        let slot = ClusterView::slot(&ns, key.as_bytes());
         let mine = self.store.get(slot, &ns, kind, key.as_bytes()).ok()?;
         // Whether two states of one version are alike only their fingerprints say: such a row is pulled.
         let mine = mine.map(|record| Item { version: record.version, gone_at: None, ..theirs.clone() });
         let verdict = self.grounds(true).0.judge(&Differing { mine: mine.as_ref(), theirs: Some(theirs) }, kind, |_| true);
-        (verdict == Verdict::Pull && asking.scope.is_lent(slot, &ns)).then_some(Wanted { slot, name: (ns, kind, key) })
+        (verdict == Verdict::Pull && asking.scope.is_lent(slot, &ns)).then_some(KeyToPull { slot, name: (ns, kind, key) })
     }
 }

@@ -10,9 +10,9 @@ use isochrone_replica::{Differing, GROUPS, Grounds, Item, Marks, SPAN_SLOTS, Sum
 use isochrone_store::parse_item_name;
 
 use super::count_bytes;
-use super::mend::Wanted;
-use super::scope::Scope;
-use super::words::{Ask, CompareRequest, ItemPage, ROOTS_MAX, Shown};
+use super::mend::KeyToPull;
+use super::scope::RepairScope;
+use super::words::{CompareAnswer, CompareAsk, CompareRequest, ItemPage, ROOTS_MAX};
 use crate::eventual::repair::AntiEntropy;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -23,16 +23,16 @@ const SLOTS_A_STEP: usize = 64;
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
 
 /// A comparison with one peer.
-pub(crate) struct Asking {
+pub(crate) struct PeerComparison {
     pub(super) peer: NodeId,
-    pub(super) scope: Scope,
+    pub(super) scope: RepairScope,
     only: Option<Namespace>,
     forced: bool,
 }
 
 /// What a comparison found and did. All figures only grow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct RepairTally {
     pub(crate) keys_compared: u64,
     pub(crate) keys_differing: u64,
     pub(crate) keys_pulled: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Tally {
     pub(crate) theirs: u64,
 }
 
-impl Tally {
+impl RepairTally {
     pub(crate) fn add(&mut self, more: &Self) {
         self.keys_compared += more.keys_compared;
         self.keys_differing += more.keys_differing;
@@ -54,9 +54,9 @@ impl Tally {
 }
 
 /// How far what each member took has arrived here.
-pub(super) struct Arrived(BTreeMap<NodeId, Hlc>);
+pub(super) struct ArrivedThrough(BTreeMap<NodeId, Hlc>);
 
-impl Arrived {
+impl ArrivedThrough {
     /// Whether a write must be here: its daemon has said that it sent everything up to there, or is no member, so that nobody sends it any more.
     pub(super) fn has(&self, version: Version) -> bool {
         self.0.get(&version.node).is_none_or(|sent_through| version.hlc <= *sent_through)
@@ -65,11 +65,16 @@ impl Arrived {
 
 impl AntiEntropy {
     /// A comparison of what this node needs with what that peer holds, by the placement as it is now. `forced`: what may be on its way is pulled as well.
-    pub(crate) fn asking(&self, peer: NodeId, only: Option<Namespace>, forced: bool) -> Asking {
-        Asking { peer, scope: Scope::new(self.local.view.load_full(), self.local.id(), peer, only.clone()), only, forced }
+    pub(crate) fn asking(&self, peer: NodeId, only: Option<Namespace>, forced: bool) -> PeerComparison {
+        PeerComparison { peer, scope: RepairScope::new(self.local.view.load_full(), self.local.id(), peer, only.clone()), only, forced }
     }
 
-    pub(super) async fn ask_to_compare(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Shown, ExchangeError> {
+    pub(super) async fn ask_to_compare(
+        &self,
+        asking: &PeerComparison,
+        ask: CompareAsk,
+        tally: &mut RepairTally,
+    ) -> Result<CompareAnswer, ExchangeError> {
         let body = wire::encode(&CompareRequest { phase: asking.scope.phase(), only: asking.only.clone(), ask });
         let sent = body.len();
         let call = Call { service: wire::COMPARE, class: Traffic::Bulk, deadline: CALL_DEADLINE, body, retries: true };
@@ -79,30 +84,30 @@ impl AntiEntropy {
     }
 
     /// Counts what went over the wire, and waits as the pace demands.
-    pub(super) async fn account(&self, sent: usize, received: usize, tally: &mut Tally) {
+    pub(super) async fn account(&self, sent: usize, received: usize, tally: &mut RepairTally) {
         count_bytes(sent, received);
         tally.bytes_sent += sent as u64;
         tally.bytes_received += received as u64;
         self.repair.pace((sent + received) as u64, self.local.options.repair.bytes_per_second).await;
     }
 
-    async fn ask_marks(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Vec<u64>, ExchangeError> {
+    async fn ask_marks(&self, asking: &PeerComparison, ask: CompareAsk, tally: &mut RepairTally) -> Result<Vec<u64>, ExchangeError> {
         match self.ask_to_compare(asking, ask, tally).await? {
-            Shown::Marks(Marks(marks)) => Ok(marks),
+            CompareAnswer::Marks(Marks(marks)) => Ok(marks),
             _ => Err(ExchangeError::Protocol(OTHER)),
         }
     }
 
-    async fn ask_sums(&self, asking: &Asking, ask: Ask, tally: &mut Tally) -> Result<Vec<u128>, ExchangeError> {
+    async fn ask_sums(&self, asking: &PeerComparison, ask: CompareAsk, tally: &mut RepairTally) -> Result<Vec<u128>, ExchangeError> {
         match self.ask_to_compare(asking, ask, tally).await? {
-            Shown::Sums(Sums(sums)) => Ok(sums),
+            CompareAnswer::Sums(Sums(sums)) => Ok(sums),
             _ => Err(ExchangeError::Protocol(OTHER)),
         }
     }
 
     /// The slots in which anything differs.
-    pub(super) async fn differing_slots(&self, asking: &Asking, tally: &mut Tally) -> Result<Vec<Slot>, ExchangeError> {
-        let theirs = self.ask_marks(asking, Ask::Spans, tally).await?;
+    pub(super) async fn differing_slots(&self, asking: &PeerComparison, tally: &mut RepairTally) -> Result<Vec<Slot>, ExchangeError> {
+        let theirs = self.ask_marks(asking, CompareAsk::Spans, tally).await?;
         let mine = self.roots(&asking.scope)?.spans();
         let spans: BTreeSet<usize> = differing(&mine, &theirs).into_iter().collect();
         if asking.only.is_none() {
@@ -115,10 +120,10 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// A text for the log; what was taken by then stays.
-    pub(crate) async fn mend_slots(&self, asking: &Asking, slots: &[Slot]) -> Result<Tally, ExchangeError> {
-        let mut tally = Tally::default();
+    pub(crate) async fn mend_slots(&self, asking: &PeerComparison, slots: &[Slot]) -> Result<RepairTally, ExchangeError> {
+        let mut tally = RepairTally::default();
         for slots in slots.chunks(ROOTS_MAX) {
-            let theirs = self.ask_sums(asking, Ask::Roots(slots.to_vec()), &mut tally).await?;
+            let theirs = self.ask_sums(asking, CompareAsk::Roots(slots.to_vec()), &mut tally).await?;
             let mut mine = Vec::with_capacity(slots.len());
             for &slot in slots {
                 mine.push(self.digest(&asking.scope, slot)?.root());
@@ -133,8 +138,13 @@ impl AntiEntropy {
         Ok(tally)
     }
 
-    async fn differing_buckets(&self, asking: &Asking, slots: &[Slot], tally: &mut Tally) -> Result<Vec<(Slot, Vec<u8>)>, ExchangeError> {
-        let theirs = self.ask_marks(asking, Ask::Groups(slots.to_vec()), tally).await?;
+    async fn differing_buckets(
+        &self,
+        asking: &PeerComparison,
+        slots: &[Slot],
+        tally: &mut RepairTally,
+    ) -> Result<Vec<(Slot, Vec<u8>)>, ExchangeError> {
+        let theirs = self.ask_marks(asking, CompareAsk::Groups(slots.to_vec()), tally).await?;
         let (mut digests, mut groups) = (BTreeMap::new(), Vec::new());
         for (&slot, theirs) in slots.iter().zip(chunks_or_none(&theirs, slots.len())) {
             let digest = self.digest(&asking.scope, slot)?;
@@ -143,7 +153,7 @@ impl AntiEntropy {
         }
         let mut buckets: BTreeMap<Slot, Vec<u8>> = BTreeMap::new();
         for groups in groups.chunks(super::words::PARTS_MAX) {
-            let theirs = self.ask_sums(asking, Ask::Buckets(groups.to_vec()), tally).await?;
+            let theirs = self.ask_sums(asking, CompareAsk::Buckets(groups.to_vec()), tally).await?;
             for (&(slot, group), theirs) in groups.iter().zip(chunks_or_none(&theirs, groups.len())) {
                 let group = usize::from(group);
                 let mine = digests.get(&slot).map(|digest| digest.buckets(group)).unwrap_or_default();
@@ -155,13 +165,20 @@ impl AntiEntropy {
     }
 
     /// Goes through the rows of buckets, page by page.
-    async fn mend_buckets(&self, asking: &Asking, buckets: Vec<(Slot, Vec<u8>)>, tally: &mut Tally) -> Result<(), ExchangeError> {
+    async fn mend_buckets(
+        &self,
+        asking: &PeerComparison,
+        buckets: Vec<(Slot, Vec<u8>)>,
+        tally: &mut RepairTally,
+    ) -> Result<(), ExchangeError> {
         let (mut left, mut after) = (buckets.as_slice(), None);
         while !left.is_empty() {
             // Before anybody looks: see `Grounds`.
             let (grounds, arrived) = self.grounds(asking.forced);
-            let ask = Ask::Items { wanted: left.to_vec(), after: after.clone() };
-            let Shown::Items(pages) = self.ask_to_compare(asking, ask, tally).await? else { return Err(ExchangeError::Protocol(OTHER)) };
+            let ask = CompareAsk::Items { wanted: left.to_vec(), after: after.clone() };
+            let CompareAnswer::Items(pages) = self.ask_to_compare(asking, ask, tally).await? else {
+                return Err(ExchangeError::Protocol(OTHER));
+            };
             if pages.is_empty() || pages.len() > left.len() {
                 return Err(ExchangeError::Protocol(OTHER));
             }
@@ -184,7 +201,7 @@ impl AntiEntropy {
     /// What stands here in the range that a page covers.
     fn own_items(
         &self,
-        asking: &Asking,
+        asking: &PeerComparison,
         buckets: (Slot, &[u8]),
         after: Option<Bytes>,
         page: &ItemPage,
@@ -205,29 +222,29 @@ impl AntiEntropy {
     }
 
     /// What is known before a look at the rows.
-    pub(super) fn grounds(&self, forced: bool) -> (Grounds, Arrived) {
+    pub(super) fn grounds(&self, forced: bool) -> (Grounds, ArrivedThrough) {
         let horizon = lock(&self.watermarks.horizon);
         let arrived = horizon.members().map(|member| (member, horizon.heard(member).sent_through)).collect();
         let (now, skew_ms, stable) = (self.local.now(), self.local.options.clock.ahead_ms_max, horizon.stable_through());
-        (Grounds { now, skew_ms, stable, forced }, Arrived(arrived))
+        (Grounds { now, skew_ms, stable, forced }, ArrivedThrough(arrived))
     }
 
     /// The keys to be pulled.
     fn judge(
         &self,
-        asking: &Asking,
+        asking: &PeerComparison,
         slot: Slot,
         found: &[Differing<'_>],
-        (grounds, arrived): (&Grounds, &Arrived),
-        tally: &mut Tally,
-    ) -> Vec<Wanted> {
+        (grounds, arrived): (&Grounds, &ArrivedThrough),
+        tally: &mut RepairTally,
+    ) -> Vec<KeyToPull> {
         let (mut wanted, mut differing) = (Vec::new(), 0);
         for one in found {
             let Some(name) = one.theirs.or(one.mine).and_then(|item| parse_item_name(&item.name).ok()) else { continue };
             let kind: Kind = name.1;
             match grounds.judge(one, kind, |version| arrived.has(version)) {
                 Verdict::Pull => {
-                    wanted.push(Wanted { slot, name });
+                    wanted.push(KeyToPull { slot, name });
                     differing += 1;
                 }
                 Verdict::Theirs { overdue } => {

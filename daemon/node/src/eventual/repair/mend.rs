@@ -8,8 +8,8 @@ use isochrone_gossip::Traffic;
 use isochrone_ident::Slot;
 use isochrone_replica::Entry;
 
-use super::compare::{Asking, Tally};
-use crate::eventual::pull::{Name, PulledPage};
+use super::compare::{PeerComparison, RepairTally};
+use crate::eventual::pull::{PulledPage, RecordName};
 use crate::eventual::repair::AntiEntropy;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
@@ -21,14 +21,14 @@ const PULLS_AT_A_TIME: usize = 4;
 
 /// A key to be pulled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct KeyToPull {
     pub(super) slot: Slot,
-    pub(super) name: Name,
+    pub(super) name: RecordName,
 }
 
 /// From whom a key is pulled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum PullSource {
     /// From a replica that holds its slot in full.
     Replica,
     /// From the daemon that took it. It may hold as well what is long dead: what is stable here is left (E7).
@@ -37,17 +37,17 @@ pub(super) enum Source {
 
 impl AntiEntropy {
     /// Pulls keys from a replica.
-    pub(super) async fn mend(&self, asking: &Asking, wanted: &[Wanted], tally: &mut Tally) -> Result<(), ExchangeError> {
-        self.mend_from(asking, Source::Replica, wanted, tally).await
+    pub(super) async fn mend(&self, asking: &PeerComparison, wanted: &[KeyToPull], tally: &mut RepairTally) -> Result<(), ExchangeError> {
+        self.mend_from(asking, PullSource::Replica, wanted, tally).await
     }
 
     /// Pulls keys, some at a time.
     pub(super) async fn mend_from(
         &self,
-        asking: &Asking,
-        source: Source,
-        wanted: &[Wanted],
-        tally: &mut Tally,
+        asking: &PeerComparison,
+        source: PullSource,
+        wanted: &[KeyToPull],
+        tally: &mut RepairTally,
     ) -> Result<(), ExchangeError> {
         let pulls: Vec<BoxFuture<'_, _>> = wanted.chunks(NAMES_A_PULL).map(|some| self.mend_some(asking, source, some).boxed()).collect();
         let mut outcomes = futures_util::stream::iter(pulls).buffer_unordered(PULLS_AT_A_TIME);
@@ -60,8 +60,13 @@ impl AntiEntropy {
     }
 
     /// Pulls some keys page by page. What was taken before a failure counts.
-    async fn mend_some(&self, asking: &Asking, source: Source, wanted: &[Wanted]) -> (Tally, Result<(), ExchangeError>) {
-        let (mut tally, mut left) = (Tally::default(), wanted);
+    async fn mend_some(
+        &self,
+        asking: &PeerComparison,
+        source: PullSource,
+        wanted: &[KeyToPull],
+    ) -> (RepairTally, Result<(), ExchangeError>) {
+        let (mut tally, mut left) = (RepairTally::default(), wanted);
         while !left.is_empty() {
             match self.mend_page(asking, source, left, &mut tally).await {
                 Ok(looked_at) => left = &left[looked_at..],
@@ -72,8 +77,14 @@ impl AntiEntropy {
     }
 
     /// Pulls as many of the first keys as fit into a page, and says how many.
-    async fn mend_page(&self, asking: &Asking, source: Source, wanted: &[Wanted], tally: &mut Tally) -> Result<usize, ExchangeError> {
-        let names: Vec<Name> = wanted.iter().map(|one| one.name.clone()).collect();
+    async fn mend_page(
+        &self,
+        asking: &PeerComparison,
+        source: PullSource,
+        wanted: &[KeyToPull],
+        tally: &mut RepairTally,
+    ) -> Result<usize, ExchangeError> {
+        let names: Vec<RecordName> = wanted.iter().map(|one| one.name.clone()).collect();
         let page = {
             let _pulling =
                 (!self.local.options.breaks(Mutation::ForgetWhilePulling)).then(|| self.repair.pulling(wanted.iter().map(|one| one.slot)));
@@ -83,9 +94,9 @@ impl AntiEntropy {
             }
             let stable = self.watermarks.stable();
             let mut page: PulledPage = self.states.pull_page(asking.peer, &names, Traffic::Bulk).await?;
-            let asked: BTreeSet<&Name> = names.iter().collect();
+            let asked: BTreeSet<&RecordName> = names.iter().collect();
             let is_dead = |entry: &Entry| {
-                source == Source::Taker && entry.record.version.hlc <= stable && !self.local.options.breaks(Mutation::PullSettled)
+                source == PullSource::Taker && entry.record.version.hlc <= stable && !self.local.options.breaks(Mutation::PullSettled)
             };
             page.entries.retain(|entry| asked.contains(&(entry.ns.clone(), entry.kind, entry.key.clone())) && !is_dead(entry));
             tally.keys_pulled += self.take_pulled(std::mem::take(&mut page.entries)).await?;

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! What two nodes compare is what the one that asks needs and the one that answers holds in full ([`Scope`]), both by the same placement phase. Why a pull brings back
-//! nothing that was deleted is told in `isochrone_replica`'s `differences`; the part of it that lives here is [`Pulling`]: in a slot that is being pulled into nothing is forgotten.
+//! nothing that was deleted is told in `isochrone_replica`'s `differences`; the part of it that lives here is [`PullGuard`]: in a slot that is being pulled into nothing is forgotten.
 
 mod answer;
 mod catch_up;
@@ -48,12 +48,12 @@ pub(crate) struct AntiEntropy {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,
     pub(crate) reads: Arc<ReadPath>,
-    pub(crate) repair: Repair,
+    pub(crate) repair: RepairState,
     pub(crate) store: Store,
 }
 
 /// What a node remembers of its comparisons.
-pub(crate) struct Repair {
+pub(crate) struct RepairState {
     pulling: Mutex<BTreeMap<Slot, usize>>,
     free_at: Mutex<Option<Instant>>,
     divergent: Mutex<BTreeMap<NodeId, BTreeMap<Slot, u64>>>,
@@ -64,7 +64,7 @@ pub(crate) struct Repair {
     running: Arc<Semaphore>,
 }
 
-impl Repair {
+impl RepairState {
     /// Nothing was compared yet.
     pub(crate) fn new() -> Self {
         Self {
@@ -78,11 +78,11 @@ impl Repair {
     }
 
     /// Keeps what these slots hold from being forgotten until the guard is dropped (E7).
-    pub(crate) fn pulling(&self, slots: impl IntoIterator<Item = Slot>) -> Pulling<'_> {
+    pub(crate) fn pulling(&self, slots: impl IntoIterator<Item = Slot>) -> PullGuard<'_> {
         let slots: Vec<Slot> = slots.into_iter().collect();
         let mut pulling = lock(&self.pulling);
         slots.iter().for_each(|&slot| *pulling.entry(slot).or_default() += 1);
-        Pulling { repair: self, slots }
+        PullGuard { repair: self, slots }
     }
 
     /// Whether states of that slot may be on their way from a replica that was asked for them.
@@ -146,12 +146,12 @@ impl Repair {
 
 /// While it lives, nothing is forgotten in some slots. A state that was asked for may lie before a tombstone that arrives meanwhile and becomes stable; once the
 /// state is stored, or sure not to be, the tombstone may go.
-pub(crate) struct Pulling<'a> {
-    repair: &'a Repair,
+pub(crate) struct PullGuard<'a> {
+    repair: &'a RepairState,
     slots: Vec<Slot>,
 }
 
-impl Drop for Pulling<'_> {
+impl Drop for PullGuard<'_> {
     fn drop(&mut self) {
         let mut pulling = lock(&self.repair.pulling);
         for slot in &self.slots {
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn e7_a_slot_is_pulled_into_until_the_last_guard_is_gone() {
-        let repair = Repair::new();
+        let repair = RepairState::new();
         let first = repair.pulling([slot(1), slot(2)]);
         let second = repair.pulling([slot(2)]);
         drop(first);
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn e6_divergence_is_what_was_found_less_what_was_mended() {
-        let (repair, peer) = (Repair::new(), NodeId(7));
+        let (repair, peer) = (RepairState::new(), NodeId(7));
         repair.note_divergence(peer, slot(1), 2);
         repair.note_divergence(peer, slot(2), 1);
         repair.note_mended(peer, slot(1));

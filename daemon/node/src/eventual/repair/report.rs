@@ -8,7 +8,7 @@ use isochrone_gossip::Liveness;
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Sequence;
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::REFUSED;
 
@@ -73,7 +73,7 @@ impl AntiEntropy {
     }
 
     /// Whether this daemon and that one both need something durable of a slot.
-    fn is_compared(&self, view: &View, peer: NodeId, slot: Slot) -> bool {
+    fn is_compared(&self, view: &ClusterView, peer: NodeId, slot: Slot) -> bool {
         let needs = |node, ns| view.needs(node, ns, slot);
         let mut durable = view.spec.namespaces().filter(|spec| spec.keeping == Keeping::Durable);
         view.members.contains_key(&peer) && durable.any(|spec| needs(self.local.id(), &spec.name) && needs(peer, &spec.name))
@@ -144,7 +144,7 @@ impl AntiEntropy {
     }
 }
 
-fn replicas(view: &View) -> impl Iterator<Item = NodeId> + '_ {
+fn replicas(view: &ClusterView) -> impl Iterator<Item = NodeId> + '_ {
     Slot::all().flat_map(|slot| view.placement.eventual.read_set(slot))
 }
 

@@ -8,8 +8,8 @@ use isochrone_edge::{OperatorRefusal, RepairFailure, RepairProgress, RepairReque
 use isochrone_ident::{Namespace, NodeId, Slot};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::compare::{Asking, Tally};
-use super::words::{Ask, Shown};
+use super::compare::{PeerComparison, RepairTally};
+use super::words::{CompareAnswer, CompareAsk};
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
 
@@ -17,7 +17,7 @@ use crate::wire::error::ExchangeError;
 const SLOTS_A_STEP: usize = 64;
 
 /// A repair under way.
-struct Run {
+struct RepairRun {
     context: Arc<AntiEntropy>,
     only: Option<Namespace>,
     told: watch::Sender<RepairProgress>,
@@ -42,13 +42,13 @@ impl AntiEntropy {
         let running = Arc::clone(&self.repair.running).try_acquire_owned();
         let alone = running.map_err(|_| OperatorRefusal::Conflict("a repair is under way at this daemon already".to_owned()))?;
         let (told, progress) = watch::channel(RepairProgress::default());
-        let run = Run { context: Arc::clone(self), only: request.namespace, told, left: BTreeMap::new(), _alone: alone };
+        let run = RepairRun { context: Arc::clone(self), only: request.namespace, told, left: BTreeMap::new(), _alone: alone };
         self.local.spawn(run.run());
         Ok(progress)
     }
 }
 
-impl Run {
+impl RepairRun {
     async fn run(mut self) {
         let peers: Vec<(NodeId, Vec<Slot>)> = self.context.local.others().into_iter().map(|peer| (peer, self.shared_with(peer))).collect();
         for slot in Slot::all() {
@@ -83,7 +83,7 @@ impl Run {
     /// Compares slots with one peer, in order; `done` says with how many it is through.
     async fn compare_with(&mut self, peer: NodeId, slots: &[Slot], done: &mut usize) -> Result<(), ExchangeError> {
         let asking = self.context.asking(peer, self.only.clone(), true);
-        let mut tally = Tally::default();
+        let mut tally = RepairTally::default();
         let apart = self.context.differing_slots(&asking, &mut tally).await?;
         self.count(&tally);
         for step in slots.chunks(SLOTS_A_STEP) {
@@ -105,17 +105,17 @@ impl Run {
     }
 
     /// The peer lacks something: it is told to compare itself. Should it not, its next round finds it.
-    async fn call_for_a_look(&self, asking: &Asking, slots: Vec<Slot>) {
-        let mut tally = Tally::default();
-        match self.context.ask_to_compare(asking, Ask::Look(slots), &mut tally).await {
-            Ok(Shown::Looked(keys)) => self.tell(|progress| progress.keys_pushed += keys),
+    async fn call_for_a_look(&self, asking: &PeerComparison, slots: Vec<Slot>) {
+        let mut tally = RepairTally::default();
+        match self.context.ask_to_compare(asking, CompareAsk::Look(slots), &mut tally).await {
+            Ok(CompareAnswer::Looked(keys)) => self.tell(|progress| progress.keys_pushed += keys),
             Ok(_) => {}
             Err(reason) => tracing::debug!(peer = %asking.peer, %reason, "a peer that lacks something did not compare itself"),
         }
         self.count(&tally);
     }
 
-    fn count(&self, tally: &Tally) {
+    fn count(&self, tally: &RepairTally) {
         self.tell(|progress| {
             progress.keys_compared += tally.keys_compared;
             progress.keys_differing += tally.keys_differing;

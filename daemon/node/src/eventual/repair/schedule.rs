@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
-use super::compare::Tally;
+use super::compare::RepairTally;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
 
@@ -19,20 +19,20 @@ const SOON: Duration = Duration::from_secs(1);
 const DELIVERING: Duration = Duration::from_secs(2);
 
 /// When each peer's turn is.
-struct Turns {
+struct RepairTurns {
     rng: StdRng,
     interval: (Duration, Duration),
-    peers: BTreeMap<NodeId, Turn>,
+    peers: BTreeMap<NodeId, RepairTurn>,
 }
 
-struct Turn {
+struct RepairTurn {
     at: Instant,
     /// Not put off beyond this.
     latest: Instant,
     connected: bool,
 }
 
-impl Turns {
+impl RepairTurns {
     fn new(seed: u64, interval: (Duration, Duration)) -> Self {
         Self { rng: StdRng::seed_from_u64(seed ^ 0x007e_9a12), interval, peers: BTreeMap::new() }
     }
@@ -51,7 +51,7 @@ impl Turns {
                 self.hasten(now, peer);
             } else if was_connected.is_none() {
                 let at = now + self.pause();
-                self.peers.insert(peer, Turn { at, latest: at, connected });
+                self.peers.insert(peer, RepairTurn { at, latest: at, connected });
             }
             if let Some(turn) = self.peers.get_mut(&peer) {
                 turn.connected = connected;
@@ -62,7 +62,7 @@ impl Turns {
     fn hasten(&mut self, now: Instant, peer: NodeId) {
         let at = now + SOON.mul_f64(self.rng.random_range(0.5..1.5));
         let latest = at + self.interval.1;
-        let turn = self.peers.entry(peer).or_insert(Turn { at, latest, connected: true });
+        let turn = self.peers.entry(peer).or_insert(RepairTurn { at, latest, connected: true });
         turn.at = turn.at.min(at);
         turn.latest = turn.latest.max(latest);
     }
@@ -94,7 +94,7 @@ impl Turns {
 
 /// Compares this node with the other replicas in turn, for ever.
 pub(crate) async fn rounds(context: Arc<AntiEntropy>) {
-    let mut turns = Turns::new(context.local.environment.seed, context.local.options.repair.interval);
+    let mut turns = RepairTurns::new(context.local.environment.seed, context.local.options.repair.interval);
     let (mut peers_changed, mut view_changed) = (context.local.mesh.changed(), context.local.view_changed.subscribe());
     let mut was_moving = false;
     loop {
@@ -157,12 +157,12 @@ async fn round(context: &AntiEntropy, peer: NodeId) {
     }
 }
 
-async fn try_round(context: &AntiEntropy, peer: NodeId) -> Result<Option<Tally>, ExchangeError> {
+async fn try_round(context: &AntiEntropy, peer: NodeId) -> Result<Option<RepairTally>, ExchangeError> {
     let asking = context.asking(peer, None, false);
     if !context.local.mesh.is_connected(peer) || !Slot::all().any(|slot| asking.scope.is_shared(slot)) {
         return Ok(None);
     }
-    let mut tally = Tally::default();
+    let mut tally = RepairTally::default();
     let slots = context.differing_slots(&asking, &mut tally).await?;
     tally.add(&context.mend_slots(&asking, &slots).await?);
     Ok(Some(tally))
@@ -175,8 +175,8 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn turns() -> Turns {
-        Turns::new(1, (Duration::from_secs(30), Duration::from_secs(60)))
+    fn turns() -> RepairTurns {
+        RepairTurns::new(1, (Duration::from_secs(30), Duration::from_secs(60)))
     }
 
     #[test]

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use isochrone_config::Keeping;
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 
 /// What one node may take from another: the rows that it needs, and the other holds in full. Evictable namespaces are left out, since replicas need not hold the
 /// same of them.
-pub(super) struct Scope {
-    view: Arc<View>,
+pub(super) struct RepairScope {
+    view: Arc<ClusterView>,
     asker: NodeId,
     answerer: NodeId,
     only: Option<Namespace>,
 }
 
-impl Scope {
-    pub(super) const fn new(view: Arc<View>, asker: NodeId, answerer: NodeId, only: Option<Namespace>) -> Self {
+impl RepairScope {
+    pub(super) const fn new(view: Arc<ClusterView>, asker: NodeId, answerer: NodeId, only: Option<Namespace>) -> Self {
         Self { view, asker, answerer, only }
     }
 

@@ -20,39 +20,39 @@ pub(crate) struct CompareRequest {
     /// Only this namespace.
     pub(crate) only: Option<Namespace>,
     /// What it wants to know.
-    pub(crate) ask: Ask,
+    pub(crate) ask: CompareAsk,
 }
 
 /// One level of a comparison.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Ask {
-    /// The marks of all spans of slots: [`Shown::Marks`].
+pub(crate) enum CompareAsk {
+    /// The marks of all spans of slots: [`CompareAnswer::Marks`].
     Spans,
-    /// The roots of these slots: [`Shown::Sums`], one each.
+    /// The roots of these slots: [`CompareAnswer::Sums`], one each.
     Roots(Vec<Slot>),
-    /// The marks of the groups of these slots: [`Shown::Marks`], [`isochrone_replica::GROUPS`] each.
+    /// The marks of the groups of these slots: [`CompareAnswer::Marks`], [`isochrone_replica::GROUPS`] each.
     Groups(Vec<Slot>),
-    /// The sums of the buckets of these groups: [`Shown::Sums`], [`isochrone_replica::GROUPS`] each.
+    /// The sums of the buckets of these groups: [`CompareAnswer::Sums`], [`isochrone_replica::GROUPS`] each.
     Buckets(Vec<(Slot, u8)>),
-    /// The rows of these buckets; of the first slot only those after a name: [`Shown::Items`].
+    /// The rows of these buckets; of the first slot only those after a name: [`CompareAnswer::Items`].
     Items {
         /// The slots, each with its buckets.
         wanted: Vec<(Slot, Vec<u8>)>,
         /// Where to go on in the first.
         after: Option<Bytes>,
     },
-    /// Rows of slots that the answerer does not hold in full: what it took, and has not delivered everywhere yet: [`Shown::Undelivered`].
+    /// Rows of slots that the answerer does not hold in full: what it took, and has not delivered everywhere yet: [`CompareAnswer::Undelivered`].
     Undelivered {
         /// Where to go on.
         after: Option<(Slot, Bytes)>,
     },
-    /// "Compare these slots with me, now": [`Shown::Looked`].
+    /// "Compare these slots with me, now": [`CompareAnswer::Looked`].
     Look(Vec<Slot>),
 }
 
-/// The answer to an [`Ask`].
+/// The answer to an [`CompareAsk`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Shown {
+pub(crate) enum CompareAnswer {
     /// 64-bit marks.
     Marks(Marks),
     /// 128-bit roots or sums.
@@ -85,7 +85,7 @@ mod tests {
         #[test]
         fn hostile_bytes_are_refused_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode::<CompareRequest>(&bytes);
-            let _ = decode::<Shown>(&bytes);
+            let _ = decode::<CompareAnswer>(&bytes);
         }
     }
 }

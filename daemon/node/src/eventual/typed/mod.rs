@@ -16,14 +16,14 @@ use isochrone_replica::{Causes, Change, ChangeRefused, Record, Session, Stamp, T
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};
 use tokio::time::Instant;
 
-use super::find::{Wanted, join};
+use super::find::{WantedKey, join};
 use super::read::check_level;
 use super::take::FirstAnswer;
 use super::take::refusal_of;
 use super::take::request_key;
 use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::eventual::take::WritePath;
 use crate::options::Mutation;
 use crate::wire;
@@ -35,7 +35,7 @@ pub(crate) use words::{etag_of, refusal_of_change, shown};
 const SEEN_MAX: Duration = Duration::from_millis(500);
 
 /// A change that is about to be made, perhaps twice: what it needs may have to be fetched first.
-struct Changing {
+struct PendingChange {
     ns: Namespace,
     kind: Kind,
     key: Key,
@@ -50,7 +50,7 @@ struct Changing {
 }
 
 /// How a change ended that was not refused.
-enum Ended {
+enum ChangeEnd {
     /// It was made.
     Made(Committed),
     /// Its request had been counted before, here or in another region.
@@ -68,12 +68,12 @@ impl WritePath {
         let level = command.level;
         let changing = self.changing(&view, command, evictable, &session)?;
         let Some(spec) = view.namespace(&changing.ns) else { return Err(Refusal::NoSuchNamespace(changing.ns)) };
-        let Changing { ns, kind, key, slot, .. } = &changing;
-        let wanted = Wanted { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
+        let PendingChange { ns, kind, key, slot, .. } = &changing;
+        let wanted = WantedKey { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
         let observed = if words::observes(&changing.change) {
             self.observe(&view, &wanted, level).await?
         } else if self.sessions.lacks(&session).is_some() {
-            let wanted = Wanted { deadline: deadline.min(Instant::now() + SEEN_MAX), ..wanted };
+            let wanted = WantedKey { deadline: deadline.min(Instant::now() + SEEN_MAX), ..wanted };
             // A region that is cut off takes it all the same (E5), and answers with what it knows.
             self.observe(&view, &wanted, level).await.ok().flatten()
         } else {
@@ -83,15 +83,15 @@ impl WritePath {
         let ended = self.make(&view, &wanted, &changing, observed).await?;
         if level == Level::Quorum {
             let logged = match &ended {
-                Ended::Made(committed) => committed.outcomes.last().and_then(|outcome| outcome.logged),
-                Ended::Counted => None,
+                ChangeEnd::Made(committed) => committed.outcomes.last().and_then(|outcome| outcome.logged),
+                ChangeEnd::Counted => None,
             };
             self.confirm(&view, &wanted, logged).await?;
         }
         self.typed_written(&view, &changing, (ended, is_whole), level, session.clone(), deadline).await
     }
 
-    fn changing(&self, view: &View, command: TypedWrite, evictable: bool, session: &Session) -> Result<Changing, Refusal> {
+    fn changing(&self, view: &ClusterView, command: TypedWrite, evictable: bool, session: &Session) -> Result<PendingChange, Refusal> {
         let request = command.idempotency_key.as_ref().map(request_key).transpose()?;
         let claims = !self.local.options.breaks(Mutation::CountRepeats);
         let claim = command.idempotency_key.as_ref().filter(|_| claims).map(|key| words::claim_of(&command.ns, key));
@@ -104,9 +104,9 @@ impl WritePath {
             claims: bounds.counter_requests,
             bytes: bounds.bytes,
         };
-        Ok(Changing {
+        Ok(PendingChange {
             kind: command.op.kind(),
-            slot: View::slot(&command.ns, command.key.as_bytes()),
+            slot: ClusterView::slot(&command.ns, command.key.as_bytes()),
             change: words::change_of(command.op, claim)?,
             ns: command.ns,
             key: command.key,
@@ -120,7 +120,7 @@ impl WritePath {
     }
 
     /// The state that a change is to act on, where this node's own store does not have it yet.
-    async fn observe(&self, view: &View, wanted: &Wanted<'_>, level: Level) -> Result<Option<Record>, Refusal> {
+    async fn observe(&self, view: &ClusterView, wanted: &WantedKey<'_>, level: Level) -> Result<Option<Record>, Refusal> {
         match self.reads.find_at(level, view, wanted).await {
             // A copy is a hit as well, and lies beside the store.
             Ok(found) if found.source == Source::Hit && view.reads_here(wanted.spec, wanted.slot) => Ok(None),
@@ -133,11 +133,11 @@ impl WritePath {
     /// Makes a change; should it rest on writes that are not here yet, once more with all that the replicas know.
     async fn make(
         self: &Arc<Self>,
-        view: &View,
-        wanted: &Wanted<'_>,
-        changing: &Changing,
+        view: &ClusterView,
+        wanted: &WantedKey<'_>,
+        changing: &PendingChange,
         observed: Option<Record>,
-    ) -> Result<Ended, Refusal> {
+    ) -> Result<ChangeEnd, Refusal> {
         match self.try_change(changing, observed, wanted.deadline).await? {
             Err(ChangeRefused::UnknownContext) => {}
             ended => return settled(ended),
@@ -152,7 +152,7 @@ impl WritePath {
     }
 
     /// The joined states of all replicas that answer, and why others did not.
-    async fn ask_all(&self, view: &View, wanted: &Wanted<'_>) -> (Option<Record>, Vec<String>) {
+    async fn ask_all(&self, view: &ClusterView, wanted: &WantedKey<'_>) -> (Option<Record>, Vec<String>) {
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.session_wait);
         let request = wanted.request(None);
         let others = view.replicas(wanted.ns, wanted.slot).read.into_iter().filter(|&node| node != self.local.id());
@@ -170,7 +170,7 @@ impl WritePath {
     /// Commits a change, after joining what it was found to act on.
     async fn try_change(
         self: &Arc<Self>,
-        changing: &Changing,
+        changing: &PendingChange,
         observed: Option<Record>,
         deadline: Instant,
     ) -> Result<Result<Committed, ChangeRefused>, Refusal> {
@@ -186,7 +186,7 @@ impl WritePath {
         }
     }
 
-    fn change_set(&self, changing: &Changing, observed: Option<Record>) -> (WriteSet, Version) {
+    fn change_set(&self, changing: &PendingChange, observed: Option<Record>) -> (WriteSet, Version) {
         let now = self.local.now();
         let version = self.local.stamps.issue(now);
         let stamp = Stamp {
@@ -222,19 +222,19 @@ impl WritePath {
 
     async fn typed_written(
         &self,
-        view: &View,
-        changing: &Changing,
-        (ended, is_whole): (Ended, bool),
+        view: &ClusterView,
+        changing: &PendingChange,
+        (ended, is_whole): (ChangeEnd, bool),
         level: Level,
         mut session: Session,
         deadline: Instant,
     ) -> Result<TypedWritten, Refusal> {
         let (state, first, repeated) = match ended {
-            Ended::Counted => (None, None, true),
-            Ended::Made(Committed { earlier: Some(earlier), .. }) => {
+            ChangeEnd::Counted => (None, None, true),
+            ChangeEnd::Made(Committed { earlier: Some(earlier), .. }) => {
                 (None, Some(words::first_answer(&earlier, changing.fingerprint)?), true)
             }
-            Ended::Made(committed) => (committed.outcomes.into_iter().next_back().and_then(|outcome| outcome.state), None, false),
+            ChangeEnd::Made(committed) => (committed.outcomes.into_iter().next_back().and_then(|outcome| outcome.state), None, false),
         };
         let record = match state {
             // A replica's state was joined before the change, so the change has left all that is known.
@@ -254,14 +254,14 @@ impl WritePath {
     /// What is known of the key after a change: what the change left, and away from the replicas what the nearest of them has as well.
     async fn known_now(
         &self,
-        view: &View,
-        changing: &Changing,
+        view: &ClusterView,
+        changing: &PendingChange,
         state: Option<Record>,
         deadline: Instant,
     ) -> Result<Option<Record>, Refusal> {
         let Some(spec) = view.namespace(&changing.ns) else { return Ok(state) };
-        let Changing { ns, kind, key, slot, .. } = changing;
-        let wanted = Wanted { spec, slot: *slot, ns, kind: *kind, key, session: &Session::default(), deadline };
+        let PendingChange { ns, kind, key, slot, .. } = changing;
+        let wanted = WantedKey { spec, slot: *slot, ns, kind: *kind, key, session: &Session::default(), deadline };
         if view.reads_here(spec, *slot) {
             return if state.is_some() { Ok(state) } else { self.reads.own_record(&wanted) };
         }
@@ -270,10 +270,10 @@ impl WritePath {
     }
 }
 
-fn settled(ended: Result<Committed, ChangeRefused>) -> Result<Ended, Refusal> {
+fn settled(ended: Result<Committed, ChangeRefused>) -> Result<ChangeEnd, Refusal> {
     match ended {
-        Ok(committed) => Ok(Ended::Made(committed)),
-        Err(ChangeRefused::AlreadyCounted) => Ok(Ended::Counted),
+        Ok(committed) => Ok(ChangeEnd::Made(committed)),
+        Err(ChangeRefused::AlreadyCounted) => Ok(ChangeEnd::Counted),
         Err(refused) => Err(refusal_of_change(&refused)),
     }
 }

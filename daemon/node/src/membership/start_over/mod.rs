@@ -258,7 +258,7 @@ enum LayOutError {
 /// not its log, for the log of a node that was away for long was cut.
 fn lay_out(context: &ClusterMembership, folder: &Path) -> Result<LeftBehind, LayOutError> {
     let delivered = lock(&context.watermarks.horizon).heard(context.local.id()).stable_through;
-    let mut out = Layout::new(folder)?;
+    let mut out = LeftBehindFiles::new(folder)?;
     for slot in Slot::all().filter(|&slot| context.store.slot_totals(slot).keys > 0) {
         let mut after = None;
         loop {
@@ -282,14 +282,14 @@ fn is_perhaps_alone(me: NodeId, entry: &Entry, delivered: Hlc) -> bool {
 }
 
 /// The files of what is laid out.
-struct Layout {
+struct LeftBehindFiles {
     folder: PathBuf,
     puts: BTreeMap<Namespace, BufWriter<File>>,
     others: BufWriter<File>,
     count: LeftBehind,
 }
 
-impl Layout {
+impl LeftBehindFiles {
     fn new(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder.join(UNACKNOWLEDGED))?;
         let others = BufWriter::new(File::create(folder.join(OTHERS))?);

@@ -8,7 +8,7 @@ use isochrone_replica::{Live, Record};
 use isochrone_store::{Driver, Medium, StoreOptions};
 
 use super::*;
-use crate::cluster::identity::Recalled;
+use crate::cluster::identity::RecalledIdentity;
 
 const NODE: NodeId = NodeId(7);
 
@@ -18,7 +18,7 @@ fn start_over() -> StartOver {
 }
 
 /// What a daemon does with its store at a start.
-async fn run_once(dir: &Path) -> Recalled {
+async fn run_once(dir: &Path) -> RecalledIdentity {
     let options = StoreOptions::new(Driver::Thread, Arc::new(|| WallMicros(1)), Arc::new(|why| panic!("{why}")));
     let store = Store::open(Medium::File(dir.join("data.redb")), options).expect("opens");
     if let Some(marker) = Marker::read(dir).expect("is sound") {
@@ -133,7 +133,7 @@ fn e5_what_not_every_replica_has_are_our_writes_after_the_delivered_ones() {
 #[test]
 fn unacknowledged_writes_are_laid_out_as_lines_to_be_imported() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut out = Layout::new(dir.path()).expect("made");
+    let mut out = LeftBehindFiles::new(dir.path()).expect("made");
     for entry in [
         entry(Kind::Value, b"plain", 7, 1, live(b"one")),
         entry(Kind::Value, &[0xff], 7, 2, live(b"two")),

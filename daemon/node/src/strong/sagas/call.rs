@@ -17,12 +17,12 @@ const ANSWER_BYTES_MAX: usize = 4 << 10;
 
 /// Makes the calls. A client is made with the first one: it reads the machine's certificates.
 #[derive(Debug, Default)]
-pub(super) struct Caller {
+pub(super) struct HttpCaller {
     plain: OnceLock<Result<Client, String>>,
     tls: OnceLock<Result<Client, String>>,
 }
 
-impl Caller {
+impl HttpCaller {
     fn client(&self, is_tls: bool) -> Result<&Client, String> {
         let held = if is_tls { &self.tls } else { &self.plain };
         let made = held.get_or_init(|| {
@@ -142,13 +142,13 @@ mod tests {
 
     async fn outcome(answer: &'static str) -> StepOutcome {
         let (host, _) = server(answer).await;
-        Caller::default().call(&to(&host), "k", &calling(&host)).await
+        HttpCaller::default().call(&to(&host), "k", &calling(&host)).await
     }
 
     #[tokio::test]
     async fn a_call_carries_its_key_and_its_answer_is_kept() {
         let (host, asked) = server("HTTP/1.1 201 Created\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok").await;
-        let done = Caller::default().call(&to(&host), "saga-7-0-do", &calling(&host)).await;
+        let done = HttpCaller::default().call(&to(&host), "saga-7-0-do", &calling(&host)).await;
         let expected = StepResult::Answer { status: 201, body: Some(Bytes::from_static(b"ok")) };
         assert_eq!(done, StepOutcome::Done(stored::encode_result(&expected)));
         let asked = asked.lock().expect("no panic").to_ascii_lowercase();
@@ -160,7 +160,7 @@ mod tests {
     async fn the_key_is_quoted_where_that_is_asked_for() {
         let (host, asked) = server("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await;
         let quoted = SagaOptions { http_key_quoted: true, ..calling(&host) };
-        assert!(matches!(Caller::default().call(&to(&host), "saga-7-0-do", &quoted).await, StepOutcome::Done(_)));
+        assert!(matches!(HttpCaller::default().call(&to(&host), "saga-7-0-do", &quoted).await, StepOutcome::Done(_)));
         let asked = asked.lock().expect("no panic").to_ascii_lowercase();
         assert!(asked.contains("idempotency-key: \"saga-7-0-do\"\r\n"), "{asked}");
     }
@@ -181,9 +181,9 @@ mod tests {
     #[tokio::test]
     async fn a_host_that_is_not_listed_here_is_not_called_and_nobody_there_is_not_an_answer() {
         let (host, asked) = server("").await;
-        assert!(matches!(Caller::default().call(&to(&host), "k", &SagaOptions::default()).await, StepOutcome::Refused(_)));
+        assert!(matches!(HttpCaller::default().call(&to(&host), "k", &SagaOptions::default()).await, StepOutcome::Refused(_)));
         assert!(asked.lock().expect("no panic").is_empty());
         let nobody = "127.0.0.1:1".to_owned();
-        assert!(matches!(Caller::default().call(&to(&nobody), "k", &calling(&nobody)).await, StepOutcome::Later(_)));
+        assert!(matches!(HttpCaller::default().call(&to(&nobody), "k", &calling(&nobody)).await, StepOutcome::Later(_)));
     }
 }

@@ -32,7 +32,7 @@ use crate::strong::sagas::SagaDriver;
 const LOCK_TTL_LEASES: u32 = 2;
 
 /// Carries steps out, at this daemon.
-pub(super) struct Errands<'a> {
+pub(super) struct StepRunner<'a> {
     context: &'a Arc<SagaDriver>,
 }
 
@@ -51,7 +51,7 @@ fn register_of(name: &LockName) -> Option<KeyName> {
     Key::new(name.as_str().as_bytes().to_vec()).ok().map(lock_register)
 }
 
-impl<'a> Errands<'a> {
+impl<'a> StepRunner<'a> {
     pub(super) const fn new(context: &'a Arc<SagaDriver>) -> Self {
         Self { context }
     }
@@ -160,7 +160,7 @@ impl<'a> Errands<'a> {
     }
 }
 
-impl Steps for Errands<'_> {
+impl Steps for StepRunner<'_> {
     async fn perform(&self, act: &[u8], request: StepRequest) -> StepOutcome {
         let outcome = self.carry_out(act, request).await;
         let how = match outcome {

@@ -29,7 +29,7 @@ use isochrone_quorum::{
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tokio::time::Instant;
 
-use self::errands::Errands;
+use self::errands::StepRunner;
 use super::micros;
 use crate::cluster::clock::millis;
 use crate::cluster::local::LocalNode;
@@ -46,24 +46,24 @@ pub(crate) struct SagaDriver {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) writes: Arc<WritePath>,
     pub(crate) strong_path: Arc<StrongPath>,
-    pub(crate) sagas: Sagas,
+    pub(crate) sagas: DrivenSagas,
 }
 
 /// What this daemon does for sagas.
 #[derive(Debug, Default)]
-pub(crate) struct Sagas {
+pub(crate) struct DrivenSagas {
     driven: Mutex<BTreeSet<SagaId>>,
     #[cfg(feature = "saga-calls")]
-    caller: call::Caller,
+    caller: call::HttpCaller,
 }
 
 /// A saga that this daemon drives. Dropped, it does not any more.
-struct Driving {
+struct DrivenSaga {
     context: Arc<SagaDriver>,
     id: SagaId,
 }
 
-impl Driving {
+impl DrivenSaga {
     /// `None`: it is driven here already, or as many are as may be.
     fn begin(context: &Arc<SagaDriver>, id: SagaId) -> Option<Self> {
         let mut driven = lock(&context.sagas.driven);
@@ -75,7 +75,7 @@ impl Driving {
     }
 }
 
-impl Drop for Driving {
+impl Drop for DrivenSaga {
     fn drop(&mut self) {
         let mut driven = lock(&self.context.sagas.driven);
         driven.remove(&self.id);
@@ -111,7 +111,7 @@ impl SagaDriver {
             }
             None => SagaId(self.strong_path.draw_near(|id| SagaId(id).record())),
         };
-        let driving = Driving::begin(self, id)
+        let driving = DrivenSaga::begin(self, id)
             .ok_or_else(|| Refusal::Overloaded { queue: "sagas.driven_max".into(), retry_after: Duration::from_secs(1) })?;
         let saga = Saga::new(self.steps_of(command.steps)?, print, self.local.now());
         let driver = self.strong_path.draw();
@@ -168,11 +168,11 @@ impl SagaDriver {
     }
 
     /// Drives a saga in a task of its own, until it has ended or somebody else does.
-    fn drive(self: &Arc<Self>, driving: Driving, driver: u128) {
+    fn drive(self: &Arc<Self>, driving: DrivenSaga, driver: u128) {
         let context = Arc::clone(self);
         self.local.spawn(async move {
             let id = driving.id;
-            let (errands, options) = (Errands::new(&context), context.saga_options());
+            let (errands, options) = (StepRunner::new(&context), context.saga_options());
             match Box::pin(drive_saga(&*context.strong_path, &errands, &options, id, driver)).await {
                 Ok(Driven::Ended(standing)) => {
                     let how = match standing {
@@ -205,7 +205,7 @@ impl SagaDriver {
             let change = Change { id, expect: Expect::Revision(held.revision), fence: None, act: Act::Delete };
             let deadline = Instant::now() + self.strong_path.strong.deadline();
             self.strong_path.operate(name, Wish::from(Want::Change(change)), deadline).await;
-        } else if let Some(driving) = Driving::begin(self, id) {
+        } else if let Some(driving) = DrivenSaga::begin(self, id) {
             counter!("isochrone_sagas_found_total").increment(1);
             tracing::info!(%id, "a saga has lost its driver, and goes on here");
             self.drive(driving, self.strong_path.draw());

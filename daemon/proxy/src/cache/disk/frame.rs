@@ -19,7 +19,7 @@ pub(super) fn frame(record: &impl Serialize) -> Vec<u8> {
 
 /// What stands at the beginning of some bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Framed<T> {
+pub(super) enum FramedBytes<T> {
     /// A record, and its length with its head.
     Whole(T, usize),
     /// The bytes end before the record does: they were torn, or there are none.
@@ -29,26 +29,26 @@ pub(super) enum Framed<T> {
 }
 
 /// Reads the record at the beginning of `bytes`.
-pub(super) fn unframe<T: DeserializeOwned>(bytes: &[u8]) -> Framed<T> {
-    let Some((head, rest)) = bytes.split_at_checked(HEAD_BYTES) else { return Framed::Short };
+pub(super) fn unframe<T: DeserializeOwned>(bytes: &[u8]) -> FramedBytes<T> {
+    let Some((head, rest)) = bytes.split_at_checked(HEAD_BYTES) else { return FramedBytes::Short };
     let (length, checksum) = head.split_at(4);
     let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
-    let Some(record) = rest.get(..length) else { return Framed::Short };
+    let Some(record) = rest.get(..length) else { return FramedBytes::Short };
     if xxh3_64(record).to_le_bytes() != *checksum {
-        return Framed::Damaged;
+        return FramedBytes::Damaged;
     }
-    postcard::from_bytes(record).map_or(Framed::Damaged, |record| Framed::Whole(record, HEAD_BYTES + length))
+    postcard::from_bytes(record).map_or(FramedBytes::Damaged, |record| FramedBytes::Whole(record, HEAD_BYTES + length))
 }
 
 /// All records of a file up to the first that is torn or damaged, each with its place.
 pub(super) fn records<T: DeserializeOwned>(file: &[u8]) -> impl Iterator<Item = (std::ops::Range<usize>, T)> {
     let mut at = 0;
     std::iter::from_fn(move || match unframe(&file[at..]) {
-        Framed::Whole(record, length) => {
+        FramedBytes::Whole(record, length) => {
             at += length;
             Some((at - length..at, record))
         }
-        Framed::Short | Framed::Damaged => None,
+        FramedBytes::Short | FramedBytes::Damaged => None,
     })
 }
 
@@ -60,14 +60,14 @@ mod tests {
     fn a_torn_or_changed_record_is_seen() {
         let record = (7_u64, "text".to_owned());
         let bytes = frame(&record);
-        assert_eq!(unframe(&bytes), Framed::Whole(record, bytes.len()));
+        assert_eq!(unframe(&bytes), FramedBytes::Whole(record, bytes.len()));
         for length in 0..bytes.len() {
-            assert_eq!(unframe::<(u64, String)>(&bytes[..length]), Framed::Short);
+            assert_eq!(unframe::<(u64, String)>(&bytes[..length]), FramedBytes::Short);
         }
         for at in 4..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert_eq!(unframe::<(u64, String)>(&changed), Framed::Damaged, "{at}");
+            assert_eq!(unframe::<(u64, String)>(&changed), FramedBytes::Damaged, "{at}");
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct RecordPlace {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Entry {
+enum IndexEntry {
     At(RecordPlace),
     /// On its way to the disk, under that ticket. What lies there is out of date, but its bodies may still be right.
     Coming(u64, Option<RecordPlace>),
@@ -29,7 +29,7 @@ enum Entry {
 /// The index. Two hashes that share their lower half displace each other.
 #[derive(Debug, Default)]
 pub(super) struct DiskIndex {
-    shards: [Mutex<HashMap<u64, Entry, FixedState>>; SHARDS],
+    shards: [Mutex<HashMap<u64, IndexEntry, FixedState>>; SHARDS],
     tickets: AtomicU64,
 }
 
@@ -37,8 +37,8 @@ impl DiskIndex {
     /// The place of the last record for that hash.
     pub(super) fn place(&self, hash: u128) -> Option<RecordPlace> {
         match self.shard(hash).get(&(hash as u64))? {
-            Entry::At(place) => Some(*place),
-            Entry::Coming(..) => None,
+            IndexEntry::At(place) => Some(*place),
+            IndexEntry::Coming(..) => None,
         }
     }
 
@@ -52,18 +52,18 @@ impl DiskIndex {
         let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
         let mut shard = self.shard(hash);
         let last = shard.get(&(hash as u64)).and_then(|entry| match entry {
-            Entry::At(place) => Some(*place),
-            Entry::Coming(_, last) => *last,
+            IndexEntry::At(place) => Some(*place),
+            IndexEntry::Coming(_, last) => *last,
         });
-        shard.insert(hash as u64, Entry::Coming(ticket, last));
+        shard.insert(hash as u64, IndexEntry::Coming(ticket, last));
         ticket
     }
 
     /// The place of the record before the one that is on its way.
     pub(super) fn last(&self, hash: u128) -> Option<RecordPlace> {
         match self.shard(hash).get(&(hash as u64))? {
-            Entry::At(place) => Some(*place),
-            Entry::Coming(_, last) => *last,
+            IndexEntry::At(place) => Some(*place),
+            IndexEntry::Coming(_, last) => *last,
         }
     }
 
@@ -71,9 +71,9 @@ impl DiskIndex {
     pub(super) fn arrive(&self, hash: u128, ticket: u64, place: RecordPlace) {
         if let Some(entry) = self.shard(hash).get_mut(&(hash as u64)) {
             match entry {
-                Entry::Coming(coming, _) if *coming == ticket => *entry = Entry::At(place),
-                Entry::Coming(_, last) => *last = Some(place),
-                Entry::At(_) => {}
+                IndexEntry::Coming(coming, _) if *coming == ticket => *entry = IndexEntry::At(place),
+                IndexEntry::Coming(_, last) => *last = Some(place),
+                IndexEntry::At(_) => {}
             }
         }
     }
@@ -81,20 +81,20 @@ impl DiskIndex {
     /// Notes that the record is written which says that there is nothing.
     pub(super) fn settle(&self, hash: u128, ticket: u64) {
         let mut shard = self.shard(hash);
-        if matches!(shard.get(&(hash as u64)), Some(Entry::Coming(coming, _)) if *coming == ticket) {
+        if matches!(shard.get(&(hash as u64)), Some(IndexEntry::Coming(coming, _)) if *coming == ticket) {
             shard.remove(&(hash as u64));
         }
     }
 
     /// Notes where a record lies that was found at the start. `hash` is the lower half of one, as everywhere where records are listed.
     pub(super) fn put(&self, hash: u64, place: RecordPlace) {
-        self.shard(hash.into()).insert(hash, Entry::At(place));
+        self.shard(hash.into()).insert(hash, IndexEntry::At(place));
     }
 
     /// Notes that a record was moved, if it is still the last one.
     pub(super) fn carry(&self, hash: u64, from: RecordPlace, to: RecordPlace) {
-        if let Some(entry) = self.shard(hash.into()).get_mut(&hash).filter(|entry| **entry == Entry::At(from)) {
-            *entry = Entry::At(to);
+        if let Some(entry) = self.shard(hash.into()).get_mut(&hash).filter(|entry| **entry == IndexEntry::At(from)) {
+            *entry = IndexEntry::At(to);
         }
     }
 
@@ -106,7 +106,7 @@ impl DiskIndex {
     /// Forgets a hash whose last record lies there.
     pub(super) fn remove_at(&self, hash: u128, place: RecordPlace) {
         let mut shard = self.shard(hash);
-        if shard.get(&(hash as u64)) == Some(&Entry::At(place)) {
+        if shard.get(&(hash as u64)) == Some(&IndexEntry::At(place)) {
             shard.remove(&(hash as u64));
         }
     }
@@ -119,7 +119,7 @@ impl DiskIndex {
         self.shards.iter().map(|shard| lock(shard).len()).sum()
     }
 
-    fn shard(&self, hash: u128) -> MutexGuard<'_, HashMap<u64, Entry, FixedState>> {
+    fn shard(&self, hash: u128) -> MutexGuard<'_, HashMap<u64, IndexEntry, FixedState>> {
         lock(&self.shards[hash as usize % SHARDS])
     }
 }

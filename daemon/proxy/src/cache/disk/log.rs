@@ -7,11 +7,11 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::super::{Content, PackedPage, PurgeEpoch, StoredBody};
 use super::CacheFiles;
-use super::frame::{Framed, HEAD_BYTES, frame, records, unframe};
+use super::frame::{FramedBytes, HEAD_BYTES, frame, records, unframe};
 use super::index::{DiskIndex, INDEX_ENTRY_BYTES, RecordPlace};
 use super::reader::{BODIES, DiskReader, PAGES};
 use super::record::{BodyPlace, DiskBody, DiskRecord};
-use super::segments::{Segments, file_name};
+use super::segments::{DiskSegments, file_name};
 
 /// The lengths of segments: a 32nd of all, within these.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -40,8 +40,8 @@ pub(in super::super) enum Written {
 /// The writer of the disk tier.
 pub(super) struct DiskLog {
     reader: DiskReader,
-    bodies: Segments,
-    pages: Segments,
+    bodies: DiskSegments,
+    pages: DiskSegments,
     /// The records in the open segment of pages.
     footer: Vec<FooterLine>,
     bytes_max: u64,
@@ -52,7 +52,7 @@ impl DiskLog {
     /// Reads the index back. `epoch`: the purges that are known.
     pub(super) fn open(files: Arc<dyn CacheFiles>, bytes_max: u64, index_bytes_max: u64, epoch: PurgeEpoch) -> io::Result<Self> {
         let listed = files.list()?;
-        let (bodies, pages) = (Segments::new(files.clone(), BODIES, &listed), Segments::new(files.clone(), PAGES, &listed));
+        let (bodies, pages) = (DiskSegments::new(files.clone(), BODIES, &listed), DiskSegments::new(files.clone(), PAGES, &listed));
         let reader = DiskReader { files, index: Arc::new(DiskIndex::default()), own_from: pages.next(), epoch };
         let entries_max = usize::try_from(index_bytes_max / INDEX_ENTRY_BYTES).unwrap_or(usize::MAX);
         let log = Self { reader, bodies, pages, footer: Vec::new(), bytes_max, entries_max };
@@ -174,8 +174,8 @@ impl DiskLog {
             return None;
         }
         match unframe(&read(start..end)?) {
-            Framed::Whole(lines, _) => Some(lines),
-            Framed::Short | Framed::Damaged => None,
+            FramedBytes::Whole(lines, _) => Some(lines),
+            FramedBytes::Short | FramedBytes::Damaged => None,
         }
     }
 

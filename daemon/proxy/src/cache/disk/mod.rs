@@ -60,7 +60,7 @@ const READS_MAX: usize = 1024;
 const IDLE: Duration = Duration::from_secs(1);
 
 /// The disk tier of a cache. Dropping it writes what waits.
-pub(super) struct Disk {
+pub(super) struct DiskTier {
     queue: Arc<WriteQueue>,
     index: Arc<DiskIndex>,
     reads: Option<SyncSender<(u128, oneshot::Sender<Recalled>)>>,
@@ -108,7 +108,7 @@ impl QueueState {
     }
 }
 
-impl Disk {
+impl DiskTier {
     /// Reads back what is there, and begins to write. `log` learns the purges of before.
     pub(super) fn open(files: Arc<dyn CacheFiles>, bytes_max: u64, index_bytes_max: u64, log: &Arc<PurgeLog>) -> io::Result<Self> {
         let writer = DiskWriter::open(files, bytes_max, index_bytes_max, log)?;
@@ -214,7 +214,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for DiskTier {
     fn drop(&mut self) {
         self.reads = None;
         self.queue.state().is_closed = true;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::super::purge::{PurgeLog, PurgeRecord};
 use super::CacheFiles;
-use super::frame::{Framed, frame, unframe};
-use super::segments::{Segments, file_name};
+use super::frame::{FramedBytes, frame, unframe};
+use super::segments::{DiskSegments, file_name};
 
 const PURGES: &str = "purges";
 /// When the file is so long, another one begins with what is still known.
@@ -14,7 +14,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The file of purges. It begins with all that were known, in one record.
 pub(super) struct PurgeFile {
-    files: Segments,
+    files: DiskSegments,
     renewed_bytes: u64,
 }
 
@@ -22,7 +22,7 @@ impl PurgeFile {
     /// Tells `log` of the purges that were written, and begins another file. `false`: they cannot be read, and nothing that was stored can be trusted.
     pub(super) fn open(files: &Arc<dyn CacheFiles>, log: &PurgeLog) -> io::Result<(Self, bool)> {
         let listed = files.list()?;
-        let segments = Segments::new(files.clone(), PURGES, &listed);
+        let segments = DiskSegments::new(files.clone(), PURGES, &listed);
         // The newest file may have been torn before its first record was whole; then the one before it is still there.
         let read = |number: u32| files.read(&file_name(PURGES, number), 0..segments.length(number)).ok().as_deref().and_then(purges);
         let purges = segments.numbers().into_iter().rev().find_map(read);
@@ -61,15 +61,15 @@ impl PurgeFile {
 
 /// The purges in a file. A torn end was never answered for; damage before it may hide any number of them.
 fn purges(file: &[u8]) -> Option<Vec<PurgeRecord>> {
-    let Framed::Whole(mut purges, mut at) = unframe::<Vec<PurgeRecord>>(file) else { return None };
+    let FramedBytes::Whole(mut purges, mut at) = unframe::<Vec<PurgeRecord>>(file) else { return None };
     loop {
         match unframe::<Vec<PurgeRecord>>(&file[at..]) {
-            Framed::Whole(more, length) => {
+            FramedBytes::Whole(more, length) => {
                 purges.extend(more);
                 at += length;
             }
-            Framed::Short => return Some(purges),
-            Framed::Damaged => return None,
+            FramedBytes::Short => return Some(purges),
+            FramedBytes::Damaged => return None,
         }
     }
 }

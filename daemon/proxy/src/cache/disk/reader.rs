@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::super::{BodyWriter, PackedObject, PurgeEpoch, StoredBody};
 use super::CacheFiles;
-use super::frame::{Framed, unframe};
+use super::frame::{FramedBytes, unframe};
 use super::index::{DiskIndex, RecordPlace};
 use super::record::{BodyPlace, DiskBody, DiskRecord};
 use super::segments::file_name;
@@ -51,7 +51,7 @@ impl DiskReader {
     pub(super) fn record(&self, place: RecordPlace) -> Option<DiskRecord> {
         let start = u64::from(place.offset);
         let bytes = self.files.read(&file_name(PAGES, place.segment), start..start + u64::from(place.length)).ok()?;
-        let Framed::Whole(mut record, _) = unframe(&bytes) else { return None };
+        let FramedBytes::Whole(mut record, _) = unframe(&bytes) else { return None };
         if let DiskRecord::Page(_, objects) = &mut record
             && place.segment < self.own_from
         {

@@ -10,7 +10,7 @@ use super::CacheFiles;
 const VERSION: u32 = 1;
 
 /// Segments of one kind.
-pub(super) struct Segments {
+pub(super) struct DiskSegments {
     files: Arc<dyn CacheFiles>,
     kind: &'static str,
     /// Their lengths by their numbers.
@@ -21,7 +21,7 @@ pub(super) struct Segments {
     is_synced: bool,
 }
 
-impl Segments {
+impl DiskSegments {
     /// All segments of that kind among these files.
     pub(super) fn new(files: Arc<dyn CacheFiles>, kind: &'static str, listed: &[(String, u64)]) -> Self {
         let number = |name: &String| -> Option<u32> {

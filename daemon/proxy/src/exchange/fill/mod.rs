@@ -10,15 +10,15 @@ use isochrone_freshness::{NotStored, Stored, selecting_fields};
 use isochrone_ident::WallMicros;
 
 use super::failure::OriginFailure;
-use super::keep::Departure;
+use super::keep::RequestDeparture;
 use crate::cache::{Object, Tag};
 
 pub(crate) use body::{FillBody, FillReader, ReadRange};
-pub(crate) use table::{FillLead, FillPlace, FillWait, Fills};
+pub(crate) use table::{FillLead, FillPlace, FillWait, RunningFills};
 
 /// An answer that may be shared, while its body is still coming.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct ArrivingAnswer {
     /// Its status.
     pub(crate) status: StatusCode,
     /// Its fields, as they will be stored.
@@ -32,14 +32,14 @@ pub(crate) struct Arrival {
     /// Its tags.
     pub(crate) tags: Arc<[Tag]>,
     /// What had happened when its request left.
-    pub(crate) departure: Departure,
+    pub(crate) departure: RequestDeparture,
     /// The announced length of its body.
     pub(crate) length: Option<u64>,
     /// Its body.
     pub(crate) body: Arc<FillBody>,
 }
 
-impl Arrival {
+impl ArrivingAnswer {
     /// Whether a request with those fields may share it: its `Vary` fields are the same.
     pub(crate) fn suits(&self, fields: &HeaderMap) -> bool {
         selecting_fields(fields, &self.stored.vary) == self.asked_fields
@@ -57,7 +57,7 @@ pub(crate) enum FillHead {
     /// Nothing yet.
     Waiting,
     /// An answer that may be shared is coming.
-    Arrived(Arc<Arrival>),
+    Arrived(Arc<ArrivingAnswer>),
     /// The stored answer still holds.
     Valid(Arc<Object>),
     /// The origin failed.

@@ -26,13 +26,13 @@ const FILLS_OF_A_PAGE_MAX: usize = 64;
 
 /// The fills under way.
 #[derive(Debug, Default)]
-pub(crate) struct Fills {
-    pages: Mutex<HashMap<u128, Vec<Arc<Fill>>, FixedState>>,
+pub(crate) struct RunningFills {
+    pages: Mutex<HashMap<u128, Vec<Arc<RunningFill>>, FixedState>>,
     waiting: AtomicUsize,
 }
 
 #[derive(Debug)]
-struct Fill {
+struct RunningFill {
     /// The fields of the request that leads it.
     asked_fields: HeaderMap,
     /// The fields that told the page's stored answers apart.
@@ -54,19 +54,19 @@ pub(crate) enum FillPlace {
 /// The duty to tell those who wait. Giving it up sends them on by themselves.
 #[derive(Debug)]
 pub(crate) struct FillLead {
-    fills: Arc<Fills>,
+    fills: Arc<RunningFills>,
     page: u128,
-    fill: Arc<Fill>,
+    fill: Arc<RunningFill>,
 }
 
 /// A wait for somebody else's answer.
 #[derive(Debug)]
 pub(crate) struct FillWait {
-    fills: Arc<Fills>,
+    fills: Arc<RunningFills>,
     head: watch::Receiver<FillHead>,
 }
 
-impl Fills {
+impl RunningFills {
     /// Joins the fill that suits the request, or begins one. `vary` names the fields that told the page's answers apart so far.
     /// `is_overtaken` tells whether a purge rules out an answer with those tags that was asked for under that epoch.
     pub(crate) fn place(
@@ -80,7 +80,7 @@ impl Fills {
     ) -> FillPlace {
         let mut pages = self.pages();
         let fills = pages.entry(page).or_default();
-        let is_current = |fill: &Fill| match &*fill.head.borrow() {
+        let is_current = |fill: &RunningFill| match &*fill.head.borrow() {
             FillHead::Arrived(arrival) => !is_overtaken(&arrival.tags, fill.epoch),
             _ => !is_overtaken(&[], fill.epoch),
         };
@@ -91,7 +91,7 @@ impl Fills {
             return FillPlace::Alone;
         }
         let head = watch::Sender::new(FillHead::Waiting);
-        let fill = Arc::new(Fill { asked_fields: fields.clone(), vary: vary.to_vec(), epoch, head });
+        let fill = Arc::new(RunningFill { asked_fields: fields.clone(), vary: vary.to_vec(), epoch, head });
         fills.push(fill.clone());
         FillPlace::Lead(FillLead { fills: self.clone(), page, fill })
     }
@@ -104,7 +104,7 @@ impl Fills {
             return None;
         }
         let head = watch::Sender::new(FillHead::Waiting);
-        let fill = Arc::new(Fill { asked_fields: fields.clone(), vary: vary.to_vec(), epoch, head });
+        let fill = Arc::new(RunningFill { asked_fields: fields.clone(), vary: vary.to_vec(), epoch, head });
         fills.push(fill.clone());
         Some(FillLead { fills: self.clone(), page, fill })
     }
@@ -114,7 +114,7 @@ impl Fills {
         self.pages().remove(&page);
     }
 
-    fn wait(self: &Arc<Self>, fill: &Fill) -> FillPlace {
+    fn wait(self: &Arc<Self>, fill: &RunningFill) -> FillPlace {
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= WAITERS_MAX {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             return FillPlace::Alone;
@@ -122,12 +122,12 @@ impl Fills {
         FillPlace::Wait(FillWait { fills: self.clone(), head: fill.head.subscribe() })
     }
 
-    fn pages(&self) -> MutexGuard<'_, HashMap<u128, Vec<Arc<Fill>>, FixedState>> {
+    fn pages(&self) -> MutexGuard<'_, HashMap<u128, Vec<Arc<RunningFill>>, FixedState>> {
         lock(&self.pages)
     }
 }
 
-impl Fill {
+impl RunningFill {
     fn suits(&self, fields: &HeaderMap, now: WallMicros) -> bool {
         match &*self.head.borrow() {
             FillHead::Waiting => selecting_fields(fields, &self.vary) == selecting_fields(&self.asked_fields, &self.vary),

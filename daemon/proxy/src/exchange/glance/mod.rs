@@ -20,14 +20,14 @@ use http::{HeaderValue, Method, StatusCode, Version};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::outcome::{AnsweredBy, BodyEnd, Outcome, trace_id};
-use super::quest::Quest;
-use super::{Inner, Proxy};
+use super::quest::FillErrand;
+use super::{Proxy, ProxyInner};
 use crate::cache::{AcceptedEncodings, Reservation};
 use crate::front::{GlanceBody, SimpleRequest};
 use crate::visitor::Visitor;
 
 pub(super) use changes::PageChanges;
-use ready::{Condition, ReadyPage};
+use ready::{ConditionResult, ReadyPage};
 use respond::host_of;
 
 /// Pages in the table of a thread; two that share a place drive each other out.
@@ -67,7 +67,7 @@ impl SentName<'_> {
 }
 
 /// An answer that is ready.
-struct Glanced<'a> {
+struct GlancedAnswer<'a> {
     /// Its status line and fields, as HTTP/1.1 writes them, without `Age` and `Cache-Status`.
     text: &'a Bytes,
     body: GlanceBody,
@@ -80,7 +80,7 @@ struct Glanced<'a> {
 impl Proxy {
     /// Answers a request whose page is ready: see [`crate::front::Answerer::glance`].
     pub fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
-        self.with_ready(request, visitor, |Glanced { text, body, age, ttl, .. }| {
+        self.with_ready(request, visitor, |GlancedAnswer { text, body, age, ttl, .. }| {
             head.extend_from_slice(text);
             write!(head, "age: {}\r\ncache-status: isochrone; hit; ttl={ttl}\r\n", age.as_secs()).ok()?;
             Some(body)
@@ -88,7 +88,12 @@ impl Proxy {
     }
 
     /// Has an answer that is ready given, and tells of it.
-    fn with_ready<T>(&self, request: &SimpleRequest<'_>, visitor: &Visitor, give: impl FnOnce(Glanced<'_>) -> Option<T>) -> Option<T> {
+    fn with_ready<T>(
+        &self,
+        request: &SimpleRequest<'_>,
+        visitor: &Visitor,
+        give: impl FnOnce(GlancedAnswer<'_>) -> Option<T>,
+    ) -> Option<T> {
         let inner = &self.0;
         let name = SentName { proxy: inner.number, is_tls: visitor.is_tls, host: request.host, target: request.target };
         TABLE.with_borrow_mut(|GlanceTable { places, accepted, .. }| {
@@ -105,13 +110,13 @@ impl Proxy {
             };
             let (answer, body) = page.choose(&object, request.accept_encoding, accepted)?;
             let (status, text, body) = match answer.condition(request) {
-                Condition::None => (object.status(), &answer.head, body),
-                Condition::IsUnchanged => (StatusCode::NOT_MODIFIED, &answer.not_modified, GlanceBody::Whole(Bytes::new())),
-                Condition::Other => return None,
+                ConditionResult::None => (object.status(), &answer.head, body),
+                ConditionResult::IsUnchanged => (StatusCode::NOT_MODIFIED, &answer.not_modified, GlanceBody::Whole(Bytes::new())),
+                ConditionResult::Other => return None,
             };
             let bytes = if request.is_head { 0 } else { length(&body) };
             let age = object.age(now);
-            let given = give(Glanced { text, body, status, age, ttl: page.ttl(age) })?;
+            let given = give(GlancedAnswer { text, body, status, age, ttl: page.ttl(age) })?;
             if inner.observer.wants_each_hit() {
                 let traceparent = request.fields.iter().find(|field| field.name.eq_ignore_ascii_case("traceparent"));
                 inner.observer.answered(Outcome {
@@ -141,7 +146,7 @@ fn length(body: &GlanceBody) -> u64 {
 }
 
 /// How a request was sent, kept until it is known whether it was a hit.
-pub(super) struct Sent {
+pub(super) struct SentRequest {
     target: PathAndQuery,
     host: HeaderValue,
     is_tls: bool,
@@ -149,16 +154,16 @@ pub(super) struct Sent {
     table: u64,
 }
 
-impl Sent {
+impl SentRequest {
     /// `None` where such a request is never answered at a glance.
-    pub(super) fn of(inner: &Inner, head: &Parts, visitor: &Visitor) -> Option<Self> {
+    pub(super) fn of(inner: &ProxyInner, head: &Parts, visitor: &Visitor) -> Option<Self> {
         let host = HeaderValue::from_bytes(host_of(head)?).ok()?;
         let target = head.uri.path_and_query().filter(|_| matches!(head.method, Method::GET | Method::HEAD))?.clone();
         Some(Self { target, host, is_tls: visitor.is_tls, table: inner.table_version.load(Ordering::Acquire) })
     }
 
     /// Makes the page of a hit ready for those who ask the same over this thread's connections.
-    pub(super) fn remember(&self, inner: &Arc<Inner>, quest: &Quest) {
+    pub(super) fn remember(&self, inner: &Arc<ProxyInner>, quest: &FillErrand) {
         if !quest.errand.is_by_target || quest.errand.policy.rate_limit.is_some() {
             return;
         }
@@ -180,7 +185,7 @@ impl Sent {
 }
 
 /// What every outcome of a hit at a glance has in common.
-fn plain_outcome(quest: &Quest) -> Outcome {
+fn plain_outcome(quest: &FillErrand) -> Outcome {
     Outcome {
         began: isochrone_ident::WallMicros(0),
         client: quest.errand.client,

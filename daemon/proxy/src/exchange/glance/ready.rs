@@ -9,10 +9,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, response};
 use isochrone_freshness::{Asked, keep_for_not_modified};
 use isochrone_ident::WallMicros;
 
-use super::super::Inner;
-use super::super::give::Given;
+use super::super::ProxyInner;
+use super::super::give::GivenHead;
 use super::super::outcome::Outcome;
-use super::super::quest::Quest;
+use super::super::quest::FillErrand;
 use super::{SentName, plain_outcome};
 use crate::cache::{AcceptedEncodings, Content, Encoding, Object, PackedObject, PurgeEpoch, StoredBody, is_compressible, vary_by_encoding};
 use crate::front::{GlanceBody, SimpleRequest};
@@ -26,14 +26,14 @@ const TIMED_FIELDS_HOLD: Duration = Duration::from_secs(1);
 
 /// What a page's place in the table rests on. While none of it grows, neither its route nor its answer is another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Basis {
+struct ReadyBasis {
     table: u64,
     epoch: PurgeEpoch,
     changes: u32,
 }
 
-impl Basis {
-    fn now(inner: &Inner, table: u64, page: u128) -> Self {
+impl ReadyBasis {
+    fn now(inner: &ProxyInner, table: u64, page: u128) -> Self {
         Self { table, epoch: inner.cache.epoch(), changes: inner.changes.count(page) }
     }
 }
@@ -45,7 +45,7 @@ pub(super) struct ReadyPage {
     host: Box<[u8]>,
     target: Box<str>,
     key: PageKey,
-    basis: Basis,
+    basis: ReadyBasis,
     /// The body stays the cache's, which may need the room.
     object: Weak<PackedObject>,
     lifetime: Duration,
@@ -66,7 +66,7 @@ pub(super) struct ReadyAnswer {
 }
 
 /// What a request's conditions come to.
-pub(super) enum Condition {
+pub(super) enum ConditionResult {
     None,
     /// The visitor has just this answer.
     IsUnchanged,
@@ -76,9 +76,9 @@ pub(super) enum Condition {
 
 impl ReadyPage {
     /// Makes the one fresh answer of a page ready. `None` where it has another number of them, or where its answer depends on more than its name.
-    pub(super) fn new(inner: &Inner, quest: &Quest, name: &SentName<'_>, table: u64) -> Option<Self> {
+    pub(super) fn new(inner: &ProxyInner, quest: &FillErrand, name: &SentName<'_>, table: u64) -> Option<Self> {
         let key = &quest.errand.key;
-        let basis = Basis::now(inner, table, key.hash);
+        let basis = ReadyBasis::now(inner, table, key.hash);
         let page = inner.cache.packed(key)?;
         let [packed] = page.variants() else { return None };
         let now = (inner.wall)();
@@ -114,9 +114,9 @@ impl ReadyPage {
     }
 
     /// The answer, while it is fresh and still the one that is stored.
-    pub(super) fn current(&mut self, inner: &Inner, now: WallMicros) -> Option<Arc<PackedObject>> {
+    pub(super) fn current(&mut self, inner: &ProxyInner, now: WallMicros) -> Option<Arc<PackedObject>> {
         let object = self.object.upgrade()?;
-        let basis = Basis::now(inner, inner.table_version.load(std::sync::atomic::Ordering::Acquire), self.key.hash);
+        let basis = ReadyBasis::now(inner, inner.table_version.load(std::sync::atomic::Ordering::Acquire), self.key.hash);
         self.looks = self.looks.wrapping_add(1);
         if basis.epoch != self.basis.epoch && inner.cache.passes(&object) {
             self.basis.epoch = basis.epoch;
@@ -167,9 +167,9 @@ impl ReadyPage {
 }
 
 impl ReadyAnswer {
-    fn new(quest: &Quest, object: &Object, is_compressed: bool, now: WallMicros) -> Option<Self> {
+    fn new(quest: &FillErrand, object: &Object, is_compressed: bool, now: WallMicros) -> Option<Self> {
         let asked = Asked { method: &Method::GET, target: &quest.errand.target, fields: quest.whole_fields() };
-        let mut response = Given::of(object).give(&asked, now)?;
+        let mut response = GivenHead::of(object).give(&asked, now)?;
         if is_compressed {
             vary_by_encoding(response.headers_mut());
         }
@@ -188,13 +188,13 @@ impl ReadyAnswer {
     }
 
     /// Looks at the conditions as far as they are about just this answer.
-    pub(super) fn condition(&self, request: &SimpleRequest<'_>) -> Condition {
+    pub(super) fn condition(&self, request: &SimpleRequest<'_>) -> ConditionResult {
         let is = |own: &Option<HeaderValue>, asked: &[u8]| own.as_ref().is_some_and(|own| own.as_bytes() == asked);
         match (request.if_none_match, request.if_modified_since) {
-            (None, None) => Condition::None,
-            (Some(tags), _) if is(&self.tag, tags) => Condition::IsUnchanged,
-            (None, Some(date)) if is(&self.modified, date) => Condition::IsUnchanged,
-            _ => Condition::Other,
+            (None, None) => ConditionResult::None,
+            (Some(tags), _) if is(&self.tag, tags) => ConditionResult::IsUnchanged,
+            (None, Some(date)) if is(&self.modified, date) => ConditionResult::IsUnchanged,
+            _ => ConditionResult::Other,
         }
     }
 }

@@ -12,7 +12,7 @@ use hyper::body::Body;
 use super::super::Proxy;
 use super::super::notes::CACHE_STATUS;
 use super::super::record::TRACEPARENT;
-use super::Glanced;
+use super::GlancedAnswer;
 use crate::body::{self, RequestBody, ResponseBody};
 use crate::front::{GlanceBody, SimpleRequest};
 use crate::visitor::Visitor;
@@ -59,8 +59,8 @@ fn only<'a>(fields: &'a HeaderMap, name: &HeaderName) -> Option<Option<&'a [u8]>
     lines.next().is_none().then_some(first)
 }
 
-fn respond(glanced: Glanced<'_>, is_head: bool) -> Option<Response<ResponseBody>> {
-    let Glanced { text, body, status, age, ttl } = glanced;
+fn respond(glanced: GlancedAnswer<'_>, is_head: bool) -> Option<Response<ResponseBody>> {
+    let GlancedAnswer { text, body, status, age, ttl } = glanced;
     let GlanceBody::Whole(bytes) = body else { return None };
     let mut response = Response::new(if is_head { body::empty() } else { body::whole(bytes) });
     *response.status_mut() = status;

@@ -13,8 +13,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::super::Inner;
-use super::super::quest::Quest;
+use super::super::ProxyInner;
+use super::super::quest::FillErrand;
 use super::super::slices::{SliceSource, sized_body};
 use crate::body::{self, BodyError, ResponseBody};
 use crate::cluster::PeerChannel;
@@ -29,8 +29,8 @@ enum BodySource {
 }
 
 pub(super) struct HomeBody {
-    inner: Arc<Inner>,
-    quest: Arc<Quest>,
+    inner: Arc<ProxyInner>,
+    quest: Arc<FillErrand>,
     request: request::Parts,
     answer: response::Parts,
     source: BodySource,
@@ -40,7 +40,13 @@ pub(super) struct HomeBody {
 }
 
 impl HomeBody {
-    pub(super) fn new(inner: Arc<Inner>, quest: Arc<Quest>, request: request::Parts, answer: response::Parts, line: HomeLine) -> Box<Self> {
+    pub(super) fn new(
+        inner: Arc<ProxyInner>,
+        quest: Arc<FillErrand>,
+        request: request::Parts,
+        answer: response::Parts,
+        line: HomeLine,
+    ) -> Box<Self> {
         Box::new(Self { inner, quest, request, answer, source: BodySource::Home(line), bytes: 0, hash: Xxh3::new() })
     }
 

@@ -17,10 +17,10 @@ use isochrone_freshness::Stored;
 use metrics::counter;
 use tokio::time::{Instant, timeout};
 
-use super::notes::Notes;
+use super::notes::AnswerNotes;
 use super::outcome::AnsweredBy;
-use super::quest::{Quest, TierRole};
-use super::{Inner, Proxy};
+use super::quest::{FillErrand, TierRole};
+use super::{Proxy, ProxyInner};
 use crate::cache::{PIECE_BYTES_MAX, Tag};
 use crate::cluster::PeerChannel;
 use crate::cluster::wire::{HomeCopy, HomeHead, HomeRequest, WireFields, decode, encode};
@@ -37,9 +37,9 @@ impl HomeCopy {
     }
 }
 
-impl Inner {
+impl ProxyInner {
     /// Below which round trip a home in another region is asked.
-    fn reach(&self, quest: &Quest) -> Duration {
+    fn reach(&self, quest: &FillErrand) -> Duration {
         match quest.errand.policy.shield {
             Some(false) => Duration::ZERO,
             None if !quest.role.is_shielded => {
@@ -51,12 +51,12 @@ impl Inner {
     }
 
     /// Whether the slices of a large file come each from its own home.
-    pub(super) fn shares_slices(&self, quest: &Quest) -> bool {
+    pub(super) fn shares_slices(&self, quest: &FillErrand) -> bool {
         self.cluster.get().is_some_and(|cluster| cluster.has_homes(self.reach(quest)))
     }
 
     /// Sends the origin's request to the home of the page, or of that slice of it. `None`: the origin is to be asked.
-    pub(super) async fn ask_home(self: &Arc<Self>, quest: &Arc<Quest>, head: &Parts, slice: u64, is_refresh: bool) -> Option<Fetched> {
+    pub(super) async fn ask_home(self: &Arc<Self>, quest: &Arc<FillErrand>, head: &Parts, slice: u64, is_refresh: bool) -> Option<Fetched> {
         let (cluster, page, began) = (self.cluster.get()?, quest.errand.key.hash, Instant::now());
         if head.headers.contains_key(AUTHORIZATION) || self.changed.has(page) {
             return None;
@@ -85,7 +85,7 @@ impl Inner {
     }
 
     /// Notes what another daemon needs to store the answer that it is given.
-    pub(super) fn note_copy(&self, quest: &Quest, stored: &Stored, tags: &Arc<[Tag]>, notes: &mut Notes) {
+    pub(super) fn note_copy(&self, quest: &FillErrand, stored: &Stored, tags: &Arc<[Tag]>, notes: &mut AnswerNotes) {
         if quest.role.is_for_daemon {
             notes.own_fields.extend(stored.surrogate_fields.clone());
             notes.copy = Some(Box::new(HomeCopy { tags: tags.clone(), age: stored.age((self.wall)()), lifetime: stored.lifetime }));
@@ -101,7 +101,7 @@ impl Proxy {
         let HomeRequest { applied, errand, is_refresh, is_shielded } = decode(&timeout(wait, channel.receive()).await.ok()??)?;
         let errand = inner.table.load().take_over(errand)?;
         cluster.reaches(&applied).await.then_some(())?;
-        let quest = Quest::in_tier(errand, TierRole { is_for_daemon: true, is_refresh, is_shielded });
+        let quest = FillErrand::in_tier(errand, TierRole { is_for_daemon: true, is_refresh, is_shielded });
         let (response, notes) = timeout(wait, Box::pin(inner.answer_cached(quest))).await.ok()?;
         let (head, mut body) = response.into_parts();
         // The asker may reach an origin that this daemon cannot, and a stream of events would stay here for hours.

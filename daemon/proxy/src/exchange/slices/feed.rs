@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::super::Inner;
+use super::super::ProxyInner;
 use super::super::fill::FillBody;
 use super::fetch::SliceSource;
 use super::{SliceLead, SlicedFile};
 use crate::body::ResponseBody;
 
 /// Which slice the visitor of a feed reads. The feed ends when this is dropped.
-pub(crate) type Progress = watch::Sender<u64>;
+pub(crate) type SliceProgress = watch::Sender<u64>;
 
 /// So many slices does a feed run ahead of its visitor.
 const AHEAD: u64 = 4;
@@ -20,9 +20,9 @@ const AHEAD: u64 = 4;
 /// So many slices are announced before they come, so that nobody asks the origin for them.
 const ANNOUNCED: u64 = 3;
 
-impl Inner {
+impl ProxyInner {
     /// Cuts the body into slices for as long as its visitor follows.
-    pub(crate) fn begin_feed(self: &Arc<Self>, file: SlicedFile, body: ResponseBody) -> Progress {
+    pub(crate) fn begin_feed(self: &Arc<Self>, file: SlicedFile, body: ResponseBody) -> SliceProgress {
         let (progress, follower) = watch::channel(0);
         let announced = (0..ANNOUNCED.min(file.set.count())).map(|index| self.enter_slice(&file, index)).collect();
         tokio::spawn(self.clone().feed(file, SliceSource::new(body), announced, follower));

@@ -7,7 +7,7 @@ use http::header::{CONTENT_RANGE, ETAG};
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt;
 
-use super::super::Inner;
+use super::super::ProxyInner;
 use super::super::fill::FillBody;
 use super::{SliceLead, SlicedFile};
 use crate::body::{BodyError, ResponseBody};
@@ -38,7 +38,7 @@ impl SliceSource {
     }
 }
 
-impl Inner {
+impl ProxyInner {
     /// Fetches a slice for all who read it: from the disk, else from the origin. It is finished when they have left: it is short, and whoever seeks comes back.
     pub(super) async fn fetch_slice(self: Arc<Self>, file: SlicedFile, index: u64, lead: SliceLead) {
         if let Some(stored) = self.cache.recall_slice(&file.set, index).await {

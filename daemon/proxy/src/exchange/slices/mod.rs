@@ -19,13 +19,13 @@ use foldhash::fast::FixedState;
 use http::HeaderValue;
 use isochrone_ident::lock;
 
-use super::Inner;
+use super::ProxyInner;
 use super::fill::FillBody;
-use super::quest::Quest;
+use super::quest::FillErrand;
 use crate::body::BodyError;
 use crate::cache::SliceSet;
 
-pub(crate) use feed::Progress;
+pub(crate) use feed::SliceProgress;
 pub(crate) use fetch::SliceSource;
 pub(crate) use read::{SliceReader, sized_body};
 
@@ -36,7 +36,7 @@ pub(crate) const SLICED_FROM_BYTES: u64 = 8 << 20;
 #[derive(Clone)]
 pub(crate) struct SlicedFile {
     /// The request.
-    pub(crate) quest: Arc<Quest>,
+    pub(crate) quest: Arc<FillErrand>,
     /// The strong tag that all slices have.
     pub(crate) tag: HeaderValue,
     /// The slices.
@@ -51,7 +51,7 @@ type SliceName = (u128, u64);
 
 /// The duty to bring a slice. Giving it up tells those who read it.
 pub(crate) struct SliceLead {
-    inner: Arc<Inner>,
+    inner: Arc<ProxyInner>,
     name: SliceName,
     body: Arc<FillBody>,
 }
@@ -62,7 +62,7 @@ impl SlicedFile {
     }
 }
 
-impl Inner {
+impl ProxyInner {
     /// The body of a slice that is on its way, and the duty to bring it where it was not.
     fn enter_slice(self: &Arc<Self>, file: &SlicedFile, index: u64) -> (Arc<FillBody>, Option<SliceLead>) {
         let name = file.name(index);

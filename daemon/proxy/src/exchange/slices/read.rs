@@ -11,9 +11,9 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::super::Inner;
+use super::super::ProxyInner;
 use super::super::fill::ReadRange;
-use super::{Progress, SlicedFile};
+use super::{SliceProgress, SlicedFile};
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::SlicePart;
 
@@ -22,11 +22,11 @@ const AHEAD_FROM_HOMES: usize = 6;
 
 /// Reads the slices of a range in their order, and has the next one fetched meanwhile.
 pub(crate) struct SliceReader {
-    inner: Arc<Inner>,
+    inner: Arc<ProxyInner>,
     file: SlicedFile,
     parts: VecDeque<SlicePart>,
     current: Option<OpenPart>,
-    progress: Option<Progress>,
+    progress: Option<SliceProgress>,
 }
 
 /// A slice that is being read.
@@ -40,7 +40,7 @@ struct OpenPart {
 
 impl SliceReader {
     /// Reads these bytes of the file.
-    pub(crate) fn new(inner: Arc<Inner>, file: SlicedFile, range: Range<u64>, progress: Option<Progress>) -> Self {
+    pub(crate) fn new(inner: Arc<ProxyInner>, file: SlicedFile, range: Range<u64>, progress: Option<SliceProgress>) -> Self {
         let parts = file.set.parts(range).collect();
         Self { inner, file, parts, current: None, progress }
     }

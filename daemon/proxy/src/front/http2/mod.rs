@@ -20,7 +20,7 @@ use isochrone_edge::serving::{Conduct, End, Guard, MarkFragments, Transport, Wat
 use tokio::time::timeout;
 
 use super::answerer::Answerer;
-use super::session::Session;
+use super::session::VisitorConnection;
 
 /// What a visitor may send of one body before any of it is read: a round trip of 100 ms at 80 Mbit/s.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -34,7 +34,7 @@ const ERRORS_MAX: usize = 1024;
 const FIELD_BYTES: usize = 32;
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Arc<Session<A>>, guard: &mut Guard) {
+pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Arc<VisitorConnection<A>>, guard: &mut Guard) {
     let limits = &session.front.limits;
     let head_bytes = u32::try_from(limits.head_bytes + limits.fields * FIELD_BYTES).unwrap_or(u32::MAX);
     let mut builder = Builder::new();
@@ -48,7 +48,7 @@ pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Ar
         .enable_connect_protocol();
     let Ok(Ok(connection)) = timeout(limits.handshake, builder.handshake(MarkFragments::new(io, head_bytes))).await else { return };
     let grace = limits.drain_idle;
-    let mut conversation = pin!(Conversation { connection, session, begun: Vec::new() });
+    let mut conversation = pin!(Http2Visitor { connection, session, begun: Vec::new() });
     match guard.watch(conversation.as_mut()).await {
         End::Done(Ok(())) => {}
         End::Done(Err(error)) => tracing::debug!(%error, "an HTTP/2 connection broke"),
@@ -58,20 +58,20 @@ pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Ar
 }
 
 /// Ends an idle connection with a word, so that a request which is on its way is sent again elsewhere, or still answered.
-async fn say_goodbye<T: Transport, A: Answerer>(mut conversation: Pin<&mut Conversation<T, A>>, grace: Duration) {
+async fn say_goodbye<T: Transport, A: Answerer>(mut conversation: Pin<&mut Http2Visitor<T, A>>, grace: Duration) {
     conversation.as_mut().finish();
     while timeout(grace, conversation.as_mut()).await.is_err() && conversation.session.activity.is_working() {}
 }
 
 /// One connection with its requests.
-struct Conversation<T, A> {
+struct Http2Visitor<T, A> {
     connection: Connection<MarkFragments<Watched<T>>, Bytes>,
-    session: Arc<Session<A>>,
+    session: Arc<VisitorConnection<A>>,
     /// Requests that have come and were not looked at.
     begun: Vec<BoxFuture<'static, ()>>,
 }
 
-impl<T: Transport, A: Answerer> Future for Conversation<T, A> {
+impl<T: Transport, A: Answerer> Future for Http2Visitor<T, A> {
     type Output = Result<(), h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -96,7 +96,7 @@ impl<T: Transport, A: Answerer> Future for Conversation<T, A> {
     }
 }
 
-impl<T: Transport, A: Answerer> Conduct for Conversation<T, A> {
+impl<T: Transport, A: Answerer> Conduct for Http2Visitor<T, A> {
     const IS_HTTP1: bool = false;
 
     fn finish(mut self: Pin<&mut Self>) {

@@ -25,9 +25,9 @@ pub(super) fn strip(fields: &mut HeaderMap) {
 }
 
 /// Sends interim answers, and then the final one.
-pub(super) struct Reply(Mutex<SendResponse<Bytes>>);
+pub(super) struct Http2Reply(Mutex<SendResponse<Bytes>>);
 
-impl Reply {
+impl Http2Reply {
     pub(super) const fn new(respond: SendResponse<Bytes>) -> Self {
         Self(Mutex::new(respond))
     }
@@ -57,7 +57,7 @@ impl Reply {
     }
 }
 
-impl Interim for Reply {
+impl Interim for Http2Reply {
     fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()> {
         self.inform(status, fields);
         Box::pin(std::future::ready(()))

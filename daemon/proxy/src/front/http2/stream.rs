@@ -24,14 +24,14 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::reply::{Reply, strip};
+use super::reply::{Http2Reply, strip};
 use super::tunnel::Tunnel;
-use super::upload::{DiscardRest, Received};
+use super::upload::{DiscardRest, ReceivedBody};
 use crate::body::{RequestBody, ResponseBody, empty};
 use crate::front::answerer::Answerer;
-use crate::front::refusal::Refusal;
-use crate::front::session::Session;
-use crate::front::upload::Upload;
+use crate::front::refusal::FrontRefusal;
+use crate::front::session::VisitorConnection;
+use crate::front::upload::TimedUpload;
 use crate::upstream::Io;
 use crate::visitor::{NotUpgraded, UpgradeEnd, Visitor};
 
@@ -41,16 +41,16 @@ thread_local! {
 }
 
 /// A stream that is to speak another protocol (RFC 8441), if the answer says so.
-struct Change {
+struct ProtocolChange {
     receiver: RecvStream,
     to: oneshot::Sender<Box<dyn Io>>,
 }
 
 /// Answers one request. Ends when the answer was handed over to the connection, or the visitor has given it up.
-pub(super) async fn answer<A: Answerer>(session: Arc<Session<A>>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+pub(super) async fn answer<A: Answerer>(session: Arc<VisitorConnection<A>>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
     let working = session.activity.work();
     let is_head = *request.method() == Method::HEAD;
-    let reply = Arc::new(Reply::new(respond));
+    let reply = Arc::new(Http2Reply::new(respond));
     let (response, change) = match enter(&session, request, &reply) {
         Ok((request, change)) => {
             let visitor = Visitor { version: Version::HTTP_2, interim: Arc::clone(&reply) as _, ..session.visitor.clone() };
@@ -69,7 +69,7 @@ pub(super) async fn answer<A: Answerer>(session: Arc<Session<A>>, request: Reque
     };
     let sent = match (response.status(), change) {
         (StatusCode::SWITCHING_PROTOCOLS, Some(change)) => begin_tunnel(&session, &reply, response, change, working),
-        (StatusCode::SWITCHING_PROTOCOLS, None) => send(&session, &reply, Refusal::NotAsked.response(), is_head).await,
+        (StatusCode::SWITCHING_PROTOCOLS, None) => send(&session, &reply, FrontRefusal::NotAsked.response(), is_head).await,
         _ => send(&session, &reply, response, is_head).await,
     };
     if let Err(error) = sent {
@@ -79,14 +79,14 @@ pub(super) async fn answer<A: Answerer>(session: Arc<Session<A>>, request: Reque
 
 /// Makes of a request what one of HTTP/1.1 would be.
 fn enter<A>(
-    session: &Session<A>,
+    session: &VisitorConnection<A>,
     request: Request<RecvStream>,
-    reply: &Arc<Reply>,
-) -> Result<(Request<RequestBody>, Option<Change>), Refusal> {
+    reply: &Arc<Http2Reply>,
+) -> Result<(Request<RequestBody>, Option<ProtocolChange>), FrontRefusal> {
     let (parts, receiver) = request.into_parts();
     let mut request = Request::from_parts(parts, ());
     if let Err(refusal) = session.check(&mut request) {
-        drop(DiscardRest::of(Received::new(receiver, request.headers(), reply)));
+        drop(DiscardRest::of(ReceivedBody::new(receiver, request.headers(), reply)));
         return Err(refusal);
     }
     let protocol = request.extensions_mut().remove::<Protocol>();
@@ -94,12 +94,12 @@ fn enter<A>(
         let upload = if receiver.is_end_stream() {
             empty()
         } else {
-            let received = Received::new(receiver, request.headers(), reply);
-            Upload::new(DiscardRest::of(received), session.front.limits.body_idle, Arc::default()).boxed_unsync()
+            let received = ReceivedBody::new(receiver, request.headers(), reply);
+            TimedUpload::new(DiscardRest::of(received), session.front.limits.body_idle, Arc::default()).boxed_unsync()
         };
         return Ok((request.map(|()| upload), None));
     }
-    let protocol = protocol.and_then(|protocol| HeaderValue::try_from(protocol.as_str()).ok()).ok_or(Refusal::Tunnel)?;
+    let protocol = protocol.and_then(|protocol| HeaderValue::try_from(protocol.as_str()).ok()).ok_or(FrontRefusal::Tunnel)?;
     *request.method_mut() = Method::GET;
     let fields = request.headers_mut();
     if protocol == "websocket" {
@@ -109,21 +109,21 @@ fn enter<A>(
     fields.insert(UPGRADE, protocol);
     let (to, given) = oneshot::channel();
     request.extensions_mut().insert(UpgradeEnd::new(async { given.await.map_err(|_| NotUpgraded) }));
-    Ok((request.map(|()| empty()), Some(Change { receiver, to })))
+    Ok((request.map(|()| empty()), Some(ProtocolChange { receiver, to })))
 }
 
 /// The key that HTTP/1.1 asks for, and HTTP/2 does not have: 16 bytes that say nothing, another time others (RFC 6455 section 4.1).
-fn websocket_key<A>(session: &Session<A>, receiver: &RecvStream) -> HeaderValue {
+fn websocket_key<A>(session: &VisitorConnection<A>, receiver: &RecvStream) -> HeaderValue {
     let name = format!("{} {} {}", session.visitor.peer, receiver.stream_id().as_u32(), (session.front.wall)().0);
     HeaderValue::try_from(STANDARD.encode(xxh3_128(name.as_bytes()).to_be_bytes())).expect("base64 is text")
 }
 
 /// Accepts another protocol with a 200, and hands the stream over.
 fn begin_tunnel<A>(
-    session: &Session<A>,
-    reply: &Reply,
+    session: &VisitorConnection<A>,
+    reply: &Http2Reply,
     response: Response<ResponseBody>,
-    change: Change,
+    change: ProtocolChange,
     working: Working,
 ) -> Result<(), h2::Error> {
     let (mut head, _) = response.into_parts();
@@ -137,7 +137,12 @@ fn begin_tunnel<A>(
     Ok(())
 }
 
-async fn send<A>(session: &Session<A>, reply: &Reply, response: Response<ResponseBody>, is_head: bool) -> Result<(), h2::Error> {
+async fn send<A>(
+    session: &VisitorConnection<A>,
+    reply: &Http2Reply,
+    response: Response<ResponseBody>,
+    is_head: bool,
+) -> Result<(), h2::Error> {
     let (mut head, body) = response.into_parts();
     complete(session, &mut head);
     let has_none = is_head || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -150,7 +155,7 @@ async fn send<A>(session: &Session<A>, reply: &Reply, response: Response<Respons
 }
 
 /// Leaves out what HTTP/2 does not have, and adds what belongs to every answer.
-fn complete<A>(session: &Session<A>, head: &mut response::Parts) {
+fn complete<A>(session: &VisitorConnection<A>, head: &mut response::Parts) {
     strip(&mut head.headers);
     head.headers.entry(DATE).or_insert_with(|| date((session.front.wall)()));
     if let Some(alternative) = session.front.alternative.load().as_deref() {

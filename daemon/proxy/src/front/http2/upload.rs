@@ -10,28 +10,28 @@ use http::header::{CONTENT_LENGTH, EXPECT};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::reply::Reply;
+use super::reply::Http2Reply;
 
 /// What is received of a body, its trailers included.
-pub(super) struct Received {
+pub(super) struct ReceivedBody {
     stream: RecvStream,
     /// Bytes that `Content-Length` still promises; the connection ends a request that does not keep that.
     left: Option<u64>,
     has_data: bool,
     /// The visitor waits for a 100 before he sends it.
-    waiting: Option<Arc<Reply>>,
+    waiting: Option<Arc<Http2Reply>>,
 }
 
-impl Received {
+impl ReceivedBody {
     /// The body of a request with these fields.
-    pub(super) fn new(stream: RecvStream, fields: &HeaderMap, reply: &Arc<Reply>) -> Self {
+    pub(super) fn new(stream: RecvStream, fields: &HeaderMap, reply: &Arc<Http2Reply>) -> Self {
         let left = fields.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let is_waiting = fields.get(EXPECT).is_some_and(|value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
         Self { stream, left, has_data: true, waiting: is_waiting.then(|| Arc::clone(reply)) }
     }
 }
 
-impl Body for Received {
+impl Body for ReceivedBody {
     type Data = Bytes;
     type Error = h2::Error;
 
@@ -65,10 +65,10 @@ impl Body for Received {
 }
 
 /// A body whose rest is read away when nobody wants it, so that an early answer is not lost to a reset.
-pub(super) struct DiscardRest(Option<Received>);
+pub(super) struct DiscardRest(Option<ReceivedBody>);
 
 impl DiscardRest {
-    pub(super) const fn of(body: Received) -> Self {
+    pub(super) const fn of(body: ReceivedBody) -> Self {
         Self(Some(body))
     }
 }
@@ -93,7 +93,7 @@ impl Body for DiscardRest {
 impl Drop for DiscardRest {
     fn drop(&mut self) {
         if let Some(body) = self.0.take().filter(|body| !body.is_end_stream()) {
-            isochrone_edge::serving::discard(Received { waiting: None, ..body });
+            isochrone_edge::serving::discard(ReceivedBody { waiting: None, ..body });
         }
     }
 }

@@ -5,7 +5,7 @@ use isochrone_config::{CacheKeySpec, OriginSpec, QueryKeySpec, RouteSpec, RuleMa
 use proptest::prelude::*;
 
 use super::*;
-use crate::route::rules::{Conditions, RuleInput, RuleList};
+use crate::route::rules::{CompiledConditions, RuleInput, RuleList};
 
 fn off() -> RouteSpec {
     RouteSpec { cache: Some(false), ..RouteSpec::default() }
@@ -210,7 +210,7 @@ proptest! {
         method in prop::sample::select(vec![Method::GET, Method::HEAD, Method::POST]),
         cookie in prop::sample::select(vec!["", "s=1", "x=1; tt=2"]),
     ) {
-        let conditions = || rules.iter().map(|rule| Conditions::new(rule, &mut |fault| panic!("{fault}"))).collect::<Vec<_>>();
+        let conditions = || rules.iter().map(|rule| CompiledConditions::new(rule, &mut |fault| panic!("{fault}"))).collect::<Vec<_>>();
         let fields = fields(&[("cookie", cookie)]);
         let input = RuleInput { path, query: "", method: &method, fields: &fields, client: VISITOR.parse().expect("an address") };
         let first = conditions().iter().position(|rule| rule.lacking(&input).is_none());

@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, Error, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 
 use super::{ForeignKeys, cut_short, entry, skipped};
-use crate::cli::failure::Failure;
+use crate::cli::failure::CommandFailure;
 use crate::cli::output::tell;
 use crate::cli::text_file;
 
@@ -55,7 +55,7 @@ fn base64<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
     BASE64.decode(text).map_err(|_| D::Error::custom("a text is not base64"))
 }
 
-pub(super) fn of_consul(path: &Path) -> Result<ForeignKeys, Failure> {
+pub(super) fn of_consul(path: &Path) -> Result<ForeignKeys, CommandFailure> {
     let pairs: Vec<ConsulPair> = read(path, CONSUL, '[')?;
     let flagged = pairs.iter().filter(|pair| pair.flags != 0).count();
     if flagged > 0 {
@@ -65,7 +65,7 @@ pub(super) fn of_consul(path: &Path) -> Result<ForeignKeys, Failure> {
 }
 
 /// A dump does not say when a lease ends. Without a lifetime, such a key would outlive its owner for good.
-pub(super) fn of_etcd(path: &Path, has_ttl: bool) -> Result<ForeignKeys, Failure> {
+pub(super) fn of_etcd(path: &Path, has_ttl: bool) -> Result<ForeignKeys, CommandFailure> {
     let EtcdRange { kvs, count, .. } = read(path, ETCD, '{')?;
     if !kvs.is_empty() && kvs.iter().all(|pair| pair.value.is_empty()) {
         return Err(unusable(path, ETCD, "no key has a value, as with --keys-only"));
@@ -80,9 +80,9 @@ pub(super) fn of_etcd(path: &Path, has_ttl: bool) -> Result<ForeignKeys, Failure
     Ok(Box::new(keys.chain(rest)))
 }
 
-fn read<T: DeserializeOwned>(path: &Path, command: &str, opening: char) -> Result<T, Failure> {
+fn read<T: DeserializeOwned>(path: &Path, command: &str, opening: char) -> Result<T, CommandFailure> {
     let text = if path == Path::new("-") { text_file::read_from(std::io::stdin()) } else { text_file::read(path) };
-    let text = text.map_err(|error| Failure::file("import", path, &error))?;
+    let text = text.map_err(|error| CommandFailure::file("import", path, &error))?;
     match isochrone_text::trim(&text) {
         "" => Err(unusable(path, command, "it is empty")),
         text if !text.starts_with(opening) => Err(unusable(path, command, &format!("it is not JSON that begins with `{opening}`"))),
@@ -90,7 +90,7 @@ fn read<T: DeserializeOwned>(path: &Path, command: &str, opening: char) -> Resul
     }
 }
 
-fn unusable(path: &Path, command: &str, why: &str) -> Failure {
+fn unusable(path: &Path, command: &str, why: &str) -> CommandFailure {
     let name = if path == Path::new("-") { Path::new("stdin") } else { path };
-    Failure::failed(format!("{} cannot be imported", name.display()), why).advise(format!("Give what `{command}` writes, as it is."))
+    CommandFailure::failed(format!("{} cannot be imported", name.display()), why).advise(format!("Give what `{command}` writes, as it is."))
 }

@@ -10,11 +10,11 @@ use clap::Args;
 use isochrone_ident::{Key, Kind};
 
 use self::redis::RedisScan;
-use super::Outcome;
-use super::line::Entry;
+use super::TransferOutcome;
+use super::line::NdjsonEntry;
 use crate::cli::address::encoded;
 use crate::cli::args::ImportArgs;
-use crate::cli::failure::Failure;
+use crate::cli::failure::CommandFailure;
 
 /// The flags that name another store.
 #[derive(Debug, Args)]
@@ -34,21 +34,21 @@ pub(crate) struct ForeignArgs {
 }
 
 /// A key of another store, or its name and why it is not imported.
-pub(super) type ForeignKey = Result<Entry, Box<(String, Outcome)>>;
+pub(super) type ForeignKey = Result<NdjsonEntry, Box<(String, TransferOutcome)>>;
 
 /// All of them. Taking the next may block.
 pub(super) type ForeignKeys = Box<dyn Iterator<Item = ForeignKey> + Send>;
 
 impl ForeignArgs {
     /// What the journal calls the source. It holds no password.
-    pub(super) fn name(&self) -> Result<Option<PathBuf>, Failure> {
+    pub(super) fn name(&self) -> Result<Option<PathBuf>, CommandFailure> {
         let server = self.redis.as_deref().map(redis::server_name).transpose()?;
         Ok(server.map(PathBuf::from).or_else(|| self.consul.clone()).or_else(|| self.etcd.clone()))
     }
 }
 
 /// Opens the store that is named, if one is.
-pub(super) fn keys_of(args: &ImportArgs) -> Result<Option<ForeignKeys>, Failure> {
+pub(super) fn keys_of(args: &ImportArgs) -> Result<Option<ForeignKeys>, CommandFailure> {
     Ok(Some(match &args.foreign {
         ForeignArgs { redis: Some(url), pattern, .. } => {
             Box::new(RedisScan::begin(url, pattern.as_deref().unwrap_or("*"), args.data.access.timeout)?.flatten())
@@ -61,17 +61,17 @@ pub(super) fn keys_of(args: &ImportArgs) -> Result<Option<ForeignKeys>, Failure>
 
 fn entry(kind: Kind, key: &[u8], value: Vec<u8>, ttl: Option<Duration>) -> ForeignKey {
     let key = Key::new(key.to_vec()).map_err(|error| refused(key, &error.to_string()))?;
-    Ok(Entry { kind, key, value: value.into(), content_type: None, content_encoding: None, ttl })
+    Ok(NdjsonEntry { kind, key, value: value.into(), content_type: None, content_encoding: None, ttl })
 }
 
-pub(super) fn refused(key: &[u8], why: &str) -> Box<(String, Outcome)> {
-    Box::new((encoded(key), Outcome::Failed(Failure::failed("the key cannot be imported", why))))
+pub(super) fn refused(key: &[u8], why: &str) -> Box<(String, TransferOutcome)> {
+    Box::new((encoded(key), TransferOutcome::Failed(CommandFailure::failed("the key cannot be imported", why))))
 }
 
-fn skipped(key: &[u8], why: Option<&str>) -> Box<(String, Outcome)> {
-    Box::new((encoded(key), Outcome::Skipped { why: why.map(str::to_owned) }))
+fn skipped(key: &[u8], why: Option<&str>) -> Box<(String, TransferOutcome)> {
+    Box::new((encoded(key), TransferOutcome::Skipped { why: why.map(str::to_owned) }))
 }
 
-fn cut_short(why: String) -> Box<(String, Outcome)> {
-    Box::new(("the remaining keys".to_owned(), Outcome::Failed(Failure::failed("they were not read", why))))
+fn cut_short(why: String) -> Box<(String, TransferOutcome)> {
+    Box::new(("the remaining keys".to_owned(), TransferOutcome::Failed(CommandFailure::failed("they were not read", why))))
 }

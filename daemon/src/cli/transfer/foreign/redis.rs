@@ -8,7 +8,7 @@ use redis::{Client, Connection, ConnectionInfo, IntoConnectionInfo, RedisResult,
 use serde_json::json;
 
 use super::{ForeignKey, cut_short, entry, refused, skipped};
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::keys::value_member;
 use crate::cli::output::tell;
 
@@ -26,14 +26,14 @@ pub(super) struct RedisScan {
 }
 
 /// The server and its database, without the password.
-pub(super) fn server_name(url: &str) -> Result<String, Failure> {
+pub(super) fn server_name(url: &str) -> Result<String, CommandFailure> {
     server(url).map(|server| format!("redis://{}/{}", server.addr(), server.redis_settings().db()))
 }
 
-fn server(url: &str) -> Result<ConnectionInfo, Failure> {
+fn server(url: &str) -> Result<ConnectionInfo, CommandFailure> {
     let url = if url.contains("://") { url.trim().to_owned() } else { format!("redis://{}", url.trim()) };
     let server = url.into_connection_info().map_err(|error| {
-        Failure::new(Exit::Usage, "--redis is no URL of a Redis", error.to_string())
+        CommandFailure::new(ExitReason::Usage, "--redis is no URL of a Redis", error.to_string())
             .advise("It looks like redis://host:6379/0. A password with /, ? or # in it goes in REDISCLI_AUTH.")
     })?;
     let login = server.redis_settings().clone();
@@ -45,11 +45,11 @@ fn server(url: &str) -> Result<ConnectionInfo, Failure> {
 
 impl RedisScan {
     /// Connects. `timeout` bounds every wait for the server.
-    pub(super) fn begin(url: &str, pattern: &str, timeout: Duration) -> Result<Self, Failure> {
+    pub(super) fn begin(url: &str, pattern: &str, timeout: Duration) -> Result<Self, CommandFailure> {
         let (server, name) = (server(url)?, server_name(url)?);
         let database = server.redis_settings().db();
         let mut connection = connect(server, timeout).map_err(|error| {
-            Failure::failed(format!("cannot read {name}"), error.to_string())
+            CommandFailure::failed(format!("cannot read {name}"), error.to_string())
                 .advise("Check the address and the password (REDISCLI_AUTH). With TLS the URL begins with rediss://.")
         })?;
         // Hosted servers may refuse INFO.
@@ -148,7 +148,7 @@ fn body(kind: Kind, held: Value) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome;
+    use super::super::TransferOutcome;
     use super::*;
 
     fn list(items: &[&[u8]]) -> Value {
@@ -166,10 +166,10 @@ mod tests {
     #[test]
     fn what_expired_meanwhile_is_skipped_and_what_has_no_counterpart_fails() {
         let left = |name, held, ttl| converted(b"k", name, held, Value::Int(ttl)).expect_err("not imported").1;
-        assert!(matches!(left("string", Value::BulkString(vec![1]), -2), Outcome::Skipped { .. }));
-        assert!(matches!(left("string", Value::Nil, -1), Outcome::Skipped { .. }));
-        assert!(matches!(left("list", Value::Int(1), -1), Outcome::Failed(_)));
-        assert!(matches!(left("hash", list(&[b"a", b"\xff"]), -1), Outcome::Failed(_)));
+        assert!(matches!(left("string", Value::BulkString(vec![1]), -2), TransferOutcome::Skipped { .. }));
+        assert!(matches!(left("string", Value::Nil, -1), TransferOutcome::Skipped { .. }));
+        assert!(matches!(left("list", Value::Int(1), -1), TransferOutcome::Failed(_)));
+        assert!(matches!(left("hash", list(&[b"a", b"\xff"]), -1), TransferOutcome::Failed(_)));
     }
 
     #[test]

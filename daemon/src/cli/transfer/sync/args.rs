@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use isochrone_ident::Namespace;
 
-use crate::cli::args::Access;
+use crate::cli::args::DaemonAccess;
 use crate::cli::units;
 
 /// `isochrone sync`.
@@ -47,5 +47,5 @@ pub(crate) struct SyncArgs {
     pub(super) url: Vec<String>,
     /// How it is spoken to. Here --timeout is also how long a daemon may say nothing: more than its watch.heartbeat.
     #[command(flatten)]
-    pub(super) access: Access,
+    pub(super) access: DaemonAccess,
 }

@@ -27,14 +27,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 pub(crate) use args::SyncArgs;
 use folder::{SyncFolder, SyncTally};
 
-use super::export::{Source, fetch, listing};
+use super::export::{ExportSource, fetch, listing};
 use super::line::one_of;
 use crate::cli::address::url_query;
 use crate::cli::args::OutputFormat;
-use crate::cli::client::{Ask, Client, Patience};
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::client::{ApiRequest, DaemonClient, RetryPatience};
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{show, tell};
-use crate::cli::watch::{Event, Events, is_passing};
+use crate::cli::watch::{EventParser, ServerEvent, is_passing};
 
 /// Before a daemon is asked again; doubled up to `--retry` while none answers.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
@@ -66,7 +66,7 @@ struct SyncRun<'a> {
 ///
 /// # Errors
 /// When no daemon answers at the start, one refuses, or the directory cannot be written. With `--once` also when a file or the command fails.
-pub(crate) async fn sync(args: &SyncArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn sync(args: &SyncArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let folder = SyncFolder::open(&args.into, format!("{}/{}", args.namespace, args.prefix)).map_err(unwritable(args))?;
     let mut run = SyncRun { args, format, folder, cursor: None, read_at: None, due: None, failures: 0 };
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -75,15 +75,15 @@ pub(crate) async fn sync(args: &SyncArgs, format: OutputFormat) -> Result<(), Fa
         _ = interrupt.recv() => {}
         ended = run.ask_daemons() => return ended,
     }
-    if args.once { Err(Failure::new(Exit::Partly, "stopped before the end", "it was interrupted")) } else { Ok(()) }
+    if args.once { Err(CommandFailure::new(ExitReason::Partly, "stopped before the end", "it was interrupted")) } else { Ok(()) }
 }
 
-fn unwritable(args: &SyncArgs) -> impl Fn(io::Error) -> Failure {
-    |error| Failure::file("keep files in", &args.into, &error)
+fn unwritable(args: &SyncArgs) -> impl Fn(io::Error) -> CommandFailure {
+    |error| CommandFailure::file("keep files in", &args.into, &error)
 }
 
 impl SyncRun<'_> {
-    async fn ask_daemons(&mut self) -> Result<(), Failure> {
+    async fn ask_daemons(&mut self) -> Result<(), CommandFailure> {
         let (urls, mut at) = (&self.args.url, 0);
         loop {
             let url = urls[at].trim();
@@ -105,18 +105,22 @@ impl SyncRun<'_> {
         }
     }
 
-    async fn once(&mut self, url: &str) -> Result<(), Failure> {
+    async fn once(&mut self, url: &str) -> Result<(), CommandFailure> {
         self.read_all(url).await?;
         let failed = self.commit()?.failed;
         self.run_command().await?;
-        if failed == 0 { Ok(()) } else { Err(Failure::new(Exit::Partly, "not every key became a file", format!("{failed} failed"))) }
+        if failed == 0 {
+            Ok(())
+        } else {
+            Err(CommandFailure::new(ExitReason::Partly, "not every key became a file", format!("{failed} failed")))
+        }
     }
 
     /// Follows one daemon until all keys have to be read again.
-    async fn follow(&mut self, url: &str) -> Result<(), Failure> {
+    async fn follow(&mut self, url: &str) -> Result<(), CommandFailure> {
         let args = self.args;
-        let client = Client::following(url, &args.access)?;
-        let ask = Ask::new(Method::GET, format!("/v1/watch/{}?prefix={}", args.namespace, url_query(args.prefix.as_bytes())));
+        let client = DaemonClient::following(url, &args.access)?;
+        let ask = ApiRequest::new(Method::GET, format!("/v1/watch/{}?prefix={}", args.namespace, url_query(args.prefix.as_bytes())));
         let mut answer = client.send(&ask.header("last-event-id", self.cursor.as_deref().unwrap_or_default())?).await?;
         if self.cursor.is_none() {
             self.read_all(url).await?;
@@ -125,7 +129,7 @@ impl SyncRun<'_> {
         if std::mem::take(&mut self.failures) > args.url.len() {
             tell(&format!("following {url} again"));
         }
-        let (mut events, recheck) = (Events::default(), self.read_at.unwrap_or_else(Instant::now) + args.recheck);
+        let (mut events, recheck) = (EventParser::default(), self.read_at.unwrap_or_else(Instant::now) + args.recheck);
         loop {
             let piece = tokio::select! { biased;
                 () = sleep_until(recheck) => return Ok(()),
@@ -135,7 +139,7 @@ impl SyncRun<'_> {
                 }
                 piece = answer.chunk() => piece.map_err(|error| client.broke_off(&error))?,
             };
-            let piece = piece.ok_or_else(|| Failure::new(Exit::Unreachable, "the daemon ended the watch", url))?;
+            let piece = piece.ok_or_else(|| CommandFailure::new(ExitReason::Unreachable, "the daemon ended the watch", url))?;
             for (event, _) in events.take(&piece)? {
                 match event.name.as_str() {
                     "gap" => return Ok(()),
@@ -147,10 +151,10 @@ impl SyncRun<'_> {
         }
     }
 
-    async fn read_all(&mut self, url: &str) -> Result<(), Failure> {
+    async fn read_all(&mut self, url: &str) -> Result<(), CommandFailure> {
         let (args, concurrency) = (self.args, usize::from(self.args.concurrency));
-        let client = Client::new(url, &args.access, Patience::NONE, concurrency)?;
-        let source = &Arc::new(Source { client, namespace: args.namespace.clone(), prefix: args.prefix.clone().into_bytes() });
+        let client = DaemonClient::new(url, &args.access, RetryPatience::NONE, concurrency)?;
+        let source = &Arc::new(ExportSource { client, namespace: args.namespace.clone(), prefix: args.prefix.clone().into_bytes() });
         let values = listing(source, Kind::Value).map_ok(|listed| async move {
             let gather = |value: &mut Vec<u8>, piece: &[u8]| {
                 value.extend_from_slice(piece);
@@ -171,8 +175,8 @@ impl SyncRun<'_> {
         Ok(())
     }
 
-    fn take(&mut self, event: &Event) -> Result<(), Failure> {
-        let strange = |why: &dyn ToString| Failure::failed("the daemon told of a change in another way", why.to_string());
+    fn take(&mut self, event: &ServerEvent) -> Result<(), CommandFailure> {
+        let strange = |why: &dyn ToString| CommandFailure::failed("the daemon told of a change in another way", why.to_string());
         let data: ChangedKey = serde_json::from_str(&event.data).map_err(|error| strange(&error))?;
         let key = one_of(("key", data.key), ("key_base64", data.key_base64)).map_err(|error| strange(&error))?;
         let value = (event.name == "put").then(|| one_of(("text", data.text), ("base64", data.base64)));
@@ -181,12 +185,12 @@ impl SyncRun<'_> {
         self.stage(&key, value.transpose().map_err(|error| strange(&error))?.as_deref())
     }
 
-    fn stage(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Failure> {
+    fn stage(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), CommandFailure> {
         let Some(path) = key.strip_prefix(self.args.prefix.as_bytes()) else { return Ok(()) };
         self.folder.stage(path, value).map_err(unwritable(self.args))
     }
 
-    async fn publish(&mut self) -> Result<(), Failure> {
+    async fn publish(&mut self) -> Result<(), CommandFailure> {
         self.commit()?;
         self.due = self.run_command().await.err().map(|failure| {
             tell(&format!("{failure}; it is run again in {:?}", self.args.retry));
@@ -195,7 +199,7 @@ impl SyncRun<'_> {
         Ok(())
     }
 
-    fn commit(&mut self) -> Result<SyncTally, Failure> {
+    fn commit(&mut self) -> Result<SyncTally, CommandFailure> {
         let tally = self.folder.commit().map_err(unwritable(self.args))?;
         if self.args.once || tally != SyncTally::default() {
             show(self.format, &json!(tally), |_| format!("{} written, {} removed, {} failed", tally.written, tally.removed, tally.failed))?;
@@ -203,12 +207,12 @@ impl SyncRun<'_> {
         Ok(tally)
     }
 
-    async fn run_command(&mut self) -> Result<(), Failure> {
+    async fn run_command(&mut self) -> Result<(), CommandFailure> {
         if !self.folder.is_command_owed() {
             return Ok(());
         }
         if let Some((program, words)) = self.args.command.split_first() {
-            let failed = |why: String| Failure::failed(format!("the command {program:?} failed"), why);
+            let failed = |why: String| CommandFailure::failed(format!("the command {program:?} failed"), why);
             let running = tokio::process::Command::new(program).args(words).stdin(Stdio::null()).kill_on_drop(true).status();
             let ended =
                 timeout(self.args.command_timeout, running).await.map_err(|_| failed("it was killed at --command-timeout".into()))?;

@@ -10,8 +10,8 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{BrokenPromise, PAUSE, TryOutcome, VerifyRun, number_in};
-use crate::cli::client::Ask;
-use crate::cli::failure::Failure;
+use crate::cli::client::ApiRequest;
+use crate::cli::failure::CommandFailure;
 
 const SESSION: &str = "isochrone-session";
 const COUNTER: &str = "counter";
@@ -30,7 +30,7 @@ struct SessionWriter {
     maybe_added: u64,
 }
 
-pub(super) async fn check(run: &VerifyRun<'_>) -> Result<(), Failure> {
+pub(super) async fn check(run: &VerifyRun<'_>) -> Result<(), CommandFailure> {
     let roaming =
         (0..run.args.clients).map(|client| SessionWriter { name: format!("session-{client}"), ..SessionWriter::default() }.roam(run));
     let writers = join_all(roaming).await.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -54,7 +54,7 @@ impl SessionWriter {
         format!("the last acknowledged value is {}", self.acknowledged)
     }
 
-    async fn roam(mut self, run: &VerifyRun<'_>) -> Result<Self, Failure> {
+    async fn roam(mut self, run: &VerifyRun<'_>) -> Result<Self, CommandFailure> {
         let ns = &run.args.eventual_namespace;
         for value in (1_u64..).take_while(|_| run.goes_on()) {
             match self.send(run, run.any_daemon(), run.keys.write(Method::PUT, "kv", ns, &self.name, value.to_string())).await? {
@@ -79,7 +79,7 @@ impl SessionWriter {
         Ok(self)
     }
 
-    async fn send(&mut self, run: &VerifyRun<'_>, daemon: usize, mut ask: Ask) -> Result<TryOutcome, Failure> {
+    async fn send(&mut self, run: &VerifyRun<'_>, daemon: usize, mut ask: ApiRequest) -> Result<TryOutcome, CommandFailure> {
         if let Some(token) = &self.token {
             ask.headers.insert(SESSION, token.clone());
         }
@@ -91,7 +91,7 @@ impl SessionWriter {
     }
 
     /// Under one `Idempotency-Key`, so it counts once.
-    async fn add_twice(&mut self, run: &VerifyRun<'_>) -> Result<(), Failure> {
+    async fn add_twice(&mut self, run: &VerifyRun<'_>) -> Result<(), CommandFailure> {
         let ask = run.keys.write(Method::POST, "counters", &run.args.eventual_namespace, COUNTER, r#"{"add":1}"#);
         let ask = ask.header("content-type", "application/json")?.header("idempotency-key", &format!("{:032x}", rand::random::<u128>()))?;
         match (run.send(run.any_daemon(), &ask).await?, run.send(run.any_daemon(), &ask).await?) {
@@ -103,7 +103,7 @@ impl SessionWriter {
     }
 }
 
-fn read(run: &VerifyRun<'_>, name: &str) -> Ask {
+fn read(run: &VerifyRun<'_>, name: &str) -> ApiRequest {
     run.keys.ask(Method::GET, if name == COUNTER { "counters" } else { "kv" }, &run.args.eventual_namespace, name)
 }
 
@@ -130,12 +130,12 @@ fn shown_text(run: &VerifyRun<'_>, daemon: usize, shown: Option<u64>) -> String 
 }
 
 /// Waits until all daemons show the same right value. They are blamed only if the cluster was whole for all of that time.
-async fn converge(run: &VerifyRun<'_>, name: &str, expected: String, is_right: impl Fn(u64) -> bool) -> Result<(), Failure> {
+async fn converge(run: &VerifyRun<'_>, name: &str, expected: String, is_right: impl Fn(u64) -> bool) -> Result<(), CommandFailure> {
     let (end, ask, mut was_whole) = (Instant::now() + run.args.settle, read(run, name), true);
     while !run.early.is_asked() {
         let is_last = Instant::now() >= end;
         let outcomes = join_all((0..run.daemons.len()).map(|daemon| run.send(daemon, &ask))).await;
-        let values = outcomes.into_iter().map(|outcome| Ok(shown(name, outcome?))).collect::<Result<Vec<_>, Failure>>()?;
+        let values = outcomes.into_iter().map(|outcome| Ok(shown(name, outcome?))).collect::<Result<Vec<_>, CommandFailure>>()?;
         if values[0].is_some_and(&is_right) && values.iter().all(|value| *value == values[0]) {
             lock(&run.report).converged_keys += 1;
             break;

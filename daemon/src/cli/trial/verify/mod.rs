@@ -24,8 +24,8 @@ use super::scratch::ScratchKeys;
 use super::targets::{TargetArgs, TargetDaemon, TryOutcome};
 use super::{EarlyEnd, PAUSE, run_time};
 use crate::cli::args::OutputFormat;
-use crate::cli::client::Ask;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::client::ApiRequest;
+use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{show, table, tell};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
@@ -98,7 +98,7 @@ struct BrokenPromise {
 
 /// # Errors
 /// When a promise is broken, something could not be judged, or a daemon refuses for good.
-pub(crate) async fn verify(args: &VerifyArgs, format: OutputFormat) -> Result<(), Failure> {
+pub(crate) async fn verify(args: &VerifyArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let daemons = args.targets.find(2 * usize::from(args.clients)).await?;
     let tallies = daemons.iter().map(|daemon| DaemonTally { url: daemon.url.clone(), ..DaemonTally::default() }).collect();
     let keys = ScratchKeys::new("verify", (args.time + args.settle).saturating_add(args.targets.access.timeout.saturating_mul(8)));
@@ -114,9 +114,11 @@ pub(crate) async fn verify(args: &VerifyArgs, format: OutputFormat) -> Result<()
     report.note_gaps(run.early.is_asked());
     show(format, &json!(*report), |_| report.text())?;
     match (report.violations.first(), report.undecided.is_empty()) {
-        (Some(broken), _) => Err(Failure::failed(format!("{} is violated", broken.promise), &broken.key)
+        (Some(broken), _) => Err(CommandFailure::failed(format!("{} is violated", broken.promise), &broken.key)
             .advise(format!("The key is kept for about {} minutes. Save this output and the daemons' logs.", run.keys.ttl_seconds / 60))),
-        (None, false) => Err(Failure::new(Exit::Partly, "no violation was found, but not all was checked", report.undecided.join("; "))),
+        (None, false) => {
+            Err(CommandFailure::new(ExitReason::Partly, "no violation was found, but not all was checked", report.undecided.join("; ")))
+        }
         (None, true) => Ok(()),
     }
 }
@@ -131,7 +133,7 @@ impl VerifyRun<'_> {
     }
 
     /// Sends it once and counts it. A refusal for good ends the run.
-    async fn send(&self, daemon: usize, ask: &Ask) -> Result<TryOutcome, Failure> {
+    async fn send(&self, daemon: usize, ask: &ApiRequest) -> Result<TryOutcome, CommandFailure> {
         let outcome = self.daemons[daemon].try_once(ask).await.inspect_err(|_| self.early.ask())?;
         match (&outcome, &mut lock(&self.report).daemons[daemon]) {
             (TryOutcome::NotApplied(_), tally) => tally.not_applied += 1,

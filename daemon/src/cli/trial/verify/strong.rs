@@ -11,8 +11,8 @@ use isochrone_linear::{Act, Demand, Operation, Revision, Seen, Stored, ValueId, 
 use tokio::time::{Instant, sleep};
 
 use super::{BrokenPromise, TryOutcome, VerifyRun, number_in};
-use crate::cli::client::Ask;
-use crate::cli::failure::Failure;
+use crate::cli::client::ApiRequest;
+use crate::cli::failure::CommandFailure;
 
 /// Operations of one key, which bounds the checker's time and memory. Refused ones do not count, so a history spans an outage.
 const HISTORY_LENGTH: usize = 300;
@@ -30,13 +30,13 @@ struct KeyRace<'a> {
     history: RefCell<Vec<(Operation, usize)>>,
 }
 
-pub(super) async fn check(run: &VerifyRun<'_>) -> Result<(), Failure> {
+pub(super) async fn check(run: &VerifyRun<'_>) -> Result<(), CommandFailure> {
     let clients = usize::from(run.args.clients);
     let teams = clients.div_ceil(RIVALS_MAX);
     join_all((0..teams).map(|team| races(run, (team..).step_by(teams), (clients + team) / teams))).await.into_iter().collect()
 }
 
-async fn races(run: &VerifyRun<'_>, rounds: impl Iterator<Item = usize>, clients: usize) -> Result<(), Failure> {
+async fn races(run: &VerifyRun<'_>, rounds: impl Iterator<Item = usize>, clients: usize) -> Result<(), CommandFailure> {
     for round in rounds.take_while(|_| run.goes_on()) {
         let race = KeyRace { run, name: format!("race-{round}"), last_value: 0.into(), revision: None.into(), history: RefCell::default() };
         let first = run.any_daemon();
@@ -54,7 +54,7 @@ async fn races(run: &VerifyRun<'_>, rounds: impl Iterator<Item = usize>, clients
 }
 
 impl KeyRace<'_> {
-    async fn client(&self, daemon: usize) -> Result<(), Failure> {
+    async fn client(&self, daemon: usize) -> Result<(), CommandFailure> {
         while self.run.goes_on() && self.history.borrow().len() < HISTORY_LENGTH {
             let value = ValueId(self.last_value.replace(self.last_value.get() + 1));
             let put = |demand| Act::Put { value, demand, told: None };
@@ -72,7 +72,7 @@ impl KeyRace<'_> {
         Ok(())
     }
 
-    fn request(&self, wish: Act) -> Result<Ask, Failure> {
+    fn request(&self, wish: Act) -> Result<ApiRequest, CommandFailure> {
         let (keys, ns) = (&self.run.keys, &self.run.args.strong_namespace);
         let ask = match wish {
             Act::Put { value, demand, .. } => {
@@ -92,7 +92,7 @@ impl KeyRace<'_> {
     }
 
     /// `wish` is the operation as it stands in the history while its outcome is unknown.
-    async fn act(&self, daemon: usize, wish: Act) -> Result<(), Failure> {
+    async fn act(&self, daemon: usize, wish: Act) -> Result<(), CommandFailure> {
         let now = || self.run.began.elapsed().as_micros() as u64;
         let asked = now();
         let act = match (wish, self.run.send(daemon, &self.request(wish)?).await?) {
@@ -112,12 +112,12 @@ impl KeyRace<'_> {
         Ok(())
     }
 
-    fn revision_in(&self, headers: &HeaderMap) -> Result<Revision, Failure> {
+    fn revision_in(&self, headers: &HeaderMap) -> Result<Revision, CommandFailure> {
         let version = headers.get("etag").and_then(|etag| etag.to_str().ok()?.trim_matches('"').parse::<Version>().ok());
         self.revision.set(version.map(|version| Revision(version.hlc.0)));
         self.revision.get().ok_or_else(|| {
             self.run.early.ask();
-            Failure::failed("an answer has no ETag of a daemon", "a proxy in between may remove or change it")
+            CommandFailure::failed("an answer has no ETag of a daemon", "a proxy in between may remove or change it")
         })
     }
 

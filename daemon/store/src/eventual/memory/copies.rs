@@ -14,8 +14,8 @@ use foldhash::quality::SeedableRandomState;
 use hashbrown::HashTable;
 use isochrone_replica::Record;
 
-use super::copy::{Copy, Dictionary};
-use super::name::Name;
+use super::copy::{CopyDictionary, MemoryCopy};
+use super::name::BorrowedName;
 
 /// The most rounds of the hand that a copy outlives without being used.
 const CREDITS_MAX: u8 = 3;
@@ -24,15 +24,15 @@ const YOUNG_SHARE: usize = 10;
 
 /// Copies in a ring that a hand goes round.
 #[derive(Default)]
-struct Ring {
-    copies: Vec<Copy>,
+struct CopyRing {
+    copies: Vec<MemoryCopy>,
     /// Of the copy at the same place.
     credits: Vec<u8>,
     hand: usize,
 }
 
-impl Ring {
-    fn push(&mut self, copy: Copy) {
+impl CopyRing {
+    fn push(&mut self, copy: MemoryCopy) {
         if self.copies.len() == self.copies.capacity() {
             // An eighth, where a vector by itself would double.
             let more = self.copies.len() / 8 + 4;
@@ -43,8 +43,8 @@ impl Ring {
         self.credits.push(0);
     }
 
-    /// The last copy takes the place of the one that goes. After a [`Ring::turn`] to that place, it is behind the hand.
-    fn remove(&mut self, place: usize) -> Copy {
+    /// The last copy takes the place of the one that goes. After a [`CopyRing::turn`] to that place, it is behind the hand.
+    fn remove(&mut self, place: usize) -> MemoryCopy {
         self.credits.swap_remove(place);
         let copy = self.copies.swap_remove(place);
         if self.copies.len() < self.copies.capacity() / 4 {
@@ -63,23 +63,23 @@ impl Ring {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Age {
+enum CopyAge {
     Young,
     Proven,
 }
 
 /// Where a copy lies: its place, and in the lowest bit the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct At(u32);
+struct CopyPosition(u32);
 
-impl At {
-    fn new(age: Age, place: usize) -> Self {
+impl CopyPosition {
+    fn new(age: CopyAge, place: usize) -> Self {
         // A stripe's share of memory has no room for so many copies.
         Self(u32::try_from(place << 1 | age as usize).expect("fewer than 2^31 copies on a stripe"))
     }
 
-    const fn age(self) -> Age {
-        if self.0 & 1 == 0 { Age::Young } else { Age::Proven }
+    const fn age(self) -> CopyAge {
+        if self.0 & 1 == 0 { CopyAge::Young } else { CopyAge::Proven }
     }
 
     const fn place(self) -> usize {
@@ -89,26 +89,26 @@ impl At {
 
 /// The copies, by age.
 #[derive(Default)]
-struct Rings {
-    by_age: [Ring; 2],
-    dictionary: Dictionary,
+struct CopyRings {
+    by_age: [CopyRing; 2],
+    dictionary: CopyDictionary,
 }
 
-impl Rings {
-    const fn of(&mut self, age: Age) -> &mut Ring {
+impl CopyRings {
+    const fn of(&mut self, age: CopyAge) -> &mut CopyRing {
         &mut self.by_age[age as usize]
     }
 
-    fn name_at(&self, at: At) -> Name<'_> {
+    fn name_at(&self, at: CopyPosition) -> BorrowedName<'_> {
         self.by_age[at.age() as usize].copies[at.place()].name(&self.dictionary)
     }
 }
 
 /// Names whose copies went unused, as many as there are copies or more: of each a print, at a place that its hash gives.
 #[derive(Default)]
-struct Ghosts(Vec<u16>);
+struct GhostNames(Vec<u16>);
 
-impl Ghosts {
+impl GhostNames {
     /// The place of a name, and its print, which is never zero.
     fn place_of(&mut self, hash: u64) -> Option<(&mut u16, u16)> {
         let place = (hash >> 16) % (self.0.len() as u64).max(1);
@@ -131,24 +131,24 @@ impl Ghosts {
 
 /// The copies of one stripe.
 #[derive(Default)]
-pub(super) struct Copies {
-    index: HashTable<At>,
-    rings: Rings,
-    ghosts: Ghosts,
+pub(super) struct StripeCopies {
+    index: HashTable<CopyPosition>,
+    rings: CopyRings,
+    ghosts: GhostNames,
 }
 
-impl Copies {
+impl StripeCopies {
     /// Looks a copy up, which counts as a use.
-    pub(super) fn find(&mut self, name: Name<'_>, hash: u64) -> Option<Option<Record>> {
+    pub(super) fn find(&mut self, name: BorrowedName<'_>, hash: u64) -> Option<Option<Record>> {
         let at = self.place_of(name, hash)?;
-        let Rings { by_age, dictionary } = &mut self.rings;
+        let CopyRings { by_age, dictionary } = &mut self.rings;
         let ring = &mut by_age[at.age() as usize];
         let credits = &mut ring.credits[at.place()];
         *credits = CREDITS_MAX.min(*credits + 1);
         ring.copies[at.place()].record(dictionary)
     }
 
-    fn place_of(&self, name: Name<'_>, hash: u64) -> Option<At> {
+    fn place_of(&self, name: BorrowedName<'_>, hash: u64) -> Option<CopyPosition> {
         self.index.find(hash, |&at| self.rings.name_at(at) == name).copied()
     }
 
@@ -156,37 +156,37 @@ impl Copies {
     /// it takes.
     pub(super) fn put(
         &mut self,
-        name: Name<'_>,
+        name: BorrowedName<'_>,
         record: Option<&Record>,
         bytes_max: usize,
         hash: u64,
         hasher: &SeedableRandomState,
     ) -> usize {
-        let copy = Copy::of(name, record, &mut self.rings.dictionary).filter(|copy| copy.bytes() <= bytes_max);
+        let copy = MemoryCopy::of(name, record, &mut self.rings.dictionary).filter(|copy| copy.bytes() <= bytes_max);
         copy.map_or(0, |copy| {
-            let (bytes, age) = (copy.bytes(), if self.ghosts.take(hash) { Age::Proven } else { Age::Young });
+            let (bytes, age) = (copy.bytes(), if self.ghosts.take(hash) { CopyAge::Proven } else { CopyAge::Young });
             self.put_at(age, copy, hash, hasher);
             bytes
         })
     }
 
-    fn put_at(&mut self, age: Age, copy: Copy, hash: u64, hasher: &SeedableRandomState) {
+    fn put_at(&mut self, age: CopyAge, copy: MemoryCopy, hash: u64, hasher: &SeedableRandomState) {
         let ring = self.rings.of(age);
         ring.push(copy);
-        let at = At::new(age, ring.copies.len() - 1);
+        let at = CopyPosition::new(age, ring.copies.len() - 1);
         self.index.insert_unique(hash, at, |&at| hasher.hash_one(self.rings.name_at(at)));
     }
 
     /// Takes a copy out, and tells the bytes that it took up.
-    pub(super) fn remove(&mut self, name: Name<'_>, hash: u64, hasher: &SeedableRandomState) -> usize {
+    pub(super) fn remove(&mut self, name: BorrowedName<'_>, hash: u64, hasher: &SeedableRandomState) -> usize {
         self.place_of(name, hash).map_or(0, |at| self.remove_at(at, hash, hasher).bytes())
     }
 
     /// Takes out the copy whose turn it is, and tells the bytes that it took up: none if there is no copy.
     pub(super) fn forget_one(&mut self, hasher: &SeedableRandomState) -> usize {
         while !self.index.is_empty() {
-            let is_young = self.rings.of(Age::Young).copies.len() > self.index.len() / YOUNG_SHARE;
-            let age = if is_young { Age::Young } else { Age::Proven };
+            let is_young = self.rings.of(CopyAge::Young).copies.len() > self.index.len() / YOUNG_SHARE;
+            let age = if is_young { CopyAge::Young } else { CopyAge::Proven };
             let ring = self.rings.of(age);
             let place = ring.turn();
             let credits = ring.credits[place];
@@ -194,7 +194,7 @@ impl Copies {
                 ring.credits[place] -= 1;
                 continue;
             }
-            let at = At::new(age, place);
+            let at = CopyPosition::new(age, place);
             let hash = hasher.hash_one(self.rings.name_at(at));
             let copy = self.remove_at(at, hash, hasher);
             if credits == 0 {
@@ -203,16 +203,16 @@ impl Copies {
                 }
                 return copy.bytes();
             }
-            self.put_at(Age::Proven, copy, hash, hasher);
+            self.put_at(CopyAge::Proven, copy, hash, hasher);
         }
         0
     }
 
-    fn remove_at(&mut self, at: At, hash: u64, hasher: &SeedableRandomState) -> Copy {
+    fn remove_at(&mut self, at: CopyPosition, hash: u64, hasher: &SeedableRandomState) -> MemoryCopy {
         if let Ok(entry) = self.index.find_entry(hash, |&held| held == at) {
             entry.remove();
         }
-        let last = At::new(at.age(), self.rings.of(at.age()).copies.len() - 1);
+        let last = CopyPosition::new(at.age(), self.rings.of(at.age()).copies.len() - 1);
         if at != last
             && let Some(held) = self.index.find_mut(hasher.hash_one(self.rings.name_at(last)), |&held| held == last)
         {
@@ -243,30 +243,30 @@ mod tests {
     struct Stripe {
         ns: Namespace,
         hasher: SeedableRandomState,
-        copies: Copies,
+        copies: StripeCopies,
     }
 
     impl Stripe {
         fn new() -> Self {
             let hasher = SeedableRandomState::with_seed(1, SharedSeed::global_fixed());
-            Self { ns: Namespace::new("data").expect("a name"), hasher, copies: Copies::default() }
+            Self { ns: Namespace::new("data").expect("a name"), hasher, copies: StripeCopies::default() }
         }
 
         fn find(&mut self, key: u64) -> Option<Option<Record>> {
             let key = key.to_be_bytes();
-            let name = Name::new(&self.ns, Kind::Value, &key);
+            let name = BorrowedName::new(&self.ns, Kind::Value, &key);
             self.copies.find(name, self.hasher.hash_one(name))
         }
 
         fn put(&mut self, key: u64, record: Option<&Record>) {
             let key = key.to_be_bytes();
-            let name = Name::new(&self.ns, Kind::Value, &key);
+            let name = BorrowedName::new(&self.ns, Kind::Value, &key);
             assert!(self.copies.put(name, record, usize::MAX, self.hasher.hash_one(name), &self.hasher) > 0);
         }
 
         fn remove(&mut self, key: u64) -> usize {
             let key = key.to_be_bytes();
-            let name = Name::new(&self.ns, Kind::Value, &key);
+            let name = BorrowedName::new(&self.ns, Kind::Value, &key);
             self.copies.remove(name, self.hasher.hash_one(name), &self.hasher)
         }
 

@@ -8,7 +8,7 @@ use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 use isochrone_replica::{Causes, Live, Record, State};
 use serde::{Deserialize, Serialize};
 
-use super::name::Name;
+use super::name::BorrowedName;
 
 /// Records up to here are packed, but for typed states, which would be built anew for each reader.
 pub(crate) const PACKED_BYTES_MAX: usize = 2 << 10;
@@ -19,7 +19,7 @@ const WHOLE_OVERHEAD_BYTES: usize = 256;
 
 /// Numbers for what many copies in one place have in common: in each of them it would take more than all else beside the key and the value.
 #[derive(Default)]
-pub(crate) struct Dictionary {
+pub(crate) struct CopyDictionary {
     namespaces: Vec<Box<[u8]>>,
     writers: Vec<(NodeId, Incarnation)>,
 }
@@ -34,7 +34,7 @@ fn number_in<T>(list: &mut Vec<T>, is_it: impl Fn(&T) -> bool, new: impl FnOnce(
     Some(byte)
 }
 
-impl Dictionary {
+impl CopyDictionary {
     fn namespace(&mut self, ns: &[u8]) -> Option<u8> {
         number_in(&mut self.namespaces, |held| **held == *ns, || ns.into())
     }
@@ -49,13 +49,13 @@ impl Dictionary {
 ///
 /// Small ones are packed into one piece of memory, since most of what they take up would else be pointers, counts and the allocator's rounding of every part.
 /// To unpack one for each reader costs less than a cache miss.
-pub(crate) enum Copy {
+pub(crate) enum MemoryCopy {
     /// What [`pack`] wrote.
     Packed(Box<[u8]>),
-    Whole(Box<Whole>),
+    Whole(Box<WholeCopy>),
 }
 
-pub(crate) struct Whole {
+pub(crate) struct WholeCopy {
     name: Box<[u8]>,
     record: Record,
 }
@@ -63,13 +63,13 @@ pub(crate) struct Whole {
 /// In the first byte of a packed copy, beside the number of the kind: what it says there is. Neither: that there is no record.
 const IS_LIVE: u8 = 1 << 3;
 const IS_TOMBSTONE: u8 = 1 << 4;
-/// And whether there is [`More`] in front of the value.
+/// And whether there is [`RareFields`] in front of the value.
 const HAS_MORE: u8 = 1 << 5;
 const KIND: u8 = IS_LIVE - 1;
 
 /// What few records have.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
-struct More<'a> {
+struct RareFields<'a> {
     expires_at: Option<WallMicros>,
     content_type: Option<&'a str>,
     causes: Option<Cow<'a, Causes>>,
@@ -81,27 +81,27 @@ struct More<'a> {
 /// ```
 ///
 /// `None` for what is too long to be a name, or has no number.
-fn pack(name: Name<'_>, record: Option<&Record>, dictionary: &mut Dictionary) -> Option<Box<[u8]>> {
+fn pack(name: BorrowedName<'_>, record: Option<&Record>, dictionary: &mut CopyDictionary) -> Option<Box<[u8]>> {
     let (ns, [high, low]) = (dictionary.namespace(name.ns)?, u16::try_from(name.key.len()).ok()?.to_be_bytes());
     let head = |flags| [name.kind | flags, ns, high, low];
     let Some(record) = record else { return Some([head(0).as_slice(), name.key].concat().into()) };
     let causes = record.causes.as_deref().map(Cow::Borrowed);
     let (flags, value, more) = match &record.state {
         State::Live(Live { value, content_type, expires_at }) => {
-            (IS_LIVE, value.as_ref(), More { expires_at: *expires_at, content_type: content_type.as_deref(), causes })
+            (IS_LIVE, value.as_ref(), RareFields { expires_at: *expires_at, content_type: content_type.as_deref(), causes })
         }
-        State::Tombstone => (IS_TOMBSTONE, [].as_slice(), More { causes, ..More::default() }),
+        State::Tombstone => (IS_TOMBSTONE, [].as_slice(), RareFields { causes, ..RareFields::default() }),
         State::Typed(_) => return None,
     };
     let (flags, more) =
-        if more == More::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
+        if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
     let (writer, time) = (dictionary.writer(record.version)?, record.version.hlc.0.to_le_bytes());
     // Joined like this, they take no more room than they need.
     Some([head(flags).as_slice(), name.key, &[writer], &time, &more, value].concat().into())
 }
 
 /// A packed copy, its parts told apart.
-struct Parts<'a> {
+struct CopyParts<'a> {
     flags: u8,
     ns: u8,
     key: &'a [u8],
@@ -109,7 +109,7 @@ struct Parts<'a> {
     said: &'a [u8],
 }
 
-impl<'a> Parts<'a> {
+impl<'a> CopyParts<'a> {
     fn of(packed: &'a [u8]) -> Option<Self> {
         let (&[flags, ns, high, low], rest) = packed.split_first_chunk()?;
         let (key, said) = rest.split_at_checked(usize::from(u16::from_be_bytes([high, low])))?;
@@ -117,16 +117,17 @@ impl<'a> Parts<'a> {
     }
 
     /// The version of the record that there is, and what lies behind it.
-    fn version(&self, dictionary: &Dictionary) -> Option<(Version, &'a [u8])> {
+    fn version(&self, dictionary: &CopyDictionary) -> Option<(Version, &'a [u8])> {
         let (writer, rest) = self.said.split_first()?;
         let (time, rest) = rest.split_first_chunk()?;
         let &(node, incarnation) = dictionary.writers.get(usize::from(*writer))?;
         Some((Version { hlc: Hlc(u64::from_le_bytes(*time)), node, incarnation }, rest))
     }
 
-    fn record(&self, dictionary: &Dictionary) -> Option<Record> {
+    fn record(&self, dictionary: &CopyDictionary) -> Option<Record> {
         let (version, rest) = self.version(dictionary)?;
-        let (more, value) = if self.flags & HAS_MORE == 0 { (More::default(), rest) } else { postcard::take_from_bytes(rest).ok()? };
+        let (more, value) =
+            if self.flags & HAS_MORE == 0 { (RareFields::default(), rest) } else { postcard::take_from_bytes(rest).ok()? };
         let record = if self.flags & IS_TOMBSTONE == 0 {
             let (value, content_type) = (Bytes::copy_from_slice(value), more.content_type.map(Arc::from));
             Record::live(version, Live { value, content_type, expires_at: more.expires_at })
@@ -137,29 +138,29 @@ impl<'a> Parts<'a> {
     }
 }
 
-impl Copy {
+impl MemoryCopy {
     /// `None` for what is too long to be a name.
-    pub(crate) fn of(name: Name<'_>, record: Option<&Record>, dictionary: &mut Dictionary) -> Option<Self> {
+    pub(crate) fn of(name: BorrowedName<'_>, record: Option<&Record>, dictionary: &mut CopyDictionary) -> Option<Self> {
         let is_small = record.is_none_or(|record| record.bytes() <= PACKED_BYTES_MAX);
         let packed = if is_small { pack(name, record, dictionary) } else { None };
-        packed.map(Self::Packed).or_else(|| Some(Self::Whole(Box::new(Whole { name: name.write()?, record: record?.clone() }))))
+        packed.map(Self::Packed).or_else(|| Some(Self::Whole(Box::new(WholeCopy { name: name.write()?, record: record?.clone() }))))
     }
 
-    pub(crate) fn name<'a>(&'a self, dictionary: &'a Dictionary) -> Name<'a> {
+    pub(crate) fn name<'a>(&'a self, dictionary: &'a CopyDictionary) -> BorrowedName<'a> {
         let named = match self {
-            Self::Packed(bytes) => Parts::of(bytes).and_then(|parts| {
-                Some(Name { ns: dictionary.namespaces.get(usize::from(parts.ns))?, kind: parts.flags & KIND, key: parts.key })
+            Self::Packed(bytes) => CopyParts::of(bytes).and_then(|parts| {
+                Some(BorrowedName { ns: dictionary.namespaces.get(usize::from(parts.ns))?, kind: parts.flags & KIND, key: parts.key })
             }),
-            Self::Whole(whole) => Some(Name::read(&whole.name)),
+            Self::Whole(whole) => Some(BorrowedName::read(&whole.name)),
         };
         named.unwrap_or_default()
     }
 
     /// What it says; `None` if it cannot be read back, which counts as no copy.
-    pub(crate) fn record(&self, dictionary: &Dictionary) -> Option<Option<Record>> {
+    pub(crate) fn record(&self, dictionary: &CopyDictionary) -> Option<Option<Record>> {
         match self {
             Self::Whole(whole) => Some(Some(whole.record.clone())),
-            Self::Packed(bytes) => match Parts::of(bytes)? {
+            Self::Packed(bytes) => match CopyParts::of(bytes)? {
                 parts if parts.said.is_empty() => Some(None),
                 parts => parts.record(dictionary).map(Some),
             },
@@ -167,10 +168,10 @@ impl Copy {
     }
 
     /// The version of the record that it says there is, without unpacking the rest.
-    pub(crate) fn version(&self, dictionary: &Dictionary) -> Option<Version> {
+    pub(crate) fn version(&self, dictionary: &CopyDictionary) -> Option<Version> {
         match self {
             Self::Whole(whole) => Some(whole.record.version),
-            Self::Packed(bytes) => Some(Parts::of(bytes)?.version(dictionary)?.0),
+            Self::Packed(bytes) => Some(CopyParts::of(bytes)?.version(dictionary)?.0),
         }
     }
 
@@ -207,21 +208,21 @@ mod tests {
         let records = [0, 1, PACKED_BYTES_MAX, PACKED_BYTES_MAX + 1, 1 << 20].map(|bytes| Some(record(bytes, None, None)));
         let others = [None, Some(Record::tombstone(Version::default())), Some(record(1, Some("text/plain"), Some(5)).caused_by(causes))];
         let ns = Namespace::new("data").expect("a name");
-        let (name, mut dictionary) = (Name::new(&ns, Kind::Set, b"key"), Dictionary::default());
+        let (name, mut dictionary) = (BorrowedName::new(&ns, Kind::Set, b"key"), CopyDictionary::default());
         for record in records.iter().chain(&others) {
-            let copy = Copy::of(name, record.as_ref(), &mut dictionary).expect("a short name");
+            let copy = MemoryCopy::of(name, record.as_ref(), &mut dictionary).expect("a short name");
             let said = copy.record(&dictionary).expect("it reads back");
             assert_eq!((copy.name(&dictionary), &said), (name, record));
             let causes = |record: &Option<Record>| record.as_ref().and_then(|record| record.causes.clone());
             assert_eq!(causes(&said), causes(record));
         }
-        assert!(Copy::of(Name::new(&ns, Kind::Value, &[0; 1 << 16]), None, &mut dictionary).is_none(), "longer than any key");
+        assert!(MemoryCopy::of(BorrowedName::new(&ns, Kind::Value, &[0; 1 << 16]), None, &mut dictionary).is_none(), "longer than any key");
     }
 
     #[test]
     fn each_copy_has_its_writer_however_many_there_are() {
         let ns = Namespace::new("data").expect("a name");
-        let (name, mut dictionary) = (Name::new(&ns, Kind::Value, b"key"), Dictionary::default());
+        let (name, mut dictionary) = (BorrowedName::new(&ns, Kind::Value, b"key"), CopyDictionary::default());
         let records: Vec<Record> = (0..300)
             .map(|node| Record {
                 version: Version { node: NodeId(node / 2), incarnation: Incarnation(7), hlc: Hlc(9) },
@@ -229,32 +230,35 @@ mod tests {
             })
             .chain([Record { version: Version { node: NodeId(0), incarnation: Incarnation(8), hlc: Hlc(9) }, ..record(1, None, None) }])
             .collect();
-        let copies: Vec<Copy> = records.iter().filter_map(|record| Copy::of(name, Some(record), &mut dictionary)).collect();
+        let copies: Vec<MemoryCopy> = records.iter().filter_map(|record| MemoryCopy::of(name, Some(record), &mut dictionary)).collect();
         let said: Vec<Record> = copies.iter().filter_map(|copy| copy.record(&dictionary).flatten()).collect();
         assert!(said == records);
-        assert_eq!(copies.iter().filter(|copy| matches!(copy, Copy::Whole(_))).count(), 0);
+        assert_eq!(copies.iter().filter(|copy| matches!(copy, MemoryCopy::Whole(_))).count(), 0);
         let others =
             (1000..1300).map(|node| Record { version: Version { node: NodeId(node), ..Version::default() }, ..record(1, None, None) });
-        let whole =
-            others.filter_map(|record| Copy::of(name, Some(&record), &mut dictionary)).filter(|copy| matches!(copy, Copy::Whole(_)));
+        let whole = others
+            .filter_map(|record| MemoryCopy::of(name, Some(&record), &mut dictionary))
+            .filter(|copy| matches!(copy, MemoryCopy::Whole(_)));
         assert_eq!(whole.count(), 300 - (256 - 151), "more than 256 are not told apart by a byte");
     }
 
     #[test]
     fn each_copy_has_its_namespace_however_many_there_are() {
         let spaces: Vec<Namespace> = (0..300).map(|number| Namespace::new(&format!("ns-{number}")).expect("a name")).collect();
-        let (names, mut dictionary) = (spaces.iter().map(|ns| Name::new(ns, Kind::Value, b"key")), Dictionary::default());
-        let copies: Vec<Copy> = names.clone().filter_map(|name| Copy::of(name, Some(&record(1, None, None)), &mut dictionary)).collect();
+        let (names, mut dictionary) = (spaces.iter().map(|ns| BorrowedName::new(ns, Kind::Value, b"key")), CopyDictionary::default());
+        let copies: Vec<MemoryCopy> =
+            names.clone().filter_map(|name| MemoryCopy::of(name, Some(&record(1, None, None)), &mut dictionary)).collect();
         assert!(names.eq(copies.iter().map(|copy| copy.name(&dictionary))));
-        assert_eq!(copies.iter().filter(|copy| matches!(copy, Copy::Whole(_))).count(), 300 - 256);
+        assert_eq!(copies.iter().filter(|copy| matches!(copy, MemoryCopy::Whole(_))).count(), 300 - 256);
     }
 
     #[test]
     fn a_small_value_costs_little_more_than_itself() {
         let ns = Namespace::new("data").expect("a name");
-        let copy = Copy::of(Name::new(&ns, Kind::Value, &[0; 16]), Some(&record(100, None, None)), &mut Dictionary::default())
-            .expect("a short name");
+        let copy =
+            MemoryCopy::of(BorrowedName::new(&ns, Kind::Value, &[0; 16]), Some(&record(100, None, None)), &mut CopyDictionary::default())
+                .expect("a short name");
         assert!(copy.bytes() - 116 < 60, "{} bytes; Redis takes 90 beside the key and the value", copy.bytes());
-        assert_eq!(size_of::<Copy>(), 16, "a place takes two words");
+        assert_eq!(size_of::<MemoryCopy>(), 16, "a place takes two words");
     }
 }

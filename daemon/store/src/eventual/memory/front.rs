@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwapOption;
 use isochrone_replica::Record;
 
-use super::Name;
+use super::BorrowedName;
 
 /// Larger records are not kept here: their look-up costs little beside sending them.
 const RECORD_BYTES_MAX: usize = 8 << 10;
@@ -31,32 +31,32 @@ fn is_sampled() -> bool {
     (drawn >> 16).is_multiple_of(SAMPLE)
 }
 
-struct Copy {
+struct HotCopy {
     name: Box<[u8]>,
     record: Option<Record>,
     generation: u64,
 }
 
 /// What a look-up found.
-pub(super) enum Ahead {
+pub(super) enum FrontLookup {
     Found(Option<Record>),
     /// Ask the stripe: the copy is not here, or the stripe is to hear of it now and then. A copy found there may be put here if that is set.
-    Ask(Option<Place>),
+    Ask(Option<FrontPlace>),
 }
 
 /// Where a copy may be put that was looked up since.
-pub(super) struct Place {
+pub(super) struct FrontPlace {
     index: usize,
     generation: u64,
 }
 
-pub(super) struct Front {
-    copies: Box<[ArcSwapOption<Copy>]>,
+pub(super) struct HotCopies {
+    copies: Box<[ArcSwapOption<HotCopy>]>,
     /// Of each stripe: how often its keys have been changed.
     generations: Box<[AtomicU64]>,
 }
 
-impl Front {
+impl HotCopies {
     /// A table that takes at most a sixteenth of so many bytes.
     pub(super) fn new(bytes_max: u64, stripes: usize) -> Self {
         let places = bytes_max / 16 / (RECORD_BYTES_MAX + OVERHEAD_BYTES) as u64;
@@ -73,25 +73,25 @@ impl Front {
     }
 
     /// Looks a copy up by its name, the name's hash and its stripe.
-    pub(super) fn look(&self, name: Name<'_>, hash: u64, stripe: usize) -> Ahead {
+    pub(super) fn look(&self, name: BorrowedName<'_>, hash: u64, stripe: usize) -> FrontLookup {
         let index = usize::try_from((hash >> 32) % self.copies.len() as u64).unwrap_or(0);
         let generation = self.generations[stripe].load(Ordering::Acquire);
         let held = self.copies[index].load();
-        let copy = held.as_ref().filter(|copy| copy.generation == generation && Name::read(&copy.name) == name);
+        let copy = held.as_ref().filter(|copy| copy.generation == generation && BorrowedName::read(&copy.name) == name);
         match (copy, is_sampled()) {
-            (Some(copy), false) => Ahead::Found(copy.record.clone()),
-            (None, true) => Ahead::Ask(Some(Place { index, generation })),
-            _ => Ahead::Ask(None),
+            (Some(copy), false) => FrontLookup::Found(copy.record.clone()),
+            (None, true) => FrontLookup::Ask(Some(FrontPlace { index, generation })),
+            _ => FrontLookup::Ask(None),
         }
     }
 
     /// Puts a copy here that the stripe gave after its place was looked at.
-    pub(super) fn keep(&self, place: &Place, name: Name<'_>, record: Option<&Record>) {
+    pub(super) fn keep(&self, place: &FrontPlace, name: BorrowedName<'_>, record: Option<&Record>) {
         if record.map_or(0, Record::bytes) + name.bytes() > RECORD_BYTES_MAX {
             return;
         }
         if let Some(name) = name.write() {
-            self.copies[place.index].store(Some(Arc::new(Copy { name, record: record.cloned(), generation: place.generation })));
+            self.copies[place.index].store(Some(Arc::new(HotCopy { name, record: record.cloned(), generation: place.generation })));
         }
     }
 

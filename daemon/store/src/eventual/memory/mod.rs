@@ -35,38 +35,38 @@ use isochrone_ident::lock;
 use isochrone_replica::Record;
 
 use super::words::Changed;
-use copies::Copies;
-pub(crate) use copy::{Copy, Dictionary, PACKED_BYTES_MAX};
-use front::{Ahead, Front, Place};
-pub(crate) use name::Name;
+use copies::StripeCopies;
+pub(crate) use copy::{CopyDictionary, MemoryCopy, PACKED_BYTES_MAX};
+use front::{FrontLookup, FrontPlace, HotCopies};
+pub(crate) use name::BorrowedName;
 
 /// Number of stripes; a power of two. More stripes, fewer fills refused for a neighbour's sake.
 const STRIPES: usize = 1024;
 
 /// A look-up that found no copy. One may be put in front then, if that is set.
 #[derive(Default)]
-pub(crate) struct Missed(Option<Place>);
+pub(crate) struct MissedCopy(Option<FrontPlace>);
 
 /// What a reader holds between looking into the durable tier and filling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ticket {
+pub(crate) struct FillTicket {
     /// Of the name.
     hash: u64,
     commits: u64,
 }
 
 #[derive(Default)]
-struct Stripe {
+struct MemoryStripe {
     /// Commits that have touched the stripe.
     commits: u64,
     /// Keys of the commit in progress that lie on it; closed to fills while above zero.
     closing: u32,
-    copies: Copies,
+    copies: StripeCopies,
 }
 
 pub(crate) struct MemoryTier {
-    front: Front,
-    stripes: Box<[Mutex<Stripe>]>,
+    front: HotCopies,
+    stripes: Box<[Mutex<MemoryStripe>]>,
     hasher: SeedableRandomState,
     /// Of all copies on the stripes. Changed only under the lock of the stripe concerned, so that it never falls below zero.
     bytes: AtomicU64,
@@ -79,7 +79,7 @@ pub(crate) struct MemoryTier {
 
 impl MemoryTier {
     pub(crate) fn new(bytes_max: u64, seed: u64) -> Self {
-        let front = Front::new(bytes_max, STRIPES);
+        let front = HotCopies::new(bytes_max, STRIPES);
         Self {
             bytes_max: bytes_max.saturating_sub(front.bytes_max()),
             front,
@@ -92,13 +92,13 @@ impl MemoryTier {
     }
 
     /// The copy held, if there is one: of a record, or of the knowledge that there is none.
-    pub(crate) fn look(&self, name: Name<'_>) -> Result<Option<Record>, Missed> {
+    pub(crate) fn look(&self, name: BorrowedName<'_>) -> Result<Option<Record>, MissedCopy> {
         let hash = self.hasher.hash_one(name);
         let stripe = stripe_of(hash);
         match self.front.look(name, hash, stripe) {
-            Ahead::Found(record) => Ok(record),
-            Ahead::Ask(place) => {
-                let Some(record) = self.lock(stripe).copies.find(name, hash) else { return Err(Missed(place)) };
+            FrontLookup::Found(record) => Ok(record),
+            FrontLookup::Ask(place) => {
+                let Some(record) = self.lock(stripe).copies.find(name, hash) else { return Err(MissedCopy(place)) };
                 place.iter().for_each(|place| self.front.keep(place, name, record.as_ref()));
                 Ok(record)
             }
@@ -106,12 +106,12 @@ impl MemoryTier {
     }
 
     /// Puts a record in front that was found elsewhere in memory after this look-up had missed. The caller keeps it from changing meanwhile.
-    pub(crate) fn keep_in_front(&self, missed: &Missed, name: Name<'_>, record: &Record) {
+    pub(crate) fn keep_in_front(&self, missed: &MissedCopy, name: BorrowedName<'_>, record: &Record) {
         missed.0.iter().for_each(|place| self.front.keep(place, name, Some(record)));
     }
 
     /// Takes a name out whose record is about to change elsewhere in memory, and refuses to be filled with what was read of it before.
-    pub(crate) fn take_back(&self, name: Name<'_>) {
+    pub(crate) fn take_back(&self, name: BorrowedName<'_>) {
         let hash = self.hasher.hash_one(name);
         let mut stripe = self.lock(stripe_of(hash));
         stripe.commits += 1;
@@ -126,13 +126,13 @@ impl MemoryTier {
     }
 
     /// Taken before reading the durable tier.
-    pub(crate) fn ticket(&self, name: Name<'_>) -> Ticket {
+    pub(crate) fn ticket(&self, name: BorrowedName<'_>) -> FillTicket {
         let hash = self.hasher.hash_one(name);
-        Ticket { hash, commits: self.lock(stripe_of(hash)).commits }
+        FillTicket { hash, commits: self.lock(stripe_of(hash)).commits }
     }
 
     /// Puts in what was read under `ticket`, unless a commit came between. Refuses what alone would take an eighth of the budget.
-    pub(crate) fn fill(&self, ticket: Ticket, name: Name<'_>, record: Option<&Record>) {
+    pub(crate) fn fill(&self, ticket: FillTicket, name: BorrowedName<'_>, record: Option<&Record>) {
         let mut stripe = self.lock(stripe_of(ticket.hash));
         if stripe.closing > 0 || stripe.commits != ticket.commits {
             return;
@@ -155,7 +155,7 @@ impl MemoryTier {
 
     /// Before a commit becomes visible: closes the stripes of these names to fills, and takes the names out.
     pub(crate) fn begin(&self, changed: &[Changed]) {
-        for name in changed.iter().map(Name::of) {
+        for name in changed.iter().map(BorrowedName::of) {
             let hash = self.hasher.hash_one(name);
             let mut stripe = self.lock(stripe_of(hash));
             stripe.closing += 1;
@@ -166,7 +166,7 @@ impl MemoryTier {
 
     /// After the commit has become visible: counts it, and opens the stripes.
     pub(crate) fn end(&self, changed: &[Changed]) {
-        for name in changed.iter().map(Name::of) {
+        for name in changed.iter().map(BorrowedName::of) {
             let mut stripe = self.lock(stripe_of(self.hasher.hash_one(name)));
             stripe.commits += 1;
             stripe.closing -= 1;
@@ -178,12 +178,12 @@ impl MemoryTier {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    fn take_out(&self, stripe: &mut Stripe, name: Name<'_>, hash: u64) {
+    fn take_out(&self, stripe: &mut MemoryStripe, name: BorrowedName<'_>, hash: u64) {
         let removed = stripe.copies.remove(name, hash, &self.hasher);
         self.bytes.fetch_sub(removed as u64, Ordering::Relaxed);
     }
 
-    fn lock(&self, stripe: usize) -> MutexGuard<'_, Stripe> {
+    fn lock(&self, stripe: usize) -> MutexGuard<'_, MemoryStripe> {
         lock(&self.stripes[stripe])
     }
 }
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     impl MemoryTier {
-        fn copy_of(&self, name: Name<'_>) -> Option<Option<Record>> {
+        fn copy_of(&self, name: BorrowedName<'_>) -> Option<Option<Record>> {
             self.look(name).ok()
         }
     }
@@ -252,7 +252,7 @@ mod tests {
     fn run(order: &[Step]) -> Option<u64> {
         let tier = MemoryTier::new(1 << 20, 1);
         let key = [changed("k")];
-        let at = Name::of(&key[0]);
+        let at = BorrowedName::of(&key[0]);
         let (mut durable, mut ticket, mut read) = (1, None, None);
         for step in order {
             match step {
@@ -288,7 +288,7 @@ mod tests {
     fn without_the_ticket_a_stale_fill_would_outlive_a_commit() {
         let tier = MemoryTier::new(1 << 20, 1);
         let key = [changed("k")];
-        let name = Name::of(&key[0]);
+        let name = BorrowedName::of(&key[0]);
         let stale = record(1, 1);
         tier.begin(&key);
         tier.end(&key);
@@ -300,7 +300,7 @@ mod tests {
     fn that_there_is_no_record_is_remembered_until_one_is_written() {
         let tier = MemoryTier::new(1 << 20, 1);
         let key = [changed("k")];
-        let name = Name::of(&key[0]);
+        let name = BorrowedName::of(&key[0]);
         tier.fill(tier.ticket(name), name, None);
         assert_eq!(tier.copy_of(name), Some(None));
         tier.begin(&key);
@@ -312,7 +312,7 @@ mod tests {
     fn what_is_asked_for_again_and_again_is_given_out_without_its_stripe() {
         let tier = MemoryTier::new(1 << 20, 1);
         let key = [changed("k")];
-        let name = Name::of(&key[0]);
+        let name = BorrowedName::of(&key[0]);
         tier.fill(tier.ticket(name), name, Some(&record(1, 1)));
         (0..10 * front::SAMPLE).for_each(|_| drop(tier.copy_of(name)));
         tier.take_out(&mut tier.lock(stripe_of(tier.hasher.hash_one(name))), name, tier.hasher.hash_one(name));
@@ -329,7 +329,7 @@ mod tests {
         let (durable, acknowledged, is_over) = (counters(), counters(), AtomicBool::new(false));
         // Looks a key up as the store does.
         let look = |at: usize| {
-            let (least, at_key) = (acknowledged[at].load(Ordering::SeqCst), Name::of(&keys[at]));
+            let (least, at_key) = (acknowledged[at].load(Ordering::SeqCst), BorrowedName::of(&keys[at]));
             let Some(held) = tier.copy_of(at_key).flatten() else {
                 let ticket = tier.ticket(at_key);
                 tier.fill(ticket, at_key, Some(&record(durable[at].load(Ordering::SeqCst), 1)));
@@ -375,7 +375,7 @@ mod tests {
         let tier = MemoryTier::new(64 << 10, 1);
         for number in 0..2000 {
             let key = [changed(&format!("key-{}", number % 700))];
-            let name = Name::of(&key[0]);
+            let name = BorrowedName::of(&key[0]);
             tier.fill(tier.ticket(name), name, (number % 5 > 0).then(|| record(1, number * 7 % 5000)).as_ref());
             assert!(tier.bytes() <= 64 << 10, "{} bytes", tier.bytes());
             if number % 3 == 0 {
@@ -384,7 +384,7 @@ mod tests {
             }
         }
         assert!(tier.bytes() > 48 << 10, "{} bytes", tier.bytes());
-        let forget_all = |stripe: &Mutex<Stripe>| {
+        let forget_all = |stripe: &Mutex<MemoryStripe>| {
             let copies = &mut stripe.lock().expect("not poisoned").copies;
             std::iter::repeat_with(|| copies.forget_one(&tier.hasher)).take_while(|bytes| *bytes > 0).sum::<usize>()
         };
@@ -395,7 +395,7 @@ mod tests {
     fn what_would_take_an_eighth_of_the_budget_alone_is_not_kept() {
         let tier = MemoryTier::new(64 << 10, 1);
         let key = [changed("large")];
-        let name = Name::of(&key[0]);
+        let name = BorrowedName::of(&key[0]);
         tier.fill(tier.ticket(name), name, Some(&record(1, 9 << 10)));
         assert_eq!(tier.copy_of(name), None);
     }

@@ -10,13 +10,13 @@ use crate::eventual::words::Changed;
 
 /// The name of a record, borrowed: a look-up allocates nothing. Names have the order of their rows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name<'a> {
+pub(crate) struct BorrowedName<'a> {
     pub(super) ns: &'a [u8],
     pub(super) kind: u8,
     pub(super) key: &'a [u8],
 }
 
-impl<'a> Name<'a> {
+impl<'a> BorrowedName<'a> {
     pub(crate) fn new(ns: &'a Namespace, kind: Kind, key: &'a [u8]) -> Self {
         Self { ns: ns.as_str().as_bytes(), kind: kind.number(), key }
     }
@@ -49,13 +49,13 @@ impl<'a> Name<'a> {
         self.ns.len() + self.key.len()
     }
 
-    /// Its bytes, with the length of the namespace in front, by which [`Name::read`] tells its parts apart. `None` for what is too long to be a name.
+    /// Its bytes, with the length of the namespace in front, by which [`BorrowedName::read`] tells its parts apart. `None` for what is too long to be a name.
     pub(super) fn write(self) -> Option<Box<[u8]>> {
         let head = [u8::try_from(self.ns.len()).ok()?, self.kind];
         (self.key.len() <= Key::BYTES_MAX).then(|| [head.as_slice(), self.ns, self.key].concat().into())
     }
 
-    /// The name that [`Name::write`] wrote.
+    /// The name that [`BorrowedName::write`] wrote.
     pub(super) fn read(bytes: &'a [u8]) -> Self {
         let (&[ns_bytes, kind], rest) = bytes.split_first_chunk().unwrap_or((&[0; 2], &[]));
         let (ns, key) = rest.split_at(usize::from(ns_bytes));
@@ -63,7 +63,7 @@ impl<'a> Name<'a> {
     }
 }
 
-impl Hash for Name<'_> {
+impl Hash for BorrowedName<'_> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write(self.ns);
         state.write_u8(self.kind);

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use isochrone_ident::WallMicros;
 use isochrone_replica::View;
 
-use super::Work;
+use super::CommitWork;
 use crate::codec::{StoredAnswer, encode, seal, unseal};
-use crate::eventual::tables::{Table, answer_cost};
+use crate::eventual::tables::{RowTable, answer_cost};
 use crate::eventual::words::{Outcome, RequestKey, Write, WriteSet};
 
-impl Work<'_> {
+impl CommitWork<'_> {
     /// The answer kept for one of the set's request keys: then the set is a repeat.
     pub(super) fn earlier_answer(&self, set: &WriteSet, now: WallMicros) -> Result<Option<Bytes>, redb::Error> {
         for kept in &set.answers {
@@ -21,7 +21,7 @@ impl Work<'_> {
     }
 
     fn kept_answer(&self, key: &RequestKey, now: WallMicros) -> Result<Option<Bytes>, redb::Error> {
-        let Some(row) = self.seen().get(Table::Answers, key.as_bytes())? else { return Ok(None) };
+        let Some(row) = self.seen().get(RowTable::Answers, key.as_bytes())? else { return Ok(None) };
         let kept = unseal::<StoredAnswer<'_>>(key.as_bytes(), row.value());
         Ok(kept.ok().filter(|kept| now < kept.until).map(|kept| Bytes::copy_from_slice(kept.answer)))
     }
@@ -44,9 +44,9 @@ impl Work<'_> {
     fn keep_answer(&mut self, key: &RequestKey, answer: &[u8], until: WallMicros) -> Result<(), redb::Error> {
         self.drop_answer(key.as_bytes())?;
         seal(key.as_bytes(), &StoredAnswer { until, answer }, &mut self.sealed);
-        self.batch.insert(Table::Answers, key.as_bytes(), &self.sealed, true);
+        self.batch.insert(RowTable::Answers, key.as_bytes(), &self.sealed, true);
         let due = due_row(until, key.as_bytes());
-        self.batch.insert(Table::Expiry, &due, &[], true);
+        self.batch.insert(RowTable::Expiry, &due, &[], true);
         if due < self.fronts.expiry {
             self.fronts.expiry = due;
         }
@@ -56,13 +56,13 @@ impl Work<'_> {
     }
 
     pub(super) fn drop_answer(&mut self, key: &[u8]) -> Result<(), redb::Error> {
-        let Some(row) = self.seen().get(Table::Answers, key)? else { return Ok(()) };
+        let Some(row) = self.seen().get(RowTable::Answers, key)? else { return Ok(()) };
         let (until, cost) = (unseal::<StoredAnswer<'_>>(key, row.value()).map(|kept| kept.until), answer_cost(key, row.value().len()));
         drop(row);
         if let Ok(until) = until {
-            self.batch.remove(Table::Expiry, &due_row(until, key));
+            self.batch.remove(RowTable::Expiry, &due_row(until, key));
         }
-        self.batch.remove(Table::Answers, key);
+        self.batch.remove(RowTable::Answers, key);
         self.ledger.answers = self.ledger.answers.saturating_sub(1);
         self.ledger.answers_bytes = self.ledger.answers_bytes.saturating_sub(cost);
         Ok(())

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use isochrone_ident::lock;
 use isochrone_replica::{Record, State, Typed};
 
-use crate::codec::{Stored, StoredState};
+use crate::codec::{StoredRecord, StoredState};
 
 /// Smaller states are decoded quickly enough.
 const STATE_BYTES_MIN: usize = 1 << 10;
@@ -26,7 +26,7 @@ struct DecodedState {
 
 impl DecodedStates {
     /// Keeps the state of a record that is stored as `stored`. The oldest make room.
-    pub(super) fn keep(&self, stored: &Stored<'_>, record: &Record, memory_bytes_max: u64) {
+    pub(super) fn keep(&self, stored: &StoredRecord<'_>, record: &Record, memory_bytes_max: u64) {
         let (StoredState::Typed { state: encoded, .. }, State::Typed(state)) = (&stored.state, &record.state) else { return };
         let bytes_max = usize::try_from(memory_bytes_max / MEMORY_SHARE).unwrap_or(usize::MAX);
         if !(STATE_BYTES_MIN..=bytes_max).contains(&encoded.len()) {
@@ -40,7 +40,7 @@ impl DecodedStates {
     }
 
     /// The typed state of a record that is about to be replaced. `None`: it has none, or is corrupt.
-    pub(super) fn take(&self, stored: &Stored<'_>) -> Option<Arc<Typed>> {
+    pub(super) fn take(&self, stored: &StoredRecord<'_>) -> Option<Arc<Typed>> {
         let StoredState::Typed { state: encoded, .. } = &stored.state else { return None };
         let mut kept = lock(&self.0);
         match kept.iter().position(|one| one.encoded == **encoded) {

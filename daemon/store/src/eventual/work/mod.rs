@@ -10,19 +10,19 @@ mod unwritten;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::digests::{Counting, Difference};
-use super::layers::{Layer, Layers, Seen};
-use super::meters::Meters;
-use super::tables::{Ledger, SlotLedger, Table, answer_cost, log_cost, record_cost};
+use super::digests::{BucketDifference, DigestCounting};
+use super::layers::{RowLayer, RowLayers, SeenRows};
+use super::meters::EventualMeters;
+use super::tables::{EventualLedger, RowTable, SlotLedger, answer_cost, log_cost, record_cost};
 use super::words::{Changed, Committed, FactKey, Placed, SlotTotals, Write, WriteSet};
-use super::write_back::{Facts, WriteBack};
-use crate::codec::{Corrupt, StoredFact, record_row, seal};
+use super::write_back::{PendingFacts, WriteBack};
+use crate::codec::{CorruptBytes, StoredFact, record_row, seal};
 use crate::{StoreOptions, WriteError};
 use bytes::Bytes;
 use isochrone_ident::{Slot, WallMicros};
 
 use decoded::DecodedStates;
-pub(crate) use unwritten::Note;
+pub(crate) use unwritten::UnwrittenNote;
 
 /// Most rows that one commit spends on each kind of tidying (eviction, trimming, expired answers), so that a commit's time is bounded.
 pub(crate) const TIDY_ROWS_MAX: usize = 1024;
@@ -37,11 +37,11 @@ const ANSWER_HEAD_BYTES: usize = 42;
 const DELTA_BYTES: usize = 128;
 
 /// A commit in the making.
-pub(crate) struct Work<'t> {
-    below: &'t Layers,
-    batch: Layer,
-    ledger: Ledger,
-    fronts: Fronts,
+pub(crate) struct CommitWork<'t> {
+    below: &'t RowLayers,
+    batch: RowLayer,
+    ledger: EventualLedger,
+    fronts: TableFronts,
     slots: &'t SlotLedger,
     decoded: &'t DecodedStates,
     changed_slots: BTreeMap<Slot, SlotTotals>,
@@ -50,18 +50,18 @@ pub(crate) struct Work<'t> {
     touched: Vec<Changed>,
     told: Vec<Changed>,
     write_back: &'t WriteBack,
-    counting: &'t Counting,
-    differences: Vec<Difference>,
+    counting: &'t DigestCounting,
+    differences: Vec<BucketDifference>,
     recount: BTreeSet<Slot>,
     row: Vec<u8>,
     sealed: Vec<u8>,
     options: &'t StoreOptions,
-    meters: &'t Meters,
+    meters: &'t EventualMeters,
 }
 
 /// Where the first rows of the tables lie that are emptied from their front, or before that: so that nobody walks over what has been removed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Fronts {
+pub(crate) struct TableFronts {
     log: u64,
     evictable: u64,
     expiry: Vec<u8>,
@@ -69,49 +69,49 @@ pub(crate) struct Fronts {
 
 /// What the store's sums are before a commit, and after it.
 #[derive(Debug, Clone)]
-pub(crate) struct Standing {
-    pub(crate) ledger: Ledger,
-    pub(crate) fronts: Fronts,
+pub(crate) struct StoreStanding {
+    pub(crate) ledger: EventualLedger,
+    pub(crate) fronts: TableFronts,
     pub(crate) slots: SlotLedger,
     decoded: DecodedStates,
 }
 
-impl Standing {
+impl StoreStanding {
     /// As the last commit left them.
-    pub(crate) fn read(layers: &Layers) -> Result<Result<Self, Corrupt>, redb::Error> {
-        let (ledger, slots) = (Ledger::read(layers)?, SlotLedger::read(layers)?);
-        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts: Fronts::default(), slots: slots?, decoded: DecodedStates::default() })))
+    pub(crate) fn read(layers: &RowLayers) -> Result<Result<Self, CorruptBytes>, redb::Error> {
+        let (ledger, slots) = (EventualLedger::read(layers)?, SlotLedger::read(layers)?);
+        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts: TableFronts::default(), slots: slots?, decoded: DecodedStates::default() })))
     }
 }
 
 /// What a finished commit changes.
-pub(crate) struct Changes {
+pub(crate) struct CommitChanges {
     /// The rows.
-    pub(crate) batch: Layer,
-    pub(crate) ledger: Ledger,
-    pub(crate) fronts: Fronts,
+    pub(crate) batch: RowLayer,
+    pub(crate) ledger: EventualLedger,
+    pub(crate) fronts: TableFronts,
     pub(crate) slots: BTreeMap<Slot, SlotTotals>,
     /// Keys whose copies in memory are out of date.
     pub(crate) touched: Vec<Changed>,
     /// Keys whose new values lie in memory alone: only observers are to hear of them.
     pub(crate) told: Vec<Changed>,
     /// What the digests are to be changed by (E6).
-    pub(crate) differences: Vec<Difference>,
+    pub(crate) differences: Vec<BucketDifference>,
     /// Slots whose digests are to be made anew after that.
     pub(crate) recount: BTreeSet<Slot>,
 }
 
-impl<'t> Work<'t> {
+impl<'t> CommitWork<'t> {
     pub(crate) fn on(
-        below: &'t Layers,
-        standing: &'t Standing,
-        (counting, write_back): (&'t Counting, &'t WriteBack),
+        below: &'t RowLayers,
+        standing: &'t StoreStanding,
+        (counting, write_back): (&'t DigestCounting, &'t WriteBack),
         options: &'t StoreOptions,
-        meters: &'t Meters,
+        meters: &'t EventualMeters,
     ) -> Self {
         Self {
             below,
-            batch: Layer::default(),
+            batch: RowLayer::default(),
             ledger: standing.ledger,
             fronts: standing.fronts.clone(),
             slots: &standing.slots,
@@ -132,7 +132,7 @@ impl<'t> Work<'t> {
     }
 
     /// What is there, with what this commit has changed so far.
-    const fn seen(&self) -> Seen<'_> {
+    const fn seen(&self) -> SeenRows<'_> {
         self.below.under(&self.batch)
     }
 
@@ -196,7 +196,7 @@ impl<'t> Work<'t> {
         let mut bytes = 0;
         for placed in set.entries.iter().filter(|placed| !placed.evictable && placed.write.replaces()) {
             self.go_to(placed);
-            if let Some(row) = self.seen().get(Table::Records, &self.row)?
+            if let Some(row) = self.seen().get(RowTable::Records, &self.row)?
                 && seen.insert(self.row.clone())
             {
                 bytes += record_cost(&self.row, row.value().len());
@@ -211,7 +211,7 @@ impl<'t> Work<'t> {
     }
 
     /// Sets facts, as the last of a set.
-    pub(crate) fn set_facts(&mut self, facts: &'t Facts) {
+    pub(crate) fn set_facts(&mut self, facts: &'t PendingFacts) {
         self.changed_facts.extend(facts.iter().map(|(key, value)| (key, value.as_ref())));
     }
 
@@ -221,18 +221,18 @@ impl<'t> Work<'t> {
             match value {
                 Some(value) => {
                     seal(name, &StoredFact { value }, &mut self.sealed);
-                    self.batch.insert(Table::Facts, name, &self.sealed, false);
+                    self.batch.insert(RowTable::Facts, name, &self.sealed, false);
                 }
-                None => self.batch.remove(Table::Facts, name),
+                None => self.batch.remove(RowTable::Facts, name),
             }
         }
     }
 
     /// Writes the facts. The sums are for the committer: they go into every frame, and into the tables once a round.
-    pub(crate) fn finish(mut self) -> Changes {
+    pub(crate) fn finish(mut self) -> CommitChanges {
         self.write_facts();
         let Self { batch, ledger, fronts, changed_slots: slots, touched, told, differences, recount, .. } = self;
-        Changes { batch, ledger, fronts, slots, touched, told, differences, recount }
+        CommitChanges { batch, ledger, fronts, slots, touched, told, differences, recount }
     }
 }
 

@@ -7,22 +7,22 @@ use std::sync::Arc;
 use isochrone_ident::{Kind, Version};
 use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep};
 
-use super::Work;
+use super::CommitWork;
 use super::decoded::DecodedStates;
-use super::rows::Held;
-use crate::codec::{Stored, StoredOperation, StoredState, encode};
+use super::rows::HeldRecord;
+use crate::codec::{StoredOperation, StoredRecord, StoredState, encode};
 use crate::eventual::words::{Outcome, Placed, Write, WriteSet};
 
 /// What is to become of one entry.
-pub(super) struct Plan<'s> {
-    held: Option<Held>,
+pub(super) struct EntryPlan<'s> {
+    held: Option<HeldRecord>,
     /// An entry before it in the set writes the same key, so that `held` is to be looked up again.
     follows: bool,
-    verdict: Verdict<'s>,
+    verdict: EntryVerdict<'s>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "one at a time, on the committer's stack")]
-enum Verdict<'s> {
+enum EntryVerdict<'s> {
     /// What is held covers it.
     Keep,
     /// E2: something before it is missing.
@@ -36,9 +36,9 @@ enum Verdict<'s> {
     Contradicts(Conflict),
 }
 
-impl<'s> Verdict<'s> {
+impl<'s> EntryVerdict<'s> {
     /// The state to be put depends on what the held one depends on, and on more (E9).
-    fn caused_by(self, held: Option<&Stored<'_>>, more: Option<&Arc<Causes>>) -> Self {
+    fn caused_by(self, held: Option<&StoredRecord<'_>>, more: Option<&Arc<Causes>>) -> Self {
         let Self::Put { record, delta } = self else { return self };
         let held = held.and_then(|held| held.causes.clone());
         Self::Put { record: Cow::Owned(record.into_owned().caused_by(held).also_caused_by(more.cloned())), delta }
@@ -54,12 +54,12 @@ impl<'s> Verdict<'s> {
 }
 
 /// The records that earlier entries of a set leave, by row.
-type Overlay = BTreeMap<Vec<u8>, Record>;
+type PlanOverlay = BTreeMap<Vec<u8>, Record>;
 
-impl Work<'_> {
+impl CommitWork<'_> {
     /// Decides on every entry of a set, or refuses it whole.
-    pub(super) fn plan<'s>(&mut self, set: &'s WriteSet) -> Result<Result<Vec<Plan<'s>>, ChangeRefused>, redb::Error> {
-        let mut overlay = Overlay::new();
+    pub(super) fn plan<'s>(&mut self, set: &'s WriteSet) -> Result<Result<Vec<EntryPlan<'s>>, ChangeRefused>, redb::Error> {
+        let mut overlay = PlanOverlay::new();
         let mut plans = Vec::with_capacity(set.entries.len());
         for placed in &set.entries {
             let plan = match self.plan_one(placed, &overlay)? {
@@ -67,7 +67,7 @@ impl Work<'_> {
                 Err(refused) => return Ok(Err(refused)),
             };
             if set.entries.len() > 1
-                && let Verdict::Put { record, .. } = &plan.verdict
+                && let EntryVerdict::Put { record, .. } = &plan.verdict
             {
                 overlay.insert(self.row.clone(), record.as_ref().clone());
             }
@@ -76,14 +76,14 @@ impl Work<'_> {
         Ok(Ok(plans))
     }
 
-    fn plan_one<'s>(&mut self, placed: &'s Placed, overlay: &Overlay) -> Result<Result<Plan<'s>, ChangeRefused>, redb::Error> {
+    fn plan_one<'s>(&mut self, placed: &'s Placed, overlay: &PlanOverlay) -> Result<Result<EntryPlan<'s>, ChangeRefused>, redb::Error> {
         self.go_to(placed);
         if self.is_covered_in_memory(placed) {
-            return Ok(Ok(Plan { held: None, follows: false, verdict: Verdict::Keep }));
+            return Ok(Ok(EntryPlan { held: None, follows: false, verdict: EntryVerdict::Keep }));
         }
         let (held, follows, verdict) = match overlay.get(&self.row) {
             Some(record) => {
-                let stored = Stored::of(record, None);
+                let stored = StoredRecord::of(record, None);
                 self.decoded.keep(&stored, record, self.options.memory_bytes_max);
                 (None, true, decide(placed, Some(&stored), self.decoded))
             }
@@ -92,25 +92,25 @@ impl Work<'_> {
                 None => (None, false, decide(placed, None, self.decoded)),
             },
         };
-        Ok(verdict.map(|verdict| Plan { held, follows, verdict }))
+        Ok(verdict.map(|verdict| EntryPlan { held, follows, verdict }))
     }
 
     /// Writes what was decided.
-    pub(super) fn carry_out(&mut self, placed: &Placed, plan: Plan<'_>, set: &WriteSet) -> Result<Outcome, redb::Error> {
+    pub(super) fn carry_out(&mut self, placed: &Placed, plan: EntryPlan<'_>, set: &WriteSet) -> Result<Outcome, redb::Error> {
         self.go_to(placed);
         let held = if plan.follows { self.held()? } else { plan.held };
         let before = held.and_then(|held| held.before);
         let after = before.map(|before| before.version).unwrap_or_default();
         let kept = Outcome { before, after, taken: false, gap: false, logged: None, state: None };
         match plan.verdict {
-            Verdict::Keep => Ok(kept),
-            Verdict::Gap => Ok(Outcome { gap: true, ..kept }),
-            Verdict::Contradicts(conflict) => {
+            EntryVerdict::Keep => Ok(kept),
+            EntryVerdict::Gap => Ok(Outcome { gap: true, ..kept }),
+            EntryVerdict::Contradicts(conflict) => {
                 self.meters.conflicts.increment(1);
                 tracing::error!(ns = %placed.ns, kind = %placed.kind, key = %placed.key, %conflict, "a write was refused");
                 Ok(kept)
             }
-            Verdict::Put { record, delta } => {
+            EntryVerdict::Put { record, delta } => {
                 self.note_healed(held.as_ref(), placed);
                 self.put(placed, &record, held.as_ref());
                 let delta = delta.as_ref().map(encode);
@@ -132,7 +132,7 @@ impl Work<'_> {
     }
 
     /// A corrupt record is as good as lost: whatever comes from a client or a peer takes its place.
-    fn note_healed(&self, held: Option<&Held>, placed: &Placed) {
+    fn note_healed(&self, held: Option<&HeldRecord>, placed: &Placed) {
         if held.is_some_and(|held| held.before.is_none()) {
             self.meters.corrupt.add(1);
             tracing::warn!(ns = %placed.ns, kind = %placed.kind, key = %placed.key, "a corrupt record was replaced");
@@ -141,12 +141,12 @@ impl Work<'_> {
 }
 
 /// Decides on one entry, given what its key holds: nothing, too, when that is corrupt.
-fn decide<'s>(placed: &'s Placed, held: Option<&Stored<'_>>, decoded: &DecodedStates) -> Result<Verdict<'s>, ChangeRefused> {
+fn decide<'s>(placed: &'s Placed, held: Option<&StoredRecord<'_>>, decoded: &DecodedStates) -> Result<EntryVerdict<'s>, ChangeRefused> {
     let typed = || held.and_then(|held| Some((held.version, decoded.take(held)?)));
     let verdict = match &placed.write {
-        Write::Merge(record) if is_of_another_kind(record, placed.kind) => Verdict::Contradicts(Conflict(record.version)),
+        Write::Merge(record) if is_of_another_kind(record, placed.kind) => EntryVerdict::Contradicts(Conflict(record.version)),
         Write::Merge(record) => merge(record, held),
-        Write::Apply { version, delta, .. } if delta.kind() != placed.kind => Verdict::Contradicts(Conflict(*version)),
+        Write::Apply { version, delta, .. } if delta.kind() != placed.kind => EntryVerdict::Contradicts(Conflict(*version)),
         Write::Apply { version, delta, causes } => apply(*version, delta, &typed()).caused_by(held, causes.as_ref()),
         Write::Prune(upkeep) => prune(*upkeep, typed()).caused_by(held, None),
         Write::Change { change: asked, stamp, limits, causes } => {
@@ -162,20 +162,20 @@ fn is_of_another_kind(record: &Record, kind: Kind) -> bool {
 }
 
 /// Merges a record into what is held (E4, E8): [`Record::merge`], but a value that loses is not copied out of the page.
-fn merge<'s>(record: &'s Record, held: Option<&Stored<'_>>) -> Verdict<'s> {
-    let Some(held) = held else { return Verdict::put_as_it_is(record) };
+fn merge<'s>(record: &'s Record, held: Option<&StoredRecord<'_>>) -> EntryVerdict<'s> {
+    let Some(held) = held else { return EntryVerdict::put_as_it_is(record) };
     let both_are_values = !matches!(held.state, StoredState::Typed { .. }) && !matches!(record.state, State::Typed(_));
     if both_are_values && held.version > record.version {
-        return Verdict::Keep;
+        return EntryVerdict::Keep;
     }
     if both_are_values && held.version < record.version {
-        return Verdict::put_as_it_is(record);
+        return EntryVerdict::put_as_it_is(record);
     }
-    let Ok(held) = held.to_record() else { return Verdict::put_as_it_is(record) };
+    let Ok(held) = held.to_record() else { return EntryVerdict::put_as_it_is(record) };
     match held.clone().merge(record.clone()) {
-        Ok(merged) if merged == held => Verdict::Keep,
-        Ok(merged) => Verdict::put(merged),
-        Err(conflict) => Verdict::Contradicts(conflict),
+        Ok(merged) if merged == held => EntryVerdict::Keep,
+        Ok(merged) => EntryVerdict::put(merged),
+        Err(conflict) => EntryVerdict::Contradicts(conflict),
     }
 }
 
@@ -183,30 +183,36 @@ fn merge<'s>(record: &'s Record, held: Option<&Stored<'_>>) -> Verdict<'s> {
 type HeldState = Option<(Version, Arc<Typed>)>;
 
 /// Applies another daemon's write (E2). What is covered may still bring a later version, which replicas that joined the same writes have as well.
-fn apply(version: Version, delta: &Delta, held: &HeldState) -> Verdict<'static> {
+fn apply(version: Version, delta: &Delta, held: &HeldState) -> EntryVerdict<'static> {
     let state = held.as_ref().map(|(_, state)| state.as_ref());
     let later = held.as_ref().map_or(version, |(held, _)| version.max(*held));
     match (Typed::apply(state, delta), held) {
-        (Ok(Applied::Changed(next)), _) => Verdict::put(Record::typed(later, next)),
+        (Ok(Applied::Changed(next)), _) => EntryVerdict::put(Record::typed(later, next)),
         (Ok(Applied::Covered), Some((known, state))) if later > *known => {
-            Verdict::put(Record { version: later, state: State::Typed(Arc::clone(state)), causes: None })
+            EntryVerdict::put(Record { version: later, state: State::Typed(Arc::clone(state)), causes: None })
         }
-        (Ok(Applied::Covered), _) => Verdict::Keep,
-        (Ok(Applied::Gap), _) => Verdict::Gap,
-        (Err(conflict), _) => Verdict::Contradicts(conflict),
+        (Ok(Applied::Covered), _) => EntryVerdict::Keep,
+        (Ok(Applied::Gap), _) => EntryVerdict::Gap,
+        (Err(conflict), _) => EntryVerdict::Contradicts(conflict),
     }
 }
 
 /// Carries out a client's write on what is held. The log needs its delta but for a counter, of which the record tells all.
-fn change(kind: Kind, change: &Change, stamp: Stamp, limits: &TypedLimits, held: &HeldState) -> Result<Verdict<'static>, ChangeRefused> {
+fn change(
+    kind: Kind,
+    change: &Change,
+    stamp: Stamp,
+    limits: &TypedLimits,
+    held: &HeldState,
+) -> Result<EntryVerdict<'static>, ChangeRefused> {
     let state = held.as_ref().map(|(_, state)| state.as_ref());
     let (next, delta) = Typed::change(state, kind, change, &stamp, limits)?;
     let version = held.as_ref().map_or(stamp.version, |(held, _)| stamp.version.max(*held));
-    Ok(Verdict::Put { record: Cow::Owned(Record::typed(version, next)), delta: (kind != Kind::Counter).then_some(delta) })
+    Ok(EntryVerdict::Put { record: Cow::Owned(Record::typed(version, next)), delta: (kind != Kind::Counter).then_some(delta) })
 }
 
-fn prune(upkeep: Upkeep, held: HeldState) -> Verdict<'static> {
-    let Some((version, state)) = held else { return Verdict::Keep };
+fn prune(upkeep: Upkeep, held: HeldState) -> EntryVerdict<'static> {
+    let Some((version, state)) = held else { return EntryVerdict::Keep };
     let mut pruned = (*state).clone();
-    if pruned.prune(&upkeep) { Verdict::put(Record::typed(version, pruned)) } else { Verdict::Keep }
+    if pruned.prune(&upkeep) { EntryVerdict::put(Record::typed(version, pruned)) } else { EntryVerdict::Keep }
 }

@@ -3,15 +3,15 @@
 use isochrone_ident::{Namespace, Slot, Version};
 use isochrone_replica::{Fingerprint, Record, Sequence};
 
-use super::Work;
-use crate::codec::{Stored, StoredOperation, fingerprint};
-use crate::eventual::digests::Difference;
-use crate::eventual::tables::{Table, log_cost, record_cost};
+use super::CommitWork;
+use crate::codec::{StoredOperation, StoredRecord, fingerprint};
+use crate::eventual::digests::BucketDifference;
+use crate::eventual::tables::{RowTable, log_cost, record_cost};
 use crate::eventual::words::{Before, Changed, Placed, SlotTotals};
 
 /// What a record's row holds at the moment, without the record.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Held {
+pub(super) struct HeldRecord {
     cost: u64,
     /// Its place in the order of eviction.
     pub(super) insertion: Option<u64>,
@@ -21,27 +21,27 @@ pub(super) struct Held {
     pub(super) before: Option<Before>,
 }
 
-impl Held {
+impl HeldRecord {
     pub(super) fn version(&self) -> Option<Version> {
         self.before.map(|before| before.version)
     }
 }
 
-impl Work<'_> {
+impl CommitWork<'_> {
     /// What the row at `self.row` holds.
-    pub(super) fn held(&self) -> Result<Option<Held>, redb::Error> {
+    pub(super) fn held(&self) -> Result<Option<HeldRecord>, redb::Error> {
         Ok(self.look(|_| ())?.map(|(held, ())| held))
     }
 
     /// What the row at `self.row` holds, and what `see` makes of it; of `None` when it is corrupt.
-    pub(super) fn look<T>(&self, see: impl FnOnce(Option<Stored<'_>>) -> T) -> Result<Option<(Held, T)>, redb::Error> {
-        let Some(found) = self.seen().get(Table::Records, &self.row)? else { return Ok(None) };
+    pub(super) fn look<T>(&self, see: impl FnOnce(Option<StoredRecord<'_>>) -> T) -> Result<Option<(HeldRecord, T)>, redb::Error> {
+        let Some(found) = self.seen().get(RowTable::Records, &self.row)? else { return Ok(None) };
         let cost = record_cost(&self.row, found.value().len());
-        let Ok(stored) = Stored::unseal(&self.row, found.value()) else {
-            return Ok(Some((Held { cost, insertion: None, print: None, before: None }, see(None))));
+        let Ok(stored) = StoredRecord::unseal(&self.row, found.value()) else {
+            return Ok(Some((HeldRecord { cost, insertion: None, print: None, before: None }, see(None))));
         };
         let before = Before { version: stored.version, live: stored.is_live(), expires_at: stored.expires_at() };
-        let held = Held { cost, insertion: stored.insertion, print: self.print(found.value()), before: Some(before) };
+        let held = HeldRecord { cost, insertion: stored.insertion, print: self.print(found.value()), before: Some(before) };
         Ok(Some((held, see(Some(stored)))))
     }
 
@@ -51,25 +51,25 @@ impl Work<'_> {
     }
 
     /// Writes `record` into the row at `self.row`, which holds `held` now, and notes that it has changed.
-    pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&Held>) {
+    pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
         let live = self.put_row(placed, record, held);
         let Placed { slot, ns, kind, key, .. } = placed;
         self.touch(Changed { slot: *slot, ns: ns.clone(), kind: *kind, key: key.clone(), version: record.version, live, removed: false });
     }
 
     /// Writes `record` into the row at `self.row`, which holds `held` now. Tells whether it is live.
-    pub(super) fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&Held>) -> bool {
+    pub(super) fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) -> bool {
         if let Some(insertion) = held.and_then(|held| held.insertion) {
-            self.batch.remove(Table::Evictable, &insertion.to_be_bytes());
+            self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
         }
         let insertion = placed.evictable.then(|| self.insert_evictable());
-        let stored = Stored::of(record, insertion);
+        let stored = StoredRecord::of(record, insertion);
         let live = stored.is_live();
         self.decoded.keep(&stored, record, self.options.memory_bytes_max);
         stored.seal(&self.row, &mut self.sealed);
-        self.batch.insert(Table::Records, &self.row, &self.sealed, held.is_none());
+        self.batch.insert(RowTable::Records, &self.row, &self.sealed, held.is_none());
         if held.is_none() {
-            self.batch.insert(Table::Names, &self.row[2..], &placed.slot.number().to_be_bytes(), true);
+            self.batch.insert(RowTable::Names, &self.row[2..], &placed.slot.number().to_be_bytes(), true);
         }
         let cost = record_cost(&self.row, self.sealed.len());
         if let Some(held) = held {
@@ -82,12 +82,12 @@ impl Work<'_> {
 
     fn insert_evictable(&mut self) -> u64 {
         self.ledger.last_insertion += 1;
-        self.batch.insert(Table::Evictable, &self.ledger.last_insertion.to_be_bytes(), &self.row, true);
+        self.batch.insert(RowTable::Evictable, &self.ledger.last_insertion.to_be_bytes(), &self.row, true);
         self.ledger.last_insertion
     }
 
     /// Notes what the change of the row at `self.row` does to its slot's digest (E6).
-    fn count(&mut self, slot: Slot, ns: &Namespace, held: Option<&Held>, new: Option<Fingerprint>) {
+    fn count(&mut self, slot: Slot, ns: &Namespace, held: Option<&HeldRecord>, new: Option<Fingerprint>) {
         if self.counting.key_for(&self.row).is_none() {
             return;
         }
@@ -96,7 +96,7 @@ impl Work<'_> {
         }
         let old = held.and_then(|held| held.print);
         if old != new {
-            self.differences.push(Difference::of(slot, ns.clone(), &self.row, old, new));
+            self.differences.push(BucketDifference::of(slot, ns.clone(), &self.row, old, new));
         }
     }
 
@@ -105,11 +105,11 @@ impl Work<'_> {
     }
 
     /// Removes the row at `self.row`, which holds `held`, and its name.
-    pub(super) fn remove(&mut self, slot: Slot, ns: &Namespace, held: &Held) {
-        self.batch.remove(Table::Records, &self.row);
-        self.batch.remove(Table::Names, &self.row[2..]);
+    pub(super) fn remove(&mut self, slot: Slot, ns: &Namespace, held: &HeldRecord) {
+        self.batch.remove(RowTable::Records, &self.row);
+        self.batch.remove(RowTable::Names, &self.row[2..]);
         if let Some(insertion) = held.insertion {
-            self.batch.remove(Table::Evictable, &insertion.to_be_bytes());
+            self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
         }
         self.account_gone(slot, held);
         self.count(slot, ns, Some(held), None);
@@ -131,7 +131,7 @@ impl Work<'_> {
         totals.bytes += cost;
     }
 
-    fn account_gone(&mut self, slot: Slot, held: &Held) {
+    fn account_gone(&mut self, slot: Slot, held: &HeldRecord) {
         self.ledger.keys = self.ledger.keys.saturating_sub(1);
         self.ledger.bytes = self.ledger.bytes.saturating_sub(held.cost);
         if held.insertion.is_some() {
@@ -147,7 +147,7 @@ impl Work<'_> {
     pub(super) fn append(&mut self, operation: &StoredOperation<'_>) -> Sequence {
         let sequence = self.ledger.last_sequence + 1;
         operation.seal(sequence, &mut self.sealed);
-        self.batch.insert(Table::Log, &sequence.to_be_bytes(), &self.sealed, true);
+        self.batch.insert(RowTable::Log, &sequence.to_be_bytes(), &self.sealed, true);
         self.ledger.last_sequence = sequence;
         self.ledger.log_entries += 1;
         self.ledger.log_bytes += log_cost(self.sealed.len());

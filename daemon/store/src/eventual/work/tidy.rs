@@ -5,19 +5,20 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::Sequence;
 
-use super::rows::Held;
-use super::{TIDY_ROWS_MAX, Work};
+use super::rows::HeldRecord;
+use super::{CommitWork, TIDY_ROWS_MAX};
 use crate::codec::{parse_record_row, record_row, slot_range};
-use crate::eventual::tables::{Table, log_cost, number_of};
+use crate::eventual::tables::{RowTable, log_cost, number_of};
 use crate::eventual::words::Changed;
 
-impl Work<'_> {
+impl CommitWork<'_> {
     /// Removes a record if it has exactly that version still (E7). Tells whether it did.
     pub(crate) fn forget(&mut self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key, version: Version) -> Result<bool, redb::Error> {
         record_row(slot, ns, kind, key.as_bytes(), &mut self.row);
         // Under a value that memory alone has, the tables may have an older delete.
         let is_in_memory = self.is_in_memory(slot, ns, kind, key, version);
-        let is_to_go = |held: &Held| held.version() == Some(version) || is_in_memory && held.version().is_none_or(|held| held < version);
+        let is_to_go =
+            |held: &HeldRecord| held.version() == Some(version) || is_in_memory && held.version().is_none_or(|held| held < version);
         match self.held()?.filter(is_to_go) {
             Some(held) => self.remove(slot, ns, &held),
             None if is_in_memory => {}
@@ -31,7 +32,7 @@ impl Work<'_> {
     pub(crate) fn drop_of_slot(&mut self, slot: Slot) -> Result<u64, redb::Error> {
         let (from, to) = slot_range(slot);
         let mut rows = Vec::new();
-        for row in self.seen().range(Table::Records, (Included(&from), Excluded(&to)))?.take(TIDY_ROWS_MAX) {
+        for row in self.seen().range(RowTable::Records, (Included(&from), Excluded(&to)))?.take(TIDY_ROWS_MAX) {
             rows.push(row?.0.value().to_vec());
         }
         let count = rows.len() as u64 + self.drop_from_memory(slot);
@@ -51,7 +52,7 @@ impl Work<'_> {
                 let version = held.version().unwrap_or_default();
                 self.touch(Changed { slot, ns, kind, key, version, live: false, removed: true });
             }
-            Err(_) => self.batch.remove(Table::Records, &self.row),
+            Err(_) => self.batch.remove(RowTable::Records, &self.row),
         }
         Ok(())
     }
@@ -73,12 +74,12 @@ impl Work<'_> {
             let front = self.fronts.evictable.to_be_bytes();
             let oldest = self
                 .seen()
-                .range(Table::Evictable, (Included(&front), Unbounded))?
+                .range(RowTable::Evictable, (Included(&front), Unbounded))?
                 .next()
                 .transpose()?
                 .map(|(name, row)| (number_of(name.value()), row.value().to_vec()));
             let Some((insertion, row)) = oldest else { return Ok(false) };
-            self.batch.remove(Table::Evictable, &insertion.to_be_bytes());
+            self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
             self.fronts.evictable = insertion + 1;
             self.row = row;
             if self.held()?.is_some_and(|held| held.insertion == Some(insertion)) {
@@ -92,12 +93,12 @@ impl Work<'_> {
     fn trim(&mut self, through: Sequence) -> Result<bool, redb::Error> {
         let bounds = (self.fronts.log.to_be_bytes(), through.0.to_be_bytes());
         let mut trimmed = Vec::new();
-        for row in self.seen().range(Table::Log, (Included(&bounds.0), Included(&bounds.1)))?.take(TIDY_ROWS_MAX) {
+        for row in self.seen().range(RowTable::Log, (Included(&bounds.0), Included(&bounds.1)))?.take(TIDY_ROWS_MAX) {
             let (name, sealed) = row?;
             trimmed.push((number_of(name.value()), log_cost(sealed.value().len())));
         }
         for (sequence, cost) in &trimmed {
-            self.batch.remove(Table::Log, &sequence.to_be_bytes());
+            self.batch.remove(RowTable::Log, &sequence.to_be_bytes());
             self.fronts.log = sequence + 1;
             self.ledger.log_entries = self.ledger.log_entries.saturating_sub(1);
             self.ledger.log_bytes = self.ledger.log_bytes.saturating_sub(*cost);
@@ -110,14 +111,14 @@ impl Work<'_> {
             if self.ledger.answers == 0 {
                 return Ok(false);
             }
-            let Some(first) = self.seen().range(Table::Expiry, (Included(&self.fronts.expiry), Unbounded))?.next() else {
+            let Some(first) = self.seen().range(RowTable::Expiry, (Included(&self.fronts.expiry), Unbounded))?.next() else {
                 return Ok(false);
             };
             let due = first?.0.value().to_vec();
             if number_of(&due) > now.0 && self.ledger.answers <= self.options.answers_max {
                 return Ok(false);
             }
-            self.batch.remove(Table::Expiry, &due);
+            self.batch.remove(RowTable::Expiry, &due);
             self.drop_answer(due.get(size_of::<u64>()..).unwrap_or_default())?;
             self.fronts.expiry = due;
         }

@@ -26,11 +26,11 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, Version, lock};
 use isochrone_replica::{Entry, Live, Record, State};
 
-use super::memory::{MemoryTier, Missed, Name, PACKED_BYTES_MAX};
+use super::memory::{BorrowedName, MemoryTier, MissedCopy, PACKED_BYTES_MAX};
 use super::words::{Changed, Durability, Placed, SlotTotals, Write, WriteSet};
-use news::Queue;
-pub(crate) use news::{Facts, News, Noted, NotedValue};
-use values::{Marks, Values};
+use news::NewsQueue;
+pub(crate) use news::{NotedNews, NotedValue, PendingFacts, ValueNews};
+use values::{SlotValues, ValueMarks};
 
 /// Most news that wait for a commit; beyond it writers wait with them.
 const NEWS_MAX: usize = 1 << 16;
@@ -40,7 +40,7 @@ const NEWS_AT_ONCE: usize = 4096;
 const DUE_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) struct WriteBack {
-    slots: Box<[Mutex<Values>]>,
+    slots: Box<[Mutex<SlotValues>]>,
     /// Of all slots. A value is counted before it can be found, so that whoever sees none here can miss none.
     keys: AtomicUsize,
     bytes: AtomicU64,
@@ -49,7 +49,7 @@ pub(crate) struct WriteBack {
     namespaces: RwLock<BTreeSet<Vec<u8>>>,
     /// The largest set that is kept here.
     set_bytes_max: u64,
-    queue: Queue,
+    queue: NewsQueue,
     /// Whether the disk takes writes: else it is to refuse them itself.
     is_open: AtomicBool,
     /// The slot whose turn it is to be written back.
@@ -66,13 +66,13 @@ impl WriteBack {
             bytes_max,
             namespaces: RwLock::default(),
             set_bytes_max: set_bytes_max.min(bytes_max / 8),
-            queue: Queue::default(),
+            queue: NewsQueue::default(),
             is_open: AtomicBool::new(true),
             hand: AtomicUsize::new(0),
         }
     }
 
-    fn lock(&self, slot: Slot) -> MutexGuard<'_, Values> {
+    fn lock(&self, slot: Slot) -> MutexGuard<'_, SlotValues> {
         lock(&self.slots[slot.index()])
     }
 
@@ -118,7 +118,7 @@ impl WriteBack {
     }
 
     /// Puts a value in, unless what is here is as late. Whoever reads from then on finds it.
-    pub(crate) fn put(&self, slot: Slot, name: Name<'_>, record: &Record, is_unlogged: bool, memory: &MemoryTier) {
+    pub(crate) fn put(&self, slot: Slot, name: BorrowedName<'_>, record: &Record, is_unlogged: bool, memory: &MemoryTier) {
         if !self.has_held(name.ns()) {
             self.namespaces.write().unwrap_or_else(PoisonError::into_inner).insert(name.ns().to_vec());
         }
@@ -145,7 +145,7 @@ impl WriteBack {
     }
 
     /// Has the committer hear of what was put in.
-    pub(crate) fn tell(&self, news: impl IntoIterator<Item = News>, facts: Facts) {
+    pub(crate) fn tell(&self, news: impl IntoIterator<Item = ValueNews>, facts: PendingFacts) {
         self.queue.push(news, facts);
     }
 
@@ -159,19 +159,19 @@ impl WriteBack {
     }
 
     /// The value of that name where the tables need not be asked. One that is asked for again and again goes to the front of the memory tier, which has `missed` it.
-    pub(crate) fn find(&self, slot: Slot, name: Name<'_>, missed: &Missed, memory: &MemoryTier) -> Option<Record> {
+    pub(crate) fn find(&self, slot: Slot, name: BorrowedName<'_>, missed: &MissedCopy, memory: &MemoryTier) -> Option<Record> {
         if self.is_empty() {
             return None;
         }
         let mut values = self.lock(slot);
         let place = values.place_of(name)?;
-        let record = if values.marks_at(place).has(Marks::ALONE) { values.record_at(place)? } else { return None };
+        let record = if values.marks_at(place).has(ValueMarks::ALONE) { values.record_at(place)? } else { return None };
         memory.keep_in_front(missed, name, &record);
         Some(record)
     }
 
     /// The value of that name, which the tables may have a later record of.
-    pub(crate) fn get(&self, slot: Slot, name: Name<'_>) -> Option<Record> {
+    pub(crate) fn get(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Record> {
         if self.is_empty() {
             return None;
         }
@@ -179,7 +179,7 @@ impl WriteBack {
         values.record_at(values.place_of(name)?)
     }
 
-    pub(crate) fn version_of(&self, slot: Slot, name: Name<'_>) -> Option<Version> {
+    pub(crate) fn version_of(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Version> {
         if self.is_empty() {
             return None;
         }
@@ -188,7 +188,7 @@ impl WriteBack {
     }
 
     /// The slot's values from that name on, or after it, until they have so many bytes; and whether that was all.
-    pub(crate) fn scan(&self, slot: Slot, after: Option<Name<'_>>, bytes_max: usize) -> (Vec<Entry>, bool) {
+    pub(crate) fn scan(&self, slot: Slot, after: Option<BorrowedName<'_>>, bytes_max: usize) -> (Vec<Entry>, bool) {
         let mut entries = Vec::new();
         if self.is_empty() {
             return (entries, true);
@@ -214,7 +214,7 @@ impl WriteBack {
         if self.is_empty() || !self.has_held(ns.as_str().as_bytes()) {
             return Vec::new();
         }
-        let from = Name::new(ns, kind, after.unwrap_or(prefix));
+        let from = BorrowedName::new(ns, kind, after.unwrap_or(prefix));
         for slot in Slot::all() {
             let values = self.lock(slot);
             for place in values.start(from)..values.len() {
@@ -237,41 +237,42 @@ impl WriteBack {
     }
 
     /// What the next commit is to take note of. Nothing of it is told again.
-    pub(crate) fn take_news(&self) -> (Vec<Noted>, Facts) {
+    pub(crate) fn take_news(&self) -> (Vec<NotedNews>, PendingFacts) {
         let (news, facts) = self.queue.take(NEWS_AT_ONCE);
-        let noted = |news: News| {
+        let noted = |news: ValueNews| {
             let mut values = self.lock(news.slot);
             let held = values.place_of(news.name());
-            let value =
-                held.and_then(|place| Some((values.version_at(place)?, values.marks_at(place)))).filter(|(_, marks)| marks.has(Marks::NEW));
+            let value = held
+                .and_then(|place| Some((values.version_at(place)?, values.marks_at(place))))
+                .filter(|(_, marks)| marks.has(ValueMarks::NEW));
             let value = value.map(|(version, marks)| {
-                marks.set(Marks::NEW, false);
-                NotedValue { version, is_unlogged: marks.set(Marks::UNLOGGED, false), is_alone: marks.has(Marks::ALONE) }
+                marks.set(ValueMarks::NEW, false);
+                NotedValue { version, is_unlogged: marks.set(ValueMarks::UNLOGGED, false), is_alone: marks.has(ValueMarks::ALONE) }
             });
             drop(values);
-            Noted { news, value }
+            NotedNews { news, value }
         };
         (news.into_iter().map(noted).collect(), facts)
     }
 
     /// The commit has failed: the next one is to take note of it.
-    pub(crate) fn give_back_news(&self, noted: Vec<Noted>, facts: Facts) {
-        for Noted { news, value } in &noted {
+    pub(crate) fn give_back_news(&self, noted: Vec<NotedNews>, facts: PendingFacts) {
+        for NotedNews { news, value } in &noted {
             let mut values = self.lock(news.slot);
             if let (Some(value), Some(place)) = (value, values.place_of(news.name())) {
                 let marks = values.marks_at(place);
-                marks.set(Marks::NEW, true);
-                marks.set(Marks::UNLOGGED, value.is_unlogged || marks.has(Marks::UNLOGGED));
+                marks.set(ValueMarks::NEW, true);
+                marks.set(ValueMarks::UNLOGGED, value.is_unlogged || marks.has(ValueMarks::UNLOGGED));
             }
         }
         self.queue.push_back(noted.into_iter().map(|noted| noted.news), facts);
     }
 
     /// The commit that took note of a value can be read: the tables have none of its key any more, and nothing later.
-    pub(crate) fn leave_alone(&self, news: &News, version: Version) {
+    pub(crate) fn leave_alone(&self, news: &ValueNews, version: Version) {
         let mut values = self.lock(news.slot);
         if let Some(place) = values.place_of(news.name()).filter(|place| values.version_at(*place) == Some(version)) {
-            values.marks_at(place).set(Marks::ALONE, true);
+            values.marks_at(place).set(ValueMarks::ALONE, true);
         }
     }
 
@@ -289,7 +290,7 @@ impl WriteBack {
                     return due;
                 }
                 let marks = values.marks_at(place);
-                if marks.set(Marks::PASSED, true) && !marks.has(Marks::NEW) {
+                if marks.set(ValueMarks::PASSED, true) && !marks.has(ValueMarks::NEW) {
                     let entry = values.record_at(place).and_then(|record| entry(values.name_at(place)?, record));
                     bytes += entry.as_ref().map_or(0, |entry| entry.record.bytes());
                     due.extend(entry.map(|entry| Placed::merging(slot, entry, true)));
@@ -307,35 +308,35 @@ impl WriteBack {
     /// The tables are about to show other records of these keys: from now on they are asked as well.
     pub(crate) fn begin(&self, changed: &[Changed]) {
         self.of_values(changed, |values, change| {
-            if let Some(place) = values.place_of(Name::of(change)) {
-                values.marks_at(place).set(Marks::ALONE, false);
+            if let Some(place) = values.place_of(BorrowedName::of(change)) {
+                values.marks_at(place).set(ValueMarks::ALONE, false);
             }
         });
     }
 
     /// The tables show them: what is no later is not needed here any more.
     pub(crate) fn end(&self, changed: &[Changed]) {
-        self.of_values(changed, |values, change| self.remove_from(values, Name::of(change), change.version));
+        self.of_values(changed, |values, change| self.remove_from(values, BorrowedName::of(change), change.version));
     }
 
-    fn of_values(&self, changed: &[Changed], with: impl Fn(&mut Values, &Changed)) {
+    fn of_values(&self, changed: &[Changed], with: impl Fn(&mut SlotValues, &Changed)) {
         if !self.is_empty() {
             changed.iter().filter(|change| change.kind == Kind::Value).for_each(|change| with(&mut self.lock(change.slot), change));
         }
     }
 
     /// The tables have a record of that version: takes the value out if it is no later, else has the tables looked at when it is noted or read.
-    pub(crate) fn remove(&self, slot: Slot, name: Name<'_>, version: Version) {
+    pub(crate) fn remove(&self, slot: Slot, name: BorrowedName<'_>, version: Version) {
         if !self.is_empty() {
             self.remove_from(&mut self.lock(slot), name, version);
         }
     }
 
-    fn remove_from(&self, values: &mut Values, name: Name<'_>, version: Version) {
+    fn remove_from(&self, values: &mut SlotValues, name: BorrowedName<'_>, version: Version) {
         let before = values.bytes();
         let Some(place) = values.place_of(name) else { return };
         if values.version_at(place).is_some_and(|held| held > version) {
-            values.marks_at(place).set(Marks::ALONE, false);
+            values.marks_at(place).set(ValueMarks::ALONE, false);
         } else {
             values.remove(place);
             self.bytes.fetch_sub(before - values.bytes(), Ordering::Relaxed);
@@ -355,7 +356,7 @@ fn with_own_bytes(record: &Record) -> Cow<'_, Record> {
     }
 }
 
-fn entry(name: Name<'_>, record: Record) -> Option<Entry> {
+fn entry(name: BorrowedName<'_>, record: Record) -> Option<Entry> {
     let (ns, kind, key) = name.parse()?;
     Some(Entry { ns, kind, key, record })
 }
@@ -365,7 +366,7 @@ mod tests {
     use isochrone_ident::Hlc;
 
     use super::*;
-    use crate::eventual::committer::Told;
+    use crate::eventual::committer::CommitListener;
 
     fn version(hlc: u64) -> Version {
         Version { hlc: Hlc(hlc), ..Version::default() }
@@ -376,10 +377,10 @@ mod tests {
     }
 
     /// A key whose value memory alone has, as is known.
-    fn scene() -> (MemoryTier, WriteBack, News) {
+    fn scene() -> (MemoryTier, WriteBack, ValueNews) {
         let (memory, write_back) = (MemoryTier::new(1 << 20, 1), WriteBack::new(1 << 20, 1 << 20));
         let (ns, key) = (Namespace::new("cache").expect("a name"), Key::new("k").expect("a key"));
-        let news = News { slot: Slot::of_hash(1), ns, key, ended: Told::nobody() };
+        let news = ValueNews { slot: Slot::of_hash(1), ns, key, ended: CommitListener::nobody() };
         write_back.put(news.slot, news.name(), &record(1), false, &memory);
         assert_eq!(find(&memory, &write_back, &news), None, "nobody has looked into the tables yet");
         write_back.leave_alone(&news, version(1));
@@ -388,8 +389,8 @@ mod tests {
     }
 
     /// What is found without the tables, by a look-up that puts nothing in front.
-    fn find(memory: &MemoryTier, write_back: &WriteBack, news: &News) -> Option<Record> {
-        write_back.find(news.slot, news.name(), &Missed::default(), memory)
+    fn find(memory: &MemoryTier, write_back: &WriteBack, news: &ValueNews) -> Option<Record> {
+        write_back.find(news.slot, news.name(), &MissedCopy::default(), memory)
     }
 
     #[test]

@@ -7,28 +7,28 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, lock};
 use tokio::sync::Notify;
 
-use crate::eventual::committer::Told;
-use crate::eventual::memory::Name;
+use crate::eventual::committer::CommitListener;
+use crate::eventual::memory::BorrowedName;
 use crate::eventual::words::FactKey;
 
 /// A value was put into memory.
-pub(crate) struct News {
+pub(crate) struct ValueNews {
     pub(crate) slot: Slot,
     pub(crate) ns: Namespace,
     pub(crate) key: Key,
     /// Who is told once a commit has taken note of it.
-    pub(crate) ended: Told,
+    pub(crate) ended: CommitListener,
 }
 
-impl News {
-    pub(crate) fn name(&self) -> Name<'_> {
-        Name::new(&self.ns, Kind::Value, self.key.as_bytes())
+impl ValueNews {
+    pub(crate) fn name(&self) -> BorrowedName<'_> {
+        BorrowedName::new(&self.ns, Kind::Value, self.key.as_bytes())
     }
 }
 
 /// News that a commit takes note of.
-pub(crate) struct Noted {
-    pub(crate) news: News,
+pub(crate) struct NotedNews {
+    pub(crate) news: ValueNews,
     /// What was to be noted; `None`: an earlier commit has done it, or the value is not here any more.
     pub(crate) value: Option<NotedValue>,
 }
@@ -44,23 +44,23 @@ pub(crate) struct NotedValue {
 }
 
 /// Facts that are set with a commit.
-pub(crate) type Facts = Vec<(FactKey, Option<Bytes>)>;
+pub(crate) type PendingFacts = Vec<(FactKey, Option<Bytes>)>;
 
 #[derive(Default)]
-struct Waiting {
-    news: VecDeque<News>,
-    facts: Facts,
+struct WaitingNews {
+    news: VecDeque<ValueNews>,
+    facts: PendingFacts,
 }
 
 /// News in the order in which they came.
 #[derive(Default)]
-pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+pub(super) struct NewsQueue {
+    waiting: Mutex<WaitingNews>,
     heard: Notify,
 }
 
-impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+impl NewsQueue {
+    fn lock(&self) -> MutexGuard<'_, WaitingNews> {
         lock(&self.waiting)
     }
 
@@ -69,7 +69,7 @@ impl Queue {
     }
 
     /// Wakes whoever waits only for the first: the others are taken along.
-    pub(super) fn push(&self, news: impl IntoIterator<Item = News>, facts: Facts) {
+    pub(super) fn push(&self, news: impl IntoIterator<Item = ValueNews>, facts: PendingFacts) {
         let mut waiting = self.lock();
         let is_first = waiting.news.is_empty();
         waiting.news.extend(news);
@@ -81,7 +81,7 @@ impl Queue {
     }
 
     /// Puts back what no commit could take note of.
-    pub(super) fn push_back(&self, news: impl DoubleEndedIterator<Item = News>, facts: Facts) {
+    pub(super) fn push_back(&self, news: impl DoubleEndedIterator<Item = ValueNews>, facts: PendingFacts) {
         let mut waiting = self.lock();
         news.rev().for_each(|news| waiting.news.push_front(news));
         waiting.facts.splice(..0, facts);
@@ -90,7 +90,7 @@ impl Queue {
     }
 
     /// The oldest news, at most so many, and all facts.
-    pub(super) fn take(&self, count_max: usize) -> (Vec<News>, Facts) {
+    pub(super) fn take(&self, count_max: usize) -> (Vec<ValueNews>, PendingFacts) {
         let mut waiting = self.lock();
         let count = waiting.news.len().min(count_max);
         let news = waiting.news.drain(..count).collect();

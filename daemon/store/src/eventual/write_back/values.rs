@@ -3,16 +3,16 @@
 use isochrone_ident::Version;
 use isochrone_replica::Record;
 
-use crate::eventual::memory::{Copy, Dictionary, Name};
+use crate::eventual::memory::{BorrowedName, CopyDictionary, MemoryCopy};
 
 /// So many tags are compared at a time.
 const TAGS_AT_ONCE: usize = 32;
 
 /// What is known of a value beside what it says: some of the marks below.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Marks(u8);
+pub(super) struct ValueMarks(u8);
 
-impl Marks {
+impl ValueMarks {
     /// No commit has taken note of it yet.
     pub(super) const NEW: Self = Self(1);
     /// It belongs in the operation log (E5), and is not there yet.
@@ -36,16 +36,16 @@ impl Marks {
 
 /// Values in the order of their names, for listings. A look-up goes by their tags, which lie side by side: to compare names is to fetch each from elsewhere in memory.
 #[derive(Default)]
-pub(super) struct Values {
-    copies: Vec<Copy>,
+pub(super) struct SlotValues {
+    copies: Vec<MemoryCopy>,
     /// Of the copy at the same place.
     tags: Vec<u16>,
-    marks: Vec<Marks>,
-    dictionary: Dictionary,
+    marks: Vec<ValueMarks>,
+    dictionary: CopyDictionary,
     bytes: u64,
 }
 
-impl Values {
+impl SlotValues {
     pub(super) const fn len(&self) -> usize {
         self.copies.len()
     }
@@ -56,7 +56,7 @@ impl Values {
     }
 
     /// Where the value of that name lies. Places change whenever a value comes or goes.
-    pub(super) fn place_of(&self, name: Name<'_>) -> Option<usize> {
+    pub(super) fn place_of(&self, name: BorrowedName<'_>) -> Option<usize> {
         let tag = name.tag();
         // All of a group are compared, whichever is found, since the processor does that at once.
         let has_it = |tags: &[u16]| tags.iter().fold(false, |has_it, held| has_it | (*held == tag));
@@ -66,11 +66,11 @@ impl Values {
     }
 
     /// The first place of a name that is at least this one.
-    pub(super) fn start(&self, name: Name<'_>) -> usize {
+    pub(super) fn start(&self, name: BorrowedName<'_>) -> usize {
         self.copies.partition_point(|copy| copy.name(&self.dictionary) < name)
     }
 
-    pub(super) fn name_at(&self, place: usize) -> Option<Name<'_>> {
+    pub(super) fn name_at(&self, place: usize) -> Option<BorrowedName<'_>> {
         self.copies.get(place).map(|copy| copy.name(&self.dictionary))
     }
 
@@ -83,20 +83,20 @@ impl Values {
         self.copies.get(place)?.version(&self.dictionary)
     }
 
-    /// What is known of the value at a place that [`Values::place_of`] gave.
-    pub(super) fn marks_at(&mut self, place: usize) -> &mut Marks {
+    /// What is known of the value at a place that [`SlotValues::place_of`] gave.
+    pub(super) fn marks_at(&mut self, place: usize) -> &mut ValueMarks {
         &mut self.marks[place]
     }
 
     /// Puts a value in, over the one at `held`, which is of the same name. Refuses what is too long to be a name.
-    pub(super) fn put(&mut self, held: Option<usize>, name: Name<'_>, record: &Record, is_unlogged: bool) {
-        let Some(copy) = Copy::of(name, Some(record), &mut self.dictionary) else { return };
+    pub(super) fn put(&mut self, held: Option<usize>, name: BorrowedName<'_>, record: &Record, is_unlogged: bool) {
+        let Some(copy) = MemoryCopy::of(name, Some(record), &mut self.dictionary) else { return };
         self.bytes += copy.bytes() as u64;
         if let Some(place) = held {
             let marks = &mut self.marks[place];
-            marks.set(Marks::NEW, true);
-            marks.set(Marks::UNLOGGED, is_unlogged || marks.has(Marks::UNLOGGED));
-            marks.set(Marks::PASSED, false);
+            marks.set(ValueMarks::NEW, true);
+            marks.set(ValueMarks::UNLOGGED, is_unlogged || marks.has(ValueMarks::UNLOGGED));
+            marks.set(ValueMarks::PASSED, false);
             self.bytes -= std::mem::replace(&mut self.copies[place], copy).bytes() as u64;
             return;
         }
@@ -110,12 +110,12 @@ impl Values {
         let place = self.start(name);
         self.copies.insert(place, copy);
         self.tags.insert(place, name.tag());
-        let mut marks = Marks::NEW;
-        marks.set(Marks::UNLOGGED, is_unlogged);
+        let mut marks = ValueMarks::NEW;
+        marks.set(ValueMarks::UNLOGGED, is_unlogged);
         self.marks.insert(place, marks);
     }
 
-    /// Takes the value at a place out that [`Values::place_of`] gave.
+    /// Takes the value at a place out that [`SlotValues::place_of`] gave.
     pub(super) fn remove(&mut self, place: usize) {
         self.bytes -= self.copies.remove(place).bytes() as u64;
         self.tags.remove(place);
@@ -142,12 +142,12 @@ mod tests {
     fn each_value_is_found_by_its_name_and_no_other_is() {
         let ns = Namespace::new("cache").expect("a name");
         let keys: Vec<[u8; 4]> = (0..3_000_u32).map(u32::to_be_bytes).collect();
-        let name = |key: usize| Name::new(&ns, Kind::Value, &keys[key]);
+        let name = |key: usize| BorrowedName::new(&ns, Kind::Value, &keys[key]);
         let record = |hlc: usize| {
             let version = Version { hlc: Hlc(hlc as u64), ..Version::default() };
             Record::live(version, Live { value: Bytes::new(), content_type: None, expires_at: None })
         };
-        let mut values = Values::default();
+        let mut values = SlotValues::default();
         (0..2_000).for_each(|key| values.put(None, name(key), &record(key), false));
         let mut tags: Vec<u16> = values.tags.clone();
         tags.sort_unstable();
