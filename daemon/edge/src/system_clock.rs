@@ -1,4 +1,4 @@
-//! The machine's clock, for the `Date` of an [`Admin`](crate::Admin) that was given none. Nothing that is simulated reads it.
+//! The machine's clock, for the `Date` of HTTP/3 and of an [`Admin`](crate::Admin) that was given none. Nothing that is simulated reads it.
 
 use std::time::SystemTime;
 

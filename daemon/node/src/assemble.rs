@@ -21,7 +21,6 @@ use tokio::sync::watch;
 
 use crate::backup::BackupService;
 use crate::backup::BackupState;
-use crate::cluster::clock;
 use crate::cluster::clock::SteadyClock;
 use crate::cluster::identity::RecalledIdentity;
 use crate::cluster::local::LocalNode;
@@ -31,7 +30,6 @@ use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::actors::OwnActors;
-use crate::eventual::copies;
 use crate::eventual::copies::ReadCopies;
 use crate::eventual::feeds::FeedReceiver;
 use crate::eventual::feeds::IncomingFeeds;
@@ -40,7 +38,6 @@ use crate::eventual::fill::SlotFiller;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
-use crate::eventual::repair;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::repair::RepairState;
 use crate::eventual::repeats::RepeatedWrites;
@@ -52,7 +49,6 @@ use crate::operator::survey::SurveyDesk;
 use crate::options::Environment;
 use crate::options::NodeOptions;
 use crate::rooms::NodeRooms;
-use crate::strong;
 use crate::strong::QuorumEngine;
 use crate::strong::forget::StrongUpkeep;
 use crate::strong::journal::WriteJournal;
@@ -60,9 +56,7 @@ use crate::strong::path::StrongPath;
 use crate::strong::sagas::DrivenSagas;
 use crate::strong::sagas::SagaDriver;
 use crate::upgrade::FormatGate;
-use crate::upkeep;
 use crate::upkeep::StoreUpkeep;
-use crate::watch as watching;
 use crate::watch::OpenWatches;
 use crate::watch::WatchService;
 
@@ -125,6 +119,6 @@ pub(crate) fn assemble(shared: StartedParts, cluster: isochrone_ident::ClusterNa
         backups: BackupState::default());
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, store; owns formats, departure);
     let operator = part!(OperatorDesk uses local, watermarks, operations, strong_path, store; owns survey: SurveyDesk::default());
-    part!(NodeRooms uses local, watermarks, sessions, operations, states, reads, writes, anti_entropy, receiver, filler, strong_path,
+    part!(NodeRooms uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, filler, strong_path,
         saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, store)
 }

@@ -36,7 +36,6 @@ use isochrone_edge::Watching;
 use isochrone_edge::WriteCommand;
 use isochrone_edge::Written;
 use isochrone_ident::Namespace;
-use tokio::sync::watch;
 
 use crate::rooms::Node;
 use crate::upgrade::NamedRequest;

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use crate::backup::BackupService;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
-use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::feeds::FeedReceiver;
 use crate::eventual::fill::SlotFiller;
 use crate::eventual::log::OperationLog;
@@ -28,7 +27,6 @@ use crate::watch::WatchService;
 /// All parts of a node. Only the ways in hold this: from clients, from operators and from peers.
 pub(crate) struct NodeRooms {
     pub(crate) local: Arc<LocalNode>,
-    pub(crate) watermarks: Arc<MemberWatermarks>,
     pub(crate) sessions: Arc<SessionTokens>,
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,

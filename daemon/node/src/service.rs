@@ -1,22 +1,19 @@
 //! What peers may ask of this node, and who may ask: the mesh's way into it.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isochrone_council::{ClusterState, Council, Retired, Wire, WireError};
-use isochrone_gossip::{Admission, Call, CallError, Channel, Mesh, PeerBytes, PeerIdentity, Refused, Service, ServiceId};
-use isochrone_ident::{NodeId, StoreId, lock};
+use isochrone_council::{Council, Wire, WireError};
+use isochrone_gossip::{Call, Channel, Mesh, PeerBytes, PeerIdentity, Refused, Service, ServiceId};
+use isochrone_ident::{NodeId, lock};
 use isochrone_proxy::Proxy;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
 use super::{caches, wire};
 use crate::cluster::pieces::pieces;
-use crate::membership::doorkeeper::PeerAdmission;
 use crate::rooms::NodeRooms;
 use crate::wire::error::ExchangeError;
 use crate::wire::wire_error;

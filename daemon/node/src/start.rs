@@ -2,21 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use arc_swap::ArcSwap;
-use futures_util::future::BoxFuture;
 use isochrone_council::{Council, CouncilOptions, Member};
-use isochrone_edge::{
-    Backend, Glance, Level, ListCommand, ListPage, LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState, NamespaceView,
-    ReadCommand, Receipt, Refusal, Reloaded, SagaAsk, SagaBegin, SagaList, SagaPage, SagaTold, Served, TransactionCommand, TransactionDone,
-    TypedRead, TypedServed, TypedWrite, TypedWritten, WatchCommand, Watching, WriteCommand, Written,
-};
+use isochrone_edge::Backend;
 use isochrone_gossip::{Mesh, MeshOptions, PeerIdentity, Sockets};
-use isochrone_ident::{Epoch, Hlc, Namespace, NodeId, Zone, lock};
+use isochrone_ident::{Epoch, NodeId, Zone, lock};
 use isochrone_placement::Capacity;
-use isochrone_replica::{ClusterTag, Delivery, Horizon, Sequence, Session};
+use isochrone_replica::Sequence;
 use isochrone_store::{OpenError, Store, StrongStore};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,35 +18,17 @@ use super::options::{Environment, NodeOptions};
 use super::service::MeshWire;
 use super::service::PeerRouter;
 use super::strong::{self, QuorumEngine};
-use super::watch::{self as watching, OpenWatches};
+use super::watch::{self as watching};
 use crate::assemble::StartedParts;
 use crate::assemble::assemble;
-use crate::backup::BackupService;
-use crate::backup::BackupState;
 use crate::cluster::certificate;
 use crate::cluster::clock::{self, SteadyClock};
-use crate::cluster::emulate::EmulatedNetwork;
-use crate::cluster::identity::{self, IdentityError, RecalledIdentity};
-use crate::cluster::local::LocalNode;
-use crate::cluster::sessions::SessionTokens;
-use crate::cluster::stamp::WriteStamps;
+use crate::cluster::identity::{self, IdentityError};
 use crate::cluster::traffic::RegionTraffic;
-use crate::cluster::view::ClusterView;
-use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::actors::OwnActors;
-use crate::eventual::copies::{self, ReadCopies};
-use crate::eventual::feeds::FeedReceiver;
-use crate::eventual::feeds::IncomingFeeds;
-use crate::eventual::fill::SlotFiller;
-use crate::eventual::fill::{self, FilledSlots};
-use crate::eventual::log::OperationLog;
-use crate::eventual::merge::StateExchange;
-use crate::eventual::read::ReadPath;
-use crate::eventual::repair::AntiEntropy;
-use crate::eventual::repair::{self, RepairState};
-use crate::eventual::repeats::RepeatedWrites;
-use crate::eventual::take::WritePath;
-use crate::membership::ClusterMembership;
+use crate::eventual::copies::{self};
+use crate::eventual::fill::{self};
+use crate::eventual::repair::{self};
 use crate::membership::departure::OwnDeparture;
 use crate::membership::doorkeeper::PeerAdmission;
 use crate::membership::hooks::Hooks;
@@ -63,19 +38,10 @@ use crate::membership::start_over;
 use crate::membership::start_over::MarkerError;
 use crate::membership::start_over::StartOver;
 use crate::membership::start_over::StartsOver;
-use crate::operator::OperatorDesk;
-use crate::operator::survey::SurveyDesk;
 use crate::rooms::Node;
 use crate::rooms::NodeRooms;
-use crate::strong::forget::StrongUpkeep;
-use crate::strong::journal::WriteJournal;
-use crate::strong::path::StrongPath;
-use crate::strong::sagas::DrivenSagas;
-use crate::strong::sagas::SagaDriver;
-use crate::upgrade::{FormatGate, NamedRequest};
+use crate::upgrade::FormatGate;
 use crate::upkeep;
-use crate::upkeep::StoreUpkeep;
-use crate::watch::WatchService;
 
 /// What a node is made of.
 pub struct NodeParts {

@@ -619,7 +619,7 @@ fn a_wrong_arrow_is_seen() {
         ("daemon/replica", "tokio.workspace = true"),
         ("daemon/ident", "[target.'cfg(unix)'.dependencies]\nrand.workspace = true"),
         ("daemon/edge", "isochrone-gossip.workspace = true"),
-        ("daemon/edge", "quinn.workspace = true"),
+        ("daemon/proxy", "quinn.workspace = true"),
         ("gossip", "hyper.workspace = true"),
         ("gossip", "isochrone-config.workspace = true"),
         ("daemon/store", "bytes = \"1\""),

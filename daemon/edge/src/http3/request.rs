@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
@@ -172,7 +172,7 @@ fn complete(headers: &mut HeaderMap, status: StatusCode, method: &Method, length
     if let (true, Some(length)) = (has_length, length) {
         headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
     }
-    if let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
+    if let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(crate::system_clock::now().0))) {
         headers.entry(DATE).or_insert(now);
     }
 }

@@ -19,9 +19,19 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// Requests with more fields are no plain ones, whatever the limits allow.
 const FIELDS_MAX: usize = 64;
 /// What clients and balancers commonly send, and what changes no simple answer. A request with any field that is neither listed here nor
-/// understood below is handled in full.
-const WITHOUT_MEANING: &[&str] =
-    &["accept", "user-agent", "accept-encoding", "accept-language", "x-forwarded-for", "x-forwarded-proto", "x-real-ip", "x-request-id"];
+/// understood below is handled in full, and so is every request while traces are on.
+const WITHOUT_MEANING: &[&str] = &[
+    "accept",
+    "user-agent",
+    "accept-encoding",
+    "accept-language",
+    "x-forwarded-for",
+    "x-forwarded-proto",
+    "x-real-ip",
+    "x-request-id",
+    "traceparent",
+    "tracestate",
+];
 
 /// What the first bytes of a connection, or those after the last request, are.
 #[derive(Debug, PartialEq, Eq)]

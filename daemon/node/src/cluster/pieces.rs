@@ -1,11 +1,9 @@
 //! What is longer than a frame travels in pieces. Each write is bounded before it is taken, but what several regions wrote at once to one register or map is merged whatever its size.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, Channel, PeerBytes, ServiceId, Traffic};
+use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, PeerBytes, Traffic};
 use isochrone_ident::NodeId;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::cluster::local::LocalNode;
 use crate::wire::error::ExchangeError;

@@ -1,6 +1,6 @@
 //! The receiving end of replication: one live stream a peer, whose batches become durable before they are acknowledged (E5).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use futures_util::StreamExt;
@@ -9,7 +9,7 @@ use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use isochrone_config::Keeping;
 use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity, Traffic};
 use isochrone_ident::{Epoch, Hlc, NodeId, lock};
-use isochrone_replica::{Entry, Heard, Sequence};
+use isochrone_replica::{Heard, Sequence};
 use isochrone_store::Store;
 use isochrone_store::{Durability, Placed, RequestKey, Write, WriteSet};
 use tokio::sync::{OwnedMutexGuard, watch};

@@ -19,7 +19,6 @@ use crate::cluster::peers::wait_for_peer;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
-use crate::wire::error::REFUSED;
 use crate::wire::frames::FrameQueue;
 use crate::wire::{self, AnsweredRequest, FeedAnswer, FeedItem, FeedMessage, ItemBody};
 

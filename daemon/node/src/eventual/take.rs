@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
-use isochrone_config::Mode;
 use isochrone_edge::{IdempotencyKey, Level, Receipt, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_ident::{Key, Kind, Namespace, Version, lock};
 use isochrone_replica::{Live, Record, Sequence, Session};

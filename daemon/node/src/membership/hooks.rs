@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use isochrone_edge::Reloaded;
 
-use crate::cluster::clock;
 use crate::cluster::clock::SteadyClock;
 use crate::cluster::emulate::EmulatedNetwork;
 use crate::membership::start_over::StartOver;
-use crate::options::Environment;
 
 /// Is told tokens.
 pub type TakeTokens = Box<dyn Fn(&[isochrone_config::Token]) + Send + Sync>;

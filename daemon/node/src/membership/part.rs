@@ -90,7 +90,7 @@ impl ClusterMembership {
             match self.local.mesh.ask(node, call).await.map_err(ExchangeError::from).and_then(|bytes| wire::read::<PartAnswer>(&bytes)) {
                 Ok(answer) => answer.left,
                 // The first release has no such service, and writes on to the end.
-                Err(reason) if reason.contains(crate::wire::NO_SERVICE) => 0,
+                Err(ExchangeError::Call(isochrone_gossip::CallError::Refused(reason))) if reason.contains(wire::NO_SERVICE) => 0,
                 Err(reason) => {
                     return Err(OperatorRefusal::StillMoving(format!(
                         "node {node} could not be asked for its last writes ({reason}); ask again"

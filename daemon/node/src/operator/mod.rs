@@ -11,12 +11,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use isochrone_config::{Change, ClusterSpec, Mode, Scope};
-use isochrone_council::{Command, ProposeError, Role};
+use isochrone_council::{Command, Role};
 use isochrone_edge::{
     Applied, ApplyRequest, Check, CouncilView, KeyPlacement, MemberView, Operator, OperatorRefusal, PlacementSummary, Reloaded,
-    RepairProgress, RepairRequest, ReplicaView, ReplicationReport, ReplicationView, RoundTripsView, Status, StoreView, StrongReport,
+    RepairProgress, RepairRequest, ReplicationReport, ReplicationView, RoundTripsView, Status, StoreView, StrongReport,
 };
-use isochrone_gossip::Liveness;
 use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
 use isochrone_placement::Phase;
 use isochrone_store::Store;

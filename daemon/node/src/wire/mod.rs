@@ -10,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_council::WireError;
 use isochrone_gossip::CallError;
-use isochrone_gossip::Refused;
 use isochrone_gossip::{PeerBytes, ServiceId, WireVersion};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, Region, Slot, Version, WallMicros};
 use isochrone_placement::SlotSet;

@@ -153,7 +153,7 @@ impl Default for RefusedPages {
 impl RefusedPages {
     /// Notes a reason.
     pub(super) fn note(&self, page: u128, reason: NotStored, now: WallMicros) {
-        let mut place = lock(&self.place(page));
+        let mut place = lock(self.place(page));
         if place.page != page {
             *place = RefusedPage { page, reasons: [None; REASONS] };
         }
@@ -163,7 +163,7 @@ impl RefusedPages {
 
     /// The reasons of a page, newest first, and when.
     fn of(&self, page: u128) -> impl Iterator<Item = (NotStored, WallMicros)> + use<> {
-        let place = *lock(&self.place(page));
+        let place = *lock(self.place(page));
         place.reasons.into_iter().flatten().filter(move |_| place.page == page)
     }
 

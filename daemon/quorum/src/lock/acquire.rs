@@ -105,7 +105,7 @@ fn take_request(request: &LockRequest) -> RequestId {
 }
 
 fn swap(seen: &Mutex<Option<Holder>>, holder: Option<Holder>) -> Option<Holder> {
-    std::mem::replace(&mut *lock(&seen), holder)
+    std::mem::replace(&mut *lock(seen), holder)
 }
 
 struct AcquiringLock<'a, R> {

@@ -138,7 +138,7 @@ impl StateMemory {
     pub(super) fn names(&self, range: &NameRange<'_>) -> LayeredNames {
         let mut names = LayeredNames::default();
         for shard in &self.shards {
-            let shard = lock(&shard);
+            let shard = lock(shard);
             shard.settling.cover_names(range, &mut names);
             shard.fresh.cover_names(range, &mut names);
         }
@@ -168,7 +168,7 @@ impl StateMemory {
     pub(super) fn settle(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         for shard in &self.shards {
-            let mut shard = lock(&shard);
+            let mut shard = lock(shard);
             shard.settling = mem::take(&mut shard.fresh);
             rows.extend(shard.settling.rows());
         }
@@ -179,7 +179,7 @@ impl StateMemory {
     /// Readers of the tables see what was settling: it becomes copies.
     pub(super) fn settled(&self) {
         for shard in &self.shards {
-            let mut shard = lock(&shard);
+            let mut shard = lock(shard);
             shard.changes += 1;
             for (slot, layer) in mem::take(&mut shard.settling).into_slots() {
                 if layer.is_wiped {
@@ -204,7 +204,7 @@ impl StateMemory {
     /// Bytes of all states.
     pub(super) fn bytes(&self) -> u64 {
         let bytes = |shard: &Mutex<StateShard>| {
-            let shard = lock(&shard);
+            let shard = lock(shard);
             (shard.young_bytes + shard.old_bytes) as u64 + shard.fresh.bytes + shard.settling.bytes
         };
         self.shards.iter().map(bytes).sum()

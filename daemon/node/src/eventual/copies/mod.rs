@@ -29,8 +29,8 @@ mod held;
 mod serve;
 mod told;
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use isochrone_edge::{CopiesView, CopyStream};
 use isochrone_ident::{Hlc, NodeId, Slot, lock};

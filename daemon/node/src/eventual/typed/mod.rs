@@ -10,14 +10,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_edge::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedRead, TypedServed, TypedWrite, TypedWritten};
+use isochrone_edge::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedWrite, TypedWritten};
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Causes, Change, ChangeRefused, Record, Session, Stamp, TypedLimits};
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};
 use tokio::time::Instant;
 
 use super::find::{WantedKey, join};
-use super::read::check_level;
 use super::take::FirstAnswer;
 use super::take::refusal_of;
 use super::take::request_key;
