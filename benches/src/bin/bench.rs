@@ -99,7 +99,7 @@ enum What {
 }
 
 /// What `all` runs: each with the bounds of a short run; those of a long one are the defaults and what stands in [`LONG`].
-const SHORT: [&[&str]; 27] = [
+const SHORT: [&[&str]; 26] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],

@@ -49,3 +49,29 @@ impl Admission for PeerAdmission {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{ClusterName, Region};
+
+    use super::*;
+
+    fn peer(node: u128) -> PeerIdentity {
+        let region = Region::new("here").expect("a name");
+        PeerIdentity { cluster: ClusterName::new("test").expect("a name"), region, node: NodeId(node) }
+    }
+
+    #[test]
+    fn m2_a_removed_node_is_kept_out_by_its_id_and_a_retired_one_by_its_store() {
+        let mut state = ClusterState::new(ClusterName::new("test").expect("a name"));
+        state.removed.insert(NodeId(1), BTreeSet::from([StoreId(11)]));
+        state.removed.insert(NodeId(2), BTreeSet::from([StoreId(22)]));
+        state.retired.insert(NodeId(2), BTreeSet::from([StoreId(22)]));
+        let door = PeerAdmission::default();
+        door.adopt(&state);
+        assert!(door.admit(&peer(1)).is_err(), "whatever its store");
+        assert!(door.admit(&peer(2)).is_ok() && door.admit_store(&peer(2), StoreId(22)).is_err(), "E7");
+        assert!(door.admit_store(&peer(2), StoreId(23)).is_ok(), "it comes back empty");
+        assert!(door.admit(&peer(3)).is_ok() && door.admit_store(&peer(3), StoreId(22)).is_ok());
+    }
+}
