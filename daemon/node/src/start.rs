@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use isochrone_council::{Council, CouncilOptions, Member};
-use isochrone_edge::Backend;
 use isochrone_gossip::{Mesh, MeshOptions, PeerIdentity, Sockets};
 use isochrone_ident::{Epoch, NodeId, Zone, lock};
 use isochrone_placement::Capacity;
