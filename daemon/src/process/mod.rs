@@ -180,7 +180,7 @@ async fn daemon(
         loaded: Mutex::new(loaded),
         again,
         filter,
-        auth: Arc::clone(&auth),
+        auth,
         cluster_tokens: Mutex::default(),
         emulation: emulation.clone(),
         tls: [&http_tls, &admin_tls].into_iter().flatten().cloned().collect(),
@@ -190,18 +190,7 @@ async fn daemon(
     tokio::spawn(follow_certificates(live.tls.clone()));
     let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end).await?;
     let limits = settings::edge_limits(&settings);
-    let (backend, tracer) = (Arc::new(node.clone()) as Arc<dyn Backend>, spans.clone().map(|spans| spans as _));
-    let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&environment.wall), tracer);
-    let rendered = metrics.clone();
-    let render = Arc::new(move || rendered.render());
-    let for_sites = sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
-    let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits.clone() };
-    let wall = Arc::clone(&environment.wall);
-    let (figures, origins) = (render.clone(), for_sites.clone());
-    let sources = SurveySources { node: node.clone(), settings: settings.clone(), metrics: figures, sites: origins, wall: wall.clone() };
-    let survey = DaemonSurvey::start(sources);
-    let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
-    let (api, admin) = (api.with_survey(survey.clone()), admin.with_survey(survey.clone()));
+    let (api, admin, survey) = apis(&node, &live, &metrics, spans.clone());
     let options = |address, tls, threads| ListenerOptions { address, threads, tls, limits: limits.clone() };
     let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
     let listener =
@@ -225,8 +214,30 @@ async fn daemon(
     });
     let cut = clients + visitors;
     tracing::info!(cut, "connections are drained");
+    conclude(&node, reason, data_dir, admin_listener).await
+}
+
+/// What answers clients and operators, and the survey that both tell of.
+fn apis(node: &Node, live: &LiveSettings, metrics: &RecordedMetrics, spans: Option<Arc<SpanMaker>>) -> (Api, Admin, Arc<DaemonSurvey>) {
+    let settings = lock(&live.loaded).settings.clone();
+    let (limits, auth, wall) = (settings::edge_limits(&settings), Arc::clone(&live.auth), live.clock.wall());
+    let (backend, tracer) = (Arc::new(node.clone()) as Arc<dyn Backend>, spans.map(|spans| spans as _));
+    let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&wall), tracer);
+    let rendered = metrics.clone();
+    let render = Arc::new(move || rendered.render());
+    let for_sites = live.sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
+    let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits };
+    let (figures, origins) = (render.clone(), for_sites.clone());
+    let sources = SurveySources { node: node.clone(), settings, metrics: figures, sites: origins, wall: wall.clone() };
+    let survey = DaemonSurvey::start(sources);
+    let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
+    (api.with_survey(survey.clone()), admin.with_survey(survey.clone()), survey)
+}
+
+/// Stops a node whose clients are gone.
+async fn conclude(node: &Node, reason: DaemonEnd, data_dir: PathBuf, admin_listener: AdminListener) -> anyhow::Result<()> {
     // After draining: the last writes that were taken are laid out with the others.
-    let decided = if matches!(reason, DaemonEnd::StartOver) { Some(decide(&node, data_dir.clone()).await?) } else { None };
+    let decided = if matches!(reason, DaemonEnd::StartOver) { Some(decide(node, data_dir.clone()).await?) } else { None };
     if node.is_removed() {
         let (node, data_dir) = (node.clone(), data_dir);
         tokio::task::spawn_blocking(move || node.keep_unacknowledged(&data_dir)).await.context("listing what was taken last")?;

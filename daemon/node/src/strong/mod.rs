@@ -190,23 +190,8 @@ impl QuorumEngine {
     pub(crate) fn new(parts: EngineParts<'_>) -> Arc<Self> {
         let EngineParts { me, incarnation, store, mesh, environment, options } = parts;
         let strong = options.strong.clone();
-        let bounds = Bounds {
-            ring: strong.ring,
-            fences: strong.fences,
-            window_micros: micros(options.idempotency_ttl),
-            skew_micros: options.clock.ahead_ms_max.saturating_mul(1000),
-            line: options.lock_queue,
-            ..Bounds::default()
-        };
-        let for_proposer = ProposerOptions {
-            bounds,
-            step_micros: micros(strong.step),
-            bytes_per_second_min: strong.bytes_per_second_min,
-            queue: strong.queue,
-            warm_keys: strong.warm_keys,
-            grant_keys: strong.grant_keys,
-            ..ProposerOptions::default()
-        };
+        let for_proposer = proposer_options(options);
+        let bounds = for_proposer.bounds;
         let for_acceptor = AcceptorOptions { page_keys: strong.page_keys, page_bytes: strong.page_bytes, ..AcceptorOptions::default() };
         let this = Arc::new(Self {
             me,
@@ -464,5 +449,26 @@ impl QuorumEngine {
     /// The disk holds everything that was told, or the process ends with an error that says otherwise.
     pub(crate) async fn close(&self) {
         self.store.clone().close().await;
+    }
+}
+
+fn proposer_options(options: &NodeOptions) -> ProposerOptions {
+    let strong = &options.strong;
+    let bounds = Bounds {
+        ring: strong.ring,
+        fences: strong.fences,
+        window_micros: micros(options.idempotency_ttl),
+        skew_micros: options.clock.ahead_ms_max.saturating_mul(1000),
+        line: options.lock_queue,
+        ..Bounds::default()
+    };
+    ProposerOptions {
+        bounds,
+        step_micros: micros(strong.step),
+        bytes_per_second_min: strong.bytes_per_second_min,
+        queue: strong.queue,
+        warm_keys: strong.warm_keys,
+        grant_keys: strong.grant_keys,
+        ..ProposerOptions::default()
     }
 }

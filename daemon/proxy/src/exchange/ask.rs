@@ -208,13 +208,8 @@ impl ProxyInner {
     ) -> AnswerJudgement {
         let (quest, held) = (question.quest, question.held);
         let (mut head, body) = response.into_parts();
-        let failure = OriginFailure::Status(head.status);
-        let is_covered = match question.asker {
-            OriginAsker::Background => head.status.is_server_error(),
-            OriginAsker::Visitor => is_failure(head.status) && self.covering(quest, held, &failure, times.received).is_some(),
-        };
-        if is_covered {
-            return AnswerJudgement::plain(OriginReply::Failed(failure));
+        if self.is_covered(question, head.status, times.received) {
+            return AnswerJudgement::plain(OriginReply::Failed(OriginFailure::Status(head.status)));
         }
         if !times.is_from_home {
             quest.errand.receive(&mut head);
@@ -227,10 +222,8 @@ impl ProxyInner {
                     OriginReply::Valid(self.renew(quest, &held[index], held.since, &answered, head.extensions.get())),
                     own_fields(),
                 ),
-                Confirmed::Client => AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), None)),
-                Confirmed::Nothing if wanted == WantedAnswer::AsAsked => {
-                    AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), None))
-                }
+                Confirmed::Client => AnswerJudgement::private(head, body, None),
+                Confirmed::Nothing if wanted == WantedAnswer::AsAsked => AnswerJudgement::private(head, body, None),
                 Confirmed::Nothing => AnswerJudgement::Again(WantedAnswer::Anew),
             };
         }
@@ -244,7 +237,7 @@ impl ProxyInner {
             // It was asked for in an encoding of the visitor's choice, under which no other request would find it. The next one is asked for everybody.
             Ok(_) if wanted == WantedAnswer::AsAsked && head.headers.contains_key(CONTENT_ENCODING) => {
                 self.cache.mark(&quest.errand.key, NotStored::MinUses, times.received, Duration::ZERO);
-                AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), None))
+                AnswerJudgement::private(head, body, None)
             }
             Ok(stored) => {
                 let own_fields = own_fields();
@@ -259,7 +252,7 @@ impl ProxyInner {
                 if head.status == StatusCode::OK && quest.has_range() && wanted != WantedAnswer::AsAsked {
                     return AnswerJudgement::Again(WantedAnswer::AsAsked);
                 }
-                AnswerJudgement::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), Some(reason)))
+                AnswerJudgement::private(head, body, Some(reason))
             }
         }
     }
@@ -286,6 +279,16 @@ impl ProxyInner {
             return OriginReply::Sliced(object, None);
         }
         OriginReply::Sliced(object, Some(self.begin_feed(file, body)))
+    }
+
+    /// Whether that status is a failure which the asker need not see.
+    fn is_covered(&self, question: &OriginQuestion<'_>, status: StatusCode, now: WallMicros) -> bool {
+        match question.asker {
+            OriginAsker::Background => status.is_server_error(),
+            OriginAsker::Visitor => {
+                is_failure(status) && self.covering(question.quest, question.held, &OriginFailure::Status(status), now).is_some()
+            }
+        }
     }
 
     /// Judges the answer to a request for one slice. What is no large file is asked for as a whole.
@@ -404,6 +407,10 @@ impl ProxyInner {
 }
 
 impl AnswerJudgement {
+    fn private(head: response::Parts, body: ResponseBody, reason: Option<NotStored>) -> Self {
+        Self::plain(OriginReply::Private(Box::new(Response::from_parts(head, body)), reason))
+    }
+
     /// Of an answer whose fields are all for everybody, or all its own.
     fn plain(reply: OriginReply) -> Self {
         Self::Done(reply, HeaderMap::new())
