@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   start, assemble            make the parts, and start their tasks
-//!   backend, service           the ways in: commands of clients, calls and streams of peers
+//!   backend, admin, service    the ways in: for clients, operators and peers
 //!   operator                   reports, plans, the cluster file
 //!   membership                 joins, follows the council, leaves
 //!   backup, upgrade            images and restores; which formats may be written
@@ -18,6 +18,7 @@
 //!
 //! Time, randomness, sockets and disks come in with [`NodeParts`], so that a whole cluster of nodes runs in one thread in virtual time.
 
+mod admin;
 mod assemble;
 mod backend;
 pub mod backup;

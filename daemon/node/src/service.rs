@@ -78,7 +78,7 @@ impl Service for PeerRouter {
         }
         if service == wire::RENEW {
             let (rooms, from) = (self.rooms(), from.clone());
-            return Box::pin(async move { crate::operator::lifecycle::renewal(&rooms?.membership).answer(&from, &body).await });
+            return Box::pin(async move { crate::admin::lifecycle::renewal(&rooms?.membership).answer(&from, &body).await });
         }
         let (rooms, from) = (self.rooms(), from.node);
         Box::pin(async move {

@@ -263,7 +263,7 @@ fn spawn_tasks(rooms: &Arc<NodeRooms>, doorkeeper: &Arc<PeerAdmission>, hooks: &
     rooms.local.spawn(clock::keep(Arc::clone(&rooms.local)));
     rooms.local.spawn(certificate::remind(Arc::clone(&rooms.local)));
     rooms.local.spawn(Arc::clone(&rooms.membership.formats).follow(rooms.local.mesh.clone(), rooms.local.council.clone()));
-    crate::operator::lifecycle::spawn(&rooms.membership, hooks);
+    crate::admin::lifecycle::spawn(&rooms.membership, hooks);
     rooms.local.spawn(rivals::watch(Arc::clone(&rooms.local)));
     rooms.local.spawn(upkeep::watermarks(Arc::clone(&rooms.upkeep)));
     rooms.local.spawn(upkeep::sweep(Arc::clone(&rooms.upkeep)));

@@ -59,7 +59,7 @@ impl OperatorDesk {
     }
 
     /// Whether clients should be sent here. Where a few replica sets have lost their quorum, no other daemon would do better.
-    pub(super) fn serving_state(&self) -> ServingState {
+    pub(crate) fn serving_state(&self) -> ServingState {
         if self.survey.is_draining.load(Ordering::Relaxed) || self.local.is_parting() {
             return ServingState::Draining;
         }

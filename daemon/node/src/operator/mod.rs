@@ -1,7 +1,6 @@
 //! What operators see of a node and may ask of it.
 
 pub(crate) mod health;
-pub(crate) mod lifecycle;
 pub(crate) mod origins;
 pub(crate) mod plan;
 pub(crate) mod survey;
@@ -9,27 +8,23 @@ pub(crate) mod survey;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use isochrone_config::{Change, ClusterSpec, Mode, Scope};
 use isochrone_council::{Command, Role};
 use isochrone_edge::{
-    Applied, ApplyRequest, Check, CouncilView, KeyPlacement, MemberView, Operator, OperatorRefusal, PlacementSummary, Reloaded,
-    RepairProgress, RepairRequest, ReplicationReport, ReplicationView, RoundTripsView, Status, StoreView, StrongReport,
+    Applied, ApplyRequest, CouncilView, KeyPlacement, MemberView, OperatorRefusal, PlacementSummary, ReplicationView, RoundTripsView,
+    StoreView,
 };
 use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
 use isochrone_placement::Phase;
 use isochrone_store::Store;
 use serde_json::json;
-use tokio::sync::watch;
 
-use crate::cluster::emulate::EmulatedNetwork;
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
 use crate::membership::part::operator_refusal;
 use crate::operator::survey::SurveyDesk;
-use crate::rooms::Node;
 use crate::strong::path::StrongPath;
 
 /// Reports on the other parts, and passes on what operators ask.
@@ -43,7 +38,7 @@ pub(crate) struct OperatorDesk {
 }
 
 impl OperatorDesk {
-    fn member_views(&self) -> Vec<MemberView> {
+    pub(crate) fn member_views(&self) -> Vec<MemberView> {
         let (view, peers, voters) = (self.local.view.load_full(), self.local.mesh.peers(), self.local.council.status().voters);
         let head = self.operations.head.borrow().0;
         let backlog: BTreeMap<NodeId, u64> =
@@ -69,7 +64,7 @@ impl OperatorDesk {
         members
     }
 
-    fn round_trips_view(&self) -> RoundTripsView {
+    pub(crate) fn round_trips_view(&self) -> RoundTripsView {
         let mut round_trip_ms: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
         for (a, b, round_trip) in self.local.mesh.round_trips().cells() {
             let ms = (round_trip.as_secs_f64() * 1e5).round() / 100.0;
@@ -79,7 +74,7 @@ impl OperatorDesk {
         RoundTripsView { round_trip_ms }
     }
 
-    fn council_view(&self) -> CouncilView {
+    pub(crate) fn council_view(&self) -> CouncilView {
         let (status, state) = (self.local.council.status(), self.local.council.state());
         let role = match status.role {
             Role::Leader => "leader",
@@ -97,7 +92,7 @@ impl OperatorDesk {
         }
     }
 
-    fn placement_summary(&self) -> PlacementSummary {
+    pub(crate) fn placement_summary(&self) -> PlacementSummary {
         let placement = &self.local.view.load().placement;
         PlacementSummary {
             epoch_eventual: placement.eventual.epoch.0,
@@ -106,7 +101,7 @@ impl OperatorDesk {
         }
     }
 
-    fn replication_view(&self) -> ReplicationView {
+    pub(crate) fn replication_view(&self) -> ReplicationView {
         let stats = self.store.stats();
         let oldest = self.store.log_after(isochrone_replica::Sequence(stats.last_sequence.0.saturating_sub(stats.log_entries)), 1);
         let oldest = oldest.ok().and_then(|page| page.operations.into_iter().next());
@@ -114,7 +109,7 @@ impl OperatorDesk {
         ReplicationView { backlog: stats.log_entries, oldest_ms }
     }
 
-    fn store_view(&self) -> StoreView {
+    pub(crate) fn store_view(&self) -> StoreView {
         let stats = self.store.stats();
         StoreView {
             keys: stats.keys,
@@ -140,7 +135,7 @@ impl OperatorDesk {
         if refused.is_empty() { Ok((spec, changes)) } else { Err(OperatorRefusal::Conflict(refused.join("; "))) }
     }
 
-    async fn apply_file(&self, request: ApplyRequest) -> Result<Applied, OperatorRefusal> {
+    pub(crate) async fn apply_file(&self, request: ApplyRequest) -> Result<Applied, OperatorRefusal> {
         let (spec, changes) = self.judge_file(&request)?;
         let changed = !changes.is_empty();
         let plan = self.plan_of_file(&changes)?;
@@ -158,7 +153,7 @@ impl OperatorDesk {
         Ok(Applied { revision: self.local.council.state().file.revision, changed, dry_run: false, changes, plan })
     }
 
-    fn key_placement(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
+    pub(crate) fn key_placement(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
         let view = self.local.view.load_full();
         if view.namespace(ns).is_none() {
             return Err(OperatorRefusal::NotFound(format!("there is no namespace `{ns}`")));
@@ -182,7 +177,7 @@ impl OperatorDesk {
         })
     }
 
-    fn placement_value(&self) -> serde_json::Value {
+    pub(crate) fn placement_value(&self) -> serde_json::Value {
         let view = self.local.view.load_full();
         let mut shares: BTreeMap<String, u64> = BTreeMap::new();
         for slot in Slot::all() {
@@ -228,146 +223,5 @@ fn refusal_of(change: &Change) -> Option<String> {
             Some(format!("namespace {name} can't be removed: its keys would stay, and come back with other settings if it were made again"))
         }
         _ => None,
-    }
-}
-
-impl Operator for Node {
-    fn alive(&self) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn checks(&self) -> Vec<Check> {
-        self.rooms.operator.readiness()
-    }
-
-    fn health(&self) -> Option<isochrone_edge::HealthSummary> {
-        Some(self.rooms.operator.health())
-    }
-
-    fn status(&self) -> Status {
-        let checks = self.rooms.operator.readiness();
-        Status {
-            cluster: self.rooms.local.cluster.to_string(),
-            node: self.rooms.local.id().to_string(),
-            region: self.rooms.local.me.region.to_string(),
-            zone: self.rooms.local.me.zone.as_ref().map(ToString::to_string),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            incarnation: self.rooms.local.me.incarnation.0,
-            uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            ready: checks.iter().all(|check| check.ok),
-            checks,
-            members: self.rooms.operator.member_views(),
-            round_trips: self.rooms.operator.round_trips_view(),
-            council: self.rooms.operator.council_view(),
-            placement: self.rooms.operator.placement_summary(),
-            replication: self.rooms.operator.replication_view(),
-            store: self.rooms.operator.store_view(),
-            watches: self.rooms.watching.watches.len() as u64,
-        }
-    }
-
-    fn members(&self) -> Vec<MemberView> {
-        self.rooms.operator.member_views()
-    }
-
-    fn round_trips(&self) -> RoundTripsView {
-        self.rooms.operator.round_trips_view()
-    }
-
-    fn placement(&self) -> serde_json::Value {
-        self.rooms.operator.placement_value()
-    }
-
-    fn plan(&self, change: &str) -> Result<serde_json::Value, OperatorRefusal> {
-        self.rooms.operator.plan(change)
-    }
-
-    fn placement_of(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
-        self.rooms.operator.key_placement(ns, key)
-    }
-
-    fn config(&self) -> serde_json::Value {
-        (self.hooks.config)()
-    }
-
-    fn cluster_file(&self) -> (String, u64) {
-        let file = &self.rooms.local.council.state().file;
-        (isochrone_config::reveal_origins(&file.text), file.revision)
-    }
-
-    fn apply(&self, request: ApplyRequest) -> BoxFuture<'_, Result<Applied, OperatorRefusal>> {
-        Box::pin(self.rooms.operator.apply_file(request))
-    }
-
-    fn remove_member(&self, node: NodeId, is_lost: bool) -> BoxFuture<'_, Result<(), OperatorRefusal>> {
-        Box::pin(async move {
-            let (council, deadline) = (&self.rooms.local.council, self.rooms.local.options.propose_deadline);
-            if !self.rooms.local.view.load().members.contains_key(&node) {
-                return Err(OperatorRefusal::NotFound(format!("node {node} is no member")));
-            }
-            let removed = match is_lost {
-                true => council.give_up([node].into(), deadline).await,
-                false => {
-                    self.rooms.membership.see_off(node).await?;
-                    council.propose(Command::Remove(node), deadline).await
-                }
-            };
-            removed.map(|_| ()).map_err(operator_refusal)
-        })
-    }
-
-    fn reload(&self) -> BoxFuture<'_, Result<Reloaded, OperatorRefusal>> {
-        Box::pin(async move {
-            let reloaded = (self.hooks.reload)().map_err(OperatorRefusal::Invalid)?;
-            self.rooms.local.mesh.reload().map_err(|e| OperatorRefusal::Invalid(e.to_string()))?;
-            Ok(reloaded)
-        })
-    }
-
-    fn lifecycle(&self) -> Option<&dyn isochrone_edge::LifecycleOperator> {
-        Some(self)
-    }
-
-    fn leave(&self) -> BoxFuture<'_, Result<(), OperatorRefusal>> {
-        Box::pin(async move {
-            (self.hooks.leave)();
-            Ok(())
-        })
-    }
-
-    fn upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
-        Box::pin(async { Ok(self.rooms.membership.formats.survey(&self.rooms.local.mesh, &self.rooms.local.council).await) })
-    }
-
-    fn finish_upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
-        Box::pin(self.rooms.membership.formats.finish(&self.rooms.local.mesh, &self.rooms.local.council))
-    }
-
-    fn backup(&self, step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
-        Box::pin(async move { Ok(crate::backup::take_step(&self.rooms.backup, &step).await?) })
-    }
-
-    fn strong(&self) -> Result<StrongReport, OperatorRefusal> {
-        Ok(self.rooms.strong_path.strong_report())
-    }
-
-    fn replication(&self) -> Result<ReplicationReport, OperatorRefusal> {
-        Ok(self.rooms.anti_entropy.replication_report())
-    }
-
-    fn repair(&self, request: RepairRequest) -> BoxFuture<'_, Result<watch::Receiver<RepairProgress>, OperatorRefusal>> {
-        Box::pin(std::future::ready(self.rooms.anti_entropy.begin_repair(request)))
-    }
-
-    fn emulation(&self) -> Option<serde_json::Value> {
-        self.hooks.emulation.as_ref().map(EmulatedNetwork::show)
-    }
-
-    fn set_emulation(&self, wanted: serde_json::Value) -> Result<serde_json::Value, OperatorRefusal> {
-        let Some(network) = &self.hooks.emulation else {
-            return Err(OperatorRefusal::NotFound("no network is emulated: `emulation.enabled` is not set".to_owned()));
-        };
-        network.change(wanted).map_err(|error| OperatorRefusal::Invalid(error.to_string()))?;
-        Ok(network.show())
     }
 }

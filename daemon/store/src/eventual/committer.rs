@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, Version, WallMicros};
+use isochrone_ident::{SLOTS, Slot, WallMicros};
 use isochrone_replica::Sequence;
 use tokio::select;
 use tokio::sync::{mpsc, oneshot};
@@ -21,187 +21,18 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::digests::DigestCounting;
 use super::engine::{CheckpointRound, EventualEngine, SettlingTables};
 use super::frames;
+use super::job::{AppliedJob, CommitJob, JobAnswer};
 use super::layers::RowLayer;
 use super::memory::BorrowedName;
 use super::shared::EventualShared;
 use super::tables::{EventualSums, RowTable, write_sums};
-use super::words::{Changed, Committed, Durability, Outcome, Placed, SlotTotals, Write, WriteSet};
+use super::words::{Changed, Committed, Outcome, Placed, SlotTotals, Write};
 use super::work::{CommitChanges, CommitWork, StoreStanding, TIDY_ROWS_MAX, UnwrittenNote};
 use super::write_back::{NotedNews, PendingFacts};
 use crate::disk::{DiskHealth, is_full};
 use crate::log::checkpoint::{SpoiledRound, TableCheckpoints};
 use crate::log::redo::{self, WriteAheadLog, new_frame};
-use crate::{Driver, OnEnded, StoreOptions, WriteError};
-
-/// Gets the result of a job; whoever asked may be gone.
-type JobReply<T> = oneshot::Sender<Result<T, WriteError>>;
-
-/// A record to forget, if it has that version still.
-pub(crate) type ForgottenRecord = (Slot, Namespace, Kind, Key, Version);
-
-/// What is asked of the committer.
-pub(crate) enum CommitJob {
-    Write {
-        set: WriteSet,
-        _room: QueueRoom,
-        ended: CommitListener,
-        reply: JobReply<Committed>,
-    },
-    Forget {
-        records: Vec<ForgottenRecord>,
-        reply: JobReply<u64>,
-    },
-    DropOfSlot {
-        slot: Slot,
-        reply: JobReply<u64>,
-    },
-    /// Sync what is not synced yet.
-    Sync {
-        reply: JobReply<()>,
-    },
-    /// The engine refuses to read.
-    Reopen,
-    Close {
-        reply: oneshot::Sender<()>,
-    },
-}
-
-/// Somebody who is told how a write ended, in any case.
-pub(crate) struct CommitListener(Option<OnEnded>);
-
-impl CommitListener {
-    pub(crate) const fn of(ended: OnEnded) -> Self {
-        Self(Some(ended))
-    }
-
-    /// Nobody wants to know.
-    pub(crate) const fn nobody() -> Self {
-        Self(None)
-    }
-
-    /// Tells it once. Says whether there was somebody to tell.
-    pub(crate) fn tell(&mut self, result: &Result<Committed, WriteError>) -> bool {
-        self.0.take().map(|ended| ended(result)).is_some()
-    }
-}
-
-impl Drop for CommitListener {
-    /// Only a job that nobody looks at any more goes untold.
-    fn drop(&mut self) {
-        self.tell(&Err(WriteError::Closed));
-    }
-}
-
-/// Room taken in the queue, in bytes; given back when the job is done.
-pub(crate) struct QueueRoom {
-    shared: Arc<EventualShared>,
-    bytes: u64,
-}
-
-impl QueueRoom {
-    /// Takes room for `bytes`, or says that there is none. An empty queue takes anything.
-    pub(crate) fn take(shared: &Arc<EventualShared>, bytes: u64, bytes_max: u64) -> Option<Self> {
-        let before = shared.queue_bytes.fetch_add(bytes, Ordering::AcqRel);
-        let room = Self { shared: Arc::clone(shared), bytes };
-        (before == 0 || before + bytes <= bytes_max).then_some(room)
-    }
-}
-
-impl Drop for QueueRoom {
-    fn drop(&mut self) {
-        self.shared.queue_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
-    }
-}
-
-/// The answer to a job, kept back until its transaction is committed.
-enum JobAnswer {
-    Written(CommitListener, JobReply<Committed>, Result<Committed, WriteError>),
-    Counted(JobReply<u64>, u64),
-    Synced(JobReply<()>),
-}
-
-impl JobAnswer {
-    fn give(self) {
-        // Whoever asked may have stopped waiting: then nobody is told.
-        let _ = match self {
-            Self::Written(mut ended, reply, result) => {
-                ended.tell(&result);
-                reply.send(result).map_err(drop)
-            }
-            Self::Counted(reply, count) => reply.send(Ok(count)).map_err(drop),
-            Self::Synced(reply) => reply.send(Ok(())).map_err(drop),
-        };
-    }
-}
-
-impl CommitJob {
-    fn refuse(self, error: WriteError) {
-        let _ = match self {
-            Self::Write { mut ended, reply, .. } => {
-                let refused = Err(error);
-                ended.tell(&refused);
-                reply.send(refused).map_err(drop)
-            }
-            Self::Forget { reply, .. } | Self::DropOfSlot { reply, .. } => reply.send(Err(error)).map_err(drop),
-            Self::Sync { reply } => reply.send(Err(error)).map_err(drop),
-            Self::Close { reply } => reply.send(()).map_err(drop),
-            Self::Reopen => Ok(()),
-        };
-    }
-
-    /// Whether it is answered only after a sync.
-    fn wants_sync(&self) -> bool {
-        match self {
-            Self::Write { set, .. } => set.durability == Durability::AtOnce,
-            Self::Sync { .. } => true,
-            Self::Forget { .. } | Self::DropOfSlot { .. } | Self::Reopen | Self::Close { .. } => false,
-        }
-    }
-
-    fn bytes(&self) -> u64 {
-        match self {
-            Self::Write { set, .. } => set.bytes(),
-            _ => 0,
-        }
-    }
-
-    fn is_close(&self) -> bool {
-        matches!(self, Self::Close { .. })
-    }
-
-    /// Applies it to the transaction.
-    fn apply<'j>(&'j self, work: &mut CommitWork<'j>, shared: &EventualShared) -> Result<AppliedJobs, redb::Error> {
-        Ok(match self {
-            Self::Write { set, .. } => AppliedJobs::Written(work.apply(set, (shared.wall)())?),
-            Self::Forget { records, .. } => {
-                let mut count = 0;
-                for (slot, ns, kind, key, version) in records {
-                    count += u64::from(work.forget(*slot, ns, *kind, key, *version)?);
-                }
-                AppliedJobs::Counted(count)
-            }
-            Self::DropOfSlot { slot, .. } => AppliedJobs::Counted(work.drop_of_slot(*slot)?),
-            Self::Sync { .. } | Self::Reopen | Self::Close { .. } => AppliedJobs::Nothing,
-        })
-    }
-
-    fn answered(self, applied: AppliedJobs) -> Option<JobAnswer> {
-        match (self, applied) {
-            (Self::Write { ended, reply, .. }, AppliedJobs::Written(result)) => Some(JobAnswer::Written(ended, reply, result)),
-            (Self::Forget { reply, .. } | Self::DropOfSlot { reply, .. }, AppliedJobs::Counted(count)) => {
-                Some(JobAnswer::Counted(reply, count))
-            }
-            (Self::Sync { reply }, _) => Some(JobAnswer::Synced(reply)),
-            _ => None,
-        }
-    }
-}
-
-enum AppliedJobs {
-    Written(Result<Committed, WriteError>),
-    Counted(u64),
-    Nothing,
-}
+use crate::{Driver, StoreOptions, WriteError};
 
 /// Relaxed writes are synced once they have this many bytes, however young they are.
 const UNSYNCED_BYTES_MAX: usize = 4 << 20;
@@ -235,7 +66,7 @@ struct CommitTerms {
 
 /// A batch that was carried out and is not visible yet.
 struct DoneBatch {
-    results: Vec<AppliedJobs>,
+    results: Vec<AppliedJob>,
     notes: Vec<Option<UnwrittenNote>>,
     changes: CommitChanges,
     /// Whether tidying is left to do.
@@ -490,11 +321,7 @@ impl EventualCommitter {
         }
     }
 
-    async fn try_commit(
-        &mut self,
-        batch: &CommitBatch,
-        sync: bool,
-    ) -> Result<(Vec<AppliedJobs>, Vec<Option<UnwrittenNote>>), SpoiledRound> {
+    async fn try_commit(&mut self, batch: &CommitBatch, sync: bool) -> Result<(Vec<AppliedJob>, Vec<Option<UnwrittenNote>>), SpoiledRound> {
         let jobs = &batch.jobs;
         self.checkpoints.look().await.map_err(SpoiledRound::Fatal)?;
         if self.shared.reopen_wanted.load(Ordering::Acquire) {
@@ -562,7 +389,7 @@ impl EventualCommitter {
     }
 
     /// Puts a batch into the log, makes it visible, and waits out the simulated sync.
-    async fn finish(&mut self, done: DoneBatch, sync: bool) -> Result<(Vec<AppliedJobs>, Vec<Option<UnwrittenNote>>), SpoiledRound> {
+    async fn finish(&mut self, done: DoneBatch, sync: bool) -> Result<(Vec<AppliedJob>, Vec<Option<UnwrittenNote>>), SpoiledRound> {
         let DoneBatch { results, notes, changes, untidy } = done;
         let CommitChanges { batch, ledger, fronts, slots, touched, told, differences, recount } = changes;
         let has_changed = !batch.is_empty();

@@ -5,6 +5,7 @@ pub(crate) mod compare;
 pub(crate) mod digests;
 pub(crate) mod engine;
 pub(crate) mod frames;
+pub(crate) mod job;
 pub(crate) mod layers;
 pub(crate) mod memory;
 pub(crate) mod meters;

@@ -9,8 +9,9 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Causes, DigestKey, Record, Sequence};
 use tokio::sync::{mpsc, oneshot};
 
-use super::committer::{CommitJob, CommitListener, EventualCommitter, ForgottenRecord, QueueRoom};
+use super::committer::EventualCommitter;
 use super::engine::EventualEngine;
+use super::job::{CommitJob, CommitListener, ForgottenRecord, QueueRoom};
 use super::layers::RowLayers;
 use super::memory::{BorrowedName, MemoryTier};
 use super::shared::EventualShared;

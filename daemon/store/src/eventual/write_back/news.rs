@@ -7,7 +7,7 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, lock};
 use tokio::sync::Notify;
 
-use crate::eventual::committer::CommitListener;
+use crate::eventual::job::CommitListener;
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::words::FactKey;
 

@@ -1,0 +1,158 @@
+//! The operators' way in: each request goes to the part that answers it.
+
+pub(crate) mod lifecycle;
+mod survey;
+
+use futures_util::future::BoxFuture;
+use isochrone_council::Command;
+use isochrone_edge::{
+    Applied, ApplyRequest, Check, KeyPlacement, MemberView, Operator, OperatorRefusal, Reloaded, RepairProgress, RepairRequest,
+    ReplicationReport, RoundTripsView, Status, StrongReport,
+};
+use isochrone_ident::{Key, Namespace, NodeId};
+use tokio::sync::watch;
+
+use crate::cluster::emulate::EmulatedNetwork;
+use crate::membership::part::operator_refusal;
+use crate::rooms::Node;
+
+impl Operator for Node {
+    fn alive(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn checks(&self) -> Vec<Check> {
+        self.rooms.operator.readiness()
+    }
+
+    fn health(&self) -> Option<isochrone_edge::HealthSummary> {
+        Some(self.rooms.operator.health())
+    }
+
+    fn status(&self) -> Status {
+        let checks = self.rooms.operator.readiness();
+        Status {
+            cluster: self.rooms.local.cluster.to_string(),
+            node: self.rooms.local.id().to_string(),
+            region: self.rooms.local.me.region.to_string(),
+            zone: self.rooms.local.me.zone.as_ref().map(ToString::to_string),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            incarnation: self.rooms.local.me.incarnation.0,
+            uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            ready: checks.iter().all(|check| check.ok),
+            checks,
+            members: self.rooms.operator.member_views(),
+            round_trips: self.rooms.operator.round_trips_view(),
+            council: self.rooms.operator.council_view(),
+            placement: self.rooms.operator.placement_summary(),
+            replication: self.rooms.operator.replication_view(),
+            store: self.rooms.operator.store_view(),
+            watches: self.rooms.watching.watches.len() as u64,
+        }
+    }
+
+    fn members(&self) -> Vec<MemberView> {
+        self.rooms.operator.member_views()
+    }
+
+    fn round_trips(&self) -> RoundTripsView {
+        self.rooms.operator.round_trips_view()
+    }
+
+    fn placement(&self) -> serde_json::Value {
+        self.rooms.operator.placement_value()
+    }
+
+    fn plan(&self, change: &str) -> Result<serde_json::Value, OperatorRefusal> {
+        self.rooms.operator.plan(change)
+    }
+
+    fn placement_of(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
+        self.rooms.operator.key_placement(ns, key)
+    }
+
+    fn config(&self) -> serde_json::Value {
+        (self.hooks.config)()
+    }
+
+    fn cluster_file(&self) -> (String, u64) {
+        let file = &self.rooms.local.council.state().file;
+        (isochrone_config::reveal_origins(&file.text), file.revision)
+    }
+
+    fn apply(&self, request: ApplyRequest) -> BoxFuture<'_, Result<Applied, OperatorRefusal>> {
+        Box::pin(self.rooms.operator.apply_file(request))
+    }
+
+    fn remove_member(&self, node: NodeId, is_lost: bool) -> BoxFuture<'_, Result<(), OperatorRefusal>> {
+        Box::pin(async move {
+            let (council, deadline) = (&self.rooms.local.council, self.rooms.local.options.propose_deadline);
+            if !self.rooms.local.view.load().members.contains_key(&node) {
+                return Err(OperatorRefusal::NotFound(format!("node {node} is no member")));
+            }
+            let removed = match is_lost {
+                true => council.give_up([node].into(), deadline).await,
+                false => {
+                    self.rooms.membership.see_off(node).await?;
+                    council.propose(Command::Remove(node), deadline).await
+                }
+            };
+            removed.map(|_| ()).map_err(operator_refusal)
+        })
+    }
+
+    fn reload(&self) -> BoxFuture<'_, Result<Reloaded, OperatorRefusal>> {
+        Box::pin(async move {
+            let reloaded = (self.hooks.reload)().map_err(OperatorRefusal::Invalid)?;
+            self.rooms.local.mesh.reload().map_err(|e| OperatorRefusal::Invalid(e.to_string()))?;
+            Ok(reloaded)
+        })
+    }
+
+    fn lifecycle(&self) -> Option<&dyn isochrone_edge::LifecycleOperator> {
+        Some(self)
+    }
+
+    fn leave(&self) -> BoxFuture<'_, Result<(), OperatorRefusal>> {
+        Box::pin(async move {
+            (self.hooks.leave)();
+            Ok(())
+        })
+    }
+
+    fn upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
+        Box::pin(async { Ok(self.rooms.membership.formats.survey(&self.rooms.local.mesh, &self.rooms.local.council).await) })
+    }
+
+    fn finish_upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
+        Box::pin(self.rooms.membership.formats.finish(&self.rooms.local.mesh, &self.rooms.local.council))
+    }
+
+    fn backup(&self, step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
+        Box::pin(async move { Ok(crate::backup::take_step(&self.rooms.backup, &step).await?) })
+    }
+
+    fn strong(&self) -> Result<StrongReport, OperatorRefusal> {
+        Ok(self.rooms.strong_path.strong_report())
+    }
+
+    fn replication(&self) -> Result<ReplicationReport, OperatorRefusal> {
+        Ok(self.rooms.anti_entropy.replication_report())
+    }
+
+    fn repair(&self, request: RepairRequest) -> BoxFuture<'_, Result<watch::Receiver<RepairProgress>, OperatorRefusal>> {
+        Box::pin(std::future::ready(self.rooms.anti_entropy.begin_repair(request)))
+    }
+
+    fn emulation(&self) -> Option<serde_json::Value> {
+        self.hooks.emulation.as_ref().map(EmulatedNetwork::show)
+    }
+
+    fn set_emulation(&self, wanted: serde_json::Value) -> Result<serde_json::Value, OperatorRefusal> {
+        let Some(network) = &self.hooks.emulation else {
+            return Err(OperatorRefusal::NotFound("no network is emulated: `emulation.enabled` is not set".to_owned()));
+        };
+        network.change(wanted).map_err(|error| OperatorRefusal::Invalid(error.to_string()))?;
+        Ok(network.show())
+    }
+}

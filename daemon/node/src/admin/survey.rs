@@ -1,0 +1,79 @@
+//! What the process asks of its node for the survey of all daemons.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_council::Member;
+use isochrone_edge::{HealthSummary, ServingState};
+use isochrone_gossip::{Call, CallError, Mesh};
+use isochrone_ident::{NodeId, lock};
+
+use crate::cluster::key_sample::KeySample;
+use crate::operator::survey::{SURVEY, SurveyAnswerer, SurveyError};
+use crate::rooms::Node;
+use crate::wire::NO_SERVICE;
+
+impl Node {
+    /// Has questions answered from now on. Only the first call counts.
+    pub fn answer_surveys(&self, answerer: SurveyAnswerer) {
+        let _ = self.rooms.operator.survey.answerer.set(answerer);
+    }
+
+    /// Asks a member, or this node itself. One whose link is down is not waited for.
+    ///
+    /// # Errors
+    /// [`SurveyError`].
+    pub async fn ask_survey(&self, member: NodeId, question: Bytes, within: Duration) -> Result<Bytes, SurveyError> {
+        if !self.reaches(member) {
+            return Err(SurveyError::NoLink);
+        }
+        self.rooms.local.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(|error| match error {
+            CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
+            other => SurveyError::Call(other),
+        })
+    }
+
+    /// The members by region and id, with this node even before it has joined.
+    #[must_use]
+    pub fn surveyed_members(&self) -> Vec<Member> {
+        let (view, me) = (self.rooms.local.view.load(), &self.rooms.local.me);
+        let mut members: Vec<Member> = view.members.values().filter(|member| member.node != me.node).chain([me]).cloned().collect();
+        members.sort_by(|a, b| (&a.region, a.node).cmp(&(&b.region, b.node)));
+        members
+    }
+
+    /// Whether the link to a member works in both directions. A node reaches itself.
+    #[must_use]
+    pub fn reaches(&self, member: NodeId) -> bool {
+        self.rooms.strong_path.strong.micros_to(member).is_some()
+    }
+
+    /// Its mesh, for what that has measured.
+    #[must_use]
+    pub fn mesh(&self) -> &Mesh {
+        &self.rooms.local.mesh
+    }
+
+    /// Whether clients should be sent here.
+    #[must_use]
+    pub fn serving_state(&self) -> ServingState {
+        self.rooms.operator.serving_state()
+    }
+
+    /// Its health checks fail from now on. It serves as before.
+    pub fn begin_draining(&self) {
+        self.rooms.operator.survey.is_draining.store(true, Ordering::Relaxed);
+    }
+
+    /// The worst that the process knows of. It becomes the node's sentence where the node knows nothing as bad.
+    pub fn set_concern(&self, concern: Option<HealthSummary>) {
+        *lock(&self.rooms.operator.survey.concern) = concern;
+    }
+
+    /// A sample of the requests since the last call. None are sampled before the first.
+    #[must_use]
+    pub fn take_key_sample(&self) -> KeySample {
+        self.rooms.local.traffic.take_sample()
+    }
+}
