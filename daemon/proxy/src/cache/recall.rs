@@ -53,6 +53,7 @@ impl Cache {
     /// Looks on the disk for a slice that is not in memory. `None` at once where nothing is known of it there.
     pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
         let slot = set.slot(index);
+        self.disk.as_ref()?.await_record(slot).await;
         let Recalled::Slice(body) = self.disk.as_ref()?.read(slot)?.await.ok()? else { return None };
         let range = set.range(index);
         let body = Arc::new(body);

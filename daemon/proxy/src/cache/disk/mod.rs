@@ -52,6 +52,8 @@ const QUEUE_BYTES_MAX: u64 = 64 << 20;
 /// A large file that comes faster than the disk takes it is held back from here on, and for so long a slice: down to 20 MiB/s.
 const PACED_FROM_BYTES: u64 = 4 << 20;
 const PACE: Duration = Duration::from_millis(50);
+/// After so long, a slice that is still being written is fetched from the origin again.
+const RECORD_WAIT: Duration = Duration::from_secs(2);
 /// So many changes may wait, those without a body too. Beyond them the disk is given up until the next start.
 const QUEUE_JOBS_MAX: usize = 100_000;
 /// So many pages may wait to be read.
@@ -161,11 +163,22 @@ impl DiskTier {
     /// Gives the writer a moment to catch up, where much waits for it.
     pub(super) async fn keep_pace(&self) {
         if self.queue.state().bytes > PACED_FROM_BYTES {
-            let (mark, reached) = oneshot::channel();
-            self.queue.push(self.queue.state(), DiskJob::Mark(mark));
-            // A disk that stands still holds no visitor: its queue fills, and then it is passed by.
-            drop(tokio::time::timeout(PACE, reached).await);
+            self.await_writer(PACE).await;
         }
+    }
+
+    /// Waits for a record that is on its way to the disk: memory may not have it.
+    pub(super) async fn await_record(&self, hash: u128) {
+        if self.index.has(hash) && !self.has(hash) {
+            self.await_writer(RECORD_WAIT).await;
+        }
+    }
+
+    async fn await_writer(&self, patience: Duration) {
+        let (mark, reached) = oneshot::channel();
+        self.queue.push(self.queue.state(), DiskJob::Mark(mark));
+        // A disk that stands still holds no visitor: its queue fills, and then it is passed by.
+        drop(tokio::time::timeout(patience, reached).await);
     }
 
     /// Has a purge written.
