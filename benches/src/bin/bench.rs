@@ -99,7 +99,7 @@ enum What {
 }
 
 /// What `all` runs: each with the bounds of a short run; those of a long one are the defaults and what stands in [`LONG`].
-const SHORT: [&[&str]; 26] = [
+const SHORT: [&[&str]; 27] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -124,6 +124,7 @@ const SHORT: [&[&str]; 26] = [
     &["purge", "--seconds", "1", "--rate", "100", "--requests", "1000"],
     &["watch", "--idle", "200", "--writes", "100"],
     &["overload", "--idle", "100", "--writers", "100", "--seconds", "2"],
+    &["backup", "--keys", "5000", "--seconds", "1"],
     &["mix", "--seconds", "1"],
     &["million", "--keys", "20000"],
 ];

@@ -322,6 +322,19 @@ mod tests {
         ("log.filter", "EnvFilter::try_new(&settings.log.filter)"),
         ("log.format", "match settings.log.format"),
         ("emulation.enabled", "if !settings.emulation.enabled"),
+        ("lifecycle.leave_on_stop", "settings.lifecycle.leave_on_stop"),
+        ("lifecycle.leave_timeout", "settings.lifecycle.leave_timeout.duration"),
+        ("lifecycle.renew_check", "settings.lifecycle.renew_check.duration"),
+        ("lifecycle.seal_key", "settings.lifecycle.seal_key.clone"),
+        ("survey.drain_notice", "settings.survey.drain_notice;"),
+        ("survey.interval", "settings.survey.interval.duration"),
+        ("survey.public_url", "settings.survey.public_url.clone"),
+        ("survey.timeout", "settings.survey.timeout.duration"),
+        ("traces.endpoint", "traces.endpoint else"),
+        ("traces.interval", "traces.interval.duration"),
+        ("traces.queue", "traces.queue)"),
+        ("traces.sample", "traces.sample)"),
+        ("traces.timeout", "traces.timeout.duration"),
         ("proxy.listen", "if proxy.listen.is_none()"),
         ("proxy.to", "own: proxy.to.as_ref()"),
         ("proxy.profile", "own_site(url, proxy.profile)"),
@@ -412,7 +425,16 @@ mod tests {
         }
         let sites = [include_str!("../sites/mod.rs"), include_str!("../sites/listen.rs")];
         let own = include_str!("settings.rs").split("mod tests").next().unwrap_or_default();
-        let sources = [include_str!("mod.rs"), own, sites[0], sites[1]];
+        let sources = [
+            include_str!("mod.rs"),
+            own,
+            sites[0],
+            sites[1],
+            include_str!("lifecycle.rs"),
+            include_str!("../survey/mod.rs"),
+            include_str!("../survey/report.rs"),
+            include_str!("../traces/export.rs"),
+        ];
         for (key, place) in TAKEN {
             assert!(sources.iter().any(|source| source.contains(place)), "{key} is read and never used: {place:?} is gone");
         }

@@ -16,7 +16,12 @@ fn b5_a_living_cluster_is_changed_only_as_far_as_it_was_asked() {
     send(&daemon, "PUT", "kv/data/lost", &json!(1));
     send(&daemon, "PUT", "kv/data/brief?ttl=3s", &json!(1));
     send(&daemon, "POST", "locks/door", &json!({"owner": "ann", "ttl_ms": 60_000}));
-    let saga = send(&daemon, "POST", "sagas", &json!({"steps": [{"do": {"lock": {"name": "door", "wait_ms": 20_000}}}]}));
+    let saga = send(
+        &daemon,
+        "POST",
+        "sagas",
+        &json!({"steps": [{"do": {"lock": {"name": "door", "wait_ms": 20_000}}}, {"do": {"unlock": {"name": "door"}}}]}),
+    );
     assert_eq!(run(0, "backup --to safe")["sagas_under_way"], json!([saga["id"]]));
     write_samples(&daemon, 7);
     let changed = samples(&daemon);

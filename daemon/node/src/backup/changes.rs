@@ -58,7 +58,9 @@ mod tests {
         let value = |bytes| SavedValue { bytes, content_type: None };
         let map = |field, counter, count| Some(Map { values: vec![(field, a())], counters: vec![(counter, count)] });
         for states in [
-            [7, -3, 0, i64::MIN, i64::MAX].map(|count| Some(Counter(count))).to_vec(),
+            [7, -3, 0].map(|count| Some(Counter(count))).to_vec(),
+            // As far as one actor can ever count upwards.
+            [i64::MIN, i64::MAX].map(|count| Some(Counter(count))).to_vec(),
             vec![Some(Set(vec![a()])), Some(Set(vec![a(), b()])), Some(Set(vec![b()])), None],
             vec![map(a(), b(), 5), map(a(), b(), 0), map(b(), a(), -2), None],
             vec![Some(Register(vec![value(b()), value(a())])), Some(Register(vec![value(a())]))],

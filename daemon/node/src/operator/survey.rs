@@ -7,7 +7,7 @@ use std::sync::{Mutex, OnceLock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_edge::HealthSummary;
-use isochrone_gossip::{Call, CallError, Refused, ServiceId};
+use isochrone_gossip::{CallError, Refused, ServiceId};
 
 /// How a daemon is. Releases before it refuse it.
 pub(crate) const SURVEY: ServiceId = ServiceId(20);

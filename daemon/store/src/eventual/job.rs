@@ -7,7 +7,7 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use tokio::sync::oneshot;
 
 use super::shared::EventualShared;
-use super::words::{Committed, Durability, Write, WriteSet};
+use super::words::{Committed, Durability, WriteSet};
 use super::work::CommitWork;
 use crate::{OnEnded, WriteError};
 

@@ -366,7 +366,7 @@ mod tests {
     use isochrone_ident::Hlc;
 
     use super::*;
-    use crate::eventual::committer::CommitListener;
+    use crate::eventual::job::CommitListener;
 
     fn version(hlc: u64) -> Version {
         Version { hlc: Hlc(hlc), ..Version::default() }
