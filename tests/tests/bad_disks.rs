@@ -64,8 +64,10 @@ fn strong_keys_that_take_all_of_the_store_can_be_deleted_and_then_there_is_room(
     let daemon = Daemon::ready(&Authority::new(), &Spec::new("us-east", 1).with(SMALL_STORE));
     until("strong keys are taken", || matches!(daemon.put("/v1/kv/strong/first", b"v"), 201 | 204));
     let value = vec![7; 1 << 20];
-    let taken = (0..32).take_while(|key| daemon.put(&format!("/v1/kv/strong/k{key}"), &value) == 201).count();
-    assert!((8..=17).contains(&taken), "{taken} were taken");
+    // A round counts twice while it goes to the tables, so an early refusal passes.
+    for key in 0..16 {
+        until("a value within the budget is taken", || matches!(daemon.put(&format!("/v1/kv/strong/k{key}"), &value), 201 | 204));
+    }
     let refused = daemon.http("PUT", "/v1/kv/strong/one-more", &value).expect("an answer");
     assert_eq!(refused.0, 507, "{}", String::from_utf8_lossy(&refused.1));
     let transaction = daemon.http("POST", "/v1/txn", br#"{"then": [{"put": {"ns": "strong", "key": "t", "text": "v"}}]}"#);

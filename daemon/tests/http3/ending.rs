@@ -30,7 +30,13 @@ async fn a_drain_answers_every_accepted_request_and_then_ends() {
         let error = timeout(PATIENCE, client.ended).await.unwrap().unwrap();
         assert!(error.is_h3_no_error(), "{error:?}");
     }
-    std::net::UdpSocket::bind(address).expect("nothing listens any more");
+    // The socket closes with quinn's task, a moment after the drain.
+    let freed = async {
+        while std::net::UdpSocket::bind(address).is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, freed).await.expect("nothing listens any more");
 }
 
 #[tokio::test]

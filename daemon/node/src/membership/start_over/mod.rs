@@ -83,7 +83,7 @@ impl StartOver {
         }
     }
 
-    /// Writes into an empty store from where it goes on. To be done before [`Node::start`]; may be repeated.
+    /// Writes into an empty store from where it goes on. To be done before [`crate::Node::start`]; may be repeated.
     ///
     /// # Errors
     /// [`IdentityError`]; the store must not be used then.
