@@ -130,6 +130,10 @@ impl DiskHealth {
         self.has_time.store(has_time, Ordering::Relaxed);
     }
 
+    pub(crate) fn has_time(&self) -> bool {
+        self.has_time.load(Ordering::Relaxed)
+    }
+
     fn note_write(&self, result: &Result<(), BackendError>) {
         if let Err(error) = result {
             let flag = if matches!(error, BackendError::Io(error) if is_full(error)) { &self.full } else { &self.write_failed };
@@ -198,7 +202,7 @@ impl<B: StorageBackend> StorageBackend for WatchedBackend<B> {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let result = self.inner.write(offset, data);
         self.health.note_write(&result);
-        let (bytes, has_time) = (data.len() as u64, self.health.has_time.load(Ordering::Relaxed));
+        let (bytes, has_time) = (data.len() as u64, self.health.has_time());
         let unsynced = self.unsynced_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if unsynced >= if has_time { PIECE_BYTES } else { UNSYNCED_BYTES_MAX } {
             result?;

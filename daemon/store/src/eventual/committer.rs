@@ -475,6 +475,7 @@ impl EventualCommitter {
             self.make_room().await?;
         }
         self.log_syncs += 1;
+        self.redo.note_memory(self.shared.layers().fresh.bytes(), 2 * self.options.fresh_bytes_max());
         let may_patch = self.shared.may_patch.load(Ordering::Relaxed);
         let mut shortened = self.logged.shorten(&self.frame, self.options.memory_bytes_max).filter(|_| may_patch);
         self.redo.append(shortened.as_mut().unwrap_or(&mut self.frame)).map_err(|error| {

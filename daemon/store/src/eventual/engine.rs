@@ -310,6 +310,20 @@ mod tests {
         assert_eq!(facts, 3);
     }
 
+    #[test]
+    fn the_tables_stop_resting_when_small_rows_use_up_memory_and_not_the_log() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (engine, mut redo) = EventualEngine::open(Medium::File(folder.path().join("store")), &options()).expect("opens");
+        let has_time = [15, 16, 0].map(|used_mib| {
+            let mut frame = new_frame();
+            frames::append_row(RowTable::Facts, b"fact", Some(b"small"), &mut frame);
+            redo.note_memory(used_mib << 20, 64 << 20);
+            redo.append(&mut frame).expect("writes");
+            engine.health.has_time()
+        });
+        assert_eq!(has_time, [true, false, true]);
+    }
+
     /// On a real file, whose log is looked at only where something was written.
     #[test]
     fn a_frame_that_is_damaged_before_a_whole_one_keeps_a_file_from_opening() {

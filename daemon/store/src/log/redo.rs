@@ -140,17 +140,24 @@ pub(crate) struct WriteAheadLog {
     prepared: [u64; 2],
     /// The tables' disk, where they may take their time.
     tables: Option<Arc<DiskHealth>>,
+    /// Whether the round has used a quarter of the memory that it may.
+    is_memory_short: bool,
 }
 
 impl WriteAheadLog {
     /// The log that goes on after `mark`, which the tables hold.
     pub(crate) const fn new(file: LogFile, shape: FileShape, mark: LogMark) -> Self {
-        Self { file, shape, mark, number: mark.number, at: 0, previous: mark.salt, prepared: [0; 2], tables: None }
+        Self { file, shape, mark, number: mark.number, at: 0, previous: mark.salt, prepared: [0; 2], tables: None, is_memory_short: false }
     }
 
-    /// From now on the tables take their time over a round, for as long as the next one has used less than a quarter of its half.
+    /// From now on the tables take their time over a round, for as long as the next one has used less than a quarter of its half, and of its memory.
     pub(crate) fn give_time_to(&mut self, tables: &Arc<DiskHealth>) {
         self.tables = Some(Arc::clone(tables));
+    }
+
+    /// Tells how much memory the round's rows take, and at how much writers have to wait. Small rows use it up long before the log.
+    pub(crate) const fn note_memory(&mut self, bytes: u64, bytes_max: u64) {
+        self.is_memory_short = bytes >= bytes_max / 4;
     }
 
     /// The tables are to be quick from now on.
@@ -195,7 +202,7 @@ impl WriteAheadLog {
         written?;
         (self.number, self.previous, self.at) = (head.number, head.sum, end);
         if let Some(tables) = &self.tables {
-            tables.set_has_time(end < self.shape.half_bytes / 4);
+            tables.set_has_time(end < self.shape.half_bytes / 4 && !self.is_memory_short);
         }
         Ok(())
     }

@@ -147,6 +147,7 @@ impl StrongCommitter {
         let started = Instant::now();
         let mut frame = frame_of(&group.rows);
         if self.redo.takes(&frame) {
+            self.redo.note_memory(self.shared.memory.fresh_bytes(), 2 * self.shared.options.fresh_bytes_max());
             self.write(&mut frame).await?;
             self.wait_out_sync().await;
             self.shared.memory.commit(&group.rows);
