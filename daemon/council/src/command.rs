@@ -160,8 +160,13 @@ pub struct RequestId {
     pub node: NodeId,
     /// In which of its starts.
     pub incarnation: Incarnation,
-    /// The how-manieth of that start.
+    /// The how-manieth of that start. The highest bit marks a removal that is to be ordered only while the member holds nothing.
     pub number: u64,
+}
+
+impl RequestId {
+    /// It is no command of its own, since every release has to apply the log alike: a leader that does not know it orders the removal as any other.
+    pub(crate) const IF_UNPLACED: u64 = 1 << 63;
 }
 
 /// A command under its request id: what the log carries.

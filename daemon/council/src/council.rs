@@ -297,6 +297,14 @@ impl Council {
         self.propose(placing_without(&state, &spared, &self.inner.options.observations.round_trips()), deadline).await
     }
 
+    /// Removes a member after [`Council::move_away`], unless it has been placed again meanwhile, as it is when another one joins (M11).
+    ///
+    /// # Errors
+    /// [`ProposeError`]. Refused with [`Refusal::StillMoving`] while a table names it: move it away once more.
+    pub async fn remove_unplaced(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
+        Box::pin(self.inner.proposer.remove_unplaced(node, deadline)).await
+    }
+
     /// Undoes [`Council::move_away`].
     ///
     /// # Errors

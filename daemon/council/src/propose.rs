@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use isochrone_ident::NodeId;
+use isochrone_ident::{Epoch, NodeId};
 use openraft::ServerState;
 use openraft::error::{ClientWriteError, RaftError};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::command::{Command, Outcome, Proposal, Refusal, RequestId};
+use crate::command::{Command, Outcome, Proposal, Refusal, RequestId, SlotClass};
 use crate::message::{CouncilAnswer, CouncilAsk, ProposalAnswer};
 use crate::meters::CouncilMeters;
 use crate::network::CouncilSender;
@@ -56,11 +57,13 @@ pub(crate) struct CommandProposer {
     pub(crate) meters: CouncilMeters,
     pub(crate) options: CouncilOptions,
     number: Arc<AtomicU64>,
+    /// As the leader: held while an epoch, or a removal that no epoch may overtake, is put into the log.
+    placing: Arc<Mutex<()>>,
 }
 
 impl CommandProposer {
     pub(crate) fn new(raft: CouncilRaft, post: CouncilSender, heard: LeaderHeard, meters: CouncilMeters, options: CouncilOptions) -> Self {
-        Self { raft, post, heard, meters, options, number: Arc::default() }
+        Self { raft, post, heard, meters, options, number: Arc::default(), placing: Arc::default() }
     }
 
     fn next_request(&self) -> RequestId {
@@ -70,8 +73,18 @@ impl CommandProposer {
 
     /// Proposes, tries again under the same request id until `deadline`, and waits for the change to be seen here.
     pub(crate) async fn propose(&self, command: Command, deadline: Duration) -> Result<Applied, ProposeError> {
+        self.propose_as(self.next_request(), command, deadline).await
+    }
+
+    /// Proposes a removal that the leader refuses while a table names the member (M11).
+    pub(crate) async fn remove_unplaced(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
+        let request = self.next_request();
+        self.propose_as(RequestId { number: request.number | RequestId::IF_UNPLACED, ..request }, Command::Remove(node), deadline).await
+    }
+
+    async fn propose_as(&self, request: RequestId, command: Command, deadline: Duration) -> Result<Applied, ProposeError> {
         let name = command.name();
-        let proposal = Proposal { request: self.next_request(), command };
+        let proposal = Proposal { request, command };
         let result = self.insist(&proposal, Instant::now() + deadline).await;
         self.meters.proposed(result.as_ref().map(|_| ()));
         tracing::debug!(command = name, ?result, "proposed to the council");
@@ -123,10 +136,38 @@ impl CommandProposer {
         if !leads(&metrics, self.options.timers.lease) {
             return ProposalAnswer::NotLeader(metrics.current_leader.filter(|&leader| leader != self.options.me.node));
         }
-        match timeout_at(until, Box::pin(self.raft.client_write(proposal))).await {
-            Ok(Ok(written)) => written.data.map_or(ProposalAnswer::Unknown, ProposalAnswer::Done),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => ProposalAnswer::NotLeader(forward.leader_id),
-            _ => ProposalAnswer::Unknown,
+        timeout_at(until, Box::pin(self.order(proposal))).await.unwrap_or(ProposalAnswer::Unknown)
+    }
+
+    async fn order(&self, proposal: Proposal) -> ProposalAnswer {
+        match proposal.command {
+            Command::BeginEpoch { .. } => {
+                let _placing = self.placing.lock().await;
+                self.write(proposal).await
+            }
+            Command::Remove(node) if proposal.request.number & RequestId::IF_UNPLACED != 0 => {
+                let _placing = self.placing.lock().await;
+                // It changes nothing. Once it is applied, so is every epoch that a leader has put into the log.
+                let barrier = Command::Moved { class: SlotClass::Eventual, from: Epoch(0), slots: Vec::new() };
+                let passed = self.write(Proposal { request: self.next_request(), command: barrier }).await;
+                let state = self.post.published.state();
+                match passed {
+                    ProposalAnswer::Done(_) if state.members.contains_key(&node) && state.is_placed(node) => {
+                        ProposalAnswer::Done(Outcome::Refused(Refusal::StillMoving))
+                    }
+                    ProposalAnswer::Done(_) => self.write(proposal).await,
+                    unordered => unordered,
+                }
+            }
+            _ => self.write(proposal).await,
+        }
+    }
+
+    async fn write(&self, proposal: Proposal) -> ProposalAnswer {
+        match Box::pin(self.raft.client_write(proposal)).await {
+            Ok(written) => written.data.map_or(ProposalAnswer::Unknown, ProposalAnswer::Done),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => ProposalAnswer::NotLeader(forward.leader_id),
+            Err(_) => ProposalAnswer::Unknown,
         }
     }
 

@@ -69,6 +69,27 @@ async fn joining_twice_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn m11_a_member_that_a_join_has_placed_again_is_not_removed_as_one_that_holds_nothing() {
+    let mut cluster = Cluster::of(3, &THREE).await;
+    let leaver = cluster.node(3);
+    let move_away = async |cluster: &Cluster| {
+        cluster.settle(3).await;
+        leaver.move_away(NodeId(3), PATIENCE).await.unwrap();
+        cluster.settle_strong(3).await;
+        assert!(leaver.state().moved_away().contains(&NodeId(3)));
+    };
+    move_away(&cluster).await;
+    cluster.start(member(4, "sa")).await;
+    cluster.join(4, 1).await;
+    cluster.until(1, |c| c.state().is_placed(NodeId(3))).await;
+    assert_eq!(leaver.remove_unplaced(NodeId(3), PATIENCE).await, Err(Refusal::StillMoving.into()));
+    assert!(cluster.node(1).state().members.contains_key(&NodeId(3)));
+    move_away(&cluster).await;
+    cluster.node(1).remove_unplaced(NodeId(3), PATIENCE).await.unwrap();
+    assert!(cluster.node(1).state().is_removed(NodeId(3)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dead_leader_is_replaced_within_three_seconds() {
     for seed in 0..10 {
         let cluster = Cluster::of(seed, &THREE).await;

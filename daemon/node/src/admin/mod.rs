@@ -4,7 +4,6 @@ pub(crate) mod lifecycle;
 mod survey;
 
 use futures_util::future::BoxFuture;
-use isochrone_council::Command;
 use isochrone_edge::{
     Applied, ApplyRequest, Check, KeyPlacement, MemberView, Operator, OperatorRefusal, Reloaded, RepairProgress, RepairRequest,
     ReplicationReport, RoundTripsView, Status, StrongReport,
@@ -90,14 +89,10 @@ impl Operator for Node {
             if !self.rooms.local.view.load().members.contains_key(&node) {
                 return Err(OperatorRefusal::NotFound(format!("node {node} is no member")));
             }
-            let removed = match is_lost {
-                true => council.give_up([node].into(), deadline).await,
-                false => {
-                    self.rooms.membership.see_off(node).await?;
-                    council.propose(Command::Remove(node), deadline).await
-                }
-            };
-            removed.map(|_| ()).map_err(operator_refusal)
+            match is_lost {
+                true => council.give_up([node].into(), deadline).await.map(drop).map_err(operator_refusal),
+                false => self.rooms.membership.remove(node).await,
+            }
         })
     }
 

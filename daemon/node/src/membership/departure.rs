@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_council::{Command, Council};
+use isochrone_council::Council;
 use isochrone_edge::{DepartureOrder, DepartureProgress, OperatorRefusal};
 use isochrone_gossip::{Call, CallError, Mesh, Refused};
 use isochrone_ident::{NodeId, lock};
@@ -195,7 +195,7 @@ impl OwnDeparture {
         }
         if self.expects_removal() {
             show(DepartureProgress::Removing);
-            let removed = self.council.propose(Command::Remove(self.me), self.deadline).await;
+            let removed = self.council.remove_unplaced(self.me, self.deadline).await;
             return removed.map(drop).map_err(crate::membership::part::operator_refusal);
         }
         if !self.skips_delivery {

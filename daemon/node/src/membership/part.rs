@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_config::Keeping;
-use isochrone_council::{ClusterState, Council, ProposeError};
+use isochrone_council::{ClusterState, Command, Council, ProposeError, Refusal};
 use isochrone_edge::{DepartureProgress, OperatorRefusal};
 use isochrone_gossip::{Call, Mesh, PeerBytes, Traffic};
 use isochrone_ident::{NodeId, Slot, lock};
@@ -49,16 +49,30 @@ pub(crate) struct PartAnswer {
 }
 
 impl ClusterMembership {
-    /// Prepares a member's removal, so that nothing is lost by it.
-    pub(crate) async fn see_off(self: &Arc<Self>, node: NodeId) -> Result<(), OperatorRefusal> {
+    /// Removes a member so that nothing is lost by it.
+    pub(crate) async fn remove(self: &Arc<Self>, node: NodeId) -> Result<(), OperatorRefusal> {
+        let (council, deadline) = (&self.local.council, self.local.options.propose_deadline);
+        if !self.see_off(node).await? {
+            return council.propose(Command::Remove(node), deadline).await.map(drop).map_err(operator_refusal);
+        }
+        council.remove_unplaced(node, deadline).await.map(drop).map_err(|error| match error {
+            ProposeError::Refused(Refusal::StillMoving) => {
+                OperatorRefusal::StillMoving(format!("node {node} was given data again when the members changed; ask again"))
+            }
+            other => operator_refusal(other),
+        })
+    }
+
+    /// Prepares a removal. Tells whether the member is there and has handed everything over.
+    async fn see_off(self: &Arc<Self>, node: NodeId) -> Result<bool, OperatorRefusal> {
         if self.local.options.breaks(crate::options::Mutation::RemoveAtOnce) {
-            return Ok(());
+            return Ok(false);
         }
         let until = Instant::now() + self.local.options.propose_deadline * PATIENCE_TIMES;
         while node == self.local.id() || self.local.mesh.is_connected(node) {
             let state = self.local.council.state();
             if state.members.len() < 2 || !state.members.contains_key(&node) {
-                return Ok(());
+                return Ok(false);
             }
             let progress = match move_out(&self.local.council, &self.local.mesh, node, self.local.options.propose_deadline).await? {
                 Some(progress) => progress,
@@ -66,7 +80,7 @@ impl ClusterMembership {
                     self.take_leave(node).await?;
                     // A member that has joined meanwhile has it placed again.
                     if self.local.council.state().moved_away().contains(&node) {
-                        return Ok(());
+                        return Ok(true);
                     }
                     DepartureProgress::Moving { slots: 0 }
                 }
@@ -76,7 +90,7 @@ impl ClusterMembership {
             }
             sleep(LOOK_EVERY).await;
         }
-        self.check_is_not_alone(node)
+        self.check_is_not_alone(node).map(|()| false)
     }
 
     /// Has a member take no more writes, and waits for the last ones.
