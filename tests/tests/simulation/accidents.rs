@@ -30,6 +30,24 @@ fn q10_links_that_slow_down_by_a_second_stop_no_writes() {
 }
 
 #[test]
+fn a_quorum_read_is_answered_although_the_replica_that_it_found_behind_dies() {
+    play(&scripted(None), async |s| {
+        s.settle(3).await;
+        pause(5_000).await;
+        s.set_delay([1, 2], Duration::from_secs(1));
+        assert_eq!(s.put(2, "data/k", "v").await, 204);
+        // It is at us-east after 83 ms. The read asks eu-west 38 ms after it begins, and would mend it after 113.
+        pause(120).await;
+        let dies = async {
+            pause(60).await;
+            s.kill(1);
+        };
+        let (read, ()) = tokio::join!(s.ask(0, Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], ""), dies);
+        assert_eq!((read.status.as_u16(), &read.body[..]), (200, &b"v"[..]));
+    });
+}
+
+#[test]
 fn e4_a_clock_that_was_an_hour_ahead_while_running_or_at_the_start_stops_no_later_write() {
     let afterwards = |mutation| {
         play(&scripted(mutation), async |s| {

@@ -132,17 +132,14 @@ impl ReadPath {
         metrics::counter!("isochrone_node_read_repairs_total").increment(behind.len() as u64);
         let entry = Entry { ns: wanted.ns.clone(), kind: wanted.kind, key: wanted.key.clone(), record: newest.clone() };
         let body = wire::encode(&MendRequest { entry });
-        let mut mending: FuturesUnordered<_> = behind.into_iter().map(|node| self.mend_one(node, body.clone(), deadline)).collect();
-        let mut failures = Vec::new();
-        // A replica that stops falls behind first, and is gone before it is mended: one whose answer was not waited for stands in.
-        let mut spare: Vec<NodeId> = replicas.iter().copied().filter(|node| answers.iter().all(|(answered, _)| answered != node)).collect();
+        // A replica that stops falls behind first, and may be gone before it is mended: those whose answers were not waited for stand in.
+        let unheard = replicas.iter().copied().filter(|node| answers.iter().all(|(answered, _)| answered != node));
+        let mend = |node| self.mend_one(node, body.clone(), deadline);
+        let (mut mending, mut failures) = (behind.into_iter().chain(unheard).map(mend).collect::<FuturesUnordered<_>>(), Vec::new());
         while 2 * have <= replicas.len() {
             match mending.next().await {
                 Some(Ok(())) => have += 1,
-                Some(Err(failure)) => {
-                    failures.push(failure.to_string());
-                    mending.extend(spare.pop().map(|node| self.mend_one(node, body.clone(), deadline)));
-                }
+                Some(Err(failure)) => failures.push(failure.to_string()),
                 None => return Err(Refusal::NoQuorum { detail: Cow::Owned(failures.join("; ")) }),
             }
         }
