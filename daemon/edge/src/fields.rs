@@ -49,7 +49,8 @@ pub(crate) fn value(write: impl FnOnce(&mut Vec<u8>)) -> HeaderValue {
 }
 
 /// Writes a number in decimal digits.
-pub(crate) fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
+#[inline]
+pub fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
     let mut digits = [0; 20];
     let mut at = digits.len();
     loop {

@@ -1,13 +1,15 @@
 //! Holds a connection to its limits and to its listener's end, whatever it is served by.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::sync::watch::{self, error::RecvError};
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::accept::Phase;
@@ -62,12 +64,14 @@ impl Guard {
         let mut look = pin!(sleep_until(Instant::now() + self.limits.header_read));
         // It may have been accepted while the listener was draining already.
         self.phase.mark_changed();
+        let mut seen = self.phase.clone();
         loop {
             let is_settled = self.activity.is_draining();
+            seen.mark_unchanged();
             tokio::select! {
                 biased;
                 // Before the connection: one that is never short of requests uses up the time that a task has in a turn, and nothing behind it would be looked at.
-                changed = self.phase.changed() => {
+                changed = next_phase(&mut self.phase, &seen) => {
                     let phase = changed.map_or(Phase::Aborted, |()| *self.phase.borrow());
                     match phase {
                         Phase::Serving => {}
@@ -130,6 +134,19 @@ impl Guard {
         // Running out of time is as good as an end.
         let _ = timeout(self.limits.linger, read_away).await;
     }
+}
+
+/// As `phase.changed()`, which takes a lock that all threads share whenever it is polled. This one asks `seen` first, a copy that was up to date when it began.
+async fn next_phase(phase: &mut watch::Receiver<Phase>, seen: &watch::Receiver<Phase>) -> Result<(), RecvError> {
+    let (mut changed, mut told) = (pin!(unconstrained(phase.changed())), None::<Waker>);
+    poll_fn(|cx| {
+        if told.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) && matches!(seen.has_changed(), Ok(false)) {
+            return Poll::Pending;
+        }
+        told = Some(cx.waker().clone());
+        changed.as_mut().poll(cx)
+    })
+    .await
 }
 
 fn cut<T>(reason: &'static str) -> End<T> {

@@ -177,6 +177,7 @@ pub use watch::{Happened, Told, WatchBounds, WatchCommand, WatchEvent, WatchNews
 pub mod serving {
     pub use crate::accept::{ConnectionServer, Listener, Phase};
     pub use crate::activity::{Activity, Verdict, Watched, Working};
+    pub use crate::fields::put_decimal;
     pub use crate::fragment::{MarkFragments, is_marked as has_fragment, mark_of_http3};
     pub use crate::guard::{Conduct, End, Guard, drained, last_word};
     pub use crate::limits::ConnectionLimits;

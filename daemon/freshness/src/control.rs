@@ -35,6 +35,10 @@ pub(crate) struct OriginControl {
 /// Hears the origin.
 pub(crate) fn origin_control(answered: &Answered<'_>) -> OriginControl {
     let fields = answered.fields;
+    // One look at each name costs less than a search for each of the three.
+    if !fields.keys().any(|name| matches!(name.as_str(), "cdn-cache-control" | "surrogate-control" | "x-accel-expires")) {
+        return cache_control(answered);
+    }
     let for_caches_like_this = targeted(fields).or_else(|| surrogate(fields)).map(OriginControl::from);
     for_caches_like_this.or_else(|| accelerator(answered)).unwrap_or_else(|| cache_control(answered))
 }

@@ -9,14 +9,10 @@ use crate::options::{FreshnessOptions, SetCookie};
 use crate::stored::Answered;
 
 /// About one connection only (RFC 9110 section 7.6.1).
-static HOP_BY_HOP: [HeaderName; 6] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    header::TE,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-];
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(name.as_str(), "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade")
+}
+
 /// For every recipient, so that `Connection` may not name them. Without these a message would be read or cached as another one.
 static END_TO_END: [HeaderName; 6] =
     [header::CACHE_CONTROL, header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE, header::HOST, header::VARY];
@@ -36,17 +32,22 @@ static OF_STORED_BYTES: [HeaderName; 4] =
 /// Removes what concerns one connection only: `Connection`, the fields that it names, and those that are always hop-by-hop (RFC 9110 section 7.6.1). For requests
 /// and answers alike; whoever upgrades a connection, or wants `TE: trailers` on the next one, sets these fields again.
 pub fn remove_hop_by_hop(fields: &mut HeaderMap) {
-    if !fields.keys().any(|name| HOP_BY_HOP.contains(name)) {
-        return;
+    let (first, second) = {
+        let mut found = fields.iter().filter(|(name, _)| is_hop_by_hop(name));
+        (found.next(), found.next())
+    };
+    match (first, second) {
+        (None, _) => return,
+        // All that most messages have.
+        (Some((name, value)), None) if name == header::CONNECTION && value.as_bytes().eq_ignore_ascii_case(b"keep-alive") => {}
+        _ => {
+            let named = field_members(fields, header::CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
+            let ended = named.filter(|name| !END_TO_END.contains(name)).chain(fields.keys().filter(|name| is_hop_by_hop(name)).cloned());
+            let ended: Vec<HeaderName> = ended.collect();
+            remove(fields, &ended);
+        }
     }
-    let named = field_members(fields, header::CONNECTION)
-        .filter(|name| *name != b"keep-alive")
-        .filter_map(|name| HeaderName::from_bytes(name).ok());
-    let named: Vec<HeaderName> = named.filter(|name| !END_TO_END.contains(name)).collect();
-    remove(fields, &named);
-    while let Some(name) = fields.keys().find(|name| HOP_BY_HOP.contains(name)).cloned() {
-        fields.remove(name);
-    }
+    fields.remove(header::CONNECTION);
 }
 
 /// Removes the fields that speak to this cache alone: `Surrogate-Control` and `X-Accel-Expires`. For answers on their way to visitors; `CDN-Cache-Control` stays.

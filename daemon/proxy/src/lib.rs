@@ -19,6 +19,7 @@ pub mod body;
 pub mod cache;
 pub mod cluster;
 pub mod compat;
+mod copied_head;
 mod exchange;
 pub mod front;
 mod planted;

@@ -199,11 +199,12 @@ pub fn begin(out: &mut Vec<u8>, status: StatusCode, now: WallMicros, alternative
 }
 
 /// One header field.
+#[inline]
 pub fn put_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
-    out.put_slice(name.as_bytes());
-    out.put_slice(b": ");
-    out.put_slice(value);
-    out.put_slice(b"\r\n");
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    out.extend_from_slice(value);
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Ends the header of an answer whose body has so many bytes.

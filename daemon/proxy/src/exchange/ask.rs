@@ -18,11 +18,11 @@ use super::fill::{ArrivingAnswer, FillBody, FillHead, FillLead, FillReader, Read
 use super::keep::{HeldAnswers, RequestDeparture};
 use super::quest::FillErrand;
 use super::slices::{SLICED_FROM_BYTES, SliceProgress, SlicedFile};
-use crate::body::ResponseBody;
+use crate::body::{RequestBody, ResponseBody};
 use crate::cache::{Content, Object, SLICE_BYTES, SliceSet, StoredBody, Tag, has_too_many_tags, joined_tags, take_tags};
 use crate::cluster::wire::HomeCopy;
 use crate::planted::PlantedBug;
-use crate::upstream::{Fetched, Try};
+use crate::upstream::{FetchFailure, Fetched, Sending, Try};
 
 /// So many requests may one question take: each answer can show that another request is the right one.
 const REQUESTS_MAX: usize = 3;
@@ -64,6 +64,29 @@ pub(crate) struct OriginQuestion<'a> {
     pub(crate) quest: &'a Arc<FillErrand>,
     pub(crate) held: &'a HeldAnswers,
     pub(crate) asker: OriginAsker,
+}
+
+impl OriginQuestion<'_> {
+    fn sending(&self) -> Sending {
+        match self.asker {
+            OriginAsker::Visitor => self.quest.sending(),
+            OriginAsker::Background => self.quest.sending_behind(),
+        }
+    }
+
+    fn request_for_all(&self, wanted: WantedAnswer) -> Request<RequestBody> {
+        let asked = if self.asker == OriginAsker::Visitor { self.quest.asked() } else { self.quest.asked_whole() };
+        let conditions = || validation_fields(&asked, &candidates(self.held));
+        match wanted {
+            WantedAnswer::Whole => self.quest.request(conditions()),
+            WantedAnswer::Slice(index) => {
+                let mut request = self.quest.request_part(&(index * SLICE_BYTES..(index + 1) * SLICE_BYTES));
+                request.headers_mut().extend(conditions());
+                request
+            }
+            WantedAnswer::Anew | WantedAnswer::AsAsked => self.quest.request(HeaderMap::new()),
+        }
+    }
 }
 
 /// What is asked of the origin.
@@ -109,7 +132,7 @@ impl ProxyInner {
         let mut wanted = self.wanted(&question);
         for _ in 0..REQUESTS_MAX {
             let (judgement, more) = self.send(&question, wanted, &mut lead).await;
-            tries.extend(more);
+            tries = if tries.is_empty() { more } else { [tries, more].concat() };
             match judgement {
                 AnswerJudgement::Again(other) => wanted = other,
                 AnswerJudgement::Done(done, own) => {
@@ -137,7 +160,7 @@ impl ProxyInner {
 
     fn wanted(&self, question: &OriginQuestion<'_>) -> WantedAnswer {
         let (quest, held) = (question.quest, question.held);
-        let start = quest.range_start().unwrap_or_default();
+        let start = quest.has_range().then(|| quest.range_start()).flatten().unwrap_or_default();
         let is_sliced = held.iter().any(|object| matches!(object.body.content, Content::Slices(_)));
         let is_known_as_private = || self.cache.marker(&quest.errand.key, (self.wall)()).is_some();
         if is_sliced || (held.is_empty() && start >= SLICE_BYTES) {
@@ -157,37 +180,13 @@ impl ProxyInner {
         lead: &mut Option<FillLead>,
     ) -> (AnswerJudgement, Vec<Try>) {
         let quest = question.quest;
-        let (asked, sending) = match question.asker {
-            OriginAsker::Visitor => (quest.asked(), quest.sending()),
-            OriginAsker::Background => (quest.asked_whole(), quest.sending_behind()),
-        };
-        let conditions = || validation_fields(&asked, &candidates(question.held));
-        let request = match wanted {
-            WantedAnswer::Whole => quest.request(conditions()),
-            WantedAnswer::Slice(index) => {
-                let mut request = quest.request_part(&(index * SLICE_BYTES..(index + 1) * SLICE_BYTES));
-                request.headers_mut().extend(conditions());
-                request
-            }
-            WantedAnswer::Anew => quest.request(HeaderMap::new()),
-            WantedAnswer::AsAsked => quest.request_in_private(),
-        };
         let departure = self.departure(&quest.errand.key);
-        let (request, upload) = request.into_parts();
-        let is_refresh = question.asker == OriginAsker::Background || quest.role.is_refresh;
-        // What nobody else may wait for is nothing for a home either.
-        let from_home = match wanted == WantedAnswer::Whole && lead.is_some() && self.cluster.get().is_some() {
-            true => Box::pin(self.ask_home(quest, &request, 0, is_refresh)).await,
-            false => None,
-        };
-        let (is_from_home, requested, fetched) = match from_home {
-            // The home's `Age` has the time that the origin took.
-            Some(fetched) => (true, (self.wall)(), Ok(fetched)),
-            None => (
-                false,
-                (self.wall)(),
-                self.upstreams.pool(&quest.errand.origin.spec).send(Request::from_parts(request, upload), sending).await,
-            ),
+        let (is_from_home, requested, fetched) = if wanted == WantedAnswer::AsAsked {
+            let pool = self.upstreams.pool(&quest.errand.origin.spec);
+            (false, (self.wall)(), pool.send_lent(quest.request_in_private(), question.sending()).await)
+        } else {
+            // What nobody else may wait for is nothing for a home either.
+            self.fetch_for_all(question, wanted, wanted == WantedAnswer::Whole && lead.is_some()).await
         };
         match fetched {
             Ok(Fetched { response, tries }) => {
@@ -196,6 +195,27 @@ impl ProxyInner {
             }
             Err(failure) => (AnswerJudgement::plain(OriginReply::Failed(OriginFailure::NoAnswer(failure.error))), failure.tries),
         }
+    }
+
+    /// Asks for an answer that may be stored. Tells whether the page's home gave it, and when the origin was asked.
+    async fn fetch_for_all(
+        self: &Arc<Self>,
+        question: &OriginQuestion<'_>,
+        wanted: WantedAnswer,
+        may_ask_home: bool,
+    ) -> (bool, WallMicros, Result<Fetched, FetchFailure>) {
+        let quest = question.quest;
+        let (request, upload) = question.request_for_all(wanted).into_parts();
+        let is_refresh = question.asker == OriginAsker::Background || quest.role.is_refresh;
+        if may_ask_home
+            && self.cluster.get().is_some()
+            && let Some(fetched) = Box::pin(self.ask_home(quest, &request, 0, is_refresh)).await
+        {
+            // The home's `Age` has the time that the origin took.
+            return (true, (self.wall)(), Ok(fetched));
+        }
+        let pool = self.upstreams.pool(&quest.errand.origin.spec);
+        (false, (self.wall)(), pool.send(Request::from_parts(request, upload), question.sending()).await)
     }
 
     fn judge(
@@ -388,10 +408,12 @@ impl ProxyInner {
             body: Arc::new(FillBody::default()),
         });
         let reader = arrival.body.read(ReadRange::Whole { length: arrival.length }).expect("nothing of it is gone yet");
-        if let Some(lead) = &lead {
+        // The pump has its turn before those who wait: where the body came with the head, each of them sends both in one write.
+        let lead = lead.map(Arc::new);
+        tokio::spawn(self.clone().pump(quest.clone(), arrival.clone(), body, lead.clone()));
+        if let Some(lead) = lead {
             lead.tell(if is_shared(&arrival.stored) { FillHead::Arrived(arrival.clone()) } else { FillHead::Alone });
         }
-        tokio::spawn(self.clone().pump(quest.clone(), arrival.clone(), body, lead));
         OriginReply::Arrived(arrival, reader)
     }
 

@@ -159,7 +159,7 @@ impl ProxyInner {
         let Some(errand) = self.errand_for(url).filter(|errand| errand.uses_cache) else {
             return json!({ "error": "its route does not use the cache" });
         };
-        let quest = FillErrand::in_tier(*errand, TierRole { is_shielded: true, ..TierRole::default() });
+        let quest = FillErrand::in_tier(errand, TierRole { is_shielded: true, ..TierRole::default() });
         let (mut response, notes) = self.answer_cached(quest.clone()).await;
         while notes.not_stored.is_none() && matches!(response.body_mut().frame().await, Some(Ok(_))) {}
         let (is_cached, reason) =

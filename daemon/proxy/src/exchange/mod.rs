@@ -163,10 +163,11 @@ impl Proxy {
     /// Answers a request.
     pub async fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> Response<ResponseBody> {
         let (head, body) = request.into_parts();
-        if let Some(response) = self.answer_ready(&head, &body, &visitor) {
+        let inner = &self.0;
+        let sent = SentRequest::of(inner, &head, &visitor);
+        if let Some(response) = sent.as_ref().and_then(|sent| self.answer_ready(sent, &head, &body, &visitor)) {
             return response;
         }
-        let inner = &self.0;
         let mut record = RequestRecord::begin(inner.observer.clone(), (inner.wall)(), &head, &visitor);
         let purge = inner.table.load().purge_form(&head, &visitor);
         if let Some(form) = purge
@@ -174,7 +175,6 @@ impl Proxy {
         {
             return record.answer(response, notes);
         }
-        let sent = SentRequest::of(inner, &head, &visitor);
         let host = head.headers.get(http::header::HOST).cloned();
         let prepared = inner.table.load().prepare(head, &visitor);
         let (response, notes) = match prepared {
@@ -188,14 +188,14 @@ impl Proxy {
                 if let Some(refusal) = inner.turn_away(&errand) {
                     refusal
                 } else if is_cached {
-                    let quest = FillErrand::new(*errand, visitor.interim);
+                    let quest = FillErrand::new(errand, visitor.interim);
                     let noted = inner.answer_in_touch(quest.clone()).await;
                     if let Some(sent) = sent.filter(|_| noted.1.answered_by == AnsweredBy::Hit) {
                         sent.remember(inner, &quest);
                     }
                     noted
                 } else {
-                    Box::pin(inner.answer_past(*errand, body, &visitor)).await
+                    Box::pin(inner.answer_past(errand, body, &visitor)).await
                 }
             }
         };

@@ -66,7 +66,7 @@ impl AnswerNotes {
 
     /// Adds this cache to the fields, behind those that the answer passed before.
     pub(crate) fn write(&self, fields: &mut HeaderMap) {
-        let text = HeaderValue::from_str(&self.cache_status()).expect("words from closed lists and numbers");
+        let text = HeaderValue::try_from(self.cache_status()).expect("words from closed lists and numbers");
         fields.append(CACHE_STATUS, text);
     }
 
@@ -76,7 +76,10 @@ impl AnswerNotes {
         match self.forwarded {
             None if self.answered_by == AnsweredBy::Daemon => {}
             None => text.push_str("; hit"),
-            Some(reason) => text.extend(["; fwd=", reason.fwd()]),
+            Some(reason) => {
+                text.push_str("; fwd=");
+                text.push_str(reason.fwd());
+            }
         }
         if let Some(status) = self.origin_status {
             write!(text, "; fwd-status={}", status.as_u16()).expect("a string takes everything");
@@ -93,7 +96,8 @@ impl AnswerNotes {
         let detail = self.detail.or_else(|| self.not_stored.map(NotStored::as_str)).or_else(|| self.forwarded?.detail());
         let is_from_home = self.tries.last().is_some_and(|last| last.upstream.starts_with(HOME_SCHEME));
         if let Some(detail) = detail.or(is_from_home.then_some("home")) {
-            text.extend(["; detail=", detail]);
+            text.push_str("; detail=");
+            text.push_str(detail);
         }
         text
     }

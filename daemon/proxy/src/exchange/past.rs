@@ -23,7 +23,7 @@ use crate::visitor::{UpgradeEnd, Visitor};
 
 impl ProxyInner {
     /// Passes a request on with its body, and its answer back, each as it comes.
-    pub(crate) async fn answer_past(self: &Arc<Self>, mut errand: Errand, body: RequestBody, visitor: &Visitor) -> NotedAnswer {
+    pub(crate) async fn answer_past(self: &Arc<Self>, mut errand: Box<Errand>, body: RequestBody, visitor: &Visitor) -> NotedAnswer {
         let reason = if errand.uses_cache { ForwardReason::Method } else { ForwardReason::Bypass };
         errand.pass_accept_encoding();
         let end = errand.head.extensions.remove::<UpgradeEnd>();

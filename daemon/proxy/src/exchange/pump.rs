@@ -24,7 +24,7 @@ impl ProxyInner {
         quest: Arc<FillErrand>,
         arrival: Arc<ArrivingAnswer>,
         mut body: ResponseBody,
-        _lead: Option<FillLead>,
+        _lead: Option<Arc<FillLead>>,
     ) {
         // `None` once it is stored, or known not to be.
         let mut room = arrival.not_stored.is_none().then(FillMemory::default);

@@ -3,18 +3,20 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use http::header::{ACCEPT_ENCODING, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
-use http::{HeaderMap, HeaderValue, Method, Request};
+use http::header::{IF_MATCH, IF_UNMODIFIED_SINCE, RANGE};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use isochrone_freshness::Asked;
 
 use crate::body::{self, RequestBody};
 use crate::cache::AcceptedEncodings;
 use crate::route::Errand;
-use crate::upstream::Sending;
+use crate::upstream::{LentRequest, Sending};
 use crate::visitor::{Interim, NoInterim};
 
 /// What makes an answer one for a part or a condition.
-static CONDITIONS: [http::HeaderName; 6] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE, RANGE];
+fn is_condition(name: &HeaderName) -> bool {
+    matches!(name.as_str(), "if-match" | "if-none-match" | "if-modified-since" | "if-unmodified-since" | "if-range" | "range")
+}
 
 /// What a request is among daemons. A visitor's is none of it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -30,7 +32,7 @@ pub(crate) struct TierRole {
 /// An errand with what its fill needs of the visitor. Shared by the visitor and the fill, whoever lives longer.
 pub(crate) struct FillErrand {
     /// What the route made of the request.
-    pub(crate) errand: Errand,
+    pub(crate) errand: Box<Errand>,
     /// Its fields without conditions and ranges: `None` where it has none.
     unconditional: Option<HeaderMap>,
     pub(crate) role: TierRole,
@@ -39,19 +41,20 @@ pub(crate) struct FillErrand {
 
 impl FillErrand {
     /// For that visitor.
-    pub(crate) fn new(errand: Errand, interim: Arc<dyn Interim>) -> Arc<Self> {
+    pub(crate) fn new(errand: Box<Errand>, interim: Arc<dyn Interim>) -> Arc<Self> {
         Self::of(errand, interim, TierRole::default())
     }
 
     /// For no visitor of this daemon.
-    pub(crate) fn in_tier(errand: Errand, role: TierRole) -> Arc<Self> {
+    pub(crate) fn in_tier(errand: Box<Errand>, role: TierRole) -> Arc<Self> {
         Self::of(errand, Arc::new(NoInterim), role)
     }
 
-    fn of(errand: Errand, interim: Arc<dyn Interim>, role: TierRole) -> Arc<Self> {
-        let unconditional = errand.head.headers.keys().any(|name| CONDITIONS.contains(name)).then(|| {
+    fn of(errand: Box<Errand>, interim: Arc<dyn Interim>, role: TierRole) -> Arc<Self> {
+        let conditions = || errand.head.headers.keys().filter(|name| is_condition(name));
+        let unconditional = conditions().next().map(|_| {
             let mut fields = errand.head.headers.clone();
-            CONDITIONS.iter().for_each(|name| drop(fields.remove(name)));
+            conditions().for_each(|name| drop(fields.remove(name)));
             fields
         });
         Arc::new(Self { errand, unconditional, role, interim })
@@ -119,13 +122,8 @@ impl FillErrand {
     }
 
     /// The same for an answer that nobody else will get: the origin compresses it as the visitor asks for.
-    pub(crate) fn request_in_private(&self) -> Request<RequestBody> {
-        let mut request = self.request_as_asked();
-        match self.errand.accept_encoding.clone() {
-            Some(value) => request.headers_mut().insert(ACCEPT_ENCODING, value),
-            None => request.headers_mut().remove(ACCEPT_ENCODING),
-        };
-        request
+    pub(crate) const fn request_in_private(&self) -> LentRequest<'_> {
+        LentRequest { head: &self.errand.head, accept_encoding: self.errand.accept_encoding.as_ref() }
     }
 
     /// Beside the request: interim answers go to its visitor.

@@ -11,7 +11,7 @@ use crate::Proxy;
 use crate::body::{RequestBody, ResponseBody};
 use crate::visitor::Visitor;
 
-/// Answers requests. Cloning shares it: every connection has a clone.
+/// Answers requests. Cloning shares it.
 pub trait Answerer: Clone + Send + Sync + 'static {
     /// Answers any request. Dropping the future says that the visitor went away.
     fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>>;
@@ -24,6 +24,23 @@ pub trait Answerer: Clone + Send + Sync + 'static {
     fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
         let _ = (request, visitor, head);
         None
+    }
+}
+
+/// An [`Answerer`] whose type is forgotten, so that the protocols are in the binary once and not once for each.
+pub(super) trait AnyAnswerer: Send + Sync {
+    fn answer_any(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>>;
+
+    fn glance_any(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody>;
+}
+
+impl<A: Answerer> AnyAnswerer for A {
+    fn answer_any(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>> {
+        self.answer(request, visitor)
+    }
+
+    fn glance_any(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
+        self.glance(request, visitor, head)
     }
 }
 

@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::answerer::Answerer;
 use super::certificates::{Certificates, SiteCertificate};
 use super::hits::{self, ShortWay, ShortWayExit};
 use super::refusal::FrontRefusal;
@@ -25,7 +24,7 @@ use super::{FrontServer, http1, http2, proxy_header};
 use crate::account::log_refused;
 use crate::visitor::{NoInterim, Visitor};
 
-impl<A: Answerer> ConnectionServer for FrontServer<A> {
+impl ConnectionServer for FrontServer {
     fn meter(&self) -> &ConnectionMeter {
         &self.meter
     }
@@ -58,7 +57,7 @@ impl<A: Answerer> ConnectionServer for FrontServer<A> {
     }
 }
 
-impl<A: Answerer> FrontServer<A> {
+impl FrontServer {
     /// Who connected: the peer, or whom it names if it has to. `None`: it does not keep to that.
     async fn client_of(&self, stream: &mut TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
         if !self.proxy_protocol.iter().any(|range| range.contains(&peer.ip())) {
@@ -116,7 +115,7 @@ impl<A: Answerer> FrontServer<A> {
 }
 
 /// Serves a connection of HTTP/1.1: hits on the short way, one after the other, and each other request on the long one.
-async fn alternate<T: Transport, A: Answerer>(mut io: Watched<T>, session: &Arc<VisitorConnection<A>>, guard: &mut Guard) {
+async fn alternate<T: Transport>(mut io: Watched<T>, session: &Arc<VisitorConnection>, guard: &mut Guard) {
     loop {
         let end = guard.watch(pin!(ShortWay(pin!(hits::serve(&mut io, session))))).await;
         let refusal = match end {

@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes};
 use http::header::ALT_SVC;
 use isochrone_edge::serving::{Conduct, Content, FILE_BYTES_MIN, Files, Left, Outbox, Transport, Watched, Wire, put_field};
 
-use super::answerer::{Answerer, GlanceBody};
+use super::answerer::GlanceBody;
 use super::head::{self, MessageExtent, VisitorHead};
 use super::limits::FrontLimits;
 use super::refusal::FrontRefusal;
@@ -31,7 +31,7 @@ pub(super) enum ShortWayExit {
 }
 
 /// Answers hits until something else comes.
-pub(super) async fn serve<T: Transport, A: Answerer>(io: &mut Watched<T>, session: &VisitorConnection<A>) -> ShortWayExit {
+pub(super) async fn serve<T: Transport>(io: &mut Watched<T>, session: &VisitorConnection) -> ShortWayExit {
     let wire = Wire::new(io, &session.activity, session.front.limits.head_bytes);
     // A connection that breaks is gone, which is an end like any other.
     HitConnection { wire, session }.run().await.unwrap_or(ShortWayExit::End)
@@ -60,16 +60,18 @@ enum HitStep {
     /// Everything that has come was answered.
     Read,
     Flush,
+    /// A request that was taken out of the buffer.
+    Relay(RelayedRequest),
     Long(MessageExtent),
     Refuse(FrontRefusal),
 }
 
-struct HitConnection<'a, T, A> {
+struct HitConnection<'a, T> {
     wire: Wire<'a, T>,
-    session: &'a VisitorConnection<A>,
+    session: &'a VisitorConnection,
 }
 
-impl<T: Transport, A: Answerer> HitConnection<'_, T, A> {
+impl<T: Transport> HitConnection<'_, T> {
     async fn run(&mut self) -> std::io::Result<ShortWayExit> {
         loop {
             self.wire.give_way().await;
@@ -80,14 +82,12 @@ impl<T: Transport, A: Answerer> HitConnection<'_, T, A> {
                 HitStep::Read if self.wire.read().await? => continue,
                 HitStep::Read if !self.session.activity.is_draining() => return Ok(ShortWayExit::End),
                 HitStep::Read => MessageExtent::Open,
-                HitStep::Long(message) => match self.relay(message) {
-                    // An idle connection does without what that needs.
-                    Some(request) => match Box::pin(request.finish(&mut self.wire, self.session)).await? {
-                        true => continue,
-                        false => return Ok(ShortWayExit::End),
-                    },
-                    None => message,
+                // An idle connection does without what that needs.
+                HitStep::Relay(request) => match Box::pin(request.finish(&mut self.wire, self.session)).await? {
+                    true => continue,
+                    false => return Ok(ShortWayExit::End),
                 },
+                HitStep::Long(message) => message,
                 HitStep::Refuse(refusal) => return Ok(ShortWayExit::Refuse(refusal)),
             };
             return Ok(match self.wire.leave() {
@@ -121,7 +121,7 @@ impl<T: Transport, A: Answerer> HitConnection<'_, T, A> {
             let (waiting, outbox) = self.wire.parts();
             let (request, head_bytes) = match head::read(waiting, &mut room, &front.limits) {
                 VisitorHead::Simple(request, head_bytes) => (request, head_bytes),
-                VisitorHead::Other(message) => return HitStep::Long(message),
+                VisitorHead::Other(message) => return self.relay(message).map_or(HitStep::Long(message), HitStep::Relay),
                 VisitorHead::Refused(refusal) => return HitStep::Refuse(refusal),
                 VisitorHead::Part => {
                     self.wire.is_part();
@@ -130,10 +130,14 @@ impl<T: Transport, A: Answerer> HitConnection<'_, T, A> {
             };
             let head = outbox.room();
             let begun = head.len();
-            let body = if self.session.covers(request.host) { front.answerer.glance(&request, visitor, head) } else { None };
+            let body = if self.session.covers(request.host) { front.answerer.glance_any(&request, visitor, head) } else { None };
             let Some(body) = body else {
                 head.truncate(begun);
-                return HitStep::Long(MessageExtent::Bytes(head_bytes as u64));
+                let Some(relayed) = RelayedRequest::begin_simple(&waiting[..head_bytes], &request, self.session) else {
+                    return HitStep::Long(MessageExtent::Bytes(head_bytes as u64));
+                };
+                self.wire.take(head_bytes);
+                return HitStep::Relay(relayed);
             };
             if let Some(alternative) = front.alternative.load().as_deref() {
                 put_field(head, ALT_SVC.as_str(), alternative.as_bytes());

@@ -21,7 +21,6 @@ use isochrone_edge::serving::{Activity, Conduct, End, Guard, Transport, Watched,
 use isochrone_ident::lock;
 use tokio::sync::oneshot;
 
-use super::answerer::Answerer;
 use super::head::MessageExtent;
 use super::interim::WriteSide;
 use super::portion::ConnectionPortion;
@@ -35,15 +34,14 @@ use crate::upstream::Io;
 use crate::visitor::{NoInterim, NotUpgraded, UpgradeEnd, Visitor};
 
 /// Serves the next request. Gives the connection back where it goes on.
-pub(super) async fn serve<T, A>(
+pub(super) async fn serve<T>(
     io: Watched<T>,
     message: MessageExtent,
-    session: &Arc<VisitorConnection<A>>,
+    session: &Arc<VisitorConnection>,
     guard: &mut Guard,
 ) -> Option<Watched<T>>
 where
     T: Transport,
-    A: Answerer,
 {
     let bytes = if let MessageExtent::Bytes(bytes) = message { bytes } else { u64::MAX };
     let course = Arc::new(ExchangeCourse::default());
@@ -127,13 +125,13 @@ enum HyperEnd {
 }
 
 /// Hyper's connection, until it has served its request.
-struct HyperExchange<T: Transport, A: Answerer> {
-    connection: http1::Connection<TokioIo<ConnectionPortion<T>>, VisitService<A>>,
+struct HyperExchange<T: Transport> {
+    connection: http1::Connection<TokioIo<ConnectionPortion<T>>, VisitService>,
     course: Arc<ExchangeCourse>,
     activity: Arc<Activity>,
 }
 
-impl<T: Transport, A: Answerer> Future for HyperExchange<T, A> {
+impl<T: Transport> Future for HyperExchange<T> {
     type Output = Result<HyperEnd, hyper::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -155,7 +153,7 @@ impl<T: Transport, A: Answerer> Future for HyperExchange<T, A> {
     }
 }
 
-impl<T: Transport, A: Answerer> Conduct for HyperExchange<T, A> {
+impl<T: Transport> Conduct for HyperExchange<T> {
     const IS_HTTP1: bool = true;
 
     fn finish(mut self: Pin<&mut Self>) {
@@ -164,12 +162,12 @@ impl<T: Transport, A: Answerer> Conduct for HyperExchange<T, A> {
 }
 
 /// Passes requests on from hyper.
-struct VisitService<A> {
-    session: Arc<VisitorConnection<A>>,
+struct VisitService {
+    session: Arc<VisitorConnection>,
     course: Arc<ExchangeCourse>,
 }
 
-impl<A: Answerer> Service<Request<Incoming>> for VisitService<A> {
+impl Service<Request<Incoming>> for VisitService {
     type Response = Response<OutgoingAnswer>;
     type Error = Infallible;
     type Future = VisitAnswer;
@@ -198,18 +196,18 @@ impl<A: Answerer> Service<Request<Incoming>> for VisitService<A> {
     }
 }
 
-impl<A: Answerer> VisitService<A> {
+impl VisitService {
     fn answer(&self, request: Request<Incoming>) -> BoxFuture<'static, Response<ResponseBody>> {
         let VisitorConnection { front, visitor, .. } = &*self.session;
         let version = request.version();
         let interim = if version == Version::HTTP_11 { self.course.write_side.open() } else { Arc::new(NoInterim) };
         let visitor = Visitor { version, interim, ..visitor.clone() };
         if request.body().is_end_stream() {
-            return front.answerer.answer(request.map(|_| empty()), visitor);
+            return front.answerer.answer_any(request.map(|_| empty()), visitor);
         }
         let (request, unread) = lend(request);
         let upload = |body| TimedUpload::new(body, front.limits.body_idle, Arc::clone(&self.course.upload)).boxed_unsync();
-        let answer = front.answerer.answer(request.map(upload), visitor);
+        let answer = front.answerer.answer_any(request.map(upload), visitor);
         Box::pin(async move { unread.settle(answer.await).await })
     }
 }

@@ -41,6 +41,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use answerer::AnyAnswerer;
 use arc_swap::ArcSwapOption;
 use hits::BodyFiles;
 use http::HeaderValue;
@@ -72,8 +73,8 @@ pub struct ProxyListenerOptions {
 }
 
 /// Serves the connections of visitors.
-struct FrontServer<A> {
-    answerer: A,
+struct FrontServer {
+    answerer: Box<dyn AnyAnswerer>,
     tls: Option<Arc<Certificates>>,
     proxy_protocol: Vec<IpNet>,
     limits: FrontLimits,
@@ -98,6 +99,10 @@ impl ProxyListener {
     /// # Errors
     /// [`ListenError`] when the address cannot be had; nothing is left open.
     pub fn start<A: Answerer>(options: ProxyListenerOptions, answerer: A) -> Result<Self, ListenError> {
+        Self::start_any(options, Box::new(answerer))
+    }
+
+    fn start_any(options: ProxyListenerOptions, answerer: Box<dyn AnyAnswerer>) -> Result<Self, ListenError> {
         let ProxyListenerOptions { address, threads, inherited, tls, proxy_protocol, limits, wall } = options;
         let sockets = if inherited.is_empty() { Sockets::bind(address, threads)? } else { Sockets::inherit(&inherited, threads)? };
         let alternative = SiteAltSvc::default();

@@ -7,21 +7,23 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use bytes::{BufMut, Bytes};
+use bytes::BufMut;
 use futures_util::future::BoxFuture;
-use http::header::{ALT_SVC, CONNECTION, CONTENT_LENGTH, DATE, EXPECT, TE, TRANSFER_ENCODING};
+use http::header::{ALT_SVC, CONNECTION, CONTENT_LENGTH, DATE, EXPECT, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
+use httparse::Header;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
-use isochrone_edge::serving::{Transport, Wire, begin, put_field};
+use isochrone_edge::serving::{Transport, Wire, begin, put_decimal, put_field};
 
-use super::answerer::Answerer;
+use super::answerer::SimpleRequest;
 use super::interim::WriteSide;
 use super::limits::FrontLimits;
 use super::refusal::FrontRefusal;
 use super::session::VisitorConnection;
 use crate::body::{RequestBody, ResponseBody, empty, whole};
+use crate::copied_head::CopiedHead;
 use crate::route::ADDED_FIELDS;
 use crate::visitor::Visitor;
 
@@ -42,16 +44,30 @@ enum AnswerEnd {
 
 impl RelayedRequest {
     /// Passes on a whole message that [`super::head::read`] has found sound. `None`: it takes the long way.
-    pub(super) fn begin<A: Answerer>(message: &[u8], session: &VisitorConnection<A>) -> Option<Self> {
-        let mut request = request_of(&Bytes::copy_from_slice(message))?;
+    pub(super) fn begin(message: &[u8], session: &VisitorConnection) -> Option<Self> {
+        let mut room = [const { MaybeUninit::uninit() }; FrontLimits::FIELDS_MAX];
+        let mut parsed = httparse::Request::new(&mut []);
+        let Ok(httparse::Status::Complete(head_bytes)) = parsed.parse_with_uninit_headers(message, &mut room) else { return None };
+        let target = parsed.path.filter(|target| target.starts_with('/') && parsed.version == Some(1))?;
+        let method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
+        Self::of(request_of(message, head_bytes, method, target, parsed.headers)?, session)
+    }
+
+    /// The same for a message that has been taken apart already.
+    pub(super) fn begin_simple(message: &[u8], simple: &SimpleRequest<'_>, session: &VisitorConnection) -> Option<Self> {
+        let method = if simple.is_head { Method::HEAD } else { Method::GET };
+        Self::of(request_of(message, message.len(), method, simple.target, simple.fields)?, session)
+    }
+
+    fn of(mut request: Request<RequestBody>, session: &VisitorConnection) -> Option<Self> {
         session.check(&mut request).ok()?;
         let (is_head, interims) = (request.method() == Method::HEAD, Arc::<WriteSide>::default());
         let visitor = Visitor { interim: interims.open(), server_name: session.visitor.server_name.clone(), ..session.visitor };
-        Some(Self { answer: session.front.answerer.answer(request, visitor), is_head, interims })
+        Some(Self { answer: session.front.answerer.answer_any(request, visitor), is_head, interims })
     }
 
     /// Sends its answer, each part as soon as it is there. Tells whether the connection goes on.
-    pub(super) async fn finish<T: Transport, A>(mut self, wire: &mut Wire<'_, T>, session: &VisitorConnection<A>) -> io::Result<bool> {
+    pub(super) async fn finish<T: Transport>(mut self, wire: &mut Wire<'_, T>, session: &VisitorConnection) -> io::Result<bool> {
         let _working = session.activity.work();
         let (body, end, is_last) = {
             let mut response = self.response(wire).await?;
@@ -101,23 +117,20 @@ impl Drop for RelayedRequest {
     }
 }
 
-/// `None` for HTTP/1.0, and for those that ask something of the connection: its end, trailers, a 100.
-fn request_of(message: &Bytes) -> Option<Request<RequestBody>> {
-    let mut room = [const { MaybeUninit::uninit() }; FrontLimits::FIELDS_MAX];
-    let mut parsed = httparse::Request::new(&mut []);
-    let Ok(httparse::Status::Complete(head_bytes)) = parsed.parse_with_uninit_headers(message, &mut room) else { return None };
-    let target = parsed.path.filter(|target| target.starts_with('/') && parsed.version == Some(1))?;
-    let mut fields = HeaderMap::with_capacity(parsed.headers.len() + ADDED_FIELDS);
-    for field in &*parsed.headers {
+/// Of a message, and the target and fields that lie in it. `None` for those that ask something of the connection: its end, trailers, a 100.
+fn request_of(message: &[u8], head_bytes: usize, method: Method, target: &str, lines: &[Header<'_>]) -> Option<Request<RequestBody>> {
+    let copy = CopiedHead::of(message);
+    let mut fields = HeaderMap::with_capacity(lines.len() + ADDED_FIELDS);
+    for field in lines {
         match HeaderName::from_bytes(field.name.as_bytes()).ok()? {
             name if name == TE || name == EXPECT => return None,
             name if name == CONNECTION && !field.value.eq_ignore_ascii_case(b"keep-alive") => return None,
-            name => fields.append(name, HeaderValue::from_maybe_shared(message.slice_ref(field.value)).ok()?),
+            name => fields.append(name, HeaderValue::from_maybe_shared(copy.part(field.value)).ok()?),
         };
     }
-    let mut request = Request::new(if head_bytes == message.len() { empty() } else { whole(message.slice(head_bytes..)) });
-    *request.method_mut() = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
-    *request.uri_mut() = Uri::from_maybe_shared(message.slice_ref(target.as_bytes())).ok()?;
+    let mut request = Request::new(if head_bytes == message.len() { empty() } else { whole(copy.part(&message[head_bytes..])) });
+    *request.method_mut() = method;
+    *request.uri_mut() = Uri::from_maybe_shared(copy.part(target.as_bytes())).ok()?;
     *request.headers_mut() = fields;
     Some(request)
 }
@@ -128,7 +141,7 @@ fn says_close(fields: &HeaderMap) -> bool {
 }
 
 /// The status line, and all fields but those that tell the end of the body.
-fn put_head<A>(out: &mut Vec<u8>, response: &Response<ResponseBody>, session: &VisitorConnection<A>, is_last: bool) {
+fn put_head(out: &mut Vec<u8>, response: &Response<ResponseBody>, session: &VisitorConnection, is_last: bool) {
     let (status, fields) = (response.status(), response.headers());
     if fields.contains_key(DATE) {
         let own = response.extensions().get::<ReasonPhrase>().map(ReasonPhrase::as_bytes);
@@ -139,9 +152,10 @@ fn put_head<A>(out: &mut Vec<u8>, response: &Response<ResponseBody>, session: &V
     }
     let alternative = session.front.alternative.load();
     for (name, value) in fields {
-        let is_ours = name == CONTENT_LENGTH || name == TRANSFER_ENCODING || name == CONNECTION || alternative.is_some() && name == ALT_SVC;
-        if !is_ours {
-            put_field(out, name.as_str(), value.as_bytes());
+        match name.as_str() {
+            "content-length" | "transfer-encoding" | "connection" => {}
+            "alt-svc" if alternative.is_some() => {}
+            name => put_field(out, name, value.as_bytes()),
         }
     }
     if let Some(alternative) = alternative.as_deref() {
@@ -162,7 +176,11 @@ fn put_end(out: &mut Vec<u8>, response: &Response<ResponseBody>, is_head: bool) 
         _ => known.or_else(said).map_or((None, AnswerEnd::LastChunk), |length| (Some(length), AnswerEnd::Length(length))),
     };
     match (length, end) {
-        (Some(length), _) => write!(out, "content-length: {length}\r\n\r\n").expect("memory takes everything"),
+        (Some(length), _) => {
+            out.put_slice(b"content-length: ");
+            put_decimal(out, length);
+            out.put_slice(b"\r\n\r\n");
+        }
         (None, AnswerEnd::LastChunk) => out.put_slice(b"transfer-encoding: chunked\r\n\r\n"),
         (None, AnswerEnd::Length(_)) => out.put_slice(b"\r\n"),
     }

@@ -14,8 +14,8 @@ use super::refusal::FrontRefusal;
 use crate::visitor::Visitor;
 
 /// One connection of a visitor.
-pub(super) struct VisitorConnection<A> {
-    pub(super) front: Arc<FrontServer<A>>,
+pub(super) struct VisitorConnection {
+    pub(super) front: Arc<FrontServer>,
     pub(super) activity: Arc<Activity>,
     /// Who is there. The version is HTTP/1.1, and interim answers go nowhere.
     pub(super) visitor: Visitor,
@@ -23,7 +23,7 @@ pub(super) struct VisitorConnection<A> {
     pub(super) certificate: Option<Arc<SiteCertificate>>,
 }
 
-impl<A> VisitorConnection<A> {
+impl VisitorConnection {
     /// Whether the connection's certificate is for that host.
     pub(super) fn covers(&self, host: &[u8]) -> bool {
         covers(self.certificate.as_deref(), host)

@@ -1,10 +1,12 @@
 //! Who asks, seen through trusted proxies; and what origins are told of it.
 
-use std::io::Write;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Mutex;
 
 use http::header::{FORWARDED, VIA};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
+use isochrone_ident::lock;
 
 use super::fields::words;
 use super::host::RequestHost;
@@ -87,12 +89,28 @@ fn ascii(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).expect("hosts and addresses are ASCII")
 }
 
+/// Every request needs one, and `Display` takes 1,000 instructions for an address of IPv4.
 fn address_value(address: IpAddr) -> HeaderValue {
-    let mut text = [0; 64];
-    let mut left = &mut text[..];
-    write!(left, "{address}").expect("no address is longer");
-    let length = 64 - left.len();
-    HeaderValue::from_bytes(&text[..length]).expect("addresses are ASCII")
+    let IpAddr::V4(address) = address else { return ascii(&address.to_string()) };
+    let (mut text, mut length) = ([b'.'; 16], 0);
+    for octet in address.octets() {
+        let digits = [octet / 100, octet / 10 % 10, octet % 10].map(|digit| b'0' + digit);
+        for digit in &digits[usize::from(octet < 100) + usize::from(octet < 10)..] {
+            text[length] = *digit;
+            length += 1;
+        }
+        length += 1;
+    }
+    HeaderValue::from_bytes(&text[..length - 1]).expect("digits and dots")
+}
+
+/// A value whose clones count no references, which all threads would else take turns at. Each text is kept once, for good.
+fn lasting(text: String) -> HeaderValue {
+    static TEXTS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut texts = lock(&TEXTS);
+    let text = texts.get(text.as_str()).copied().unwrap_or_else(|| text.leak());
+    texts.insert(text);
+    HeaderValue::from_static(text)
 }
 
 /// The value of a parameter in one element of `Forwarded` (RFC 7239 section 4).
@@ -117,14 +135,14 @@ impl OwnMark {
         let name: String = name.chars().map(|c| if is_allowed(c) { c } else { '-' }).collect();
         let finds_loops = !name.is_empty();
         let name = if name.is_empty() { "isochrone".to_owned() } else { name };
-        let value = |text: &str| HeaderValue::from_str(text).expect("only characters of tokens");
-        Self { via: ["1.0", "1.1", "2", "3"].map(|version| value(&format!("{version} {name}"))), name: value(&name), finds_loops }
+        Self { via: ["1.0", "1.1", "2", "3"].map(|version| lasting(format!("{version} {name}"))), name: lasting(name), finds_loops }
     }
 
     /// Whether a request has been here before.
     pub(super) fn is_in(&self, fields: &HeaderMap) -> bool {
         let is_own = |name: Option<&str>| name.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(self.name.as_bytes()));
         self.finds_loops
+            && fields.keys().any(|name| matches!(name.as_str(), "via" | "cdn-loop"))
             && (words(fields, &VIA).any(|hop| is_own(hop.split_ascii_whitespace().nth(1)))
                 || words(fields, &CDN_LOOP).any(|hop| is_own(hop.split(';').next().map(str::trim))))
     }
@@ -177,6 +195,13 @@ mod tests {
             interim: Arc::new(NoInterim),
         };
         ClientApproach::of(&fields, &visitor, &trusted(), uses_forwarded)
+    }
+
+    proptest! {
+        #[test]
+        fn addresses_are_written_as_they_are_shown(address: IpAddr) {
+            prop_assert_eq!(address_value(address), address.to_string());
+        }
     }
 
     #[test]

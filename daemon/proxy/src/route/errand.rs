@@ -19,24 +19,6 @@ use super::target::TargetPath;
 use super::{Origin, PageKey, Policy, RefusalForm};
 use crate::body::ResponseBody;
 
-/// What origins tell caches alone: tags, and lifetimes in the words of one product.
-static FOR_CACHES: [HeaderName; 13] = [
-    HeaderName::from_static("surrogate-key"),
-    HeaderName::from_static("surrogate-control"),
-    HeaderName::from_static("xkey"),
-    HeaderName::from_static("cache-tag"),
-    HeaderName::from_static("cache-tags"),
-    HeaderName::from_static("x-cache-tags"),
-    HeaderName::from_static("x-magento-tags"),
-    HeaderName::from_static("x-tags"),
-    HeaderName::from_static("typo3-pid"),
-    HeaderName::from_static("typo3-sitename"),
-    HeaderName::from_static("x-accel-expires"),
-    HeaderName::from_static("x-reverse-proxy-ttl"),
-    CACHE_GROUPS,
-];
-/// A standard field (RFC 9875), which other caches on the way could use.
-const CACHE_GROUPS: HeaderName = HeaderName::from_static("cache-groups");
 /// Fields by which an answer could be shared in spite of `Cache-Control: private`.
 const TARGETED: [HeaderName; 4] = [
     HeaderName::from_static("cdn-cache-control"),
@@ -163,12 +145,22 @@ impl Errand {
     /// The stored fields stay as the origin sent them, so that a 304 can renew them.
     pub fn finish(&self, answer: &mut response::Parts) {
         let fields = &mut answer.headers;
-        let is_for_caches = |name: &&HeaderName| FOR_CACHES.contains(name) && !(self.policy.is_pure_rfc && **name == CACHE_GROUPS);
-        while let Some(name) = fields.keys().find(is_for_caches).cloned() {
+        while let Some(name) = fields.keys().find(|name| self.is_for_caches(name)).cloned() {
             fields.remove(name);
         }
         self.tell_browsers(answer);
         self.policy.apply_response_fields(&mut answer.headers);
+    }
+
+    /// What origins tell caches alone: tags, and lifetimes in the words of one product.
+    fn is_for_caches(&self, name: &HeaderName) -> bool {
+        match name.as_str() {
+            "surrogate-key" | "xkey" | "cache-tag" | "cache-tags" | "x-cache-tags" | "x-magento-tags" | "x-tags" => true,
+            "typo3-pid" | "typo3-sitename" | "surrogate-control" | "x-accel-expires" | "x-reverse-proxy-ttl" => true,
+            // A standard field (RFC 9875), which other caches on the way could use.
+            "cache-groups" => !self.policy.is_pure_rfc,
+            _ => false,
+        }
     }
 
     /// Gives browsers the route's own lifetime, unless the answer is one that must not be kept. Browsers count `Age` against it, so that is added.

@@ -19,7 +19,8 @@ impl RequestHost {
     /// Reads the value of `Host` or an authority. `None`: it is neither a name nor an address.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
-        let name_end = if text.starts_with('[') { text.find(']')? + 1 } else { text.find(':').unwrap_or(text.len()) };
+        let name_end =
+            if text.starts_with('[') { text.find(']')? + 1 } else { text.bytes().position(|byte| byte == b':').unwrap_or(text.len()) };
         let (name, port) = text.split_at(name_end);
         let port = match port.strip_prefix(':') {
             Some("") => None,
@@ -59,8 +60,12 @@ fn is_name(name: &str) -> bool {
     if let Some(address) = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         return address.parse::<std::net::Ipv6Addr>().is_ok();
     }
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-    !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(is_allowed) && !name.starts_with('.') && !name.contains("..")
+    let mut before = b'.';
+    let is_allowed = |byte: u8| match (std::mem::replace(&mut before, byte), byte) {
+        (b'.', b'.') => false,
+        _ => byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'),
+    };
+    !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(is_allowed)
 }
 
 /// Whose a host is: exact names before wildcards, the longest wildcard before shorter ones, `*` last.

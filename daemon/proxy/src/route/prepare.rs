@@ -312,7 +312,7 @@ impl OriginRequest<'_> {
     fn settle_target(&mut self, text: &PathAndQuery, uses_cache: bool) -> Result<(Box<str>, Uri), RouteRefusal> {
         let OwnUrl { path, query, host, approach } = self.own;
         if let Some(port) = host.odd_port(approach.is_https) {
-            self.rest.add("port", port.to_string().as_bytes());
+            self.rest.add("port", itoa::Buffer::new().format(port).as_bytes());
         }
         if self.route.recipe.has_scheme {
             self.rest.add("scheme", approach.scheme().as_bytes());

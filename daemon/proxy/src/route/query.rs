@@ -98,7 +98,7 @@ impl QueryRecipe {
 
     pub(super) fn choose<'a>(&self, raw: &'a str) -> ChosenQuery<'a> {
         let is_kept = |parameter: &&str| !parameter.is_empty() && self.keeps(parameter);
-        if self.is_settled(raw) && raw.split('&').all(|parameter| is_kept(&parameter)) {
+        if raw.is_empty() || self.is_settled(raw) && raw.split('&').all(|parameter| is_kept(&parameter)) {
             return ChosenQuery { key: Cow::Borrowed(raw), sent: Cow::Borrowed(raw) };
         }
         let kept: Vec<&str> = raw.split('&').filter(is_kept).collect();

@@ -21,6 +21,7 @@ pub(super) struct KeyRest(String);
 impl KeyRest {
     /// Adds a part. Bytes that would not show are escaped, and so is what escapes them.
     pub(super) fn add(&mut self, name: &str, value: &[u8]) {
+        self.0.reserve(name.len() + value.len() + 2);
         self.0.push_str(name);
         self.0.push('=');
         for &byte in value {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::{Response, StatusCode};
 use isochrone_config::TransferSpec;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::UpstreamError;
 use super::answer_body::{AnswerSource, answer};
@@ -43,12 +43,12 @@ pub(super) enum TryFault {
 pub(super) async fn try_once(
     server: &Arc<UpstreamServer>,
     transfer: &TransferSpec,
-    outgoing: &mut OutgoingRequest,
+    outgoing: &mut OutgoingRequest<'_>,
     opened_after: Option<Instant>,
 ) -> AttemptEnd {
     let began = Instant::now();
     server.meter.tries.increment(1);
-    let need = outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after);
+    let need = outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after, began);
     let mut lease = match server.connect(&need).await {
         Ok(lease) => lease,
         Err(fault) => {
@@ -64,7 +64,8 @@ pub(super) async fn try_once(
     let connected = if was_used { Duration::ZERO } else { began.elapsed() };
     let result = match lease.direct().filter(|_| outgoing.has_answer_alone()) {
         Some((connection, notes, url)) => {
-            let asked = wait(pin!(connection.ask(outgoing, url, notes)), outgoing, transfer.first_byte_timeout).await;
+            let sent = if was_used && !server.capacity.is_bounded() { began } else { Instant::now() };
+            let asked = wait(pin!(connection.ask(outgoing, url, notes)), outgoing, sent, transfer.first_byte_timeout).await;
             asked.flatten().map(|response| answer(response.map(AnswerSource::Direct), lease, transfer.between_bytes_timeout))
         }
         None => Box::pin(exchange(lease, transfer, outgoing)).await,
@@ -101,7 +102,7 @@ fn note(server: &UpstreamServer, fault: &ExchangeFault, was_used: bool) {
 async fn exchange(
     mut lease: ConnectionLease,
     transfer: &TransferSpec,
-    outgoing: &mut OutgoingRequest,
+    outgoing: &mut OutgoingRequest<'_>,
 ) -> Result<Response<ResponseBody>, ExchangeFault> {
     let server = lease.server();
     let was_used = lease.was_used;
@@ -112,7 +113,7 @@ async fn exchange(
             let may_be_repeated = outgoing.is_idempotent() && (was_used || transfer.retry_on_5xx);
             let mut request = outgoing.http1(&server.opener.url, may_be_repeated).map_err(unsent)?;
             outgoing.interim.listen(&mut request);
-            let sent = wait(pin!(connection.send(request)), outgoing, limit).await?;
+            let sent = wait(pin!(connection.send(request)), outgoing, Instant::now(), limit).await?;
             sent.map(|response| response.map(AnswerSource::Http1)).map_err(|(fault, head)| {
                 if let Some(head) = head {
                     outgoing.restore(head);
@@ -123,14 +124,14 @@ async fn exchange(
         UpstreamConnection::Http2(connection) => {
             let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
             let interim = Arc::clone(&outgoing.interim);
-            let sent = wait(pin!(connection.send(request, &interim)), outgoing, limit).await??;
+            let sent = wait(pin!(connection.send(request, &interim)), outgoing, Instant::now(), limit).await??;
             AnswerSource::http2(sent.response, sent.upload)
         }
         UpstreamConnection::Dedicated(wire, _) => {
             let protocol = outgoing.upgrade.clone().ok_or_else(|| ExchangeFault::Garbage("no protocol was asked for".to_owned()))?;
             let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
             let wire = wire.take().ok_or_else(|| ExchangeFault::Unsent("the connection was used before".to_owned()))?;
-            wait(pin!(upgrade(wire, request, &protocol)), outgoing, limit).await??.map(AnswerSource::Http1)
+            wait(pin!(upgrade(wire, request, &protocol)), outgoing, Instant::now(), limit).await??.map(AnswerSource::Http1)
         }
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -141,9 +142,13 @@ async fn exchange(
 }
 
 /// Waits for the head of an answer, and passes interim ones on meanwhile. An upload that moves is no silence.
-async fn wait<T>(mut answer: Pin<&mut impl Future<Output = T>>, outgoing: &OutgoingRequest, limit: Duration) -> Result<T, ExchangeFault> {
-    let mut silence = pin!(sleep(limit));
-    let mut heard = Instant::now();
+async fn wait<T>(
+    mut answer: Pin<&mut impl Future<Output = T>>,
+    outgoing: &OutgoingRequest<'_>,
+    mut heard: Instant,
+    limit: Duration,
+) -> Result<T, ExchangeFault> {
+    let mut silence = pin!(sleep_until(heard + limit));
     loop {
         let event = poll_fn(|cx| {
             if let Some((status, fields)) = outgoing.interim.poll_next(cx) {

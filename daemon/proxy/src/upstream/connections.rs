@@ -46,6 +46,8 @@ pub(super) struct ConnectionNeed {
     pub(super) needs_http1: bool,
     /// No connection that was used before; one that many share may be as old as that.
     pub(super) opened_after: Option<Instant>,
+    /// When it began to look for one.
+    pub(super) since: Instant,
 }
 
 /// What is known of a connection beside how it is spoken to.
@@ -137,8 +139,9 @@ impl UpstreamConnections {
         need: &ConnectionNeed,
         names: &UpstreamNames,
         is_scarce: bool,
+        now: Instant,
     ) -> Option<(UpstreamConnection, ConnectionFacts)> {
-        let (own, now) = (own_lane(), Instant::now());
+        let own = own_lane();
         if let Some(found) = self.take_from(own, need, names, now) {
             return Some(found);
         }

@@ -19,6 +19,7 @@ use super::outgoing::OutgoingRequest;
 use super::url::UpstreamUrl;
 use super::wire::{UpstreamWire, WireNotes};
 use super::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
+use crate::copied_head::CopiedHead;
 
 /// What is read at a time, at least and at most.
 const READ_BYTES: (usize, usize) = (8 << 10, 64 << 10);
@@ -90,7 +91,7 @@ impl DirectConnection {
     /// Sends a request without a body, and reads the head of its answer. The fault says whether any of it left.
     pub(super) async fn ask(
         &mut self,
-        request: &OutgoingRequest,
+        request: &OutgoingRequest<'_>,
         url: &UpstreamUrl,
         notes: &WireNotes,
     ) -> Result<Response<BodyFraming>, ExchangeFault> {
@@ -293,18 +294,20 @@ fn read_head(input: &mut BytesMut, method: &Method) -> Result<ControlFlow<Upstre
     };
     let is_http11 = parsed.version == Some(1);
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or("the answer has no status code")?;
-    // Values share a copy of the head, and leave the connection's buffer free for the next answer.
-    let (head, start) = (Bytes::copy_from_slice(&input[..length]), input.as_ptr().addr());
+    let (head, mut is_plain) = (CopiedHead::of(&input[..length]), true);
     let mut fields = HeaderMap::with_capacity(parsed.headers.len() + ADDED_FIELDS);
     for line in &*parsed.headers {
         let name = HeaderName::from_bytes(line.name.as_bytes()).map_err(|_| "the answer has a field without a name")?;
-        let at = if line.value.is_empty() { 0 } else { line.value.as_ptr().addr() - start };
-        let value = HeaderValue::from_maybe_shared(head.slice(at..at + line.value.len()));
-        fields.append(name, value.map_err(|_| "a field of the answer is no text")?);
+        if name == CONNECTION && is_http11 && line.value.eq_ignore_ascii_case(b"keep-alive") {
+            // It says what holds anyway, and would only have to be taken out again.
+            continue;
+        }
+        is_plain &= name != CONNECTION;
+        fields.append(name, HeaderValue::from_maybe_shared(head.part(line.value)).map_err(|_| "a field of the answer is no text")?);
     }
     input.advance(length);
     let framing = framing_of(method, status, &mut fields)?;
-    let is_last = framing == BodyFraming::Close || !is_kept(is_http11, &fields);
+    let is_last = framing == BodyFraming::Close || !(is_http11 && is_plain || is_kept(is_http11, &fields));
     let mut response = Response::new(());
     (*response.status_mut(), *response.headers_mut()) = (status, fields);
     *response.version_mut() = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Response;
+use http::request::Parts;
+use http::{HeaderValue, Response};
 
 use crate::body::ResponseBody;
 use crate::visitor::Interim;
@@ -16,6 +17,14 @@ pub struct Sending {
     pub client: IpAddr,
     /// Where interim answers go.
     pub interim: Arc<dyn Interim>,
+}
+
+/// A request without a body or an upgrade that stays its sender's, so that its fields need no copy.
+#[derive(Clone, Copy)]
+pub(crate) struct LentRequest<'a> {
+    pub(crate) head: &'a Parts,
+    /// Sent in place of the head's own; `None`: none is sent.
+    pub(crate) accept_encoding: Option<&'a HeaderValue>,
 }
 
 /// One try to reach an upstream.

@@ -14,15 +14,14 @@ use super::interim::UpstreamInterims;
 use super::request_body::{KeptBody, SentBody};
 use super::retry::is_idempotent;
 use super::url::{UpstreamProtocol, UpstreamUrl};
-use super::{Sending, UpstreamError};
+use super::{LentRequest, Sending, UpstreamError};
 use crate::body::RequestBody;
 
 /// A request on its way out.
-pub(super) struct OutgoingRequest {
+pub(super) struct OutgoingRequest<'a> {
     pub(super) method: Method,
     path: PathAndQuery,
-    /// `None` while a try has them and none was kept.
-    fields: Option<HeaderMap>,
+    fields: OutgoingFields<'a>,
     pub(super) body: KeptBody,
     pub(super) sending: Sending,
     pub(super) interim: Arc<UpstreamInterims>,
@@ -31,21 +30,52 @@ pub(super) struct OutgoingRequest {
     expects_continue: bool,
 }
 
-impl OutgoingRequest {
+enum OutgoingFields<'a> {
+    Own(HeaderMap),
+    Lent(LentRequest<'a>),
+    /// A try has them, and none was kept.
+    Taken,
+}
+
+impl OutgoingFields<'_> {
+    /// All but `Accept-Encoding` are as they are sent.
+    const fn held(&self) -> Option<&HeaderMap> {
+        match self {
+            Self::Own(fields) => Some(fields),
+            Self::Lent(request) => Some(&request.head.headers),
+            Self::Taken => None,
+        }
+    }
+}
+
+impl<'a> OutgoingRequest<'a> {
+    pub(super) fn lent(request: LentRequest<'a>, sending: Sending) -> Self {
+        Self {
+            upgrade: None,
+            expects_continue: false,
+            method: request.head.method.clone(),
+            path: path_of(request.head),
+            fields: OutgoingFields::Lent(request),
+            body: KeptBody::NONE,
+            sending,
+            interim: Arc::default(),
+        }
+    }
+
     pub(super) fn new(request: Request<RequestBody>, sending: Sending, now: Instant) -> Self {
         let (mut head, body) = request.into_parts();
         // HTTP/2 is chosen for each connection by itself, and so is nothing to pass on.
         if head.headers.get(header::UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"h2c")) {
             head.headers.remove(header::UPGRADE);
         }
-        let path = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+        let path = path_of(&head);
         let body = KeptBody::new(body, now);
         Self {
             upgrade: head.headers.get(header::UPGRADE).cloned(),
             expects_continue: !body.is_empty() && head.headers.contains_key(header::EXPECT),
             method: head.method,
             path,
-            fields: Some(head.headers),
+            fields: OutgoingFields::Own(head.headers),
             body,
             sending,
             interim: Arc::default(),
@@ -64,21 +94,21 @@ impl OutgoingRequest {
 
     /// Whether there is still a whole request to send.
     pub(super) fn can_repeat(&self) -> bool {
-        self.fields.is_some() && self.body.can_repeat()
+        self.fields.held().is_some() && self.body.can_repeat()
     }
 
     /// What it asks of a connection to that upstream.
-    pub(super) fn need(&self, url: &UpstreamUrl, tells_client: bool, opened_after: Option<Instant>) -> ConnectionNeed {
+    pub(super) fn need(&self, url: &UpstreamUrl, tells_client: bool, opened_after: Option<Instant>, now: Instant) -> ConnectionNeed {
         let server_name = || Some(self.host()?.host().trim_start_matches('[').trim_end_matches(']').into());
         let identity = ConnectionIdentity {
             server_name: if url.speech == UpstreamProtocol::Tls { server_name() } else { None },
             client: tells_client.then_some(self.sending.client),
         };
-        ConnectionNeed { identity, is_idempotent: self.is_idempotent(), needs_http1: self.upgrade.is_some(), opened_after }
+        ConnectionNeed { identity, is_idempotent: self.is_idempotent(), needs_http1: self.upgrade.is_some(), opened_after, since: now }
     }
 
     fn host(&self) -> Option<Authority> {
-        let host = self.fields.as_ref()?.get(header::HOST)?;
+        let host = self.fields.held()?.get(header::HOST)?;
         Authority::try_from(host.as_bytes()).ok()
     }
 
@@ -93,27 +123,42 @@ impl OutgoingRequest {
 
     /// The fields of the next try. `keeps` leaves a copy for the one after it.
     fn take_fields(&mut self, keeps: bool) -> HeaderMap {
-        let fields = if keeps { self.fields.clone() } else { self.fields.take() };
-        fields.unwrap_or_default()
+        if let OutgoingFields::Lent(LentRequest { head, accept_encoding }) = self.fields {
+            let mut fields = head.headers.clone();
+            fields.remove(header::ACCEPT_ENCODING);
+            fields.extend(accept_encoding.map(|value| (header::ACCEPT_ENCODING, value.clone())));
+            return fields;
+        }
+        let kept = self.fields.held().filter(|_| keeps).cloned().map_or(OutgoingFields::Taken, OutgoingFields::Own);
+        if let OutgoingFields::Own(fields) = std::mem::replace(&mut self.fields, kept) { fields } else { HeaderMap::new() }
     }
 
     /// A head that was not sent after all.
     pub(super) fn restore(&mut self, head: Parts) {
-        self.fields = Some(head.headers);
+        self.fields = OutgoingFields::Own(head.headers);
     }
 
     /// The bytes of HTTP/1.1 for one without a body.
     pub(super) fn written(&self, url: &UpstreamUrl) -> Vec<u8> {
         let target = self.path.as_str();
         let prefix = if target == "*" { "" } else { &url.prefix[..] };
-        let mut head = Vec::with_capacity(64 + target.len() + self.fields.as_ref().map_or(0, HeaderMap::len) * 48);
+        let mut head = Vec::with_capacity(64 + target.len() + self.fields.held().map_or(0, HeaderMap::len) * 48);
         for part in [self.method.as_str(), " ", prefix, target, " HTTP/1.1\r\n"] {
             head.extend_from_slice(part.as_bytes());
         }
-        let mut has_host = false;
-        for (name, value) in self.fields.iter().flatten().filter(|(name, _)| **name != header::TRANSFER_ENCODING) {
-            has_host |= name == header::HOST;
-            put_field(&mut head, name.as_str(), value.as_bytes());
+        let (mut has_host, lent) = (false, if let OutgoingFields::Lent(request) = self.fields { Some(request) } else { None });
+        for (name, value) in self.fields.held().into_iter().flatten() {
+            match name.as_str() {
+                "transfer-encoding" => {}
+                "accept-encoding" if lent.is_some() => {}
+                name => {
+                    has_host |= name == "host";
+                    put_field(&mut head, name, value.as_bytes());
+                }
+            }
+        }
+        if let Some(value) = lent.and_then(|request| request.accept_encoding) {
+            put_field(&mut head, "accept-encoding", value.as_bytes());
         }
         if !has_host {
             put_field(&mut head, "host", url.authority.as_str().as_bytes());
@@ -178,10 +223,14 @@ impl OutgoingRequest {
 
     /// The value of a cookie.
     pub(super) fn cookie(&self, name: &str) -> Option<&[u8]> {
-        let lines = self.fields.as_ref()?.get_all(header::COOKIE).iter();
+        let lines = self.fields.held()?.get_all(header::COOKIE).iter();
         let mut cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
         cookies.find_map(|cookie| cookie.trim_ascii_start().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
     }
+}
+
+fn path_of(head: &Parts) -> PathAndQuery {
+    head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"))
 }
 
 fn authority_field(url: &UpstreamUrl) -> HeaderValue {

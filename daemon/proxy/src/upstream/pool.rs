@@ -18,7 +18,7 @@ use super::meter::UpstreamMeter;
 use super::outgoing::OutgoingRequest;
 use super::retry::{UpstreamRetryBudget, deserves_new_connection, is_worth_another};
 use super::server::{NoConnection, UpstreamServer};
-use super::{FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHealth};
+use super::{FetchFailure, Fetched, LentRequest, Sending, Try, UpstreamError, UpstreamHealth};
 use crate::body::{RequestBody, ResponseBody};
 
 /// So often a request gets a new connection in place of a dead one, beside the tries that the settings allow.
@@ -64,20 +64,28 @@ impl Pool {
     /// # Errors
     /// [`UpstreamError`] tells whether it may have run.
     pub async fn send(&self, request: Request<RequestBody>, sending: Sending) -> Result<Fetched, FetchFailure> {
+        self.fetch(&mut OutgoingRequest::new(request, sending, Instant::now())).await
+    }
+
+    /// As [`Self::send`].
+    pub(crate) async fn send_lent(&self, request: LentRequest<'_>, sending: Sending) -> Result<Fetched, FetchFailure> {
+        self.fetch(&mut OutgoingRequest::lent(request, sending)).await
+    }
+
+    async fn fetch(&self, outgoing: &mut OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
         self.meter.requests.increment(1);
         self.budget.earn();
-        let mut outgoing = OutgoingRequest::new(request, sending, Instant::now());
         let mut course = FetchCourse { tries: Vec::with_capacity(1), renewals: 0, again: None };
         let mut error = None;
         loop {
             let again = course.again.take();
-            let Some(index) = again.map(|(index, _)| index).or_else(|| self.choose(&outgoing, &course.tries)) else {
+            let Some(index) = again.map(|(index, _)| index).or_else(|| self.choose(outgoing, &course.tries)) else {
                 let error = error.unwrap_or_else(|| UpstreamError::Unreachable(self.without_upstream()));
                 return Err(FetchFailure { error, tries: course.tries });
             };
-            let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(&outgoing));
-            let tried = try_once(&self.members[index].server, &self.transfer, &mut outgoing, opened_after).await;
-            match self.judge(tried, index, &outgoing, &mut course) {
+            let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(outgoing));
+            let tried = try_once(&self.members[index].server, &self.transfer, outgoing, opened_after).await;
+            match self.judge(tried, index, outgoing, &mut course) {
                 RetryVerdict::Answer(response) => return Ok(Fetched { response: *response, tries: course.tries }),
                 RetryVerdict::Again(because) => error = Some(because),
                 RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: course.tries }),
@@ -86,7 +94,7 @@ impl Pool {
     }
 
     /// What follows from a try, which is noted.
-    fn judge(&self, tried: AttemptEnd, index: usize, outgoing: &OutgoingRequest, course: &mut FetchCourse) -> RetryVerdict {
+    fn judge(&self, tried: AttemptEnd, index: usize, outgoing: &OutgoingRequest<'_>, course: &mut FetchCourse) -> RetryVerdict {
         let upstream = Arc::clone(&self.members[index].server.url);
         let AttemptEnd { result, connected, took, was_used } = tried;
         let failure = result.as_ref().err().map(TryFault::to_string);
@@ -121,13 +129,13 @@ impl Pool {
     }
 
     /// Idle connections died too often of late: idempotent requests do without them for a while, and so need no retries.
-    fn avoids_idle(&self, outgoing: &OutgoingRequest) -> Option<Instant> {
+    fn avoids_idle(&self, outgoing: &OutgoingRequest<'_>) -> Option<Instant> {
         let now = (outgoing.is_idempotent() && self.budget.is_in_debt()).then(Instant::now)?;
         Some(now.checked_sub(SHARED_AGE_MAX).unwrap_or(now))
     }
 
     /// An upstream that was not tried yet, by the place in the pool.
-    fn choose(&self, outgoing: &OutgoingRequest, tries: &[Try]) -> Option<usize> {
+    fn choose(&self, outgoing: &OutgoingRequest<'_>, tries: &[Try]) -> Option<usize> {
         if let ([_], []) = (&*self.members, tries) {
             return Some(0);
         }
@@ -155,7 +163,7 @@ impl Pool {
         (!found.is_empty()).then(|| self.pick(&found, outgoing))
     }
 
-    fn pick(&self, candidates: &[UpstreamCandidate], outgoing: &OutgoingRequest) -> usize {
+    fn pick(&self, candidates: &[UpstreamCandidate], outgoing: &OutgoingRequest<'_>) -> usize {
         let by_key = |key: &[u8]| by_key(candidates, key, |index| xxh3_64(self.members[index].server.url.as_bytes()));
         let cookie = match &self.transfer.balance {
             BalanceSpec::Client => return by_key(outgoing.sending.client.to_string().as_bytes()),

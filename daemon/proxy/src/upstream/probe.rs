@@ -51,7 +51,7 @@ impl HealthProbe {
         let sending = Sending { client: IpAddr::V4(Ipv4Addr::UNSPECIFIED), interim: Arc::new(NoInterim) };
         let mut outgoing = OutgoingRequest::new(request, sending, Instant::now());
         let url = &server.opener.url;
-        let need = outgoing.need(url, false, None);
+        let need = outgoing.need(url, false, None, Instant::now());
         // What a busy upstream may have is not taken from its visitors.
         let slot = UpstreamCapacity::new(0, 0).slot().expect("there is no bound");
         let (connection, _) = server.opener.open(&need, slot).await?;

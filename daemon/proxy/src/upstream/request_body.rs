@@ -48,9 +48,11 @@ struct UploadSource {
 }
 
 impl KeptBody {
+    pub(super) const NONE: Self = Self(None);
+
     pub(super) fn new(visitor: RequestBody, now: Instant) -> Self {
         if visitor.is_end_stream() {
-            return Self(None);
+            return Self::NONE;
         }
         Self(Some(Arc::new(Mutex::new(UploadSource {
             size: visitor.size_hint(),

@@ -144,7 +144,7 @@ impl UpstreamServer {
         if self.capacity.is_bounded() {
             let connection = Box::pin(timeout(self.patience, self.queue(need))).await;
             connection.unwrap_or_else(|_| Err(NoConnection::Full(self.capacity.exhausted())))
-        } else if let Some(taken) = self.connections.take(need, &self.opener.names, false) {
+        } else if let Some(taken) = self.connections.take(need, &self.opener.names, false, need.since) {
             Ok((taken, true))
         } else {
             self.open(need, self.capacity.slot().expect("there is no bound")).await
@@ -156,7 +156,7 @@ impl UpstreamServer {
         let mut place = None;
         loop {
             if place.is_some() || !self.capacity.has_queue() {
-                if let Some(taken) = self.connections.take(need, &self.opener.names, true) {
+                if let Some(taken) = self.connections.take(need, &self.opener.names, true, Instant::now()) {
                     // Where there was one there may be more: the next in the queue looks as well.
                     self.capacity.release();
                     return Ok((taken, true));
@@ -187,7 +187,7 @@ impl UpstreamServer {
         let opened = Box::pin(timeout(self.opener.connect_timeout, async {
             let opening = self.wait_for_shared(need).await;
             if opening.is_some()
-                && let Some(taken) = self.connections.take(need, &self.opener.names, false)
+                && let Some(taken) = self.connections.take(need, &self.opener.names, false, Instant::now())
             {
                 return Ok((taken, true));
             }

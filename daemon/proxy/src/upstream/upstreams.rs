@@ -1,6 +1,6 @@
 //! The pools of all origins, kept over changes of the settings.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -77,7 +77,7 @@ struct KeptPool {
 }
 
 /// By the origin's name. One has several while requests that began before a change of its settings are under way.
-type OriginPools = HashMap<String, Vec<Arc<KeptPool>>>;
+type OriginPools = BTreeMap<String, Vec<Arc<KeptPool>>>;
 
 /// The pools of all origins. Those whose settings stay keep their connections and what is known of their health.
 pub struct Upstreams {

@@ -8,7 +8,6 @@ mod ready;
 mod respond;
 
 use std::cell::RefCell;
-use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, StatusCode, Version};
+use isochrone_edge::serving::put_decimal;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::outcome::{AnsweredBy, BodyEnd, Outcome, trace_id};
@@ -82,7 +82,11 @@ impl Proxy {
     pub fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
         self.with_ready(request, visitor, |GlancedAnswer { text, body, age, ttl, .. }| {
             head.extend_from_slice(text);
-            write!(head, "age: {}\r\ncache-status: isochrone; hit; ttl={ttl}\r\n", age.as_secs()).ok()?;
+            head.extend_from_slice(b"age: ");
+            put_decimal(head, age.as_secs());
+            head.extend_from_slice(b"\r\ncache-status: isochrone; hit; ttl=");
+            put_decimal(head, ttl);
+            head.extend_from_slice(b"\r\n");
             Some(body)
         })
     }
@@ -157,9 +161,19 @@ pub(super) struct SentRequest {
 impl SentRequest {
     /// `None` where such a request is never answered at a glance.
     pub(super) fn of(inner: &ProxyInner, head: &Parts, visitor: &Visitor) -> Option<Self> {
-        let host = HeaderValue::from_bytes(host_of(head)?).ok()?;
+        let host = host_of(head)?;
         let target = head.uri.path_and_query().filter(|_| matches!(head.method, Method::GET | Method::HEAD))?.clone();
         Some(Self { target, host, is_tls: visitor.is_tls, table: inner.table_version.load(Ordering::Acquire) })
+    }
+
+    fn name(&self, inner: &ProxyInner) -> SentName<'_> {
+        SentName { proxy: inner.number, is_tls: self.is_tls, host: self.host.as_bytes(), target: self.target.as_str() }
+    }
+
+    /// Whether this thread's table has its page, current or not.
+    fn may_be_ready(&self, inner: &ProxyInner) -> bool {
+        let name = self.name(inner);
+        TABLE.with_borrow(|table| table.places.get(name.place()).and_then(Option::as_ref).is_some_and(|page| page.has(&name)))
     }
 
     /// Makes the page of a hit ready for those who ask the same over this thread's connections.
@@ -167,7 +181,7 @@ impl SentRequest {
         if !quest.errand.is_by_target || quest.errand.policy.rate_limit.is_some() {
             return;
         }
-        let name = SentName { proxy: inner.number, is_tls: self.is_tls, host: self.host.as_bytes(), target: self.target.as_str() };
+        let name = self.name(inner);
         TABLE.with_borrow_mut(|table| {
             if table.places.is_empty() {
                 let Some(room) = inner.cache.reserve(TABLE_BYTES) else { return };

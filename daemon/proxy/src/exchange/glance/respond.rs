@@ -6,13 +6,14 @@ use http::header::{
     IF_UNMODIFIED_SINCE, PRAGMA, RANGE, UPGRADE,
 };
 use http::request::Parts;
+use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
 use hyper::body::Body;
 
 use super::super::Proxy;
 use super::super::notes::CACHE_STATUS;
 use super::super::record::TRACEPARENT;
-use super::GlancedAnswer;
+use super::{GlancedAnswer, SentRequest};
 use crate::body::{self, RequestBody, ResponseBody};
 use crate::front::{GlanceBody, SimpleRequest};
 use crate::visitor::Visitor;
@@ -22,16 +23,22 @@ static UNUSUAL: [HeaderName; 9] = [AUTHORIZATION, CACHE_CONTROL, PRAGMA, RANGE, 
 
 impl Proxy {
     /// Answers a request whose page is ready, and short enough to be sent in one piece.
-    pub(in super::super) fn answer_ready(&self, head: &Parts, upload: &RequestBody, visitor: &Visitor) -> Option<Response<ResponseBody>> {
+    pub(in super::super) fn answer_ready(
+        &self,
+        sent: &SentRequest,
+        head: &Parts,
+        upload: &RequestBody,
+        visitor: &Visitor,
+    ) -> Option<Response<ResponseBody>> {
         let is_head = head.method == Method::HEAD;
-        if !(is_head || head.method == Method::GET) || !upload.is_end_stream() || head.headers.keys().any(|name| UNUSUAL.contains(name)) {
+        if !upload.is_end_stream() || !sent.may_be_ready(&self.0) || head.headers.keys().any(|name| UNUSUAL.contains(name)) {
             return None;
         }
         let traceparent = head.headers.get(&TRACEPARENT).map(|value| httparse::Header { name: "traceparent", value: value.as_bytes() });
         let request = SimpleRequest {
             is_head,
-            target: head.uri.path_and_query()?.as_str(),
-            host: host_of(head)?,
+            target: sent.target.as_str(),
+            host: sent.host.as_bytes(),
             accept_encoding: only(&head.headers, &ACCEPT_ENCODING)?,
             cookie: head.headers.get(COOKIE).map(HeaderValue::as_bytes),
             if_none_match: only(&head.headers, &IF_NONE_MATCH)?,
@@ -43,12 +50,12 @@ impl Proxy {
 }
 
 /// The host as it was sent; `None` where it was sent twice, with different names.
-pub(super) fn host_of(head: &Parts) -> Option<&[u8]> {
-    let host = only(&head.headers, &HOST)?;
-    let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
-    match (host, authority) {
-        (Some(host), Some(authority)) => (host == authority).then_some(host),
-        (host, authority) => host.or(authority),
+pub(super) fn host_of(head: &Parts) -> Option<HeaderValue> {
+    let mut lines = head.headers.get_all(HOST).iter();
+    match (lines.next(), lines.next(), head.uri.authority().map(Authority::as_str)) {
+        (Some(host), None, authority) => authority.is_none_or(|authority| host == authority).then(|| host.clone()),
+        (None, _, authority) => HeaderValue::from_str(authority?).ok(),
+        (Some(_), Some(_), _) => None,
     }
 }
 

@@ -101,7 +101,7 @@ impl Proxy {
         let HomeRequest { applied, errand, is_refresh, is_shielded } = decode(&timeout(wait, channel.receive()).await.ok()??)?;
         let errand = inner.table.load().take_over(errand)?;
         cluster.reaches(&applied).await.then_some(())?;
-        let quest = FillErrand::in_tier(errand, TierRole { is_for_daemon: true, is_refresh, is_shielded });
+        let quest = FillErrand::in_tier(Box::new(errand), TierRole { is_for_daemon: true, is_refresh, is_shielded });
         let (response, notes) = timeout(wait, Box::pin(inner.answer_cached(quest))).await.ok()?;
         let (head, mut body) = response.into_parts();
         // The asker may reach an origin that this daemon cannot, and a stream of events would stay here for hours.

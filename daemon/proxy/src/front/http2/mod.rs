@@ -19,7 +19,6 @@ use h2::server::{Builder, Connection};
 use isochrone_edge::serving::{Conduct, End, Guard, MarkFragments, Transport, Watched};
 use tokio::time::timeout;
 
-use super::answerer::Answerer;
 use super::session::VisitorConnection;
 
 /// What a visitor may send of one body before any of it is read: a round trip of 100 ms at 80 Mbit/s.
@@ -34,7 +33,7 @@ const ERRORS_MAX: usize = 1024;
 const FIELD_BYTES: usize = 32;
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Arc<VisitorConnection<A>>, guard: &mut Guard) {
+pub(super) async fn serve<T: Transport>(io: Watched<T>, session: Arc<VisitorConnection>, guard: &mut Guard) {
     let limits = &session.front.limits;
     let head_bytes = u32::try_from(limits.head_bytes + limits.fields * FIELD_BYTES).unwrap_or(u32::MAX);
     let mut builder = Builder::new();
@@ -58,20 +57,20 @@ pub(super) async fn serve<T: Transport, A: Answerer>(io: Watched<T>, session: Ar
 }
 
 /// Ends an idle connection with a word, so that a request which is on its way is sent again elsewhere, or still answered.
-async fn say_goodbye<T: Transport, A: Answerer>(mut conversation: Pin<&mut Http2Visitor<T, A>>, grace: Duration) {
+async fn say_goodbye<T: Transport>(mut conversation: Pin<&mut Http2Visitor<T>>, grace: Duration) {
     conversation.as_mut().finish();
     while timeout(grace, conversation.as_mut()).await.is_err() && conversation.session.activity.is_working() {}
 }
 
 /// One connection with its requests.
-struct Http2Visitor<T, A> {
+struct Http2Visitor<T> {
     connection: Connection<MarkFragments<Watched<T>>, Bytes>,
-    session: Arc<VisitorConnection<A>>,
+    session: Arc<VisitorConnection>,
     /// Requests that have come and were not looked at.
     begun: Vec<BoxFuture<'static, ()>>,
 }
 
-impl<T: Transport, A: Answerer> Future for Http2Visitor<T, A> {
+impl<T: Transport> Future for Http2Visitor<T> {
     type Output = Result<(), h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -96,7 +95,7 @@ impl<T: Transport, A: Answerer> Future for Http2Visitor<T, A> {
     }
 }
 
-impl<T: Transport, A: Answerer> Conduct for Http2Visitor<T, A> {
+impl<T: Transport> Conduct for Http2Visitor<T> {
     const IS_HTTP1: bool = false;
 
     fn finish(mut self: Pin<&mut Self>) {

@@ -28,7 +28,6 @@ use super::reply::{Http2Reply, strip};
 use super::tunnel::Tunnel;
 use super::upload::{DiscardRest, ReceivedBody};
 use crate::body::{RequestBody, ResponseBody, empty};
-use crate::front::answerer::Answerer;
 use crate::front::refusal::FrontRefusal;
 use crate::front::session::VisitorConnection;
 use crate::front::upload::TimedUpload;
@@ -47,14 +46,14 @@ struct ProtocolChange {
 }
 
 /// Answers one request. Ends when the answer was handed over to the connection, or the visitor has given it up.
-pub(super) async fn answer<A: Answerer>(session: Arc<VisitorConnection<A>>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+pub(super) async fn answer(session: Arc<VisitorConnection>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
     let working = session.activity.work();
     let is_head = *request.method() == Method::HEAD;
     let reply = Arc::new(Http2Reply::new(respond));
     let (response, change) = match enter(&session, request, &reply) {
         Ok((request, change)) => {
             let visitor = Visitor { version: Version::HTTP_2, interim: Arc::clone(&reply) as _, ..session.visitor.clone() };
-            let mut answer = session.front.answerer.answer(request, visitor);
+            let mut answer = session.front.answerer.answer_any(request, visitor);
             let made = poll_fn(|cx| match answer.as_mut().poll(cx) {
                 Poll::Ready(response) => Poll::Ready(Some(response)),
                 Poll::Pending => reply.poll_gone(cx).map(|()| None),
@@ -78,8 +77,8 @@ pub(super) async fn answer<A: Answerer>(session: Arc<VisitorConnection<A>>, requ
 }
 
 /// Makes of a request what one of HTTP/1.1 would be.
-fn enter<A>(
-    session: &VisitorConnection<A>,
+fn enter(
+    session: &VisitorConnection,
     request: Request<RecvStream>,
     reply: &Arc<Http2Reply>,
 ) -> Result<(Request<RequestBody>, Option<ProtocolChange>), FrontRefusal> {
@@ -113,14 +112,14 @@ fn enter<A>(
 }
 
 /// The key that HTTP/1.1 asks for, and HTTP/2 does not have: 16 bytes that say nothing, another time others (RFC 6455 section 4.1).
-fn websocket_key<A>(session: &VisitorConnection<A>, receiver: &RecvStream) -> HeaderValue {
+fn websocket_key(session: &VisitorConnection, receiver: &RecvStream) -> HeaderValue {
     let name = format!("{} {} {}", session.visitor.peer, receiver.stream_id().as_u32(), (session.front.wall)().0);
     HeaderValue::try_from(STANDARD.encode(xxh3_128(name.as_bytes()).to_be_bytes())).expect("base64 is text")
 }
 
 /// Accepts another protocol with a 200, and hands the stream over.
-fn begin_tunnel<A>(
-    session: &VisitorConnection<A>,
+fn begin_tunnel(
+    session: &VisitorConnection,
     reply: &Http2Reply,
     response: Response<ResponseBody>,
     change: ProtocolChange,
@@ -137,12 +136,7 @@ fn begin_tunnel<A>(
     Ok(())
 }
 
-async fn send<A>(
-    session: &VisitorConnection<A>,
-    reply: &Http2Reply,
-    response: Response<ResponseBody>,
-    is_head: bool,
-) -> Result<(), h2::Error> {
+async fn send(session: &VisitorConnection, reply: &Http2Reply, response: Response<ResponseBody>, is_head: bool) -> Result<(), h2::Error> {
     let (mut head, body) = response.into_parts();
     complete(session, &mut head);
     let has_none = is_head || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -155,7 +149,7 @@ async fn send<A>(
 }
 
 /// Leaves out what HTTP/2 does not have, and adds what belongs to every answer.
-fn complete<A>(session: &VisitorConnection<A>, head: &mut response::Parts) {
+fn complete(session: &VisitorConnection, head: &mut response::Parts) {
     strip(&mut head.headers);
     head.headers.entry(DATE).or_insert_with(|| date((session.front.wall)()));
     if let Some(alternative) = session.front.alternative.load().as_deref() {
