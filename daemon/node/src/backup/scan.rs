@@ -11,7 +11,7 @@ use super::register::ImagedRegister;
 use super::{BackupContext, BackupError, EntryPlace};
 
 /// Bytes that are read at a time: commits and other tasks wait for no more.
-const STEP_BYTES: usize = 32 << 10;
+const STEP_BYTES: usize = 16 << 10;
 /// Images are read so many pages at once, since each read costs a round trip to a quorum.
 const IMAGE_PAGES: usize = 4;
 
@@ -139,6 +139,8 @@ async fn scan_store(
             }
         }
         (next, step_bytes) = (page.next, STEP_BYTES);
+        // Threads that serve clients may be waiting for this processor, too.
+        std::thread::yield_now();
         tokio::task::yield_now().await;
     }
     Ok(())

@@ -99,8 +99,8 @@ impl BackupRun<'_> {
     async fn save_cut(&mut self, source: PageSource) -> Result<Vec<String>, CommandFailure> {
         self.save_all(Mode::Strong, source.clone()).await?;
         // Locks are no entries. They are read for the height of their tokens.
-        self.daemon.read(locks_namespace(), source.clone()).next().await?;
-        let (mut sagas, mut ids) = (self.daemon.read(sagas_namespace(), source), Vec::new());
+        self.daemon.read(locks_namespace(), source.clone(), self.args.rate).next().await?;
+        let (mut sagas, mut ids) = (self.daemon.read(sagas_namespace(), source, self.args.rate), Vec::new());
         while let Some(saga) = sagas.next().await? {
             ids.extend(SagaId::of(&saga.place.key).map(|id| id.to_string()));
         }
@@ -118,7 +118,7 @@ impl BackupRun<'_> {
     async fn save(&mut self, ns: &Namespace, mode: Mode, source: PageSource) -> Result<SavedNamespace, CommandFailure> {
         let base =
             self.base.remove(ns).map(|saved| saved.layers).filter(|layers| layers.len() < self.args.chain_max.get()).unwrap_or_default();
-        let (mut before, mut now) = (layers::read(self.location, &base), self.daemon.read(ns, source));
+        let (mut before, mut now) = (layers::read(self.location, &base), self.daemon.read(ns, source, self.args.rate));
         let (mut pace, mut keys) = (KeyPace::new(format!("backing up {ns}"), self.args.rate), 0);
         while let Some((old, new)) = before.beside(&mut now).await? {
             if let Some(new) = &new {

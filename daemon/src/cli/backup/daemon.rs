@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use futures_util::stream;
 use http::Method;
 use isochrone_ident::Namespace;
@@ -121,13 +122,17 @@ impl BackupDaemon {
         }
     }
 
-    /// A namespace's keys, read one page ahead.
-    pub(super) fn read(&self, ns: &Namespace, source: PageSource) -> EntryRun<'_> {
+    /// A namespace's keys. Without a rate they are read one page ahead. With one, command and daemon take turns: on one machine they then leave the
+    /// other processors to clients.
+    pub(super) fn read(&self, ns: &Namespace, source: PageSource, rate: u64) -> EntryRun<'_> {
         let ns = ns.clone();
-        let ask = move |cursor| self.begin::<EntryPage>(BackupStep::Read(ns.clone(), source.clone(), cursor));
+        let ask = move |cursor| {
+            let step = BackupStep::Read(ns.clone(), source.clone(), cursor);
+            if rate == 0 { Either::Left(outcome(self.begin(step))) } else { Either::Right(take::<EntryPage>(self.client.clone(), step)) }
+        };
         EntryRun::of(stream::try_unfold((Some(ask(PageCursor::default())), ask), move |(asked, ask)| async move {
             let Some(asked) = asked else { return Ok(None) };
-            let page = outcome(asked).await?;
+            let page = asked.await?;
             self.height.update(|height| height.max(page.height));
             Ok(Some((page.entries, (page.next.map(&ask), ask))))
         }))

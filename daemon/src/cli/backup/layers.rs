@@ -1,8 +1,11 @@
 //! The files of a layer: entries in postcard, one after the other, compressed by zstd.
 
+use std::io::{self, Write};
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use isochrone_node::backup::BackupEntry;
+use zstd::Encoder;
 
 use super::location::BackupLocation;
 use super::manifest::{LayerFile, sha256};
@@ -19,38 +22,48 @@ pub(super) struct LayerWriter<'a> {
     id: &'a str,
     last_number: u64,
     files: Vec<LayerFile>,
+    /// The file in the making. It is compressed as it grows, which keeps no processor from clients for long.
+    open: Option<Encoder<'static, Vec<u8>>>,
+    /// The memory that a reader needs for it.
+    read_bytes: usize,
     encoded: Vec<u8>,
-    entries: usize,
 }
 
 impl<'a> LayerWriter<'a> {
     pub(super) const fn new(location: &'a BackupLocation, id: &'a str) -> Self {
-        Self { location, id, last_number: 0, files: Vec::new(), encoded: Vec::new(), entries: 0 }
+        Self { location, id, last_number: 0, files: Vec::new(), open: None, read_bytes: 0, encoded: Vec::new() }
     }
 
     pub(super) async fn push(&mut self, entry: &BackupEntry) -> Result<(), CommandFailure> {
+        self.encoded.clear();
         postcard::to_io(entry, &mut self.encoded).expect("plain values always encode");
-        self.entries += 1;
-        if self.encoded.len() + self.entries * size_of::<BackupEntry>() >= FILE_BYTES { self.end_file().await } else { Ok(()) }
+        let open = match &mut self.open {
+            Some(open) => open,
+            none => none.insert(Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(|error| uncompressed(&error))?),
+        };
+        open.write_all(&self.encoded).map_err(|error| uncompressed(&error))?;
+        self.read_bytes += self.encoded.len() + size_of::<BackupEntry>();
+        if self.read_bytes >= FILE_BYTES { self.end_file().await } else { Ok(()) }
     }
 
     /// `None` for a layer without entries.
     pub(super) async fn end_layer(&mut self) -> Result<Option<Vec<LayerFile>>, CommandFailure> {
-        if self.entries > 0 {
-            self.end_file().await?;
-        }
+        self.end_file().await?;
         Ok(Some(std::mem::take(&mut self.files)).filter(|files| !files.is_empty()))
     }
 
     async fn end_file(&mut self) -> Result<(), CommandFailure> {
-        let bytes = zstd::bulk::compress(&self.encoded, ZSTD_LEVEL)
-            .map_err(|error| CommandFailure::failed("cannot compress", error.to_string()))?;
-        self.encoded.clear();
-        (self.entries, self.last_number) = (0, self.last_number + 1);
+        let Some(open) = self.open.take() else { return Ok(()) };
+        let bytes = open.finish().map_err(|error| uncompressed(&error))?;
+        (self.read_bytes, self.last_number) = (0, self.last_number + 1);
         let name = format!("data/{}/{:06}.zst", self.id, self.last_number);
         self.files.push(LayerFile { name: name.clone(), bytes: bytes.len() as u64, sha256: sha256(&bytes) });
         self.location.write(&name, bytes).await
     }
+}
+
+fn uncompressed(error: &io::Error) -> CommandFailure {
+    CommandFailure::failed("cannot compress", error.to_string())
 }
 
 /// The keys that these layers leave.

@@ -23,7 +23,7 @@ use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{show, table, tell};
 
 /// A step ends with so many keys or bytes.
-const STEP_KEYS: usize = 1024;
+const STEP_KEYS: usize = 4096;
 const STEP_BYTES: usize = 512 << 10;
 /// Revisions and tokens that the old cluster may have given out after the backup, even if the clocks say that no time has passed.
 const HEIGHT_MARGIN: u64 = 1 << 24;
@@ -198,7 +198,7 @@ impl RestoreRun<'_> {
         let source: PageSource = cut.map_or_else(|| eventual_source(&self.survey), KeptCut::source);
         let (at, prefix) = (source.at, self.args.prefix.as_deref().unwrap_or_default().as_bytes());
         let is_chosen = move |entry: &BackupEntry| entry.is_live(at) && entry.place.key.as_bytes().starts_with(prefix);
-        (layers::read(&self.location, &saved.layers).only(is_chosen), self.daemon.read(ns, source).only(is_chosen))
+        (layers::read(&self.location, &saved.layers).only(is_chosen), self.daemon.read(ns, source, self.args.rate).only(is_chosen))
     }
 
     async fn restore_namespace(&self, ns: &Namespace, saved: &SavedNamespace) -> Result<RestoreCounts, CommandFailure> {
