@@ -59,11 +59,20 @@ impl Wire {
     /// # Errors
     /// When the connection breaks, an answer is not HTTP, or the time is over.
     pub fn ask(&mut self, request: &[u8]) -> io::Result<Answer<'_>> {
-        self.stream.write_all(request)?;
+        self.send(request)?;
         self.receive()
     }
 
-    fn receive(&mut self) -> io::Result<Answer<'_>> {
+    pub(crate) fn send(&mut self, request: &[u8]) -> io::Result<()> {
+        self.stream.write_all(request)
+    }
+
+    /// What to wait on for an answer.
+    pub(crate) const fn socket(&self) -> &TcpStream {
+        &self.stream
+    }
+
+    pub(crate) fn receive(&mut self) -> io::Result<Answer<'_>> {
         self.filled = 0;
         let head_end = self.head()?;
         let head = &self.buffer[..head_end];

@@ -17,7 +17,7 @@ use crate::wire::{self, Wire};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Connections and streams of HTTP/2.
 const HTTP2: [u32; 2] = [8, 100];
-/// Connections of half load, a thread each.
+/// Connections of half load.
 const LANES: u32 = 16;
 
 /// What is measured.

@@ -1,11 +1,12 @@
-//! Half load: requests that fall due on a schedule, from a thread a connection.
+//! Half load: requests that fall due on a schedule, each sent over whichever connection is free.
 //!
-//! A request's time counts from when it was due, not from when it was sent, so that a stall counts for all that it kept waiting. Threads sleep
-//! until a request is due and do not spin: the processors are the server's too.
+//! A request's time counts from when it was due, not from when it was sent, so that a stall counts for all that it kept waiting. One thread serves all
+//! connections, and sleeps until something is due or has come: the processors are the server's too.
 
 use std::net::SocketAddr;
-use std::thread;
 use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::stretch::Answered;
 use crate::Failure;
@@ -14,8 +15,6 @@ use crate::pace::Schedule;
 use crate::wire::{self, Wire};
 
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Until all threads are there.
-const AHEAD: Duration = Duration::from_millis(50);
 
 /// What is asked, and how often.
 #[derive(Debug, Clone)]
@@ -30,43 +29,52 @@ pub(crate) struct Paced {
 
 impl Paced {
     pub(crate) fn run(&self, took: Duration) -> Result<Answered, Failure> {
-        let start = Instant::now() + AHEAD;
-        let end = start + took;
-        let mut sum = Flooded { took, ..Flooded::default() };
-        thread::scope(|scope| {
-            let lane = |lane| scope.spawn(move || self.lane(Schedule::of_lane(start, self.rate, lane, self.connections), end));
-            let lanes: Vec<_> = (0..self.connections).map(lane).collect();
-            lanes.into_iter().try_for_each(|lane| {
-                sum.add(&lane.join().map_err(|_| "a lane panicked")??);
-                Ok::<(), Failure>(())
-            })
-        })?;
-        Ok(sum.into())
+        let mut free: Vec<Wire> = (0..self.connections).map(|_| Wire::connect(self.address, PATIENCE)).collect::<Result<_, _>>()?;
+        let (start, mut busy, mut seen) = (Instant::now(), Vec::new(), Flooded { took, ..Flooded::default() });
+        let mut schedule = Schedule::of_lane(start, self.rate, 0, 1).until(start + took).peekable();
+        loop {
+            let now = Instant::now();
+            let next = schedule.peek().copied().filter(|_| now < start + took);
+            match (next, free.pop()) {
+                (None, _) if busy.is_empty() => return Ok(seen.into()),
+                (Some(due), Some(mut wire)) if due <= now => {
+                    wire.send(&self.request())?;
+                    busy.push((wire, due));
+                    schedule.next();
+                }
+                (next, wire) => {
+                    let until_due = next.filter(|_| wire.is_some()).map(|due| due - now);
+                    free.extend(wire);
+                    for place in answered(&busy, until_due)?.into_iter().rev() {
+                        let (mut wire, due) = busy.swap_remove(place);
+                        seen.failed += u64::from(!wire.receive()?.is_ok());
+                        seen.times.record(due.elapsed());
+                        free.push(wire);
+                    }
+                }
+            }
+        }
     }
 
-    fn lane(&self, schedule: Schedule, end: Instant) -> Result<Flooded, Failure> {
-        let (mut wire, mut seen) = (Wire::connect(self.address, PATIENCE)?, Flooded::default());
-        let mut request = wire::get(&self.path);
-        for due in schedule.until(end) {
-            let now = Instant::now();
-            if now >= end {
-                break;
-            }
-            if self.path.ends_with('/') {
-                request = wire::get(&format!("{}{}", self.path, rand::random::<u64>()));
-            }
-            thread::sleep(due.saturating_duration_since(now));
-            seen.failed += u64::from(!wire.ask(&request)?.is_ok());
-            seen.times.record(due.elapsed());
-        }
-        Ok(seen)
+    fn request(&self) -> Vec<u8> {
+        if self.path.ends_with('/') { wire::get(&format!("{}{}", self.path, rand::random::<u64>())) } else { wire::get(&self.path) }
     }
+}
+
+/// The places of those whose answers have begun, in order. Waits for one, but no longer than until the next request is due.
+fn answered(busy: &[(Wire, Instant)], until_due: Option<Duration>) -> Result<Vec<usize>, Failure> {
+    let mut sockets: Vec<_> = busy.iter().map(|(wire, _)| PollFd::new(wire.socket(), PollFlags::IN)).collect();
+    if poll(&mut sockets, Some(&Timespec::try_from(until_due.unwrap_or(PATIENCE))?))? == 0 && until_due.is_none() {
+        return Err("no answer came in time".into());
+    }
+    Ok((0..sockets.len()).filter(|place| !sockets[*place].revents().is_empty()).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
     use std::net::TcpListener;
+    use std::thread;
 
     use super::*;
 
