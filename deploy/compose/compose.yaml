@@ -51,6 +51,7 @@ services:
     <<: *daemon
     environment:
       ISOCHRONE__NODE__REGION: us-east
+      ISOCHRONE__SURVEY__PUBLIC_URL: http://127.0.0.1:8080
       ISOCHRONE__PEER__ADVERTISE: us-east:7946
     ports:
       - "127.0.0.1:8080:8080"
@@ -64,6 +65,7 @@ services:
     <<: *daemon
     environment:
       ISOCHRONE__NODE__REGION: eu-west
+      ISOCHRONE__SURVEY__PUBLIC_URL: http://127.0.0.1:8081
       ISOCHRONE__PEER__ADVERTISE: eu-west:7946
       ISOCHRONE__PEER__JOIN: us-east:7946,ap-northeast:7946
     ports:
@@ -78,6 +80,7 @@ services:
     <<: *daemon
     environment:
       ISOCHRONE__NODE__REGION: ap-northeast
+      ISOCHRONE__SURVEY__PUBLIC_URL: http://127.0.0.1:8082
       ISOCHRONE__PEER__ADVERTISE: ap-northeast:7946
       ISOCHRONE__PEER__JOIN: us-east:7946,eu-west:7946
     ports:

@@ -357,6 +357,8 @@ fn every_daemon_of_compose_has_valid_settings() {
         let loaded = NodeSettings::parse(&text, Path::new("/etc/isochrone/isochrone.toml"), environment, &[]);
         let settings = loaded.unwrap_or_else(|problems| panic!("{name}: {problems}")).settings;
         assert_eq!(settings.peer.advertise.as_deref(), Some(format!("{name}:7946").as_str()));
+        let published = texts(&daemon["ports"]).into_iter().find_map(|ports| ports.strip_suffix(":8080"));
+        assert_eq!(settings.survey.public_url, published.map(|address| format!("http://{address}")), "{name}");
         for seed in &settings.peer.join {
             let host = seed.split(':').next().unwrap_or_default();
             assert!(host != name && !compose["services"][host].is_null(), "{name} joins through {seed}");

@@ -9,7 +9,7 @@ peer:
   service:
     annotations: {external-dns.alpha.kubernetes.io/hostname: eu.example.net}
 auth: {adminTokenSha256: "0000000000000000000000000000000000000000000000000000000000000000"}
-http: {tlsSecret: api-tls}
+http: {publicUrl: "https://api.eu.example.net:8080", tlsSecret: api-tls}
 proxy: {enabled: true, tlsSecret: site-tls}
 settings: |
   [store]

@@ -145,6 +145,7 @@ spec:
             - --set=auth.mode=tokens
             - --set=admin.listen=0.0.0.0:9090
             - --set=http.listen=0.0.0.0:8080
+            - --set=survey.public_url=https://api.eu.example.net:8080
             - --set=proxy.listen=0.0.0.0:443
             - --set=http.tls.cert=/etc/isochrone/http/tls.crt
             - --set=http.tls.key=/etc/isochrone/http/tls.key

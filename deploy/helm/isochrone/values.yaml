@@ -28,6 +28,8 @@ auth:
 
 # The client API. A tlsSecret, of type kubernetes.io/tls, turns on HTTPS and HTTP/3.
 http:
+  # Where clients reach this Service, such as https://eu.example.net:8080. /v1/regions lists it.
+  publicUrl: ""
   tlsSecret: ""
   service: {type: ClusterIP, annotations: {}}
 

@@ -7,10 +7,11 @@ terraform {
 }
 
 module "node" {
-  source  = "../node"
-  region  = var.region
-  address = aws_eip.this.public_ip
-  cluster = var.cluster
+  source     = "../node"
+  region     = var.region
+  address    = aws_eip.this.public_ip
+  public_url = var.public_url
+  cluster    = var.cluster
 }
 
 data "aws_subnet" "this" {

@@ -29,3 +29,9 @@ variable "disk_gb" {
   type        = number
   default     = 64
 }
+
+variable "public_url" {
+  description = "Where clients reach this daemon's API, such as https://eu.example.net:8080. /v1/regions lists it."
+  type        = string
+  default     = ""
+}

@@ -7,10 +7,11 @@ terraform {
 }
 
 module "node" {
-  source  = "../node"
-  region  = var.region
-  address = azurerm_public_ip.this.ip_address
-  cluster = var.cluster
+  source     = "../node"
+  region     = var.region
+  address    = azurerm_public_ip.this.ip_address
+  public_url = var.public_url
+  cluster    = var.cluster
 }
 
 locals {

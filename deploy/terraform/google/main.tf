@@ -7,10 +7,11 @@ terraform {
 }
 
 module "node" {
-  source  = "../node"
-  region  = var.region
-  address = google_compute_address.this.address
-  cluster = var.cluster
+  source     = "../node"
+  region     = var.region
+  address    = google_compute_address.this.address
+  public_url = var.public_url
+  cluster    = var.cluster
 }
 
 locals {

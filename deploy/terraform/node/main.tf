@@ -14,6 +14,12 @@ variable "address" {
   type        = string
 }
 
+variable "public_url" {
+  description = "Where clients reach this daemon's API, such as https://eu.example.net:8080. /v1/regions lists it."
+  type        = string
+  default     = ""
+}
+
 variable "cluster" {
   description = "What all daemons share. docs/terraform.md explains the fields."
   type = object({
@@ -55,7 +61,7 @@ locals {
     proxy-quic  = { priority = 170, protocol = "udp", port = 443, from = var.cluster.visitor_cidrs }
   }
 
-  node_file = templatefile("${path.module}/isochrone.toml.tftpl", { region = var.region, address = var.address, cluster = var.cluster })
+  node_file = templatefile("${path.module}/isochrone.toml.tftpl", { region = var.region, address = var.address, public_url = var.public_url, cluster = var.cluster })
 
   install = <<-SH
     curl -fsSL --retry 10 --retry-all-errors -o /var/cache/isochrone.deb "$1"

@@ -1,6 +1,7 @@
 variables {
-  region  = "us-east"
-  address = "192.0.2.1"
+  region     = "us-east"
+  address    = "192.0.2.1"
+  public_url = "https://us.example.net:8080"
   cluster = {
     peers              = ["192.0.2.1", "192.0.2.2"]
     package_url        = "https://packages.example/isochrone.deb"

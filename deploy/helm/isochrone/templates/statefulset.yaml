@@ -65,6 +65,9 @@ spec:
             - --set=auth.mode={{ .Values.auth.mode }}
             - --set=admin.listen=0.0.0.0:9090
             - --set=http.listen=0.0.0.0:8080
+            {{- with .Values.http.publicUrl }}
+            - --set=survey.public_url={{ . }}
+            {{- end }}
             {{- if .Values.proxy.enabled }}
             - --set=proxy.listen=0.0.0.0:{{ hasKey $tls "proxy" | ternary 443 80 }}
             {{- end }}
