@@ -51,6 +51,20 @@ async fn visitors_of_a_private_page_do_not_queue() {
 }
 
 #[tokio::test]
+async fn a_page_that_is_known_as_private_is_asked_for_in_the_visitors_encodings() {
+    let origin = Origin::start(|asked| {
+        let lines: Vec<_> = asked.fields.get_all("accept-encoding").iter().collect();
+        Answer::page(format!("{lines:?}")).field("Cache-Control", "private")
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    let accepting = || Ask::get("/basket").field("Accept-Encoding", "br");
+    assert_eq!(site.ask(accepting()).await.text(), r#"["identity"]"#);
+    assert_eq!(site.ask(accepting()).await.text(), r#"["br"]"#);
+    assert_eq!(site.get("/basket").await.text(), "[]");
+}
+
+#[tokio::test]
 async fn that_pages_are_private_is_remembered_in_few_bytes() {
     let origin = Origin::start(|_| Answer::page(vec![b'x'; 4096]).field("Cache-Control", "private")).await;
     let site = Site::before(&origin).await;

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use h2::ext::Protocol;
 use h2::server::{self, SendResponse};
 use h2::{Reason, RecvStream};
-use http::{Method, Response, Version, header};
+use http::{HeaderValue, Method, Response, Version, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::origin::Asked;
 use super::*;
-use crate::upstream::UpstreamError;
+use crate::upstream::{LentRequest, UpstreamError};
 
 const URL: &str = "h2c://10.0.0.1:50051";
 
@@ -79,6 +79,20 @@ async fn requests_share_one_connection() {
     assert!(answers.iter().all(|answer| answer.0 == 200));
     assert_eq!((began.elapsed().as_secs(), asked.all().iter().filter(|line| *line == "open").count()), (5, 1));
     assert_eq!(asked.all()[1], r#"GET http://shop.example/same {"te": "trailers"}"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_is_only_lent_has_the_encodings_that_are_named_beside_it() {
+    let net = MemoryNet::default();
+    let asked = serve(&net, async |_, respond| say(respond, "hi"));
+    let pool = upstreams(&net).pool(&origin_of(&[URL]));
+    let (mut head, _) = get("/").into_parts();
+    head.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+    for accept_encoding in [Some(&HeaderValue::from_static("br")), None] {
+        pool.send_lent(LentRequest { head: &head, accept_encoding }, sending()).await.unwrap();
+    }
+    let fields = [r#""accept-encoding": "br", "te": "trailers""#, r#""te": "trailers""#];
+    assert_eq!(asked.all()[1..], fields.map(|fields| format!("GET http://shop.example/ {{{fields}}}")));
 }
 
 #[tokio::test(start_paused = true)]
