@@ -1,7 +1,7 @@
 //! One daemon by `isochrone serve`, a cluster of its own.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -100,12 +100,15 @@ fn certificate(setup: &Setup, command: &mut Command) -> Result<(), Failure> {
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned().into()) }
 }
 
-/// A port on loopback that nobody listens at now.
+/// A port on loopback that nobody listens at now. A connection is left in TIME_WAIT there, so that the next call gives another one.
 ///
 /// # Errors
 /// When there is none.
 pub fn free_tcp() -> Result<SocketAddr, Failure> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let _client = TcpStream::connect(listener.local_addr()?)?;
+    drop(listener.accept()?);
+    Ok(listener.local_addr()?)
 }
 
 fn free_udp() -> Result<SocketAddr, Failure> {

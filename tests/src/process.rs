@@ -179,12 +179,15 @@ pub struct Daemon {
     disk_mib: Option<u32>,
 }
 
-/// A free address of the loopback. Another process could take it before it is used, but the system gives out ports in turn.
+/// A free address of the loopback. A connection is left in TIME_WAIT there, so that the system gives it to nobody else for a minute.
 fn free_tcp() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port")
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let client = listener.local_addr().and_then(TcpStream::connect).expect("it listens");
+    drop(listener.accept());
+    client.peer_addr().expect("it is connected")
 }
 
-/// The same for UDP.
+/// One for UDP, which another process could take before it is used.
 #[must_use]
 pub fn free_udp() -> SocketAddr {
     UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port")

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use super::super::failure::CommandFailure;
 
@@ -57,8 +57,19 @@ impl PortPurpose {
 
     fn bind(self, port: u16) -> io::Result<BoundPort> {
         let address = (Ipv4Addr::LOCALHOST, port);
-        if self == Self::Peer { UdpSocket::bind(address).map(BoundPort::Udp) } else { TcpListener::bind(address).map(BoundPort::Tcp) }
+        match (self, port) {
+            (Self::Peer, _) => UdpSocket::bind(address).map(BoundPort::Udp),
+            (_, 0) => TcpListener::bind(address).and_then(reserve).map(BoundPort::Tcp),
+            _ => TcpListener::bind(address).map(BoundPort::Tcp),
+        }
     }
+}
+
+/// Leaves a connection in TIME_WAIT at the port. For a minute the system then gives it to nobody who asks for any free one, while the daemon can bind it.
+fn reserve(listener: TcpListener) -> io::Result<TcpListener> {
+    let _client = TcpStream::connect(listener.local_addr()?)?;
+    drop(listener.accept()?);
+    Ok(listener)
 }
 
 /// A port held for a moment, so that no two regions get the same free one.
@@ -170,6 +181,15 @@ mod tests {
         tcp.dedup();
         assert_eq!(tcp.len(), 9);
         assert!(ports.iter().all(|p| p.peer != 0));
+    }
+
+    /// Drawn at random, some of 600 would be the same.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_free_port_is_not_given_out_again_before_its_daemon_binds_it() {
+        let chosen = (0..200).flat_map(|_| choose(&["a"], Some(0), &[]).expect("free ones"));
+        let ports: std::collections::BTreeSet<u16> = chosen.flat_map(|p| [p.http, p.admin, p.proxy]).collect();
+        assert_eq!(ports.len(), 600);
     }
 
     #[test]
