@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// Stands for a daemon whose machine was replaced.
+const FORMER_MACHINE: usize = usize::MAX;
+
 /// The number of an act, in the order in which they began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ActId(pub usize);
@@ -122,6 +125,13 @@ impl Acts {
                 act.settle();
             }
         }
+        self.replace_machine(daemon);
+    }
+
+    /// Another machine takes a daemon's place. What the former one acknowledged stays so, but the new one need not have seen it.
+    pub fn replace_machine(&mut self, daemon: usize) {
+        let acknowledgements = self.0.iter_mut().flat_map(|act| &mut act.acknowledged);
+        acknowledgements.filter(|(by, _)| *by == daemon).for_each(|(by, _)| *by = FORMER_MACHINE);
     }
 
     /// An act.

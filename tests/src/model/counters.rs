@@ -129,5 +129,8 @@ mod tests {
         assert!(counter.check(&acts, read, true, Some(8)).is_ok());
         assert!(counter.check(&acts, read, true, Some(3)).is_err());
         assert!(counter.check(&acts, read, false, None).is_ok(), "what is evictable may be gone");
+        acts.replace_machine(0);
+        assert!(counter.check(&acts, read, true, Some(3)).is_ok(), "they are not the next machine's own");
+        assert!(!shown(&acts, &counter, Some(3)), "in the end they count all the same");
     }
 }

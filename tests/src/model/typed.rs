@@ -216,6 +216,11 @@ impl TypedHistory {
         self.acts.lose_disk(daemon, clean);
     }
 
+    /// See [`Acts::replace_machine`].
+    pub fn replace_machine(&mut self, daemon: usize) {
+        self.acts.replace_machine(daemon);
+    }
+
     /// Every key that may have been written to.
     #[must_use]
     pub fn places(&self) -> Vec<Place> {

@@ -59,6 +59,7 @@ impl Run {
         // The histories are not told of this disk: nothing may be lost with it.
         lock(&self.shared.disks)[n] = Disks::default();
         lock(&self.shared.lives)[n] += 1;
+        lock(&self.shared.typed).replace_machine(n);
         self.bring_up(n)
     }
 
