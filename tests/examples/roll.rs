@@ -43,7 +43,7 @@ fn run(args: RollArgs) -> RollResult<()> {
     if args.record {
         return record(&old, &isochrone_pins::releases_dir().join(resolve(root, &args.commit)?));
     }
-    let new = args.new_binary.map_or_else(|| build(root), given)?;
+    let new = args.new_binary.map_or_else(|| build(root, root), given)?;
     match roll(&RollPlan { old: &old, new: &new, requests: args.requests }) {
         0 => Ok(()),
         failed => Err(format!("{failed} requests failed although no daemon had crashed").into()),
@@ -62,12 +62,14 @@ fn build_release(root: &Path, commit: &str) -> RollResult<PathBuf> {
     std::fs::create_dir_all(&tree)?;
     output(Command::new("git").current_dir(root).args(["archive", commit, "--output"]).arg(tree.join("source.tar")))?;
     output(Command::new("tar").current_dir(&tree).args(["-xf", "source.tar"]))?;
-    build(&tree)
+    build(root, &tree)
 }
 
-fn build(tree: &Path) -> RollResult<PathBuf> {
+/// Cargo runs at the top. Inside a release it would merge both `.cargo/config.toml`, whose aliases contradict each other.
+fn build(root: &Path, tree: &Path) -> RollResult<PathBuf> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    output(cargo.current_dir(tree).args(["build", "--locked", "--package", "isochrone", "--bin", "isochrone", "--target-dir", "target"]))?;
+    cargo.current_dir(root).args(["build", "--locked", "--package", "isochrone", "--bin", "isochrone"]);
+    output(cargo.arg("--manifest-path").arg(tree.join("Cargo.toml")).arg("--target-dir").arg(tree.join("target")))?;
     Ok(tree.join("target/debug/isochrone"))
 }
 
