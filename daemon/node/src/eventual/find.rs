@@ -133,17 +133,29 @@ impl ReadPath {
         tokio::select! {
             biased;
             caught_up = &mut here => match caught_up {
-                Ok(()) => Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms())),
+                Ok(()) => self.find_caught_up(wanted).await,
                 Err(lack) => Err(self.sessions.behind(&lack, "no other replica answered in time")),
             },
             answer = &mut elsewhere => match answer {
                 Ok(answer) => Ok(self.joined(self.own_record(wanted)?, answer)),
                 Err(detail) if !is_fresh => Err(self.too_stale(wanted, self.watermarks.age_ms(), &detail.to_string())),
                 Err(detail) => match here.await {
-                    Ok(()) => Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms())),
+                    Ok(()) => self.find_caught_up(wanted).await,
                     Err(lack) => Err(self.sessions.behind(&lack, &detail.to_string())),
                 },
             },
+        }
+    }
+
+    /// After a wait for the session. The slot may have moved away meanwhile: then this node has caught up by being sent nothing of it.
+    async fn find_caught_up(&self, wanted: &WantedKey<'_>) -> Result<FoundState, Refusal> {
+        let view = self.local.view.load_full();
+        if view.reads_here(wanted.spec, wanted.slot) {
+            return Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms()));
+        }
+        match Box::pin(self.ask_others(&view, wanted, false)).await {
+            Ok(answer) => Ok(self.joined(self.own_record(wanted)?, answer)),
+            Err(detail) => Err(not_caught_up("the key has moved away from this node", &detail.to_string())),
         }
     }
 

@@ -57,6 +57,11 @@ impl ReadPath {
                 .catch_up(&request.session, command.deadline)
                 .await
                 .map_err(|lack| self.sessions.behind(&lack, "a listing is answered here or not at all"))?;
+            let now = self.local.view.load_full();
+            if now.serves() != view.serves() {
+                // Slots have moved during the wait, and what was written to them since was not sent here.
+                return Box::pin(self.list_everywhere(&now, request, command.deadline, command.limit)).await;
+            }
             let answer = self.list_here(&request).map_err(|detail| Refusal::Internal { detail: Cow::Owned(detail.to_string()) })?;
             let entries = answer.entries.into_iter().map(|entry| Listed::from(entry.listed)).collect();
             let page = ListingPage { entries, next: answer.next, age_ms: answer.age_ms, level: Level::Local, gone: answer.gone };

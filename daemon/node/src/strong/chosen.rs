@@ -115,6 +115,8 @@ impl ChosenCopies {
                 None if since.is_none() => return Op::Nop,
                 // It is forgotten, or was not there yet when this read began: the next one finds out.
                 Some(held) if revision == Revision(0) && held.at() < at => return Op::Remove,
+                // An absence without a revision may be later than this value, so it says nothing of the value's age.
+                Some(held) if held.revision == Revision(0) && since.is_none() => return Op::Remove,
                 Some(held) if held.revision >= revision => {
                     held.renew(at, wall);
                     return Op::Nop;
@@ -122,7 +124,7 @@ impl ChosenCopies {
                 _ => {}
             }
             let copy = ChosenCopy { revision, value, at: AtomicU64::new(at), wall: AtomicU64::new(wall.0) };
-            if let Some(held) = held {
+            if let Some(held) = held.filter(|held| held.revision > Revision(0)) {
                 copy.renew(held.at(), held.wall());
             }
             Op::Put(Arc::new(copy))
@@ -265,11 +267,22 @@ mod tests {
         let is = |revision, text: &'static str| assert_eq!(seen(&chosen), Some((revision, Some(Bytes::from(text)), 5, 5)));
         repeat(9, "never read");
         assert_eq!(seen(&chosen), None);
-        chosen.keep(key("a"), Revision(0), None, begun(&chosen, 5));
+        chosen.keep(key("a"), Revision(7), None, begun(&chosen, 5));
         repeat(12, "new");
         is(12, "new");
         repeat(11, "between");
         is(12, "new");
+    }
+
+    #[test]
+    fn an_absence_without_a_revision_lends_its_age_to_no_value() {
+        let chosen = ChosenCopies::new(1 << 20);
+        chosen.keep(key("a"), Revision(0), None, begun(&chosen, 50));
+        chosen.keep(key("a"), Revision(9), Some(value("repeated after it was deleted")), None);
+        assert_eq!(seen(&chosen), None);
+        chosen.keep(key("a"), Revision(0), None, begun(&chosen, 50));
+        chosen.keep(key("a"), Revision(9), Some(value("slow")), begun(&chosen, 20));
+        assert_eq!(seen(&chosen), Some((9, Some(Bytes::from("slow")), 20, 20)));
     }
 
     #[test]
