@@ -151,7 +151,7 @@ struct Source {
 impl Source {
     /// The next key, and since when its time counts; `None` when all is done.
     async fn next(&mut self) -> Option<(u64, Instant)> {
-        let now = Instant::now();
+        let now = tokio::time::Instant::now().into_std();
         match self.work {
             Work::Random { keys, end } => (now < end).then(|| (self.random.random_range(0..keys), now)),
             Work::Popular { keys, end } => (now < end).then(|| (keys.sample(&mut self.random), now)),
@@ -325,15 +325,32 @@ mod tests {
         assert!(run_in_turn(address, 1, &[], Work::Each { keys: 1 }).is_err());
     }
 
-    #[test]
-    fn a_paced_flood_keeps_its_rate_and_a_random_one_its_end() {
-        let (address, _told) = server();
-        let start = Instant::now();
-        let end = start + Duration::from_millis(200);
-        let seen = run(address, 4, &Request::put("/k/", b"v"), Work::Paced { from: 0, keys: 10, rate: 500, start, end }).expect("done");
-        assert_eq!(seen.times.count(), 100);
-        let end = Instant::now() + Duration::from_millis(50);
-        let seen = run(address, 2, &Request::put("/k/", b"v"), Work::Random { keys: 10, end }).expect("done");
-        assert!(seen.times.count() > 0 && Instant::now() >= end);
+    fn source(work: Work, lane: u32, connections: u32) -> Source {
+        Source { work, next: Arc::default(), random: SmallRng::seed_from_u64(0), lane, connections, sent: 0 }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paced_lane_sends_each_key_when_it_is_due() {
+        let start = tokio::time::Instant::now();
+        let work = Work::Paced { from: 8, keys: 10, rate: 500, start: start.into(), end: start.into_std() + Duration::from_millis(30) };
+        let (mut source, mut sent) = (source(work, 1, 4), Vec::new());
+        while let Some((key, due)) = source.next().await {
+            sent.push((key, (due - start.into_std()).as_millis(), start.elapsed().as_millis()));
+        }
+        assert_eq!(sent, [(8, 2, 2), (9, 10, 10), (0, 18, 18), (1, 26, 26)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lane_that_is_behind_catches_up_until_the_end_and_no_longer() {
+        let start = tokio::time::Instant::now().into_std();
+        let end = start + Duration::from_millis(30);
+        let mut paced = source(Work::Paced { from: 0, keys: 10, rate: 500, start, end }, 0, 1);
+        let mut random = source(Work::Random { keys: 1, end }, 0, 1);
+        tokio::time::advance(Duration::from_millis(29)).await;
+        assert_eq!(paced.next().await, Some((0, start)));
+        assert_eq!(paced.next().await, Some((1, start + Duration::from_millis(2))));
+        assert_eq!(random.next().await, Some((0, start + Duration::from_millis(29))));
+        tokio::time::advance(Duration::from_millis(1)).await;
+        assert_eq!((paced.next().await, random.next().await), (None, None));
     }
 }
