@@ -91,7 +91,7 @@ impl ClusterView {
         self.placement.eventual.epoch
     }
 
-    /// Counts the phases of all slots (2e, 2e + 1): it rises with every decision that changes who needs a write.
+    /// Counts the phases of all slots (2e, 2e + 1): it rises with every decision that changes who [is fed](Self::is_fed) a write.
     pub(crate) fn phase_number(&self) -> Epoch {
         Epoch(self.epoch().0 * 2 + u64::from(self.placement.eventual.is_moving()))
     }
@@ -121,6 +121,14 @@ impl ClusterView {
         let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
         let (current, next) = self.placement.eventual.write_sets(slot);
         current.take(count).any(|n| n == node) || next.is_some_and(|next| next.take(count).any(|n| n == node))
+    }
+
+    /// Whether the replication stream to `node` carries those writes. A replica that a slot has left is fed until all slots have moved: it may not have heard of that
+    /// yet, and takes a heartbeat of its own phase to say that it has all that it answers reads for (E9).
+    pub(crate) fn is_fed(&self, node: NodeId, ns: &Namespace, slot: Slot) -> bool {
+        let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
+        let class = &self.placement.eventual;
+        std::iter::once(class.current()).chain(class.next()).any(|table| table.replicas(slot).take(count).any(|n| n == node))
     }
 
     /// Whether `node` holds all of that namespace in that slot: it is a replica, and not only becomes one.
@@ -181,5 +189,41 @@ impl ClusterView {
             |count| self.placement.eventual.read_set(slot).take(count).filter(|n| *n != self.me && self.members.contains_key(n)).collect();
         let whole: Vec<NodeId> = left(fewest);
         if whole.is_empty() { left(usize::MAX) } else { whole }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{ClusterName, SLOTS};
+    use isochrone_placement::{ClassPlacement, SlotTable};
+
+    use super::*;
+
+    fn all_at(node: u16) -> SlotTable {
+        SlotTable::from_parts(1, (0..3).map(NodeId).collect(), vec![node; usize::from(SLOTS)]).expect("a sound table")
+    }
+
+    fn view(eventual: &ClassPlacement) -> ClusterView {
+        let mut state = ClusterState::new(ClusterName::new("test").expect("a name"));
+        state.placement = Arc::new(Placement { eventual: eventual.clone(), ..Placement::default() });
+        ClusterView::of(&state, NodeId(2))
+    }
+
+    #[test]
+    fn e9_a_replica_that_has_not_heard_that_a_slot_has_left_is_fed_by_all_of_its_phase() {
+        let (ns, slot) = (Namespace::new("data").expect("a name"), Slot::of_hash(7));
+        let mut class = ClassPlacement::stable(Epoch(1), all_at(0));
+        class.begin(all_at(1)).expect("begins");
+        let lagging = view(&class);
+        class.complete([slot]);
+        let ahead = view(&class);
+        class.complete(Slot::all());
+        let settled = view(&class);
+        let fed = |view: &ClusterView| [0, 1, 2].map(|node| view.is_fed(NodeId(node), &ns, slot));
+
+        assert!(lagging.is_full(NodeId(0), &ns, slot) && !ahead.needs(NodeId(0), &ns, slot));
+        assert_eq!((ahead.phase_number(), fed(&ahead)), (lagging.phase_number(), [true, true, false]));
+        assert!(settled.phase_number() > ahead.phase_number());
+        assert_eq!(fed(&settled), [false, true, false]);
     }
 }
