@@ -180,7 +180,7 @@ impl ProxyInner {
         lead: &mut Option<FillLead>,
     ) -> (AnswerJudgement, Vec<Try>) {
         let quest = question.quest;
-        let departure = self.departure(&quest.errand.key);
+        let departure = self.departure();
         let (is_from_home, requested, fetched) = if wanted == WantedAnswer::AsAsked {
             let pool = self.upstreams.pool(&quest.errand.origin.spec);
             (false, (self.wall)(), pool.send_lent(quest.request_in_private(), question.sending()).await)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use isochrone_freshness::NotStored;
 
 use super::ProxyInner;
+use super::forgotten::ForgetCount;
 use crate::cache::{EncodedBody, Object, PurgeEpoch};
 use crate::route::PageKey;
 
@@ -14,8 +15,8 @@ use crate::route::PageKey;
 pub(crate) struct RequestDeparture {
     /// The purges that were applied.
     pub(crate) epoch: PurgeEpoch,
-    /// How often the page had been forgotten.
-    pub(crate) forgotten: u32,
+    /// The pages that had been forgotten.
+    pub(crate) forgotten: ForgetCount,
 }
 
 /// The stored answers of a page, as a request found them.
@@ -37,13 +38,13 @@ impl Deref for HeldAnswers {
 impl ProxyInner {
     /// What is stored for a page.
     pub(super) fn held(&self, key: &PageKey) -> HeldAnswers {
-        let since = self.departure(key);
+        let since = self.departure();
         HeldAnswers { objects: self.cache.page(key).map(|page| page.variants).unwrap_or_default(), since }
     }
 
     /// The same, and from the disk where memory has nothing.
     pub(super) async fn recall(&self, key: &PageKey) -> HeldAnswers {
-        let since = self.departure(key);
+        let since = self.departure();
         let page = match self.cache.page(key) {
             Some(page) => Some(page),
             None => self.cache.recall(key).await,
@@ -52,16 +53,22 @@ impl ProxyInner {
     }
 
     /// Of a request that leaves now.
-    pub(super) fn departure(&self, key: &PageKey) -> RequestDeparture {
-        RequestDeparture { epoch: self.cache.epoch(), forgotten: self.forgotten.count(key.hash) }
+    pub(super) fn departure(&self) -> RequestDeparture {
+        RequestDeparture { epoch: self.cache.epoch(), forgotten: self.forgotten.count() }
     }
 
     /// As [`crate::cache::Cache::store`], for an answer to a request that left then.
     pub(super) fn store(&self, key: &PageKey, object: Object, departure: RequestDeparture) -> Result<Arc<Object>, NotStored> {
-        if self.forgotten.count(key.hash) != departure.forgotten {
+        let is_forgotten = || self.forgotten.has_since(key.hash, departure.forgotten);
+        if is_forgotten() {
             return Err(NotStored::Purged);
         }
-        let stored = self.cache.store(key, object);
+        let mut stored = self.cache.store(key, object);
+        // Another thread may have forgotten the page between the look and the store.
+        if is_forgotten() {
+            self.cache.forget(key);
+            stored = Err(NotStored::Purged);
+        }
         self.changes.note(key.hash);
         stored
     }

@@ -6,6 +6,7 @@ mod cached;
 mod encodings;
 mod failure;
 mod fill;
+mod forgotten;
 mod give;
 mod glance;
 mod head;
@@ -49,6 +50,7 @@ use access::DeniedSets;
 use encodings::CopyJobs;
 use failure::RefreshPauses;
 use fill::RunningFills;
+use forgotten::ForgottenPages;
 use glance::{PageChanges, SentRequest};
 use joined::ChangedPages;
 use notes::AnswerNotes;
@@ -108,7 +110,7 @@ struct ProxyInner {
     uses: PageUses,
     copies: CopyJobs,
     changes: PageChanges,
-    forgotten: PageChanges,
+    forgotten: ForgottenPages,
     /// Grows with every `apply`.
     table_version: AtomicU64,
     /// Tells the proxies of a process apart.
@@ -143,7 +145,7 @@ impl Proxy {
             uses: PageUses::default(),
             copies: CopyJobs::default(),
             changes: PageChanges::default(),
-            forgotten: PageChanges::default(),
+            forgotten: ForgottenPages::default(),
             table_version: AtomicU64::new(0),
             number: PROXIES.fetch_add(1, Ordering::Relaxed),
             background: parts.background,

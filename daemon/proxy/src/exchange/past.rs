@@ -60,7 +60,7 @@ impl ProxyInner {
             head.headers = stored_fields(&answered, &errand.policy.freshness);
             let quest = FillErrand::new(errand, visitor.interim.clone());
             // Its own change of the page is not one that it could have missed.
-            let departure = RequestDeparture { epoch, ..self.departure(&quest.errand.key) };
+            let departure = RequestDeparture { epoch, ..self.departure() };
             let reply = self.arrive(&quest, departure, stored, head, body, None);
             return self.answer_reply(&quest, &[], reason, NotedReply { reply, own_fields, tries }).await;
         }

@@ -107,6 +107,24 @@ async fn a_purge_overtakes_the_fill_that_began_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn changes_of_other_pages_keep_no_answer_from_being_stored() {
+    let site = Site::new(|seen| match seen.method.as_str() {
+        "GET" => Script::default().wait(Duration::from_secs(1)).then(answer(200, "cache-control: max-age=60", "page")),
+        _ => answer(200, "", ""),
+    });
+    let get_all = || futures_util::future::join_all((0..100).map(async |page| site.get(&format!("/{page}")).await));
+    let post_to_others = async {
+        sleep(Duration::from_millis(500)).await;
+        for order in 0..2000 {
+            site.ask("POST", &format!("/orders/{order}"), "").await;
+        }
+    };
+    tokio::join!(get_all(), post_to_others);
+    get_all().await;
+    assert_eq!(site.asked(), 2100);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_answer_from_before_a_change_is_not_stored_after_it() {
     let site = Site::new(|seen| match seen.method.as_str() {
         "GET" => Script::default().wait(Duration::from_secs(1)).then(answer(200, "cache-control: max-age=60", "old")),
