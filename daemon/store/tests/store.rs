@@ -114,6 +114,32 @@ fn e5_the_log_keeps_what_was_taken_until_it_is_trimmed_and_never_reuses_a_place(
 }
 
 #[test]
+fn e5_the_log_is_trimmed_as_fast_as_large_commits_fill_it() {
+    run(async {
+        let store = World::default().open();
+        for round in 0..3 {
+            let entries = (0..3000).map(|number| placed("data", &format!("k{round}/{number}"), live(1, "v"))).collect();
+            store.trim_log(Sequence(round * 3000));
+            let (seen, entries_left) = std::sync::mpsc::channel();
+            let watched = store.clone();
+            // On the committer, before it tidies up in a pause that a restore would not leave it.
+            let look = Box::new(move |_: &_| seen.send(watched.stats().log_entries).expect("heard"));
+            store.commit_then(WriteSet { log: true, ..WriteSet::of(entries) }, look).await.expect("commits");
+            assert_eq!(entries_left.try_recv(), Ok(3000));
+        }
+    });
+}
+
+#[test]
+fn a_key_that_a_set_names_twice_keeps_its_later_version_and_counts_once() {
+    run(async {
+        let store = World::default().open();
+        store.commit(WriteSet::of([2, 1].map(|hlc| placed("data", "k", live(hlc, "v"))).to_vec())).await.expect("commits");
+        assert_eq!((read(&store, "data", "k"), store.stats().keys), (Some(live(2, "v")), 1));
+    });
+}
+
+#[test]
 fn e7_a_tombstone_is_forgotten_only_at_exactly_its_version() {
     run(async {
         let store = World::default().open();
@@ -239,6 +265,7 @@ fn facts_are_durable_and_can_be_removed() {
 #[test]
 fn a_relaxed_write_is_readable_at_once_and_synced_soon() {
     run(async {
+        tokio::time::pause();
         let world = World::default();
         let store = world.open();
         let syncs = world.disk.syncs();
@@ -376,6 +403,7 @@ fn writes_go_on_after_the_tables_had_no_room_without_a_pause_in_between() {
 #[test]
 fn what_is_unsynced_is_not_tried_all_the_time_while_the_disk_is_full() {
     run(async {
+        tokio::time::pause();
         let world = World::default();
         let options = StoreOptions { full_retry: Duration::from_millis(100), sync_interval: Duration::from_millis(1), ..world.options() };
         let store = world.open_with(options);
@@ -424,6 +452,7 @@ fn a_disk_that_is_gone_after_it_was_full_ends_the_process() {
 #[test]
 fn after_the_disk_was_full_it_is_left_alone_for_a_while() {
     run(async {
+        tokio::time::pause();
         let world = World::default();
         let mut options = world.options();
         options.full_retry = Duration::from_millis(200);

@@ -13,6 +13,7 @@ use super::frames::{self, EARLIER_SHAPE, shape_for};
 use super::layers::RowLayer;
 use super::shared::EventualShared;
 use super::tables::{BaseTables, FORMAT, FORMAT_ROW, MARK_ROW, META, RowTable};
+use super::take_over::write_rows;
 use super::words::Changed;
 use crate::codec::{seal, unseal};
 use crate::disk::DiskHealth;
@@ -97,13 +98,7 @@ impl EventualEngine {
         write.set_quick_repair(true);
         for layer in layers {
             for table in RowTable::ALL {
-                let mut rows = write.open_table(table.definition())?;
-                for (name, value) in layer.of(table) {
-                    match value {
-                        Some(value) => drop(rows.insert(name, value)?),
-                        None => drop(rows.remove(name)?),
-                    }
-                }
+                write_rows(&mut write.open_table(table.definition())?, layer.named_rows(table))?;
             }
         }
         let mut sealed = Vec::new();
@@ -319,6 +314,20 @@ mod tests {
             frames::append_row(RowTable::Facts, b"fact", Some(b"small"), &mut frame);
             redo.note_memory(used_mib << 20, 64 << 20);
             redo.append(&mut frame).expect("writes");
+            engine.health.has_time()
+        });
+        assert_eq!(has_time, [true, false, true]);
+    }
+
+    #[test]
+    fn the_tables_do_not_rest_over_a_round_that_had_to_wait_for_them() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (engine, mut redo) = EventualEngine::open(Medium::File(folder.path().join("store")), &options()).expect("opens");
+        let has_time = [31, 32, 31].map(|ended_at_mib| {
+            redo.note_memory(ended_at_mib << 20, 64 << 20);
+            redo.turn(0);
+            redo.note_memory(0, 64 << 20);
+            redo.append(&mut new_frame()).expect("writes");
             engine.health.has_time()
         });
         assert_eq!(has_time, [true, false, true]);

@@ -84,6 +84,13 @@ pub(crate) struct LayerRow {
     covers: bool,
 }
 
+impl LayerRow {
+    /// Whether it has a value, and no layer below has the row.
+    pub(crate) const fn is_new(&self) -> bool {
+        self.value.is_some() && !self.covers
+    }
+}
+
 type LayerRows = BTreeMap<RowName<'static>, LayerRow>;
 
 /// Some of a layer's rows, in order.
@@ -117,7 +124,12 @@ impl RowLayer {
 
     /// What it has changed of one table, in the order of the rows' names.
     pub(crate) fn of(&self, table: RowTable) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.tables[table as usize].iter().map(|(name, row)| (name.bytes(), row.value.as_deref()))
+        self.named_rows(table).map(|(name, row)| (name, row.value.as_deref()))
+    }
+
+    /// Likewise, with what else it knows of each row.
+    pub(crate) fn named_rows(&self, table: RowTable) -> impl Iterator<Item = (&[u8], &LayerRow)> + Clone {
+        self.tables[table as usize].iter().map(|(name, row)| (name.bytes(), row))
     }
 
     /// Writes a row. `is_new`: no layer below has it.

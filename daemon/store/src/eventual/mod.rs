@@ -14,6 +14,7 @@ pub(crate) mod patch;
 pub(crate) mod shared;
 pub(crate) mod store;
 pub(crate) mod tables;
+mod take_over;
 pub(crate) mod words;
 pub(crate) mod work;
 pub(crate) mod write_back;

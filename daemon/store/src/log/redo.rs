@@ -142,15 +142,28 @@ pub(crate) struct WriteAheadLog {
     tables: Option<Arc<DiskHealth>>,
     /// Whether the round has used a quarter of the memory that it may.
     is_memory_short: bool,
+    /// Whether the tables have kept this round from ending, and whether they kept the last one.
+    is_overdue: [bool; 2],
 }
 
 impl WriteAheadLog {
     /// The log that goes on after `mark`, which the tables hold.
     pub(crate) const fn new(file: LogFile, shape: FileShape, mark: LogMark) -> Self {
-        Self { file, shape, mark, number: mark.number, at: 0, previous: mark.salt, prepared: [0; 2], tables: None, is_memory_short: false }
+        Self {
+            file,
+            shape,
+            mark,
+            number: mark.number,
+            at: 0,
+            previous: mark.salt,
+            prepared: [0; 2],
+            tables: None,
+            is_memory_short: false,
+            is_overdue: [false; 2],
+        }
     }
 
-    /// From now on the tables take their time over a round, for as long as the next one has used less than a quarter of its half, and of its memory.
+    /// From now on the tables take their time over a round, for as long as the next one has used less than a quarter of its half, and of its memory. Not over one that had to wait for them.
     pub(crate) fn give_time_to(&mut self, tables: &Arc<DiskHealth>) {
         self.tables = Some(Arc::clone(tables));
     }
@@ -158,6 +171,7 @@ impl WriteAheadLog {
     /// Tells how much memory the round's rows take, and at how much writers have to wait. Small rows use it up long before the log.
     pub(crate) const fn note_memory(&mut self, bytes: u64, bytes_max: u64) {
         self.is_memory_short = bytes >= bytes_max / 4;
+        self.is_overdue[0] = bytes >= bytes_max / 2;
     }
 
     /// The tables are to be quick from now on.
@@ -202,7 +216,7 @@ impl WriteAheadLog {
         written?;
         (self.number, self.previous, self.at) = (head.number, head.sum, end);
         if let Some(tables) = &self.tables {
-            tables.set_has_time(end < self.shape.half_bytes / 4 && !self.is_memory_short);
+            tables.set_has_time(end < self.shape.half_bytes / 4 && !self.is_memory_short && !self.is_overdue[1]);
         }
         Ok(())
     }
@@ -225,6 +239,7 @@ impl WriteAheadLog {
     /// call.
     pub(crate) fn turn(&mut self, seed: u64) -> LogMark {
         self.mark = self.mark.after(self.number, seed);
+        self.is_overdue = [false, self.is_overdue[0]];
         (self.at, self.previous) = (0, self.mark.salt);
         self.mark
     }

@@ -24,7 +24,7 @@ use isochrone_ident::{Slot, WallMicros};
 use decoded::DecodedStates;
 pub(crate) use unwritten::UnwrittenNote;
 
-/// Most rows that one commit spends on each kind of tidying (eviction, trimming, expired answers), so that a commit's time is bounded.
+/// Most rows that one commit spends on each kind of tidying (eviction, trimming, expired answers), so that a commit's time is bounded. One that logs trims more.
 pub(crate) const TIDY_ROWS_MAX: usize = 1024;
 
 /// A delete may use this much of the durable budget beyond its end (1/64), so that a full store can be emptied.
@@ -53,6 +53,8 @@ pub(crate) struct CommitWork<'t> {
     counting: &'t DigestCounting,
     differences: Vec<BucketDifference>,
     recount: BTreeSet<Slot>,
+    /// Operations that it has logged.
+    appended: usize,
     row: Vec<u8>,
     sealed: Vec<u8>,
     options: &'t StoreOptions,
@@ -124,6 +126,7 @@ impl<'t> CommitWork<'t> {
             counting,
             differences: Vec::new(),
             recount: BTreeSet::new(),
+            appended: 0,
             row: Vec::new(),
             sealed: Vec::new(),
             options,

@@ -61,14 +61,14 @@ impl CommitWork<'_> {
     pub(super) fn plan<'s>(&mut self, set: &'s WriteSet) -> Result<Result<Vec<EntryPlan<'s>>, ChangeRefused>, redb::Error> {
         let mut overlay = PlanOverlay::new();
         let mut plans = Vec::with_capacity(set.entries.len());
+        // Entries in strict order name no key twice.
+        let may_repeat = !set.entries.is_sorted_by(|one, next| (one.slot, one.kind, &one.key) < (next.slot, next.kind, &next.key));
         for placed in &set.entries {
             let plan = match self.plan_one(placed, &overlay)? {
                 Ok(plan) => plan,
                 Err(refused) => return Ok(Err(refused)),
             };
-            if set.entries.len() > 1
-                && let EntryVerdict::Put { record, .. } = &plan.verdict
-            {
+            if may_repeat && let EntryVerdict::Put { record, .. } = &plan.verdict {
                 overlay.insert(self.row.clone(), record.as_ref().clone());
             }
             plans.push(plan);

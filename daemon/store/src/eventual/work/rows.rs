@@ -149,6 +149,7 @@ impl CommitWork<'_> {
         operation.seal(sequence, &mut self.sealed);
         self.batch.insert(RowTable::Log, &sequence.to_be_bytes(), &self.sealed, true);
         self.ledger.last_sequence = sequence;
+        self.appended += 1;
         self.ledger.log_entries += 1;
         self.ledger.log_bytes += log_cost(self.sealed.len());
         Sequence(sequence)

@@ -92,8 +92,9 @@ impl CommitWork<'_> {
 
     fn trim(&mut self, through: Sequence) -> Result<bool, redb::Error> {
         let bounds = (self.fronts.log.to_be_bytes(), through.0.to_be_bytes());
-        let mut trimmed = Vec::new();
-        for row in self.seen().range(RowTable::Log, (Included(&bounds.0), Included(&bounds.1)))?.take(TIDY_ROWS_MAX) {
+        // Beyond what it has appended, or the log would grow for as long as large commits follow each other.
+        let (most, mut trimmed) = (TIDY_ROWS_MAX + 2 * self.appended, Vec::new());
+        for row in self.seen().range(RowTable::Log, (Included(&bounds.0), Included(&bounds.1)))?.take(most) {
             let (name, sealed) = row?;
             trimmed.push((number_of(name.value()), log_cost(sealed.value().len())));
         }
@@ -103,7 +104,7 @@ impl CommitWork<'_> {
             self.ledger.log_entries = self.ledger.log_entries.saturating_sub(1);
             self.ledger.log_bytes = self.ledger.log_bytes.saturating_sub(*cost);
         }
-        Ok(trimmed.len() == TIDY_ROWS_MAX)
+        Ok(trimmed.len() == most)
     }
 
     fn expire_answers(&mut self, now: WallMicros) -> Result<bool, redb::Error> {
