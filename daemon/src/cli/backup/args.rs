@@ -81,6 +81,9 @@ pub(crate) struct RestoreArgs {
     /// Bytes of keys and values to compare and write a second; 0 for no limit.
     #[arg(long, default_value = "0", value_parser = rate)]
     pub(super) rate: u64,
+    /// Memory in which keys are put in order before they are written. More makes a restore of many millions faster.
+    #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = size)]
+    pub(super) sort_memory: u64,
     #[command(flatten)]
     pub(super) daemon: StepArgs,
 }
@@ -136,7 +139,11 @@ pub(super) struct StepArgs {
 }
 
 fn rate(text: &str) -> Result<u64, String> {
-    text.trim_end_matches("/s").parse().map(ByteSize::as_u64).map_err(|error| error.to_string())
+    size(text.trim_end_matches("/s"))
+}
+
+fn size(text: &str) -> Result<u64, String> {
+    text.parse().map(ByteSize::as_u64).map_err(|error| error.to_string())
 }
 
 fn time(text: &str) -> Result<DateTime<Utc>, String> {

@@ -16,10 +16,12 @@ mod daemon;
 mod layers;
 mod location;
 mod manifest;
+mod order;
 mod pace;
 mod restore;
 mod runs;
 mod upkeep;
+mod writes;
 
 use args::BackupCommand;
 pub(crate) use args::{BackupArgs, RestoreArgs};

@@ -1,30 +1,27 @@
 //! Restores a backup: checks all that can be checked, then writes what the cluster lacks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use http::Method;
 use isochrone_config::Mode;
 use isochrone_ident::{Kind, Namespace};
 use isochrone_node::backup::{BackupEntry, BackupStep, ClusterSurvey, PageSource, SavedContent};
 use serde_json::json;
-use tokio::task::JoinHandle;
 
 use super::args::RestoreArgs;
 use super::cluster_file::{self, chosen, modes};
-use super::daemon::{BackupDaemon, KeptCut, STEPS_AT_A_TIME, eventual_source, lag_cause, outcome};
+use super::daemon::{BackupDaemon, KeptCut, eventual_source, lag_cause, outcome};
 use super::layers;
 use super::location::BackupLocation;
 use super::manifest::{BackupManifest, SavedNamespace};
 use super::pace::KeyPace;
 use super::runs::EntryRun;
+use super::writes::RestoreWrites;
 use crate::cli::args::OutputFormat;
 use crate::cli::client::{ApiRequest, RequestPayload};
 use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::{show, table, tell};
 
-/// A step ends with so many keys or bytes.
-const STEP_KEYS: usize = 4096;
-const STEP_BYTES: usize = 512 << 10;
 /// Revisions and tokens that the old cluster may have given out after the backup, even if the clocks say that no time has passed.
 const HEIGHT_MARGIN: u64 = 1 << 24;
 
@@ -205,14 +202,13 @@ impl RestoreRun<'_> {
         let mut cut = self.cut_for(saved).await?;
         let ((mut wanted, mut held), mut pace) =
             (self.runs(ns, saved, cut.as_ref()), KeyPace::new(format!("restoring {ns}"), self.args.rate));
-        let mut writes = RestoreWrites { daemon: &self.daemon, ns, entries: Vec::new(), bytes: 0, under_way: VecDeque::new() };
+        let mut writes = RestoreWrites::new(&self.daemon, ns, self.args.sort_memory);
         let mut counts = RestoreCounts::default();
         while let Some((saved, there)) = wanted.beside(&mut held).await? {
             if cut.is_some() && held.peek().await?.is_none() {
                 self.daemon.release(cut.take()).await;
             }
             let Some((standing, entry)) = compare(saved, there) else { continue };
-            pace.pass(&entry).await;
             counts.found[standing as usize] += 1;
             let is_written = match standing {
                 KeyStanding::Same => false,
@@ -222,11 +218,13 @@ impl RestoreRun<'_> {
             };
             if is_written && !self.args.dry_run {
                 counts.written += 1;
-                writes.push(entry).await?;
+                writes.push(&entry, &mut pace).await?;
+            } else {
+                pace.pass(&entry).await;
             }
         }
         self.daemon.release(cut).await;
-        writes.send(0).await.map(|()| counts)
+        writes.finish(&mut pace).await.map(|()| counts)
     }
 
     fn report(&self, counts: &BTreeMap<&Namespace, RestoreCounts>, format: OutputFormat) -> Result<(), CommandFailure> {
@@ -244,33 +242,5 @@ impl RestoreRun<'_> {
         let told = json!({"backup": self.manifest.summary(), "dry_run": self.args.dry_run, "namespaces": namespaces});
         let verb = if self.args.dry_run { "compared with" } else { "restored" };
         Ok(show(format, &told, |_| format!("{verb} backup {}\n{}", self.manifest.id, table(&COLUMNS, &rows)))?)
-    }
-}
-
-/// Gathers writes into steps, a few of which are under way.
-struct RestoreWrites<'a> {
-    daemon: &'a BackupDaemon,
-    ns: &'a Namespace,
-    entries: Vec<BackupEntry>,
-    bytes: usize,
-    under_way: VecDeque<JoinHandle<Result<(), CommandFailure>>>,
-}
-
-impl RestoreWrites<'_> {
-    async fn push(&mut self, entry: BackupEntry) -> Result<(), CommandFailure> {
-        self.bytes += entry.bytes();
-        self.entries.push(entry);
-        if self.entries.len() >= STEP_KEYS || self.bytes >= STEP_BYTES { self.send(STEPS_AT_A_TIME - 1).await } else { Ok(()) }
-    }
-
-    /// Sends what is gathered, and waits until no more than so many steps are under way.
-    async fn send(&mut self, left_max: usize) -> Result<(), CommandFailure> {
-        if std::mem::take(&mut self.bytes) > 0 {
-            self.under_way.push_back(self.daemon.begin(BackupStep::Write(self.ns.clone(), std::mem::take(&mut self.entries))));
-        }
-        for step in self.under_way.drain(..self.under_way.len().saturating_sub(left_max)) {
-            outcome(step).await?;
-        }
-        Ok(())
     }
 }

@@ -1,0 +1,116 @@
+//! The order in which a restore writes.
+//!
+//! A store keeps records by slot and names by key, and a backup is sorted by slot. Written in that order, every checkpoint would rewrite pages all over the table of
+//! names, and the time would grow with the square of the keys. So a window of entries is cut into tiles: each has keys that are neighbours by name, and is sorted by slot.
+
+use isochrone_ident::Slot;
+use isochrone_node::backup::BackupEntry;
+
+/// A tile has about so many keys of each slot: some pages of records in a row.
+const TILE_KEYS_PER_SLOT: usize = 64;
+
+/// Where an entry lies in a window: its key, then all of it, encoded.
+#[derive(Clone, Copy)]
+struct WindowSpan {
+    key_at: usize,
+    entry_at: usize,
+}
+
+/// Entries that came in the order of their places, and wait to be written.
+pub(super) struct WriteWindow {
+    bytes_max: usize,
+    encoded: Vec<u8>,
+    spans: Vec<WindowSpan>,
+    last_slot: Option<Slot>,
+    slots: usize,
+}
+
+impl WriteWindow {
+    pub(super) fn new(bytes_max: u64) -> Self {
+        let (bytes_max, mut encoded) = (usize::try_from(bytes_max).unwrap_or(usize::MAX), Vec::new());
+        // Only what is used takes memory. Where the system refuses so much, the buffer grows as it is filled.
+        let _ = encoded.try_reserve_exact(bytes_max);
+        Self { bytes_max, encoded, spans: Vec::new(), last_slot: None, slots: 0 }
+    }
+
+    pub(super) fn push(&mut self, entry: &BackupEntry) {
+        self.slots += usize::from(self.last_slot.replace(entry.place.slot) != Some(entry.place.slot));
+        let key_at = self.encoded.len();
+        self.encoded.extend_from_slice(entry.place.key.as_bytes());
+        self.spans.push(WindowSpan { key_at, entry_at: self.encoded.len() });
+        postcard::to_io(entry, &mut self.encoded).expect("plain values always encode");
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.encoded.len() + size_of_val(self.spans.as_slice()) >= self.bytes_max
+    }
+
+    /// All entries, tile by tile.
+    pub(super) fn tiled(&mut self) -> impl Iterator<Item = BackupEntry> {
+        cut_into_tiles(&mut self.spans, &self.encoded, self.slots * TILE_KEYS_PER_SLOT);
+        self.spans.iter().map(|span| postcard::from_bytes(&self.encoded[span.entry_at..]).expect("it was encoded here"))
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.encoded.clear();
+        self.spans.clear();
+        (self.last_slot, self.slots) = (None, 0);
+    }
+}
+
+fn cut_into_tiles(spans: &mut [WindowSpan], encoded: &[u8], tile_keys: usize) {
+    if spans.len() <= tile_keys + tile_keys / 2 {
+        return spans.sort_unstable_by_key(|span| span.key_at);
+    }
+    let half = spans.len() / 2;
+    spans.select_nth_unstable_by_key(half, |span| &encoded[span.key_at..span.entry_at]);
+    let (lower, upper) = spans.split_at_mut(half);
+    cut_into_tiles(lower, encoded, tile_keys);
+    cut_into_tiles(upper, encoded, tile_keys);
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Key, Kind, WallMicros};
+    use isochrone_node::backup::EntryPlace;
+
+    use super::*;
+
+    /// Those keys, dealt out to four slots.
+    fn entries(numbers: impl Iterator<Item = u64>) -> Vec<BackupEntry> {
+        let place = |number| EntryPlace {
+            slot: Slot::of_hash(number % 4),
+            kind: Kind::Value,
+            key: Key::new(format!("{number:04}")).expect("a key"),
+        };
+        let mut entries: Vec<_> =
+            numbers.map(|number| BackupEntry { place: place(number), content: None, expires: Some(WallMicros(number)) }).collect();
+        entries.sort_by(|one, other| one.place.cmp(&other.place));
+        entries
+    }
+
+    #[test]
+    fn every_entry_leaves_once_in_a_tile_of_neighbours_that_is_sorted_by_slot() {
+        let mut window = WriteWindow::new(1 << 20);
+        for from in [0, 2000] {
+            entries(from..from + 1024).iter().for_each(|entry| window.push(entry));
+            let tiles: Vec<_> = (0..4).flat_map(|tile| entries((from + tile * 256..).take(256))).collect();
+            assert_eq!(window.tiled().collect::<Vec<_>>(), tiles);
+            window.clear();
+        }
+        assert_eq!(window.tiled().count(), 0);
+    }
+
+    #[test]
+    fn a_window_is_full_at_its_bound() {
+        // Four bytes of key, ten of entry, sixteen of span.
+        for (bytes_max, most) in [(0, 1), (300, 10), (301, 11)] {
+            let mut window = WriteWindow::new(bytes_max);
+            let fills = |entry: &BackupEntry| {
+                window.push(entry);
+                window.is_full()
+            };
+            assert_eq!(entries(0..100).iter().position(fills), Some(most - 1));
+        }
+    }
+}
