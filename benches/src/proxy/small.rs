@@ -31,12 +31,15 @@ pub(super) fn measure(setup: &Setup, dir: &Path, objects: u64) -> Result<Table, 
     let url = format!("http://{}/small/", proxy.plain.address);
     let wrk = Wrk { url, field: None, at_once: 1, connections: CONNECTIONS, is_absent: false, is_new: true, processors: None };
     let (is_over, began) = (AtomicBool::new(false), Instant::now());
-    let (filled, pauses, returned) = thread::scope(|scope| {
+    let (filled, pauses, beside, returned) = thread::scope(|scope| {
         let watcher = scope.spawn(|| watch(proxy.plain.address, &is_over));
+        // What holds up the origin as well is the machine's doing.
+        let control = scope.spawn(|| watch(origin.at.address, &is_over));
         let returning = scope.spawn(|| ask_twice(proxy.plain.address, &is_over));
         let filled = fill(&wrk, dir, objects, proxy.plain.pid);
         is_over.store(true, Ordering::Relaxed);
-        (filled, watcher.join().map_err(|_| "the watcher panicked"), returning.join().map_err(|_| "a visitor panicked"))
+        let [pauses, beside] = [watcher, control].map(|watcher| watcher.join().map_err(|_| "a watcher panicked"));
+        (filled, pauses, beside, returning.join().map_err(|_| "a visitor panicked"))
     });
     let ((stored, most), pauses) = (filled?, pauses??);
     let mut table = Table::of_targets(format!("{stored} objects of 50 bytes, each asked for once, in {BUDGET_MIB} MiB"));
@@ -46,6 +49,7 @@ pub(super) fn measure(setup: &Setup, dir: &Path, objects: u64) -> Result<Table, 
     table.judge("most memory (VmRSS)", format!("<= {}", bytes(bound)), bytes(most), most <= bound);
     table.at_most("longest answer from memory meanwhile", Duration::from_millis(20), pauses.max());
     table.note("all answers from memory meanwhile", pauses.summary());
+    table.note("the origin's own answers meanwhile", beside??.summary());
     table.note("objects a second", format!("{:.0}", stored as f64 / began.elapsed().as_secs_f64()));
     Ok(table)
 }
