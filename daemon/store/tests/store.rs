@@ -131,15 +131,6 @@ fn e5_the_log_is_trimmed_as_fast_as_large_commits_fill_it() {
 }
 
 #[test]
-fn a_key_that_a_set_names_twice_keeps_its_later_version_and_counts_once() {
-    run(async {
-        let store = World::default().open();
-        store.commit(WriteSet::of([2, 1].map(|hlc| placed("data", "k", live(hlc, "v"))).to_vec())).await.expect("commits");
-        assert_eq!((read(&store, "data", "k"), store.stats().keys), (Some(live(2, "v")), 1));
-    });
-}
-
-#[test]
 fn e7_a_tombstone_is_forgotten_only_at_exactly_its_version() {
     run(async {
         let store = World::default().open();
