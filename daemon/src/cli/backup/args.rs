@@ -81,7 +81,7 @@ pub(crate) struct RestoreArgs {
     /// Bytes of keys and values to compare and write a second; 0 for no limit.
     #[arg(long, default_value = "0", value_parser = rate)]
     pub(super) rate: u64,
-    /// Memory in which keys are put in order before they are written. More makes a restore of many millions faster.
+    /// Memory in which keys are put in order before they are written.
     #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = size)]
     pub(super) sort_memory: u64,
     #[command(flatten)]
