@@ -9,7 +9,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::Parser;
-use fjall::{KeyspaceCreateOptions, PersistMode};
 use hdrhistogram::Histogram;
 use isochrone_ident::{ClusterName, Hlc, Key, Kind, Namespace, NodeId, Slot, Version, WallMicros};
 use isochrone_replica::{DigestKey, Live, Record};
@@ -68,30 +67,6 @@ impl Engine for Redb {
             }
         }
         Ok(write.commit()?)
-    }
-}
-
-struct Fjall(fjall::Database, fjall::Keyspace, fjall::Keyspace, u64);
-
-impl Engine for Fjall {
-    const NAME: &'static str = "fjall 3";
-
-    fn open(dir: &Path) -> Result<Self, Failure> {
-        let database = fjall::Database::builder(dir.join("fjall")).cache_size(128 << 20).open()?;
-        let records = database.keyspace("records", KeyspaceCreateOptions::default)?;
-        let log = database.keyspace("log", KeyspaceCreateOptions::default)?;
-        Ok(Self(database, records, log, 0))
-    }
-
-    fn batch(&mut self, rows: &[([u8; 32], &[u8])]) -> Result<(), Failure> {
-        let mut batch = self.0.batch().durability(Some(PersistMode::SyncData));
-        for (key, value) in rows {
-            std::hint::black_box(self.1.get(key)?.map(|held| held.len()));
-            batch.insert(&self.1, key.as_slice(), *value);
-            self.3 += 1;
-            batch.insert(&self.2, self.3.to_be_bytes(), key.as_slice());
-        }
-        Ok(batch.commit()?)
     }
 }
 
@@ -258,7 +233,6 @@ async fn main() -> Result<(), Failure> {
     println!("| engine | value bytes | batch | writes/s | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|---|---|");
     for value_bytes in [100, 256] {
         compare::<Redb>(&arguments, value_bytes)?;
-        compare::<Fjall>(&arguments, value_bytes)?;
     }
     whole_store(&arguments).await
 }

@@ -4,7 +4,10 @@
 //!
 //! `--seconds N` of virtual time things break; `--trace` prints every event.
 
-#[path = "../tests/simulation/site/mod.rs"]
+#[allow(clippy::unwrap_used, dead_code)] // shared with the tests, which use more of it
+#[path = "../tests/proxy/scripted_origin.rs"]
+mod scripted_origin;
+#[path = "../tests/proxy/simulation/site/mod.rs"]
 mod site;
 
 use std::process::ExitCode;

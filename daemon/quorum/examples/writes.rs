@@ -3,7 +3,7 @@
 //! `cargo run --release -p isochrone-quorum --example writes` prints writes of keys that are warm (Q8), of keys that are granted (Q18), of keys
 //! that must be prepared, and reads (Q9), each a second of processor time (Linux).
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/quorum/support/mod.rs"]
 mod support;
 
 use std::sync::Arc;

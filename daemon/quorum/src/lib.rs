@@ -74,7 +74,7 @@
 //! More seeds than the usual 20,000:
 //!
 //! ```text
-//! ISOCHRONE_QUORUM_SEEDS=20000..5000000 cargo test --release -p isochrone-quorum --test checker random_histories
+//! ISOCHRONE_QUORUM_SEEDS=20000..5000000 cargo test --release -p isochrone-quorum random_histories
 //! ```
 
 mod acceptor;

@@ -7,8 +7,8 @@
 //!
 //! Each check is shown a planted violation first, since a check that has never failed proves nothing.
 
+mod deploy;
 mod node_parts;
-mod type_names;
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,0 +1,8 @@
+//! Integration tests of the settings files.
+
+mod cluster_file;
+mod example_files;
+mod node_file;
+mod origins;
+mod proxy_section;
+mod typos;

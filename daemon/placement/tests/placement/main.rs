@@ -1,0 +1,7 @@
+//! Integration tests of placement.
+
+mod clusters;
+mod hostile;
+mod lookup;
+mod movement;
+mod ranking;

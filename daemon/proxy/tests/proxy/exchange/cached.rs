@@ -1,0 +1,184 @@
+//! What is stored is given again, and what is private is not.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::scripted_origin::answer;
+use crate::scripted_site::{Site, read, request};
+
+#[tokio::test(start_paused = true)]
+async fn the_second_visitor_gets_what_the_first_one_brought() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello"));
+    let first = site.get("/").await;
+    assert_eq!(first.text(), "hello");
+    assert_eq!(first.cache_status(), "isochrone; fwd=uri-miss; stored");
+    sleep(Duration::from_secs(10)).await;
+    let second = site.get("/").await;
+    assert_eq!(second.text(), "hello");
+    assert_eq!(second.cache_status(), "isochrone; hit; ttl=50");
+    assert_eq!(second.field("age"), "10");
+    assert_eq!(site.asked(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_head_is_answered_from_the_stored_get() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello"));
+    site.get("/").await;
+    let head = site.ask("HEAD", "/", "").await;
+    assert_eq!((head.text().as_str(), head.field("content-length")), ("", "5"));
+    assert_eq!(site.asked(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_head_that_tells_of_another_answer_has_the_stored_one_validated() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=5\netag: \"1\"", "hello"));
+    site.get("/").await;
+    sleep(Duration::from_secs(6)).await;
+    site.origin.change(|seen| match seen.method.as_str() {
+        "HEAD" => crate::scripted_origin::head(200, "content-length: 7\netag: \"2\"\ncache-control: max-age=60"),
+        _ => answer(200, "cache-control: max-age=60\netag: \"2\"", "goodbye"),
+    });
+    assert_eq!(site.ask("HEAD", "/", "").await.field("content-length"), "7");
+    assert_eq!(site.get("/").await.text(), "goodbye");
+}
+
+/// A known fault of caches: cached `Set-Cookie` logs people in as others.
+#[tokio::test(start_paused = true)]
+async fn everybody_gets_their_own_cookie() {
+    let served = AtomicUsize::new(0);
+    let site = Site::new(move |_| {
+        let session = served.fetch_add(1, Ordering::Relaxed);
+        answer(200, &format!("cache-control: max-age=60\nset-cookie: s={session}"), "hello")
+    });
+    for session in 0..5 {
+        let got = site.get("/").await;
+        assert_eq!(got.field("set-cookie"), format!("s={session}"));
+        assert_eq!(got.cache_status(), "isochrone; fwd=uri-miss; detail=set-cookie");
+    }
+}
+
+/// A known fault of caches: the answer to a request with `Authorization` is served to strangers.
+#[tokio::test(start_paused = true)]
+async fn what_a_user_was_given_is_not_given_to_strangers() {
+    let site = Site::new(|seen| answer(200, "cache-control: max-age=60", seen.field("authorization").unwrap_or("nobody")));
+    assert_eq!(site.ask("GET", "/", "authorization: Bearer alice").await.text(), "Bearer alice");
+    assert_eq!(site.get("/").await.text(), "nobody");
+}
+
+#[tokio::test(start_paused = true)]
+async fn variants_are_told_apart() {
+    let site = Site::new(|seen| answer(200, "cache-control: max-age=60\nvary: x-tone", seen.field("x-tone").unwrap_or("none")));
+    for _ in 0..2 {
+        for tone in ["loud", "soft"] {
+            assert_eq!(site.ask("GET", "/", &format!("x-tone: {tone}")).await.text(), tone);
+        }
+        assert_eq!(site.get("/").await.text(), "none");
+    }
+    assert_eq!(site.asked(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_page_that_still_holds_is_not_sent_again() {
+    let site = Site::new(|seen| match seen.field("if-none-match") {
+        Some("\"1\"") => crate::scripted_origin::head(304, "etag: \"1\"\ncache-control: max-age=100"),
+        _ => answer(200, "cache-control: max-age=10\netag: \"1\"", "hello"),
+    });
+    site.get("/").await;
+    sleep(Duration::from_secs(11)).await;
+    let validated = site.get("/").await;
+    assert_eq!(validated.text(), "hello");
+    assert_eq!(validated.cache_status(), "isochrone; fwd=stale; fwd-status=304; ttl=100; stored");
+    sleep(Duration::from_secs(50)).await;
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=50");
+    assert_eq!(site.asked(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_visitor_whose_copy_is_right_gets_no_body() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=10\netag: \"1\"", "hello"));
+    for _ in 0..2 {
+        let got = site.ask("GET", "/", "if-none-match: \"1\"").await;
+        assert_eq!((got.status.as_u16(), got.text().as_str()), (304, ""));
+        assert_eq!(got.field("etag"), "\"1\"");
+    }
+    assert_eq!(site.get("/").await.text(), "hello");
+    assert_eq!(site.asked(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unsafe_request_has_its_page_fetched_anew() {
+    let site = Site::new(|seen| match seen.method.as_str() {
+        "GET" => answer(200, "cache-control: max-age=60", "hello"),
+        _ => answer(201, "location: /other", ""),
+    });
+    for method in ["POST", "PUT", "M-SEARCH"] {
+        site.get("/").await;
+        site.get("/other").await;
+        let before = site.asked();
+        assert_eq!(site.ask(method, "/", "").await.cache_status(), "isochrone; fwd=method");
+        site.get("/").await;
+        site.get("/other").await;
+        assert_eq!(site.asked(), before + 3, "{method}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_failed_leaves_the_page_stored() {
+    let site = Site::new(|seen| match seen.method.as_str() {
+        "GET" => answer(200, "cache-control: max-age=60", "hello"),
+        _ => answer(403, "", ""),
+    });
+    site.get("/").await;
+    site.ask("DELETE", "/", "").await;
+    site.get("/").await;
+    assert_eq!(site.asked(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_to_post_that_is_the_pages_own_serves_later_gets() {
+    let site = Site::new(|seen| answer(200, &format!("cache-control: max-age=60\ncontent-location: {}", seen.target), "posted"));
+    site.ask("POST", "/", "").await;
+    assert_eq!(site.get("/").await.text(), "posted");
+    assert_eq!(site.asked(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_asked_for_once_is_not_stored_where_two_uses_are_wanted() {
+    let rule = |spec: &mut isochrone_config::OriginSpec| spec.route.min_uses = Some(2);
+    let site = Site::with(|_| answer(200, "cache-control: max-age=60", "hello"), rule);
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; fwd=uri-miss; detail=min-uses");
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; fwd=uri-miss; stored");
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=60");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_get_with_a_body_is_no_page() {
+    let site = Site::new(|seen| answer(200, "cache-control: max-age=60", &seen.body));
+    let fat = request("GET", "/", "content-length: 4").map(|_| isochrone_proxy::body::whole("evil".into()));
+    assert_eq!(read(site.open(fat).await).await.text(), "evil");
+    assert_eq!(site.get("/").await.text(), "");
+}
+
+/// Origins may answer with a part although nobody asked for one; what came is put together.
+#[tokio::test(start_paused = true)]
+async fn parts_are_joined_under_one_strong_tag() {
+    let site = Site::new(|seen| match seen.field("x-part") {
+        Some("1") => answer(206, "cache-control: max-age=60\netag: \"1\"\ncontent-range: bytes 0-4/10", "hello"),
+        _ => answer(206, "cache-control: max-age=60\netag: \"1\"\ncontent-range: bytes 5-9/10", "world"),
+    });
+    site.ask("GET", "/", "x-part: 1\nrange: bytes=0-4").await;
+    assert_eq!(site.ask("GET", "/", "range: bytes=5-9").await.text(), "world");
+    let whole = site.get("/").await;
+    assert_eq!((whole.status.as_u16(), whole.text().as_str()), (200, "helloworld"));
+    assert_eq!(site.asked(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_withheld_from_others_reaches_who_asked() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60, private=\"x-mine\"\nx-mine: secret", "hello"));
+    assert_eq!(site.get("/").await.field("x-mine"), "secret");
+    let other = site.get("/").await;
+    assert_eq!((other.text().as_str(), other.field("x-mine")), ("hello", ""));
+}

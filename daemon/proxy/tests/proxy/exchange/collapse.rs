@@ -1,0 +1,210 @@
+//! Many visitors for one page: the origin is asked once, and nobody waits in vain.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::scripted_origin::{Script, answer, head};
+use crate::scripted_site::{Got, Site, read, request};
+
+async fn crowd(site: &Site, visitors: usize, path: &str) -> Vec<Got> {
+    join_all((0..visitors).map(|_| site.get(path))).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_thousand_visitors_of_a_new_page_are_one_request_at_the_origin() {
+    let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=60", "hello")));
+    let began = Instant::now();
+    let got = crowd(&site, 1000, "/").await;
+    assert!(got.iter().all(|got| got.text() == "hello"));
+    assert!(began.elapsed() < Duration::from_millis(350), "{:?}", began.elapsed());
+    assert_eq!(site.asked(), 1);
+    let collapsed = got.iter().filter(|got| got.cache_status().contains("; collapsed")).count();
+    assert_eq!(collapsed, 999);
+}
+
+/// A known fault of caches: private pages are fetched one after another.
+#[tokio::test(start_paused = true)]
+async fn nobody_queues_for_private_pages() {
+    let site = Site::new(|_| Script::default().wait(Duration::from_millis(200)).then(answer(200, "cache-control: private", "hello")));
+    let began = Instant::now();
+    crowd(&site, 100, "/").await;
+    assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
+    assert_eq!(site.asked(), 100);
+    let began = Instant::now();
+    crowd(&site, 100, "/").await;
+    assert!(began.elapsed() < Duration::from_millis(300), "{:?}", began.elapsed());
+    assert_eq!(site.asked(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_cacheable_answer_ends_that_a_page_counts_as_private() {
+    let site = Site::new(|_| answer(200, "cache-control: private", "mine"));
+    site.get("/").await;
+    site.origin.change(|_| answer(200, "cache-control: max-age=60", "ours"));
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; fwd=uri-miss; stored");
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=60");
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_has_waited_five_seconds_for_a_head_asks_alone() {
+    let site = Site::new(|_| Script::default().wait(Duration::from_secs(20)).then(answer(200, "cache-control: max-age=60", "hello")));
+    let slow = tokio::spawn({
+        let site = site.clone();
+        async move { site.get("/").await }
+    });
+    sleep(Duration::from_secs(1)).await;
+    site.origin.change(|_| answer(200, "cache-control: max-age=60", "quick"));
+    let began = Instant::now();
+    assert_eq!(site.get("/").await.text(), "quick");
+    assert_eq!(began.elapsed().as_secs(), 5);
+    assert_eq!(slow.await.unwrap().text(), "hello");
+}
+
+#[tokio::test(start_paused = true)]
+async fn visitors_whose_vary_fields_differ_get_their_own_answer() {
+    let site = Site::new(|seen| {
+        let tone = seen.field("x-tone").unwrap_or("none").to_owned();
+        Script::default().wait(Duration::from_millis(100)).then(answer(200, "cache-control: max-age=60\nvary: x-tone", tone))
+    });
+    let tones = ["loud", "soft", "low"];
+    let asked = (0..300).map(|visitor| {
+        let tone = tones[visitor % 3];
+        let site = &site;
+        async move { (tone, site.ask("GET", "/", &format!("x-tone: {tone}")).await.text()) }
+    });
+    for (tone, got) in join_all(asked).await {
+        assert_eq!(tone, got);
+    }
+    assert_eq!(site.asked(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_reader_stops_nobody() {
+    let piece = "x".repeat(64 << 10);
+    let site = Site::new(move |_| {
+        let mut script = head(200, &format!("cache-control: max-age=60\ncontent-length: {}", piece.len() * 32));
+        for _ in 0..32 {
+            script = script.send(&piece).wait(Duration::from_millis(1));
+        }
+        script
+    });
+    let slow = site.open(request("GET", "/", "")).await;
+    let began = Instant::now();
+    assert_eq!(site.get("/").await.text().len(), 2 << 20);
+    assert!(began.elapsed() < Duration::from_secs(1));
+    assert_eq!(read(slow).await.text().len(), 2 << 20);
+    assert_eq!(site.asked(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fill_goes_on_when_its_visitor_leaves() {
+    let site =
+        Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").send("hello").wait(Duration::from_secs(1)).send("world"));
+    drop(site.open(request("GET", "/", "")).await);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=58");
+    assert_eq!(site.asked(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_fill_that_nobody_reads_is_given_up() {
+    let site = Site::new(|_| {
+        let script = head(200, "cache-control: max-age=60\ncontent-length: 100000000").send("begin");
+        (0..100).fold(script, |script, _| script.wait(Duration::from_secs(1)).send("more"))
+    });
+    drop(site.open(request("GET", "/", "")).await);
+    sleep(Duration::from_secs(2)).await;
+    site.origin.change(|_| answer(200, "cache-control: max-age=60", "hello"));
+    assert_eq!(site.get("/").await.text(), "hello");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_truncated_answer_is_told_as_broken_and_never_stored() {
+    let site =
+        Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").send("hello").wait(Duration::from_millis(10)).close());
+    for got in crowd(&site, 10, "/").await {
+        assert!(got.body.is_err());
+    }
+    site.origin.change(|_| answer(200, "cache-control: max-age=60", "whole"));
+    assert_eq!(site.get("/").await.text(), "whole");
+}
+
+/// A known fault of caches: collapsed requests hang until the timeout.
+#[tokio::test(start_paused = true)]
+async fn a_short_lived_page_keeps_nobody_waiting_for_more_than_its_fetch() {
+    let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=1", "hello")));
+    let visits = (0..50).map(|visitor| {
+        let site = &site;
+        async move {
+            sleep(Duration::from_millis(7 * visitor)).await;
+            let mut longest = Duration::ZERO;
+            for _ in 0..40 {
+                let began = Instant::now();
+                assert_eq!(site.get("/").await.text(), "hello");
+                longest = longest.max(began.elapsed());
+                sleep(Duration::from_millis(200)).await;
+            }
+            longest
+        }
+    });
+    let longest = join_all(visits).await.into_iter().max().unwrap();
+    assert!(longest < Duration::from_secs(1), "{longest:?}");
+    assert!(site.asked() < 20, "{}", site.asked());
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_more_than_ten_thousand_wait() {
+    let site = Site::new(|_| Script::default().wait(Duration::from_secs(1)).then(answer(200, "cache-control: max-age=60", "hello")));
+    crowd(&site, 10_003, "/").await;
+    assert_eq!(site.asked(), 3, "the first one, and the two who found no room to wait");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_too_large_to_keep_reaches_everybody_and_is_not_stored() {
+    let piece = "x".repeat(64 << 10);
+    let rule = |spec: &mut isochrone_config::OriginSpec| spec.route.object_bytes = Some("1MiB".parse().unwrap());
+    let site = Site::with(
+        move |_| {
+            let script = head(200, "cache-control: max-age=60\ntransfer-encoding: chunked");
+            let chunk = format!("{:x}\r\n{piece}\r\n", piece.len());
+            (0..64).fold(script, |script, _| script.wait(Duration::from_micros(100)).send(&chunk)).send("0\r\n\r\n")
+        },
+        rule,
+    );
+    for got in crowd(&site, 5, "/").await {
+        assert_eq!(got.text().len(), 4 << 20);
+    }
+    assert_eq!(site.asked(), 1);
+    assert!(site.get("/").await.cache_status().starts_with("isochrone; fwd=uri-miss"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_truncated_answer_of_unknown_length_is_told_as_broken_too() {
+    let site = Site::new(|_| {
+        let script = head(200, "cache-control: max-age=60\ntransfer-encoding: chunked").send("5\r\nhello\r\n");
+        script.wait(Duration::from_millis(10)).close()
+    });
+    for got in crowd(&site, 10, "/").await {
+        assert!(got.body.is_err());
+    }
+    site.origin.change(|_| answer(200, "cache-control: max-age=60", "whole"));
+    assert_eq!(site.get("/").await.text(), "whole");
+}
+
+/// `no-cache` asks for a question each time: what one visitor got is not for those who waited beside it.
+#[tokio::test(start_paused = true)]
+async fn an_answer_that_has_to_be_asked_for_each_time_is_not_shared() {
+    let site = Site::new(|seen| {
+        let name = seen.field("cookie").unwrap_or("nobody").to_owned();
+        Script::default().wait(Duration::from_millis(100)).then(answer(200, &format!("cache-control: no-cache\netag: \"{name}\""), name))
+    });
+    let asked = (0..10).map(|visitor| {
+        let site = &site;
+        async move { (format!("name={visitor}"), site.ask("GET", "/", &format!("cookie: name={visitor}")).await.text()) }
+    });
+    for (own, got) in join_all(asked).await {
+        assert_eq!(own, got);
+    }
+}

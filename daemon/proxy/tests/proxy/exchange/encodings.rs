@@ -1,0 +1,80 @@
+//! Compressed copies: made once, given to those who can read them, and right for every condition.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::scripted_origin::answer;
+use crate::scripted_site::{Got, Site};
+
+const TEXT: &str = "All work and no play makes Jack a dull boy. ";
+
+fn site() -> Site {
+    Site::new(|_| answer(200, "cache-control: max-age=60\ncontent-type: text/plain\netag: \"1\"", TEXT.repeat(100)))
+}
+
+/// Asks until the copy is there: it is made meanwhile.
+async fn compressed(site: &Site, encoding: &str) -> Got {
+    for _ in 0..1000 {
+        let got = site.ask("GET", "/", &format!("accept-encoding: {encoding}")).await;
+        if got.field("content-encoding") == encoding {
+            return got;
+        }
+        assert_eq!(got.text(), TEXT.repeat(100));
+        sleep(Duration::from_millis(10)).await;
+    }
+    panic!("no copy in {encoding}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_can_read_a_copy_gets_it_and_others_the_original() {
+    let site = site();
+    for encoding in ["br", "zstd", "gzip"] {
+        let got = compressed(&site, encoding).await;
+        assert!(got.body.unwrap().len() < TEXT.len() * 4, "{encoding}");
+        assert_eq!(got.fields["vary"], "accept-encoding");
+    }
+    let plain = site.get("/").await;
+    assert_eq!((plain.text(), plain.field("content-encoding"), plain.field("vary")), (TEXT.repeat(100), "", "accept-encoding"));
+    assert_eq!(site.ask("HEAD", "/", "accept-encoding: br").await.field("content-encoding"), "br");
+    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin.seen()[0].field("accept-encoding"), Some("identity"));
+}
+
+/// A known fault of caches: the tag vanishes or never matches after compression.
+#[tokio::test(start_paused = true)]
+async fn a_copy_is_validated_by_its_own_tag() {
+    let site = site();
+    let tag = compressed(&site, "br").await.field("etag").to_owned();
+    assert_ne!(tag, "\"1\"");
+    let again = site.ask("GET", "/", &format!("accept-encoding: br\nif-none-match: {tag}")).await;
+    assert_eq!((again.status.as_u16(), again.field("etag"), again.field("vary")), (304, tag.as_str(), "accept-encoding"));
+    let other = site.ask("GET", "/", &format!("accept-encoding: gzip\nif-none-match: {tag}")).await;
+    assert_eq!(other.status.as_u16(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ranges_are_of_the_original() {
+    let site = site();
+    compressed(&site, "br").await;
+    let got = site.ask("GET", "/", "accept-encoding: br\nrange: bytes=0-7").await;
+    assert_eq!((got.text().as_str(), got.field("content-encoding")), ("All work", ""));
+}
+
+/// The origin compresses what is for one visitor alone, and what it sent so is no answer for others.
+#[tokio::test(start_paused = true)]
+async fn private_pages_are_compressed_by_the_origin() {
+    let site = Site::new(|seen| match seen.field("accept-encoding") {
+        Some("gzip") => answer(200, "cache-control: private\ncontent-encoding: gzip", "packed"),
+        _ => answer(200, "cache-control: private", "plain"),
+    });
+    site.get("/").await;
+    assert_eq!(site.ask("GET", "/", "accept-encoding: gzip").await.text(), "packed");
+    site.origin.change(|seen| match seen.field("accept-encoding") {
+        Some("gzip") => answer(200, "cache-control: max-age=60\nvary: accept-encoding\ncontent-encoding: gzip", "packed"),
+        _ => answer(200, "cache-control: max-age=60\nvary: accept-encoding", "plain"),
+    });
+    assert_eq!(site.ask("GET", "/", "accept-encoding: gzip").await.text(), "packed");
+    assert_eq!(site.get("/").await.text(), "plain");
+    assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=60");
+}

@@ -1,0 +1,118 @@
+//! Hits at a glance say the same as those that take the long way, and nothing that has changed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isochrone_proxy::AnsweredBy;
+use isochrone_proxy::front::{GlanceBody, SimpleRequest};
+use tokio::time::sleep;
+
+use crate::scripted_origin::answer;
+use crate::scripted_site::{Site, visitor};
+
+const PLAIN: SimpleRequest<'_> = SimpleRequest {
+    is_head: false,
+    target: "/",
+    host: b"site.example",
+    accept_encoding: None,
+    cookie: None,
+    if_none_match: None,
+    if_modified_since: None,
+    fields: &[],
+};
+
+/// The answer's fields, with its status as one of them, and its body.
+type Glanced = (BTreeMap<String, String>, Vec<u8>);
+
+fn glance(site: &Site, request: &SimpleRequest<'_>) -> Option<Glanced> {
+    let mut head = Vec::new();
+    let body = match site.proxy.glance(request, &visitor(), &mut head)? {
+        GlanceBody::Whole(bytes) => bytes.to_vec(),
+        GlanceBody::Pieces(pieces) => pieces.concat(),
+    };
+    let head = String::from_utf8(head).unwrap();
+    let lines = head.strip_suffix("\r\n").unwrap().split("\r\n");
+    Some((
+        lines.map(|line| line.split_once(": ").unwrap_or(("status", line))).map(|(name, value)| (name.into(), value.into())).collect(),
+        body,
+    ))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_glance_says_what_the_long_way_says() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60\netag: \"1\"\nx-own: 7", "hello"));
+    assert_eq!(glance(&site, &PLAIN), None, "nothing is stored");
+    site.get("/").await;
+    assert_eq!(glance(&site, &PLAIN), None, "nobody has had a hit");
+    sleep(Duration::from_secs(5)).await;
+    let hit = site.get("/").await;
+    let (mut fields, body) = glance(&site, &PLAIN).unwrap();
+    assert_eq!(fields.remove("status").as_deref(), Some("HTTP/1.1 200 OK"));
+    assert_eq!(fields, hit.fields.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect());
+    assert_eq!(body, b"hello");
+    let last = site.reports().pop().unwrap();
+    assert_eq!((last.answered_by, last.bytes, last.target.to_string().as_str()), (AnsweredBy::Hit, 5, "http://site.example/"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_visitor_whose_copy_is_right_gets_no_body_at_a_glance() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60\netag: \"1\"", "hello"));
+    site.get("/").await;
+    let hit = site.ask("GET", "/", "if-none-match: \"1\"").await;
+    let (mut fields, body) = glance(&site, &SimpleRequest { if_none_match: Some(b"\"1\""), ..PLAIN }).unwrap();
+    assert_eq!(fields.remove("status").as_deref(), Some("HTTP/1.1 304 Not Modified"));
+    assert_eq!(fields, hit.fields.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect());
+    assert_eq!(body, b"");
+    assert_eq!(glance(&site, &SimpleRequest { if_none_match: Some(b"\"1\", \"2\""), ..PLAIN }), None, "a list takes the long way");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_given_at_a_glance_that_has_changed() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello"));
+    let ready = || async {
+        site.get("/").await;
+        site.get("/").await;
+        assert!(glance(&site, &PLAIN).is_some());
+    };
+    ready().await;
+    site.purge_all().await;
+    assert_eq!(glance(&site, &PLAIN), None, "purged");
+    ready().await;
+    site.ask("POST", "/", "").await;
+    assert_eq!(glance(&site, &PLAIN), None, "changed by an unsafe request");
+    ready().await;
+    site.proxy.apply(&[]).unwrap();
+    assert_eq!(glance(&site, &PLAIN), None, "the route is gone");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_stale_or_has_variants_takes_the_long_way() {
+    let site = Site::new(|seen| match seen.target.as_str() {
+        "/" => answer(200, "cache-control: max-age=10", "hello"),
+        _ => answer(200, "cache-control: max-age=10\nvary: x-tone", "hello"),
+    });
+    for _ in 0..2 {
+        site.get("/").await;
+        site.get("/varies").await;
+    }
+    assert!(glance(&site, &PLAIN).is_some());
+    assert_eq!(glance(&site, &SimpleRequest { target: "/varies", ..PLAIN }), None);
+    assert_eq!(glance(&site, &SimpleRequest { host: b"other.example", ..PLAIN }), None);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(glance(&site, &PLAIN), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_are_given_at_a_glance_to_those_who_can_read_them() {
+    let site = Site::new(|_| answer(200, "cache-control: max-age=60\ncontent-type: text/plain", "hello ".repeat(1000)));
+    site.get("/").await;
+    let brotli = SimpleRequest { accept_encoding: Some(b"gzip, br"), ..PLAIN };
+    while glance(&site, &brotli).is_none() {
+        site.ask("GET", "/", "accept-encoding: gzip, br").await;
+        sleep(Duration::from_millis(1)).await;
+    }
+    let (fields, body) = glance(&site, &brotli).unwrap();
+    assert_eq!((fields["content-encoding"].as_str(), fields["vary"].as_str()), ("br", "accept-encoding"));
+    assert_eq!(fields["content-length"], body.len().to_string());
+    assert_eq!(glance(&site, &PLAIN).unwrap().1.len(), 6000);
+}

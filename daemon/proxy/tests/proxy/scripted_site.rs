@@ -1,0 +1,164 @@
+//! A site behind a proxy, both in memory and in paused time, and visitors for it.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response, StatusCode, Version};
+use http_body_util::BodyExt;
+use isochrone_config::{OriginSpec, UpstreamSpec};
+use isochrone_ident::WallMicros;
+use isochrone_proxy::cache::{CacheOptions, Purge, PurgeWhat};
+use isochrone_proxy::route::TableSettings;
+use isochrone_proxy::{BodyError, Interim, NoInterim, Observer, Outcome, Proxy, ProxyParts, RequestBody, ResponseBody, Visitor, body};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use crate::scripted_origin::{Script, ScriptedOrigin, Seen};
+
+/// The time at which all tests begin: 2026-01-01.
+const BEGINNING: u64 = 1_767_225_600_000_000;
+
+/// What the proxy reported.
+#[derive(Debug, Default)]
+pub(crate) struct Reports(Mutex<Vec<Outcome>>);
+
+impl Observer for Reports {
+    fn answered(&self, outcome: Outcome) {
+        self.0.lock().unwrap().push(outcome);
+    }
+}
+
+/// An answer that a visitor has read to its end.
+#[derive(Debug, Clone)]
+pub(crate) struct Got {
+    /// Its status.
+    pub(crate) status: StatusCode,
+    /// Its fields.
+    pub(crate) fields: HeaderMap,
+    /// Its body, or how it broke off.
+    pub(crate) body: Result<Bytes, BodyError>,
+}
+
+impl Got {
+    /// The whole body, as text.
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8(self.body.clone().expect("a whole body").to_vec()).expect("text")
+    }
+
+    /// A field, or nothing.
+    pub(crate) fn field(&self, name: &str) -> &str {
+        self.fields.get(name).map_or("", |value| value.to_str().expect("text"))
+    }
+
+    /// What this cache says of itself.
+    pub(crate) fn cache_status(&self) -> &str {
+        self.field("cache-status")
+    }
+}
+
+/// The site.
+#[derive(Clone)]
+pub(crate) struct Site {
+    /// Its proxy.
+    pub(crate) proxy: Proxy,
+    /// Its origin.
+    pub(crate) origin: ScriptedOrigin,
+    reports: Arc<Reports>,
+}
+
+impl Site {
+    /// One whose origin answers so, with default settings.
+    pub(crate) fn new(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) -> Self {
+        Self::with(answers, |_| {})
+    }
+
+    /// One with other settings.
+    pub(crate) fn with(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static, change: impl Fn(&mut OriginSpec)) -> Self {
+        let origin = ScriptedOrigin::new(answers);
+        let reports = Arc::new(Reports::default());
+        let began = Instant::now();
+        let proxy = Proxy::new(ProxyParts {
+            wall: Arc::new(move || WallMicros(BEGINNING + u64::try_from(began.elapsed().as_micros()).unwrap())),
+            net: Arc::new(origin.clone()),
+            seed: 1,
+            background: Handle::current(),
+            cache: CacheOptions::default(),
+            table: TableSettings::default(),
+            observer: reports.clone(),
+        });
+        let mut spec = OriginSpec {
+            name: "site".to_owned(),
+            hosts: vec!["site.example".to_owned()],
+            upstreams: vec![UpstreamSpec { url: "http://origin.internal:80".to_owned(), weight: 1, backup: false }],
+            ..OriginSpec::default()
+        };
+        change(&mut spec);
+        proxy.apply(&[spec]).expect("an origin without faults");
+        Self { proxy, origin, reports }
+    }
+
+    /// Begins a request, whose answer's body has not been read.
+    pub(crate) async fn open(&self, request: Request<RequestBody>) -> Response<ResponseBody> {
+        self.open_for(request, Arc::new(NoInterim)).await
+    }
+
+    /// The same for a visitor who is told of interim answers.
+    pub(crate) async fn open_for(&self, request: Request<RequestBody>, interim: Arc<dyn Interim>) -> Response<ResponseBody> {
+        self.proxy.answer(request, Visitor { interim, ..visitor() }).await
+    }
+
+    /// Does a request with these fields, each on its line, and reads the answer.
+    pub(crate) async fn ask(&self, method: &str, path: &str, fields: &str) -> Got {
+        read(self.open(request(method, path, fields)).await).await
+    }
+
+    /// Gets a page.
+    pub(crate) async fn get(&self, path: &str) -> Got {
+        self.ask("GET", path, "").await
+    }
+
+    /// Purges everything.
+    pub(crate) async fn purge_all(&self) {
+        self.proxy.purge(&Purge { what: PurgeWhat::All(true), soft: false }).await;
+    }
+
+    /// How often the origin was asked.
+    pub(crate) fn asked(&self) -> usize {
+        self.origin.seen().len()
+    }
+
+    /// What was reported of requests that are over.
+    pub(crate) fn reports(&self) -> Vec<Outcome> {
+        self.reports.0.lock().unwrap().clone()
+    }
+}
+
+/// Whoever asks in these tests.
+pub(crate) fn visitor() -> Visitor {
+    let client = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
+    Visitor {
+        peer: SocketAddr::new(client, 40_000),
+        client,
+        is_tls: false,
+        server_name: None,
+        version: Version::HTTP_11,
+        interim: Arc::new(NoInterim),
+    }
+}
+
+/// A request without a body.
+pub(crate) fn request(method: &str, path: &str, fields: &str) -> Request<RequestBody> {
+    let mut request = Request::builder().method(method).uri(path).header("host", "site.example");
+    for line in fields.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        let (name, value) = line.split_once(": ").expect("a field");
+        request = request.header(name, value);
+    }
+    request.body(body::empty()).expect("a request")
+}
+
+/// Reads an answer to its end.
+pub(crate) async fn read(response: Response<ResponseBody>) -> Got {
+    let (head, body) = response.into_parts();
+    Got { status: head.status, fields: head.headers, body: body.collect().await.map(|body| body.to_bytes()) }
+}

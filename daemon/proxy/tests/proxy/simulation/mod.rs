@@ -1,0 +1,41 @@
+//! The caching proxy in virtual time, each run from one seed. The long form is `cargo sim-proxy --seeds 1000`.
+
+mod found;
+mod site;
+
+use std::thread;
+
+use site::{EXACT, Plan, again, run};
+
+fn check(seed: u64) -> Result<(), String> {
+    let plan = Plan::new(seed);
+    let outcome = run(plan);
+    if outcome.violations.is_empty() {
+        return Ok(());
+    }
+    Err(format!("seed {seed}: {outcome}\n    {}\n  again: {}", outcome.violations.join("\n    "), again(plan)))
+}
+
+/// Runs many seeds on two threads; each run is one thread of its own.
+fn check_all(first: u64, count: u64) {
+    let half = |from: u64| (first + from..first + count).step_by(2).filter_map(|seed| check(seed).err()).collect::<Vec<_>>();
+    let failures = thread::scope(|scope| {
+        let other = scope.spawn(|| half(1));
+        [half(0), other.join().expect("a run does not panic")].concat()
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn whatever_breaks_visitors_get_what_is_right_or_are_told() {
+    check_all(1, 100);
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    for seed in [1, 2, 3, 5, 6, 7, 9, 10] {
+        let plan = Plan { visitors: if EXACT { None } else { Some(1) }, ..Plan::new(seed) };
+        assert!(plan.is_timeless());
+        assert_eq!(run(plan), run(plan));
+    }
+}

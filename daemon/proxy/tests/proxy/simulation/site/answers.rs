@@ -1,0 +1,247 @@
+//! What the origin answers: what is right, or what its faults make of it.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use super::page::{Audience, Page, Stamp};
+use super::records::Records;
+use crate::scripted_origin::{Script, Seen, head};
+
+/// Behind a body that is longer than announced: whoever takes it for the next answer gives it to somebody.
+const SMUGGLED: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nx-smuggled: yes\r\ncache-control: max-age=600\r\n\r\nevil";
+
+/// So many bytes never come of a body that is announced as too long.
+const MISSING: u64 = 10;
+
+/// What goes wrong with an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    None,
+    Error(u16),
+    NoHead,
+    HalfHead,
+    Garbage,
+    BrokenOff,
+    Silent,
+    TooShort,
+    TooLong,
+    Chunked,
+    ChunkedBrokenOff,
+    ChunkedGarbage,
+    WrongNotModified,
+    WrongPart,
+}
+
+impl Fault {
+    const ALL: [Self; 14] = [
+        Self::Error(500),
+        Self::Error(503),
+        Self::NoHead,
+        Self::HalfHead,
+        Self::Garbage,
+        Self::BrokenOff,
+        Self::Silent,
+        Self::TooShort,
+        Self::TooLong,
+        Self::Chunked,
+        Self::ChunkedBrokenOff,
+        Self::ChunkedGarbage,
+        Self::WrongNotModified,
+        Self::WrongPart,
+    ];
+}
+
+/// How the origin is at the moment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Mood {
+    /// The share of answers with a fault.
+    pub(crate) faults: f64,
+    /// Whether it takes its time.
+    pub(crate) is_slow: bool,
+}
+
+/// What an edition is answered with.
+struct Edition<'a> {
+    page: &'a Page,
+    stamp: Stamp,
+    /// Fields of an answer of any kind.
+    fields: String,
+}
+
+/// The language that a request gets: it is a part of [`Stamp::variant`].
+pub(crate) fn language(field: Option<&str>) -> u8 {
+    u8::from(field.is_some_and(|field| field.starts_with("de")))
+}
+
+/// Added to the variant where the origin has encoded it.
+pub(crate) const ENCODED: u8 = 2;
+
+impl Records {
+    /// The origin's answer to a request.
+    pub(crate) fn answer(&mut self, seen: &Seen) -> Script {
+        let host = seen.field("host").unwrap_or_default();
+        let Some(index) = self.pages.iter().position(|page| page.host == host && page.path == seen.target) else {
+            return head(404, "content-length: 0");
+        };
+        if seen.method == "POST" {
+            self.versions[index] += 1;
+            let order = self.next_order();
+            return head(200, &format!("content-length: 0\nx-posted: {order}"));
+        }
+        let fault =
+            if self.chance.random_bool(self.mood.faults) { *Fault::ALL.choose(&mut self.chance).expect("some") } else { Fault::None };
+        let delay = self.delay();
+        let page = self.pages[index].clone();
+        let stamp = Stamp { page: index as u8, version: self.versions[index], owner: owner(&page, seen), variant: variant(&page, seen) };
+        let mut edition = Edition { page: &page, stamp, fields: page.cache_fields() };
+        edition.fields += &page.validator_field(stamp).map(|(name, value)| format!("{name}: {value}\n")).unwrap_or_default();
+        if page.audience == Audience::CookieOwner {
+            edition.fields += &format!("set-cookie: owner={}\n", stamp.owner);
+        }
+        if stamp.variant & ENCODED != 0 {
+            edition.fields += "content-encoding: gzip\n";
+        }
+        let script = self.answer_edition(&edition, seen, fault, delay);
+        Script::default().wait(delay).then(script)
+    }
+
+    fn delay(&mut self) -> Duration {
+        let choices: &[u64] = if self.mood.is_slow { &[0, 0, 0, 5, 20, 100, 400, 400, 2500, 6000, 20_000] } else { &[0, 5, 20] };
+        // The longest are rare.
+        let most = if self.chance.random_bool(0.1) { choices.len() } else { choices.len().min(8) };
+        Duration::from_millis(*choices[..most].choose(&mut self.chance).expect("some"))
+    }
+
+    fn answer_edition(&mut self, edition: &Edition<'_>, seen: &Seen, fault: Fault, delay: Duration) -> Script {
+        let (page, stamp) = (edition.page, edition.stamp);
+        match fault {
+            Fault::Error(status) => return head(status, "content-length: 5\nx-error: yes").send("error"),
+            Fault::NoHead => return Script::default().close(),
+            Fault::HalfHead => return Script::default().send("HTTP/1.1 200 OK\r\ncontent-le").close(),
+            Fault::Garbage => {
+                let bytes: Vec<u8> = (0..self.chance.random_range(1..300)).map(|_| self.chance.random()).collect();
+                return Script::default().send(bytes).close();
+            }
+            Fault::WrongNotModified => {
+                // Without a validator it confirms whatever it was asked about, another variant too.
+                let is_told = page.has_languages || page.has_encodings || self.chance.random();
+                let fields = if is_told { edition.fields.clone() } else { page.cache_fields() };
+                let id = self.note_answer(stamp, page.length, delay);
+                return head(304, &format!("{fields}x-confirmed: {id}"));
+            }
+            Fault::None if is_confirmed(page, stamp, seen) => {
+                let id = self.note_answer(stamp, page.length, delay);
+                return head(304, &format!("{}x-confirmed: {id}", edition.fields));
+            }
+            _ if seen.method == "HEAD" => {
+                let id = self.note_answer(stamp, page.length, delay);
+                return head(200, &format!("{}content-length: {}\nx-confirmed: {id}", edition.fields, page.length));
+            }
+            _ => {}
+        }
+        let range = range(page, stamp, seen);
+        let announced = match fault {
+            _ if range.is_some() => page.length,
+            Fault::TooShort => page.length / 2,
+            Fault::TooLong => page.length + MISSING,
+            _ => page.length,
+        };
+        let id = self.note_answer(stamp, announced, delay);
+        let mark = if fault == Fault::WrongPart { "x-error: yes".to_owned() } else { format!("x-made: {id}") };
+        let fields = format!("{}{mark}\n", edition.fields);
+        self.send(edition, &fields, range.as_ref(), fault)
+    }
+
+    /// Sends a body in some pieces, whole or not.
+    fn send(&mut self, edition: &Edition<'_>, fields: &str, range: Option<&Range<u64>>, fault: Fault) -> Script {
+        let length = edition.page.length;
+        let (status, part) = match range {
+            Some(range) if fault == Fault::WrongPart => (206, format!("content-range: bytes {}-{}/{length}\n", range.start, range.end)),
+            Some(range) => (206, format!("content-range: bytes {}-{}/{length}\n", range.start, range.end - 1)),
+            None if fault == Fault::WrongPart => (206, format!("content-range: bytes 3-{length}/{length}\n")),
+            None => (200, String::new()),
+        };
+        let body = edition.stamp.bytes(range.cloned().unwrap_or(0..length));
+        let fields = format!("{fields}{part}");
+        let announced = |length: usize| head(status, &format!("content-length: {length}\n{fields}"));
+        let half = &body[..body.len() / 2];
+        match fault {
+            Fault::BrokenOff => announced(body.len()).then(self.pieces(half)).close(),
+            Fault::Silent => announced(body.len()).then(self.pieces(half)).wait(Duration::from_secs(40)).close(),
+            Fault::TooLong => announced(body.len() + MISSING as usize).then(self.pieces(&body)).close(),
+            // A part of which less comes than it says is broken off as well.
+            Fault::TooShort if range.is_some() => announced(body.len()).then(self.pieces(half)).close(),
+            Fault::TooShort => announced(half.len()).send([half, SMUGGLED.as_bytes()].concat()),
+            Fault::Chunked | Fault::ChunkedBrokenOff | Fault::ChunkedGarbage => {
+                let script = head(status, &format!("transfer-encoding: chunked\n{fields}"));
+                let chunk = |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
+                let script = if half.is_empty() { script } else { script.send(chunk(half)).wait(Duration::from_millis(5)) };
+                match fault {
+                    Fault::ChunkedBrokenOff => script.close(),
+                    Fault::ChunkedGarbage => script.send("xyz\r\nevil").close(),
+                    _ if half.len() == body.len() => script.send("0\r\n\r\n"),
+                    _ => script.send(chunk(&body[half.len()..])).send("0\r\n\r\n"),
+                }
+            }
+            _ => announced(body.len()).then(self.pieces(&body)),
+        }
+    }
+
+    fn pieces(&mut self, body: &[u8]) -> Script {
+        let count = if self.mood.is_slow { self.chance.random_range(1..5) } else { 1 };
+        let size = body.len().div_ceil(count).max(1);
+        body.chunks(size).fold(Script::default(), |script, piece| {
+            let wait = if count == 1 { 0 } else { *[0, 5, 100, 900].choose(&mut self.chance).expect("some") };
+            script.send(piece).wait(Duration::from_millis(wait))
+        })
+    }
+}
+
+/// Who an answer is for.
+fn owner(page: &Page, seen: &Seen) -> u16 {
+    let visitor = |field: Option<&str>, before: &str| field.and_then(|field| field.strip_prefix(before)?.parse().ok()).unwrap_or_default();
+    match page.audience {
+        Audience::All => 0,
+        Audience::One | Audience::CookieOwner => visitor(seen.field("cookie"), "visitor="),
+        Audience::Authorized => visitor(seen.field("authorization"), "Bearer "),
+    }
+}
+
+fn variant(page: &Page, seen: &Seen) -> u8 {
+    let is_encoded = page.has_encodings && seen.field("accept-encoding").is_some_and(|field| field.contains("gzip"));
+    (if page.has_languages { language(seen.field("accept-language")) } else { 0 }) + if is_encoded { ENCODED } else { 0 }
+}
+
+fn is_confirmed(page: &Page, stamp: Stamp, seen: &Seen) -> bool {
+    match page.validator_field(stamp) {
+        Some(("etag", tag)) => seen.field("if-none-match").is_some_and(|tags| tags.contains(tag.trim_start_matches("W/"))),
+        Some((_, date)) => seen.field("if-none-match").is_none() && seen.field("if-modified-since") == Some(&date),
+        None => false,
+    }
+}
+
+/// The range that a request asks for, where it may have one.
+fn range(page: &Page, stamp: Stamp, seen: &Seen) -> Option<Range<u64>> {
+    let is_same = |tag: &str| page.validator_field(stamp).is_some_and(|(_, own)| own == tag);
+    if seen.field("if-range").is_some_and(|tag| !is_same(tag)) {
+        return None;
+    }
+    let (first, last) = seen.field("range")?.strip_prefix("bytes=")?.split_once('-')?;
+    let length = page.length;
+    let range = match (first.parse::<u64>(), last.parse::<u64>()) {
+        (Ok(first), Ok(last)) => first..(last + 1).min(length),
+        (Ok(first), Err(_)) => first..length,
+        (Err(_), Ok(last)) => length.saturating_sub(last)..length,
+        (Err(_), Err(_)) => return None,
+    };
+    (range.start < range.end).then_some(range)
+}
+
+/// A seeded chance for one part of the simulation.
+pub(crate) fn chance(seed: u64, part: u64) -> SmallRng {
+    rand::SeedableRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ part)
+}

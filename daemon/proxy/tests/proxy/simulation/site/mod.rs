@@ -1,0 +1,244 @@
+//! A site behind the proxy, with its visitors, its editors and its faults, all from one seed and in virtual time.
+//!
+//! ```text
+//!   visitors ──> Proxy::answer ──> origin in memory: answers rightly, or with a fault
+//!      │            ^ purges, new settings, outages     │
+//!      └── what they got ──> records <── what it said ──┘
+//! ```
+//!
+//! First things break, and every answer is compared with what the origin has said; then they are well, and hits have to come back.
+
+mod answers;
+mod glance;
+mod page;
+mod records;
+mod staff;
+mod visitors;
+
+use std::cell::Cell;
+use std::fmt;
+use std::sync::{Arc, Mutex, Once};
+use std::time::Duration;
+
+use isochrone_config::{OriginSpec, RouteSpec, UpstreamSpec};
+use isochrone_ident::{WallMicros, lock};
+use isochrone_proxy::cache::CacheOptions;
+use isochrone_proxy::route::TableSettings;
+use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
+use rand::RngExt;
+use tokio::runtime::{Builder, Handle};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::scripted_origin::ScriptedOrigin;
+use answers::{Mood, chance};
+use page::Page;
+use records::{ON_DISCONNECT, Records, Visit};
+use visitors::Reading;
+
+/// A thread's table of ready answers counts for the first proxy that it serves.
+const READY_TABLE_BYTES: u64 = 4 << 20;
+
+/// The time at which all runs begin: 2026-01-01.
+const BEGINNING: u64 = 1_767_225_600_000_000;
+
+/// By then nothing is left alone any more because it failed or was private.
+const HEALED_AFTER: Duration = Duration::from_secs(200);
+
+/// Whether a run follows from its seed alone. Tokio wakes the tasks that wait on one `watch` in a random order, and lets a seed decide it only when it is built with
+/// `--cfg tokio_unstable`, which `.cargo/config.toml` sets. Without it a run takes one of the orders that are possible, unless it has one visitor alone.
+#[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
+pub(crate) const EXACT: bool = cfg!(tokio_unstable);
+
+/// What one run is like.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Plan {
+    /// Everything grows from it.
+    pub(crate) seed: u64,
+    /// How long things break, in virtual time.
+    pub(crate) time: Duration,
+    /// How many visitors there are; `None`: the seed decides.
+    pub(crate) visitors: Option<u16>,
+    /// Prints every event.
+    pub(crate) is_shown: bool,
+}
+
+/// What came of it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Outcome {
+    /// What was not as it must be.
+    pub(crate) violations: Vec<String>,
+    /// A digest of every event.
+    pub(crate) digest: u64,
+    visits: u64,
+    hits: u64,
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} violations, {} requests, {} hits, trace {:016x}", self.violations.len(), self.visits, self.hits, self.digest)
+    }
+}
+
+impl Plan {
+    /// The usual run of a seed.
+    pub(crate) const fn new(seed: u64) -> Self {
+        Self { seed, time: Duration::from_secs(30), visitors: None, is_shown: false }
+    }
+
+    /// Whether nothing depends on the machine's time. Copies in other encodings are made by threads of their own, and evictions wait for the machine's clock: so every fourth seed
+    /// has both, and the others neither.
+    pub(crate) const fn is_timeless(&self) -> bool {
+        !self.seed.is_multiple_of(4)
+    }
+}
+
+/// The command that runs a plan again, and prints every event.
+pub(crate) fn again(plan: Plan) -> String {
+    let Plan { seed, time, .. } = plan;
+    format!("cargo sim-proxy --first {seed} --seconds {} --trace", time.as_secs())
+}
+
+/// The site.
+#[derive(Clone)]
+struct Site {
+    proxy: Proxy,
+    origin: ScriptedOrigin,
+    records: Arc<Mutex<Records>>,
+    is_timeless: bool,
+}
+
+thread_local! {
+    static PANICS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Counts panics of tasks, which end without a word otherwise.
+fn count_panics() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            PANICS.set(PANICS.get() + 1);
+            print(panic);
+        }));
+    });
+    PANICS.set(0);
+}
+
+#[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
+fn seeded(seed: u64) -> Builder {
+    let builder = Builder::new_current_thread();
+    #[cfg(tokio_unstable)]
+    let builder = {
+        let mut builder = builder;
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+        builder
+    };
+    let _ = seed;
+    builder
+}
+
+/// Runs a plan on this thread.
+pub(crate) fn run(plan: Plan) -> Outcome {
+    count_panics();
+    let runtime = seeded(plan.seed).enable_time().start_paused(true).build().expect("a runtime");
+    let mut outcome = runtime.block_on(async { Site::new(plan).run(plan).await });
+    if PANICS.get() > 0 {
+        outcome.violations.push(format!("{} panics, see above", PANICS.get()));
+    }
+    outcome
+}
+
+impl Site {
+    fn new(plan: Plan) -> Self {
+        let mut dice = chance(plan.seed, 1);
+        let count = dice.random_range(3..12);
+        let has_large = dice.random_bool(0.1);
+        let pages = (0..count).map(|index| Page::any(index, has_large && index == 1, &mut dice)).collect();
+        let mood = Mood { faults: dice.random_range(0.0..0.4), is_slow: true };
+        let mut records = Records::new(pages, mood, chance(plan.seed, 2));
+        records.is_shown = plan.is_shown;
+        let records = Arc::new(Mutex::new(records));
+        let answering = records.clone();
+        let origin = ScriptedOrigin::new(move |seen| lock(&answering).answer(seen));
+        let began = Instant::now();
+        let memory_bytes = if plan.is_timeless() { 64 << 20 } else { dice.random_range(1..16) << 20 };
+        let proxy = Proxy::new(ProxyParts {
+            wall: Arc::new(move || WallMicros(BEGINNING + u64::try_from(began.elapsed().as_micros()).expect("a short run"))),
+            net: Arc::new(origin.clone()),
+            seed: plan.seed,
+            background: Handle::current(),
+            cache: CacheOptions { memory_bytes, variants_max: 8, ..CacheOptions::default() },
+            table: TableSettings::default(),
+            observer: Arc::new(NoObserver),
+        });
+        Self { proxy, origin, records, is_timeless: plan.is_timeless() }
+    }
+
+    fn records(&self) -> std::sync::MutexGuard<'_, Records> {
+        lock(&self.records)
+    }
+
+    async fn run(self, plan: Plan) -> Outcome {
+        self.apply(&mut chance(plan.seed, 3));
+        let mut tasks = JoinSet::new();
+        let visitors = plan.visitors.unwrap_or_else(|| chance(plan.seed, 4).random_range(2..16));
+        for visitor in 1..=visitors {
+            tasks.spawn(self.clone().visit(visitor, chance(plan.seed, 100 + u64::from(visitor)), plan.time));
+        }
+        tasks.spawn(self.clone().edit(chance(plan.seed, 5), plan.time));
+        tasks.spawn(self.clone().purge(chance(plan.seed, 6), plan.time));
+        tasks.spawn(self.clone().operate(chance(plan.seed, 7), plan.time));
+        tasks.join_all().await;
+        self.heal().await;
+        let records = self.records();
+        Outcome { violations: records.violations.clone(), digest: records.digest(), visits: records.visits, hits: records.hits }
+    }
+
+    /// Everything is well again: pages that may be shared are given from the cache, as they are now, and nothing is left behind.
+    async fn heal(&self) {
+        self.origin.set_down(false);
+        self.proxy.apply(&[self.spec()]).expect("settings without faults");
+        self.records().mood = Mood { faults: 0.0, is_slow: false };
+        sleep(HEALED_AFTER).await;
+        let pages = self.records().pages.clone();
+        for (index, page) in pages.iter().enumerate() {
+            let is_shared = matches!(page.audience, page::Audience::All | page::Audience::Authorized);
+            // What is full lets nobody in at first sight, and what is too large never.
+            let is_small = self.is_timeless || page.length < 10_000;
+            let mut last = None;
+            for _ in 0..4 {
+                let visit = self.records().begin(Visit {
+                    visitor: 99,
+                    page: index,
+                    method: "GET",
+                    fields: vec![("cookie", "visitor=99".to_owned())],
+                    ..Visit::default()
+                });
+                last = self.ask(&visit, Reading::Quick).await;
+            }
+            let status = last.map(|got| got.cache_status().to_owned()).unwrap_or_default();
+            if is_shared && is_small && !status.contains("; hit") {
+                self.records().fail(&format!("no hit although all is well: {page:?}: {status}"));
+            }
+        }
+        sleep(HEALED_AFTER).await;
+        let report = self.proxy.report();
+        if ![0, READY_TABLE_BYTES].contains(&report.reserved_bytes) {
+            self.records().fail(&format!("memory is held for bodies that are over: {report:?}"));
+        }
+    }
+
+    fn spec(&self) -> OriginSpec {
+        let mut spec = OriginSpec {
+            name: "site".to_owned(),
+            hosts: page::HOSTS.map(str::to_owned).to_vec(),
+            upstreams: vec![UpstreamSpec { url: "http://origin.internal:80".to_owned(), weight: 1, backup: false }],
+            route: RouteSpec { compress: Some(!self.is_timeless), stale_on_disconnect: Some(ON_DISCONNECT), ..RouteSpec::default() },
+            ..OriginSpec::default()
+        };
+        spec.transfer.first_byte_timeout = Duration::from_secs(8);
+        spec.transfer.between_bytes_timeout = Duration::from_secs(5);
+        spec
+    }
+}

@@ -1,0 +1,77 @@
+//! What is one visitor's is nobody else's, and costs the others no time.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::sites::answer::Answer;
+use crate::sites::origin::Origin;
+use crate::sites::site::Site;
+use crate::sites::visitor::Ask;
+
+#[tokio::test]
+async fn a_page_that_sets_a_cookie_is_given_to_nobody_else() {
+    let origin = Origin::start(|asked| Answer::fresh("welcome").field("Set-Cookie", &format!("session={}", asked.number))).await;
+    let site = Site::before(&origin).await;
+    let mut sessions = BTreeSet::new();
+    for _ in 0..5 {
+        sessions.insert(site.get("/").await.field("set-cookie").to_owned());
+    }
+    assert_eq!(sessions.len(), 5, "{sessions:?}");
+}
+
+#[tokio::test]
+async fn an_answer_to_somebody_who_is_logged_in_is_not_given_to_strangers() {
+    let origin = Origin::start(|asked| Answer::fresh(format!("for {}", asked.field("authorization")))).await;
+    let site = Site::before(&origin).await;
+    let owner = site.ask(Ask::get("/account").field("Authorization", "Bearer anna")).await;
+    assert_eq!(owner.text(), "for Bearer anna");
+    assert_eq!(site.get("/account").await.text(), "for ");
+    let other = site.ask(Ask::get("/account").field("Authorization", "Bearer ben")).await;
+    assert!(other.text() == "for Bearer ben" || other.text() == "for ", "{}", other.text());
+}
+
+#[tokio::test]
+async fn an_answer_that_may_be_shared_is_shared_though_somebody_was_logged_in() {
+    let origin = Origin::start(|_| Answer::page("prices").field("Cache-Control", "public, max-age=60")).await;
+    let site = Site::before(&origin).await;
+    site.ask(Ask::get("/prices").field("Authorization", "Bearer anna")).await;
+    assert!(site.get("/prices").await.is_hit());
+}
+
+#[tokio::test]
+async fn visitors_of_a_private_page_do_not_queue() {
+    let origin = Origin::start(|_| Answer::page("yours").field("Cache-Control", "private").after(Duration::from_millis(500))).await;
+    let site = Site::before(&origin).await;
+    for round in 0..2 {
+        let answers = site.crowd(40, "/basket").await;
+        assert!(answers.iter().all(|got| got.text() == "yours"), "round {round}");
+    }
+    assert!(origin.most_under_way() >= 20, "only {} of 40 at a time", origin.most_under_way());
+    assert_eq!(origin.count("/basket"), 80);
+}
+
+#[tokio::test]
+async fn a_page_that_is_known_as_private_is_asked_for_in_the_visitors_encodings() {
+    let origin = Origin::start(|asked| {
+        let lines: Vec<_> = asked.fields.get_all("accept-encoding").iter().collect();
+        Answer::page(format!("{lines:?}")).field("Cache-Control", "private")
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    let accepting = || Ask::get("/basket").field("Accept-Encoding", "br");
+    assert_eq!(site.ask(accepting()).await.text(), r#"["identity"]"#);
+    assert_eq!(site.ask(accepting()).await.text(), r#"["br"]"#);
+    assert_eq!(site.get("/basket").await.text(), "[]");
+}
+
+#[tokio::test]
+async fn that_pages_are_private_is_remembered_in_few_bytes() {
+    let origin = Origin::start(|_| Answer::page(vec![b'x'; 4096]).field("Cache-Control", "private")).await;
+    let site = Site::before(&origin).await;
+    let before = site.proxy.report().memory_bytes;
+    for number in 0..300 {
+        site.get(&format!("/basket/{number}")).await;
+    }
+    let grown = site.proxy.report().memory_bytes - before;
+    assert!(grown < 300 * 512, "{grown} bytes for 300 pages that are not stored");
+}

@@ -1,0 +1,75 @@
+//! What a daemon finds again after it was killed: the folder is copied at some moment, and another daemon begins with the copy.
+
+use std::fs;
+use std::path::Path;
+
+use isochrone_proxy::cache::{Purge, PurgeWhat};
+
+use crate::sites::answer::Answer;
+use crate::sites::origin::Origin;
+use crate::sites::site::Site;
+use crate::sites::visitor::Ask;
+
+const MIB: usize = 1 << 20;
+
+/// As a kill would leave the folder.
+fn copy(folder: &Path) -> tempfile::TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    for file in fs::read_dir(folder).unwrap() {
+        let file = file.unwrap();
+        fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+    }
+    copy
+}
+
+#[tokio::test]
+async fn pages_return_after_a_kill_and_what_was_purged_does_not() {
+    let origin = Origin::start(|asked| Answer::fresh(format!("edition {}", asked.number))).await;
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::on_disk(folder.path(), &origin, 64 << 20);
+    let mut kept = Vec::new();
+    for page in 0..20 {
+        let target = format!("/{page}");
+        kept.push((target.clone(), site.get(&target).await.text()));
+    }
+    site.proxy.flush().await;
+    while let Some((target, text)) = kept.pop() {
+        site.proxy.purge(&Purge { what: PurgeWhat::Url(format!("http://site.example{target}")), soft: false }).await;
+        let copy = copy(folder.path());
+        let after = Site::on_disk(copy.path(), &origin, 64 << 20);
+        assert_ne!(after.get(&target).await.text(), text, "{target} was purged");
+        if let Some((target, text)) = kept.last() {
+            let got = after.get(target).await;
+            assert!(got.is_hit() && got.text() == *text, "{target} was not purged");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_large_file_returns_whole_as_a_hit() {
+    large_file_returns(64 << 20).await;
+}
+
+#[tokio::test]
+async fn a_file_that_is_larger_than_memory_returns_whole() {
+    large_file_returns(12 << 20).await;
+}
+
+async fn large_file_returns(memory_bytes: u64) {
+    let content = (0..251).collect::<Vec<u8>>().repeat(20 * MIB / 251);
+    let served = content.clone();
+    let origin = Origin::start(move |_| Answer::fresh(served.clone()).field("ETag", "\"a\"").field("Accept-Ranges", "bytes")).await;
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::on_disk(folder.path(), &origin, memory_bytes);
+    assert!(site.get("/film").await.body == content);
+    let asked = origin.count("/film");
+    site.proxy.flush().await;
+    let copy = copy(folder.path());
+    let after = Site::on_disk(copy.path(), &origin, memory_bytes);
+    let part = after.ask(Ask::get("/film").field("Range", "bytes=5000000-7000000")).await;
+    assert!(part.body == content[5_000_000..=7_000_000]);
+    let whole = after.get("/film").await;
+    assert!(whole.body == content);
+    assert!(part.is_hit() && whole.is_hit(), "{}", whole.field("cache-status"));
+    assert_eq!(origin.count("/film"), asked, "the origin is not asked again");
+}

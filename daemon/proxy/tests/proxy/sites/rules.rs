@@ -1,0 +1,105 @@
+//! Origins and rules as their visitors see them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http::StatusCode;
+use isochrone_config::{QueryKeySpec, RouteSpec, RuleMatch, RuleSpec, SetCookieSpec};
+
+use crate::sites::answer::Answer;
+use crate::sites::origin::Origin;
+use crate::sites::site::Site;
+use crate::sites::visitor::Ask;
+
+fn rule(path: &str, route: RouteSpec) -> RuleSpec {
+    RuleSpec { line: None, when: RuleMatch { path: vec![path.to_owned()], ..RuleMatch::default() }, route }
+}
+
+#[tokio::test]
+async fn parameters_that_do_not_count_make_no_new_page_and_reach_no_origin() {
+    let origin = Origin::start(|asked| Answer::fresh(asked.target.clone())).await;
+    let site = Site::with(&origin.url(), |spec| spec.route.key.query = Some(QueryKeySpec::Drop(vec!["utm_*".to_owned()]))).await;
+    let first = site.get("/shop?b=2&utm_source=mail&a=1").await;
+    assert!(!first.text().contains("utm"), "{}", first.text());
+    let second = site.get("/shop?a=1&b=2&utm_source=%3Cscript%3E").await;
+    assert_eq!((second.text(), second.is_hit()), (first.text(), true));
+    assert!(!site.get("/shop?a=1&b=3").await.is_hit());
+}
+
+#[tokio::test]
+async fn the_first_rule_that_holds_decides() {
+    let origin = Origin::start(|asked| Answer::page(asked.number.to_string())).await;
+    let site = Site::with(&origin.url(), |spec| {
+        let stored = RouteSpec { ttl: Some(Duration::from_secs(600)), ..RouteSpec::default() };
+        spec.rules = vec![rule("/media/own/*", RouteSpec { cache: Some(false), ..stored.clone() }), rule("/media/*", stored)];
+    })
+    .await;
+    for (target, is_stored) in [("/media/a.png", true), ("/media/own/a.png", false), ("/other", false)] {
+        let first = site.get(target).await.text();
+        assert_eq!(site.get(target).await.text() == first, is_stored, "{target}");
+    }
+}
+
+#[tokio::test]
+async fn a_cookie_is_stripped_where_a_rule_says_so() {
+    let origin = Origin::start(|_| Answer::fresh("style").field("Set-Cookie", "tracker=1")).await;
+    let site = Site::with(&origin.url(), |spec| spec.route.set_cookie = Some(SetCookieSpec::Strip)).await;
+    for is_hit in [false, true] {
+        let got = site.get("/a.css").await;
+        assert_eq!((got.field("set-cookie"), got.is_hit()), ("", is_hit));
+    }
+}
+
+#[tokio::test]
+async fn a_visitor_with_a_session_gets_their_own_page() {
+    let origin = Origin::start(|asked| Answer::fresh(format!("for <{}>", asked.field("cookie")))).await;
+    let site = Site::with(&origin.url(), |spec| spec.route.bypass_cookies = Some(vec!["SESS*".to_owned()])).await;
+    assert_eq!(site.get("/").await.text(), "for <>");
+    let owner = site.ask(Ask::get("/").field("Cookie", "lang=en; SESSabc=1")).await;
+    assert!(owner.text().contains("SESSabc=1") && !owner.is_hit(), "{}", owner.text());
+    let other = site.ask(Ask::get("/").field("Cookie", "lang=en")).await;
+    assert!(other.is_hit() && other.text() == "for <>", "{}", other.text());
+}
+
+#[tokio::test]
+async fn a_redirect_of_the_origin_keeps_visitors_on_the_site() {
+    let origin = Origin::start(|asked| {
+        let to = format!("http://{}/app/login", asked.field("host"));
+        Answer::status("302 Found").field("Location", &to).field("Set-Cookie", "s=1; Path=/app/").body("")
+    })
+    .await;
+    let own_name = origin.address.to_string();
+    let site = Site::with(&origin.url(), |spec| {
+        spec.transfer.host = Some(own_name.clone());
+        spec.route.rewrite = Some("/app{path}".to_owned());
+    })
+    .await;
+    let got = site.get("/account").await;
+    assert_eq!(origin.last().target, "/app/account");
+    assert!(!got.field("location").contains(&own_name), "{}", got.field("location"));
+}
+
+#[tokio::test]
+async fn visitors_see_the_sites_own_page_while_its_origin_is_down() {
+    let origin = Origin::start(|_| Answer::hang_up()).await;
+    let site = Site::with(&origin.url(), |spec| spec.errors = BTreeMap::from([("5xx".to_owned(), "<h1>Back soon</h1>".to_owned())])).await;
+    let got = site.ask(Ask::get("/").field("Accept", "text/html")).await;
+    assert!(got.status.is_server_error() && got.text().contains("Back soon"), "{} {}", got.status, got.text());
+    assert!(got.field("content-type").starts_with("text/html"));
+    let program = site.ask(Ask::get("/").field("Accept", "application/json")).await;
+    assert!(program.field("content-type").contains("json"), "{}", program.field("content-type"));
+}
+
+#[tokio::test]
+async fn during_maintenance_only_those_who_are_let_in_reach_the_origin() {
+    let origin = Origin::start(|_| Answer::fresh("inside")).await;
+    for (allowed, status) in [("10.0.0.0/8", StatusCode::SERVICE_UNAVAILABLE), ("127.0.0.0/8", StatusCode::OK)] {
+        let site = Site::with(&origin.url(), |spec| {
+            spec.maintenance = true;
+            spec.maintenance_allow = vec![allowed.to_owned()];
+        })
+        .await;
+        assert_eq!(site.get("/").await.status, status, "{allowed}");
+    }
+    assert_eq!(origin.asked().len(), 1);
+}

@@ -1,0 +1,86 @@
+//! What is given while an origin is slow, errs or is gone.
+
+use std::time::{Duration, Instant};
+
+use http::StatusCode;
+
+use crate::sites::answer::Answer;
+use crate::sites::origin::{Asked, Origin};
+use crate::sites::site::Site;
+
+/// Stale as soon as it is there.
+fn aged(directives: &str) -> Answer {
+    Answer::page("good").field("Cache-Control", &format!("max-age=60, {directives}")).field("Age", "61").field("ETag", "\"1\"")
+}
+
+/// A good answer first, and then only errors.
+fn errs_later(directives: &'static str) -> impl Fn(&Asked) -> Answer {
+    move |asked| if asked.number == 1 { aged(directives) } else { Answer::status("500 Internal Server Error").body("oops") }
+}
+
+#[tokio::test]
+async fn an_origin_that_errs_is_left_in_peace_while_the_old_page_is_given() {
+    let origin = Origin::start(errs_later("stale-if-error=3600")).await;
+    let site = Site::before(&origin).await;
+    for _ in 0..50 {
+        let got = site.get("/").await;
+        assert_eq!((got.status, got.text().as_str()), (StatusCode::OK, "good"));
+    }
+    assert!(origin.count("/") <= 4, "{} requests to an origin that errs", origin.count("/"));
+}
+
+#[tokio::test]
+async fn an_error_in_the_background_does_not_replace_a_good_page() {
+    let origin = Origin::start(errs_later("stale-while-revalidate=3600")).await;
+    let site = Site::before(&origin).await;
+    for turn in 1..=10 {
+        let got = site.get("/").await;
+        assert_eq!((got.status, got.text().as_str()), (StatusCode::OK, "good"), "at turn {turn}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(origin.count("/") >= 2, "it was never refreshed");
+}
+
+#[tokio::test]
+async fn a_page_that_must_be_revalidated_is_not_given_stale() {
+    for directive in ["must-revalidate", "proxy-revalidate", "no-cache", "s-maxage=1"] {
+        let origin = Origin::start(move |asked| if asked.number == 1 { aged(directive) } else { Answer::hang_up() }).await;
+        let site = Site::before(&origin).await;
+        assert_eq!(site.get("/").await.text(), "good");
+        let got = site.get("/").await;
+        assert!(got.status == StatusCode::BAD_GATEWAY || got.status == StatusCode::GATEWAY_TIMEOUT, "{directive}: {}", got.status);
+    }
+}
+
+#[tokio::test]
+async fn an_origin_that_is_gone_is_covered_by_what_is_stored() {
+    let origin = Origin::start(|asked| if asked.number == 1 { aged("public") } else { Answer::hang_up() }).await;
+    let site = Site::before(&origin).await;
+    for _ in 0..3 {
+        let got = site.get("/").await;
+        assert_eq!((got.status, got.text().as_str()), (StatusCode::OK, "good"));
+    }
+}
+
+#[tokio::test]
+async fn many_visitors_of_a_new_page_are_one_request() {
+    let origin = Origin::start(|_| Answer::fresh("new").after(Duration::from_millis(300))).await;
+    let site = Site::before(&origin).await;
+    let answers = site.crowd(200, "/new").await;
+    assert!(answers.iter().all(|got| got.text() == "new"));
+    assert_eq!(origin.count("/new"), 1);
+}
+
+#[tokio::test]
+async fn nobody_waits_long_for_a_page_that_expires_all_the_time() {
+    let origin = Origin::start(|_| Answer::page("now").field("Cache-Control", "max-age=1").after(Duration::from_millis(100))).await;
+    let site = Site::before(&origin).await;
+    let began = Instant::now();
+    let mut longest = Duration::ZERO;
+    while began.elapsed() < Duration::from_millis(2500) {
+        let turn = Instant::now();
+        assert!(site.crowd(30, "/now").await.iter().all(|got| got.text() == "now"));
+        longest = longest.max(turn.elapsed());
+    }
+    assert!(longest < Duration::from_secs(4), "somebody waited for {longest:?}");
+}

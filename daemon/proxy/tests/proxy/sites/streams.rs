@@ -1,0 +1,133 @@
+//! What goes on for long: events, uploads, sockets. Nothing is held back, and nothing ends it but its two ends.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{SinkExt, StreamExt, stream};
+use http::Request;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::{WebSocketStream, accept_async, client_async};
+
+use crate::sites::answer::Answer;
+use crate::sites::origin::Origin;
+use crate::sites::site::Site;
+use crate::sites::visitor::{self, Ask, Http2Visitor, PATIENCE};
+
+async fn next_text(body: &mut Incoming) -> String {
+    let frame = tokio::time::timeout(PATIENCE, body.frame()).await.expect("an event comes at once");
+    let data = frame.expect("the stream goes on").expect("the stream is well").into_data().expect("an event");
+    String::from_utf8(data.to_vec()).expect("events are text")
+}
+
+#[tokio::test]
+async fn events_arrive_while_the_stream_is_open() {
+    let origin = Origin::start(|_| {
+        Answer::status("200 OK")
+            .field("Content-Type", "text/event-stream")
+            .open_chunks(&["data: 1\n\n", "data: 2\n\n"], Duration::from_millis(300))
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    let events = Ask::get("/events").field("Accept-Encoding", "gzip, br").field("Accept", "text/event-stream");
+    let mut http2 = Http2Visitor::connect(site.address).await;
+    let streams = [visitor::open(site.address, events.clone()).await, http2.open(events).await];
+    for answer in streams {
+        let mut body = answer.expect("a head").into_body();
+        assert_eq!(next_text(&mut body).await, "data: 1\n\n");
+        assert_eq!(next_text(&mut body).await, "data: 2\n\n");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_reaches_the_origin_while_it_is_still_being_sent() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let site = Site::with(&format!("http://{}", listener.local_addr().unwrap()), |_| {}).await;
+    let (sender, receiver) = mpsc::unbounded_channel::<Bytes>();
+    let body = StreamBody::new(stream::unfold(receiver, |mut receiver| async move {
+        let piece = receiver.recv().await?;
+        Some((Ok::<_, Infallible>(Frame::data(piece)), receiver))
+    }));
+    let (mut client, connection) = http1::handshake(TokioIo::new(TcpStream::connect(site.address).await.unwrap())).await.unwrap();
+    tokio::spawn(connection);
+    let request = Request::post("/upload").header("host", "site.example").body(body).unwrap();
+    let answer = tokio::spawn(client.send_request(request));
+    let origin = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut read = Vec::new();
+        for piece in ["first piece", "second piece", "third piece"] {
+            sender.send(Bytes::from_static(piece.as_bytes())).unwrap();
+            while !String::from_utf8_lossy(&read).contains(piece) {
+                assert_ne!(stream.read_buf(&mut read).await.unwrap(), 0, "the upload ended early");
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, origin).await.expect("no piece is held back");
+    answer.abort();
+}
+
+/// A WebSocket server that says everything back.
+async fn echo() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let Ok(mut socket) = accept_async(stream).await else { return };
+                while let Some(Ok(message)) = socket.next().await {
+                    if message.is_text() && socket.send(message).await.is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    format!("http://{address}")
+}
+
+async fn socket(site: &Site) -> WebSocketStream<TcpStream> {
+    let stream = TcpStream::connect(site.address).await.unwrap();
+    let (socket, _) =
+        tokio::time::timeout(PATIENCE, client_async("ws://site.example/socket", stream)).await.expect("an answer").expect("a WebSocket");
+    socket
+}
+
+async fn says_back(socket: &mut WebSocketStream<TcpStream>, text: &str) {
+    socket.send(Message::text(text)).await.expect("the socket is open");
+    let heard = tokio::time::timeout(PATIENCE, socket.next()).await.expect("an echo").expect("the socket stays open").expect("a message");
+    assert_eq!(heard, Message::text(text));
+}
+
+#[tokio::test]
+async fn web_sockets_pass_a_route_that_is_cached() {
+    let site = Site::with(&echo().await, |_| {}).await;
+    let mut socket = socket(&site).await;
+    for text in ["one", "two", &"long ".repeat(50_000)] {
+        says_back(&mut socket, text).await;
+    }
+}
+
+#[tokio::test]
+async fn web_sockets_stay_open_while_routes_are_added() {
+    let site = Site::with(&echo().await, |_| {}).await;
+    let mut sockets = join_all((0..20).map(|_| socket(&site))).await;
+    let mut origins = vec![site.spec.clone()];
+    for number in 0..20 {
+        let mut added = site.spec.clone();
+        added.name = format!("added-{number}");
+        added.hosts = vec![format!("{number}.example")];
+        origins.push(added);
+        site.proxy.apply(&origins).expect("the origins are valid");
+    }
+    for socket in &mut sockets {
+        says_back(socket, "still there").await;
+    }
+}

@@ -1,0 +1,150 @@
+//! What visitors get is what the origin sent, to the last byte, from the origin and from the cache; and what is broken off is not taken for whole.
+
+use std::io::Read;
+use std::time::{Duration, Instant};
+
+use http::StatusCode;
+
+use crate::sites::answer::Answer;
+use crate::sites::origin::Origin;
+use crate::sites::site::Site;
+use crate::sites::visitor::{Ask, Got, PATIENCE};
+
+/// The body as it was before its encoding.
+fn decoded(got: &Got) -> Vec<u8> {
+    let mut plain = Vec::new();
+    match got.field("content-encoding") {
+        "" | "identity" => plain.clone_from(&got.body),
+        "gzip" => drop(flate2::read::MultiGzDecoder::new(&got.body[..]).read_to_end(&mut plain).expect("gzip")),
+        "br" => drop(brotli::Decompressor::new(&got.body[..], 4096).read_to_end(&mut plain).expect("brotli")),
+        "zstd" => plain = zstd::decode_all(&got.body[..]).expect("zstd"),
+        other => panic!("nobody asked for {other}"),
+    }
+    plain
+}
+
+#[tokio::test]
+async fn bodies_of_every_length_arrive_whole_in_every_encoding() {
+    let text = |length: usize| b"All work and no play. ".iter().copied().cycle().take(length).collect::<Vec<u8>>();
+    let origin = Origin::start(move |asked| {
+        let length = asked.target[1..].parse().expect("a number");
+        Answer::fresh(text(length)).field("Content-Type", "text/plain")
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    for length in [0, 1, 511, 4095, 4096, 4097, 65_535, 65_536, 65_537, 10 << 20] {
+        for encoding in ["br", "gzip", "identity", "zstd"] {
+            for from in ["the origin", "the cache"] {
+                let got = site.ask(Ask::get(&format!("/{length}")).field("Accept-Encoding", encoding)).await;
+                assert!(got.is_whole && decoded(&got) == text(length), "{length} bytes as {encoding} from {from}: {} came", got.body.len());
+            }
+        }
+    }
+    assert_eq!(origin.asked().len(), 10, "one request for each length");
+}
+
+#[tokio::test]
+async fn large_heads_pass_and_are_stored() {
+    let line = |number: usize| format!("{number}").repeat(7000);
+    let origin = Origin::start(move |_| {
+        (0..10).fold(Answer::fresh("big"), |answer, number| answer.field(&format!("X-Big-{number}"), &line(number)))
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    let cookies = format!("a={}; b={}", "x".repeat(20_000), "y".repeat(20_000));
+    let first = site.ask(Ask::get("/").field("Cookie", &cookies)).await;
+    assert_eq!(first.status, StatusCode::OK);
+    assert_eq!(origin.last().field("cookie"), cookies);
+    let second = site.ask(Ask::get("/").field("Cookie", &cookies)).await;
+    assert!(second.is_hit());
+    for number in 0..10 {
+        let name = format!("x-big-{number}");
+        assert!(first.field(&name) == line(number) && second.field(&name) == line(number), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn an_answer_that_is_cut_off_is_cut_off_for_the_visitor_and_not_stored() {
+    let short = || Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Content-Length", "100").then("only this").close();
+    let unended = || {
+        Answer::status("200 OK")
+            .field("Cache-Control", "max-age=60")
+            .field("Transfer-Encoding", "chunked")
+            .then("9\r\nonly this\r\n")
+            .close()
+    };
+    let origin = Origin::start(move |asked| match (asked.number % 2, asked.target.as_str()) {
+        (1, "/length") => short(),
+        (1, _) => unended(),
+        _ => Answer::fresh("all of it"),
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    for target in ["/length", "/chunks"] {
+        let cut = site.get(target).await;
+        assert!(!cut.is_whole, "{target}: {} {}", cut.status, cut.text());
+        let whole = site.get(target).await;
+        assert!(whole.is_whole, "{target}");
+        assert_eq!(whole.text(), "all of it", "{target}");
+    }
+}
+
+#[tokio::test]
+async fn bytes_beyond_the_announced_length_belong_to_nobody() {
+    let origin = Origin::start(|asked| match asked.target.as_str() {
+        "/long" => Answer::page("right").then("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwrong"),
+        _ => Answer::page("other"),
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    assert_eq!(site.get("/long").await.text(), "right");
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert_eq!(site.get("/next").await.text(), "other");
+    assert_ne!(origin.asked()[0].connection, origin.asked()[1].connection);
+}
+
+#[tokio::test]
+async fn a_body_that_ends_with_its_connection_is_whole() {
+    let origin = Origin::start(|_| Answer::status("200 OK").field("Cache-Control", "max-age=60").then("until the end").close()).await;
+    let site = Site::before(&origin).await;
+    for _ in 0..2 {
+        let got = site.get("/").await;
+        assert!(got.is_whole);
+        assert_eq!(got.text(), "until the end");
+    }
+}
+
+#[tokio::test]
+async fn odd_but_valid_chunks_are_understood() {
+    let chunks = "000005;name=\"a;b\"\r\nhello\r\n6 \r\n world\r\n0\r\nX-Checksum: 1\r\n\r\n";
+    let origin = Origin::start(move |_| {
+        Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Transfer-Encoding", "chunked").then(chunks)
+    })
+    .await;
+    let site = Site::before(&origin).await;
+    for _ in 0..2 {
+        let got = site.get("/").await;
+        assert_eq!((got.is_whole, got.text().as_str()), (true, "hello world"));
+    }
+}
+
+#[tokio::test]
+async fn an_answer_that_stands_still_after_its_visitor_left_is_given_up() {
+    let part = "x".repeat(60_000);
+    let origin = Origin::start(move |asked| match asked.number {
+        1 => Answer::status("200 OK")
+            .field("Cache-Control", "max-age=60")
+            .field("Content-Length", "120000")
+            .then(part.clone())
+            .pause(Duration::from_secs(60)),
+        _ => Answer::fresh("whole"),
+    })
+    .await;
+    let site = Site::with(&origin.url(), |spec| spec.transfer.between_bytes_timeout = Duration::from_millis(500)).await;
+    let left = tokio::time::timeout(Duration::from_millis(100), site.get("/big")).await;
+    assert!(left.is_err(), "the answer came whole");
+    let began = Instant::now();
+    while site.get("/big").await.text() != "whole" {
+        assert!(began.elapsed() < PATIENCE, "nobody gets the page any more");
+    }
+}

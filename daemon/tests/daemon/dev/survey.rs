@@ -1,0 +1,82 @@
+//! What three real daemons tell clients, DNS services and operators: while all is well, while one is cut off, and while one drains.
+
+use std::io::Write;
+use std::net::TcpStream;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::dev::{Dev, is_alive, run, send, succeed, until};
+
+impl Dev {
+    fn ask(&self, region: usize, listener: &str, request: &str, body: &str) -> (u16, String) {
+        let mut stream = TcpStream::connect(self.region(region, listener).trim_start_matches("http://")).expect("it listens");
+        stream.write_all(format!("{request} HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).expect("sent");
+        let answer = std::io::read_to_string(stream).expect("answered");
+        (answer[9..12].parse().expect("a status"), answer.split_once("\r\n\r\n").expect("a head").1.to_owned())
+    }
+
+    fn json(&self, region: usize, listener: &str, path: &str) -> Value {
+        serde_json::from_str(&self.ask(region, listener, &format!("GET {path}"), "").1).expect("JSON")
+    }
+
+    /// The state that one region lists beside the URL of each.
+    fn listed_states(&self, at: usize) -> [Value; 3] {
+        let list = self.json(at, "http", "/v1/regions");
+        let regions = list["regions"].as_array().expect("a list");
+        let state = |url: String| regions.iter().find(|region| region["daemons"][0]["url"] == url).map(|region| region["state"].clone());
+        [0, 1, 2].map(|region| state(self.region(region, "http")).unwrap_or_default())
+    }
+
+    fn check_statuses(&self, region: usize) -> [u16; 3] {
+        let checks = [("http", "GET /v1/health"), ("admin", "GET /v1/health?allow_cut_off"), ("admin", "GET /readyz")];
+        checks.map(|(listener, request)| self.ask(region, listener, request, "").0)
+    }
+
+    fn doctor(&self, state: &Path) -> String {
+        let words = ["doctor", "--settle", "0s", "--admin-url", &self.region(0, "admin"), "--also", &self.region(2, "admin")];
+        String::from_utf8(run(&words, state).stdout).expect("text")
+    }
+}
+
+#[test]
+fn daemons_tell_how_all_are_and_fail_the_check_for_dns_when_cut_off_or_draining() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let state = scratch.path();
+    let dev = Dev::start_with(&state.join("dev"), &["--set", "survey.drain_notice=2min", "--set", "survey.interval=200ms"]);
+    until("all list all", || (0..3).all(|at| dev.listed_states(at) == ["serving"; 3]));
+    for _ in 0..150 {
+        dev.ask(1, "http", "GET /v1/kv/data/hot", "");
+    }
+    until("the ports are found open", || dev.doctor(state).contains("UDP gets through on 6 ways"));
+    let verified = succeed(&["verify", "--for", "1s", "--url", &dev.region(0, "http")], state);
+    assert!(verified.contains("no violation") && verified.contains(&dev.region(2, "http")), "{verified}");
+    until("one region tells another's figures", || {
+        let report = &dev.json(0, "admin", "/v1/admin/daemons")["daemons"][1]["report"];
+        let is_busy = |point: &Value| point["requests"].as_f64() > Some(5.0) && point["p99_ms"].is_number();
+        report["hot_keys"].to_string().contains("\"data/hot\"") && report["hour"].as_array().is_some_and(|hour| hour.iter().any(is_busy))
+    });
+    until("no slot moves", || (0..3).all(|at| dev.json(at, "admin", "/v1/admin/placement")["slots_moving"] == 0));
+
+    for region in ["us-east", "eu-west"] {
+        dev.ask(2, "admin", "PUT /v1/admin/emulation", &json!({ "region": region, "cut": "outgoing" }).to_string());
+    }
+    until("only the check for DNS fails, and only there", || (dev.check_statuses(2), dev.check_statuses(0)) == ([503, 200, 200], [200; 3]));
+    until("it still knows where the others are", || dev.listed_states(2) == ["unreachable", "unreachable", "cut_off"]);
+    until("status and /readyz say the same", || {
+        let (status, ready) =
+            (succeed(&["status", "--admin-url", &dev.region(2, "admin")], state), dev.ask(2, "admin", "GET /readyz", "").1);
+        ready.starts_with("[!]cut off from eu-west and us-east")
+            && ready.replace("[!]", "PROBLEM: ").lines().next() == status.lines().next()
+    });
+    until("the doctor finds it", || dev.doctor(state).contains("eu-west, us-east: hears nothing from ap-northeast"));
+
+    send("-TERM", dev.pids()[1]);
+    until("it drains", || dev.check_statuses(1) == [503; 3] && dev.listed_states(0) == ["serving", "draining", "unreachable"]);
+    assert_eq!(dev.ask(1, "http", "PUT /v1/kv/data/late", "still served").0, 204);
+    send("-TERM", dev.pids()[1]);
+    until("a second signal ends it", || !is_alive(dev.pids()[1]));
+    for region in [0, 2] {
+        send("-KILL", dev.pids()[region]);
+    }
+}

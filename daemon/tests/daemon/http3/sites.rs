@@ -1,0 +1,106 @@
+//! The caching proxy over HTTP/3.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone::http3::{Http3Listener, Http3Options};
+use isochrone_config::{OriginSpec, UpstreamSpec};
+use isochrone_edge::EdgeLimits;
+use isochrone_ident::WallMicros;
+use isochrone_proxy::cache::CacheOptions;
+use isochrone_proxy::front::{FrontLimits, Gate};
+use isochrone_proxy::route::TableSettings;
+use isochrone_proxy::upstream::SystemNet;
+use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
+use crate::http3::client::{Client, endpoint};
+use crate::http3::server::{PATIENCE, Server};
+
+/// An origin whose pages are whole but for `/broken`, of which ten bytes come where a hundred were announced. `/hinted` has an interim answer before the final one.
+async fn origin() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut head = vec![0; 4096];
+            let count = stream.read(&mut head).await.unwrap();
+            let length = if head[..count].starts_with(b"GET /broken") { 100 } else { 10 };
+            let hint = if head[..count].starts_with(b"GET /hinted") { "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\n" } else { "" };
+            let answer = format!(
+                "{hint}HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n0123456789"
+            );
+            stream.write_all(answer.as_bytes()).await.unwrap();
+        }
+    });
+    url
+}
+
+async fn proxy() -> Proxy {
+    let proxy = Proxy::new(ProxyParts {
+        wall: Arc::new(|| WallMicros(1_700_000_000_000_000)),
+        net: Arc::new(SystemNet::from_system()),
+        seed: 1,
+        background: tokio::runtime::Handle::current(),
+        cache: CacheOptions::default(),
+        table: TableSettings::default(),
+        observer: Arc::new(NoObserver),
+    });
+    let upstreams = vec![UpstreamSpec { url: origin().await, weight: 1, backup: false }];
+    proxy.apply(&[OriginSpec { name: "site".into(), hosts: vec!["*".into()], upstreams, ..OriginSpec::default() }]).unwrap();
+    proxy
+}
+
+/// The proxy's listener, and a visitor of it.
+async fn visit(server: &Server, limits: FrontLimits) -> (Http3Listener, Client) {
+    let certificates = server.certificates();
+    let gate = Gate::new(proxy().await, Arc::clone(&certificates), limits);
+    let options = Http3Options { address: "127.0.0.1:0".parse().unwrap(), threads: 1, tls: certificates, limits: EdgeLimits::default() };
+    let listener = Http3Listener::start(options, gate).unwrap();
+    let client = Client::at(endpoint(server), listener.address(), "localhost").await.unwrap();
+    (listener, client)
+}
+
+#[tokio::test]
+async fn a_visitor_gets_pages_from_the_cache_and_never_half_of_one_for_the_whole() {
+    let server = Server::start();
+    let (_listener, client) = visit(&server, FrontLimits::default()).await;
+    let first = client.get("/page").await;
+    assert_eq!((first.status, &first.body[..]), (200, &b"0123456789"[..]));
+    assert!(first.field("cache-status").contains("fwd=uri-miss"), "{first:?}");
+    let second = client.get("/page").await;
+    assert!(second.field("cache-status").contains("hit"), "{second:?}");
+    assert_eq!(second.body, first.body);
+    assert!(client.try_ask("GET", "/broken", &[], Bytes::new()).await.is_err(), "ten bytes passed for a hundred");
+}
+
+#[tokio::test]
+async fn a_host_that_the_certificate_is_not_for_is_refused() {
+    let server = Server::start();
+    let (_listener, client) = visit(&server, FrontLimits::default()).await;
+    assert_eq!(client.get("https://localhost:8443/page").await.status, 200);
+    assert_eq!(client.get("https://other.example/page").await.status, 421);
+}
+
+#[tokio::test]
+async fn early_hints_come_before_the_answer() {
+    let server = Server::start();
+    let (_listener, client) = visit(&server, FrontLimits::default()).await;
+    let mut stream = client.begin("GET", "/hinted", &[]).await.unwrap();
+    stream.finish().await.unwrap();
+    let hint = stream.recv_response().await.unwrap();
+    assert_eq!((hint.status().as_u16(), &hint.headers()["link"]), (103, &"</a.css>".parse().unwrap()));
+    assert_eq!(stream.recv_response().await.unwrap().status().as_u16(), 200);
+}
+
+#[tokio::test]
+async fn a_request_that_never_ends_is_answered_all_the_same() {
+    let server = Server::start();
+    let (_listener, client) = visit(&server, FrontLimits { body_idle: Duration::from_millis(100), ..FrontLimits::default() }).await;
+    let mut stream = client.begin("GET", "/page", &[]).await.unwrap();
+    let answer = timeout(PATIENCE, stream.recv_response()).await.expect("an answer in time").unwrap();
+    assert_eq!(answer.status().as_u16(), 408);
+}

@@ -1,0 +1,260 @@
+//! `isochrone lock` as a user meets it: the real program, real commands and signals, and daemons that do as they are told.
+
+mod fake_daemon;
+
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use http::Method;
+
+use crate::lock::fake_daemon::Cluster;
+
+/// Far above what anything here takes on a busy machine.
+const SOON: Duration = Duration::from_secs(30);
+/// A lease that ends soon, and is still renewed in time on a busy machine.
+const TTL: Duration = Duration::from_millis(1500);
+
+/// The wrapper. A shell ignores SIGINT and SIGQUIT for what it runs in the background, tests too, and that would stay so.
+fn lock(cluster: &Cluster, flags: &[&str], script: &str) -> Command {
+    let mut command = Command::new("/usr/bin/env");
+    command.args(["--default-signal=INT,QUIT", env!("CARGO_BIN_EXE_isochrone")]);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ISOCHRONE")) {
+        command.env_remove(name);
+    }
+    command.args(["lock", "jobs/\u{e9}", "--ttl", "1500ms", "--url", &cluster.urls.join(",")]).args(flags);
+    command.args(["--", "sh", "-c", script]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+fn run(cluster: &Cluster, flags: &[&str], script: &str) -> Output {
+    lock(cluster, flags, script).output().expect("started")
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + SOON;
+    while !holds() {
+        assert!(Instant::now() < end, "not within {} s: {what}", SOON.as_secs());
+        sleep(Duration::from_millis(10));
+    }
+}
+
+fn send(signal: &str, child: &Child) {
+    assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().expect("kill is there").success());
+}
+
+fn is_alive(pid: &str) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
+    !stat.is_empty() && !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z')
+}
+
+/// Once the command has written its file.
+fn started(file: &Path) -> String {
+    until("the command runs", || std::fs::read_to_string(file).is_ok_and(|text| text.ends_with('\n')));
+    std::fs::read_to_string(file).expect("read")
+}
+
+#[test]
+fn the_command_runs_under_the_lock_and_its_exit_status_is_passed_through() {
+    let cluster = Cluster::of(1);
+    let ended = run(&cluster, &["--owner", "ann"], "echo $ISOCHRONE_FENCE $ISOCHRONE_LOCK_TOKEN $ISOCHRONE_LOCK_LEASE; exit 7");
+    assert_eq!((ended.status.code(), text(&ended.stdout).as_str()), (Some(7), "jobs/%C3%A9=1 1 lease 1\n"), "{}", text(&ended.stderr));
+    assert!(cluster.lock().holder.is_none(), "it is given back");
+    assert_eq!(run(&cluster, &[], "kill -9 $$").status.code(), Some(137));
+    assert_eq!(cluster.lock().token, 2);
+    assert_eq!(cluster.count(&Method::DELETE), 2);
+}
+
+#[test]
+fn a_command_that_cannot_be_run_gives_the_lock_back() {
+    let cluster = Cluster::of(1);
+    let mut command = lock(&cluster, &[], "");
+    let missing = command.arg("x").env("PATH", "/nowhere").output().expect("started");
+    assert_eq!(missing.status.code(), Some(127), "{}", text(&missing.stderr));
+    assert!(text(&missing.stderr).contains("cannot run sh") && cluster.lock().holder.is_none());
+}
+
+#[test]
+fn l2_the_lock_is_renewed_for_as_long_as_the_command_runs() {
+    let cluster = Cluster::of(1);
+    let ended = run(&cluster, &[], "sleep 4");
+    assert_eq!((ended.status.code(), text(&ended.stderr).as_str()), (Some(0), ""));
+    let renewed = cluster.count(&Method::PUT);
+    assert!((6..=9).contains(&renewed), "every third of the ttl: {renewed}");
+    assert_eq!(cluster.lock().token, 1, "nobody else had it");
+}
+
+#[test]
+fn a_lock_that_is_not_had_is_exit_code_1_and_the_command_is_not_started() {
+    let cluster = Cluster::of(1);
+    cluster.give_to("bo", SOON);
+    let refused = run(&cluster, &["--wait", "0s"], "echo started");
+    assert_eq!((refused.status.code(), text(&refused.stdout).as_str()), (Some(1), ""));
+    let told = text(&refused.stderr);
+    assert!(told.contains("held by `bo`") && told.contains("not started"), "{told}");
+    assert_eq!(cluster.count(&Method::POST), 1);
+
+    let mut nowhere = Cluster::of(1);
+    nowhere.kill(0);
+    let unreachable = run(&nowhere, &[], "echo started");
+    assert_eq!((unreachable.status.code(), text(&unreachable.stdout).as_str()), (Some(1), ""));
+    assert!(text(&unreachable.stderr).contains("no daemon answers"), "{}", text(&unreachable.stderr));
+}
+
+#[test]
+fn who_waits_in_line_is_told_for_whom_and_begins_with_a_fresh_lease() {
+    let cluster = Cluster::of(1);
+    cluster.give_to("bo", TTL * 2);
+    let ended = run(&cluster, &["--wait", "20s"], "echo $ISOCHRONE_LOCK_TOKEN");
+    assert_eq!((ended.status.code(), text(&ended.stdout).as_str()), (Some(0), "2\n"));
+    let told = text(&ended.stderr);
+    assert!(told.contains("held by `bo`") && told.contains("waiting for up to 20 s"), "{told}");
+    assert_eq!(cluster.lock().log[2].0, Method::PUT, "renewed before the command began, for its time began nobody knows when");
+}
+
+#[test]
+fn a_lost_lock_ends_the_command_and_is_not_given_back() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let script = format!("trap 'echo ended; exit 0' TERM; echo > {}; while :; do sleep 0.05; done", file.display());
+    let running = lock(&cluster, &[], &script).spawn().expect("started");
+    started(&file);
+    cluster.give_to("bo", SOON);
+    let ended = running.wait_with_output().expect("waited for");
+    assert_eq!((ended.status.code(), text(&ended.stdout).as_str()), (Some(1), "ended\n"), "a good end is none");
+    assert!(text(&ended.stderr).contains("is lost"), "{}", text(&ended.stderr));
+    assert_eq!(cluster.count(&Method::DELETE), 0);
+    assert_eq!(cluster.lock().holder.as_ref().map(|holder| holder.owner.clone()).as_deref(), Some("bo"), "it is somebody else's");
+}
+
+#[test]
+fn l2_without_a_renewal_the_command_ends_before_the_lease_does() {
+    let (cluster, dir) = (Cluster::of(2), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let running = lock(&cluster, &[], &format!("echo > {}; exec sleep 60", file.display())).spawn().expect("started");
+    started(&file);
+    cluster.lock().is_cut_off = true;
+    let ended = running.wait_with_output().expect("waited for");
+    assert_eq!(ended.status.code(), Some(143));
+    assert!(cluster.lock().holder.is_some(), "the lease is still there when the command is gone");
+    let told = text(&ended.stderr);
+    assert!(told.contains("could not be renewed") && told.contains("cut off"), "{told}");
+    let asked: std::collections::BTreeSet<usize> = cluster.lock().log.iter().map(|(_, number)| *number).collect();
+    assert_eq!((asked.len(), cluster.count(&Method::DELETE)), (2, 0), "both daemons were asked, and nothing was given back");
+}
+
+#[test]
+fn whoever_does_not_end_by_itself_is_killed_with_all_that_it_has_started() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let script = format!("trap '' TERM; sleep 60 & echo $! > {}; while :; do sleep 0.05; done", file.display());
+    let running = lock(&cluster, &["--grace", "300ms"], &script).spawn().expect("started");
+    let left_behind = started(&file);
+    cluster.give_to("bo", SOON);
+    assert_eq!(running.wait_with_output().expect("waited for").status.code(), Some(137));
+    until("what it had started is gone too", || !is_alive(&left_behind));
+}
+
+#[test]
+fn all_that_runs_under_the_lock_ends_with_a_holder_that_is_killed() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let mut running = lock(&cluster, &[], &format!("sleep 60 & echo $! > {}; wait", file.display())).spawn().expect("started");
+    let left_behind = started(&file);
+    running.kill().expect("killed");
+    running.wait().expect("waited for");
+    until("the command is gone too", || !is_alive(&left_behind));
+}
+
+#[test]
+fn what_a_command_leaves_running_at_its_end_lives_on() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let script = format!("sleep 60 >/dev/null 2>&1 & echo $! > {}", file.display());
+    assert_eq!(run(&cluster, &[], &script).status.code(), Some(0));
+    let left_behind = started(&file);
+    sleep(Duration::from_millis(500));
+    assert!(is_alive(&left_behind));
+    assert!(Command::new("kill").arg(left_behind.trim()).status().expect("kill is there").success());
+}
+
+#[test]
+fn a_signal_that_was_ignored_stays_ignored() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let held = lock(&cluster, &[], &format!("echo > {}; sleep 1; echo done", file.display()));
+    let mut command = Command::new("sh");
+    command.args(["-c", "trap '' HUP; exec \"$@\"", "sh"]).arg(held.get_program()).args(held.get_args());
+    let running = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
+    started(&file);
+    send("-HUP", &running);
+    assert_eq!(text(&running.wait_with_output().expect("waited for").stdout), "done\n");
+}
+
+#[test]
+fn the_lock_outlives_the_daemon_that_it_was_had_from() {
+    let (mut cluster, dir) = (Cluster::of(3), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let running = lock(&cluster, &[], &format!("echo > {}; sleep 4; echo done", file.display())).spawn().expect("started");
+    started(&file);
+    cluster.kill(0);
+    sleep(TTL);
+    cluster.kill(1);
+    let ended = running.wait_with_output().expect("waited for");
+    assert_eq!((ended.status.code(), text(&ended.stdout).as_str()), (Some(0), "done\n"), "{}", text(&ended.stderr));
+    assert!(cluster.lock().holder.is_none());
+    assert_eq!(cluster.lock().token, 1, "it was one lease all the time");
+}
+
+#[test]
+fn signals_are_passed_on() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    for (signal, code) in [("-USR1", 3), ("-TERM", 4), ("-INT", 5)] {
+        let file = dir.path().join(signal);
+        let script =
+            format!("trap 'exit 3' USR1; trap 'exit 4' TERM; trap 'exit 5' INT; echo > {}; while :; do sleep 0.05; done", file.display());
+        let mut running = lock(&cluster, &[], &script).spawn().expect("started");
+        started(&file);
+        send(signal, &running);
+        assert_eq!(running.wait().expect("waited for").code(), Some(code), "{signal}");
+        assert!(cluster.lock().holder.is_none(), "{signal}");
+    }
+    cluster.give_to("bo", SOON);
+    let mut waiting = lock(&cluster, &[], "echo started").spawn().expect("started");
+    until("it waits", || cluster.lock().log.iter().rev().take(2).all(|(method, _)| method == Method::POST));
+    send("-INT", &waiting);
+    assert_eq!(waiting.wait().expect("waited for").code(), Some(130), "who waits in line just goes");
+}
+
+#[test]
+fn l2_a_holder_that_was_suspended_for_longer_than_its_lease_ends_the_command() {
+    let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("started");
+    let running = lock(&cluster, &[], &format!("echo > {}; exec sleep 60", file.display())).spawn().expect("started");
+    started(&file);
+    send("-STOP", &running);
+    sleep(TTL * 2);
+    let renewed = cluster.count(&Method::PUT);
+    send("-CONT", &running);
+    let ended = running.wait_with_output().expect("waited for");
+    assert_eq!((ended.status.code(), cluster.count(&Method::PUT)), (Some(143), renewed), "it does not even try to renew");
+}
+
+#[test]
+fn show_tells_who_holds_it() {
+    let cluster = Cluster::of(1);
+    let show = |more: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_isochrone"));
+        command.args(["lock", "x", "--show", "--url", &cluster.urls[0]]).args(more).output().expect("started")
+    };
+    let free = show(&[]);
+    assert_eq!((free.status.code(), text(&free.stdout).as_str()), (Some(3), ""));
+    cluster.give_to("bo", SOON);
+    assert_eq!(text(&show(&[]).stdout), "held by bo with token 1, for 1.5 s unless it is renewed; 2 in line\n");
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&show(&["-o", "json"]).stdout).expect("JSON")["owner"], "bo");
+}
