@@ -245,7 +245,7 @@ mod tests {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             log => log.expect("a log"),
         };
-        let held = |text: &str| std::fs::read(&path).expect("reads").windows(text.len()).filter(|bytes| *bytes == text.as_bytes()).count();
+        let held = |text: &str| std::fs::read_to_string(&path).expect("reads").matches(text).count();
         log.add(b"PUT /a");
         log.add(b"PUT /b");
         log.sync().expect("writes");
