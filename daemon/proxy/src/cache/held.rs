@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use isochrone_ident::lock;
 
+use super::counted::IndexedCharges;
 use super::weight::{ENTRY_BYTES, SHARED_BYTES, allocated};
 use super::{PackedPage, StoredBody};
 
@@ -30,16 +31,16 @@ pub(super) enum LargeEntry {
 pub(super) struct LargeHeld {
     bytes: u64,
     objects: u64,
-    content: Mutex<Option<LargeEntry>>,
+    content: Mutex<Option<(LargeEntry, IndexedCharges)>>,
 }
 
 impl LargeHeld {
     pub(super) fn content(&self) -> Option<LargeEntry> {
-        lock(&self.content).clone()
+        lock(&self.content).as_ref().map(|(content, _)| content.clone())
     }
 
     pub(super) fn take(&self) -> Option<LargeEntry> {
-        lock(&self.content).take()
+        lock(&self.content).take().map(|(content, _)| content)
     }
 }
 
@@ -49,8 +50,12 @@ impl HeldEntry {
             LargeEntry::Page(page) => (page.bytes(), page.variants().len() as u64),
             LargeEntry::Slice(body) => (allocated(SHARED_BYTES + size_of::<StoredBody>()) + body.bytes_outside(), 0),
         };
+        let charges = match &content {
+            LargeEntry::Page(page) => IndexedCharges::new(page.variants().iter().flat_map(|object| object.body().charges())),
+            LargeEntry::Slice(body) => IndexedCharges::new(body.charges()),
+        };
         let bytes = ENTRY_BYTES + allocated(SHARED_BYTES + size_of::<LargeHeld>()) + bytes;
-        Self::Large(Arc::new(LargeHeld { bytes, objects, content: Mutex::new(Some(content)) }))
+        Self::Large(Arc::new(LargeHeld { bytes, objects, content: Mutex::new(Some((content, charges))) }))
     }
 
     /// The bytes of memory that it takes.

@@ -16,13 +16,16 @@ use moka::notification::RemovalCause;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache as Index;
 
+use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryLedger};
 use super::held::{HeldEntry, LargeEntry};
 use super::shares::{MemoryShares, shares};
 use super::tally::{CacheTally, PageFate};
 use super::{PackedPage, StoredBody};
 
-/// Pages from here on are large.
-const LARGE_BYTES_MIN: u64 = 64 << 10;
+/// Entries from this size on are large. Small ones therefore hold no counted bodies.
+const LARGE_BYTES_MIN: u64 = COUNTED_BYTES_MIN;
+/// Evicting a body that a client still reads frees nothing, so eviction is repeated, at most this often in one call.
+const EVICTION_ROUNDS_MAX: usize = 8;
 /// Room grows by so much at once at most: whoever needs it evicts what has to go, and a thousand small pages take a millisecond.
 const ROOM_STEP_BYTES: u64 = 1 << 20;
 /// Where the room lies. No page has that hash.
@@ -33,8 +36,7 @@ pub(super) struct CacheMemory {
     bytes_max: u64,
     small: CacheShelf,
     large: CacheShelf,
-    /// Bytes of bodies under way.
-    reserved: AtomicU64,
+    pub(super) ledger: Arc<MemoryLedger>,
     tally: Arc<CacheTally>,
     /// One at a time shares out.
     sharing: Mutex<()>,
@@ -55,7 +57,7 @@ impl CacheMemory {
             bytes_max,
             small: CacheShelf::new(bytes_max, &tally),
             large: CacheShelf::new(bytes_max, &tally),
-            reserved: AtomicU64::default(),
+            ledger: Arc::default(),
             tally,
             sharing: Mutex::default(),
         }
@@ -120,6 +122,8 @@ impl CacheMemory {
     }
 
     fn put(&self, shelf: &CacheShelf, hash: u128, held: HeldEntry, is_known: bool) -> Result<(), NotAdmitted> {
+        // Counted pieces are freed without a call to the index, so the shares may be out of date.
+        self.share_out();
         let shares = self.shares();
         let share = if std::ptr::eq(shelf, &self.small) { shares.small } else { shares.large };
         if held.bytes() > share {
@@ -131,24 +135,53 @@ impl CacheMemory {
         }
         shelf.counts.add(&held);
         shelf.index.insert(hash, held);
-        self.share_out();
         if std::ptr::eq(shelf, &self.large) {
             // moka takes writes in batches. One of large objects may exceed their share, and would then evict the room.
             shelf.index.run_pending_tasks();
+            self.evict_if_over_budget();
         }
         Ok(())
     }
 
-    /// Takes memory for a body under way, in place of `held`. `false`: there is none left.
+    /// Changes a reservation from `held` to `bytes`. Returns `false` if that much is not available.
     pub(super) fn reserve(&self, held: u64, bytes: u64) -> bool {
-        let reserved = self.reserved.fetch_add(bytes, Ordering::Relaxed);
-        if bytes > held && reserved + bytes - held > self.bytes_max / 2 {
-            self.reserved.fetch_sub(bytes, Ordering::Relaxed);
-            return false;
+        if bytes <= held {
+            self.ledger.subtract(held - bytes);
+            return true;
         }
-        self.reserved.fetch_sub(held, Ordering::Relaxed);
-        self.share_out();
-        true
+        let is_granted = self.ledger.try_add(bytes - held, self.outside_limit());
+        self.evict_if_over_budget();
+        is_granted
+    }
+
+    /// Counts a piece of `length` bytes and then has `make` allocate it. Returns `None` at the limit for bytes outside the index.
+    pub(super) fn allocate(&self, length: usize, make: impl FnOnce() -> Vec<u8>) -> Option<CountedBytes> {
+        let charge = self.ledger.try_charge(CountedBytes::weight(length), self.outside_limit());
+        self.evict_if_over_budget();
+        charge.map(|charge| CountedBytes::new(make(), charge))
+    }
+
+    pub(super) fn can_allocate(&self, bytes: u64) -> bool {
+        self.reserved().saturating_add(bytes) <= self.outside_limit()
+    }
+
+    /// The most that may be allocated outside the index.
+    fn outside_limit(&self) -> u64 {
+        self.bytes_max / 2
+    }
+
+    /// Three loads unless memory is full.
+    fn evict_if_over_budget(&self) {
+        for _ in 0..EVICTION_ROUNDS_MAX {
+            let outside = self.reserved();
+            if self.small.bytes() + self.large.bytes() + outside <= self.bytes_max {
+                return;
+            }
+            self.share_out();
+            if self.reserved() <= outside {
+                return;
+            }
+        }
     }
 
     fn shares(&self) -> MemoryShares {
@@ -159,13 +192,13 @@ impl CacheMemory {
     fn share_out(&self) {
         let Ok(_sharing) = self.sharing.try_lock() else { return };
         let shares = self.shares();
-        self.small.make_room(self.bytes_max - shares.small);
-        self.large.make_room(self.bytes_max - shares.large);
+        self.small.make_room(self.bytes_max - shares.small, ROOM_STEP_BYTES);
+        self.large.make_room(self.bytes_max - shares.large, self.bytes_max);
     }
 
-    /// Bytes of bodies under way.
+    /// Bytes that are counted outside the index.
     pub(super) fn reserved(&self) -> u64 {
-        self.reserved.load(Ordering::Relaxed)
+        self.ledger.outside()
     }
 
     /// Bytes of small pages, and of large ones and slices.
@@ -275,9 +308,9 @@ impl CacheShelf {
     }
 
     /// Leaves that many bytes to others, or comes nearer to it. Each call counts as a use of the room, so that it is never the one to go.
-    fn make_room(&self, wanted: u64) {
+    fn make_room(&self, wanted: u64, step_bytes: u64) {
         let room = self.room.load(Ordering::Relaxed);
-        let next = wanted.next_multiple_of(self.counts.unit).min(room + ROOM_STEP_BYTES);
+        let next = wanted.next_multiple_of(self.counts.unit).min(room + step_bytes).min(self.bytes_max);
         let grain = (self.bytes_max / 1024).min(ROOM_STEP_BYTES / 2);
         if self.index.get(&ROOM).is_some() && next.abs_diff(room) <= grain {
             return;

@@ -1,5 +1,6 @@
 //! What is stored: pages with their variants, markers of pages that cannot be, purges, one budget for all of it, and the disk tier.
 
+mod counted;
 mod disk;
 mod encode;
 mod held;
@@ -25,6 +26,7 @@ mod tally;
 mod tests;
 mod weight;
 
+pub(crate) use counted::CountedBytes;
 #[cfg(test)]
 pub(crate) use disk::simulated::SimulatedFiles;
 pub use disk::{CacheFiles, FolderFiles};

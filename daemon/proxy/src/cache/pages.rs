@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use bytes::Bytes;
 use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_ident::{WallMicros, lock};
 
@@ -14,8 +15,8 @@ use super::memory::{CacheMemory, NotAdmitted};
 use super::purge::{PurgeLog, PurgeVerdict, PurgeableAnswer};
 use super::tally::{CacheTally, PageFate};
 use super::{
-    CacheReport, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged, Reservation,
-    SliceSet, StoredBody, Tag,
+    CacheReport, CountedBytes, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged,
+    Reservation, SliceSet, StoredBody, Tag,
 };
 use crate::route::PageKey;
 
@@ -164,7 +165,8 @@ impl Cache {
     /// # Errors
     /// [`NotStored::Purged`] where a purge overtook it, [`NotStored::MinUses`] where memory is full and nobody asked for the page before, [`NotStored::Memory`] where it is
     /// too large for the memory there is.
-    pub fn store(&self, key: &PageKey, object: Object) -> Result<Arc<Object>, NotStored> {
+    pub fn store(&self, key: &PageKey, mut object: Object) -> Result<Arc<Object>, NotStored> {
+        object.body.count_in(&self.memory.ledger);
         self.tally.hear(object.stored.received);
         let packed = Arc::new(PackedObject::pack(key, &object));
         let packed = self.still_valid(key, packed).ok_or(NotStored::Purged)?;
@@ -182,6 +184,8 @@ impl Cache {
 
     /// Adds a copy of a stored answer's body in another encoding, and gives the answer with it. Where the answer has been replaced meanwhile, the copy is not kept.
     pub fn add_encoded(&self, key: &PageKey, object: &Object, copy: &EncodedBody) -> Object {
+        let copy = &mut copy.clone();
+        copy.body.count_in(&self.memory.ledger);
         // Where there is no room for it, the next visitor makes another one.
         let _ = self.change(key, |page| {
             let variants = page.as_ref()?.variants().iter().map(|other| {
@@ -197,6 +201,23 @@ impl Cache {
             PackedPage::new(variants.collect())
         });
         Object { body: object.body.with_copy(copy), ..object.clone() }
+    }
+
+    /// Changes or removes variants of a cache entry under its lock, in memory and on disk. `change` gets them newest first.
+    ///
+    /// An entry that is only on disk cannot be read here: `change` gets no variants, and what it returns replaces the entry.
+    #[allow(dead_code)]
+    pub(crate) fn replace_variants(&self, key: &PageKey, change: impl FnOnce(Vec<Object>) -> Vec<Object>) {
+        // If the result cannot be stored, the old variants are removed all the same.
+        let _ = self.change(key, |page| {
+            let unpack = |object: &Arc<PackedObject>| Object { epoch: object.checked(), ..object.unpack() };
+            let changed = change(page.iter().flat_map(PackedPage::variants).map(unpack).collect());
+            let pack = |mut object: Object| {
+                object.body.count_in(&self.memory.ledger);
+                self.still_valid(key, Arc::new(PackedObject::pack(key, &object)))
+            };
+            PackedPage::new(changed.into_iter().filter_map(pack).take(self.options.variants_max.max(1)).collect())
+        });
     }
 
     /// Forgets a page, as an unsafe request asks for (RFC 9111 section 4.4).
@@ -280,6 +301,20 @@ impl Cache {
         Reservation::new(self.memory.clone(), bytes)
     }
 
+    /// Copies `parts` into one piece that counts against the budget until it is freed. Pass at most [`super::PIECE_BYTES_MAX`] bytes.
+    ///
+    /// Returns `None` when the counted bytes outside the index have reached half of the budget.
+    #[allow(dead_code)]
+    pub(crate) fn allocate(&self, parts: &[Bytes]) -> Option<CountedBytes> {
+        self.memory.allocate(parts.iter().map(Bytes::len).sum(), || parts.concat())
+    }
+
+    /// Whether [`Cache::allocate`] would grant this many bytes now. A hint: nothing is reserved.
+    #[allow(dead_code)]
+    pub(crate) fn can_allocate(&self, bytes: u64) -> bool {
+        self.memory.can_allocate(bytes)
+    }
+
     /// One slice of a file, if it is there.
     #[must_use]
     pub fn slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
@@ -290,11 +325,12 @@ impl Cache {
     ///
     /// # Errors
     /// [`NotStored::Truncated`] where it has another length; else as [`Cache::store`].
-    pub fn store_slice(&self, set: &SliceSet, index: u64, body: StoredBody) -> Result<(), NotStored> {
+    pub fn store_slice(&self, set: &SliceSet, index: u64, mut body: StoredBody) -> Result<(), NotStored> {
         let range = set.range(index);
         if range.is_empty() || body.length != range.end - range.start {
             return Err(NotStored::Truncated);
         }
+        body.count_in(&self.memory.ledger);
         let (slot, bytes) = (set.slot(index), body.length);
         let slice = Arc::new(body);
         let put = self.memory.put_slice(slot, slice.clone()).map_err(reason);

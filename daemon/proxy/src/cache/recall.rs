@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::disk::Recalled;
+use super::disk::{Recalled, Written};
 use super::tally::PageFate;
-use super::{Cache, PackedPage, Page, SliceSet, StoredBody};
+use super::{Cache, Object, PackedPage, Page, SliceSet, StoredBody};
 use crate::route::PageKey;
 
 impl Cache {
@@ -36,6 +36,24 @@ impl Cache {
         self.tally.remember(key.hash, PageFate::Evicted);
         let _ = self.memory.put_page(key.hash, page.clone());
         Some(Page { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() })
+    }
+
+    /// Takes an entry that was written in disk format 1 off the disk, without its purged variants. Its slices stay readable.
+    ///
+    /// Such entries have other keys and were stored by other rules, so [`Cache::recall`] never returns them. The caller decides
+    /// which variants are safe, and stores those under their new key. Returns `None` at once if the disk has nothing under the hash.
+    #[allow(dead_code)]
+    pub(crate) async fn take_legacy(&self, key: &PageKey) -> Option<Page> {
+        let disk = self.disk.as_ref()?;
+        let Recalled::LegacyPage(objects) = disk.read(key.hash)?.await.ok()? else { return None };
+        let _changing = self.lock(key);
+        if !disk.has(key.hash) || self.memory.has_page(key.hash) {
+            return None;
+        }
+        disk.write(key.hash, Written::Gone, 0);
+        let valid = objects.into_iter().filter(|object| object.is_of(key)).filter_map(|object| self.still_valid(key, Arc::new(object)));
+        let variants: Vec<_> = valid.map(|object| Arc::new(Object { epoch: object.checked(), ..object.unpack() })).collect();
+        (!variants.is_empty()).then_some(Page { variants })
     }
 
     /// Whether a slice is stored, in memory or on the disk.

@@ -1,10 +1,10 @@
-//! Memory for bodies that are not stored yet.
+//! Memory that is set aside outside the index.
 
 use std::sync::Arc;
 
 use super::memory::CacheMemory;
 
-/// Memory for a body that is still coming, or waits for its readers. It counts against the budget, and what is stored makes room. Dropping it gives it back: do so before the body is stored.
+/// Memory for something that is not stored. It counts against the budget until it is dropped, and stored responses are evicted for it.
 pub struct Reservation {
     memory: Arc<CacheMemory>,
     bytes: u64,
@@ -12,18 +12,18 @@ pub struct Reservation {
 
 impl Reservation {
     pub(super) fn new(memory: Arc<CacheMemory>, bytes: u64) -> Option<Self> {
-        // Not made where there is none: dropping it would give back what it never had.
+        // Built only on success: dropping a refused one would release bytes that it never had.
         if memory.reserve(0, bytes) { Some(Self { memory, bytes }) } else { None }
     }
 
-    /// Holds so many bytes from now on, more or fewer than before. `false` where more cannot be had: then it holds what it held. Room is made bit by bit, so let it grow with the body.
+    /// Grows or shrinks it to `bytes`. Returns `false` and keeps its size if that much is not available. Eviction is gradual, so grow it in steps.
     #[must_use]
     pub fn resize(&mut self, bytes: u64) -> bool {
-        let has_it = self.memory.reserve(self.bytes, bytes);
-        if has_it {
+        let is_granted = self.memory.reserve(self.bytes, bytes);
+        if is_granted {
             self.bytes = bytes;
         }
-        has_it
+        is_granted
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 
+use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryCharge, MemoryLedger, PIECE_OVERHEAD_BYTES};
 use super::encode::Encoding;
 use super::slices::SliceSet;
 use super::weight::{SHARED_BYTES, allocated};
@@ -26,6 +27,15 @@ pub struct StoredBody {
     pub content: Content,
     /// The same in other encodings, as far as somebody asked for them.
     encoded: Option<Arc<[EncodedBody]>>,
+    /// `None` for short bodies, which are the majority.
+    backing: Option<Arc<BodyBacking>>,
+}
+
+/// What holds the bytes of a large body.
+#[derive(Debug)]
+enum BodyBacking {
+    /// Memory that is counted until it is freed.
+    Counted(Box<[Arc<MemoryCharge>]>),
 }
 
 /// Where the bytes of a body are.
@@ -52,7 +62,7 @@ impl StoredBody {
     /// A body of these bytes. They are kept as they are: a slice of a buffer keeps all of that buffer, so copy such ones with [`BodyWriter`].
     #[must_use]
     pub fn whole(bytes: Bytes) -> Self {
-        Self { length: bytes.len() as u64, content: Content::Whole(bytes), encoded: None }
+        Self { length: bytes.len() as u64, content: Content::Whole(bytes), encoded: None, backing: None }
     }
 
     /// A body of these pieces, kept as they are; the same warning holds.
@@ -65,28 +75,67 @@ impl StoredBody {
             _ => {
                 let length = pieces.iter().map(|piece| piece.len() as u64).sum();
                 let pieces = pieces.into_iter().flat_map(cut).collect();
-                Self { length, content: Content::Pieces(pieces), encoded: None }
+                Self { length, content: Content::Pieces(pieces), encoded: None, backing: None }
             }
         }
+    }
+
+    /// A body of counted pieces. One below 64 KiB is copied into a single allocation, which only its index entry counts.
+    #[allow(dead_code)]
+    pub(crate) fn of_counted(pieces: Vec<CountedBytes>) -> Self {
+        let (pieces, charges): (Vec<_>, Vec<_>) = pieces.into_iter().map(CountedBytes::into_parts).unzip();
+        if pieces.iter().map(|piece| piece.len() as u64).sum::<u64>() < COUNTED_BYTES_MIN {
+            return Self::whole(pieces.concat().into());
+        }
+        Self { backing: Some(Arc::new(BodyBacking::Counted(charges.into()))), ..Self::of_pieces(pieces) }
+    }
+
+    /// Makes a large body that was allocated elsewhere count until it is freed, and likewise its encoded copies. Nothing is copied.
+    pub(super) fn count_in(&mut self, ledger: &Arc<MemoryLedger>) {
+        if self.copies().iter().any(|copy| copy.body.is_uncounted()) {
+            let mut copies = self.copies().to_vec();
+            copies.iter_mut().for_each(|copy| copy.body.count_in(ledger));
+            self.encoded = Some(copies.into());
+        }
+        if !self.is_uncounted() {
+            return;
+        }
+        // One charge for all pieces: they may be slices of one allocation.
+        let charge = Arc::new(ledger.charge(self.bytes_outside()));
+        match &mut self.content {
+            Content::Whole(bytes) => *bytes = charge.attach(bytes.clone()),
+            Content::Pieces(pieces) => *pieces = pieces.iter().map(|piece| charge.attach(piece.clone())).collect(),
+            Content::Slices(_) => {}
+        }
+        self.backing = Some(Arc::new(BodyBacking::Counted([charge].into())));
+    }
+
+    fn is_uncounted(&self) -> bool {
+        self.backing.is_none() && self.length >= COUNTED_BYTES_MIN && !self.pieces().is_empty()
+    }
+
+    /// The charges of the body and of its encoded copies.
+    pub(super) fn charges(&self) -> impl Iterator<Item = &Arc<MemoryCharge>> {
+        let bodies = std::iter::once(self).chain(self.copies().iter().map(|copy| &copy.body));
+        bodies.flat_map(|body| match body.backing.as_deref() {
+            Some(BodyBacking::Counted(charges)) => &charges[..],
+            None => &[],
+        })
     }
 
     /// A body whose slices are stored one by one.
     #[must_use]
     pub fn sliced(slices: SliceSet) -> Self {
-        Self { length: slices.length, content: Content::Slices(Arc::new(slices)), encoded: None }
+        Self { length: slices.length, content: Content::Slices(Arc::new(slices)), encoded: None, backing: None }
     }
 
     /// The bytes of that range, which lies within the body. Nothing is copied. Slices are read through [`super::Cache::slice`]: here they are an error.
     #[must_use]
     pub fn read(&self, range: Range<u64>) -> ResponseBody {
-        let pieces = match &self.content {
-            Content::Whole(bytes) => return crate::body::whole(bytes.slice(place(range.start, bytes)..place(range.end, bytes))),
-            Content::Pieces(pieces) => pieces.clone(),
-            Content::Slices(_) => Arc::from([]),
-        };
-        let mut reader = PieceReader { pieces, next: 0, skip: range.start, left: range.end.saturating_sub(range.start) };
-        reader.find();
-        reader.boxed_unsync()
+        if let Content::Whole(bytes) = &self.content {
+            return crate::body::whole(bytes.slice(place(range.start, bytes)..place(range.end, bytes)));
+        }
+        PieceReader::new(self.pieces(), range).boxed_unsync()
     }
 
     /// The body in that encoding, if somebody has made it.
@@ -129,7 +178,8 @@ impl StoredBody {
 
     /// The bytes of memory that it takes outside of itself, without its copies.
     pub(super) fn bytes_outside(&self) -> u64 {
-        let shared = |bytes: &Bytes| allocated(bytes.len()) + SHARED_BYTES as u64;
+        let overhead = SHARED_BYTES as u64 + if self.backing.is_some() { PIECE_OVERHEAD_BYTES } else { 0 };
+        let shared = |bytes: &Bytes| allocated(bytes.len()) + overhead;
         match &self.content {
             Content::Whole(bytes) if bytes.is_empty() => 0,
             Content::Whole(bytes) => shared(bytes),
@@ -141,11 +191,11 @@ impl StoredBody {
     /// Whether both are the same bytes in the same place.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
+        let address = |piece: &Bytes| (piece.as_ptr(), piece.len());
         match (&self.content, &other.content) {
-            (Content::Whole(one), Content::Whole(two)) => one.as_ptr() == two.as_ptr() && one.len() == two.len(),
-            (Content::Pieces(one), Content::Pieces(two)) => Arc::ptr_eq(one, two),
             (Content::Slices(one), Content::Slices(two)) => one == two,
-            _ => false,
+            (Content::Slices(_), _) | (_, Content::Slices(_)) => false,
+            _ => self.pieces().iter().map(address).eq(other.pieces().iter().map(address)),
         }
     }
 }
@@ -201,22 +251,23 @@ fn exact(bytes: &[u8]) -> Bytes {
     Bytes::from(Box::<[u8]>::from(bytes))
 }
 
-/// Reads a range of a body in pieces.
+/// Reads a range of a body in pieces. It holds only the pieces that it has yet to return.
 struct PieceReader {
-    pieces: Arc<[Bytes]>,
-    next: usize,
-    /// Bytes of the next piece that are not in the range.
-    skip: u64,
+    pieces: std::vec::IntoIter<Bytes>,
     left: u64,
 }
 
 impl PieceReader {
-    /// Goes to the piece where the range begins.
-    fn find(&mut self) {
-        while let Some(piece) = self.pieces.get(self.next).filter(|piece| piece.len() as u64 <= self.skip) {
-            self.skip -= piece.len() as u64;
-            self.next += 1;
+    fn new(pieces: &[Bytes], range: Range<u64>) -> Self {
+        let (mut wanted, mut start) = (Vec::new(), 0);
+        for piece in pieces {
+            let end = start + piece.len() as u64;
+            if range.start.max(start) < range.end.min(end) {
+                wanted.push(piece.slice(place(range.start.saturating_sub(start), piece)..place(range.end - start, piece)));
+            }
+            start = end;
         }
+        Self { pieces: wanted.into_iter(), left: range.end.saturating_sub(range.start) }
     }
 }
 
@@ -229,13 +280,10 @@ impl Body for PieceReader {
         if this.left == 0 {
             return Poll::Ready(None);
         }
-        let Some(piece) = this.pieces.get(this.next) else {
+        let Some(piece) = this.pieces.next() else {
             this.left = 0;
-            return Poll::Ready(Some(Err(BodyError::Store("the range is beyond what is there".to_owned()))));
+            return Poll::Ready(Some(Err(BodyError::Store("the range extends past the stored body".to_owned()))));
         };
-        let piece = piece.slice(place(this.skip, piece)..place(this.skip.saturating_add(this.left), piece));
-        this.next += 1;
-        this.skip = 0;
         this.left -= piece.len() as u64;
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }

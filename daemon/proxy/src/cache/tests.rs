@@ -12,8 +12,8 @@ use isochrone_ident::WallMicros;
 use proptest::prelude::*;
 
 use super::{
-    BodyWriter, Cache, CacheOptions, EncodedBody, Encoding, Object, PackedObject, Purge, PurgeEpoch, PurgeWhat, SLICE_BYTES, SliceSet,
-    StoredBody, Tag,
+    BodyWriter, Cache, CacheOptions, EncodedBody, Encoding, Object, PIECE_BYTES_MAX, PackedObject, Purge, PurgeEpoch, PurgeWhat,
+    SLICE_BYTES, SliceSet, StoredBody, Tag,
 };
 use crate::route::PageKey;
 
@@ -416,6 +416,78 @@ proptest! {
         }
         prop_assert_eq!(at, to.min(length).max(from));
     }
+}
+
+/// A body of `pieces` counted pieces of 64 KiB; `None` if memory is refused.
+pub(super) fn counted_body(cache: &Cache, pieces: usize) -> Option<StoredBody> {
+    let half = Bytes::from(vec![7; PIECE_BYTES_MAX / 2]);
+    (0..pieces).map(|_| cache.allocate(&[half.clone(), half.clone()])).collect::<Option<_>>().map(StoredBody::of_counted)
+}
+
+#[test]
+fn h5_a_piece_counts_until_its_last_slice_is_dropped() {
+    let cache = cache();
+    let piece = cache.allocate(&["ab".into(), "cd".into()]).expect("there is room");
+    let tail = piece.bytes().slice(1..);
+    drop(piece);
+    assert_eq!(tail, "bcd");
+    assert!(cache.report().reserved_bytes > 0);
+    drop(tail);
+    assert_eq!(cache.report().reserved_bytes, 0);
+}
+
+#[test]
+fn h5_a_body_counts_once_in_the_index_and_again_while_a_client_reads_it_after_removal() {
+    let cache = cache();
+    let key = page("/a");
+    for body in [counted_body(&cache, 16), None] {
+        let body = body.unwrap_or_else(|| StoredBody::of_pieces(vec![vec![7; 1 << 20].into()]));
+        cache.store(&key, Object { body, ..object(&cache, "en", "") }).expect("there is room");
+        let found = cache.page(&key).expect("it was stored").variants[0].clone();
+        cache.store(&key, Object::clone(&found)).expect("a revalidation shares the body");
+        let report = cache.report();
+        assert_eq!((report.reserved_bytes, report.large_bytes >> 20), (0, 1));
+        let download = found.body.read(0..1 << 20);
+        drop(found);
+        cache.forget(&key);
+        assert_eq!(cache.report().reserved_bytes >> 20, 1);
+        drop(download);
+        assert_eq!(cache.report().reserved_bytes, 0);
+    }
+}
+
+#[test]
+fn h5_slow_clients_of_different_files_stay_within_the_budget() {
+    let cache = cache_of(16 << 20);
+    let mut downloads = Vec::new();
+    for at in 0..100 {
+        let Some(body) = counted_body(&cache, 16) else { continue };
+        downloads.push(body.read(0..body.length));
+        let _ = cache.store(&page(&format!("/{at}")), Object { body, ..object(&cache, "en", "") });
+    }
+    assert!((8..=16).contains(&downloads.len()), "{} MiB are held", downloads.len());
+    assert!(!cache.can_allocate(1 << 20));
+    let report = cache.report();
+    assert!((downloads.len() as u64) << 20 <= report.memory_bytes && report.memory_bytes <= 17 << 20, "{report:?}");
+    drop(downloads);
+    assert!(cache.can_allocate(4 << 20) && counted_body(&cache, 64).is_some());
+}
+
+#[test]
+fn single_variants_can_be_changed_and_removed() {
+    let cache = cache();
+    let key = page("/a");
+    for (language, text) in [("en", "one"), ("de", "two"), ("fr", "three")] {
+        cache.store(&key, object(&cache, language, text)).expect("there is room");
+    }
+    cache.replace_variants(&key, |mut variants| {
+        variants.remove(1);
+        variants[0].body = StoredBody::whole("changed".into());
+        variants
+    });
+    assert_eq!(texts(&cache, &key), ["changed", "one"]);
+    cache.replace_variants(&key, |_| Vec::new());
+    assert!(cache.page(&key).is_none());
 }
 
 #[test]

@@ -14,6 +14,8 @@
 mod files;
 mod frame;
 mod index;
+#[cfg(test)]
+mod legacy_tests;
 mod log;
 mod purges;
 mod reader;

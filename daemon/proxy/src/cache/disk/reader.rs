@@ -22,6 +22,7 @@ const READ_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(in super::super) enum Recalled {
     Page(Vec<PackedObject>),
+    LegacyPage(Vec<PackedObject>),
     Slice(StoredBody),
 }
 
@@ -52,7 +53,7 @@ impl DiskReader {
         let start = u64::from(place.offset);
         let bytes = self.files.read(&file_name(PAGES, place.segment), start..start + u64::from(place.length)).ok()?;
         let FramedBytes::Whole(mut record, _) = unframe(&bytes) else { return None };
-        if let DiskRecord::Page(_, objects) = &mut record
+        if let DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) = &mut record
             && place.segment < self.own_from
         {
             objects.iter_mut().for_each(|(object, _)| object.recheck_from(self.epoch));
@@ -61,8 +62,9 @@ impl DiskReader {
     }
 
     fn with_bodies(&self, record: DiskRecord) -> Option<Recalled> {
+        let page = if matches!(record, DiskRecord::LegacyPage(..)) { Recalled::LegacyPage } else { Recalled::Page };
         match record {
-            DiskRecord::Page(_, objects) => {
+            DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) => {
                 let objects = objects.into_iter().map(|(object, body)| {
                     let body = match body {
                         DiskBody::Here(bytes) => StoredBody::whole(bytes),
@@ -73,7 +75,7 @@ impl DiskReader {
                 });
                 // One that cannot be read leaves the others as they are.
                 let objects: Vec<_> = objects.flatten().collect();
-                (!objects.is_empty()).then_some(Recalled::Page(objects))
+                (!objects.is_empty()).then(|| page(objects))
             }
             DiskRecord::Slice(_, place) => self.body(place).map(Recalled::Slice),
             DiskRecord::Gone(_) => None,

@@ -9,12 +9,14 @@ use super::super::packed::ObjectRecord;
 /// One change of what is stored. The last one for a hash holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum DiskRecord {
-    /// A page, by its hash: its answers and where their bodies are.
-    Page(u128, Vec<(ObjectRecord, DiskBody)>),
+    /// A cache entry in format 1, which is only read. Its key may lack the scheme and the rule.
+    LegacyPage(u128, Vec<(ObjectRecord, DiskBody)>),
     /// A slice of a file, by its slot.
     Slice(u128, BodyPlace),
     /// There is nothing any more.
     Gone(u128),
+    /// A cache entry in format 2, by its hash: its variants and where their bodies are.
+    Page(u128, Vec<(ObjectRecord, DiskBody)>),
 }
 
 /// Where the body of an answer is.
@@ -40,14 +42,14 @@ pub(super) struct BodyPlace {
 impl DiskRecord {
     pub(super) const fn hash(&self) -> u128 {
         match self {
-            Self::Page(hash, _) | Self::Slice(hash, _) | Self::Gone(hash) => *hash,
+            Self::Page(hash, _) | Self::LegacyPage(hash, _) | Self::Slice(hash, _) | Self::Gone(hash) => *hash,
         }
     }
 
     /// The places of all bodies that it names.
     pub(super) fn places(&self) -> Vec<BodyPlace> {
         match self {
-            Self::Page(_, objects) => objects.iter().filter_map(|(_, body)| body.place()).collect(),
+            Self::Page(_, objects) | Self::LegacyPage(_, objects) => objects.iter().filter_map(|(_, body)| body.place()).collect(),
             Self::Slice(_, place) => vec![*place],
             Self::Gone(_) => Vec::new(),
         }

@@ -1,0 +1,97 @@
+//! Files in disk format 1, as the daemon of commit fa3cf9b wrote them.
+
+use std::sync::Arc;
+
+use super::super::{Cache, CacheOptions, Content, Object, Purge, PurgeWhat};
+use super::CacheFiles;
+use super::simulated::SimulatedFiles;
+use crate::route::PageKey;
+
+/// `/kept`, `/long`, `/purged`, `/old/1` and `/film` of `shop.example`, and the last slice of `/film`.
+const PAGES: &str = "\
+    c7000000fc2a351a4a6fff6f00a280a1c4c3dfaf82aea0c4ff83b9c5b692aa01017963616368652d636f6e74726f6c3a206d61782d6167653d333630300d0a76\
+    69613a20312e312069736f6368726f6e652d75732d656173742d34613266386639610d0a646174653a205361742c2032362044656320323032362030343a3338\
+    3a323320474d540d0a73686f702e6578616d706c652f6b6570740a6767676779c801eff3f995a0f09803bc4780c8ceb40d000080c0ddeec10200000000c80100\
+    d999c6ea040000000a70616765202f6b657074ca000000bc37334c31728282008895a393bff0b4b3d0ddd2a4f2e4c8f1a58f03017963616368652d636f6e7472\
+    6f6c3a206d61782d6167653d333630300d0a7669613a20312e312069736f6368726f6e652d75732d656173742d34613266386639610d0a646174653a20536174\
+    2c2032362044656320323032362030343a33383a323320474d540d0a73686f702e6578616d706c652f6c6f6e670a6767676779c801a2a3fa95a0f09803d80980\
+    c8ceb40d000080c0ddeec10200000000c80100d999c6ea0400000100008608b980d5a6bfdbf9deef01cb00000099d1c3538a16913b00dbd3f2f0d49db2e79fdd\
+    a7a28b97c1ed80b402017b63616368652d636f6e74726f6c3a206d61782d6167653d333630300d0a7669613a20312e312069736f6368726f6e652d75732d6561\
+    73742d34613266386639610d0a646174653a205361742c2032362044656320323032362030343a33383a323320474d540d0a73686f702e6578616d706c652f70\
+    75726765640a676767677bc801b5c8fa95a0f09803990580c8ceb40d000080c0ddeec10200000000c80100d999c6ea040000000c70616765202f707572676564\
+    c9000000ca2042c778435a110091fda49fcef8fcaecff3ddb1fd8880cddb8901017a63616368652d636f6e74726f6c3a206d61782d6167653d333630300d0a76\
+    69613a20312e312069736f6368726f6e652d75732d656173742d34613266386639610d0a646174653a205361742c2032362044656320323032362030343a3338\
+    3a323320474d540d0a73686f702e6578616d706c652f6f6c642f310a676767677ac8019592fb95a0f09803e10580c8ceb40d000080c0ddeec10200000000c801\
+    00d999c6ea040000000b70616765202f6f6c642f31f90000004db4caa530d67abd00abd4a68cd9a3cb9cacc2998aa38bd5818d9c01019a017669613a20312e31\
+    2069736f6368726f6e652d75732d656173742d34613266386639610d0a63616368652d636f6e74726f6c3a206d61782d6167653d333630300d0a657461673a20\
+    2231220d0a6163636570742d72616e6765733a2062797465730d0a646174653a205361742c2032362044656320323032362030343a33383a323320474d540d0a\
+    73686f702e6578616d706c652f66696c6d0a88018801880188019a01c801b5bafb95a0f09803d60880c8ceb40d000080c0ddeec10200000000c80100d999c6ea\
+    040000028a808004bdaed1ca8faacec2d4ceb8cca6d2b7bcc05121000000abcf65208ae0884301b0f6d4efbea4bc8be4ed8ec2d9e3a1f2d9cd010086080afac0\
+    fadef691e79d5b510000008d125df605f4bb5306a280a1c4c3dfaf822e00d3018895a393bff0b4b3d001d301d601dbd3f2f0d49db2e79f01a903d70191fda49f\
+    cef8fcaecf018005d501abd4a68cd9a3cb9c2cd5068502b0f6d4efbea4bc8be401da082d870400000000000069736f666f6f7431";
+/// Purges of the URL `/purged` and of the prefix `/old/`.
+const PURGES: &str = "\
+    3300000019fd23b98fb04e4e070095a0cd80eacba2a3a40101000003a6b2d8d08ae6bfdb1a1102000003001102000005000000050000000500000004000000";
+
+fn released_files() -> Arc<SimulatedFiles> {
+    let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).expect("ASCII"), 16).expect("hexadecimal");
+    let decode = |text: &str| text.as_bytes().chunks(2).map(byte).collect::<Vec<_>>();
+    let files = Arc::new(SimulatedFiles::default());
+    let bodies = ("x".repeat(1030) + &"7".repeat(10)).into_bytes();
+    for (name, bytes) in
+        [("0000000000.bodies-v1", bodies), ("0000000000.pages-v1", decode(PAGES)), ("0000000001.purges-v1", decode(PURGES))]
+    {
+        files.append(name, &bytes).expect("there is room");
+    }
+    files
+}
+
+fn cache_on(files: &Arc<SimulatedFiles>) -> Cache {
+    Cache::with_files(CacheOptions::default(), files.clone(), 1 << 30).expect("simulated files can be read")
+}
+
+fn key(path: &str, rest: &str) -> PageKey {
+    PageKey::new("shop.example", path, rest)
+}
+
+async fn take(cache: &Cache, path: &str) -> Option<Object> {
+    Some(Object::clone(&cache.take_legacy(&key(path, "")).await?.variants[0]))
+}
+
+#[tokio::test]
+async fn format_1_entries_are_never_recalled_and_can_be_taken_once() {
+    let files = released_files();
+    // A start that takes nothing leaves them as they are.
+    drop(cache_on(&files));
+    let cache = cache_on(&files);
+    for (path, body) in [("/kept", "page /kept".to_owned()), ("/long", "x".repeat(1030))] {
+        assert!(cache.recall(&key(path, "")).await.is_none(), "{path}");
+        let object = take(&cache, path).await.expect("it was written");
+        assert_eq!(object.body.joined().expect("it is in memory"), body);
+        assert_eq!(object.fields["cache-control"], "max-age=3600");
+        assert!(cache.page(&key(path, "")).is_none() && take(&cache, path).await.is_none());
+        cache.store(&key(path, "https"), object).expect("no purge concerns it");
+    }
+    drop(cache);
+    let cache = cache_on(&files);
+    assert!(take(&cache, "/kept").await.is_none());
+    assert!(cache.take_legacy(&key("/kept", "https")).await.is_none(), "it is in format 2 now");
+    assert!(cache.recall(&key("/kept", "https")).await.is_some());
+}
+
+#[tokio::test]
+async fn purges_of_both_formats_apply_to_format_1_entries() {
+    let cache = cache_on(&released_files());
+    cache.purge(&Purge { what: PurgeWhat::Url("shop.example/kept".to_owned()), soft: false }, isochrone_ident::WallMicros(1));
+    for path in ["/purged", "/old/1", "/kept"] {
+        assert!(take(&cache, path).await.is_none(), "{path}");
+    }
+    assert!(take(&cache, "/long").await.is_some());
+}
+
+#[tokio::test]
+async fn the_slices_of_a_format_1_entry_stay_readable() {
+    let cache = cache_on(&released_files());
+    let Content::Slices(set) = take(&cache, "/film").await.expect("it was written").body.content else { panic!("it is sliced") };
+    assert_eq!(cache.recall_slice(&set, 8).await.expect("it was written").joined().expect("it is in memory"), "7777777777");
+}
