@@ -22,6 +22,7 @@ pub mod compat;
 mod copied_head;
 mod exchange;
 pub mod front;
+mod message;
 mod planted;
 pub mod route;
 pub mod upstream;
