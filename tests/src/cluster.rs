@@ -110,6 +110,11 @@ fn give_up(shared: &Shared, me: usize, reason: String) {
 /// # Errors
 /// Why it did not start, in words.
 pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
+    Box::pin(Node::start(parts(shared, me).await?)).await.map_err(|e| e.to_string())
+}
+
+/// Opens the socket and the disks of a host.
+pub(crate) async fn parts(shared: &Arc<Shared>, me: usize) -> Result<NodeParts, String> {
     let sockets = TurmoilSockets::bind(shared, me).await.map_err(|e| format!("the socket: {e}"))?;
     let disks = lock(&shared.disks)[me].clone();
     let clock = SteadyClock::new(shared.wall(me));
@@ -122,7 +127,7 @@ pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
     let strong = strong_options(&environment);
     let told = Arc::clone(shared);
     let leave = Box::new(move || lock(&told.orders)[me] = HostOrder::Stop);
-    let parts = NodeParts {
+    Ok(NodeParts {
         identity: identity(&shared.shape, me, shared.life(me)),
         zone: None,
         capacity: Capacity::new(100).map_err(|e| e.to_string())?,
@@ -135,8 +140,7 @@ pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
         council_options: Box::new(|options| options.snapshot_every = 16),
         options: options(shared, me),
         environment,
-    };
-    Box::pin(Node::start(parts)).await.map_err(|e| e.to_string())
+    })
 }
 
 fn environment(shared: &Arc<Shared>, me: usize, wall: WallClock) -> Environment {

@@ -23,6 +23,7 @@ pub mod model;
 pub mod net;
 pub mod oracle;
 pub mod process;
+pub mod proxy;
 pub mod run;
 pub mod scenario;
 pub mod shape;

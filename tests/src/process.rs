@@ -22,12 +22,12 @@ use crate::clients::desks::Visit;
 /// Far above what anything here takes on a busy machine.
 pub const SOON: Duration = Duration::from_secs(40);
 
-/// The binary beside the running test, built if it isn't there.
+/// The binary beside the running test or simulator, built if it isn't there.
 #[must_use]
 pub fn binary() -> PathBuf {
     static BUILT: Once = Once::new();
     let test = std::env::current_exe().expect("a test has a path");
-    let dir = test.ancestors().find(|dir| dir.ends_with("deps")).and_then(Path::parent).expect("tests are built into deps");
+    let dir = test.ancestors().find(|dir| dir.ends_with("deps")).unwrap_or(&test).parent().expect("an executable is in a directory");
     let binary = dir.join("isochrone");
     BUILT.call_once(|| {
         if !binary.exists() {
@@ -84,7 +84,7 @@ impl Default for Authority {
     }
 }
 
-fn now() -> WallMicros {
+pub(crate) fn now() -> WallMicros {
     WallMicros(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX))
 }
 
@@ -180,7 +180,7 @@ pub struct Daemon {
 }
 
 /// A free address of the loopback. A connection is left in TIME_WAIT there, so that the system gives it to nobody else for a minute.
-fn free_tcp() -> SocketAddr {
+pub(crate) fn free_tcp() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let client = listener.local_addr().and_then(TcpStream::connect).expect("it listens");
     drop(listener.accept());

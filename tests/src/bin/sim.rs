@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use tests::proxy::{self, Form};
 use tests::run::{EXACT, Outcome, Plan, again, run};
 use tests::violation::ViolationKind;
 
@@ -21,10 +22,15 @@ Usage: cargo sim [OPTIONS]
   --minutes M       how long things break, in virtual time [default: 0.25]
   --restarts N      instead of --minutes: restart so many daemons in turn, in each seed
   --replacements N  instead of --minutes: replace so many machines, in each seed
-  --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error";
+  --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
-/// The seeds to run, and the plan for each.
-fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan), String> {
+  --proxy           run the generated test of the caching proxy instead; it takes --seed, --seeds, --trace and these:
+  --sockets         use the real binary and real sockets
+  --resource N      send only the requests for this resource";
+
+/// The seeds to run, and the plan for each. The proxy's plan, if there is one, replaces the other.
+fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, Option<proxy::Plan>), String> {
+    let (mut is_proxy, mut proxy) = (false, proxy::Plan::new(1, Form::Simulated));
     let (mut seeds, mut plan) = (1..2, Plan::new(1, Duration::from_secs(15)));
     while let Some(word) = words.next() {
         let (flag, attached) = word.split_once('=').map_or((word.as_str(), None), |(flag, value)| (flag, Some(value.to_owned())));
@@ -39,11 +45,17 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan), 
             "--minutes" => plan.time = Duration::try_from_secs_f64(number::<f64>(&value()?)? * 60.0).map_err(|error| error.to_string())?,
             "--restarts" => plan.turnover.get_or_insert_default().restarts = number(&value()?)?,
             "--replacements" => plan.turnover.get_or_insert_default().replacements = number(&value()?)?,
-            "--trace" => plan.shown = true,
+            "--trace" => (plan.shown, proxy.is_traced) = (true, true),
+            "--proxy" => is_proxy = true,
+            "--sockets" => proxy.form = Form::Sockets,
+            "--resource" => proxy.only = Some(number(&value()?)?),
             _ => return Err(format!("there is no option {flag}")),
         }
     }
-    if seeds.is_empty() { Err(format!("{seeds:?} holds no seed")) } else { Ok((seeds, plan)) }
+    if !is_proxy && (proxy.form == Form::Sockets || proxy.only.is_some()) {
+        return Err("--sockets and --resource need --proxy".to_owned());
+    }
+    if seeds.is_empty() { Err(format!("{seeds:?} holds no seed")) } else { Ok((seeds, plan, is_proxy.then_some(proxy))) }
 }
 
 fn number<T: FromStr>(text: &str) -> Result<T, String> {
@@ -55,7 +67,7 @@ fn main() -> ExitCode {
         println!("{HELP}");
         return ExitCode::SUCCESS;
     }
-    let Ok((seeds, plan)) = parse(std::env::args().skip(1)).inspect_err(|why| eprintln!("error: {why}; see --help")) else {
+    let Ok((seeds, plan, proxy)) = parse(std::env::args().skip(1)).inspect_err(|why| eprintln!("error: {why}; see --help")) else {
         return ExitCode::from(2);
     };
     start_logging();
@@ -63,7 +75,11 @@ fn main() -> ExitCode {
         eprintln!("the order in which tasks wake is left to chance here; `cargo sim` makes runs exact");
     }
     let are_many = seeds.end - seeds.start > 1;
-    let failed = seeds.filter(|&seed| !one(&Plan { seed, ..plan.clone() }, are_many && seed.is_multiple_of(TWICE))).count();
+    let passes = |seed: u64| match proxy {
+        Some(proxy) => one_proxy(proxy::Plan { seed, ..proxy }),
+        None => one(&Plan { seed, ..plan.clone() }, are_many && seed.is_multiple_of(TWICE)),
+    };
+    let failed = seeds.filter(|&seed| !passes(seed)).count();
     if failed == 0 {
         return ExitCode::SUCCESS;
     }
@@ -91,6 +107,12 @@ fn one(plan: &Plan, runs_twice: bool) -> bool {
         eprintln!("  again: {}", again(plan));
     }
     outcome.violations.is_empty()
+}
+
+fn one_proxy(plan: proxy::Plan) -> bool {
+    let report = proxy::run(plan);
+    eprintln!("{report}");
+    report.violations.is_empty()
 }
 
 fn check_repeat(plan: &Plan, outcome: &mut Outcome) {

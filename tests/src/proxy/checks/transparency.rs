@@ -1,0 +1,79 @@
+//! I3 and I7: the origin gets the client's request once, and the client gets the origin's response.
+
+use super::{Case, Checked, require};
+use crate::proxy::Invariant::Transparency;
+use crate::proxy::client::Ending;
+use crate::proxy::driver::Exchange;
+use crate::proxy::message::{FETCH_ID, REQUEST_ID, Upload};
+use crate::proxy::origin::{Fetch, REASON};
+use crate::proxy::resource::{Kind, NOTE, Resource};
+
+impl Case<'_> {
+    pub(super) fn check_upstream_requests(&self) -> Checked {
+        let Exchange { request, direct, response, .. } = self.exchange;
+        // A rule that changes the path may change its spelling too.
+        let is_rewritten = direct.path() != request.head.path();
+        for Fetch { request: seen, upload, .. } in self.own_fetches() {
+            let is_same_target = if is_rewritten { seen.query() == direct.query() } else { seen.target == direct.target };
+            require(is_same_target, Transparency, || format!("the origin got the target {} instead of {}", seen.target, direct.target))?;
+            let is_same_upload =
+                upload == request.upload.sent() && (request.upload != Upload::None || !seen.headers.has("Transfer-Encoding"));
+            require(is_same_upload, Transparency, || "the origin got another request body".to_owned())?;
+            let keeps_case = response.reason.is_none() || seen.headers.has_spelling(REQUEST_ID);
+            require(keeps_case, self.transparency(), || "a request header name lost its case".to_owned())?;
+        }
+        let (count, may_be_sliced) = (self.own_fetches().count(), self.resource.kind == Kind::File && !self.is_uncacheable());
+        require(count <= 1 || may_be_sliced || self.has_origin_failed(), self.transparency(), || {
+            format!("it caused {count} upstream requests")
+        })
+    }
+
+    pub(super) fn check_headers(&self) -> Checked {
+        let Exchange { request, response, direct, ending, wire_bytes, .. } = self.exchange;
+        let (headers, status) = (&response.headers, response.status);
+        let lengths: Vec<&str> = headers.all("Content-Length").collect();
+        let has_body = request.head.method != "HEAD" && status != 304 && *ending == Ending::Complete;
+        let is_framed = match lengths[..] {
+            [] => true,
+            [length] => !headers.has("Transfer-Encoding") && (!has_body || length == wire_bytes.to_string()),
+            _ => false,
+        };
+        require(is_framed, Transparency, || format!("Content-Length is {lengths:?} for a body of {wire_bytes} bytes"))?;
+        let is_accepted = headers.get("Content-Encoding").is_none_or(|coding| request.head.headers.lists("Accept-Encoding", coding));
+        require(is_accepted, Transparency, || "the client does not accept this encoding".to_owned())?;
+        if !matches!(status, 200 | 206 | 301) {
+            return Ok(());
+        }
+        let Some(source) = self.source() else { return Err((self.transparency(), format!("{FETCH_ID} is missing"))) };
+        if status == 301 {
+            let is_rewritten = direct.path() != request.head.path();
+            let is_same = is_rewritten || headers.get("Location") == Some(Resource::location(direct));
+            return require(is_same, self.transparency(), || "Location has changed".to_owned());
+        }
+        let note = headers.get("X-Note").map(|note| note.split_whitespace().collect::<Vec<_>>().join(" "));
+        require(note.as_deref() == Some(NOTE), self.transparency(), || format!("X-Note is {note:?}"))?;
+        let Some(reason) = &response.reason else { return Ok(()) };
+        require(headers.has_spelling("X-Note"), self.transparency(), || "a response header name lost its case".to_owned())?;
+        let is_relayed = source.is_for(self.exchange) && source.reply.status == status;
+        require(!is_relayed || reason == REASON, self.transparency(), || format!("the reason phrase is {reason:?}"))
+    }
+
+    /// A response that was fetched for this client alone is what the client would have got directly.
+    pub(super) fn check_pass_through(&self) -> Checked {
+        let Exchange { response, request, .. } = self.exchange;
+        let Some(fetch) = self.source().filter(|fetch| fetch.is_for(self.exchange) && !fetch.has_failed()) else { return Ok(()) };
+        let cookie = fetch.reply.headers.get("Set-Cookie");
+        require(cookie.is_none() || cookie == response.headers.get("Set-Cookie"), self.transparency(), || "it lost its cookie".to_owned())?;
+        let has_hints = self.resource.sends_early_hints && fetch.reply.status == 200;
+        require(!has_hints || response.early_hints != Some(0), self.transparency(), || "it lost its 103 response".to_owned())?;
+        let direct = self.direct_reply();
+        if !self.is_private(&fetch.reply) && !self.bypasses(self.exchange) {
+            return Ok(());
+        }
+        let is_served = !matches!(direct.status, 206 | 304) || response.status == direct.status;
+        require(is_served, Transparency, || format!("it got {}; the origin would have sent {}", response.status, direct.status))?;
+        let is_compressible = direct.headers.has("Content-Encoding") && response.status == 200 && request.head.method == "GET";
+        let is_compressed = !is_compressible || self.resource.length < 512 || response.headers.has("Content-Encoding");
+        require(is_compressed, Transparency, || "it lost the origin's compression".to_owned())
+    }
+}

@@ -1,0 +1,247 @@
+//! The deployment and its configuration, and what the manual says that the configuration does to a request.
+
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use super::Form;
+use super::message::RequestHead;
+
+pub(super) const HOST: &str = "site.test";
+/// A second site on the same daemons.
+pub(super) const SHOP_HOST: &str = "shop.test";
+/// Clients in this network may purge and read the staff pages.
+const STAFF_NETWORK: &str = "127.0.1.0/24";
+pub(super) const STAFF: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 5);
+/// It is inside the staff network, so a client that is mistaken for it gains rights.
+pub(super) const LOAD_BALANCER: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 2);
+/// A query parameter that most presets drop.
+pub(super) const CAMPAIGN: &str = "utm_source=mail";
+
+/// How many daemons there are, and where.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topology {
+    /// One daemon.
+    Single,
+    /// Three daemons in one region, without a shield.
+    Region,
+    /// Three regions of one daemon, with a shield.
+    Shield,
+}
+
+/// What a preset does to requests, according to the manual.
+#[derive(Debug, Clone, Copy)]
+struct Preset {
+    name: Option<&'static str>,
+    /// The cookie by which the CMS recognises a user.
+    session_cookie: &'static str,
+    /// Whether that cookie bypasses the cache.
+    has_bypass: bool,
+    /// Whether cached routes forward no other cookie.
+    strips_cookies: bool,
+    drops_campaigns: bool,
+}
+
+const fn preset(name: &'static str, session_cookie: &'static str) -> Preset {
+    Preset { name: Some(name), session_cookie, has_bypass: true, strips_cookies: false, drops_campaigns: true }
+}
+
+const PRESETS: [Preset; 8] = [
+    Preset { name: None, has_bypass: false, drops_campaigns: false, ..preset("", "session") },
+    preset("wordpress", "wordpress_logged_in_1"),
+    Preset { strips_cookies: true, ..preset("drupal", "SESS1") },
+    Preset { has_bypass: false, strips_cookies: true, ..preset("magento", "X-Magento-Vary") },
+    preset("shopware", "sw-states"),
+    preset("typo3", "fe_typo_user"),
+    Preset { drops_campaigns: false, ..preset("symfony", "PHPSESSID") },
+    Preset { has_bypass: false, drops_campaigns: false, ..preset("api-platform", "session") },
+];
+
+/// The part of a site that a resource is in. Each has its own rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Section {
+    /// No rule.
+    Plain,
+    /// `cache = "off"`.
+    Live,
+    /// A rule sets the lifetime.
+    Fixed,
+    /// Rules send some clients to a trial version, by cookie, header or address.
+    Trial,
+    /// Open to the staff network only.
+    Staff,
+    /// Closed, and its path has a character with several spellings.
+    Special,
+    /// The second site, which has `strip_prefix`.
+    Shop,
+}
+
+impl Section {
+    pub(super) const fn prefix(self) -> &'static str {
+        match self {
+            Self::Plain => "/pages",
+            Self::Live => "/live",
+            Self::Fixed => "/fixed",
+            Self::Trial => "/trial",
+            Self::Staff => "/staff",
+            Self::Special => "/wiki/Special:Users",
+            Self::Shop => "/shop",
+        }
+    }
+}
+
+/// The deployment of one run.
+#[derive(Debug, Clone)]
+pub struct Setup {
+    /// The daemons.
+    pub topology: Topology,
+    /// `profile = "safe"`, or else `"rfc9111"`.
+    pub is_safe: bool,
+    /// Whether some clients arrive through a trusted load balancer.
+    pub has_load_balancer: bool,
+    /// The number of upstreams of each site.
+    pub upstreams: usize,
+    /// Whether the responses exceed `proxy.memory_bytes`.
+    pub has_memory_pressure: bool,
+    /// Whether there is a disk tier. It runs on threads of its own, so only the socket form has one.
+    pub has_disk: bool,
+    pub(super) form: Form,
+    preset: Preset,
+}
+
+impl Setup {
+    /// Preset, profile and topology cycle with coprime periods, so that any 120 consecutive seeds have every combination.
+    pub(super) fn generate(seed: u64, form: Form, rng: &mut StdRng) -> Self {
+        let topology = [Topology::Single, Topology::Single, Topology::Region, Topology::Single, Topology::Shield][(seed % 5) as usize];
+        Self {
+            topology,
+            is_safe: seed % 3 != 2,
+            has_load_balancer: rng.random_bool(0.6),
+            upstreams: rng.random_range(1..=2),
+            has_memory_pressure: rng.random_bool(0.3),
+            has_disk: form == Form::Sockets && topology == Topology::Single,
+            form,
+            preset: PRESETS[(seed % 8) as usize],
+        }
+    }
+
+    /// The name of the preset.
+    #[must_use]
+    pub const fn preset(&self) -> Option<&'static str> {
+        self.preset.name
+    }
+
+    pub(super) fn daemons(&self) -> usize {
+        if self.topology == Topology::Single { 1 } else { 3 }
+    }
+
+    pub(super) const fn memory_bytes(&self) -> u64 {
+        if self.has_memory_pressure { 16 << 20 } else { 128 << 20 }
+    }
+
+    pub(super) const fn session_cookie(&self) -> &'static str {
+        self.preset.session_cookie
+    }
+
+    /// Whether the configuration gives a lifetime to responses that have none.
+    pub(super) fn has_default_ttl(&self) -> bool {
+        self.preset.name == Some("wordpress")
+    }
+
+    /// Whether the session cookie is part of the cache key.
+    pub(super) const fn keys_by_session(&self) -> bool {
+        self.preset.strips_cookies && !self.preset.has_bypass
+    }
+
+    pub(super) fn cluster_file(&self, upstreams: &[SocketAddr], is_shop_closed: bool) -> String {
+        let upstreams: Vec<String> = upstreams.iter().map(|address| format!("http://{address}")).collect();
+        let (profile, shield) = (if self.is_safe { "safe" } else { "rfc9111" }, self.topology == Topology::Shield);
+        let preset = self.preset.name.map(|name| format!("preset = {name:?}")).unwrap_or_default();
+        let both = format!("upstreams = {upstreams:?}\nprofile = {profile:?}\nshield = {shield}\n{preset}");
+        let closed = if is_shop_closed { "[[origin.rule]]\nmatch = { path = \"/shop/*\" }\nrespond = 403" } else { "" };
+        format!(
+            r#"[[origin]]
+hosts = ["{HOST}"]
+purge = {{ clients = ["{STAFF_NETWORK}"] }}
+{both}
+[[origin.rule]]
+match = {{ path = "/staff/*", client = "{STAFF_NETWORK}" }}
+cache = "off"
+[[origin.rule]]
+match = {{ path = ["/staff/*", "/wiki/Special:*"] }}
+respond = 403
+[[origin.rule]]
+match = {{ path = "/live/*" }}
+cache = "off"
+[[origin.rule]]
+match = {{ path = "/fixed/*" }}
+cache = {{ ttl = "10min" }}
+[[origin.rule]]
+match = {{ path = "/trial/*", cookie = "beta" }}
+rewrite = "/beta{{path}}"
+[[origin.rule]]
+match = {{ path = "/trial/*", header = {{ X-Beta = "*" }} }}
+request = {{ set = {{ X-Release = "beta" }} }}
+[[origin.rule]]
+match = {{ path = "/trial/*", client = "{STAFF_NETWORK}" }}
+request = {{ set = {{ X-Release = "beta" }} }}
+
+[[origin]]
+hosts = ["{SHOP_HOST}"]
+strip_prefix = "/shop"
+purge = {{ clients = ["{STAFF_NETWORK}"] }}
+{both}
+{closed}
+"#
+        )
+    }
+
+    /// Whether the configuration keeps this request away from the cache.
+    pub(super) fn bypasses(&self, section: Section, request: &RequestHead) -> bool {
+        !request.is_read()
+            || matches!(section, Section::Live | Section::Staff)
+            || (self.preset.has_bypass && request.headers.cookie(self.preset.session_cookie).is_some())
+            || (self.is_safe && request.headers.has("Authorization"))
+    }
+
+    /// The request that the origin should get for a client's request.
+    pub(super) fn forward(&self, section: Section, request: &RequestHead, client: Ipv4Addr, is_https: bool) -> RequestHead {
+        let mut forwarded = request.clone();
+        forwarded.headers.set("X-Forwarded-Proto", if is_https { "https" } else { "http" });
+        forwarded.headers.set("X-Forwarded-For", client);
+        match section {
+            Section::Trial if request.headers.cookie("beta").is_some() => forwarded.target.insert_str(0, "/beta"),
+            Section::Trial if request.headers.has("X-Beta") || client == STAFF => forwarded.headers.set("X-Release", "beta"),
+            Section::Shop => forwarded.target = request.target.trim_start_matches(section.prefix()).to_owned(),
+            _ => {}
+        }
+        if self.bypasses(section, request) {
+            return forwarded;
+        }
+        if self.preset.drops_campaigns {
+            forwarded.target = forwarded.target.replace(&format!("&{CAMPAIGN}"), "");
+        }
+        if self.preset.strips_cookies {
+            forwarded.headers.remove("Cookie");
+            if let Some(session) = request.headers.cookie(self.preset.session_cookie) {
+                forwarded.headers.add("Cookie", format!("{}={session}", self.preset.session_cookie));
+            }
+        }
+        forwarded
+    }
+}
+
+impl fmt::Display for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}, {}, {}", self.topology, self.preset.name.unwrap_or("no preset"), if self.is_safe { "safe" } else { "rfc9111" })?;
+        let options = [
+            (self.has_load_balancer, "load balancer"),
+            (self.upstreams > 1, "two upstreams"),
+            (self.has_memory_pressure, "memory pressure"),
+            (self.has_disk, "disk tier"),
+        ];
+        options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, name)| write!(f, ", {name}"))
+    }
+}
