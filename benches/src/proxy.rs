@@ -9,6 +9,7 @@
 //! Hits are files that were asked for before. Misses are pages that nobody has asked for, each stored by all three. An uncacheable answer is `private`. At half load, requests fall due
 //! on a schedule, half as often as nginx answers them at most, and the origin is asked directly in the same rounds: what a proxy adds is the difference.
 //! Then come what figures a second do not tell: a crowd for one new page, many small objects in little memory, and large files that pass by.
+//! The modules `sites` and `slow_clients` describe the last two cases: CPU with realistic settings, and memory under slow downloads.
 //!
 //! A ratio is the median of each round's, since a machine has better and worse minutes. Load generator, origin and proxy share the processors.
 
@@ -18,6 +19,8 @@ mod origin;
 mod passing;
 mod proxies;
 pub mod regions;
+mod sites;
+mod slow_clients;
 mod small;
 
 use std::path::Path;
@@ -40,10 +43,10 @@ use crate::table::{Table, time};
 #[derive(Debug, Clone, clap::Args)]
 pub struct ProxyArgs {
     /// Stretches of each proxy in each case.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 5, default_value_if("short", "true", "3"), value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// Seconds of each stretch.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
     /// Connections, where a case does not need others.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1024))]
@@ -60,6 +63,13 @@ pub struct ProxyArgs {
     /// Only these cases.
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<ProxyCase>,
+    /// 3 rounds of 1 s. `sites` then scales only the scenarios `bare` and `combined`, and runs nginx only with a single site.
+    #[arg(long)]
+    pub short: bool,
+    #[command(flatten)]
+    sites: sites::SitesArgs,
+    #[command(flatten)]
+    slow_clients: slow_clients::SlowClientsArgs,
 }
 
 /// One proxy in one case.
@@ -90,12 +100,14 @@ pub fn run(setup: &Setup, args: &ProxyArgs) -> Result<(), Failure> {
         proxies.absent.iter().for_each(|why| println!("Left out: {why}\n"));
     }
     for case in whole {
-        let table = match case {
-            ProxyCase::Crowd => crowd::measure(setup, scratch.path(), args.crowd),
-            ProxyCase::Small => small::measure(setup, scratch.path(), args.small),
-            _ => passing::measure(setup, scratch.path(), args.passing_gib),
+        let tables = match case {
+            ProxyCase::Crowd => vec![crowd::measure(setup, scratch.path(), args.crowd)?],
+            ProxyCase::Small => vec![small::measure(setup, scratch.path(), args.small)?],
+            ProxyCase::Sites => sites::measure(setup, args).into(),
+            ProxyCase::SlowClients => vec![slow_clients::measure(setup, args)?],
+            _ => vec![passing::measure(setup, scratch.path(), args.passing_gib)?],
         };
-        println!("{}", table?);
+        tables.iter().for_each(|table| println!("{table}"));
     }
     Ok(())
 }

@@ -49,6 +49,10 @@ pub enum ProxyCase {
     Small,
     /// Large files that pass by small pages.
     Passing,
+    /// CPU per request with a browser's headers: presets, a trusted proxy, Vary, a rate limit, many rules, many sites.
+    Sites,
+    /// Resident memory with many slow downloads, over HTTP/1.1, HTTP/2 and HTTP/3.
+    SlowClients,
 }
 
 /// Those that tell the time that a proxy adds.
@@ -85,12 +89,14 @@ impl ProxyCase {
             Self::Crowd => "crowd",
             Self::Small => "small objects",
             Self::Passing => "large files pass",
+            Self::Sites => "sites",
+            Self::SlowClients => "slow clients",
         }
     }
 
     /// Whether it is measured in rounds, all proxies beside each other.
     pub(super) const fn is_rate(self) -> bool {
-        !matches!(self, Self::Crowd | Self::Small | Self::Passing)
+        !matches!(self, Self::Crowd | Self::Small | Self::Passing | Self::Sites | Self::SlowClients)
     }
 
     const fn path(self) -> &'static str {

@@ -9,17 +9,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
 use crate::Failure;
 use crate::debian::{ensure, program, version};
 use crate::process::Process;
 use crate::servers::server::Endpoint;
 use crate::servers::started;
 use crate::single::free_tcp;
+use crate::wire::{self, Wire};
 
 /// The files that are served, by name and size.
-const FILES: [(&str, usize); 5] = [("1k", 1 << 10), ("8k", 8 << 10), ("64k", 64 << 10), ("1m", 1 << 20), ("32m", 32 << 20)];
+const FILES: [(&str, u64); 6] = [("1k", 1 << 10), ("8k", 8 << 10), ("64k", 64 << 10), ("1m", 1 << 20), ("7m", 7 << 20), ("32m", 32 << 20)];
+/// Path prefixes of large responses, and their sizes: one below the size at which the daemon slices, and one above.
+pub(super) const LARGE_FILES: [(&str, u64); 2] = [("/song/", 7 << 20), ("/film/", 32 << 20)];
 
-/// An nginx with files, any number of pages beneath `/new/` (1 KiB), `/small/` (50 bytes), `/page/` (8 KiB) and `/film/` (32 MiB), and a private page. It ends with this value.
+/// An nginx with files, any number of pages beneath `/new/` (1 KiB), `/small/` (50 bytes), `/page/` (8 KiB) and [`LARGE_FILES`], and a private page. It ends with this value.
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) at: Endpoint,
@@ -28,12 +34,31 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) fn start(dir: &Path) -> Result<Self, Failure> {
+        Self::launch(dir, &FILES, "")
+    }
+
+    /// An origin that serves 1 KiB of HTML with these nginx directives, at every path that has no other use.
+    pub(super) fn with_page(dir: &Path, directives: &str) -> Result<Self, Failure> {
+        Self::launch(dir, &[], &format!("location / {{ {directives} try_files /html =404; }}"))
+    }
+
+    /// The number of requests so far, including this one.
+    pub(super) fn requests(&self) -> Result<u64, Failure> {
+        let mut wire = Wire::connect(self.at.address, Duration::from_secs(30))?;
+        let status = String::from_utf8_lossy(wire.ask(&wire::get("/nginx-status"))?.body).into_owned();
+        // The third line has the connections accepted, the connections handled, and the requests.
+        let count = status.lines().nth(2).and_then(|line| line.split_whitespace().nth(2)?.parse().ok());
+        count.ok_or_else(|| format!("no request count in nginx's status: {status}").into())
+    }
+
+    fn launch(dir: &Path, files: &[(&str, u64)], locations: &str) -> Result<Self, Failure> {
         ensure("nginx", || version("nginx", "-v"))?;
         let dir = dir.join("origin");
         fs::create_dir_all(dir.join("files"))?;
-        FILES.iter().try_for_each(|(name, size)| fs::write(dir.join("files").join(name), vec![b'f'; *size]))?;
+        files.iter().try_for_each(|(name, size)| fs::write(dir.join("files").join(name), vec![b'f'; *size as usize]))?;
+        fs::write(dir.join("files/html"), html())?;
         let address = free_tcp()?;
-        fs::write(dir.join("nginx.conf"), configuration(address))?;
+        fs::write(dir.join("nginx.conf"), configuration(address, locations))?;
         let mut command = program("nginx");
         command.arg("-p").arg(&dir).args(["-c", "nginx.conf", "-e", "stderr"]).args(rights());
         let process = started(&mut command, &dir.join("nginx.log"), address)?;
@@ -47,7 +72,19 @@ pub(super) fn rights() -> &'static [&'static str] {
     if is_root { &["-g", "user root;"] } else { &[] }
 }
 
-fn configuration(address: SocketAddr) -> String {
+/// 1 KiB of markup around random words. A repeated byte would compress to almost nothing.
+fn html() -> String {
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut text = "<!doctype html>\n".to_owned();
+    while text.len() < 1 << 10 {
+        let words: String = (1..64).map(|at| if at % 8 == 0 { ' ' } else { random.random_range('a'..='z') }).collect();
+        text.push_str(&format!("<p class=\"entry\">{words}</p>\n"));
+    }
+    text.truncate(1 << 10);
+    text
+}
+
+fn configuration(address: SocketAddr, locations: &str) -> String {
     let (page, small) = ("p".repeat(1 << 10), "s".repeat(50));
     format!(
         r#"daemon off;
@@ -75,8 +112,11 @@ http {{
     location /new/ {{ return 200 "{page}"; }}
     location /small/ {{ return 200 "{small}"; }}
     location /page/ {{ try_files /8k =404; }}
+    location /song/ {{ try_files /7m =404; }}
     location /film/ {{ try_files /32m =404; }}
     location = /private {{ add_header Cache-Control "private"; return 200 "{page}"; }}
+    location = /nginx-status {{ stub_status; }}
+    {locations}
   }}
 }}
 "#
@@ -134,7 +174,6 @@ fn converse(stream: &TcpStream, delay: Duration, page: &impl Fn(&str) -> Vec<u8>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{self, Wire};
 
     #[test]
     fn a_script_counts_what_it_answers() {

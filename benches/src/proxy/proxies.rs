@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use super::origin::{Origin, rights};
 use crate::Failure;
@@ -12,7 +13,9 @@ use crate::servers::server::{Endpoint, Server};
 use crate::servers::started;
 use crate::setup::Setup;
 use crate::single::{Recipe, free_tcp};
+use crate::wire::{self, Wire};
 
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// `-j none`: no change of user, so that its folder may be anybody's.
 const VARNISH: [&str; 11] = ["-F", "-j", "none", "-s", "malloc,1G", "-l", "16m", "-T", "none", "-p", "feature=+http2"];
 
@@ -57,30 +60,49 @@ pub(super) fn ours(setup: &Setup, dir: &Path, to: SocketAddr, memory_mib: u64) -
     fs::create_dir_all(&own)?;
     crate::servers::certificate(&own)?;
     let [plain, tls] = [free_tcp()?, free_tcp()?];
-    let tables = format!(
-        "\n[proxy]\nlisten = \"{tls}\"\nplain_listen = \"{plain}\"\nto = \"http://{to}\"\nhttp3 = false\nmemory_bytes = \"{memory_mib}MiB\"\n\n\
-         [proxy.log]\nformat = \"off\"\n\n[proxy.tls]\ncert = \"bench.crt\"\nkey = \"bench.key\"\n"
+    let settings = format!(
+        "listen = \"{tls}\"\nplain_listen = \"{plain}\"\nto = \"http://{to}\"\nhttp3 = false\nmemory_bytes = \"{memory_mib}MiB\"\n\
+         tls = {{ cert = \"bench.crt\", key = \"bench.key\" }}\n"
     );
-    let process = Recipe::with(setup, &own, &tables)?.start()?.daemon;
+    let process = start_daemon(setup, &own, &settings, None)?;
     let at = |address| Endpoint { pid: process.pid(), address };
     Ok(Proxy { server: Server::Isochrone, plain: at(plain), tls: Some(at(tls)), http2: Some(at(plain)), _process: process })
 }
 
-fn nginx(dir: &Path, to: SocketAddr) -> Result<Proxy, Failure> {
+/// Starts a daemon in `dir` with these keys of `[proxy]` and no access log, and applies the cluster file.
+pub(super) fn start_daemon(setup: &Setup, dir: &Path, settings: &str, cluster_file: Option<&str>) -> Result<Process, Failure> {
+    fs::create_dir_all(dir)?;
+    let recipe = Recipe::with(setup, dir, &format!("\n[proxy]\n{settings}\n[proxy.log]\nformat = \"off\"\n"))?;
+    let daemon = recipe.start()?.daemon;
+    if let Some(text) = cluster_file {
+        let mut wire = Wire::connect(recipe.admin, APPLY_TIMEOUT)?;
+        let response = wire.ask(&wire::with_body("POST", "/v1/admin/apply", "Content-Type: application/toml\r\n", text.as_bytes()))?;
+        if !response.is_ok() {
+            return Err(format!("the cluster file was refused: {}", String::from_utf8_lossy(response.body)).into());
+        }
+    }
+    Ok(daemon)
+}
+
+/// Starts nginx in `dir` as a cache in front of `to`. `servers` completes its `http` block, and has to listen at `address`.
+pub(super) fn start_nginx(dir: &Path, to: SocketAddr, servers: &str, address: SocketAddr) -> Result<Process, Failure> {
     ensure("nginx", || version("nginx", "-v"))?;
-    let [plain, http2, tls] = [free_tcp()?, free_tcp()?, free_tcp()?];
-    let own = dir.join("nginx");
-    fs::create_dir_all(&own)?;
-    fs::write(own.join("nginx.conf"), configuration([plain, http2, tls], to))?;
+    fs::create_dir_all(dir)?;
+    fs::write(dir.join("nginx.conf"), configuration(servers, to))?;
     let mut command = program("nginx");
-    command.arg("-p").arg(&own).args(["-c", "nginx.conf", "-e", "stderr"]).args(rights());
-    let process = started(&mut command, &own.join("nginx.log"), plain)?;
+    command.arg("-p").arg(dir).args(["-c", "nginx.conf", "-e", "stderr"]).args(rights());
+    started(&mut command, &dir.join("nginx.log"), address)
+}
+
+fn nginx(dir: &Path, to: SocketAddr) -> Result<Proxy, Failure> {
+    let [plain, http2, tls] = [free_tcp()?, free_tcp()?, free_tcp()?];
+    let process = start_nginx(&dir.join("nginx"), to, &servers([plain, http2, tls]), plain)?;
     let at = |address| Endpoint { pid: process.pid(), address };
     Ok(Proxy { server: Server::NginxCache, plain: at(plain), tls: Some(at(tls)), http2: Some(at(http2)), _process: process })
 }
 
 /// As one sets it up in earnest: connections to the origin are kept. `proxy_cache_lock` stays off: with it, visitors of private pages queue.
-fn configuration([plain, http2, tls]: [SocketAddr; 3], to: SocketAddr) -> String {
+fn configuration(servers: &str, to: SocketAddr) -> String {
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
         r#"daemon off;
@@ -103,7 +125,14 @@ http {{
   proxy_http_version 1.1;
   proxy_set_header Connection "";
   proxy_cache pages;
-  server {{ listen {plain} reuseport; location / {{ proxy_pass http://origin; }} }}
+{servers}}}
+"#
+    )
+}
+
+fn servers([plain, http2, tls]: [SocketAddr; 3]) -> String {
+    format!(
+        r#"  server {{ listen {plain} reuseport; location / {{ proxy_pass http://origin; }} }}
   server {{ listen {http2} reuseport http2; location / {{ proxy_pass http://origin; }} }}
   server {{
     listen {tls} reuseport ssl http2;
@@ -111,7 +140,6 @@ http {{
     ssl_certificate_key ../bench.key;
     location / {{ proxy_pass http://origin; }}
   }}
-}}
 "#
     )
 }
@@ -135,7 +163,7 @@ mod tests {
     #[test]
     fn each_listener_of_nginx_is_named_once() {
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let text = configuration(ports, SocketAddr::from(([127, 0, 0, 1], 4)));
+        let text = configuration(&servers(ports), SocketAddr::from(([127, 0, 0, 1], 4)));
         assert!(ports.iter().all(|port| text.matches(&format!("listen {port} ")).count() == 1), "{text}");
         assert_eq!(text.matches('{').count(), text.matches('}').count());
     }

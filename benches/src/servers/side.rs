@@ -8,7 +8,7 @@ use super::h2load::H2load;
 use super::paced::Paced;
 use super::server::{Endpoint, Server};
 use super::stretch::{Answered, Stretch};
-use super::wrk::Wrk;
+use super::wrk::{Replay, Wrk};
 use crate::Failure;
 use crate::flood::{self, Request, Work};
 use crate::zipf::Zipf;
@@ -26,6 +26,7 @@ pub(crate) fn others() -> Option<String> {
 #[derive(Debug, Clone)]
 pub(crate) enum Load {
     Wrk(Wrk),
+    Replay(Replay),
     H2load(H2load),
     Paced(Paced),
     Flood { requests: Vec<Request>, connections: u32, keys: Keys },
@@ -71,6 +72,7 @@ impl Side {
     fn answered(&self, dir: &Path, took: Duration) -> Result<Answered, Failure> {
         match &self.load {
             Load::Wrk(wrk) => wrk.run(dir, took),
+            Load::Replay(replay) => replay.run(dir, took),
             Load::H2load(h2load) => h2load.run(dir, took),
             Load::Paced(paced) => paced.run(took),
             Load::Flood { requests, connections, keys } => {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -79,6 +80,28 @@ impl Wrk {
             let _ = writeln!(script, "{batch} {}) end\nrequest = function() return batch end", self.at_once);
         }
         script
+    }
+}
+
+/// Prepared requests that are sent in a cycle.
+#[derive(Debug, Clone)]
+pub(crate) struct Replay {
+    pub(crate) address: SocketAddr,
+    /// Whole requests, in ASCII.
+    pub(crate) requests: Vec<String>,
+    pub(crate) connections: u32,
+}
+
+impl Replay {
+    /// Sends each request as soon as a connection is free. Writes its script in `dir`.
+    pub(crate) fn run(&self, dir: &Path, took: Duration) -> Result<Answered, Failure> {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(self.connections as usize);
+        // Lua reads Rust's escapes for ASCII strings.
+        let list: String = self.requests.iter().map(|request| format!("{request:?},\n")).collect();
+        let script = format!("{REPORT}local all, at = {{\n{list}}}, 0\nfunction request() at = at % #all + 1; return all[at] end\n");
+        let mut command = Command::new("wrk");
+        command.args([format!("-t{threads}"), format!("-c{}", self.connections), format!("-d{}s", took.as_secs().max(1))]);
+        run(command.args(["--timeout", "30s", &format!("http://{}/", self.address)]), dir, &script, false)
     }
 }
 
