@@ -1,6 +1,6 @@
 //! What applying a cluster file would change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use isochrone_ident::Namespace;
@@ -166,14 +166,15 @@ fn token_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec
 const SHOWN_MAX: usize = 60;
 
 fn origin_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec) {
-    let find = |spec: &ClusterSpec, name: &str| spec.origins().iter().position(|origin| origin.name == name);
+    let old_rows: BTreeMap<&str, &Row> = old.origins().iter().map(|origin| origin.name.as_str()).zip(&old.written_origins).collect();
+    let new_names: BTreeSet<&str> = new.origins().iter().map(|origin| origin.name.as_str()).collect();
     for (origin, row) in new.origins().iter().zip(&new.written_origins) {
-        match find(old, &origin.name) {
+        match old_rows.get(origin.name.as_str()) {
             None => changes.push(Change::OriginAdded(origin.name.clone())),
-            Some(before) => row_changes(changes, &origin.name, &old.written_origins[before], row),
+            Some(before) => row_changes(changes, &origin.name, before, row),
         }
     }
-    let gone = old.origins().iter().filter(|origin| find(new, &origin.name).is_none());
+    let gone = old.origins().iter().filter(|origin| !new_names.contains(origin.name.as_str()));
     changes.extend(gone.map(|origin| Change::OriginRemoved(origin.name.clone())));
 }
 

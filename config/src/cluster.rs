@@ -9,14 +9,14 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_keys::CLUSTER;
-use crate::hidden_origins::reveal_origins;
+use crate::hidden_origins::{reveal_origins, stored_text};
 use crate::layers::merge;
 use crate::node::unfilled;
 use crate::origin::OriginSpec;
 use crate::origin_rules::origin_problems;
 use crate::presets::with_preset;
 use crate::problem::{Fault, Origin, Problem, Problems};
-use crate::strict::{FILE_BYTES_MAX, SecretFiles, SourceReading, read_file, read_text};
+use crate::strict::{SecretFiles, SourceReading, read_file, read_text};
 use crate::token::Token;
 use crate::units::{ByteSize, Span};
 use crate::value::{Row, Value};
@@ -222,9 +222,7 @@ impl ClusterSpec {
         let reading = read_file(&CLUSTER, &text, path, SecretFiles::Follow);
         let filled = reading.filled(&text);
         let spec = finish(reading, path)?;
-        if filled.len() as u64 > FILE_BYTES_MAX {
-            let rule =
-                format!("with the files that it names it has {} bytes, and the cluster keeps {FILE_BYTES_MAX} at most", filled.len());
+        if let Err(rule) = stored_text(&filled) {
             let origin = Origin::File { path: path.to_owned(), line: None };
             return Err(Problems::one(Problem { origin, key: String::new(), value: None, fault: Fault::Rule(rule) }));
         }

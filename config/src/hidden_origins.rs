@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use crate::strict::FILE_BYTES_MAX;
+
 /// What each line of an origin begins with.
 const MARK: &str = "#origin>";
 
@@ -29,6 +31,22 @@ pub fn hide_origins(text: &str) -> String {
         hidden.extend([if is_origin { MARK } else { "" }, line]);
     }
     hidden
+}
+
+/// The text that the council stores for a cluster file: [`hide_origins`], within the size limit.
+///
+/// # Errors
+/// When it is longer than [`FILE_BYTES_MAX`].
+pub fn stored_text(text: &str) -> Result<String, String> {
+    let hidden = hide_origins(text);
+    if hidden.len() as u64 <= FILE_BYTES_MAX {
+        return Ok(hidden);
+    }
+    Err(format!(
+        "with the files that it names and {} more for each line of an origin it has {} bytes, and the cluster keeps {FILE_BYTES_MAX} at most",
+        MARK.len(),
+        hidden.len()
+    ))
 }
 
 /// The text as it was before [`hide_origins`].

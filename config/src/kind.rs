@@ -1,5 +1,6 @@
 //! The types and ranges that values have.
 
+use crate::origin_keys::{ORIGIN, RULE};
 use crate::schema::KeySpec;
 use crate::shape::Shape;
 use crate::units::{ByteSize, Span};
@@ -82,13 +83,15 @@ pub enum Kind {
         /// The most entries.
         max: usize,
     },
-    /// An array of at most 1,024 tables with these fields.
+    /// An array of tables with these fields: at most 50,000 origins or rules, and 1,024 of any other kind.
     Tables(&'static [KeySpec]),
 }
 
 impl Kind {
-    /// The most elements of an array of tables.
-    pub(crate) const TABLES_MAX: usize = 1024;
+    /// The most elements of an array of tables with these fields. For origins and rules the file's size is the limit in practice.
+    pub(crate) fn tables_max(fields: &[KeySpec]) -> usize {
+        if std::ptr::eq(fields, ORIGIN.as_slice()) || std::ptr::eq(fields, RULE.as_slice()) { 50_000 } else { 1024 }
+    }
 
     /// What is allowed, as a phrase that follows "must be".
     #[must_use]
@@ -116,7 +119,7 @@ impl Kind {
             Self::Map { name, item, max } => {
                 format!("a table of at most {max} entries: each name {}, each value {}", name.allowed(), item.allowed())
             }
-            Self::Tables(fields) => format!("at most {} tables with the fields {}", Self::TABLES_MAX, names(fields)),
+            Self::Tables(fields) => format!("at most {} tables with the fields {}", Self::tables_max(fields), names(fields)),
         }
     }
 

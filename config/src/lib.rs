@@ -74,7 +74,7 @@ mod written_origin;
 pub use changes::{Change, diff};
 pub use cluster::{ClusterSpec, Keeping, Mode, NamespaceSpec, REPLICAS_MAX, RESERVED};
 pub use cluster_keys::CLUSTER;
-pub use hidden_origins::{hide_origins, reveal_origins};
+pub use hidden_origins::{hide_origins, reveal_origins, stored_text};
 pub use kind::Kind;
 pub use lifecycle_keys::LifecycleSettings;
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};

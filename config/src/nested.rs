@@ -114,7 +114,7 @@ impl StrictReader<'_> {
         items: &DeArray<'_>,
         span: &Range<usize>,
     ) -> Option<Value> {
-        if items.len() > Kind::TABLES_MAX {
+        if items.len() > Kind::tables_max(fields) {
             self.problem(span, path.to_owned(), None, Fault::Invalid { allowed: wanted.kind.allowed() });
             return None;
         }

@@ -167,7 +167,7 @@ const CONDITIONS: &[KeySpec] = &[KeySpec::new(
 )
 .example("{ path = \"/api/*\", cookie = \"session\" }")];
 
-static RULE: [KeySpec; CONDITIONS.len() + ROUTE.len()] = joined(CONDITIONS, ROUTE);
+pub(crate) static RULE: [KeySpec; CONDITIONS.len() + ROUTE.len()] = joined(CONDITIONS, ROUTE);
 
 const RULES: &[KeySpec] = &[KeySpec::new(
     "rule",

@@ -1,6 +1,6 @@
 //! Rules between the settings of origins: values that are each valid and contradict each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::problem::{Fault, Origin, Problem};
@@ -79,8 +79,8 @@ fn taken_hosts(file: &Path, rows: &[Row]) -> Vec<Problem> {
 
 /// A name that one origin was given may be the first host of another, which is its name then.
 fn taken_names(file: &Path, rows: &[Row]) -> Vec<Problem> {
-    let unnamed: Vec<String> = rows.iter().filter(|row| row.text("name").is_none()).map(|row| origin_of(row).name).collect();
-    let is_taken = |row: &Row| row.text("name").is_some_and(|name| unnamed.iter().any(|other| other == name));
+    let unnamed: BTreeSet<String> = rows.iter().filter(|row| row.text("name").is_none()).map(|row| origin_of(row).name).collect();
+    let is_taken = |row: &Row| row.text("name").is_some_and(|name| unnamed.contains(name));
     let blame = |(i, row)| {
         let rule = "another origin without a name is called so after its first host".to_owned();
         problem(file, &TablePath { path: format!("origin[{i}]"), row }, ("name", rule))

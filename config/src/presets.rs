@@ -1,5 +1,7 @@
 //! Settings that suit a CMS, by its name. Each is written as an origin is, and lies beneath what the origin says itself.
 
+use std::sync::OnceLock;
+
 use crate::cluster::ClusterSpec;
 use crate::value::{Row, Value};
 
@@ -73,10 +75,11 @@ const PRESETS: [&str; PRESET_NAMES.len()] = [WORDPRESS, DRUPAL, MAGENTO, SHOPWAR
 
 /// An origin with its preset spelled out.
 pub(crate) fn with_preset(origin: &Row) -> Row {
+    static PARSED: [OnceLock<ClusterSpec>; PRESETS.len()] = [const { OnceLock::new() }; PRESETS.len()];
     let mut origin = origin.clone();
     if let Some(place) = PRESET_NAMES.iter().position(|name| origin.text("preset") == Some(name)) {
-        let preset = ClusterSpec::parse(&[SHARED, PRESETS[place]].concat(), "a preset").expect("a test reads every preset");
-        lay_beneath(&mut origin, &preset.written_origins[0]);
+        let parse = || ClusterSpec::parse(&[SHARED, PRESETS[place]].concat(), "a preset").expect("a test reads every preset");
+        lay_beneath(&mut origin, &PARSED[place].get_or_init(parse).written_origins[0]);
     }
     origin
 }

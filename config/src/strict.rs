@@ -47,9 +47,13 @@ impl SourceReading {
     /// The text that was read, with what other files held put in. Comments and all else stay, and so does the line of each key.
     pub(crate) fn filled(&self, text: &str) -> String {
         let mut fills: Vec<_> = self.fills.iter().collect();
-        fills.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
-        let mut out = text.to_owned();
-        fills.into_iter().for_each(|(span, new)| out.replace_range(span.clone(), new));
+        fills.sort_by_key(|(span, _)| span.start);
+        let (mut out, mut copied) = (String::with_capacity(text.len()), 0);
+        for (span, new) in fills {
+            out.extend([&text[copied..span.start], new.as_str()]);
+            copied = span.end;
+        }
+        out.push_str(&text[copied..]);
         out
     }
 }

@@ -295,7 +295,7 @@ fn a_page_is_html_and_not_too_long() {
     let pages: Vec<String> = (500..520).map(|status| format!("{status} = \"page\"")).collect();
     std::fs::write(&path, format!("{SHOP}errors = {{ {} }}\n", pages.join(", "))).unwrap();
     std::fs::write(dir.path().join("page"), "<".repeat(1 << 16)).unwrap();
-    assert!(why().contains("with the files that it names it has 13"), "{}", why());
+    assert!(why().contains("with the files that it names and 8 more for each line of an origin it has 13"), "{}", why());
 }
 
 #[test]
@@ -328,4 +328,26 @@ fn a_dry_run_tells_what_differs_between_origins() {
 #[test]
 fn rules_are_equal_wherever_they_stand() {
     assert_eq!(RuleSpec { line: Some(1), ..RuleSpec::default() }, RuleSpec { line: Some(2), ..RuleSpec::default() });
+}
+
+#[test]
+fn thousands_of_origins_and_rules_are_accepted() {
+    let origin = |number: usize| format!("[[origin]]\nhosts = \"s{number}.test\"\nupstreams = \"http://app\"\n");
+    let parse = |text: &str| ClusterSpec::parse(text, "cluster.toml").unwrap();
+    let (before, after) = (parse(&(0..2000).map(origin).collect::<String>()), parse(&(1..2001).map(origin).collect::<String>()));
+    let changes = isochrone_config::diff(&before, &after);
+    assert_eq!(changes.iter().map(|change| change.to_string()[..10].to_owned()).collect::<Vec<_>>(), ["+ origin s", "- origin s"]);
+    let rules: String =
+        (0..2000).map(|n| format!("[[origin.rule]]\nmatch = {{ path = \"/old/{n}\" }}\nredirect = \"/new/{n}\"\n")).collect();
+    assert_eq!(parse(&(origin(0) + &rules)).origins()[0].rules.len(), 2000);
+}
+
+#[test]
+fn a_file_that_the_council_would_reject_for_its_size_fails_the_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("cluster.toml");
+    // 120 kB on disk, but every line of an origin grows by 8 bytes.
+    std::fs::write(&path, "[[origin]]\nhosts = \"a\"\nupstreams = \"http://app\"\n".to_owned() + &"\n".repeat(120_000)).unwrap();
+    let problems = ClusterSpec::read(&path).unwrap_err().to_string();
+    assert!(problems.contains("8 more for each line of an origin") && problems.contains("1048576"), "{problems}");
 }
