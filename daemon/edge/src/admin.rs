@@ -40,8 +40,17 @@ use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::unread::Lent;
 use crate::upload::{self, RequestBody, WholeUpload};
 
-/// The largest cluster file, or other document of an operator, in bytes.
-const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+/// The size limit of a request body, and the words for a body that exceeds it.
+struct DocumentLimit {
+    name: &'static str,
+    bytes_max: u64,
+    advice: &'static str,
+}
+
+const DOCUMENT: DocumentLimit = DocumentLimit { name: "the body", bytes_max: 1 << 20, advice: "this limit of the admin listener is fixed" };
+const CLUSTER_FILE: DocumentLimit = DocumentLimit { name: "the cluster file", ..DOCUMENT };
+/// Enough for 10,000 URLs of 800 bytes. A purge travels to the other daemons in one message, so it has to stay well below a frame.
+const PURGE: DocumentLimit = DocumentLimit { name: "the purge", bytes_max: 8 << 20, advice: "split it into several requests" };
 
 /// The shortest time between two lines of a repair's progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
@@ -308,7 +317,12 @@ impl Admin {
             AdminTarget::Upgrade => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Strong => json(&operator.strong()?.with_concerns()),
             AdminTarget::Backup => Err(ApiProblem::method_not_allowed("POST")),
-            AdminTarget::Sites => json(&self.sites()?.sites()),
+            AdminTarget::Sites => {
+                // With thousands of sites this takes long enough to fail a health check on the same thread.
+                let admin = self.clone();
+                let report = tokio::task::spawn_blocking(move || json(&admin.sites()?.sites())).await;
+                report.map_err(|error| Kind::Internal.because(error.to_string()))?
+            }
             _ => Err(ApiProblem::method_not_allowed("POST")),
         }
     }
@@ -359,7 +373,17 @@ impl Admin {
 
     /// A body of TOML or JSON as parsers take it, however it was saved or pasted.
     async fn document<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<WholeUpload, ApiProblem> {
-        let WholeUpload { bytes, held } = upload::whole(&parts.headers, body, DOCUMENT_BYTES_MAX, &self.0.limits, &self.0.bodies).await?;
+        self.document_within(&DOCUMENT, parts, body).await
+    }
+
+    async fn document_within<B: RequestBody>(
+        &self,
+        limit: &DocumentLimit,
+        parts: &request::Parts,
+        body: B,
+    ) -> Result<WholeUpload, ApiProblem> {
+        let upload = upload::whole(&parts.headers, body, limit.bytes_max, &self.0.limits, &self.0.bodies).await;
+        let WholeUpload { bytes, held } = upload.map_err(|problem| problem.naming_limit(limit.name, limit.bytes_max, limit.advice))?;
         let text = isochrone_text::decode(&bytes).map_err(|error| ApiProblem::malformed(format!("the body's {error}")))?;
         Ok(WholeUpload { bytes: isochrone_text::plain_syntax(&text).into(), held })
     }
@@ -382,7 +406,7 @@ impl Admin {
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let dry_run = query.switch("dry_run")?;
         let expected_revision = fields::text(&parts.headers, &IF_MATCH)?.map(revision).transpose()?;
-        let WholeUpload { bytes, held: _held } = self.document(parts, body).await?;
+        let WholeUpload { bytes, held: _held } = self.document_within(&CLUSTER_FILE, parts, body).await?;
         let text = String::from_utf8(bytes.into()).map_err(|_| ApiProblem::malformed("a cluster file is UTF-8"))?;
         let applied = self.0.operator.apply(ApplyRequest { text, dry_run, expected_revision }).await?;
         let mut response = json(&applied)?;

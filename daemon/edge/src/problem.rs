@@ -64,7 +64,7 @@ kinds! {
     FenceBelowFloor, "fence-below-floor", 412, false, "The fencing token cannot be judged", "The key has no token recorded for that lock, and may have forgotten one as high as `Isochrone-Fence` names. Nothing was applied. Raise the lock's token above that, by renewing it (`PUT /v1/locks/{name}`) with that number as `above`; then repeat the write with the token that this answers.";
     LeaseLost, "lease-lost", 412, false, "The lease is no longer the holder's", "It has expired, was released, or is of another lock. Somebody else may hold the lock by now. Stop what it guards, and acquire it again.";
     RevisionMismatch, "revision-mismatch", 412, false, "Another revision of the cluster file is in force", "Somebody else has applied a file since this one was read. Look at what changed, then apply again.";
-    TooLarge, "too-large", 413, false, "The content is too large", "It is larger than `limits.value_bytes`, the namespace's `value_bytes`, or a bound on batches: `limits.batch_bytes_max`, `limits.batch_lines_max`, or a line that could hold no allowed value. Nothing was stored of what is refused so.";
+    TooLarge, "too-large", 413, false, "The content is too large", "It is larger than `limits.value_bytes`, the namespace's `value_bytes`, or a bound on batches: `limits.batch_bytes_max`, `limits.batch_lines_max`, or a line that could hold no allowed value. The admin listener has fixed limits, which the detail names. Nothing was stored of what is refused so.";
     TooManyMembers, "too-many-members", 413, false, "The key would hold too much", "Sets, maps and registers are capped, since they are merged as a whole. The detail says at how many. Spread over more keys. Nothing was applied.";
     MemberTooLong, "member-too-long", 413, false, "A member or field is too long", "The detail says how long it may be. Nothing was applied.";
     TransactionTooLarge, "transaction-too-large", 413, false, "The transaction is too large", "It touches more keys, or holds more bytes, than `transactions.keys_max` and `transactions.bytes_max` allow. Nothing was applied.";
@@ -128,6 +128,14 @@ pub(crate) struct ApiProblem {
 impl ApiProblem {
     pub(crate) fn malformed(detail: impl Into<Cow<'static, str>>) -> Self {
         Kind::Malformed.because(detail)
+    }
+
+    /// Replaces the detail of a 413, which names `limits.value_bytes`, for a body that has another limit.
+    pub(crate) fn naming_limit(self, body: &str, bytes_max: u64, advice: &str) -> Self {
+        if self.kind != Kind::TooLarge {
+            return self;
+        }
+        Self { detail: format!("{body} is larger than the limit of {bytes_max} bytes; {advice}").into(), ..self }
     }
 
     /// Of a write that may have been tried before: that nothing was applied can be promised of this try alone.

@@ -104,6 +104,9 @@ pub struct HttpCall {
 }
 
 impl HttpCall {
+    /// The most headers of a call. An `http::HeaderMap` panics when it has too many.
+    pub const HEADERS_MAX: usize = 1000;
+
     /// Whom the call goes to, as `host:port`; `None`: it is no URL that can be called.
     #[must_use]
     pub fn host(&self) -> Option<String> {

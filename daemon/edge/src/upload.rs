@@ -145,8 +145,13 @@ pub(crate) fn announced(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
+/// 413 for the body of a batch.
+pub(crate) fn batch_too_large(bytes_max: u64) -> ApiProblem {
+    too_large(bytes_max).naming_limit("the batch", bytes_max, "split it, or raise `limits.batch_bytes_max`")
+}
+
 /// 413.
-pub(crate) fn too_large(bytes_max: u64) -> ApiProblem {
+fn too_large(bytes_max: u64) -> ApiProblem {
     refused("body_bytes");
     ApiProblem::from(Refusal::ValueTooLarge { bytes_max })
 }

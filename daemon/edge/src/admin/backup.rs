@@ -11,7 +11,9 @@ use crate::upload::{self, RequestBody, WholeUpload};
 impl Admin {
     pub(super) async fn backup<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
         let limits = &self.0.limits;
-        let WholeUpload { bytes, held: _held } = upload::whole(&parts.headers, body, limits.bodies_bytes, limits, &self.0.bodies).await?;
+        let upload = upload::whole(&parts.headers, body, limits.bodies_bytes, limits, &self.0.bodies).await;
+        let WholeUpload { bytes, held: _held } =
+            upload.map_err(|problem| problem.naming_limit("the step", limits.bodies_bytes, "raise `limits.body_bytes_in_flight`"))?;
         Ok(whole("application/octet-stream", self.0.operator.backup(bytes).await?))
     }
 }

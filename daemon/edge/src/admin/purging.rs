@@ -5,7 +5,7 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Response, request};
 use serde_json::Value;
 
-use super::{Admin, AdminTarget, json, progress_line};
+use super::{Admin, AdminTarget, PURGE, json, progress_line};
 use crate::body::ResponseBody;
 use crate::problem::ApiProblem;
 use crate::upload::RequestBody;
@@ -15,7 +15,7 @@ const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 impl Admin {
     /// The receipt; for those who accept lines, each region before it as it confirms.
     pub(super) async fn purge<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
-        let told = self.sites()?.purge(&self.document(parts, body).await?.bytes)?;
+        let told = self.sites()?.purge(&self.document_within(&PURGE, parts, body).await?.bytes)?;
         if parts.headers.get(ACCEPT) != Some(&LINES) {
             return json(&told.fold(Value::Null, |_, last| std::future::ready(last)).await);
         }
@@ -33,7 +33,8 @@ impl Admin {
             parts.headers.extend(bearer.map(|bearer| (AUTHORIZATION, bearer)));
             self.check(AdminTarget::Compat, &parts)?;
         }
-        let (head, told) = self.sites()?.compat(&parts, &self.document(&parts, body).await?.bytes, is_operator).await.into_parts();
+        let (head, told) =
+            self.sites()?.compat(&parts, &self.document_within(&PURGE, &parts, body).await?.bytes, is_operator).await.into_parts();
         let mut response = json(&told)?;
         *response.status_mut() = head.status;
         response.headers_mut().extend(head.headers);

@@ -76,7 +76,9 @@ impl Api {
         let limits = self.0.limits.clone();
         upload::check_coding(&asked.parts.headers)?;
         let announced = upload::announced(&asked.parts.headers).or(body.size_hint().exact());
-        upload::check_length(announced, limits.batch_bytes)?;
+        if announced.is_some_and(|length| length > limits.batch_bytes) {
+            return Err(upload::batch_too_large(limits.batch_bytes));
+        }
         // No more of a batch is in memory at a time than what is worked on and one line. There must be room for that now; it is taken as it comes.
         let budget = self.0.bodies.of(&asked.identity);
         let mut memory = budget.hold(announced.unwrap_or(0).min(limits.batch_ahead_bytes as u64))?;

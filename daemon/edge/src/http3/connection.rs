@@ -15,9 +15,9 @@ use super::request;
 use super::transport::{QuicTransport, RequestArrivals};
 use crate::{ConnectionMeter, EdgeLimits};
 
-/// The longest header that is decoded, in bytes as RFC 9114 section 4.2.2 counts them. `http::HeaderMap` panics at 32,768 fields, and each counts for
-/// 32 bytes at least.
-const HEADER_BYTES_MAX: usize = 512 << 10;
+/// The longest header section that is decoded, in bytes as RFC 9114 section 4.2.2 counts them: 33 or more for each header. h3 collects
+/// headers in an `http::HeaderMap`, which panics above 24,576 names, and from 6,554 if their hashes collide. This size holds fewer.
+const HEADER_BYTES_MAX: usize = 208 << 10;
 
 /// How far a listener is with its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

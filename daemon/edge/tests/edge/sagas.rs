@@ -157,6 +157,7 @@ async fn what_cannot_be_undone_or_understood_is_refused_at_the_start() {
         (json!([call(json!({ "headers": { "Host": "evil.example" } }))]), "the call's own"),
         (json!([call(json!({ "headers": { "x": "a\r\nb: c" } }))]), "no header field"),
         (json!([call(json!({ "url": "https://me@pay.example/" }))]), "a whole URL"),
+        (json!([call(json!({ "headers": Value::from_iter((0..1001).map(|n| (format!("x{n}"), ""))) }))]), "at most 1000 headers"),
         (json!([]), "at least one step"),
     ] {
         let refused = client.begin(steps.clone()).await;

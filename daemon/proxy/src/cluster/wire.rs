@@ -112,8 +112,12 @@ impl WireFields {
         Self(fields.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect())
     }
 
-    /// `None`: they are none.
+    /// Returns `None` if a header is invalid, or if there are so many that adding another one later could panic.
     pub(crate) fn read(&self) -> Option<HeaderMap> {
+        const HEADERS_MAX: usize = 4096;
+        if self.0.len() > HEADERS_MAX {
+            return None;
+        }
         let mut fields = HeaderMap::new();
         for (name, value) in &self.0 {
             fields.try_append(name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value).ok()?).ok()?;
@@ -134,6 +138,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
     use crate::cache::{Purge, PurgeWhat};
+
+    #[test]
+    fn a_peer_cannot_fill_a_header_map() {
+        let read = |count| WireFields((0..count).map(|n| (format!("x{n}"), Vec::new())).collect()).read().map(|headers| headers.len());
+        assert_eq!((read(4096), read(24_576)), (Some(4096), None));
+    }
 
     #[test]
     fn the_bytes_of_a_purge_and_of_a_heartbeat_are_pinned() {

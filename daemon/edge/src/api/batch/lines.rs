@@ -98,7 +98,7 @@ impl<B: RequestBody> BatchLines<B> {
         let Some(bytes) = taken? else { return Ok(None) };
         let left = self.body_bytes_left.checked_sub(bytes.len() as u64);
         self.is_at_end = left.is_none();
-        self.body_bytes_left = left.ok_or_else(|| upload::too_large(self.body_bytes_max))?;
+        self.body_bytes_left = left.ok_or_else(|| upload::batch_too_large(self.body_bytes_max))?;
         Ok(Some(bytes))
     }
 

@@ -230,6 +230,9 @@ impl Api {
             (None, None) => Bytes::new(),
             (Some(_), Some(_)) => return Err(ApiProblem::malformed("a call has one of `text` and `base64`, or no body")),
         };
+        if headers.len() > HttpCall::HEADERS_MAX {
+            return Err(ApiProblem::malformed(format!("a call has at most {} headers, not {}", HttpCall::HEADERS_MAX, headers.len())));
+        }
         let headers = headers.into_iter().map(|(name, value)| field(&name, &value)).collect::<Result<Vec<_>, _>>()?;
         let call = HttpCall { method: method.into(), url: url.into(), headers, body };
         let Some(host) = call.host() else {

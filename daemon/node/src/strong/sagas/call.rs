@@ -42,6 +42,10 @@ impl HttpCaller {
         let (Ok(url), Ok(method)) = (Url::parse(&call.url), Method::from_bytes(call.method.as_bytes())) else {
             return refused("it is no call that can be made".to_owned());
         };
+        // An earlier release may have stored it.
+        if call.headers.len() > HttpCall::HEADERS_MAX {
+            return refused(format!("a call has at most {} headers", HttpCall::HEADERS_MAX));
+        }
         // Both readings of the URL must lead to the same place.
         let place = url.host_str().zip(url.port_or_known_default()).map(|(host, port)| format!("{host}:{port}"));
         if !call.is_allowed(&options.http_hosts) || place != call.host() {
