@@ -4,21 +4,23 @@ mod args;
 mod page_list;
 mod proxy;
 mod warm;
+mod why;
 
 use http::Method;
 use isochrone_config::{ClusterSpec, Row};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::args::OutputFormat;
 use super::client::{ApiRequest, RequestPayload};
 use super::cluster::admin;
 use super::failure::{CommandFailure, ExitReason};
-use super::output::{cell, line, outline, show, table};
+use super::output::{cell, line, show};
 use super::repair::ProgressLines;
 
 pub(crate) use args::{ProxyArgs, PurgeArgs, WarmArgs, WhyArgs};
 pub(crate) use proxy::proxy;
 pub(crate) use warm::warm;
+pub(crate) use why::why;
 
 fn ask(path: &str, question: &Value) -> Result<ApiRequest, CommandFailure> {
     Ok(ApiRequest::new(Method::POST, path)
@@ -29,43 +31,6 @@ fn ask(path: &str, question: &Value) -> Result<ApiRequest, CommandFailure> {
 /// A URL may be typed without its scheme.
 fn whole_url(typed: &str) -> String {
     if typed.contains("://") { typed.to_owned() } else { format!("http://{typed}") }
-}
-
-/// `isochrone why`.
-///
-/// # Errors
-/// When the daemon cannot be asked, or no origin has the host.
-pub(crate) async fn why(args: &WhyArgs, format: OutputFormat) -> Result<(), CommandFailure> {
-    let mut fields = Map::new();
-    for field in &args.fields {
-        let Some((name, value)) = field.split_once(':') else {
-            return Err(CommandFailure::new(ExitReason::Usage, format!("{field:?} is no header"), "it is written NAME: VALUE"));
-        };
-        fields.insert(name.trim().to_owned(), value.trim().into());
-    }
-    let answer = admin(&args.admin)?.json(&ask("/v1/admin/why", &json!({ "url": whole_url(&args.url), "fields": fields }))?).await?;
-    show(format, &answer, why_text)?;
-    Ok(())
-}
-
-/// All that the daemon knows which was asked, and a line for each of the cluster.
-fn why_text(answer: &Value) -> String {
-    let mut own = answer.clone();
-    let regions = own.as_object_mut().and_then(|own| own.remove("regions")).unwrap_or_default();
-    let row = |one: &Value| {
-        let (newest, node) = (&one["variants"][0], cell(&one["node"]).chars().take(8).collect::<String>().into());
-        let (next, variants) = (one.get("error").unwrap_or(&one["next"]), json!(one["variants"].as_array().map(Vec::len)));
-        let reason = &one["not_stored"][0]["reason"];
-        [&one["region"], &node, next, &variants, &newest["age_s"], &newest["ttl_s"], &one["epoch"], &one["isolated"], reason]
-            .map(cell)
-            .to_vec()
-    };
-    let rows: Vec<_> = regions.as_array().into_iter().flatten().map(row).collect();
-    format!(
-        "{}\n{}",
-        outline(&own),
-        table(&["region", "node", "next", "variants", "age_s", "ttl_s", "epoch", "isolated", "not stored"], &rows)
-    )
 }
 
 /// `isochrone config show` for a cluster file: its origins with defaults and presets spelled out.

@@ -1,0 +1,204 @@
+//! `isochrone why`: the verdict first, then what to change, then the details.
+
+use serde_json::{Map, Value, json};
+
+use super::{WhyArgs, ask, whole_url};
+use crate::cli::args::OutputFormat;
+use crate::cli::cluster::admin;
+use crate::cli::failure::{CommandFailure, ExitReason};
+use crate::cli::output::{cell, show, table};
+
+/// For each reason why a response is not stored: what happened, and what to change.
+const NOT_STORED: &[(&str, &str, &str)] = &[
+    ("set-cookie", "the response sets a cookie", "stop setting it at the origin, or set `cache.set_cookie = \"strip\"`"),
+    ("private", "the response is marked `private`", "if it is the same for all clients, have the origin send `public` and a lifetime"),
+    (
+        "no-store",
+        "the response or the request has `no-store`",
+        "change the origin's `Cache-Control`; for the request's, see `cache.client_directives`",
+    ),
+    ("authorization", "the request has `Authorization`", "nothing, unless the response is the same for all users"),
+    ("vary-star", "the response has `Vary: *`, or an invalid `Vary`", "have the origin list the headers that the response depends on"),
+    ("no-freshness", "the response has no lifetime", "have the origin send `Cache-Control: max-age`, or set `cache.default_ttl`"),
+    ("status", "responses with this status are not stored by default", "give the status a lifetime in `cache.ttl_status`"),
+    ("too-large", "the response is too large, or has too many tags", "raise `cache.object_bytes`, or send fewer tags"),
+    ("min-uses", "the URL has not been requested often enough", "request it again, or lower `cache.min_uses`"),
+    ("memory", "the cache had no memory for the response", "raise `proxy.memory_bytes`"),
+    ("truncated", "the origin closed the connection before the end of the body", "look for the cause in the origin's log"),
+    ("aborted", "all clients left before the end of the body", "nothing; request it again"),
+    ("purged", "a purge arrived while the response was fetched", "nothing; request it again"),
+];
+
+/// `isochrone why`.
+///
+/// # Errors
+/// When the daemon cannot be reached, or no origin has the host.
+pub(crate) async fn why(args: &WhyArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let mut fields = Map::new();
+    for field in &args.fields {
+        let Some((name, value)) = field.split_once(':') else {
+            return Err(CommandFailure::new(ExitReason::Usage, "a header has no colon", "it is written NAME: VALUE"));
+        };
+        fields.insert(name.trim().to_owned(), value.trim().into());
+    }
+    let report = admin(&args.admin)?.json(&ask("/v1/admin/why", &json!({ "url": whole_url(&args.url), "fields": fields }))?).await?;
+    show(format, &report, why_text)?;
+    Ok(())
+}
+
+fn why_text(report: &Value) -> String {
+    let (verdict, change) = verdict(report);
+    let mut text = format!("{verdict}\n");
+    text.extend(change.map(|change| format!("To change: {change}.\n")));
+    if report["isolated"] == true {
+        text.push_str("This daemon is partitioned from the majority and may have missed purges. Check the network between the daemons.\n");
+    }
+    format!("{text}\n{}\n{}", details(report), regions(items(&report["regions"])))
+}
+
+/// What such a request gets now, and what to change for a hit.
+fn verdict(report: &Value) -> (String, Option<&'static str>) {
+    let (next, outcome) = (printable(&report["next"]), printable(&report["outcome"]));
+    let reason = report["uncacheable"]["reason"].as_str();
+    let reason = reason.or_else(|| report["not_stored"][0]["reason"].as_str().filter(|_| items(&report["variants"]).is_empty()));
+    match (next.as_str(), next.rsplit(": ").next().unwrap_or_default(), reason) {
+        ("hit", ..) => ("HIT: served from the cache.".to_owned(), None),
+        ("answered here", ..) => (format!("NOT PROXIED: {outcome}."), None),
+        _ if next.starts_with("stale") => ("HIT: served stale while it is refreshed in the background.".to_owned(), None),
+        (_, "bypass", _) => (
+            "BYPASS: this request skips the cache.".to_owned(),
+            Some("see `rule` and `policy` below for `cache = \"off\"`, a bypass cookie or `Authorization`"),
+        ),
+        (_, _, Some(reason)) => match NOT_STORED.iter().find(|known| known.0 == reason) {
+            Some((_, what, change)) => (format!("NOT CACHED: {what} ({reason})."), Some(change)),
+            None => (format!("NOT CACHED: {}.", reason.escape_debug()), Some("look up this reason in docs/proxy-caching.md")),
+        },
+        (_, "uri-miss", _) => (
+            "MISS: nothing is cached under this key yet.".to_owned(),
+            Some("request the URL and run this again; if it stays a miss, compare `key` for the real request's query and headers"),
+        ),
+        (_, "vary-miss", _) => (
+            "MISS: the cached variants are for other request headers.".to_owned(),
+            Some("pass the client's headers with -H, or shorten the origin's `Vary`"),
+        ),
+        (_, "stale", _) => (
+            "STALE: the cached response has expired, so the origin is contacted.".to_owned(),
+            Some("give it a longer lifetime, or set `stale.while_revalidate`"),
+        ),
+        (_, "request", _) => (
+            "MISS: the request's headers demand a response from the origin.".to_owned(),
+            Some("set `cache.client_directives = \"ignore\"`"),
+        ),
+        _ => (format!("MISS: {next}."), None),
+    }
+}
+
+/// The report's fields that have a value: the main ones in a fixed order, then the rest.
+fn details(report: &Value) -> String {
+    const ORDER: [&str; 7] = ["origin", "rule", "passed_over", "page", "key", "outcome", "next"];
+    let mut fields: Vec<_> =
+        report.as_object().into_iter().flatten().filter(|(name, value)| *name != "regions" && has_value(value)).collect();
+    fields.sort_by_key(|(name, _)| ORDER.iter().position(|first| first == name).unwrap_or(ORDER.len()));
+    let field = |(name, value): (&String, &Value)| match value {
+        Value::Array(items) => items.iter().fold(format!("{name}:\n"), |text, item| format!("{text}  {}\n", printable(item))),
+        _ => format!("{name}: {}\n", printable(value)),
+    };
+    fields.into_iter().map(field).collect()
+}
+
+/// A row for each daemon of a cluster, without the columns that are empty in all rows.
+fn regions(daemons: &[Value]) -> String {
+    const COLUMNS: [&str; 9] = ["region", "node", "next", "variants", "age_s", "ttl_s", "epoch", "isolated", "not stored"];
+    if daemons.len() < 2 {
+        return String::new();
+    }
+    let values = |one: &Value| {
+        let (newest, node) = (&one["variants"][0], cell(&one["node"]).chars().take(8).collect::<String>().into());
+        let (next, variants) = (one.get("error").unwrap_or(&one["next"]), json!(one["variants"].as_array().map(Vec::len)));
+        let reason = &one["not_stored"][0]["reason"];
+        [&one["region"], &node, next, &variants, &newest["age_s"], &newest["ttl_s"], &one["epoch"], &one["isolated"], reason]
+            .map(Value::clone)
+    };
+    let rows: Vec<_> = daemons.iter().map(values).collect();
+    let shown: Vec<usize> = (0..COLUMNS.len()).filter(|&column| rows.iter().any(|row| has_value(&row[column]))).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| shown.iter().map(|&column| printable(&row[column])).collect()).collect();
+    table(&shown.iter().map(|&column| COLUMNS[column]).collect::<Vec<_>>(), &rows)
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn has_value(value: &Value) -> bool {
+    !matches!(value, Value::Null | Value::Bool(false)) && value != "" && value.as_array().is_none_or(|items| !items.is_empty())
+}
+
+/// A value on one line. Anything but printable ASCII is escaped, because variants quote headers that clients sent.
+fn printable(value: &Value) -> String {
+    match value {
+        Value::Object(fields) => {
+            let fields = fields.iter().filter(|(_, value)| has_value(value)).map(|(name, value)| format!("{name}={}", printable(value)));
+            fields.collect::<Vec<_>>().join("  ")
+        }
+        _ => cell(value).chars().map(|c| if matches!(c, ' '..='~') { c.to_string() } else { c.escape_unicode().to_string() }).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(fields: &Value) -> Value {
+        let mut report = json!({
+            "origin": "shop", "rule": "none", "passed_over": [], "page": "shop/", "key": null, "policy": ["a = 1", "b = 2"], "outcome": "sent",
+            "next": "the origin is asked: uri-miss", "epoch": 0, "isolated": false, "variants": [], "uncacheable": null, "not_stored": [],
+        });
+        report.as_object_mut().expect("an object").extend(fields.as_object().expect("an object").clone());
+        report
+    }
+
+    #[test]
+    fn the_verdict_and_what_to_change_come_first_and_empty_fields_are_left_out() {
+        let text = why_text(&report(&json!({ "not_stored": [{ "reason": "set-cookie", "seconds": 3 }] })));
+        assert!(text.starts_with("NOT CACHED: the response sets a cookie (set-cookie).\nTo change: stop setting it"), "{text}");
+        assert!(text.contains("\n\norigin: shop\nrule: none\npage: shop/\n") && text.contains("policy:\n  a = 1\n  b = 2\n"), "{text}");
+        for empty in ["key", "passed_over", "variants", "uncacheable", "isolated"] {
+            assert!(!text.contains(empty), "{empty}: {text}");
+        }
+    }
+
+    #[test]
+    fn each_result_has_its_verdict() {
+        let earlier = json!([{ "reason": "private" }]);
+        for (fields, verdict) in [
+            (json!({}), "MISS: nothing"),
+            (json!({ "next": "hit", "not_stored": earlier }), "HIT: served from"),
+            (json!({ "next": "stale, and refreshed meanwhile" }), "HIT: served stale"),
+            (json!({ "next": "the origin is asked: bypass" }), "BYPASS"),
+            (json!({ "next": "the origin is asked: vary-miss", "variants": [{}], "not_stored": earlier }), "MISS: the cached variants"),
+            (json!({ "next": "the origin is asked whether it still holds: stale" }), "STALE"),
+            (json!({ "next": "answered here", "outcome": "answered here with 403: rule" }), "NOT PROXIED: answered here with 403"),
+            (json!({ "uncacheable": { "reason": "new-reason" } }), "NOT CACHED: new-reason"),
+        ] {
+            let text = why_text(&report(&fields));
+            assert!(text.starts_with(verdict), "{fields}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_clients_header_cannot_control_the_terminal() {
+        let text = why_text(&report(&json!({ "variants": [{ "selected_by": ["user-agent: \u{9b}2J\u{202e}"] }] })));
+        assert!(text.contains(r"user-agent: \u{9b}2J\u{202e}"), "{text}");
+    }
+
+    #[test]
+    fn the_table_of_daemons_has_no_empty_column() {
+        let daemons = [report(&json!({ "region": "us", "node": "1" })), json!({ "region": "eu", "node": "2", "error": "no answer" })];
+        let text = regions(&daemons);
+        assert_eq!(
+            text.lines().next().expect("a header").split_whitespace().collect::<Vec<_>>(),
+            ["region", "node", "next", "variants", "epoch"]
+        );
+        assert!(text.contains("no answer"), "{text}");
+    }
+}
