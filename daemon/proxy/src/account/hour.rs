@@ -13,24 +13,24 @@ pub const POINT_EVERY: Duration = Duration::from_secs(20);
 /// Points of an hour.
 const POINTS_MAX: usize = 180;
 
-/// What happened in each span of [`POINT_EVERY`], the oldest first; all lists have the same length.
+/// The traffic in each interval of [`POINT_EVERY`], oldest first. All lists have the same length.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct HourPoints {
     /// Requests.
     pub requests: VecDeque<u64>,
-    /// Requests that the cache could have answered.
+    /// Cacheable requests.
     pub askable: VecDeque<u64>,
-    /// Those that it did answer.
+    /// Requests served from the cache.
     pub hits: VecDeque<u64>,
     /// Bytes of bodies.
     pub bytes: VecDeque<u64>,
-    /// Answers with 5xx.
+    /// 5xx responses.
     pub errors: VecDeque<u64>,
-    /// Upstreams that were well at its end.
+    /// Healthy upstreams at the end of the interval.
     pub upstreams_up: VecDeque<u64>,
 }
 
-/// The points, and where the last one ended.
+/// The points, and the totals at the last one.
 #[derive(Debug, Default)]
 pub(super) struct TrafficHour {
     points: HourPoints,
@@ -38,13 +38,13 @@ pub(super) struct TrafficHour {
 }
 
 impl TrafficHour {
-    /// Ends a point.
+    /// Adds a point for the traffic since the last one.
     pub(super) fn note(&mut self, now: TrafficTotals, upstreams_up: usize) {
         let before = std::mem::replace(&mut self.last, now);
         let points = &mut self.points;
         let grown = |of: fn(&TrafficTotals) -> u64| of(&now).saturating_sub(of(&before));
         push(&mut points.requests, grown(TrafficTotals::all));
-        push(&mut points.askable, grown(TrafficTotals::askable));
+        push(&mut points.askable, grown(TrafficTotals::cacheable));
         push(&mut points.hits, grown(TrafficTotals::hits));
         push(&mut points.bytes, grown(TrafficTotals::all_bytes));
         push(&mut points.errors, grown(|totals| totals.errors));

@@ -1,6 +1,6 @@
-//! The totals of all origins, and who is told what.
+//! The totals of all origins. Every finished request is counted here and passed to the access log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
@@ -9,59 +9,60 @@ use serde::{Deserialize, Serialize};
 
 use super::hour::{HourPoints, TrafficHour};
 use super::log::AccessLog;
-use super::tally::{OriginTally, WORDS};
+use super::tally::{CACHE_RESULTS, OriginTally};
 use crate::exchange::{AnsweredBy, Observer, Outcome};
 use crate::route::Origin;
 
-/// The name under which requests are counted that no origin has.
-const NO_ORIGIN: &str = "none";
+/// The origin name under which requests that match no origin are counted.
+pub const NO_ORIGIN: &str = "none";
 
 type OriginTallies = BTreeMap<Arc<str>, Arc<OriginTally>>;
 
-/// Takes note of every request.
+/// Records every request.
 pub struct Ledger {
     tallies: ArcSwap<OriginTallies>,
     hours: Mutex<BTreeMap<Arc<str>, TrafficHour>>,
     log: Option<AccessLog>,
 }
 
-/// Requests and bytes that came from one place.
+/// The requests and bytes of one cache result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WordFigures {
     /// Requests.
     pub requests: u64,
-    /// Bytes of their answers' bodies.
+    /// Response body bytes.
     pub bytes: u64,
 }
 
-/// What is known of an origin's requests.
+/// An origin's request statistics.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct OriginFigures {
-    /// Since the daemon's start, by where the answer came from.
+    /// Totals since the daemon started, by cache result.
     pub answers: BTreeMap<String, WordFigures>,
-    /// Answers with 5xx since then.
+    /// 5xx responses since the daemon started.
     pub errors: u64,
-    /// Answers that the origin broke off.
+    /// Responses whose body the origin truncated.
     pub broken: u64,
-    /// Of the requests that the cache could have answered, the share that it did; `None` before the first one.
+    /// Hits as a share of cacheable requests. `None` before the first such request.
     pub hit_ratio: Option<f64>,
     /// The last hour.
     pub hour: HourPoints,
 }
 
 impl Ledger {
-    /// With an access log, or without.
+    /// Creates a ledger with an optional access log.
     #[must_use]
     pub fn new(log: Option<AccessLog>) -> Self {
         Self { tallies: ArcSwap::default(), hours: Mutex::default(), log }
     }
 
-    /// Origins that are in force from now on: they have figures before their first request, and those that are gone have none.
+    /// Sets the active origins. New ones start at zero, and the statistics of removed ones are dropped.
     pub fn set_origins(&self, names: &[Arc<str>]) {
+        let names: BTreeSet<&Arc<str>> = names.iter().collect();
         self.tallies.rcu(|tallies| {
             let kept = tallies.iter().filter(|(name, _)| names.contains(name) || name.as_ref() == NO_ORIGIN);
             let mut new: OriginTallies = kept.map(|(name, tally)| (Arc::clone(name), Arc::clone(tally))).collect();
-            for name in names {
+            for &name in &names {
                 new.entry(Arc::clone(name)).or_insert_with(|| Arc::new(OriginTally::new(name)));
             }
             new
@@ -69,7 +70,7 @@ impl Ledger {
         lock(&self.hours).retain(|name, _| names.contains(name));
     }
 
-    /// Ends a point of every origin's last hour; called every [`super::POINT_EVERY`]. `upstreams_up` tells how many of an origin are well.
+    /// Adds a point to every origin's last hour. Call it every [`super::POINT_EVERY`]. `upstreams_up` returns an origin's healthy upstreams.
     pub fn note(&self, upstreams_up: impl Fn(&str) -> usize) {
         let mut hours = lock(&self.hours);
         for (name, tally) in self.tallies.load().iter().filter(|(name, _)| name.as_ref() != NO_ORIGIN) {
@@ -77,16 +78,16 @@ impl Ledger {
         }
     }
 
-    /// What is known of an origin.
+    /// An origin's statistics.
     #[must_use]
     pub fn figures(&self, origin: &str) -> OriginFigures {
         let Some(totals) = self.tallies.load().get(origin).map(|tally| tally.totals()) else { return OriginFigures::default() };
-        let words = WORDS.iter().enumerate().filter(|(at, _)| totals.requests[*at] > 0);
-        let answers =
-            words.map(|(at, word)| (word.as_str().to_owned(), WordFigures { requests: totals.requests[at], bytes: totals.bytes[at] }));
+        let results = CACHE_RESULTS.iter().enumerate().filter(|(at, _)| totals.requests[*at] > 0);
+        let answers = results
+            .map(|(at, result)| (result.as_str().to_owned(), WordFigures { requests: totals.requests[at], bytes: totals.bytes[at] }));
         let hours = lock(&self.hours);
         #[expect(clippy::cast_precision_loss, reason = "a ratio")]
-        let hit_ratio = (totals.askable() > 0).then(|| totals.hits() as f64 / totals.askable() as f64);
+        let hit_ratio = (totals.cacheable() > 0).then(|| totals.hits() as f64 / totals.cacheable() as f64);
         OriginFigures {
             answers: answers.collect(),
             errors: totals.errors,
@@ -96,12 +97,18 @@ impl Ledger {
         }
     }
 
-    /// Adds hits of which nothing else is told, as the fast path counts them.
+    /// The number of an origin's 5xx responses.
+    #[must_use]
+    pub fn errors(&self, origin: &str) -> u64 {
+        self.tallies.load().get(origin).map_or(0, |tally| tally.totals().errors)
+    }
+
+    /// Adds hits that were counted in bulk, without an [`Outcome`] each.
     pub fn add_hits(&self, origin: &str, requests: u64, bytes: u64) {
         self.tally(origin).add_plain(AnsweredBy::Hit, requests, bytes);
     }
 
-    /// Whether each hit has to be told by itself, for the access log.
+    /// Whether the access log needs an [`Outcome`] for each hit.
     #[must_use]
     pub fn tells_hits(&self) -> bool {
         self.log.as_ref().is_some_and(AccessLog::tells_hits)
@@ -148,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hit_ratio_leaves_out_what_went_past_the_cache() {
+    fn the_hit_ratio_excludes_bypassed_requests() {
         let ledger = Ledger::new(None);
         ledger.set_origins(&["shop".into(), "blog".into()]);
         for answered_by in [AnsweredBy::Hit, AnsweredBy::Hit, AnsweredBy::Stale, AnsweredBy::Miss, AnsweredBy::Bypass, AnsweredBy::Daemon] {
@@ -165,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_origin_that_is_gone_leaves_no_figures() {
+    fn a_removed_origin_has_no_statistics() {
         let ledger = Ledger::new(None);
         ledger.set_origins(&["shop".into()]);
         ledger.answered(outcome());

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use http::Version;
 use serde::Serialize;
 
+use super::escape::{escape_json, escape_text};
 use crate::exchange::Outcome;
 
 /// How lines are written.
@@ -14,11 +15,11 @@ pub enum LogFormat {
     /// A JSON object a line.
     #[default]
     Json,
-    /// The combined format of Apache httpd and nginx, with the cache's word after it.
+    /// The combined format of Apache httpd and nginx, followed by the cache result.
     Combined,
 }
 
-/// A line with its line feed. The target's query is left out: tokens and names stand in queries.
+/// Formats a line, including its line feed. The query is omitted, because queries carry tokens and personal data.
 #[must_use]
 pub fn line(outcome: &Outcome, region: &str, format: LogFormat) -> String {
     match format {
@@ -108,12 +109,12 @@ fn json(outcome: &Outcome, region: &str) -> String {
         tls: outcome.is_tls,
         tries: tries.collect(),
     };
-    let mut text = serde_json::to_string(&line).unwrap_or_default();
+    let mut text = escape_json(serde_json::to_string(&line).unwrap_or_default());
     text.push('\n');
     text
 }
 
-/// `client - - [time] "request" status bytes "-" "-" cache`; referrer and browser are not looked at.
+/// `client - - [time] "request" status bytes "-" "-" cache`. The referrer and the user agent are not logged.
 fn combined(outcome: &Outcome) -> String {
     let mut text = String::with_capacity(160);
     let _ = writeln!(
@@ -122,7 +123,7 @@ fn combined(outcome: &Outcome) -> String {
         outcome.client,
         common_time(outcome.began.0),
         outcome.method,
-        outcome.target.path(),
+        escape_text(outcome.target.path()),
         protocol(outcome.version),
         outcome.status.as_u16(),
         outcome.bytes,
@@ -157,7 +158,7 @@ fn common_time(micros: u64) -> String {
     format!("{day:02}/{month_name}/{year:04}:{hour:02}:{minute:02}:{second:02} +0000")
 }
 
-/// A moment in UTC, as people write it.
+/// A calendar date and time in UTC.
 struct LogDate {
     year: u16,
     month: usize,
@@ -169,7 +170,7 @@ struct LogDate {
 }
 
 impl LogDate {
-    /// Reads it off an HTTP date, whose places are fixed: `Sun, 06 Nov 1994 08:49:37 GMT`.
+    /// Takes the parts from an HTTP date, whose columns are fixed: `Sun, 06 Nov 1994 08:49:37 GMT`.
     fn of(micros: u64) -> Self {
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
         let moment = UNIX_EPOCH + Duration::from_micros(micros.min(253_402_300_799_000_000));
@@ -211,7 +212,7 @@ pub(super) mod tests {
         Arc::clone(&table.origins()[0])
     }
 
-    /// A page that came from its origin.
+    /// A cache miss.
     pub(in crate::account) fn outcome() -> Outcome {
         Outcome {
             began: WallMicros(784_111_777_123_456),
@@ -243,7 +244,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_json_line_tells_where_an_answer_came_from_and_no_query() {
+    fn a_json_line_has_the_cache_result_and_no_query() {
         let text = line(&outcome(), "us-east", LogFormat::Json);
         assert!(text.ends_with("}\n") && !text.contains("secret"), "{text}");
         let value: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -254,7 +255,18 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_combined_line_is_what_log_readers_know() {
+    fn a_clients_path_is_escaped_in_both_formats() {
+        let path = "/a\"b\\\u{9b}31m\u{2028}\u{1f600}";
+        let outcome = Outcome { target: path.parse().expect("a target"), ..outcome() };
+        let combined = line(&outcome, "us-east", LogFormat::Combined);
+        assert!(combined.contains(r#""GET /a\x22b\x5C\xC2\x9B31m\xE2\x80\xA8\xF0\x9F\x98\x80 HTTP/1.1""#), "{combined}");
+        let json = line(&outcome, "us-east", LogFormat::Json);
+        assert!(json.is_ascii(), "{json}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&json).expect("JSON")["path"], path);
+    }
+
+    #[test]
+    fn a_combined_line_has_the_standard_format() {
         let text = line(&outcome(), "us-east", LogFormat::Combined);
         assert_eq!(text, "127.0.0.1 - - [06/Nov/1994:08:49:37 +0000] \"GET /a%22b HTTP/1.1\" 200 512 \"-\" \"-\" miss\n");
     }

@@ -1,4 +1,4 @@
-//! The access log's way to a file: sampled, queued, and written by a thread of its own, so that no visitor waits for a disk.
+//! The access log writer. Lines are sampled, queued and written by a dedicated thread, so that no client waits for the disk.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -14,28 +14,28 @@ use metrics::{Counter, counter};
 use super::line::{LogFormat, line};
 use crate::exchange::{AnsweredBy, Outcome};
 
-/// Lines that wait to be written; further ones are dropped and counted.
+/// The capacity of the queue. Further lines are dropped and counted.
 const QUEUE_MAX: usize = 16_384;
-/// Lines are written together, up to so many bytes.
+/// Lines are written in batches of about this size.
 const WRITE_BYTES: usize = 64 << 10;
-/// How often the file is looked at: one that was renamed or deleted is opened anew.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often an idle writer checks the file. If it was renamed or deleted, a new one is opened.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where lines go.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogSink {
     /// The process's standard output.
     Stdout,
-    /// A file, which grows. Renaming it begins a new one.
+    /// A file, opened for appending. Rename it to rotate it.
     File(PathBuf),
 }
 
-/// Which share of requests is told, 0 to 1, by what became of them.
+/// The share of requests that is logged, from 0 to 1, by result.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Samples {
-    /// Answers from the cache.
+    /// Cache hits.
     pub hit: f64,
-    /// Answers with 5xx, and those that broke off.
+    /// 5xx and truncated responses.
     pub error: f64,
     /// All others.
     pub other: f64,
@@ -54,9 +54,9 @@ pub struct LogOptions {
     pub format: LogFormat,
     /// Where it goes.
     pub sink: LogSink,
-    /// Which requests are told.
+    /// Which requests are logged.
     pub samples: Samples,
-    /// This daemon's region, which stands in each line.
+    /// This daemon's region, which appears in each line.
     pub region: String,
 }
 
@@ -68,7 +68,7 @@ pub struct LogError {
     reason: io::Error,
 }
 
-/// Tells every n-th request of a kind, evenly.
+/// Selects every n-th request of a kind.
 #[derive(Debug)]
 struct LogSampler {
     share: f64,
@@ -80,7 +80,7 @@ impl LogSampler {
         Self { share, seen: AtomicU64::new(0) }
     }
 
-    /// Whether this one is told: of n requests, n times the share are.
+    /// Whether this request is logged. Of n requests, n times the share are.
     #[expect(clippy::cast_precision_loss, reason = "after 2^53 requests it is uneven by one")]
     fn takes(&self) -> bool {
         if self.share >= 1.0 {
@@ -124,13 +124,13 @@ impl AccessLog {
         })
     }
 
-    /// Whether answers from the cache are told at all.
+    /// Whether any hits are logged.
     #[must_use]
     pub fn tells_hits(&self) -> bool {
         self.hit.share > 0.0
     }
 
-    /// Tells a request, where the sample takes it.
+    /// Logs a request if it is sampled.
     pub fn tell(&self, outcome: &Outcome) {
         let is_error = outcome.status.is_server_error() || outcome.end == crate::exchange::BodyEnd::Broken;
         let sampler = match outcome.answered_by {
@@ -152,18 +152,18 @@ impl Drop for AccessLog {
     fn drop(&mut self) {
         drop(self.queue.take());
         if let Some(writer) = self.writer.take() {
-            // A writer that panicked has said so.
+            // A panic in the writer has already been reported.
             let _ = writer.join();
         }
     }
 }
 
-/// Writes lines until the queue is closed. What cannot be written is told once, then left out until it can be again.
+/// Writes lines until the queue is closed. A write error is logged once, and lines are dropped until writing works again.
 fn write_all(lines: &Receiver<String>, output: &mut LogOutput) {
     let mut buffer = String::with_capacity(WRITE_BYTES);
-    let mut is_told = false;
+    let mut has_warned = false;
     loop {
-        match lines.recv_timeout(LOOK_EVERY) {
+        match lines.recv_timeout(CHECK_INTERVAL) {
             Ok(line) => buffer.push_str(&line),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -174,10 +174,10 @@ fn write_all(lines: &Receiver<String>, output: &mut LogOutput) {
             buffer.push_str(&line);
         }
         match output.write(buffer.as_bytes()) {
-            Ok(()) => is_told = false,
-            Err(error) if !is_told => {
+            Ok(()) => has_warned = false,
+            Err(error) if !has_warned => {
                 tracing::warn!(%error, "the access log cannot be written; its lines are lost until it can be");
-                is_told = true;
+                has_warned = true;
             }
             Err(_) => {}
         }
@@ -211,7 +211,7 @@ impl LogOutput {
                 out.flush()
             }
             Self::File { path, file } => {
-                // Whoever rotates logs renames the file, and expects a new one in its place.
+                // Log rotation renames the file and expects a new one at the same path.
                 let is_same = std::fs::metadata(&*path).is_ok_and(|there| file.metadata().is_ok_and(|own| own.ino() == there.ino()));
                 if !is_same {
                     *file = append(path)?;
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hundredth_of_the_hits_and_every_error_are_told() {
+    fn a_hundredth_of_the_hits_and_every_error_are_logged() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("access.log");
         let log = AccessLog::start(options(&path, Samples { hit: 0.01, error: 1.0, other: 0.0 })).expect("a file");

@@ -1,13 +1,14 @@
 //! Running totals of one origin.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use metrics::{Counter, Histogram, counter, histogram};
+use metrics::{Counter, Histogram, Label, counter, histogram};
 
 use crate::exchange::{AnsweredBy, BodyEnd, Outcome};
 
-/// All words for where an answer came from, in the order of the tallies.
-pub(super) const WORDS: [AnsweredBy; 7] = [
+/// All cache results, in the order of the totals.
+pub(super) const CACHE_RESULTS: [AnsweredBy; 7] = [
     AnsweredBy::Hit,
     AnsweredBy::Updating,
     AnsweredBy::Stale,
@@ -17,86 +18,95 @@ pub(super) const WORDS: [AnsweredBy; 7] = [
     AnsweredBy::Daemon,
 ];
 
-fn place(word: AnsweredBy) -> usize {
-    WORDS.iter().position(|known| *known == word).unwrap_or(0)
+fn index_of(result: AnsweredBy) -> usize {
+    CACHE_RESULTS.iter().position(|known| *known == result).unwrap_or(0)
 }
 
-/// Totals of answers that came from one place. The same numbers are metrics, which cannot be read back.
-struct WordTally {
+/// The totals of one cache result. They duplicate the metrics, which cannot be read back.
+#[derive(Default)]
+struct ResultTally {
     requests: AtomicU64,
     bytes: AtomicU64,
-    requests_metric: Counter,
-    bytes_metric: Counter,
-    head_seconds: Histogram,
+    head_seconds: OnceLock<Histogram>,
 }
 
-/// The totals of an origin since the daemon's start. They only grow.
+/// The counters of an origin. Those by cache result are in the order of [`CACHE_RESULTS`].
+struct OriginCounters {
+    requests: [Counter; 7],
+    bytes: [Counter; 7],
+    broken: Counter,
+}
+
+/// The totals of an origin since the daemon started. Its metrics are registered on first use, so an idle site costs little.
 pub(super) struct OriginTally {
-    words: [WordTally; 7],
+    origin: Arc<str>,
+    results: [ResultTally; 7],
     errors: AtomicU64,
     broken: AtomicU64,
-    broken_metric: Counter,
+    counters: OnceLock<OriginCounters>,
 }
 
 /// Totals at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct TrafficTotals {
-    /// Requests by word.
+    /// Requests by cache result.
     pub(super) requests: [u64; 7],
-    /// Bytes of bodies by word.
+    /// Body bytes by cache result.
     pub(super) bytes: [u64; 7],
-    /// Answers with 5xx.
+    /// 5xx responses.
     pub(super) errors: u64,
-    /// Bodies that the origin broke off.
+    /// Bodies that the origin truncated.
     pub(super) broken: u64,
 }
 
 impl OriginTally {
-    /// For the origin of that name.
     pub(super) fn new(origin: &str) -> Self {
-        let words = WORDS.map(|word| {
-            let labels = [("origin", origin.to_owned()), ("cache", word.as_str().to_owned())];
-            WordTally {
-                requests: AtomicU64::new(0),
-                bytes: AtomicU64::new(0),
-                requests_metric: counter!("isochrone_proxy_requests_total", &labels),
-                bytes_metric: counter!("isochrone_proxy_sent_bytes_total", &labels),
-                head_seconds: histogram!("isochrone_proxy_head_seconds", &labels),
-            }
-        });
-        let broken_metric = counter!("isochrone_proxy_broken_answers_total", "origin" => origin.to_owned());
-        Self { words, errors: AtomicU64::new(0), broken: AtomicU64::new(0), broken_metric }
+        let zero = AtomicU64::default;
+        Self { origin: origin.into(), results: Default::default(), errors: zero(), broken: zero(), counters: OnceLock::new() }
     }
 
-    /// Adds a request that is over.
+    fn labels(&self, result: AnsweredBy) -> Vec<Label> {
+        vec![Label::new("origin", Arc::clone(&self.origin)), Label::new("cache", result.as_str())]
+    }
+
+    fn counters(&self) -> &OriginCounters {
+        self.counters.get_or_init(|| OriginCounters {
+            requests: CACHE_RESULTS.map(|result| counter!("isochrone_proxy_requests_total", self.labels(result))),
+            bytes: CACHE_RESULTS.map(|result| counter!("isochrone_proxy_sent_bytes_total", self.labels(result))),
+            broken: counter!("isochrone_proxy_broken_answers_total", "origin" => Arc::clone(&self.origin)),
+        })
+    }
+
+    /// Counts a finished request.
     pub(super) fn add(&self, outcome: &Outcome) {
-        let word = &self.words[place(outcome.answered_by)];
-        word.head_seconds.record(outcome.head_took.as_secs_f64());
+        let register = || histogram!("isochrone_proxy_head_seconds", self.labels(outcome.answered_by));
+        self.results[index_of(outcome.answered_by)].head_seconds.get_or_init(register).record(outcome.head_took.as_secs_f64());
         self.add_plain(outcome.answered_by, 1, outcome.bytes);
         if outcome.status.is_server_error() {
             self.errors.fetch_add(1, Ordering::Relaxed);
         }
         if outcome.end == BodyEnd::Broken {
             self.broken.fetch_add(1, Ordering::Relaxed);
-            self.broken_metric.increment(1);
+            self.counters().broken.increment(1);
         }
     }
 
-    /// Adds requests of which nothing else is known.
+    /// Counts requests and bytes only.
     pub(super) fn add_plain(&self, from: AnsweredBy, requests: u64, bytes: u64) {
-        let word = &self.words[place(from)];
-        word.requests.fetch_add(requests, Ordering::Relaxed);
-        word.bytes.fetch_add(bytes, Ordering::Relaxed);
-        word.requests_metric.increment(requests);
-        word.bytes_metric.increment(bytes);
+        let (index, counters) = (index_of(from), self.counters());
+        let result = &self.results[index];
+        result.requests.fetch_add(requests, Ordering::Relaxed);
+        result.bytes.fetch_add(bytes, Ordering::Relaxed);
+        counters.requests[index].increment(requests);
+        counters.bytes[index].increment(bytes);
     }
 
-    /// The totals now. Requests that end meanwhile may be in one of them and not yet in another.
+    /// The current totals. The read is not atomic: a concurrent request may be in one total and not yet in another.
     pub(super) fn totals(&self) -> TrafficTotals {
         let read = |total: &AtomicU64| total.load(Ordering::Relaxed);
         TrafficTotals {
-            requests: std::array::from_fn(|i| read(&self.words[i].requests)),
-            bytes: std::array::from_fn(|i| read(&self.words[i].bytes)),
+            requests: std::array::from_fn(|i| read(&self.results[i].requests)),
+            bytes: std::array::from_fn(|i| read(&self.results[i].bytes)),
             errors: read(&self.errors),
             broken: read(&self.broken),
         }
@@ -104,13 +114,13 @@ impl OriginTally {
 }
 
 impl TrafficTotals {
-    /// Requests whose answer came from the cache.
+    /// Requests served from the cache.
     pub(super) fn hits(&self) -> u64 {
         self.requests[..4].iter().sum()
     }
 
-    /// Requests that the cache could have answered: all but those that went past it, and what the daemon said itself.
-    pub(super) fn askable(&self) -> u64 {
+    /// Cacheable requests: all except bypassed ones and the daemon's own responses.
+    pub(super) fn cacheable(&self) -> u64 {
         self.requests[..5].iter().sum()
     }
 

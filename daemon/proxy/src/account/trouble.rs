@@ -1,4 +1,4 @@
-//! Refused requests and failing origins in the daemon's own log, whether there is an access log or not. A flood of one reason neither fills the disk nor hides another reason.
+//! Warnings in the daemon's own log for rejected requests and failing origins. They are rate-limited per reason, so a flood neither fills the disk nor hides other reasons.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -9,15 +9,16 @@ use std::time::Duration;
 use isochrone_ident::lock;
 use tokio::time::Instant;
 
+use super::escape::escape_text;
 use crate::exchange::Outcome;
 
-/// Each reason has so many lines in so much time.
+/// The most lines per reason and window.
 const LINES_MAX: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(10);
-/// Characters of a visitor's host and path that are shown.
+/// The most characters of a request's host and path that are logged.
 const SHOWN_MAX: usize = 200;
 
-/// By reason, which is a word of a closed list. One for the process, as the log is.
+/// Budgets by reason. The reasons are a fixed set. Global, like the log itself.
 static BUDGETS: Mutex<BTreeMap<&str, LineBudget>> = Mutex::new(BTreeMap::new());
 
 struct LineBudget {
@@ -27,7 +28,7 @@ struct LineBudget {
 }
 
 impl LineBudget {
-    /// Where a line may be written: how many were left out before it.
+    /// If a line may be written, returns how many were suppressed before it.
     fn take(&mut self, now: Instant) -> Option<u64> {
         if now >= self.since + WINDOW {
             (self.since, self.lines) = (now, 0);
@@ -46,17 +47,18 @@ fn take_line(reason: &'static str) -> Option<u64> {
     lock(&BUDGETS).entry(reason).or_insert(LineBudget { since: now, lines: 0, left_out: 0 }).take(now)
 }
 
-/// Logs a request or a connection that got no further than the listener.
+/// Logs a request or connection that the listener rejected.
 pub(crate) fn log_refused(client: IpAddr, reason: &'static str, why: &dyn Display) {
     if let Some(left_out) = take_line(reason) {
-        tracing::warn!(%client, reason = reason.replace('_', "-"), why = why.to_string(), left_out, "a visitor is refused");
+        tracing::warn!(%client, reason = reason.replace('_', "-"), why = escape_text(&why.to_string()), left_out, "a client was rejected");
     }
 }
 
-/// Logs a request that its route refused, or that its origin failed.
+/// Logs a request that was rejected by its route, or whose origin failed.
 pub(crate) fn log_failed(outcome: &Outcome, reason: &'static str, why: Option<&str>) {
     let Some(left_out) = take_line(reason) else { return };
     let page: String = outcome.target.host().unwrap_or("").chars().chain(outcome.target.path().chars()).take(SHOWN_MAX).collect();
+    let (page, why) = (escape_text(&page), why.map(escape_text));
     let (client, status, upstream) = (outcome.client, outcome.status.as_u16(), outcome.tries.last().map(|last| &*last.upstream));
     tracing::warn!(%client, page, status, reason, upstream, why, left_out, "a request failed");
 }
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_is_cut_and_counted_and_hides_no_other_reason() {
+    async fn a_flood_is_suppressed_and_counted_and_hides_no_other_reason() {
         assert_eq!((0..1000).filter_map(|_| take_line("flood")).count(), 10);
         assert_eq!(take_line("rare"), Some(0));
         tokio::time::sleep(WINDOW).await;

@@ -1,25 +1,22 @@
-//! What is counted about an origin's upstreams. Handles are made once: a count is one atomic addition.
+//! Metrics of an origin's upstreams. The handles are registered once, so counting is one atomic addition.
 
 use std::time::Duration;
 
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 
-/// Tells the recorder what each metric is. Call once, after the recorder is in place.
+/// Describes the metrics. Call it once, after the recorder is installed.
 pub fn describe() {
-    describe_counter!("isochrone_upstream_requests_total", "Requests that went to an origin, by origin");
-    describe_counter!(
-        "isochrone_upstream_tries_total",
-        "Tries to have them answered, by origin; the rest above the requests are repetitions"
-    );
-    describe_counter!("isochrone_upstream_failures_total", "Tries that failed, by origin and kind");
+    describe_counter!("isochrone_upstream_requests_total", "Upstream requests, by origin");
+    describe_counter!("isochrone_upstream_tries_total", "Upstream attempts, by origin; the excess over the requests is retries");
+    describe_counter!("isochrone_upstream_failures_total", "Failed attempts, by origin and kind");
     describe_counter!(
         "isochrone_upstream_connections_total",
-        "Connections that tries went over, by origin and whether they were opened for it"
+        "Connections used by attempts, by origin and by whether they were opened or reused"
     );
-    describe_histogram!("isochrone_upstream_seconds", Unit::Seconds, "From a request to the head of its answer, by origin");
+    describe_histogram!("isochrone_upstream_seconds", Unit::Seconds, "Time from an upstream request to its response headers, by origin");
 }
 
-/// The counts of one origin.
+/// The metrics of one origin.
 pub(super) struct UpstreamMeter {
     pub(super) requests: Counter,
     pub(super) tries: Counter,
