@@ -20,4 +20,5 @@ pub mod node {
     pub use isochrone_node::*;
 
     pub use crate::process::{LoadAgain, run};
+    pub use crate::sites::check_origins;
 }

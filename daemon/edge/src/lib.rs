@@ -87,6 +87,7 @@ mod api;
 mod auth;
 mod body;
 mod budget;
+pub mod caches;
 mod command;
 mod connection;
 mod cors;

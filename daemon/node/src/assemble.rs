@@ -27,7 +27,7 @@ use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, parse_file};
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::actors::OwnActors;
 use crate::eventual::copies::ReadCopies;
@@ -43,7 +43,9 @@ use crate::eventual::repair::RepairState;
 use crate::eventual::repeats::RepeatedWrites;
 use crate::eventual::take::WritePath;
 use crate::membership::ClusterMembership;
+use crate::membership::activation::FileActivation;
 use crate::membership::departure::OwnDeparture;
+use crate::membership::hooks::OriginHook;
 use crate::operator::OperatorDesk;
 use crate::operator::survey::SurveyDesk;
 use crate::options::Environment;
@@ -83,9 +85,15 @@ pub(crate) struct StartedParts {
     pub(crate) clock: Arc<SteadyClock>,
 }
 
-pub(crate) fn assemble(shared: StartedParts, cluster: isochrone_ident::ClusterName, recalled: &RecalledIdentity) -> Arc<NodeRooms> {
+pub(crate) fn assemble(
+    shared: StartedParts,
+    cluster: isochrone_ident::ClusterName,
+    recalled: &RecalledIdentity,
+    origins: Option<Arc<dyn OriginHook>>,
+) -> Arc<NodeRooms> {
     let StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure } = shared;
-    let view = ClusterView::of(&council.state(), me.node);
+    let state = council.state();
+    let view = ClusterView::of(&state, parse_file(&state.file), me.node);
     store.trim_log(recalled.trimmed);
     let delivery = Delivery::new(recalled.trimmed, view.phase_number());
     let copies = ReadCopies::new(options.copies, recalled.incarnation.0, environment.seed);
@@ -95,7 +103,7 @@ pub(crate) fn assemble(shared: StartedParts, cluster: isochrone_ident::ClusterNa
     let local = part!(LocalNode; owns view: ArcSwap::from_pointee(view), view_changed: watch::Sender::new(0),
         stamps: WriteStamps::new(me.node, recalled.incarnation, recalled.last, options.clock), stop: watch::Sender::new(false),
         parting: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
-        environment, mesh, council, clock, traffic);
+        environment, runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic);
     // An earlier run has promised no more than its last time.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
         stable_through: AtomicU64::new(0), promised: AtomicU64::new(recalled.last.0), heard: watch::Sender::new(()));
@@ -117,8 +125,11 @@ pub(crate) fn assemble(shared: StartedParts, cluster: isochrone_ident::ClusterNa
     let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, store);
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
-    let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, store; owns formats, departure);
-    let operator = part!(OperatorDesk uses local, watermarks, operations, strong_path, store; owns survey: SurveyDesk::default());
+    let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
+    let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, store; owns formats,
+        departure);
+    let operator = part!(OperatorDesk uses local, watermarks, operations, strong_path, activation, store; owns
+        survey: SurveyDesk::default(), validating: Arc::default());
     part!(NodeRooms uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, filler, strong_path,
         saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, store)
 }

@@ -43,11 +43,13 @@ pub use cluster::clock::SteadyClock;
 pub use cluster::emulate::EmulatedNetwork;
 pub use cluster::identity::IdentityError;
 pub use cluster::key_sample::{KeySample, SampledRequest};
-pub use membership::hooks::{Hooks, TakeOrigins, TakeTokens};
+pub use membership::hooks::{Hooks, OriginHook, TakeOrigins, TakeTokens};
 pub use membership::start_over;
 pub use membership::start_over::{StartOver, StartsOver};
 pub use meters::describe;
+#[expect(deprecated, reason = "released")]
 pub use operator::origins::check_origins;
+pub use operator::origins::check_origins_with;
 pub use operator::survey::{SurveyAnswerer, SurveyError};
 #[doc(hidden)]
 pub use options::Mutation;

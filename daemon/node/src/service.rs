@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_council::{Council, Wire, WireError};
+use isochrone_edge::caches::CacheHook;
 use isochrone_gossip::{Call, Channel, Mesh, PeerBytes, PeerIdentity, Refused, Service, ServiceId};
 use isochrone_ident::{NodeId, lock};
-use isochrone_proxy::Proxy;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
@@ -25,12 +25,12 @@ pub(crate) struct PeerRouter {
     rooms: OnceLock<Weak<NodeRooms>>,
     council: Mutex<Option<Council>>,
     /// The proxy, where there is one.
-    cache: Option<Weak<Proxy>>,
+    cache: Option<CacheHook>,
 }
 
 impl PeerRouter {
-    pub(crate) fn new(cache: Option<&Arc<Proxy>>) -> Self {
-        Self { cache: cache.map(Arc::downgrade), ..Self::default() }
+    pub(crate) fn new(cache: Option<CacheHook>) -> Self {
+        Self { cache, ..Self::default() }
     }
 
     /// The council runs: its messages are answered from now on.
@@ -74,7 +74,7 @@ impl Service for PeerRouter {
             return Box::pin(async move { council.handle(from, body.bytes).await.map_err(Refused) });
         }
         if let Some(cache) = self.cache.as_ref().filter(|_| service == wire::CACHES) {
-            return Box::pin(caches::answer_call(cache.upgrade(), from.node, body.bytes));
+            return Box::pin(caches::serve_call(cache.clone(), from.node, body.bytes));
         }
         if service == wire::RENEW {
             let (rooms, from) = (self.rooms(), from.clone());
@@ -99,6 +99,7 @@ impl Service for PeerRouter {
                 wire::DEPARTURE => return rooms.membership.departure.answer(&body).await,
                 wire::ARBITER => rooms.strong_path.answer_as_arbiter(from, &body, deadline).await,
                 wire::BACKUP => return crate::backup::answer_peer(&rooms.backup, &body).await.map_err(|error| Refused(error.to_string())),
+                wire::ACTIVATION => rooms.membership.activation.serve(&body).await,
                 wire::JOURNAL => rooms.strong_path.journal.answer(&body),
                 other => Err(ExchangeError::NoService(other)),
             };
@@ -123,7 +124,11 @@ impl Service for PeerRouter {
             Ok(rooms) if service == wire::PIECES => {
                 tokio::spawn(rooms.answer_in_pieces(from.node, channel));
             }
-            _ if service == wire::CACHES => caches::answer_channel(self.cache.as_ref().and_then(Weak::upgrade), channel),
+            _ if service == wire::CACHES
+                && let Some(cache) = &self.cache =>
+            {
+                caches::serve_channel(cache, channel)
+            }
             // Dropping the channel tells the peer, which tries again later.
             _ => drop(channel),
         }

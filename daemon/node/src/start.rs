@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use isochrone_council::{Council, CouncilOptions, Member};
+use isochrone_edge::caches::{CacheHook, ClusterOptions, ClusterParts};
 use isochrone_gossip::{Mesh, MeshOptions, PeerIdentity, Sockets};
 use isochrone_ident::{Epoch, NodeId, Zone, lock};
 use isochrone_placement::Capacity;
@@ -30,7 +31,7 @@ use crate::eventual::fill::{self};
 use crate::eventual::repair::{self};
 use crate::membership::departure::OwnDeparture;
 use crate::membership::doorkeeper::PeerAdmission;
-use crate::membership::hooks::Hooks;
+use crate::membership::hooks::{Hooks, OriginHook};
 use crate::membership::join::{self, MeshObservations};
 use crate::membership::rivals;
 use crate::membership::start_over;
@@ -99,14 +100,30 @@ impl Node {
     /// # Errors
     /// [`StartError`]; nothing runs then.
     pub async fn start(parts: NodeParts) -> Result<Self, StartError> {
-        Box::pin(Self::start_beside(parts, None)).await
+        Box::pin(Self::start_with(parts, None, None)).await
     }
 
-    /// The same beside a proxy, which is handed what other caches say.
+    /// Starts a node next to a proxy, which receives the messages of other daemons' caches. The proxy's origins arrive through
+    /// [`Hooks::origins`]; use [`Self::start_with`] to have them validated too.
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub async fn start_beside(mut parts: NodeParts, cache: Option<&Arc<isochrone_proxy::Proxy>>) -> Result<Self, StartError> {
+    pub async fn start_beside<P>(parts: NodeParts, cache: Option<&Arc<P>>) -> Result<Self, StartError>
+    where
+        CacheHook: for<'a> From<&'a P>,
+    {
+        Box::pin(Self::start_with(parts, cache.map(|proxy| CacheHook::from(&**proxy)), None)).await
+    }
+
+    /// Starts a node with a hook for the messages of other daemons' caches, and one for the cluster file's origins.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_with(
+        mut parts: NodeParts,
+        cache: Option<CacheHook>,
+        origins: Option<Arc<dyn OriginHook>>,
+    ) -> Result<Self, StartError> {
         let clock = parts.hooks.clock.take().unwrap_or_else(|| SteadyClock::new(parts.environment.wall));
         parts.environment.wall = clock.wall();
         let formats = FormatGate::recall(&parts.store, &parts.environment.wall, &parts.options)?;
@@ -150,14 +167,16 @@ impl Node {
         let (store, options, environment) = (parts.store, parts.options, parts.environment);
         let departure = OwnDeparture::recall(&store, &mesh, &council, &options)?;
         let shared = StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure };
-        let rooms = assemble(shared, parts.identity.cluster, &recalled);
+        let rooms = assemble(shared, parts.identity.cluster, &recalled, origins);
         let hooks = Arc::new(parts.hooks);
-        join::adopt(&rooms.membership, &doorkeeper, &hooks);
+        join::adopt(&rooms.membership, &doorkeeper, &hooks).await;
         restore_cursors(&rooms, recalled.trimmed);
         observe_commits(&rooms);
         watching::observe(&rooms.watching);
         router.node_is(&rooms);
         spawn_tasks(&rooms, &doorkeeper, &hooks);
+        // A restarted daemon must not open its listeners before it knows its sites.
+        rooms.membership.activation.wait_for_first().await;
         Ok(Self { rooms, hooks, started: Instant::now() })
     }
 
@@ -210,10 +229,7 @@ impl Node {
     ///
     /// # Errors
     /// When the store cannot be read.
-    pub fn cache_parts(
-        &self,
-        options: isochrone_proxy::cluster::ClusterOptions,
-    ) -> Result<isochrone_proxy::cluster::ClusterParts, isochrone_store::ReadError> {
+    pub fn cache_parts(&self, options: ClusterOptions) -> Result<ClusterParts, isochrone_store::ReadError> {
         super::caches::parts(&self.rooms.reads, options)
     }
 
@@ -257,6 +273,7 @@ fn spawn_tasks(rooms: &Arc<NodeRooms>, doorkeeper: &Arc<PeerAdmission>, hooks: &
         std::future::pending().await
     });
     rooms.local.spawn(join::follow(Arc::clone(&rooms.membership), Arc::clone(doorkeeper), Arc::clone(hooks)));
+    rooms.local.spawn(Arc::clone(&rooms.membership.activation).follow(Arc::clone(hooks)));
     rooms.local.spawn(join::join(Arc::clone(&rooms.membership), Arc::clone(hooks)));
     rooms.local.spawn(join::heed(Arc::clone(&rooms.membership), Arc::clone(hooks)));
     rooms.local.spawn(join::heed_removal(Arc::clone(&rooms.membership)));

@@ -115,7 +115,7 @@ fn check_file(path: &Path) -> Result<CheckedFile, CommandFailure> {
     let list = |problems: Problems| problems.list().iter().map(ToString::to_string).collect();
     let (problems, notes) = match kind {
         FileKind::Cluster => match ClusterSpec::read(path) {
-            Ok((spec, _)) => match isochrone_node::check_origins(&spec) {
+            Ok((spec, _)) => match crate::sites::check_origins(&spec) {
                 Ok(notes) => (Vec::new(), notes),
                 Err(faults) => (faults.lines().map(str::to_owned).collect(), Vec::new()),
             },

@@ -2,6 +2,7 @@
 
 mod first_token;
 mod lifecycle;
+mod origin_series;
 mod peer_gauges;
 mod recorder;
 mod settings;
@@ -14,6 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow};
 use isochrone_config::{IdentityFiles, Loaded, LogFormat, NodeSettings, Problems, TlsFiles};
+use isochrone_edge::caches::CacheHook;
 use isochrone_edge::http3::{Http3Listener, Http3Options};
 use isochrone_edge::{
     Admin, AdminListener, Api, Auth, Backend, ClientListener, EdgeLimits, ListenerOptions, Operator, Reloaded, SiteOperator, Tls,
@@ -33,7 +35,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::recorder::RecordedMetrics;
-use crate::sites::{ProxiedSites, SiteListeners};
+use crate::sites::{ProxiedSites, ProxyOrigins, SiteListeners};
 use crate::survey::{DaemonSurvey, SurveySources};
 use crate::traces::{SpanMaker, TraceExport};
 
@@ -223,11 +225,11 @@ fn apis(node: &Node, live: &LiveSettings, metrics: &RecordedMetrics, spans: Opti
     let (limits, auth, wall) = (settings::edge_limits(&settings), Arc::clone(&live.auth), live.clock.wall());
     let (backend, tracer) = (Arc::new(node.clone()) as Arc<dyn Backend>, spans.map(|spans| spans as _));
     let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&wall), tracer);
-    let rendered = metrics.clone();
-    let render = Arc::new(move || rendered.render());
+    let (rendered, sites) = (metrics.clone(), live.sites.clone());
+    let render = Arc::new(move || rendered.render(&sites.as_ref().map(|sites| sites.metric_labels()).unwrap_or_default()));
     let for_sites = live.sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
     let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits };
-    let (figures, origins) = (render.clone(), for_sites.clone());
+    let (figures, origins) = (render.clone(), live.sites.clone());
     let sources = SurveySources { node: node.clone(), settings, metrics: figures, sites: origins, wall: wall.clone() };
     let survey = DaemonSurvey::start(sources);
     let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
@@ -363,7 +365,8 @@ async fn start_node(
         options: NodeOptions::from(settings),
         environment,
     };
-    let node = Box::pin(Node::start_beside(parts, live.sites.as_ref().map(|sites| &sites.proxy))).await?;
+    let cache = live.sites.as_ref().map(|sites| CacheHook::from(&*sites.proxy));
+    let node = Box::pin(Node::start_with(parts, cache, Some(Arc::new(ProxyOrigins(live.sites.clone()))))).await?;
     if let Some(sites) = &live.sites {
         sites.proxy.join(node.cache_parts(crate::sites::cluster_options(&settings.proxy))?);
     }
@@ -411,7 +414,7 @@ fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Cr
 
 fn hooks(live: &Arc<LiveSettings>, end: &EndSender) -> Hooks {
     let (for_config, for_reload, for_tokens) = (Arc::clone(live), Arc::clone(live), Arc::clone(live));
-    let (for_leave, for_start_over, for_origins) = (end.clone(), end.clone(), live.sites.clone());
+    let (for_leave, for_start_over) = (end.clone(), end.clone());
     let settings = lock(&live.loaded).settings.clone();
     Hooks {
         config: Box::new(move || lock(&for_config.loaded).effective().to_json()),
@@ -426,14 +429,10 @@ fn hooks(live: &Arc<LiveSettings>, end: &EndSender) -> Hooks {
             *lock(&for_tokens.cluster_tokens) = tokens.to_vec();
             for_tokens.publish_tokens();
         }),
-        origins: Box::new(move |origins| {
-            if let Some(sites) = &for_origins {
-                sites.adopt(origins);
-            }
-        }),
         emulation: live.emulation.clone(),
         clock: Some(Arc::clone(&live.clock)),
         founding: Box::new(move || first_token::issue(&settings, rand::rng().random())),
+        ..Hooks::default()
     }
 }
 

@@ -3,7 +3,7 @@
 //! The exporter keeps each value of a histogram, and when it was noted, until somebody collects them: under load tens of megabytes within seconds. Here a value is counted in
 //! its bucket at once, and takes no memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,6 +13,7 @@ use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Sh
 use metrics_exporter_prometheus::formatting::{sanitize_label_value, write_help_line, write_type_line};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
+use super::origin_series::OriginSeries;
 use super::peer_gauges::PeerGauges;
 
 /// The upper ends of buckets for times, in seconds. Their metrics are named after that unit.
@@ -33,6 +34,7 @@ struct OwnMetrics {
     /// By name.
     described: Mutex<BTreeMap<String, SharedString>>,
     peers: PeerGauges,
+    origins: OriginSeries,
     /// Those of one name lie side by side.
     buckets: Mutex<BTreeMap<Key, Arc<HistogramBuckets>>>,
 }
@@ -54,10 +56,11 @@ impl RecordedMetrics {
         Ok(metrics)
     }
 
-    /// All of it in the text format of Prometheus.
-    pub(super) fn render(&self) -> String {
+    /// All of it in the text format of Prometheus. Of the series with the label `origin`, only those of `origins` are included.
+    pub(super) fn render(&self, origins: &BTreeSet<Arc<str>>) -> String {
         let mut text = self.others.render();
         self.own.render(&mut text);
+        self.own.origins.render(origins, &lock(&self.own.described), &mut text);
         text
     }
 
@@ -75,6 +78,7 @@ fn new() -> (MetricsRecorder, RecordedMetrics) {
 
 impl metrics::Recorder for MetricsRecorder {
     fn describe_counter(&self, name: KeyName, unit: Option<Unit>, description: SharedString) {
+        lock(&self.own.described).insert(name.as_str().to_owned(), description.clone());
         self.others.describe_counter(name, unit, description);
     }
 
@@ -88,7 +92,7 @@ impl metrics::Recorder for MetricsRecorder {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        self.others.register_counter(key, metadata)
+        self.own.origins.counter(key).unwrap_or_else(|| self.others.register_counter(key, metadata))
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
@@ -96,10 +100,12 @@ impl metrics::Recorder for MetricsRecorder {
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        let bounds: &[f64] = if key.name().ends_with("_seconds") { &SECONDS } else { &COUNTS };
-        Histogram::from_arc(Arc::<HistogramBuckets>::clone(
-            lock(&self.own.buckets).entry(key.clone()).or_insert_with(|| Arc::new(HistogramBuckets::new(bounds))),
-        ))
+        self.own.origins.histogram(key).unwrap_or_else(|| {
+            let mut buckets = lock(&self.own.buckets);
+            Histogram::from_arc(Arc::<HistogramBuckets>::clone(
+                buckets.entry(key.clone()).or_insert_with(|| Arc::new(HistogramBuckets::of(key))),
+            ))
+        })
     }
 }
 
@@ -138,7 +144,7 @@ thread_local! {
 }
 
 /// The values of one histogram, by size.
-struct HistogramBuckets {
+pub(super) struct HistogramBuckets {
     bounds: &'static [f64],
     shares: [ThreadShare; SHARES],
 }
@@ -153,13 +159,22 @@ struct ThreadShare {
 }
 
 impl HistogramBuckets {
+    /// With the buckets that suit the metric's unit.
+    pub(super) fn of(key: &Key) -> Self {
+        Self::new(if key.name().ends_with("_seconds") { &SECONDS } else { &COUNTS })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.shares.iter().flat_map(|share| &share.counts).all(|count| count.load(Ordering::Relaxed) == 0)
+    }
+
     fn new(bounds: &'static [f64]) -> Self {
         let counts = || (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Self { bounds, shares: std::array::from_fn(|_| ThreadShare { counts: counts(), sum: AtomicU64::new(0) }) }
     }
 
     /// Each bucket with all that are below it, as Prometheus wants them.
-    fn render(&self, name: &str, labels: &str, text: &mut String) {
+    pub(super) fn render(&self, name: &str, labels: &str, text: &mut String) {
         let separator = if labels.is_empty() { "" } else { "," };
         let ends = self.bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
         let mut count = 0;
@@ -200,7 +215,7 @@ mod tests {
             histogram!("rows").record(5.0);
             counter!("answers").increment(2);
         });
-        let text = metrics.render();
+        let text = metrics.render(&BTreeSet::new());
         for line in [
             "# HELP took_seconds How long it took\n# TYPE took_seconds histogram\n",
             "took_seconds_bucket{op=\"a \\\"read\\\"\",le=\"0.00005\"} 1\n",
@@ -229,14 +244,45 @@ mod tests {
             }
             gauge!("divergent", "region" => "us-east", "peer_region" => "eu-west").set(3.0);
         });
-        let text = metrics.render();
+        let text = metrics.render(&BTreeSet::new());
         let one = "# HELP trip_seconds The round trip\n# TYPE trip_seconds gauge\ntrip_seconds{peer=\"aa\",traffic=\"bulk\"} 0.25\n";
         assert!(text.contains(one) && text.contains("\ntrip_seconds{peer=\"bb\"") && text.contains("members 2\n"), "{text}");
         assert!(text.contains("\ndivergent{region=\"us-east\",peer_region=\"eu-west\"} 3\n"), "{text}");
         metrics.keep_peers(|peer| peer == "aa");
-        let text = metrics.render();
+        let text = metrics.render(&BTreeSet::new());
         assert!(text.contains(one) && text.contains("members 2\n"), "{text}");
         assert!(!text.contains("bb") && !text.contains("divergent"), "{text}");
+    }
+
+    #[test]
+    fn the_series_of_a_site_appear_with_its_first_use_and_disappear_with_it() {
+        let (recorder, metrics) = new();
+        let render = |active: &[&str]| metrics.render(&active.iter().map(|&name| name.into()).collect());
+        let register = |origin: &'static str| {
+            metrics::with_local_recorder(&recorder, || {
+                metrics::describe_counter!("requests_total", "Requests");
+                let _ = counter!("failures_total", "origin" => origin);
+                (counter!("requests_total", "origin" => origin), histogram!("took_seconds", "origin" => origin))
+            })
+        };
+        let ((requests, took), _idle) = (register("shop"), register("blog"));
+        assert!(!render(&["shop", "blog"]).contains("origin="));
+        requests.increment(1);
+        took.record(0.1);
+        let text = render(&["shop", "blog"]);
+        assert!(
+            text.contains("# HELP requests_total Requests\n# TYPE requests_total counter\nrequests_total{origin=\"shop\"} 1\n"),
+            "{text}"
+        );
+        assert!(text.contains("failures_total{origin=\"shop\"} 0\n") && text.contains("took_seconds_count{origin=\"shop\"} 1\n"), "{text}");
+        assert!(!text.contains("blog"), "{text}");
+
+        assert!(!render(&["blog"]).contains("origin="));
+        requests.increment(1);
+        assert!(render(&["shop"]).contains("requests_total{origin=\"shop\"} 2\n"), "a handle that outlived the removal still counts");
+        drop((requests, took));
+        render(&[]);
+        assert!(!render(&["shop"]).contains("origin="), "the series were freed");
     }
 
     #[test]

@@ -8,14 +8,15 @@
 
 mod listen;
 mod operator;
+mod origin_hook;
 
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use isochrone_config::{AccessLogFormat, CacheProfile, NodeSettings, OriginSpec, Proxy as ProxySettings, TransferSpec, UpstreamSpec};
-use isochrone_ident::lock;
-use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, POINT_EVERY, Samples};
+use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, NO_ORIGIN, POINT_EVERY, Samples};
 use isochrone_proxy::cache::{CacheOptions, DiskOptions};
 use isochrone_proxy::cluster::ClusterOptions;
 use isochrone_proxy::route::TableSettings;
@@ -26,6 +27,8 @@ use tokio::runtime::Handle;
 use crate::node::Environment;
 
 pub(crate) use listen::{SiteListeners, certificates};
+pub(crate) use origin_hook::ProxyOrigins;
+pub use origin_hook::check_origins;
 
 /// What the site of `proxy.to` is called.
 const OWN_SITE: &str = "site";
@@ -41,10 +44,11 @@ pub(crate) struct ProxiedSites {
     ledger: Arc<Ledger>,
     region: String,
     memory_bytes: u64,
+    /// The listeners' limits for a request, which apply to `isochrone why` too.
+    header_count_max: usize,
+    header_bytes_max: usize,
     /// The site of the node file; it takes every host that no other one has.
     own: Option<OriginSpec>,
-    /// The ones in force.
-    origins: Mutex<Vec<OriginSpec>>,
 }
 
 impl ProxiedSites {
@@ -74,39 +78,33 @@ impl ProxiedSites {
             ledger,
             region,
             memory_bytes: proxy.memory_bytes.as_u64(),
+            header_count_max: proxy.header_fields,
+            header_bytes_max: proxy.header_bytes.as_usize(),
             own: proxy.to.as_ref().map(|url| own_site(url, proxy.profile)),
-            origins: Mutex::default(),
         };
-        sites.put_in_force(&[]).map_err(|faults| anyhow::anyhow!("proxy.to: {faults}"))?;
+        sites.activate(&[]).map_err(|faults| anyhow::anyhow!("proxy.to: {faults}"))?;
         let sites = Arc::new(sites);
         tokio::spawn(note_the_hour(Arc::clone(&sites)));
         tokio::spawn(sweep(sites.proxy.clone()));
         Ok(Some(sites))
     }
 
-    /// Takes over the origins of the cluster file. Ones that cannot be used are said in the log, and those in force stay.
-    pub(crate) fn adopt(&self, origins: &[OriginSpec]) {
-        if let Err(faults) = self.put_in_force(origins) {
-            tracing::error!(faults, "the cluster file's origins cannot be used; the ones before stay in force");
-        }
+    /// The values of the label `origin` that are in use: the names of the active sites, and the one for requests without a site.
+    pub(crate) fn metric_labels(&self) -> BTreeSet<Arc<str>> {
+        self.proxy.table().origins().iter().map(|origin| Arc::clone(&origin.name)).chain([NO_ORIGIN.into()]).collect()
     }
 
-    fn put_in_force(&self, origins: &[OriginSpec]) -> Result<(), String> {
+    /// Activates the cluster file's origins. Blocks while they are compiled, and holds no lock meanwhile: the node calls it one at a time.
+    fn activate(&self, origins: &[OriginSpec]) -> Result<(), String> {
         let mut all = origins.to_vec();
         let is_taken = all.iter().any(|origin| origin.hosts.iter().any(|host| host == "*"));
         all.extend(self.own.clone().filter(|_| !is_taken));
-        let mut in_force = lock(&self.origins);
-        if *in_force == all && !all.is_empty() {
+        if self.proxy.table().origins().iter().map(|origin| &origin.spec).eq(&all) && !all.is_empty() {
             return Ok(());
         }
         self.proxy.apply(&all).map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         self.ledger.set_origins(&all.iter().map(|origin| origin.name.as_str().into()).collect::<Vec<_>>());
-        *in_force = all;
         Ok(())
-    }
-
-    fn origins(&self) -> Vec<OriginSpec> {
-        lock(&self.origins).clone()
     }
 }
 
@@ -116,8 +114,13 @@ async fn note_the_hour(sites: Arc<ProxiedSites>) {
     points.tick().await;
     loop {
         points.tick().await;
-        let health = sites.proxy.upstream_health();
-        sites.ledger.note(|name| health.get(name).map_or(0, |upstreams| upstreams.iter().filter(|one| one.is_up).count()));
+        let sites = Arc::clone(&sites);
+        let record = move || {
+            let health = sites.proxy.upstream_health();
+            sites.ledger.note(|name| health.get(name).map_or(0, |upstreams| upstreams.iter().filter(|one| one.is_up).count()));
+        };
+        // Thousands of sites take too long for the thread that runs the mesh.
+        drop(tokio::task::spawn_blocking(record).await);
     }
 }
 

@@ -25,13 +25,21 @@ struct WhyQuestion {
 }
 
 impl WhyQuestion {
-    fn fields(&self) -> Result<HeaderMap, OperatorRefusal> {
-        let mut fields = HeaderMap::new();
-        for (name, value) in &self.fields {
-            let bad = || OperatorRefusal::Invalid(format!("{name:?} with {value:?} is no header field"));
-            fields.append(name.parse::<HeaderName>().map_err(|_| bad())?, HeaderValue::from_str(value).map_err(|_| bad())?);
+    /// The headers, within the limits that the proxy's listeners set for a request. Errors quote no value: it may be a cookie or a token.
+    fn headers(&self, count_max: usize, bytes_max: usize) -> Result<HeaderMap, String> {
+        if self.fields.len() > count_max {
+            return Err(format!("a request has at most {count_max} headers (`proxy.header_fields`); this one has {}", self.fields.len()));
         }
-        Ok(fields)
+        let bytes = self.url.len() + self.fields.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        if bytes > bytes_max {
+            return Err(format!("a request's URL and headers have at most {bytes_max} bytes (`proxy.header_bytes`); these have {bytes}"));
+        }
+        let header = |(name, value): (&String, &String)| -> Result<_, String> {
+            let name: HeaderName = name.parse().map_err(|_| format!("{name:?} is not a valid header name"))?;
+            let value = HeaderValue::from_str(value).map_err(|_| format!("the value of the header `{name}` has a control character"))?;
+            Ok((name, value))
+        };
+        self.fields.iter().map(header).collect()
     }
 }
 
@@ -57,16 +65,27 @@ fn read_purge(text: &[u8]) -> Result<Purge, String> {
 }
 
 impl ProxiedSites {
+    /// The part of [`SiteOperator::sites`] that the survey reads every few seconds. It leaves out each site's last hour, which is most of it.
+    pub(crate) fn health_summary(&self) -> Value {
+        let (health, table) = (self.proxy.upstream_health(), self.proxy.table());
+        let origins = table.origins().iter().map(|origin| {
+            let upstreams: Value = health.get(&origin.name).into_iter().flatten().map(|one| json!({ "is_up": one.is_up })).collect();
+            let errors = self.ledger.errors(&origin.name);
+            json!({ "name": &*origin.name, "maintenance": origin.spec.maintenance, "upstreams": upstreams, "errors": errors })
+        });
+        json!({ "origins": origins.collect::<Value>() })
+    }
+
     /// The request that a question is about, and what is known of its page here.
     fn read_question(&self, question: &[u8]) -> Result<(Uri, HeaderMap, Value), OperatorRefusal> {
         let question: WhyQuestion = serde_json::from_slice(question)
             .map_err(|error| OperatorRefusal::Invalid(format!("a question is {{\"url\": ..., \"fields\": {{...}}}}: {error}")))?;
+        let fields = question.headers(self.header_count_max, self.header_bytes_max).map_err(OperatorRefusal::Invalid)?;
         let url = utf8_percent_encode(question.url.trim(), CONTROLS).to_string().replace(' ', "%20");
         let url: Uri = url.parse().map_err(|error| OperatorRefusal::Invalid(format!("{:?} is no URL: {error}", question.url)))?;
         if url.host().is_none() || url.scheme().is_none() {
             return Err(OperatorRefusal::Invalid(format!("{:?} has no scheme and host", question.url)));
         }
-        let fields = question.fields()?;
         let why = self.proxy.why(&url, &fields);
         let why = why.ok_or_else(|| OperatorRefusal::NotFound(format!("no origin answers for {}", url.host().unwrap_or_default())))?;
         Ok((url, fields, json!(why)))
@@ -98,7 +117,7 @@ impl SiteOperator for ProxiedSites {
                 "memory_bytes": cache.memory_bytes, "memory_bytes_max": self.memory_bytes, "objects": cache.objects,
                 "evictions": cache.evictions, "disk": cache.disk,
             },
-            "origins": self.origins().iter().map(origin).collect::<Vec<_>>(),
+            "origins": self.proxy.table().origins().iter().map(|one| origin(&one.spec)).collect::<Vec<_>>(),
         })
     }
 

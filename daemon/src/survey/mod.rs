@@ -27,7 +27,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use isochrone_config::NodeSettings;
 use isochrone_council::Member;
-use isochrone_edge::{ClusterSurvey, RegionList, RenderMetrics, ServingState, SiteOperator};
+use isochrone_edge::{ClusterSurvey, RegionList, RenderMetrics, ServingState};
 use isochrone_ident::{NodeId, WallClock, lock};
 use isochrone_node::{Node, SurveyError};
 use serde::de::DeserializeOwned;
@@ -37,6 +37,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
+use crate::sites::ProxiedSites;
 use hour::{POINT_SECONDS, RequestTotals};
 use messages::{DaemonBrief, DaemonReport, SurveyQuestion};
 
@@ -50,7 +51,7 @@ pub(crate) struct SurveySources {
     pub(crate) node: Node,
     pub(crate) settings: NodeSettings,
     pub(crate) metrics: RenderMetrics,
-    pub(crate) sites: Option<Arc<dyn SiteOperator>>,
+    pub(crate) sites: Option<Arc<ProxiedSites>>,
     pub(crate) wall: WallClock,
 }
 
@@ -135,7 +136,7 @@ impl DaemonSurvey {
     /// Reads files.
     fn note_figures(&self) {
         let SurveySources { node, settings, metrics, sites, wall } = &self.sources;
-        let sites = sites.as_ref().map_or(Value::Null, |sites| sites.sites());
+        let sites = sites.as_ref().map_or(Value::Null, |sites| sites.health_summary());
         let (totals, now) = (RequestTotals::read(&metrics(), &sites), wall());
         let (point, took) = lock(&self.hour).add(totals, now, Instant::now());
         lock(&self.hot_keys).add(node.take_key_sample(), took);

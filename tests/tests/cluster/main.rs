@@ -1,5 +1,6 @@
 //! Tests of whole clusters, in the simulator and as real processes.
 
+mod apply;
 mod backup;
 mod bad_disks;
 mod bad_peers;

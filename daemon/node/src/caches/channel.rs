@@ -1,12 +1,9 @@
 //! A channel of the mesh between a daemon with a miss and the page's home.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use isochrone_edge::caches::{CacheHook, PeerChannel};
 use isochrone_gossip::Channel;
-use isochrone_proxy::Proxy;
-use isochrone_proxy::cluster::PeerChannel;
 
 pub(super) struct MeshChannel(pub(super) Channel);
 
@@ -24,7 +21,7 @@ impl PeerChannel for MeshChannel {
     }
 }
 
-/// Has the proxy answer another daemon's miss.
-pub(crate) fn answer_channel(proxy: Option<Arc<Proxy>>, channel: Channel) {
-    tokio::spawn(async { proxy?.answer_channel(Box::new(MeshChannel(channel))).await });
+/// Passes a channel from another daemon to the cache.
+pub(crate) fn serve_channel(cache: &CacheHook, channel: Channel) {
+    tokio::spawn(cache.0.serve(Box::new(MeshChannel(channel))));
 }

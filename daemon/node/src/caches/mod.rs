@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use isochrone_edge::caches::{CacheHook, CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_edge::{Datum, Level, TypedRead};
 use isochrone_gossip::{Call, CallError, Refused, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId};
-use isochrone_proxy::Proxy;
-use isochrone_proxy::cluster::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_store::{Durability, FactKey, ReadError, WriteSet};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -21,7 +20,7 @@ use super::wire::NO_SERVICE;
 use crate::eventual::read::ReadPath;
 use channel::MeshChannel;
 
-pub(crate) use channel::answer_channel;
+pub(crate) use channel::serve_channel;
 
 /// Which purges the cache has applied.
 const PURGES: FactKey = FactKey::fixed("purges");
@@ -41,10 +40,9 @@ pub(crate) fn parts(context: &Arc<ReadPath>, options: ClusterOptions) -> Result<
     })
 }
 
-/// Answers the call of another cache.
-pub(crate) async fn answer_call(proxy: Option<Arc<Proxy>>, from: NodeId, body: Bytes) -> Result<Bytes, Refused> {
-    let answer = async { proxy?.answer_call(from, &body).await };
-    answer.await.ok_or_else(|| Refused("the proxy is starting, or does not know this message".to_owned()))
+/// Passes a call from another daemon to the cache.
+pub(crate) async fn serve_call(cache: CacheHook, from: NodeId, body: Bytes) -> Result<Bytes, Refused> {
+    cache.0.call(from, body).await.ok_or_else(|| Refused("the proxy is starting, or does not know this message".to_owned()))
 }
 
 struct MeshPeers {

@@ -6,6 +6,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
+use isochrone_config::ClusterSpec;
+use isochrone_council::ClusterFile;
 use isochrone_council::Council;
 use isochrone_council::Member;
 use isochrone_gossip::Mesh;
@@ -13,12 +15,13 @@ use isochrone_ident::ClusterName;
 use isochrone_ident::NodeId;
 use isochrone_ident::Slot;
 use isochrone_ident::WallMicros;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
 use crate::cluster::clock::SteadyClock;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, parse_file};
 use crate::options::Environment;
 use crate::options::NodeOptions;
 
@@ -28,6 +31,8 @@ pub(crate) struct LocalNode {
     pub(crate) me: Member,
     pub(crate) options: NodeOptions,
     pub(crate) environment: Environment,
+    /// The runtime that the node was started on. It runs the mesh and the council.
+    pub(crate) runtime: Handle,
     pub(crate) mesh: Mesh,
     pub(crate) council: Council,
     pub(crate) view: ArcSwap<ClusterView>,
@@ -71,6 +76,30 @@ impl LocalNode {
     /// A receiver that changes when the node is told to stop.
     pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
+    }
+
+    /// Runs CPU-heavy work where it delays neither requests, nor health checks, nor the council's heartbeats. A node on a
+    /// single-threaded runtime runs it inline, which keeps the simulator deterministic.
+    pub(crate) async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if self.runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
+            return work();
+        }
+        match self.runtime.spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down, and the caller is about to be dropped.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+
+    /// The parsed form of a cluster file. The current view's file is not parsed again.
+    pub(crate) async fn spec_of(&self, file: &ClusterFile) -> Arc<ClusterSpec> {
+        let view = self.view.load_full();
+        if view.file.text == file.text {
+            return Arc::clone(&view.spec);
+        }
+        let file = file.clone();
+        self.run_blocking(move || parse_file(&file)).await
     }
 
     /// Spawns a task that ends when the node is told to stop.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use isochrone_config::Mode as NamespaceMode;
 use isochrone_config::{ByteSize, ClusterSpec, Keeping, NamespaceSpec};
-use isochrone_council::{ClusterState, Member};
+use isochrone_council::{ClusterFile, ClusterState, Member};
 use isochrone_edge::{Mode, NamespaceView};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
 use isochrone_placement::{Phase, Placement, slot_of};
@@ -20,8 +20,10 @@ pub(crate) struct ClusterView {
     pub(crate) members: BTreeMap<NodeId, Member>,
     /// The nodes that were removed, or retired, and are no members.
     pub(crate) removed: BTreeSet<NodeId>,
-    /// The cluster file's content.
-    pub(crate) spec: ClusterSpec,
+    /// The cluster file.
+    pub(crate) file: ClusterFile,
+    /// The parsed cluster file, shared by all views with the same text.
+    pub(crate) spec: Arc<ClusterSpec>,
     /// Where every key lives.
     pub(crate) placement: Arc<Placement>,
     replica_counts: BTreeSet<usize>,
@@ -44,13 +46,17 @@ fn serves(placement: &Placement, me: NodeId) -> u64 {
     xxh3_64(&Slot::all().map(place).collect::<Vec<u8>>())
 }
 
+/// Parses the council's cluster file, which was validated before it was proposed.
+pub(crate) fn parse_file(file: &ClusterFile) -> Arc<ClusterSpec> {
+    Arc::new(ClusterSpec::parse(&file.text, "the cluster file in force").unwrap_or_else(|problems| {
+        tracing::error!(%problems, "the cluster file in force cannot be read by this version; built-in namespaces only");
+        ClusterSpec::default()
+    }))
+}
+
 impl ClusterView {
-    /// The view of a council state; the cluster file in it was checked before it was proposed.
-    pub(crate) fn of(state: &ClusterState, me: NodeId) -> Self {
-        let spec = ClusterSpec::parse(&state.file.text, "the cluster file in force").unwrap_or_else(|problems| {
-            tracing::error!(%problems, "the cluster file in force cannot be read by this version; built-in namespaces only");
-            ClusterSpec::default()
-        });
+    /// The view of a council state, whose cluster file parses to `spec`.
+    pub(crate) fn of(state: &ClusterState, spec: Arc<ClusterSpec>, me: NodeId) -> Self {
         let replica_counts = spec.namespaces().map(|ns| usize::from(ns.replicas)).collect();
         Self {
             serves: serves(&state.placement, me),
@@ -58,6 +64,7 @@ impl ClusterView {
             applied: state.applied,
             members: state.members.clone(),
             removed: state.removed.keys().copied().filter(|node| !state.members.contains_key(node)).collect(),
+            file: state.file.clone(),
             spec,
             placement: Arc::clone(&state.placement),
             me,
@@ -206,7 +213,7 @@ mod tests {
     fn view(eventual: &ClassPlacement) -> ClusterView {
         let mut state = ClusterState::new(ClusterName::new("test").expect("a name"));
         state.placement = Arc::new(Placement { eventual: eventual.clone(), ..Placement::default() });
-        ClusterView::of(&state, NodeId(2))
+        ClusterView::of(&state, Arc::default(), NodeId(2))
     }
 
     #[test]

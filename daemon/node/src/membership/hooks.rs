@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use isochrone_config::OriginSpec;
 use isochrone_edge::Reloaded;
 
 use crate::cluster::clock::SteadyClock;
@@ -12,7 +13,22 @@ use crate::membership::start_over::StartOver;
 pub type TakeTokens = Box<dyn Fn(&[isochrone_config::Token]) + Send + Sync>;
 
 /// Is told the sites that the caching proxy stands before.
-pub type TakeOrigins = Box<dyn Fn(&[isochrone_config::OriginSpec]) + Send + Sync>;
+pub type TakeOrigins = Box<dyn Fn(&[OriginSpec]) + Send + Sync>;
+
+/// Validates and activates the cluster file's origins. The node calls it on a thread that may block.
+pub trait OriginHook: Send + Sync + 'static {
+    /// Validates the origins of a file before it is applied. Returns warnings, one per line.
+    ///
+    /// # Errors
+    /// Why the origins cannot be used. The file is rejected.
+    fn check(&self, origins: &[OriginSpec]) -> Result<Vec<String>, String>;
+
+    /// Activates the origins of the applied file. Requests that arrive after this returns must see them.
+    ///
+    /// # Errors
+    /// Why this daemon keeps its previous origins. `apply` reports it.
+    fn activate(&self, origins: &[OriginSpec]) -> Result<(), String>;
+}
 
 /// What the process around a node does for it. [`Hooks::default`] does nothing.
 pub struct Hooks {
@@ -24,7 +40,7 @@ pub struct Hooks {
     pub leave: Box<dyn Fn() + Send + Sync>,
     /// Told the cluster file's tokens, at the start and whenever they may have changed.
     pub tokens: TakeTokens,
-    /// Told the cluster file's origins, likewise.
+    /// Receives the cluster file's origins at the start and after each change of the file, on a thread that may block.
     pub origins: TakeOrigins,
     /// Told that the node's store was retired because it was away for too long (E7), perhaps more than once: the process is to stop it, and to start it
     /// again with an empty store and an empty council, to which [`StartOver::hand_on`] was told the one that is given, or a later

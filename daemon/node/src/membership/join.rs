@@ -186,9 +186,7 @@ pub(crate) async fn follow(context: Arc<ClusterMembership>, doorkeeper: Arc<Peer
     let mut fed = BTreeSet::new();
     loop {
         changed.borrow_and_update();
-        adopt(&context, &doorkeeper, &hooks);
-        (hooks.tokens)(&context.local.view.load().spec.tokens);
-        (hooks.origins)(context.local.view.load().spec.origins());
+        adopt(&context, &doorkeeper, &hooks).await;
         for peer in context.local.others() {
             if fed.insert(peer) {
                 context.local.spawn(sender::feed(Arc::clone(&context.operations), peer));
@@ -205,10 +203,13 @@ pub(crate) async fn follow(context: Arc<ClusterMembership>, doorkeeper: Arc<Peer
 }
 
 /// Makes the council's present state this node's view, and tells everybody whom it concerns.
-pub(crate) fn adopt(context: &ClusterMembership, doorkeeper: &PeerAdmission, hooks: &Hooks) {
+pub(crate) async fn adopt(context: &ClusterMembership, doorkeeper: &PeerAdmission, hooks: &Hooks) {
     let state = context.local.council.state();
+    let spec = context.local.spec_of(&state.file).await;
     let old = context.local.view.load_full();
-    let new = Arc::new(ClusterView::of(&state, context.local.id()));
+    let new = Arc::new(ClusterView::of(&state, spec, context.local.id()));
+    // Before the view is published, so that a revision that is reported as active has its tokens.
+    (hooks.tokens)(&new.spec.tokens);
     // By store: an empty store that learns the council's history passes the removal of the one that it follows.
     if state.is_retired(context.local.id(), context.local.me.store) {
         start_over(context, hooks, "the council has retired its store");

@@ -1,5 +1,6 @@
 //! Joining a cluster, following its council, and leaving it.
 
+pub(crate) mod activation;
 pub(crate) mod departure;
 pub(crate) mod doorkeeper;
 pub(crate) mod hooks;
@@ -13,6 +14,7 @@ use isochrone_store::Store;
 use crate::cluster::local::LocalNode;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
+use crate::membership::activation::FileActivation;
 use crate::membership::departure::OwnDeparture;
 use crate::strong::path::StrongPath;
 use crate::upgrade::FormatGate;
@@ -30,6 +32,7 @@ pub(crate) struct ClusterMembership {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) strong_path: Arc<StrongPath>,
     pub(crate) watching: Arc<WatchService>,
+    pub(crate) activation: Arc<FileActivation>,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) departure: Arc<OwnDeparture>,
     pub(crate) store: Store,

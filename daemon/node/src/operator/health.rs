@@ -52,6 +52,9 @@ impl OperatorDesk {
             check("peers", true, self.absence().map_or_else(|| ALL_ANSWER.to_owned(), |absence| absence.sentence)),
             check("certificate", true, self.local.certificate_text()),
         ];
+        if member && !self.activation.has_caught_up() {
+            checks.push(check("origins", false, "the cluster file's origins are being activated".to_owned()));
+        }
         if self.survey.is_draining.load(Ordering::Relaxed) {
             checks.insert(0, check("draining", false, "it is about to stop, so send its clients elsewhere".to_owned()));
         }

@@ -1,5 +1,6 @@
 //! What operators see of a node and may ask of it.
 
+mod apply;
 pub(crate) mod health;
 pub(crate) mod origins;
 pub(crate) mod plan;
@@ -8,11 +9,10 @@ pub(crate) mod survey;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use isochrone_config::{Change, ClusterSpec, Mode, Scope};
-use isochrone_council::{Command, Role};
+use isochrone_config::Mode;
+use isochrone_council::Role;
 use isochrone_edge::{
-    Applied, ApplyRequest, CouncilView, KeyPlacement, MemberView, OperatorRefusal, PlacementSummary, ReplicationView, RoundTripsView,
-    StoreView,
+    CouncilView, KeyPlacement, MemberView, OperatorRefusal, PlacementSummary, ReplicationView, RoundTripsView, StoreView,
 };
 use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
 use isochrone_placement::Phase;
@@ -23,7 +23,7 @@ use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
-use crate::membership::part::operator_refusal;
+use crate::membership::activation::FileActivation;
 use crate::operator::survey::SurveyDesk;
 use crate::strong::path::StrongPath;
 
@@ -33,7 +33,10 @@ pub(crate) struct OperatorDesk {
     pub(crate) watermarks: Arc<MemberWatermarks>,
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) activation: Arc<FileActivation>,
     pub(crate) survey: SurveyDesk,
+    /// Held while a cluster file is validated, so that concurrent requests use one core.
+    pub(crate) validating: Arc<tokio::sync::Mutex<()>>,
     pub(crate) store: Store,
 }
 
@@ -119,40 +122,6 @@ impl OperatorDesk {
         }
     }
 
-    /// Judges a cluster file against the one in force.
-    fn judge_file(&self, request: &ApplyRequest) -> Result<(ClusterSpec, Vec<Change>), OperatorRefusal> {
-        let state = self.local.council.state();
-        if let Some(expected) = request.expected_revision.filter(|&expected| expected != state.file.revision) {
-            return Err(OperatorRefusal::Revision { current: state.file.revision, expected });
-        }
-        let spec = ClusterSpec::parse(&request.text, "cluster file").map_err(|p| OperatorRefusal::Invalid(p.to_string()))?;
-        if !spec.is_for(&self.local.cluster) {
-            return Err(OperatorRefusal::Invalid(format!("the file is for another cluster; this one is `{}`", self.local.cluster)));
-        }
-        origins::check_origins(&spec).map_err(OperatorRefusal::Invalid)?;
-        let changes = isochrone_config::diff(&self.local.view.load().spec, &spec);
-        let refused: Vec<String> = changes.iter().filter_map(refusal_of).collect();
-        if refused.is_empty() { Ok((spec, changes)) } else { Err(OperatorRefusal::Conflict(refused.join("; "))) }
-    }
-
-    pub(crate) async fn apply_file(&self, request: ApplyRequest) -> Result<Applied, OperatorRefusal> {
-        let (spec, changes) = self.judge_file(&request)?;
-        let changed = !changes.is_empty();
-        let plan = self.plan_of_file(&changes)?;
-        let warnings = origins::check_origins(&spec).unwrap_or_default();
-        let vain = vain_rights(&spec, self.local.options.asks_for_tokens);
-        let changes = changes.iter().map(ToString::to_string).chain(vain).chain(warnings).collect();
-        if request.dry_run || !changed {
-            let revision = self.local.council.state().file.revision;
-            return Ok(Applied { revision, changed, dry_run: request.dry_run, changes, plan });
-        }
-        let expected_revision = request.expected_revision;
-        let command =
-            Command::ApplyFile { text: isochrone_config::hide_origins(&request.text), expected_revision, width: spec.replica_width() };
-        self.local.council.propose(command, self.local.options.propose_deadline).await.map_err(operator_refusal)?;
-        Ok(Applied { revision: self.local.council.state().file.revision, changed, dry_run: false, changes, plan })
-    }
-
     pub(crate) fn key_placement(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
         let view = self.local.view.load_full();
         if view.namespace(ns).is_none() {
@@ -194,34 +163,5 @@ impl OperatorDesk {
             "slots_by_node": shares,
             "strong": self.strong_path.strong_placement(),
         })
-    }
-}
-
-/// What of a cluster file's tokens has no effect, a line each.
-fn vain_rights(spec: &ClusterSpec, asks_for_tokens: bool) -> Vec<String> {
-    let unasked = "note: tokens are listed, but this daemon asks nobody for one: set auth.mode = \"tokens\" in its node file";
-    let is_unknown = |ns: &Namespace| spec.namespace(ns).is_none() && !ns.as_str().starts_with("isochrone-");
-    let rights = spec.tokens.iter().flat_map(|token| token.rights.iter().map(move |grant| (token, grant)));
-    let unknown = rights.filter_map(|(token, grant)| match &grant.namespace {
-        Scope::One(ns) if is_unknown(ns) => {
-            Some(format!("note: token `{}` has rights on the namespace `{ns}`, which there is none of", token.name))
-        }
-        _ => None,
-    });
-    (!spec.tokens.is_empty() && !asks_for_tokens).then(|| unasked.to_owned()).into_iter().chain(unknown).collect()
-}
-
-/// Why a change of the cluster file can't be made, if it can't.
-fn refusal_of(change: &Change) -> Option<String> {
-    let fixed = |name: &Namespace, field: &str| {
-        format!("namespace {name}: `{field}` is fixed when it is made; make a new namespace and copy the keys")
-    };
-    match change {
-        Change::ModeRefused { .. } => Some(change.to_string()),
-        Change::NamespaceChanged { name, field, .. } if matches!(*field, "replicas" | "kind") => Some(fixed(name, field)),
-        Change::NamespaceRemoved(name) => {
-            Some(format!("namespace {name} can't be removed: its keys would stay, and come back with other settings if it were made again"))
-        }
-        _ => None,
     }
 }

@@ -66,6 +66,8 @@ pub(crate) const DEPARTURE: ServiceId = ServiceId(30);
 pub(crate) const RENEW: ServiceId = ServiceId(31);
 /// What the caches of the proxy say to each other: calls about purges, channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
+/// Waits for a revision of the cluster file to become active at the receiver. Earlier releases refuse it.
+pub(crate) const ACTIVATION: ServiceId = ServiceId(41);
 
 /// On the replication stream, from the daemon that took the writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 mod fake_daemon;
 mod faulty_store;
 mod lone_daemon;
+mod proxy_limits;
 mod ways_in;
 
 use std::os::unix::net::UnixDatagram;

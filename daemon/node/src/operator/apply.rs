@@ -1,0 +1,154 @@
+//! `isochrone apply`: validates a cluster file, proposes it to the council, and waits until it is active.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_config::{Change, ClusterSpec, Scope};
+use isochrone_council::{Command, Member};
+use isochrone_edge::{Applied, ApplyRequest, OperatorRefusal};
+use isochrone_ident::Namespace;
+
+use super::OperatorDesk;
+use super::origins::check_origins_with;
+use crate::cluster::local::LocalNode;
+use crate::membership::activation::Unconfirmed;
+use crate::membership::hooks::OriginHook;
+use crate::membership::part::operator_refusal;
+
+/// The longest wait for all daemons to activate a file. With the council's default deadline it stays below the command's default timeout.
+const ACTIVATION_WAIT: Duration = Duration::from_secs(15);
+/// The longest wait for all daemons to show that they can read a large file.
+const PROBE_WAIT: Duration = Duration::from_secs(3);
+/// The most origins, and rules of one origin, that releases without [`crate::wire::ACTIVATION`] can read.
+const OLDER_RELEASE_TABLES_MAX: usize = 1024;
+
+/// A valid cluster file, compared with the current one.
+struct ValidatedFile {
+    /// The text as the council stores it.
+    text: String,
+    width: u8,
+    current_revision: u64,
+    changes: Vec<Change>,
+    notes: Vec<String>,
+    /// Whether older releases can read the current file but not this one.
+    needs_this_release: bool,
+}
+
+impl OperatorDesk {
+    pub(crate) async fn apply_file(&self, request: ApplyRequest) -> Result<Applied, OperatorRefusal> {
+        let ApplyRequest { text, dry_run, expected_revision } = request;
+        let file = self.validate_file(text, expected_revision).await?;
+        let (changed, plan) = (!file.changes.is_empty(), self.plan_of_file(&file.changes)?);
+        if file.needs_this_release {
+            self.require_this_release().await?;
+        }
+        let mut revision = file.current_revision;
+        if changed && !dry_run {
+            let command = Command::ApplyFile { text: file.text, expected_revision, width: file.width };
+            self.local.council.propose(command, self.local.options.propose_deadline).await.map_err(operator_refusal)?;
+            // The proposal can succeed before this daemon's copy of the council's state shows it.
+            revision += 1;
+        }
+        let revision = revision.max(self.local.council.state().file.revision);
+        // An unchanged file is confirmed too: repeating `apply` shows whether a slow daemon has caught up.
+        let unconfirmed = if dry_run { Vec::new() } else { self.activation.confirm(revision, ACTIVATION_WAIT).await };
+        let warnings = unconfirmed.iter().map(|(member, why)| format!("warning: not confirmed by {}: {why}", name(member)));
+        let changes = file.changes.iter().map(ToString::to_string).chain(file.notes).chain(warnings).collect();
+        Ok(Applied { revision, changed, dry_run, changes, plan })
+    }
+
+    async fn validate_file(&self, text: String, expected_revision: Option<u64>) -> Result<ValidatedFile, OperatorRefusal> {
+        let turn = Arc::clone(&self.validating).lock_owned().await;
+        let state = self.local.council.state();
+        if let Some(expected) = expected_revision.filter(|&expected| expected != state.file.revision) {
+            return Err(OperatorRefusal::Revision { current: state.file.revision, expected });
+        }
+        let (current, local, hook) = (self.local.spec_of(&state.file).await, Arc::clone(&self.local), self.activation.origins.clone());
+        let validate = move || {
+            // The work continues if the client disconnects.
+            let _turn = turn;
+            validate(&text, &current, state.file.revision, &local, hook.as_deref())
+        };
+        self.local.run_blocking(validate).await
+    }
+
+    /// A daemon that cannot read the cluster file loses its namespaces, tokens and origins. Every member has to show that it can.
+    async fn require_this_release(&self) -> Result<(), OperatorRefusal> {
+        let unconfirmed = self.activation.confirm(0, PROBE_WAIT).await;
+        let doubtful = unconfirmed.iter().filter_map(|(member, why)| match why {
+            Unconfirmed::OlderRelease => Some(format!("{} runs an older release", name(member))),
+            Unconfirmed::Unreachable | Unconfirmed::TimedOut(_) => Some(format!("{} is unreachable", name(member))),
+            Unconfirmed::Rejected(_) => None,
+        });
+        match doubtful.collect::<Vec<_>>().join(", ") {
+            members if members.is_empty() => Ok(()),
+            members => Err(OperatorRefusal::Conflict(format!(
+                "older releases cannot read more than {OLDER_RELEASE_TABLES_MAX} origins, or rules of one origin, and {members}: \
+                 upgrade, restart or remove these daemons first"
+            ))),
+        }
+    }
+}
+
+fn name(member: &Member) -> String {
+    format!("node {} in {}", member.node, member.region)
+}
+
+/// Parses and compiles a file, which can take seconds.
+fn validate(
+    text: &str,
+    current: &ClusterSpec,
+    current_revision: u64,
+    local: &LocalNode,
+    hook: Option<&dyn OriginHook>,
+) -> Result<ValidatedFile, OperatorRefusal> {
+    let spec = ClusterSpec::parse(text, "cluster file").map_err(|problems| OperatorRefusal::Invalid(problems.to_string()))?;
+    if !spec.is_for(&local.cluster) {
+        return Err(OperatorRefusal::Invalid(format!("the file is for another cluster; this one is `{}`", local.cluster)));
+    }
+    let text = isochrone_config::stored_text(text).map_err(OperatorRefusal::Invalid)?;
+    let warnings = check_origins_with(&spec, hook).map_err(OperatorRefusal::Invalid)?;
+    let changes = isochrone_config::diff(current, &spec);
+    let refused: Vec<String> = changes.iter().filter_map(refusal_of).collect();
+    if !refused.is_empty() {
+        return Err(OperatorRefusal::Conflict(refused.join("; ")));
+    }
+    let notes = [vain_rights(&spec, local.options.asks_for_tokens), warnings].concat();
+    let needs_this_release = exceeds_older_releases(&spec) && !exceeds_older_releases(current);
+    Ok(ValidatedFile { text, width: spec.replica_width(), current_revision, changes, notes, needs_this_release })
+}
+
+fn exceeds_older_releases(spec: &ClusterSpec) -> bool {
+    // A preset's rules have no line, and do not count.
+    let rules = spec.origins().iter().map(|origin| origin.rules.iter().filter(|rule| rule.line.is_some()).count());
+    rules.chain([spec.origins().len()]).any(|tables| tables > OLDER_RELEASE_TABLES_MAX)
+}
+
+/// What of a cluster file's tokens has no effect, a line each.
+fn vain_rights(spec: &ClusterSpec, asks_for_tokens: bool) -> Vec<String> {
+    let unasked = "note: tokens are listed, but this daemon asks nobody for one: set auth.mode = \"tokens\" in its node file";
+    let is_unknown = |ns: &Namespace| spec.namespace(ns).is_none() && !ns.as_str().starts_with("isochrone-");
+    let rights = spec.tokens.iter().flat_map(|token| token.rights.iter().map(move |grant| (token, grant)));
+    let unknown = rights.filter_map(|(token, grant)| match &grant.namespace {
+        Scope::One(ns) if is_unknown(ns) => {
+            Some(format!("note: token `{}` has rights on the namespace `{ns}`, which there is none of", token.name))
+        }
+        _ => None,
+    });
+    (!spec.tokens.is_empty() && !asks_for_tokens).then(|| unasked.to_owned()).into_iter().chain(unknown).collect()
+}
+
+/// Why a change of the cluster file can't be made, if it can't.
+fn refusal_of(change: &Change) -> Option<String> {
+    let fixed = |name: &Namespace, field: &str| {
+        format!("namespace {name}: `{field}` is fixed when it is made; make a new namespace and copy the keys")
+    };
+    match change {
+        Change::ModeRefused { .. } => Some(change.to_string()),
+        Change::NamespaceChanged { name, field, .. } if matches!(*field, "replicas" | "kind") => Some(fixed(name, field)),
+        Change::NamespaceRemoved(name) => {
+            Some(format!("namespace {name} can't be removed: its keys would stay, and come back with other settings if it were made again"))
+        }
+        _ => None,
+    }
+}

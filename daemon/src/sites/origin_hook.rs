@@ -1,0 +1,37 @@
+//! Connects the node's cluster file to the proxy's routing table.
+
+use std::sync::Arc;
+
+use isochrone_config::{ClusterSpec, OriginSpec};
+use isochrone_node::OriginHook;
+use isochrone_proxy::route::{Table, TableFault, TableSettings};
+
+use super::ProxiedSites;
+
+/// A daemon without a proxy has no sites, but still validates origins: it may receive an `apply`.
+pub(crate) struct ProxyOrigins(pub(crate) Option<Arc<ProxiedSites>>);
+
+impl OriginHook for ProxyOrigins {
+    fn check(&self, origins: &[OriginSpec]) -> Result<Vec<String>, String> {
+        let line = |fault: &TableFault| match fault.line {
+            Some(line) => format!("line {line}: {fault}"),
+            None => fault.to_string(),
+        };
+        match Table::compile(origins, TableSettings::default()) {
+            Ok(table) => Ok(table.warnings().iter().map(|fault| format!("note: {}", line(fault))).collect()),
+            Err(faults) => Err(faults.iter().map(line).collect::<Vec<_>>().join("\n")),
+        }
+    }
+
+    fn activate(&self, origins: &[OriginSpec]) -> Result<(), String> {
+        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(origins))
+    }
+}
+
+/// Validates a cluster file's origins as `isochrone apply` does. Returns warnings, one per line.
+///
+/// # Errors
+/// Why the origins cannot be used.
+pub fn check_origins(spec: &ClusterSpec) -> Result<Vec<String>, String> {
+    isochrone_node::check_origins_with(spec, Some(&ProxyOrigins(None)))
+}
