@@ -94,6 +94,8 @@ mod cors;
 mod descriptors;
 mod fields;
 mod fragment;
+#[doc(hidden)]
+pub mod fuzz;
 mod guard;
 mod host;
 pub mod http3;

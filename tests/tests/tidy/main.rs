@@ -114,6 +114,7 @@ const ROOMS: &[Room] = &[
     },
     Room { path: "daemon", package: "isochrone", imports: EVERY_ROOM, crates: None, barred: &[] },
     Room { path: "tests", package: "tests", imports: EVERY_ROOM, crates: None, barred: &[] },
+    Room { path: "tests/fuzz", package: "isochrone-fuzz", imports: EVERY_ROOM, crates: None, barred: &[] },
     Room { path: "tests/pins", package: "isochrone-pins", imports: &[], crates: None, barred: &[] },
     Room { path: "benches", package: "benches", imports: EVERY_ROOM, crates: None, barred: &[] },
 ];

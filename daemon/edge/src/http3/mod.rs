@@ -19,6 +19,8 @@ mod answerer;
 mod connection;
 mod first_frame;
 mod frames;
+#[doc(hidden)]
+pub mod fuzz;
 mod listener;
 mod request;
 mod transport;

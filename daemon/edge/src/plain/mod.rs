@@ -10,6 +10,7 @@
 //! Why not hyper for all: for a hit of 1 KiB its parser, header maps, dispatcher and encoder took a third of the server's time, and the other two thirds are the
 //! kernel's. Requests that come together are answered in one write. A connection that waits holds no buffer.
 
+pub(crate) mod fuzz;
 mod head;
 mod outbox;
 #[cfg(test)]

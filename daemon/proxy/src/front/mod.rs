@@ -19,6 +19,8 @@
 mod answerer;
 mod certificates;
 mod connection;
+#[doc(hidden)]
+pub mod fuzz;
 mod gate;
 mod head;
 mod hits;
