@@ -4,7 +4,7 @@
 //! weight covers it. At all other times it counts as outside the index: in a fill, in the disk queue, or with a slow client.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -20,12 +20,29 @@ pub(super) const PIECE_OVERHEAD_BYTES: u64 = 128;
 pub(super) struct MemoryLedger {
     /// Signed, because two threads that move one charge in opposite directions may update it in either order.
     outside: AtomicI64,
+    tables: [AtomicU64; 2],
+}
+
+/// The tables that grow as needed, at the expense of cached responses.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum CountedTable {
+    Purges,
+    DiskIndex,
 }
 
 impl MemoryLedger {
     /// Bytes of bodies outside the index.
     pub(super) fn outside(&self) -> u64 {
         u64::try_from(self.outside.load(Ordering::Relaxed)).unwrap_or(0)
+    }
+
+    /// Bytes of all [`CountedTable`]s.
+    pub(super) fn tables(&self) -> u64 {
+        self.tables.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum()
+    }
+
+    pub(super) fn set_table(&self, table: CountedTable, bytes: u64) {
+        self.tables[table as usize].store(bytes, Ordering::Relaxed);
     }
 
     /// Counts bytes that are already allocated.
@@ -68,6 +85,10 @@ pub(super) struct MemoryCharge {
 }
 
 impl MemoryCharge {
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// The same bytes, which now keep this charge alive. Nothing is copied.
     pub(super) fn attach(self: &Arc<Self>, bytes: Bytes) -> Bytes {
         Bytes::from_owner(ChargedBuffer { bytes, _charge: self.clone() })

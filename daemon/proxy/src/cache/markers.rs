@@ -1,4 +1,4 @@
-//! Markers of pages that cannot be cached.
+//! Markers of uncacheable responses.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use isochrone_ident::WallMicros;
 
 use super::page_notes::PageNotes;
 
-/// A page that cannot be cached, remembered so that nobody queues for it.
+/// Records that a key is uncacheable, so that no request waits on its cache lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
     /// Why.
@@ -16,10 +16,10 @@ pub struct Marker {
     pub until: WallMicros,
 }
 
-/// All markers: a table of its own, so that private pages displace no others.
+/// All markers. They have a table of their own, so that private responses evict nothing.
 pub(super) struct MarkerTable(PageNotes);
 
-/// Every reason; its place is how a marker notes it.
+/// Every reason. A marker stores its position in this list.
 const REASONS: [NotStored; 15] = [
     NotStored::SetCookie,
     NotStored::Authorization,
@@ -49,7 +49,7 @@ impl MarkerTable {
 
     pub(super) fn set(&self, page: u128, reason: NotStored, now: WallMicros, ttl: Duration) {
         let until = WallMicros(now.0.saturating_add(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX)));
-        let place = REASONS.iter().position(|other| *other == reason).expect("all reasons stand in the list");
+        let place = REASONS.iter().position(|other| *other == reason).expect("every reason is in the list");
         self.0.set(page, place as u8, until);
     }
 

@@ -1,12 +1,13 @@
-//! One budget for everything in memory (rule H5), with moka as the index: it weighs its entries and evicts those that were used longest ago.
+//! One budget for everything in memory (rule H5). The index is moka, which weighs its entries and evicts the least recently used.
 //!
 //! ```text
-//!   small pages ───> moka │ pages ··························· │ room │
-//!   large, slices ─> moka │ room ······················ │ pages, slices │
+//!   small entries ─> moka │ entries ························· │ placeholder │
+//!   large, slices ─> moka │ placeholder ················ │ entries, slices │
 //! ```
 //!
-//! Small pages and large objects have an index each, so that files passing by do not displace a thousand pages apiece. What one of them holds, and what bodies under way take, stands in
-//! the other as room: an entry without content that grows and shrinks. Where all memory is taken, only those get in that were asked for before: a crawler displaces nobody.
+//! Small and large entries have an index each, so that one large download does not evict a thousand small responses. Each index has a
+//! placeholder: an entry without content, whose weight is the memory that is in use elsewhere. When memory is full, only keys that
+//! were requested before are admitted, so a crawler evicts nothing.
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,7 @@ use moka::policy::EvictionPolicy;
 use moka::sync::Cache as Index;
 
 use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryLedger};
-use super::held::{HeldEntry, LargeEntry};
+use super::index_entry::{IndexEntry, LargeEntry};
 use super::shares::{MemoryShares, shares};
 use super::tally::{CacheTally, PageFate};
 use super::{PackedPage, StoredBody};
@@ -26,28 +27,28 @@ use super::{PackedPage, StoredBody};
 const LARGE_BYTES_MIN: u64 = COUNTED_BYTES_MIN;
 /// Evicting a body that a client still reads frees nothing, so eviction is repeated, at most this often in one call.
 const EVICTION_ROUNDS_MAX: usize = 8;
-/// Room grows by so much at once at most: whoever needs it evicts what has to go, and a thousand small pages take a millisecond.
-const ROOM_STEP_BYTES: u64 = 1 << 20;
-/// Where the room lies. No page has that hash.
-const ROOM: u128 = 0;
+/// The placeholder among small entries grows by at most this at once. The caller does the evicting, and a thousand entries take a millisecond.
+const EVICTION_STEP_BYTES: u64 = 1 << 20;
+/// The key of the placeholder. No entry has this hash.
+const PLACEHOLDER: u128 = 0;
 
-/// All that is stored in memory, and what else counts against the budget.
+/// Everything that is stored in memory, and whatever else counts against the budget.
 pub(super) struct CacheMemory {
     bytes_max: u64,
-    small: CacheShelf,
-    large: CacheShelf,
+    small: SizeClass,
+    large: SizeClass,
     pub(super) ledger: Arc<MemoryLedger>,
     tally: Arc<CacheTally>,
-    /// One at a time shares out.
-    sharing: Mutex<()>,
+    /// Held while the placeholders are resized.
+    rebalancing: Mutex<()>,
 }
 
-/// Why something was not let in.
+/// Why an entry was not admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NotAdmitted {
-    /// It is larger than what there is for its kind.
+    /// It is larger than the share of its kind.
     TooLarge,
-    /// All memory is taken, and nobody asked for it before.
+    /// Memory is full, and the key was not requested before.
     Unknown,
 }
 
@@ -55,16 +56,16 @@ impl CacheMemory {
     pub(super) fn new(bytes_max: u64, tally: Arc<CacheTally>) -> Self {
         Self {
             bytes_max,
-            small: CacheShelf::new(bytes_max, &tally),
-            large: CacheShelf::new(bytes_max, &tally),
+            small: SizeClass::new(bytes_max, &tally),
+            large: SizeClass::new(bytes_max, &tally),
             ledger: Arc::default(),
             tally,
-            sharing: Mutex::default(),
+            rebalancing: Mutex::default(),
         }
     }
 
     pub(super) fn page(&self, hash: u128) -> Option<PackedPage> {
-        self.small.index.get(&hash).and_then(HeldEntry::page).or_else(|| match self.large(hash)? {
+        self.small.index.get(&hash).and_then(IndexEntry::page).or_else(|| match self.large(hash)? {
             LargeEntry::Page(page) => Some(page),
             LargeEntry::Slice(_) => None,
         })
@@ -77,34 +78,34 @@ impl CacheMemory {
         }
     }
 
-    /// Writes nothing that threads share, where moka queues a note of every `get`, also of one in vain.
+    /// Writes nothing that threads share, whereas moka records every `get`, even a miss.
     pub(super) fn has_page(&self, hash: u128) -> bool {
         self.small.index.contains_key(&hash) || self.large.index.contains_key(&hash)
     }
 
-    /// Counts as no use of it.
+    /// Does not count as a use of the slice.
     pub(super) fn has_slice(&self, slot: u128) -> bool {
         self.large.index.contains_key(&slot)
     }
 
-    /// Whoever is replaced while it is looked at is empty, and then its successor is there.
+    /// An entry that is replaced during the lookup is empty. The second lookup then finds its successor.
     fn large(&self, hash: u128) -> Option<LargeEntry> {
         let look = || match self.large.index.get(&hash)? {
-            HeldEntry::Large(large) => Some(large.content()),
-            HeldEntry::Small(_) | HeldEntry::Room(_) => None,
+            IndexEntry::Large(large) => Some(large.content()),
+            IndexEntry::Small(_) | IndexEntry::Placeholder(_) => None,
         };
         look()?.or_else(|| look()?)
     }
 
-    /// Puts a page in its place, or in that of what is there under its hash. Only one at a time for a hash.
+    /// Inserts or replaces an entry. The caller holds the lock of the hash.
     pub(super) fn put_page(&self, hash: u128, page: PackedPage) -> Result<(), NotAdmitted> {
         let is_known = self.has_page(hash);
-        let (shelf, other, held) = if page.bytes() < LARGE_BYTES_MIN {
-            (&self.small, &self.large, HeldEntry::Small(page))
+        let (class, other, held) = if page.bytes() < LARGE_BYTES_MIN {
+            (&self.small, &self.large, IndexEntry::Small(page))
         } else {
-            (&self.large, &self.small, HeldEntry::large(LargeEntry::Page(page)))
+            (&self.large, &self.small, IndexEntry::large(LargeEntry::Page(page)))
         };
-        self.put(shelf, hash, held, is_known)?;
+        self.put(class, hash, held, is_known)?;
         if is_known {
             other.index.invalidate(&hash);
         }
@@ -113,7 +114,7 @@ impl CacheMemory {
 
     pub(super) fn put_slice(&self, slot: u128, body: Arc<StoredBody>) -> Result<(), NotAdmitted> {
         let is_known = self.large.index.contains_key(&slot);
-        self.put(&self.large, slot, HeldEntry::large(LargeEntry::Slice(body)), is_known)
+        self.put(&self.large, slot, IndexEntry::large(LargeEntry::Slice(body)), is_known)
     }
 
     pub(super) fn remove(&self, hash: u128) {
@@ -121,23 +122,23 @@ impl CacheMemory {
         self.large.index.invalidate(&hash);
     }
 
-    fn put(&self, shelf: &CacheShelf, hash: u128, held: HeldEntry, is_known: bool) -> Result<(), NotAdmitted> {
+    fn put(&self, class: &SizeClass, hash: u128, held: IndexEntry, is_known: bool) -> Result<(), NotAdmitted> {
         // Counted pieces are freed without a call to the index, so the shares may be out of date.
-        self.share_out();
+        self.rebalance();
         let shares = self.shares();
-        let share = if std::ptr::eq(shelf, &self.small) { shares.small } else { shares.large };
+        let share = if std::ptr::eq(class, &self.small) { shares.small } else { shares.large };
         if held.bytes() > share {
             return Err(NotAdmitted::TooLarge);
         }
-        if !is_known && !shelf.has_room_for(&held) && !self.tally.knows(hash) {
-            self.tally.remember(hash, PageFate::Asked);
+        if !is_known && !class.has_room_for(&held) && !self.tally.knows(hash) {
+            self.tally.remember(hash, PageFate::Requested);
             return Err(NotAdmitted::Unknown);
         }
-        shelf.counts.add(&held);
-        shelf.index.insert(hash, held);
-        if std::ptr::eq(shelf, &self.large) {
-            // moka takes writes in batches. One of large objects may exceed their share, and would then evict the room.
-            shelf.index.run_pending_tasks();
+        class.counts.add(&held);
+        class.index.insert(hash, held);
+        if std::ptr::eq(class, &self.large) {
+            // moka takes writes in batches. A batch of large entries may exceed their share, and would then evict the placeholder.
+            class.index.run_pending_tasks();
             self.evict_if_over_budget();
         }
         Ok(())
@@ -165,19 +166,29 @@ impl CacheMemory {
         self.reserved().saturating_add(bytes) <= self.outside_limit()
     }
 
-    /// The most that may be allocated outside the index.
-    fn outside_limit(&self) -> u64 {
-        self.bytes_max / 2
+    /// Whether the index would admit a large entry of this size, if its key is known.
+    pub(super) fn could_keep(&self, bytes: u64) -> bool {
+        bytes < self.shares().large
     }
 
-    /// Three loads unless memory is full.
-    fn evict_if_over_budget(&self) {
+    /// The budget without the tables that have grown into it.
+    fn available(&self) -> u64 {
+        self.bytes_max.saturating_sub(self.ledger.tables())
+    }
+
+    /// The most that may be allocated outside the index.
+    fn outside_limit(&self) -> u64 {
+        self.available() / 2
+    }
+
+    /// Costs a few atomic loads unless memory is full.
+    pub(super) fn evict_if_over_budget(&self) {
         for _ in 0..EVICTION_ROUNDS_MAX {
             let outside = self.reserved();
-            if self.small.bytes() + self.large.bytes() + outside <= self.bytes_max {
+            if self.small.bytes() + self.large.bytes() + outside <= self.available() {
                 return;
             }
-            self.share_out();
+            self.rebalance();
             if self.reserved() <= outside {
                 return;
             }
@@ -185,73 +196,73 @@ impl CacheMemory {
     }
 
     fn shares(&self) -> MemoryShares {
-        shares(self.bytes_max, self.small.bytes(), self.reserved())
+        shares(self.available(), self.small.bytes(), self.reserved())
     }
 
-    /// Gives both kinds the room that is theirs now.
-    fn share_out(&self) {
-        let Ok(_sharing) = self.sharing.try_lock() else { return };
+    /// Resizes both placeholders to the current shares.
+    fn rebalance(&self) {
+        let Ok(_rebalancing) = self.rebalancing.try_lock() else { return };
         let shares = self.shares();
-        self.small.make_room(self.bytes_max - shares.small, ROOM_STEP_BYTES);
-        self.large.make_room(self.bytes_max - shares.large, self.bytes_max);
+        self.small.resize_placeholder(self.bytes_max - shares.small, EVICTION_STEP_BYTES);
+        self.large.resize_placeholder(self.bytes_max - shares.large, self.bytes_max);
     }
 
     /// Bytes that are counted outside the index.
-    pub(super) fn reserved(&self) -> u64 {
+    fn reserved(&self) -> u64 {
         self.ledger.outside()
     }
 
-    /// Bytes of small pages, and of large ones and slices.
+    /// Bytes of small entries, and of large entries and slices.
     pub(super) fn bytes(&self) -> (u64, u64) {
         (self.small.bytes(), self.large.bytes())
     }
 
-    /// Entries and answers.
+    /// The numbers of entries and of responses.
     pub(super) fn counts(&self) -> (u64, u64) {
-        let sum = |read: fn(&ShelfCounts) -> &AtomicU64| {
-            [&self.small, &self.large].map(|shelf| read(&shelf.counts).load(Ordering::Relaxed)).iter().sum()
+        let sum = |read: fn(&ClassCounts) -> &AtomicU64| {
+            [&self.small, &self.large].map(|class| read(&class.counts).load(Ordering::Relaxed)).iter().sum()
         };
         (sum(|counts| &counts.entries), sum(|counts| &counts.objects))
     }
 
-    /// Does now what moka would do by and by.
+    /// Runs moka's pending evictions.
     pub(super) fn settle(&self) {
-        self.share_out();
+        self.rebalance();
         self.small.index.run_pending_tasks();
         self.large.index.run_pending_tasks();
     }
 
-    /// All pages, in no order. Those that come and go meanwhile may be missing.
+    /// All cache entries, in no order. Those that are added or removed meanwhile may be missing.
     pub(super) fn pages(&self) -> impl Iterator<Item = (u128, PackedPage)> {
         self.small.index.iter().chain(self.large.index.iter()).filter_map(|(hash, held)| Some((*hash, held.page()?)))
     }
 }
 
-/// One of both indices.
-struct CacheShelf {
-    index: Index<u128, HeldEntry, PageHash>,
+/// One of the two indices.
+struct SizeClass {
+    index: Index<u128, IndexEntry, PageHash>,
     bytes_max: u64,
-    counts: Arc<ShelfCounts>,
-    room: AtomicU64,
+    counts: Arc<ClassCounts>,
+    placeholder: AtomicU64,
 }
 
-/// What an index holds, without the room.
+/// What an index holds, without the placeholder.
 #[derive(Debug, Default)]
-struct ShelfCounts {
-    /// moka weighs in 32 bits: in so many bytes. All weights are whole units, so that both agree on when it is full.
+struct ClassCounts {
+    /// The bytes per unit of moka's 32-bit weights. Sizes are rounded up to it, so that both counts agree on when the index is full.
     unit: u64,
     bytes: AtomicU64,
     entries: AtomicU64,
     objects: AtomicU64,
 }
 
-impl ShelfCounts {
-    fn weigh(&self, held: &HeldEntry) -> u64 {
+impl ClassCounts {
+    fn weigh(&self, held: &IndexEntry) -> u64 {
         held.bytes().div_ceil(self.unit)
     }
 
-    fn add(&self, held: &HeldEntry) {
-        if matches!(held, HeldEntry::Room(_)) {
+    fn add(&self, held: &IndexEntry) {
+        if matches!(held, IndexEntry::Placeholder(_)) {
             return;
         }
         self.bytes.fetch_add(self.weigh(held) * self.unit, Ordering::Relaxed);
@@ -259,8 +270,8 @@ impl ShelfCounts {
         self.objects.fetch_add(held.objects(), Ordering::Relaxed);
     }
 
-    fn remove(&self, held: &HeldEntry) {
-        if matches!(held, HeldEntry::Room(_)) {
+    fn remove(&self, held: &IndexEntry) {
+        if matches!(held, IndexEntry::Placeholder(_)) {
             return;
         }
         self.bytes.fetch_sub(self.weigh(held) * self.unit, Ordering::Relaxed);
@@ -269,61 +280,61 @@ impl ShelfCounts {
     }
 }
 
-impl CacheShelf {
+impl SizeClass {
     fn new(bytes_max: u64, tally: &Arc<CacheTally>) -> Self {
         let unit = (bytes_max >> 31).next_power_of_two().max(16);
         let bytes_max = bytes_max / unit * unit;
-        let (counts, tally) = (Arc::new(ShelfCounts { unit, ..ShelfCounts::default() }), tally.clone());
+        let (counts, tally) = (Arc::new(ClassCounts { unit, ..ClassCounts::default() }), tally.clone());
         let (weighing, counted) = (counts.clone(), counts.clone());
         let index = Index::builder()
             .max_capacity(bytes_max / unit)
-            .weigher(move |_, held: &HeldEntry| u32::try_from(weighing.weigh(held)).unwrap_or(u32::MAX))
+            .weigher(move |_, held: &IndexEntry| u32::try_from(weighing.weigh(held)).unwrap_or(u32::MAX))
             .eviction_policy(EvictionPolicy::lru())
             .eviction_listener(move |hash, held, cause| {
                 counted.remove(&held);
                 let page = match held {
-                    HeldEntry::Small(page) => Some(page),
-                    HeldEntry::Large(large) => match large.take() {
+                    IndexEntry::Small(page) => Some(page),
+                    IndexEntry::Large(large) => match large.take() {
                         Some(LargeEntry::Page(page)) => Some(page),
                         Some(LargeEntry::Slice(_)) | None => None,
                     },
-                    HeldEntry::Room(_) => return,
+                    IndexEntry::Placeholder(_) => return,
                 };
                 if cause == RemovalCause::Size {
                     tally.evict(*hash, page.as_ref());
                 }
             })
             .build_with_hasher(PageHash::default());
-        index.insert(ROOM, HeldEntry::Room(0));
-        Self { index, bytes_max, counts, room: AtomicU64::default() }
+        index.insert(PLACEHOLDER, IndexEntry::Placeholder(0));
+        Self { index, bytes_max, counts, placeholder: AtomicU64::default() }
     }
 
     fn bytes(&self) -> u64 {
         self.counts.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether nothing has to go for it.
-    fn has_room_for(&self, held: &HeldEntry) -> bool {
-        self.bytes() + self.counts.weigh(held) * self.counts.unit + self.room.load(Ordering::Relaxed) <= self.bytes_max
+    /// Whether it fits without an eviction.
+    fn has_room_for(&self, held: &IndexEntry) -> bool {
+        self.bytes() + self.counts.weigh(held) * self.counts.unit + self.placeholder.load(Ordering::Relaxed) <= self.bytes_max
     }
 
-    /// Leaves that many bytes to others, or comes nearer to it. Each call counts as a use of the room, so that it is never the one to go.
-    fn make_room(&self, wanted: u64, step_bytes: u64) {
-        let room = self.room.load(Ordering::Relaxed);
-        let next = wanted.next_multiple_of(self.counts.unit).min(room + step_bytes).min(self.bytes_max);
-        let grain = (self.bytes_max / 1024).min(ROOM_STEP_BYTES / 2);
-        if self.index.get(&ROOM).is_some() && next.abs_diff(room) <= grain {
+    /// Moves the placeholder towards `wanted` bytes. Each call counts as a use of it, so that it is never evicted itself.
+    fn resize_placeholder(&self, wanted: u64, step_bytes: u64) {
+        let placeholder = self.placeholder.load(Ordering::Relaxed);
+        let next = wanted.next_multiple_of(self.counts.unit).min(placeholder + step_bytes).min(self.bytes_max);
+        let grain = (self.bytes_max / 1024).min(EVICTION_STEP_BYTES / 2);
+        if self.index.get(&PLACEHOLDER).is_some() && next.abs_diff(placeholder) <= grain {
             return;
         }
-        self.room.store(next, Ordering::Relaxed);
-        self.index.insert(ROOM, HeldEntry::Room(next));
-        if next > room {
+        self.placeholder.store(next, Ordering::Relaxed);
+        self.index.insert(PLACEHOLDER, IndexEntry::Placeholder(next));
+        if next > placeholder {
             self.index.run_pending_tasks();
         }
     }
 }
 
-/// Takes the hash of a page as it is.
+/// Uses the hash of a key unchanged.
 #[derive(Debug, Clone, Copy, Default)]
 struct PageHash(u64);
 

@@ -1,9 +1,9 @@
-//! What is stored: pages with their variants, markers of pages that cannot be, purges, one budget for all of it, and the disk tier.
+//! The cache: entries with their variants, markers of uncacheable responses, purges, one memory budget for all of it, and the disk tier.
 
 mod counted;
 mod disk;
 mod encode;
-mod held;
+mod index_entry;
 mod markers;
 mod memory;
 mod object;
@@ -12,8 +12,10 @@ mod packed_freshness;
 mod page_notes;
 mod pages;
 mod purge;
+mod purge_log;
 mod purge_marks;
 mod purge_pattern;
+mod purge_scope;
 mod recall;
 mod report;
 mod reservation;

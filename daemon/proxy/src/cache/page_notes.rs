@@ -1,4 +1,4 @@
-//! What is remembered of pages that are not stored: sixteen bytes for each, in a table that never grows. When a place is needed, the note that ends first goes.
+//! A fixed-size table of 16-byte notes about keys that are not stored. When a set is full, the note that expires first is replaced.
 
 use std::sync::Mutex;
 
@@ -6,19 +6,19 @@ use isochrone_ident::{WallMicros, lock};
 
 /// Locks of the table.
 const SHARDS: usize = 16;
-/// Notes that a hash can lie in: a line of the processor's cache.
+/// The notes in a set, which fills one CPU cache line.
 const WAYS: usize = 4;
 
-/// A note: which page, and until when with what it says in the lowest byte. Zero is none.
+/// The tag of a key, and the expiry time with the value in its lowest byte. Zero is an empty note.
 type PageNote = [u64; 2];
 
-/// A table of notes. Two pages share one once in 2^64, and then it is wrong for one of them.
+/// A table of notes. Two keys share a note with a probability of 2^-64.
 pub(super) struct PageNotes {
     shards: [Mutex<Vec<[PageNote; WAYS]>>; SHARDS],
 }
 
 impl PageNotes {
-    /// A table of at most that many bytes. The system gives the memory when it is used.
+    /// A table of at most that many bytes. The system commits the memory on first use.
     pub(super) fn new(bytes_max: u64) -> Self {
         let sets = usize::try_from(bytes_max).unwrap_or(usize::MAX) / (SHARDS * size_of::<[PageNote; WAYS]>());
         Self { shards: std::array::from_fn(|_| Mutex::new(vec![[[0; 2]; WAYS]; sets.max(1)])) }
@@ -29,16 +29,16 @@ impl PageNotes {
         self.shards.iter().map(|shard| size_of_val(&**lock(shard)) as u64).sum()
     }
 
-    /// Notes something of a page, in place of what was noted before.
-    pub(super) fn set(&self, page: u128, says: u8, until: WallMicros) {
+    /// Sets the note of a key.
+    pub(super) fn set(&self, page: u128, value: u8, until: WallMicros) {
         let tag = tag(page);
         self.with_set(page, |set| {
             let free = set.iter_mut().min_by_key(|note| if note[0] == tag { (0, 0) } else { (1, note[1]) });
-            *free.expect("a set has places") = [tag, (until.0.div_ceil(1000) << 8) | u64::from(says)];
+            *free.expect("a set is not empty") = [tag, (until.0.div_ceil(1000) << 8) | u64::from(value)];
         });
     }
 
-    /// What is noted of a page, and until when.
+    /// The value of a key and its expiry time.
     pub(super) fn get(&self, page: u128, now: WallMicros) -> Option<(u8, WallMicros)> {
         let tag = tag(page);
         let note = self.with_set(page, |set| set.iter().find(|note| note[0] == tag).copied())?;
@@ -46,7 +46,7 @@ impl PageNotes {
         (until > now).then_some((note[1] as u8, until))
     }
 
-    /// Forgets what is noted of a page.
+    /// Removes the note of a key.
     pub(super) fn clear(&self, page: u128) {
         let tag = tag(page);
         self.with_set(page, |set| set.iter_mut().filter(|note| note[0] == tag).for_each(|note| *note = [0; 2]));

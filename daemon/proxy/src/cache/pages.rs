@@ -1,4 +1,4 @@
-//! Everything that is stored, page by page.
+//! The cache: entries with their variants, in memory and on disk.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,10 +9,11 @@ use bytes::Bytes;
 use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_ident::{WallMicros, lock};
 
-use super::disk::{CacheFiles, DiskTier, FolderFiles, Written};
+use super::disk::{CacheFiles, DiskContent, DiskParts, DiskTier, FolderFiles, OtherVariants};
 use super::markers::MarkerTable;
 use super::memory::{CacheMemory, NotAdmitted};
-use super::purge::{PurgeLog, PurgeVerdict, PurgeableAnswer};
+use super::purge_log::{PurgeCandidate, PurgeLog};
+use super::recall::{has_disk_body, page_of};
 use super::tally::{CacheTally, PageFate};
 use super::{
     CacheReport, CountedBytes, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged,
@@ -20,48 +21,53 @@ use super::{
 };
 use crate::route::PageKey;
 
-/// The part of all memory for markers of pages that cannot be stored: one in 32.
+/// Markers of uncacheable responses take a 32nd of the budget.
 const MARKER_SHARE: u64 = 32;
-/// The part that remembers what became of pages: one in 64.
+/// The record of why entries left the cache takes a 64th.
 const FATE_SHARE: u64 = 64;
-/// The part for the tables of purges: one in 64, and never more than takes a millisecond to go through.
-const PURGE_SHARE: u64 = 64;
-const PURGE_BYTES_MAX: u64 = 16 << 20;
-/// The part for the index of what is on a disk: one in 16.
-const DISK_INDEX_SHARE: u64 = 16;
+/// Purge marks grow as needed, up to an eighth of the budget and within these bounds. Folding a full table blocks lookups, hence the upper one.
+const PURGE_SHARE: u64 = 8;
+const PURGE_BYTES_MIN: u64 = 2 << 20;
+const PURGE_BYTES_MAX: u64 = 64 << 20;
 
-/// The bounds of the cache.
+/// The limits of the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheOptions {
-    /// All memory: keys, fields, bodies, variants, tags, markers, fills under way.
+    /// All memory: keys, headers, bodies, variants, tags, markers, fills in flight, and bodies that slow clients still hold.
     pub memory_bytes: u64,
-    /// Variants of a page; beyond them the oldest goes.
+    /// The most variants of an entry. Beyond it the oldest is dropped.
     pub variants_max: usize,
-    /// Where answers outlive the process; `None`: nowhere.
+    /// The disk tier, if there is one.
     pub disk: Option<DiskOptions>,
 }
 
-/// A folder for stored answers.
+/// A directory for cached responses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskOptions {
-    /// It is created, and nobody else writes there.
+    /// It is created if necessary. Nothing else may write there.
     pub folder: PathBuf,
-    /// Bytes of all its files together.
+    /// The most bytes of all its files together.
     pub bytes_max: u64,
 }
 
-/// 256 MiB in memory, and none on a disk.
+/// 256 MiB of memory and no disk tier.
 impl Default for CacheOptions {
     fn default() -> Self {
         Self { memory_bytes: 256 << 20, variants_max: 64, disk: None }
     }
 }
 
-/// The answers that are stored for one page, newest first. None of them is purged.
+/// A cache entry: the responses that are stored under one key. None of them is purged.
 #[derive(Debug, Clone, Default)]
 pub struct Page {
-    /// The answers.
+    /// The responses, newest first.
     pub variants: Vec<Arc<Object>>,
+}
+
+impl Page {
+    pub(super) fn unpack(page: &PackedPage) -> Self {
+        Self { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() }
+    }
 }
 
 /// Everything that is stored.
@@ -72,12 +78,12 @@ pub struct Cache {
     purges: Arc<PurgeLog>,
     markers: MarkerTable,
     pub(super) disk: Option<DiskTier>,
-    /// Held while a page is changed, by its hash.
+    /// Held while an entry is checked against the purges and changed, by its hash.
     changing: [Mutex<()>; 64],
 }
 
 impl Cache {
-    /// An empty one, or with what its folder has. Where that cannot be read or written, memory is all there is, and the log says why.
+    /// A cache with what its directory holds, if it has one. If the directory cannot be opened, it logs why and uses memory only.
     #[must_use]
     pub fn new(options: CacheOptions) -> Self {
         let Some(disk) = options.disk.clone() else { return Self::in_memory(options) };
@@ -85,44 +91,43 @@ impl Cache {
         match folder.and_then(|files| Self::with_files(options.clone(), Arc::new(files), disk.bytes_max)) {
             Ok(cache) => cache,
             Err(error) => {
-                tracing::error!(%error, folder = %disk.folder.display(), "stored answers will not outlive this process");
+                tracing::error!(%error, folder = %disk.folder.display(), "cannot open proxy.disk_dir; responses are cached in memory only");
                 Self::in_memory(options)
             }
         }
     }
 
-    /// One with what these files have, which take at most `bytes_max` together. [`CacheOptions::disk`] is not looked at.
+    /// A cache whose disk tier is in these files, which take at most `bytes_max` together. [`CacheOptions::disk`] is ignored.
     ///
     /// # Errors
-    /// Those of the files.
+    /// The files cannot be listed, or the threads cannot be started.
     pub fn with_files(options: CacheOptions, files: Arc<dyn CacheFiles>, bytes_max: u64) -> io::Result<Self> {
-        let index_bytes_max = options.memory_bytes / DISK_INDEX_SHARE;
-        let mut cache = Self::sharing(options, index_bytes_max);
-        cache.disk = Some(DiskTier::open(files, bytes_max, index_bytes_max, &cache.purges)?);
+        let mut cache = Self::in_memory(options);
+        cache.disk = Some(DiskTier::open(&cache.disk_parts(files, bytes_max))?);
         Ok(cache)
     }
 
-    /// One whose disk tier has no threads, for virtual time.
+    /// A cache whose disk tier has no threads, for virtual time. It writes and sweeps in [`Cache::purges_kept`].
     #[cfg(test)]
     pub(crate) fn simulated(options: CacheOptions, files: Arc<dyn CacheFiles>) -> Self {
         let mut cache = Self::in_memory(options);
-        cache.disk = DiskTier::without_threads(files, &cache.purges).ok();
+        cache.disk = DiskTier::without_threads(&cache.disk_parts(files, 64 << 20)).ok();
         cache
     }
 
-    fn in_memory(options: CacheOptions) -> Self {
-        Self::sharing(options, 0)
+    fn disk_parts(&self, files: Arc<dyn CacheFiles>, bytes_max: u64) -> DiskParts<'_> {
+        DiskParts { files, bytes_max, options: &self.options, memory: &self.memory, purges: &self.purges }
     }
 
-    /// One that leaves so much of its memory to the index of a disk.
-    fn sharing(options: CacheOptions, index_bytes: u64) -> Self {
-        let all = options.memory_bytes - index_bytes;
-        let purge_bytes = (all / PURGE_SHARE).min(PURGE_BYTES_MAX);
+    fn in_memory(options: CacheOptions) -> Self {
+        let all = options.memory_bytes;
         let tally = Arc::new(CacheTally::new(all / FATE_SHARE));
+        let memory = Arc::new(CacheMemory::new(all - all / MARKER_SHARE - all / FATE_SHARE, tally.clone()));
+        let purge_bytes = (all / PURGE_SHARE).clamp(PURGE_BYTES_MIN, PURGE_BYTES_MAX).min(all / 4);
         Self {
-            memory: Arc::new(CacheMemory::new(all - all / MARKER_SHARE - all / FATE_SHARE - purge_bytes, tally.clone())),
+            purges: Arc::new(PurgeLog::new(purge_bytes, memory.ledger.clone())),
+            memory,
             tally,
-            purges: Arc::new(PurgeLog::new(purge_bytes)),
             markers: MarkerTable::new(all / MARKER_SHARE),
             disk: None,
             changing: [const { Mutex::new(()) }; 64],
@@ -130,14 +135,13 @@ impl Cache {
         }
     }
 
-    /// What is stored for a page. Purged answers are left out; softly purged ones are stale since then.
+    /// The entry in memory for a key. Purged variants are left out, and softly purged ones are stale.
     #[must_use]
     pub fn page(&self, key: &PageKey) -> Option<Page> {
-        let page = self.memory.has_page(key.hash).then(|| self.packed(key))??;
-        Some(Page { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() })
+        Some(Page::unpack(&self.memory.has_page(key.hash).then(|| self.packed(key))??))
     }
 
-    /// The same as memory keeps it: for answers that are given at a glance. Neither allocates nor locks, but for the first look after a purge.
+    /// The same in its packed form, for hits. It neither allocates nor locks, except on the first lookup after a purge.
     #[must_use]
     pub fn packed(&self, key: &PageKey) -> Option<PackedPage> {
         let page = self.memory.page(key.hash).filter(|page| page.variants()[0].is_of(key))?;
@@ -145,157 +149,156 @@ impl Cache {
         if page.variants().iter().all(|object| object.checked() >= epoch || self.purges.pass(object)) {
             return Some(page);
         }
-        self.change(key, |page| page).unwrap_or(None)
+        self.retain(key, |_| true)
     }
 
-    /// Why a page is not there: it never was, as far as is known, or it was purged or evicted, or lost by a restart.
+    /// Why an entry is missing: it was never stored as far as is known, or it was purged, evicted or lost in a restart.
     #[must_use]
     pub fn absence(&self, key: &PageKey) -> ForwardReason {
         self.tally.absence(key.hash)
     }
 
-    /// The purges that are in force: an object is stored with the epoch that held when its request left.
+    /// The epoch of the last purge. A response is stored with the epoch at which its request was sent.
     #[must_use]
     pub fn epoch(&self) -> PurgeEpoch {
         self.purges.epoch()
     }
 
-    /// Stores an answer, in place of the variant that has the same `asked_fields`.
+    /// Stores a response, replacing the variant with the same `asked_fields`. It succeeds if memory or the disk tier accepts it.
     ///
     /// # Errors
-    /// [`NotStored::Purged`] where a purge overtook it, [`NotStored::MinUses`] where memory is full and nobody asked for the page before, [`NotStored::Memory`] where it is
-    /// too large for the memory there is.
+    /// [`NotStored::Purged`] if a purge overtook it. [`NotStored::MinUses`] if memory is full and the key was not requested before.
+    /// [`NotStored::Memory`] if it is too large for the memory that is left.
     pub fn store(&self, key: &PageKey, mut object: Object) -> Result<Arc<Object>, NotStored> {
+        self.tally.observe_time(object.stored.received);
         object.body.count_in(&self.memory.ledger);
-        self.tally.hear(object.stored.received);
         let packed = Arc::new(PackedObject::pack(key, &object));
-        let packed = self.still_valid(key, packed).ok_or(NotStored::Purged)?;
-        self.change(key, |page| {
-            let others = page.iter().flat_map(PackedPage::variants).filter(|other| !other.is_asked_like(&packed));
-            let mut variants: Vec<_> = [&packed].into_iter().chain(others).cloned().collect();
-            let kept = self.options.variants_max.max(1);
-            self.tally.cut(variants.len().saturating_sub(kept));
-            variants.truncate(kept);
-            PackedPage::new(variants)
-        })?;
+        let _changing = self.lock(key.hash);
+        let packed = self.purges.revise(key.hash, packed).ok_or(NotStored::Purged)?;
+        let resident = self.resident(key);
+        let others = if resident.is_some() { OtherVariants::Remove } else { OtherVariants::Keep };
+        let mut variants = resident.or_else(|| self.queued(key)).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
+        variants.retain(|other| !other.is_asked_like(&packed));
+        variants.insert(0, packed);
+        self.put(key, variants, others)?;
         self.markers.clear(key.hash);
         Ok(Arc::new(object))
     }
 
-    /// Adds a copy of a stored answer's body in another encoding, and gives the answer with it. Where the answer has been replaced meanwhile, the copy is not kept.
+    /// Adds an encoded copy of a stored body, and returns the response with it. The copy is kept only if that body is still in memory.
     pub fn add_encoded(&self, key: &PageKey, object: &Object, copy: &EncodedBody) -> Object {
-        let copy = &mut copy.clone();
+        let mut copy = copy.clone();
         copy.body.count_in(&self.memory.ledger);
-        // Where there is no room for it, the next visitor makes another one.
-        let _ = self.change(key, |page| {
-            let variants = page.as_ref()?.variants().iter().map(|other| {
-                if !other.body().is_same(&object.body) {
-                    return other.clone();
-                }
-                let mut more = other.unpack();
-                more.body = more.body.with_copy(copy);
-                let packed = PackedObject::pack(key, &more);
-                packed.pass(other.checked());
-                Arc::new(packed)
-            });
-            PackedPage::new(variants.collect())
-        });
-        Object { body: object.body.with_copy(copy), ..object.clone() }
+        let add = |variant: Arc<PackedObject>| {
+            if !variant.body().is_same(&object.body) {
+                return variant;
+            }
+            let mut more = variant.unpack();
+            more.body = more.body.with_copy(&copy);
+            let packed = PackedObject::pack(key, &more);
+            packed.pass(variant.checked());
+            Arc::new(packed)
+        };
+        let _changing = self.lock(key.hash);
+        let variants = self.resident(key).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
+        if let Some(page) = PackedPage::new(variants.into_iter().map(add).collect()) {
+            // Copies are not written to disk. If there is no room for this one, the entry stays as it was.
+            let _ = self.memory.put_page(key.hash, page);
+        }
+        Object { body: object.body.with_copy(&copy), ..object.clone() }
     }
 
-    /// Changes or removes variants of a cache entry under its lock, in memory and on disk. `change` gets them newest first.
+    /// Changes or removes variants of an entry under its lock, in memory and on disk. `change` gets them newest first.
     ///
     /// An entry that is only on disk cannot be read here: `change` gets no variants, and what it returns replaces the entry.
     #[allow(dead_code)]
     pub(crate) fn replace_variants(&self, key: &PageKey, change: impl FnOnce(Vec<Object>) -> Vec<Object>) {
+        let _changing = self.lock(key.hash);
+        let old = self.resident(key).or_else(|| self.queued(key)).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
+        let changed = change(old.iter().map(|object| Object { epoch: object.checked(), ..object.unpack() }).collect());
+        let pack = |mut object: Object| {
+            object.body.count_in(&self.memory.ledger);
+            self.purges.revise(key.hash, Arc::new(PackedObject::pack(key, &object)))
+        };
         // If the result cannot be stored, the old variants are removed all the same.
-        let _ = self.change(key, |page| {
-            let unpack = |object: &Arc<PackedObject>| Object { epoch: object.checked(), ..object.unpack() };
-            let changed = change(page.iter().flat_map(PackedPage::variants).map(unpack).collect());
-            let pack = |mut object: Object| {
-                object.body.count_in(&self.memory.ledger);
-                self.still_valid(key, Arc::new(PackedObject::pack(key, &object)))
-            };
-            PackedPage::new(changed.into_iter().filter_map(pack).take(self.options.variants_max.max(1)).collect())
-        });
+        let _ = self.put(key, changed.into_iter().filter_map(pack).collect(), OtherVariants::Remove);
     }
 
-    /// Forgets a page, as an unsafe request asks for (RFC 9111 section 4.4).
+    /// Invalidates an entry, as an unsafe request requires (RFC 9111 section 4.4).
     pub fn forget(&self, key: &PageKey) {
-        // Nothing is put in its place, so that nothing can be refused.
-        let _ = self.change(key, |page| {
-            self.tally.purge(page.map_or(0, |page| page.variants().len()));
-            None
-        });
-        self.tally.remember(key.hash, PageFate::Asked);
+        let _changing = self.lock(key.hash);
+        self.tally.purge(self.resident(key).map_or(0, |page| page.variants().len()));
+        self.remove(key.hash);
+        self.tally.remember(key.hash, PageFate::Requested);
     }
 
-    /// Remembers that a page cannot be cached.
+    /// Records that a key is uncacheable.
     pub fn mark(&self, key: &PageKey, reason: NotStored, now: WallMicros, ttl: Duration) {
-        self.tally.hear(now);
+        self.tally.observe_time(now);
         self.markers.set(key.hash, reason, now, ttl);
     }
 
-    /// Whether a page is known not to be cacheable.
+    /// Whether a key is known to be uncacheable.
     #[must_use]
     pub fn marker(&self, key: &PageKey, now: WallMicros) -> Option<Marker> {
         self.markers.get(key.hash, now)
     }
 
-    /// Applies a purge: what it concerns is not given out from the moment this returns.
+    /// Applies a purge. What it matches is not served once this returns. Repeating a purge takes no further room.
     pub fn purge(&self, purge: &Purge, now: WallMicros) -> Purged {
         self.purge_numbered(&purge.clone().into(), PurgeEpoch::default(), now)
     }
 
-    /// Applies a purge that has a number already: the epoch is at least that high afterwards.
+    /// Applies a purge that already has a number. The epoch is at least that high afterwards.
     pub fn purge_numbered(&self, purge: &PurgeBatch, number: PurgeEpoch, now: WallMicros) -> Purged {
-        self.tally.hear(now);
-        let (epoch, records) = self.purges.apply(purge, number, now);
+        self.tally.observe_time(now);
+        let epoch = self.purges.apply(purge, number, now);
         if let Some(disk) = &self.disk {
-            disk.purge(records);
+            disk.save_purges();
         }
+        self.memory.evict_if_over_budget();
         Purged { epoch }
     }
 
-    /// Whether no purge concerns a stored answer.
+    /// Whether no purge matches a stored response.
     pub(crate) fn passes(&self, object: &PackedObject) -> bool {
         self.purges.pass(object)
     }
 
-    /// Whether a purge after `checked` concerns an answer with these tags that is on its way.
+    /// Whether a purge after `checked` matches a response in flight that has these tags.
     pub(crate) fn is_overtaken(&self, key: &PageKey, origin: OriginId, tags: &[Tag], checked: PurgeEpoch) -> bool {
-        let page = [key.host.as_bytes(), key.path.as_bytes()].concat();
-        self.purges.concerns(&PurgeableAnswer { page: &page, origin, tags, object: None, checked })
+        let url = [key.host.as_bytes(), key.path.as_bytes()].concat();
+        self.purges.concerns(&PurgeCandidate { url: &url, origin, tags, object: None, checked })
     }
 
-    /// Whether so many purges have come that, without a sweep soon, answers which nobody asks for would go with them.
+    /// Whether the purge tables need a [`Cache::sweep`] soon. If they fill up, the site with the most purges loses entries.
     #[must_use]
     pub fn wants_sweep(&self) -> bool {
         self.purges.wants_sweep()
     }
 
-    /// Removes what was purged, and what nobody can be given any more; otherwise that goes when it is asked for or its room is needed. Gives the number of answers that went. It goes
-    /// through all pages: not for a thread that serves.
+    /// Removes the responses in memory that were purged or can never be served again, and returns their number. The disk tier is
+    /// swept afterwards in the background. It visits every entry, so do not call it on a serving thread.
     pub fn sweep(&self, now: WallMicros) -> usize {
-        self.tally.hear(now);
-        self.purges.begin_sweep();
-        let mut gone = 0;
+        self.tally.observe_time(now);
+        let epoch = self.purges.begin_sweep();
+        // Changes that were checked against an earlier epoch finish first, so that the sweep sees them.
+        self.changing.iter().for_each(|changing| drop(lock(changing)));
+        let mut removed = 0;
         for (hash, page) in self.memory.pages() {
-            let is_gone = |object: &Arc<PackedObject>| object.is_useless(now) || !self.purges.pass(object);
-            if page.variants().iter().any(is_gone) {
-                let left = self.change(&page.variants()[0].key(hash), |page| {
-                    let variants = page.iter().flat_map(PackedPage::variants);
-                    let (useless, useful): (Vec<_>, Vec<_>) = variants.cloned().partition(|object| object.is_useless(now));
-                    self.tally.expire(useless.len());
-                    PackedPage::new(useful)
-                });
-                gone += page.variants().len().saturating_sub(left.ok().flatten().map_or(0, |page| page.variants().len()));
+            if page.variants().iter().any(|object| object.is_useless(now) || !self.purges.pass(object)) {
+                let left = self.retain(&page.variants()[0].key(hash), |object| !object.is_useless(now));
+                removed += page.variants().len().saturating_sub(left.map_or(0, |page| page.variants().len()));
             }
         }
-        gone
+        match &self.disk {
+            Some(disk) => disk.sweep(epoch, self.purges.is_crowded()),
+            None => self.purges.finish_sweep(epoch),
+        }
+        removed
     }
 
-    /// Memory for a body that is still coming, or waits for its readers; `None` where it cannot be had.
+    /// Sets memory aside for something that is not stored. Returns `None` if that much is not available.
     #[must_use]
     pub fn reserve(&self, bytes: u64) -> Option<Reservation> {
         Reservation::new(self.memory.clone(), bytes)
@@ -315,50 +318,43 @@ impl Cache {
         self.memory.can_allocate(bytes)
     }
 
-    /// One slice of a file, if it is there.
+    /// A slice of a file, if it is in memory.
     #[must_use]
     pub fn slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
         self.memory.slice(set.slot(index))
     }
 
-    /// Stores one slice of a file: all the bytes of [`SliceSet::range`].
+    /// Stores a slice of a file: all the bytes of [`SliceSet::range`].
     ///
     /// # Errors
-    /// [`NotStored::Truncated`] where it has another length; else as [`Cache::store`].
+    /// [`NotStored::Truncated`] if it has another length; otherwise as [`Cache::store`].
     pub fn store_slice(&self, set: &SliceSet, index: u64, mut body: StoredBody) -> Result<(), NotStored> {
-        let range = set.range(index);
+        let (slot, range) = (set.slot(index), set.range(index));
         if range.is_empty() || body.length != range.end - range.start {
             return Err(NotStored::Truncated);
         }
-        body.count_in(&self.memory.ledger);
-        let (slot, bytes) = (set.slot(index), body.length);
-        let slice = Arc::new(body);
-        let put = self.memory.put_slice(slot, slice.clone()).map_err(reason);
-        // A file may be larger than memory. The disk lets in what memory does, and anything while it has room.
-        let Some(disk) = self.disk.as_ref().filter(|disk| put.is_ok() || disk.has_room(bytes)) else { return put };
-        disk.write(slot, Written::Slice(slice), bytes);
-        Ok(())
-    }
-
-    /// Forgets all slices of a file whose tag turned out to be another one.
-    pub fn forget_slices(&self, set: &SliceSet) {
-        for slot in (0..set.count()).map(|index| set.slot(index)) {
-            self.memory.remove(slot);
-            if let Some(disk) = &self.disk {
-                disk.write(slot, Written::Gone, 0);
-            }
+        if body.is_on_disk() {
+            return Ok(());
         }
+        body.count_in(&self.memory.ledger);
+        let slice = Arc::new(body);
+        let admitted = self.memory.put_slice(slot, slice.clone());
+        self.write_to_disk(slot, DiskContent::Slice(slice), OtherVariants::Remove, admitted)
     }
 
-    /// How full it is.
+    /// Invalidates all slices of a file, for example when its `ETag` has changed.
+    pub fn forget_slices(&self, set: &SliceSet) {
+        (0..set.count()).for_each(|index| self.remove(set.slot(index)));
+    }
+
+    /// How full the cache is.
     #[must_use]
     pub fn report(&self) -> CacheReport {
         self.memory.settle();
         let (page_bytes, large_bytes) = self.memory.bytes();
         let (entries, objects) = self.memory.counts();
-        let reserved_bytes = self.memory.reserved();
-        let disk_index_bytes = if self.disk.is_some() { self.options.memory_bytes / DISK_INDEX_SHARE } else { 0 };
-        let note_bytes = self.markers.bytes_max() + self.tally.fates_bytes() + self.purges.bytes_max() + disk_index_bytes;
+        let reserved_bytes = self.memory.ledger.outside();
+        let note_bytes = self.markers.bytes_max() + self.tally.fates_bytes() + self.memory.ledger.tables();
         CacheReport {
             memory_bytes_max: self.options.memory_bytes,
             memory_bytes: page_bytes + large_bytes + reserved_bytes + note_bytes,
@@ -373,64 +369,79 @@ impl Cache {
         }
     }
 
-    /// Puts a page in the place of the one that is there, which is given without its purged variants. Nobody else changes it meanwhile.
-    fn change(
-        &self,
-        key: &PageKey,
-        change: impl FnOnce(Option<PackedPage>) -> Option<PackedPage>,
-    ) -> Result<Option<PackedPage>, NotStored> {
-        let _changing = self.lock(key);
-        let old = self.memory.has_page(key.hash).then(|| self.memory.page(key.hash)).flatten().filter(|page| page.variants()[0].is_of(key));
-        let valid = old.as_ref().and_then(|page| {
-            let variants: Vec<_> = page.variants().iter().filter_map(|object| self.still_valid(key, object.clone())).collect();
-            self.tally.purge(page.variants().len() - variants.len());
-            PackedPage::new(variants)
-        });
-        let is_purged = old.is_some() && valid.is_none();
-        let new = change(valid);
-        let put = new.clone().map_or(Ok(()), |page| self.memory.put_page(key.hash, page));
-        if new.is_none() || put.is_err() && old.is_some() {
-            // Where there is no room for the new page, the old one is out of date all the same.
-            self.memory.remove(key.hash);
-            if is_purged && new.is_none() {
-                self.tally.remember(key.hash, PageFate::Purged);
-            }
-        }
-        if let Some(disk) = &self.disk {
-            match new.as_ref().filter(|_| put.is_ok()) {
-                Some(page) => disk.write(key.hash, Written::Page(page.clone()), page.body_bytes()),
-                None => disk.write(key.hash, Written::Gone, 0),
-            }
-        }
-        put.map_err(reason)?;
-        Ok(new)
+    /// Nothing else changes the entry with this hash while the guard is held.
+    pub(super) fn lock(&self, hash: u128) -> MutexGuard<'_, ()> {
+        lock(&self.changing[hash as usize % self.changing.len()])
     }
 
-    /// Nobody else changes that page as long as this is held.
-    pub(super) fn lock(&self, key: &PageKey) -> MutexGuard<'_, ()> {
-        lock(&self.changing[key.hash as usize % self.changing.len()])
+    /// The entry in memory, purged variants included.
+    pub(super) fn resident(&self, key: &PageKey) -> Option<PackedPage> {
+        self.memory.has_page(key.hash).then(|| self.memory.page(key.hash))?.filter(|page| page.variants()[0].is_of(key))
     }
 
-    /// The answer as the purges leave it.
-    pub(super) fn still_valid(&self, key: &PageKey, object: Arc<PackedObject>) -> Option<Arc<PackedObject>> {
-        let (verdict, epoch) = self.purges.judge(&object);
-        let object = match verdict {
-            PurgeVerdict::Purged => return None,
-            PurgeVerdict::Kept => object,
-            PurgeVerdict::Stale(since) => {
-                let mut stale = object.unpack();
-                stale.stored.expire(since);
-                Arc::new(PackedObject::pack(key, &stale))
-            }
+    /// The entry in the disk tier's write queue, purged variants included.
+    fn queued(&self, key: &PageKey) -> Option<PackedPage> {
+        page_of(self.disk.as_ref()?.queued(key.hash)?, key)
+    }
+
+    /// The variants that the purges leave. The others are counted as purged.
+    pub(super) fn valid_variants(&self, key: &PageKey, page: &PackedPage) -> Vec<Arc<PackedObject>> {
+        let valid: Vec<_> = page.variants().iter().filter_map(|object| self.purges.revise(key.hash, object.clone())).collect();
+        self.tally.purge(page.variants().len() - valid.len());
+        valid
+    }
+
+    /// Applies the purges to the entry in memory, and drops the variants that are not `is_useful`. Returns what is left in memory.
+    fn retain(&self, key: &PageKey, is_useful: impl Fn(&PackedObject) -> bool) -> Option<PackedPage> {
+        let _changing = self.lock(key.hash);
+        let mut variants = self.valid_variants(key, &self.resident(key)?);
+        let valid = variants.len();
+        if valid == 0 {
+            self.tally.remember(key.hash, PageFate::Purged);
+        }
+        variants.retain(|object| is_useful(object));
+        self.tally.expire(valid - variants.len());
+        self.put(key, variants, OtherVariants::Remove).ok()?;
+        self.resident(key)
+    }
+
+    /// Replaces an entry in memory and on disk. The caller holds its lock. Where the new entry is refused, the old one is removed.
+    fn put(&self, key: &PageKey, mut variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
+        let kept = self.options.variants_max.max(1);
+        self.tally.drop_variants(variants.len().saturating_sub(kept));
+        variants.truncate(kept);
+        let Some(page) = PackedPage::new(variants) else {
+            self.remove(key.hash);
+            return Ok(());
         };
-        object.pass(epoch);
-        Some(object)
+        let admitted = if has_disk_body(&page) { Err(NotAdmitted::TooLarge) } else { self.memory.put_page(key.hash, page.clone()) };
+        if admitted.is_err() {
+            self.memory.remove(key.hash);
+        }
+        self.write_to_disk(key.hash, DiskContent::Page(page), others, admitted)
     }
-}
 
-fn reason(refused: NotAdmitted) -> NotStored {
-    match refused {
-        NotAdmitted::TooLarge => NotStored::Memory,
-        NotAdmitted::Unknown => NotStored::MinUses,
+    /// Succeeds if the content was `admitted` to memory or the disk tier accepts it.
+    fn write_to_disk(
+        &self,
+        hash: u128,
+        content: DiskContent,
+        others: OtherVariants,
+        admitted: Result<(), NotAdmitted>,
+    ) -> Result<(), NotStored> {
+        if self.disk.as_ref().is_some_and(|disk| disk.write(hash, content, others)) {
+            return Ok(());
+        }
+        admitted.map_err(|refusal| match refusal {
+            NotAdmitted::TooLarge => NotStored::Memory,
+            NotAdmitted::Unknown => NotStored::MinUses,
+        })
+    }
+
+    fn remove(&self, hash: u128) {
+        self.memory.remove(hash);
+        if let Some(disk) = &self.disk {
+            disk.remove(hash);
+        }
     }
 }

@@ -1,11 +1,18 @@
-//! Purges by regular expressions that stand for no tag, host or prefix. Each is tried on an answer once, when that is asked for next.
+//! Purges by regular expressions that do not reduce to a tag, host or prefix. Each is tried on a response once, at its next lookup or sweep.
+
+use std::collections::{BTreeMap, VecDeque};
 
 use regex::bytes::{Regex, RegexBuilder};
 
+use super::purge_marks::PurgeMark;
+use super::{OriginId, PurgeEpoch};
+
 /// The most memory of one compiled expression.
 const COMPILED_BYTES_MAX: usize = 64 << 10;
+/// What a compiled pattern is counted as. The regex crate does not report its memory.
+pub(super) const PATTERN_BYTES: u64 = 32 << 10;
 
-/// Answers in which each of three regular expressions is found. An empty one is found everywhere.
+/// Matches the responses in which each of three regular expressions is found. An empty one is found everywhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PagePattern {
     /// In the host.
@@ -16,7 +23,7 @@ pub struct PagePattern {
     pub content_type: String,
 }
 
-/// The same, compiled.
+/// A compiled [`PagePattern`].
 #[derive(Debug)]
 pub(crate) struct PageMatcher {
     pub(crate) host: Regex,
@@ -26,7 +33,7 @@ pub(crate) struct PageMatcher {
 
 impl PagePattern {
     /// # Errors
-    /// Why one of them is no regular expression, or too large.
+    /// An expression is invalid or too large.
     pub(crate) fn compile(&self) -> Result<PageMatcher, regex::Error> {
         let compile =
             |text| RegexBuilder::new(text).unicode(false).size_limit(COMPILED_BYTES_MAX).dfa_size_limit(COMPILED_BYTES_MAX).build();
@@ -35,8 +42,55 @@ impl PagePattern {
 }
 
 impl PageMatcher {
-    /// A type that is not known yet may be any.
+    /// A content type that is not known yet matches.
     pub(super) fn matches(&self, host: &[u8], path: &[u8], content_type: Option<&[u8]>) -> bool {
         self.host.is_match(host) && self.path.is_match(path) && content_type.is_none_or(|kind| self.content_type.is_match(kind))
+    }
+}
+
+/// A purge by a pattern.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(super) struct PatternMark {
+    pub(super) pattern: PagePattern,
+    /// Empty for all origins.
+    pub(super) origins: Vec<OriginId>,
+    pub(super) mark: PurgeMark,
+}
+
+/// The patterns that were purged, oldest first. The caller replaces a pattern that is removed by a purge of its whole origins.
+#[derive(Debug, Default)]
+pub(super) struct PurgePatterns(VecDeque<(PatternMark, PageMatcher)>);
+
+impl PurgePatterns {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The patterns that were purged after `checked`, newest first.
+    pub(super) fn after(&self, checked: PurgeEpoch) -> impl DoubleEndedIterator<Item = &(PatternMark, PageMatcher)> {
+        self.0.range(self.0.partition_point(|(pattern, _)| pattern.mark.latest() <= checked)..).rev()
+    }
+
+    /// Adds a pattern, unless it is known already: a snapshot on disk may overlap the records that follow it.
+    pub(super) fn push(&mut self, pattern: PatternMark, matcher: PageMatcher) {
+        if self.0.back().is_none_or(|(last, _)| last.mark.latest() < pattern.mark.latest()) {
+            self.0.push_back((pattern, matcher));
+        }
+    }
+
+    /// Removes the oldest pattern of the origins that have the most.
+    pub(super) fn pop_busiest(&mut self) -> Option<PatternMark> {
+        let mut counts = BTreeMap::<&[OriginId], (usize, usize)>::new();
+        for (at, (pattern, _)) in self.0.iter().enumerate() {
+            counts.entry(&pattern.origins).or_insert((0, at)).0 += 1;
+        }
+        let (_, oldest) = counts.into_values().max()?;
+        self.0.remove(oldest).map(|(pattern, _)| pattern)
+    }
+
+    /// Removes the oldest pattern if everything stored was checked against it.
+    pub(super) fn pop_swept(&mut self, swept: PurgeEpoch) -> Option<PatternMark> {
+        self.0.front().filter(|(pattern, _)| pattern.mark.latest() <= swept)?;
+        self.0.pop_front().map(|(pattern, _)| pattern)
     }
 }

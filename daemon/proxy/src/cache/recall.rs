@@ -1,90 +1,165 @@
-//! What is on the disk comes back into memory.
+//! Lookups in the disk tier. What they find goes back into memory if there is room.
 
 use std::sync::Arc;
 
-use super::disk::{Recalled, Written};
+use super::disk::{DiskContent, DiskEntry, DiskTier, LargeBodies, RecallError};
 use super::tally::PageFate;
 use super::{Cache, Object, PackedPage, Page, SliceSet, StoredBody};
 use crate::route::PageKey;
 
+/// A lookup starts over if the record is replaced or moved while it is read, at most this often.
+const READS_MAX: usize = 3;
+
+/// The disk format of the entries that a lookup wants.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WantedFormat {
+    Current,
+    Legacy,
+    Any,
+}
+
 impl Cache {
-    /// Looks on the disk for a page that is not in memory. `None` at once where nothing is known of it there.
+    /// Looks on disk for an entry that is not in memory. Returns `None` at once if the disk has none.
+    ///
+    /// All bodies of the result are in memory. If the budget has no room for them, the lookup is a miss.
     pub async fn recall(&self, key: &PageKey) -> Option<Page> {
-        let disk = self.disk.as_ref()?;
-        let Ok(recalled) = disk.read(key.hash)?.await else {
-            self.tally.remember(key.hash, PageFate::Lost);
-            return None;
+        self.recall_page(key, LargeBodies::Miss).await
+    }
+
+    /// Like [`Cache::recall`], but a large body that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
+    #[allow(dead_code)]
+    pub(crate) async fn recall_or_stream(&self, key: &PageKey) -> Option<Page> {
+        self.recall_page(key, LargeBodies::Stream).await
+    }
+
+    async fn recall_page(&self, key: &PageKey, large: LargeBodies) -> Option<Page> {
+        let admit = |disk: &DiskTier, content| {
+            // Another request may have been faster.
+            let resident = self.resident(key);
+            let is_resident = resident.is_some();
+            let found = resident.or_else(|| page_of(content, key)).filter(|page| large == LargeBodies::Stream || !has_disk_body(page))?;
+            let Some(page) = PackedPage::new(self.valid_variants(key, &found)) else {
+                self.memory.remove(key.hash);
+                disk.remove(key.hash);
+                self.tally.remember(key.hash, PageFate::Purged);
+                return None;
+            };
+            // It was requested before, so a full memory admits it. If it is too large, it is served from this copy.
+            self.tally.remember(key.hash, PageFate::Evicted);
+            if !is_resident && !has_disk_body(&page) {
+                let _ = self.memory.put_page(key.hash, page.clone());
+            }
+            Some(Page::unpack(&page))
         };
-        let Recalled::Page(objects) = recalled else { return None };
-        let changing = self.lock(key);
-        if self.memory.page(key.hash).is_some() {
-            // Somebody was quicker.
-            drop(changing);
-            return self.page(key);
-        }
-        if !disk.has(key.hash) {
-            // It was forgotten or replaced meanwhile.
-            return None;
-        }
-        let ours = objects.into_iter().filter(|object| object.is_of(key)).map(Arc::new);
-        let valid: Vec<_> = ours.filter_map(|object| self.still_valid(key, object)).collect();
-        let Some(page) = PackedPage::new(valid) else {
-            self.tally.remember(key.hash, PageFate::Purged);
-            return None;
-        };
-        // It was asked for before. Where memory has no room for it all the same, it is given once.
-        self.tally.remember(key.hash, PageFate::Evicted);
-        let _ = self.memory.put_page(key.hash, page.clone());
-        Some(Page { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() })
+        self.read_disk(key.hash, WantedFormat::Current, large, admit).await
     }
 
     /// Takes an entry that was written in disk format 1 off the disk, without its purged variants. Its slices stay readable.
     ///
     /// Such entries have other keys and were stored by other rules, so [`Cache::recall`] never returns them. The caller decides
-    /// which variants are safe, and stores those under their new key. Returns `None` at once if the disk has nothing under the hash.
+    /// which variants are safe, and stores those under their new key. Returns `None` at once if the disk has no such entry.
     #[allow(dead_code)]
     pub(crate) async fn take_legacy(&self, key: &PageKey) -> Option<Page> {
-        let disk = self.disk.as_ref()?;
-        let Recalled::LegacyPage(objects) = disk.read(key.hash)?.await.ok()? else { return None };
-        let _changing = self.lock(key);
-        if !disk.has(key.hash) || self.memory.has_page(key.hash) {
-            return None;
-        }
-        disk.write(key.hash, Written::Gone, 0);
-        let valid = objects.into_iter().filter(|object| object.is_of(key)).filter_map(|object| self.still_valid(key, Arc::new(object)));
-        let variants: Vec<_> = valid.map(|object| Arc::new(Object { epoch: object.checked(), ..object.unpack() })).collect();
-        (!variants.is_empty()).then_some(Page { variants })
+        self.disk.as_ref().filter(|disk| disk.has_legacy())?;
+        let take = |disk: &DiskTier, content| {
+            let page = page_of(content, key)?;
+            disk.remove(key.hash);
+            let valid = self.valid_variants(key, &page).into_iter();
+            let variants: Vec<_> = valid.map(|object| Arc::new(Object { epoch: object.checked(), ..object.unpack() })).collect();
+            (!variants.is_empty()).then_some(Page { variants })
+        };
+        self.read_disk(key.hash, WantedFormat::Legacy, LargeBodies::Miss, take).await
     }
 
-    /// Whether a slice is stored, in memory or on the disk.
+    /// Whether a slice is stored, in memory or on disk.
     pub(crate) fn has_slice(&self, set: &SliceSet, index: u64) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.has(set.slot(index))) || self.memory.has_slice(set.slot(index))
+        self.memory.has_slice(set.slot(index)) || self.disk.as_ref().is_some_and(|disk| disk.entry(set.slot(index)).is_some())
     }
 
-    /// Waits a moment where the disk is behind with its writes.
+    /// Waits up to 50 ms if the disk is behind with its writes. Call it before a fill, so that the write queue does not overflow.
     pub(crate) async fn keep_pace(&self) {
         if let Some(disk) = &self.disk {
             disk.keep_pace().await;
         }
     }
 
-    /// Looks on the disk for a slice that is not in memory. `None` at once where nothing is known of it there.
+    /// Looks on disk for a slice that is not in memory. Returns `None` at once if the disk has none.
+    ///
+    /// The result is in memory. If the budget has no room for it, the lookup is a miss.
     pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
-        let slot = set.slot(index);
-        self.disk.as_ref()?.await_record(slot).await;
-        let Recalled::Slice(body) = self.disk.as_ref()?.read(slot)?.await.ok()? else { return None };
-        let range = set.range(index);
-        let body = Arc::new(body);
-        self.tally.remember(slot, PageFate::Evicted);
-        let _ = self.memory.put_slice(slot, body.clone());
-        (body.length == range.end - range.start).then_some(body)
+        self.recall_slice_as(set, index, LargeBodies::Miss).await
     }
 
-    /// Resolves once every purge that was applied here outlives the process; at once where there is no disk tier. Answer for a purge after that.
+    /// Like [`Cache::recall_slice`], but a slice that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
+    #[allow(dead_code)]
+    pub(crate) async fn recall_or_stream_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
+        self.recall_slice_as(set, index, LargeBodies::Stream).await
+    }
+
+    async fn recall_slice_as(&self, set: &SliceSet, index: u64, large: LargeBodies) -> Option<Arc<StoredBody>> {
+        let (slot, range) = (set.slot(index), set.range(index));
+        let admit = |_: &DiskTier, content| {
+            let DiskContent::Slice(body) = content else { return None };
+            if body.length != range.end - range.start {
+                return None;
+            }
+            if !body.is_on_disk() {
+                self.tally.remember(slot, PageFate::Evicted);
+                let _ = self.memory.put_slice(slot, body.clone());
+            }
+            Some(body)
+        };
+        self.read_disk(slot, WantedFormat::Any, large, admit).await
+    }
+
+    /// Resolves once no restart can undo the purges that were applied here; at once without a disk tier. Confirm a purge after that.
     pub async fn purges_kept(&self) {
         if let Some(disk) = &self.disk {
-            // Where the disk was given up, nothing on it returns.
-            let _ = disk.synced().await;
+            disk.sync().await;
         }
     }
+
+    /// Reads the current content of a hash, and passes it to `accept` under the lock of that hash.
+    async fn read_disk<T>(
+        &self,
+        hash: u128,
+        format: WantedFormat,
+        large: LargeBodies,
+        accept: impl FnOnce(&DiskTier, DiskContent) -> Option<T>,
+    ) -> Option<T> {
+        let disk = self.disk.as_ref()?;
+        let is_wanted = |entry: &DiskEntry| {
+            let is_legacy = matches!(entry, DiskEntry::Written(place) if disk.is_legacy(*place));
+            format == WantedFormat::Any || is_legacy == (format == WantedFormat::Legacy)
+        };
+        for _ in 0..READS_MAX {
+            let read = match disk.entry(hash).filter(is_wanted)? {
+                DiskEntry::Written(place) => Some((place, disk.read(hash, place, large).await)),
+                DiskEntry::Queued(_) => None,
+            };
+            let _changing = self.lock(hash);
+            let result = match (disk.entry(hash).filter(is_wanted)?, read) {
+                (DiskEntry::Queued(content), _) => Ok(content),
+                (DiskEntry::Written(current), Some((place, result))) if current == place => result,
+                (DiskEntry::Written(_), _) => continue,
+            };
+            if matches!(result, Err(RecallError::Lost)) {
+                disk.remove(hash);
+                self.tally.remember(hash, PageFate::Lost);
+            }
+            return accept(disk, result.ok()?);
+        }
+        None
+    }
+}
+
+/// The content as an entry of this key. Another key may have the same hash.
+pub(super) fn page_of(content: DiskContent, key: &PageKey) -> Option<PackedPage> {
+    let DiskContent::Page(page) = content else { return None };
+    page.variants()[0].is_of(key).then_some(page)
+}
+
+/// Whether a body is streamed from disk. Such an entry is never kept in memory, where it would keep an evicted segment open.
+pub(super) fn has_disk_body(page: &PackedPage) -> bool {
+    page.variants().iter().any(|object| object.body().is_on_disk())
 }

@@ -1,29 +1,29 @@
-//! What the cache tells of itself.
+//! The cache's status report.
 
 use super::tally::Evictions;
 
-/// How full the cache is, and what left it. Bytes are those of memory, as the allocator gives them.
+/// How full the cache is, and what left it. Memory is counted as the allocator takes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CacheReport {
     /// The budget.
     pub memory_bytes_max: u64,
     /// Bytes that count against it: the sum of those below.
     pub memory_bytes: u64,
-    /// Pages below 64 KiB, with their names, fields and bodies.
+    /// Entries below 64 KiB, with their keys, headers and bodies.
     pub page_bytes: u64,
-    /// Larger ones, and slices of files.
+    /// Larger entries, and slices of files.
     pub large_bytes: u64,
-    /// Bodies under way.
+    /// Bodies outside the index: in fills, in the disk tier's write queue, or held by slow clients after eviction.
     pub reserved_bytes: u64,
-    /// What purges, pages that are not stored and the index of the disk take at most.
+    /// Markers, purge tables and the index of the disk tier.
     pub note_bytes: u64,
-    /// Pages and slices.
+    /// Entries and slices.
     pub entries: u64,
-    /// Answers.
+    /// Responses.
     pub objects: u64,
-    /// Answers that went.
+    /// Responses that left the cache.
     pub evictions: Evictions,
-    /// What is on the disk; `None` where there is no disk tier.
+    /// The disk tier, if there is one.
     pub disk: Option<DiskReport>,
 }
 
@@ -34,10 +34,10 @@ pub struct DiskReport {
     pub bytes_max: u64,
     /// Bytes of its files.
     pub bytes: u64,
-    /// Pages and slices.
+    /// Entries and slices.
     pub entries: u64,
     /// Changes that wait to be written.
     pub waiting: u64,
-    /// It failed or could not keep up, and is not used until the next start.
+    /// Writing has failed and is suspended. It is retried every second.
     pub is_given_up: bool,
 }

@@ -1,18 +1,18 @@
-//! How small pages, large objects and bodies under way share one budget.
+//! How small entries, large entries and bodies outside the index share one budget.
 
-/// The part that small pages never take, for what is large and what is under way: one in 16. It is kept from the beginning: what small pages leave later is full of holes, and the allocator
-/// cannot give it to others.
+/// Small entries never take the last 16th. It is kept free from the start: memory that small entries release later is fragmented,
+/// and the allocator cannot reuse it for large ones.
 const KEPT_SHARE: u64 = 16;
 
-/// What each of both kinds may take, in bytes.
+/// What each kind may take, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MemoryShares {
     pub(super) small: u64,
     pub(super) large: u64,
 }
 
-/// Shares `total` out, of which small pages take `small` now, and bodies under way `others`. Small pages come first, so that files passing by cost them nothing. What is large gets all that
-/// they leave, and has a share of its own, in which the popular stays.
+/// Divides `total`, of which small entries now take `small` and bodies outside the index `others`. Small entries come first, so that
+/// large downloads do not evict them. Large entries get the rest, and at least the share that is kept for them.
 pub(super) fn shares(total: u64, small: u64, others: u64) -> MemoryShares {
     let kept = total / KEPT_SHARE;
     MemoryShares { small: total.saturating_sub(others.max(kept)), large: kept.max(total.saturating_sub(small)).saturating_sub(others) }
@@ -30,7 +30,7 @@ mod tests {
             ((800, 0, 0), (750, 800)),
             ((800, 300, 0), (750, 500)),
             ((800, 750, 0), (750, 50)),
-            // Bodies under way are at the cost of what is large first.
+            // Bodies outside the index reduce the share of large entries first.
             ((800, 750, 30), (750, 20)),
             ((800, 750, 200), (600, 0)),
         ];
@@ -40,7 +40,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever goes back to their share whenever it shrinks is soon within the budget with the others.
+        /// If each kind evicts down to its share, the total is within the budget after two rounds.
         #[test]
         fn shares_never_exceed_the_budget(total in 0..1_000_u64, mut small in 0..2_000_u64, mut large in 0..2_000_u64, others in 0..1_000_u64) {
             for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! Large files, of which only those slices are stored that somebody asked for (rule H3).
+//! Large files, of which only the requested slices are stored (rule H3).
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use crate::route::PageKey;
 /// The length of a slice; the last one of a file may be shorter.
 pub const SLICE_BYTES: u64 = 1 << 20;
 
-/// The slices of one version of a file. What has another tag is another set, and so is what was fetched after a purge.
+/// The slices of one version of a file. Another `ETag` makes another set, and so does a fetch after a purge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SliceSet {
     /// The length of the file in bytes.
@@ -19,7 +19,7 @@ pub struct SliceSet {
     version: u128,
 }
 
-/// A part of a range that lies in one slice.
+/// The part of a range that is in one slice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlicePart {
     /// Which slice.
@@ -29,7 +29,7 @@ pub struct SlicePart {
 }
 
 impl SliceSet {
-    /// The slices of a page that the origin describes with that strong tag and that length, in a request that left under that epoch. `None` for a weak tag: its bytes
+    /// The slices of a response with this strong `ETag` and length, requested at this epoch. `None` for a weak `ETag`, whose bytes
     /// may differ (RFC 9110 section 8.8.1).
     #[must_use]
     pub fn new(key: &PageKey, tag: &HeaderValue, length: u64, epoch: PurgeEpoch) -> Option<Self> {
@@ -39,13 +39,13 @@ impl SliceSet {
         is_strong.then(|| Self { length, version: xxh3_128_with_seed(&name, epoch.0) })
     }
 
-    /// How many slices the whole has.
+    /// The number of slices.
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.length.div_ceil(SLICE_BYTES)
     }
 
-    /// The bytes of the file that a slice holds: what is asked of the origin.
+    /// The bytes of the file that a slice holds, and that are requested from the origin.
     #[must_use]
     pub fn range(&self, index: u64) -> Range<u64> {
         let start = index.saturating_mul(SLICE_BYTES).min(self.length);
@@ -63,7 +63,7 @@ impl SliceSet {
         })
     }
 
-    /// What a slice is stored under.
+    /// The hash that a slice is stored under.
     pub(super) fn slot(&self, index: u64) -> u128 {
         xxh3_128_with_seed(&self.version.to_le_bytes(), index)
     }

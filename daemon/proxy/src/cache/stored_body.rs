@@ -1,4 +1,4 @@
-//! A body that is all there, in pieces, with its compressed copies.
+//! A complete body, in pieces, with its compressed copies.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -10,6 +10,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryCharge, MemoryLedger, PIECE_OVERHEAD_BYTES};
+use super::disk::BodyOnDisk;
 use super::encode::Encoding;
 use super::slices::SliceSet;
 use super::weight::{SHARED_BYTES, allocated};
@@ -18,14 +19,14 @@ use crate::body::{BodyError, ResponseBody};
 /// No piece of a body is longer.
 pub const PIECE_BYTES_MAX: usize = 64 << 10;
 
-/// A body that is all there. Cloning shares the bytes.
+/// A complete body. Cloning shares the bytes.
 #[derive(Debug, Clone)]
 pub struct StoredBody {
     /// Its length in bytes.
     pub length: u64,
     /// Where it is.
     pub content: Content,
-    /// The same in other encodings, as far as somebody asked for them.
+    /// Its copies in the encodings that clients have requested.
     encoded: Option<Arc<[EncodedBody]>>,
     /// `None` for short bodies, which are the majority.
     backing: Option<Arc<BodyBacking>>,
@@ -36,6 +37,8 @@ pub struct StoredBody {
 enum BodyBacking {
     /// Memory that is counted until it is freed.
     Counted(Box<[Arc<MemoryCharge>]>),
+    /// A segment of the disk tier.
+    Disk(Arc<BodyOnDisk>),
 }
 
 /// Where the bytes of a body are.
@@ -45,7 +48,7 @@ pub enum Content {
     Whole(Bytes),
     /// In memory, in pieces of at most [`PIECE_BYTES_MAX`], none of them empty.
     Pieces(Arc<[Bytes]>),
-    /// In slices that are stored one by one, as they were asked for.
+    /// In slices that are stored one by one, as they are requested.
     Slices(Arc<SliceSet>),
 }
 
@@ -59,13 +62,13 @@ pub struct EncodedBody {
 }
 
 impl StoredBody {
-    /// A body of these bytes. They are kept as they are: a slice of a buffer keeps all of that buffer, so copy such ones with [`BodyWriter`].
+    /// A body of these bytes. They are kept as they are: a slice of a larger buffer keeps that whole buffer alive, so copy it with [`BodyWriter`].
     #[must_use]
     pub fn whole(bytes: Bytes) -> Self {
         Self { length: bytes.len() as u64, content: Content::Whole(bytes), encoded: None, backing: None }
     }
 
-    /// A body of these pieces, kept as they are; the same warning holds.
+    /// A body of these pieces, kept as they are; the same warning applies.
     #[must_use]
     pub fn of_pieces(pieces: Vec<Bytes>) -> Self {
         let mut pieces: Vec<Bytes> = pieces.into_iter().filter(|piece| !piece.is_empty()).collect();
@@ -88,6 +91,25 @@ impl StoredBody {
             return Self::whole(pieces.concat().into());
         }
         Self { backing: Some(Arc::new(BodyBacking::Counted(charges.into()))), ..Self::of_pieces(pieces) }
+    }
+
+    pub(super) fn on_disk(body: BodyOnDisk, length: u64) -> Self {
+        Self { length, content: Content::Pieces(Arc::from([])), encoded: None, backing: Some(Arc::new(BodyBacking::Disk(Arc::new(body)))) }
+    }
+
+    /// Whether the bytes are on disk only. Only [`super::Cache::recall_or_stream`] and [`super::Cache::recall_or_stream_slice`] return such a body.
+    ///
+    /// Use [`StoredBody::read`], which streams it in verified pieces of 64 KiB: `content` has no pieces, and [`StoredBody::joined`] returns
+    /// `None`. After a revalidation it can be passed to [`super::Cache::store`] like any other body.
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.disk().is_some()
+    }
+
+    pub(super) fn disk(&self) -> Option<&Arc<BodyOnDisk>> {
+        match self.backing.as_deref()? {
+            BodyBacking::Disk(body) => Some(body),
+            BodyBacking::Counted(_) => None,
+        }
     }
 
     /// Makes a large body that was allocated elsewhere count until it is freed, and likewise its encoded copies. Nothing is copied.
@@ -119,7 +141,7 @@ impl StoredBody {
         let bodies = std::iter::once(self).chain(self.copies().iter().map(|copy| &copy.body));
         bodies.flat_map(|body| match body.backing.as_deref() {
             Some(BodyBacking::Counted(charges)) => &charges[..],
-            None => &[],
+            Some(BodyBacking::Disk(_)) | None => &[],
         })
     }
 
@@ -129,16 +151,19 @@ impl StoredBody {
         Self { length: slices.length, content: Content::Slices(Arc::new(slices)), encoded: None, backing: None }
     }
 
-    /// The bytes of that range, which lies within the body. Nothing is copied. Slices are read through [`super::Cache::slice`]: here they are an error.
+    /// Streams a range, which must be within the body. Nothing is copied. A sliced body yields an error: read it through [`super::Cache::slice`].
     #[must_use]
     pub fn read(&self, range: Range<u64>) -> ResponseBody {
         if let Content::Whole(bytes) = &self.content {
             return crate::body::whole(bytes.slice(place(range.start, bytes)..place(range.end, bytes)));
         }
-        PieceReader::new(self.pieces(), range).boxed_unsync()
+        match self.disk() {
+            Some(body) => body.clone().stream(range),
+            None => PieceReader::new(self.pieces(), range).boxed_unsync(),
+        }
     }
 
-    /// The body in that encoding, if somebody has made it.
+    /// Its copy in this encoding, if there is one.
     #[must_use]
     pub fn encoded(&self, encoding: Encoding) -> Option<&Self> {
         self.copies().iter().find(|copy| copy.encoding == encoding).map(|copy| &copy.body)
@@ -157,17 +182,17 @@ impl StoredBody {
         Self { encoded: Some(others.chain([copy.clone()]).collect()), ..self.clone() }
     }
 
-    /// All bytes in one piece: without copying where they are in one.
+    /// All bytes in one piece, copied unless they already are. `None` if they are not in memory.
     #[must_use]
     pub fn joined(&self) -> Option<Bytes> {
         match &self.content {
             Content::Whole(bytes) => Some(bytes.clone()),
-            Content::Pieces(pieces) => Some(pieces.concat().into()),
+            Content::Pieces(pieces) => (!self.is_on_disk()).then(|| pieces.concat().into()),
             Content::Slices(_) => None,
         }
     }
 
-    /// Its pieces; none of a body in slices.
+    /// Its pieces in memory. A sliced body has none.
     pub(crate) fn pieces(&self) -> &[Bytes] {
         match &self.content {
             Content::Whole(bytes) => std::slice::from_ref(bytes),
@@ -176,7 +201,7 @@ impl StoredBody {
         }
     }
 
-    /// The bytes of memory that it takes outside of itself, without its copies.
+    /// The heap memory that it takes, without its copies.
     pub(super) fn bytes_outside(&self) -> u64 {
         let overhead = SHARED_BYTES as u64 + if self.backing.is_some() { PIECE_OVERHEAD_BYTES } else { 0 };
         let shared = |bytes: &Bytes| allocated(bytes.len()) + overhead;
@@ -188,14 +213,17 @@ impl StoredBody {
         }
     }
 
-    /// Whether both are the same bytes in the same place.
+    /// Whether both share their bytes.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let address = |piece: &Bytes| (piece.as_ptr(), piece.len());
         match (&self.content, &other.content) {
             (Content::Slices(one), Content::Slices(two)) => one == two,
             (Content::Slices(_), _) | (_, Content::Slices(_)) => false,
-            _ => self.pieces().iter().map(address).eq(other.pieces().iter().map(address)),
+            _ => {
+                let file = |body: &Self| body.disk().map(Arc::as_ptr);
+                file(self) == file(other) && self.pieces().iter().map(address).eq(other.pieces().iter().map(address))
+            }
         }
     }
 }
@@ -204,12 +232,12 @@ fn place(at: u64, bytes: &Bytes) -> usize {
     usize::try_from(at).map_or(bytes.len(), |at| at.min(bytes.len()))
 }
 
-/// Cuts what is too long for a piece, without copying.
+/// Splits bytes into pieces of the maximum length, without copying.
 fn cut(mut piece: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || (!piece.is_empty()).then(|| piece.split_to(piece.len().min(PIECE_BYTES_MAX))))
 }
 
-/// Gathers a body as it comes, in pieces that take no more memory than they have bytes.
+/// Collects a body as it arrives, in pieces without spare capacity.
 #[derive(Debug, Default)]
 pub struct BodyWriter {
     done: Vec<Bytes>,
@@ -236,7 +264,7 @@ impl BodyWriter {
         (self.done.len() * PIECE_BYTES_MAX + self.last.len()) as u64
     }
 
-    /// The body of all of them.
+    /// The complete body.
     #[must_use]
     pub fn finish(mut self) -> StoredBody {
         if !self.last.is_empty() {
@@ -246,7 +274,7 @@ impl BodyWriter {
     }
 }
 
-/// A copy whose allocation is as long as it is.
+/// A copy without spare capacity.
 fn exact(bytes: &[u8]) -> Bytes {
     Bytes::from(Box::<[u8]>::from(bytes))
 }

@@ -1,16 +1,16 @@
-//! Tags of answers, by which they are purged.
+//! Tags of responses, by which they are purged.
 
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// So many tags of an answer count. One with more is not stored: a purge could miss it.
+/// The most tags of a response. One with more is not stored, because a purge could miss it.
 pub(crate) const TAGS_MAX: usize = 10_000;
-/// Longer tags are no tags.
+/// Longer tags are ignored.
 pub(crate) const TAG_BYTES_MAX: usize = 10 << 10;
 
-/// The fields that name tags. Some separate them by spaces, some by commas, and `Cache-Groups` has them in quotes (RFC 9875): no tag has any of these in it.
+/// The headers that list tags. Some separate them by spaces, some by commas, and `Cache-Groups` has them in quotes (RFC 9875): no tag contains any of these.
 const TAG_FIELDS: [HeaderName; 8] = [
     HeaderName::from_static("surrogate-key"),
     HeaderName::from_static("xkey"),
@@ -21,11 +21,11 @@ const TAG_FIELDS: [HeaderName; 8] = [
     HeaderName::from_static("x-magento-tags"),
     HeaderName::from_static("x-tags"),
 ];
-/// TYPO3's own: a page's number, and the site that counts it.
+/// TYPO3's headers: the id of a page, and its site.
 const PAGE_FIELD: HeaderName = HeaderName::from_static("typo3-pid");
 const SITE_FIELD: HeaderName = HeaderName::from_static("typo3-sitename");
 
-/// A tag of an answer: what `Surrogate-Key`, `Cache-Tag` and their like name, as a hash.
+/// The hash of a tag from `Surrogate-Key`, `Cache-Tag` or a similar header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Tag(u64);
 
@@ -41,13 +41,13 @@ impl Tag {
     }
 }
 
-/// The tag of a page of TYPO3: what a purge names that has `Varnish-Ban-TYPO3-Pid` and perhaps `Varnish-Ban-TYPO3-Sitename`. An answer has both forms.
+/// The tag for a purge with `Varnish-Ban-TYPO3-Pid` and optionally `Varnish-Ban-TYPO3-Sitename`. A response has both forms.
 #[must_use]
 pub fn typo3_tag(page: &str, site: Option<&str>) -> String {
     format!("typo3:{}:{}", site.unwrap_or_default().trim(), page.trim())
 }
 
-/// Takes the fields that name tags out of an answer: visitors do not get them.
+/// Removes the tag headers from a response and returns the tags. Clients do not get them.
 pub fn take_tags(fields: &mut HeaderMap) -> Arc<[Tag]> {
     let mut tags = Vec::new();
     for name in TAG_FIELDS {
@@ -65,12 +65,12 @@ pub fn take_tags(fields: &mut HeaderMap) -> Arc<[Tag]> {
     if tags.is_empty() { Arc::default() } else { tags.into() }
 }
 
-/// Whether an answer names more tags than count.
+/// Whether a response has more than [`TAGS_MAX`] tags.
 pub(crate) fn has_too_many_tags(fields: &HeaderMap) -> bool {
     TAG_FIELDS.iter().flat_map(|name| words(fields, name)).nth(TAGS_MAX).is_some()
 }
 
-/// The tags of an answer whose validation named further ones. Where that makes too many, the newer ones stand alone.
+/// Merges the tags of a 304 into the stored ones. If that makes too many, only the newer ones are kept.
 pub(crate) fn joined_tags(older: &[Tag], newer: Arc<[Tag]>) -> Arc<[Tag]> {
     let mut tags = [older, &newer].concat();
     tags.sort_unstable();

@@ -1,4 +1,4 @@
-//! What the cache counts: for the status page, the metrics, and those who ask why a page is not there.
+//! The cache's counters for the status page and the metrics, and the reasons why entries are missing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use isochrone_ident::WallMicros;
 use super::PackedPage;
 use super::page_notes::PageNotes;
 
-/// The bounds of the classes of ages in [`Evictions::ages`]; the last class has none.
+/// The upper bounds of the buckets of [`Evictions::ages`]. The last bucket has none.
 pub const EVICTION_AGES: [Duration; 7] = [
     Duration::from_secs(10),
     Duration::from_secs(60),
@@ -20,38 +20,38 @@ pub const EVICTION_AGES: [Duration; 7] = [
     Duration::from_secs(7 * 24 * 3600),
 ];
 
-/// How long it is remembered what became of a page.
+/// How long the fate of an entry is remembered.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 
-/// Answers that are no longer there, by why. All of them only grow.
+/// Counters of the responses that left the cache, by reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Evictions {
-    /// They made room for others.
+    /// Evicted to make room.
     pub for_room: u64,
-    /// Nobody could have been given them any more.
+    /// Expired beyond any use.
     pub expired: u64,
-    /// They were purged, or forgotten after an unsafe request.
+    /// Purged, or invalidated by an unsafe request.
     pub purged: u64,
-    /// Their page had too many variants.
+    /// Their entry had too many variants.
     pub variants: u64,
-    /// Those that made room, by the time since they were stored or validated last: see [`EVICTION_AGES`]. Where these are short, more memory would help.
+    /// The evicted responses by the time since they were last stored or validated: see [`EVICTION_AGES`]. If that is short, more memory would help.
     pub ages: [u64; EVICTION_AGES.len() + 1],
 }
 
-/// What became of a page that is not there.
+/// Why an entry is not in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PageFate {
-    /// It was asked for: not let in, or forgotten after an unsafe request.
-    Asked = 1,
+    /// It was requested but not admitted, or it was invalidated by an unsafe request.
+    Requested = 1,
     Purged = 2,
     Evicted = 3,
-    /// It was on the disk before the start, and could not be read back.
+    /// It was on disk and could not be read back.
     Lost = 4,
 }
 
-/// Counts, and what became of pages.
+/// The counters, and the fates of entries.
 pub(super) struct CacheTally {
-    /// The latest time that anybody told.
+    /// The latest time that a caller passed in.
     now: AtomicU64,
     for_room: AtomicU64,
     expired: AtomicU64,
@@ -62,7 +62,7 @@ pub(super) struct CacheTally {
 }
 
 impl CacheTally {
-    /// `fates_bytes`: what the memory of what became of pages may take.
+    /// `fates_bytes` is the size of the table of fates.
     pub(super) fn new(fates_bytes: u64) -> Self {
         Self {
             now: AtomicU64::default(),
@@ -75,8 +75,8 @@ impl CacheTally {
         }
     }
 
-    /// Hears of the time.
-    pub(super) fn hear(&self, now: WallMicros) {
+    /// Advances the time, which the eviction listener has no other way to learn.
+    pub(super) fn observe_time(&self, now: WallMicros) {
         self.now.fetch_max(now.0, Ordering::Relaxed);
     }
 
@@ -84,7 +84,7 @@ impl CacheTally {
         WallMicros(self.now.load(Ordering::Relaxed))
     }
 
-    /// A page went so that others have room, or a slice of a file.
+    /// Counts the eviction of an entry or a slice.
     pub(super) fn evict(&self, hash: u128, page: Option<&PackedPage>) {
         let now = self.now();
         let objects = page.map_or(&[][..], PackedPage::variants);
@@ -97,33 +97,33 @@ impl CacheTally {
         self.remember(hash, PageFate::Evicted);
     }
 
-    /// So many answers were of no use any more.
+    /// Counts responses that expired beyond any use.
     pub(super) fn expire(&self, count: usize) {
         self.expired.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// So many answers of a page were purged.
+    /// Counts purged responses.
     pub(super) fn purge(&self, count: usize) {
         self.purged.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// So many variants of a page were too many.
-    pub(super) fn cut(&self, count: usize) {
+    /// Counts variants beyond the limit.
+    pub(super) fn drop_variants(&self, count: usize) {
         self.variants.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// Remembers what became of a page.
+    /// Records why an entry is not in memory.
     pub(super) fn remember(&self, hash: u128, fate: PageFate) {
         let until = WallMicros(self.now().0.saturating_add(REMEMBERED.as_micros() as u64));
         self.fates.set(hash, fate as u8, until);
     }
 
-    /// Whether anything is remembered of a page: it was here, or asked for.
+    /// Whether an entry was stored or requested before.
     pub(super) fn knows(&self, hash: u128) -> bool {
         self.fates.get(hash, self.now()).is_some()
     }
 
-    /// Why a page is not there.
+    /// Why an entry is missing.
     pub(super) fn absence(&self, hash: u128) -> ForwardReason {
         match self.fates.get(hash, self.now()).map(|(fate, _)| fate) {
             Some(fate) if fate == PageFate::Purged as u8 => ForwardReason::Purged,

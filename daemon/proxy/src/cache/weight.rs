@@ -1,9 +1,9 @@
-//! What things weigh: the bytes that the allocator takes for them, not those that they asked for.
+//! Memory sizes: the bytes that the allocator takes, not those that were requested.
 
-/// What the index takes for an entry, whatever is in it: moka's nodes, queues and table. Measured over a million entries.
+/// The fixed cost of an index entry: moka's nodes, queues and table. Measured over a million entries.
 pub(super) const ENTRY_BYTES: u64 = 288;
 
-/// What `Bytes` takes beside the bytes once it is shared, and an `Arc` for its counts.
+/// The overhead of a shared `Bytes`, or of the counts of an `Arc`.
 pub(super) const SHARED_BYTES: usize = 32;
 
 /// The bytes that an allocation of that length takes: mimalloc's size classes, four to each doubling.
@@ -17,6 +17,11 @@ pub(super) const fn allocated(length: usize) -> u64 {
     }
     let step = 1 << ((length - 1).ilog2() - 2);
     length.next_multiple_of(step)
+}
+
+/// The bytes of a hash table with this capacity: a power of two of buckets, at most 7 in 8 of them used, each with a control byte.
+pub(super) const fn table_bytes(capacity: usize, entry_bytes: usize) -> u64 {
+    if capacity == 0 { 0 } else { ((capacity * 8 / 7).next_power_of_two() * (entry_bytes + 1)) as u64 }
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! Records in a file: each with its length and a checksum before it, so that a torn one is seen.
+//! Records in a file: each is preceded by its length and a checksum, so that a torn one is detected.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The length of what stands before a record.
+/// The length of the header of a record.
 pub(super) const HEAD_BYTES: usize = 12;
 
 /// A record as it is written.
@@ -17,14 +17,14 @@ pub(super) fn frame(record: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-/// What stands at the beginning of some bytes.
+/// What some bytes begin with.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FramedBytes<T> {
-    /// A record, and its length with its head.
+    /// A record, and its length with its header.
     Whole(T, usize),
     /// The bytes end before the record does: they were torn, or there are none.
     Short,
-    /// No record of ours.
+    /// The checksum or the content is invalid.
     Damaged,
 }
 
@@ -40,7 +40,7 @@ pub(super) fn unframe<T: DeserializeOwned>(bytes: &[u8]) -> FramedBytes<T> {
     postcard::from_bytes(record).map_or(FramedBytes::Damaged, |record| FramedBytes::Whole(record, HEAD_BYTES + length))
 }
 
-/// All records of a file up to the first that is torn or damaged, each with its place.
+/// All records of a file up to the first that is torn or damaged, each with its position.
 pub(super) fn records<T: DeserializeOwned>(file: &[u8]) -> impl Iterator<Item = (std::ops::Range<usize>, T)> {
     let mut at = 0;
     std::iter::from_fn(move || match unframe(&file[at..]) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::super::{Cache, CacheOptions, Content, Object, Purge, PurgeWhat};
+use super::super::{Cache, CacheOptions, Content, Object, Purge, PurgeBatch, PurgeWhat};
 use super::CacheFiles;
 use super::simulated::SimulatedFiles;
 use crate::route::PageKey;
@@ -87,6 +87,19 @@ async fn purges_of_both_formats_apply_to_format_1_entries() {
         assert!(take(&cache, path).await.is_none(), "{path}");
     }
     assert!(take(&cache, "/long").await.is_some());
+}
+
+#[tokio::test]
+async fn a_sweep_keeps_format_1_entries_and_their_purges() {
+    let (files, options) = (released_files(), CacheOptions { memory_bytes: 1 << 20, ..CacheOptions::default() });
+    let cache = Cache::simulated(options.clone(), files.clone());
+    for round in 0..10 {
+        let targets = (0..700).map(|at| PurgeWhat::Url(format!("shop.example/news/{round}-{at}"))).collect();
+        super::purge_tests::purge_and_sweep(&cache, &PurgeBatch { targets, ..PurgeBatch::default() }).await;
+    }
+    let cache = Cache::simulated(options, files.after_kill());
+    assert!(take(&cache, "/kept").await.is_some());
+    assert!(take(&cache, "/purged").await.is_none() && take(&cache, "/old/1").await.is_none());
 }
 
 #[tokio::test]

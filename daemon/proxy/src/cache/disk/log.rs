@@ -1,238 +1,249 @@
-//! What is written: bodies into segments of their own, and beside them what changes with every validation.
+//! Turns changes into records and bodies, applies purges to records, and evicts.
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::super::{Content, PackedPage, PurgeEpoch, StoredBody};
-use super::CacheFiles;
-use super::frame::{FramedBytes, HEAD_BYTES, frame, records, unframe};
-use super::index::{DiskIndex, INDEX_ENTRY_BYTES, RecordPlace};
-use super::reader::{BODIES, DiskReader, PAGES};
+use super::super::counted::CountedTable;
+use super::super::packed::ObjectRecord;
+use super::super::purge_log::PurgeLog;
+use super::super::{Content, PIECE_BYTES_MAX, PackedObject, PackedPage, PurgeEpoch, StoredBody};
+use super::index::{INDEX_ENTRY_BYTES, RecordPlace};
+use super::page_log::PageLog;
+use super::queue::QueuedChange;
+use super::reader::DiskReader;
 use super::record::{BodyPlace, DiskBody, DiskRecord};
-use super::segments::{DiskSegments, file_name};
+use super::segments::DiskSegments;
+use super::{DiskContent, DiskParts, INDEX_SHARE, OtherVariants};
 
-/// The lengths of segments: a 32nd of all, within these.
+/// A segment of bodies takes a 16th of what is stored and at most a 32nd of the limit, within these bounds. Segments
+/// grow with the cache because the volume may be much smaller than the limit, and eviction removes a whole one.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Segments of pages are read whole when they have no footer.
-const PAGES_BYTES_MAX: u64 = 64 << 20;
-/// Pieces of bodies are written together up to here.
+/// Pieces of a body are written together up to this length.
 const WRITE_BYTES: usize = 1 << 20;
-/// Bodies up to here lie in the record of their page.
+/// Bodies are synced after this many bytes at the latest, which keeps the sync for a purge short.
+const UNSYNCED_BYTES_MAX: u64 = 32 << 20;
+/// Bodies up to this length are kept in their record.
 const SHORT_BODY_BYTES_MAX: usize = 1024;
-/// The end of a segment with a footer: where that begins, and these bytes.
-const FOOTER_MARK: u64 = u64::from_le_bytes(*b"isofoot1");
-const FOOTER_END_BYTES: u64 = 16;
 
-/// A line of a footer: the lower half of a hash, and where its record lies in the segment. A length of zero: it is gone.
-type FooterLine = (u64, u32, u32);
+/// A variant without its body, and where that is.
+type DiskVariant = (Arc<PackedObject>, DiskBody);
 
-/// What is written under a hash.
-#[derive(Debug, Clone)]
-pub(in super::super) enum Written {
-    Page(PackedPage),
-    Slice(Arc<StoredBody>),
-    Gone,
-}
-
-/// The writer of the disk tier.
+/// The records and bodies on disk.
 pub(super) struct DiskLog {
-    reader: DiskReader,
+    pub(super) reader: Arc<DiskReader>,
+    pub(super) pages: PageLog,
     bodies: DiskSegments,
-    pages: DiskSegments,
-    /// The records in the open segment of pages.
-    footer: Vec<FooterLine>,
+    purges: Arc<PurgeLog>,
+    /// The last purge that is on disk. No record may claim to be checked against a later one, whose epoch a restart would assign again.
+    pub(super) saved_epoch: PurgeEpoch,
+    /// The bytes of bodies that were evicted since the last sweep. Their records are still in the index.
+    pub(super) evicted_bytes: u64,
+    unsynced_bytes: u64,
     bytes_max: u64,
     entries_max: usize,
+    variants_max: usize,
 }
 
 impl DiskLog {
-    /// Reads the index back. `epoch`: the purges that are known.
-    pub(super) fn open(files: Arc<dyn CacheFiles>, bytes_max: u64, index_bytes_max: u64, epoch: PurgeEpoch) -> io::Result<Self> {
-        let listed = files.list()?;
-        let (bodies, pages) = (DiskSegments::new(files.clone(), BODIES, &listed), DiskSegments::new(files.clone(), PAGES, &listed));
-        let reader = DiskReader { files, index: Arc::new(DiskIndex::default()), own_from: pages.next(), epoch };
-        let entries_max = usize::try_from(index_bytes_max / INDEX_ENTRY_BYTES).unwrap_or(usize::MAX);
-        let log = Self { reader, bodies, pages, footer: Vec::new(), bytes_max, entries_max };
-        for segment in log.pages.numbers() {
-            for (hash, offset, length) in log.lines(segment) {
-                match length {
-                    0 => log.reader.index.remove(hash.into()),
-                    _ => log.reader.index.put(hash, RecordPlace { segment, offset, length }),
-                }
-            }
-        }
-        Ok(log)
-    }
-
-    pub(super) const fn reader(&self) -> &DiskReader {
-        &self.reader
-    }
-
-    /// Writes what is under a hash from now on.
-    pub(super) fn write(&mut self, hash: u128, ticket: u64, written: &Written) -> io::Result<()> {
-        let record = match written {
-            Written::Gone => DiskRecord::Gone(hash),
-            Written::Slice(body) => DiskRecord::Slice(hash, self.place(body, &[])?),
-            Written::Page(page) => {
-                let last = self.reader.index.last(hash).and_then(|place| self.reader.record(place));
-                let places = last.map(|record| record.places()).unwrap_or_default();
-                let objects = page.variants().iter().map(|object| Ok((object.record(), self.body(object.body(), &places)?)));
-                DiskRecord::Page(hash, objects.collect::<io::Result<_>>()?)
-            }
-        };
-        let place = self.append(&record)?;
-        if matches!(record, DiskRecord::Gone(_)) {
-            self.reader.index.settle(hash, ticket);
-        } else {
-            self.reader.index.arrive(hash, ticket, place);
-        }
-        self.make_room()
-    }
-
-    fn body(&mut self, body: &StoredBody, places: &[BodyPlace]) -> io::Result<DiskBody> {
-        Ok(match &body.content {
-            Content::Whole(bytes) if bytes.len() <= SHORT_BODY_BYTES_MAX => DiskBody::Here(bytes.clone()),
-            Content::Slices(set) => DiskBody::Slices(**set),
-            Content::Whole(_) | Content::Pieces(_) => DiskBody::At(self.place(body, places)?),
-        })
-    }
-
-    /// Writes a body, unless it lies at one of those places already, and not in a segment that goes soon.
-    fn place(&mut self, body: &StoredBody, places: &[BodyPlace]) -> io::Result<BodyPlace> {
-        let mut checksum = Xxh3Default::new();
-        body.pieces().iter().for_each(|piece| checksum.update(piece));
-        let checksum = checksum.digest();
-        let is_nearly_full = self.bytes() > self.bytes_max / 4 * 3;
-        let is_kept = |place: &&BodyPlace| self.bodies.has(place.segment) && !(is_nearly_full && self.bodies.is_old(place.segment));
-        let mut same = places.iter().filter(|place| (place.length, place.checksum) == (body.length, checksum));
-        if let Some(place) = same.find(is_kept) {
-            return Ok(*place);
-        }
-        if self.bodies.open().is_some_and(|open| self.bodies.length(open) + body.length > self.segment_bytes()) {
-            self.bodies.close()?;
-        }
-        let mut at = None;
-        for pieces in body.pieces().chunks(WRITE_BYTES / super::super::PIECE_BYTES_MAX) {
-            let place = self.bodies.append(&pieces.concat())?;
-            at.get_or_insert(place);
-        }
-        let (segment, offset) = at.unwrap_or_default();
-        Ok(BodyPlace { segment, offset, length: body.length, checksum })
-    }
-
-    fn segment_bytes(&self) -> u64 {
-        (self.bytes_max / 32).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)
-    }
-
-    fn append(&mut self, record: &DiskRecord) -> io::Result<RecordPlace> {
-        let bytes = frame(record);
-        if self.pages.open().is_some_and(|open| self.pages.length(open) + bytes.len() as u64 > self.segment_bytes().min(PAGES_BYTES_MAX)) {
-            self.seal()?;
-        }
-        let (segment, offset) = self.pages.append(&bytes)?;
-        let is_gone = matches!(record, DiskRecord::Gone(_));
-        let offset = u32::try_from(offset).expect("segments of pages are short");
-        let length = u32::try_from(bytes.len()).expect("records are short");
-        self.footer.push((record.hash() as u64, offset, if is_gone { 0 } else { length }));
-        Ok(RecordPlace { segment, offset, length })
-    }
-
-    /// Ends the open segment of pages with a footer.
-    pub(super) fn seal(&mut self) -> io::Result<()> {
-        let Some(open) = self.pages.open() else { return Ok(()) };
-        let start = self.pages.length(open);
-        let mut footer = frame(&std::mem::take(&mut self.footer));
-        footer.extend_from_slice(&start.to_le_bytes());
-        footer.extend_from_slice(&FOOTER_MARK.to_le_bytes());
-        self.pages.append(&footer)?;
-        self.pages.close()
-    }
-
-    /// What lies in a segment: by its footer, or by its records where it has none.
-    fn lines(&self, segment: u32) -> Vec<FooterLine> {
-        let length = self.pages.length(segment);
-        self.footer(segment, length).unwrap_or_else(|| {
-            let file = self.reader.files.read(&file_name(PAGES, segment), 0..length).unwrap_or_default();
-            let line = |(place, record): (std::ops::Range<usize>, DiskRecord)| {
-                let length = if matches!(record, DiskRecord::Gone(_)) { 0 } else { place.len() as u32 };
-                (record.hash() as u64, place.start as u32, length)
-            };
-            records(&file).map(line).collect()
-        })
-    }
-
-    fn footer(&self, segment: u32, length: u64) -> Option<Vec<FooterLine>> {
-        let read = |range| self.reader.files.read(&file_name(PAGES, segment), range).ok();
-        let end = length.checked_sub(FOOTER_END_BYTES)?;
-        let last = read(end..length)?;
-        let (start, mark) = last.split_at(8);
-        let start = u64::from_le_bytes(start.try_into().ok()?);
-        if mark != FOOTER_MARK.to_le_bytes() || start.checked_add(HEAD_BYTES as u64)? > end {
-            return None;
-        }
-        match unframe(&read(start..end)?) {
-            FramedBytes::Whole(lines, _) => Some(lines),
-            FramedBytes::Short | FramedBytes::Damaged => None,
+    pub(super) fn new(parts: &DiskParts<'_>, reader: DiskReader, pages: PageLog, bodies: DiskSegments) -> Self {
+        Self {
+            saved_epoch: reader.start_epoch,
+            reader: Arc::new(reader),
+            pages,
+            bodies,
+            purges: parts.purges.clone(),
+            evicted_bytes: 0,
+            unsynced_bytes: 0,
+            bytes_max: parts.bytes_max,
+            entries_max: usize::try_from(parts.options.memory_bytes / INDEX_SHARE / INDEX_ENTRY_BYTES).unwrap_or(usize::MAX),
+            variants_max: parts.options.variants_max.max(1),
         }
     }
 
-    /// Removes the oldest until all fits again.
-    fn make_room(&mut self) -> io::Result<()> {
-        while self.reader.index.len() > self.entries_max {
-            self.remove_pages(0)?;
-        }
-        while self.bytes() > self.bytes_max {
-            match self.bodies.oldest().or(self.bodies.open()) {
-                Some(oldest) if self.pages.bytes() < self.bytes_max / 2 => self.bodies.remove(oldest)?,
-                _ => self.remove_pages(self.segment_bytes().min(PAGES_BYTES_MAX) / 2)?,
-            }
+    /// The length of all segments.
+    pub(super) fn bytes(&self) -> u64 {
+        self.pages.segments().bytes() + self.bodies.bytes()
+    }
+
+    /// Finishes what a crash or a failed write left undone.
+    pub(super) fn repair(&mut self) -> io::Result<()> {
+        self.pages.repair()?;
+        if self.pages.end().is_none() {
+            self.bodies.remove_below(u32::MAX)?;
         }
         Ok(())
     }
 
-    /// The lengths of all segments.
-    pub(super) fn bytes(&self) -> u64 {
-        self.pages.bytes() + self.bodies.bytes()
+    /// Updates what other threads know about the log.
+    pub(super) fn publish(&self) {
+        let has_legacy = self.pages.segments().first_from(0).is_some_and(|oldest| self.reader.is_legacy(oldest));
+        self.reader.has_legacy.store(has_legacy, Ordering::Relaxed);
+        self.reader.memory.ledger.set_table(CountedTable::DiskIndex, self.reader.index.bytes());
     }
 
-    /// Removes the oldest segment of pages. What is still the last record of its page is written anew, up to so many bytes.
-    fn remove_pages(&mut self, carried_max: u64) -> io::Result<()> {
-        if self.pages.oldest().is_none() {
-            self.seal()?;
+    pub(super) fn write(&mut self, change: &QueuedChange) -> io::Result<()> {
+        let record = match &change.content {
+            None if self.reader.index.place(change.hash).is_none() => return Ok(()),
+            None => DiskRecord::Gone(change.hash),
+            Some(DiskContent::Slice(body)) => DiskRecord::Slice(change.hash, self.write_body(body, &[])?),
+            Some(DiskContent::Page(page)) => self.page_record(change.hash, page, change.others)?,
+        };
+        self.pages.append(&record)
+    }
+
+    /// Writes the bodies of an entry that are not on disk yet, and returns its record.
+    fn page_record(&mut self, hash: u128, page: &PackedPage, others: OtherVariants) -> io::Result<DiskRecord> {
+        let last = self.reader.index.place(hash).and_then(|place| Some((self.reader.record(place).ok()?, place)));
+        let written = last.as_ref().map(|(record, _)| record.places()).unwrap_or_default();
+        let mut variants = Vec::new();
+        for object in page.variants() {
+            let body = match &object.body().content {
+                Content::Whole(bytes) if bytes.len() <= SHORT_BODY_BYTES_MAX => DiskBody::Here(bytes.clone()),
+                Content::Slices(set) => DiskBody::Slices(**set),
+                Content::Whole(_) | Content::Pieces(_) => DiskBody::At(self.write_body(object.body(), &written)?),
+            };
+            variants.push((object.clone(), body));
         }
-        let Some(oldest) = self.pages.oldest() else { return Ok(()) };
-        let mut carried = 0;
-        for (hash, offset, length) in self.lines(oldest) {
-            let from = RecordPlace { segment: oldest, offset, length };
-            if length == 0 || self.reader.index.place(hash.into()) != Some(from) {
-                continue;
+        if let (Some((DiskRecord::Page(_, objects), place)), OtherVariants::Keep) = (last, others) {
+            let is_other =
+                |old: &PackedObject| page.variants().iter().all(|new| new.page_name() == old.page_name() && !new.is_asked_like(old));
+            variants.extend(self.revise(hash, objects, place).0.into_iter().filter(|(old, _)| is_other(old)));
+            variants.truncate(self.variants_max);
+        }
+        Ok(self.record_of(hash, variants))
+    }
+
+    fn record_of(&self, hash: u128, variants: Vec<DiskVariant>) -> DiskRecord {
+        let convert = |(object, body): DiskVariant| {
+            let mut record = object.record();
+            record.recheck_from(self.saved_epoch);
+            (record, body)
+        };
+        if variants.is_empty() { DiskRecord::Gone(hash) } else { DiskRecord::Page(hash, variants.into_iter().map(convert).collect()) }
+    }
+
+    /// Writes a body, unless it is at one of the `written` places already and not about to be evicted.
+    fn write_body(&mut self, body: &StoredBody, written: &[BodyPlace]) -> io::Result<BodyPlace> {
+        let checksum = body.disk().map(|on_disk| on_disk.place.checksum).unwrap_or_else(|| {
+            let mut checksum = Xxh3Default::new();
+            body.pieces().iter().for_each(|piece| checksum.update(piece));
+            checksum.digest()
+        });
+        let is_nearly_full = self.bytes() > self.bytes_max / 4 * 3;
+        let is_kept = |place: &&BodyPlace| self.bodies.has(place.segment) && !(is_nearly_full && self.bodies.is_old(place.segment));
+        let known = written.iter().chain(body.disk().map(|on_disk| &on_disk.place));
+        if let Some(place) = known.filter(|place| (place.length, place.checksum) == (body.length, checksum)).find(is_kept) {
+            return Ok(*place);
+        }
+        let segment_bytes = (self.bytes() / 16).min(self.bytes_max / 32).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
+        if self.bodies.open().is_some_and(|open| self.bodies.length(open) + body.length > segment_bytes) {
+            self.bodies.close();
+        }
+        let joined = body.pieces().chunks(WRITE_BYTES / PIECE_BYTES_MAX).map(|pieces| match pieces {
+            [piece] => Ok(piece.clone()),
+            _ => Ok(Bytes::from(pieces.concat())),
+        });
+        let mut start = None;
+        for bytes in joined.chain(body.disk().into_iter().flat_map(|on_disk| on_disk.pieces())) {
+            start.get_or_insert(self.bodies.append(&bytes?)?);
+        }
+        self.unsynced_bytes += body.length;
+        if self.unsynced_bytes > UNSYNCED_BYTES_MAX {
+            self.sync()?;
+        }
+        let (segment, offset) = start.unwrap_or_default();
+        Ok(BodyPlace { segment, offset, length: body.length, checksum })
+    }
+
+    /// The variants of a record without those that were purged or whose body was evicted, and whether any has changed.
+    fn revise(&self, hash: u128, objects: Vec<(ObjectRecord, DiskBody)>, place: RecordPlace) -> (Vec<DiskVariant>, bool) {
+        let (count, mut variants, mut unchanged) = (objects.len(), Vec::new(), 0);
+        for (record, body) in objects.into_iter().filter(|(_, body)| body.place().is_none_or(|body| self.bodies.has(body.segment))) {
+            let Some(object) = self.reader.restore(record, StoredBody::whole(Bytes::new()), place).map(Arc::new) else { continue };
+            if let Some(revised) = self.purges.revise(hash, object.clone()) {
+                unchanged += usize::from(Arc::ptr_eq(&object, &revised));
+                variants.push((revised, body));
             }
-            match self.reader.record(from) {
-                Some(record) if carried < carried_max => {
-                    carried += u64::from(length);
-                    let to = self.append(&record)?;
-                    self.reader.index.carry(hash, from, to);
+        }
+        (variants, unchanged < count)
+    }
+
+    /// The record at `place` as it would be written now, and whether that differs. Records in format 1 are never written again.
+    fn revised_record(&self, hash: u128, place: RecordPlace) -> (DiskRecord, bool) {
+        let gone = DiskRecord::Gone(hash);
+        match self.reader.record(place) {
+            Ok(DiskRecord::Page(hash, objects)) => {
+                let (variants, is_changed) = self.revise(hash, objects, place);
+                (self.record_of(hash, variants), is_changed)
+            }
+            Ok(DiskRecord::LegacyPage(hash, objects)) => (gone, self.revise(hash, objects, place).1),
+            Ok(DiskRecord::Slice(hash, body)) if self.bodies.has(body.segment) => (DiskRecord::Slice(hash, body), false),
+            Ok(DiskRecord::Slice(..) | DiskRecord::Gone(_)) | Err(_) => (gone, true),
+        }
+    }
+
+    /// Applies all purges to one record, if it is still current.
+    pub(super) fn sweep_record(&mut self, hash: u128, place: RecordPlace) -> io::Result<()> {
+        if self.reader.index.place(hash) != Some(place) {
+            return Ok(());
+        }
+        match self.revised_record(hash, place) {
+            (record, true) => self.pages.append(&record),
+            (_, false) => Ok(()),
+        }
+    }
+
+    /// Evicts until the index and the files are within their limits.
+    pub(super) fn enforce_limits(&mut self) -> io::Result<()> {
+        while self.reader.index.len() > self.entries_max {
+            self.pages.remove_oldest()?;
+        }
+        while self.bytes() > self.bytes_max {
+            self.evict_oldest(self.pages.segment_bytes() / 2)?;
+        }
+        Ok(())
+    }
+
+    /// Evicts a 16th of the cache and at least `bytes`, without writing anything. For a full volume.
+    pub(super) fn free_space(&mut self, bytes: u64) -> io::Result<()> {
+        let target = self.bytes().saturating_sub(bytes.max(self.bytes().div_ceil(16)));
+        while self.bytes() > target {
+            self.evict_oldest(0)?;
+        }
+        Ok(())
+    }
+
+    /// Removes one segment. From a segment of records, up to `carried_max` bytes of current records are written again.
+    fn evict_oldest(&mut self, carried_max: u64) -> io::Result<()> {
+        if let Some(oldest) = self.bodies.first_from(0).filter(|_| self.bodies.bytes() > self.pages.segments().bytes()) {
+            self.evicted_bytes += self.bodies.length(oldest);
+            return self.bodies.remove(oldest);
+        }
+        let segments = self.pages.segments();
+        if let Some(oldest) = segments.first_from(0).filter(|oldest| carried_max > 0 && Some(*oldest) != segments.open()) {
+            // Less than the segment frees, so that eviction makes progress.
+            let mut left = carried_max.min(segments.length(oldest) / 2);
+            for (hash, place) in self.pages.current_records(oldest) {
+                let Some(rest) = left.checked_sub(place.length.into()) else { break };
+                let (record, _) = self.revised_record(hash, place);
+                if !matches!(record, DiskRecord::Gone(_)) {
+                    self.pages.append(&record)?;
+                    left = rest;
                 }
-                _ => self.reader.index.remove_at(hash.into(), from),
             }
         }
-        self.pages.remove(oldest)
+        self.pages.remove_oldest()
     }
 
-    /// What was written outlives a loss of power from now on.
+    /// Makes everything that was written durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.unsynced_bytes = 0;
         self.bodies.sync()?;
         self.pages.sync()
-    }
-
-    /// Removes everything.
-    pub(super) fn clear(&mut self) -> io::Result<()> {
-        self.reader.index.clear();
-        self.footer.clear();
-        self.pages.numbers().into_iter().try_for_each(|number| self.pages.remove(number))?;
-        self.bodies.numbers().into_iter().try_for_each(|number| self.bodies.remove(number))
     }
 }

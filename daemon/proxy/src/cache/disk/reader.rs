@@ -1,97 +1,144 @@
-//! Reads pages and slices back. Whatever is torn, damaged or gone is a miss.
+//! Reads cache entries and slices back from their records.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use xxhash_rust::xxh3::Xxh3Default;
-
-use super::super::{BodyWriter, PackedObject, PurgeEpoch, StoredBody};
-use super::CacheFiles;
+use super::super::counted::COUNTED_BYTES_MIN;
+use super::super::memory::CacheMemory;
+use super::super::packed::ObjectRecord;
+use super::super::{PackedObject, PackedPage, PurgeEpoch, StoredBody};
+use super::body::{BodyOnDisk, read_pieces};
 use super::frame::{FramedBytes, unframe};
 use super::index::{DiskIndex, RecordPlace};
+use super::read_pool::ReadPool;
 use super::record::{BodyPlace, DiskBody, DiskRecord};
-use super::segments::file_name;
+use super::segments::{BODIES, PAGES, SegmentFile, file_name};
+use super::{CacheFiles, DiskContent};
 
-/// The kinds of segments.
-pub(super) const BODIES: &str = "bodies";
-pub(super) const PAGES: &str = "pages";
-
-/// So much of a body is read at once.
-const READ_BYTES: u64 = 1 << 20;
-
-/// What was read back.
-#[derive(Debug)]
-pub(in super::super) enum Recalled {
-    Page(Vec<PackedObject>),
-    LegacyPage(Vec<PackedObject>),
-    Slice(StoredBody),
+/// What to do with a large body that memory has no room for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in super::super) enum LargeBodies {
+    /// The lookup is a miss.
+    Miss,
+    /// The body stays on disk and is streamed from there.
+    Stream,
 }
 
-/// Reads what the index knows. Cloning shares it.
-#[derive(Clone)]
+/// Why a record could not be read. Either way the lookup is a miss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in super::super) enum RecallError {
+    /// It is torn or damaged, or its body was evicted.
+    Lost,
+    /// Memory, file descriptors or the disk are not available now. A later read may succeed.
+    Unavailable,
+}
+
+impl From<io::Error> for RecallError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => Self::Lost,
+            _ => Self::Unavailable,
+        }
+    }
+}
+
+/// What the reader threads and the writer share.
 pub(super) struct DiskReader {
     pub(super) files: Arc<dyn CacheFiles>,
     pub(super) index: Arc<DiskIndex>,
-    /// The first segment of pages that this process writes. What lies before is checked against all purges since the start.
+    pub(super) memory: Arc<CacheMemory>,
+    pub(super) pool: ReadPool,
+    /// The segments below this one were written in format 1.
+    pub(super) legacy_below: u32,
+    /// Whether any of them is left.
+    pub(super) has_legacy: AtomicBool,
+    /// The segments below this one were written by an earlier process.
     pub(super) own_from: u32,
-    /// The purges that were known at the start.
-    pub(super) epoch: PurgeEpoch,
+    /// The last purge that was known at the start. An earlier process may have used higher epochs, which are assigned again.
+    pub(super) start_epoch: PurgeEpoch,
+    /// Every record in the index was checked against the purges up to this epoch.
+    pub(super) swept: AtomicU64,
 }
 
 impl DiskReader {
-    /// What is stored for a hash. Forgets it where it cannot be read.
-    pub(super) fn recall(&self, hash: u128) -> Option<Recalled> {
-        let place = self.index.place(hash)?;
-        let recalled = self.record(place).filter(|record| record.hash() == hash).and_then(|record| self.with_bodies(record));
-        if recalled.is_none() {
-            self.index.remove_at(hash, place);
-        }
-        recalled
+    pub(super) fn has_legacy(&self) -> bool {
+        self.has_legacy.load(Ordering::Relaxed)
     }
 
-    /// The record at a place.
-    pub(super) fn record(&self, place: RecordPlace) -> Option<DiskRecord> {
+    pub(super) const fn is_legacy(&self, segment: u32) -> bool {
+        segment < self.legacy_below
+    }
+
+    /// Reads a record with its bodies. The result is current only if the index still has `place` afterwards.
+    pub(super) fn recall(&self, hash: u128, place: RecordPlace, large: LargeBodies) -> Result<DiskContent, RecallError> {
+        let objects = match self.record(place)? {
+            record if record.hash() != hash => return Err(RecallError::Lost),
+            DiskRecord::Gone(_) => return Err(RecallError::Lost),
+            DiskRecord::Slice(_, body) => return Ok(DiskContent::Slice(Arc::new(self.body(body, large)?))),
+            DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) => objects,
+        };
+        let mut variants = Vec::new();
+        for (object, body) in objects {
+            let body = match body {
+                DiskBody::Here(bytes) => StoredBody::whole(bytes),
+                DiskBody::Slices(set) => StoredBody::sliced(set),
+                DiskBody::At(body) => match self.body(body, large).map_err(RecallError::from) {
+                    // The other variants are still good.
+                    Err(RecallError::Lost) => continue,
+                    read => read?,
+                },
+            };
+            variants.extend(self.restore(object, body, place).map(Arc::new));
+        }
+        PackedPage::new(variants).map(DiskContent::Page).ok_or(RecallError::Lost)
+    }
+
+    pub(super) fn record(&self, place: RecordPlace) -> io::Result<DiskRecord> {
         let start = u64::from(place.offset);
-        let bytes = self.files.read(&file_name(PAGES, place.segment), start..start + u64::from(place.length)).ok()?;
-        let FramedBytes::Whole(mut record, _) = unframe(&bytes) else { return None };
-        if let DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) = &mut record
-            && place.segment < self.own_from
-        {
-            objects.iter_mut().for_each(|(object, _)| object.recheck_from(self.epoch));
+        match unframe(&self.files.read(&file_name(PAGES, place.segment), start..start + u64::from(place.length))?) {
+            FramedBytes::Whole(record, _) => Ok(record),
+            FramedBytes::Short | FramedBytes::Damaged => Err(io::ErrorKind::InvalidData.into()),
         }
-        Some(record)
     }
 
-    fn with_bodies(&self, record: DiskRecord) -> Option<Recalled> {
-        let page = if matches!(record, DiskRecord::LegacyPage(..)) { Recalled::LegacyPage } else { Recalled::Page };
-        match record {
-            DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) => {
-                let objects = objects.into_iter().map(|(object, body)| {
-                    let body = match body {
-                        DiskBody::Here(bytes) => StoredBody::whole(bytes),
-                        DiskBody::At(place) => self.body(place)?,
-                        DiskBody::Slices(set) => StoredBody::sliced(set),
-                    };
-                    PackedObject::restore(object, body)
-                });
-                // One that cannot be read leaves the others as they are.
-                let objects: Vec<_> = objects.flatten().collect();
-                (!objects.is_empty()).then(|| page(objects))
+    /// A variant of the record at `place`, marked with the purges that it is known to have been checked against.
+    pub(super) fn restore(&self, mut record: ObjectRecord, body: StoredBody, place: RecordPlace) -> Option<PackedObject> {
+        if place.segment < self.own_from {
+            record.recheck_from(self.start_epoch);
+        }
+        let object = PackedObject::restore(record, body)?;
+        object.pass(PurgeEpoch(self.swept.load(Ordering::Acquire)));
+        Some(object)
+    }
+
+    fn body(&self, place: BodyPlace, large: LargeBodies) -> io::Result<StoredBody> {
+        let file = SegmentFile::open(&self.files, BODIES, place.segment)?;
+        if place.length < COUNTED_BYTES_MIN {
+            let mut pieces = Vec::new();
+            read_pieces(&file, place, |piece| {
+                pieces.push(piece.into());
+                Ok(())
+            })?;
+            return Ok(StoredBody::of_pieces(pieces));
+        }
+        // A body that the index would not keep would be read into memory once per client.
+        let is_loaded = self.memory.can_allocate(place.length) && (large == LargeBodies::Miss || self.memory.could_keep(place.length));
+        match if is_loaded { self.load(&file, place) } else { Err(io::ErrorKind::OutOfMemory.into()) } {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && large == LargeBodies::Stream => {
+                Ok(StoredBody::on_disk(BodyOnDisk::verify(file, place, self.pool.clone())?, place.length))
             }
-            DiskRecord::Slice(_, place) => self.body(place).map(Recalled::Slice),
-            DiskRecord::Gone(_) => None,
+            loaded => loaded,
         }
     }
 
-    fn body(&self, place: BodyPlace) -> Option<StoredBody> {
-        let (mut body, mut checksum) = (BodyWriter::default(), Xxh3Default::new());
-        let name = file_name(BODIES, place.segment);
-        while body.length() < place.length {
-            let length = READ_BYTES.min(place.length - body.length());
-            let start = place.offset + body.length();
-            let bytes = self.files.read(&name, start..start + length).ok()?;
-            checksum.update(&bytes);
-            body.push(&bytes);
-        }
-        (checksum.digest() == place.checksum).then(|| body.finish())
+    /// Reads a body into counted memory.
+    fn load(&self, file: &SegmentFile, place: BodyPlace) -> io::Result<StoredBody> {
+        let mut pieces = Vec::new();
+        read_pieces(file, place, |piece| {
+            pieces.push(self.memory.allocate(piece.len(), || piece).ok_or(io::ErrorKind::OutOfMemory)?);
+            Ok(())
+        })?;
+        Ok(StoredBody::of_counted(pieces))
     }
 }

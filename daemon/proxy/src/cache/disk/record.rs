@@ -1,4 +1,4 @@
-//! What is written of pages and slices.
+//! The records of cache entries and slices. Variants may be added only at the end of these enums.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 use super::super::SliceSet;
 use super::super::packed::ObjectRecord;
 
-/// One change of what is stored. The last one for a hash holds.
+/// One change of what is stored. The last record for a hash is the current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum DiskRecord {
     /// A cache entry in format 1, which is only read. Its key may lack the scheme and the rule.
     LegacyPage(u128, Vec<(ObjectRecord, DiskBody)>),
     /// A slice of a file, by its slot.
     Slice(u128, BodyPlace),
-    /// There is nothing any more.
+    /// A tombstone.
     Gone(u128),
     /// A cache entry in format 2, by its hash: its variants and where their bodies are.
     Page(u128, Vec<(ObjectRecord, DiskBody)>),
 }
 
-/// Where the body of an answer is.
+/// Where the body of a response is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum DiskBody {
     /// In the record itself.
@@ -29,7 +29,7 @@ pub(super) enum DiskBody {
     Slices(SliceSet),
 }
 
-/// A place in a segment of bodies.
+/// The position of a body in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BodyPlace {
     pub(super) segment: u32,
@@ -46,7 +46,7 @@ impl DiskRecord {
         }
     }
 
-    /// The places of all bodies that it names.
+    /// The places of all bodies that it refers to.
     pub(super) fn places(&self) -> Vec<BodyPlace> {
         match self {
             Self::Page(_, objects) | Self::LegacyPage(_, objects) => objects.iter().filter_map(|(_, body)| body.place()).collect(),
@@ -57,7 +57,7 @@ impl DiskRecord {
 }
 
 impl DiskBody {
-    const fn place(&self) -> Option<BodyPlace> {
+    pub(super) const fn place(&self) -> Option<BodyPlace> {
         match self {
             Self::At(place) => Some(*place),
             Self::Here(_) | Self::Slices(_) => None,

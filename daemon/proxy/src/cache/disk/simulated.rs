@@ -17,8 +17,14 @@ pub(crate) struct SimulatedFiles {
     files: Mutex<BTreeMap<String, SimulatedFile>>,
     /// Bytes that were ever written.
     pub(crate) written: AtomicU64,
-    /// Whether writing fails.
+    /// Whether every append fails as on a full volume.
     pub(crate) is_full: AtomicBool,
+    /// The size of the volume; 0 for no limit. An append that does not fit writes what does.
+    pub(crate) capacity: AtomicU64,
+    /// So many of the next appends write half of their bytes and fail.
+    pub(crate) failing_appends: AtomicU64,
+    /// So many of the next syncs fail, and lose what was not synced.
+    pub(crate) failing_syncs: AtomicU64,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -66,6 +72,10 @@ impl SimulatedFiles {
     }
 }
 
+fn count_down(counter: &AtomicU64) -> bool {
+    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1)).is_ok()
+}
+
 impl CacheFiles for SimulatedFiles {
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         Ok(self.files().iter().map(|(name, file)| (name.clone(), file.bytes.len() as u64)).collect())
@@ -75,9 +85,16 @@ impl CacheFiles for SimulatedFiles {
         if self.is_full.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.written.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        self.files().entry(name.to_owned()).or_default().bytes.extend_from_slice(bytes);
-        Ok(())
+        let capacity = self.capacity.load(Ordering::Relaxed);
+        let free = if capacity == 0 { usize::MAX } else { capacity.saturating_sub(self.bytes()) as usize };
+        let (length, result) = match bytes.len() {
+            length if count_down(&self.failing_appends) => (length / 2, Err(io::Error::other("simulated I/O error"))),
+            length if length > free => (free, Err(io::ErrorKind::StorageFull.into())),
+            length => (length, Ok(())),
+        };
+        self.written.fetch_add(length as u64, Ordering::Relaxed);
+        self.files().entry(name.to_owned()).or_default().bytes.extend_from_slice(&bytes[..length]);
+        result
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
@@ -89,6 +106,10 @@ impl CacheFiles for SimulatedFiles {
     fn sync(&self, name: &str) -> io::Result<()> {
         let mut files = self.files();
         let file = files.get_mut(name).ok_or(io::ErrorKind::NotFound)?;
+        if count_down(&self.failing_syncs) {
+            file.bytes[file.synced..].fill(0);
+            return Err(io::Error::other("simulated I/O error"));
+        }
         file.synced = file.bytes.len();
         Ok(())
     }

@@ -15,7 +15,7 @@ use super::super::{Cache, CacheOptions, DiskOptions, Object, Purge, PurgeWhat, S
 use super::simulated::SimulatedFiles;
 use crate::route::PageKey;
 
-const NOW: WallMicros = WallMicros(1_000_000_000);
+pub(super) const NOW: WallMicros = WallMicros(1_000_000_000);
 
 fn options() -> CacheOptions {
     CacheOptions { memory_bytes: 256 << 20, ..CacheOptions::default() }
@@ -25,19 +25,19 @@ fn cache_on(files: &Arc<SimulatedFiles>) -> Cache {
     Cache::with_files(options(), files.clone(), 1 << 30).expect("simulated files can be read")
 }
 
-fn page(at: usize) -> PageKey {
+pub(super) fn page(at: usize) -> PageKey {
     PageKey::new("shop.example", &format!("/{at}"), "")
 }
 
 /// Bytes that tell which page and version they are of.
-fn text(at: usize, version: usize, length: usize) -> Vec<u8> {
+pub(super) fn text(at: usize, version: usize, length: usize) -> Vec<u8> {
     let mut text = format!("{at}:{version};").into_bytes();
     text = text.repeat(length / text.len() + 1);
     text.truncate(length);
     text
 }
 
-fn object(cache: &Cache, body: Vec<u8>) -> Object {
+pub(super) fn object(cache: &Cache, body: Vec<u8>) -> Object {
     Object {
         status: StatusCode::OK,
         fields: HeaderMap::from_iter([(header::ETAG, HeaderValue::from_static("\"1\""))]),
@@ -50,7 +50,7 @@ fn object(cache: &Cache, body: Vec<u8>) -> Object {
     }
 }
 
-async fn recalled(cache: &Cache, key: &PageKey) -> Option<Vec<u8>> {
+pub(super) async fn recalled(cache: &Cache, key: &PageKey) -> Option<Vec<u8>> {
     let found = match cache.page(key) {
         Some(page) => page,
         None => cache.recall(key).await?,
@@ -263,7 +263,7 @@ async fn small_answers_alone_fill_a_disk_no_further_than_it_may_be() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_given_up_and_brings_nothing_back() {
+async fn a_purge_that_cannot_be_written_holds_after_a_restart() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     fill(&cache);

@@ -1,4 +1,4 @@
-//! What the index holds.
+//! The entries of the in-memory index.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,31 +10,31 @@ use super::{PackedPage, StoredBody};
 
 /// An entry of the index.
 #[derive(Debug, Clone)]
-pub(super) enum HeldEntry {
-    /// A small page.
+pub(super) enum IndexEntry {
+    /// A small cache entry.
     Small(PackedPage),
-    /// What is larger. moka lets go of what it evicted only some time later, which would be too late for megabytes: so they can be taken out.
-    Large(Arc<LargeHeld>),
-    /// Bytes that are taken elsewhere.
-    Room(u64),
+    /// A large entry. moka drops evicted values some time later, which is too late for megabytes, so the content can be taken out.
+    Large(Arc<LargeCell>),
+    /// A placeholder for bytes that are in use elsewhere.
+    Placeholder(u64),
 }
 
-/// A large page, or a slice of a file.
+/// A large cache entry, or a slice of a file.
 #[derive(Debug, Clone)]
 pub(super) enum LargeEntry {
     Page(PackedPage),
     Slice(Arc<StoredBody>),
 }
 
-/// What is large, until it is evicted.
+/// Holds large content until it is evicted.
 #[derive(Debug)]
-pub(super) struct LargeHeld {
+pub(super) struct LargeCell {
     bytes: u64,
     objects: u64,
     content: Mutex<Option<(LargeEntry, IndexedCharges)>>,
 }
 
-impl LargeHeld {
+impl LargeCell {
     pub(super) fn content(&self) -> Option<LargeEntry> {
         lock(&self.content).as_ref().map(|(content, _)| content.clone())
     }
@@ -44,7 +44,7 @@ impl LargeHeld {
     }
 }
 
-impl HeldEntry {
+impl IndexEntry {
     pub(super) fn large(content: LargeEntry) -> Self {
         let (bytes, objects) = match &content {
             LargeEntry::Page(page) => (page.bytes(), page.variants().len() as u64),
@@ -54,8 +54,8 @@ impl HeldEntry {
             LargeEntry::Page(page) => IndexedCharges::new(page.variants().iter().flat_map(|object| object.body().charges())),
             LargeEntry::Slice(body) => IndexedCharges::new(body.charges()),
         };
-        let bytes = ENTRY_BYTES + allocated(SHARED_BYTES + size_of::<LargeHeld>()) + bytes;
-        Self::Large(Arc::new(LargeHeld { bytes, objects, content: Mutex::new(Some((content, charges))) }))
+        let bytes = ENTRY_BYTES + allocated(SHARED_BYTES + size_of::<LargeCell>()) + bytes;
+        Self::Large(Arc::new(LargeCell { bytes, objects, content: Mutex::new(Some((content, charges))) }))
     }
 
     /// The bytes of memory that it takes.
@@ -63,20 +63,20 @@ impl HeldEntry {
         match self {
             Self::Small(page) => ENTRY_BYTES + page.bytes(),
             Self::Large(large) => large.bytes,
-            Self::Room(bytes) => *bytes,
+            Self::Placeholder(bytes) => *bytes,
         }
     }
 
-    /// The answers in it.
+    /// The number of responses in it.
     pub(super) fn objects(&self) -> u64 {
         match self {
             Self::Small(page) => page.variants().len() as u64,
             Self::Large(large) => large.objects,
-            Self::Room(_) => 0,
+            Self::Placeholder(_) => 0,
         }
     }
 
-    /// The page that it is, if it is one that is still there.
+    /// Its cache entry, unless it is something else or was evicted.
     pub(super) fn page(self) -> Option<PackedPage> {
         match self {
             Self::Small(page) => Some(page),
@@ -84,7 +84,7 @@ impl HeldEntry {
                 LargeEntry::Page(page) => Some(page),
                 LargeEntry::Slice(_) => None,
             },
-            Self::Room(_) => None,
+            Self::Placeholder(_) => None,
         }
     }
 }
