@@ -18,7 +18,7 @@ use moka::policy::EvictionPolicy;
 use moka::sync::Cache as Index;
 
 use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryLedger};
-use super::index_entry::{IndexEntry, LargeEntry};
+use super::held::{IndexEntry, LargeEntry};
 use super::shares::{MemoryShares, shares};
 use super::tally::{CacheTally, PageFate};
 use super::{PackedPage, StoredBody};

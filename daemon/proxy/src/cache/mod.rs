@@ -3,7 +3,7 @@
 mod counted;
 mod disk;
 mod encode;
-mod index_entry;
+mod held;
 mod markers;
 mod memory;
 mod object;

@@ -152,7 +152,7 @@ impl Cache {
         self.retain(key, |_| true)
     }
 
-    /// Why an entry is missing: it was never stored as far as is known, or it was purged, evicted or lost in a restart.
+    /// Why a page is not there: it never was, as far as is known, or it was purged or evicted, or lost by a restart.
     #[must_use]
     pub fn absence(&self, key: &PageKey) -> ForwardReason {
         self.tally.absence(key.hash)

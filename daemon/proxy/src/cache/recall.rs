@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::disk::{DiskContent, DiskEntry, DiskTier, LargeBodies, RecallError};
+use super::disk::{DiskContent, DiskEntry, DiskTier, RecallError};
 use super::tally::PageFate;
 use super::{Cache, Object, PackedPage, Page, SliceSet, StoredBody};
 use crate::route::PageKey;
@@ -21,23 +21,13 @@ enum WantedFormat {
 impl Cache {
     /// Looks on disk for an entry that is not in memory. Returns `None` at once if the disk has none.
     ///
-    /// All bodies of the result are in memory. If the budget has no room for them, the lookup is a miss.
+    /// A large body that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
     pub async fn recall(&self, key: &PageKey) -> Option<Page> {
-        self.recall_page(key, LargeBodies::Miss).await
-    }
-
-    /// Like [`Cache::recall`], but a large body that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
-    #[allow(dead_code)]
-    pub(crate) async fn recall_or_stream(&self, key: &PageKey) -> Option<Page> {
-        self.recall_page(key, LargeBodies::Stream).await
-    }
-
-    async fn recall_page(&self, key: &PageKey, large: LargeBodies) -> Option<Page> {
         let admit = |disk: &DiskTier, content| {
             // Another request may have been faster.
             let resident = self.resident(key);
             let is_resident = resident.is_some();
-            let found = resident.or_else(|| page_of(content, key)).filter(|page| large == LargeBodies::Stream || !has_disk_body(page))?;
+            let found = resident.or_else(|| page_of(content, key))?;
             let Some(page) = PackedPage::new(self.valid_variants(key, &found)) else {
                 self.memory.remove(key.hash);
                 disk.remove(key.hash);
@@ -51,7 +41,7 @@ impl Cache {
             }
             Some(Page::unpack(&page))
         };
-        self.read_disk(key.hash, WantedFormat::Current, large, admit).await
+        self.read_disk(key.hash, WantedFormat::Current, admit).await
     }
 
     /// Takes an entry that was written in disk format 1 off the disk, without its purged variants. Its slices stay readable.
@@ -68,7 +58,7 @@ impl Cache {
             let variants: Vec<_> = valid.map(|object| Arc::new(Object { epoch: object.checked(), ..object.unpack() })).collect();
             (!variants.is_empty()).then_some(Page { variants })
         };
-        self.read_disk(key.hash, WantedFormat::Legacy, LargeBodies::Miss, take).await
+        self.read_disk(key.hash, WantedFormat::Legacy, take).await
     }
 
     /// Whether a slice is stored, in memory or on disk.
@@ -83,20 +73,22 @@ impl Cache {
         }
     }
 
+    /// Like [`Cache::recall_or_stream_slice`], but the result is always in memory, and counted even beyond the limit.
+    pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
+        let slice = self.recall_or_stream_slice(set, index).await?;
+        if !slice.is_on_disk() {
+            return Some(slice);
+        }
+        let bytes = http_body_util::BodyExt::collect(slice.read(0..slice.length)).await.ok()?.to_bytes();
+        let mut slice = StoredBody::of_pieces(vec![bytes]);
+        slice.count_in(&self.memory.ledger);
+        Some(Arc::new(slice))
+    }
+
     /// Looks on disk for a slice that is not in memory. Returns `None` at once if the disk has none.
     ///
-    /// The result is in memory. If the budget has no room for it, the lookup is a miss.
-    pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
-        self.recall_slice_as(set, index, LargeBodies::Miss).await
-    }
-
-    /// Like [`Cache::recall_slice`], but a slice that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
-    #[allow(dead_code)]
+    /// A slice that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
     pub(crate) async fn recall_or_stream_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
-        self.recall_slice_as(set, index, LargeBodies::Stream).await
-    }
-
-    async fn recall_slice_as(&self, set: &SliceSet, index: u64, large: LargeBodies) -> Option<Arc<StoredBody>> {
         let (slot, range) = (set.slot(index), set.range(index));
         let admit = |_: &DiskTier, content| {
             let DiskContent::Slice(body) = content else { return None };
@@ -109,7 +101,7 @@ impl Cache {
             }
             Some(body)
         };
-        self.read_disk(slot, WantedFormat::Any, large, admit).await
+        self.read_disk(slot, WantedFormat::Any, admit).await
     }
 
     /// Resolves once no restart can undo the purges that were applied here; at once without a disk tier. Confirm a purge after that.
@@ -120,13 +112,7 @@ impl Cache {
     }
 
     /// Reads the current content of a hash, and passes it to `accept` under the lock of that hash.
-    async fn read_disk<T>(
-        &self,
-        hash: u128,
-        format: WantedFormat,
-        large: LargeBodies,
-        accept: impl FnOnce(&DiskTier, DiskContent) -> Option<T>,
-    ) -> Option<T> {
+    async fn read_disk<T>(&self, hash: u128, format: WantedFormat, accept: impl FnOnce(&DiskTier, DiskContent) -> Option<T>) -> Option<T> {
         let disk = self.disk.as_ref()?;
         let is_wanted = |entry: &DiskEntry| {
             let is_legacy = matches!(entry, DiskEntry::Written(place) if disk.is_legacy(*place));
@@ -134,7 +120,7 @@ impl Cache {
         };
         for _ in 0..READS_MAX {
             let read = match disk.entry(hash).filter(is_wanted)? {
-                DiskEntry::Written(place) => Some((place, disk.read(hash, place, large).await)),
+                DiskEntry::Written(place) => Some((place, disk.read(hash, place).await)),
                 DiskEntry::Queued(_) => None,
             };
             let _changing = self.lock(hash);

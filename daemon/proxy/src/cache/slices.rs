@@ -63,7 +63,7 @@ impl SliceSet {
         })
     }
 
-    /// The hash that a slice is stored under.
+    /// What a slice is stored under.
     pub(super) fn slot(&self, index: u64) -> u128 {
         xxh3_128_with_seed(&self.version.to_le_bytes(), index)
     }

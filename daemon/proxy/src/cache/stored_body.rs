@@ -46,7 +46,7 @@ enum BodyBacking {
 pub enum Content {
     /// In memory, in one piece.
     Whole(Bytes),
-    /// In memory, in pieces of at most [`PIECE_BYTES_MAX`], none of them empty.
+    /// In memory, in pieces of at most [`PIECE_BYTES_MAX`], none of them empty. There are none if it [is on disk](StoredBody::is_on_disk).
     Pieces(Arc<[Bytes]>),
     /// In slices that are stored one by one, as they are requested.
     Slices(Arc<SliceSet>),
@@ -97,11 +97,12 @@ impl StoredBody {
         Self { length, content: Content::Pieces(Arc::from([])), encoded: None, backing: Some(Arc::new(BodyBacking::Disk(Arc::new(body)))) }
     }
 
-    /// Whether the bytes are on disk only. Only [`super::Cache::recall_or_stream`] and [`super::Cache::recall_or_stream_slice`] return such a body.
+    /// Whether the bytes are on disk only. Lookups on disk return such a body when memory has no room for it.
     ///
     /// Use [`StoredBody::read`], which streams it in verified pieces of 64 KiB: `content` has no pieces, and [`StoredBody::joined`] returns
     /// `None`. After a revalidation it can be passed to [`super::Cache::store`] like any other body.
-    pub(crate) fn is_on_disk(&self) -> bool {
+    #[must_use]
+    pub fn is_on_disk(&self) -> bool {
         self.disk().is_some()
     }
 

@@ -87,15 +87,15 @@ async fn variants_that_are_too_large_for_memory_are_all_kept_on_disk() {
     for (version, language) in ["en", "de", "en"].into_iter().enumerate() {
         store_variant(language, version).await;
     }
-    let found = cache.recall_or_stream(&page(1)).await.expect("it was written").variants;
+    let found = cache.recall(&page(1)).await.expect("it was written").variants;
     assert_eq!(found.len(), 2);
     assert!(read(&found[0].body, 0..9).await == Some(text(1, 2, 9)) && read(&found[1].body, 0..9).await == Some(text(1, 1, 9)));
 
     cache.forget(&page(1));
     store_variant("fr", 3).await;
-    assert_eq!(cache.recall_or_stream(&page(1)).await.expect("it was written").variants.len(), 1, "invalidated variants stay away");
+    assert_eq!(cache.recall(&page(1)).await.expect("it was written").variants.len(), 1, "invalidated variants stay away");
     cache.replace_variants(&page(1), |_| Vec::new());
-    assert!(cache.recall_or_stream(&page(1)).await.is_none());
+    assert!(cache.recall(&page(1)).await.is_none());
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn h5_slow_clients_of_the_disk_stay_within_the_budget() {
     for at in 0..30 {
         let found = match cache.page(&page(at)) {
             Some(found) => found,
-            None => cache.recall_or_stream(&page(at)).await.expect("it was written"),
+            None => cache.recall(&page(at)).await.expect("it was written"),
         };
         downloads.push(found.variants[0].body.clone());
     }
@@ -142,14 +142,13 @@ async fn h5_slow_clients_of_the_disk_stay_within_the_budget() {
 }
 
 #[tokio::test]
-async fn a_slice_without_room_in_memory_is_streamed_or_a_miss() {
+async fn a_slice_without_room_in_memory_is_streamed() {
     let (cache, _) = cache_of(1);
     let set = SliceSet::new(&page(1), &HeaderValue::from_static("\"1\""), SLICE_BYTES, cache.epoch()).expect("a strong tag");
     let bytes = text(1, 0, SLICE_BYTES as usize);
     cache.store_slice(&set, 0, StoredBody::of_pieces(vec![bytes.clone().into()])).expect("the disk has room");
     cache.purges_kept().await;
-    assert!(cache.recall_slice(&set, 0).await.is_none());
-    let slice = cache.recall_or_stream_slice(&set, 0).await.expect("the miss has not removed it");
+    let slice = cache.recall_or_stream_slice(&set, 0).await.expect("it was written");
     assert!(slice.joined().is_none() && read(&slice, 0..SLICE_BYTES).await == Some(bytes));
 }
 
@@ -157,15 +156,15 @@ async fn a_slice_without_room_in_memory_is_streamed_or_a_miss() {
 async fn a_damaged_streamed_body_is_an_error_and_then_a_miss() {
     let (cache, files) = cache_of(1);
     store(&cache, 1, 1 << 20).await;
-    let found = cache.recall_or_stream(&page(1)).await.expect("it was written").variants[0].clone();
+    let found = cache.recall(&page(1)).await.expect("it was written").variants[0].clone();
     let written = files.written.load(Ordering::Relaxed);
     cache.store(&page(1), Object::clone(&found)).expect("a revalidation");
     cache.purges_kept().await;
     assert!(files.written.load(Ordering::Relaxed) - written < 1_000 && cache.page(&page(1)).is_none());
-    assert!(cache.recall_or_stream(&page(1)).await.is_some());
+    assert!(cache.recall(&page(1)).await.is_some());
     files.damage("bodies", &mut SmallRng::seed_from_u64(1));
     assert_eq!(read(&found.body, 0..1 << 20).await, None);
-    assert!(cache.recall_or_stream(&page(1)).await.is_none());
+    assert!(cache.recall(&page(1)).await.is_none());
 }
 
 #[tokio::test]
@@ -173,16 +172,16 @@ async fn a_download_from_disk_outlasts_the_eviction_of_its_segment() {
     let folder = tempfile::tempdir().expect("a folder");
     let cache = Cache::new(CacheOptions { disk: Some(DiskOptions { folder: folder.path().into(), bytes_max: 4 << 20 }), ..memory_of(1) });
     store(&cache, 0, 1 << 20).await;
-    let found = cache.recall_or_stream(&page(0)).await.expect("it was written").variants[0].clone();
+    let found = cache.recall(&page(0)).await.expect("it was written").variants[0].clone();
     for at in 1..6 {
         store(&cache, at, 1 << 20).await;
     }
-    assert!(cache.recall_or_stream(&page(0)).await.is_none());
+    assert!(cache.recall(&page(0)).await.is_none());
     assert!(read(&found.body, 0..1 << 20).await == Some(text(0, 0, 1 << 20)));
 
     cache.store(&page(0), Object::clone(&found)).expect("a revalidation writes the body again");
     cache.purges_kept().await;
-    let again = cache.recall_or_stream(&page(0)).await.expect("it was written").variants[0].clone();
+    let again = cache.recall(&page(0)).await.expect("it was written").variants[0].clone();
     assert!(read(&again.body, 0..1 << 20).await == Some(text(0, 0, 1 << 20)));
 }
 
@@ -218,7 +217,7 @@ async fn a_body_larger_than_the_volume_does_not_empty_it() {
         store(&cache, at, 200_000).await;
     }
     store(&cache, 40, 12 << 20).await;
-    assert!(!is_suspended(&cache) && cache.recall_or_stream(&page(40)).await.is_none());
+    assert!(!is_suspended(&cache) && cache.recall(&page(40)).await.is_none());
     assert_eq!(hits(&cache, 10..40, 200_000).await, 30);
 }
 

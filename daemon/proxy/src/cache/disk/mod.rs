@@ -52,7 +52,7 @@ use writer::DiskWriter;
 pub(super) use body::BodyOnDisk;
 pub use files::{CacheFiles, FolderFiles};
 pub(super) use queue::{DiskContent, OtherVariants};
-pub(super) use reader::{LargeBodies, RecallError};
+pub(super) use reader::RecallError;
 
 /// The write queue may take a third of the memory budget, up to this.
 const QUEUE_BYTES_MAX: u64 = 64 << 20;
@@ -153,9 +153,9 @@ impl DiskTier {
     }
 
     /// Reads a record and its bodies on a reader thread.
-    pub(super) async fn read(&self, hash: u128, place: RecordPlace, large: LargeBodies) -> Result<DiskContent, RecallError> {
+    pub(super) async fn read(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, RecallError> {
         let reader = self.reader.clone();
-        self.reader.pool.try_run(move || reader.recall(hash, place, large)).await.ok_or(RecallError::Unavailable)?
+        self.reader.pool.try_run(move || reader.recall(hash, place)).await.ok_or(RecallError::Unavailable)?
     }
 
     /// Waits a moment if the writer is far behind.

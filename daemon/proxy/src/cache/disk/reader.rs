@@ -16,21 +16,12 @@ use super::record::{BodyPlace, DiskBody, DiskRecord};
 use super::segments::{BODIES, PAGES, SegmentFile, file_name};
 use super::{CacheFiles, DiskContent};
 
-/// What to do with a large body that memory has no room for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum LargeBodies {
-    /// The lookup is a miss.
-    Miss,
-    /// The body stays on disk and is streamed from there.
-    Stream,
-}
-
 /// Why a record could not be read. Either way the lookup is a miss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum RecallError {
     /// It is torn or damaged, or its body was evicted.
     Lost,
-    /// Memory, file descriptors or the disk are not available now. A later read may succeed.
+    /// The read queue is full, or file descriptors or the disk are not available now. A later read may succeed.
     Unavailable,
 }
 
@@ -71,11 +62,11 @@ impl DiskReader {
     }
 
     /// Reads a record with its bodies. The result is current only if the index still has `place` afterwards.
-    pub(super) fn recall(&self, hash: u128, place: RecordPlace, large: LargeBodies) -> Result<DiskContent, RecallError> {
+    pub(super) fn recall(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, RecallError> {
         let objects = match self.record(place)? {
             record if record.hash() != hash => return Err(RecallError::Lost),
             DiskRecord::Gone(_) => return Err(RecallError::Lost),
-            DiskRecord::Slice(_, body) => return Ok(DiskContent::Slice(Arc::new(self.body(body, large)?))),
+            DiskRecord::Slice(_, body) => return Ok(DiskContent::Slice(Arc::new(self.body(body)?))),
             DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) => objects,
         };
         let mut variants = Vec::new();
@@ -83,7 +74,7 @@ impl DiskReader {
             let body = match body {
                 DiskBody::Here(bytes) => StoredBody::whole(bytes),
                 DiskBody::Slices(set) => StoredBody::sliced(set),
-                DiskBody::At(body) => match self.body(body, large).map_err(RecallError::from) {
+                DiskBody::At(body) => match self.body(body).map_err(RecallError::from) {
                     // The other variants are still good.
                     Err(RecallError::Lost) => continue,
                     read => read?,
@@ -112,7 +103,8 @@ impl DiskReader {
         Some(object)
     }
 
-    fn body(&self, place: BodyPlace, large: LargeBodies) -> io::Result<StoredBody> {
+    /// Reads a body into memory, or only verifies it if there is no room.
+    fn body(&self, place: BodyPlace) -> io::Result<StoredBody> {
         let file = SegmentFile::open(&self.files, BODIES, place.segment)?;
         if place.length < COUNTED_BYTES_MIN {
             let mut pieces = Vec::new();
@@ -123,9 +115,9 @@ impl DiskReader {
             return Ok(StoredBody::of_pieces(pieces));
         }
         // A body that the index would not keep would be read into memory once per client.
-        let is_loaded = self.memory.can_allocate(place.length) && (large == LargeBodies::Miss || self.memory.could_keep(place.length));
+        let is_loaded = self.memory.can_allocate(place.length) && self.memory.could_keep(place.length);
         match if is_loaded { self.load(&file, place) } else { Err(io::ErrorKind::OutOfMemory.into()) } {
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && large == LargeBodies::Stream => {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
                 Ok(StoredBody::on_disk(BodyOnDisk::verify(file, place, self.pool.clone())?, place.length))
             }
             loaded => loaded,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http_body_util::BodyExt;
 use isochrone_freshness::{ForwardReason, Stored};
 use isochrone_ident::WallMicros;
 use rand::rngs::SmallRng;
@@ -55,7 +56,8 @@ pub(super) async fn recalled(cache: &Cache, key: &PageKey) -> Option<Vec<u8>> {
         Some(page) => page,
         None => cache.recall(key).await?,
     };
-    Some(found.variants[0].body.joined().expect("it is in memory").to_vec())
+    let body = &found.variants[0].body;
+    Some(body.read(0..body.length).collect().await.expect("it was verified").to_bytes().to_vec())
 }
 
 fn length_of(at: usize) -> usize {
