@@ -1,7 +1,10 @@
 //! `apply` on real daemons with proxies: when it returns, and what it reports.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
+use isochrone_node::{Node, NodeParts};
+use isochrone_proxy::Proxy;
 use serde_json::Value;
 use tests::clients::desks::Visit;
 use tests::process::{Authority, Daemon, SOON, Spec, ask, until};
@@ -73,3 +76,9 @@ fn a_daemon_without_a_proxy_rejects_rules_that_do_not_compile() {
     let (status, refused) = apply(&daemon, &sites(0, "", 403).replace("'/*'", "'re:('"));
     assert!((400..500).contains(&status) && refused["detail"].as_str().expect("text").contains("origin *"), "{status} {refused}");
 }
+
+/// Callers of the released signature must keep compiling, although the node no longer names the proxy.
+const _: fn(NodeParts, NodeParts, &Arc<Proxy>) = |first, second, proxy| {
+    drop(Node::start_beside(first, Some(proxy)));
+    drop(Node::start_beside(second, None));
+};

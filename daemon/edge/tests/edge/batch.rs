@@ -217,6 +217,7 @@ async fn a_batch_that_is_too_long_is_413_at_once_where_it_says_so_and_at_its_end
     let client = Client { api: api(&model, Auth::none(), limits), model };
     let announced = client.ask("POST", "/v1/batch", &[], line.repeat(3)).await;
     assert_eq!((announced.status, announced.problem().as_str(), client.model.writes()), (413, "too-large", 0));
+    assert!(announced.text().contains("`limits.batch_bytes_max`"), "{announced:?}");
     assert_eq!(client.ask("POST", "/v1/batch", &[], line.repeat(2)).await.status, 200);
     assert_eq!(statuses(&client.api, 3).await.0, [204, 204, 413]);
 }
