@@ -184,7 +184,7 @@ pub mod serving {
     pub use crate::fragment::{MarkFragments, is_marked as has_fragment, mark_of_http3};
     pub use crate::guard::{Conduct, End, Guard, drained, last_word};
     pub use crate::limits::ConnectionLimits;
-    pub use crate::plain::{Content, Left, Outbox, Wire, begin, put_field};
+    pub use crate::plain::{Content, Left, Outbox, Wire, begin, put_date, put_field};
     pub use crate::protocol::{Protocol, tell};
     pub use crate::sendfile::{FILE_BYTES_MIN, Files};
     pub use crate::sockets::Sockets;

@@ -19,9 +19,10 @@ pub mod body;
 pub mod cache;
 pub mod cluster;
 pub mod compat;
-mod copied_head;
 mod exchange;
 pub mod front;
+#[doc(hidden)] // public for the fuzz targets only
+pub mod http1;
 mod message;
 mod planted;
 pub mod route;

@@ -6,7 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::{Extensions, HeaderValue};
+use http::header::AUTHORIZATION;
+use http::{Extensions, HeaderMap, HeaderValue};
+
+use crate::upstream::PinnedConnections;
 
 /// The request target as the client sent it. Present only if it has bytes that [`http::Uri`] refuses, such as `<` or Latin-1; the request's
 /// URI then has those bytes percent-encoded.
@@ -107,8 +110,20 @@ pub(crate) struct PreferredUpstream(pub(crate) Arc<str>);
 
 /// Marks the requests of a client connection that has used NTLM or Negotiate. These schemes authenticate a connection, so its later requests
 /// get personal responses without carrying credentials.
+/// It holds the upstream connections that belong to that client connection.
 #[derive(Clone, Default)]
-pub(crate) struct ConnectionAuth;
+pub(crate) struct ConnectionAuth(pub(crate) Arc<PinnedConnections>);
+
+/// Whether an `Authorization` value uses a scheme that authenticates the connection instead of the request (RFC 4559).
+pub(crate) fn is_connection_auth_scheme(authorization: &[u8]) -> bool {
+    let starts_with = |scheme: &str| authorization.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme.as_bytes()));
+    ["ntlm", "negotiate", "kerberos", "nego2"].into_iter().any(starts_with)
+}
+
+/// Whether any `Authorization` header uses such a scheme.
+pub(crate) fn starts_connection_auth(headers: &HeaderMap) -> bool {
+    headers.get_all(AUTHORIZATION).iter().any(|value| is_connection_auth_scheme(value.as_bytes()))
+}
 
 /// Whether the request came on a connection that has used NTLM or Negotiate. Such a request must bypass the cache.
 pub(crate) fn has_connection_auth(extensions: &Extensions) -> bool {

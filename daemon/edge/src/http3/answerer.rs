@@ -51,6 +51,12 @@ impl InterimAnswers {
 pub trait Http3Answerer: Send + Sync + 'static {
     /// Answers one. Dropping the future says that the client gave it up.
     fn answer(&self, request: Request<Upload>, peer: Peer) -> BoxFuture<'_, Response<AnswerBody>>;
+
+    /// A receive window for each request, if uploads may stay unread for long. The connection's window is then large enough for all its
+    /// requests, so a paused upload does not block the others. With `None` they share a smaller window.
+    fn upload_window_bytes(&self) -> Option<u32> {
+        None
+    }
 }
 
 impl Http3Answerer for Api {

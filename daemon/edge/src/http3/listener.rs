@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use super::answerer::{Http3Answerer, TlsInForce};
 use super::connection::{self, Http3Phase, Http3Shared};
+use super::request::SEND_WINDOW_BYTES;
 use crate::{ConnectionMeter, Drained, EdgeLimits, ListenError, Tls, refused};
 
 /// Handshakes at a time that need no proof that the client is where it says. From then on it has to send a token back first (RFC 9000 section 8.1.2),
@@ -29,8 +30,6 @@ const WAITING_BYTES_MAX: u64 = 8 << 20;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// The same for all its requests together.
 const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
-/// What waits in memory for a client to take it.
-const SEND_WINDOW_BYTES: u64 = 1 << 20;
 /// Streams for control and QPACK are three; what else a client opens is thrown away.
 const CONTROL_STREAMS: u32 = 8;
 
@@ -78,7 +77,8 @@ impl Http3Listener {
         };
         let socket = listen(options.address).map_err(bind)?;
         let address = socket.local_addr().map_err(bind)?;
-        let certificate = QuicCertificate::new(options.tls, &options.limits).map_err(|error| bind(io::Error::other(error)))?;
+        let transport = transport(&options.limits, answerer.upload_window_bytes());
+        let certificate = QuicCertificate::new(options.tls, transport).map_err(|error| bind(io::Error::other(error)))?;
         let cores = || std::thread::available_parallelism().map_or(1, usize::from);
         let threads = if options.threads == 0 { cores() } else { options.threads };
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("edge-http3").enable_all().build();
@@ -153,10 +153,10 @@ struct QuicCertificate {
 type UnsuitableCertificate = quinn::crypto::rustls::NoInitialCipherSuite;
 
 impl QuicCertificate {
-    fn new(tls: Arc<dyn TlsInForce>, limits: &EdgeLimits) -> Result<Self, UnsuitableCertificate> {
+    fn new(tls: Arc<dyn TlsInForce>, transport: TransportConfig) -> Result<Self, UnsuitableCertificate> {
         let seen = tls.in_force();
         let mut base = ServerConfig::with_crypto(crypto(&seen)?);
-        base.transport_config(Arc::new(transport(limits))).max_incoming(WAITING_MAX).incoming_buffer_size_total(WAITING_BYTES_MAX);
+        base.transport_config(Arc::new(transport)).max_incoming(WAITING_MAX).incoming_buffer_size_total(WAITING_BYTES_MAX);
         Ok(Self { tls, seen, newest: Arc::new(base.clone()), base })
     }
 
@@ -185,14 +185,15 @@ fn crypto(tls: &rustls::ServerConfig) -> Result<Arc<QuicServerConfig>, Unsuitabl
     Ok(Arc::new(QuicServerConfig::try_from(tls)?))
 }
 
-fn transport(limits: &EdgeLimits) -> TransportConfig {
+fn transport(limits: &EdgeLimits, upload_window_bytes: Option<u32>) -> TransportConfig {
+    let connection_window = upload_window_bytes.map_or(CONNECTION_WINDOW_BYTES, |bytes| bytes.saturating_mul(limits.h2_streams.max(2)));
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_bidi_streams(limits.h2_streams.into())
         .max_concurrent_uni_streams(CONTROL_STREAMS.into())
-        .stream_receive_window(STREAM_WINDOW_BYTES.into())
-        .receive_window(CONNECTION_WINDOW_BYTES.into())
-        .send_window(SEND_WINDOW_BYTES)
+        .stream_receive_window(upload_window_bytes.unwrap_or(STREAM_WINDOW_BYTES).into())
+        .receive_window(connection_window.into())
+        .send_window(*SEND_WINDOW_BYTES.start())
         .datagram_receive_buffer_size(None)
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(SILENCE_MAX_MS))));

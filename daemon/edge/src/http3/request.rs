@@ -1,6 +1,7 @@
 //! One request: its body on the way in, its answer on the way out.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -30,6 +31,11 @@ const OF_CONNECTIONS: [HeaderName; 5] =
 const PIECE_BYTES: usize = 16 << 10;
 /// So many interim answers wait until the client takes them; whoever has more waits too.
 const INTERIM_MAX: usize = 1;
+/// How much a connection may hold in memory until the client acknowledges it. Within this range it is twice the congestion window, so a fast
+/// path stays full and a slow client costs little.
+pub(super) const SEND_WINDOW_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
+/// The send window is adjusted each time a response has sent this much.
+const ADJUST_EVERY_BYTES: usize = 64 << 10;
 
 /// Answers one request. Ends when the client has the whole answer, has given the request up, or takes nothing any more.
 pub(super) async fn answer(
@@ -57,7 +63,7 @@ pub(super) async fn answer(
         let answering = answerer.answer(request.map(|()| Upload { stream: receiver, left: length, is_over: false }), peer);
         let sent = async {
             let response = inform(&mut sender, answering, informed, limits.idle).await?;
-            send(&mut sender, &method, response, limits.idle).await
+            send(&mut sender, &quic, &method, response, limits.idle).await
         };
         if let Err(broken) = sent.await {
             tracing::debug!(%broken, "an answer was not sent to its end");
@@ -130,10 +136,17 @@ async fn inform(
     }
 }
 
-async fn send(stream: &mut Http3Reply, method: &Method, response: Response<AnswerBody>, idle: Duration) -> Result<(), SendError> {
+async fn send(
+    stream: &mut Http3Reply,
+    quic: &quinn::Connection,
+    method: &Method,
+    response: Response<AnswerBody>,
+    idle: Duration,
+) -> Result<(), SendError> {
     let (mut parts, mut body) = response.into_parts();
     complete(&mut parts.headers, parts.status, method, body.size_hint().exact());
     taken(stream.send_response(Response::from_parts(parts, ())), idle).await?;
+    let mut since_adjusted = 0;
     while let Some(frame) = body.frame().await {
         let mut bytes = match frame.map_err(SendError::Broken)?.into_data() {
             Ok(bytes) => bytes,
@@ -146,6 +159,11 @@ async fn send(stream: &mut Http3Reply, method: &Method, response: Response<Answe
         };
         while !bytes.is_empty() {
             let piece = bytes.split_to(bytes.len().min(PIECE_BYTES));
+            since_adjusted += piece.len();
+            if since_adjusted >= ADJUST_EVERY_BYTES {
+                since_adjusted = 0;
+                quic.set_send_window(quic.stats().path.cwnd.saturating_mul(2).clamp(*SEND_WINDOW_BYTES.start(), *SEND_WINDOW_BYTES.end()));
+            }
             taken(stream.send_data(piece), idle).await?;
         }
     }

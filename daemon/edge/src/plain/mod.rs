@@ -39,7 +39,7 @@ use outbox::{AnswerFraming, put_head};
 
 pub(crate) use head::{SimpleCommand, SimpleRead, SimpleWrite};
 pub(crate) use outbox::end_with_length;
-pub use outbox::{Content, Outbox, begin, put_field};
+pub use outbox::{Content, Outbox, begin, put_date, put_field};
 pub use wire::{Left, Wire};
 
 /// What is to be done next.

@@ -186,6 +186,15 @@ pub fn begin(out: &mut Vec<u8>, status: StatusCode, now: WallMicros, alternative
     out.put_u8(b' ');
     out.put_slice(status.canonical_reason().unwrap_or("").as_bytes());
     out.put_slice(b"\r\n");
+    put_date(out, now);
+    if let Some(value) = alternative {
+        put_field(out, ALT_SVC.as_str(), value.as_bytes());
+    }
+}
+
+/// Writes the `Date` header.
+#[inline]
+pub fn put_date(out: &mut Vec<u8>, now: WallMicros) {
     let seconds = now.0 / 1_000_000;
     DATE_NOW.with_borrow_mut(|(second, text)| {
         if *second != seconds || text.is_empty() {
@@ -193,9 +202,6 @@ pub fn begin(out: &mut Vec<u8>, status: StatusCode, now: WallMicros, alternative
         }
         put_field(out, DATE.as_str(), text.as_bytes());
     });
-    if let Some(value) = alternative {
-        put_field(out, ALT_SVC.as_str(), value.as_bytes());
-    }
 }
 
 /// One header field.

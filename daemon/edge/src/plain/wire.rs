@@ -4,7 +4,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWrite};
@@ -39,6 +39,8 @@ pub struct Wire<'a, T> {
     /// So many bytes behind `taken` are the beginning of a header.
     begun: usize,
     outbox: Outbox,
+    /// The transport may still hold bytes that were written, as TLS does.
+    is_unflushed: bool,
     /// Since it had to wait.
     steps: u32,
 }
@@ -46,7 +48,7 @@ pub struct Wire<'a, T> {
 impl<'a, T: Transport> Wire<'a, T> {
     /// The wire of a connection whose requests may have headers of so many bytes.
     pub fn new(io: &'a mut Watched<T>, activity: &'a Arc<Activity>, header_bytes: usize) -> Self {
-        Self { io, activity, header_bytes, input: Vec::new(), taken: 0, begun: 0, outbox: Outbox::default(), steps: 0 }
+        Self { io, activity, header_bytes, input: Vec::new(), taken: 0, begun: 0, outbox: Outbox::default(), is_unflushed: false, steps: 0 }
     }
 
     /// What the connection is doing.
@@ -108,16 +110,25 @@ impl<'a, T: Transport> Wire<'a, T> {
         is_worth_it
     }
 
-    /// Waits for more. `false`: the client has sent its end, or the listener ends.
+    /// Waits for more of a request's headers. `false`: the client has closed its side, or the listener is draining.
     ///
     /// # Errors
     /// The connection's.
     pub async fn read(&mut self) -> io::Result<bool> {
+        let activity = self.activity;
+        self.read_unless(|| activity.is_draining()).await
+    }
+
+    /// Like [`Wire::read`], but the caller decides when to stop waiting. `should_stop` is checked whenever the task is polled.
+    ///
+    /// # Errors
+    /// The connection's.
+    pub async fn read_unless(&mut self, should_stop: impl Fn() -> bool) -> io::Result<bool> {
         if self.taken < self.input.len() {
             self.activity.begin_header();
         }
         poll_fn(|cx| {
-            if self.activity.is_draining() {
+            if should_stop() {
                 return Poll::Ready(Ok(false));
             }
             let polled = self.poll_input(cx);
@@ -129,11 +140,16 @@ impl<'a, T: Transport> Wire<'a, T> {
         .await
     }
 
-    /// Looks for more; 0: the client has sent its end.
+    /// Reads more input. 0: the client has closed its side.
     pub(super) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        self.poll_fill(cx, BUFFER_BYTES / 2)
+    }
+
+    /// Reads more input into a buffer with at least `spare_bytes` free. 0: the client has closed its side.
+    pub fn poll_fill(&mut self, cx: &mut Context<'_>, spare_bytes: usize) -> Poll<io::Result<usize>> {
         self.input.drain(..std::mem::take(&mut self.taken));
         borrow_buffer(&mut self.input);
-        self.input.reserve(BUFFER_BYTES / 2);
+        self.input.reserve(spare_bytes);
         let polled = pin!(self.io.read_buf(&mut self.input)).poll(cx);
         if polled.is_pending() {
             return_buffer(&mut self.input);
@@ -141,41 +157,59 @@ impl<'a, T: Transport> Wire<'a, T> {
         polled
     }
 
-    /// Sends what waits to be sent.
+    /// Returns the input buffer to the thread if all of it was consumed, so that a long response does not hold it.
+    pub fn release_input(&mut self) {
+        if self.taken == self.input.len() {
+            self.input.clear();
+            self.taken = 0;
+            return_buffer(&mut self.input);
+        }
+    }
+
+    /// How many bytes wait in the outbox.
+    #[must_use]
+    pub fn unsent_bytes(&self) -> usize {
+        self.outbox.len()
+    }
+
+    /// Sends everything in the outbox.
     ///
     /// # Errors
     /// The connection's.
     pub async fn flush(&mut self) -> io::Result<()> {
-        if self.outbox.len() == 0 {
-            return Ok(());
-        }
         let mut working = None;
         poll_fn(|cx| {
-            // A client that takes nothing is found by that.
-            let mut wait = || {
+            let flushed = self.poll_flush(cx);
+            if flushed.is_pending() {
+                // The guard only looks for a client that has stopped reading on a connection that is working.
                 working.get_or_insert_with(|| self.activity.work());
-                Poll::Pending
-            };
-            while self.outbox.len() > 0 {
-                let written = match self.outbox.next() {
-                    NextSend::File(file, at) => self.io.poll_send_file(cx, file, at),
-                    NextSend::Slices(slices, count, is_before_file) => match &slices[..count] {
-                        [one] if is_before_file => self.io.poll_write_ahead(cx, one),
-                        [one] => Pin::new(&mut *self.io).poll_write(cx, one),
-                        many => Pin::new(&mut *self.io).poll_write_vectored(cx, many),
-                    },
-                };
-                let Poll::Ready(written) = written else { return wait() };
-                match written? {
-                    0 => return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero))),
-                    count => self.outbox.sent(count),
-                }
             }
-            match Pin::new(&mut *self.io).poll_flush(cx) {
-                Poll::Pending => wait(),
-                flushed => flushed,
-            }
+            flushed
         })
         .await
+    }
+
+    /// Like [`Wire::flush`], for a caller that already holds a [`Working`](crate::activity::Working).
+    pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.outbox.len() > 0 {
+            self.is_unflushed = true;
+            let written = match self.outbox.next() {
+                NextSend::File(file, at) => self.io.poll_send_file(cx, file, at),
+                NextSend::Slices(slices, count, is_before_file) => match &slices[..count] {
+                    [one] if is_before_file => self.io.poll_write_ahead(cx, one),
+                    [one] => Pin::new(&mut *self.io).poll_write(cx, one),
+                    many => Pin::new(&mut *self.io).poll_write_vectored(cx, many),
+                },
+            };
+            match ready!(written)? {
+                0 => return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero))),
+                count => self.outbox.sent(count),
+            }
+        }
+        if self.is_unflushed {
+            ready!(Pin::new(&mut *self.io).poll_flush(cx))?;
+            self.is_unflushed = false;
+        }
+        Poll::Ready(Ok(()))
     }
 }

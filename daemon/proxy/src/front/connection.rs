@@ -1,25 +1,23 @@
-//! One connection of a visitor, from its first byte to its last.
+//! Accepts a client connection: the PROXY header, TLS, and the choice of HTTP version.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 use http::Version;
 use isochrone_edge::ConnectionMeter;
 use isochrone_edge::refused;
-use isochrone_edge::serving::{Activity, ConnectionServer, End, Guard, Phase, Protocol, Transport, Watched, greet, last_word, tell};
+use isochrone_edge::serving::{Activity, ConnectionServer, Guard, Phase, Protocol, Transport, Watched, greet, tell};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::certificates::{Certificates, SiteCertificate};
-use super::hits::{self, ShortWay, ShortWayExit};
 use super::refusal::FrontRefusal;
-use super::session::VisitorConnection;
+use super::session::ClientConnection;
 use super::{FrontServer, http1, http2, proxy_header};
 use crate::account::log_refused;
 use crate::visitor::{NoInterim, Visitor};
@@ -34,11 +32,11 @@ impl ConnectionServer for FrontServer {
     }
 
     fn turned_away(&self) -> Option<Bytes> {
-        self.tls.is_none().then(|| FrontRefusal::Full.bytes((self.wall)()))
+        self.tls.is_none().then(|| FrontRefusal::TooManyConnections.bytes((self.wall)()))
     }
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream, peer: SocketAddr, phase: watch::Receiver<Phase>) {
-        // Addresses of IPv4 come as such, whatever the socket is.
+        // A dual-stack socket reports IPv4 clients as mapped IPv6 addresses.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let Some(client) = self.client_of(&mut stream, peer).await else { return };
         let visitor = Visitor {
@@ -49,16 +47,16 @@ impl ConnectionServer for FrontServer {
             version: Version::HTTP_11,
             interim: Arc::new(NoInterim),
         };
-        // Each way has a future of its own size.
+        // Boxed, so that a plain connection does not pay for the size of the TLS future.
         match self.tls.clone() {
             Some(certificates) => Box::pin(self.serve_tls(&certificates, stream, visitor, phase)).await,
-            None => Box::pin(self.converse(stream, Protocol::Unknown, visitor, None, phase)).await,
+            None => Box::pin(self.serve_http(stream, Protocol::Unknown, visitor, None, phase)).await,
         }
     }
 }
 
 impl FrontServer {
-    /// Who connected: the peer, or whom it names if it has to. `None`: it does not keep to that.
+    /// The client's address: the peer's, or the one in its PROXY header. `None` if a required header is missing or invalid.
     async fn client_of(&self, stream: &mut TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
         if !self.proxy_protocol.iter().any(|range| range.contains(&peer.ip())) {
             return Some(peer);
@@ -68,7 +66,7 @@ impl FrontServer {
             // Health checks connect and leave.
             Ok(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => {}
             Ok(Err(error)) => log_refused(peer.ip(), "proxy_protocol", &error),
-            Err(_) => log_refused(peer.ip(), "proxy_protocol", &"its header did not come in time"),
+            Err(_) => log_refused(peer.ip(), "proxy_protocol", &"timed out reading the PROXY header"),
         }
         refused("proxy_protocol");
         None
@@ -91,10 +89,10 @@ impl FrontServer {
         let protocol = if tls.alpn_protocol() == Some(b"h2") { Protocol::Http2 } else { Protocol::Http1 };
         visitor.server_name = tls.server_name().map(Arc::from);
         let certificate = visitor.server_name.as_deref().and_then(|name| certificates.of(name));
-        Box::pin(self.converse(stream, protocol, visitor, certificate, phase)).await;
+        Box::pin(self.serve_http(stream, protocol, visitor, certificate, phase)).await;
     }
 
-    async fn converse<T: Transport>(
+    async fn serve_http<T: Transport>(
         self: &Arc<Self>,
         io: T,
         protocol: Protocol,
@@ -106,40 +104,10 @@ impl FrontServer {
         let mut io = Watched::new(io, Arc::clone(&activity), self.meter.received.clone(), self.meter.sent.clone());
         let mut guard = Guard { activity: Arc::clone(&activity), limits: self.limits.of_connections(), phase };
         let Some(protocol) = tell(protocol, &mut io, &mut guard).await else { return };
-        let session = Arc::new(VisitorConnection { front: Arc::clone(self), activity, visitor, certificate });
+        let session = Arc::new(ClientConnection { front: Arc::clone(self), activity, visitor, certificate, auth: OnceLock::new() });
         match protocol {
             Protocol::Http2 => Box::pin(http2::serve(io, session, &mut guard)).await,
-            _ => alternate(io, &session, &mut guard).await,
+            _ => http1::serve(io, &session, &mut guard).await,
         }
-    }
-}
-
-/// Serves a connection of HTTP/1.1: hits on the short way, one after the other, and each other request on the long one.
-async fn alternate<T: Transport>(mut io: Watched<T>, session: &Arc<VisitorConnection>, guard: &mut Guard) {
-    loop {
-        let end = guard.watch(pin!(ShortWay(pin!(hits::serve(&mut io, session))))).await;
-        let refusal = match end {
-            End::Done(ShortWayExit::Long(rest, message)) => {
-                io.give_back(rest);
-                // What hyper needs is set aside when it is called for: an idle connection does without.
-                match Box::pin(http1::serve(io, message, session, guard)).await {
-                    Some(same) => io = same,
-                    None => return,
-                }
-                continue;
-            }
-            End::Done(ShortWayExit::End) => return guard.linger(io).await,
-            End::Done(ShortWayExit::Refuse(refusal)) => {
-                refusal.count(session.visitor.client);
-                refusal
-            }
-            End::Cut("header_slow") => {
-                FrontRefusal::TooSlow.log(session.visitor.client);
-                FrontRefusal::TooSlow
-            }
-            End::Cut(_) => return,
-        };
-        last_word(&mut io, &refusal.bytes((session.front.wall)())).await;
-        return guard.linger(io).await;
     }
 }

@@ -1,12 +1,11 @@
-//! For requests that another part of the daemon has read from its own connections, as over HTTP/3: the checks and bounds that this room's listeners have.
+//! Applies the listeners' checks and limits to requests that another crate has parsed, such as those of HTTP/3.
 
 use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
 use http::{Method, Request, Response};
-use http_body_util::{BodyExt, BodyStream, StreamBody};
+use http_body_util::BodyExt;
 use hyper::body::Body;
 
 use super::answerer::Answerer;
@@ -14,11 +13,13 @@ use super::certificates::Certificates;
 use super::limits::FrontLimits;
 use super::refusal::FrontRefusal;
 use super::session::check;
-use super::upload::TimedUpload;
-use crate::body::{BodyError, RequestBody, ResponseBody, empty};
+use super::upload::{TimedUpload, detect_empty_body};
+use crate::body::ResponseBody;
+use crate::http1::InvalidRequest;
+use crate::message::{ConnectionAuth, starts_connection_auth};
 use crate::visitor::Visitor;
 
-/// Answers requests that came by TLS, but by none of this room's listeners.
+/// Responds to requests that arrived over TLS on a listener outside this crate.
 #[derive(Clone)]
 pub struct Gate<A> {
     answerer: A,
@@ -27,12 +28,12 @@ pub struct Gate<A> {
 }
 
 impl<A: Answerer> Gate<A> {
-    /// One for connections that have these certificates. Of the limits, those on heads and on silence in bodies are looked at.
+    /// A gate for connections with these certificates. It applies the header limits and `body_idle`.
     pub const fn new(answerer: A, certificates: Arc<Certificates>, limits: FrontLimits) -> Self {
         Self { answerer, certificates, limits }
     }
 
-    /// Answers a request, or refuses it as one of HTTP/2 would be refused.
+    /// Responds to a request, or refuses it by the same rules as over HTTP/2.
     pub async fn answer<B>(&self, mut request: Request<B>, visitor: Visitor) -> Response<ResponseBody>
     where
         B: Body<Data = Bytes> + Send + Unpin + 'static,
@@ -40,32 +41,27 @@ impl<A: Answerer> Gate<A> {
     {
         let certificate = visitor.server_name.as_deref().and_then(|name| self.certificates.of(name));
         let is_tunnel = *request.method() == Method::CONNECT;
-        let checked = if is_tunnel { Err(FrontRefusal::Tunnel) } else { check(&mut request, certificate.as_deref(), &self.limits) };
+        let checked = if is_tunnel {
+            Err(FrontRefusal::Invalid(InvalidRequest::Connect))
+        } else {
+            check(&mut request, certificate.as_deref(), &self.limits)
+        };
         if let Err(refusal) = checked {
             return refuse(refusal, &visitor);
         }
-        let may_be_cached = matches!(*request.method(), Method::GET | Method::HEAD);
-        let (head, body) = request.into_parts();
-        let body = TimedUpload::new(body, self.limits.body_idle, Arc::default()).boxed_unsync();
-        let body = if may_be_cached { told_whether_empty(body).await } else { Ok(body) };
-        let body = match body {
-            Ok(body) => body,
-            Err(refusal) => return refuse(refusal, &visitor),
-        };
-        self.answerer.answer(Request::from_parts(head, body), visitor).await
+        // These requests come without their connection, so an upstream connection that one of them authenticates is not kept for the next.
+        if starts_connection_auth(request.headers()) {
+            request.extensions_mut().insert(ConnectionAuth::default());
+        }
+        let mut request = request.map(|body| TimedUpload::new(body, self.limits.body_idle).boxed_unsync());
+        match detect_empty_body(&mut request).await {
+            Ok(()) => self.answerer.answer(request, visitor).await,
+            Err(refusal) => refuse(refusal, &visitor),
+        }
     }
 }
 
 fn refuse(refusal: FrontRefusal, visitor: &Visitor) -> Response<ResponseBody> {
     refusal.count(visitor.client);
     refusal.response()
-}
-
-/// Only the end of its stream says that a request has no body, and only one that has none is answered from the cache. So its first piece is waited for.
-async fn told_whether_empty(mut body: RequestBody) -> Result<RequestBody, FrontRefusal> {
-    match body.frame().await {
-        None => Ok(empty()),
-        Some(Err(BodyError::Silent)) => Err(FrontRefusal::Silent),
-        Some(first) => Ok(StreamBody::new(stream::iter([first]).chain(BodyStream::new(body))).boxed_unsync()),
-    }
 }

@@ -1,4 +1,4 @@
-//! Visitors over HTTP/3, whom the edge's listener hands to the gate.
+//! Connects the edge crate's HTTP/3 listener to the [`Gate`].
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use http_body_util::BodyExt;
 use isochrone_edge::http3::{AnswerBody, AnswerError, Http3Answerer, InterimAnswers, Peer, TlsInForce, Upload};
 use rustls::ServerConfig;
 
+use super::upload::UPLOAD_WINDOW_BYTES;
 use super::{Answerer, Certificates, Gate};
 use crate::{Interim, Visitor};
 
@@ -23,6 +24,10 @@ impl<A: Answerer> Http3Answerer for Gate<A> {
         let (client, interim) = (address.ip(), Arc::new(interim));
         let visitor = Visitor { peer: address, client, is_tls: true, server_name, version: Version::HTTP_3, interim };
         Box::pin(async move { Gate::answer(self, request, visitor).await.map(|body| body.map_err(AnswerError::from).boxed_unsync()) })
+    }
+
+    fn upload_window_bytes(&self) -> Option<u32> {
+        Some(UPLOAD_WINDOW_BYTES)
     }
 }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 use isochrone_edge::FileOptions;
 use isochrone_edge::serving::ConnectionLimits;
 
+use crate::http1::{HEADERS_MAX, RequestLimits};
+
 /// The bounds of a listener for visitors. There is none for the length of a body, nor for how long one may take: only silence ends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrontLimits {
@@ -55,7 +57,11 @@ impl Default for FrontLimits {
 
 impl FrontLimits {
     /// Room for so many fields is set aside whenever a head is read.
-    pub const FIELDS_MAX: usize = 256;
+    pub const FIELDS_MAX: usize = HEADERS_MAX;
+
+    pub(super) const fn of_requests(&self) -> RequestLimits {
+        RequestLimits { head_bytes: self.head_bytes, line_bytes: self.line_bytes, headers: self.fields }
+    }
 
     pub(super) const fn of_connections(&self) -> ConnectionLimits {
         let &Self { header_read, idle, linger, drain_idle, .. } = self;

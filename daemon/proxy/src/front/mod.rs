@@ -22,17 +22,12 @@ mod connection;
 #[doc(hidden)]
 pub mod fuzz;
 mod gate;
-mod head;
-mod hits;
 mod http1;
 mod http2;
 mod http3;
-mod interim;
 mod limits;
-mod portion;
 mod proxy_header;
 mod refusal;
-mod relay;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -45,8 +40,8 @@ use std::time::Duration;
 
 use answerer::AnyAnswerer;
 use arc_swap::ArcSwapOption;
-use hits::BodyFiles;
 use http::HeaderValue;
+use http1::BodyFiles;
 use ipnet::IpNet;
 use isochrone_edge::serving::{Listener, Sockets};
 use isochrone_edge::{ConnectionMeter, Drained, ListenError, WallClock};
@@ -83,7 +78,7 @@ struct FrontServer {
     files: Option<Arc<BodyFiles>>,
     wall: WallClock,
     meter: ConnectionMeter,
-    alternative: SiteAltSvc,
+    alt_svc: SiteAltSvc,
 }
 
 /// Where else the same is served, as every answer tells it (`Alt-Svc`, RFC 7838); `None`: nowhere.
@@ -92,7 +87,7 @@ type SiteAltSvc = Arc<ArcSwapOption<HeaderValue>>;
 /// A listener for visitors: HTTP/1.1 and h2c, or with TLS HTTP/1.1 and HTTP/2. Dropping it cuts everything.
 pub struct ProxyListener {
     listener: Listener,
-    alternative: SiteAltSvc,
+    alt_svc: SiteAltSvc,
 }
 
 impl ProxyListener {
@@ -107,11 +102,11 @@ impl ProxyListener {
     fn start_any(options: ProxyListenerOptions, answerer: Box<dyn AnyAnswerer>) -> Result<Self, ListenError> {
         let ProxyListenerOptions { address, threads, inherited, tls, proxy_protocol, limits, wall } = options;
         let sockets = if inherited.is_empty() { Sockets::bind(address, threads)? } else { Sockets::inherit(&inherited, threads)? };
-        let alternative = SiteAltSvc::default();
+        let alt_svc = SiteAltSvc::default();
         let meter = ConnectionMeter::of("proxy");
         let files = limits.files.clone().map(|options| BodyFiles::new("proxy", options));
-        let front = FrontServer { answerer, tls, proxy_protocol, limits, files, wall, meter, alternative: Arc::clone(&alternative) };
-        Ok(Self { listener: Listener::start("proxy", sockets, front)?, alternative })
+        let front = FrontServer { answerer, tls, proxy_protocol, limits, files, wall, meter, alt_svc: Arc::clone(&alt_svc) };
+        Ok(Self { listener: Listener::start("proxy", sockets, front)?, alt_svc })
     }
 
     /// The address, with the port that was chosen.
@@ -123,7 +118,7 @@ impl ProxyListener {
     /// From now on every answer tells that HTTP/3 is spoken on this UDP port of the same host (`Alt-Svc`, kept by visitors for a day); `None`: no answer does.
     pub fn advertise_http3(&self, port: Option<u16>) {
         let value = port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"; ma=86400")).ok());
-        self.alternative.store(value.map(Arc::new));
+        self.alt_svc.store(value.map(Arc::new));
     }
 
     /// Accepts nothing new, answers every request that was accepted, and ends. What is not done `within` that time is cut, connections that speak another protocol among them.

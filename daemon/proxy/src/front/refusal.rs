@@ -1,4 +1,4 @@
-//! What visitors are told whose requests get no further than the connection.
+//! Responses to requests that the listener itself refuses.
 
 use std::net::IpAddr;
 
@@ -11,51 +11,54 @@ use isochrone_ident::WallMicros;
 
 use crate::account::log_refused;
 use crate::body::{ResponseBody, whole};
+use crate::http1::InvalidRequest;
 
-/// Why a request is refused before anybody looks at it.
+/// Why a request is refused before it reaches the pipeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrontRefusal {
-    /// It is not HTTP, or two readers could understand it differently.
-    Malformed(&'static str),
-    /// Its head is beyond the bounds.
-    HeadTooLarge,
-    /// Its first line is.
-    TargetTooLong,
-    /// Its head did not come in time.
-    TooSlow,
-    /// Its body did not come.
-    Silent,
-    /// A transfer coding other than `chunked`.
-    UnknownCoding,
-    /// CONNECT: this is no forward proxy.
-    Tunnel,
-    /// The answer was 101, and the request had not asked for that.
-    NotAsked,
-    /// The connection's certificate is not for that host.
+    /// It is malformed, ambiguous or too large.
+    Invalid(InvalidRequest),
+    /// Its headers did not arrive in time.
+    HeaderTimeout,
+    /// Neither its body nor its end arrived in time.
+    BodyTimeout,
+    /// The response was 101, but the request had not asked for an upgrade.
+    UnrequestedUpgrade,
+    /// The connection's certificate does not cover its host.
     Misdirected,
-    /// There are too many connections.
-    Full,
+    /// The connection limit is reached.
+    TooManyConnections,
+}
+
+impl From<InvalidRequest> for FrontRefusal {
+    fn from(invalid: InvalidRequest) -> Self {
+        Self::Invalid(invalid)
+    }
 }
 
 impl FrontRefusal {
-    pub(super) const FRAGMENT: Self = Self::Malformed("a request's target has no `#`; one that belongs to the path is written `%23`");
-
+    /// The status, the reason for metrics and logs, and the explanation for the client.
     const fn parts(self) -> (StatusCode, &'static str, &'static str) {
         match self {
-            Self::Malformed(why) => (StatusCode::BAD_REQUEST, "malformed", why),
-            Self::HeadTooLarge => {
-                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "header_bytes", "the request's header fields are too large or too many")
+            Self::Invalid(InvalidRequest::Malformed(why)) => (StatusCode::BAD_REQUEST, "malformed", why),
+            Self::Invalid(InvalidRequest::Fragment) => {
+                (StatusCode::BAD_REQUEST, "malformed", "a request target must not contain `#`; write `%23` if it belongs to the path")
             }
-            Self::TargetTooLong => (StatusCode::URI_TOO_LONG, "header_bytes", "the request's target is too long"),
-            Self::TooSlow => (StatusCode::REQUEST_TIMEOUT, "header_slow", "the request's header came too slowly"),
-            Self::Silent => (StatusCode::REQUEST_TIMEOUT, "body_slow", "the request did not end in time"),
-            Self::UnknownCoding => (StatusCode::NOT_IMPLEMENTED, "malformed", "the only transfer coding that is known here is `chunked`"),
-            Self::Tunnel => (StatusCode::NOT_IMPLEMENTED, "malformed", "no tunnels are made here"),
-            Self::NotAsked => (StatusCode::BAD_GATEWAY, "malformed", "the origin changed to another protocol, which was not asked for"),
+            Self::Invalid(InvalidRequest::HeadTooLarge) => {
+                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "header_bytes", "the request headers are too large or too many")
+            }
+            Self::Invalid(InvalidRequest::TargetTooLong) => (StatusCode::URI_TOO_LONG, "header_bytes", "the request target is too long"),
+            Self::Invalid(InvalidRequest::UnknownCoding) => {
+                (StatusCode::NOT_IMPLEMENTED, "malformed", "the only supported transfer coding is `chunked`")
+            }
+            Self::Invalid(InvalidRequest::Connect) => (StatusCode::NOT_IMPLEMENTED, "malformed", "CONNECT is not supported"),
+            Self::HeaderTimeout => (StatusCode::REQUEST_TIMEOUT, "header_slow", "timed out reading the request headers"),
+            Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_slow", "timed out reading the request body"),
+            Self::UnrequestedUpgrade => (StatusCode::BAD_GATEWAY, "malformed", "the origin switched protocols without being asked to"),
             Self::Misdirected => {
-                (StatusCode::MISDIRECTED_REQUEST, "misdirected", "the certificate of this connection is not for the host of the request")
+                (StatusCode::MISDIRECTED_REQUEST, "misdirected", "the certificate of this connection does not cover the requested host")
             }
-            Self::Full => (StatusCode::SERVICE_UNAVAILABLE, "connections", "there are as many connections as are taken"),
+            Self::TooManyConnections => (StatusCode::SERVICE_UNAVAILABLE, "connections", "too many connections"),
         }
     }
 
@@ -64,7 +67,7 @@ impl FrontRefusal {
         format!("{{\"type\":\"about:blank\",\"title\":\"{title}\",\"status\":{},\"detail\":\"{why}\"}}\n", status.as_u16())
     }
 
-    /// The bytes of an HTTP/1.1 answer that ends its connection.
+    /// The response as HTTP/1.1 bytes, with `Connection: close`.
     pub(super) fn bytes(self, now: WallMicros) -> Bytes {
         let (status, _, why) = self.parts();
         let (mut text, body) = (Vec::new(), Self::body(status, why));
@@ -74,14 +77,14 @@ impl FrontRefusal {
         text.into()
     }
 
-    /// An answer after which the connection goes on.
+    /// The response for a connection that stays open.
     pub(super) fn response(self) -> Response<ResponseBody> {
         let (status, reason, why) = self.parts();
         let mut response = Response::new(whole(Self::body(status, why).into()));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-        let told = HeaderValue::try_from(format!("isochrone; detail={}", reason.replace('_', "-"))).expect("reasons are ASCII");
-        response.headers_mut().insert("cache-status", told);
+        let cache_status = HeaderValue::try_from(format!("isochrone; detail={}", reason.replace('_', "-"))).expect("reasons are ASCII");
+        response.headers_mut().insert("cache-status", cache_status);
         response
     }
 
@@ -91,7 +94,7 @@ impl FrontRefusal {
         self.log(client);
     }
 
-    /// Logs one that is counted already.
+    /// Logs a refusal that was already counted.
     pub(super) fn log(self, client: IpAddr) {
         let (_, reason, why) = self.parts();
         log_refused(client, reason, &why);
@@ -104,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_refusal_has_its_date_and_its_reason() {
-        let text = String::from_utf8(FrontRefusal::TooSlow.bytes(WallMicros(1_000_000)).to_vec()).expect("text");
+        let text = String::from_utf8(FrontRefusal::HeaderTimeout.bytes(WallMicros(1_000_000)).to_vec()).expect("text");
         for line in ["HTTP/1.1 408 Request Timeout", "date: Thu, 01 Jan 1970 00:00:01 GMT", "cache-status: isochrone; detail=header-slow"] {
             assert!(text.lines().any(|own| own == line), "{text}");
         }

@@ -1,94 +1,77 @@
-//! A request's body on its way in.
+//! What request bodies of all HTTP versions share: the idle timeout, and finding out whether there is a body at all.
 
 use std::fmt::Display;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::task::AtomicWaker;
+use futures_util::{FutureExt, StreamExt, stream};
+use http::header::{CONTENT_LENGTH, EXPECT};
+use http::{Method, Request};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::body::BodyError;
+use super::refusal::FrontRefusal;
+use crate::body::{BodyError, RequestBody, empty};
 
-/// A body that ends with [`BodyError::Silent`] when nothing comes for too long while it is asked for. However slowly it comes, it may take its time.
+/// How much of one HTTP/2 or HTTP/3 upload a client may send before the origin has taken any of it.
+pub(super) const UPLOAD_WINDOW_BYTES: u32 = 256 << 10;
+
+/// Replaces a body that turns out to be empty with one that says so.
+///
+/// In HTTP/2 and 3 only the end of the stream tells that a request has no body, and it may arrive after the headers. Such a request would
+/// miss the cache and reach the origin as chunked, which many servers refuse for DELETE or OPTIONS. So this waits for the first frame, unless
+/// a body is announced or usual: a streaming POST may wait for the response before it sends anything.
+pub(super) async fn detect_empty_body(request: &mut Request<RequestBody>) -> Result<(), FrontRefusal> {
+    let length = request.headers().get(CONTENT_LENGTH);
+    let may_be_cached = matches!(*request.method(), Method::GET | Method::HEAD);
+    let expects_continue = !may_be_cached && request.headers().contains_key(EXPECT);
+    if request.body().is_end_stream() || length.is_some_and(|length| length != "0") || expects_continue {
+        return Ok(());
+    }
+    let first = if length.is_none() && matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH) {
+        let Some(first) = request.body_mut().frame().now_or_never() else { return Ok(()) };
+        first
+    } else {
+        request.body_mut().frame().await
+    };
+    let rest = std::mem::replace(request.body_mut(), empty());
+    match first {
+        None => {}
+        Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) && rest.is_end_stream() => {}
+        Some(Err(BodyError::Silent)) => return Err(FrontRefusal::BodyTimeout),
+        Some(first) => *request.body_mut() = StreamBody::new(stream::iter([first]).chain(BodyStream::new(rest))).boxed_unsync(),
+    }
+    Ok(())
+}
+
+/// A body that fails with [`BodyError::Silent`] if it is polled and no data arrives for too long. Its total time has no limit.
 pub(super) struct TimedUpload<B> {
+    /// Dropped at its end, so that the connection learns of it at once.
     body: Option<B>,
-    silence_max: Duration,
-    /// Since when it is waited for.
+    idle_timeout: Duration,
     waiting_since: Option<Instant>,
-    alarm: Option<Pin<Box<Sleep>>>,
-    end: Arc<UploadEnd>,
-}
-
-/// How far the bodies are of the requests that a connection brings, one after the other.
-#[derive(Debug, Default)]
-pub(super) struct UploadEnd {
-    is_open: AtomicBool,
-    /// Bodies that are over: read to their end, or dropped.
-    ended: AtomicUsize,
-    /// Who looked last.
-    connection: AtomicWaker,
-}
-
-impl UploadEnd {
-    /// Whether one is still to be read; the connection is woken when it is over.
-    pub(super) fn is_open(&self, cx: &Context<'_>) -> bool {
-        self.connection.register(cx.waker());
-        self.is_open.load(Ordering::Acquire)
-    }
-
-    /// How many are over.
-    pub(super) fn ended(&self) -> usize {
-        self.ended.load(Ordering::Acquire)
-    }
-
-    /// A request with a body begins.
-    pub(super) fn begin(&self) {
-        self.is_open.store(true, Ordering::Release);
-    }
-
-    fn end(&self) {
-        self.ended.fetch_add(1, Ordering::Release);
-        self.is_open.store(false, Ordering::Release);
-        self.connection.wake();
-    }
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<B: Body> TimedUpload<B> {
-    pub(super) fn new(body: B, silence_max: Duration, end: Arc<UploadEnd>) -> Self {
-        Self { body: Some(body), silence_max, waiting_since: None, alarm: None, end }
+    pub(super) const fn new(body: B, idle_timeout: Duration) -> Self {
+        Self { body: Some(body), idle_timeout, waiting_since: None, timer: None }
     }
 
-    fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let end = *self.waiting_since.get_or_insert_with(Instant::now) + self.silence_max;
-        let alarm = self.alarm.get_or_insert_with(|| Box::pin(sleep_until(end)));
-        // It was set when an earlier part was waited for.
-        while alarm.as_mut().poll(cx).is_ready() {
+    fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let end = *self.waiting_since.get_or_insert_with(Instant::now) + self.idle_timeout;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(end)));
+        // The timer may still be set for an earlier wait.
+        while timer.as_mut().poll(cx).is_ready() {
             if Instant::now() >= end {
                 return Poll::Ready(());
             }
-            alarm.as_mut().reset(end);
+            timer.as_mut().reset(end);
         }
         Poll::Pending
-    }
-}
-
-impl<B> TimedUpload<B> {
-    /// Drops the body first: whoever is told that it is over may rely on it.
-    fn finish(&mut self) {
-        if self.body.take().is_some() {
-            self.end.end();
-        }
-    }
-}
-
-impl<B> Drop for TimedUpload<B> {
-    fn drop(&mut self) {
-        self.finish();
     }
 }
 
@@ -107,18 +90,18 @@ where
                 let is_last = frame.is_trailers() || body.is_end_stream();
                 self.waiting_since = None;
                 if is_last {
-                    self.finish();
+                    self.body = None;
                 }
                 return Poll::Ready(Some(Ok(frame)));
             }
             Poll::Ready(Some(Err(error))) => Some(Err(BodyError::Visitor(error.to_string()))),
             Poll::Ready(None) => None,
             Poll::Pending => {
-                std::task::ready!(self.poll_silence(cx));
+                std::task::ready!(self.poll_timeout(cx));
                 Some(Err(BodyError::Silent))
             }
         };
-        self.finish();
+        self.body = None;
         Poll::Ready(frame)
     }
 
@@ -139,15 +122,15 @@ mod tests {
 
     use super::*;
 
-    const SILENCE_MAX: Duration = Duration::from_secs(60);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// A body whose parts come after so many seconds each.
+    /// A body whose pieces arrive after these delays, in seconds.
     fn parts(seconds: &'static [u64]) -> TimedUpload<impl Body<Data = Bytes, Error = String> + Unpin> {
         let parts = stream::unfold(seconds.iter(), |mut left| async {
             sleep(Duration::from_secs(*left.next()?)).await;
             Some((Ok(Frame::data(Bytes::from_static(b"x"))), left))
         });
-        TimedUpload::new(StreamBody::new(Box::pin(parts)), SILENCE_MAX, Arc::default())
+        TimedUpload::new(StreamBody::new(Box::pin(parts)), IDLE_TIMEOUT)
     }
 
     #[tokio::test(start_paused = true)]
@@ -157,22 +140,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_ends_a_body() {
+    async fn a_long_pause_ends_a_body() {
         let mut body = parts(&[50, 61]);
-        let end = Arc::clone(&body.end);
         assert!(matches!(body.frame().await, Some(Ok(_))));
-        assert_eq!(end.ended(), 0);
+        assert!(!body.is_end_stream());
         assert_eq!(body.frame().await.expect("an error").expect_err("an error"), BodyError::Silent);
-        assert!(end.ended() == 1 && body.frame().await.is_none());
+        assert!(body.is_end_stream() && body.frame().await.is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_in_which_nobody_asks_for_more_is_no_silence() {
+    async fn time_in_which_the_body_is_not_polled_does_not_count() {
         let mut body = parts(&[1, 30, 30]);
         assert!(matches!(body.frame().await, Some(Ok(_))));
         sleep(Duration::from_secs(3600)).await;
         assert!(matches!(body.frame().await, Some(Ok(_))));
         sleep(Duration::from_secs(3600)).await;
         assert!(matches!(body.frame().await, Some(Ok(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_end_of_a_request_is_awaited_unless_its_method_usually_streams() {
+        for (method, data, is_empty) in
+            [(Method::DELETE, "", true), (Method::OPTIONS, "", true), (Method::DELETE, "x", false), (Method::POST, "", false)]
+        {
+            let late = stream::once(sleep(Duration::from_secs(1)))
+                .filter_map(move |()| async move { (!data.is_empty()).then(|| Ok(Frame::data(Bytes::from(data)))) });
+            let mut request = Request::builder().method(&method).body(StreamBody::new(late).boxed_unsync()).expect("a request");
+            assert_eq!(detect_empty_body(&mut request).await, Ok(()));
+            assert_eq!(request.body().is_end_stream(), is_empty, "{method} {data}");
+            assert_eq!(request.into_body().collect().await.expect("it is whole").to_bytes(), data);
+        }
     }
 }

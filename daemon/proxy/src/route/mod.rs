@@ -45,7 +45,6 @@ pub use errand::{Errand, Upgrade};
 pub use key::PageKey;
 pub use origin::Origin;
 pub use policy::Policy;
-pub(crate) use prepare::ADDED_FIELDS;
 pub use purge::{PurgeFault, PurgeRights};
 pub(crate) use purge_request::PurgeForm;
 pub(crate) use ranges::AddressSet;

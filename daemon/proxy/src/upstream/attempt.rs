@@ -1,191 +1,191 @@
-//! One try to have a request answered by one upstream.
+//! One attempt to get a response from one upstream.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use isochrone_config::TransferSpec;
 use tokio::time::{Instant, sleep_until};
 
-use super::UpstreamError;
-use super::answer_body::{AnswerSource, answer};
 use super::connections::UpstreamConnection;
-use super::extended_connect::upgrade;
-use super::fault::ExchangeFault;
+use super::error::ExchangeError;
 use super::outgoing::OutgoingRequest;
+use super::response_body::{BodySource, attach_body};
 use super::retry::is_worth_another;
 use super::server::{ConnectionLease, NoConnection, UpstreamServer};
-use crate::body::ResponseBody;
+use super::url::UpstreamUrl;
+use super::{extended_connect, upgrade};
+use crate::body::{ResponseBody, empty};
 
-/// What came of a try.
-pub(super) struct AttemptEnd {
-    pub(super) result: Result<Response<ResponseBody>, TryFault>,
-    /// How long it took to have a connection; zero for one that was there.
+/// The outcome of an attempt.
+pub(super) struct Attempt {
+    pub(super) result: Result<Response<ResponseBody>, AttemptError>,
+    /// How long it took to get a connection. Zero for a reused one.
     pub(super) connected: Duration,
     pub(super) took: Duration,
-    /// Whether the connection had served others before.
-    pub(super) was_used: bool,
+    /// The connection was already open.
+    pub(super) is_reused: bool,
 }
 
-/// Why a try failed.
-pub(super) enum TryFault {
-    /// The request never left.
+/// Why an attempt failed.
+pub(super) enum AttemptError {
     NoConnection(NoConnection),
-    /// It did, or was about to.
-    Exchange(ExchangeFault),
+    Exchange(ExchangeError),
 }
 
-/// Sends the request to that upstream, over a connection opened after that moment if there is one.
+/// The headers of a response, with the protocol's body type if it is the final one.
+pub(super) enum Received<B> {
+    Interim(StatusCode, HeaderMap),
+    Final(Response<B>),
+}
+
+/// Sends the request to this upstream and records the outcome in its health and metrics. `opened_after` rules out older connections.
 pub(super) async fn try_once(
     server: &Arc<UpstreamServer>,
     transfer: &TransferSpec,
-    outgoing: &mut OutgoingRequest<'_>,
+    outgoing: &OutgoingRequest<'_>,
     opened_after: Option<Instant>,
-) -> AttemptEnd {
+) -> Attempt {
     let began = Instant::now();
     server.meter.tries.increment(1);
-    let need = outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after, began);
-    let mut lease = match server.connect(&need).await {
+    let mut lease = match server.connect(outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after, began)).await {
         Ok(lease) => lease,
-        Err(fault) => {
-            if let NoConnection::Unreachable(reason) = &fault {
+        Err(error) => {
+            if let NoConnection::Unreachable(reason) = &error {
                 server.meter.refused.increment(1);
                 server.health.fail(reason);
             }
             let took = began.elapsed();
-            return AttemptEnd { result: Err(TryFault::NoConnection(fault)), connected: took, took, was_used: false };
+            return Attempt { result: Err(AttemptError::NoConnection(error)), connected: took, took, is_reused: false };
         }
     };
-    let was_used = lease.was_used;
-    let connected = if was_used { Duration::ZERO } else { began.elapsed() };
-    let result = match lease.direct().filter(|_| outgoing.has_answer_alone()) {
-        Some((connection, notes, url)) => {
-            let sent = if was_used && !server.capacity.is_bounded() { began } else { Instant::now() };
-            let asked = wait(pin!(connection.ask(outgoing, url, notes)), outgoing, sent, transfer.first_byte_timeout).await;
-            asked.flatten().map(|response| answer(response.map(AnswerSource::Direct), lease, transfer.between_bytes_timeout))
-        }
-        None => Box::pin(exchange(lease, transfer, outgoing)).await,
+    let is_reused = lease.is_reused;
+    let may_have_waited = !is_reused || server.capacity.is_bounded() || server.opener.tls.is_some();
+    let sent = if may_have_waited { Instant::now() } else { began };
+    let connected = if is_reused { Duration::ZERO } else { sent - began };
+    let (connection, url) = lease.parts();
+    let result = match exchange(connection, url, outgoing, sent, transfer.first_byte_timeout, transfer.between_bytes_timeout).await {
+        Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => Box::pin(switch_protocols(response, lease)).await,
+        Ok(response) => Ok(attach_body(response, lease, outgoing.body.blame(), transfer.between_bytes_timeout)),
+        Err(error) => Err(error),
     };
     let now = Instant::now();
     let took = now - began;
     match &result {
-        Ok(response) if transfer.retry_on_5xx && is_worth_another(&outgoing.method, response.status()) => {
-            server.health.fail(&format!("it answered {}", response.status()));
+        Ok(response) if transfer.retry_on_5xx && is_worth_another(outgoing.method(), response.status()) => {
+            server.health.fail(&format!("it responded with {}", response.status()));
         }
         Ok(_) => server.succeed(took, now),
-        Err(fault) => note(server, fault, was_used),
+        Err(_) if outgoing.body.blame().is_some_and(|blame| blame.is_set()) => {}
+        Err(error) => record_failure(server, error, is_reused),
     }
-    AttemptEnd { result: result.map_err(TryFault::Exchange), connected, took, was_used }
+    Attempt { result: result.map_err(AttemptError::Exchange), connected, took, is_reused }
 }
 
-/// Counts a failure; it tells of the upstream's health unless an idle connection had died or the visitor left.
-fn note(server: &UpstreamServer, fault: &ExchangeFault, was_used: bool) {
-    let (counter, says_something) = match fault {
-        ExchangeFault::Unsent(_) => (&server.meter.unsent, !was_used),
-        ExchangeFault::Silent(_) => (&server.meter.broken, !was_used),
-        ExchangeFault::Broken(_) => (&server.meter.broken, true),
-        ExchangeFault::Garbage(_) => (&server.meter.garbage, true),
-        ExchangeFault::Late => (&server.meter.late, true),
-        ExchangeFault::Visitor(_) => return,
+/// Counts a failure. It affects the upstream's health unless an idle connection had died.
+fn record_failure(server: &UpstreamServer, error: &ExchangeError, is_reused: bool) {
+    let (counter, affects_health) = match error {
+        ExchangeError::NotSent(_) => (&server.meter.unsent, !is_reused),
+        ExchangeError::NoResponse(_) => (&server.meter.broken, !is_reused),
+        ExchangeError::Reset(_) => (&server.meter.broken, true),
+        ExchangeError::Invalid(_) => (&server.meter.garbage, true),
+        ExchangeError::Timeout => (&server.meter.late, true),
+        ExchangeError::Client(_) => return,
     };
     counter.increment(1);
-    if says_something {
-        server.health.fail(&fault.to_string());
+    if affects_health {
+        server.health.fail(&error.to_string());
     }
 }
 
-/// Sends the request over a connection that a task of its own drives, and gives the answer with its body still to come.
-async fn exchange(
-    mut lease: ConnectionLease,
-    transfer: &TransferSpec,
-    outgoing: &mut OutgoingRequest<'_>,
-) -> Result<Response<ResponseBody>, ExchangeFault> {
-    let server = lease.server();
-    let was_used = lease.was_used;
-    let unsent = |error: UpstreamError| ExchangeFault::Unsent(error.to_string());
-    let limit = transfer.first_byte_timeout;
-    let response = match lease.connection() {
+/// Sends the request on this connection and waits for the headers of the final response.
+pub(super) async fn exchange(
+    connection: &mut UpstreamConnection,
+    url: &UpstreamUrl,
+    outgoing: &OutgoingRequest<'_>,
+    sent: Instant,
+    first_byte_timeout: Duration,
+    stall_timeout: Duration,
+) -> Result<Response<BodySource>, ExchangeError> {
+    match connection {
         UpstreamConnection::Http1(connection) => {
-            let may_be_repeated = outgoing.is_idempotent() && (was_used || transfer.retry_on_5xx);
-            let mut request = outgoing.http1(&server.opener.url, may_be_repeated).map_err(unsent)?;
-            outgoing.interim.listen(&mut request);
-            let sent = wait(pin!(connection.send(request)), outgoing, Instant::now(), limit).await?;
-            sent.map(|response| response.map(AnswerSource::Http1)).map_err(|(fault, head)| {
-                if let Some(head) = head {
-                    outgoing.restore(head);
-                }
-                fault
-            })?
+            let mut exchange = connection.send(outgoing, url, stall_timeout);
+            Ok(final_response(|cx| exchange.poll_response(cx), outgoing, sent, first_byte_timeout).await?.map(BodySource::Http1))
         }
         UpstreamConnection::Http2(connection) => {
-            let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
-            let interim = Arc::clone(&outgoing.interim);
-            let sent = wait(pin!(connection.send(request, &interim)), outgoing, Instant::now(), limit).await??;
-            AnswerSource::http2(sent.response, sent.upload)
+            let mut exchange = connection.send(outgoing.http2_head(url)?, outgoing.send_body())?;
+            let response = final_response(|cx| exchange.poll_response(cx), outgoing, sent, first_byte_timeout).await;
+            if matches!(response, Err(ExchangeError::Timeout)) {
+                connection.retire();
+            }
+            Ok(response?.map(BodySource::Http2))
         }
-        UpstreamConnection::Dedicated(wire, _) => {
-            let protocol = outgoing.upgrade.clone().ok_or_else(|| ExchangeFault::Garbage("no protocol was asked for".to_owned()))?;
-            let request = outgoing.http2(&server.opener.url, true).map_err(unsent)?;
-            let wire = wire.take().ok_or_else(|| ExchangeFault::Unsent("the connection was used before".to_owned()))?;
-            wait(pin!(upgrade(wire, request, &protocol)), outgoing, Instant::now(), limit).await??.map(AnswerSource::Http1)
+        UpstreamConnection::ExtendedConnect(wire, _) => {
+            let (Some(wire), Some(protocol)) = (wire.take(), &outgoing.upgrade) else {
+                return Err(ExchangeError::NotSent("the connection is reserved for one upgrade".to_owned()));
+            };
+            let mut response = Box::pin(extended_connect::upgrade(wire, outgoing.http2_head(url)?, protocol));
+            let poll = |cx: &mut Context<'_>| response.as_mut().poll(cx).map_ok(Received::Final);
+            Ok(final_response(poll, outgoing, sent, first_byte_timeout).await?.map(BodySource::ExtendedConnect))
         }
-    };
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        lease.upgrade();
-        return Ok(response.map(|_| crate::body::empty()));
     }
-    Ok(answer(response, lease, transfer.between_bytes_timeout))
 }
 
-/// Waits for the head of an answer, and passes interim ones on meanwhile. An upload that moves is no silence.
-async fn wait<T>(
-    mut answer: Pin<&mut impl Future<Output = T>>,
+/// Waits for the final response and forwards interim ones. The timeout runs only while the origin is the one being waited for.
+async fn final_response<B>(
+    mut poll_response: impl FnMut(&mut Context<'_>) -> Poll<Result<Received<B>, ExchangeError>>,
     outgoing: &OutgoingRequest<'_>,
-    mut heard: Instant,
+    mut since: Instant,
     limit: Duration,
-) -> Result<T, ExchangeFault> {
-    let mut silence = pin!(sleep_until(heard + limit));
+) -> Result<Response<B>, ExchangeError> {
+    let mut timer = pin!(sleep_until(since + limit));
     loop {
-        let event = poll_fn(|cx| {
-            if let Some((status, fields)) = outgoing.interim.poll_next(cx) {
-                return Poll::Ready(AttemptEvent::Interim(status, fields));
-            }
-            if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
-                return Poll::Ready(AttemptEvent::Answer(answer));
-            }
-            Pin::new(&mut silence).as_mut().poll(cx).map(|()| AttemptEvent::Silence)
+        let next = poll_fn(|cx| match poll_response(cx) {
+            Poll::Ready(received) => Poll::Ready(received.map(Some)),
+            Poll::Pending => timer.as_mut().poll(cx).map(|()| Ok(None)),
         });
-        match event.await {
-            AttemptEvent::Answer(answer) => {
-                while let Some((status, fields)) = outgoing.interim.take() {
-                    outgoing.pass(status, fields).await;
-                }
-                return Ok(answer);
-            }
-            AttemptEvent::Interim(status, fields) => outgoing.pass(status, fields).await,
-            AttemptEvent::Silence => {
-                heard = outgoing.body.moved_since(heard).ok_or(ExchangeFault::Late)?;
-                silence.as_mut().reset(heard + limit);
-            }
+        let interim = match next.await? {
+            Some(Received::Final(response)) => return Ok(response),
+            Some(Received::Interim(status, headers)) => Some(Box::pin(outgoing.forward_interim(status, headers))),
+            None => None,
+        };
+        if let Some(interim) = interim {
+            interim.await;
+        }
+        // Also checked after an interim response, because an endless stream of them would keep the timer from being polled.
+        if Instant::now() >= since + limit {
+            since = outgoing.body.progress_since(since).ok_or(ExchangeError::Timeout)?;
+            timer.as_mut().reset(since + limit);
         }
     }
 }
 
-enum AttemptEvent<T> {
-    Answer(T),
-    Interim(StatusCode, http::HeaderMap),
-    Silence,
+/// Hands the connection over in the extensions of the 101. The request counts as in flight until the connection closes.
+async fn switch_protocols(response: Response<BodySource>, lease: ConnectionLease) -> Result<Response<ResponseBody>, ExchangeError> {
+    let mut response = response.map(|_| empty());
+    let request = lease.server().begin();
+    match lease.into_connection() {
+        UpstreamConnection::Http1(connection) => {
+            let (wire, read_ahead) = connection.into_parts();
+            wire.state.upgrade(request);
+            response.extensions_mut().insert(upgrade::on_upgrade(wire, &read_ahead).await?);
+        }
+        UpstreamConnection::ExtendedConnect(_, state) => state.upgrade(request),
+        // `h2` reports every 1xx as an interim response.
+        UpstreamConnection::Http2(_) => {}
+    }
+    Ok(response)
 }
 
-impl fmt::Display for TryFault {
+impl fmt::Display for AttemptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoConnection(NoConnection::Unreachable(text) | NoConnection::Full(text)) => f.write_str(text),
-            Self::Exchange(fault) => fault.fmt(f),
+            Self::Exchange(error) => error.fmt(f),
         }
     }
 }

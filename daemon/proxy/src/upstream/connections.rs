@@ -1,7 +1,7 @@
-//! The open connections of an upstream that wait for requests: the last one used is the first one taken.
+//! An upstream's idle HTTP/1.1 connections, reused most recent first, and its shared HTTP/2 connections.
 //!
-//! A connection is driven by the thread that opened it, so each thread has a lane of its own, and takes from another's only when its own is empty. That way a request mostly
-//! meets a connection whose task runs on the same thread, and nobody is woken across threads.
+//! A socket is polled by the thread that opened it. Each thread therefore has its own lane, and borrows from another only when its own is
+//! empty. Most requests then need no wake-up across threads.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,72 +14,89 @@ use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use super::http1::Http1Connection;
-use super::http2::Http2Connection;
+use super::http2::{Http2Connection, SHARED_UPLOAD_BYTES};
 use super::names::UpstreamNames;
-use super::wire::{UpstreamWire, WireNotes};
+use super::pinned::ConnectionOwner;
+use super::wire::{UpstreamWire, WireState};
 
-/// Threads beyond these share lanes.
+/// Further threads share lanes.
 const LANES: usize = 32;
-/// More idle connections of a lane are closed, the oldest first.
+/// Idle connections per lane. Beyond that the oldest is closed.
 const IDLE_MAX: usize = 256;
-/// A request that must not run twice takes no connection that has been idle for so long: the upstream may be closing it.
+/// A request that cannot be retried takes no connection that has been idle this long, because the upstream may be closing it.
 pub(super) const FRESH_ENOUGH: Duration = Duration::from_secs(2);
-/// Every so-manieth connection that a thread would take from another's lane it opens instead, so that it comes to have as many as it needs.
+/// Once in this many times a thread opens a connection instead of borrowing one, so that it ends up with as many as it needs.
 const LOANS_BEFORE_OWN: usize = 8;
 
-/// For whom a connection was opened: it serves no others.
+/// What a connection was opened for. It serves only requests with the same identity.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ConnectionIdentity {
-    /// The name that was proved by TLS.
+    /// The name that TLS verified.
     pub(super) server_name: Option<Arc<str>>,
-    /// The client that the PROXY protocol named.
+    /// The client in the PROXY header.
     pub(super) client: Option<IpAddr>,
 }
 
-/// What a request asks of a connection.
-#[derive(Debug, Clone)]
+/// What a request needs of a connection.
 pub(super) struct ConnectionNeed {
     pub(super) identity: ConnectionIdentity,
-    /// Whether it may be sent again when the connection turns out to be dead.
+    /// The request may be retried if the connection turns out to be dead.
     pub(super) is_idempotent: bool,
-    /// An upgrade: no HTTP/2.
-    pub(super) needs_http1: bool,
-    /// No connection that was used before; one that many share may be as old as that.
+    pub(super) is_upgrade: bool,
+    /// Who gets the connection after this request.
+    pub(super) owner: ConnectionOwner,
+    /// Rules out idle connections, and HTTP/2 connections that were opened earlier.
     pub(super) opened_after: Option<Instant>,
-    /// When it began to look for one.
+    /// When the request started to look for a connection.
     pub(super) since: Instant,
+    /// HTTP/2 only: how much of the upstream's connection window the request body could block.
+    pub(super) upload_bytes: u32,
+    /// HTTP/2 only: the response may have the large receive window.
+    pub(super) has_large_window: bool,
 }
 
-/// What is known of a connection beside how it is spoken to.
+impl ConnectionNeed {
+    /// The request takes over or authenticates the whole connection. It uses HTTP/1.1 if the upstream has it.
+    pub(super) const fn needs_own_connection(&self) -> bool {
+        self.is_upgrade || !matches!(self.owner, ConnectionOwner::Pool)
+    }
+}
+
+/// What the pool knows about a connection.
 #[derive(Debug, Clone)]
 pub(super) struct ConnectionFacts {
     pub(super) address: SocketAddr,
     pub(super) identity: ConnectionIdentity,
-    /// The names' epoch at which `address` was last found among the upstream's addresses.
+    /// The DNS epoch at which `address` was last among the upstream's addresses.
     pub(super) epoch: u64,
     pub(super) lane: usize,
+    /// [`ConnectionNeed::upload_bytes`] of the request that holds it.
+    pub(super) upload_bytes: u32,
 }
 
-/// A connection in somebody's hands.
+/// A connection that a request holds.
 pub(super) enum UpstreamConnection {
     /// For this request alone.
     Http1(Http1Connection),
-    /// Shared with others.
+    /// Usually shared with other requests.
     Http2(Arc<Http2Connection>),
-    /// For one upgrade, to an upstream that speaks HTTP/2 alone. The bytes are taken by it.
-    Dedicated(Option<UpstreamWire>, Arc<WireNotes>),
+    /// For one upgrade at an upstream that only speaks HTTP/2. The upgrade takes the wire.
+    ExtendedConnect(Option<UpstreamWire>, Arc<WireState>),
 }
 
 impl UpstreamConnection {
-    /// Whether the upstream has closed an idle connection and this thread has not looked yet. A request that must not run twice asks first.
-    pub(super) async fn closes_now(&mut self) -> bool {
-        // Has the runtime look at its sockets, and the connection's task run, before this one goes on.
-        tokio::task::yield_now().await;
+    pub(super) fn is_closed(&mut self) -> bool {
         match self {
             Self::Http1(connection) => connection.is_closed(),
-            Self::Http2(connection) => connection.is_closed(),
-            Self::Dedicated(..) => false,
+            Self::Http2(connection) => connection.is_retired(),
+            Self::ExtendedConnect(..) => true,
         }
+    }
+
+    /// Like `is_closed`, but lets the runtime poll its sockets first. For a request that cannot be retried.
+    pub(super) async fn has_just_closed(&mut self) -> bool {
+        tokio::task::yield_now().await;
+        self.is_closed()
     }
 }
 
@@ -93,6 +110,8 @@ struct SharedConnection {
     connection: Arc<Http2Connection>,
     about: ConnectionFacts,
     requests: usize,
+    /// The sum of `upload_bytes` over its requests.
+    upload_bytes: u32,
     opened: Instant,
     /// When the last request ended, or the connection was opened.
     since: Instant,
@@ -133,7 +152,7 @@ impl UpstreamConnections {
         lock(&self.lanes[lane])
     }
 
-    /// A connection that is there. `is_scarce` says that no further one can be opened.
+    /// Takes an open connection. `is_scarce` means that opening another may be impossible.
     pub(super) fn take(
         &self,
         need: &ConnectionNeed,
@@ -145,7 +164,7 @@ impl UpstreamConnections {
         if let Some(found) = self.take_from(own, need, names, now) {
             return Some(found);
         }
-        // What another thread drives may be closed without this one knowing.
+        // This thread cannot see at once that another thread's connection has closed.
         let has_others = need.is_idempotent && need.opened_after.is_none() && self.idle.load(Ordering::Relaxed) > 0;
         let may_borrow = has_others && self.loans.fetch_add(1, Ordering::Relaxed) % LOANS_BEFORE_OWN < LOANS_BEFORE_OWN - 1;
         if !is_scarce && !may_borrow {
@@ -162,7 +181,7 @@ impl UpstreamConnections {
         now: Instant,
     ) -> Option<(UpstreamConnection, ConnectionFacts)> {
         let mut lane = self.lane(lane);
-        let taken = if need.needs_http1 { None } else { lane.take_shared(need, names, now) };
+        let taken = if need.needs_own_connection() { None } else { lane.take_shared(need, names, now) };
         taken.or_else(|| {
             let before = lane.idle.len();
             let taken = lane.take_idle(need, names, now, self.keep_alive);
@@ -171,13 +190,13 @@ impl UpstreamConnections {
         })
     }
 
-    /// Takes a connection back whose request is over.
+    /// Returns a connection whose request has ended.
     pub(super) fn put_back(&self, connection: UpstreamConnection, about: ConnectionFacts) {
         let now = Instant::now();
         let mut lane = self.lane(about.lane);
         match connection {
             UpstreamConnection::Http1(mut connection) => {
-                if connection.is_closed() {
+                if !connection.prepare_for_reuse() {
                     return;
                 }
                 lane.idle.push_back(IdleConnection { connection, about, since: now });
@@ -187,20 +206,28 @@ impl UpstreamConnections {
                     self.idle.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            UpstreamConnection::Dedicated(..) => {}
+            UpstreamConnection::ExtendedConnect(..) => {}
             UpstreamConnection::Http2(connection) => {
                 if let Some(shared) = lane.shared.iter_mut().find(|shared| Arc::ptr_eq(&shared.connection, &connection)) {
                     shared.requests -= 1;
+                    shared.upload_bytes -= about.upload_bytes;
                     shared.since = now;
                 }
             }
         }
     }
 
-    /// Lets others use a new connection beside its first request.
+    /// Offers a new HTTP/2 connection, which has its first request, to other requests.
     pub(super) fn share(&self, connection: &Arc<Http2Connection>, about: &ConnectionFacts) {
         let now = Instant::now();
-        let shared = SharedConnection { connection: Arc::clone(connection), about: about.clone(), requests: 1, opened: now, since: now };
+        let shared = SharedConnection {
+            connection: Arc::clone(connection),
+            about: about.clone(),
+            requests: 1,
+            upload_bytes: about.upload_bytes,
+            opened: now,
+            since: now,
+        };
         self.lane(about.lane).shared.push(shared);
     }
 
@@ -211,11 +238,11 @@ impl UpstreamConnections {
             let before = lane.idle.len();
             lane.idle.retain_mut(|idle| now - idle.since <= self.keep_alive && !idle.connection.is_closed());
             self.idle.fetch_sub(before - lane.idle.len(), Ordering::Relaxed);
-            lane.shared.retain(|shared| !shared.connection.is_closed() && (shared.requests > 0 || now - shared.since <= self.keep_alive));
+            lane.shared.retain(|shared| !shared.connection.is_retired() && (shared.requests > 0 || now - shared.since <= self.keep_alive));
         }
     }
 
-    /// Closes one idle connection, to make room for one to somebody else.
+    /// Closes one idle connection, so that one with another identity can be opened.
     pub(super) fn evict(&self) {
         let own = own_lane();
         for step in 0..LANES {
@@ -243,16 +270,16 @@ impl ConnectionLane {
         if need.opened_after.is_some() {
             return None;
         }
-        let patience = if need.is_idempotent { keep_alive } else { keep_alive.min(FRESH_ENOUGH) };
+        let idle_max = if need.is_idempotent { keep_alive } else { keep_alive.min(FRESH_ENOUGH) };
         for index in (0..self.idle.len()).rev() {
             let idle = &mut self.idle[index];
-            if now - idle.since >= patience {
-                // Those beneath have been idle for longer.
+            if now - idle.since >= idle_max {
+                // The rest have been idle even longer.
                 return None;
             }
             if idle.connection.is_closed() || !idle.about.is_current(names) {
                 self.idle.remove(index);
-            } else if idle.about.identity == need.identity && idle.connection.is_ready() {
+            } else if idle.about.identity == need.identity {
                 let idle = self.idle.remove(index)?;
                 return Some((UpstreamConnection::Http1(idle.connection), idle.about));
             }
@@ -264,20 +291,27 @@ impl ConnectionLane {
         if self.shared.is_empty() {
             return None;
         }
-        self.shared.retain_mut(|shared| !shared.connection.is_closed() && shared.about.is_current(names));
+        self.shared.retain_mut(|shared| !shared.connection.is_retired() && shared.about.is_current(names));
         let fits = |shared: &&mut SharedConnection| {
             let is_fresh = need.is_idempotent || shared.requests > 0 || now - shared.since < FRESH_ENOUGH;
             let is_new = need.opened_after.is_none_or(|moment| shared.opened >= moment);
-            is_fresh && is_new && shared.about.identity == need.identity && shared.requests < shared.connection.streams_max()
+            let has_capacity =
+                shared.requests < shared.connection.streams_max() && shared.upload_bytes + need.upload_bytes <= SHARED_UPLOAD_BYTES;
+            let is_same_kind = shared.about.identity == need.identity && shared.connection.has_large_window == need.has_large_window;
+            is_fresh && is_new && has_capacity && is_same_kind
         };
         let shared = self.shared.iter_mut().find(fits)?;
         shared.requests += 1;
-        Some((UpstreamConnection::Http2(Arc::clone(&shared.connection)), shared.about.clone()))
+        shared.upload_bytes += need.upload_bytes;
+        Some((
+            UpstreamConnection::Http2(Arc::clone(&shared.connection)),
+            ConnectionFacts { upload_bytes: need.upload_bytes, ..shared.about.clone() },
+        ))
     }
 }
 
 impl ConnectionFacts {
-    /// Whether the upstream's name still leads to this connection's address.
+    /// Whether the upstream's name still resolves to this connection's address.
     fn is_current(&mut self, names: &UpstreamNames) -> bool {
         let epoch = names.epoch();
         if self.epoch != epoch && names.lead_to(self.address) {

@@ -14,8 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use sha1::{Digest, Sha1};
 use tokio::time::{Instant, sleep};
 
-use super::fault::{ExchangeFault, describe};
-use super::request_body::SentBody;
+use super::error::{ExchangeError, describe};
 use super::wire::UpstreamWire;
 
 /// What the accepted key of a WebSocket is made with (RFC 6455 section 1.3).
@@ -24,17 +23,13 @@ const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 
 /// Sends an HTTP/2 request that asks for that protocol, over a connection of its own. An answer that accepts it becomes the 101 of HTTP/1.1, with the connection's bytes in its extensions.
-pub(super) async fn upgrade(
-    wire: UpstreamWire,
-    request: Request<SentBody>,
-    protocol: &HeaderValue,
-) -> Result<Response<Incoming>, ExchangeFault> {
+pub(super) async fn upgrade(wire: UpstreamWire, request: Request<()>, protocol: &HeaderValue) -> Result<Response<Incoming>, ExchangeError> {
     let begun = http2::Builder::new(TokioExecutor::new()).handshake(TokioIo::new(wire)).await;
-    let (mut sender, connection) = begun.map_err(|error| ExchangeFault::Unsent(describe(&error)))?;
+    let (mut sender, connection) = begun.map_err(|error| ExchangeError::NotSent(describe(&error)))?;
     let began = Instant::now();
     while !connection.is_extended_connect_protocol_enabled() {
         if began.elapsed() > SETTINGS_WAIT {
-            return Err(ExchangeFault::Garbage("the upstream speaks HTTP/2 without upgrades (RFC 8441)".to_owned()));
+            return Err(ExchangeError::Invalid("the upstream speaks HTTP/2 without upgrades (RFC 8441)".to_owned()));
         }
         // Nothing tells when its settings have come.
         sleep(Duration::from_millis(1)).await;
@@ -47,7 +42,7 @@ pub(super) async fn upgrade(
     head.extensions.insert(Protocol::from(protocol.to_str().unwrap_or_default()));
     let key = head.headers.remove(header::SEC_WEBSOCKET_KEY);
     let response = sender.send_request(Request::from_parts(head, Empty::<Bytes>::new())).await;
-    let mut response = response.map_err(|error| ExchangeFault::Broken(describe(&error)))?;
+    let mut response = response.map_err(|error| ExchangeError::Reset(describe(&error)))?;
     if response.status() == StatusCode::OK {
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         accept(response.headers_mut(), protocol, key.as_ref());

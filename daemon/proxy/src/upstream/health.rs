@@ -35,7 +35,7 @@ pub(super) struct HealthLimits {
 }
 
 /// What is known of an upstream. Goes from one state to the next by what it is told, and the time.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct HealthRecord {
     failures: VecDeque<Instant>,
     /// Since the first of `failures`.
@@ -141,6 +141,18 @@ pub(super) struct ServerHealth {
 impl ServerHealth {
     pub(super) fn new(limits: HealthLimits) -> Self {
         Self { limits, record: Mutex::default(), is_steady: AtomicBool::new(true) }
+    }
+
+    /// The health of the same upstream under new settings. A verdict is dropped only if the new settings could never reverse it or give it.
+    pub(super) fn carry_over(&self, limits: HealthLimits, has_checks: bool) -> Self {
+        let mut record = self.record().clone();
+        if !has_checks {
+            (record.is_down, record.contrary_checks) = (false, 0);
+        }
+        if limits.max_fails == 0 {
+            (record.failures, record.out_until, record.is_on_trial) = (VecDeque::new(), None, false);
+        }
+        Self { limits, is_steady: AtomicBool::new(record.is_steady()), record: Mutex::new(record) }
     }
 
     fn record(&self) -> MutexGuard<'_, HealthRecord> {

@@ -1,42 +1,43 @@
-//! The way to the origins: names, connections, balance, health and retries. Never repeats what may have run.
+//! Connections to origins: DNS, connection pools, load balancing, health and retries. A request that may have run is retried only if it is
+//! idempotent.
 //!
 //! ```text
-//!   Pool::send ──> balance: which upstream ──> server: an idle connection, or open: name, TCP, TLS ──> http1 | http2 ──> answer_body
-//!       ^                  ^ health                    ^ connections, a lane a thread <───────────────────────────────┘ at its end
-//!       └── retry: what may be sent again <── fault ───┘
+//!   Pool::send ──> balance: pick an upstream ──> server: reuse a connection, or open one ──> http1 | http2 ──> response_body
+//!       ^                  ^ health                  ^ connections (per thread), pinned (per client) <──────────────┘ at its end
+//!       └── retry <── error ─────────────────────────┘
 //! ```
 
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test a panic is the message
 
-mod answer_body;
 mod attempt;
 mod balance;
 mod capacity;
 mod connections;
 mod dial;
-mod direct;
+mod error;
 mod extended_connect;
-mod fault;
 mod fetch;
 mod health;
 mod http1;
 mod http2;
-mod interim;
 mod memory;
 mod meter;
 mod names;
 mod net;
 mod open;
 mod outgoing;
+mod pinned;
 mod pool;
 mod probe;
 mod proxy_protocol;
 mod request_body;
+mod response_body;
 mod retry;
 mod server;
 mod system;
 mod task;
 mod tls;
+mod upgrade;
 mod upstreams;
 mod url;
 mod wire;
@@ -46,14 +47,10 @@ pub use fetch::{FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHeal
 pub use memory::MemoryNet;
 pub use meter::describe;
 pub use net::{Io, Net, Resolved, ServiceRecord};
+pub(crate) use pinned::PinnedConnections;
 pub use pool::Pool;
 pub use system::SystemNet;
 pub use upstreams::Upstreams;
-
-/// The largest head of an answer, in bytes.
-const HEAD_BYTES_MAX: usize = 128 * 1024;
-/// The most fields of an answer.
-const HEAD_LINES_MAX: usize = 256;
 
 #[cfg(test)]
 mod tests;

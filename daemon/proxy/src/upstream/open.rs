@@ -57,22 +57,26 @@ impl ConnectionOpener {
             io.write_all(&header).await.map_err(|error| format!("{address}: {error}"))?;
         }
         let (io, is_http2) = match &self.tls {
-            None => (io, self.url.speech == UpstreamProtocol::PlainHttp2),
+            None => (io, self.url.protocol == UpstreamProtocol::PlainHttp2),
             Some(tls) => {
                 let name = need.identity.server_name.as_deref().unwrap_or(&self.url.host);
-                let (stream, is_http2) = tls.load()?.connect(io, name, need.needs_http1).await?;
+                let (stream, is_http2) = tls.load()?.connect(io, name, need.needs_own_connection()).await?;
                 (Box::new(stream) as Box<dyn Io>, is_http2)
             }
         };
-        let (wire, notes) = UpstreamWire::new(io, slot);
-        let connection = if is_http2 && need.needs_http1 {
-            UpstreamConnection::Dedicated(Some(wire), notes)
+        let wire = UpstreamWire::new(io, slot);
+        let connection = if is_http2 && need.is_upgrade {
+            let state = Arc::clone(&wire.state);
+            UpstreamConnection::ExtendedConnect(Some(wire), state)
         } else if is_http2 {
-            UpstreamConnection::Http2(Arc::new(Http2Connection::begin(wire).await?))
+            UpstreamConnection::Http2(Arc::new(Http2Connection::handshake(wire, need.has_large_window).await?))
         } else {
-            UpstreamConnection::Http1(Http1Connection::new(wire, notes))
+            UpstreamConnection::Http1(Http1Connection::new(wire))
         };
-        Ok((connection, ConnectionFacts { address, identity: need.identity.clone(), epoch, lane: own_lane() }))
+        Ok((
+            connection,
+            ConnectionFacts { address, identity: need.identity.clone(), epoch, lane: own_lane(), upload_bytes: need.upload_bytes },
+        ))
     }
 
     /// Connects to one of the upstream's addresses. When all of them fail, the name may lead elsewhere by now.

@@ -1,4 +1,4 @@
-//! The upstreams of an origin: which one gets a request, and what happens when that goes wrong.
+//! The upstreams of an origin: which one gets a request, and when a request is retried.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,23 +11,25 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::attempt::{AttemptEnd, TryFault, try_once};
+use super::attempt::{Attempt, AttemptError, try_once};
 use super::balance::{UpstreamCandidate, by_key, least};
-use super::fault::ExchangeFault;
+use super::error::ExchangeError;
 use super::meter::UpstreamMeter;
 use super::outgoing::OutgoingRequest;
+use super::pinned::ConnectionOwner;
 use super::retry::{UpstreamRetryBudget, deserves_new_connection, is_worth_another};
 use super::server::{NoConnection, UpstreamServer};
 use super::{FetchFailure, Fetched, LentRequest, Sending, Try, UpstreamError, UpstreamHealth};
 use crate::body::{RequestBody, ResponseBody};
+use crate::message::PreferredUpstream;
 
-/// So often a request gets a new connection in place of a dead one, beside the tries that the settings allow.
+/// How often a request may get a new connection in place of a dead one. This does not count against `tries`.
 const RENEWALS_MAX: usize = 2;
 
-/// How old a connection that many share may be when idle ones are avoided.
+/// How old an HTTP/2 connection may be while idle connections are avoided.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// An upstream's place in a pool.
+/// An upstream and its role in a pool.
 pub(super) struct PoolMember {
     pub(super) server: Arc<UpstreamServer>,
     pub(super) weight: u32,
@@ -39,88 +41,88 @@ pub struct Pool {
     pub(super) name: Arc<str>,
     pub(super) members: Vec<PoolMember>,
     pub(super) transfer: TransferSpec,
-    /// What is wrong with upstreams that were left out.
+    /// Why configured upstreams were left out.
     pub(super) faults: Vec<String>,
     pub(super) budget: UpstreamRetryBudget,
-    /// Grows with each choice: chance starts from it.
+    /// Seeds each random choice, and is incremented by it.
     pub(super) seed: AtomicU64,
     pub(super) meter: Arc<UpstreamMeter>,
 }
 
-/// Where a request stands.
-struct FetchCourse {
+/// The attempts of one request so far.
+struct FetchProgress {
     tries: Vec<Try>,
-    /// Tries that took a new connection in place of a dead one.
+    /// Attempts that replaced a dead connection.
     renewals: usize,
-    /// The same upstream again; over a connection that was opened after that moment, where it matters.
+    /// Retry at this upstream, optionally on a connection opened after this time.
     again: Option<(usize, Option<Instant>)>,
 }
 
 impl Pool {
-    /// Sends a request, and tries again where nothing can have run twice.
+    /// Sends a request, and retries it where that is safe.
     ///
-    /// The target's path and query, and `Host`, are what the origin sees. A request with an `Upgrade` field asks for an upgrade; `Connection` is added here.
+    /// The origin gets the target's path and query, and `Host`. An `Upgrade` header asks for an upgrade; `Connection` is added here.
     ///
     /// # Errors
-    /// [`UpstreamError`] tells whether it may have run.
+    /// [`UpstreamError`] says whether the request may have run.
     pub async fn send(&self, request: Request<RequestBody>, sending: Sending) -> Result<Fetched, FetchFailure> {
-        self.fetch(&mut OutgoingRequest::new(request, sending, Instant::now())).await
+        self.fetch(&OutgoingRequest::new(request, sending)).await
     }
 
-    /// As [`Self::send`].
+    /// Like [`Self::send`], without copying the headers.
     pub(crate) async fn send_lent(&self, request: LentRequest<'_>, sending: Sending) -> Result<Fetched, FetchFailure> {
-        self.fetch(&mut OutgoingRequest::lent(request, sending)).await
+        self.fetch(&OutgoingRequest::lent(request, sending)).await
     }
 
-    async fn fetch(&self, outgoing: &mut OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
+    async fn fetch(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
         self.meter.requests.increment(1);
         self.budget.earn();
-        let mut course = FetchCourse { tries: Vec::with_capacity(1), renewals: 0, again: None };
+        let mut progress = FetchProgress { tries: Vec::with_capacity(1), renewals: 0, again: None };
         let mut error = None;
         loop {
-            let again = course.again.take();
-            let Some(index) = again.map(|(index, _)| index).or_else(|| self.choose(outgoing, &course.tries)) else {
+            let again = progress.again.take();
+            let Some(index) = again.map(|(index, _)| index).or_else(|| self.choose(outgoing, &progress.tries)) else {
                 let error = error.unwrap_or_else(|| UpstreamError::Unreachable(self.without_upstream()));
-                return Err(FetchFailure { error, tries: course.tries });
+                return Err(FetchFailure { error, tries: progress.tries });
             };
             let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(outgoing));
             let tried = try_once(&self.members[index].server, &self.transfer, outgoing, opened_after).await;
-            match self.judge(tried, index, outgoing, &mut course) {
-                RetryVerdict::Answer(response) => return Ok(Fetched { response: *response, tries: course.tries }),
+            match self.judge(tried, index, outgoing, &mut progress) {
+                RetryVerdict::Respond(response) => return Ok(Fetched { response, tries: progress.tries }),
                 RetryVerdict::Again(because) => error = Some(because),
-                RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: course.tries }),
+                RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: progress.tries }),
             }
         }
     }
 
-    /// What follows from a try, which is noted.
-    fn judge(&self, tried: AttemptEnd, index: usize, outgoing: &OutgoingRequest<'_>, course: &mut FetchCourse) -> RetryVerdict {
+    /// Records an attempt and decides what follows.
+    fn judge(&self, tried: Attempt, index: usize, outgoing: &OutgoingRequest<'_>, progress: &mut FetchProgress) -> RetryVerdict {
         let upstream = Arc::clone(&self.members[index].server.url);
-        let AttemptEnd { result, connected, took, was_used } = tried;
-        let failure = result.as_ref().err().map(TryFault::to_string);
-        course.tries.push(Try { upstream, connected, took, failure });
-        let may_go_on = course.tries.len() - course.renewals < self.transfer.tries as usize && outgoing.can_repeat();
+        let Attempt { result, connected, took, is_reused } = tried;
+        let failure = result.as_ref().err().map(AttemptError::to_string);
+        progress.tries.push(Try { upstream, connected, took, failure });
+        let may_go_on = progress.tries.len() - progress.renewals < self.transfer.tries as usize && outgoing.can_retry();
         match result {
             Ok(response) => {
-                let is_worth_it = self.transfer.retry_on_5xx && is_worth_another(&outgoing.method, response.status());
+                let is_worth_it = self.transfer.retry_on_5xx && is_worth_another(outgoing.method(), response.status());
                 if is_worth_it && may_go_on && self.budget.spend() {
-                    let has_other = self.members.iter().any(|member| is_untried(member, &course.tries));
-                    course.again = (!has_other).then_some((index, None));
-                    return RetryVerdict::Again(UpstreamError::Broken(format!("the origin answered {}", response.status())));
+                    let has_other = self.members.iter().any(|member| is_untried(member, &progress.tries));
+                    progress.again = (!has_other).then_some((index, None));
+                    return RetryVerdict::Again(UpstreamError::Broken(format!("the origin responded with {}", response.status())));
                 }
-                RetryVerdict::Answer(Box::new(response))
+                RetryVerdict::Respond(response)
             }
-            Err(TryFault::NoConnection(fault)) => {
+            Err(AttemptError::NoConnection(fault)) => {
                 let is_full = matches!(fault, NoConnection::Full(_));
                 let error = UpstreamError::from(fault);
                 if may_go_on && (is_full || self.budget.spend()) { RetryVerdict::Again(error) } else { RetryVerdict::GiveUp(error) }
             }
-            Err(TryFault::Exchange(fault)) => {
-                let deserves = deserves_new_connection(&fault, was_used, outgoing.is_idempotent());
-                if deserves && outgoing.can_repeat() && course.renewals < RENEWALS_MAX {
+            Err(AttemptError::Exchange(fault)) => {
+                let deserves = deserves_new_connection(&fault, is_reused, outgoing.is_idempotent());
+                if deserves && outgoing.can_retry() && progress.renewals < RENEWALS_MAX {
                     self.budget.owe();
-                    course.renewals += 1;
-                    course.again = Some((index, Some(Instant::now())));
+                    progress.renewals += 1;
+                    progress.again = Some((index, Some(Instant::now())));
                     return RetryVerdict::Again(fault.into());
                 }
                 RetryVerdict::GiveUp(fault.into())
@@ -128,16 +130,19 @@ impl Pool {
         }
     }
 
-    /// Idle connections died too often of late: idempotent requests do without them for a while, and so need no retries.
+    /// If idle connections have often been dead lately, idempotent requests avoid them for a while and so need no retries.
     fn avoids_idle(&self, outgoing: &OutgoingRequest<'_>) -> Option<Instant> {
         let now = (outgoing.is_idempotent() && self.budget.is_in_debt()).then(Instant::now)?;
         Some(now.checked_sub(SHARED_AGE_MAX).unwrap_or(now))
     }
 
-    /// An upstream that was not tried yet, by the place in the pool.
+    /// The index of an upstream that was not tried yet.
     fn choose(&self, outgoing: &OutgoingRequest<'_>, tries: &[Try]) -> Option<usize> {
         if let ([_], []) = (&*self.members, tries) {
             return Some(0);
+        }
+        if let Some(index) = self.sticky(outgoing, tries) {
+            return Some(index);
         }
         let now = Instant::now();
         let candidates = |is_wanted: &dyn Fn(&PoolMember, f64) -> bool| -> Vec<UpstreamCandidate> {
@@ -146,7 +151,7 @@ impl Pool {
             let wanted = wanted.filter(|(_, member, share)| is_wanted(member, *share));
             let candidate = |(index, member, share): (usize, &PoolMember, f64)| UpstreamCandidate {
                 index,
-                // Where nobody is well, weights alone count.
+                // If no upstream is healthy, only the weights count.
                 weight: f64::from(member.weight.max(1)) * if share > 0.0 { share } else { 1.0 },
                 in_flight: member.server.in_flight(),
                 latency: member.server.latency.faded(now),
@@ -163,11 +168,27 @@ impl Pool {
         (!found.is_empty()).then(|| self.pick(&found, outgoing))
     }
 
+    /// The upstream that the request asks for, or that its client has authenticated with, if it is healthy and was not tried yet.
+    fn sticky(&self, outgoing: &OutgoingRequest<'_>, tries: &[Try]) -> Option<usize> {
+        let find = |is_wanted: &dyn Fn(&Arc<str>) -> bool| {
+            self.members
+                .iter()
+                .position(|member| is_wanted(&member.server.url) && is_untried(member, tries) && member.server.health.share() > 0.0)
+        };
+        if let ConnectionOwner::Client(pinned, client) = &outgoing.owner
+            && let Some(index) = find(&|url| pinned.has(url, *client))
+        {
+            return Some(index);
+        }
+        let PreferredUpstream(preferred) = outgoing.extensions().get()?;
+        find(&|url| url == preferred)
+    }
+
     fn pick(&self, candidates: &[UpstreamCandidate], outgoing: &OutgoingRequest<'_>) -> usize {
         let by_key = |key: &[u8]| by_key(candidates, key, |index| xxh3_64(self.members[index].server.url.as_bytes()));
         let cookie = match &self.transfer.balance {
             BalanceSpec::Client => return by_key(outgoing.sending.client.to_string().as_bytes()),
-            BalanceSpec::Uri => return by_key(outgoing.target()),
+            BalanceSpec::Uri => return by_key(outgoing.target().as_bytes()),
             BalanceSpec::Cookie(name) => outgoing.cookie(name),
             BalanceSpec::Least => None,
         };
@@ -181,7 +202,7 @@ impl Pool {
         if self.faults.is_empty() { format!("{} has no upstream", self.name) } else { self.faults.join("; ") }
     }
 
-    /// How its upstreams are.
+    /// The health of its upstreams.
     #[must_use]
     pub fn health(&self) -> Vec<UpstreamHealth> {
         let health = |member: &PoolMember| {
@@ -203,9 +224,9 @@ fn is_untried(member: &PoolMember, tries: &[Try]) -> bool {
     tries.iter().all(|tried| !Arc::ptr_eq(&tried.upstream, &member.server.url))
 }
 
-/// What becomes of a request after a try.
+/// What happens to a request after an attempt.
 enum RetryVerdict {
-    Answer(Box<Response<ResponseBody>>),
+    Respond(Response<ResponseBody>),
     Again(UpstreamError),
     GiveUp(UpstreamError),
 }
@@ -219,13 +240,13 @@ impl From<NoConnection> for UpstreamError {
     }
 }
 
-impl From<ExchangeFault> for UpstreamError {
-    fn from(fault: ExchangeFault) -> Self {
+impl From<ExchangeError> for UpstreamError {
+    fn from(fault: ExchangeError) -> Self {
         match fault {
-            ExchangeFault::Unsent(text) => Self::Unreachable(text),
-            ExchangeFault::Silent(text) | ExchangeFault::Broken(text) | ExchangeFault::Visitor(text) => Self::Broken(text),
-            ExchangeFault::Garbage(text) => Self::Garbage(text),
-            ExchangeFault::Late => Self::Late,
+            ExchangeError::NotSent(text) => Self::Unreachable(text),
+            ExchangeError::NoResponse(text) | ExchangeError::Reset(text) | ExchangeError::Client(text) => Self::Broken(text),
+            ExchangeError::Invalid(text) => Self::Garbage(text),
+            ExchangeError::Timeout => Self::Late,
         }
     }
 }

@@ -4,15 +4,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Request, header};
 use isochrone_config::HealthSpec;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Sending;
+use super::attempt::exchange;
 use super::capacity::UpstreamCapacity;
-use super::connections::UpstreamConnection;
 use super::outgoing::OutgoingRequest;
 use super::server::UpstreamServer;
 use crate::visitor::NoInterim;
@@ -49,28 +49,14 @@ impl HealthProbe {
             request.headers_mut().insert(header::HOST, host.clone());
         }
         let sending = Sending { client: IpAddr::V4(Ipv4Addr::UNSPECIFIED), interim: Arc::new(NoInterim) };
-        let mut outgoing = OutgoingRequest::new(request, sending, Instant::now());
+        let outgoing = OutgoingRequest::new(request, sending);
         let url = &server.opener.url;
         let need = outgoing.need(url, false, None, Instant::now());
-        // What a busy upstream may have is not taken from its visitors.
+        // Health checks do not count against `max_connections`.
         let slot = UpstreamCapacity::new(0, 0).slot().expect("there is no bound");
-        let (connection, _) = server.opener.open(&need, slot).await?;
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let status = match connection {
-            UpstreamConnection::Http1(mut connection) => {
-                let request = outgoing.http1(url, false).map_err(|error| text(&error))?;
-                connection.send(request).await.map_err(|(fault, _)| text(&fault))?.status()
-            }
-            UpstreamConnection::Http2(connection) => {
-                let request = outgoing.http2(url, false).map_err(|error| text(&error))?;
-                connection.send(request, &outgoing.interim).await.map_err(|fault| text(&fault))?.response.status()
-            }
-            UpstreamConnection::Dedicated(..) => return Err("a health check asks for no upgrade".to_owned()),
-        };
-        verdict(status)
+        let (mut connection, _) = server.opener.open(&need, slot).await?;
+        let response = exchange(&mut connection, url, &outgoing, Instant::now(), self.spec.timeout, self.spec.timeout).await;
+        let status = response.map_err(|error| error.to_string())?.status();
+        if status.is_success() || status.is_redirection() { Ok(()) } else { Err(format!("it responded with {status}")) }
     }
-}
-
-fn verdict(status: StatusCode) -> Result<(), String> {
-    if status.is_success() || status.is_redirection() { Ok(()) } else { Err(format!("it answered {status}")) }
 }

@@ -1,15 +1,16 @@
-//! A request's body on its way to upstreams. It streams; its beginning is kept, so that it can be sent from there again.
+//! A request body on its way to an upstream. It streams, and its start is kept so that a retry can replay it.
 //!
 //! ```text
-//!   visitor ──> KeptBody ──first try──> SentBody ──> connection that breaks
-//!                  │ kept: the first 64 KiB
-//!                  └──────second try──> SentBody ──> another connection: what is kept, then the rest from the visitor
+//!   client ──> ReplayBody ──first attempt──> SentBody ──> a connection that fails
+//!                  │ keeps the first 64 KiB
+//!                  └───────second attempt──> SentBody ──> another connection: the kept bytes, then the rest from the client
 //! ```
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,52 +21,71 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::body::{BodyError, RequestBody};
 
-/// So much of a body is kept for another try.
+/// How much of a body is kept for a retry.
 const KEPT_BYTES: usize = 64 * 1024;
-/// An origin that says nothing to `Expect: 100-continue` gets the body after so long, as RFC 9110 section 10.1.1 advises.
+/// An origin that ignores `Expect: 100-continue` gets the body after this time (RFC 9110 section 10.1.1).
 const CONTINUE_WAIT: Duration = Duration::from_secs(1);
 
-/// A body that can be sent again as long as it is short or has hardly begun. Nothing is held for requests without one.
-pub(super) struct KeptBody(Option<Arc<Mutex<UploadSource>>>);
+/// A body that can be sent again until more than [`KEPT_BYTES`] of it were read. An empty body needs no allocation.
+pub(super) struct ReplayBody(Option<Arc<Mutex<UploadSource>>>);
+
+/// Set while an upload waits for its client, and once the client has failed. An upstream that gives up on such a request, or is silent
+/// meanwhile, is not unhealthy.
+#[derive(Clone, Default)]
+pub(super) struct ClientBlame(Arc<AtomicBool>);
+
+impl ClientBlame {
+    pub(super) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn set(&self, is_set: bool) {
+        self.0.store(is_set, Ordering::Relaxed);
+    }
+}
 
 struct UploadSource {
-    visitor: RequestBody,
-    /// Of the whole body.
+    client: RequestBody,
+    /// The size of the whole body.
     size: SizeHint,
     kept: Vec<Bytes>,
     kept_bytes: usize,
     trailers: Option<HeaderMap>,
-    /// Whether more has gone than is kept.
-    is_beyond: bool,
-    is_over: bool,
-    /// Only the newest try reads on.
-    tries: u32,
-    /// Waits for the origin's 100, and who waits with it.
+    can_replay: bool,
+    is_complete: bool,
+    /// The number of the current attempt. Earlier ones may not read on.
+    attempt: u32,
     awaits_continue: bool,
+    /// The task that waits for the origin's 100.
     waker: Option<Waker>,
-    /// When the last piece was handed on.
-    moved: Instant,
+    /// The current attempt has asked the client for more and got nothing yet.
+    awaits_client: bool,
+    blame: ClientBlame,
+    /// When the last piece was read from the client.
+    last_progress: Instant,
 }
 
-impl KeptBody {
+impl ReplayBody {
     pub(super) const NONE: Self = Self(None);
 
-    pub(super) fn new(visitor: RequestBody, now: Instant) -> Self {
-        if visitor.is_end_stream() {
+    pub(super) fn new(client: RequestBody) -> Self {
+        if client.is_end_stream() {
             return Self::NONE;
         }
         Self(Some(Arc::new(Mutex::new(UploadSource {
-            size: visitor.size_hint(),
-            visitor,
+            size: client.size_hint(),
+            client,
             kept: Vec::new(),
             kept_bytes: 0,
             trailers: None,
-            is_beyond: false,
-            is_over: false,
-            tries: 0,
+            can_replay: true,
+            is_complete: false,
+            attempt: 0,
             awaits_continue: false,
             waker: None,
-            moved: now,
+            awaits_client: false,
+            blame: ClientBlame::default(),
+            last_progress: Instant::now(),
         }))))
     }
 
@@ -73,22 +93,38 @@ impl KeptBody {
         self.0.is_none()
     }
 
-    /// Whether it can still be sent from its beginning.
-    pub(super) fn can_repeat(&self) -> bool {
-        self.0.as_ref().is_none_or(|source| !lock(source).is_beyond)
+    /// The length of the whole body, if it is known.
+    pub(super) fn length(&self) -> Option<u64> {
+        self.0.as_ref().map_or(Some(0), |source| lock(source).size.exact())
     }
 
-    /// The body from its beginning. Whoever still sends it for an earlier try gets an error. With `expects_continue` nothing is read from the visitor until [`Self::proceed`], or for a second.
+    /// Whether it can still be sent from its start.
+    pub(super) fn can_retry(&self) -> bool {
+        self.0.as_ref().is_none_or(|source| lock(source).can_replay)
+    }
+
+    pub(super) fn blame(&self) -> Option<ClientBlame> {
+        self.0.as_ref().map(|source| lock(source).blame.clone())
+    }
+
+    /// The body from its start. An earlier attempt that still reads gets an error. With `expects_continue`, nothing is read from the client
+    /// until [`Self::proceed`] is called or [`CONTINUE_WAIT`] has passed.
     pub(super) fn send(&self, expects_continue: bool) -> SentBody {
         let Some(source) = &self.0 else { return SentBody(None) };
-        let mut held = lock(source);
-        held.tries += 1;
-        held.awaits_continue = expects_continue;
-        let patience = expects_continue.then(|| Box::pin(sleep(CONTINUE_WAIT)));
-        SentBody(Some(UploadReading { source: Arc::clone(source), try_number: held.tries, next: 0, is_over: false, patience }))
+        let mut locked = lock(source);
+        locked.attempt += 1;
+        (locked.awaits_continue, locked.awaits_client) = (expects_continue, false);
+        locked.blame.set(false);
+        let continue_timer = expects_continue.then(|| Box::pin(sleep(CONTINUE_WAIT)));
+        SentBody(Some(UploadReader { source: Arc::clone(source), attempt: locked.attempt, next: 0, is_done: false, continue_timer }))
     }
 
-    /// The origin wants the body: it said 100.
+    /// Whether the body is still held back for the origin's 100.
+    pub(super) fn awaits_continue(&self) -> bool {
+        self.0.as_ref().is_some_and(|source| lock(source).awaits_continue)
+    }
+
+    /// The origin has sent 100.
     pub(super) fn proceed(&self) {
         if let Some(source) = &self.0 {
             let mut source = lock(source);
@@ -99,35 +135,37 @@ impl KeptBody {
         }
     }
 
-    /// When it last moved, if that was after `since`: an upload is no silence.
-    pub(super) fn moved_since(&self, since: Instant) -> Option<Instant> {
-        self.0.as_ref().map(|source| lock(source).moved).filter(|moved| *moved > since)
+    /// When the upload last showed that the origin is not the one being waited for, if that was after `since`. While it waits for the client,
+    /// that is now: the client's pause is bounded by the body's own idle timeout.
+    pub(super) fn progress_since(&self, since: Instant) -> Option<Instant> {
+        let source = lock(self.0.as_ref()?);
+        Some(if source.awaits_client { Instant::now() } else { source.last_progress }).filter(|progress| *progress > since)
     }
 }
 
-/// The body as one try sends it.
-pub(super) struct SentBody(Option<UploadReading>);
+/// The body as one attempt sends it.
+pub(super) struct SentBody(Option<UploadReader>);
 
-struct UploadReading {
+struct UploadReader {
     source: Arc<Mutex<UploadSource>>,
-    try_number: u32,
-    /// The next of the kept pieces; beyond them the visitor is read.
+    attempt: u32,
+    /// The index of the next kept piece. Beyond them the client is read.
     next: usize,
-    is_over: bool,
-    patience: Option<Pin<Box<Sleep>>>,
+    is_done: bool,
+    continue_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl UploadSource {
-    /// The next piece from the visitor, remembered if there is room.
-    fn poll_visitor(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let frame = match Pin::new(&mut self.visitor).poll_frame(cx) {
-            Poll::Pending => return Poll::Pending,
-            Poll::Ready(frame) => frame,
-        };
-        self.moved = Instant::now();
+    /// Reads the next piece from the client, and keeps it if it fits.
+    fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let polled = Pin::new(&mut self.client).poll_frame(cx);
+        self.awaits_client = polled.is_pending();
+        self.blame.set(matches!(polled, Poll::Pending | Poll::Ready(Some(Err(_)))));
+        let frame = ready!(polled);
+        self.last_progress = Instant::now();
         match &frame {
-            None => self.is_over = true,
-            Some(Err(_)) => self.is_beyond = true,
+            None => self.is_complete = true,
+            Some(Err(_)) => self.can_replay = false,
             Some(Ok(frame)) => self.keep(frame),
         }
         Poll::Ready(frame)
@@ -136,28 +174,27 @@ impl UploadSource {
     fn keep(&mut self, frame: &Frame<Bytes>) {
         if let Some(trailers) = frame.trailers_ref() {
             self.trailers = Some(trailers.clone());
-            self.is_over = true;
-        } else if let Some(data) = frame.data_ref().filter(|_| !self.is_beyond) {
+            self.is_complete = true;
+        } else if let Some(data) = frame.data_ref().filter(|_| self.can_replay) {
             self.kept_bytes += data.len();
             if self.kept_bytes <= KEPT_BYTES {
                 self.kept.push(data.clone());
             } else {
-                self.is_beyond = true;
+                self.can_replay = false;
                 self.kept = Vec::new();
             }
         }
     }
 }
 
-impl UploadReading {
+impl UploadReader {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let mut source = lock(&self.source);
-        if self.try_number != source.tries {
-            return Poll::Ready(Some(Err(BodyError::Visitor("the request goes another way".to_owned()))));
+        if self.attempt != source.attempt {
+            return Poll::Ready(Some(Err(BodyError::Visitor("the request was retried on another connection".to_owned()))));
         }
         if source.awaits_continue {
-            let is_over = self.patience.as_mut().is_none_or(|patience| patience.as_mut().poll(cx).is_ready());
-            if !is_over {
+            if self.continue_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_pending()) {
                 source.waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
@@ -167,19 +204,27 @@ impl UploadReading {
             self.next += 1;
             return Poll::Ready(Some(Ok(Frame::data(piece.clone()))));
         }
-        if source.is_over {
-            self.is_over = true;
+        if source.is_complete {
+            self.is_done = true;
             return Poll::Ready(source.trailers.clone().map(|trailers| Ok(Frame::trailers(trailers))));
         }
-        let frame = source.poll_visitor(cx);
+        let frame = source.poll_client(cx);
         self.next = source.kept.len();
-        self.is_over = source.is_over;
+        self.is_done = source.is_complete;
         frame
     }
 
     fn is_end_stream(&self) -> bool {
         let source = lock(&self.source);
-        self.is_over || (self.next >= source.kept.len() && source.trailers.is_none() && (source.is_over || source.visitor.is_end_stream()))
+        let is_replayed = self.next >= source.kept.len() && source.trailers.is_none();
+        self.is_done || (is_replayed && (source.is_complete || source.client.is_end_stream()))
+    }
+}
+
+impl Drop for UploadReader {
+    fn drop(&mut self) {
+        let mut source = lock(&self.source);
+        source.awaits_client &= source.attempt != self.attempt;
     }
 }
 
@@ -189,17 +234,17 @@ impl Body for SentBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut self.0 {
-            Some(reading) if !reading.is_over => reading.poll(cx),
+            Some(reader) if !reader.is_done => reader.poll(cx),
             _ => Poll::Ready(None),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(UploadReading::is_end_stream)
+        self.0.as_ref().is_none_or(UploadReader::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map_or_else(|| SizeHint::with_exact(0), |reading| lock(&reading.source).size)
+        self.0.as_ref().map_or_else(|| SizeHint::with_exact(0), |reader| lock(&reader.source).size)
     }
 }
 
@@ -210,9 +255,9 @@ mod tests {
 
     use super::*;
 
-    fn body(pieces: &[usize]) -> KeptBody {
+    fn body(pieces: &[usize]) -> ReplayBody {
         let frames: Vec<_> = pieces.iter().map(|length| Ok(Frame::data(Bytes::from(vec![b'x'; *length])))).collect();
-        KeptBody::new(StreamBody::new(stream::iter(frames)).boxed_unsync(), Instant::now())
+        ReplayBody::new(StreamBody::new(stream::iter(frames)).boxed_unsync())
     }
 
     async fn read(body: SentBody) -> usize {
@@ -224,7 +269,7 @@ mod tests {
         let body = body(&[1000, 60_000, 10]);
         let mut first = body.send(false);
         first.frame().await.unwrap().unwrap();
-        assert!(body.can_repeat());
+        assert!(body.can_retry());
         assert_eq!(read(body.send(false)).await, 61_010);
         assert!(first.frame().await.unwrap().is_err(), "two tries must not share what is left");
         assert_eq!(read(body.send(false)).await, 61_010);
@@ -234,21 +279,21 @@ mod tests {
     async fn a_long_body_passes_once() {
         let body = body(&[60_000, 60_000]);
         assert_eq!(read(body.send(false)).await, 120_000);
-        assert!(!body.can_repeat());
+        assert!(!body.can_retry());
     }
 
     #[tokio::test]
     async fn trailers_are_sent_again_too() {
         let trailers = HeaderMap::from_iter([(http::header::ETAG, http::HeaderValue::from_static("\"a\""))]);
         let frames = [Ok(Frame::data(Bytes::from_static(b"x"))), Ok(Frame::trailers(trailers.clone()))];
-        let body = KeptBody::new(StreamBody::new(stream::iter(frames)).boxed_unsync(), Instant::now());
+        let body = ReplayBody::new(StreamBody::new(stream::iter(frames)).boxed_unsync());
         for _ in 0..2 {
             assert_eq!(body.send(false).collect().await.unwrap().trailers(), Some(&trailers));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_body_waits_for_the_origins_word_but_not_for_ever() {
+    async fn the_body_waits_for_100_continue_for_one_second_at_most() {
         let body = body(&[10]);
         let began = Instant::now();
         assert_eq!(read(body.send(true)).await, 10);
@@ -263,7 +308,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_without_a_body_holds_nothing() {
-        let body = KeptBody::new(crate::body::empty(), Instant::now());
-        assert!(body.is_empty() && body.can_repeat() && body.send(false).is_end_stream());
+        let body = ReplayBody::new(crate::body::empty());
+        assert!(body.is_empty() && body.can_retry() && body.send(false).is_end_stream());
     }
 }

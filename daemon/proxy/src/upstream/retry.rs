@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use http::{Method, StatusCode};
 
-use super::fault::ExchangeFault;
+use super::error::ExchangeError;
 
 /// A retry costs so much of what requests bring in: a fifth of all requests at most are repeated.
 const REQUESTS_PER_RETRY: i64 = 5;
@@ -25,10 +25,10 @@ pub(super) fn is_idempotent(method: &Method) -> bool {
 }
 
 /// Whether a request can be sent again, over a new connection to the same upstream, after this happened on a connection that was or was not used before.
-pub(super) fn deserves_new_connection(fault: &ExchangeFault, was_used: bool, is_idempotent: bool) -> bool {
+pub(super) fn deserves_new_connection(fault: &ExchangeError, is_reused: bool, is_idempotent: bool) -> bool {
     match fault {
-        ExchangeFault::Unsent(_) => true,
-        ExchangeFault::Silent(_) => was_used && is_idempotent,
+        ExchangeError::NotSent(_) => true,
+        ExchangeError::NoResponse(_) => is_reused && is_idempotent,
         _ => false,
     }
 }
@@ -79,16 +79,16 @@ mod tests {
     fn only_what_cannot_have_run_or_may_run_twice_is_sent_again() {
         let text = String::new;
         let cases = [
-            (ExchangeFault::Unsent(text()), [true; 4]),
-            (ExchangeFault::Silent(text()), [true, false, false, false]),
-            (ExchangeFault::Broken(text()), [false; 4]),
-            (ExchangeFault::Garbage(text()), [false; 4]),
-            (ExchangeFault::Visitor(text()), [false; 4]),
-            (ExchangeFault::Late, [false; 4]),
+            (ExchangeError::NotSent(text()), [true; 4]),
+            (ExchangeError::NoResponse(text()), [true, false, false, false]),
+            (ExchangeError::Reset(text()), [false; 4]),
+            (ExchangeError::Invalid(text()), [false; 4]),
+            (ExchangeError::Client(text()), [false; 4]),
+            (ExchangeError::Timeout, [false; 4]),
         ];
         for (fault, expected) in cases {
             let verdicts = [(true, true), (true, false), (false, true), (false, false)]
-                .map(|(was_used, is_idempotent)| deserves_new_connection(&fault, was_used, is_idempotent));
+                .map(|(is_reused, is_idempotent)| deserves_new_connection(&fault, is_reused, is_idempotent));
             assert_eq!(verdicts, expected, "{fault:?}");
         }
         assert!(!is_idempotent(&Method::POST) && !is_idempotent(&Method::PATCH) && !is_idempotent(&Method::from_bytes(b"PURGE").unwrap()));

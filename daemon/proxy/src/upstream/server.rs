@@ -1,26 +1,26 @@
-//! One upstream: its connections, and what is known of it.
+//! One upstream server: its connections, health and load.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::balance::SmoothedLatency;
 use super::capacity::{ConnectionPermit, UpstreamCapacity};
 use super::connections::{ConnectionFacts, ConnectionNeed, UpstreamConnection, UpstreamConnections};
-use super::direct::DirectConnection;
 use super::health::ServerHealth;
+use super::http2::SHARED_UPLOAD_BYTES;
 use super::meter::UpstreamMeter;
 use super::open::ConnectionOpener;
+use super::pinned::ConnectionOwner;
 use super::task::BackgroundTask;
 use super::url::{UpstreamProtocol, UpstreamUrl};
-use super::wire::WireNotes;
 
-/// An upstream of an origin. Outlives changes of settings that do not concern its connections.
+/// An upstream of an origin. It survives configuration changes that do not affect its connections.
 pub(super) struct UpstreamServer {
-    /// As it is set.
+    /// As configured. The allocation also identifies this server.
     pub(super) url: Arc<str>,
     pub(super) opener: ConnectionOpener,
     pub(super) connections: UpstreamConnections,
@@ -29,85 +29,84 @@ pub(super) struct UpstreamServer {
     pub(super) latency: SmoothedLatency,
     pub(super) in_flight: AtomicUsize,
     /// How long a request waits for one of `max_connections`.
-    pub(super) patience: Duration,
-    /// Held while the first HTTP/2 connection of a thread is being opened, which all will share.
+    pub(super) queue_timeout: Duration,
+    /// Held while opening a connection that the waiting requests may be able to share.
     pub(super) opening: AsyncMutex<()>,
-    /// Whether TLS connections turned out to speak HTTP/1.1.
+    /// TLS connections turned out to speak HTTP/1.1.
     pub(super) is_http1: AtomicBool,
+    /// Permits for the large HTTP/2 receive window, shared by all origins.
+    pub(super) large_windows: Arc<Semaphore>,
     pub(super) meter: Arc<UpstreamMeter>,
-    /// Follows its name.
+    /// Refreshes its DNS records.
     pub(super) _names: Option<BackgroundTask>,
-    /// Asks for its health.
+    /// Runs its health checks.
     pub(super) probe: OnceLock<BackgroundTask>,
 }
 
-/// Why a request could not even begin.
+/// Why a request got no connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NoConnection {
     /// The upstream cannot be reached.
     Unreachable(String),
-    /// A bound of the settings, which the text names.
+    /// A configured limit, which the text names.
     Full(String),
 }
 
-/// A request that is under way at an upstream.
-pub(super) struct FetchInFlight(Arc<UpstreamServer>);
+/// Counts a request at an upstream until it is dropped.
+pub(super) struct RequestInFlight(Arc<UpstreamServer>);
 
-impl Drop for FetchInFlight {
+impl Drop for RequestInFlight {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A connection for one request. Dropping it closes the connection, unless others share it.
+/// A connection held for one request. Dropping it closes an HTTP/1.1 connection and releases an HTTP/2 one.
 pub(super) struct ConnectionLease {
-    request: Option<FetchInFlight>,
-    server: Arc<UpstreamServer>,
+    request: RequestInFlight,
     connection: Option<(UpstreamConnection, ConnectionFacts)>,
-    /// Whether it had served others before.
-    pub(super) was_used: bool,
+    owner: ConnectionOwner,
+    /// The connection was already open.
+    pub(super) is_reused: bool,
+    _large_window: Option<OwnedSemaphorePermit>,
 }
 
 impl ConnectionLease {
-    pub(super) fn connection(&mut self) -> &mut UpstreamConnection {
-        &mut self.connection.as_mut().expect("it is given back by value").0
+    /// The connection and the URL of its upstream.
+    pub(super) fn parts(&mut self) -> (&mut UpstreamConnection, &UpstreamUrl) {
+        (&mut self.connection.as_mut().expect("only methods that consume the lease take it").0, &self.request.0.opener.url)
     }
 
-    /// The connection where whoever asks can speak over it, and the upstream's URL.
-    pub(super) fn direct(&mut self) -> Option<(&mut DirectConnection, &WireNotes, &UpstreamUrl)> {
-        let Some((UpstreamConnection::Http1(connection), _)) = &mut self.connection else { return None };
-        connection.direct().map(|(connection, notes)| (connection, notes, &self.server.opener.url))
+    pub(super) fn server(&self) -> &Arc<UpstreamServer> {
+        &self.request.0
     }
 
-    /// Whose connection it is.
-    pub(super) fn server(&self) -> Arc<UpstreamServer> {
-        Arc::clone(&self.server)
-    }
-
-    /// The answer was read to its end: the connection can serve others.
+    /// The response was read to its end, so the connection can be reused.
     pub(super) fn finish(mut self) {
-        self.give_back();
+        self.release();
     }
 
-    /// The connection leaves HTTP.
-    pub(super) fn upgrade(mut self) {
-        match (&self.connection, self.request.take()) {
-            (Some((UpstreamConnection::Http1(connection), _)), Some(request)) => connection.upgrade(request),
-            (Some((UpstreamConnection::Dedicated(_, notes), _)), Some(request)) => notes.upgrade(request),
-            _ => {}
-        }
+    /// Takes the connection for good, after an upgrade.
+    pub(super) fn into_connection(mut self) -> UpstreamConnection {
+        self.connection.take().expect("only methods that consume the lease take it").0
     }
 
-    /// The upstream broke off in mid-answer.
+    /// The upstream failed in the middle of its response.
     pub(super) fn fail(self, reason: &str) {
-        self.server.meter.broken.increment(1);
-        self.server.health.fail(reason);
+        self.server().meter.broken.increment(1);
+        self.server().health.fail(reason);
     }
 
-    fn give_back(&mut self) {
-        if let Some((connection, about)) = self.connection.take() {
-            self.server.connections.put_back(connection, about);
-            self.server.capacity.release();
+    fn release(&mut self) {
+        let Some((connection, about)) = self.connection.take() else { return };
+        let server = &self.request.0;
+        match &self.owner {
+            ConnectionOwner::Pool => {
+                server.connections.put_back(connection, about);
+                server.capacity.release();
+            }
+            ConnectionOwner::Client(pinned, client) => pinned.put(&server.url, *client, connection, about),
+            ConnectionOwner::Nobody => {}
         }
     }
 }
@@ -115,34 +114,47 @@ impl ConnectionLease {
 impl Drop for ConnectionLease {
     fn drop(&mut self) {
         if matches!(self.connection, Some((UpstreamConnection::Http2(_), _))) {
-            self.give_back();
+            self.release();
         }
     }
 }
 
 impl UpstreamServer {
-    /// Counts a request from now on.
-    pub(super) fn begin(self: &Arc<Self>) -> FetchInFlight {
+    /// Starts counting a request.
+    pub(super) fn begin(self: &Arc<Self>) -> RequestInFlight {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        FetchInFlight(Arc::clone(self))
+        RequestInFlight(Arc::clone(self))
     }
 
-    /// A connection that serves that need: an idle one, or a new one, or one that comes free.
-    pub(super) async fn connect(self: &Arc<Self>, need: &ConnectionNeed) -> Result<ConnectionLease, NoConnection> {
+    /// Obtains a connection: the client's own, an idle one, a new one, or the next one that becomes free.
+    pub(super) async fn connect(self: &Arc<Self>, mut need: ConnectionNeed) -> Result<ConnectionLease, NoConnection> {
         let request = self.begin();
-        let (connection, was_used) = loop {
-            let (mut connection, was_used) = self.obtain(need).await?;
-            if !was_used || need.is_idempotent || !connection.0.closes_now().await {
-                break (connection, was_used);
+        let mut large_window = None;
+        if self.capacity.is_bounded() {
+            // A separate connection for a large window or upload could be one that `max_connections` never allows.
+            need.upload_bytes = 0;
+        } else if self.may_share(&need) {
+            large_window = Arc::clone(&self.large_windows).try_acquire_owned().ok();
+            need.has_large_window = large_window.is_some();
+        }
+        let (connection, is_reused) = loop {
+            let (mut connection, is_reused) = self.obtain(&need).await?;
+            if !is_reused || need.is_idempotent || !connection.0.has_just_closed().await {
+                break (connection, is_reused);
             }
         };
-        if was_used { &self.meter.reused } else { &self.meter.opened }.increment(1);
-        Ok(ConnectionLease { request: Some(request), server: Arc::clone(self), connection: Some(connection), was_used })
+        if is_reused { &self.meter.reused } else { &self.meter.opened }.increment(1);
+        let _large_window = large_window.filter(|_| matches!(connection.0, UpstreamConnection::Http2(_)));
+        Ok(ConnectionLease { request, connection: Some(connection), owner: need.owner, is_reused, _large_window })
     }
 
     async fn obtain(&self, need: &ConnectionNeed) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
-        if self.capacity.is_bounded() {
-            let connection = Box::pin(timeout(self.patience, self.queue(need))).await;
+        if let ConnectionOwner::Client(pinned, client) = &need.owner
+            && let Some(taken) = pinned.take(&self.url, *client, &need.identity)
+        {
+            Ok((taken, true))
+        } else if self.capacity.is_bounded() {
+            let connection = Box::pin(timeout(self.queue_timeout, self.queue(need))).await;
             connection.unwrap_or_else(|_| Err(NoConnection::Full(self.capacity.exhausted())))
         } else if let Some(taken) = self.connections.take(need, &self.opener.names, false, need.since) {
             Ok((taken, true))
@@ -151,13 +163,13 @@ impl UpstreamServer {
         }
     }
 
-    /// The same where connections are bounded: first come, first served.
+    /// Obtains a connection under `max_connections`, first come, first served.
     async fn queue(&self, need: &ConnectionNeed) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         let mut place = None;
         loop {
             if place.is_some() || !self.capacity.has_queue() {
                 if let Some(taken) = self.connections.take(need, &self.opener.names, true, Instant::now()) {
-                    // Where there was one there may be more: the next in the queue looks as well.
+                    // There may be more, so the next request in the queue looks too.
                     self.capacity.release();
                     return Ok((taken, true));
                 }
@@ -165,7 +177,7 @@ impl UpstreamServer {
                     self.capacity.release();
                     return self.open(need, slot).await;
                 }
-                // An idle connection that serves others only is in the way.
+                // An idle connection with another identity may be using up the limit.
                 self.connections.evict();
             }
             let queued = match place.take() {
@@ -183,7 +195,7 @@ impl UpstreamServer {
         need: &ConnectionNeed,
         slot: ConnectionPermit,
     ) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
-        // Apart: the state of a TLS handshake would else be part of every request's future, and be copied with it.
+        // Boxed, or the state of a TLS handshake would enlarge every request's future.
         let opened = Box::pin(timeout(self.opener.connect_timeout, async {
             let opening = self.wait_for_shared(need).await;
             if opening.is_some()
@@ -193,28 +205,34 @@ impl UpstreamServer {
             }
             let (connection, about) = self.opener.open(need, slot).await?;
             match &connection {
-                UpstreamConnection::Http1(_) if !need.needs_http1 => self.is_http1.store(true, Ordering::Relaxed),
-                UpstreamConnection::Http1(_) | UpstreamConnection::Dedicated(..) => {}
+                _ if need.needs_own_connection() => {}
+                UpstreamConnection::ExtendedConnect(..) => {}
+                UpstreamConnection::Http1(_) => self.is_http1.store(true, Ordering::Relaxed),
                 UpstreamConnection::Http2(shared) => self.connections.share(shared, &about),
             }
             Ok(((connection, about), false))
         }));
-        let late = || format!("no connection within connect_timeout = {:?}", self.opener.connect_timeout);
-        opened.await.unwrap_or_else(|_| Err(late())).map_err(NoConnection::Unreachable)
+        let timed_out = || format!("no connection within connect_timeout = {:?}", self.opener.connect_timeout);
+        opened.await.unwrap_or_else(|_| Err(timed_out())).map_err(NoConnection::Unreachable)
     }
 
-    /// Where many requests can share one connection, they wait for the first to open it.
+    /// Whether the request may end up on a shared HTTP/2 connection.
+    fn may_share(&self, need: &ConnectionNeed) -> bool {
+        self.opener.url.protocol != UpstreamProtocol::Plain && !need.needs_own_connection() && !self.is_http1.load(Ordering::Relaxed)
+    }
+
+    /// Requests that can share a connection wait for the first one to open it. Larger uploads fit too few to a connection for that to pay.
     async fn wait_for_shared(&self, need: &ConnectionNeed) -> Option<AsyncMutexGuard<'_, ()>> {
-        let may_share = || self.opener.url.speech != UpstreamProtocol::Plain && !need.needs_http1 && !self.is_http1.load(Ordering::Relaxed);
-        let opening = if may_share() { Some(self.opening.lock().await) } else { None };
-        opening.filter(|_| may_share())
+        let is_worth_waiting = self.may_share(need) && need.upload_bytes <= SHARED_UPLOAD_BYTES / 16;
+        let opening = if is_worth_waiting { Some(self.opening.lock().await) } else { None };
+        opening.filter(|_| self.may_share(need))
     }
 
     pub(super) fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// A request was answered well.
+    /// Records a successful request.
     pub(super) fn succeed(&self, took: Duration, now: Instant) {
         self.latency.record(took, now);
         self.health.succeed();

@@ -10,6 +10,7 @@ use http::HeaderValue;
 use isochrone_config::{HealthSpec, OriginSpec, TransferSpec, UpstreamSpec};
 use isochrone_ident::lock;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -18,6 +19,7 @@ use super::balance::SmoothedLatency;
 use super::capacity::UpstreamCapacity;
 use super::connections::UpstreamConnections;
 use super::health::{HealthLimits, ServerHealth};
+use super::http2::LARGE_WINDOWS;
 use super::meter::UpstreamMeter;
 use super::names::UpstreamNames;
 use super::open::ConnectionOpener;
@@ -87,6 +89,7 @@ pub struct Upstreams {
     pools: Arc<ArcSwap<OriginPools>>,
     /// Held while pools are added or forgotten.
     changing: Arc<Mutex<()>>,
+    large_windows: Arc<Semaphore>,
     _sweep: BackgroundTask,
 }
 
@@ -96,7 +99,15 @@ impl Upstreams {
     pub fn new(net: Arc<dyn Net>, seed: u64, background: Handle) -> Self {
         let (pools, changing) = (Arc::new(ArcSwap::<OriginPools>::default()), Arc::new(Mutex::new(())));
         let _sweep = BackgroundTask(background.spawn(sweep(Arc::clone(&pools), Arc::clone(&changing))));
-        Self { net, seed: AtomicU64::new(seed), background, pools, changing, _sweep }
+        Self {
+            net,
+            seed: AtomicU64::new(seed),
+            background,
+            pools,
+            changing,
+            large_windows: Arc::new(Semaphore::new(LARGE_WINDOWS)),
+            _sweep,
+        }
     }
 
     /// The pool for that origin. Cheap enough to be asked for with every request; a pool that nobody asks for is forgotten after some minutes.
@@ -129,7 +140,9 @@ impl Upstreams {
         let (mut members, mut faults) = (Vec::new(), Vec::new());
         for upstream in &spec.upstreams {
             let known = alike.iter().find(|member| *member.server.url == *upstream.url).map(|member| Arc::clone(&member.server));
-            let server = known.map_or_else(|| self.serve(&upstream.url, basis, &tls, &meter), Ok);
+            let previous = earlier.iter().flat_map(|kept| &kept.pool.members).find(|member| *member.server.url == *upstream.url);
+            let previous_health = previous.map(|member| &member.server.health);
+            let server = known.map_or_else(|| self.serve(&upstream.url, basis, &tls, &meter, previous_health), Ok);
             match server {
                 Ok(server) => members.push(PoolMember { server, weight: upstream.weight, is_backup: upstream.backup }),
                 Err(fault) => faults.push(fault),
@@ -152,12 +165,13 @@ impl Upstreams {
         basis: &PoolBasis,
         tls: &OnceLock<Arc<UpstreamTlsFiles>>,
         meter: &Arc<UpstreamMeter>,
+        previous_health: Option<&ServerHealth>,
     ) -> Result<Arc<UpstreamServer>, String> {
         let parsed = UpstreamUrl::parse(url)?;
         let transfer = &basis.transfer;
         let (names, following) = UpstreamNames::follow(&self.net, &parsed, &self.background);
         let tls =
-            (parsed.speech == UpstreamProtocol::Tls).then(|| Arc::clone(tls.get_or_init(|| Arc::new(UpstreamTlsFiles::new(transfer)))));
+            (parsed.protocol == UpstreamProtocol::Tls).then(|| Arc::clone(tls.get_or_init(|| Arc::new(UpstreamTlsFiles::new(transfer)))));
         let opener = ConnectionOpener {
             net: Arc::clone(&self.net),
             url: parsed,
@@ -173,12 +187,14 @@ impl Upstreams {
             opener,
             connections: UpstreamConnections::new(transfer.keep_alive),
             capacity: UpstreamCapacity::new(transfer.max_connections, transfer.max_pending),
-            health: ServerHealth::new(limits(basis)),
+            health: previous_health
+                .map_or_else(|| ServerHealth::new(limits(basis)), |health| health.carry_over(limits(basis), basis.health.is_some())),
             latency: SmoothedLatency::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
-            patience: transfer.first_byte_timeout,
+            queue_timeout: transfer.first_byte_timeout,
             opening: tokio::sync::Mutex::new(()),
             is_http1: AtomicBool::new(false),
+            large_windows: Arc::clone(&self.large_windows),
             meter: Arc::clone(meter),
             _names: following,
             probe: OnceLock::new(),

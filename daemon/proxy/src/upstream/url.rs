@@ -17,7 +17,7 @@ pub(super) enum UpstreamProtocol {
 /// Where an upstream is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UpstreamUrl {
-    pub(super) speech: UpstreamProtocol,
+    pub(super) protocol: UpstreamProtocol,
     /// A name or an address, without brackets.
     pub(super) host: String,
     pub(super) port: u16,
@@ -34,7 +34,7 @@ impl UpstreamUrl {
     /// What is wrong with it, in words.
     pub(super) fn parse(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|error| format!("{url} is no URL: {error}"))?;
-        let (speech, port) = match uri.scheme_str() {
+        let (protocol, port) = match uri.scheme_str() {
             Some("http") => (UpstreamProtocol::Plain, 80),
             Some("h2c") => (UpstreamProtocol::PlainHttp2, 80),
             Some("https") => (UpstreamProtocol::Tls, 443),
@@ -48,12 +48,12 @@ impl UpstreamUrl {
         let is_service = host.starts_with('_') && authority.port().is_none();
         let port = authority.port_u16().unwrap_or(port);
         let prefix = uri.path().trim_end_matches('/').to_owned();
-        Ok(Self { speech, host, port, is_service, authority, prefix })
+        Ok(Self { protocol, host, port, is_service, authority, prefix })
     }
 
     /// The scheme that HTTP/2 names.
     pub(super) fn scheme(&self) -> Scheme {
-        if self.speech == UpstreamProtocol::Tls { Scheme::HTTPS } else { Scheme::HTTP }
+        if self.protocol == UpstreamProtocol::Tls { Scheme::HTTPS } else { Scheme::HTTP }
     }
 }
 
@@ -69,9 +69,13 @@ mod tests {
             ("https://app.internal/shop/", UpstreamProtocol::Tls, "app.internal", 443, "/shop"),
             ("h2c://[::1]:50051/a/b", UpstreamProtocol::PlainHttp2, "::1", 50051, "/a/b"),
         ];
-        for (url, speech, host, port, prefix) in cases {
+        for (url, protocol, host, port, prefix) in cases {
             let parsed = UpstreamUrl::parse(url).unwrap();
-            assert_eq!((parsed.speech, parsed.host.as_str(), parsed.port, parsed.prefix.as_str()), (speech, host, port, prefix), "{url}");
+            assert_eq!(
+                (parsed.protocol, parsed.host.as_str(), parsed.port, parsed.prefix.as_str()),
+                (protocol, host, port, prefix),
+                "{url}"
+            );
             assert!(!parsed.is_service, "{url}");
         }
     }

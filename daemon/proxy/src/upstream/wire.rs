@@ -1,8 +1,8 @@
-//! The bytes beneath a connection to an upstream, watched for what the retry rules have to know.
+//! The byte stream of an upstream connection.
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
@@ -10,43 +10,43 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::Io;
 use super::capacity::ConnectionPermit;
-use super::server::FetchInFlight;
+use super::server::RequestInFlight;
 
-/// What is noted beside a connection's bytes, for whoever sends requests over it.
-#[derive(Default)]
-pub(super) struct WireNotes {
-    /// Whether anything has come since the last request left.
-    has_heard: AtomicBool,
-    /// The request that took the connection out of HTTP: it is under way for as long as the connection lives.
-    upgraded: OnceLock<FetchInFlight>,
+/// State that lives as long as the connection's socket, whichever task or library holds that.
+pub(super) struct WireState {
+    reads: AtomicU64,
+    /// The request that upgraded the connection. It counts as in flight until the connection closes.
+    upgraded: OnceLock<RequestInFlight>,
+    _permit: ConnectionPermit,
 }
 
-impl WireNotes {
-    /// A request is about to leave.
-    pub(super) fn listen(&self) {
-        self.has_heard.store(false, Ordering::Relaxed);
+impl WireState {
+    /// A counter that changes whenever bytes arrive.
+    pub(super) fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
     }
 
-    pub(super) fn has_heard(&self) -> bool {
-        self.has_heard.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn upgrade(&self, request: FetchInFlight) {
+    pub(super) fn upgrade(&self, request: RequestInFlight) {
         let _ = self.upgraded.set(request);
     }
 }
 
-/// A connection's bytes. It counts as open until they are dropped, also when it has left HTTP.
+/// A socket, with or without TLS. It counts against `max_connections` until it is dropped, also after an upgrade.
 pub(super) struct UpstreamWire {
     io: Box<dyn Io>,
-    notes: Arc<WireNotes>,
-    _slot: ConnectionPermit,
+    pub(super) state: Arc<WireState>,
 }
 
 impl UpstreamWire {
-    pub(super) fn new(io: Box<dyn Io>, slot: ConnectionPermit) -> (Self, Arc<WireNotes>) {
-        let notes = Arc::new(WireNotes::default());
-        (Self { io, notes: Arc::clone(&notes), _slot: slot }, notes)
+    pub(super) fn new(io: Box<dyn Io>, permit: ConnectionPermit) -> Self {
+        Self { io, state: Arc::new(WireState { reads: AtomicU64::new(0), upgraded: OnceLock::new(), _permit: permit }) }
+    }
+
+    /// Splits off the writing side, for another task. Only reads reach the socket through `self` afterwards.
+    pub(super) fn split_writer(&mut self) -> Self {
+        let (reader, writer) = tokio::io::split(std::mem::replace(&mut self.io, Box::new(tokio::io::empty())));
+        self.io = Box::new(tokio::io::join(reader, tokio::io::sink()));
+        Self { io: Box::new(tokio::io::join(tokio::io::empty(), writer)), state: Arc::clone(&self.state) }
     }
 }
 
@@ -55,7 +55,8 @@ impl AsyncRead for UpstreamWire {
         let before = buffer.filled().len();
         let result = Pin::new(&mut self.io).poll_read(cx, buffer);
         if buffer.filled().len() > before {
-            self.notes.has_heard.store(true, Ordering::Relaxed);
+            // There is one reader, so this needs no atomic increment.
+            self.state.reads.store(self.state.reads().wrapping_add(1), Ordering::Relaxed);
         }
         result
     }

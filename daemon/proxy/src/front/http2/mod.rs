@@ -19,27 +19,31 @@ use h2::server::{Builder, Connection};
 use isochrone_edge::serving::{Conduct, End, Guard, MarkFragments, Transport, Watched};
 use tokio::time::timeout;
 
-use super::session::VisitorConnection;
+use super::session::ClientConnection;
+use super::upload::UPLOAD_WINDOW_BYTES;
 
-/// What a visitor may send of one body before any of it is read: a round trip of 100 ms at 80 Mbit/s.
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The same for all his requests together.
-const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
-/// What waits in memory of one answer.
-const SEND_BUFFER_BYTES: usize = 400 << 10;
-/// Errors of the visitor that end single requests; one more ends the connection.
+/// The largest flow-control window (RFC 9113 section 6.9.1).
+const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
+/// Memory for the bookkeeping of tiny DATA frames that are not read yet. A connection that exceeds it is closed.
+const TINY_FRAMES_BYTES: usize = 1 << 20;
+/// No more of a response is queued while this much of it waits for the client.
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// Stream errors that a client may cause. One more closes the connection.
 const ERRORS_MAX: usize = 1024;
-/// A field counts for so many bytes more than it has (RFC 9113 section 6.5.2).
-const FIELD_BYTES: usize = 32;
+/// What each header adds to the size of a header list (RFC 9113 section 6.5.2).
+const HEADER_OVERHEAD_BYTES: usize = 32;
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<T: Transport>(io: Watched<T>, session: Arc<VisitorConnection>, guard: &mut Guard) {
+pub(super) async fn serve<T: Transport>(io: Watched<T>, session: Arc<ClientConnection>, guard: &mut Guard) {
     let limits = &session.front.limits;
-    let head_bytes = u32::try_from(limits.head_bytes + limits.fields * FIELD_BYTES).unwrap_or(u32::MAX);
+    let head_bytes = u32::try_from(limits.head_bytes + limits.fields * HEADER_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+    // Large enough for all streams at once, so that uploads which an origin does not read cannot block the others.
+    let connection_window = UPLOAD_WINDOW_BYTES.saturating_mul(limits.http2_streams.max(2)).min(WINDOW_BYTES_MAX);
     let mut builder = Builder::new();
     builder
-        .initial_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_window_size(UPLOAD_WINDOW_BYTES)
+        .initial_connection_window_size(connection_window)
+        .data_frame_budget(TINY_FRAMES_BYTES)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .max_concurrent_streams(limits.http2_streams)
         .max_header_list_size(head_bytes)
@@ -47,7 +51,7 @@ pub(super) async fn serve<T: Transport>(io: Watched<T>, session: Arc<VisitorConn
         .enable_connect_protocol();
     let Ok(Ok(connection)) = timeout(limits.handshake, builder.handshake(MarkFragments::new(io, head_bytes))).await else { return };
     let grace = limits.drain_idle;
-    let mut conversation = pin!(Http2Visitor { connection, session, begun: Vec::new() });
+    let mut conversation = pin!(Http2Connection { connection, session, begun: Vec::new() });
     match guard.watch(conversation.as_mut()).await {
         End::Done(Ok(())) => {}
         End::Done(Err(error)) => tracing::debug!(%error, "an HTTP/2 connection broke"),
@@ -57,20 +61,20 @@ pub(super) async fn serve<T: Transport>(io: Watched<T>, session: Arc<VisitorConn
 }
 
 /// Ends an idle connection with a word, so that a request which is on its way is sent again elsewhere, or still answered.
-async fn say_goodbye<T: Transport>(mut conversation: Pin<&mut Http2Visitor<T>>, grace: Duration) {
+async fn say_goodbye<T: Transport>(mut conversation: Pin<&mut Http2Connection<T>>, grace: Duration) {
     conversation.as_mut().finish();
     while timeout(grace, conversation.as_mut()).await.is_err() && conversation.session.activity.is_working() {}
 }
 
 /// One connection with its requests.
-struct Http2Visitor<T> {
+struct Http2Connection<T> {
     connection: Connection<MarkFragments<Watched<T>>, Bytes>,
-    session: Arc<VisitorConnection>,
+    session: Arc<ClientConnection>,
     /// Requests that have come and were not looked at.
     begun: Vec<BoxFuture<'static, ()>>,
 }
 
-impl<T: Transport> Future for Http2Visitor<T> {
+impl<T: Transport> Future for Http2Connection<T> {
     type Output = Result<(), h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -95,7 +99,7 @@ impl<T: Transport> Future for Http2Visitor<T> {
     }
 }
 
-impl<T: Transport> Conduct for Http2Visitor<T> {
+impl<T: Transport> Conduct for Http2Connection<T> {
     const IS_HTTP1: bool = false;
 
     fn finish(mut self: Pin<&mut Self>) {

@@ -29,8 +29,10 @@ use super::tunnel::Tunnel;
 use super::upload::{DiscardRest, ReceivedBody};
 use crate::body::{RequestBody, ResponseBody, empty};
 use crate::front::refusal::FrontRefusal;
-use crate::front::session::VisitorConnection;
-use crate::front::upload::TimedUpload;
+use crate::front::session::ClientConnection;
+use crate::front::upload::{TimedUpload, detect_empty_body};
+use crate::http1::InvalidRequest;
+use crate::message::starts_connection_auth;
 use crate::upstream::Io;
 use crate::visitor::{NotUpgraded, UpgradeEnd, Visitor};
 
@@ -46,11 +48,18 @@ struct ProtocolChange {
 }
 
 /// Answers one request. Ends when the answer was handed over to the connection, or the visitor has given it up.
-pub(super) async fn answer(session: Arc<VisitorConnection>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+pub(super) async fn answer(session: Arc<ClientConnection>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
     let working = session.activity.work();
     let is_head = *request.method() == Method::HEAD;
     let reply = Arc::new(Http2Reply::new(respond));
-    let (response, change) = match enter(&session, request, &reply) {
+    let mut entered = enter(&session, request, &reply);
+    if let Ok((request, _)) = &mut entered
+        && !request.body().is_end_stream()
+        && let Err(refusal) = Box::pin(detect_empty_body(request)).await
+    {
+        entered = Err(refusal);
+    }
+    let (response, change) = match entered {
         Ok((request, change)) => {
             let visitor = Visitor { version: Version::HTTP_2, interim: Arc::clone(&reply) as _, ..session.visitor.clone() };
             let mut answer = session.front.answerer.answer_any(request, visitor);
@@ -68,7 +77,7 @@ pub(super) async fn answer(session: Arc<VisitorConnection>, request: Request<Rec
     };
     let sent = match (response.status(), change) {
         (StatusCode::SWITCHING_PROTOCOLS, Some(change)) => begin_tunnel(&session, &reply, response, change, working),
-        (StatusCode::SWITCHING_PROTOCOLS, None) => send(&session, &reply, FrontRefusal::NotAsked.response(), is_head).await,
+        (StatusCode::SWITCHING_PROTOCOLS, None) => send(&session, &reply, FrontRefusal::UnrequestedUpgrade.response(), is_head).await,
         _ => send(&session, &reply, response, is_head).await,
     };
     if let Err(error) = sent {
@@ -78,7 +87,7 @@ pub(super) async fn answer(session: Arc<VisitorConnection>, request: Request<Rec
 
 /// Makes of a request what one of HTTP/1.1 would be.
 fn enter(
-    session: &VisitorConnection,
+    session: &ClientConnection,
     request: Request<RecvStream>,
     reply: &Arc<Http2Reply>,
 ) -> Result<(Request<RequestBody>, Option<ProtocolChange>), FrontRefusal> {
@@ -88,17 +97,20 @@ fn enter(
         drop(DiscardRest::of(ReceivedBody::new(receiver, request.headers(), reply)));
         return Err(refusal);
     }
+    session.track_connection_auth(starts_connection_auth(request.headers()), request.extensions_mut());
     let protocol = request.extensions_mut().remove::<Protocol>();
     if *request.method() != Method::CONNECT {
         let upload = if receiver.is_end_stream() {
             empty()
         } else {
             let received = ReceivedBody::new(receiver, request.headers(), reply);
-            TimedUpload::new(DiscardRest::of(received), session.front.limits.body_idle, Arc::default()).boxed_unsync()
+            TimedUpload::new(DiscardRest::of(received), session.front.limits.body_idle).boxed_unsync()
         };
         return Ok((request.map(|()| upload), None));
     }
-    let protocol = protocol.and_then(|protocol| HeaderValue::try_from(protocol.as_str()).ok()).ok_or(FrontRefusal::Tunnel)?;
+    let protocol = protocol
+        .and_then(|protocol| HeaderValue::try_from(protocol.as_str()).ok())
+        .ok_or(FrontRefusal::Invalid(InvalidRequest::Connect))?;
     *request.method_mut() = Method::GET;
     let fields = request.headers_mut();
     if protocol == "websocket" {
@@ -112,14 +124,14 @@ fn enter(
 }
 
 /// The key that HTTP/1.1 asks for, and HTTP/2 does not have: 16 bytes that say nothing, another time others (RFC 6455 section 4.1).
-fn websocket_key(session: &VisitorConnection, receiver: &RecvStream) -> HeaderValue {
+fn websocket_key(session: &ClientConnection, receiver: &RecvStream) -> HeaderValue {
     let name = format!("{} {} {}", session.visitor.peer, receiver.stream_id().as_u32(), (session.front.wall)().0);
     HeaderValue::try_from(STANDARD.encode(xxh3_128(name.as_bytes()).to_be_bytes())).expect("base64 is text")
 }
 
 /// Accepts another protocol with a 200, and hands the stream over.
 fn begin_tunnel(
-    session: &VisitorConnection,
+    session: &ClientConnection,
     reply: &Http2Reply,
     response: Response<ResponseBody>,
     change: ProtocolChange,
@@ -136,7 +148,7 @@ fn begin_tunnel(
     Ok(())
 }
 
-async fn send(session: &VisitorConnection, reply: &Http2Reply, response: Response<ResponseBody>, is_head: bool) -> Result<(), h2::Error> {
+async fn send(session: &ClientConnection, reply: &Http2Reply, response: Response<ResponseBody>, is_head: bool) -> Result<(), h2::Error> {
     let (mut head, body) = response.into_parts();
     complete(session, &mut head);
     let has_none = is_head || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -149,11 +161,11 @@ async fn send(session: &VisitorConnection, reply: &Http2Reply, response: Respons
 }
 
 /// Leaves out what HTTP/2 does not have, and adds what belongs to every answer.
-fn complete(session: &VisitorConnection, head: &mut response::Parts) {
+fn complete(session: &ClientConnection, head: &mut response::Parts) {
     strip(&mut head.headers);
     head.headers.entry(DATE).or_insert_with(|| date((session.front.wall)()));
-    if let Some(alternative) = session.front.alternative.load().as_deref() {
-        head.headers.insert(ALT_SVC, alternative.clone());
+    if let Some(alt_svc) = session.front.alt_svc.load().as_deref() {
+        head.headers.insert(ALT_SVC, alt_svc.clone());
     }
 }
 

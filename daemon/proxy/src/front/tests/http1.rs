@@ -121,7 +121,8 @@ async fn a_body_is_asked_for_when_somebody_reads_it() {
     visitor.send("hello").await;
     assert!(visitor.answer().await.body.starts_with("5 bytes"));
     visitor.send(&ask("/refuse")).await;
-    assert_eq!(visitor.answer().await.status(), 403, "its body was never asked for");
+    let all = visitor.end().await;
+    assert!(all.starts_with("HTTP/1.1 403") && all.contains("connection: close\r\n"), "the body may or may not follow: {all}");
 }
 
 #[tokio::test]
@@ -244,20 +245,23 @@ async fn a_large_page_is_the_same_from_memory_and_from_its_file() {
 }
 
 #[tokio::test]
-async fn a_relayed_request_gets_the_bytes_that_hyper_would_send() {
+async fn every_kind_of_response_is_framed_so_that_the_next_one_is_found() {
     let (listener, _site) = start();
     let mut visitor = Raw::connect(&listener).await;
-    for method in ["GET", "HEAD", "DELETE"] {
-        for target in ["/a?b", "/refuse", "/echo", "/hints", "/unchanged", "/pieces", "/pieces?6"] {
-            let mut heard = Vec::new();
-            for way in ["", "TE: trailers\r\n"] {
-                visitor.send(&format!("{method} {target} HTTP/1.1\r\nHost: a\r\n{way}\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
-                let text = visitor.until("\r\n\r\nhit").await;
-                assert_eq!(text.matches("date: ").count(), 1, "{text}");
-                heard.push(text.split_inclusive('\n').filter(|line| !line.starts_with("date: ")).collect::<String>());
-            }
-            assert_eq!(heard[0], heard[1], "{method} {target}");
-        }
+    for (request, expected) in [
+        ("GET /refuse", "403 Forbidden\r\ncontent-length: 2\r\n\r\nno"),
+        ("HEAD /refuse", "403 Forbidden\r\ncontent-length: 2\r\n\r\n"),
+        ("DELETE /echo", "200 OK\r\ncontent-length: 0\r\n\r\n"),
+        ("HEAD /echo", "200 OK\r\n\r\n"),
+        ("GET /unchanged", "304 Not Modified\r\n\r\n"),
+        ("GET /pieces", "200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n3\r\ndef\r\n0\r\n\r\n"),
+        ("HEAD /pieces", "200 OK\r\n\r\n"),
+        ("GET /pieces?6", "200 OK\r\ncontent-length: 6\r\n\r\nabcdef"),
+        ("HEAD /pieces?6", "200 OK\r\ncontent-length: 6\r\n\r\n"),
+    ] {
+        visitor.send(&format!("{request} HTTP/1.1\r\nhost: a\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
+        let text = visitor.until("\r\n\r\nhit").await.replacen("date: Sun, 06 Nov 1994 08:49:37 GMT\r\n", "", 1);
+        assert_eq!(text, format!("HTTP/1.1 {expected}HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nhit"), "{request}");
     }
 }
 
@@ -270,4 +274,82 @@ async fn a_body_of_another_length_than_was_said_ends_its_connection() {
         let heard = visitor.end().await;
         assert!(heard.ends_with(sent), "{heard}");
     }
+}
+
+#[tokio::test]
+async fn header_case_and_the_reason_phrase_travel_in_the_extensions() {
+    let (listener, _site) = start();
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /case?q=<\"> HTTP/1.1\r\nHOST: a\r\nSOAPAction: café\r\n\r\n").await;
+    let head = client.answer().await.head;
+    assert!(head.starts_with("HTTP/1.1 200 Fine\r\nHOST: a\r\nSOAPAction: café\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn http10_keeps_its_connection_only_if_it_asks_and_the_length_is_known() {
+    let (listener, _site) = start();
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /a HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\nGET /pieces HTTP/1.0\r\nConnection: keep-alive\r\n\r\n").await;
+    assert!(client.answer().await.head.contains("connection: keep-alive\r\n"));
+    assert!(client.end().await.ends_with("connection: close\r\n\r\nabcdef"));
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    assert!(client.end().await.ends_with("by 127.0.0.1"));
+}
+
+#[tokio::test]
+async fn an_unread_body_is_skipped_or_ends_the_connection_and_is_never_taken_for_a_request() {
+    let (listener, site) = start();
+    let hidden = "GET /hit HTTP/1.1\r\nHost: a\r\n\r\n";
+    let post = |headers: &str| format!("POST /refuse HTTP/1.1\r\nHost: a\r\n{headers}\r\n\r\n");
+    let mut client = Raw::connect(&listener).await;
+    let chunked = format!("{}{:x}\r\n{hidden}\r\n0\r\n\r\n", post("Transfer-Encoding: chunked"), hidden.len());
+    for request in [chunked, post(&format!("Content-Length: {}", hidden.len() * 1000)) + &hidden.repeat(1000)] {
+        client.send(&request).await;
+        assert_eq!(client.answer().await.status(), 403);
+        assert_eq!(client.get("/a").await.body, "GET /a by 127.0.0.1");
+    }
+    for start in [post("Content-Length: 10000000"), post("Transfer-Encoding: chunked") + "0\n\r\n"] {
+        let mut client = Raw::connect(&listener).await;
+        client.send(&(start + hidden)).await;
+        assert!(client.end().await.ends_with("connection: close\r\ncontent-length: 2\r\n\r\nno"));
+    }
+    assert_eq!(site.glances(), 0);
+}
+
+#[tokio::test]
+async fn a_client_whose_upload_is_broken_still_gets_the_response() {
+    let (listener, _site) = start();
+    for rest in ["Transfer-Encoding: chunked\r\n\r\n2\r\nokay\r\n", "Content-Length: 9\r\n\r\nshort"] {
+        let mut client = Raw::connect(&listener).await;
+        client.send(&format!("POST /read HTTP/1.1\r\nHost: a\r\n{rest}")).await;
+        client.io.shutdown().await.expect("open");
+        let all = client.end().await;
+        assert!(all.starts_with("HTTP/1.1 408") && all.contains("connection: close\r\n"), "{all}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_and_its_response_stream_at_the_same_time() {
+    let (listener, _site) = start();
+    let mut client = Raw::connect(&listener).await;
+    client.send("POST /echo HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n").await;
+    for piece in ["3\r\none\r\n", "3\r\ntwo\r\n", "0\r\n\r\n"] {
+        client.send(piece).await;
+        client.until(piece).await;
+    }
+    assert_eq!(client.get("/hit").await.body, "hit");
+}
+
+#[tokio::test]
+async fn ntlm_marks_all_later_requests_of_its_connection_and_turns_off_the_fast_path() {
+    let (listener, site) = start();
+    let mut client = Raw::connect(&listener).await;
+    for (scheme, expected) in [("Basic", "auth=false empty=true"), ("NTLM", "auth=true empty=true")] {
+        client.send(&format!("GET /describe HTTP/1.1\r\nHost: a\r\nAuthorization: {scheme} abc\r\n\r\n")).await;
+        assert_eq!(client.answer().await.body, expected);
+        assert_eq!(client.get("/describe").await.body, expected);
+    }
+    assert_eq!((client.get("/hit").await.body.as_str(), site.glances()), ("hit", 0));
+    assert_eq!(Raw::connect(&listener).await.get("/describe").await.body, "auth=false empty=true");
 }

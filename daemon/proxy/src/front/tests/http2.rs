@@ -191,3 +191,46 @@ async fn an_idle_connection_ends_with_a_word() {
     assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
     connection.await.expect("no panic").expect("nothing broke");
 }
+
+#[tokio::test]
+async fn uploads_that_are_not_read_block_no_other_upload() {
+    let (listener, site) = start();
+    let mut client = connect(&listener).await;
+    let mut post = |target: &str, bytes: usize| {
+        let (response, mut sender) =
+            client.send_request(request(target).method(Method::POST).body(()).expect("a request"), false).expect("open");
+        sender.send_data(Bytes::from(vec![0; bytes]), true).expect("open");
+        response
+    };
+    let _held: Vec<_> = (0..12).map(|_| post("/hold", 1 << 20)).collect();
+    site.until_working(12).await;
+    // Several times what the held uploads can send, so it cannot finish before they have filled their windows.
+    let read = tokio::time::timeout(Duration::from_secs(60), whole(post("/read", 4 << 20))).await;
+    assert_eq!(read.expect("it is not blocked").1, format!("{} bytes", 4 << 20));
+}
+
+#[tokio::test]
+async fn a_paused_download_holds_little_and_blocks_no_other_stream() {
+    let (listener, site) = start();
+    let stream = TcpStream::connect(listener.address()).await.expect("it listens");
+    let handshake = h2::client::Builder::new().initial_connection_window_size(1 << 20).handshake(stream);
+    let (mut client, connection) = handshake.await.expect("it speaks HTTP/2");
+    tokio::spawn(connection);
+    let _paused = get(&mut client, "/endless").await.expect("a response");
+    while site.produced() < 65_535 {
+        assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
+    }
+    assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
+    assert!(site.produced() < 65_535 + (40 << 10), "{}", site.produced());
+}
+
+#[tokio::test]
+async fn a_request_whose_end_arrives_after_its_headers_has_no_body_and_ntlm_marks_the_connection() {
+    let (listener, _site) = start();
+    let mut client = connect(&listener).await;
+    let delete = request("/describe").method(Method::DELETE).header("authorization", "Negotiate abc").body(()).expect("a request");
+    let (response, mut sender) = client.send_request(delete, false).expect("open");
+    assert_eq!(whole(get(&mut client, "/describe")).await.1, "auth=true empty=true");
+    sender.send_data(Bytes::new(), true).expect("open");
+    assert_eq!(whole(response).await.1, "auth=true empty=true");
+}

@@ -42,16 +42,28 @@ struct State {
     permits: Semaphore,
     /// A body of 1 MiB in which each piece is another.
     large: Arc<[Bytes]>,
+    /// How many bytes `/endless` was asked for.
+    produced: AtomicUsize,
 }
 
 impl Site {
     pub(super) fn new() -> Self {
         let large = (b'a'..=b'p').map(|byte| Bytes::from(vec![byte; 64 << 10])).collect();
-        Self(Arc::new(State { glances: AtomicUsize::new(0), working: watch::Sender::new(0), permits: Semaphore::new(0), large }))
+        Self(Arc::new(State {
+            glances: AtomicUsize::new(0),
+            working: watch::Sender::new(0),
+            permits: Semaphore::new(0),
+            large,
+            produced: AtomicUsize::new(0),
+        }))
     }
 
     pub(super) fn glances(&self) -> usize {
         self.0.glances.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn produced(&self) -> usize {
+        self.0.produced.load(Ordering::Relaxed)
     }
 
     /// Lets `/wait` answer, or `/events` go on.
@@ -93,6 +105,28 @@ impl Site {
                 let link = HeaderMap::from_iter([(http::header::LINK, HeaderValue::from_static("</a.css>; rel=preload"))]);
                 visitor.interim.send(StatusCode::EARLY_HINTS, link).await;
                 text("hinted".to_owned())
+            }
+            "/hold" => {
+                let _unread = request;
+                std::future::pending().await
+            }
+            "/describe" => {
+                let has_auth = crate::message::has_connection_auth(request.extensions());
+                text(format!("auth={has_auth} empty={}", hyper::body::Body::is_end_stream(request.body())))
+            }
+            "/case" => {
+                let (head, _) = request.into_parts();
+                let mut response = text(String::new());
+                (*response.headers_mut(), *response.extensions_mut()) = (head.headers, head.extensions);
+                response.extensions_mut().insert(hyper::ext::ReasonPhrase::from_static(b"Fine"));
+                response
+            }
+            "/endless" => {
+                let piece = move || {
+                    self.0.produced.fetch_add(1000, Ordering::Relaxed);
+                    Ok(Frame::data(Bytes::from_static(&[b'x'; 1000])))
+                };
+                Response::new(StreamBody::new(stream::repeat_with(piece)).boxed_unsync())
             }
             "/switch" => switch(request),
             _ => text(format!("{} {} by {}", request.method(), request.uri(), visitor.client)),

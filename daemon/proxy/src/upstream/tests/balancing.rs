@@ -93,7 +93,7 @@ async fn health_checks_take_an_upstream_out_and_bring_it_back_slowly() {
     is_well.store(false, Ordering::Relaxed);
     sleep(Duration::from_secs(11)).await;
     let health = pool.health();
-    assert_eq!((health[0].is_up, health[0].reason.as_deref()), (false, Some("GET /health: it answered 500 Internal Server Error")));
+    assert_eq!((health[0].is_up, health[0].reason.as_deref()), (false, Some("GET /health: it responded with 500 Internal Server Error")));
     is_well.store(true, Ordering::Relaxed);
     while !pool.health()[0].is_up {
         sleep(Duration::from_millis(100)).await;
@@ -142,4 +142,39 @@ async fn pools_that_nobody_asks_for_are_forgotten() {
     sleep(Duration::from_secs(1000)).await;
     assert!(asked[0].count() > checks + 190, "not while somebody holds it");
     drop(held);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_timeout_keeps_the_verdict_of_health_checks_until_they_are_removed() {
+    let net = MemoryNet::default();
+    serve(&net, "10.0.0.1:80", |_, _| Act::Say("HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n".to_owned()));
+    let upstreams = upstreams(&net);
+    let mut spec = origin_of(&URLS[..1]);
+    let second = Duration::from_secs(1);
+    spec.health = Some(HealthSpec { path: "/health".to_owned(), every: second, timeout: second, down: 2, up: 2 });
+    assert!(upstreams.pool(&spec).health()[0].is_up);
+    sleep(5 * second).await;
+    spec.transfer.first_byte_timeout += second;
+    assert!(!upstreams.pool(&spec).health()[0].is_up);
+    spec.health = None;
+    assert!(upstreams.pool(&spec).health()[0].is_up, "nothing could bring it back otherwise");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preferred_upstream_is_chosen_while_it_is_healthy() {
+    let net = MemoryNet::default();
+    serve_all(&net);
+    let pool = upstreams(&net).pool(&origin_of(&[URLS[0], URLS[1], "http://10.0.0.9"]));
+    let tried = async |url: &str| {
+        let mut request = get("/");
+        request.extensions_mut().insert(crate::message::PreferredUpstream(url.into()));
+        send(&pool, request).await.unwrap().tries.iter().map(|attempt| attempt.upstream.to_string()).collect::<Vec<_>>()
+    };
+    for _ in 0..10 {
+        assert_eq!((tried(URLS[0]).await, tried(URLS[1]).await), (vec![URLS[0].to_owned()], vec![URLS[1].to_owned()]));
+    }
+    for _ in 0..3 {
+        assert_eq!(tried("http://10.0.0.9").await[0], "http://10.0.0.9");
+    }
+    assert_ne!(tried("http://10.0.0.9").await[0], "http://10.0.0.9", "it has failed three times");
 }

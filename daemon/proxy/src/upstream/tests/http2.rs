@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::origin::Asked;
 use super::*;
+use crate::upstream::http2::LARGE_WINDOWS;
 use crate::upstream::{LentRequest, UpstreamError};
 
 const URL: &str = "h2c://10.0.0.1:50051";
@@ -75,7 +76,7 @@ async fn requests_share_one_connection() {
     for path in ["/same", "/same", "/same", "/other"] {
         assert_eq!(answer(&pool, get(path)).await, (200, "hi".to_owned()));
     }
-    let answers = futures_util::future::join_all((0..50).map(|_| answer(&pool, get("/")))).await;
+    let answers = futures_util::future::join_all((0..LARGE_WINDOWS).map(|_| answer(&pool, get("/")))).await;
     assert!(answers.iter().all(|answer| answer.0 == 200));
     assert_eq!((began.elapsed().as_secs(), asked.all().iter().filter(|line| *line == "open").count()), (5, 1));
     assert_eq!(asked.all()[1], r#"GET http://shop.example/same {"te": "trailers"}"#);
@@ -196,4 +197,119 @@ async fn a_websocket_reaches_an_upstream_that_speaks_http2_alone() {
     assert_eq!(&heard, b"ping");
     assert!(asked.all()[1].starts_with("CONNECT http://shop.example/chat"), "{:?}", asked.all());
     assert_eq!(pool.health()[0].in_flight, 1);
+}
+
+fn connections(asked: &Asked) -> usize {
+    asked.all().iter().filter(|line| *line == "open").count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_downloads_block_no_other_response_and_hold_a_bounded_amount() {
+    static FILM: [u8; 2 << 20] = [0; 2 << 20];
+    let net = MemoryNet::default();
+    serve(&net, async |request, mut respond| {
+        let body = if request.uri().path() == "/film" { &FILM[..] } else { b"hi" };
+        respond.send_response(Response::new(()), false).unwrap().send_data(Bytes::from_static(body), true).unwrap();
+    });
+    let pool = upstreams(&net).pool(&origin_of(&[URL]));
+    let mut paused = Vec::new();
+    for count in 1..=LARGE_WINDOWS + 4 {
+        paused.push(send(&pool, get("/film")).await.unwrap().response.into_body());
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(answer(&pool, get("/page")).await.1, "hi", "beside {count} paused downloads");
+    }
+    // Without yielding, only what has already arrived can be read.
+    let buffered = |body: &mut ResponseBody| {
+        std::iter::from_fn(|| futures_util::FutureExt::now_or_never(body.frame()))
+            .map(|frame| frame.unwrap().unwrap().into_data().unwrap().len())
+            .sum::<usize>()
+    };
+    assert_eq!((buffered(&mut paused[0]), buffered(&mut paused[LARGE_WINDOWS])), (1 << 20, 128 << 10));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_that_the_origin_does_not_read_blocks_no_other_upload() {
+    let net = MemoryNet::default();
+    serve(&net, async |request, respond| {
+        if request.uri().path() == "/paused" {
+            std::future::pending::<()>().await;
+        }
+        read(request.into_body()).await;
+        say(respond, "read");
+    });
+    let pool = upstreams(&net).pool(&origin_of(&[URL]));
+    let others = async {
+        sleep(Duration::from_secs(1)).await;
+        for bytes in [10, 200_000] {
+            assert_eq!(answer(&pool, post("/", vec![0; bytes])).await.1, "read");
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = send(&pool, post("/paused", vec![0; 200_000])) => panic!("the others waited for its timeout"),
+        () = others => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_retired_when_a_request_times_out_or_is_abandoned_in_silence() {
+    let net = MemoryNet::default();
+    let asked = serve(&net, async |request, respond| {
+        if request.uri().path() == "/lost" {
+            std::future::pending::<()>().await;
+        }
+        say(respond, "hi");
+    });
+    let mut spec = origin_of(&[URL]);
+    spec.transfer.first_byte_timeout = Duration::from_secs(10);
+    let pool = upstreams(&net).pool(&spec);
+    answer(&pool, get("/")).await;
+    for (client_waits_seconds, expected) in [(1, 1), (5, 2), (20, 3)] {
+        sleep(Duration::from_millis(1)).await;
+        let _ = tokio::time::timeout(Duration::from_secs(client_waits_seconds), send(&pool, get("/lost"))).await;
+        answer(&pool, get("/")).await;
+        assert_eq!(connections(&asked), expected, "after {client_waits_seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn framing_headers_are_cleaned_as_for_http1() {
+    let net = MemoryNet::default();
+    serve(&net, async |request, mut respond| {
+        let response = Response::builder().header("content-length", 2).header("content-length", 2);
+        if request.uri().path() == "/none" {
+            respond.send_response(response.status(204).body(()).unwrap(), true).unwrap();
+        } else {
+            respond.send_response(response.body(()).unwrap(), false).unwrap().send_data("hi".into(), true).unwrap();
+        }
+    });
+    let pool = upstreams(&net).pool(&origin_of(&[URL]));
+    for (path, lengths) in [("/", 1), ("/none", 0)] {
+        let response = send(&pool, get(path)).await.unwrap().response;
+        assert_eq!(response.headers().get_all(header::CONTENT_LENGTH).iter().count(), lengths);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_uploads_and_ntlm_requests_do_not_affect_the_shared_connection() {
+    let net = MemoryNet::default();
+    let asked = serve(&net, async |mut request, respond| {
+        while let Some(data) = request.body_mut().data().await {
+            let Ok(_) = data else { return };
+        }
+        say(respond, "hi");
+    });
+    let pool = upstreams(&net).pool(&origin_of(&[URL]));
+    for count in 1..=2 {
+        let mut request = get("/");
+        request.headers_mut().insert(header::AUTHORIZATION, HeaderValue::from_static("NTLM abc"));
+        answer(&pool, request).await;
+        assert_eq!(connections(&asked), count);
+    }
+    answer(&pool, get("/")).await;
+    assert_eq!(connections(&asked), 3);
+    for result in futures_util::future::join_all((0..5).map(|_| send(&pool, super::uploads::stalled_upload()))).await {
+        assert!(matches!(result.unwrap_err().error, UpstreamError::Broken(_)));
+    }
+    assert!(pool.health()[0].is_up);
 }

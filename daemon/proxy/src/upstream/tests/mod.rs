@@ -1,6 +1,7 @@
 //! Pools against scripted origins: in memory with paused time, and over loopback sockets.
 
 mod balancing;
+mod connection_auth;
 mod http2;
 mod limits;
 mod loopback;
@@ -9,6 +10,7 @@ mod origin;
 mod protocols;
 mod retries;
 mod tls;
+mod uploads;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};

@@ -1,0 +1,291 @@
+//! One request that is not a fast-path hit, from its headers to the end of its response.
+//!
+//! The upload, interim responses and the response all make progress at the same time, on the connection's task.
+
+use std::future::{poll_fn, ready};
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::CONTENT_LENGTH;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame};
+use isochrone_edge::serving::{Outbox, Transport, Wire, put_date};
+use tokio::sync::oneshot;
+
+use super::interim::InterimQueue;
+use super::upload::UploadPump;
+use super::{LoopExit, read_ahead};
+use crate::body::{BodyError, RequestBody, ResponseBody, empty, whole};
+use crate::front::refusal::FrontRefusal;
+use crate::front::session::ClientConnection;
+use crate::front::upload::TimedUpload;
+use crate::http1::{BodyEncoder, Framing, HeadWriter, InvalidRequest, RequestHead, has_token, parse_length};
+use crate::upstream::Io;
+use crate::visitor::{Interim, NoInterim, NotUpgraded, UpgradeEnd, Visitor};
+
+/// No more of a response body is read while this much waits for the client. It bounds what a slow client costs.
+const UNSENT_BYTES_MAX: usize = 64 << 10;
+
+/// A request whose response is being prepared.
+pub(super) struct Exchange {
+    /// `None` once it has completed.
+    response: Option<BoxFuture<'static, Response<ResponseBody>>>,
+    /// `None` if there is no body, or all of it came with the headers.
+    upload: Option<Box<UploadPump>>,
+    interims: Arc<InterimQueue>,
+    upgrade: Option<Box<UpgradeOffer>>,
+    version: Version,
+    is_head: bool,
+    keep_alive: bool,
+    accepts_trailers: bool,
+}
+
+/// The protocol in a request's `Upgrade`, and where the connection goes after a 101.
+struct UpgradeOffer {
+    protocol: HeaderValue,
+    receiver: oneshot::Sender<Box<dyn Io>>,
+}
+
+impl Exchange {
+    /// Passes on the request at the start of `input`. Also returns how many bytes of `input` it has consumed.
+    pub(super) fn start(
+        head: &RequestHead<'_>,
+        input: &[u8],
+        session: &ClientConnection,
+        interims: Arc<InterimQueue>,
+    ) -> Result<(Self, usize), InvalidRequest> {
+        let mut request = head.to_request()?;
+        let is_http11 = head.version == Version::HTTP_11;
+        let (body, upload, body_bytes) = request_body(head, &input[head.bytes.len()..], session);
+        session.track_connection_auth(head.known.has_connection_auth, request.extensions_mut());
+        let protocol = head.known.upgrade.filter(|_| is_http11).and_then(|protocol| HeaderValue::from_bytes(protocol).ok());
+        let upgrade = protocol.map(|protocol| {
+            let (receiver, connection) = oneshot::channel();
+            request.extensions_mut().insert(UpgradeEnd::new(async { connection.await.map_err(|_| NotUpgraded) }));
+            Box::new(UpgradeOffer { protocol, receiver })
+        });
+        // The parser has checked the size and the number of `Host` headers.
+        let needs_check = session.certificate.is_some() || !head.target.starts_with(b"/");
+        let response = match if needs_check { session.check(&mut request) } else { Ok(()) } {
+            Ok(()) => {
+                let interim: Arc<dyn Interim> = if is_http11 { Arc::clone(&interims) as _ } else { Arc::new(NoInterim) };
+                let visitor =
+                    Visitor { version: head.version, interim, server_name: session.visitor.server_name.clone(), ..session.visitor };
+                session.front.answerer.answer_any(request.map(|()| body), visitor)
+            }
+            Err(refusal) => {
+                refusal.count(session.visitor.client);
+                Box::pin(ready(refusal.response()))
+            }
+        };
+        let exchange = Self {
+            response: Some(response),
+            upload,
+            interims,
+            upgrade,
+            version: head.version,
+            is_head: head.method == "HEAD",
+            keep_alive: head.keep_alive(),
+            accepts_trailers: head.known.accepts_trailers,
+        };
+        Ok((exchange, head.bytes.len() + body_bytes))
+    }
+
+    /// Sends the response, each part as soon as it is ready. Returns `None` if the connection can carry another request.
+    pub(super) async fn respond<T: Transport>(
+        &mut self,
+        wire: &mut Wire<'_, T>,
+        session: &ClientConnection,
+    ) -> io::Result<Option<LoopExit>> {
+        let _working = session.activity.work();
+        wire.release_input();
+        let mut response = poll_fn(|cx| self.poll_response(wire, cx)).await?;
+        self.upgrade.take_if(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS);
+        if response.status().is_informational() && self.upgrade.is_none() {
+            response = FrontRefusal::UnrequestedUpgrade.response();
+        }
+        if let Some(upload) = &mut self.upload {
+            self.keep_alive &= Box::pin(upload.settle(wire, response.status())).await;
+        }
+        let framing = self.write_head(&response, session, wire.parts().1.room());
+        let mut writer = BodyWriter {
+            body: response.into_body(),
+            encoder: BodyEncoder::new(framing),
+            sends_trailers: self.accepts_trailers,
+            is_blocked: false,
+        };
+        let is_complete = poll_fn(|cx| {
+            self.drive_upload(wire, cx);
+            writer.poll_write(wire, cx)
+        })
+        .await?;
+        drop(writer);
+        poll_fn(|cx| {
+            self.drive_upload(wire, cx);
+            wire.poll_flush(cx)
+        })
+        .await?;
+        if !is_complete {
+            return Ok(Some(if framing == Framing::UntilClose { LoopExit::Abort } else { LoopExit::Close }));
+        }
+        if let Some(upload) = &mut self.upload {
+            let is_closing = !self.keep_alive && self.upgrade.is_none();
+            if !Box::pin(upload.finish(wire, is_closing, session.front.limits.body_idle)).await {
+                return Ok(Some(LoopExit::Close));
+            }
+        }
+        Ok(match self.upgrade.take() {
+            Some(offer) => Some(LoopExit::Upgrade(offer.receiver, read_ahead(wire))),
+            None => (!self.keep_alive).then_some(LoopExit::Close),
+        })
+    }
+
+    fn drive_upload<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) {
+        if let Some(upload) = &mut self.upload {
+            upload.drive(wire, cx);
+        }
+    }
+
+    /// Waits for the final response. Meanwhile it sends interim responses, and earlier responses that are still in the outbox.
+    fn poll_response<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) -> Poll<io::Result<Response<ResponseBody>>> {
+        self.drive_upload(wire, cx);
+        if let Some(Poll::Ready(response)) = self.response.as_mut().map(|response| response.as_mut().poll(cx)) {
+            self.response = None;
+            self.interims.move_to(wire.parts().1);
+            return Poll::Ready(Ok(response));
+        }
+        self.interims.register(cx);
+        loop {
+            ready!(wire.poll_flush(cx))?;
+            if !self.interims.move_to(wire.parts().1) {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Writes the status line and headers, decides whether the connection is kept, and returns the framing of the body.
+    fn write_head(&mut self, response: &Response<ResponseBody>, session: &ClientConnection, out: &mut Vec<u8>) -> Framing {
+        let (announced, framing) = self.framing(response);
+        let alt_svc = session.front.alt_svc.load();
+        let mut writer = HeadWriter::response(out, self.version, response.status(), response.extensions());
+        let (mut has_date, mut has_connection, mut has_upgrade) = (false, false, false);
+        writer.headers(response.headers(), |name| {
+            match name {
+                "date" => has_date = true,
+                "upgrade" => has_upgrade = true,
+                "connection" => has_connection = true,
+                _ => {}
+            }
+            name != "connection" && (alt_svc.is_none() || name != "alt-svc")
+        });
+        if !has_date {
+            put_date(writer.buffer(), (session.front.wall)());
+        }
+        if let Some(alt_svc) = alt_svc.as_deref() {
+            writer.header("alt-svc", alt_svc.as_bytes());
+        }
+        let says_close = has_connection && says_close(response.headers());
+        self.keep_alive &= !says_close && !session.activity.is_draining() && framing != Framing::UntilClose;
+        match &self.upgrade {
+            Some(offer) => {
+                writer.header("connection", b"upgrade");
+                if !has_upgrade {
+                    writer.header("upgrade", offer.protocol.as_bytes());
+                }
+            }
+            None if !self.keep_alive => writer.header("connection", b"close"),
+            None if self.version == Version::HTTP_10 => writer.header("connection", b"keep-alive"),
+            None => {}
+        }
+        writer.finish(announced);
+        framing
+    }
+
+    /// The framing that the headers announce, and the one that the body has. They differ for a response without a body (RFC 9112 section 6.3).
+    fn framing(&self, response: &Response<ResponseBody>) -> (Option<Framing>, Framing) {
+        let declared = || parse_length(response.headers().get(CONTENT_LENGTH)?.as_bytes());
+        let known = if response.body().is_end_stream() { Some(0) } else { response.body().size_hint().exact() };
+        match response.status() {
+            StatusCode::SWITCHING_PROTOCOLS | StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => (None, Framing::Length(0)),
+            _ if self.is_head => (declared().or(known.filter(|length| *length > 0)).map(Framing::Length), Framing::Length(0)),
+            _ => {
+                let unknown = if self.version == Version::HTTP_11 { Framing::Chunked } else { Framing::UntilClose };
+                let framing = known.or_else(declared).map_or(unknown, Framing::Length);
+                (Some(framing), framing)
+            }
+        }
+    }
+}
+
+/// The request's body, its pump if it streams, and how many bytes of `buffered` it has consumed.
+fn request_body(head: &RequestHead<'_>, buffered: &[u8], session: &ClientConnection) -> (RequestBody, Option<Box<UploadPump>>, usize) {
+    let complete = match head.framing() {
+        Framing::Length(0) => return (empty(), None, 0),
+        Framing::Length(length) => usize::try_from(length).ok().and_then(|length| buffered.get(..length)),
+        _ => None,
+    };
+    if let Some(complete) = complete {
+        return (whole(Bytes::copy_from_slice(complete)), None, complete.len());
+    }
+    let (pump, body) = UploadPump::new(head.framing(), head.known.expects_continue && head.version == Version::HTTP_11);
+    (TimedUpload::new(body, session.front.limits.body_idle).boxed_unsync(), Some(Box::new(pump)), 0)
+}
+
+fn says_close(headers: &HeaderMap) -> bool {
+    headers.get_all(http::header::CONNECTION).iter().any(|line| has_token(line.as_bytes(), "close"))
+}
+
+/// Moves a response body into the outbox, no faster than the client reads.
+struct BodyWriter {
+    body: ResponseBody,
+    encoder: BodyEncoder,
+    sends_trailers: bool,
+    /// A flush has started and not finished. Adding to the outbox meanwhile would let its buffer grow without a bound.
+    is_blocked: bool,
+}
+
+impl BodyWriter {
+    /// Ready with false if the body failed or did not match its length. The last bytes are left in the outbox.
+    fn poll_write<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        while !self.encoder.is_done() {
+            if self.is_blocked || wire.unsent_bytes() >= UNSENT_BYTES_MAX {
+                self.is_blocked = true;
+                ready!(wire.poll_flush(cx))?;
+                self.is_blocked = false;
+            }
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+                self.is_blocked = wire.poll_flush(cx)?.is_pending();
+                return Poll::Pending;
+            };
+            if !self.encode(frame, wire.parts().1) {
+                return Poll::Ready(Ok(false));
+            }
+        }
+        Poll::Ready(Ok(true))
+    }
+
+    fn encode(&mut self, frame: Option<Result<Frame<Bytes>, BodyError>>, outbox: &mut Outbox) -> bool {
+        let trailers = match frame.map(|frame| frame.map(Frame::into_data)) {
+            Some(Err(_)) => return false,
+            Some(Ok(Ok(data))) if data.is_empty() => return true,
+            Some(Ok(Ok(data))) => {
+                if self.encoder.begin_data(data.len(), outbox.room()).is_err() {
+                    return false;
+                }
+                outbox.push(data);
+                if let end @ [_, ..] = self.encoder.end_data() {
+                    outbox.room().extend_from_slice(end);
+                }
+                return true;
+            }
+            Some(Ok(Err(frame))) => frame.into_trailers().ok().filter(|_| self.sends_trailers),
+            None => None,
+        };
+        self.encoder.finish(trailers.as_ref(), outbox.room()).is_ok()
+    }
+}
