@@ -1,4 +1,4 @@
-//! Who answers the visitors of a listener.
+//! The interface between a listener and the request pipeline.
 
 use std::sync::Arc;
 
@@ -11,23 +11,23 @@ use crate::Proxy;
 use crate::body::{RequestBody, ResponseBody};
 use crate::visitor::Visitor;
 
-/// Answers requests. Cloning shares it.
+/// Responds to requests. Clones share their state.
 pub trait Answerer: Clone + Send + Sync + 'static {
-    /// Answers any request. Dropping the future says that the visitor went away.
+    /// Responds to any request. The future is dropped if the client goes away.
     fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>>;
 
-    /// Answers a simple request of HTTP/1.1 from memory, where that takes no waiting; it is asked before [`Answerer::answer`] is. It runs for every hit, so it should neither
-    /// allocate nor lock.
+    /// The fast path: responds to a simple HTTP/1.1 request from memory, without waiting. It is tried before [`Answerer::answer`] and runs
+    /// for every hit, so it should neither allocate nor lock.
     ///
-    /// It appends to `head` the status line and all fields of the answer, `Content-Length` among them, each with its end of line, but not the empty line after the last one;
-    /// and gives the body. `None`: the request takes the long way; what was appended is thrown away.
+    /// It appends the status line and all header lines to `head`, including `Content-Length` but not the final empty line, and returns the
+    /// body. If it returns `None`, what it appended is discarded and the request takes the slow path.
     fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
         let _ = (request, visitor, head);
         None
     }
 }
 
-/// An [`Answerer`] whose type is forgotten, so that the protocols are in the binary once and not once for each.
+/// A type-erased [`Answerer`], so that the protocol code is compiled only once.
 pub(super) trait AnyAnswerer: Send + Sync {
     fn answer_any(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>>;
 
@@ -44,13 +44,13 @@ impl<A: Answerer> AnyAnswerer for A {
     }
 }
 
-/// A GET or HEAD of HTTP/1.1 without a body, which asks for nothing out of the ordinary: it has none of `Authorization`, `Cache-Control`, `Pragma`, `Range`, `If-Range`, `If-Match`,
-/// `If-Unmodified-Since`, `Upgrade` and `Expect`, and each field that has a place of its own here once at most.
+/// An HTTP/1.1 GET or HEAD without a body. It has none of `Authorization`, `Cache-Control`, `Pragma`, `Range`, `If-Range`, `If-Match`,
+/// `If-Unmodified-Since`, `Upgrade` and `Expect`, and at most one of each header that has a field here.
 #[derive(Debug, Clone, Copy)]
 pub struct SimpleRequest<'a> {
-    /// HEAD: the body is not sent, and need not be given.
+    /// The method is HEAD, so the body is not sent and may be omitted.
     pub is_head: bool,
-    /// Path and query as they were sent. Begins with `/`.
+    /// The path and query as sent. Starts with `/`.
     pub target: &'a str,
     /// `Host` as it was sent.
     pub host: &'a [u8],
@@ -62,16 +62,16 @@ pub struct SimpleRequest<'a> {
     pub if_none_match: Option<&'a [u8]>,
     /// `If-Modified-Since`.
     pub if_modified_since: Option<&'a [u8]>,
-    /// All fields in their order, those above among them.
+    /// All headers in order, including those above.
     pub fields: &'a [Header<'a>],
 }
 
-/// The body of an answer that was there at a glance.
+/// The body of a fast-path response.
 #[derive(Debug, Clone)]
 pub enum GlanceBody {
-    /// In one piece, or none at all.
+    /// One piece, which may be empty.
     Whole(Bytes),
-    /// In several.
+    /// Several pieces.
     Pieces(Arc<[Bytes]>),
 }
 

@@ -1,4 +1,4 @@
-//! The certificates of a listener: chosen by the name that a visitor asks for, read again when their files change.
+//! A listener's certificates: selected by SNI, and reloaded when their files change.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,26 +18,26 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-/// Where certificates lie, all of them PEM.
+/// Where certificates are stored, in PEM format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CertificateSource {
     /// A chain and its key.
     Pair {
-        /// The chain, the host's own certificate first.
+        /// The chain, leaf certificate first.
         certificate: PathBuf,
         /// The key.
         key: PathBuf,
     },
-    /// All chains in a folder that are called `*.crt` or `*.pem` and have a key beside them, of the same name with `.key`.
+    /// Every `*.crt` or `*.pem` chain in a directory that has a `.key` file of the same name.
     Folder(PathBuf),
 }
 
 /// One certificate with its key.
 #[derive(Debug)]
 pub(super) struct SiteCertificate {
-    /// The hosts that it is for, in lower case; those with a `*.` before them are for every name with one label in its place.
+    /// The hosts that it covers, in lower case. `*.` stands for exactly one label.
     names: Vec<Box<str>>,
-    /// Its chain's file, by which it is known.
+    /// The chain's file, which identifies the certificate.
     file: PathBuf,
     key: Arc<CertifiedKey>,
 }
@@ -57,7 +57,7 @@ impl SiteCertificate {
         Ok(Self { names, file: certificate.to_owned(), key: Arc::new(key) })
     }
 
-    /// Whether it is for that host: a name, or an address as it stands in a URL.
+    /// Whether it covers this host: a name, or an IP address as written in a URL.
     pub(super) fn covers(&self, host: &[u8]) -> bool {
         let host = host.strip_suffix(b".").unwrap_or(host);
         let parent = host.iter().position(|byte| *byte == b'.').map_or(&[][..], |dot| &host[dot..]);
@@ -82,11 +82,11 @@ fn names_in(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {
     names.filter_map(host).collect()
 }
 
-/// The certificates in force.
+/// The active certificates.
 #[derive(Debug, Default)]
 struct InForce {
     all: Vec<Arc<SiteCertificate>>,
-    /// By name; several where a host has keys of several kinds.
+    /// By name. A host has several if it has keys of several types.
     by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>>,
 }
 
@@ -101,7 +101,7 @@ impl InForce {
         Self { all, by_name }
     }
 
-    /// Those for a name: the exact ones, else those that stand for it.
+    /// The certificates for a name: exact matches, or else wildcards.
     fn of(&self, name: &str) -> &[Arc<SiteCertificate>] {
         let name = name.to_ascii_lowercase();
         let wildcard = || self.by_name.get(format!("*{}", &name[name.find('.')?..]).as_str());
@@ -109,12 +109,12 @@ impl InForce {
     }
 }
 
-/// What rustls asks for a certificate.
+/// The certificate resolver for rustls.
 #[derive(Debug, Default)]
 struct CertificateChooser(ArcSwap<InForce>);
 
 impl ResolvesServerCert for CertificateChooser {
-    /// `None` ends the handshake with an alert: a visitor who asks for an unknown name gets no other host's certificate. One who names none gets the first.
+    /// `None` aborts the handshake, so an unknown name never gets another host's certificate. A client without SNI gets the first.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let in_force = self.0.load();
         let candidates = hello.server_name().map_or(&in_force.all[..], |name| in_force.of(name));
@@ -123,7 +123,7 @@ impl ResolvesServerCert for CertificateChooser {
     }
 }
 
-/// When each file was last written.
+/// The modification time of each file.
 type FileStamps = Vec<(PathBuf, Option<Written>)>;
 
 /// The certificates of a listener, with ALPN for HTTP/2 and HTTP/1.1. New connections use the newest; open ones keep theirs.
@@ -148,7 +148,8 @@ impl Certificates {
         Ok(Self { sources, config: Arc::new(config(Arc::clone(&chooser))), chooser, stamps })
     }
 
-    /// Reads all certificates again. A pair that cannot be used stays as it was, so that one half of it that is written before the other does no harm; what it lacks is told.
+    /// Reloads all certificates and reports errors. A pair that is unusable keeps its previous version, so its two files can be replaced one
+    /// after the other.
     pub fn reload(&self) -> Vec<TlsError> {
         let pairs = match pairs_of(&self.sources) {
             Ok(pairs) => pairs,
@@ -171,20 +172,20 @@ impl Certificates {
         errors
     }
 
-    /// Reads all certificates again if a file was written, came or went since the last time. `None`: none did.
+    /// Reloads all certificates if a file was changed, added or removed. Returns `None` if none was.
     pub fn follow(&self) -> Option<Vec<TlsError>> {
         let now = stamps_of(&pairs_of(&self.sources).unwrap_or_default());
         let before = std::mem::replace(&mut *lock(&self.stamps), now.clone());
         (before != now).then(|| self.reload())
     }
 
-    /// As rustls takes them, without early data. It never changes, what it chooses from does.
+    /// The rustls configuration, without early data. It stays the same across reloads.
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config)
     }
 
-    /// The certificate that a visitor gets who asks for that name.
+    /// The certificate that this SNI name selects.
     pub(super) fn of(&self, name: &str) -> Option<Arc<SiteCertificate>> {
         self.chooser.0.load().of(name).first().cloned()
     }
@@ -201,7 +202,7 @@ fn config(chooser: Arc<CertificateChooser>) -> ServerConfig {
     config
 }
 
-/// All chains and keys, in the order in which they are listed, those of a folder by name.
+/// All chains and keys in configured order. Those of a directory are sorted by name.
 fn pairs_of(sources: &[CertificateSource]) -> Result<Vec<(PathBuf, PathBuf)>, TlsError> {
     let mut pairs = Vec::new();
     for source in sources {

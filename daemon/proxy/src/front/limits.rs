@@ -1,4 +1,4 @@
-//! What visitors run into, and when.
+//! Limits and timeouts for clients.
 
 use std::time::Duration;
 
@@ -7,30 +7,31 @@ use isochrone_edge::serving::ConnectionLimits;
 
 use crate::http1::{HEADERS_MAX, RequestLimits};
 
-/// The bounds of a listener for visitors. There is none for the length of a body, nor for how long one may take: only silence ends it.
+/// The limits of a client-facing listener. A body has no limit on its length or duration, only on its pauses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrontLimits {
-    /// Connections at a time, all threads together. Above: 503 and closed (with TLS: closed).
+    /// Open connections over all threads. Further ones get 503, or with TLS are just closed.
     pub connections: usize,
-    /// Bytes of a request's line and fields together. Above: 431 and closed.
+    /// Bytes of the request line and headers together. More gets 431 and closes the connection.
     pub head_bytes: usize,
-    /// Bytes of one line of them. Above: 414 for the request's line, else 431, and closed.
+    /// Bytes of the target (414) or of one header (431). More closes the connection.
     pub line_bytes: usize,
-    /// Fields of a request, at most [`FrontLimits::FIELDS_MAX`]. Above: 431 and closed.
+    /// Headers per request, at most [`FrontLimits::FIELDS_MAX`]. More gets 431 and closes the connection.
     pub fields: usize,
-    /// From the first byte of a request's head, or from the connection's start, to the head's end. Above: 408 and closed.
+    /// Timeout from the first byte of a request, or the start of the connection, to the end of the headers. It gives 408 and closes the
+    /// connection.
     pub header_read: Duration,
-    /// How long a connection may have nothing to do. Above: closed. Likewise a visitor who takes nothing of what he asked for.
+    /// Timeout for an idle connection, and for a client that does not read its response.
     pub idle: Duration,
-    /// The longest silence inside a request's body while it is asked for. Above: the body ends with [`BodyError::Silent`](crate::BodyError::Silent).
+    /// The longest pause in a request body that is being read. After it the body fails with [`BodyError::Silent`](crate::BodyError::Silent).
     pub body_idle: Duration,
-    /// A TLS handshake, the header of the PROXY protocol before it included. Above: closed.
+    /// Timeout for the PROXY header and for the TLS handshake.
     pub handshake: Duration,
-    /// Requests at a time on one HTTP/2 connection; the visitor is told, and one more is refused.
+    /// Concurrent requests on one HTTP/2 connection.
     pub http2_streams: u32,
-    /// Where large bodies that are asked for again and again may lie in files besides, from which the kernel sends them. `None`: they are sent from memory.
+    /// Where large, popular bodies may be copied to files for `sendfile`. With `None` they are sent from memory.
     pub files: Option<FileOptions>,
-    /// After the last answer of a connection: how long what the visitor still sends is read and thrown away, so that the answer is not lost to a reset.
+    /// How long input is discarded after a connection's last response, so that a TCP reset does not overtake that response.
     pub linger: Duration,
     /// While draining: how long an idle connection is kept for a request that may be on its way.
     pub drain_idle: Duration,
@@ -56,7 +57,7 @@ impl Default for FrontLimits {
 }
 
 impl FrontLimits {
-    /// Room for so many fields is set aside whenever a head is read.
+    /// The parser has stack space for this many headers.
     pub const FIELDS_MAX: usize = HEADERS_MAX;
 
     pub(super) const fn of_requests(&self) -> RequestLimits {

@@ -1,20 +1,18 @@
-//! The visitors' side: from a connection to [`Answerer::answer`] and back.
+//! The client side: from a TCP connection to [`Answerer::answer`] and back.
 //!
 //! ```text
-//!   TCP ──> PROXY header ──> TLS ──┬─ HTTP/1.1 ──> hits: Answerer::glance, out of the buffer and into it
-//!           (from balancers)  SNI  │                ├─ other requests that are all there: relay
-//!                                  │                │                │
-//!                                  │                └─ rest: hyper ──┤
-//!                                  └─ HTTP/2 ────> h2, by stream ────┴──> Answerer::answer
+//!   TCP ──> PROXY header ──> TLS ──┬─ HTTP/1.x ──┬─> Answerer::glance (fast path for hits)
+//!           (load balancers)  SNI  │             └─> Answerer::answer
+//!                                  └─ HTTP/2 ──────> Answerer::answer, one call per stream
 //! ```
 //!
-//! - What comes in: connections, accepted, shared out among threads and drained by the same parts as those of the API ([`isochrone_edge::serving`]).
-//! - What is decided: whether a request has one meaning, is within the bounds, and is for a host of the connection's certificate. Nothing else: there is no limit to the length of a body
-//!   or to the time that one takes, only to silence.
-//! - What goes out: answers, each part as soon as it is there; interim answers before them; and connections that change their protocol, as an [`UpgradeEnd`](crate::UpgradeEnd).
+//! Connections are accepted, spread over threads and drained by the same code as the API's ([`isochrone_edge::serving`]). This module only
+//! checks that a request is unambiguous, within the limits, and for a host that the connection's certificate covers. A body has no limit on
+//! its length or duration, only on its pauses. Responses are streamed, and an upgraded connection is handed over through
+//! [`UpgradeEnd`](crate::UpgradeEnd).
 //!
-//! A restart refuses nobody if the listening sockets outlive the process ([`ProxyListenerOptions::inherited`]). Two processes that listen side by side by SO_REUSEPORT would not do: what the
-//! kernel has queued for the socket of the one that ends is reset.
+//! A restart refuses no connection if the listening sockets outlive the process ([`ProxyListenerOptions::inherited`]). `SO_REUSEPORT` cannot
+//! give that: the kernel resets the connections queued for a socket that closes.
 
 mod answerer;
 mod certificates;
@@ -51,25 +49,25 @@ pub use certificates::{CertificateSource, Certificates};
 pub use gate::Gate;
 pub use limits::FrontLimits;
 
-/// Where and how to listen for visitors.
+/// Options of a client-facing listener.
 pub struct ProxyListenerOptions {
-    /// The address; port 0 takes a free one.
+    /// The address. Port 0 picks a free port.
     pub address: SocketAddr,
-    /// Threads, one runtime each; 0: one a core.
+    /// Threads, each with its own runtime. 0 means one per core.
     pub threads: usize,
-    /// Sockets that listen on that address already and that somebody else keeps open as well, such as the service manager. None: the address is bound.
+    /// Sockets that already listen on the address, such as those from systemd. If empty, the address is bound.
     pub inherited: Vec<TcpListener>,
-    /// TLS, or plain HTTP/1.1 and h2c where `None`.
+    /// The certificates for TLS. `None` serves plain HTTP/1.1 and h2c.
     pub tls: Option<Arc<Certificates>>,
-    /// Peers whose connections begin with a header of the PROXY protocol. From all others it is no request.
+    /// Peers whose connections start with a PROXY protocol header. From other peers such a header is an invalid request.
     pub proxy_protocol: Vec<IpNet>,
-    /// The bounds.
+    /// The limits.
     pub limits: FrontLimits,
     /// The wall clock, for `Date`.
     pub wall: WallClock,
 }
 
-/// Serves the connections of visitors.
+/// Serves client connections.
 struct FrontServer {
     answerer: Box<dyn AnyAnswerer>,
     tls: Option<Arc<Certificates>>,
@@ -81,20 +79,20 @@ struct FrontServer {
     alt_svc: SiteAltSvc,
 }
 
-/// Where else the same is served, as every answer tells it (`Alt-Svc`, RFC 7838); `None`: nowhere.
+/// The `Alt-Svc` value (RFC 7838) that every response carries, if any.
 type SiteAltSvc = Arc<ArcSwapOption<HeaderValue>>;
 
-/// A listener for visitors: HTTP/1.1 and h2c, or with TLS HTTP/1.1 and HTTP/2. Dropping it cuts everything.
+/// A client-facing listener: HTTP/1.1 and h2c, or HTTP/1.1 and HTTP/2 over TLS. Dropping it closes all connections.
 pub struct ProxyListener {
     listener: Listener,
     alt_svc: SiteAltSvc,
 }
 
 impl ProxyListener {
-    /// Starts to listen.
+    /// Starts listening.
     ///
     /// # Errors
-    /// [`ListenError`] when the address cannot be had; nothing is left open.
+    /// [`ListenError`] if the address cannot be bound. No socket stays open.
     pub fn start<A: Answerer>(options: ProxyListenerOptions, answerer: A) -> Result<Self, ListenError> {
         Self::start_any(options, Box::new(answerer))
     }
@@ -115,22 +113,23 @@ impl ProxyListener {
         self.listener.address()
     }
 
-    /// From now on every answer tells that HTTP/3 is spoken on this UDP port of the same host (`Alt-Svc`, kept by visitors for a day); `None`: no answer does.
+    /// Advertises HTTP/3 on this UDP port in the `Alt-Svc` of every response, valid for a day. `None` stops advertising it.
     pub fn advertise_http3(&self, port: Option<u16>) {
         let value = port.and_then(|port| HeaderValue::try_from(format!("h3=\":{port}\"; ma=86400")).ok());
         self.alt_svc.store(value.map(Arc::new));
     }
 
-    /// Accepts nothing new, answers every request that was accepted, and ends. What is not done `within` that time is cut, connections that speak another protocol among them.
+    /// Stops accepting and finishes the accepted requests. Connections that are still open after `within`, such as WebSockets, are closed.
     pub async fn drain(self, within: Duration) -> Drained {
         self.listener.drain(within).await
     }
 }
 
-/// Binds an address for so many threads (0: one a core), for [`ProxyListenerOptions::inherited`]: whoever keeps these sockets open besides can hand them to the next process.
+/// Binds an address for this many threads (0 means one per core), for [`ProxyListenerOptions::inherited`]. A caller that keeps the sockets
+/// open can pass them to the next process.
 ///
 /// # Errors
-/// [`ListenError`] when the address cannot be had; nothing is left open.
+/// [`ListenError`] if the address cannot be bound. No socket stays open.
 pub fn listening_sockets(address: SocketAddr, threads: usize) -> Result<Vec<TcpListener>, ListenError> {
     Sockets::bind(address, threads).map(|sockets| sockets.into_each().collect())
 }

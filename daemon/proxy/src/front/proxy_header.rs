@@ -1,4 +1,4 @@
-//! The header of the PROXY protocol, by which a load balancer tells who connected to it.
+//! The PROXY protocol header, in which a load balancer reports the client's address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,19 +6,19 @@ use std::net::{IpAddr, SocketAddr};
 use ppp::{HeaderResult, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// How version 2 begins.
+/// The signature of version 2.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// What stands before the addresses of version 2: the signature, the command, the family and a length.
+/// The fixed part of version 2: signature, command, address family and length.
 const FIXED_BYTES: usize = 16;
-/// The longest line of version 1, its end included.
+/// The longest line of version 1, including CRLF.
 const LINE_BYTES_MAX: usize = 107;
-/// The longest rest of version 2 that is read: addresses, and what the load balancer says besides.
+/// The longest variable part of version 2 that is accepted: addresses and extensions.
 const REST_BYTES_MAX: usize = 4096;
 
-/// Reads exactly the header from a connection that must begin with one. `None`: it names nobody, as when the load balancer only looks whether we are there.
+/// Reads the header and no byte more. Returns `None` if it names no client, as in a load balancer's health check.
 ///
 /// # Errors
-/// The connection's, or [`io::ErrorKind::InvalidData`] where it begins with something else.
+/// The connection's, or [`io::ErrorKind::InvalidData`] if the connection starts with something else.
 pub(super) async fn read<T: AsyncRead + Unpin>(io: &mut T) -> io::Result<Option<SocketAddr>> {
     let mut header = Vec::with_capacity(FIXED_BYTES);
     fill(io, &mut header, SIGNATURE.len()).await?;
@@ -30,7 +30,7 @@ pub(super) async fn read<T: AsyncRead + Unpin>(io: &mut T) -> io::Result<Option<
         }
         fill(io, &mut header, FIXED_BYTES + rest).await?;
     } else {
-        // No byte behind the line may be read, and only its end tells where it is.
+        // The line has no length field, and nothing behind it may be consumed.
         while !header.ends_with(b"\r\n") {
             if header.len() == LINE_BYTES_MAX || !header.starts_with(b"PROXY ") {
                 return Err(invalid("there is none"));
@@ -68,7 +68,7 @@ fn source(header: &[u8]) -> io::Result<Option<SocketAddr>> {
 }
 
 fn invalid(reason: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("no header of the PROXY protocol: {reason}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid PROXY protocol header: {reason}"))
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    /// What the header says, and what is left behind it.
+    /// The parsed header and the bytes that follow it.
     async fn read_from(bytes: &[u8]) -> (Result<Option<SocketAddr>, io::ErrorKind>, Vec<u8>) {
         let mut rest = bytes;
         let read = read(&mut rest).await.map_err(|error| error.kind());

@@ -1,4 +1,4 @@
-//! Connections that speak another protocol from some point on.
+//! HTTP/1.1 connections after an upgrade.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 
 use crate::upstream::Io;
 
-/// Hands a connection over to whoever waits for it, and waits until that is done with it. Until then the connection counts as open; a listener that drains leaves it alone, and cuts it
-/// when its time is over.
+/// Hands the connection to the receiver and waits until it is dropped. It counts as open until then. A draining listener closes it only when
+/// the drain timeout has passed.
 pub(super) async fn hand_over<T: Transport>(io: Watched<T>, to: oneshot::Sender<Box<dyn Io>>, guard: &mut Guard) {
     let (open, closed) = oneshot::channel();
     if to.send(Box::new(RawConnection { io, _open: open })).is_err() {
@@ -20,13 +20,13 @@ pub(super) async fn hand_over<T: Transport>(io: Watched<T>, to: oneshot::Sender<
     }
     tokio::select! {
         biased;
-        // An error says that the listener is gone.
+        // An error means that the listener is gone.
         _ = guard.phase.wait_for(|phase| *phase == Phase::Aborted) => {}
         _ = closed => {}
     }
 }
 
-/// A connection's bytes as they are.
+/// The upgraded byte stream.
 struct RawConnection<T> {
     io: Watched<T>,
     _open: oneshot::Sender<Infallible>,

@@ -1,4 +1,4 @@
-//! Which upstream gets a request.
+//! Load balancing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,24 +7,24 @@ use rand::RngExt;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Latencies are averaged over about so long.
+/// The time constant of the latency average.
 const MEMORY: Duration = Duration::from_secs(10);
-/// Costs that differ by less than this factor count as equal, so that chance shares requests out evenly.
+/// Costs within this factor count as equal, so that similar upstreams get an even share.
 const SAME_COST: f64 = 1.5;
 
-/// What speaks for and against one upstream.
+/// An upstream that could get the request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct UpstreamCandidate {
-    /// Its place in the pool.
+    /// Its index in the pool.
     pub(super) index: usize,
-    /// Its weight times its share by health: above 0.
+    /// Its weight times its health share. Always above 0.
     pub(super) weight: f64,
     pub(super) in_flight: usize,
-    /// How long it takes to answer; zero where nothing is known.
+    /// Its response time, or zero if that is unknown.
     pub(super) latency: Duration,
 }
 
-/// Two drawn at random by weight; the second one gets the request if it is clearly the better one. `candidates` has one at least.
+/// Power of two choices: draws two by weight, and takes the second only if it is clearly better. `candidates` must not be empty.
 pub(super) fn least(candidates: &[UpstreamCandidate], rng: &mut impl RngExt) -> usize {
     let first = draw(candidates, None, rng);
     if candidates.len() == 1 {
@@ -32,7 +32,7 @@ pub(super) fn least(candidates: &[UpstreamCandidate], rng: &mut impl RngExt) -> 
     }
     let second = draw(candidates, Some(first), rng);
     let mean = candidates.iter().map(|candidate| candidate.weight).sum::<f64>() / candidates.len() as f64;
-    // Where one was never measured, load alone decides.
+    // If either latency is unknown, only the load counts.
     let is_measured = !candidates[first].latency.is_zero() && !candidates[second].latency.is_zero();
     let cost = |candidate: &UpstreamCandidate| {
         let load = candidate.in_flight as f64 * mean / candidate.weight + 1.0;
@@ -42,7 +42,7 @@ pub(super) fn least(candidates: &[UpstreamCandidate], rng: &mut impl RngExt) -> 
     candidates[if is_better { second } else { first }].index
 }
 
-/// The place in `candidates` of one drawn by weight.
+/// Draws a candidate by weight and returns its position in `candidates`.
 fn draw(candidates: &[UpstreamCandidate], without: Option<usize>, rng: &mut impl RngExt) -> usize {
     let weights = || candidates.iter().enumerate().filter(|(place, _)| Some(*place) != without);
     let mut left = rng.random::<f64>() * weights().map(|(_, candidate)| candidate.weight).sum::<f64>();
@@ -57,7 +57,7 @@ fn draw(candidates: &[UpstreamCandidate], without: Option<usize>, rng: &mut impl
     last
 }
 
-/// The same upstream for the same key, as long as it is there; others keep theirs when one comes or goes (rendezvous hashing by weight). `seed` names an upstream by its place.
+/// Weighted rendezvous hashing: a key keeps its upstream when others are added or removed. `seed` maps a pool index to a stable identity.
 pub(super) fn by_key(candidates: &[UpstreamCandidate], key: &[u8], seed: impl Fn(usize) -> u64) -> usize {
     let score = |candidate: &UpstreamCandidate| {
         let hash = xxh3_64_with_seed(key, seed(candidate.index)) >> 11;
@@ -68,11 +68,11 @@ pub(super) fn by_key(candidates: &[UpstreamCandidate], key: &[u8], seed: impl Fn
     best.map_or(0, |candidate| candidate.index)
 }
 
-/// How long an upstream takes to answer, smoothed over time. What was not measured for long fades, so that a slow one is asked again some day.
+/// A moving average of response times. It decays without samples, so a slow upstream is eventually tried again.
 #[derive(Debug)]
 pub(super) struct SmoothedLatency {
     began: Instant,
-    /// Microseconds in the upper half, when they were measured in milliseconds since `began` in the lower one.
+    /// Upper half: the average in microseconds. Lower half: the time of the last sample, in milliseconds since `began`.
     packed: AtomicU64,
 }
 
@@ -87,7 +87,7 @@ impl SmoothedLatency {
         ((packed >> 32) as f64, (-age.max(0.0) / MEMORY.as_millis() as f64).exp())
     }
 
-    /// Two that measure at once may lose one of their values.
+    /// Concurrent calls may lose a sample.
     pub(super) fn record(&self, took: Duration, now: Instant) {
         let (old, fade) = self.read(now);
         let took = took.as_micros().min(u128::from(u32::MAX)) as f64;
@@ -97,13 +97,13 @@ impl SmoothedLatency {
         self.packed.store(micros << 32 | at, Ordering::Relaxed);
     }
 
-    /// For the choice: what is old counts less.
+    /// The average with decay, for balancing.
     pub(super) fn faded(&self, now: Instant) -> Duration {
         let (micros, fade) = self.read(now);
         Duration::from_micros((micros * fade) as u64)
     }
 
-    /// For people: what was measured last.
+    /// The average without decay, for reports.
     pub(super) fn last(&self) -> Duration {
         Duration::from_micros(self.packed.load(Ordering::Relaxed) >> 32)
     }

@@ -1,15 +1,15 @@
-//! How many connections an upstream may have at a time, and how many requests may wait for one.
+//! `max_connections` and `max_pending` of an upstream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// Counts the open connections of an upstream. Without a bound it only counts.
+/// Counts an upstream's open connections and the requests that wait for one.
 pub(super) struct UpstreamCapacity {
-    /// 0: no bound.
+    /// 0 means no limit.
     connections_max: usize,
-    /// 0: no bound.
+    /// 0 means no limit.
     waiting_max: usize,
     open: AtomicUsize,
     waiting: AtomicUsize,
@@ -31,26 +31,26 @@ impl UpstreamCapacity {
         self.connections_max > 0
     }
 
-    /// Room for one more connection, if there is any.
+    /// A permit for one more connection, if the limit allows it.
     pub(super) fn slot(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let bound = if self.is_bounded() { self.connections_max } else { usize::MAX };
         let taken = self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| (open < bound).then_some(open + 1));
         taken.ok().map(|_| ConnectionPermit(Arc::clone(self)))
     }
 
-    /// Whether others wait already, so that a newcomer does not pass them.
+    /// Whether requests are waiting. A new request must not overtake them.
     pub(super) fn has_queue(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// A connection came free, or there is room for one: whoever has waited longest may look.
+    /// Wakes the longest-waiting request, because a connection or a permit is free.
     pub(super) fn release(&self) {
         if self.is_bounded() {
             self.freed.notify_one();
         }
     }
 
-    /// A place in the queue.
+    /// Joins the queue.
     ///
     /// # Errors
     /// The queue is full; the text names the setting.
@@ -62,13 +62,13 @@ impl UpstreamCapacity {
         taken.map(|_| ConnectionWaiter(self)).map_err(full)
     }
 
-    /// What a request is told that waited in vain.
+    /// The error for a request that timed out in the queue.
     pub(super) fn exhausted(&self) -> String {
         format!("max_connections = {}: none of them came free", self.connections_max)
     }
 }
 
-/// A connection that is open, or being opened. Dropping it makes room.
+/// Counts a connection that is open or being opened, until it is dropped.
 pub(super) struct ConnectionPermit(Arc<UpstreamCapacity>);
 
 impl Drop for ConnectionPermit {
@@ -82,7 +82,7 @@ impl Drop for ConnectionPermit {
 pub(super) struct ConnectionWaiter<'a>(&'a UpstreamCapacity);
 
 impl ConnectionWaiter<'_> {
-    /// Until it is worth looking again.
+    /// Waits until a connection or a permit may be free.
     pub(super) async fn wait(&self) {
         self.0.freed.notified().await;
     }

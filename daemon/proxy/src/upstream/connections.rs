@@ -102,13 +102,13 @@ impl UpstreamConnection {
 
 struct IdleConnection {
     connection: Http1Connection,
-    about: ConnectionFacts,
+    facts: ConnectionFacts,
     since: Instant,
 }
 
 struct SharedConnection {
     connection: Arc<Http2Connection>,
-    about: ConnectionFacts,
+    facts: ConnectionFacts,
     requests: usize,
     /// The sum of `upload_bytes` over its requests.
     upload_bytes: u32,
@@ -191,15 +191,15 @@ impl UpstreamConnections {
     }
 
     /// Returns a connection whose request has ended.
-    pub(super) fn put_back(&self, connection: UpstreamConnection, about: ConnectionFacts) {
+    pub(super) fn put_back(&self, connection: UpstreamConnection, facts: ConnectionFacts) {
         let now = Instant::now();
-        let mut lane = self.lane(about.lane);
+        let mut lane = self.lane(facts.lane);
         match connection {
             UpstreamConnection::Http1(mut connection) => {
                 if !connection.prepare_for_reuse() {
                     return;
                 }
-                lane.idle.push_back(IdleConnection { connection, about, since: now });
+                lane.idle.push_back(IdleConnection { connection, facts, since: now });
                 if lane.idle.len() > IDLE_MAX {
                     lane.idle.pop_front();
                 } else {
@@ -210,7 +210,7 @@ impl UpstreamConnections {
             UpstreamConnection::Http2(connection) => {
                 if let Some(shared) = lane.shared.iter_mut().find(|shared| Arc::ptr_eq(&shared.connection, &connection)) {
                     shared.requests -= 1;
-                    shared.upload_bytes -= about.upload_bytes;
+                    shared.upload_bytes -= facts.upload_bytes;
                     shared.since = now;
                 }
             }
@@ -218,17 +218,17 @@ impl UpstreamConnections {
     }
 
     /// Offers a new HTTP/2 connection, which has its first request, to other requests.
-    pub(super) fn share(&self, connection: &Arc<Http2Connection>, about: &ConnectionFacts) {
+    pub(super) fn share(&self, connection: &Arc<Http2Connection>, facts: &ConnectionFacts) {
         let now = Instant::now();
         let shared = SharedConnection {
             connection: Arc::clone(connection),
-            about: about.clone(),
+            facts: facts.clone(),
             requests: 1,
-            upload_bytes: about.upload_bytes,
+            upload_bytes: facts.upload_bytes,
             opened: now,
             since: now,
         };
-        self.lane(about.lane).shared.push(shared);
+        self.lane(facts.lane).shared.push(shared);
     }
 
     /// Closes what has been idle for too long.
@@ -277,11 +277,11 @@ impl ConnectionLane {
                 // The rest have been idle even longer.
                 return None;
             }
-            if idle.connection.is_closed() || !idle.about.is_current(names) {
+            if idle.connection.is_closed() || !idle.facts.is_current(names) {
                 self.idle.remove(index);
-            } else if idle.about.identity == need.identity {
+            } else if idle.facts.identity == need.identity {
                 let idle = self.idle.remove(index)?;
-                return Some((UpstreamConnection::Http1(idle.connection), idle.about));
+                return Some((UpstreamConnection::Http1(idle.connection), idle.facts));
             }
         }
         None
@@ -291,13 +291,13 @@ impl ConnectionLane {
         if self.shared.is_empty() {
             return None;
         }
-        self.shared.retain_mut(|shared| !shared.connection.is_retired() && shared.about.is_current(names));
+        self.shared.retain_mut(|shared| !shared.connection.is_retired() && shared.facts.is_current(names));
         let fits = |shared: &&mut SharedConnection| {
             let is_fresh = need.is_idempotent || shared.requests > 0 || now - shared.since < FRESH_ENOUGH;
             let is_new = need.opened_after.is_none_or(|moment| shared.opened >= moment);
             let has_capacity =
                 shared.requests < shared.connection.streams_max() && shared.upload_bytes + need.upload_bytes <= SHARED_UPLOAD_BYTES;
-            let is_same_kind = shared.about.identity == need.identity && shared.connection.has_large_window == need.has_large_window;
+            let is_same_kind = shared.facts.identity == need.identity && shared.connection.has_large_window == need.has_large_window;
             is_fresh && is_new && has_capacity && is_same_kind
         };
         let shared = self.shared.iter_mut().find(fits)?;
@@ -305,7 +305,7 @@ impl ConnectionLane {
         shared.upload_bytes += need.upload_bytes;
         Some((
             UpstreamConnection::Http2(Arc::clone(&shared.connection)),
-            ConnectionFacts { upload_bytes: need.upload_bytes, ..shared.about.clone() },
+            ConnectionFacts { upload_bytes: need.upload_bytes, ..shared.facts.clone() },
         ))
     }
 }

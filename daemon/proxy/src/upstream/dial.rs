@@ -12,10 +12,11 @@ use tokio::time::sleep;
 use super::names::UpstreamEndpoint;
 use super::{Io, Net};
 
-/// The next address is tried after so long, while the first is still being tried (RFC 8305 section 5).
+/// The delay before the next address is tried in parallel (RFC 8305 section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// The order in which addresses are tried: by priority; within one, at random by weight, so that connections spread; then families in turn (RFC 8305 section 4), `starts_with_v4` telling which one begins.
+/// Orders addresses by priority, then randomly by weight, and then alternates the address families (RFC 8305 section 4). `starts_with_v4`
+/// says which family goes first.
 pub(super) fn order(endpoints: &[UpstreamEndpoint], starts_with_v4: bool, rng: &mut impl RngExt) -> Vec<SocketAddr> {
     let mut ordered = Vec::with_capacity(endpoints.len());
     for group in endpoints.chunk_by(|one, other| one.priority == other.priority) {
@@ -32,16 +33,16 @@ pub(super) fn order(endpoints: &[UpstreamEndpoint], starts_with_v4: bool, rng: &
     ordered
 }
 
-/// Sorted by these, elements come in a random order in which each is first as often as its weight says. A weight of 0 is a very small one (RFC 2782).
+/// A sort key for a weighted shuffle. Weight 0 counts as very small (RFC 2782).
 fn draw(weight: u16, rng: &mut impl RngExt) -> f64 {
     let weight = if weight == 0 { 0.01 } else { f64::from(weight) };
     -rng.random::<f64>().max(f64::MIN_POSITIVE).ln() / weight
 }
 
-/// Connects to the first address that takes the connection. The others are given up.
+/// Returns the first connection that succeeds, and cancels the other attempts.
 ///
 /// # Errors
-/// The last address's, when none did.
+/// The last error, if all addresses fail.
 pub(super) async fn dial(net: &dyn Net, addresses: &[SocketAddr]) -> io::Result<(SocketAddr, Box<dyn Io>)> {
     if let [address] = addresses {
         return attempt(net, *address).await;
@@ -84,7 +85,7 @@ mod tests {
     use super::super::Resolved;
     use super::*;
 
-    /// A network in which addresses of IPv6 never answer, and those that end in 9 refuse.
+    /// A network in which IPv6 addresses never respond, and addresses that end in 9 refuse.
     struct HalfDead;
 
     impl Net for HalfDead {

@@ -1,4 +1,4 @@
-//! Upgrades where an upstream speaks HTTP/2 alone: extended CONNECT (RFC 8441). Seen from outside it is the upgrade of HTTP/1.1.
+//! Upgrades at an upstream that only speaks HTTP/2: extended CONNECT (RFC 8441), presented to the caller as an HTTP/1.1 upgrade.
 
 use std::time::Duration;
 
@@ -17,21 +17,21 @@ use tokio::time::{Instant, sleep};
 use super::error::{ExchangeError, describe};
 use super::wire::UpstreamWire;
 
-/// What the accepted key of a WebSocket is made with (RFC 6455 section 1.3).
+/// The constant in `Sec-WebSocket-Accept` (RFC 6455 section 1.3).
 const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// An upstream says within so long whether it knows extended CONNECT.
+/// How long to wait for the setting that enables extended CONNECT.
 const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 
-/// Sends an HTTP/2 request that asks for that protocol, over a connection of its own. An answer that accepts it becomes the 101 of HTTP/1.1, with the connection's bytes in its extensions.
+/// Sends the request as an extended CONNECT on its own connection. A 200 becomes a 101 with the tunnel in its extensions.
 pub(super) async fn upgrade(wire: UpstreamWire, request: Request<()>, protocol: &HeaderValue) -> Result<Response<Incoming>, ExchangeError> {
     let begun = http2::Builder::new(TokioExecutor::new()).handshake(TokioIo::new(wire)).await;
     let (mut sender, connection) = begun.map_err(|error| ExchangeError::NotSent(describe(&error)))?;
     let began = Instant::now();
     while !connection.is_extended_connect_protocol_enabled() {
         if began.elapsed() > SETTINGS_WAIT {
-            return Err(ExchangeError::Invalid("the upstream speaks HTTP/2 without upgrades (RFC 8441)".to_owned()));
+            return Err(ExchangeError::Invalid("the HTTP/2 upstream does not support extended CONNECT (RFC 8441)".to_owned()));
         }
-        // Nothing tells when its settings have come.
+        // hyper does not signal when the settings arrive.
         sleep(Duration::from_millis(1)).await;
     }
     tokio::spawn(async move {
@@ -50,7 +50,7 @@ pub(super) async fn upgrade(wire: UpstreamWire, request: Request<()>, protocol: 
     Ok(response)
 }
 
-/// The fields of a 101.
+/// Adds the headers of a 101.
 fn accept(fields: &mut HeaderMap, protocol: &HeaderValue, key: Option<&HeaderValue>) {
     fields.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     fields.insert(header::UPGRADE, protocol.clone());

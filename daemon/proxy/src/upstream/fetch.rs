@@ -1,4 +1,4 @@
-//! What is asked of an origin's upstreams, and what comes of it.
+//! The arguments and results of an upstream fetch.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,86 +10,86 @@ use http::{HeaderValue, Response};
 use crate::body::ResponseBody;
 use crate::visitor::Interim;
 
-/// What one request needs beside itself.
+/// What a fetch needs besides the request.
 #[derive(Clone)]
 pub struct Sending {
-    /// The visitor, for balancing and the PROXY protocol.
+    /// The client's address, for balancing and the PROXY protocol.
     pub client: IpAddr,
-    /// Where interim answers go.
+    /// Receives interim responses.
     pub interim: Arc<dyn Interim>,
 }
 
-/// A request without a body or an upgrade that stays its sender's, so that its fields need no copy.
+/// A borrowed request without a body or an upgrade. Its headers are not copied.
 #[derive(Clone, Copy)]
 pub(crate) struct LentRequest<'a> {
     pub(crate) head: &'a Parts,
-    /// Sent in place of the head's own; `None`: none is sent.
+    /// Replaces the `Accept-Encoding` of `head`. With `None`, none is sent.
     pub(crate) accept_encoding: Option<&'a HeaderValue>,
 }
 
-/// One try to reach an upstream.
+/// One attempt at an upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Try {
-    /// Its URL.
+    /// The upstream's URL.
     pub upstream: Arc<str>,
-    /// How long it took to have a connection; zero for one that was there.
+    /// How long it took to get a connection. Zero for a reused one.
     pub connected: Duration,
-    /// Until the head of the answer, or the failure.
+    /// The time until the response headers or the failure.
     pub took: Duration,
     /// Why it failed.
     pub failure: Option<String>,
 }
 
-/// What an origin answered.
+/// An origin's response.
 #[derive(Debug)]
 pub struct Fetched {
-    /// The answer. One with 101 carries hyper's `OnUpgrade` in its extensions.
+    /// The response. A 101 carries hyper's `OnUpgrade` in its extensions.
     pub response: Response<ResponseBody>,
-    /// All tries; the last one gave the answer.
+    /// All attempts. The last one produced the response.
     pub tries: Vec<Try>,
 }
 
-/// No answer, and what was tried for one.
+/// A fetch that got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{error}")]
 pub struct FetchFailure {
-    /// Why.
+    /// The reason.
     pub error: UpstreamError,
-    /// All tries, as in [`Fetched`].
+    /// All attempts, as in [`Fetched`].
     pub tries: Vec<Try>,
 }
 
-/// Why there is no answer.
+/// Why there is no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UpstreamError {
-    /// The request never left: no upstream could be reached. 502, or stale.
+    /// The request was never sent. 502, or a stale response.
     #[error("no upstream could be reached: {0}")]
     Unreachable(String),
-    /// It may have run; the connection broke before an answer. 502.
+    /// The connection failed before a response, and the request may have run. 502.
     #[error("the origin broke off before it answered: {0}")]
     Broken(String),
-    /// Nothing came in time. 504.
+    /// `first_byte_timeout` has passed. 504.
     #[error("the origin did not answer in time")]
     Late,
-    /// What came is not HTTP, or beyond the limits. 502.
+    /// The response is not HTTP, or exceeds the limits. 502.
     #[error("the origin's answer cannot be used: {0}")]
     Garbage(String),
-    /// A bound of the settings; it names the setting. 503.
+    /// A configured limit was reached. The text names the setting. 503.
     #[error("{0}")]
     Full(String),
 }
 
-/// How an upstream is.
+/// The health of an upstream.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UpstreamHealth {
     /// Its URL.
     pub upstream: Arc<str>,
     /// Whether it gets requests.
     pub is_up: bool,
-    /// Why not.
+    /// Why it is down.
     pub reason: Option<String>,
-    /// Its requests under way.
+    /// Its requests in flight.
     pub in_flight: usize,
-    /// How long it takes to answer, smoothed.
+    /// Its average response time.
     pub latency: Duration,
 }

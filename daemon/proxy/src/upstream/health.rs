@@ -1,12 +1,12 @@
-//! Whether an upstream is well: by what becomes of its requests, and by what it answers when it is asked.
+//! An upstream's health, from the outcome of requests (passive) and from health checks (active).
 //!
 //! ```text
-//!            max_fails within fail_time              fail_time over              a request goes well
+//!            max_fails within fail_time              fail_time over              a request succeeds
 //!   steady ───────────────────────────────> out ───────────────────> on trial ─────────────────────> steady, with a growing share
 //!                                            ^───────one failure──────────┘
 //! ```
 //!
-//! Nothing is known at the beginning, and that counts as well. A few failures among very many good answers take nobody out.
+//! An upstream starts as healthy. A few failures among many successes do not take it out.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,35 +16,35 @@ use std::time::Duration;
 use isochrone_ident::lock;
 use tokio::time::Instant;
 
-/// The share with which an upstream returns.
+/// The share of its traffic that an upstream gets at the start of `slow_start`.
 const FIRST_SHARE: f64 = 0.1;
-/// Failures take an upstream out only if one in so many requests fails.
+/// Failures take an upstream out only if at least one in this many requests fails.
 const REQUESTS_PER_FAILURE: usize = 10;
 
 /// The settings that health depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HealthLimits {
-    /// 0: requests say nothing about health.
+    /// 0 turns passive checks off.
     pub(super) max_fails: u32,
     pub(super) fail_time: Duration,
     pub(super) slow_start: Duration,
-    /// So many bad answers to health checks in a row: down.
+    /// Consecutive failed health checks that mark it down.
     pub(super) down: u32,
-    /// So many good ones: up.
+    /// Consecutive successful health checks that mark it up.
     pub(super) up: u32,
 }
 
-/// What is known of an upstream. Goes from one state to the next by what it is told, and the time.
+/// The state machine. The caller passes the time.
 #[derive(Debug, Default, Clone)]
 struct HealthRecord {
     failures: VecDeque<Instant>,
-    /// Since the first of `failures`.
+    /// Successes since the first of `failures`.
     successes: usize,
     out_until: Option<Instant>,
     is_on_trial: bool,
-    /// Health checks said so.
+    /// Health checks have marked it down.
     is_down: bool,
-    /// Answers in a row that say the opposite of `is_down`.
+    /// Consecutive check results that contradict `is_down`.
     contrary_checks: u32,
     returned: Option<Instant>,
     reason: Option<String>,
@@ -68,7 +68,7 @@ impl HealthRecord {
         }
     }
 
-    /// Forgets failures that are long ago.
+    /// Drops failures that are older than `fail_time`.
     fn forget(&mut self, limits: &HealthLimits, now: Instant) {
         while self.failures.front().is_some_and(|failure| now - *failure > limits.fail_time) {
             self.failures.pop_front();
@@ -90,8 +90,8 @@ impl HealthRecord {
         }
     }
 
-    fn check(&mut self, answer: Result<(), String>, limits: &HealthLimits, now: Instant) {
-        if answer.is_ok() != self.is_down {
+    fn check(&mut self, result: Result<(), String>, limits: &HealthLimits, now: Instant) {
+        if result.is_ok() != self.is_down {
             self.contrary_checks = 0;
             return;
         }
@@ -101,13 +101,13 @@ impl HealthRecord {
             return;
         }
         self.contrary_checks = 0;
-        match answer {
+        match result {
             Ok(()) => *self = Self { returned: Some(now), ..Self::default() },
             Err(reason) => (self.is_down, self.reason) = (true, Some(reason)),
         }
     }
 
-    /// Its share of requests beside the others, up to 1; 0 when it gets none.
+    /// Its share of its normal traffic, from 0 to 1.
     fn share(&mut self, limits: &HealthLimits, now: Instant) -> f64 {
         if self.is_down || self.out_until.is_some_and(|until| now < until) {
             return 0.0;
@@ -130,7 +130,7 @@ impl HealthRecord {
     }
 }
 
-/// How an upstream is. One that is well costs no lock.
+/// An upstream's health. While it is steady, no call takes a lock.
 #[derive(Debug)]
 pub(super) struct ServerHealth {
     limits: HealthLimits,
@@ -159,24 +159,24 @@ impl ServerHealth {
         lock(&self.record)
     }
 
-    /// A request failed, through no fault of its own.
+    /// Records a request that failed because of the upstream.
     pub(super) fn fail(&self, reason: &str) {
         self.change(|record, limits, now| record.fail(reason, limits, now));
     }
 
-    /// A request went well.
+    /// Records a successful request.
     pub(super) fn succeed(&self) {
         if !self.is_steady.load(Ordering::Relaxed) {
             self.change(|record, limits, now| record.succeed(limits, now));
         }
     }
 
-    /// What became of a health check.
-    pub(super) fn check(&self, answer: Result<(), String>) {
-        self.change(|record, limits, now| record.check(answer, limits, now));
+    /// Records the result of a health check.
+    pub(super) fn check(&self, result: Result<(), String>) {
+        self.change(|record, limits, now| record.check(result, limits, now));
     }
 
-    /// Its share of requests beside the others, up to 1; 0 when it should get none.
+    /// Its share of its normal traffic, from 0 to 1.
     pub(super) fn share(&self) -> f64 {
         if self.is_steady.load(Ordering::Relaxed) { 1.0 } else { self.change(|record, limits, now| record.share(limits, now)) }
     }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::{Io, Net, Resolved, ServiceRecord};
 
-/// The bytes that are under way in either direction.
+/// The buffer size in each direction.
 const BUFFER: usize = 64 * 1024;
 
 /// Names and listeners in memory. Cloning shares them.
@@ -33,13 +33,13 @@ impl MemoryNet {
         lock(&self.0)
     }
 
-    /// From now on, that name has these addresses. None: it cannot be looked up.
+    /// Sets the addresses of a name. With none, its lookup fails.
     pub fn set_name(&self, name: &str, addresses: &[IpAddr], ttl: Duration) {
         let resolved = Resolved { addresses: addresses.to_vec(), ttl };
         self.tables().names.insert(name.to_owned(), resolved);
     }
 
-    /// From now on, that service has these servers.
+    /// Sets the SRV records of a service.
     pub fn set_service(&self, name: &str, records: Vec<ServiceRecord>, ttl: Duration) {
         self.tables().services.insert(name.to_owned(), (records, ttl));
     }
@@ -50,7 +50,7 @@ impl MemoryNet {
         self.tables().lookups
     }
 
-    /// Takes connections to that address, until the receiver is dropped. Whoever listened there before gets no more.
+    /// Accepts connections to this address until the receiver is dropped. It replaces an earlier listener.
     #[must_use]
     pub fn listen(&self, address: SocketAddr) -> mpsc::UnboundedReceiver<DuplexStream> {
         let (sender, receiver) = mpsc::unbounded_channel();

@@ -1,8 +1,8 @@
-//! Follows an upstream's name: its addresses are looked up again when their time to live is over, and at once when none of them can be reached.
+//! Keeps an upstream's addresses current. They are resolved again when their TTL expires, and at once if none can be reached.
 //!
 //! ```text
-//!   first lookup ──> addresses ──ttl, 1 s to 60 s──> lookup ──> other addresses: in force at once, for new connections and for idle ones
-//!                        ^ └──nobody answers there──^   └─ failed: the last good ones stay
+//!   first lookup ──> addresses ──TTL, 1 s to 60 s──> lookup ──> new addresses: apply at once, also to idle connections
+//!                        ^ └────all unreachable────^   └─ failed: the last good addresses stay
 //! ```
 
 use std::io;
@@ -20,16 +20,16 @@ use super::task::BackgroundTask;
 use super::url::UpstreamUrl;
 use super::{Net, ServiceRecord};
 
-/// Addresses are looked up no more often than this, and after a failure that soon.
+/// The shortest interval between lookups, also used after a failure.
 const TTL_MIN: Duration = Duration::from_secs(1);
-/// They are looked up at least that often.
+/// The longest interval between lookups.
 const TTL_MAX: Duration = Duration::from_secs(60);
-/// A lookup takes no longer.
+/// The timeout of a lookup.
 const LOOKUP_MAX: Duration = Duration::from_secs(15);
-/// Servers of a service beyond these are left out.
+/// Further SRV records are ignored.
 const SERVICES_MAX: usize = 64;
 
-/// Where one connection can go.
+/// An address to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct UpstreamEndpoint {
     pub(super) address: SocketAddr,
@@ -39,10 +39,10 @@ pub(super) struct UpstreamEndpoint {
     pub(super) weight: u16,
 }
 
-/// What is known of a name.
+/// The lookup state of a name.
 #[derive(Debug, Clone, Default)]
 struct KnownName {
-    /// The last good answer; empty where there was none.
+    /// The last successful result, or empty.
     endpoints: Arc<[UpstreamEndpoint]>,
     /// Why the last lookup failed.
     fault: Option<Arc<str>>,
@@ -54,14 +54,14 @@ struct KnownName {
 /// The addresses behind an upstream's URL.
 pub(super) struct UpstreamNames {
     known: watch::Sender<KnownName>,
-    /// Grows whenever the addresses change.
+    /// Incremented whenever the addresses change.
     epoch: AtomicU64,
-    /// Asks for a lookup before its time.
+    /// Requests an early lookup.
     asked: Notify,
 }
 
 impl UpstreamNames {
-    /// Follows the name until the task is dropped. An address needs none.
+    /// Refreshes the name until the task is dropped. An IP address needs no task.
     pub(super) fn follow(net: &Arc<dyn Net>, url: &UpstreamUrl, background: &Handle) -> (Arc<Self>, Option<BackgroundTask>) {
         let names = Arc::new(Self { known: watch::Sender::default(), epoch: AtomicU64::new(0), asked: Notify::new() });
         if let Ok(ip) = url.host.parse::<IpAddr>() {
@@ -75,7 +75,7 @@ impl UpstreamNames {
     /// The addresses, once they are known.
     ///
     /// # Errors
-    /// Why there is none, in words.
+    /// Why the name has no address.
     pub(super) async fn endpoints(&self) -> Result<Arc<[UpstreamEndpoint]>, String> {
         let mut known = self.known.subscribe();
         let known = known.wait_for(|known| known.lookups > 0).await.expect("the sender is in self").clone();
@@ -85,7 +85,7 @@ impl UpstreamNames {
         }
     }
 
-    /// Has the name looked up anew, after nobody answered at `old`, and gives the addresses if they are others now. What was looked up a moment ago is not asked for again.
+    /// Requests a lookup because `old` is unreachable, and returns the addresses if they have changed. A very recent lookup is not repeated.
     pub(super) async fn renewed(&self, old: &Arc<[UpstreamEndpoint]>) -> Option<Arc<[UpstreamEndpoint]>> {
         let mut known = self.known.subscribe();
         let lookups = {
@@ -102,12 +102,12 @@ impl UpstreamNames {
         (known.endpoints != *old).then_some(known.endpoints)
     }
 
-    /// Changes with the addresses, so that connections know when to look whether theirs is still one of them.
+    /// Changes with the addresses, so a connection knows when to check that its address is still current.
     pub(super) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// Whether the name still leads there.
+    /// Whether the name still resolves to this address.
     pub(super) fn lead_to(&self, address: SocketAddr) -> bool {
         self.known.borrow().endpoints.iter().any(|endpoint| endpoint.address == address)
     }
@@ -144,7 +144,7 @@ impl UpstreamNames {
     }
 }
 
-/// The endpoints in an order of their own, so that another order of the same answer is no change.
+/// Sorts the endpoints, so that a reordered DNS response is not a change.
 async fn look_up(net: &dyn Net, url: &UpstreamUrl) -> io::Result<(Vec<UpstreamEndpoint>, Duration)> {
     let (mut endpoints, ttl) = if url.is_service {
         let (records, ttl) = net.services(&url.host).await?;
@@ -159,7 +159,7 @@ async fn look_up(net: &dyn Net, url: &UpstreamUrl) -> io::Result<(Vec<UpstreamEn
     if endpoints.is_empty() { Err(io::Error::new(io::ErrorKind::NotFound, "the answer was empty")) } else { Ok((endpoints, ttl)) }
 }
 
-/// The servers that have an address; those without are left out as long as one has.
+/// Resolves the SRV targets. Those that fail are skipped if at least one succeeds.
 async fn service_endpoints(net: &dyn Net, records: Vec<ServiceRecord>, ttl: Duration) -> io::Result<(Vec<UpstreamEndpoint>, Duration)> {
     let lookups = records.into_iter().take(SERVICES_MAX).map(|record| async move { (net.resolve(&record.target).await, record) });
     let (mut endpoints, mut ttl, mut fault) = (Vec::new(), ttl, None);

@@ -1,4 +1,4 @@
-//! The network beneath the upstreams, so that it can be simulated.
+//! The network interface of the upstream code, which tests and simulations replace.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A connection's bytes.
+/// A byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// The addresses of a name, and how long they hold.
+/// The addresses of a name, with their TTL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
-    /// In the order in which they came.
+    /// In the order of the DNS response.
     pub addresses: Vec<IpAddr>,
     /// Their time to live.
     pub ttl: Duration,
@@ -27,18 +27,18 @@ pub struct ServiceRecord {
     pub target: String,
     /// Its port.
     pub port: u16,
-    /// Those with the lowest number are asked first.
+    /// Lower numbers are tried first.
     pub priority: u16,
     /// Its share among those of the same priority.
     pub weight: u16,
 }
 
-/// Names and connections.
+/// DNS and TCP.
 pub trait Net: Send + Sync + 'static {
-    /// Looks a name up.
+    /// Resolves a name.
     fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Resolved>>;
 
-    /// Looks the servers of a service up, such as `_http._tcp.shop.example`, and how long the answer holds. A network without services has none.
+    /// Resolves the SRV records of a service such as `_http._tcp.shop.example`, with their TTL. The default fails.
     fn services(&self, name: &str) -> BoxFuture<'static, io::Result<(Vec<ServiceRecord>, Duration)>> {
         let fault = io::Error::new(io::ErrorKind::Unsupported, format!("{name}: this network has no services"));
         Box::pin(std::future::ready(Err(fault)))

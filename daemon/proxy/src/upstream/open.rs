@@ -1,4 +1,4 @@
-//! Opens connections to an upstream: its name, TCP, the PROXY protocol, TLS, and then HTTP in the version that both sides speak.
+//! Opens a connection to an upstream: DNS, TCP, the PROXY header, TLS, and the negotiated HTTP version.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,29 +22,29 @@ use super::url::{UpstreamProtocol, UpstreamUrl};
 use super::wire::UpstreamWire;
 use super::{Io, Net, proxy_protocol};
 
-/// New addresses are waited for that long when nobody answers at the old ones.
+/// How long to wait for new addresses when the old ones are unreachable.
 const RENEWAL_MAX: Duration = Duration::from_secs(1);
 
-/// What connections to one upstream are made of.
+/// Everything needed to open connections to one upstream.
 pub(super) struct ConnectionOpener {
     pub(super) net: Arc<dyn Net>,
     pub(super) url: UpstreamUrl,
     pub(super) names: Arc<UpstreamNames>,
-    /// Missing where the upstream has no TLS.
+    /// `None` for an upstream without TLS.
     pub(super) tls: Option<Arc<UpstreamTlsFiles>>,
     pub(super) send_proxy: u8,
     pub(super) connect_timeout: Duration,
-    /// Grows with each connection: chance starts from it.
+    /// Seeds the order of addresses, and is incremented by each connection.
     pub(super) seed: AtomicU64,
-    /// The family that answered last begins.
+    /// The address family that last succeeded is tried first.
     pub(super) starts_with_v4: AtomicBool,
 }
 
 impl ConnectionOpener {
-    /// Opens a connection that serves that need.
+    /// Opens a connection for this need.
     ///
     /// # Errors
-    /// Why there is none, in words. Nothing of a request was sent.
+    /// Why it failed. No part of the request was sent.
     pub(super) async fn open(
         &self,
         need: &ConnectionNeed,
@@ -79,7 +79,7 @@ impl ConnectionOpener {
         ))
     }
 
-    /// Connects to one of the upstream's addresses. When all of them fail, the name may lead elsewhere by now.
+    /// Connects to one of the upstream's addresses. If all fail, it resolves the name again.
     async fn reach(&self) -> Result<(SocketAddr, Box<dyn Io>), String> {
         let endpoints = self.names.endpoints().await?;
         let error = match self.dial(&endpoints).await {

@@ -41,7 +41,7 @@ struct PinnedConnection {
     server: Arc<str>,
     client: IpAddr,
     connection: UpstreamConnection,
-    about: ConnectionFacts,
+    facts: ConnectionFacts,
 }
 
 impl PinnedConnection {
@@ -79,11 +79,11 @@ impl PinnedConnections {
     ) -> Option<(UpstreamConnection, ConnectionFacts)> {
         let idle = &mut lock(&self.0).idle;
         idle.retain_mut(|pinned| !pinned.connection.is_closed());
-        let pinned = idle.remove(idle.iter().rposition(|pinned| pinned.is_for(server, client) && pinned.about.identity == *identity)?);
-        Some((pinned.connection, pinned.about))
+        let pinned = idle.remove(idle.iter().rposition(|pinned| pinned.is_for(server, client) && pinned.facts.identity == *identity)?);
+        Some((pinned.connection, pinned.facts))
     }
 
-    pub(super) fn put(&self, server: &Arc<str>, client: IpAddr, mut connection: UpstreamConnection, about: ConnectionFacts) {
+    pub(super) fn put(&self, server: &Arc<str>, client: IpAddr, mut connection: UpstreamConnection, facts: ConnectionFacts) {
         let is_reusable = match &mut connection {
             UpstreamConnection::Http1(connection) => connection.prepare_for_reuse(),
             other => !other.is_closed(),
@@ -93,7 +93,7 @@ impl PinnedConnections {
             if state.idle.len() == PINNED_MAX {
                 state.idle.remove(0);
             }
-            state.idle.push(PinnedConnection { server: Arc::clone(server), client, connection, about });
+            state.idle.push(PinnedConnection { server: Arc::clone(server), client, connection, facts });
         }
     }
 }

@@ -87,7 +87,7 @@ impl Pool {
             };
             let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(outgoing));
             let tried = try_once(&self.members[index].server, &self.transfer, outgoing, opened_after).await;
-            match self.judge(tried, index, outgoing, &mut progress) {
+            match self.decide(tried, index, outgoing, &mut progress) {
                 RetryVerdict::Respond(response) => return Ok(Fetched { response, tries: progress.tries }),
                 RetryVerdict::Again(because) => error = Some(because),
                 RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: progress.tries }),
@@ -96,7 +96,7 @@ impl Pool {
     }
 
     /// Records an attempt and decides what follows.
-    fn judge(&self, tried: Attempt, index: usize, outgoing: &OutgoingRequest<'_>, progress: &mut FetchProgress) -> RetryVerdict {
+    fn decide(&self, tried: Attempt, index: usize, outgoing: &OutgoingRequest<'_>, progress: &mut FetchProgress) -> RetryVerdict {
         let upstream = Arc::clone(&self.members[index].server.url);
         let Attempt { result, connected, took, is_reused } = tried;
         let failure = result.as_ref().err().map(AttemptError::to_string);
@@ -112,20 +112,20 @@ impl Pool {
                 }
                 RetryVerdict::Respond(response)
             }
-            Err(AttemptError::NoConnection(fault)) => {
-                let is_full = matches!(fault, NoConnection::Full(_));
-                let error = UpstreamError::from(fault);
+            Err(AttemptError::NoConnection(error)) => {
+                let is_full = matches!(error, NoConnection::Full(_));
+                let error = UpstreamError::from(error);
                 if may_go_on && (is_full || self.budget.spend()) { RetryVerdict::Again(error) } else { RetryVerdict::GiveUp(error) }
             }
-            Err(AttemptError::Exchange(fault)) => {
-                let deserves = deserves_new_connection(&fault, is_reused, outgoing.is_idempotent());
+            Err(AttemptError::Exchange(error)) => {
+                let deserves = deserves_new_connection(&error, is_reused, outgoing.is_idempotent());
                 if deserves && outgoing.can_retry() && progress.renewals < RENEWALS_MAX {
                     self.budget.owe();
                     progress.renewals += 1;
                     progress.again = Some((index, Some(Instant::now())));
-                    return RetryVerdict::Again(fault.into());
+                    return RetryVerdict::Again(error.into());
                 }
-                RetryVerdict::GiveUp(fault.into())
+                RetryVerdict::GiveUp(error.into())
             }
         }
     }
@@ -232,8 +232,8 @@ enum RetryVerdict {
 }
 
 impl From<NoConnection> for UpstreamError {
-    fn from(fault: NoConnection) -> Self {
-        match fault {
+    fn from(error: NoConnection) -> Self {
+        match error {
             NoConnection::Unreachable(text) => Self::Unreachable(text),
             NoConnection::Full(text) => Self::Full(text),
         }
@@ -241,8 +241,8 @@ impl From<NoConnection> for UpstreamError {
 }
 
 impl From<ExchangeError> for UpstreamError {
-    fn from(fault: ExchangeError) -> Self {
-        match fault {
+    fn from(error: ExchangeError) -> Self {
+        match error {
             ExchangeError::NotSent(text) => Self::Unreachable(text),
             ExchangeError::NoResponse(text) | ExchangeError::Reset(text) | ExchangeError::Client(text) => Self::Broken(text),
             ExchangeError::Invalid(text) => Self::Garbage(text),

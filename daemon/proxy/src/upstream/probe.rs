@@ -1,4 +1,4 @@
-//! Health checks: each upstream is asked for a path from time to time, over a connection of its own.
+//! Active health checks: a periodic GET to each upstream, on its own connection.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
@@ -17,32 +17,32 @@ use super::outgoing::OutgoingRequest;
 use super::server::UpstreamServer;
 use crate::visitor::NoInterim;
 
-/// How one upstream is asked.
+/// The health check of one upstream.
 #[derive(Debug, Clone)]
 pub(super) struct HealthProbe {
     pub(super) spec: HealthSpec,
-    /// The `Host` that it sees; `None`: its own name.
+    /// The `Host` to send. With `None`, the upstream's own name.
     pub(super) host: Option<HeaderValue>,
     pub(super) seed: u64,
 }
 
 impl HealthProbe {
-    /// Asks until the upstream is gone. The first question comes after a part of the interval, so that those of many daemons spread.
+    /// Runs until the upstream is dropped. The first check comes after a random part of the interval, which spreads those of many daemons.
     pub(super) async fn run(self, server: Weak<UpstreamServer>) {
         let mut pause = self.spec.every.mul_f64(SmallRng::seed_from_u64(self.seed).random());
         loop {
             sleep(pause).await;
             let Some(server) = server.upgrade() else { return };
             let began = Instant::now();
-            let answer = timeout(self.spec.timeout, self.ask(&server)).await;
-            let late = || format!("no answer within {:?}", self.spec.timeout);
-            let answer = answer.unwrap_or_else(|_| Err(late()));
-            server.health.check(answer.map_err(|reason| format!("GET {}: {reason}", self.spec.path)));
+            let response = timeout(self.spec.timeout, self.check(&server)).await;
+            let timed_out = || format!("no response within {:?}", self.spec.timeout);
+            let response = response.unwrap_or_else(|_| Err(timed_out()));
+            server.health.check(response.map_err(|reason| format!("GET {}: {reason}", self.spec.path)));
             pause = self.spec.every.saturating_sub(began.elapsed()).max(Duration::from_millis(100));
         }
     }
 
-    async fn ask(&self, server: &UpstreamServer) -> Result<(), String> {
+    async fn check(&self, server: &UpstreamServer) -> Result<(), String> {
         let mut request = Request::get(self.spec.path.as_str()).body(crate::body::empty()).map_err(|error| error.to_string())?;
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static("isochrone-health"));
         if let Some(host) = &self.host {

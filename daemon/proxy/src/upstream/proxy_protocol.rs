@@ -1,13 +1,13 @@
-//! The PROXY protocol towards upstreams: tells them the visitor's address before the first byte of a connection.
+//! The PROXY protocol towards upstreams, which reports the client's address at the start of a connection.
 
 use std::net::{IpAddr, SocketAddr};
 
 use ppp::v2::{Builder, Command, Protocol, Version};
 use ppp::{v1, v2};
 
-/// The header that says: this connection from `client` was meant for `upstream`. Without a client it speaks for the daemon itself, as health checks do.
+/// The header for a connection from `client` to `upstream`. Without a client it stands for the daemon itself, as in health checks.
 ///
-/// The visitor's port is not known here, and is 0.
+/// The client's port is not known here, and is sent as 0.
 pub(super) fn header(version: u8, client: Option<IpAddr>, upstream: SocketAddr) -> Vec<u8> {
     let addresses = client.map(|client| alike(client, upstream));
     match (version, addresses) {
@@ -25,7 +25,7 @@ fn binary(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
     builder.build().expect("a header without further fields is never too long")
 }
 
-/// Both addresses in one family, as the protocol asks for.
+/// Maps both addresses to one family, as the protocol requires.
 fn alike(client: IpAddr, upstream: SocketAddr) -> (SocketAddr, SocketAddr) {
     let (from, to) = match (client, upstream.ip()) {
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),

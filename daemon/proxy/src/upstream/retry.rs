@@ -1,12 +1,12 @@
-//! What may be sent again. Nothing that may have run does, unless its method says that twice is once.
+//! The retry rules. A request that may have run is retried only if its method is idempotent.
 //!
-//! | what happened | who is tried again |
+//! | what happened | what is retried |
 //! |---|---|
 //! | no connection | any request, at the next upstream |
 //! | the upstream refused the request, or was never sent it | any request, over a new connection |
-//! | a connection that had been used before died, and nothing had come | idempotent requests, once, over a new connection |
+//! | a reused connection failed before any response byte | idempotent requests, once, over a new connection |
 //! | 502, 503, 504 | GET and HEAD, where `retry_on_5xx` is set |
-//! | anything else | nobody |
+//! | anything else | nothing |
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -14,17 +14,17 @@ use http::{Method, StatusCode};
 
 use super::error::ExchangeError;
 
-/// A retry costs so much of what requests bring in: a fifth of all requests at most are repeated.
+/// Requests that pay for one retry.
 const REQUESTS_PER_RETRY: i64 = 5;
-/// So many retries are there at the beginning, and can be saved up.
+/// The initial and largest balance, in retries.
 const RETRIES_MAX: i64 = 20;
 
-/// Whether a request that was sent twice does the same as once (RFC 9110 section 9.2.2).
+/// Whether sending a request twice has the same effect as sending it once (RFC 9110 section 9.2.2).
 pub(super) fn is_idempotent(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::PUT | Method::DELETE | Method::OPTIONS | Method::TRACE)
 }
 
-/// Whether a request can be sent again, over a new connection to the same upstream, after this happened on a connection that was or was not used before.
+/// Whether the request may be retried on a new connection to the same upstream.
 pub(super) fn deserves_new_connection(fault: &ExchangeError, is_reused: bool, is_idempotent: bool) -> bool {
     match fault {
         ExchangeError::NotSent(_) => true,
@@ -33,13 +33,13 @@ pub(super) fn deserves_new_connection(fault: &ExchangeError, is_reused: bool, is
     }
 }
 
-/// Whether another upstream may have a better answer to give.
+/// Whether another upstream may have a better response.
 pub(super) fn is_worth_another(method: &Method, status: StatusCode) -> bool {
     let is_upstream_trouble = matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT);
     is_upstream_trouble && matches!(*method, Method::GET | Method::HEAD)
 }
 
-/// Keeps retries from making a bad moment worse: they are a fifth of all requests at most.
+/// Limits retries to a fifth of all requests, so that they cannot multiply an overload.
 #[derive(Debug)]
 pub(super) struct UpstreamRetryBudget(AtomicI64);
 
@@ -48,20 +48,21 @@ impl UpstreamRetryBudget {
         Self(AtomicI64::new(RETRIES_MAX * REQUESTS_PER_RETRY))
     }
 
-    /// A request came.
+    /// Credits one request.
     pub(super) fn earn(&self) {
         if self.0.load(Ordering::Relaxed) < RETRIES_MAX * REQUESTS_PER_RETRY {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Whether there is enough for a retry, which is paid with it.
+    /// Pays for a retry, if the balance allows it.
     pub(super) fn spend(&self) -> bool {
         let left = |saved| (saved >= REQUESTS_PER_RETRY).then(|| saved - REQUESTS_PER_RETRY);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok()
     }
 
-    /// Pays for a retry that cannot be refused: an idle connection had died, which is nobody's fault. What is owed makes the next requests take new connections, which need no such retry.
+    /// Pays for a retry after an idle connection had died, which is always allowed. While the balance is negative, requests use new
+    /// connections and so need no such retry.
     pub(super) fn owe(&self) {
         self.0.fetch_sub(REQUESTS_PER_RETRY, Ordering::Relaxed);
     }

@@ -98,14 +98,14 @@ impl ConnectionLease {
     }
 
     fn release(&mut self) {
-        let Some((connection, about)) = self.connection.take() else { return };
+        let Some((connection, facts)) = self.connection.take() else { return };
         let server = &self.request.0;
         match &self.owner {
             ConnectionOwner::Pool => {
-                server.connections.put_back(connection, about);
+                server.connections.put_back(connection, facts);
                 server.capacity.release();
             }
-            ConnectionOwner::Client(pinned, client) => pinned.put(&server.url, *client, connection, about),
+            ConnectionOwner::Client(pinned, client) => pinned.put(&server.url, *client, connection, facts),
             ConnectionOwner::Nobody => {}
         }
     }
@@ -203,14 +203,14 @@ impl UpstreamServer {
             {
                 return Ok((taken, true));
             }
-            let (connection, about) = self.opener.open(need, slot).await?;
+            let (connection, facts) = self.opener.open(need, slot).await?;
             match &connection {
                 _ if need.needs_own_connection() => {}
                 UpstreamConnection::ExtendedConnect(..) => {}
                 UpstreamConnection::Http1(_) => self.is_http1.store(true, Ordering::Relaxed),
-                UpstreamConnection::Http2(shared) => self.connections.share(shared, &about),
+                UpstreamConnection::Http2(shared) => self.connections.share(shared, &facts),
             }
-            Ok(((connection, about), false))
+            Ok(((connection, facts), false))
         }));
         let timed_out = || format!("no connection within connect_timeout = {:?}", self.opener.connect_timeout);
         opened.await.unwrap_or_else(|_| Err(timed_out())).map_err(NoConnection::Unreachable)

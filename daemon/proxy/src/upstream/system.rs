@@ -1,4 +1,4 @@
-//! The network of the machine.
+//! The operating system's network.
 
 use std::fs::File;
 use std::io;
@@ -16,18 +16,18 @@ use tokio::net::TcpStream;
 
 use super::{Io, Net, Resolved, ServiceRecord};
 
-/// A connection on which nothing comes is asked that often whether the other side is still there: event streams and WebSockets may be silent for hours.
+/// The TCP keepalive time. Event streams and WebSockets may be idle for hours.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
-/// Real names and real connections. Looks into the hosts file first, then asks the name servers, with the system's search domains.
+/// Real DNS and TCP. It reads the hosts file first, then queries the name servers with the system's search domains.
 pub struct SystemNet {
-    /// Or why there is none.
+    /// The resolver, or why it could not be built.
     resolver: Result<TokioResolver, String>,
     hosts: PathBuf,
 }
 
 impl SystemNet {
-    /// With the name servers, search domains and hosts that the system is set to. Where it has no name servers, names in the hosts file are still found.
+    /// Uses the system's name servers, search domains and hosts file. Without name servers, the hosts file still works.
     #[must_use]
     pub fn from_system() -> Self {
         let resolver = TokioResolver::builder_tokio().and_then(|mut builder| {
@@ -41,7 +41,7 @@ impl SystemNet {
         self.resolver.clone().map_err(io::Error::other)
     }
 
-    /// What the hosts file says of a name. It is read each time: names are looked up rarely, and it changes.
+    /// Looks a name up in the hosts file. The file is read each time, because it changes and lookups are rare.
     fn look_into_hosts(&self, name: &str) -> Vec<IpAddr> {
         let mut hosts = Hosts::default();
         let (Ok(name), Ok(file)) = (Name::from_ascii(name), File::open(&self.hosts)) else { return Vec::new() };
@@ -54,7 +54,7 @@ impl SystemNet {
     }
 }
 
-/// Times to live are followed by whoever asks, so nothing is remembered here.
+/// The caller tracks TTLs, so the resolver does not cache.
 fn settle(options: &mut ResolverOpts) {
     options.cache_size = 0;
     options.ip_strategy = LookupIpStrategy::Ipv6AndIpv4;
@@ -116,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// A name server on loopback that knows two names and a service, and counts nothing but what it is asked.
+    /// A name server on loopback that knows two names and a service.
     async fn name_server() -> u16 {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = socket.local_addr().unwrap().port();

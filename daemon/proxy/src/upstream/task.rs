@@ -2,7 +2,7 @@
 
 use tokio::task::JoinHandle;
 
-/// Work in the background. Dropping it ends the work.
+/// A background task that is aborted when this is dropped.
 pub(super) struct BackgroundTask(pub(super) JoinHandle<()>);
 
 impl Drop for BackgroundTask {

@@ -19,7 +19,7 @@ use super::Io;
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
-/// TLS as an origin's settings want it. Its files are read anew when they change; what was read last stays where they cannot be used.
+/// An origin's TLS configuration. Its files are reloaded when they change; if they are unusable, the last good version stays.
 pub(super) struct UpstreamTlsFiles {
     transfer: TransferSpec,
     loaded: ArcSwap<LoadedTls>,
@@ -27,7 +27,7 @@ pub(super) struct UpstreamTlsFiles {
 
 struct LoadedTls {
     tls: Result<Arc<TlsDialer>, String>,
-    /// Tells whether a file has changed.
+    /// Detects changes to the files.
     stamps: Vec<Option<(u64, u64, i64, i64)>>,
 }
 
@@ -61,7 +61,7 @@ impl UpstreamTlsFiles {
     }
 }
 
-/// Place, length and time of change of each file that the settings name.
+/// The identity, length and modification time of each configured file.
 fn stamps(transfer: &TransferSpec) -> Vec<Option<(u64, u64, i64, i64)>> {
     let pair = transfer.client_certificate.iter().flat_map(|(certificate, key)| [certificate, key]);
     let stamp = |file: &String| {
@@ -71,11 +71,11 @@ fn stamps(transfer: &TransferSpec) -> Vec<Option<(u64, u64, i64, i64)>> {
     transfer.ca.iter().chain(pair).map(stamp).collect()
 }
 
-/// How TLS connections of one origin are made.
+/// The TLS connectors of one origin.
 pub(super) struct TlsDialer {
-    /// Offers what the settings allow.
+    /// Offers every protocol that the settings allow.
     any: TlsConnector,
-    /// Offers HTTP/1.1 alone, for requests that ask for an upgrade.
+    /// Offers only HTTP/1.1, for upgrades and connection authentication.
     http1: TlsConnector,
 }
 
@@ -93,9 +93,7 @@ impl TlsDialer {
             Some((certificate, key)) => {
                 let chain = certificates(certificate)?;
                 let key_der = isochrone_pem::private_key(&read(key)?).map_err(|fault| format!("{key}: {fault}"))?;
-                builder
-                    .with_client_auth_cert(chain, key_der)
-                    .map_err(|error| format!("{certificate} and {key} do not go together: {error}"))?
+                builder.with_client_auth_cert(chain, key_der).map_err(|error| format!("{certificate} and {key} do not match: {error}"))?
             }
         };
         config.alpn_protocols = vec![HTTP1.to_vec()];
@@ -106,9 +104,9 @@ impl TlsDialer {
         Ok(Self { any: TlsConnector::from(Arc::new(config)), http1 })
     }
 
-    /// Speaks TLS over a connection, with whoever proves to be `name`. Tells whether HTTP/2 was agreed on.
+    /// Runs the TLS handshake and verifies `name`. Also returns whether HTTP/2 was negotiated.
     pub(super) async fn connect(&self, io: Box<dyn Io>, name: &str, needs_http1: bool) -> Result<(TlsStream<Box<dyn Io>>, bool), String> {
-        let name = ServerName::try_from(name.to_owned()).map_err(|_| format!("{name:?} is no name for TLS"))?;
+        let name = ServerName::try_from(name.to_owned()).map_err(|_| format!("{name:?} is not a valid TLS server name"))?;
         let connector = if needs_http1 { &self.http1 } else { &self.any };
         let stream = connector.connect(name, io).await.map_err(|error| format!("TLS: {error}"))?;
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
@@ -125,7 +123,7 @@ fn verifier(transfer: &TransferSpec, provider: Arc<CryptoProvider>) -> Result<Ar
         Some(file) => {
             let mut roots = RootCertStore::empty();
             for certificate in certificates(file)? {
-                roots.add(certificate).map_err(|error| format!("{file} has an authority that cannot be used: {error}"))?;
+                roots.add(certificate).map_err(|error| format!("{file} has an unusable CA certificate: {error}"))?;
             }
             Arc::new(roots)
         }
@@ -142,7 +140,7 @@ fn read(file: &str) -> Result<Vec<u8>, String> {
     std::fs::read(file).map_err(|error| format!("{file} cannot be read: {error}"))
 }
 
-/// Read once: it takes milliseconds, and they change with the system's packages.
+/// Loaded once, because that takes milliseconds and they rarely change.
 fn system_roots() -> Result<Arc<RootCertStore>, String> {
     static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
     let roots = ROOTS.get_or_init(|| {
@@ -150,10 +148,10 @@ fn system_roots() -> Result<Arc<RootCertStore>, String> {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         Arc::new(roots)
     });
-    if roots.is_empty() { Err("the system trusts no authorities; `ca` names a file with some".to_owned()) } else { Ok(Arc::clone(roots)) }
+    if roots.is_empty() { Err("the system has no CA certificates; set `ca` to a file with some".to_owned()) } else { Ok(Arc::clone(roots)) }
 }
 
-/// Takes every certificate, as `insecure` asks for. Whoever connects still has to hold its key.
+/// Accepts any certificate, for `insecure`. The server must still prove that it holds the key.
 struct AnyCertificate(Arc<CryptoProvider>);
 
 impl fmt::Debug for AnyCertificate {

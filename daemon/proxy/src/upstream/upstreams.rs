@@ -1,4 +1,4 @@
-//! The pools of all origins, kept over changes of the settings.
+//! The pools of all origins, kept across configuration changes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -31,18 +31,18 @@ use super::task::BackgroundTask;
 use super::tls::UpstreamTlsFiles;
 use super::url::{UpstreamProtocol, UpstreamUrl};
 
-/// Idle connections and files for TLS are looked at that often.
+/// How often idle connections and TLS files are checked.
 const SWEEP: Duration = Duration::from_secs(5);
-/// A pool that nobody asked for during so many sweeps is forgotten: five minutes.
+/// A pool that was unused for this many sweeps (five minutes) is dropped.
 const FORGOTTEN_AFTER: u32 = 60;
 
-/// What a pool depends on.
+/// The settings that a pool is built from.
 #[derive(Debug, Clone, PartialEq)]
 struct PoolBasis {
     upstreams: Vec<UpstreamSpec>,
     transfer: TransferSpec,
     health: Option<HealthSpec>,
-    /// What health checks name as `Host`.
+    /// The `Host` of health checks.
     host: Option<String>,
 }
 
@@ -59,7 +59,7 @@ impl PoolBasis {
             && self.host.as_deref() == probe_host(spec)
     }
 
-    /// Whether an upstream keeps its connections and its health.
+    /// Whether an upstream can keep its connections.
     fn is_alike(&self, other: &Self) -> bool {
         self.transfer == other.transfer && self.health == other.health && self.host == other.host
     }
@@ -70,7 +70,7 @@ fn probe_host(spec: &OriginSpec) -> Option<&str> {
     spec.transfer.host.as_deref().or(first.map(String::as_str))
 }
 
-/// A pool and who still wants it.
+/// A pool, and whether it is still used.
 struct KeptPool {
     basis: PoolBasis,
     pool: Arc<Pool>,
@@ -78,23 +78,23 @@ struct KeptPool {
     sweeps: AtomicU32,
 }
 
-/// By the origin's name. One has several while requests that began before a change of its settings are under way.
+/// By origin name. An origin has several pools, newest first, for some time after its settings change.
 type OriginPools = BTreeMap<String, Vec<Arc<KeptPool>>>;
 
-/// The pools of all origins. Those whose settings stay keep their connections and what is known of their health.
+/// The pools of all origins. An upstream keeps its health across configuration changes, and its connections if their settings stay the same.
 pub struct Upstreams {
     net: Arc<dyn Net>,
     seed: AtomicU64,
     background: Handle,
     pools: Arc<ArcSwap<OriginPools>>,
-    /// Held while pools are added or forgotten.
+    /// Held while pools are added or dropped.
     changing: Arc<Mutex<()>>,
     large_windows: Arc<Semaphore>,
     _sweep: BackgroundTask,
 }
 
 impl Upstreams {
-    /// Without any pool. Names are followed and health is asked for on `background`; chance grows from `seed`.
+    /// Starts without pools. DNS refreshes and health checks run on `background`, and `seed` seeds all random choices.
     #[must_use]
     pub fn new(net: Arc<dyn Net>, seed: u64, background: Handle) -> Self {
         let (pools, changing) = (Arc::new(ArcSwap::<OriginPools>::default()), Arc::new(Mutex::new(())));
@@ -110,7 +110,7 @@ impl Upstreams {
         }
     }
 
-    /// The pool for that origin. Cheap enough to be asked for with every request; a pool that nobody asks for is forgotten after some minutes.
+    /// The pool for this origin. It is cheap enough to call for every request. An unused pool is dropped after some minutes.
     #[must_use]
     pub fn pool(&self, spec: &OriginSpec) -> Arc<Pool> {
         find(&self.pools.load(), spec).unwrap_or_else(|| self.add(spec))
@@ -231,7 +231,7 @@ fn limits(basis: &PoolBasis) -> HealthLimits {
     }
 }
 
-/// Closes connections that were idle for too long, reads changed files for TLS, and forgets pools that nobody asks for.
+/// Closes connections that have been idle too long, reloads changed TLS files, and drops unused pools.
 async fn sweep(pools: Arc<ArcSwap<OriginPools>>, changing: Arc<Mutex<()>>) {
     loop {
         sleep(SWEEP).await;
@@ -259,7 +259,7 @@ async fn sweep(pools: Arc<ArcSwap<OriginPools>>, changing: Arc<Mutex<()>>) {
 }
 
 impl KeptPool {
-    /// Notes whether it was asked for since the last sweep. Tells whether it is forgotten.
+    /// Records whether it was used since the last sweep. Returns whether it should be dropped.
     fn grow_old(&self) -> bool {
         if self.is_wanted.swap(false, Ordering::Relaxed) || Arc::strong_count(&self.pool) > 1 {
             self.sweeps.store(0, Ordering::Relaxed);

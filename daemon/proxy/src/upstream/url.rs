@@ -1,4 +1,4 @@
-//! An upstream's URL, taken apart.
+//! An upstream's URL, parsed.
 
 use http::Uri;
 use http::uri::{Authority, Scheme};
@@ -10,7 +10,7 @@ pub(super) enum UpstreamProtocol {
     Plain,
     /// HTTP/2 from the first byte, without TLS.
     PlainHttp2,
-    /// TLS, and in it what both sides agree on.
+    /// TLS, with the HTTP version chosen by ALPN.
     Tls,
 }
 
@@ -21,26 +21,26 @@ pub(super) struct UpstreamUrl {
     /// A name or an address, without brackets.
     pub(super) host: String,
     pub(super) port: u16,
-    /// Whether `host` names a service (RFC 2782), whose records tell the port.
+    /// Whether `host` names SRV records (RFC 2782), which give the port.
     pub(super) is_service: bool,
-    /// Stands for `Host` where a request has none.
+    /// The `Host` for a request that has none.
     pub(super) authority: Authority,
-    /// Put before the path of each request: empty, or with a slash at its beginning alone.
+    /// Prepended to each request's path. It is empty, or starts with a slash and does not end with one.
     pub(super) prefix: String,
 }
 
 impl UpstreamUrl {
     /// # Errors
-    /// What is wrong with it, in words.
+    /// What is wrong with the URL.
     pub(super) fn parse(url: &str) -> Result<Self, String> {
-        let uri: Uri = url.parse().map_err(|error| format!("{url} is no URL: {error}"))?;
+        let uri: Uri = url.parse().map_err(|error| format!("{url} is not a valid URL: {error}"))?;
         let (protocol, port) = match uri.scheme_str() {
             Some("http") => (UpstreamProtocol::Plain, 80),
             Some("h2c") => (UpstreamProtocol::PlainHttp2, 80),
             Some("https") => (UpstreamProtocol::Tls, 443),
-            _ => return Err(format!("{url} begins with none of http://, https://, h2c://")),
+            _ => return Err(format!("{url} must start with http://, https:// or h2c://")),
         };
-        let authority = uri.authority().ok_or_else(|| format!("{url} names no host"))?.clone();
+        let authority = uri.authority().ok_or_else(|| format!("{url} has no host"))?.clone();
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         if authority.as_str().contains('@') || uri.query().is_some() {
             return Err(format!("{url} has more than a host, a port and a path"));

@@ -1,6 +1,7 @@
-//! HTTP/2, by the `h2` crate itself: hyper's server can send no interim answers.
+//! HTTP/2 on the `h2` crate, because hyper's server cannot send interim responses.
 //!
-//! Requests that have come together are looked at together. Those that can be answered at once leave in one write; each of the others gets a task of its own.
+//! Requests that arrive together are first polled on the connection's task, so responses that are ready at once leave in one write. Each
+//! other request gets its own task.
 
 mod reply;
 mod stream;
@@ -51,27 +52,27 @@ pub(super) async fn serve<T: Transport>(io: Watched<T>, session: Arc<ClientConne
         .enable_connect_protocol();
     let Ok(Ok(connection)) = timeout(limits.handshake, builder.handshake(MarkFragments::new(io, head_bytes))).await else { return };
     let grace = limits.drain_idle;
-    let mut conversation = pin!(Http2Connection { connection, session, begun: Vec::new() });
-    match guard.watch(conversation.as_mut()).await {
+    let mut connection = pin!(Http2Connection { connection, session, accepted: Vec::new() });
+    match guard.watch(connection.as_mut()).await {
         End::Done(Ok(())) => {}
-        End::Done(Err(error)) => tracing::debug!(%error, "an HTTP/2 connection broke"),
-        End::Cut("idle") => say_goodbye(conversation, grace).await,
+        End::Done(Err(error)) => tracing::debug!(%error, "an HTTP/2 connection failed"),
+        End::Cut("idle") => close_idle(connection, grace).await,
         End::Cut(_) => {}
     }
 }
 
-/// Ends an idle connection with a word, so that a request which is on its way is sent again elsewhere, or still answered.
-async fn say_goodbye<T: Transport>(mut conversation: Pin<&mut Http2Connection<T>>, grace: Duration) {
-    conversation.as_mut().finish();
-    while timeout(grace, conversation.as_mut()).await.is_err() && conversation.session.activity.is_working() {}
+/// Closes an idle connection with GOAWAY, so that a request already on its way is either served or retried by the client.
+async fn close_idle<T: Transport>(mut connection: Pin<&mut Http2Connection<T>>, grace: Duration) {
+    connection.as_mut().finish();
+    while timeout(grace, connection.as_mut()).await.is_err() && connection.session.activity.is_working() {}
 }
 
 /// One connection with its requests.
 struct Http2Connection<T> {
     connection: Connection<MarkFragments<Watched<T>>, Bytes>,
     session: Arc<ClientConnection>,
-    /// Requests that have come and were not looked at.
-    begun: Vec<BoxFuture<'static, ()>>,
+    /// Requests that were accepted and not polled yet.
+    accepted: Vec<BoxFuture<'static, ()>>,
 }
 
 impl<T: Transport> Future for Http2Connection<T> {
@@ -81,18 +82,18 @@ impl<T: Transport> Future for Http2Connection<T> {
         loop {
             match self.connection.poll_accept(cx) {
                 Poll::Ready(Some(Ok((request, respond)))) => {
-                    let answering = stream::answer(Arc::clone(&self.session), request, respond);
-                    self.begun.push(Box::pin(answering));
+                    let request = stream::serve(Arc::clone(&self.session), request, respond);
+                    self.accepted.push(Box::pin(request));
                     continue;
                 }
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(error)),
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
-                Poll::Pending if self.begun.is_empty() => return Poll::Pending,
+                Poll::Pending if self.accepted.is_empty() => return Poll::Pending,
                 Poll::Pending => {}
             }
-            for mut answering in self.begun.drain(..) {
-                if answering.as_mut().poll(cx).is_pending() {
-                    tokio::spawn(answering);
+            for mut request in self.accepted.drain(..) {
+                if request.as_mut().poll(cx).is_pending() {
+                    tokio::spawn(request);
                 }
             }
         }

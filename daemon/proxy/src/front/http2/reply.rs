@@ -1,4 +1,4 @@
-//! The way back to one request.
+//! The sending side of one stream, up to the response headers.
 
 use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll};
@@ -13,18 +13,18 @@ use isochrone_ident::lock;
 
 use crate::visitor::Interim;
 
-/// Fields that belong to a connection of HTTP/1.1 (RFC 9113 section 8.2.2).
-const OF_CONNECTIONS: [HeaderName; 6] =
+/// Connection-specific headers, which HTTP/2 forbids (RFC 9113 section 8.2.2).
+const CONNECTION_HEADERS: [HeaderName; 6] =
     [CONNECTION, TRANSFER_ENCODING, UPGRADE, TE, HeaderName::from_static("keep-alive"), HeaderName::from_static("proxy-connection")];
 
-/// Takes out what HTTP/2 does not have.
-pub(super) fn strip(fields: &mut HeaderMap) {
-    for name in &OF_CONNECTIONS {
-        fields.remove(name);
+/// Removes the headers that HTTP/2 forbids.
+pub(super) fn strip(headers: &mut HeaderMap) {
+    for name in &CONNECTION_HEADERS {
+        headers.remove(name);
     }
 }
 
-/// Sends interim answers, and then the final one.
+/// Sends interim responses, and then the final one.
 pub(super) struct Http2Reply(Mutex<SendResponse<Bytes>>);
 
 impl Http2Reply {
@@ -36,7 +36,7 @@ impl Http2Reply {
         lock(&self.0)
     }
 
-    /// Ready when the visitor has given the request up, or the connection is gone.
+    /// Ready when the client has reset the stream or the connection has closed.
     pub(super) fn poll_gone(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.lock().poll_reset(cx).map(drop)
     }
@@ -45,21 +45,21 @@ impl Http2Reply {
         self.lock().send_response(response, is_whole)
     }
 
-    /// Sends an interim answer. One that comes too late is dropped.
-    pub(super) fn inform(&self, status: StatusCode, mut fields: HeaderMap) {
-        strip(&mut fields);
-        fields.remove(CONTENT_LENGTH);
+    /// Sends an interim response, unless the final one was already sent.
+    pub(super) fn send_interim(&self, status: StatusCode, mut headers: HeaderMap) {
+        strip(&mut headers);
+        headers.remove(CONTENT_LENGTH);
         let mut interim = Response::new(());
-        (*interim.status_mut(), *interim.headers_mut()) = (status, fields);
+        (*interim.status_mut(), *interim.headers_mut()) = (status, headers);
         if let Err(error) = self.lock().send_informational(interim) {
-            tracing::debug!(%error, "an interim answer was not sent");
+            tracing::debug!(%error, "failed to send an interim response");
         }
     }
 }
 
 impl Interim for Http2Reply {
-    fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()> {
-        self.inform(status, fields);
+    fn send(&self, status: StatusCode, headers: HeaderMap) -> BoxFuture<'_, ()> {
+        self.send_interim(status, headers);
         Box::pin(std::future::ready(()))
     }
 }

@@ -1,4 +1,4 @@
-//! One request: what it asks for on the way in, its answer on the way out.
+//! One HTTP/2 request and its response.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -37,29 +37,29 @@ use crate::upstream::Io;
 use crate::visitor::{NotUpgraded, UpgradeEnd, Visitor};
 
 thread_local! {
-    /// `Date` of the second in which it was last asked for.
+    /// The `Date` value, cached per second.
     static DATE_NOW: RefCell<(u64, HeaderValue)> = const { RefCell::new((u64::MAX, HeaderValue::from_static(""))) };
 }
 
-/// A stream that is to speak another protocol (RFC 8441), if the answer says so.
+/// An extended CONNECT stream (RFC 8441), which becomes a tunnel if the response accepts it.
 struct ProtocolChange {
     receiver: RecvStream,
     to: oneshot::Sender<Box<dyn Io>>,
 }
 
-/// Answers one request. Ends when the answer was handed over to the connection, or the visitor has given it up.
-pub(super) async fn answer(session: Arc<ClientConnection>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+/// Serves one request. Ends when the whole response is queued on the connection, or the client has cancelled.
+pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
     let working = session.activity.work();
     let is_head = *request.method() == Method::HEAD;
     let reply = Arc::new(Http2Reply::new(respond));
-    let mut entered = enter(&session, request, &reply);
-    if let Ok((request, _)) = &mut entered
+    let mut converted = convert_request(&session, request, &reply);
+    if let Ok((request, _)) = &mut converted
         && !request.body().is_end_stream()
         && let Err(refusal) = Box::pin(detect_empty_body(request)).await
     {
-        entered = Err(refusal);
+        converted = Err(refusal);
     }
-    let (response, change) = match entered {
+    let (response, change) = match converted {
         Ok((request, change)) => {
             let visitor = Visitor { version: Version::HTTP_2, interim: Arc::clone(&reply) as _, ..session.visitor.clone() };
             let mut answer = session.front.answerer.answer_any(request, visitor);
@@ -81,12 +81,12 @@ pub(super) async fn answer(session: Arc<ClientConnection>, request: Request<Recv
         _ => send(&session, &reply, response, is_head).await,
     };
     if let Err(error) = sent {
-        tracing::debug!(%error, "an answer over HTTP/2 was not sent to its end");
+        tracing::debug!(%error, "failed to send an HTTP/2 response");
     }
 }
 
-/// Makes of a request what one of HTTP/1.1 would be.
-fn enter(
+/// Checks a request and converts it to its HTTP/1.1 equivalent.
+fn convert_request(
     session: &ClientConnection,
     request: Request<RecvStream>,
     reply: &Arc<Http2Reply>,
@@ -112,24 +112,24 @@ fn enter(
         .and_then(|protocol| HeaderValue::try_from(protocol.as_str()).ok())
         .ok_or(FrontRefusal::Invalid(InvalidRequest::Connect))?;
     *request.method_mut() = Method::GET;
-    let fields = request.headers_mut();
+    let headers = request.headers_mut();
     if protocol == "websocket" {
-        fields.insert(SEC_WEBSOCKET_KEY, websocket_key(session, &receiver));
+        headers.insert(SEC_WEBSOCKET_KEY, websocket_key(session, &receiver));
     }
-    fields.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    fields.insert(UPGRADE, protocol);
+    headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(UPGRADE, protocol);
     let (to, given) = oneshot::channel();
     request.extensions_mut().insert(UpgradeEnd::new(async { given.await.map_err(|_| NotUpgraded) }));
     Ok((request.map(|()| empty()), Some(ProtocolChange { receiver, to })))
 }
 
-/// The key that HTTP/1.1 asks for, and HTTP/2 does not have: 16 bytes that say nothing, another time others (RFC 6455 section 4.1).
+/// A `Sec-WebSocket-Key`, which HTTP/1.1 needs and HTTP/2 lacks: 16 bytes that differ each time (RFC 6455 section 4.1).
 fn websocket_key(session: &ClientConnection, receiver: &RecvStream) -> HeaderValue {
     let name = format!("{} {} {}", session.visitor.peer, receiver.stream_id().as_u32(), (session.front.wall)().0);
     HeaderValue::try_from(STANDARD.encode(xxh3_128(name.as_bytes()).to_be_bytes())).expect("base64 is text")
 }
 
-/// Accepts another protocol with a 200, and hands the stream over.
+/// Accepts the upgrade with 200 and hands the stream over.
 fn begin_tunnel(
     session: &ClientConnection,
     reply: &Http2Reply,
@@ -143,7 +143,7 @@ fn begin_tunnel(
     head.headers.remove(SEC_WEBSOCKET_ACCEPT);
     head.headers.remove(CONTENT_LENGTH);
     let sender = reply.send(Response::from_parts(head, ()), false)?;
-    // Nobody may want it any more; dropping it resets the stream.
+    // If the receiver is gone, dropping the tunnel resets the stream.
     let _ = change.to.send(Box::new(Tunnel::new(change.receiver, sender, working)));
     Ok(())
 }
@@ -160,7 +160,7 @@ async fn send(session: &ClientConnection, reply: &Http2Reply, response: Response
     if is_whole { Ok(()) } else { send_body(sender, body, session.front.limits.idle).await }
 }
 
-/// Leaves out what HTTP/2 does not have, and adds what belongs to every answer.
+/// Removes the headers that HTTP/2 forbids, and adds `Date` and `Alt-Svc`.
 fn complete(session: &ClientConnection, head: &mut response::Parts) {
     strip(&mut head.headers);
     head.headers.entry(DATE).or_insert_with(|| date((session.front.wall)()));
@@ -180,7 +180,7 @@ fn date(now: WallMicros) -> HeaderValue {
     })
 }
 
-/// Sends a body as it comes, each part as soon as the visitor has room for some of it.
+/// Streams a body. Each piece is queued as soon as the client's window has space for some of it.
 async fn send_body(mut sender: SendStream<Bytes>, mut body: ResponseBody, idle: Duration) -> Result<(), h2::Error> {
     loop {
         let next = poll_fn(|cx| match sender.poll_reset(cx) {
@@ -190,16 +190,16 @@ async fn send_body(mut sender: SendStream<Bytes>, mut body: ResponseBody, idle: 
         match next.await? {
             None => return sender.send_data(Bytes::new(), true),
             Some(Err(error)) => {
-                // Otherwise what was sent would pass for the whole.
+                // Otherwise the client would take the truncated body for a complete one.
                 sender.send_reset(Reason::INTERNAL_ERROR);
-                tracing::debug!(%error, "an answer broke off");
+                tracing::debug!(%error, "a response body failed");
                 return Ok(());
             }
             Some(Ok(frame)) => match frame.into_data() {
                 Ok(data) => {
                     let is_last = body.is_end_stream();
                     if !data.is_empty() {
-                        room(&mut sender, idle).await?;
+                        wait_for_capacity(&mut sender, idle).await?;
                     }
                     if is_last || !data.is_empty() {
                         sender.send_data(data, is_last)?;
@@ -217,8 +217,8 @@ async fn send_body(mut sender: SendStream<Bytes>, mut body: ResponseBody, idle: 
     }
 }
 
-/// Waits until the visitor takes more. Only a little is asked for: what is set aside for one answer is lacking for the others.
-async fn room(sender: &mut SendStream<Bytes>, idle: Duration) -> Result<(), h2::Error> {
+/// Waits for send capacity. It reserves one byte only, because reserved capacity is taken from the other streams.
+async fn wait_for_capacity(sender: &mut SendStream<Bytes>, idle: Duration) -> Result<(), h2::Error> {
     sender.reserve_capacity(1);
     if sender.capacity() > 0 {
         return Ok(());

@@ -1,4 +1,4 @@
-//! A stream as the bytes of another protocol (RFC 8441).
+//! An HTTP/2 stream as a byte stream for another protocol (RFC 8441).
 
 use std::io;
 use std::pin::Pin;
@@ -9,14 +9,14 @@ use h2::{Reason, RecvStream, SendStream};
 use isochrone_edge::serving::Working;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What is written at a time: it is copied.
+/// The most that one write copies.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// Both directions of a stream.
 pub(in crate::front) struct Tunnel {
     receiver: RecvStream,
     sender: SendStream<Bytes>,
-    /// Received, and not read.
+    /// Received, and not read yet.
     unread: Bytes,
     _working: Working,
 }
@@ -36,11 +36,11 @@ impl AsyncRead for Tunnel {
         while self.unread.is_empty() {
             match ready!(self.receiver.poll_data(cx)) {
                 Some(Ok(data)) => {
-                    // An error says that the stream is over, which the next look tells.
+                    // An error means that the stream has ended, which the next poll reports.
                     let _ = self.receiver.flow_control().release_capacity(data.len());
                     self.unread = data;
                 }
-                // A client that resets the stream in good order has closed it (RFC 8441 section 5).
+                // These reset codes are an orderly close (RFC 8441 section 5).
                 Some(Err(error)) if matches!(error.reason(), Some(Reason::NO_ERROR | Reason::CANCEL)) => return Poll::Ready(Ok(())),
                 Some(Err(error)) => return Poll::Ready(Err(broken(error))),
                 None => return Poll::Ready(Ok(())),
@@ -73,12 +73,12 @@ impl AsyncWrite for Tunnel {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The connection sends what it was given by itself.
+        // The connection's task flushes by itself.
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // It may have been closed by the other side, which is as good.
+        // It fails if the client has already closed the stream, which has the same effect.
         let _ = self.sender.send_data(Bytes::new(), true);
         Poll::Ready(Ok(()))
     }

@@ -1,4 +1,4 @@
-//! The body of a request as it comes over HTTP/2.
+//! A request body over HTTP/2.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use super::reply::Http2Reply;
 
-/// What is received of a body, its trailers included.
+/// The data and trailers of a request.
 pub(super) struct ReceivedBody {
     stream: RecvStream,
-    /// Bytes that `Content-Length` still promises; the connection ends a request that does not keep that.
+    /// What `Content-Length` still promises. `h2` resets a stream that does not match it.
     left: Option<u64>,
     has_data: bool,
-    /// The visitor waits for a 100 before he sends it.
+    /// Set while the client waits for `100 Continue`.
     waiting: Option<Arc<Http2Reply>>,
 }
 
 impl ReceivedBody {
-    /// The body of a request with these fields.
-    pub(super) fn new(stream: RecvStream, fields: &HeaderMap, reply: &Arc<Http2Reply>) -> Self {
-        let left = fields.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let is_waiting = fields.get(EXPECT).is_some_and(|value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    /// The body of a request with these headers.
+    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, reply: &Arc<Http2Reply>) -> Self {
+        let left = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let is_waiting = headers.get(EXPECT).is_some_and(|value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
         Self { stream, left, has_data: true, waiting: is_waiting.then(|| Arc::clone(reply)) }
     }
 }
@@ -37,13 +37,13 @@ impl Body for ReceivedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         if let Some(reply) = self.waiting.take() {
-            reply.inform(StatusCode::CONTINUE, HeaderMap::new());
+            reply.send_interim(StatusCode::CONTINUE, HeaderMap::new());
         }
         if self.has_data {
             match ready!(self.stream.poll_data(cx)) {
                 Some(Ok(data)) => {
                     self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
-                    // Whoever asks for more has room for more. An error says that the stream is over, which the next look tells.
+                    // An error means that the stream has ended, which the next poll reports.
                     let _ = self.stream.flow_control().release_capacity(data.len());
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
@@ -64,7 +64,7 @@ impl Body for ReceivedBody {
     }
 }
 
-/// A body whose rest is read away when nobody wants it, so that an early answer is not lost to a reset.
+/// Discards the rest of a body that is dropped early. Resetting the stream would make many clients lose the response.
 pub(super) struct DiscardRest(Option<ReceivedBody>);
 
 impl DiscardRest {
