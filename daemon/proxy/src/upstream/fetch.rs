@@ -66,13 +66,13 @@ pub enum UpstreamError {
     #[error("no upstream could be reached: {0}")]
     Unreachable(String),
     /// The connection failed before a response, and the request may have run. 502.
-    #[error("the origin broke off before it answered: {0}")]
+    #[error("the connection to the origin failed before a response: {0}")]
     Broken(String),
     /// `first_byte_timeout` has passed. 504.
-    #[error("the origin did not answer in time")]
+    #[error("timed out waiting for the origin")]
     Late,
     /// The response is not HTTP, or exceeds the limits. 502.
-    #[error("the origin's answer cannot be used: {0}")]
+    #[error("invalid response from the origin: {0}")]
     Garbage(String),
     /// A configured limit was reached. The text names the setting. 503.
     #[error("{0}")]

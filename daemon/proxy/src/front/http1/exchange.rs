@@ -29,7 +29,7 @@ use crate::upstream::Io;
 use crate::visitor::{Interim, NoInterim, NotUpgraded, UpgradeEnd, Visitor};
 
 /// No more of a response body is read while this much waits for the client. It bounds what a slow client costs.
-const UNSENT_BYTES_MAX: usize = 64 << 10;
+const UNSENT_BYTES_MAX: usize = 48 << 10;
 
 /// A request whose response is being prepared.
 pub(super) struct Exchange {
