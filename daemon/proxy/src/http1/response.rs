@@ -144,11 +144,11 @@ fn transfer_framing(headers: &HeaderMap) -> Result<Option<Framing>, InvalidRespo
     for coding in headers.get_all(TRANSFER_ENCODING).iter().flat_map(|line| members(line.as_bytes())) {
         let name = coding.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
         let is = |known: &str| name.eq_ignore_ascii_case(known.as_bytes());
-        if is("chunked") {
+        if coding.eq_ignore_ascii_case(b"chunked") {
             framing = Some(Framing::Chunked);
         } else if name.is_empty() || is("identity") {
             continue;
-        } else if framing == Some(Framing::Chunked) || COMPRESSING_CODINGS.into_iter().any(is) {
+        } else if framing == Some(Framing::Chunked) || is("chunked") || COMPRESSING_CODINGS.into_iter().any(is) {
             return Err(InvalidResponse::TransferCoding);
         } else {
             framing = Some(Framing::UntilClose);

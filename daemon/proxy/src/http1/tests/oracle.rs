@@ -98,6 +98,10 @@ async fn hyper_response(bytes: &[u8]) -> Option<Message> {
     origin.write_all(bytes).await.unwrap();
     origin.shutdown().await.unwrap();
     let (head, body) = response.await.ok()?.into_parts();
+    // hyper takes `chunked,` for an unknown coding, although a list may have empty members (RFC 9110 section 5.6.1.2).
+    if head.headers.get(TRANSFER_ENCODING).is_some_and(|codings| codings.as_bytes().contains(&b',')) {
+        return None;
+    }
     let body = body.collect().await.ok()?;
     let trailers = body.trailers().cloned();
     Some((head.status.to_string(), without_framing(head.headers), body.to_bytes().to_vec(), trailers))

@@ -46,6 +46,7 @@ fn a_body_that_cannot_be_delivered_correctly_is_refused() {
         ("Content-Length: 5\r\nContent-Length: 6", InvalidResponse::Length),
         ("Content-Length: +5", InvalidResponse::Length),
         ("Transfer-Encoding: gzip, chunked", InvalidResponse::TransferCoding),
+        ("Transfer-Encoding: chunked;a=b", InvalidResponse::TransferCoding),
         ("Transfer-Encoding: gzip", InvalidResponse::TransferCoding),
         ("Transfer-Encoding: chunked, unheard-of", InvalidResponse::TransferCoding),
     ] {
