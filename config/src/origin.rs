@@ -205,6 +205,10 @@ pub struct RouteSpec {
     pub object_bytes: Option<ByteSize>,
     /// Stored at the so-manieth request.
     pub min_uses: Option<u32>,
+    /// Whether requests with `Authorization` use the cache. `None`: only in the `rfc9111` profile, or if the header is in the key.
+    pub cache_authorized: Option<bool>,
+    /// Whether large files are fetched and stored in slices.
+    pub slices: Option<bool>,
     /// Whether answers are compressed.
     pub compress: Option<bool>,
     /// Whether a miss asks the page's home daemon in another region; `None`: where that is quicker than the origin.
@@ -248,6 +252,8 @@ impl fmt::Debug for RouteSpec {
             uncacheable_ttl,
             object_bytes,
             min_uses,
+            cache_authorized,
+            slices,
             compress,
             shield,
             rate_limit,
@@ -275,6 +281,8 @@ impl fmt::Debug for RouteSpec {
             .field("uncacheable_ttl", uncacheable_ttl)
             .field("object_bytes", object_bytes)
             .field("min_uses", min_uses)
+            .field("cache_authorized", cache_authorized)
+            .field("slices", slices)
             .field("compress", compress)
             .field("shield", shield)
             .field("rate_limit", rate_limit)

@@ -154,7 +154,7 @@ pub(crate) const PROXY_CLUSTER: &[KeySpec] = &[
         "Memory for recent purges, about 250 bytes each, from which a daemon that was away catches up. One that has missed more empties its cache.",
     )
     .default("16MiB"),
-    KeySpec::new("proxy.cluster.home_wait", span(Span::millis(10), HOUR), "The longest that a miss waits for the page's home daemon before it asks the origin itself.")
+    KeySpec::new("proxy.cluster.home_wait", span(Span::millis(10), HOUR), "How long a miss waits for a silent home daemon before it goes to the origin itself. A home that is waiting for the origin is not silent.")
         .default("5s"),
     KeySpec::new("proxy.cluster.fills", count(0, 512), "Misses that this daemon sends to others at a time, and that it takes from others. Further ones go to the origin.")
         .default("256"),

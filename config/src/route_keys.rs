@@ -41,6 +41,13 @@ static CACHE: &[KeySpec] = &[
         .example("2min"),
     KeySpec::new("object_bytes", bytes(ByteSize::bytes(0), ByteSize::gib(1 << 20)), "The largest answer that is cached. Unset is 1GiB.").example("100MiB"),
     KeySpec::new("min_uses", count(1, 1000), "Cached from so many requests on. Unset is 1.").example("2"),
+    KeySpec::new(
+        "authorization",
+        Kind::Choice(&["pass", "cache"]),
+        "Requests with an Authorization header: \"pass\" sends them to the origin, \"cache\" lets them share cached responses as RFC 9111 allows. Unset is \"pass\" in the safe profile, unless key.headers has Authorization.",
+    )
+    .example("cache"),
+    KeySpec::new("slices", Kind::Bool, "Whether files of 8 MiB or more are fetched and stored in slices of 1 MiB. Unset is true.").example("false"),
 ];
 
 static STALE: &[KeySpec] = &[
@@ -68,10 +75,15 @@ static QUERY: &[KeySpec] = &[
 ];
 
 static KEY: &[KeySpec] = &[
-    KeySpec::new("scheme", Kind::Bool, "Whether http and https have pages of their own. Unset is false.").example("true"),
+    KeySpec::new("scheme", Kind::Bool, "Whether http and https have separate cache entries. Unset is true.").example("false"),
     KeySpec::new("query", Kind::Table { fields: QUERY, short: Some("mode") }, "Which query parameters tell pages apart.")
         .example("{ drop = [\"@marketing\"] }"),
-    KeySpec::new("sort", Kind::Bool, "Whether parameters are put in order, so that ?a&b is ?b&a. Unset is true.").example("false"),
+    KeySpec::new(
+        "sort",
+        Kind::Bool,
+        "Whether query parameters are sorted, for the cache key and for the origin, so that ?a&b and ?b&a share an entry. Unset is false.",
+    )
+    .example("true"),
     KeySpec::new(
         "cookies",
         PATTERNS,
@@ -131,7 +143,7 @@ pub(crate) const ROUTE: &[KeySpec] = &[
     )
     .example("{ query = { only = [\"v\", \"w\"] }, cookies = [] }"),
     KeySpec::new("bypass", table(BYPASS), "Requests that the cache is not for.").example("{ cookies = [\"SESS*\"] }"),
-    KeySpec::new("compress", Kind::Bool, "Whether texts are compressed where the origin has not done it. Unset is true.").example("false"),
+    KeySpec::new("compress", Kind::Bool, "Whether text responses are compressed if the origin has not done it, cached or not. Unset is true.").example("false"),
     KeySpec::new(
         "shield",
         Kind::Bool,
@@ -140,7 +152,7 @@ pub(crate) const ROUTE: &[KeySpec] = &[
     .example("true"),
     KeySpec::new("rate_limit", table(RATE_LIMIT), "Requests of one client, by its IPv4 address or IPv6 /64; further ones get 429.")
         .example("{ requests = 100, scope = \"cluster\" }"),
-    KeySpec::new("strip_prefix", Kind::Text(Shape::PathPrefix), "Removed from the front of the path before the origin sees it.").example("/shop"),
+    KeySpec::new("strip_prefix", Kind::Text(Shape::PathPrefix), "Removed from the front of the path before the origin sees it. Requests without it get 404; \"/\" in a rule exempts them.").example("/shop"),
     KeySpec::new("rewrite", Kind::Text(Shape::PathTemplate), "The path that the origin sees. Its redirects are turned back for visitors.").example("/new{path}"),
     KeySpec::new(
         "redirect",

@@ -143,6 +143,8 @@ fn route_of(row: &Row) -> RouteSpec {
         uncacheable_ttl: cache.time("uncacheable_ttl"),
         object_bytes: cache.size("object_bytes"),
         min_uses: cache.count("min_uses"),
+        cache_authorized: cache.text("authorization").map(|word| word == "cache"),
+        slices: cache.truth("slices"),
         compress: row.truth("compress"),
         shield: row.truth("shield"),
         rate_limit: row.table("rate_limit").map(rate_limit_of),

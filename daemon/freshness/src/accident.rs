@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use isochrone_ident::WallMicros;
 
-use crate::choose::{Candidate, select};
+use crate::choose::{Candidate, select_variant};
 use crate::directives::RequestDirectives;
 use crate::options::FreshnessOptions;
 use crate::stored::Asked;
@@ -38,7 +38,7 @@ pub fn stand_in(
     now: WallMicros,
     options: &FreshnessOptions,
 ) -> Option<StandIn> {
-    let index = select(asked, candidates).ok()?;
+    let index = select_variant(asked, candidates, options).ok()?;
     let stored = candidates[index].stored;
     let age = stored.age(now);
     let asked_window = RequestDirectives::heard(asked.fields, options).stale_if_error.filter(|_| !stored.never_stale);

@@ -10,6 +10,7 @@ use crate::deliver::{Delivery, deliver};
 use crate::directives::RequestDirectives;
 use crate::options::FreshnessOptions;
 use crate::reason::ForwardReason;
+use crate::sharing::may_share;
 use crate::stored::{Asked, Stored};
 use crate::storing::has_validator;
 use crate::vary::is_match;
@@ -54,7 +55,7 @@ pub enum Choice {
 #[must_use]
 pub fn choose(asked: &Asked<'_>, candidates: &[Candidate<'_>], now: WallMicros, options: &FreshnessOptions) -> Choice {
     let asks = RequestDirectives::heard(asked.fields, options);
-    let choice = match select(asked, candidates) {
+    let choice = match select_variant(asked, candidates, options) {
         Err(reason) => Choice::Fetch(reason),
         Ok(index) => match reuse(candidates[index].stored, &asks, now) {
             Ok(refresh) => Choice::Reuse { index, age: candidates[index].stored.age(now), refresh },
@@ -64,6 +65,15 @@ pub fn choose(asked: &Asked<'_>, candidates: &[Candidate<'_>], now: WallMicros, 
     };
     let is_given = matches!(choice, Choice::Reuse { .. } | Choice::Fetch(ForwardReason::Method));
     if asks.is_only_if_cached && !is_given { Choice::OnlyIfCached } else { choice }
+}
+
+/// The index of the stored response that a request may use or revalidate, fresh or not.
+///
+/// # Errors
+/// Why there is none.
+pub fn select_variant(asked: &Asked<'_>, candidates: &[Candidate<'_>], options: &FreshnessOptions) -> Result<usize, ForwardReason> {
+    let index = select(asked, candidates)?;
+    if may_share(asked.fields, &candidates[index], options) { Ok(index) } else { Err(ForwardReason::Request) }
 }
 
 /// The candidate that answers a request as far as `Vary`, ranges and conditions go, fresh or not; else why there is none.
@@ -99,7 +109,7 @@ fn is_preferred(one: &Stored, other: &Stored) -> bool {
 }
 
 /// Whether what is stored has all that the request asks for.
-pub(crate) fn holds_asked_part(asked: &Asked<'_>, candidate: &Candidate<'_>) -> bool {
+fn holds_asked_part(asked: &Asked<'_>, candidate: &Candidate<'_>) -> bool {
     candidate.stored.part.is_none() || deliver(asked, candidate.stored.status, candidate.fields, None) != Delivery::Absent
 }
 

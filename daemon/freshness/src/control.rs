@@ -1,5 +1,6 @@
 //! Which of an answer's fields decides how it is cached. From the first that says anything: `CDN-Cache-Control` (RFC 9213), `Surrogate-Control`,
-//! `X-Accel-Expires`, `Cache-Control` with `Expires`. The others are not heard.
+//! `X-Accel-Expires`, `Cache-Control` with `Expires`. The others are ignored, except that in the `safe` profile
+//! `private` and `no-store` override `Surrogate-Control`.
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use crate::date::{HttpDate, field_date};
 use crate::delta::delta_seconds;
 use crate::directives::{AnswerDirectives, DirectiveArgument, split_directive};
 use crate::list::field_members;
+use crate::options::FreshnessOptions;
 use crate::stored::Answered;
 
 const CDN_CACHE_CONTROL: HeaderName = HeaderName::from_static("cdn-cache-control");
@@ -32,15 +34,33 @@ pub(crate) struct OriginControl {
     pub(crate) lifetime: Option<SaidLifetime>,
 }
 
-/// Hears the origin.
-pub(crate) fn origin_control(answered: &Answered<'_>) -> OriginControl {
+/// Reads the header that controls this cache.
+pub(crate) fn origin_control(answered: &Answered<'_>, options: &FreshnessOptions) -> OriginControl {
     let fields = answered.fields;
-    // One look at each name costs less than a search for each of the three.
+    // One pass over the names costs less than three lookups.
     if !fields.keys().any(|name| matches!(name.as_str(), "cdn-cache-control" | "surrogate-control" | "x-accel-expires")) {
         return cache_control(answered);
     }
-    let for_caches_like_this = targeted(fields).or_else(|| surrogate(fields)).map(OriginControl::from);
-    for_caches_like_this.or_else(|| accelerator(answered)).unwrap_or_else(|| cache_control(answered))
+    if let Some(directives) = targeted(fields) {
+        return directives.into();
+    }
+    let mut control = match surrogate(fields) {
+        Some(directives) if options.is_safe() => restricted(directives, fields).into(),
+        Some(directives) => directives.into(),
+        None => accelerator(answered).unwrap_or_else(|| cache_control(answered)),
+    };
+    control.directives.is_malformed |= fields.get_all(CDN_CACHE_CONTROL).iter().any(|line| !line.is_empty());
+    control
+}
+
+/// Adds the restrictions of `Cache-Control`. Plugins put `Surrogate-Control` on every response, also on those that the application marks private.
+fn restricted(mut directives: AnswerDirectives, fields: &HeaderMap) -> AnswerDirectives {
+    let general = AnswerDirectives::of(fields, header::CACHE_CONTROL);
+    directives.is_private |= general.is_private;
+    directives.is_no_store |= general.is_no_store;
+    directives.is_malformed |= general.is_malformed;
+    directives.withheld.extend(general.withheld);
+    directives
 }
 
 /// When an answer was generated, by its own account; else when it came (RFC 9110 section 6.6.1).

@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use crate::conditions::{is_not_modified, is_range_meant};
 use crate::part::ContentRange;
-use crate::range::AskedRange;
+use crate::range::ByteRange;
 use crate::stored::Asked;
 
 /// One range of a body.
@@ -48,7 +48,7 @@ pub enum Delivery {
 /// `If-Unmodified-Since` are for the origin (RFC 9111 section 4.3.2), and [`crate::choose`] sends such requests there unless they hold.
 #[must_use]
 pub fn deliver(asked: &Asked<'_>, status: StatusCode, fields: &HeaderMap, length: Option<u64>) -> Delivery {
-    let range = if *asked.method == Method::GET && is_range_meant(asked.fields, fields) { AskedRange::of(asked.fields) } else { None };
+    let range = if *asked.method == Method::GET && is_range_meant(asked.fields, fields) { ByteRange::of(asked.fields) } else { None };
     let delivery = match (status, length) {
         (StatusCode::PARTIAL_CONTENT, _) => deliver_of_part(range, ContentRange::of_fields(fields)),
         (StatusCode::OK, Some(length)) => deliver_of_whole(range, length),
@@ -58,18 +58,18 @@ pub fn deliver(asked: &Asked<'_>, status: StatusCode, fields: &HeaderMap, length
     if is_conditional && is_not_modified(asked.fields, fields) { Delivery::NotModified } else { delivery }
 }
 
-fn deliver_of_whole(range: Option<AskedRange>, length: u64) -> Delivery {
+fn deliver_of_whole(range: Option<ByteRange>, length: u64) -> Delivery {
     match range {
         None => Delivery::Whole,
         // An empty body has no last bytes that a 206 could name, and yet they can be asked for (RFC 9110 section 14.1.2).
-        Some(AskedRange::Last(1..)) if length == 0 => Delivery::Whole,
+        Some(ByteRange::Last(1..)) if length == 0 => Delivery::Whole,
         Some(range) => range
             .within(length)
             .map_or(Delivery::Unsatisfiable(length), |bytes| Delivery::Part(Part { stored: bytes.clone(), bytes, complete: length })),
     }
 }
 
-fn deliver_of_part(range: Option<AskedRange>, held: Option<ContentRange>) -> Delivery {
+fn deliver_of_part(range: Option<ByteRange>, held: Option<ContentRange>) -> Delivery {
     let (Some(range), Some(held)) = (range, held) else { return Delivery::Absent };
     match range.within(held.complete) {
         None => Delivery::Unsatisfiable(held.complete),

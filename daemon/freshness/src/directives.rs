@@ -67,13 +67,31 @@ pub(crate) struct AnswerDirectives {
     pub(crate) stale_if_error: Option<Duration>,
     /// The fields that `no-cache="…"` and `private="…"` name.
     pub(crate) withheld: Vec<HeaderName>,
+    /// Some member of the list is not a directive, as in `private; max-age=0`.
+    pub(crate) is_malformed: bool,
 }
 
 impl AnswerDirectives {
     pub(crate) fn of(fields: &HeaderMap, name: impl AsHeaderName) -> Self {
         let mut says = Self::default();
-        directives(fields, name).for_each(|(name, argument)| says.add(name, argument));
+        for member in field_members(fields, name) {
+            let (name, argument) = split_directive(member);
+            says.add(name, argument);
+            if !is_well_formed(member) {
+                says.add_malformed(member);
+            }
+        }
         says
+    }
+
+    /// Records a member that is not a directive. A restriction counts wherever it appears in it.
+    pub(crate) fn add_malformed(&mut self, member: &[u8]) {
+        self.is_malformed = true;
+        for word in member.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-') {
+            self.is_private |= word.eq_ignore_ascii_case(b"private");
+            self.is_no_store |= word.eq_ignore_ascii_case(b"no-store");
+            self.is_no_cache |= word.eq_ignore_ascii_case(b"no-cache");
+        }
     }
 
     /// Adds a directive. What restricts holds in whatever form it comes; what permits is taken only as it is defined.
@@ -95,6 +113,15 @@ impl AnswerDirectives {
             _ => {}
         }
     }
+}
+
+/// Whether a list member is `token`, `token=token` or `token="quoted"` (RFC 9111 section 5.2).
+fn is_well_formed(member: &[u8]) -> bool {
+    let is_token =
+        |text: &[u8]| !text.is_empty() && text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-!#$%&'*+.^_`|~".contains(byte));
+    let mut parts = member.splitn(2, |byte| *byte == b'=');
+    let is_argument = |text: &[u8]| matches!(text, [b'"', .., b'"']) || is_token(text);
+    parts.next().is_some_and(is_token) && parts.next().is_none_or(is_argument)
 }
 
 /// `no-cache` and `private` concern the fields that they name, or else the whole answer.

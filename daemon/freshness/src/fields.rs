@@ -4,6 +4,7 @@ use http::{HeaderMap, HeaderName, header};
 
 use crate::control::{SURROGATE_CONTROL, X_ACCEL_EXPIRES, origin_control};
 use crate::date::{HttpDate, field_date};
+use crate::etag::{entity_tag, is_weakly_equal};
 use crate::list::field_members;
 use crate::options::{FreshnessOptions, SetCookie};
 use crate::stored::Answered;
@@ -68,7 +69,7 @@ pub fn stored_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Hea
 /// `Set-Cookie` where it is passed on. They come beside the [`stored_fields`].
 #[must_use]
 pub fn asker_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> HeaderMap {
-    let mut names = origin_control(answered).directives.withheld;
+    let mut names = origin_control(answered, options).directives.withheld;
     if options.set_cookie == SetCookie::Pass {
         names.push(header::SET_COOKIE);
     }
@@ -89,7 +90,7 @@ fn reusable_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Heade
     let mut fields = answered.fields.clone();
     remove_hop_by_hop(&mut fields);
     remove(&mut fields, &UNSTORED);
-    remove(&mut fields, &origin_control(answered).directives.withheld);
+    remove(&mut fields, &origin_control(answered, options).directives.withheld);
     if options.set_cookie != SetCookie::Store {
         fields.remove(header::SET_COOKIE);
     }
@@ -104,6 +105,10 @@ fn reusable_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Heade
 pub(crate) fn update_fields(fields: &mut HeaderMap, validated: &Answered<'_>, options: &FreshnessOptions) {
     let mut newer = reusable_fields(validated, options);
     remove(&mut newer, &OF_STORED_BYTES);
+    // nginx sends a weak tag with a compressed body and the strong one with its 304. The stored tag describes the stored bytes.
+    if entity_tag(fields).zip(entity_tag(&newer)).is_some_and(|(stored, sent)| is_weakly_equal(stored, sent)) {
+        newer.remove(header::ETAG);
+    }
     fields.extend(newer);
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
+
 /// What is done with an answer that has `Set-Cookie`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetCookie {
@@ -37,7 +39,8 @@ pub struct FreshnessOptions {
     pub default_ttl: Duration,
     /// The longest heuristic lifetime (RFC 9111 section 4.2.2); zero: no heuristic.
     pub heuristic_max: Duration,
-    /// Whether an answer to a request with `Cookie` is fresh only where somebody says so: it gets neither a guess nor the default.
+    /// Turns on the precautions of the `safe` profile. Requests with `Cookie` or `Authorization` store and reuse only responses with an explicit
+    /// lifetime, `private` and `no-store` override `Surrogate-Control`, and a response with malformed directives is not stored.
     pub cookies_bar_heuristics: bool,
     /// Stale answers while one is revalidated, where the origin says nothing.
     pub stale_while_revalidate: Duration,
@@ -66,6 +69,20 @@ impl Default for FreshnessOptions {
 }
 
 impl FreshnessOptions {
+    /// Whether the precautions of the `safe` profile apply.
+    #[must_use]
+    pub const fn is_safe(&self) -> bool {
+        self.cookies_bar_heuristics
+    }
+
+    /// Whether the route's settings give responses with this status a lifetime.
+    #[must_use]
+    pub fn sets_lifetime(&self, status: StatusCode) -> bool {
+        let by_status = self.ttl_status.iter().find(|(code, _)| *code == status.as_u16()).map(|(_, ttl)| *ttl);
+        let general = (status.as_u16() < 400).then(|| self.ttl.unwrap_or(self.default_ttl));
+        by_status.or(general).is_some_and(|ttl| !ttl.is_zero())
+    }
+
     /// What RFC 9111 allows and nothing more careful: for `profile = "rfc9111"`.
     #[must_use]
     pub fn rfc9111() -> Self {

@@ -23,8 +23,9 @@ impl ContentRange {
         if answered.status == StatusCode::PARTIAL_CONTENT { Self::of_fields(answered.fields) } else { None }
     }
 
-    /// What `Content-Range` says.
-    pub(crate) fn of_fields(fields: &HeaderMap) -> Option<Self> {
+    /// Parses `Content-Range`. `None` if it is missing, malformed, without the complete length, or at odds with `Content-Length`.
+    #[must_use]
+    pub fn of_fields(fields: &HeaderMap) -> Option<Self> {
         let (unit, range) = fields.get(header::CONTENT_RANGE)?.as_bytes().split_at_checked(6)?;
         let dash = range.iter().position(|&byte| byte == b'-')?;
         let slash = dash + range[dash..].iter().position(|&byte| byte == b'/')?;

@@ -8,16 +8,17 @@ use crate::list::members;
 
 /// One range of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AskedRange {
+pub enum ByteRange {
     /// From that byte, to the end or to that byte, which is included.
     From(u64, Option<u64>),
     /// That many bytes from the end.
     Last(u64),
 }
 
-impl AskedRange {
+impl ByteRange {
     /// The range of a request. `None`: it gets the whole, since it asks for none, for several, in another unit, or not in a way that can be read.
-    pub(crate) fn of(asked: &HeaderMap) -> Option<Self> {
+    #[must_use]
+    pub fn of(asked: &HeaderMap) -> Option<Self> {
         let mut lines = asked.get_all(header::RANGE).iter();
         let (line, None) = (lines.next()?.as_bytes(), lines.next()) else { return None };
         let (unit, ranges) = line.split_at_checked(6)?;
@@ -40,7 +41,8 @@ impl AskedRange {
     }
 
     /// The bytes that it means in a body of that length. `None`: there are none.
-    pub(crate) fn within(self, length: u64) -> Option<Range<u64>> {
+    #[must_use]
+    pub fn within(self, length: u64) -> Option<Range<u64>> {
         let bytes = match self {
             Self::From(first, last) => first..last.map_or(length, |last| last.saturating_add(1).min(length)),
             Self::Last(count) => length.saturating_sub(count)..length,

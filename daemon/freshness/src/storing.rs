@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode, header};
 
+use crate::choose::Candidate;
 use crate::control::{OriginControl, origin_control};
 use crate::directives::{AnswerDirectives, RequestDirectives};
 use crate::fields::{remove, remove_surrogate_fields, surrogate_fields, update_fields};
@@ -11,6 +12,7 @@ use crate::lifetime::{FreshnessLifetime, initial_age, lifetime};
 use crate::options::{FreshnessOptions, SetCookie};
 use crate::part::ContentRange;
 use crate::reason::NotStored;
+use crate::sharing::is_personal;
 use crate::stored::{Answered, Asked, Stored};
 use crate::uri::resolve;
 use crate::vary::vary_names;
@@ -20,15 +22,36 @@ use crate::vary::vary_names;
 /// # Errors
 /// [`NotStored`]: why not.
 pub fn storing(asked: &Asked<'_>, answered: &Answered<'_>, options: &FreshnessOptions) -> Result<Stored, NotStored> {
-    let control = origin_control(answered);
+    let control = origin_control(answered, options);
     check_method(asked, answered, &control)?;
     check_status(answered)?;
-    check_directives(answered.status, &control.directives)?;
+    check_directives(answered.status, &control.directives, options)?;
     check_request(asked, answered, &control.directives, options)?;
     let vary = vary_names(answered.fields).ok_or(NotStored::VaryStar)?;
     let lifetime = lifetime(asked, answered, &control, options).ok_or(NotStored::Status)?;
     let stored = Stored { vary, part: ContentRange::of(answered), ..assess(answered, &control.directives, lifetime, options) };
-    if is_ever_reused(&stored, answered.fields) { Ok(stored) } else { Err(NotStored::NoFreshness) }
+    // I1: a validator alone is not permission to share.
+    let is_explicit = matches!(lifetime, FreshnessLifetime::Ruled(_) | FreshnessLifetime::Said(_)) && !stored.must_validate;
+    let may_share = is_explicit && !stored.lifetime.is_zero() || !is_personal(asked.fields, options);
+    if may_share && is_ever_reused(&stored, answered.fields) { Ok(stored) } else { Err(NotStored::NoFreshness) }
+}
+
+/// Whether a 304, or a response to HEAD, may update the shared entry with [`refresh`]. The updated response must pass the same checks as a new
+/// one (I1).
+///
+/// # Errors
+/// [`NotStored`]: the result is for the requesting client alone.
+pub fn check_refresh(
+    asked: &Asked<'_>,
+    entry: &Candidate<'_>,
+    validated: &Answered<'_>,
+    options: &FreshnessOptions,
+) -> Result<(), NotStored> {
+    let mut fields = entry.fields.clone();
+    fields.extend(entry.stored.surrogate_fields.clone());
+    update_fields(&mut fields, validated, options);
+    fields.extend(validated.fields.get(header::SET_COOKIE).map(|cookie| (header::SET_COOKIE, cookie.clone())));
+    storing(asked, &Answered { status: entry.stored.status, fields: &fields, ..*validated }, options).map(drop)
 }
 
 /// Freshness and fields of a stored answer after a 304 (RFC 9111 section 4.3.4), or after an answer to HEAD (section 4.3.5). `fields` are the stored ones, and
@@ -40,10 +63,10 @@ pub fn refresh(asked: &Asked<'_>, fields: &mut HeaderMap, validated: &Answered<'
     // An answer that was validated is as old as the validation, which may have come from another cache.
     fields.extend(validated.fields.get(header::AGE).map(|age| (header::AGE, age.clone())));
     let answered = Answered { status: stored.status, fields, ..*validated };
-    let control = origin_control(&answered);
+    let control = origin_control(&answered, options);
     let vary = vary_names(fields);
     let lifetime = lifetime(asked, &answered, &control, options);
-    let may_be_kept = vary.is_some() && lifetime.is_some() && check_directives(stored.status, &control.directives).is_ok();
+    let may_be_kept = vary.is_some() && lifetime.is_some() && check_directives(stored.status, &control.directives, options).is_ok();
     let assessed = assess(&answered, &control.directives, lifetime.unwrap_or(FreshnessLifetime::Unguessed), options);
     remove_surrogate_fields(fields);
     remove(fields, &control.directives.withheld);
@@ -89,12 +112,13 @@ fn check_status(answered: &Answered<'_>) -> Result<(), NotStored> {
 }
 
 /// `must-understand` overrides `no-store` for the status codes that are understood, and bars the others (RFC 9111 section 5.2.2.3).
-fn check_directives(status: StatusCode, says: &AnswerDirectives) -> Result<(), NotStored> {
+fn check_directives(status: StatusCode, says: &AnswerDirectives, options: &FreshnessOptions) -> Result<(), NotStored> {
     let is_understood = status.canonical_reason().is_some();
     match says {
         _ if says.is_private => Err(NotStored::Private),
         _ if says.must_understand && !is_understood => Err(NotStored::Status),
         _ if says.is_no_store && !says.must_understand => Err(NotStored::NoStore),
+        _ if says.is_malformed && options.is_safe() => Err(NotStored::NoStore),
         _ => Ok(()),
     }
 }

@@ -60,12 +60,18 @@ fn is_same_field(name: &HeaderName, one: &HeaderMap, other: &HeaderMap) -> bool 
         // An empty field is not an absent one.
         _ => return false,
     };
-    let is_same = match *name {
-        header::ACCEPT_ENCODING => is_same_codings,
-        header::ACCEPT_LANGUAGE => is_same_languages,
-        _ => |one: &[u8], other: &[u8]| members(one).eq(members(other)),
-    };
-    one == other || is_same(&one, &other)
+    is_same_vary_value(name.as_str().as_bytes(), &one, &other)
+}
+
+/// Whether two values of a request header select the same variant. The name is in lower case.
+#[must_use]
+pub fn is_same_vary_value(name: &[u8], one: &[u8], other: &[u8]) -> bool {
+    one == other
+        || match name {
+            b"accept-encoding" => is_same_codings(one, other),
+            b"accept-language" => is_same_languages(one, other),
+            _ => members(one).eq(members(other)),
+        }
 }
 
 /// All lines of a field as one (RFC 9110 section 5.3).
@@ -230,10 +236,4 @@ fn codings_line(line: &[u8]) -> Vec<u8> {
     members
         .extend(unknown_codings(line).map(|coding| [&coding.name.to_ascii_lowercase(), weight_suffix(coding.weight).as_bytes()].concat()));
     if members.is_empty() { b"identity".to_vec() } else { members.join(&b","[..]) }
-}
-
-/// Whether a request accepts the content coding of a stored answer.
-pub(crate) fn is_coding_accepted(asked: &HeaderMap, stored: &HeaderMap) -> bool {
-    let accepted = AcceptedCodings::of(&line(asked, &header::ACCEPT_ENCODING).unwrap_or_default()).accepted;
-    field_members(stored, header::CONTENT_ENCODING).all(|coding| accepted & known_coding(coding) != 0)
 }

@@ -1,36 +1,38 @@
-//! The caching reverse proxy: visitors are answered by the daemon nearby, the origin is asked once.
+//! The caching reverse proxy.
 //!
 //! ```text
-//!   visitor ──> front ──────────> exchange ──────────────────> upstream ──> origin
-//!               h1, h2, h3, TLS   │  route: host, rule, key    pool, health, retries
-//!               hits at a glance  │  freshness: reuse or not
-//!                                 │  fill: one for all who wait
-//!                                 └─ cache: pages and their variants, purges, one budget, the disk tier
+//!   client ──> front ──────────> pipeline ─────────────────> upstream ──> origin
+//!              HTTP/1.1, 2, 3    │ route: site, rule, key    pools, health, retries
+//!              TLS               │ freshness: RFC 9111
+//!                                │ cache: entries, purges, the memory budget, the disk tier
+//!                                └ cluster: purges and misses between daemons
 //! ```
 //!
-//! - What comes in: a request with its [`Visitor`]. `front` reads it from a connection; tests and the simulator call [`Proxy::answer`] themselves.
-//! - What is decided: the route, by an immutable table that `apply` replaces whole; whether a stored answer is given, by the freshness room.
-//! - What goes out: an answer with `Cache-Status`, whose words are closed lists.
+//! [`front`] reads a request from a connection and passes it to [`Proxy::answer`], which tests and simulations call directly. Every request
+//! then passes the same phases: route, cache key, access, lookup, fetch, store, body filters, respond and log. `docs/proxy-pipeline.md`
+//! follows a hit and a miss through them, and rules I1 to I7 of `docs/rules.md` say what they guarantee.
 //!
-//! What other daemons have to do with it is in [`cluster`]; a proxy is by itself until [`Proxy::join`].
+//! A proxy works alone until [`Proxy::join`].
 
 pub mod account;
 pub mod body;
 pub mod cache;
 pub mod cluster;
 pub mod compat;
-mod exchange;
+mod deprecated;
+mod details;
 pub mod front;
 #[doc(hidden)] // public for the fuzz targets only
 pub mod http1;
 mod message;
+mod pipeline;
 mod planted;
 pub mod route;
 pub mod upstream;
 pub mod visitor;
 
 pub use body::{BodyError, RequestBody, ResponseBody};
-pub use exchange::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
+pub use pipeline::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
 pub use visitor::{Interim, NoInterim, NotUpgraded, UpgradeEnd, Visitor};
 
 /// Describes this room's metrics to the recorder that is installed.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::future::BoxFuture;
 use http::header::ALLOW;
+use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode};
 use isochrone_config::{NodeSettings, Proxy as ProxySettings, ProxyTls};
 use isochrone_edge::{EdgeLimits, FileOptions};
@@ -58,6 +59,9 @@ impl SiteListeners {
         let tls = proxy.tls.is_on().then(|| certificates(&proxy.tls)).transpose()?;
         if let Some(tls) = &tls {
             tokio::spawn(follow_certificates(Arc::clone(tls)));
+        }
+        if proxy.trusted.nets().is_empty() && (tls.is_none() || proxy.plain_listen.is_none()) {
+            sites.proxy.serve_only(if tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP });
         }
         let addresses = [
             ("proxy.listen", proxy.listen, tls),

@@ -17,7 +17,7 @@ impl OriginHook for ProxyOrigins {
             Some(line) => format!("line {line}: {fault}"),
             None => fault.to_string(),
         };
-        match Table::compile(origins, TableSettings::default()) {
+        match self.0.as_ref().map_or_else(|| Table::compile(origins, TableSettings::default()), |sites| sites.proxy.compile(origins)) {
             Ok(table) => Ok(table.warnings().iter().map(|fault| format!("note: {}", line(fault))).collect()),
             Err(faults) => Err(faults.iter().map(line).collect::<Vec<_>>().join("\n")),
         }

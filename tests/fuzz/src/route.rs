@@ -8,7 +8,7 @@ use http::header::{COOKIE, HOST};
 use http::{Method, Request, Response, StatusCode, Version};
 use isochrone_config::ClusterSpec;
 use isochrone_proxy::cache::{PurgeBatch, PurgeWhat};
-use isochrone_proxy::route::{Errand, Prepared, Table, TableSettings};
+use isochrone_proxy::route::{Prepared, RoutedRequest, Table, TableSettings};
 use isochrone_proxy::{NoInterim, Visitor};
 
 use crate::input::{take_headers, take_line, take_request};
@@ -103,7 +103,7 @@ pub fn route(mut input: &[u8]) -> Option<()> {
     is_routed.then_some(())
 }
 
-fn check_upstream_request(routed: &Errand) {
+fn check_upstream_request(routed: &RoutedRequest) {
     let (path, headers) = (routed.head.uri.path(), &routed.head.headers);
     assert!(path.starts_with('/') || path == "*", "the origin gets the path {path}");
     assert_eq!(headers.get_all(HOST).iter().count(), 1);

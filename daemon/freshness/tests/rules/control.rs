@@ -59,8 +59,7 @@ fn a_guess_is_a_tenth_of_the_time_since_the_last_change() {
 fn nothing_is_guessed_about_an_answer_that_cookies_may_have_shaped() {
     let exchange = got("last-modified: Wed, 31 Dec 2025 00:00:00 GMT").asked_with("cookie: id=1");
     assert_eq!(exchange.stored().unwrap().lifetime, seconds(3600));
-    let stored = exchange.with(|options| options.cookies_bar_heuristics = true).stored().unwrap();
-    assert!(stored.lifetime.is_zero() && stored.never_stale && stored.stale_on_disconnect.is_zero());
+    assert_eq!(exchange.with(|options| options.cookies_bar_heuristics = true).stored(), Err(NotStored::NoFreshness));
     let explicit = got("cache-control: max-age=60").asked_with("cookie: id=1").with(|options| *options = FreshnessOptions::default());
     assert!(explicit.is_reused(1, ""));
 }

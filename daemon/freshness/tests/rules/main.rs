@@ -9,6 +9,7 @@ mod parts;
 mod properties;
 mod ranges;
 mod reuse;
+mod sharing;
 mod speed;
 mod storing;
 mod validation;

@@ -41,33 +41,12 @@ fn both_validators_are_sent_as_they_came() {
     }
 }
 
-/// Sections 4.1 and 4.3.2.
 #[test]
-fn the_tags_of_other_variants_and_the_clients_own_are_joined_in() {
-    let modified = format!("last-modified: {MODIFIED}");
-    let variants = page(&[("foo: 1", &format!("etag: \"1\"|{modified}")), ("foo: 2", "etag: \"2\""), ("foo: 3", "etag: W/\"3\"")]);
-    assert_eq!(sent(&variants, "foo: 2|if-none-match: \"c\", \"1\""), fields("if-none-match: \"2\", \"1\", \"c\""));
-    assert_eq!(sent(&variants, "foo: 9"), fields("if-none-match: \"1\", \"2\""));
-    assert_eq!(sent(&variants, "foo: 3|if-none-match: *"), fields("if-none-match: W/\"3\", \"1\", \"2\""));
+fn i1_only_the_selected_variant_is_revalidated() {
+    let variants = page(&[("foo: 1", "etag: \"1\""), ("foo: 2", "etag: \"2\"")]);
+    assert_eq!(sent(&variants, "foo: 2|if-none-match: \"c\", \"1\""), fields("if-none-match: \"2\""));
+    assert_eq!(sent(&variants, "foo: 9"), fields(""));
     assert_eq!(sent(&[], "if-none-match: \"c\"|if-modified-since: foo"), fields(""), "a miss is fetched whole");
-    let untagged = page(&[("foo: 1", &modified), ("foo: 2", "etag: \"2\"")]);
-    assert_eq!(sent(&untagged, "foo: 1|if-none-match: \"c\""), fields(&format!("if-modified-since: {MODIFIED}")));
-}
-
-#[test]
-fn an_answer_that_the_client_cannot_decode_is_not_offered() {
-    let variants = page(&[("foo: 1", "etag: \"1\"|content-encoding: br")]);
-    assert_eq!(sent(&variants, "foo: 2"), fields(""));
-    assert_eq!(sent(&variants, "foo: 2|accept-encoding: gzip, br"), fields("if-none-match: \"1\""));
-}
-
-#[test]
-fn tags_are_sent_as_far_as_they_fit() {
-    let long = "x".repeat(1000);
-    let answers: Vec<(String, String)> = (0..9).map(|number| (format!("foo: {number}"), format!("etag: \"{number}{long}\""))).collect();
-    let variants: Vec<(&str, &str)> = answers.iter().map(|(request, answer)| (request.as_str(), answer.as_str())).collect();
-    let sent = sent(&page(&variants), "foo: 8");
-    assert!(sent["if-none-match"].len() <= 4096 && sent["if-none-match"].as_bytes().starts_with(b"\"8x"));
 }
 
 #[test]
@@ -87,15 +66,15 @@ fn a_304_confirms_the_answer_whose_validator_it_has() {
     let variants = page(&[("foo: 1", "etag: \"1\""), ("foo: 2", "etag: \"2\""), ("foo: 3", "etag: W/\"3\"")]);
     for (request, answer, expected) in [
         ("foo: 1", "etag: \"1\"", Confirmed::Stored(0)),
-        ("foo: 1", "etag: \"2\"", Confirmed::Stored(1)),
-        ("foo: 9", "etag: \"2\"", Confirmed::Stored(1)),
+        ("foo: 1", "etag: \"2\"", Confirmed::Nothing),
+        ("foo: 9", "etag: \"2\"", Confirmed::Nothing),
         ("foo: 3", "etag: W/\"3\"", Confirmed::Stored(2)),
-        ("foo: 3", "etag: \"3\"", Confirmed::Nothing),
+        ("foo: 3", "etag: \"3\"", Confirmed::Stored(2)),
         ("foo: 1", "etag: W/\"1\"", Confirmed::Stored(0)),
         ("foo: 1", "etag: \"9\"", Confirmed::Nothing),
         ("foo: 1|if-none-match: \"9\"", "etag: \"9\"", Confirmed::Client),
         ("foo: 1|if-none-match: W/\"9\"", "etag: \"9\"", Confirmed::Client),
-        ("foo: 1", "", Confirmed::Nothing),
+        ("foo: 1", "", Confirmed::Stored(0)),
         ("if-match: \"9\"", "", Confirmed::Client),
     ] {
         assert_eq!(confirms(&variants, request, answer), expected, "{request}; {answer}");
@@ -112,7 +91,7 @@ fn a_304_without_a_tag_confirms_the_only_answer_that_was_asked_about() {
         assert_eq!(confirms(&page, "", "last-modified: Thu, 01 Jan 2026 00:00:00 GMT"), Confirmed::Nothing, "{answer}");
     }
     let tagged = page(&[("", "etag: \"1\"")]);
-    assert_eq!(confirms(&tagged, "if-none-match: \"9\"", ""), Confirmed::Nothing, "it may mean the client's copy");
+    assert_eq!(confirms(&tagged, "if-none-match: \"9\"", ""), Confirmed::Stored(0), "the client's tag was not sent");
 }
 
 fn refreshed(exchange: &Exchange, answer: &str, after: u64) -> Object {

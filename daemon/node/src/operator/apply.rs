@@ -83,7 +83,8 @@ impl OperatorDesk {
         match doubtful.collect::<Vec<_>>().join(", ") {
             members if members.is_empty() => Ok(()),
             members => Err(OperatorRefusal::Conflict(format!(
-                "older releases cannot read more than {OLDER_RELEASE_TABLES_MAX} origins, or rules of one origin, and {members}: \
+                "older releases cannot read more than {OLDER_RELEASE_TABLES_MAX} origins, or rules of one origin, or the settings \
+                 `cache.authorization` and `cache.slices`, and {members}: \
                  upgrade, restart or remove these daemons first"
             ))),
         }
@@ -121,7 +122,9 @@ fn validate(
 fn exceeds_older_releases(spec: &ClusterSpec) -> bool {
     // A preset's rules have no line, and do not count.
     let rules = spec.origins().iter().map(|origin| origin.rules.iter().filter(|rule| rule.line.is_some()).count());
+    let mut routes = spec.origins().iter().flat_map(|origin| origin.rules.iter().map(|rule| &rule.route).chain([&origin.route]));
     rules.chain([spec.origins().len()]).any(|tables| tables > OLDER_RELEASE_TABLES_MAX)
+        || routes.any(|route| route.cache_authorized.is_some() || route.slices.is_some())
 }
 
 /// What of a cluster file's tokens has no effect, a line each.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::hour::{HourPoints, TrafficHour};
 use super::log::AccessLog;
 use super::tally::{CACHE_RESULTS, OriginTally};
-use crate::exchange::{AnsweredBy, Observer, Outcome};
+use crate::pipeline::{AnsweredBy, Observer, Outcome};
 use crate::route::Origin;
 
 /// The origin name under which requests that match no origin are counted.

@@ -7,7 +7,7 @@ use http::Version;
 use serde::Serialize;
 
 use super::escape::{escape_json, escape_text};
-use crate::exchange::Outcome;
+use crate::pipeline::Outcome;
 
 /// How lines are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -73,7 +73,7 @@ struct JsonTry<'a> {
 }
 
 fn json(outcome: &Outcome, region: &str) -> String {
-    use crate::exchange::BodyEnd;
+    use crate::pipeline::BodyEnd;
     let tries = outcome.tries.iter().map(|one| JsonTry {
         upstream: &one.upstream,
         connect_ms: millis(one.connected),
@@ -200,7 +200,7 @@ pub(super) mod tests {
     use isochrone_ident::WallMicros;
 
     use super::*;
-    use crate::exchange::{AnsweredBy, BodyEnd};
+    use crate::pipeline::{AnsweredBy, BodyEnd};
     use crate::route::{Origin, Table, TableSettings};
     use crate::upstream::Try;
 

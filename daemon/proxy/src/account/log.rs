@@ -12,7 +12,7 @@ use std::time::Duration;
 use metrics::{Counter, counter};
 
 use super::line::{LogFormat, line};
-use crate::exchange::{AnsweredBy, Outcome};
+use crate::pipeline::{AnsweredBy, Outcome};
 
 /// The capacity of the queue. Further lines are dropped and counted.
 const QUEUE_MAX: usize = 16_384;
@@ -132,7 +132,7 @@ impl AccessLog {
 
     /// Logs a request if it is sampled.
     pub fn tell(&self, outcome: &Outcome) {
-        let is_error = outcome.status.is_server_error() || outcome.end == crate::exchange::BodyEnd::Broken;
+        let is_error = outcome.status.is_server_error() || outcome.end == crate::pipeline::BodyEnd::Broken;
         let sampler = match outcome.answered_by {
             _ if is_error => &self.error,
             AnsweredBy::Hit => &self.hit,

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use metrics::{Counter, Histogram, Label, counter, histogram};
 
-use crate::exchange::{AnsweredBy, BodyEnd, Outcome};
+use crate::pipeline::{AnsweredBy, BodyEnd, Outcome};
 
 /// All cache results, in the order of the totals.
 pub(super) const CACHE_RESULTS: [AnsweredBy; 7] = [

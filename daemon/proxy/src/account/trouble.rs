@@ -10,7 +10,7 @@ use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use super::escape::escape_text;
-use crate::exchange::Outcome;
+use crate::pipeline::Outcome;
 
 /// The most lines per reason and window.
 const LINES_MAX: u32 = 10;

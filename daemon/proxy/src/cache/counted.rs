@@ -157,7 +157,6 @@ impl CountedBytes {
     }
 
     /// The bytes. Clones and slices of them keep the whole piece counted.
-    #[allow(dead_code)]
     pub(crate) const fn bytes(&self) -> &Bytes {
         &self.bytes
     }

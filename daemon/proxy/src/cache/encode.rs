@@ -4,10 +4,12 @@ use std::io::Write;
 
 use bytes::Bytes;
 use flate2::write::GzEncoder;
-use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{
+    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, VARY,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
-use super::StoredBody;
+use super::{Content, StoredBody};
 
 /// Shorter bodies do not gain enough.
 const ENCODED_BYTES_MIN: u64 = 512;
@@ -62,36 +64,53 @@ impl Encoding {
         }
     }
 
-    /// Compresses bytes, at a level that is quick enough for the first visitor. Takes the processor for up to 30 ms a megabyte: not for a thread that serves.
+    /// Compresses bytes. It takes up to 30 ms per megabyte, so do not call it on a serving thread.
     #[must_use]
     pub fn compress(self, bytes: &[u8]) -> Bytes {
-        let mut copy = Vec::with_capacity(bytes.len() / 4);
-        let done = match self {
+        self.compress_pieces(&[bytes])
+    }
+
+    /// The same for a body in pieces, without joining them.
+    pub(crate) fn compress_pieces(self, pieces: &[impl AsRef<[u8]>]) -> Bytes {
+        let length = pieces.iter().map(|piece| piece.as_ref().len()).sum::<usize>();
+        let write = |encoder: &mut dyn Write| pieces.iter().try_for_each(|piece| encoder.write_all(piece.as_ref()));
+        let output = Vec::with_capacity(length / 4);
+        let copy = match self {
             Self::Brotli => {
-                let level = brotli::enc::BrotliEncoderParams { quality: 5, size_hint: bytes.len(), ..Default::default() };
-                brotli::BrotliCompress(&mut &*bytes, &mut copy, &level).map(drop)
+                let level = brotli::enc::BrotliEncoderParams { quality: 5, size_hint: length, ..Default::default() };
+                let mut encoder = brotli::CompressorWriter::with_params(output, 4096, &level);
+                write(&mut encoder).map(|()| encoder.into_inner())
             }
-            Self::Zstd => zstd::stream::copy_encode(bytes, &mut copy, 3),
+            Self::Zstd => {
+                zstd::stream::write::Encoder::new(output, 3).and_then(|mut encoder| write(&mut encoder).and_then(|()| encoder.finish()))
+            }
             Self::Gzip => {
-                let mut encoder = GzEncoder::new(&mut copy, flate2::Compression::new(6));
-                encoder.write_all(bytes).and_then(|()| encoder.finish().map(drop))
+                let mut encoder = GzEncoder::new(output, flate2::Compression::new(6));
+                write(&mut encoder).and_then(|()| encoder.finish())
             }
         };
-        done.expect("memory takes whatever is written");
-        Bytes::from(copy.into_boxed_slice())
+        copy.expect("writing to memory does not fail").into_boxed_slice().into()
     }
 }
 
-/// Whether an answer with those fields and that body is worth compressing, and may be.
+/// Whether a stored response may be compressed, and is worth it.
 #[must_use]
 pub fn is_compressible(fields: &HeaderMap, body: &StoredBody) -> bool {
-    let is_encoded = fields.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity");
-    let directives = fields.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    (ENCODED_BYTES_MIN..=ENCODED_BYTES_MAX).contains(&body.length)
-        && !is_encoded
-        && !fields.contains_key(http::header::CONTENT_RANGE)
-        && fields.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).is_some_and(is_type_compressible)
-        && !directives.into_iter().any(|directive| directive.trim_ascii().eq_ignore_ascii_case(b"no-transform"))
+    !matches!(body.content, Content::Slices(_)) && will_be_compressible(fields, Some(body.length))
+}
+
+/// The same for a response whose body is still arriving.
+pub(crate) fn will_be_compressible(headers: &HeaderMap, length: Option<u64>) -> bool {
+    length.is_none_or(|length| (ENCODED_BYTES_MIN..=ENCODED_BYTES_MAX).contains(&length)) && has_compressible_type(headers)
+}
+
+/// Whether a response is whole, unencoded text that may be transformed.
+pub(crate) fn has_compressible_type(headers: &HeaderMap) -> bool {
+    let mut directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    headers.get(CONTENT_TYPE).and_then(|kind| str::from_utf8(kind.as_bytes()).ok()).is_some_and(is_type_compressible)
+        && headers.get(CONTENT_ENCODING).is_none_or(|encoding| encoding == "identity")
+        && !headers.contains_key(http::header::CONTENT_RANGE)
+        && !directives.any(|directive| directive.trim_ascii().eq_ignore_ascii_case(b"no-transform"))
 }
 
 fn is_type_compressible(kind: &str) -> bool {
@@ -112,16 +131,48 @@ pub fn describe(fields: &mut HeaderMap, encoding: Encoding) {
     DIGESTS.into_iter().chain([CONTENT_LENGTH, ACCEPT_RANGES]).for_each(|name| drop(fields.remove(name)));
 }
 
-/// Says that visitors who accept other encodings may get other bytes. Belongs on the original too, and on a 304.
+/// Adds `Vary: Accept-Encoding`. It belongs on the original and on a 304 too.
 pub fn vary_by_encoding(fields: &mut HeaderMap) {
-    let mut names = fields.get_all(VARY).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    if !names.any(|name| name.trim_ascii().eq_ignore_ascii_case(b"accept-encoding") || name.trim_ascii() == b"*") {
+    if !varies_by_encoding(fields) {
         fields.append(VARY, HeaderValue::from_name(ACCEPT_ENCODING));
     }
 }
 
-/// An entity tag, as far as copies are concerned.
+pub(super) fn varies_by_encoding(headers: &HeaderMap) -> bool {
+    let mut names = headers.get_all(VARY).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    names.any(|name| name.trim_ascii().eq_ignore_ascii_case(b"accept-encoding") || name.trim_ascii() == b"*")
+}
+
+/// Changes the ETags of compressed copies in a request's conditions back to the origin's (I3). Returns the client's own `If-None-Match` if it
+/// was changed.
+///
+/// A GET or HEAD keeps the tag of a copy that the client no longer accepts, so that it gets a body it can read. `If-Range` is never changed,
+/// because bytes of the original cannot continue a compressed download.
+pub(crate) fn restore_etags(method: &Method, headers: &mut HeaderMap, accept_encoding: Option<&HeaderValue>) -> Option<HeaderValue> {
+    let mut restore = |name: HeaderName, is_for_reading: bool| {
+        let lines = headers.get_all(&name);
+        let tags = || lines.iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
+        let accepted = || accept_encoding.map(|value| AcceptedEncodings::parse(value.as_bytes())).unwrap_or_default();
+        let original = |tag| CopyTag::parse(tag)?.original().filter(|(_, encoding)| !is_for_reading || accepted().has(*encoding));
+        tags().find_map(original)?;
+        let restored: Vec<_> = tags().map(|tag| original(tag).map_or_else(|| tag.to_vec(), |(original, _)| original.to_bytes())).collect();
+        let sent = HeaderValue::from_bytes(&tags().collect::<Vec<_>>().join(&b", "[..])).ok()?;
+        headers.insert(name, HeaderValue::from_bytes(&restored.join(&b", "[..])).ok()?);
+        Some(sent)
+    };
+    restore(IF_MATCH, false);
+    restore(IF_NONE_MATCH, method.is_safe())
+}
+
+/// Whether an ETag has the form of a compressed copy's.
+pub(crate) fn is_copy_etag(tag: &[u8]) -> bool {
+    CopyTag::parse(tag).is_some_and(|tag| tag.original().is_some())
+}
+
+/// An ETag. The gzip copy of `"v1"` has `W/"v1-gzip"`, and that of `W/"v1"` has `W/"v1+gzip"`, so that the original can be restored exactly.
+#[derive(Debug, Clone, Copy)]
 struct CopyTag<'a> {
+    is_weak: bool,
     opaque: &'a [u8],
 }
 
@@ -129,11 +180,26 @@ impl<'a> CopyTag<'a> {
     fn parse(tag: &'a [u8]) -> Option<Self> {
         let tag = tag.trim_ascii();
         let opaque = tag.strip_prefix(b"W/").unwrap_or(tag).strip_prefix(b"\"")?.strip_suffix(b"\"")?;
-        Some(Self { opaque })
+        Some(Self { is_weak: tag.starts_with(b"W/"), opaque })
     }
 
-    fn of_copy(&self, encoding: Encoding) -> Vec<u8> {
-        [b"W/\"", self.opaque, b"-", encoding.as_str().as_bytes(), b"\""].concat()
+    fn to_bytes(self) -> Vec<u8> {
+        [if self.is_weak { &b"W/\""[..] } else { b"\"" }, self.opaque, b"\""].concat()
+    }
+
+    fn of_copy(self, encoding: Encoding) -> Vec<u8> {
+        let separator = if self.is_weak { b"+" } else { b"-" };
+        [&b"W/\""[..], self.opaque, separator, encoding.as_str().as_bytes(), b"\""].concat()
+    }
+
+    /// The origin's tag and the encoding, if this is a copy's tag.
+    fn original(self) -> Option<(Self, Encoding)> {
+        Encoding::ALL.into_iter().filter(|_| self.is_weak).find_map(|encoding| {
+            match self.opaque.strip_suffix(encoding.as_str().as_bytes())? {
+                [opaque @ .., sign @ (b'-' | b'+')] => Some((Self { is_weak: *sign == b'+', opaque }, encoding)),
+                _ => None,
+            }
+        })
     }
 }
 
@@ -203,8 +269,7 @@ impl AcceptedEncodings {
     }
 
     fn original<'a>(self, tag: &CopyTag<'a>) -> Option<&'a [u8]> {
-        let readable = Encoding::ALL.into_iter().filter(|encoding| self.has(*encoding));
-        readable.into_iter().find_map(|encoding| tag.opaque.strip_suffix(encoding.as_str().as_bytes())?.strip_suffix(b"-"))
+        tag.original().filter(|(_, encoding)| self.has(*encoding)).map(|(original, _)| original.opaque)
     }
 }
 

@@ -10,13 +10,16 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use isochrone_ident::WallMicros;
 
 use super::encode::{Encoding, describe};
+use super::entry_traits::EntryTraits;
 use super::packed_freshness::PackedFreshness;
 use super::weight::{SHARED_BYTES, allocated};
 use super::{Content, Object, OriginId, PurgeEpoch, StoredBody, Tag};
+use crate::details;
+use crate::message::HeaderCase;
 use crate::route::PageKey;
 
 /// Bodies up to here lie behind the fields, in the same allocation.
-const SHORT_BODY_BYTES_MAX: usize = 1024;
+pub(super) const SHORT_BODY_BYTES_MAX: usize = 1024;
 
 /// The answers that are stored for one page, newest first. Cloning shares them.
 #[derive(Debug, Clone)]
@@ -76,6 +79,7 @@ pub struct PackedObject {
     epoch: PurgeEpoch,
     /// None of the purges up to that one concerns it.
     checked: AtomicU64,
+    traits: EntryTraits,
     body: StoredBody,
     /// The fields that belong to the body's encoded copies, in their order.
     encoded_fields: Box<[Bytes]>,
@@ -124,13 +128,15 @@ impl PackedObject {
         let mut text = Vec::new();
         let mut ends = [0; PARTS];
         let mut end = |part: TextPart, text: &[u8]| ends[part as usize] = place(text.len());
-        write_fields(&object.fields, &mut text);
+        let mut surrogate_fields = object.stored.surrogate_fields.clone();
+        let case = surrogate_fields.remove(details::CASE).map(|names| HeaderCase::from_value(&names));
+        write_fields(&object.fields, case.as_ref(), &mut text);
         end(TextPart::Fields, &text);
-        write_fields(&object.asked_fields, &mut text);
+        write_fields(&object.asked_fields, None, &mut text);
         end(TextPart::AskedFields, &text);
-        object.stored.vary.iter().for_each(|name| write_field(name, b"", &mut text));
+        object.stored.vary.iter().for_each(|name| write_field(name.as_str().as_bytes(), b"", &mut text));
         end(TextPart::VaryNames, &text);
-        write_fields(&object.stored.surrogate_fields, &mut text);
+        write_fields(&surrogate_fields, None, &mut text);
         end(TextPart::SurrogateFields, &text);
         text.extend_from_slice(&[key.host.as_bytes(), key.path.as_bytes(), b"\n", key.rest.as_bytes()].concat());
         end(TextPart::PageName, &text);
@@ -140,11 +146,12 @@ impl PackedObject {
             let mut fields = object.fields.clone();
             describe(&mut fields, copy.encoding);
             let mut text = Vec::new();
-            write_fields(&fields, &mut text);
+            write_fields(&fields, case.as_ref(), &mut text);
             exact(&text)
         });
         Self {
             encoded_fields: encoded_fields.collect(),
+            traits: EntryTraits::of(object),
             text,
             ends,
             status: object.status,
@@ -180,23 +187,61 @@ impl PackedObject {
         let text = with_short_body(&mut text.into(), &mut body);
         let (tags, checked) = (if tags.is_empty() { Arc::default() } else { tags.into() }, AtomicU64::new(checked.0));
         let status = StatusCode::from_u16(status).ok()?;
-        Some(Self { text, ends, status, freshness, tags, origin, epoch, checked, body, encoded_fields: Box::default() })
+        let (traits, encoded_fields) = (EntryTraits::default(), Box::default());
+        let packed = Self { text, ends, status, freshness, tags, origin, epoch, checked, traits, body, encoded_fields };
+        Some(Self { traits: EntryTraits::of(&packed.unpack()), ..packed })
     }
 
     /// The answer with its fields as maps.
     #[must_use]
     pub fn unpack(&self) -> Object {
-        let vary = lines(self.part(TextPart::VaryNames)).map(|(name, _)| field_name(name)).collect();
+        let vary = header_lines(self.part(TextPart::VaryNames)).map(|(name, _)| field_name(name)).collect();
+        let mut surrogate_fields = self.read_fields(TextPart::SurrogateFields);
+        surrogate_fields.extend(self.header_case().map(|names| (details::CASE, names)));
         Object {
             status: self.status,
             fields: self.read_fields(TextPart::Fields),
             asked_fields: self.read_fields(TextPart::AskedFields),
-            stored: self.freshness.unpack(vary, self.read_fields(TextPart::SurrogateFields)),
+            stored: self.freshness.unpack(vary, surrogate_fields),
             tags: self.tags.clone(),
             origin: self.origin,
             epoch: self.epoch,
             body: self.body.clone(),
         }
+    }
+
+    /// The header names that are not in lower case. `Content-Length` is not stored, and has capitals if any other name has.
+    fn header_case(&self) -> Option<HeaderValue> {
+        let names = header_lines(self.fields()).map(|(name, _)| name).filter(|name| name.iter().any(u8::is_ascii_uppercase));
+        let names: Vec<_> = names.flat_map(|name| [name, b","]).flatten().copied().collect();
+        (!names.is_empty()).then(|| HeaderValue::from_bytes(&[&names[..], b"Content-Length"].concat()).ok())?
+    }
+
+    pub(crate) const fn traits(&self) -> EntryTraits {
+        self.traits
+    }
+
+    pub(crate) const fn origin(&self) -> OriginId {
+        self.origin
+    }
+
+    pub(crate) const fn lifetime(&self) -> Duration {
+        self.freshness.lifetime()
+    }
+
+    /// The origin's reason phrase, if it is not the usual one.
+    pub(crate) fn reason(&self) -> Option<&[u8]> {
+        header_value(self.part(TextPart::SurrogateFields), details::REASON.as_str())
+    }
+
+    /// As [`PackedObject::asked_field`], for a name from [`PackedObject::vary`].
+    pub(crate) fn asked_value(&self, name: &[u8]) -> Option<&[u8]> {
+        header_lines(self.part(TextPart::AskedFields)).find(|(other, _)| *other == name).map(|(_, value)| value)
+    }
+
+    /// Whether both name the same headers in `Vary`.
+    pub(crate) fn varies_like(&self, other: &Self) -> bool {
+        self.part(TextPart::VaryNames) == other.part(TextPart::VaryNames)
     }
 
     /// Its status.
@@ -205,7 +250,7 @@ impl PackedObject {
         self.status
     }
 
-    /// All its fields as HTTP/1.1 writes them, names in lower case, each with its end of line: ready to be sent. `Content-Length`, `Age` and `Cache-Status` are not among them.
+    /// All its fields as HTTP/1.1 writes them, names as the origin spelled them, each with its end of line: ready to be sent. `Content-Length`, `Age` and `Cache-Status` are not among them.
     #[must_use]
     pub fn fields(&self) -> &[u8] {
         self.part(TextPart::Fields)
@@ -214,18 +259,18 @@ impl PackedObject {
     /// The first value of the field with that name, which is in lower case.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&[u8]> {
-        find(self.fields(), name)
+        header_value(self.fields(), name)
     }
 
     /// The same of the request's fields that its `Vary` names.
     #[must_use]
     pub fn asked_field(&self, name: &str) -> Option<&[u8]> {
-        find(self.part(TextPart::AskedFields), name)
+        header_value(self.part(TextPart::AskedFields), name)
     }
 
     /// The names of the request's fields that selected it, in lower case.
     pub fn vary(&self) -> impl Iterator<Item = &[u8]> {
-        lines(self.part(TextPart::VaryNames)).map(|(name, _)| name)
+        header_lines(self.part(TextPart::VaryNames)).map(|(name, _)| name)
     }
 
     /// Its `Age` then.
@@ -276,7 +321,7 @@ impl PackedObject {
     }
 
     /// None of the purges up to this one concerns it.
-    pub(super) fn checked(&self) -> PurgeEpoch {
+    pub(crate) fn checked(&self) -> PurgeEpoch {
         PurgeEpoch(self.checked.load(Ordering::Relaxed))
     }
 
@@ -299,7 +344,7 @@ impl PackedObject {
     }
 
     /// Whether it belongs to that page: pages are found by a hash.
-    pub(super) fn is_of(&self, key: &PageKey) -> bool {
+    pub(crate) fn is_of(&self, key: &PageKey) -> bool {
         let path_and_rest = self.page_name().strip_prefix(key.host.as_bytes());
         path_and_rest.and_then(|name| name.strip_prefix(key.path.as_bytes())?.strip_prefix(b"\n")) == Some(key.rest.as_bytes())
     }
@@ -330,7 +375,7 @@ impl PackedObject {
 
     fn read_fields(&self, part: TextPart) -> HeaderMap {
         let mut fields = HeaderMap::new();
-        for (name, value) in lines(self.part(part)) {
+        for (name, value) in header_lines(self.part(part)) {
             let value = HeaderValue::from_maybe_shared(self.text.slice_ref(value)).expect("it was the value of a field");
             fields.append(field_name(name), value);
         }
@@ -365,24 +410,27 @@ fn exact(text: &[u8]) -> Bytes {
     Bytes::from(Box::<[u8]>::from(text))
 }
 
-fn write_fields(fields: &HeaderMap, text: &mut Vec<u8>) {
-    fields.iter().filter(|(name, _)| **name != CONTENT_LENGTH).for_each(|(name, value)| write_field(name, value.as_bytes(), text));
+fn write_fields(fields: &HeaderMap, case: Option<&HeaderCase>, text: &mut Vec<u8>) {
+    for (name, value) in fields.iter().filter(|(name, _)| **name != CONTENT_LENGTH) {
+        write_field(case.map_or(name.as_str().as_bytes(), |case| case.spell(name.as_str())), value.as_bytes(), text);
+    }
 }
 
-fn write_field(name: &HeaderName, value: &[u8], text: &mut Vec<u8>) {
-    for part in [name.as_str().as_bytes(), b": ", value, b"\r\n"] {
+fn write_field(name: &[u8], value: &[u8], text: &mut Vec<u8>) {
+    for part in [name, b": ", value, b"\r\n"] {
         text.extend_from_slice(part);
     }
 }
 
 /// Names and values. Neither has an end of line within.
-fn lines(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+pub(crate) fn header_lines(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     text.split(|byte| *byte == b'\n').filter_map(|line| {
         let colon = line.iter().position(|byte| *byte == b':')?;
         Some((&line[..colon], line.get(colon + 2..line.len() - 1)?))
     })
 }
 
-fn find<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    lines(text).find(|(other, _)| *other == name.as_bytes()).map(|(_, value)| value)
+/// The first value of a header, whatever the case of its name.
+pub(crate) fn header_value<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    header_lines(text).find(|(other, _)| other.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
 }

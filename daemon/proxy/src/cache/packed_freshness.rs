@@ -78,6 +78,10 @@ impl PackedFreshness {
         self.received
     }
 
+    pub(super) const fn lifetime(&self) -> Duration {
+        Duration::from_micros(self.lifetime)
+    }
+
     /// As [`Stored::age`].
     pub(super) fn age(&self, now: WallMicros) -> Duration {
         Duration::from_micros(self.initial_age.saturating_add(now.0.saturating_sub(self.received.0)))

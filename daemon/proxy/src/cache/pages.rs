@@ -152,6 +152,11 @@ impl Cache {
         self.retain(key, |_| true)
     }
 
+    /// As [`Cache::packed`], but cheaper for a key that has no entry.
+    pub(crate) fn packed_if_present(&self, key: &PageKey) -> Option<PackedPage> {
+        self.memory.has_page(key.hash).then(|| self.packed(key))?
+    }
+
     /// Why a page is not there: it never was, as far as is known, or it was purged or evicted, or lost by a restart.
     #[must_use]
     pub fn absence(&self, key: &PageKey) -> ForwardReason {
@@ -211,7 +216,6 @@ impl Cache {
     /// Changes or removes variants of an entry under its lock, in memory and on disk. `change` gets them newest first.
     ///
     /// An entry that is only on disk cannot be read here: `change` gets no variants, and what it returns replaces the entry.
-    #[allow(dead_code)]
     pub(crate) fn replace_variants(&self, key: &PageKey, change: impl FnOnce(Vec<Object>) -> Vec<Object>) {
         let _changing = self.lock(key.hash);
         let old = self.resident(key).or_else(|| self.queued(key)).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
@@ -307,13 +311,11 @@ impl Cache {
     /// Copies `parts` into one piece that counts against the budget until it is freed. Pass at most [`super::PIECE_BYTES_MAX`] bytes.
     ///
     /// Returns `None` when the counted bytes outside the index have reached half of the budget.
-    #[allow(dead_code)]
     pub(crate) fn allocate(&self, parts: &[Bytes]) -> Option<CountedBytes> {
         self.memory.allocate(parts.iter().map(Bytes::len).sum(), || parts.concat())
     }
 
     /// Whether [`Cache::allocate`] would grant this many bytes now. A hint: nothing is reserved.
-    #[allow(dead_code)]
     pub(crate) fn can_allocate(&self, bytes: u64) -> bool {
         self.memory.can_allocate(bytes)
     }

@@ -48,7 +48,6 @@ impl Cache {
     ///
     /// Such entries have other keys and were stored by other rules, so [`Cache::recall`] never returns them. The caller decides
     /// which variants are safe, and stores those under their new key. Returns `None` at once if the disk has no such entry.
-    #[allow(dead_code)]
     pub(crate) async fn take_legacy(&self, key: &PageKey) -> Option<Page> {
         self.disk.as_ref().filter(|disk| disk.has_legacy())?;
         let take = |disk: &DiskTier, content| {

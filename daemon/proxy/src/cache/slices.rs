@@ -64,7 +64,7 @@ impl SliceSet {
     }
 
     /// What a slice is stored under.
-    pub(super) fn slot(&self, index: u64) -> u128 {
+    pub(crate) fn slot(&self, index: u64) -> u128 {
         xxh3_128_with_seed(&self.version.to_le_bytes(), index)
     }
 }

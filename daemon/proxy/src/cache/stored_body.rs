@@ -84,7 +84,6 @@ impl StoredBody {
     }
 
     /// A body of counted pieces. One below 64 KiB is copied into a single allocation, which only its index entry counts.
-    #[allow(dead_code)]
     pub(crate) fn of_counted(pieces: Vec<CountedBytes>) -> Self {
         let (pieces, charges): (Vec<_>, Vec<_>) = pieces.into_iter().map(CountedBytes::into_parts).unzip();
         if pieces.iter().map(|piece| piece.len() as u64).sum::<u64>() < COUNTED_BYTES_MIN {
@@ -214,13 +213,14 @@ impl StoredBody {
         }
     }
 
-    /// Whether both share their bytes.
+    /// Whether both share their bytes. Short bodies are copied when they are stored, so their content is compared.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let address = |piece: &Bytes| (piece.as_ptr(), piece.len());
         match (&self.content, &other.content) {
             (Content::Slices(one), Content::Slices(two)) => one == two,
             (Content::Slices(_), _) | (_, Content::Slices(_)) => false,
+            (Content::Whole(one), Content::Whole(two)) if one.len() <= super::packed::SHORT_BODY_BYTES_MAX => one == two,
             _ => {
                 let file = |body: &Self| body.disk().map(Arc::as_ptr);
                 file(self) == file(other) && self.pieces().iter().map(address).eq(other.pieces().iter().map(address))

@@ -2,7 +2,7 @@
 
 use isochrone_pins::MessagePins;
 
-use super::wire::{CacheCall, CatchUp, FlushReport, HomeHead, HomeRequest};
+use super::wire::{CacheCall, CatchUp, FlushReport, HomeEvent, HomeHead, HomeRequest};
 
 #[test]
 fn m3_messages_between_caches_keep_their_bytes() {
@@ -12,5 +12,6 @@ fn m3_messages_between_caches_keep_their_bytes() {
         .message::<CatchUp>("heartbeat-answer", [])
         .message::<HomeRequest>("home-ask", [])
         .message::<HomeHead>("home-answer", [])
+        .message::<HomeEvent>("home-event", [])
         .check("proxy");
 }

@@ -76,7 +76,8 @@ pub(crate) struct WireErrand {
     pub(crate) port: Option<u16>,
 }
 
-/// The first frame to a home daemon. It answers with a [`HomeHead`], the pieces of the body and an empty frame; or drops the channel.
+/// The first frame to a home daemon, followed in the same frame by the request's [`crate::details`]. The home sends [`HomeEvent`]s, or drops
+/// the channel. A home of release 0.3.0 always drops it, because [`WireErrand::settings`] differs.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HomeRequest {
     pub(crate) applied: PurgeVector,
@@ -85,7 +86,27 @@ pub(crate) struct HomeRequest {
     pub(crate) is_shielded: bool,
 }
 
-/// The head of a home daemon's answer.
+/// What a home daemon sends before a body.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum HomeEvent {
+    /// It is still waiting for the origin.
+    Waiting,
+    Interim {
+        status: u16,
+        headers: WireFields,
+    },
+    /// Followed by the pieces of the body, an empty frame, and the trailers as [`WireFields`].
+    Response {
+        head: HomeHead,
+        details: WireFields,
+    },
+    /// The origin got the request and failed. This is the `detail` of `Cache-Status`.
+    OriginFailed {
+        detail: String,
+    },
+}
+
+/// The head of a home daemon's response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HomeHead {
     pub(crate) status: u16,

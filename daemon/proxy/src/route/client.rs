@@ -1,14 +1,14 @@
-//! Who asks, seen through trusted proxies; and what origins are told of it.
+//! The client's address and scheme, seen through trusted proxies, and the headers that report them to the origin.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;
 
 use http::header::{FORWARDED, VIA};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
 use isochrone_ident::lock;
 
-use super::fields::words;
+use super::head::Headers;
 use super::host::RequestHost;
 use super::ranges::{AddressSet, canonical, parse_hop};
 use crate::visitor::Visitor;
@@ -18,65 +18,70 @@ const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto
 const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
+/// The address of a client that a trusted proxy names in an unreadable way. It must not inherit the proxy's rights (I1).
+const UNKNOWN_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
 /// The way that a request has come.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ClientApproach {
-    /// The visitor: the nearest address that is no trusted proxy's.
-    pub(super) client: IpAddr,
-    /// The trusted proxies after the client, the nearest last.
-    pub(super) proxies: Vec<IpAddr>,
-    /// Whether the visitor asked over https.
+pub(super) struct ClientPath {
+    /// The client: the nearest address that is not a trusted proxy.
+    pub(super) address: IpAddr,
+    /// The trusted proxies after the client, the nearest first.
+    proxies: Vec<IpAddr>,
     pub(super) is_https: bool,
-    /// Whether a trusted proxy brought it.
+    /// Whether a trusted proxy brought the request.
     pub(super) is_proxied: bool,
+    /// Whether proxies and origins use `Forwarded` (RFC 7239).
+    uses_forwarded: bool,
 }
 
-impl ClientApproach {
-    /// Goes from the connection back over trusted proxies. What a visitor writes in front of their entries is never looked at.
-    pub(super) fn of(fields: &HeaderMap, visitor: &Visitor, trusted: &AddressSet, uses_forwarded: bool) -> Self {
-        let client = canonical(visitor.client);
-        if trusted.is_empty() || !trusted.contains(client) {
-            return Self { client, proxies: Vec::new(), is_https: visitor.is_tls, is_proxied: false };
+impl ClientPath {
+    /// Walks back from the connection over trusted proxies. What a client writes in front of their entries is never read.
+    pub(super) fn of(headers: Headers<'_>, visitor: &Visitor, trusted: &AddressSet, uses_forwarded: bool) -> Self {
+        let address = canonical(visitor.client);
+        let is_proxied = !trusted.is_empty() && trusted.contains(address);
+        let mut path = Self { address, proxies: Vec::new(), is_https: visitor.is_tls, is_proxied, uses_forwarded };
+        if !is_proxied {
+            return path;
         }
-        let (hops, scheme): (Vec<&str>, _) = if uses_forwarded {
-            let hops: Vec<&str> = words(fields, &FORWARDED).collect();
-            let scheme = hops.first().and_then(|hop| parameter(hop, "proto"));
-            (hops.into_iter().map(|hop| parameter(hop, "for").unwrap_or_default()).collect(), scheme)
-        } else {
-            (words(fields, &X_FORWARDED_FOR).collect(), words(fields, &X_FORWARDED_PROTO).next())
+        let scheme = match uses_forwarded {
+            true => headers.members("forwarded").next().and_then(|hop| parameter(hop, "proto")),
+            false => headers.members("x-forwarded-proto").next(),
         };
-        let is_https = scheme.map_or(visitor.is_tls, |scheme| scheme.eq_ignore_ascii_case("https"));
-        let mut approach = Self { client, proxies: Vec::new(), is_https, is_proxied: true };
-        for hop in hops.into_iter().rev() {
-            let Some(before) = parse_hop(hop).filter(|_| trusted.contains(approach.client)) else { break };
-            approach.proxies.insert(0, std::mem::replace(&mut approach.client, before));
+        path.is_https = scheme.map_or(visitor.is_tls, |scheme| scheme.eq_ignore_ascii_case("https"));
+        for hop in headers.members(if uses_forwarded { "forwarded" } else { "x-forwarded-for" }).rev() {
+            let hop = parse_hop(if uses_forwarded { parameter(hop, "for").unwrap_or_default() } else { hop });
+            path.proxies.push(std::mem::replace(&mut path.address, hop.unwrap_or(UNKNOWN_CLIENT)));
+            if hop.is_none_or(|address| !trusted.contains(address)) {
+                break;
+            }
         }
-        approach
+        path
     }
 
     pub(super) const fn scheme(&self) -> &'static str {
         if self.is_https { "https" } else { "http" }
     }
 
-    /// Tells the origin: the client first, then the proxies, and nothing that a client wrote itself.
-    pub(super) fn tell(&self, fields: &mut HeaderMap, host: &RequestHost, uses_forwarded: bool) {
-        let client = address_value(self.client);
-        // A stranger's fields of these names are gone by now; a proxy may have passed them on unseen.
+    /// Reports the client and then the proxies to the origin, and nothing that the client wrote itself.
+    pub(super) fn write_headers(&self, headers: &mut HeaderMap, host: &RequestHost) {
+        let client = address_value(self.address);
+        // An untrusted client's headers of these names are gone by now, but a proxy may have passed them on unchecked.
         if self.is_proxied {
-            fields.remove(FORWARDED);
+            headers.remove(FORWARDED);
         }
-        if self.is_proxied && fields.contains_key(X_REAL_IP) {
-            fields.insert(X_REAL_IP, client.clone());
+        if self.is_proxied && headers.contains_key(X_REAL_IP) {
+            headers.insert(X_REAL_IP, client.clone());
         }
-        let addresses = || std::iter::once(&self.client).chain(&self.proxies);
+        let addresses = || std::iter::once(&self.address).chain(self.proxies.iter().rev());
         let chain = if self.proxies.is_empty() { client } else { ascii(&listed(addresses().map(IpAddr::to_string))) };
-        fields.insert(X_FORWARDED_FOR, chain);
-        fields.insert(X_FORWARDED_PROTO, HeaderValue::from_static(self.scheme()));
-        if uses_forwarded {
+        headers.insert(X_FORWARDED_FOR, chain);
+        headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(self.scheme()));
+        if self.uses_forwarded {
             let node = |address: &IpAddr| if address.is_ipv6() { format!("for=\"[{address}]\"") } else { format!("for={address}") };
             let mut nodes: Vec<String> = addresses().map(node).collect();
             nodes[0].push_str(&format!(";host=\"{}\";proto={}", host.authority(self.is_https), self.scheme()));
-            fields.insert(FORWARDED, ascii(&listed(nodes)));
+            headers.insert(FORWARDED, ascii(&listed(nodes)));
         }
     }
 }
@@ -139,12 +144,11 @@ impl OwnMark {
     }
 
     /// Whether a request has been here before.
-    pub(super) fn is_in(&self, fields: &HeaderMap) -> bool {
+    pub(super) fn is_in(&self, headers: Headers<'_>) -> bool {
         let is_own = |name: Option<&str>| name.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(self.name.as_bytes()));
         self.finds_loops
-            && fields.keys().any(|name| matches!(name.as_str(), "via" | "cdn-loop"))
-            && (words(fields, &VIA).any(|hop| is_own(hop.split_ascii_whitespace().nth(1)))
-                || words(fields, &CDN_LOOP).any(|hop| is_own(hop.split(';').next().map(str::trim))))
+            && (headers.members("via").any(|hop| is_own(hop.split_ascii_whitespace().nth(1)))
+                || headers.members("cdn-loop").any(|hop| is_own(hop.split(';').next().map(str::trim))))
     }
 
     /// Adds it to a request; to `CDN-Loop` only where a network before this daemon uses that.
@@ -182,7 +186,7 @@ mod tests {
         AddressSet::parse(&TRUSTED.map(str::to_owned), &mut |fault| panic!("{fault}"))
     }
 
-    fn approach(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> ClientApproach {
+    fn approach(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> ClientPath {
         let fields =
             lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect();
         let client: IpAddr = client.parse().expect("an address");
@@ -194,7 +198,7 @@ mod tests {
             version: Version::HTTP_11,
             interim: Arc::new(NoInterim),
         };
-        ClientApproach::of(&fields, &visitor, &trusted(), uses_forwarded)
+        ClientPath::of(Headers::Map(&fields), &visitor, &trusted(), uses_forwarded)
     }
 
     proptest! {
@@ -211,14 +215,16 @@ mod tests {
             ("10.0.0.1", "203.0.113.1", "203.0.113.1"),
             ("10.0.0.1", "198.51.100.6, 203.0.113.1, 10.0.0.2", "203.0.113.1"),
             ("10.0.0.1", "198.51.100.6, 203.0.113.1:8080", "203.0.113.1"),
-            ("10.0.0.1", "198.51.100.6, nonsense, 10.0.0.3", "10.0.0.3"),
+            ("10.0.0.1", "198.51.100.6, nonsense, 10.0.0.3", "0.0.0.0"),
             ("10.0.0.1", "10.0.0.5, 2001:db8::5", "10.0.0.5"),
-            ("10.0.0.1", "", "10.0.0.1"),
+            ("10.0.0.1", "", "0.0.0.0"),
+            ("10.0.0.1", "é, 203.0.113.1", "203.0.113.1"),
+            ("10.0.0.1", "203.0.113.1é", "0.0.0.0"),
             ("::ffff:10.0.0.1", "203.0.113.1", "203.0.113.1"),
         ];
         for (peer, hops, client) in cases {
             assert_eq!(
-                approach(peer, &[("x-forwarded-for", hops)], false).client,
+                approach(peer, &[("x-forwarded-for", hops)], false).address,
                 client.parse::<IpAddr>().expect("an address"),
                 "{peer} <- {hops}"
             );
@@ -237,7 +243,7 @@ mod tests {
     fn origins_are_told_the_client_first_and_nothing_that_it_wrote() {
         let approach = approach("10.0.0.1", &[("x-forwarded-for", "6.6.6.6, 203.0.113.1"), ("x-forwarded-for", "2001:db8::7")], false);
         let mut fields = HeaderMap::new();
-        approach.tell(&mut fields, &RequestHost::parse(b"shop.example").expect("a host"), true);
+        ClientPath { uses_forwarded: true, ..approach }.write_headers(&mut fields, &RequestHost::parse(b"shop.example").expect("a host"));
         assert_eq!(fields["x-forwarded-for"], "203.0.113.1, 2001:db8::7, 10.0.0.1");
         assert_eq!(fields["x-forwarded-proto"], "http");
         assert_eq!(fields["forwarded"], "for=203.0.113.1;host=\"shop.example\";proto=http, for=\"[2001:db8::7]\", for=10.0.0.1");
@@ -247,30 +253,30 @@ mod tests {
     fn a_daemon_knows_its_own_mark() {
         let mark = OwnMark::new("edge 1.eu");
         let mut fields = HeaderMap::new();
-        assert!(!mark.is_in(&fields));
+        assert!(!mark.is_in(Headers::Map(&fields)));
         mark.sign_request(&mut fields, Version::HTTP_2);
         assert_eq!((&fields["via"], fields.get("cdn-loop")), (&HeaderValue::from_static("2 edge-1.eu"), None));
-        assert!(mark.is_in(&fields) && !OwnMark::new("edge-2.eu").is_in(&fields));
+        assert!(mark.is_in(Headers::Map(&fields)) && !OwnMark::new("edge-2.eu").is_in(Headers::Map(&fields)));
 
         let mut through_cdn = HeaderMap::from_iter([(CDN_LOOP, HeaderValue::from_static("other"))]);
         mark.sign_request(&mut through_cdn, Version::HTTP_11);
         through_cdn.remove(VIA);
-        assert!(mark.is_in(&through_cdn), "networks that drop Via keep CDN-Loop");
+        assert!(mark.is_in(Headers::Map(&through_cdn)), "networks that drop Via keep CDN-Loop");
         let elsewhere = HeaderMap::from_iter([(CDN_LOOP, HeaderValue::from_static("other; v=1, EDGE-1.eu; x=y"))]);
-        assert!(mark.is_in(&elsewhere));
+        assert!(mark.is_in(Headers::Map(&elsewhere)));
         let nameless = OwnMark::new("");
         nameless.sign_request(&mut fields, Version::HTTP_11);
-        assert!(!nameless.is_in(&fields));
+        assert!(!nameless.is_in(Headers::Map(&fields)));
     }
 
     proptest! {
         #[test]
-        fn what_a_visitor_forges_never_becomes_the_client(forged in prop::collection::vec("[0-9]{1,3}\\.0\\.0\\.1|x|::1|10\\.0\\.0\\.9", 0..5)) {
+        fn what_a_visitor_forges_never_becomes_the_client(forged in prop::collection::vec("[0-9]{1,3}\\.0\\.0\\.1|x|é|::1|10\\.0\\.0\\.9", 0..5)) {
             let mut hops = forged.join(", ");
             hops.push_str(if forged.is_empty() { "203.0.113.1" } else { ", 203.0.113.1" });
             let client: IpAddr = "203.0.113.1".parse().expect("an address");
-            prop_assert_eq!(approach("10.0.0.1", &[("x-forwarded-for", &hops)], false).client, client);
-            prop_assert_eq!(approach("203.0.113.1", &[("x-forwarded-for", &hops)], false).client, client);
+            prop_assert_eq!(approach("10.0.0.1", &[("x-forwarded-for", &hops)], false).address, client);
+            prop_assert_eq!(approach("203.0.113.1", &[("x-forwarded-for", &hops)], false).address, client);
         }
     }
 }

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue, StatusCode};
 use isochrone_config::{CacheProfile, RouteSpec};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Policy;
-use super::client::ClientApproach;
+use super::client::ClientPath;
 use super::host::RequestHost;
 use super::pattern::AnyOf;
 use super::policy::field_changes;
@@ -33,17 +35,23 @@ pub(super) struct CompiledRoute {
     pub(super) recipe: KeyRecipe,
     /// Requests with one of these cookies go past the cache.
     pub(super) bypass: AnyOf,
+    /// Whether requests with `Authorization` use the cache.
+    pub(super) caches_authorized: bool,
+    /// Whether large files are fetched and stored in slices.
+    pub(super) uses_slices: bool,
+    /// A hash of the settings that change the upstream request, or widen what is shared.
+    pub(super) fingerprint: u64,
     pub(super) paths: PathChange,
     redirect: Option<RedirectTarget>,
     /// Answered with that status, without asking anybody.
     pub(super) respond: Option<StatusCode>,
-    pub(super) request_fields: Vec<(HeaderName, Option<HeaderValue>)>,
+    pub(super) request_headers: Vec<(HeaderName, Option<HeaderValue>)>,
 }
 
 /// A request's own URL, in parts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnUrl<'a> {
-    pub(super) approach: &'a ClientApproach,
+    pub(super) client: &'a ClientPath,
     pub(super) host: &'a RequestHost,
     pub(super) path: &'a str,
     pub(super) query: &'a str,
@@ -59,9 +67,15 @@ impl CompiledRoute {
     /// Bad settings are told to `fault`, and left out.
     pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+        let recipe = KeyRecipe::new(&spec.key, fault);
+        let shaping = (&spec.strip_prefix, &spec.rewrite, &spec.request_fields);
+        let sharing = (spec.ttl, &spec.ttl_status, spec.default_ttl, spec.set_cookie, spec.cache_authorized);
         Self {
+            caches_authorized: spec.cache_authorized.unwrap_or(profile == CacheProfile::Rfc9111 || recipe.counts(&AUTHORIZATION)),
+            uses_slices: spec.slices.unwrap_or(true),
+            fingerprint: xxh3_64(format!("{shaping:?}{sharing:?}").as_bytes()),
             policy: Arc::new(Policy::of(profile, spec, fault)),
-            recipe: KeyRecipe::new(&spec.key, fault),
+            recipe,
             bypass: AnyOf::new(spec.bypass_cookies.as_deref().unwrap_or_default(), fault),
             paths: PathChange::new(texts(&spec.strip_prefix).as_deref(), texts(&spec.rewrite).as_deref(), fault),
             redirect: redirect(spec, fault),
@@ -72,7 +86,7 @@ impl CompiledRoute {
                     None
                 })
             }),
-            request_fields: field_changes(&spec.request_fields, fault),
+            request_headers: field_changes(&spec.request_fields, fault),
         }
     }
 
@@ -83,10 +97,10 @@ impl CompiledRoute {
         let own = &OwnUrl { query: &query, ..*own };
         let mut location = to.fill(own.values());
         if location.starts_with('/') {
-            location.insert_str(0, &format!("{}://{}", own.approach.scheme(), own.host.authority(own.approach.is_https)));
+            location.insert_str(0, &format!("{}://{}", own.client.scheme(), own.host.authority(own.client.is_https)));
         }
         let is_same_page = is_same_page(&location, own);
-        let is_same_scheme = location.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case(own.approach.scheme()));
+        let is_same_scheme = location.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case(own.client.scheme()));
         if is_same_page && (is_same_scheme || own.path.starts_with(ACME_CHALLENGE)) {
             return None;
         }

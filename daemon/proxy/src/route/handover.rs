@@ -4,7 +4,7 @@ use http::Request;
 use http::header::ACCEPT_ENCODING;
 use http::request::Parts;
 
-use super::{Errand, PageKey, Policy, Table, Upgrade};
+use super::{PageKey, Policy, RoutedRequest, Table, Upgrade};
 use crate::cluster::wire::{WireErrand, WireFields, WireKey};
 
 impl PageKey {
@@ -17,7 +17,7 @@ impl PageKey {
     }
 }
 
-impl Errand {
+impl RoutedRequest {
     /// This errand with that GET for the origin.
     pub(crate) fn to_wire(&self, head: &Parts) -> WireErrand {
         WireErrand {
@@ -35,13 +35,13 @@ impl Errand {
 
 impl Table {
     /// The errand of another daemon, which compresses the answer itself. `None` where its origin has other settings here.
-    pub(crate) fn take_over(&self, errand: WireErrand) -> Option<Errand> {
+    pub(crate) fn take_over(&self, errand: WireErrand) -> Option<RoutedRequest> {
         let key = PageKey::from_wire(errand.key);
         let origin = self.origin_of(&key.host).filter(|origin| origin.settings == errand.settings)?;
         let route = errand.rule.map_or(Some(&origin.base), |place| origin.routes.get(place))?;
         let (mut head, ()) = Request::get(errand.origin_target).body(()).ok()?.into_parts();
         head.headers = errand.fields.read()?;
-        Some(Errand {
+        Some(RoutedRequest {
             origin: origin.clone(),
             rule: errand.rule,
             policy: Policy { is_compressed: false, ..Policy::clone(&route.policy) }.into(),
@@ -53,7 +53,8 @@ impl Table {
             is_by_target: false,
             accept_encoding: head.headers.get(ACCEPT_ENCODING).cloned(),
             head,
-            route: route.clone(),
+            client_etags: None,
+            settings: route.clone(),
             port: errand.port,
             mark: self.own_mark.clone(),
         })

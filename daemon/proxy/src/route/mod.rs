@@ -1,30 +1,28 @@
-//! Which origin a request is for, which rule holds, what its page is called, and what the origin gets to see: one immutable table, replaced whole by `apply`.
+//! The route and cache key phases: one immutable table of sites and rules, which `apply` replaces as a whole.
 //!
 //! ```text
-//!   [OriginSpec] ──> Table::compile ──> Table, or what is wrong with them
+//!   [OriginSpec] ──> Table::compile ──> Table, or what is wrong with the settings
 //!
-//!   head, Visitor ──> client: who asks, seen through trusted proxies
-//!                     host ──> Origin
-//!                     target: one normal form for rule, key and origin
-//!                     rules: the first that holds ──> Policy
-//!                     recipe: what counts ──> PageKey; what does not is taken out of the request
-//!                 ──> Errand (key, policy, the origin's request) | DirectAnswer (redirect, refusal, maintenance)
+//!   RequestHead ──> Table::route ──> Route: client, site, rule, policy, cache key
+//!    (borrowed)          │             └──> Table::upstream_request ──> RoutedRequest: what the origin gets
+//!                        └──> DirectAnswer: a redirect, a refusal or maintenance
 //! ```
 //!
-//! The principle: what the origin sees of a request that may be answered from the cache is in the key, or is told by the origin in `Vary`. So nobody can put anything into a page that others get.
+//! Whatever the origin sees of a cacheable request is in the cache key, or the origin names it in `Vary` (I2).
 
+mod cache_key;
 mod client;
 mod compiled;
-mod errand;
-mod fields;
+mod decision;
 mod handover;
+mod head;
+mod headers;
 mod host;
 mod key;
 mod negotiate;
 mod origin;
 mod pattern;
 mod policy;
-mod prepare;
 mod public_path;
 mod purge;
 mod purge_regex;
@@ -33,6 +31,8 @@ mod query;
 mod ranges;
 mod recipe;
 mod refusal;
+mod routed_request;
+mod rule_index;
 mod rules;
 mod table;
 mod target;
@@ -40,8 +40,13 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod upstream_request;
+mod visible_headers;
 
-pub use errand::{Errand, Upgrade};
+#[allow(deprecated)]
+pub use crate::deprecated::Errand;
+pub(crate) use decision::Route;
+pub(crate) use head::{Headers, RequestHead};
 pub use key::PageKey;
 pub use origin::Origin;
 pub use policy::Policy;
@@ -49,5 +54,8 @@ pub use purge::{PurgeFault, PurgeRights};
 pub(crate) use purge_request::PurgeForm;
 pub(crate) use ranges::AddressSet;
 pub use refusal::RefusalForm;
+pub(crate) use routed_request::forbids_browser_ttl;
+pub use routed_request::{RoutedRequest, Upgrade};
 pub use table::{DirectAnswer, Prepared, Table, TableFault, TableSettings};
 pub use trace::RouteTrace;
+pub(crate) use trace::shown_value;

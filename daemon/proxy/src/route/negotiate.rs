@@ -1,7 +1,8 @@
 //! Requests reduced to what a site tells apart: its languages, and small screens from large ones.
 
-use http::header::{ACCEPT_LANGUAGE, USER_AGENT};
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderName, HeaderValue};
+
+pub(super) const CLIENT_HINT_MOBILE: HeaderName = HeaderName::from_static("sec-ch-ua-mobile");
 
 /// The kind of a visitor's device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,11 +13,11 @@ pub(super) enum DeviceKind {
 
 impl DeviceKind {
     /// By the browser's own word, or by its name: browsers of phones say `Mobi` in it. Tablets count as desktops.
-    pub(super) fn of(fields: &HeaderMap) -> Self {
-        if let Some(hint) = fields.get("sec-ch-ua-mobile") {
-            return if hint.as_bytes() == b"?1" { Self::Mobile } else { Self::Desktop };
+    pub(super) fn of(mobile_hint: Option<&[u8]>, user_agent: Option<&[u8]>) -> Self {
+        if let Some(hint) = mobile_hint {
+            return if hint == b"?1" { Self::Mobile } else { Self::Desktop };
         }
-        let agent = fields.get(USER_AGENT).map_or(&b""[..], HeaderValue::as_bytes);
+        let agent = user_agent.unwrap_or_default();
         let has = |word: &[u8]| agent.windows(word.len()).any(|part| part == word);
         if has(b"Mobi") && !has(b"iPad") { Self::Mobile } else { Self::Desktop }
     }
@@ -41,9 +42,9 @@ impl DeviceKind {
 }
 
 /// The language among the site's that `Accept-Language` asks for first; the site's first one where it asks for none of them (RFC 4647 section 3.4).
-pub(super) fn language<'a>(fields: &HeaderMap, languages: &'a [HeaderValue]) -> Option<&'a HeaderValue> {
+pub(super) fn language<'a>(accepted: &[u8], languages: &'a [HeaderValue]) -> Option<&'a HeaderValue> {
     let mut best = (0, languages.first()?);
-    for range in fields.get_all(ACCEPT_LANGUAGE).iter().filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(',')) {
+    for range in accepted.split(|byte| *byte == b',').filter_map(|range| str::from_utf8(range).ok()) {
         let (tag, weight) = range.split_once(';').map_or((range, 1000), |(tag, weight)| (tag, per_mille(weight)));
         if weight > best.0
             && let Some(found) = spoken(languages, tag.trim().as_bytes())
@@ -93,15 +94,14 @@ mod tests {
             ("", "en"),
         ];
         for (asked, expected) in cases {
-            let fields = HeaderMap::from_iter([(ACCEPT_LANGUAGE, HeaderValue::from_static(asked))]);
-            assert_eq!(language(&fields, &languages).expect("a default"), expected, "{asked}");
+            assert_eq!(language(asked.as_bytes(), &languages).expect("a default"), expected, "{asked}");
         }
-        assert_eq!(language(&HeaderMap::new(), &[]), None);
+        assert_eq!(language(b"", &[]), None);
     }
 
     #[test]
     fn phones_are_told_from_all_else() {
-        let device = |agent: &'static str| DeviceKind::of(&HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]));
+        let device = |agent: &'static str| DeviceKind::of(None, Some(agent.as_bytes()));
         assert_eq!(
             device("Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) Version/18.0 Mobile/15E148 Safari/604.1"),
             DeviceKind::Mobile
@@ -109,8 +109,7 @@ mod tests {
         assert_eq!(device("Mozilla/5.0 (iPad; CPU OS 12_0 like Mac OS X) Version/12.0 Mobile/15E148 Safari/604.1"), DeviceKind::Desktop);
         assert_eq!(device("curl/8.0"), DeviceKind::Desktop);
         for device in [DeviceKind::Mobile, DeviceKind::Desktop] {
-            let fields = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(device.user_agent()))]);
-            assert_eq!(DeviceKind::of(&fields), device, "what stands for a kind is of that kind");
+            assert_eq!(DeviceKind::of(None, Some(device.user_agent().as_bytes())), device, "what stands for a kind is of that kind");
         }
     }
 }

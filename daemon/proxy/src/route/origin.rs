@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
-use isochrone_config::{OriginSpec, RuleSpec};
+use isochrone_config::OriginSpec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::compiled::{CompiledRoute, OwnUrl};
@@ -21,7 +21,7 @@ use crate::body::ResponseBody;
 use crate::cache::OriginId;
 
 /// An origin in force.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Origin {
     /// Its name in logs and metrics.
     pub name: Arc<str>,
@@ -37,10 +37,18 @@ pub struct Origin {
     pub(super) base: Arc<CompiledRoute>,
     /// What holds with each rule.
     pub(super) routes: Vec<Arc<CompiledRoute>>,
-    pub(super) rules: RuleList,
+    pub(super) rules: Arc<RuleList>,
+    /// Whether its cacheable routes differ in [`CompiledRoute::fingerprint`].
+    has_differing_routes: bool,
+    /// Whether its settings give a URL more cache keys than one per scheme.
+    pub(crate) has_key_parts: bool,
+    /// Whether one of its rules is part of cache keys.
+    pub(crate) has_keyed_rule: bool,
+    /// Rules that never match, each with the earlier rule that takes all its requests, if that is why.
+    unreachable: Vec<(usize, Option<usize>)>,
     pub(super) inner: InnerAddresses,
     /// The `Host` that upstreams get in place of the visitor's.
-    pub(super) told_host: Option<HeaderValue>,
+    pub(super) upstream_host: Option<HeaderValue>,
     pages: Vec<(StatusRange, Bytes)>,
     maintenance_allow: AddressSet,
     purge_clients: AddressSet,
@@ -59,7 +67,7 @@ impl Origin {
         let mut general = Vec::new();
         let mut fault = |reason: String| general.push(reason);
         let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &mut fault));
-        let told_host = told_host(spec, &mut fault);
+        let upstream_host = upstream_host(spec, &mut fault);
         let pages = pages(&spec.errors, &mut fault);
         let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut fault);
         let own_purge_clients = AddressSet::parse(&spec.purge_clients, &mut fault);
@@ -75,22 +83,56 @@ impl Origin {
             faults.extend(reasons.into_iter().map(|reason| TableFault::error(&spec.name, rule.line, reason)));
         }
         faults.extend(general.into_iter().map(|reason| TableFault::error(&spec.name, None, reason)));
-        faults.extend(without_effect(spec, &conditions, &routes));
+        let rules = RuleList::new(conditions);
+        let cached = || std::iter::once(&base).chain(&routes).filter(|route| route.policy.is_cached);
+        let has_differing_routes = cached().zip(cached().skip(1)).any(|(one, next)| one.fingerprint != next.fingerprint);
+        let has_keyed_rule = has_differing_routes && rules.as_slice().iter().any(CompiledConditions::is_conditional);
         Self {
+            has_differing_routes,
+            has_keyed_rule,
+            has_key_parts: has_keyed_rule || cached().any(|route| route.recipe.adds_parts()),
+            unreachable: unreachable_rules(&rules, &routes),
             name: spec.name.as_str().into(),
             spec: spec.clone(),
             id: OriginId::of(&spec.name),
-            settings: digest(spec),
+            settings: digest(spec, std::iter::once(&base).chain(&routes)),
             denied,
             base,
             routes,
-            rules: RuleList::new(conditions),
+            rules: Arc::new(rules),
             inner: InnerAddresses::of(spec),
-            told_host,
+            upstream_host,
             pages,
             maintenance_allow,
             purge_clients: purge_clients.joined(&own_purge_clients),
         }
+    }
+
+    /// This site with the line numbers of `spec`, if it has the same settings. Nothing is compiled again.
+    pub(super) fn reuse(self: &Arc<Self>, spec: &OriginSpec) -> Option<Arc<Self>> {
+        if self.spec == *spec {
+            return Some(self.clone());
+        }
+        (without_lines(&self.spec) == without_lines(spec)).then(|| Arc::new(Self { spec: spec.clone(), ..Self::clone(self) }))
+    }
+
+    /// A warning for each rule that never matches.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = TableFault> {
+        self.unreachable.iter().filter_map(|&(index, shadowing)| {
+            let name = |earlier: usize| {
+                self.spec.rules[earlier].line.map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule in line {line}"))
+            };
+            let shadowed =
+                shadowing.map(|earlier| format!("it never holds: {} comes first and holds for all of its requests", name(earlier)));
+            let reason = self.rules.as_slice()[index].impossible().or(shadowed)?;
+            Some(TableFault { is_warning: true, ..TableFault::error(&self.name, self.spec.rules[index].line, reason) })
+        })
+    }
+
+    /// What a rule adds to the cache key. A rule that matches only some requests for a URL must not share entries with the others (I2).
+    pub(super) fn rule_key_part(&self, rule: Option<usize>) -> Option<u64> {
+        let rule = rule.filter(|rule| self.has_differing_routes && self.rules.as_slice()[*rule].is_conditional())?;
+        Some(self.routes[rule].fingerprint)
     }
 
     /// Whether that client may purge its pages. The client is the one that trusted proxies name, never a proxy itself.
@@ -138,14 +180,19 @@ impl Origin {
     }
 }
 
-/// A hash of settings, wherever they stand in their file.
-fn digest(spec: &OriginSpec) -> u64 {
+fn without_lines(spec: &OriginSpec) -> OriginSpec {
     let mut spec = spec.clone();
     spec.rules.iter_mut().for_each(|rule| rule.line = None);
-    xxh3_64(format!("{spec:?}").as_bytes())
+    spec
 }
 
-fn told_host(spec: &OriginSpec, fault: &mut impl FnMut(String)) -> Option<HeaderValue> {
+/// A hash of a site's settings. The fingerprints cover the secret values that `Debug` leaves out.
+fn digest<'a>(spec: &OriginSpec, routes: impl Iterator<Item = &'a Arc<CompiledRoute>>) -> u64 {
+    let fingerprints: Vec<_> = routes.map(|route| route.fingerprint).collect();
+    xxh3_64(format!("{:?}{fingerprints:?}", without_lines(spec)).as_bytes())
+}
+
+fn upstream_host(spec: &OriginSpec, fault: &mut impl FnMut(String)) -> Option<HeaderValue> {
     let text = spec.transfer.host.as_deref()?;
     let value = HeaderValue::from_str(text).ok().filter(|value| RequestHost::parse(value.as_bytes()).is_some());
     if value.is_none() {
@@ -169,18 +216,10 @@ fn pages(errors: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> V
     pages
 }
 
-/// Rules that can never hold.
-fn without_effect(spec: &OriginSpec, conditions: &[CompiledConditions], routes: &[Arc<CompiledRoute>]) -> Vec<TableFault> {
-    let mut found = Vec::new();
-    let name =
-        |place: usize, rule: &RuleSpec| rule.line.map_or_else(|| format!("rule {}", place + 1), |line| format!("the rule in line {line}"));
-    for (place, rule) in spec.rules.iter().enumerate() {
-        let covers = |earlier: &usize| !routes[*earlier].may_redirect_to_itself() && conditions[*earlier].covers(&conditions[place]);
-        let reason = conditions[place].impossible().or_else(|| {
-            let earlier = (0..place).find(covers)?;
-            Some(format!("it never holds: {} comes first and holds for all of its requests", name(earlier, &spec.rules[earlier])))
-        });
-        found.extend(reason.map(|reason| TableFault { is_warning: true, ..TableFault::error(&spec.name, rule.line, reason) }));
-    }
-    found
+fn unreachable_rules(rules: &RuleList, routes: &[Arc<CompiledRoute>]) -> Vec<(usize, Option<usize>)> {
+    let check = |(index, rule): (usize, &CompiledConditions)| {
+        let shadowing = rules.shadowing(index, |earlier| !routes[earlier].may_redirect_to_itself());
+        (shadowing.is_some() || rule.impossible().is_some()).then_some((index, shadowing))
+    };
+    rules.as_slice().iter().enumerate().filter_map(check).collect()
 }

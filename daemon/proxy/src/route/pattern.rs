@@ -1,85 +1,117 @@
-//! Patterns of rules: globs, and regular expressions after `re:`.
+//! Patterns in rules: globs, and regular expressions after `re:`.
 
 use globset::GlobBuilder;
 use regex::bytes::Regex;
 
-/// One pattern. Most globs are a text with a star at one end, and cost a comparison.
+use super::target::decode_path;
+
+/// One pattern. Most globs are a literal with a star at one end, and cost one comparison.
 #[derive(Debug, Clone)]
 pub(super) enum RulePattern {
     /// `*`
     Any,
-    Exact(Box<str>),
+    Exact(Box<[u8]>),
     /// `text*`
-    Prefix(Box<str>),
+    Prefix(Box<[u8]>),
     /// `*text`
-    Suffix(Box<str>),
-    Regex(Regex),
+    Suffix(Box<[u8]>),
+    Regex {
+        regex: Regex,
+        /// A literal that every match begins with; may be empty.
+        start: Box<[u8]>,
+    },
 }
 
+const GLOB_SIGNS: [char; 7] = ['*', '?', '[', ']', '{', '}', '\\'];
+
 impl RulePattern {
-    /// A glob in which `*` stands for any text, slashes too; after `re:` a regular expression that is found anywhere unless it has anchors.
+    /// A glob, in which `*` matches slashes too. After `re:`, a regular expression, which matches anywhere unless it is anchored.
     pub(super) fn new(text: &str) -> Result<Self, String> {
         if let Some(expression) = text.strip_prefix("re:") {
-            return Regex::new(expression)
-                .map(Self::Regex)
-                .map_err(|error| format!("`{text}` is no regular expression: {}", last_line(&error)));
+            let regex = Regex::new(expression).map_err(|error| format!("`{text}` is not a regular expression: {}", last_line(&error)))?;
+            return Ok(Self::Regex { regex, start: anchored_literal(expression).as_bytes().into() });
         }
         let inner = text.trim_matches('*');
-        if inner.contains(['*', '?', '[', ']', '{', '}', '\\']) {
+        if inner.contains(GLOB_SIGNS) {
             return Self::from_glob(text);
         }
         Ok(match (text.starts_with('*'), text.ends_with('*')) {
             _ if inner.is_empty() && !text.is_empty() => Self::Any,
-            (false, false) => Self::Exact(inner.into()),
-            (false, true) => Self::Prefix(inner.into()),
-            (true, false) => Self::Suffix(inner.into()),
+            (false, false) => Self::Exact(inner.as_bytes().into()),
+            (false, true) => Self::Prefix(inner.as_bytes().into()),
+            (true, false) => Self::Suffix(inner.as_bytes().into()),
             (true, true) => return Self::from_glob(text),
         })
     }
 
-    /// The same for paths: what is not ASCII is written as requests have it.
+    /// A pattern for paths. Percent-escapes in a glob are decoded, as they are in the paths that it is matched against.
     pub(super) fn for_path(text: &str) -> Result<Self, String> {
-        if text.starts_with("re:") || text.is_ascii() {
-            return Self::new(text);
-        }
-        Self::new(&percent_encoding::utf8_percent_encode(text, percent_encoding::CONTROLS).to_string())
+        let decode = |literal: &[u8]| decode_path(&String::from_utf8_lossy(literal)).into_owned().into_boxed_slice();
+        Ok(match Self::new(text)? {
+            Self::Exact(literal) => Self::Exact(decode(&literal)),
+            Self::Prefix(literal) => Self::Prefix(decode(&literal)),
+            Self::Suffix(literal) => Self::Suffix(decode(&literal)),
+            Self::Regex { .. } if text.contains('%') && !text.starts_with("re:") => Self::from_glob(&decode_glob(text))?,
+            other => other,
+        })
     }
 
     fn from_glob(text: &str) -> Result<Self, String> {
         let glob = GlobBuilder::new(text).literal_separator(false).backslash_escape(true).build();
-        let glob = glob.map_err(|error| format!("`{text}` is no glob: {}", error.kind()))?;
-        Regex::new(glob.regex()).map(Self::Regex).map_err(|error| format!("`{text}` is no glob: {}", last_line(&error)))
+        let glob = glob.map_err(|error| format!("`{text}` is not a glob: {}", error.kind()))?;
+        let regex = Regex::new(glob.regex()).map_err(|error| format!("`{text}` is not a glob: {}", last_line(&error)))?;
+        // `/a/**` also matches `/a`.
+        let start = text.split(GLOB_SIGNS).next().unwrap_or_default().trim_end_matches('/');
+        Ok(Self::Regex { regex, start: start.as_bytes().into() })
     }
 
     pub(super) fn matches(&self, text: &[u8]) -> bool {
         match self {
             Self::Any => true,
-            Self::Exact(whole) => whole.as_bytes() == text,
-            Self::Prefix(start) => text.starts_with(start.as_bytes()),
-            Self::Suffix(end) => text.ends_with(end.as_bytes()),
-            Self::Regex(regex) => regex.is_match(text),
+            Self::Exact(whole) => **whole == *text,
+            Self::Prefix(start) => text.starts_with(start),
+            Self::Suffix(end) => text.ends_with(end),
+            Self::Regex { regex, .. } => regex.is_match(text),
         }
     }
 
-    /// Whether every text that `other` matches is surely matched by this one too. `false` may mean that it is not known.
+    /// Whether this pattern is known to match every text that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Any, _) => true,
-            (_, Self::Exact(text)) => self.matches(text.as_bytes()),
-            (Self::Prefix(start), Self::Prefix(longer)) => longer.starts_with(&**start),
-            (Self::Suffix(end), Self::Suffix(longer)) => longer.ends_with(&**end),
-            (Self::Regex(one), Self::Regex(same)) => one.as_str() == same.as_str(),
+            (_, Self::Exact(text)) => self.matches(text),
+            (Self::Prefix(start), Self::Prefix(longer)) => longer.starts_with(start),
+            (Self::Suffix(end), Self::Suffix(longer)) => longer.ends_with(end),
+            (Self::Regex { regex: one, .. }, Self::Regex { regex: same, .. }) => one.as_str() == same.as_str(),
             _ => false,
         }
     }
 
-    /// What every match begins with.
-    pub(super) fn literal_start(&self) -> &str {
+    /// The literal of a pattern that is not a regular expression.
+    pub(super) fn literal(&self) -> Option<&[u8]> {
         match self {
-            Self::Exact(text) | Self::Prefix(text) => text,
-            Self::Any | Self::Suffix(_) | Self::Regex(_) => "",
+            Self::Exact(text) | Self::Prefix(text) | Self::Suffix(text) => Some(text),
+            Self::Any | Self::Regex { .. } => None,
         }
     }
+}
+
+/// The literal after the `^` of an expression without alternatives.
+fn anchored_literal(expression: &str) -> &str {
+    let Some(rest) = expression.strip_prefix('^').filter(|rest| !rest.contains('|')) else { return "" };
+    let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '/' | '-' | '_')).unwrap_or(rest.len());
+    // A repetition may leave out the last character.
+    &rest[..end.saturating_sub(usize::from(rest[end..].starts_with(['?', '*', '{'])))]
+}
+
+/// Decodes the percent-escapes of a glob. Those that would become wildcards, or are not UTF-8, stay as they are.
+fn decode_glob(glob: &str) -> String {
+    let decode = |piece: &str| {
+        let literal = piece.trim_end_matches(GLOB_SIGNS);
+        let decoded = String::from_utf8(decode_path(literal).into_owned()).ok().filter(|text| !text.contains(GLOB_SIGNS));
+        decoded.map_or_else(|| piece.to_owned(), |text| text + &piece[literal.len()..])
+    };
+    glob.split_inclusive(GLOB_SIGNS).map(decode).collect()
 }
 
 /// A regex error shows the expression over several lines, and says what is wrong on the last one.
@@ -157,13 +189,14 @@ mod tests {
     #[test]
     fn a_pattern_that_cannot_be_read_says_why() {
         let error = RulePattern::new("re:a(b").expect_err("unclosed");
-        assert_eq!(error, "`re:a(b` is no regular expression: unclosed group");
-        assert!(RulePattern::new("/a/[b").expect_err("unclosed").starts_with("`/a/[b` is no glob: "));
+        assert_eq!(error, "`re:a(b` is not a regular expression: unclosed group");
+        assert!(RulePattern::new("/a/[b").expect_err("unclosed").starts_with("`/a/[b` is not a glob: "));
     }
 
     #[test]
     fn paths_outside_ascii_are_matched_as_they_are_requested() {
-        assert!(RulePattern::for_path("/café/*").expect("a glob").matches(b"/caf%C3%A9/x"));
+        assert!(RulePattern::for_path("/café/*").expect("a glob").matches(&decode_path("/caf%C3%A9/x")));
+        assert!(RulePattern::for_path("/caf%c3%a9/*/a%20b").expect("a glob").matches(&decode_path("/caf%C3%A9/x/a%20b")));
     }
 
     #[test]

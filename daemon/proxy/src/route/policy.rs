@@ -101,8 +101,19 @@ impl Policy {
         }
     }
 
+    /// Whether a response header is meant for this cache alone: tags, and lifetimes in one product's syntax. The name is in lower case.
+    pub(crate) fn is_for_caches(&self, name: &str) -> bool {
+        match name {
+            "surrogate-key" | "xkey" | "cache-tag" | "cache-tags" | "x-cache-tags" | "x-magento-tags" | "x-tags" => true,
+            "typo3-pid" | "typo3-sitename" | "surrogate-control" | "x-accel-expires" | "x-reverse-proxy-ttl" => true,
+            // A standard header (RFC 9875), which other caches on the way could use.
+            "cache-groups" => !self.is_pure_rfc,
+            _ => false,
+        }
+    }
+
     /// Sets and removes the route's fields of an answer.
-    pub(super) fn apply_response_fields(&self, fields: &mut HeaderMap) {
+    pub(super) fn apply_response_headers(&self, fields: &mut HeaderMap) {
         apply(&self.response_fields, fields);
     }
 
@@ -150,7 +161,7 @@ pub(super) fn apply(changes: &[(HeaderName, Option<HeaderValue>)], fields: &mut 
 pub(super) fn field_changes(texts: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> Vec<(HeaderName, Option<HeaderValue>)> {
     let change = |(name, text): (&String, &String)| {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
-            fault(format!("`{name}` is no name of a field"));
+            fault(format!("`{name}` is not a valid header name"));
             return None;
         };
         if text.is_empty() {
@@ -185,6 +196,8 @@ pub(super) fn overlay(base: &RouteSpec, rule: &RouteSpec) -> RouteSpec {
         uncacheable_ttl: rule.uncacheable_ttl.or(base.uncacheable_ttl),
         object_bytes: rule.object_bytes.or(base.object_bytes),
         min_uses: rule.min_uses.or(base.min_uses),
+        cache_authorized: rule.cache_authorized.or(base.cache_authorized),
+        slices: rule.slices.or(base.slices),
         compress: rule.compress.or(base.compress),
         shield: rule.shield.or(base.shield),
         rate_limit: rule.rate_limit.or(base.rate_limit),

@@ -3,6 +3,7 @@
 use isochrone_config::OriginSpec;
 
 use super::host::RequestHost;
+use super::target::TargetPath;
 use super::template::{TemplateValues, UrlTemplate};
 
 /// An address under which an origin may speak of itself.
@@ -35,7 +36,7 @@ impl InnerAddresses {
         self.0.first().map(|address| &address.host)
     }
 
-    fn has_bases(&self) -> bool {
+    pub(super) fn has_bases(&self) -> bool {
         self.0.iter().any(|address| !address.base.is_empty())
     }
 
@@ -63,7 +64,14 @@ impl PathChange {
         if rewrite.as_ref().is_some_and(|template| !template.literal_start().starts_with('/')) {
             fault("`rewrite` gives a path, which begins with a slash".to_owned());
         }
-        Self { stripped: stripped.map(Into::into), rewrite }
+        // Requests are compared in normal form.
+        let normal = |prefix: &str| TargetPath::parse(prefix).map_or_else(|_| prefix.into(), |path| path.text.into());
+        Self { stripped: stripped.map(normal), rewrite }
+    }
+
+    /// Whether a path has the prefix that is stripped. Without it, a client could reach a resource under a name that no rule protects (I1).
+    pub(super) fn accepts(&self, path: &str) -> bool {
+        path == "*" || self.stripped.as_deref().is_none_or(|prefix| below(path, prefix).is_some())
     }
 
     /// The target that the origin gets in place of this one; `None` where it is the same.
@@ -116,8 +124,8 @@ impl PathChange {
         let path_end = rest.find(['?', '#']).unwrap_or(rest.len());
         let path = if path_end == 0 { "/" } else { &rest[..path_end] };
         let mut public = self.outward(inner.without_base(path));
-        if is_inner && public.starts_with("//") {
-            // Two slashes at the front would name another host.
+        if (is_inner || front.is_empty()) && public[1.min(public.len())..].trim_start_matches('\t').starts_with(['/', '\\']) {
+            // Browsers read `//host` and `/\host` as another site.
             public.insert_str(0, "/.");
         }
         Some(format!("{}{public}{}", if is_inner { "" } else { front }, &rest[path_end..]))

@@ -7,8 +7,8 @@ use http::HeaderMap;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
+use super::cache_key::with_query;
 use super::host::RequestHost;
-use super::prepare::with_query;
 use super::target::TargetPath;
 use super::{Origin, Table};
 use crate::cache::{PurgeBatch, PurgeWhat, TAG_BYTES_MAX, TAGS_MAX};
@@ -65,8 +65,9 @@ impl Origin {
     /// Whether a request has its key. Sums are compared, so that the time tells nothing of the key.
     fn has_key_in(&self, fields: &HeaderMap) -> bool {
         let Some(sum) = &self.spec.purge.key else { return false };
-        let mut keys = KEY_FIELDS.iter().filter_map(|name| fields.get(*name)?.to_str().ok());
-        keys.any(|key| Sha256::digest(key.strip_prefix("Bearer ").unwrap_or(key).trim())[..] == sum.as_bytes()[..])
+        let keys = KEY_FIELDS.iter().filter_map(|name| fields.get(*name)?.to_str().ok());
+        keys.map(|key| key.strip_prefix("Bearer ").unwrap_or(key).trim())
+            .any(|key| !key.is_empty() && Sha256::digest(key)[..] == sum.as_bytes()[..])
     }
 
     pub(super) fn takes_purges_of(&self, client: IpAddr, fields: &HeaderMap) -> bool {

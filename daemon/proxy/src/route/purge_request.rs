@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use http::header::CACHE_CONTROL;
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
 
-use super::client::ClientApproach;
-use super::fields::words;
-use super::prepare::refused;
+use super::decision::refused;
+use super::head::{Headers, RequestHead};
 use super::purge_regex::{matches_all, prefix_of, tags_of};
 use super::refusal::{PURGES, RouteRefusal, refuse};
 use super::{Origin, PurgeFault, PurgeRights, RefusalForm, Table};
@@ -44,25 +42,36 @@ enum PurgeAim {
     Pattern(PagePattern),
 }
 
+impl Origin {
+    /// Whether a GET or POST for this site is a purge.
+    pub(crate) fn purge_form(&self, head: &RequestHead<'_>, client: impl FnOnce() -> IpAddr) -> Option<PurgeForm> {
+        let (headers, purge) = (head.headers, &self.spec.purge);
+        let is_refresh = || headers.get("x-refresh").is_some() || headers.members("cache-control").any(|word| word == "no-cache");
+        match *head.method {
+            Method::POST => (purge.key.is_some() && headers.get("fastly-key").is_some()).then_some(PurgeForm::Purge),
+            Method::GET if below_purge_path(self, head.path_and_query().0).is_some() => Some(PurgeForm::Purge),
+            Method::GET => (purge.refresh && is_refresh() && self.may_purge(client())).then_some(PurgeForm::Refresh),
+            _ => None,
+        }
+    }
+}
+
 impl Table {
-    fn client_of(&self, head: &Parts, visitor: &Visitor) -> IpAddr {
-        ClientApproach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded).client
+    /// The client's address, seen through trusted proxies.
+    pub(crate) fn client_of(&self, headers: Headers<'_>, visitor: &Visitor) -> IpAddr {
+        self.client_path(headers, visitor).address
     }
 
-    /// Whether a request asks for a purge.
+    /// Whether a request is a purge.
     pub(crate) fn purge_form(&self, head: &Parts, visitor: &Visitor) -> Option<PurgeForm> {
-        if !matches!(head.method, Method::GET | Method::POST) || !self.has_plain_purges {
+        if !matches!(head.method, Method::GET | Method::POST) {
             return PURGES.contains(&head.method.as_str()).then_some(PurgeForm::Purge);
         }
-        let (origin, fields) = (self.origin_of(&self.host_of(head, visitor).ok()?.name)?, &head.headers);
-        if head.method == Method::POST {
-            return (origin.spec.purge.key.is_some() && fields.contains_key("fastly-key")).then_some(PurgeForm::Purge);
+        if !self.has_plain_purges {
+            return None;
         }
-        if below_purge_path(origin, head.uri.path()).is_some() {
-            return Some(PurgeForm::Purge);
-        }
-        let asks = || fields.contains_key("x-refresh") || words(fields, &CACHE_CONTROL).any(|word| word == "no-cache");
-        (origin.spec.purge.refresh && asks() && origin.may_purge(self.client_of(head, visitor))).then_some(PurgeForm::Refresh)
+        let head = &RequestHead::of(head);
+        self.origin_of(&self.host_of(head, visitor).ok()?.name)?.purge_form(head, || self.client_of(head.headers, visitor))
     }
 
     /// What a purge request is about. Its host names the origin; where it names this daemon instead, it is for every origin that its sender may purge.
@@ -70,9 +79,9 @@ impl Table {
     /// # Errors
     /// The refusal: 405 for clients that may not, 400 with the reason for what cannot be understood. It never goes to an origin.
     pub fn purge_request(&self, head: &Parts, visitor: &Visitor) -> Result<PurgeBatch, Box<Response<ResponseBody>>> {
-        let (client, fields) = (self.client_of(head, visitor), &head.headers);
-        let turn_away = |refusal, origin| Box::new(refused(refusal, origin, client, fields).response);
-        let host = self.host_of(head, visitor).map_err(|refusal| turn_away(refusal, None))?.name;
+        let (client, fields) = (self.client_of(Headers::Map(&head.headers), visitor), &head.headers);
+        let turn_away = |refusal, origin| Box::new(refused(refusal, origin, client, Headers::Map(fields)).response);
+        let host = self.host_of(&RequestHead::of(head), visitor).map_err(|refusal| turn_away(refusal, None))?.name;
         let named = self.named_origin_of(&host);
         let origins = named.map_or(self.origins(), std::slice::from_ref).iter().filter(|origin| origin.takes_purges_of(client, fields));
         let rights = PurgeRights::of(origins).ok_or_else(|| turn_away(RouteRefusal::Purge, named))?;

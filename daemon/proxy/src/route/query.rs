@@ -67,7 +67,9 @@ enum KeptParameters {
 #[derive(Debug, Clone)]
 pub(super) struct QueryRecipe {
     kept: KeptParameters,
-    is_sorted: bool,
+    /// `key.sort`. Unless it is false, the key's path has the parameters sorted, so that a purge finds every order. Only if it is true does the
+    /// origin get them sorted too, and all orders share one entry.
+    sort: Option<bool>,
 }
 
 /// A query after the choice.
@@ -81,14 +83,14 @@ pub(super) struct ChosenQuery<'a> {
 
 impl QueryRecipe {
     /// Bad patterns are told to `fault`, and left out.
-    pub(super) fn new(spec: Option<&QueryKeySpec>, is_sorted: bool, fault: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(spec: Option<&QueryKeySpec>, sort: Option<bool>, fault: &mut impl FnMut(String)) -> Self {
         let mut names = |texts: &[String]| AnyOf::new(&spelled_out(texts), fault);
         let kept = match spec {
             None | Some(QueryKeySpec::All) => KeptParameters::All,
             Some(QueryKeySpec::Only(texts)) => KeptParameters::Only(names(texts)),
             Some(QueryKeySpec::Drop(texts)) => KeptParameters::AllBut(names(texts)),
         };
-        Self { kept, is_sorted }
+        Self { kept, sort }
     }
 
     /// Whether some parameters may be left out.
@@ -101,10 +103,14 @@ impl QueryRecipe {
         if raw.is_empty() || self.is_settled(raw) && raw.split('&').all(|parameter| is_kept(&parameter)) {
             return ChosenQuery { key: Cow::Borrowed(raw), sent: Cow::Borrowed(raw) };
         }
-        let kept: Vec<&str> = raw.split('&').filter(is_kept).collect();
-        let sent = if self.leaves_out() { Cow::Owned(kept.join("&")) } else { Cow::Borrowed(raw) };
+        let mut kept: Vec<&str> = raw.split('&').filter(is_kept).collect();
+        let is_complete = raw.split('&').filter(|parameter| !parameter.is_empty()).count() == kept.len();
+        if self.sort == Some(true) {
+            kept.sort_by_cached_key(|parameter| normalise_query(name_of(parameter)));
+        }
+        let sent = if is_complete && self.sort != Some(true) { Cow::Borrowed(raw) } else { Cow::Owned(kept.join("&")) };
         let mut normal: Vec<Cow<'_, str>> = kept.into_iter().map(normalise_query).collect();
-        if self.is_sorted {
+        if self.sort != Some(false) {
             // Values of one name stay in their order, which many servers heed.
             normal.sort_by(|one, other| name_of(one).cmp(name_of(other)));
         }
@@ -113,7 +119,7 @@ impl QueryRecipe {
 
     /// Whether normalising and sorting would change nothing.
     fn is_settled(&self, raw: &str) -> bool {
-        matches!(normalise_query(raw), Cow::Borrowed(_)) && (!self.is_sorted || raw.split('&').map(name_of).is_sorted())
+        matches!(normalise_query(raw), Cow::Borrowed(_)) && (self.sort == Some(false) || raw.split('&').map(name_of).is_sorted())
     }
 
     fn keeps(&self, parameter: &str) -> bool {
@@ -149,7 +155,7 @@ mod tests {
     use super::*;
 
     fn recipe(spec: &QueryKeySpec) -> QueryRecipe {
-        QueryRecipe::new(Some(spec), true, &mut |fault| panic!("{fault}"))
+        QueryRecipe::new(Some(spec), None, &mut |fault| panic!("{fault}"))
     }
 
     fn texts(texts: &[&str]) -> Vec<String> {
@@ -179,7 +185,8 @@ mod tests {
         let all = recipe(&QueryKeySpec::All);
         assert_eq!(all.choose("b=1&a=2&a=1").key, "a=2&a=1&b=1");
         assert_eq!(all.choose("b=1&a=2&a=1").sent, "b=1&a=2&a=1");
-        let unsorted = QueryRecipe::new(None, false, &mut |_| ());
+        assert_eq!(QueryRecipe::new(None, Some(true), &mut |_| ()).choose("b=1&a=2&a=1").sent, "a=2&a=1&b=1");
+        let unsorted = QueryRecipe::new(None, Some(false), &mut |_| ());
         assert_eq!(unsorted.choose("b=1&a=%61").key, "b=1&a=a");
     }
 

@@ -1,64 +1,40 @@
-//! What is in a page's key beside its host and path. What a route leaves out of the key is taken out of the request as well, so that no stored answer can hold anything that its next visitors did not ask for.
+//! A route's `key` settings. What they leave out of the cache key is also removed from the upstream request, so no cached response can
+//! depend on it.
 
 use http::header::{ACCEPT_LANGUAGE, COOKIE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use isochrone_config::CacheKeySpec;
 
-use super::fields::join_lines;
-use super::negotiate::{DeviceKind, language};
+use super::key::KeyParts;
+use super::negotiate::{CLIENT_HINT_MOBILE, DeviceKind, language};
 use super::pattern::AnyOf;
 use super::query::QueryRecipe;
-use super::rules::{cookie_name, cookies};
+use super::visible_headers::{VisibleHeaders, cookie_name};
 
 const X_DEVICE: HeaderName = HeaderName::from_static("x-device");
-/// What browsers tell of themselves beside `User-Agent`.
-const CLIENT_HINTS: [HeaderName; 3] =
-    [HeaderName::from_static("sec-ch-ua"), HeaderName::from_static("sec-ch-ua-mobile"), HeaderName::from_static("sec-ch-ua-platform")];
+/// What browsers say about themselves besides `User-Agent`.
+const CLIENT_HINTS: [&str; 3] = ["sec-ch-ua", "sec-ch-ua-mobile", "sec-ch-ua-platform"];
 
-/// The further parts of a key, each on a line. Two keys are the same only if all their parts are.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct KeyRest(String);
-
-impl KeyRest {
-    /// Adds a part. Bytes that would not show are escaped, and so is what escapes them.
-    pub(super) fn add(&mut self, name: &str, value: &[u8]) {
-        self.0.reserve(name.len() + value.len() + 2);
-        self.0.push_str(name);
-        self.0.push('=');
-        for &byte in value {
-            if byte == b' ' || byte.is_ascii_graphic() && byte != b'%' {
-                self.0.push(char::from(byte));
-            } else {
-                self.0.push_str(&format!("%{byte:02X}"));
-            }
-        }
-        self.0.push('\n');
-    }
-
-    pub(super) fn as_str(&self) -> &str {
-        self.0.trim_end_matches('\n')
-    }
-}
-
-/// What counts for a route's pages.
+/// What is in a route's cache keys besides host and path.
 #[derive(Debug, Clone)]
 pub(super) struct KeyRecipe {
-    pub(super) has_scheme: bool,
+    /// `key.scheme`.
+    pub(super) scheme: Option<bool>,
     pub(super) query: QueryRecipe,
-    /// `None`: cookies are sent as they are, and answers tell by `Vary` if they depend on them.
+    /// `None`: all cookies are forwarded, and the origin says with `Vary` whether they matter.
     cookies: Option<AnyOf>,
-    fields: Vec<HeaderName>,
+    headers: Vec<HeaderName>,
     has_device: bool,
     languages: Vec<HeaderValue>,
 }
 
 impl KeyRecipe {
-    /// Bad settings are told to `fault`, and left out.
+    /// Invalid settings are reported to `fault` and left out.
     pub(super) fn new(spec: &CacheKeySpec, fault: &mut impl FnMut(String)) -> Self {
-        let mut fields = Vec::new();
+        let mut headers = Vec::new();
         for name in spec.fields.iter().flatten() {
             match HeaderName::from_bytes(name.as_bytes()) {
-                Ok(name) => fields.push(name),
-                Err(_) => fault(format!("`{name}` is no name of a field")),
+                Ok(name) => headers.push(name),
+                Err(_) => fault(format!("`{name}` is not a valid header name")),
             }
         }
         let mut languages = Vec::new();
@@ -66,74 +42,116 @@ impl KeyRecipe {
             let is_tag = !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             match HeaderValue::from_str(tag) {
                 Ok(language) if is_tag => languages.push(language),
-                _ => fault(format!("`{tag}` is no language: write `en` or `pt-BR`")),
+                _ => fault(format!("`{tag}` is not a language tag: write `en` or `pt-BR`")),
             }
         }
         Self {
-            has_scheme: spec.scheme.unwrap_or(false),
-            query: QueryRecipe::new(spec.query.as_ref(), spec.sort.unwrap_or(true), fault),
+            scheme: spec.scheme,
+            query: QueryRecipe::new(spec.query.as_ref(), spec.sort, fault),
             cookies: spec.cookies.as_ref().map(|names| AnyOf::new(names, fault)),
-            fields,
+            headers,
             has_device: spec.device.unwrap_or(false),
             languages,
         }
     }
 
-    /// Whether host and target alone make the key.
+    /// Whether no request header is in the key.
     pub(super) fn is_by_target(&self) -> bool {
-        self.cookies.is_none() && self.fields.is_empty() && !self.has_device && self.languages.is_empty()
+        self.cookies.is_none() && self.headers.is_empty() && !self.has_device && self.languages.is_empty()
     }
 
-    /// Whether requests lose something by it.
+    /// Whether the settings can add a part to [`super::PageKey::rest`].
+    pub(super) fn adds_parts(&self) -> bool {
+        let has_cookies = self.cookies.as_ref().is_some_and(|names| !names.is_empty());
+        has_cookies || !self.headers.is_empty() || self.has_device || !self.languages.is_empty() || self.scheme == Some(true)
+    }
+
+    /// Whether a request can lose something on its way upstream.
     pub(super) fn leaves_out(&self) -> bool {
         self.query.leaves_out() || self.cookies.is_some() || self.has_device || !self.languages.is_empty()
     }
 
-    /// Whether a field is in the key, so that it may go on to the origin whatever it says.
+    /// Whether `key.headers` names a header.
     pub(super) fn counts(&self, name: &HeaderName) -> bool {
-        self.fields.contains(name)
+        self.headers.contains(name)
     }
 
-    /// Reduces a request's fields to what counts, and adds that to the key.
-    pub(super) fn reduce(&self, fields: &mut HeaderMap, rest: &mut KeyRest) {
-        if let Some(names) = &self.cookies {
-            let mut kept: Vec<&[u8]> = cookies(fields).filter(|cookie| names.matches(cookie_name(cookie))).collect();
-            kept.sort_unstable();
-            let kept = kept.join(&b"; "[..]);
-            fields.remove(COOKIE);
-            if !kept.is_empty() {
-                rest.add("cookies", &kept);
-                fields.insert(COOKIE, HeaderValue::from_bytes(&kept).expect("parts of field values are field values"));
-            }
+    /// Whether [`KeyRecipe::reduce`] replaces a header by something that the key determines.
+    pub(super) fn replaces(&self, name: &str) -> bool {
+        match name {
+            "cookie" => self.cookies.is_some(),
+            "accept-language" => !self.languages.is_empty(),
+            _ => self.has_device && (name == USER_AGENT || name == X_DEVICE || CLIENT_HINTS.contains(&name)),
         }
-        for name in &self.fields {
-            if let Some(value) = join_lines(fields, name, b", ") {
-                rest.add(name.as_str(), value.as_bytes());
+    }
+
+    /// Whether the origin gets none of a request's cookies.
+    pub(super) fn drops_all<'a>(&self, mut cookies: impl Iterator<Item = &'a [u8]>) -> bool {
+        self.cookies.as_ref().is_some_and(|names| !cookies.any(|cookie| names.matches(cookie_name(cookie))))
+    }
+
+    /// Adds the request's cookies, headers, device and language to its key.
+    pub(super) fn add_parts(&self, headers: &VisibleHeaders<'_>, parts: &mut KeyParts) {
+        if let Some(kept) = self.kept_cookies(headers.cookies()).filter(|kept| !kept.is_empty()) {
+            parts.add("cookies", &kept);
+        }
+        for name in self.headers.iter().filter(|name| *name != COOKIE || self.cookies.is_none()) {
+            if let Some(value) = headers.joined(name) {
+                parts.add(name.as_str(), &value);
             }
         }
         if self.has_device {
-            let device = DeviceKind::of(fields);
-            rest.add("device", device.as_str().as_bytes());
-            CLIENT_HINTS.iter().for_each(|name| drop(fields.remove(name)));
-            fields.insert(X_DEVICE, HeaderValue::from_static(device.as_str()));
-            fields.insert(USER_AGENT, HeaderValue::from_static(device.user_agent()));
+            let (hint, agent) = (headers.values(&CLIENT_HINT_MOBILE).next(), headers.values(&USER_AGENT).next());
+            parts.add("device", DeviceKind::of(hint.as_deref(), agent.as_deref()).as_str().as_bytes());
         }
-        if let Some(language) = language(fields, &self.languages) {
-            rest.add("language", language.as_bytes());
-            fields.insert(ACCEPT_LANGUAGE, language.clone());
+        if !self.languages.is_empty() {
+            let accepted = headers.joined(&ACCEPT_LANGUAGE).unwrap_or_default();
+            parts.add("language", language(&accepted, &self.languages).map_or(&[], HeaderValue::as_bytes));
         }
+    }
+
+    /// Reduces the upstream request's headers to what [`KeyRecipe::add_parts`] put into the key.
+    pub(super) fn reduce(&self, headers: &mut HeaderMap) {
+        let cookies = headers.get(COOKIE).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        if let Some(kept) = self.kept_cookies(cookies.map(<[u8]>::trim_ascii).filter(|cookie| !cookie.is_empty())) {
+            headers.remove(COOKIE);
+            headers.extend(HeaderValue::from_bytes(&kept).ok().filter(|kept| !kept.is_empty()).map(|kept| (COOKIE, kept)));
+        }
+        if self.has_device {
+            let value = |name| headers.get(name).map(HeaderValue::as_bytes);
+            let device = DeviceKind::of(value(CLIENT_HINT_MOBILE), value(USER_AGENT));
+            CLIENT_HINTS.iter().for_each(|name| drop(headers.remove(*name)));
+            headers.insert(X_DEVICE, HeaderValue::from_static(device.as_str()));
+            headers.insert(USER_AGENT, HeaderValue::from_static(device.user_agent()));
+        }
+        if !self.languages.is_empty() {
+            let accepted = super::head::Headers::Map(headers).joined("accept-language").unwrap_or_default();
+            let chosen = language(&accepted, &self.languages).cloned();
+            headers.extend(chosen.map(|language| (ACCEPT_LANGUAGE, language)));
+        }
+    }
+
+    /// The cookies that `key.cookies` names, sorted and joined. `None` if it is not set.
+    fn kept_cookies<'a>(&self, cookies: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+        let names = self.cookies.as_ref()?;
+        let mut kept: Vec<&[u8]> = cookies.filter(|cookie| names.matches(cookie_name(cookie))).collect();
+        kept.sort_unstable();
+        Some(kept.join(&b"; "[..]))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use isochrone_config::RouteSpec;
+
+    use super::super::tests::{get, shop, table};
     use super::*;
 
-    fn reduced(spec: &CacheKeySpec, lines: &[(&'static str, &'static str)]) -> (String, HeaderMap) {
-        let mut fields = lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect();
-        let mut rest = KeyRest::default();
-        KeyRecipe::new(spec, &mut |fault| panic!("{fault}")).reduce(&mut fields, &mut rest);
-        (rest.as_str().to_owned(), fields)
+    fn reduced(spec: &CacheKeySpec, lines: &[(&str, &str)]) -> (String, HeaderMap) {
+        let request = get(&table(&[shop(RouteSpec { key: spec.clone(), ..RouteSpec::default() }, Vec::new())]), "/", lines);
+        let is_reduced = |name: &HeaderName| [COOKIE, USER_AGENT, X_DEVICE].contains(name);
+        let headers = request.head.headers.iter().filter(|(name, _)| is_reduced(name));
+        (request.key.rest.into(), headers.map(|(name, value)| (name.clone(), value.clone())).collect())
     }
 
     #[test]
@@ -151,11 +169,7 @@ mod tests {
         let seen: std::collections::HashSet<String> = (0..1000)
             .map(|number| {
                 let kind = if number % 2 == 0 { "Mobile " } else { "" };
-                let agent = HeaderValue::from_str(&format!("Mozilla/5.0 (X{number}) {kind}Safari/{number}")).expect("an agent");
-                let mut fields = HeaderMap::from_iter([(USER_AGENT, agent)]);
-                let mut rest = KeyRest::default();
-                KeyRecipe::new(&spec, &mut |_| ()).reduce(&mut fields, &mut rest);
-                format!("{} {:?}", rest.as_str(), fields)
+                format!("{:?}", reduced(&spec, &[("user-agent", &format!("Mozilla/5.0 (X{number}) {kind}Safari/{number}"))]))
             })
             .collect();
         assert_eq!(seen.len(), 2);
@@ -164,7 +178,7 @@ mod tests {
     #[test]
     fn parts_of_a_key_cannot_be_mistaken_for_one_another() {
         let spec = CacheKeySpec { fields: Some(vec!["a".to_owned(), "b".to_owned()]), ..CacheKeySpec::default() };
-        let (mut one, mut other) = (KeyRest::default(), KeyRest::default());
+        let (mut one, mut other) = (KeyParts::default(), KeyParts::default());
         one.add("a", b"1\nb=2");
         other.add("a", b"1");
         other.add("b", b"2");

@@ -1,11 +1,11 @@
 //! Answers that need neither cache nor origin: why, and in which form.
 
 use bytes::Bytes;
-use http::header::{ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Method, Response, StatusCode};
 use serde_json::json;
 
-use super::fields::words;
+use super::head::Headers;
 use super::target::PathFault;
 use crate::body::{ResponseBody, empty, whole};
 
@@ -40,6 +40,8 @@ pub(super) enum RouteRefusal {
     TooLong,
     #[error("the request has been here before: the origin leads back to this proxy")]
     Loop,
+    #[error("this site has no such path")]
+    OutsidePrefix,
     #[error("this method is not passed on")]
     Method,
     #[error("this client may not purge")]
@@ -56,6 +58,7 @@ impl RouteRefusal {
             Self::HostConflict => "host-conflict",
             Self::UnknownHost => "unknown-host",
             Self::Path(_) | Self::HiddenSlash | Self::Target | Self::TooLong => "bad-target",
+            Self::OutsidePrefix => "outside-prefix",
             Self::Loop => "loop",
             Self::Method => "method",
             Self::Purge => "purge-refused",
@@ -68,6 +71,7 @@ impl RouteRefusal {
             Self::Host | Self::HostConflict | Self::Path(_) | Self::HiddenSlash | Self::Target => StatusCode::BAD_REQUEST,
             Self::TooLong => StatusCode::URI_TOO_LONG,
             Self::UnknownHost => StatusCode::MISDIRECTED_REQUEST,
+            Self::OutsidePrefix => StatusCode::NOT_FOUND,
             Self::Loop => StatusCode::LOOP_DETECTED,
             Self::Method | Self::Purge => StatusCode::METHOD_NOT_ALLOWED,
             Self::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
@@ -89,8 +93,8 @@ pub enum RefusalForm {
 
 impl RefusalForm {
     /// What `Accept` names first.
-    pub(super) fn of(fields: &HeaderMap) -> Self {
-        let named = words(fields, &ACCEPT).find_map(|range| match range.split(';').next().unwrap_or_default().trim() {
+    pub(super) fn of(headers: Headers<'_>) -> Self {
+        let named = headers.members("accept").find_map(|range| match range.split(';').next().unwrap_or_default().trim() {
             "text/html" | "application/xhtml+xml" => Some(Self::Page),
             kind if kind.ends_with("json") => Some(Self::Problem),
             _ => None,
@@ -161,7 +165,7 @@ mod tests {
     use super::*;
 
     fn form(accept: &'static str) -> RefusalForm {
-        RefusalForm::of(&HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]))
+        RefusalForm::of(Headers::Map(&http::HeaderMap::from_iter([(http::header::ACCEPT, HeaderValue::from_static(accept))])))
     }
 
     #[test]

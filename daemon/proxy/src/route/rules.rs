@@ -1,27 +1,24 @@
-//! The conditions of rules. The first rule that holds is found without a look at those whose paths begin otherwise.
+//! The conditions of rules, and the search for the first rule that matches.
 
-use std::collections::HashMap;
-use std::net::IpAddr;
-
-use foldhash::fast::FixedState;
-use http::header::COOKIE;
-use http::{HeaderMap, HeaderName, Method};
+use http::{HeaderName, Method};
 use isochrone_config::RuleMatch;
 
 use super::pattern::{AnyOf, RulePattern};
 use super::query::decoded_name;
 use super::ranges::AddressSet;
+use super::rule_index::RuleIndex;
+use super::visible_headers::{VisibleHeaders, cookie_name};
 
 /// What conditions look at.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RuleInput<'a> {
-    /// In normal form.
+    /// The path in normal form. Regular expressions may be written against it.
     pub(super) path: &'a str,
+    /// The path with its escapes decoded, as origins compare it (I1).
+    pub(super) decoded: &'a [u8],
     /// As it was sent.
     pub(super) query: &'a str,
-    pub(super) method: &'a Method,
-    pub(super) fields: &'a HeaderMap,
-    pub(super) client: IpAddr,
+    pub(super) headers: &'a VisibleHeaders<'a>,
 }
 
 /// A condition, by the name that it has in the settings.
@@ -48,14 +45,14 @@ impl CompiledConditions {
         for text in &spec.method {
             match Method::from_bytes(text.to_ascii_uppercase().as_bytes()) {
                 Ok(method) => methods.push(method),
-                Err(_) => fault(format!("`{text}` is no method")),
+                Err(_) => fault(format!("`{text}` is not a method")),
             }
         }
         let mut fields = Vec::new();
         for (name, pattern) in &spec.fields {
             match (HeaderName::from_bytes(name.as_bytes()), RulePattern::new(pattern)) {
                 (Ok(name), Ok(pattern)) => fields.push((name, pattern)),
-                (Err(_), _) => fault(format!("`{name}` is no name of a field")),
+                (Err(_), _) => fault(format!("`{name}` is not a valid header name")),
                 (_, Err(error)) => fault(error),
             }
         }
@@ -70,8 +67,11 @@ impl CompiledConditions {
 
     /// The same of those that depend on method and target alone.
     fn lacking_in_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
-        let has_path = self.paths.as_ref().is_none_or(|paths| paths.matches(input.path.as_bytes()));
-        let has_method = self.methods.is_empty() || self.methods.contains(input.method) || self.takes_head(input.method);
+        let has_path = self.paths.as_ref().is_none_or(|paths| {
+            paths.matches(input.decoded) || input.path.len() != input.decoded.len() && paths.matches(input.path.as_bytes())
+        });
+        let method = input.headers.head.method;
+        let has_method = self.methods.is_empty() || self.methods.contains(method) || self.takes_head(method);
         let has_parameter = |names: &AnyOf| input.query.split('&').any(|text| !text.is_empty() && names.matches(&decoded_name(text)));
         match () {
             () if !has_path => Some("path"),
@@ -87,12 +87,13 @@ impl CompiledConditions {
     }
 
     fn lacking_beside_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
-        let has_field =
-            |(name, pattern): &(HeaderName, RulePattern)| input.fields.get_all(name).iter().any(|value| pattern.matches(value.as_bytes()));
+        let has_field = |(name, pattern): &(HeaderName, RulePattern)| input.headers.values(name).any(|value| pattern.matches(&value));
         match () {
             () if !self.fields.iter().all(has_field) => Some("fields"),
-            () if !self.cookies.as_ref().is_none_or(|names| has_cookie(input.fields, names)) => Some("cookie"),
-            () if !self.clients.as_ref().is_none_or(|ranges| ranges.contains(input.client)) => Some("client"),
+            () if !self.cookies.as_ref().is_none_or(|names| input.headers.cookies().any(|cookie| names.matches(cookie_name(cookie)))) => {
+                Some("cookie")
+            }
+            () if !self.clients.as_ref().is_none_or(|ranges| ranges.contains(input.headers.client.address)) => Some("client"),
             () => None,
         }
     }
@@ -101,6 +102,11 @@ impl CompiledConditions {
     fn looks_beside_target(&self) -> bool {
         let splits_head = self.methods.contains(&Method::HEAD) && !self.methods.contains(&Method::GET);
         !self.fields.is_empty() || self.cookies.is_some() || self.clients.is_some() || splits_head
+    }
+
+    /// Whether it can match one request and not another that has the same cache key.
+    pub(super) fn is_conditional(&self) -> bool {
+        self.looks_beside_target() || self.parameters.is_some() || !self.methods.is_empty() && !self.methods.contains(&Method::GET)
     }
 
     /// Whether it surely holds for every request for which the other one does.
@@ -113,8 +119,10 @@ impl CompiledConditions {
         let has_same = |(name, pattern): &(HeaderName, RulePattern)| {
             other.fields.iter().any(|(named, narrow)| named == name && pattern.covers(narrow))
         };
-        let all_paths =
-            self.paths.as_ref().is_some_and(|paths| paths.iter().any(|path| matches!(path, RulePattern::Prefix(start) if &**start == "/")));
+        let all_paths = self
+            .paths
+            .as_ref()
+            .is_some_and(|paths| paths.iter().any(|path| matches!(path, RulePattern::Prefix(start) if **start == *b"/")));
         let takes = |method: &Method| self.methods.contains(method) || self.takes_head(method);
         (all_paths || covers(&self.paths, &other.paths))
             && (self.methods.is_empty() || !other.methods.is_empty() && other.methods.iter().all(takes))
@@ -130,29 +138,17 @@ impl CompiledConditions {
 
     /// Why no request can ever fulfil them.
     pub(super) fn impossible(&self) -> Option<String> {
-        if let Some(paths) = &self.paths
-            && let Some(start) = paths.iter().map(RulePattern::literal_start).find(|start| !start.is_empty() && !start.starts_with('/'))
-        {
-            return Some(format!("paths begin with a slash, so `{start}` matches none"));
+        for pattern in self.paths.iter().flat_map(AnyOf::iter) {
+            if let RulePattern::Exact(start) | RulePattern::Prefix(start) = pattern
+                && !start.is_empty()
+                && !start.starts_with(b"/")
+            {
+                return Some(format!("paths begin with a slash, so `{}` matches none", String::from_utf8_lossy(start)));
+            }
         }
         let is_answered_here = |method: &&Method| super::refusal::is_answered_here(method);
         self.methods.iter().find(is_answered_here).map(|method| format!("{method} is answered by the proxy itself and meets no rule"))
     }
-}
-
-fn has_cookie(fields: &HeaderMap, names: &AnyOf) -> bool {
-    cookies(fields).any(|cookie| names.matches(cookie_name(cookie)))
-}
-
-/// All cookies of a request as `name=value`, whatever lines they came in.
-pub(super) fn cookies(fields: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    let lines = fields.get_all(COOKIE).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-    lines.map(<[u8]>::trim_ascii).filter(|cookie| !cookie.is_empty())
-}
-
-/// The name of a `name=value`.
-pub(super) fn cookie_name(cookie: &[u8]) -> &[u8] {
-    cookie.split(|byte| *byte == b'=').next().unwrap_or_default()
 }
 
 /// What was found for a request.
@@ -164,83 +160,56 @@ pub(super) struct RuleFound {
     pub(super) is_by_target: bool,
 }
 
-/// An origin's rules.
+/// A site's rules, in order.
 #[derive(Debug, Default)]
 pub(super) struct RuleList {
     rules: Vec<CompiledConditions>,
-    /// Rules whose paths all begin with a whole first segment, by that segment; in order.
-    by_segment: HashMap<Box<str>, Vec<usize>, FixedState>,
-    /// All others; in order.
-    anywhere: Vec<usize>,
+    index: RuleIndex,
 }
 
 impl RuleList {
     pub(super) fn new(rules: Vec<CompiledConditions>) -> Self {
-        let mut list = Self::default();
-        for (place, rule) in rules.iter().enumerate() {
-            match segments_of(rule) {
-                Some(segments) => segments.into_iter().for_each(|segment| {
-                    let places = list.by_segment.entry(segment.into()).or_default();
-                    if places.last() != Some(&place) {
-                        places.push(place);
-                    }
-                }),
-                None => list.anywhere.push(place),
-            }
-        }
-        list.rules = rules;
-        list
+        Self { index: RuleIndex::new(rules.iter().map(|rule| rule.paths.as_ref())), rules }
     }
 
     pub(super) fn as_slice(&self) -> &[CompiledConditions] {
         &self.rules
     }
 
-    /// The first rule whose conditions hold and which is not passed over for another reason.
-    pub(super) fn find(&self, input: &RuleInput<'_>, is_passed_over: impl Fn(usize) -> bool) -> RuleFound {
-        let mut is_by_target = true;
-        for place in self.candidates(input.path) {
-            let rule = &self.rules[place];
-            if rule.lacking_in_target(input).is_some() {
-                continue;
+    /// The first rule that matches and is not skipped for another reason.
+    pub(super) fn find(&self, input: &RuleInput<'_>, is_skipped: impl Fn(usize) -> bool) -> RuleFound {
+        let (mut first, mut first_conditional) = (usize::MAX, usize::MAX);
+        self.index.candidates(input.path.as_bytes(), input.decoded, |candidates| {
+            for &index in candidates {
+                let rule = &self.rules[index];
+                if index >= first {
+                    return;
+                }
+                if rule.lacking_in_target(input).is_some() {
+                    continue;
+                }
+                if rule.looks_beside_target() {
+                    first_conditional = first_conditional.min(index);
+                }
+                if rule.lacking_beside_target(input).is_none() && !is_skipped(index) {
+                    first = index;
+                }
             }
-            is_by_target &= !rule.looks_beside_target();
-            if rule.lacking_beside_target(input).is_none() && !is_passed_over(place) {
-                return RuleFound { rule: Some(place), is_by_target };
-            }
+        });
+        let rule = (first < self.rules.len()).then_some(first);
+        RuleFound { rule, is_by_target: first_conditional == usize::MAX || first_conditional > first }
+    }
+
+    /// The first earlier rule that matches every request that this one matches, among those that `may_shadow` accepts.
+    pub(super) fn shadowing(&self, index: usize, may_shadow: impl Fn(usize) -> bool) -> Option<usize> {
+        let rule = &self.rules[index];
+        let shadows = |earlier: &usize| *earlier < index && may_shadow(*earlier) && self.rules[*earlier].covers(rule);
+        let Some(literal) = rule.paths.iter().flat_map(AnyOf::iter).find_map(RulePattern::literal) else { return (0..index).find(shadows) };
+        // A rule that covers this one matches its literal. `/*` covers suffixes too.
+        let mut found = Vec::new();
+        for path in [literal, b"/"] {
+            self.index.candidates(path, path, |candidates| found.extend(candidates.iter().copied().find(shadows)));
         }
-        RuleFound { rule: None, is_by_target }
+        found.into_iter().min()
     }
-
-    /// The rules whose paths may match, in order.
-    fn candidates(&self, path: &str) -> impl Iterator<Item = usize> {
-        let here = if self.by_segment.is_empty() { None } else { self.by_segment.get(first_segment(path).unwrap_or(path)) };
-        let (mut here, mut anywhere) = (here.map_or(&[][..], Vec::as_slice), self.anywhere.as_slice());
-        std::iter::from_fn(move || {
-            let next = match (here.first(), anywhere.first()) {
-                (Some(one), Some(other)) if one < other => &mut here,
-                (None, _) | (Some(_), Some(_)) => &mut anywhere,
-                (Some(_), None) => &mut here,
-            };
-            let (first, rest) = next.split_first()?;
-            *next = rest;
-            Some(*first)
-        })
-    }
-}
-
-/// `/a/` of `/a/b`; `None` where no slash follows.
-fn first_segment(path: &str) -> Option<&str> {
-    let end = path.get(1..)?.find('/')? + 2;
-    Some(&path[..end])
-}
-
-/// The first segments that the paths of a rule begin with; `None` where one of them may begin with any.
-fn segments_of(rule: &CompiledConditions) -> Option<Vec<&str>> {
-    rule.paths.as_ref()?.iter().map(segment_of).collect()
-}
-
-fn segment_of(path: &RulePattern) -> Option<&str> {
-    let start = path.literal_start();
-    first_segment(start).or_else(|| matches!(path, RulePattern::Exact(_)).then_some(start))
 }

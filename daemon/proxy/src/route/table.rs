@@ -1,5 +1,6 @@
 //! The table of origins and their rules.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -10,9 +11,10 @@ use isochrone_config::{OriginSpec, PurgeSpec};
 
 use super::Origin;
 use super::client::OwnMark;
-use super::errand::Errand;
+use super::head::RequestHead;
 use super::host::{HostFault, HostIndex};
 use super::ranges::{AddressSet, canonical};
+use super::routed_request::RoutedRequest;
 use crate::body::ResponseBody;
 use crate::visitor::Visitor;
 
@@ -71,7 +73,7 @@ pub struct DirectAnswer {
 #[derive(Debug)]
 pub enum Prepared {
     /// It goes on.
-    Errand(Box<Errand>),
+    Errand(Box<RoutedRequest>),
     /// It is answered here.
     Answer(Box<DirectAnswer>),
 }
@@ -101,6 +103,11 @@ impl Table {
     /// # Errors
     /// Everything that is wrong with them, warnings included.
     pub fn compile(origins: &[OriginSpec], settings: TableSettings) -> Result<Self, Vec<TableFault>> {
+        Self::recompile(origins, settings, &[])
+    }
+
+    /// The same, but sites that are unchanged from `previous` are not compiled again. Those must have had the same `settings`.
+    pub(crate) fn recompile(origins: &[OriginSpec], settings: TableSettings, previous: &[Arc<Origin>]) -> Result<Self, Vec<TableFault>> {
         let (mut faults, mut hosts) = (Vec::new(), HostIndex::default());
         for (place, spec) in origins.iter().enumerate() {
             let mut tell = |reason, is_warning| faults.push(TableFault { is_warning, ..TableFault::error(&spec.name, None, reason) });
@@ -120,7 +127,14 @@ impl Table {
         }
         let TableSettings { trusted, purge_clients, own_name, uses_forwarded } = settings;
         let (trusted, purge_clients): (AddressSet, AddressSet) = (trusted.into_iter().collect(), purge_clients.into_iter().collect());
-        let origins: Vec<Arc<Origin>> = origins.iter().map(|spec| Arc::new(Origin::new(spec, &purge_clients, &mut faults))).collect();
+        let previous: BTreeMap<&str, _> = previous.iter().map(|origin| (&*origin.name, origin)).collect();
+        let compile = |spec: &OriginSpec| {
+            let reused = previous.get(spec.name.as_str()).and_then(|origin| origin.reuse(spec));
+            let origin = reused.unwrap_or_else(|| Arc::new(Origin::new(spec, &purge_clients, &mut faults)));
+            faults.extend(origin.warnings());
+            origin
+        };
+        let origins: Vec<Arc<Origin>> = origins.iter().map(compile).collect();
         let careless = origins.iter().filter(|origin| trusted.is_empty() && origin.lets_private_purge());
         faults.extend(
             careless.map(|origin| TableFault { is_warning: true, ..TableFault::error(&origin.name, None, PURGED_BY_ALL.to_owned()) }),
@@ -176,8 +190,8 @@ impl Table {
     /// Finds the route of a request, and makes ready what the origin gets to see.
     #[must_use]
     pub fn prepare(&self, head: Parts, visitor: &Visitor) -> Prepared {
-        match self.route(head, visitor) {
-            Ok(errand) => Prepared::Errand(errand),
+        match self.route(&RequestHead::of(&head), visitor).and_then(|route| self.upstream_request(route, head)) {
+            Ok(request) => Prepared::Errand(request),
             Err(answer) => Prepared::Answer(answer),
         }
     }

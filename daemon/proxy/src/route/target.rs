@@ -1,4 +1,4 @@
-//! The path of a request in its normal form (RFC 3986 section 6.2.2). Rules, the cache key and the origin all get that one, so that none of them can be made to see another page than the others.
+//! The path of a request in its normal form (RFC 3986 section 6.2.2). It is for matching rules and purges. The origin gets the client's own spelling (I3).
 
 use std::borrow::Cow;
 
@@ -7,13 +7,14 @@ use std::borrow::Cow;
 pub(super) enum PathFault {
     #[error("a % in the path is not followed by two hexadecimal digits")]
     Escape,
-    #[error("the path has an encoded control character")]
+    #[error("the path has an encoded NUL")]
     Control,
     #[error("the path has a dot segment that is hidden by an encoded slash, a backslash or a semicolon")]
     HiddenDots,
 }
 
-/// A path as some servers read it: with encoded slashes and backslashes as slashes, and several slashes as one.
+/// A path as some servers read it: with encoded slashes and backslashes as slashes, several slashes as one, and without a final line
+/// feed, which `$` skips in many regular expression engines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LenientReading {
     pub(super) path: String,
@@ -27,18 +28,22 @@ pub(super) struct TargetPath<'a> {
     pub(super) text: Cow<'a, str>,
     /// How it is read by servers that are lenient, where that differs.
     pub(super) lenient: Option<LenientReading>,
+    /// The path as servers read it that do not resolve `.` and `..`, if it has such segments.
+    pub(super) with_dots: Option<String>,
 }
 
 impl<'a> TargetPath<'a> {
     /// Normalises the path of a request. Nearly all paths are normal already, and are borrowed.
     pub(super) fn parse(raw: &'a str) -> Result<Self, PathFault> {
         if is_normal(raw) {
-            return Ok(Self { text: Cow::Borrowed(raw), lenient: None });
+            return Ok(Self { text: Cow::Borrowed(raw), lenient: None, with_dots: None });
         }
-        let text = resolve_dots(&normalise_escapes(raw)?, false)?;
-        let has_hidden_slash = text.contains("%2F") || text.contains("%5C");
+        let escaped = normalise_escapes(raw)?;
+        let text = resolve_dots(&escaped, false)?;
+        let with_dots = (!raw.is_empty() && escaped != text).then_some(escaped);
+        let has_hidden_slash = text.contains("%2F") || text.contains("%5C") || text.ends_with("%0A");
         let lenient = if has_hidden_slash || text.contains("//") { Some(read_leniently(&text, has_hidden_slash)?) } else { None };
-        Ok(Self { text: Cow::Owned(text), lenient })
+        Ok(Self { text: Cow::Owned(text), lenient, with_dots })
     }
 }
 
@@ -68,9 +73,27 @@ fn escaped(text: &[u8]) -> Option<u8> {
     (text.first() == Some(&b'%')).then(|| Some((digit(1)? * 16 + digit(2)?) as u8)).flatten()
 }
 
-fn push_escape(byte: u8, text: &mut String) {
+pub(super) fn push_escape(byte: u8, text: &mut String) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     text.extend(['%', char::from(DIGITS[usize::from(byte >> 4)]), char::from(DIGITS[usize::from(byte & 15)])]);
+}
+
+/// A path as servers compare it: with all escapes decoded, except for slashes and control characters.
+pub(super) fn decode_path(path: &str) -> Cow<'_, [u8]> {
+    let mut rest = path.as_bytes();
+    if !rest.contains(&b'%') {
+        return Cow::Borrowed(rest);
+    }
+    let mut decoded = Vec::with_capacity(rest.len());
+    while let Some(&first) = rest.first() {
+        match escaped(rest) {
+            Some(byte) if byte == b'/' || byte.is_ascii_control() => decoded.extend(rest[..3].to_ascii_uppercase()),
+            Some(byte) => decoded.push(byte),
+            None => decoded.push(first),
+        }
+        rest = &rest[if escaped(rest).is_some() { 3 } else { 1 }..];
+    }
+    Cow::Owned(decoded)
 }
 
 fn normalise_escapes(raw: &str) -> Result<String, PathFault> {
@@ -80,7 +103,7 @@ fn normalise_escapes(raw: &str) -> Result<String, PathFault> {
     while let Some(&byte) = bytes.get(at) {
         if byte == b'%' {
             match escaped(&bytes[at..]).ok_or(PathFault::Escape)? {
-                byte if byte.is_ascii_control() => return Err(PathFault::Control),
+                0 => return Err(PathFault::Control),
                 byte if is_unreserved(byte) => text.push(char::from(byte)),
                 byte => push_escape(byte, &mut text),
             }
@@ -97,7 +120,7 @@ fn normalise_escapes(raw: &str) -> Result<String, PathFault> {
     Ok(text)
 }
 
-/// Removes `.` and `..` (RFC 3986 section 5.2.4). `bars_dots`: they are a fault instead.
+/// Removes `.` and `..` (RFC 3986 section 5.2.4). With `bars_dots`, `..` is a fault instead.
 fn resolve_dots(path: &str, bars_dots: bool) -> Result<String, PathFault> {
     let mut kept: Vec<&str> = Vec::new();
     let mut ends_in_folder = false;
@@ -105,7 +128,7 @@ fn resolve_dots(path: &str, bars_dots: bool) -> Result<String, PathFault> {
         // Some servers drop what follows a semicolon before they resolve dots, others after.
         let name = segment.split_once(';').map_or(segment, |(name, _)| name);
         let is_dots = matches!(name, "." | "..");
-        if is_dots && (bars_dots || name != segment) {
+        if is_dots && (bars_dots && name == ".." || name != segment) {
             return Err(PathFault::HiddenDots);
         }
         ends_in_folder = is_dots;
@@ -127,7 +150,7 @@ fn resolve_dots(path: &str, bars_dots: bool) -> Result<String, PathFault> {
 }
 
 fn read_leniently(path: &str, has_hidden_slash: bool) -> Result<LenientReading, PathFault> {
-    let slashed = path.replace("%2F", "/").replace("%5C", "/");
+    let slashed = path.strip_suffix("%0A").unwrap_or(path).replace("%2F", "/").replace("%5C", "/");
     let slashed = resolve_dots(&slashed, true)?;
     let mut path = String::with_capacity(slashed.len());
     for c in slashed.chars() {
@@ -192,6 +215,7 @@ mod tests {
             ("/a%2fb", "/a%2Fb"),
             ("/a%3fb%23", "/a%3Fb%23"),
             ("/a;v=1/b", "/a;v=1/b"),
+            ("/Icon%0d", "/Icon%0D"),
             ("/{a}|[b]", "/%7Ba%7D|[b]"),
         ];
         for (raw, expected) in cases {
@@ -206,8 +230,6 @@ mod tests {
             ("/a%2", PathFault::Escape),
             ("/a%zz", PathFault::Escape),
             ("/a%00.css", PathFault::Control),
-            ("/a%0d%0ab", PathFault::Control),
-            ("/a%7f", PathFault::Control),
             ("/static/..%2fadmin", PathFault::HiddenDots),
             ("/static/%2e%2e%5cadmin", PathFault::HiddenDots),
             (r"/static/..\admin", PathFault::HiddenDots),
@@ -226,6 +248,7 @@ mod tests {
         assert_eq!(read("/a/b"), None);
         assert_eq!(read("//a///b"), Some(("/a/b".to_owned(), false)));
         assert_eq!(read("/a%2fb"), Some(("/a/b".to_owned(), true)));
+        assert_eq!(read("/a/.%2fb%0a"), Some(("/a/b".to_owned(), true)));
         assert_eq!(read(r"/a\b"), Some(("/a/b".to_owned(), true)));
     }
 

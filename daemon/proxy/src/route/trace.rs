@@ -1,14 +1,14 @@
 //! Why a request went the way it did, in words.
 
 use http::request::Parts;
-use http::uri::PathAndQuery;
 use serde::Serialize;
+use sha2::{Digest, Sha256};
 
-use super::client::ClientApproach;
-use super::compiled::OwnUrl;
-use super::fields::remove_ended;
+use super::head::RequestHead;
 use super::rules::RuleInput;
-use super::{Errand, Origin, Prepared, Table};
+use super::target::decode_path;
+use super::visible_headers::VisibleHeaders;
+use super::{Origin, Prepared, RoutedRequest, Table};
 use crate::visitor::Visitor;
 
 /// The decisions about one request, for `isochrone why` and `config test`.
@@ -34,16 +34,16 @@ impl Table {
     /// Tells how a request would go, without doing it.
     #[must_use]
     pub fn trace(&self, head: &Parts, visitor: &Visitor) -> RouteTrace {
-        let passed_over = |rule| self.passed_over(head.clone(), visitor, rule).unwrap_or_default();
+        let passed_over = |rule| self.passed_over(head, visitor, rule).unwrap_or_default();
         match self.prepare(head.clone(), visitor) {
-            Prepared::Errand(errand) => RouteTrace {
-                origin: Some(errand.origin.name.to_string()),
-                rule: rule_name(&errand.origin, errand.rule),
-                passed_over: passed_over(errand.rule),
-                page: Some(format!("{}{}", errand.key.host, errand.key.path)),
-                key: (!errand.key.rest.is_empty()).then(|| errand.key.rest.to_string()),
-                policy: errand.policy.describe(),
-                outcome: outcome_of(&errand),
+            Prepared::Errand(request) => RouteTrace {
+                origin: Some(request.origin.name.to_string()),
+                rule: rule_name(&request.origin, request.rule),
+                passed_over: passed_over(request.rule),
+                page: Some(format!("{}{}", request.key.host, request.key.path)),
+                key: (!request.key.rest.is_empty()).then(|| shown_parts(&request.key.rest)),
+                policy: request.policy.describe(),
+                outcome: outcome_of(&request),
             },
             Prepared::Answer(answer) => RouteTrace {
                 origin: answer.origin.as_ref().map(|origin| origin.name.to_string()),
@@ -58,14 +58,12 @@ impl Table {
     }
 
     /// What each rule before that one lacked.
-    fn passed_over(&self, mut head: Parts, visitor: &Visitor, rule: Option<usize>) -> Option<Vec<String>> {
-        let approach = ClientApproach::of(&head.headers, visitor, &self.trusted, self.uses_forwarded);
-        let text = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-        let located = self.locate(&head, &text, visitor).ok()?;
-        remove_ended(&mut head.headers, approach.is_proxied);
-        approach.tell(&mut head.headers, &located.host, self.uses_forwarded);
-        let own = OwnUrl { approach: &approach, host: &located.host, path: &located.path.text, query: located.query };
-        let input = RuleInput { path: own.path, query: own.query, method: &head.method, fields: &head.headers, client: approach.client };
+    fn passed_over(&self, head: &Parts, visitor: &Visitor, rule: Option<usize>) -> Option<Vec<String>> {
+        let head = RequestHead::of(head);
+        let (client, located) = (self.client_path(head.headers, visitor), self.locate(&head, visitor).ok()?);
+        let headers = VisibleHeaders { head: &head, client: &client, host: &located.host };
+        let path = &located.path.text;
+        let input = RuleInput { path, decoded: &decode_path(path), query: located.query, headers: &headers };
         let rules = located.origin.rules.as_slice();
         let before = rules.iter().enumerate().take(rule.unwrap_or(rules.len()));
         let lacking = before.map(|(place, conditions)| {
@@ -78,6 +76,27 @@ impl Table {
     }
 }
 
+/// A request header's value for diagnostics, which people paste into tickets. Unless the header is known to be harmless, it is a digest (I1).
+pub(crate) fn shown_value(name: &str, value: &[u8]) -> String {
+    const HARMLESS: [&str; 3] = ["origin", "user-agent", "x-device"];
+    let is_harmless =
+        HARMLESS.contains(&name) || ["accept", "sec-ch-", "sec-fetch-", "x-forwarded-"].iter().any(|start| name.starts_with(start));
+    if is_harmless {
+        return value.escape_ascii().to_string().replace("\\\"", "\"");
+    }
+    let digest = Sha256::digest(value);
+    format!("(digest {:08x})", u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]))
+}
+
+/// The other parts of a key. The request is the operator's own, so only its cookies and credentials are hidden.
+fn shown_parts(rest: &str) -> String {
+    let show = |part: &str| match part.split_once('=') {
+        Some((name @ ("cookies" | "cookie" | "authorization"), value)) => format!("{name}={}", shown_value(name, value.as_bytes())),
+        _ => part.to_owned(),
+    };
+    rest.lines().map(show).collect::<Vec<_>>().join("\n")
+}
+
 fn rule_name(origin: &Origin, rule: Option<usize>) -> String {
     let Some(place) = rule else { return "none: the origin's own settings hold".to_owned() };
     match origin.spec.rules[place].line {
@@ -86,8 +105,8 @@ fn rule_name(origin: &Origin, rule: Option<usize>) -> String {
     }
 }
 
-fn outcome_of(errand: &Errand) -> String {
-    let way = if errand.uses_cache { "looked up in the cache, and else" } else { "past the cache" };
-    let host = errand.head.headers.get(http::header::HOST).map_or("", |host| host.to_str().unwrap_or_default());
-    format!("{way} sent to the origin as {} {} for {host}", errand.head.method, errand.head.uri)
+fn outcome_of(request: &RoutedRequest) -> String {
+    let way = if request.uses_cache { "looked up in the cache, and else" } else { "past the cache" };
+    let host = request.head.headers.get(http::header::HOST).map_or("", |host| host.to_str().unwrap_or_default());
+    format!("{way} sent to the origin as {} {} for {host}", request.head.method, request.head.uri)
 }

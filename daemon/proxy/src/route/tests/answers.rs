@@ -13,7 +13,7 @@ fn answered(status: u16, lines: &[(&'static str, &str)]) -> response::Parts {
     parts
 }
 
-fn plain() -> Errand {
+fn plain() -> RoutedRequest {
     get(&table(&[shop(RouteSpec::default(), Vec::new())]), "/a?x=2&b=1", &[])
 }
 

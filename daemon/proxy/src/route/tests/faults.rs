@@ -49,7 +49,7 @@ fn an_impossible_condition_is_told() {
     assert_eq!(
         told,
         [
-            "3! `G T` is no method",
+            "3! `G T` is not a method",
             "1? paths begin with a slash, so `api/` matches none",
             "2? PURGE is answered by the proxy itself and meets no rule",
         ]
@@ -77,11 +77,11 @@ fn every_bad_setting_is_told_once() {
         faults(&[origin]),
         [
             r#"9! "10.0.0.0/40" is not a range of addresses such as "10.0.0.0/8", an address, or "@private" for all private ones"#,
-            "9! `en_US` is no language: write `en` or `pt-BR`",
-            "9! `re:(` is no regular expression: unclosed group",
+            "9! `en_US` is not a language tag: write `en` or `pt-BR`",
+            "9! `re:(` is not a regular expression: unclosed group",
             "9! `redirect_status` is 301, 302, 303, 307 or 308; 200 is none of them",
             "9! `respond` gives a status from 200 to 599; 99 is none",
-            "0! `a b` is no name of a field",
+            "0! `a b` is not a valid header name",
             "0! the value of `x` has characters that a field cannot have",
             "0! `{file}` in `/{file}` is none of `{host}`, `{path}` and `{query}`",
             "0! `redirect` leads to a URL or a path; `shop.example{path}` is neither",

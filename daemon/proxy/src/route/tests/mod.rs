@@ -16,14 +16,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Version};
 use http_body_util::BodyExt;
 use isochrone_config::{OriginSpec, RouteSpec, RuleMatch, RuleSpec, UpstreamSpec};
 
-use super::{DirectAnswer, Errand, Prepared, Table, TableSettings};
+use super::{DirectAnswer, Prepared, RoutedRequest, Table, TableSettings};
 use crate::visitor::{NoInterim, Visitor};
 
 const VISITOR: &str = "203.0.113.7";
 const BALANCER: &str = "10.0.0.1";
 
 /// An origin for `shop.example`.
-fn shop(route: RouteSpec, rules: Vec<RuleSpec>) -> OriginSpec {
+pub(super) fn shop(route: RouteSpec, rules: Vec<RuleSpec>) -> OriginSpec {
     OriginSpec {
         name: "shop".to_owned(),
         hosts: texts(&["shop.example", "www.shop.example"]),
@@ -46,7 +46,7 @@ fn on_path(path: &str) -> RuleMatch {
     RuleMatch { path: vec![path.to_owned()], ..RuleMatch::default() }
 }
 
-fn table(origins: &[OriginSpec]) -> Table {
+pub(super) fn table(origins: &[OriginSpec]) -> Table {
     let trusted = vec!["10.0.0.0/8".parse().expect("a range")];
     Table::compile(origins, TableSettings { trusted, own_name: "edge-1".to_owned(), ..TableSettings::default() })
         .expect("a table without faults")
@@ -76,11 +76,11 @@ fn head(method: &str, target: &str, lines: &[(&str, &str)]) -> Parts {
     request.body(()).expect("a request").into_parts().0
 }
 
-fn get(table: &Table, target: &str, lines: &[(&str, &str)]) -> Errand {
+pub(super) fn get(table: &Table, target: &str, lines: &[(&str, &str)]) -> RoutedRequest {
     errand(table.prepare(head("GET", target, lines), &visitor(VISITOR)))
 }
 
-fn errand(prepared: Prepared) -> Errand {
+fn errand(prepared: Prepared) -> RoutedRequest {
     match prepared {
         Prepared::Errand(errand) => *errand,
         Prepared::Answer(answer) => panic!("answered here: {} {:?}", answer.reason, answer.response.headers()),

@@ -42,7 +42,7 @@ fn reduced() -> RouteSpec {
 }
 
 /// Everything that an origin can see of a request, but for the order of its fields.
-fn seen(errand: &Errand) -> String {
+fn seen(errand: &RoutedRequest) -> String {
     let mut lines: Vec<String> = errand.head.headers.iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
     lines.sort();
     format!("{} {}", errand.head.uri, lines.join("; "))
@@ -76,8 +76,8 @@ fn what_a_trusted_proxy_says_of_the_target_is_in_the_key() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
     let through = |lines: &[(&str, &str)]| errand(table.prepare(head("GET", "/", lines), &visitor(BALANCER)));
     let usual =
-        [("x-forwarded-for", VISITOR), ("x-forwarded-proto", "https"), ("x-forwarded-port", "443"), ("x-forwarded-host", "Shop.example")];
-    assert_eq!(through(&usual).key, get(&table, "/", &[]).key);
+        [("x-forwarded-for", VISITOR), ("x-forwarded-proto", "https"), ("x-forwarded-port", "443"), ("x-forwarded-host", "shop.example")];
+    assert_eq!(&*through(&usual).key.rest, "scheme=https");
     let prefixed = through(&[("x-forwarded-prefix", "/shop")]);
     assert_eq!(
         (&*prefixed.key.rest, &prefixed.head.headers["x-forwarded-prefix"]),
@@ -105,7 +105,7 @@ fn requests_that_write_lose_nothing_and_store_nothing_where_reading_is_reduced()
         (false, "/cart?utm_x=1".to_owned(), &HeaderValue::from_static("session=1"))
     );
     assert_eq!(post.head.headers["x-http-method-override"], "PUT");
-    assert_eq!(post.key, get(&table, "/cart", &[]).key, "so that the page is forgotten");
+    assert_eq!(post.key.url_hash(), get(&table, "/cart", &[]).key.url_hash(), "so that the entry is invalidated");
 }
 
 #[test]
@@ -153,7 +153,7 @@ proptest! {
     #[test]
     fn nothing_that_does_not_count_changes_key_or_request(
         lines in request_lines(),
-        parameters in prop::collection::vec("(utm_[a-z]{0,2}|gclid|x[a-z]{0,2})=evil[0-9]{0,3}", 0..4),
+        parameters in prop::collection::vec("(utm_[a-z]{0,2}|gclid|x[a-z]{0,2})=evil[0-9]{0,3}", 1..4),
         kept in "(a=1&b=2|b=2|)",
         is_head in any::<bool>(),
     ) {
@@ -162,7 +162,7 @@ proptest! {
         let method = if is_head { Method::HEAD } else { Method::GET };
         let dirty = format!("/page?{}&{kept}", parameters.join("&"));
         let errand = errand(table.prepare(head(method.as_str(), &dirty, &lines), &visitor(VISITOR)));
-        let plain = get(&table, &format!("/page?{kept}"), &[]);
+        let plain = get(&table, format!("/page?{kept}").trim_end_matches('?'), &[]);
         prop_assert!(!seen(&errand).contains("evil"), "{}", seen(&errand));
         prop_assert_eq!(&errand.key, &plain.key);
         prop_assert_eq!(seen(&errand), seen(&plain));

@@ -5,7 +5,11 @@ use isochrone_config::{CacheKeySpec, OriginSpec, QueryKeySpec, RouteSpec, RuleMa
 use proptest::prelude::*;
 
 use super::*;
+use crate::route::client::ClientPath;
+use crate::route::host::RequestHost;
 use crate::route::rules::{CompiledConditions, RuleInput, RuleList};
+use crate::route::visible_headers::VisibleHeaders;
+use crate::route::{AddressSet, RequestHead};
 
 fn off() -> RouteSpec {
     RouteSpec { cache: Some(false), ..RouteSpec::default() }
@@ -60,13 +64,13 @@ fn a_health_check_of_http_1_0_needs_no_host_where_one_origin_has_all() {
 }
 
 #[test]
-fn rule_key_and_origin_see_the_same_path() {
+fn rules_see_the_normal_path_and_the_origin_the_clients() {
     let table = table(&[shop(RouteSpec::default(), vec![rule(on_path("/admin/*"), off())])]);
     for raw in ["/admin/x", "/%61dmin/x", "/static/../admin/x", "/./admin/x", "/admin/%78"] {
         let errand = get(&table, raw, &[]);
         assert_eq!(
             (errand.rule, &*errand.key.path, errand.head.uri.path(), errand.uses_cache),
-            (Some(0), "/admin/x", "/admin/x", false),
+            (Some(0), "/admin/x", if raw.contains("/.") { "/admin/x" } else { raw }, false),
             "{raw}"
         );
     }
@@ -75,7 +79,7 @@ fn rule_key_and_origin_see_the_same_path() {
 #[test]
 fn a_hidden_slash_is_refused_only_where_it_matters() {
     let table = table(&[shop(RouteSpec::default(), vec![rule(on_path("/admin/*"), off())])]);
-    assert_eq!(get(&table, "/@scope%2fpackage", &[]).head.uri.path(), "/@scope%2Fpackage");
+    assert_eq!(get(&table, "/@scope%2fpackage", &[]).head.uri.path(), "/@scope%2fpackage");
     assert_eq!(refusal(&table, "GET", "/admin%2Fusers", &[]), (400, "bad-target"));
     assert_eq!(refusal(&table, "GET", "/static/..%2fadmin", &[]), (400, "bad-target"));
     assert_eq!(refusal(&table, "GET", "/a%00", &[]), (400, "bad-target"));
@@ -195,7 +199,9 @@ fn a_trace_tells_each_decision() {
 }
 
 fn any_rule() -> impl Strategy<Value = RuleMatch> {
-    let path = prop::sample::select(vec!["*", "/*", "/a", "/a/*", "/a/b", "/a*", "*.css", "/b/*", "/b/?", "re:^/a/", "/{a,b}/*"]);
+    let path = prop::sample::select(vec![
+        "*", "/*", "/a", "/a/*", "/a/b", "/a*", "*.css", "/b/*", "/b/?", "re:^/a/", "/{a,b}/*", "re:css$", "/*/x.css",
+    ]);
     let paths = prop::collection::vec(path.prop_map(str::to_owned), 0..3);
     let methods = prop::collection::vec(prop::sample::select(vec!["GET", "HEAD", "POST"]).prop_map(str::to_owned), 0..2);
     let cookies = prop::collection::vec(prop::sample::select(vec!["s", "t*"]).prop_map(str::to_owned), 0..2);
@@ -211,17 +217,23 @@ proptest! {
         cookie in prop::sample::select(vec!["", "s=1", "x=1; tt=2"]),
     ) {
         let conditions = || rules.iter().map(|rule| CompiledConditions::new(rule, &mut |fault| panic!("{fault}"))).collect::<Vec<_>>();
-        let fields = fields(&[("cookie", cookie)]);
-        let input = RuleInput { path, query: "", method: &method, fields: &fields, client: VISITOR.parse().expect("an address") };
-        let first = conditions().iter().position(|rule| rule.lacking(&input).is_none());
-        let found = RuleList::new(conditions()).find(&input, |_| false);
+        let list = RuleList::new(conditions());
+        let search = |cookie: &str| {
+            let parts = head(method.as_str(), path, &[("cookie", cookie)]);
+            let head = RequestHead::of(&parts);
+            let client = ClientPath::of(head.headers, &visitor(VISITOR), &AddressSet::default(), false);
+            let host = RequestHost::parse(b"shop.example").expect("a host");
+            let headers = VisibleHeaders { head: &head, client: &client, host: &host };
+            let input = RuleInput { path, decoded: path.as_bytes(), query: "", headers: &headers };
+            (conditions().iter().position(|rule| rule.lacking(&input).is_none()), list.find(&input, |_| false))
+        };
+        let (first, found) = search(cookie);
         prop_assert_eq!(found.rule, first);
 
-        // What is found by its target alone is found so for every cookie.
+        // A rule that is found by the target alone is found for every cookie.
         if found.is_by_target {
-            let other = super::fields(&[("cookie", "s=1; t=2")]);
-            for fields in [&HeaderMap::new(), &other] {
-                prop_assert_eq!(RuleList::new(conditions()).find(&RuleInput { fields, ..input }, |_| false).rule, found.rule);
+            for other in ["", "s=1; t=2"] {
+                prop_assert_eq!(search(other).1.rule, found.rule);
             }
         }
 

@@ -1,4 +1,4 @@
-//! Hits at a glance say the same as those that take the long way, and nothing that has changed.
+//! A hit is the same whether it is served from the connection's buffer, from a parsed request, or by the asynchronous phases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,15 +39,14 @@ fn glance(site: &Site, request: &SimpleRequest<'_>) -> Option<Glanced> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_glance_says_what_the_long_way_says() {
+async fn a_glance_is_logged_and_equals_a_parsed_hit() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60\netag: \"1\"\nx-own: 7", "hello"));
     assert_eq!(glance(&site, &PLAIN), None, "nothing is stored");
     site.get("/").await;
-    assert_eq!(glance(&site, &PLAIN), None, "nobody has had a hit");
     sleep(Duration::from_secs(5)).await;
     let hit = site.get("/").await;
     let (mut fields, body) = glance(&site, &PLAIN).unwrap();
-    assert_eq!(fields.remove("status").as_deref(), Some("HTTP/1.1 200 OK"));
+    assert_eq!(fields.remove("status").as_deref(), Some("HTTP/1.1 200 Scripted"));
     assert_eq!(fields, hit.fields.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect());
     assert_eq!(body, b"hello");
     let last = site.reports().pop().unwrap();
@@ -86,7 +85,7 @@ async fn nothing_is_given_at_a_glance_that_has_changed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_stale_or_has_variants_takes_the_long_way() {
+async fn a_glance_selects_the_variant_and_serves_nothing_stale() {
     let site = Site::new(|seen| match seen.target.as_str() {
         "/" => answer(200, "cache-control: max-age=10", "hello"),
         _ => answer(200, "cache-control: max-age=10\nvary: x-tone", "hello"),
@@ -96,7 +95,9 @@ async fn what_is_stale_or_has_variants_takes_the_long_way() {
         site.get("/varies").await;
     }
     assert!(glance(&site, &PLAIN).is_some());
-    assert_eq!(glance(&site, &SimpleRequest { target: "/varies", ..PLAIN }), None);
+    assert!(glance(&site, &SimpleRequest { target: "/varies", ..PLAIN }).is_some());
+    let tone = [httparse::Header { name: "X-Tone", value: b"soft" }];
+    assert_eq!(glance(&site, &SimpleRequest { target: "/varies", fields: &tone, ..PLAIN }), None);
     assert_eq!(glance(&site, &SimpleRequest { host: b"other.example", ..PLAIN }), None);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(glance(&site, &PLAIN), None);

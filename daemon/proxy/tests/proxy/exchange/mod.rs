@@ -5,6 +5,7 @@ mod collapse;
 mod encodings;
 mod failing;
 mod glances;
+mod hit_paths;
 mod passing;
 mod ranges;
 mod told;

@@ -21,7 +21,10 @@ fn bytes(version: u8, range: std::ops::Range<u64>) -> Vec<u8> {
 /// The bytes that a request asks for, of a file of that length.
 fn asked_range(seen: &Seen, length: u64) -> Option<std::ops::Range<u64>> {
     let (first, last) = seen.field("range")?.strip_prefix("bytes=")?.split_once('-')?;
-    Some(first.parse().unwrap()..(last.parse::<u64>().unwrap() + 1).min(length))
+    Some(match (first.parse::<u64>(), last.parse::<u64>()) {
+        (Ok(first), last) => first..last.map_or(length, |last| length.min(last + 1)),
+        (Err(_), suffix) => length.saturating_sub(suffix.unwrap())..length,
+    })
 }
 
 /// What a file server answers, in pieces that take a moment each.
@@ -103,7 +106,7 @@ async fn a_range_of_a_large_file_touches_its_slices_alone() {
     let readers = join_all((0..10).map(|_| site.ask("GET", "/", "range: bytes=52953088-54001663"))).await;
     assert!(readers.into_iter().all(|got| got.body.unwrap() == bytes(1, start..start + MIB)));
     let asked: Vec<_> = site.origin.seen().iter().map(|seen| seen.field("range").unwrap().to_owned()).collect();
-    assert_eq!(asked, ["bytes=52428800-53477375", "bytes=53477376-54525951"]);
+    assert_eq!(asked, ["bytes=52428800-54525951"], "one request for the two slices");
 }
 
 /// A known fault of caches: the background refresh of a slice fetches the whole file.

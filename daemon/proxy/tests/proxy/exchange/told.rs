@@ -20,7 +20,7 @@ async fn a_page_tells_what_is_stored_and_what_comes_next() {
     assert_eq!(told.next, "hit");
     let variants: Vec<_> =
         told.variants.iter().map(|variant| (variant.bytes, variant.age_s, variant.ttl_s, variant.selected_by.clone())).collect();
-    assert_eq!(variants, [(5, 10, 50, vec!["x-tone: soft".to_owned()]), (5, 10, 50, vec![])]);
+    assert_eq!(variants, [(5, 10, 50, vec!["x-tone: (digest f5f44552)".to_owned()]), (5, 10, 50, vec![])]);
     sleep(Duration::from_secs(60)).await;
     assert_eq!(why("/").next, "stale, and refreshed meanwhile");
 }

@@ -100,5 +100,9 @@ async fn an_encoded_slash_does_not_lead_to_another_page() {
     let encoded = site.get("/a%2Fb").await;
     assert!(encoded.status.is_client_error() || encoded.text().eq_ignore_ascii_case("/a%2fb"), "{} {}", encoded.status, encoded.text());
     let above = site.get("/a/../../secret").await;
-    assert!(above.status.is_client_error() || above.text() == "/secret", "{} {}", above.status, above.text());
+    assert_eq!(above.text(), "/a/../../secret", "the origin gets the client's spelling");
+    assert_eq!(site.get("/secret").await.text(), "/secret");
+
+    let below = Site::with(&format!("{}/public", origin.url()), |_| {}).await;
+    assert_eq!(below.get("/a/../../secret").await.text(), "/public/secret", "dots do not lead out of the upstream's path");
 }

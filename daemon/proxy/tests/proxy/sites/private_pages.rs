@@ -31,11 +31,13 @@ async fn an_answer_to_somebody_who_is_logged_in_is_not_given_to_strangers() {
 }
 
 #[tokio::test]
-async fn an_answer_that_may_be_shared_is_shared_though_somebody_was_logged_in() {
+async fn a_public_response_to_credentials_is_shared_only_where_the_route_says_so() {
     let origin = Origin::start(|_| Answer::page("prices").field("Cache-Control", "public, max-age=60")).await;
-    let site = Site::before(&origin).await;
-    site.ask(Ask::get("/prices").field("Authorization", "Bearer anna")).await;
-    assert!(site.get("/prices").await.is_hit());
+    for is_cached in [false, true] {
+        let site = Site::with(&origin.url(), |spec| spec.route.cache_authorized = is_cached.then_some(true)).await;
+        site.ask(Ask::get("/prices").field("Authorization", "Bearer anna")).await;
+        assert_eq!(site.get("/prices").await.is_hit(), is_cached);
+    }
 }
 
 #[tokio::test]

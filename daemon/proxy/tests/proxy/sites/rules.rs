@@ -21,9 +21,9 @@ async fn parameters_that_do_not_count_make_no_new_page_and_reach_no_origin() {
     let site = Site::with(&origin.url(), |spec| spec.route.key.query = Some(QueryKeySpec::Drop(vec!["utm_*".to_owned()]))).await;
     let first = site.get("/shop?b=2&utm_source=mail&a=1").await;
     assert!(!first.text().contains("utm"), "{}", first.text());
-    let second = site.get("/shop?a=1&b=2&utm_source=%3Cscript%3E").await;
+    let second = site.get("/shop?b=2&a=1&utm_source=%3Cscript%3E").await;
     assert_eq!((second.text(), second.is_hit()), (first.text(), true));
-    assert!(!site.get("/shop?a=1&b=3").await.is_hit());
+    assert_eq!(site.get("/shop?a=1&b=2").await.text(), "/shop?a=1&b=2", "the order of parameters counts");
 }
 
 #[tokio::test]

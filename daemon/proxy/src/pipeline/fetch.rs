@@ -1,0 +1,96 @@
+//! The fetch phase: sends one request upstream, to the origin or to the URL's home daemon.
+
+use std::sync::Arc;
+
+use http::request::Parts;
+use http::{Request, response};
+use isochrone_edge::WallClock;
+use isochrone_freshness::Answered;
+use isochrone_ident::WallMicros;
+
+use super::ClusterCell;
+use super::context::FetchContext;
+use super::home::HomeRoute;
+use super::peers::ChangedUrls;
+use crate::body::{self, RequestBody, ResponseBody};
+use crate::message::PreferredUpstream;
+use crate::route::{Origin, RoutedRequest};
+use crate::upstream::{FetchFailure, Fetched, LentRequest, Pool, Sending, Try, Upstreams};
+
+/// The way to the origins and to the other daemons.
+pub(super) struct Fetcher {
+    upstreams: Upstreams,
+    /// URLs whose home daemon may still have an entry that was invalidated here.
+    pub(super) changed: ChangedUrls,
+    pub(super) wall: WallClock,
+    pub(super) cluster: ClusterCell,
+}
+
+/// A response from upstream, as the site's clients may see it: without hop-by-hop headers, and with public paths in `Location` and cookies.
+pub(super) struct UpstreamResponse {
+    pub(super) head: response::Parts,
+    pub(super) body: ResponseBody,
+    pub(super) requested: WallMicros,
+    pub(super) received: WallMicros,
+    pub(super) tries: Vec<Try>,
+}
+
+pub(super) type FetchResult = Result<UpstreamResponse, FetchFailure>;
+
+impl UpstreamResponse {
+    /// The response for the freshness crate.
+    pub(super) fn answered(&self) -> Answered<'_> {
+        Answered { status: self.head.status, fields: &self.head.headers, requested: self.requested, received: self.received }
+    }
+
+    /// The server that sent it. A home daemon reports its own upstream, for large files.
+    pub(super) fn upstream(&self) -> Option<PreferredUpstream> {
+        let reported = self.head.extensions.get::<PreferredUpstream>().cloned();
+        reported.or_else(|| self.tries.last().map(|last| PreferredUpstream(last.upstream.clone())))
+    }
+}
+
+impl Fetcher {
+    pub(super) fn new(upstreams: Upstreams, wall: WallClock, cluster: ClusterCell) -> Self {
+        Self { upstreams, changed: ChangedUrls::default(), wall, cluster }
+    }
+
+    pub(super) fn pool(&self, origin: &Origin) -> Arc<Pool> {
+        self.upstreams.pool(&origin.spec)
+    }
+
+    /// Sends a GET whose response may be stored: to the home daemon if `home` is given and there is one, or else to the origin.
+    pub(super) async fn get(
+        self: &Arc<Self>,
+        context: &Arc<FetchContext>,
+        head: Parts,
+        sending: Sending,
+        home: Option<HomeRoute>,
+    ) -> FetchResult {
+        if let Some(home) = home.filter(|_| self.cluster.get().is_some())
+            && let Some(result) = Box::pin(self.fetch_from_home(context, &head, &sending, home)).await
+        {
+            return result;
+        }
+        self.send(&context.request, Request::from_parts(head, body::empty()), sending).await
+    }
+
+    /// Sends a request to the origin.
+    pub(super) async fn send(&self, routed: &RoutedRequest, request: Request<RequestBody>, sending: Sending) -> FetchResult {
+        let requested = (self.wall)();
+        Ok(self.receive(routed, requested, self.pool(&routed.origin).send(request, sending).await?))
+    }
+
+    /// Sends the client's own request, which has no body, to the origin, with its conditions, range and `Accept-Encoding`.
+    pub(super) async fn send_as_sent(&self, context: &FetchContext) -> FetchResult {
+        let (routed, requested) = (&context.request, (self.wall)());
+        let request = LentRequest { head: &routed.head, accept_encoding: routed.client_accept_encoding() };
+        Ok(self.receive(routed, requested, self.pool(&routed.origin).send_lent(request, context.sending()).await?))
+    }
+
+    fn receive(&self, routed: &RoutedRequest, requested: WallMicros, Fetched { response, tries }: Fetched) -> UpstreamResponse {
+        let (mut head, body) = response.into_parts();
+        routed.receive(&mut head);
+        UpstreamResponse { head, body, requested, received: (self.wall)(), tries }
+    }
+}

@@ -1,0 +1,180 @@
+//! The respond phase for a fresh hit: copies the entry's pre-rendered headers.
+//!
+//! The result is what [`super::respond`] builds from the unpacked entry. A property test compares the two.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
+use isochrone_edge::serving::{put_decimal, put_field};
+use isochrone_ident::WallMicros;
+
+use crate::body::{self, ResponseBody};
+use crate::cache::{AcceptedEncodings, Content, Encoding, PackedObject, StoredBody, header_lines, header_value};
+use crate::front::GlanceBody;
+use crate::message::HeaderCase;
+use crate::route::{Policy, RequestHead};
+
+/// What a 304 leaves out, as [`isochrone_freshness::keep_for_not_modified`] does.
+const ABOUT_THE_BODY: [&str; 5] = ["content-md5", "content-encoding", "content-range", "content-language", "content-type"];
+
+/// A fresh entry, and the representation of it that a request gets.
+pub(super) struct Hit {
+    entry: Arc<PackedObject>,
+    /// The compressed copy that is served, or whose ETag a 304 names.
+    encoding: Option<Encoding>,
+    /// Whether other clients may get another encoding.
+    is_negotiated: bool,
+    is_not_modified: bool,
+    age: Duration,
+}
+
+impl Hit {
+    /// `None` if the body is in slices or on disk, the best encoding has yet to be made, or a condition names anything but this entry's validator.
+    pub(super) fn select(entry: Arc<PackedObject>, head: &RequestHead<'_>, policy: &Policy, now: WallMicros) -> Option<Self> {
+        if matches!(entry.body().content, Content::Slices(_)) || entry.body().is_on_disk() {
+            return None;
+        }
+        let is_negotiated = policy.is_compressed && entry.traits().is_compressible;
+        let best = head.summary.accept_encoding.filter(|_| is_negotiated).and_then(|value| AcceptedEncodings::parse(value).best());
+        let copy_headers = match best {
+            Some(encoding) => Some(entry.encoded(encoding)?.0),
+            None => None,
+        };
+        let (is_not_modified, encoding) = match (head.summary.if_none_match, head.summary.if_modified_since) {
+            (None, None) => (false, best),
+            _ if !entry.status().is_success() => return None,
+            (Some(tag), _) if copy_headers.and_then(|headers| header_value(headers, "etag")) == Some(tag) => (true, best),
+            (Some(tag), _) if entry.field("etag") == Some(tag) && !crate::cache::is_copy_etag(tag) => (true, None),
+            (None, Some(date)) if entry.field("last-modified") == Some(date) => (true, None),
+            _ => return None,
+        };
+        Some(Self { age: entry.age(now), entry, encoding, is_negotiated, is_not_modified })
+    }
+
+    pub(super) fn status(&self) -> StatusCode {
+        if self.is_not_modified { StatusCode::NOT_MODIFIED } else { self.entry.status() }
+    }
+
+    /// The body that a GET gets.
+    pub(super) fn body(&self) -> Option<&StoredBody> {
+        let copy = self.encoding.and_then(|encoding| self.entry.encoded(encoding));
+        (!self.is_not_modified).then(|| copy.map_or(self.entry.body(), |(_, body)| body))
+    }
+
+    pub(super) fn glance_body(&self) -> GlanceBody {
+        match self.body().map(|body| &body.content) {
+            Some(Content::Whole(bytes)) => GlanceBody::Whole(bytes.clone()),
+            Some(Content::Pieces(pieces)) => GlanceBody::Pieces(pieces.clone()),
+            Some(Content::Slices(_)) | None => GlanceBody::Whole(Bytes::new()),
+        }
+    }
+
+    /// Appends the HTTP/1.1 status line and headers, without the empty line after them.
+    pub(super) fn write_head(&self, policy: &Policy, out: &mut Vec<u8>) {
+        let status = self.status();
+        let reason = self.reason().unwrap_or_else(|| status.canonical_reason().unwrap_or_default().as_bytes());
+        for part in [b"HTTP/1.1 ", status.as_str().as_bytes(), b" ", reason, b"\r\n"] {
+            out.extend_from_slice(part);
+        }
+        self.write_headers(policy, out);
+    }
+
+    /// The same response for HTTP/2, HTTP/3 and callers without a connection.
+    pub(super) fn response(&self, policy: &Policy, method: &Method) -> Response<ResponseBody> {
+        let mut text = Vec::with_capacity(self.entry.fields().len() + 192);
+        self.write_headers(policy, &mut text);
+        let text = Bytes::from(text);
+        let body = self.body().filter(|_| method != Method::HEAD);
+        let mut response = Response::new(body.map_or_else(body::empty, |body| body.read(0..body.length)));
+        *response.status_mut() = self.status();
+        let header =
+            |(name, value)| Some((HeaderName::from_bytes(name).ok()?, HeaderValue::from_maybe_shared(text.slice_ref(value)).ok()?));
+        response.headers_mut().extend(header_lines(&text).filter_map(header));
+        if let Some(reason) = self.reason().and_then(|reason| hyper::ext::ReasonPhrase::try_from(reason).ok()) {
+            response.extensions_mut().insert(reason);
+        }
+        if self.entry.traits().has_capitals {
+            response.extensions_mut().insert(HeaderCase::of_block(text));
+        }
+        response
+    }
+
+    fn reason(&self) -> Option<&[u8]> {
+        self.entry.reason().filter(|_| !self.is_not_modified)
+    }
+
+    fn write_headers(&self, policy: &Policy, out: &mut Vec<u8>) {
+        let start = out.len();
+        self.write_entry_headers(out);
+        let is_kept_by_browsers = self.status().as_u16() < 400 && !self.entry.traits().forbids_browser_ttl;
+        let browser_ttl = policy.browser_ttl.filter(|_| is_kept_by_browsers);
+        if browser_ttl.is_some() || self.is_not_modified || self.entry.traits().has_cache_header {
+            let has_etag = self.is_not_modified && self.entry.field("etag").is_some();
+            remove_lines(out, start, |name| {
+                let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
+                browser_ttl.is_some() && (is("cache-control") || is("expires"))
+                    || self.is_not_modified && (ABOUT_THE_BODY.into_iter().any(is) || has_etag && is("last-modified"))
+                    || self.entry.traits().has_cache_header && policy.is_for_caches(&String::from_utf8_lossy(name).to_ascii_lowercase())
+            });
+        }
+        if let Some(ttl) = browser_ttl {
+            // Browsers count `Age` against it.
+            put_number(out, b"cache-control: max-age=", ttl.as_secs().saturating_add(self.age.as_secs()));
+        }
+        put_number(out, b"age: ", self.age.as_secs());
+        if !policy.response_fields.is_empty() {
+            remove_lines(out, start, |name| {
+                policy.response_fields.iter().any(|(set, _)| name.eq_ignore_ascii_case(set.as_str().as_bytes()))
+            });
+            for (name, value) in &policy.response_fields {
+                value.iter().for_each(|value| put_field(out, name.as_str(), value.as_bytes()));
+            }
+        }
+        put_number(out, b"cache-status: isochrone; hit; ttl=", self.entry.lifetime().as_secs().saturating_sub(self.age.as_secs()));
+    }
+
+    /// The stored headers of the representation, with its length and `Vary`.
+    fn write_entry_headers(&self, out: &mut Vec<u8>) {
+        let (start, traits) = (out.len(), self.entry.traits());
+        let copy = self.encoding.and_then(|encoding| self.entry.encoded(encoding)).map(|(headers, _)| headers);
+        match copy {
+            Some(headers) if !self.is_not_modified => out.extend_from_slice(headers),
+            _ => {
+                out.extend_from_slice(self.entry.fields());
+                if self.is_negotiated && !traits.varies_by_encoding {
+                    out.extend_from_slice(b"vary: accept-encoding\r\n");
+                }
+                if let Some((name, tag)) =
+                    copy.and_then(|headers| header_lines(headers).find(|(name, _)| name.eq_ignore_ascii_case(b"etag")))
+                {
+                    remove_lines(out, start, |other| other.eq_ignore_ascii_case(name));
+                    out.extend_from_slice(&[name, b": ", tag, b"\r\n"].concat());
+                }
+            }
+        }
+        if let Some(body) = self.body().filter(|_| self.status() != StatusCode::NO_CONTENT) {
+            put_number(out, if traits.has_capitals { b"Content-Length: " } else { b"content-length: " }, body.length);
+        }
+    }
+}
+
+fn put_number(out: &mut Vec<u8>, before: &[u8], number: u64) {
+    out.extend_from_slice(before);
+    put_decimal(out, number);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Removes header lines from `start` on, by their names.
+fn remove_lines(text: &mut Vec<u8>, start: usize, is_removed: impl Fn(&[u8]) -> bool) {
+    let (mut read, mut written) = (start, start);
+    while let Some(length) = text[read..].iter().position(|byte| *byte == b'\n').map(|end| end + 1) {
+        if !is_removed(text[read..].split(|byte| *byte == b':').next().unwrap_or_default()) {
+            text.copy_within(read..read + length, written);
+            written += length;
+        }
+        read += length;
+    }
+    text.truncate(written);
+}

@@ -1,0 +1,193 @@
+//! The log phase: reports a request to the [`Observer`] once its response has been sent, or its client has left.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, StatusCode, Uri};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame, SizeHint};
+use isochrone_ident::WallMicros;
+use tokio::time::Instant;
+
+use super::cache_status::CacheStatus;
+use super::hit::Hit;
+use super::outcome::{AnsweredBy, BodyEnd, Observer, Outcome, trace_id};
+use crate::account::log_failed;
+use crate::body::{BodyError, ResponseBody};
+use crate::route::{DirectAnswer, RequestHead, Route, RoutedRequest};
+use crate::visitor::Visitor;
+
+/// Refusals that are logged as warnings, because no setting asked for them.
+const BAD_INPUT: [&str; 5] = ["bad-host", "host-conflict", "bad-target", "unknown-host", "loop"];
+
+/// The outcome of a request about which nothing else is known. Its status is nginx's for a client that left before the response.
+fn blank_outcome(now: WallMicros, method: &Method, target: Uri, traceparent: Option<&[u8]>, visitor: &Visitor) -> Outcome {
+    Outcome {
+        began: now,
+        client: visitor.client,
+        version: visitor.version,
+        is_tls: visitor.is_tls,
+        method: method.clone(),
+        target,
+        origin: None,
+        rule: None,
+        status: StatusCode::from_u16(499).expect("three digits"),
+        bytes: 0,
+        end: BodyEnd::Left,
+        answered_by: AnsweredBy::Daemon,
+        forwarded: None,
+        not_stored: None,
+        detail: None,
+        trace_id: traceparent.and_then(trace_id),
+        is_collapsed: false,
+        tries: Vec::new(),
+        head_took: Duration::ZERO,
+        took: Duration::ZERO,
+    }
+}
+
+/// Reports a fresh hit: as a count, unless the observer wants each one.
+pub(super) fn log_hit(observer: &dyn Observer, head: &RequestHead<'_>, route: &Route<'_>, visitor: &Visitor, hit: &Hit, now: WallMicros) {
+    let bytes = hit.body().filter(|_| head.method != Method::HEAD).map_or(0, |body| body.length);
+    if !observer.wants_each_hit() {
+        return observer.glanced(route.origin, 1, bytes);
+    }
+    observer.answered(Outcome {
+        client: route.client(),
+        origin: Some(route.origin.clone()),
+        rule: route.rule,
+        status: hit.status(),
+        bytes,
+        end: BodyEnd::Whole,
+        answered_by: AnsweredBy::Hit,
+        ..blank_outcome(now, head.method, route.public_url(head), head.headers.get("traceparent"), visitor)
+    });
+}
+
+/// What is known of a request so far. It is reported when this is dropped: with the response's body, or before there was a response.
+pub(super) struct RequestLog {
+    observer: Arc<dyn Observer>,
+    began: Instant,
+    /// `None` once it is reported.
+    outcome: Option<Outcome>,
+}
+
+impl RequestLog {
+    pub(super) fn begin(observer: Arc<dyn Observer>, now: WallMicros, head: &Parts, visitor: &Visitor) -> Self {
+        let traceparent = head.headers.get("traceparent").map(HeaderValue::as_bytes);
+        Self { observer, began: Instant::now(), outcome: Some(blank_outcome(now, &head.method, head.uri.clone(), traceparent, visitor)) }
+    }
+
+    pub(super) fn routed(&mut self, request: &RoutedRequest) {
+        if let Some(outcome) = &mut self.outcome {
+            outcome.client = request.client;
+            outcome.target = request.target.clone();
+            outcome.origin = Some(request.origin.clone());
+            outcome.rule = request.rule;
+        }
+    }
+
+    /// Makes the logged target absolute, for a request that is not routed.
+    pub(super) fn set_host(&mut self, host: Option<&HeaderValue>) {
+        if let Some((outcome, host)) = self.outcome.as_mut().filter(|outcome| outcome.target.host().is_none()).zip(host) {
+            let target = Uri::builder().scheme(if outcome.is_tls { "https" } else { "http" }).authority(host.as_bytes());
+            if let Ok(target) = target.path_and_query(outcome.target.path()).build() {
+                outcome.target = target;
+            }
+        }
+    }
+
+    /// As [`RequestLog::finish`], for a response by this daemon itself.
+    pub(super) fn finish_direct(mut self, direct: DirectAnswer) -> Response<ResponseBody> {
+        let DirectAnswer { response, reason, client, origin, rule } = direct;
+        if let Some(outcome) = &mut self.outcome {
+            (outcome.client, outcome.origin, outcome.rule) = (client, origin, rule);
+        }
+        self.finish(response, CacheStatus { detail: Some(reason), ..CacheStatus::of(AnsweredBy::Daemon) })
+    }
+
+    /// Adds `Cache-Status` to the response, and follows its body to the end.
+    pub(super) fn finish(mut self, mut response: Response<ResponseBody>, status: CacheStatus) -> Response<ResponseBody> {
+        status.write(response.headers_mut());
+        if let Some(outcome) = &mut self.outcome {
+            outcome.status = response.status();
+            outcome.answered_by = status.answered_by;
+            outcome.forwarded = status.forwarded;
+            outcome.not_stored = status.not_stored;
+            outcome.is_collapsed = status.is_collapsed;
+            outcome.tries = status.tries;
+            outcome.head_took = self.began.elapsed();
+            outcome.detail = status.detail;
+            if let Some(reason) = status.detail.filter(|detail| detail.starts_with("origin-") || BAD_INPUT.contains(detail)) {
+                log_failed(outcome, reason, outcome.tries.last().and_then(|last| last.failure.as_deref()));
+            }
+        }
+        response.map(|body| LoggedBody { body, log: self }.boxed_unsync())
+    }
+
+    fn end(&mut self, end: BodyEnd) {
+        if let Some(mut outcome) = self.outcome.take() {
+            outcome.end = end;
+            outcome.took = self.began.elapsed();
+            self.observer.answered(outcome);
+        }
+    }
+}
+
+impl Drop for RequestLog {
+    fn drop(&mut self) {
+        self.end(BodyEnd::Left);
+    }
+}
+
+/// A body whose bytes are counted.
+struct LoggedBody {
+    body: ResponseBody,
+    log: RequestLog,
+}
+
+impl Body for LoggedBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let next = Pin::new(&mut self.body).poll_frame(cx);
+        match &next {
+            Poll::Ready(Some(Ok(frame))) => {
+                if let (Some(data), Some(outcome)) = (frame.data_ref(), &mut self.log.outcome) {
+                    outcome.bytes += data.len() as u64;
+                }
+            }
+            Poll::Ready(Some(Err(error))) => {
+                if let Some(outcome) = &self.log.outcome {
+                    log_failed(outcome, "truncated", Some(&error.to_string()));
+                }
+                self.log.end(BodyEnd::Broken);
+            }
+            Poll::Ready(None) => self.log.end(BodyEnd::Whole),
+            Poll::Pending => {}
+        }
+        next
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for LoggedBody {
+    fn drop(&mut self) {
+        // A caller that knows the length does not poll past the last byte.
+        if self.body.is_end_stream() || self.body.size_hint().exact() == Some(0) {
+            self.log.end(BodyEnd::Whole);
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! The request pipeline. Every request passes the same phases, in [`phases`]:
+//!
+//! ```text
+//!   route ─> cache key ─> access ─> lookup ─┬─ hit ───────────────────┬─> body filters ─> respond ─> log
+//!                                           └─ miss ─> fetch ─> store ─┘
+//! ```
+//!
+//! | phase | module | state |
+//! |---|---|---|
+//! | route, cache key | [`crate::route`] | [`Table`] |
+//! | access | [`access`] | [`AccessControl`] |
+//! | lookup | [`lookup`], [`hit`] | [`Storage`] |
+//! | fetch | [`miss`], [`pass`], [`fetch`], [`home`], [`slices`] | [`Fetcher`], [`Slices`] |
+//! | store | [`store`], [`fill`] | [`MissHandler`], [`Storage`] |
+//! | body filters | [`filters`] | [`CopyMaker`] |
+//! | respond | [`respond`] | [`Responder`] |
+//! | log | [`log`] | [`Observer`] |
+//!
+//! The first phases work on a borrowed [`crate::route::RequestHead`]. A request that is not a fresh hit becomes a
+//! [`crate::route::RoutedRequest`], which its fetch shares as a [`context::FetchContext`].
+
+mod access;
+mod cache_lock;
+mod cache_status;
+mod context;
+mod delivery;
+mod entry_changes;
+mod failure;
+mod fetch;
+mod fill;
+mod filters;
+mod hit;
+mod home;
+mod invalidations;
+mod legacy;
+mod log;
+mod lookup;
+mod miss;
+mod outcome;
+mod pass;
+mod peers;
+mod phases;
+mod purge;
+mod rate;
+mod respond;
+mod resume;
+mod slices;
+mod storage;
+mod store;
+mod uses;
+mod why;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+
+use arc_swap::ArcSwap;
+use http::uri::Scheme;
+use http::{HeaderMap, Uri, Version};
+use isochrone_config::OriginSpec;
+use isochrone_edge::WallClock;
+use tokio::runtime::Handle;
+
+use crate::cache::{Cache, CacheOptions, CacheReport};
+use crate::cluster::CacheCluster;
+use crate::route::{Prepared, RoutedRequest, Table, TableFault, TableSettings};
+use crate::upstream::{Net, UpstreamHealth, Upstreams};
+use crate::visitor::{NoInterim, Visitor};
+use access::AccessControl;
+use fetch::Fetcher;
+use filters::CopyMaker;
+use miss::MissHandler;
+use respond::Responder;
+use slices::Slices;
+use storage::Storage;
+
+pub use outcome::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome};
+pub use why::{Why, WhyNotStored, WhyVariant};
+
+/// What a proxy is built from.
+pub struct ProxyParts {
+    /// The wall clock.
+    pub wall: WallClock,
+    /// The network to the origins.
+    pub net: Arc<dyn Net>,
+    /// The seed for the random choice of upstreams.
+    pub seed: u64,
+    /// Runs the tasks that belong to no request, such as DNS lookups and health checks.
+    pub background: Handle,
+    /// The cache's limits.
+    pub cache: CacheOptions,
+    /// The daemon's own settings for routing.
+    pub table: TableSettings,
+    /// Receives every request when it is complete.
+    pub observer: Arc<dyn Observer>,
+}
+
+/// The other daemons, from [`Proxy::join`] on.
+type ClusterCell = Arc<OnceLock<Arc<CacheCluster>>>;
+
+/// The caching proxy. Clones share it.
+#[derive(Clone)]
+pub struct Proxy(Arc<Pipeline>);
+
+/// The state of each phase.
+struct Pipeline {
+    table: ArcSwap<Table>,
+    table_settings: TableSettings,
+    access: Arc<AccessControl>,
+    storage: Arc<Storage>,
+    fetcher: Arc<Fetcher>,
+    misses: Arc<MissHandler>,
+    responder: Responder,
+    observer: Arc<dyn Observer>,
+    cluster: ClusterCell,
+    background: Handle,
+}
+
+impl Proxy {
+    /// A proxy without sites.
+    #[must_use]
+    pub fn new(parts: ProxyParts) -> Self {
+        Self::with_cache(Cache::new(parts.cache.clone()), parts)
+    }
+
+    pub(crate) fn with_cache(cache: Cache, parts: ProxyParts) -> Self {
+        let ProxyParts { wall, net, seed, background, table, observer, .. } = parts;
+        let cluster = ClusterCell::default();
+        let storage = Arc::new(Storage::new(cache, wall.clone(), cluster.clone()));
+        let fetcher = Arc::new(Fetcher::new(Upstreams::new(net, seed, background.clone()), wall, cluster.clone()));
+        let slices = Arc::new(Slices::new(storage.clone(), fetcher.clone()));
+        let copies = Arc::new(CopyMaker::new(storage.clone(), background.clone()));
+        Self(Arc::new(Pipeline {
+            table: ArcSwap::from_pointee(Table::default()),
+            table_settings: table,
+            access: Arc::new(AccessControl::new(cluster.clone())),
+            misses: Arc::new(MissHandler::new(storage.clone(), fetcher.clone(), slices.clone(), copies.clone())),
+            responder: Responder { storage: storage.clone(), fetcher: fetcher.clone(), slices, copies },
+            storage,
+            fetcher,
+            observer,
+            cluster,
+            background,
+        }))
+    }
+
+    /// Activates these sites. Only those that changed are compiled. Requests in flight keep the settings that they began with.
+    ///
+    /// # Errors
+    /// Everything that is wrong with them. The active sites stay.
+    pub fn apply(&self, origins: &[OriginSpec]) -> Result<(), Vec<TableFault>> {
+        self.0.table.store(Arc::new(self.compile(origins)?));
+        Ok(())
+    }
+
+    /// The table that [`Proxy::apply`] would activate. Only the sites that differ from the active ones are compiled.
+    ///
+    /// # Errors
+    /// Everything that is wrong with them.
+    pub fn compile(&self, origins: &[OriginSpec]) -> Result<Table, Vec<TableFault>> {
+        Table::recompile(origins, self.0.table_settings.clone(), self.table().origins())
+    }
+
+    /// Declares that every client uses this scheme. Disk entries of release 0.3.0, whose keys have no scheme, can then be reused.
+    pub fn serve_only(&self, scheme: Scheme) {
+        self.0.storage.only_scheme.get_or_init(|| scheme);
+    }
+
+    /// The active sites.
+    #[must_use]
+    pub fn table(&self) -> Arc<Table> {
+        self.0.table.load_full()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn cache(&self) -> &Cache {
+        &self.0.storage.cache
+    }
+
+    /// The health of every site's upstreams, by the site's name.
+    #[must_use]
+    pub fn upstream_health(&self) -> BTreeMap<Arc<str>, Vec<UpstreamHealth>> {
+        self.table().origins().iter().map(|origin| (origin.name.clone(), self.0.fetcher.pool(origin).health())).collect()
+    }
+
+    /// As [`Cache::wants_sweep`].
+    #[must_use]
+    pub fn wants_sweep(&self) -> bool {
+        self.0.storage.cache.wants_sweep()
+    }
+
+    /// As [`Cache::sweep`].
+    pub fn sweep(&self) -> usize {
+        self.0.storage.cache.sweep(self.0.storage.now())
+    }
+
+    /// Waits until the disk tier, if there is one, has written its queue. For a daemon that stops.
+    pub async fn flush(&self) {
+        self.0.storage.cache.purges_kept().await;
+    }
+
+    /// How full the cache is.
+    #[must_use]
+    pub fn report(&self) -> CacheReport {
+        self.0.storage.cache.report()
+    }
+}
+
+impl Pipeline {
+    /// Routes a GET for this URL as if it came from this machine.
+    fn route_own(&self, url: &Uri) -> Option<Box<RoutedRequest>> {
+        match self.table.load().prepare(why::get(url, &HeaderMap::new())?, &own_visitor(url)) {
+            Prepared::Errand(request) => Some(request),
+            Prepared::Answer(_) => None,
+        }
+    }
+}
+
+/// This machine as a client.
+fn own_visitor(url: &Uri) -> Visitor {
+    let client = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    Visitor {
+        peer: SocketAddr::new(client, 0),
+        client,
+        is_tls: url.scheme_str() == Some("https"),
+        server_name: None,
+        version: Version::HTTP_11,
+        interim: Arc::new(NoInterim),
+    }
+}

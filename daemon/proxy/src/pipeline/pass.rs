@@ -1,0 +1,144 @@
+//! Requests that bypass the cache: other methods than GET and HEAD, routes without caching, and upgrades.
+
+use std::sync::{Arc, OnceLock};
+
+use http::{Method, Request, Response, StatusCode, Uri};
+use http_body_util::BodyExt;
+use hyper::body::Body;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use isochrone_freshness::{ForwardReason, asker_fields, invalidated, storing};
+use tokio::io::copy_bidirectional;
+
+use super::Pipeline;
+use super::cache_status::CacheStatus;
+use super::context::FetchContext;
+use super::failure::OriginFailure;
+use super::fetch::{FetchResult, UpstreamResponse};
+use super::outcome::AnsweredBy;
+use super::phases::Served;
+use super::respond::{Source, origin_failed, refusal};
+use super::storage::Checkpoint;
+use crate::body::{BodyError, RequestBody};
+use crate::route::{RoutedRequest, Upgrade};
+use crate::visitor::{UpgradeEnd, Visitor};
+
+impl Pipeline {
+    /// Streams a request to the origin, and its response back.
+    pub(super) async fn pass(&self, mut request: Box<RoutedRequest>, body: RequestBody, visitor: &Visitor) -> Served {
+        let status =
+            CacheStatus::forwarded(AnsweredBy::Bypass, if request.uses_cache { ForwardReason::Method } else { ForwardReason::Bypass });
+        let client_end = request.head.extensions.remove::<UpgradeEnd>();
+        let context = FetchContext::for_client(request, visitor.interim.clone());
+        let before = self.storage.checkpoint();
+        let upload_error = (!body.is_end_stream()).then(Arc::<OnceLock<BodyError>>::default);
+
+        let unfinished = UnfinishedRequest { pipeline: self, request: &context.request };
+        let result = self.send_with_body(&context, body, upload_error.clone()).await;
+        std::mem::forget(unfinished);
+
+        let mut response = match (result, upload_error.as_deref().and_then(OnceLock::get)) {
+            (Ok(response), _) => response,
+            // I5: a broken upload is not the origin's failure.
+            (Err(_), Some(BodyError::Silent)) => {
+                return refusal(&context.request, StatusCode::REQUEST_TIMEOUT, "body-slow", "The request's body did not arrive in time.");
+            }
+            (Err(_), Some(_)) => {
+                return refusal(&context.request, StatusCode::BAD_REQUEST, "body-broken", "The request's body is incomplete.");
+            }
+            (Err(failure), None) => {
+                return origin_failed(
+                    &context.request,
+                    &OriginFailure::NoResponse(failure.error),
+                    CacheStatus { tries: failure.tries, ..status },
+                );
+            }
+        };
+        if response.head.status == StatusCode::SWITCHING_PROTOCOLS
+            && let (Some(client), Some(origin)) = (client_end, response.head.extensions.remove::<OnUpgrade>())
+        {
+            tokio::spawn(tunnel(client, origin));
+        }
+        let was_purged = self.storage.cache.epoch() != before.epoch;
+        for url in invalidated(&context.asked(), &response.answered()) {
+            self.invalidate_url(&context.request, &url);
+        }
+        // The request's own invalidation is not one that its response could have missed.
+        let now = self.storage.checkpoint();
+        let since = if was_purged { Checkpoint { epoch: before.epoch, ..now } } else { now };
+        Box::pin(self.respond_to_pass(&context, response, since, status)).await
+    }
+
+    /// Sends the request. The error of its body, if any, is put into `error`.
+    async fn send_with_body(&self, context: &FetchContext, body: RequestBody, error: Option<Arc<OnceLock<BodyError>>>) -> FetchResult {
+        let request = &context.request;
+        if body.is_end_stream() && request.upgrade == Upgrade::None {
+            return self.fetcher.send_as_sent(context).await;
+        }
+        let mut head = request.head.clone();
+        head.headers.remove(http::header::ACCEPT_ENCODING);
+        head.headers.extend(request.client_accept_encoding().map(|value| (http::header::ACCEPT_ENCODING, value.clone())));
+        let error = error.unwrap_or_default();
+        let body = body.map_err(move |cause| error.get_or_init(|| cause).clone()).boxed_unsync();
+        Box::pin(self.fetcher.send(request, Request::from_parts(head, body), context.sending())).await
+    }
+
+    /// Passes the response on. One to a POST is also stored if it says that a GET would get the same (RFC 9110 section 9.3.3).
+    async fn respond_to_pass(
+        &self,
+        context: &Arc<FetchContext>,
+        response: UpstreamResponse,
+        since: Checkpoint,
+        status: CacheStatus,
+    ) -> Served {
+        let request = &context.request;
+        let may_be_stored = request.uses_cache && request.head.method == Method::POST;
+        // It may be in an encoding of this client's choice.
+        let is_encoded = request.policy.is_compressed && response.head.headers.contains_key(http::header::CONTENT_ENCODING);
+        let Some(Ok(stored)) = (may_be_stored && !is_encoded).then(|| storing(&context.asked(), &response.answered(), context.options()))
+        else {
+            let status = CacheStatus { tries: response.tries, ..status };
+            return self.responder.respond_uncached(context, Response::from_parts(response.head, response.body), status);
+        };
+        if !request.key.is_plain() {
+            self.storage.keyed_urls.insert(request.key.url_hash());
+        }
+        let own_headers = asker_fields(&response.answered(), context.options());
+        let status = CacheStatus { answered_by: AnsweredBy::Miss, own_headers, tries: response.tries.clone(), ..status };
+        let (fill, reader) = self.misses.start_fill(context, stored, response, since, None, false);
+        let served = self.responder.respond(context, Source::Fill(fill, Some(reader)), status.clone()).await;
+        served.unwrap_or_else(|| origin_failed(request, &OriginFailure::Status(StatusCode::BAD_GATEWAY), status))
+    }
+
+    /// Invalidates a URL that an unsafe request has changed (RFC 9111 section 4.4).
+    fn invalidate_url(&self, request: &RoutedRequest, url: &Uri) {
+        if *url == request.target {
+            self.invalidate_everywhere(request);
+        } else if let Some(other) = self.route_own(url) {
+            self.invalidate_everywhere(&other);
+        }
+    }
+}
+
+/// A request that the origin may be working on. If its client leaves, an unsafe one may still take effect, and no response would say so.
+struct UnfinishedRequest<'a> {
+    pipeline: &'a Pipeline,
+    request: &'a RoutedRequest,
+}
+
+impl Drop for UnfinishedRequest<'_> {
+    fn drop(&mut self) {
+        if !self.request.head.method.is_safe() {
+            self.pipeline.invalidate_everywhere(self.request);
+        }
+    }
+}
+
+/// Joins both ends of an upgraded connection until one closes. It has no timeout, because a WebSocket may be silent for hours.
+async fn tunnel(client: UpgradeEnd, origin: OnUpgrade) {
+    let (client, origin) = tokio::join!(client, origin);
+    if let (Ok(mut client), Ok(origin)) = (client, origin) {
+        // An error on either side ends the tunnel, and there is nobody to report it to.
+        drop(copy_bidirectional(&mut client, &mut TokioIo::new(origin)).await);
+    }
+}

@@ -1,0 +1,180 @@
+//! Calls between the proxies of a cluster, other than misses and purges: hints, `why` and `warm`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, Uri};
+use http_body_util::BodyExt;
+use isochrone_ident::{NodeId, lock};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::context::{ClusterRole, FetchContext};
+use super::{Pipeline, Proxy};
+use crate::cluster::wire::{CacheCall, WireFields, WireKey, decode, encode};
+use crate::cluster::{CacheCluster, ClusterParts};
+use crate::route::{PageKey, RoutedRequest};
+use crate::visitor::NoInterim;
+
+/// How many invalidated URLs are remembered, and how many bytes of them are sent with each heartbeat.
+const CHANGED_MAX: usize = 16_384;
+const HINT_BYTES_MAX: usize = 128 << 10;
+
+/// URLs that unsafe requests have invalidated recently. Their home daemons may not know yet.
+#[derive(Default)]
+pub(super) struct ChangedUrls(Mutex<RecentChanges>);
+
+#[derive(Default)]
+struct RecentChanges {
+    since: BTreeMap<u128, Instant>,
+    unsent: BTreeMap<u128, WireKey>,
+    unsent_bytes: usize,
+}
+
+impl ChangedUrls {
+    /// Whether the URL with this hash may be among them.
+    pub(super) fn contains(&self, url: u128) -> bool {
+        let recent = lock(&self.0);
+        recent.since.len() >= CHANGED_MAX || recent.since.contains_key(&url)
+    }
+
+    fn insert(&self, key: &PageKey, is_for_others: bool) {
+        let mut recent = lock(&self.0);
+        if recent.since.len() < CHANGED_MAX {
+            recent.since.insert(key.url_hash(), Instant::now());
+        }
+        if is_for_others && recent.unsent_bytes < HINT_BYTES_MAX && recent.unsent.insert(key.hash, key.to_wire()).is_none() {
+            recent.unsent_bytes += key.host.len() + key.path.len() + key.rest.len();
+        }
+    }
+
+    /// The keys that the other daemons have not been sent. Also drops what is older than `hold`.
+    fn take_unsent(&self, hold: Duration) -> Vec<WireKey> {
+        let (mut recent, now) = (lock(&self.0), Instant::now());
+        recent.since.retain(|_, since| now < *since + hold);
+        recent.unsent_bytes = 0;
+        std::mem::take(&mut recent.unsent).into_values().collect()
+    }
+}
+
+impl Proxy {
+    /// Connects this cache to those of the other daemons. Call it once, before serving clients.
+    pub fn join(&self, parts: ClusterParts) {
+        let (pipeline, storage) = (&self.0, &self.0.storage);
+        pipeline.cluster.get_or_init(|| {
+            let cluster = CacheCluster::start(parts, storage.cache.clone(), storage.wall.clone(), pipeline.background.clone());
+            pipeline.background.spawn(pipeline.clone().send_hints(cluster.clone()));
+            pipeline.background.spawn(pipeline.clone().follow_denied_sets(cluster.clone()));
+            cluster
+        });
+    }
+
+    /// Whether it is partitioned from the majority of the caches, and may miss purges.
+    #[must_use]
+    pub fn is_isolated(&self) -> bool {
+        self.0.cluster.get().is_some_and(|cluster| cluster.is_isolated())
+    }
+
+    /// Responds to another daemon's call. `None` before [`Proxy::join`], and for a call that this version does not know.
+    pub async fn answer_call(&self, from: NodeId, body: &[u8]) -> Option<Bytes> {
+        let (pipeline, cluster) = (&self.0, self.0.cluster.get()?);
+        Some(match decode(body)? {
+            CacheCall::Push(entries) => encode(&cluster.answer_push(entries).await?),
+            CacheCall::Heartbeat { applied, lease } => encode(&cluster.answer_heartbeat(from, &applied, lease)),
+            CacheCall::Hints { changed, spent } => {
+                for key in changed.into_iter().map(PageKey::from_wire) {
+                    pipeline.fetcher.changed.insert(&key, false);
+                    pipeline.storage.invalidate(&key, self.table().origin_of(&key.host).is_some_and(|origin| origin.has_key_parts));
+                }
+                for (client, cost) in spent {
+                    pipeline.access.rates().charge(client, cost, cluster.options.heartbeat);
+                }
+                Bytes::new()
+            }
+            CacheCall::Why { url, fields } => self.why_here(&url.parse().ok()?, &fields.read()?).to_string().into(),
+            CacheCall::Warm { url } => Box::pin(pipeline.warm(&url.parse().ok()?)).await.to_string().into(),
+        })
+    }
+
+    fn why_here(&self, url: &Uri, headers: &HeaderMap) -> Value {
+        self.why(url, headers).map_or_else(|| json!({ "error": "no origin has the host" }), |why| json!(why))
+    }
+
+    /// [`Proxy::why`] from every daemon, this one first. Each result has `region` and `node`, and may be an `error`.
+    pub async fn why_everywhere(&self, url: &Uri, fields: &HeaderMap) -> Vec<Value> {
+        let call = CacheCall::Why { url: url.to_string(), fields: WireFields::of(fields) };
+        let deadline = self.0.cluster.get().map(|cluster| cluster.options.lease / 2).unwrap_or_default();
+        self.everywhere(&call, deadline, async { self.why_here(url, fields) }).await
+    }
+
+    /// Makes every daemon fetch a URL through its home, so that the origin gets one request. Returns `status` and `cached` for each daemon, or
+    /// an `error`.
+    pub async fn warm_everywhere(&self, url: &Uri) -> Vec<Value> {
+        let deadline = self.0.route_own(url).map(|request| request.origin.spec.transfer.first_byte_timeout).unwrap_or_default();
+        let here = async {
+            let timed_out = |_| json!({ "error": "it takes longer than the origin's first_byte_timeout" });
+            tokio::time::timeout(deadline, Box::pin(self.0.warm(url))).await.unwrap_or_else(timed_out)
+        };
+        self.everywhere(&CacheCall::Warm { url: url.to_string() }, deadline, here).await
+    }
+
+    async fn everywhere(&self, call: &CacheCall, deadline: Duration, here: impl Future<Output = Value>) -> Vec<Value> {
+        let Some(cluster) = self.0.cluster.get() else { return vec![here.await] };
+        let (mut others, own) = tokio::join!(cluster.call_all(call, deadline), here);
+        others.sort_by(|a, b| a.0.region.cmp(&b.0.region));
+        let parse = |reply: Option<Bytes>| serde_json::from_slice(&reply?).ok().filter(Value::is_object);
+        let others = others.into_iter().map(|(member, reply)| (member, parse(reply).unwrap_or_else(|| json!({ "error": "no answer" }))));
+        let all = [(cluster.me.clone(), own)].into_iter().chain(others).map(|(member, mut result)| {
+            result["region"] = json!(member.region);
+            result["node"] = member.node.to_string().into();
+            result
+        });
+        all.collect()
+    }
+}
+
+impl Pipeline {
+    /// Invalidates a request's URL here, and at the other daemons with the next heartbeat.
+    pub(super) fn invalidate_everywhere(&self, request: &RoutedRequest) {
+        if self.cluster.get().is_some() {
+            // Daemons of release 0.3.0 remove exactly this key. Later ones use only its URL.
+            self.fetcher.changed.insert(&request.key.legacy(request.names_scheme()), true);
+        }
+        self.storage.invalidate(&request.key, request.origin.has_key_parts);
+    }
+
+    /// With each heartbeat, updates the members and sends them invalidations and the use of cluster-wide rate limits.
+    async fn send_hints(self: Arc<Self>, cluster: Arc<CacheCluster>) {
+        let (lease, mut is_isolated) = (cluster.options.lease, false);
+        loop {
+            sleep(cluster.options.heartbeat).await;
+            cluster.adopt_members();
+            is_isolated = cluster.tell_isolation(is_isolated);
+            let (changed, spent) = (self.fetcher.changed.take_unsent(lease), self.access.take_spent());
+            if !changed.is_empty() || !spent.is_empty() {
+                let cluster = cluster.clone();
+                tokio::spawn(async move { cluster.call_all(&CacheCall::Hints { changed, spent }, lease / 2).await });
+            }
+        }
+    }
+
+    async fn follow_denied_sets(self: Arc<Self>, cluster: Arc<CacheCluster>) {
+        loop {
+            self.access.reload_denied_sets(&self.table.load_full(), &cluster).await;
+            sleep(cluster.options.heartbeat).await;
+        }
+    }
+
+    async fn warm(&self, url: &Uri) -> Value {
+        let Some(request) = self.route_own(url).filter(|request| request.uses_cache) else {
+            return json!({ "error": "its route does not use the cache" });
+        };
+        let context = FetchContext::new(request, Arc::new(NoInterim), ClusterRole { is_shielded: true, ..ClusterRole::default() });
+        let (mut response, status) = self.serve_cacheable(&context).await;
+        while status.not_stored.is_none() && matches!(response.body_mut().frame().await, Some(Ok(_))) {}
+        let is_cached = status.not_stored.is_none() && self.storage.is_cached(context.key()).await;
+        json!({ "status": response.status().as_u16(), "cached": is_cached, "reason": status.not_stored.map(|reason| reason.as_str()).or(status.detail) })
+    }
+}

@@ -1,0 +1,140 @@
+//! Takes a request through the phases, in order.
+
+use std::sync::Arc;
+
+use http::request::Parts;
+use http::{Method, Request, Response, StatusCode};
+use hyper::body::Body;
+
+use super::cache_status::CacheStatus;
+use super::context::FetchContext;
+use super::hit::Hit;
+use super::log::{RequestLog, log_hit};
+use super::lookup::Lookup;
+use super::outcome::AnsweredBy;
+use super::respond::{Source, refusal};
+use super::{Pipeline, Proxy};
+use crate::body::{RequestBody, ResponseBody};
+use crate::front::{GlanceBody, SimpleRequest};
+use crate::route::{DirectAnswer, RequestHead, Route, RoutedRequest};
+use crate::visitor::Visitor;
+
+/// How often a request is looked up, if what it found or waited for turns out not to be for it. The last round takes no cache lock.
+const ROUNDS_MAX: usize = 3;
+
+/// A response and how it came about.
+pub(super) type Served = (Response<ResponseBody>, CacheStatus);
+
+/// How far a request gets without waiting.
+enum Start {
+    Hit(Response<ResponseBody>),
+    Routed(Box<RoutedRequest>, RequestLog),
+    Direct(Box<DirectAnswer>, RequestLog),
+}
+
+impl Proxy {
+    /// Responds to a request.
+    pub async fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> Response<ResponseBody> {
+        let pipeline = &self.0;
+        let (head, body) = request.into_parts();
+        if let Some(form) = self.purge_form(&head, &visitor)
+            && let Some(response) = Box::pin(self.serve_purge(form, &head, &visitor)).await
+        {
+            return response;
+        }
+        let (request, log) = match pipeline.start(head, body.is_end_stream(), &visitor) {
+            Start::Hit(response) => return response,
+            Start::Direct(direct, log) => return log.finish_direct(*direct),
+            Start::Routed(request, log) => (request, log),
+        };
+        let is_cacheable = request.uses_cache && matches!(request.head.method, Method::GET | Method::HEAD) && body.is_end_stream();
+        let (response, status) = match pipeline.access.admit(&request, is_cacheable).await {
+            Err(denial) => denial.respond(&request),
+            Ok(_) if !is_cacheable => Box::pin(pipeline.pass(request, body, &visitor)).await,
+            Ok(admission) => admission.mark(pipeline.serve_cacheable(&FetchContext::for_client(request, visitor.interim)).await),
+        };
+        log.finish(response, status)
+    }
+
+    /// Runs the phases of a request that is still in the connection's buffer, as far as they need no waiting: see
+    /// [`crate::front::Answerer::glance`]. If the result is `None`, nothing was counted or logged.
+    pub fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
+        let table = self.0.table.load();
+        let request = RequestHead::of_simple(request);
+        let route = table.route(&request, visitor).ok()?;
+        let hit = self.0.fresh_hit(&request, &route, visitor)?;
+        hit.write_head(route.policy(), head);
+        Some(hit.glance_body())
+    }
+}
+
+impl Pipeline {
+    /// The route and cache key phases, and all the others for a fresh hit.
+    fn start(&self, parts: Parts, is_bodiless: bool, visitor: &Visitor) -> Start {
+        let table = self.table.load();
+        let head = RequestHead::of(&parts);
+        let route = table.route(&head, visitor);
+        if let Ok(route) = &route
+            && is_bodiless
+            && let Some(hit) = self.fresh_hit(&head, route, visitor)
+        {
+            return Start::Hit(hit.response(route.policy(), head.method));
+        }
+        let mut log = RequestLog::begin(self.observer.clone(), self.storage.now(), &parts, visitor);
+        let host = parts.headers.get(http::header::HOST).cloned();
+        match route.and_then(|route| table.upstream_request(route, parts)) {
+            Ok(request) => {
+                log.routed(&request);
+                Start::Routed(request, log)
+            }
+            Err(direct) => {
+                log.set_host(host.as_ref());
+                Start::Direct(direct, log)
+            }
+        }
+    }
+
+    /// The access, lookup and log phases on the borrowed request. `None` if any of them has to wait or refuses, or if the response is more
+    /// than a fresh entry or its 304. [`Pipeline::serve_cacheable`] then gives the same result for a hit, only slower.
+    fn fresh_hit(&self, head: &RequestHead<'_>, route: &Route<'_>, visitor: &Visitor) -> Option<Hit> {
+        let is_plain = route.uses_cache && head.is_read() && !head.summary.is_complex;
+        if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || !self.access.allows_at_once(route) {
+            return None;
+        }
+        let now = self.storage.now();
+        let hit = Hit::select(self.storage.fresh_entry(head, route, now)?, head, route.policy(), now)?;
+        // The rate limit comes last, so that a request is not counted here and again on the slow path.
+        self.access.charge_at_once(route).then_some(())?;
+        log_hit(&*self.observer, head, route, visitor, &hit, now);
+        Some(hit)
+    }
+
+    /// The phases from lookup to respond, for a GET or HEAD that may use the cache. Other daemons' misses and `warm` enter here, and so can a
+    /// body filter's subrequest.
+    pub(super) async fn serve_cacheable(&self, context: &Arc<FetchContext>) -> Served {
+        for round in 1..=ROUNDS_MAX {
+            let found = match self.storage.lookup(context).await {
+                Lookup::Hit { entry, status, refresh } => {
+                    if let Some(miss) = refresh {
+                        self.misses.refresh_in_background(context, miss);
+                    }
+                    Some((Source::Entry(entry, None), status))
+                }
+                Lookup::Miss(miss) => Box::pin(self.misses.handle(context, miss, round < ROUNDS_MAX)).await,
+                Lookup::OnlyIfCached => {
+                    let explanation = "The request accepts only a cached response, and there is none.";
+                    return refusal(&context.request, StatusCode::GATEWAY_TIMEOUT, "only-if-cached", explanation);
+                }
+            };
+            if let Some((source, status)) = found
+                && let Some(served) = self.responder.respond(context, source, status).await
+            {
+                return served;
+            }
+        }
+        // The file changed upstream in every round.
+        let status = CacheStatus::forwarded(AnsweredBy::Miss, isochrone_freshness::ForwardReason::Partial);
+        let (response, status) = Box::pin(self.misses.forward_uncached(context, status)).await;
+        self.responder.respond_uncached(context, response, status)
+    }
+}

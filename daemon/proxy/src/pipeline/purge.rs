@@ -1,0 +1,88 @@
+//! Purges: applied here at once, and then by every other cache.
+
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Response, header};
+use metrics::counter;
+use tokio::time::timeout;
+
+use super::Proxy;
+use super::log::RequestLog;
+use crate::body::{self, ResponseBody};
+use crate::cache::{Purge, PurgeBatch, PurgeEpoch};
+use crate::cluster::{PurgeProgress, PurgeReceipt};
+use crate::route::{DirectAnswer, Headers, PurgeForm};
+use crate::visitor::Visitor;
+
+impl PurgeReceipt {
+    /// The header that gives a CMS the purge's number, and how many regions have applied it.
+    #[must_use]
+    pub fn field(&self) -> (HeaderName, HeaderValue) {
+        let lacking = self.regions.iter().filter(|region| !region.is_applied()).count();
+        let all = self.regions.len().max(1);
+        let text = format!("epoch={}; regions={}/{all}", self.epoch.0, all - lacking);
+        (HeaderName::from_static("isochrone-purge"), HeaderValue::try_from(text).expect("digits and signs"))
+    }
+}
+
+impl Proxy {
+    /// Applies a purge here and sends it to all other caches. `None` before [`Proxy::join`]; nothing is purged then.
+    #[must_use]
+    pub fn begin_purge(&self, batch: PurgeBatch) -> Option<PurgeProgress> {
+        Some(self.0.cluster.get()?.purge(batch))
+    }
+
+    /// Purges in all caches, and waits until that is settled. With a disk tier, the purge is on disk by then.
+    pub async fn purge(&self, purge: &Purge) -> PurgeReceipt {
+        let Some(mut progress) = self.begin_purge(purge.clone().into()) else { return self.purge_alone(&purge.clone().into()).await };
+        progress.settle().await;
+        progress.receipt()
+    }
+
+    /// The same for a CMS, which waits no longer than [`crate::cluster::ClusterOptions::plugin_wait`].
+    pub async fn purge_for_plugin(&self, batch: PurgeBatch) -> PurgeReceipt {
+        let Some(cluster) = self.0.cluster.get() else { return self.purge_alone(&batch).await };
+        let mut progress = cluster.purge(batch);
+        // The receipt says how far it got.
+        let _ = timeout(cluster.options.plugin_wait, progress.settle()).await;
+        progress.receipt()
+    }
+
+    async fn purge_alone(&self, batch: &PurgeBatch) -> PurgeReceipt {
+        let epoch = self.0.storage.cache.purge_numbered(batch, PurgeEpoch::default(), self.0.storage.now()).epoch;
+        self.0.storage.cache.purges_kept().await;
+        PurgeReceipt { epoch, is_settled: true, regions: Vec::new() }
+    }
+
+    /// Whether a request asks for a purge, in any of the forms that plugins use.
+    #[must_use]
+    pub fn is_purge(&self, head: &Parts, visitor: &Visitor) -> bool {
+        self.purge_form(head, visitor).is_some()
+    }
+
+    pub(super) fn purge_form(&self, head: &Parts, visitor: &Visitor) -> Option<PurgeForm> {
+        self.0.table.load().purge_form(head, visitor)
+    }
+
+    /// Responds to a purge request, which never goes to an origin. `None` for a refresh, which goes on as a GET.
+    pub(super) async fn serve_purge(&self, form: PurgeForm, head: &Parts, visitor: &Visitor) -> Option<Response<ResponseBody>> {
+        let (table, began) = (self.table(), self.0.storage.now());
+        let response = match table.purge_request(head, visitor) {
+            Ok(batch) => {
+                let receipt = self.purge_for_plugin(batch).await;
+                let mut response = Response::new(body::whole("purged\n".into()));
+                let headers = [(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")];
+                response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+                response.headers_mut().extend([receipt.field()]);
+                (form == PurgeForm::Purge).then_some(response)?
+            }
+            Err(refusal) => {
+                counter!("isochrone_proxy_purges_refused_total", "status" => refusal.status().as_str().to_owned()).increment(1);
+                *refusal
+            }
+        };
+        let mut log = RequestLog::begin(self.0.observer.clone(), began, head, visitor);
+        log.set_host(head.headers.get(header::HOST));
+        let client = table.client_of(Headers::Map(&head.headers), visitor);
+        Some(log.finish_direct(DirectAnswer { response, reason: "purge", client, origin: None, rule: None }))
+    }
+}

@@ -1,0 +1,203 @@
+//! Why a page is answered as it is: what `isochrone why` prints.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use http::header::{HOST, HeaderMap, HeaderValue};
+use http::request::Parts;
+use http::{Request, Uri};
+use isochrone_freshness::{Asked, Choice, NotStored, choose, is_personal};
+use isochrone_ident::{WallMicros, lock};
+use serde::Serialize;
+
+use super::cache_status::ttl;
+use super::lookup::candidate;
+use super::storage::uncacheable_key;
+use super::{Proxy, own_visitor};
+use crate::cache::{Content, Object};
+use crate::route::{Prepared, RouteTrace, shown_value};
+
+/// What is known of a page here.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Why {
+    /// How the route decided.
+    #[serde(flatten)]
+    pub route: RouteTrace,
+    /// What such a request would get now: `hit`, `stale, and refreshed meanwhile`, or the reason for which the origin would be asked.
+    pub next: String,
+    /// The purges that were applied.
+    pub epoch: u64,
+    /// Whether the daemon is cut off from the majority, and may miss purges.
+    pub isolated: bool,
+    /// The stored answers, newest first.
+    pub variants: Vec<WhyVariant>,
+    /// The page is known not to be cacheable.
+    pub uncacheable: Option<WhyNotStored>,
+    /// Why answers were not stored of late, newest first.
+    pub not_stored: Vec<WhyNotStored>,
+}
+
+/// One stored answer.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct WhyVariant {
+    /// Its status.
+    pub status: u16,
+    /// Its length in bytes.
+    pub bytes: u64,
+    /// Whether it is a large file of which only the slices are stored that somebody asked for.
+    pub is_sliced: bool,
+    /// The request fields that select it, as `name: value`.
+    pub selected_by: Vec<String>,
+    /// How old it is, in seconds.
+    pub age_s: u64,
+    /// How long it is still fresh, in seconds; below zero: for how long it has been stale.
+    pub ttl_s: i64,
+    /// The purges that were applied when it was asked for.
+    pub epoch: u64,
+}
+
+/// Why an answer was not stored.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct WhyNotStored {
+    /// The reason, from the closed list of `Cache-Status`.
+    pub reason: &'static str,
+    /// How long ago, or for how much longer it holds.
+    pub seconds: u64,
+}
+
+impl Proxy {
+    /// What is known of the page that a GET of that absolute URL with those fields is for. `None` where no origin has the host.
+    #[must_use]
+    pub fn why(&self, target: &Uri, fields: &HeaderMap) -> Option<Why> {
+        let storage = &self.0.storage;
+        let now = storage.now();
+        let head = get(target, fields)?;
+        let visitor = own_visitor(target);
+        let table = self.table();
+        let mut why = Why {
+            route: table.trace(&head, &visitor),
+            next: "answered here".to_owned(),
+            epoch: storage.cache.epoch().0,
+            isolated: self.is_isolated(),
+            variants: Vec::new(),
+            uncacheable: None,
+            not_stored: Vec::new(),
+        };
+        why.route.origin.as_ref()?;
+        let Prepared::Errand(request) = table.prepare(head, &visitor) else { return Some(why) };
+        let held = storage.cache.page(&request.key).map(|page| page.variants).unwrap_or_default();
+        let asked = Asked { method: &request.head.method, target: &request.target, fields: &request.head.headers };
+        why.next = match choose(&asked, &held.iter().map(|variant| candidate(variant)).collect::<Vec<_>>(), now, &request.policy.freshness)
+        {
+            _ if !request.uses_cache => "the origin is asked: bypass".to_owned(),
+            Choice::Reuse { refresh: false, .. } => "hit".to_owned(),
+            Choice::Reuse { refresh: true, .. } => "stale, and refreshed meanwhile".to_owned(),
+            Choice::Validate { reason, .. } => format!("the origin is asked whether it still holds: {}", reason.fwd()),
+            Choice::Fetch(reason) => format!("the origin is asked: {}", reason.fwd()),
+            Choice::OnlyIfCached => "refused: only-if-cached".to_owned(),
+        };
+        why.variants = held.iter().map(|object| WhyVariant::of(object, now)).collect();
+        why.uncacheable = storage
+            .cache
+            .marker(&uncacheable_key(&request.key, is_personal(asked.fields, &request.policy.freshness)), now)
+            .map(|marker| WhyNotStored::of(marker.reason, now, marker.until));
+        why.not_stored = storage.not_stored.of(request.key.hash).map(|(reason, at)| WhyNotStored::of(reason, at, now)).collect();
+        Some(why)
+    }
+}
+
+/// A GET for that URL, as a connection would bring it.
+pub(super) fn get(target: &Uri, fields: &HeaderMap) -> Option<Parts> {
+    if fields.len() > crate::front::FrontLimits::FIELDS_MAX {
+        return None;
+    }
+    let mut head = Request::get(target.path_and_query()?.as_str()).body(()).ok()?.into_parts().0;
+    head.headers = fields.clone();
+    head.headers.try_insert(HOST, HeaderValue::from_str(target.authority()?.as_str()).ok()?).ok()?;
+    Some(head)
+}
+
+impl WhyVariant {
+    fn of(object: &Object, now: WallMicros) -> Self {
+        let selected_by =
+            object.asked_fields.iter().map(|(name, value)| format!("{name}: {}", shown_value(name.as_str(), value.as_bytes())));
+        Self {
+            status: object.status.as_u16(),
+            bytes: object.body.length,
+            is_sliced: matches!(object.body.content, Content::Slices(_)),
+            selected_by: selected_by.collect(),
+            age_s: object.stored.age(now).as_secs(),
+            ttl_s: ttl(&object.stored, now),
+            epoch: object.epoch.0,
+        }
+    }
+}
+
+impl WhyNotStored {
+    fn of(reason: NotStored, from: WallMicros, to: WallMicros) -> Self {
+        Self { reason: reason.as_str(), seconds: Duration::from_micros(to.0.saturating_sub(from.0)).as_secs() }
+    }
+}
+
+/// So many pages are remembered with reasons; two that share a place drive each other out.
+const PAGES: usize = 4096;
+/// So many reasons of each.
+const REASONS: usize = 3;
+
+/// The last reasons for which answers were not stored, of the pages that were asked for last.
+pub(super) struct NotStoredLog(Vec<Mutex<NotStoredReasons>>);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct NotStoredReasons {
+    page: u128,
+    reasons: [Option<(NotStored, WallMicros)>; REASONS],
+}
+
+impl Default for NotStoredLog {
+    fn default() -> Self {
+        Self((0..PAGES).map(|_| Mutex::default()).collect())
+    }
+}
+
+impl NotStoredLog {
+    /// Notes a reason.
+    pub(super) fn record(&self, page: u128, reason: NotStored, now: WallMicros) {
+        let mut place = lock(self.place(page));
+        if place.page != page {
+            *place = NotStoredReasons { page, reasons: [None; REASONS] };
+        }
+        place.reasons.rotate_right(1);
+        place.reasons[0] = Some((reason, now));
+    }
+
+    /// The reasons of a page, newest first, and when.
+    fn of(&self, page: u128) -> impl Iterator<Item = (NotStored, WallMicros)> + use<> {
+        let place = *lock(self.place(page));
+        place.reasons.into_iter().flatten().filter(move |_| place.page == page)
+    }
+
+    fn place(&self, page: u128) -> &Mutex<NotStoredReasons> {
+        &self.0[page as usize % PAGES]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_reasons_of_a_page_are_remembered_newest_first() {
+        let refused = NotStoredLog::default();
+        for (at, reason) in [NotStored::Private, NotStored::SetCookie, NotStored::TooLarge, NotStored::NoStore].into_iter().enumerate() {
+            refused.record(7, reason, WallMicros(at as u64));
+        }
+        let reasons: Vec<_> = refused.of(7).collect();
+        assert_eq!(
+            reasons,
+            [(NotStored::NoStore, WallMicros(3)), (NotStored::TooLarge, WallMicros(2)), (NotStored::SetCookie, WallMicros(1))]
+        );
+        assert_eq!(refused.of(8).count(), 0);
+        refused.record(7 + PAGES as u128, NotStored::Private, WallMicros(9));
+        assert_eq!(refused.of(7).count(), 0, "another page has its place");
+    }
+}

@@ -1,0 +1,274 @@
+//! The route phase: finds a request's client, site, rule and cache key, without changing or copying the request.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::header::{ALLOW, LOCATION};
+use http::{HeaderValue, Method, StatusCode, Uri, Version};
+
+use super::cache_key::{KeyInput, UpstreamTarget};
+use super::client::ClientPath;
+use super::compiled::{CompiledRoute, OwnUrl};
+use super::head::{Headers, RequestHead};
+use super::headers::{HeaderKind, wanted_protocol};
+use super::host::RequestHost;
+use super::refusal::{ALLOWED, RefusalForm, RouteRefusal, is_answered_here, refuse};
+use super::rules::{RuleFound, RuleInput};
+use super::target::{TargetPath, decode_path};
+use super::visible_headers::{VisibleHeaders, cookie_name};
+use super::{DirectAnswer, Origin, PageKey, Policy, Table};
+use crate::visitor::Visitor;
+
+/// The result of the route phase. It borrows only the table, so the request can be moved on afterwards.
+#[derive(Debug)]
+pub(crate) struct Route<'t> {
+    pub(crate) origin: &'t Arc<Origin>,
+    /// The index of the matching rule.
+    pub(crate) rule: Option<usize>,
+    pub(crate) key: PageKey,
+    /// False if the rule, a cookie, credentials or an upgrade bypass the cache.
+    pub(crate) uses_cache: bool,
+    pub(super) settings: &'t Arc<CompiledRoute>,
+    pub(super) client: ClientPath,
+    pub(super) port: Option<u16>,
+    pub(super) target: UpstreamTarget,
+    /// The protocol that the client wants to upgrade to.
+    pub(super) upgrade: Option<HeaderValue>,
+    pub(super) is_by_target: bool,
+}
+
+impl Route<'_> {
+    pub(crate) fn policy(&self) -> &Policy {
+        &self.settings.policy
+    }
+
+    /// The client's address, seen through trusted proxies.
+    pub(crate) const fn client(&self) -> IpAddr {
+        self.client.address
+    }
+
+    /// The request's URL for the access log.
+    pub(crate) fn public_url(&self, head: &RequestHead<'_>) -> Uri {
+        let authority = RequestHost { name: self.key.host.clone(), port: self.port }.authority(self.client.is_https);
+        let url = |target: &str| Uri::builder().scheme(self.client.scheme()).authority(authority.as_str()).path_and_query(target).build();
+        url(self.target.normalised.as_deref().unwrap_or(head.target)).or_else(|_| url(&self.key.path)).unwrap_or_default()
+    }
+
+    /// Whether the origin would get cookies, so that the response may be personalised.
+    pub(crate) fn forwards_cookies(&self, head: &RequestHead<'_>) -> bool {
+        let cookies = head.headers.values("cookie").flat_map(|line| line.split(|byte| *byte == b';')).map(<[u8]>::trim_ascii);
+        head.summary.has_cookie && !self.settings.recipe.drops_all(cookies)
+    }
+
+    /// Whether a cached variant that was fetched with this value of a request header matches the request. `None` if that takes the full
+    /// upstream request to tell, because the proxy changes the header on the way.
+    pub(crate) fn matches_variant(&self, head: &RequestHead<'_>, name: &[u8], stored: Option<&[u8]>) -> Option<bool> {
+        let name = str::from_utf8(name).ok()?;
+        let is_set_by_route = self.settings.request_headers.iter().any(|(set, _)| set == name);
+        let sent = match name {
+            _ if is_set_by_route => return None,
+            // The key has the value, so all variants under it agree.
+            _ if self.settings.recipe.replaces(name) => return Some(true),
+            "accept-encoding" if self.policy().is_compressed => Some(&b"identity"[..]),
+            "host" | "via" | "cdn-loop" | "surrogate-capability" | "if-none-match" | "if-modified-since" => return None,
+            _ if HeaderKind::of(name) != HeaderKind::EndToEnd => return None,
+            _ => {
+                let mut lines = head.headers.values(name);
+                let first = lines.next();
+                lines.next().is_none().then_some(first)?
+            }
+        };
+        Some(match (sent, stored) {
+            (Some(sent), Some(stored)) => isochrone_freshness::is_same_vary_value(name.as_bytes(), sent, stored),
+            (sent, stored) => sent.is_none() && stored.is_none(),
+        })
+    }
+}
+
+/// A request whose site and path are known.
+pub(super) struct Location<'t, 'a> {
+    pub(super) origin: &'t Arc<Origin>,
+    pub(super) host: RequestHost,
+    pub(super) path: TargetPath<'a>,
+    pub(super) query: &'a str,
+}
+
+/// The rule for a path that servers may read in several ways.
+pub(super) struct MatchedRule {
+    pub(super) found: RuleFound,
+    /// Servers disagree on which resource the path names, so nothing is cached.
+    is_ambiguous: bool,
+    /// The origin must get the path without its dot segments, or it could serve something that another rule protects.
+    resolves_dots: bool,
+}
+
+impl Table {
+    /// Routes a request.
+    ///
+    /// # Errors
+    /// The response, if this daemon gives it itself: a refusal, a redirect or a rule's status.
+    pub(crate) fn route(&self, head: &RequestHead<'_>, visitor: &Visitor) -> Result<Route<'_>, Box<DirectAnswer>> {
+        let client = self.client_path(head.headers, visitor);
+        let refuse = |refusal, origin| refused(refusal, origin, client.address, head.headers);
+        let location = self.locate(head, visitor).map_err(|(refusal, origin)| refuse(refusal, origin))?;
+        let origin = location.origin;
+        self.check_request(head, client.address, origin)?;
+
+        let headers = VisibleHeaders { head, client: &client, host: &location.host };
+        let url = OwnUrl { client: &client, host: &location.host, path: &location.path.text, query: location.query };
+        let matched = location.match_rule(&headers, &url).map_err(|refusal| refuse(refusal, Some(origin)))?;
+        let (rule, settings) = (matched.found.rule, origin.route(matched.found.rule));
+        if let Some(response) = respond_by_rule(origin, rule, &url, head.headers) {
+            return Err(response);
+        }
+        if !settings.paths.accepts(url.path) {
+            return Err(refuse(RouteRefusal::OutsidePrefix, Some(origin)));
+        }
+
+        let upgrade = if head.summary.has_connection_options { wanted_protocol(head.headers) } else { None };
+        let uses_cache = upgrade.is_none() && !matched.is_ambiguous && !origin.spec.maintenance && may_use_cache(settings, &headers);
+        let is_by_target = uses_cache
+            && head.is_read()
+            && matched.found.is_by_target
+            && !client.is_proxied
+            && settings.recipe.is_by_target()
+            && settings.bypass.is_empty();
+        let input = KeyInput { headers, url, rule_part: origin.rule_key_part(rule), uses_cache, resolves_dots: matched.resolves_dots };
+        let (path, rest, target) = input.build(settings);
+        let RequestHost { name, port } = location.host;
+        let key = PageKey::of_parts(name, path, rest);
+        Ok(Route { origin, rule, key, uses_cache, settings, client, port, target, upgrade, is_by_target })
+    }
+
+    pub(super) fn client_path(&self, headers: Headers<'_>, visitor: &Visitor) -> ClientPath {
+        ClientPath::of(headers, visitor, &self.trusted, self.uses_forwarded)
+    }
+
+    /// Finds the site and normalises the path.
+    pub(super) fn locate<'a>(
+        &self,
+        head: &RequestHead<'a>,
+        visitor: &Visitor,
+    ) -> Result<Location<'_, 'a>, (RouteRefusal, Option<&Arc<Origin>>)> {
+        let host = self.host_of(head, visitor).map_err(|refusal| (refusal, None))?;
+        let origin = self.origin_of(&host.name).ok_or((RouteRefusal::UnknownHost, None))?;
+        let (path, query) = head.path_and_query();
+        let path = match path {
+            "*" if head.method == Method::OPTIONS => TargetPath { text: Cow::Borrowed("*"), lenient: None, with_dots: None },
+            path if path.starts_with('/') || path.is_empty() => TargetPath::parse(path).map_err(|fault| (fault.into(), Some(origin)))?,
+            _ => return Err((RouteRefusal::Target, Some(origin))),
+        };
+        Ok(Location { origin, host, path, query })
+    }
+
+    /// The host that a request is for (RFC 9112 section 3.2, RFC 9113 section 8.3.1).
+    pub(super) fn host_of(&self, head: &RequestHead<'_>, visitor: &Visitor) -> Result<RequestHost, RouteRefusal> {
+        if head.summary.has_second_host {
+            return Err(RouteRefusal::Host);
+        }
+        let parse = |text: &[u8]| RequestHost::parse(text).ok_or(RouteRefusal::Host);
+        let header = head.summary.host.map(parse).transpose()?;
+        if let Some((uri, authority)) = head.absolute.and_then(|uri| Some((uri, uri.authority()?))) {
+            let host = parse(authority.as_str().as_bytes())?;
+            if !matches!(uri.scheme_str(), None | Some("http" | "https")) {
+                return Err(RouteRefusal::Target);
+            }
+            // In HTTP/1.1 an absolute target overrides `Host`. In later versions the two must agree.
+            let is_conflict = head.version > Version::HTTP_11 && header.is_some_and(|header| header != host);
+            return if is_conflict { Err(RouteRefusal::HostConflict) } else { Ok(host) };
+        }
+        match header {
+            Some(host) => Ok(host),
+            // Load balancers send health checks like this.
+            None if head.version < Version::HTTP_11 => self.default_host(visitor).ok_or(RouteRefusal::Host),
+            None => Err(RouteRefusal::Host),
+        }
+    }
+
+    /// The host of an HTTP/1.0 request without one: the TLS server name, or the upstream's own if one site takes all hosts.
+    fn default_host(&self, visitor: &Visitor) -> Option<RequestHost> {
+        let by_tls = visitor.server_name.as_ref().and_then(|name| RequestHost::parse(name.as_bytes()));
+        by_tls.or_else(|| self.any_origin()?.inner.first_host().cloned())
+    }
+
+    /// The checks that come before the rules: loops, methods that end here, maintenance and `Max-Forwards`.
+    fn check_request(&self, head: &RequestHead<'_>, client: IpAddr, origin: &Arc<Origin>) -> Result<(), Box<DirectAnswer>> {
+        let refusal = match () {
+            () if head.summary.has_via && self.own_mark.is_in(head.headers) => RouteRefusal::Loop,
+            () if !head.is_read() && is_answered_here(head.method) => RouteRefusal::Method,
+            () if origin.is_closed_for(client) => RouteRefusal::Maintenance,
+            () if max_forwards(head.method, head.headers) == Some(0) => {
+                let mut response = refuse(StatusCode::NO_CONTENT, "", "", RefusalForm::Either, None);
+                response.headers_mut().insert(ALLOW, ALLOWED);
+                return Err(Box::new(DirectAnswer { response, reason: "max-forwards", client, origin: Some(origin.clone()), rule: None }));
+            }
+            () => return Ok(()),
+        };
+        Err(refused(refusal, Some(origin), client, head.headers))
+    }
+}
+
+/// How many more proxies an OPTIONS request may pass (RFC 9110 section 7.6.2).
+pub(super) fn max_forwards(method: &Method, headers: Headers<'_>) -> Option<u64> {
+    if method != Method::OPTIONS {
+        return None;
+    }
+    str::from_utf8(headers.get("max-forwards")?).ok()?.trim().parse().ok()
+}
+
+pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, client: IpAddr, headers: Headers<'_>) -> Box<DirectAnswer> {
+    let (status, word, detail, form) = (refusal.status(), refusal.word(), refusal.to_string(), RefusalForm::of(headers));
+    let response = origin.map_or_else(|| refuse(status, word, &detail, form, None), |origin| origin.refuse(status, word, &detail, form));
+    Box::new(DirectAnswer { response, reason: word, client, origin: origin.cloned(), rule: None })
+}
+
+impl Location<'_, '_> {
+    /// Finds the rule, under every reading of the path that an origin may take.
+    fn match_rule(&self, headers: &VisibleHeaders<'_>, url: &OwnUrl<'_>) -> Result<MatchedRule, RouteRefusal> {
+        let find = |path: &str| self.origin.find_rule(&RuleInput { path, decoded: &decode_path(path), query: self.query, headers }, url);
+        let found = find(&self.path.text);
+        // `..` would lead out of a path in the upstream's URL. Beside doubled or encoded slashes, servers resolve it differently.
+        let is_unsafe = |path: &String| self.origin.inner.has_bases() || ["//", "%2F", "%5C"].iter().any(|slash| path.contains(slash));
+        let resolves_dots = self.path.with_dots.as_ref().is_some_and(|path| is_unsafe(path) || find(path).rule != found.rule);
+        let Some(lenient) = &self.path.lenient else { return Ok(MatchedRule { found, is_ambiguous: false, resolves_dots }) };
+        let other = find(&lenient.path);
+        match other.rule == found.rule {
+            true => Ok(MatchedRule { found, is_ambiguous: false, resolves_dots }),
+            false if lenient.has_hidden_slash => Err(RouteRefusal::HiddenSlash),
+            // Links with a doubled slash are common and have to work. The lenient reading keeps what a rule protects protected.
+            false => Ok(MatchedRule { found: other, is_ambiguous: true, resolves_dots }),
+        }
+    }
+}
+
+/// A rule's redirect or fixed status.
+fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, headers: Headers<'_>) -> Option<Box<DirectAnswer>> {
+    let settings = origin.route(rule);
+    let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
+        let mut response = refuse(status, "redirect", &location, RefusalForm::of(headers), None);
+        response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
+        (response, "redirect")
+    } else {
+        let status = settings.respond?;
+        (origin.refuse(status, "rule", "a rule of this site gives this response", RefusalForm::of(headers)), "rule")
+    };
+    settings.policy.apply_response_headers(response.headers_mut());
+    Some(Box::new(DirectAnswer { response, reason, client: url.client.address, origin: Some(origin.clone()), rule }))
+}
+
+/// Whether the route's settings let this request use the cache.
+fn may_use_cache(settings: &CompiledRoute, headers: &VisibleHeaders<'_>) -> bool {
+    let head = headers.head;
+    let has_bypass_cookie = || !settings.bypass.is_empty() && headers.cookies().any(|cookie| settings.bypass.matches(cookie_name(cookie)));
+    let overrides_method = || {
+        let mut found = false;
+        head.headers.for_each(|name, _| found |= HeaderKind::of_dashed(name) == HeaderKind::Method);
+        found
+    };
+    // Other methods go upstream with all their cookies and parameters, so their responses cannot stand for a GET that loses some.
+    let is_keyed = head.is_read() || !settings.recipe.leaves_out() && !overrides_method();
+    // I1: credentials bypass the cache unless the route opts in.
+    let passes_credentials = head.summary.has_authorization && !settings.caches_authorized || head.summary.has_connection_auth;
+    settings.policy.is_cached && is_keyed && !passes_credentials && !has_bypass_cookie()
+}

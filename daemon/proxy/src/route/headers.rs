@@ -1,0 +1,231 @@
+//! Request headers that are not forwarded, and those by which a client could make the origin see another request than the cache does.
+
+use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, TE, UPGRADE};
+use isochrone_freshness::remove_hop_by_hop;
+
+use super::head::Headers;
+use super::recipe::KeyRecipe;
+
+/// What a request header means to a proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HeaderKind {
+    /// It is forwarded.
+    EndToEnd,
+    /// It ends at this daemon.
+    HopByHop,
+    /// It says who the client is, which only a trusted proxy may do.
+    Client,
+    /// Many servers take it for the request's host, prefix, port or scheme.
+    Target,
+    /// Many servers take it for the request's path. Load balancers pass it on unchecked, so it is never trusted (I1).
+    Path,
+    /// Many servers take it for the request's method.
+    Method,
+}
+
+impl HeaderKind {
+    /// Classifies a lower-case name. CGI servers read `x_host` as `x-host`, so a name with underscores that would matter with dashes ends here.
+    pub(super) fn of(name: &str) -> Self {
+        if !name.contains('_') {
+            return Self::of_dashed(name);
+        }
+        let dashed = name.replace('_', "-");
+        let matters = Self::of_dashed(&dashed) != Self::EndToEnd || SET_HERE.contains(&dashed.as_str());
+        if matters { Self::HopByHop } else { Self::EndToEnd }
+    }
+
+    /// The same without the check for underscores.
+    pub(super) fn of_dashed(name: &str) -> Self {
+        match name.as_bytes().first() {
+            Some(b'x') => Self::of_extension(name),
+            Some(b'c' | b'f' | b'h' | b'k' | b'p' | b't' | b'u') => Self::of_standard(name),
+            _ => Self::EndToEnd,
+        }
+    }
+
+    pub(super) const fn is_override(self) -> bool {
+        matches!(self, Self::Target | Self::Path | Self::Method)
+    }
+
+    fn of_standard(name: &str) -> Self {
+        match name {
+            "connection" | "keep-alive" | "te" | "transfer-encoding" | "upgrade" | "http2-settings" => Self::HopByHop,
+            "proxy-connection" | "proxy-authorization" => Self::HopByHop,
+            "forwarded" | "forwarded-for" | "true-client-ip" | "client-ip" | "cf-connecting-ip" | "fastly-client-ip" => Self::Client,
+            "front-end-https" => Self::Target,
+            _ => Self::EndToEnd,
+        }
+    }
+
+    fn of_extension(name: &str) -> Self {
+        match name {
+            "x-forwarded-for" | "x-forwarded-proto" | "x-forwarded" | "x-original-forwarded-for" => Self::Client,
+            "x-real-ip" | "x-client-ip" | "x-cluster-client-ip" | "x-remote-ip" | "x-remote-addr" | "x-originating-ip" => Self::Client,
+            "x-forwarded-host" | "x-forwarded-server" | "x-host" | "x-original-host" | "x-http-host-override" => Self::Target,
+            "x-forwarded-port" | "x-forwarded-scheme" | "x-forwarded-protocol" | "x-forwarded-ssl" => Self::Target,
+            "x-url-scheme" | "x-scheme" | "x-forwarded-prefix" | "x-script-name" => Self::Target,
+            "x-original-url" | "x-original-uri" | "x-rewrite-url" => Self::Path,
+            "x-forwarded-path" | "x-forwarded-uri" | "x-http-destinationurl" => Self::Path,
+            "x-http-method-override" | "x-http-method" | "x-method-override" => Self::Method,
+            _ => Self::EndToEnd,
+        }
+    }
+}
+
+/// What becomes of a header that overrides the target or the method.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OverrideAction {
+    Remove,
+    /// It is forwarded. Either `key.headers` names it, or the request is not a cacheable read.
+    Forward,
+    /// It is forwarded, and its value is added to the cache key.
+    Key,
+}
+
+impl OverrideAction {
+    pub(super) fn of(name: &HeaderName, recipe: &KeyRecipe, is_proxied: bool, is_cached_read: bool) -> Self {
+        match HeaderKind::of_dashed(name.as_str()) {
+            _ if recipe.counts(name) => Self::Forward,
+            HeaderKind::Method if !is_cached_read => Self::Forward,
+            HeaderKind::Target if is_proxied => Self::Key,
+            _ => Self::Remove,
+        }
+    }
+}
+
+/// End-to-end headers that a route may replace.
+const SET_HERE: [&str; 4] = ["user-agent", "accept-language", "accept-encoding", "x-device"];
+
+/// Removes what ends at this daemon of a request: hop-by-hop fields, and what the client says about itself where that is not believed. `te: trailers` stays, since gRPC asks for it end
+/// to end. Gives the names of those left that may tell the origin another target or method.
+pub(super) fn remove_unforwarded(fields: &mut HeaderMap, believes_client: bool) -> Vec<HeaderName> {
+    let (mut ended, mut overrides) = (Vec::new(), Vec::new());
+    for name in fields.keys() {
+        match HeaderKind::of(name.as_str()) {
+            HeaderKind::EndToEnd => {}
+            HeaderKind::Client if believes_client => {}
+            HeaderKind::HopByHop | HeaderKind::Client => ended.push(name.clone()),
+            HeaderKind::Target | HeaderKind::Path | HeaderKind::Method => overrides.push(name.clone()),
+        }
+    }
+    if !names_nothing(fields, &ended) {
+        let takes_trailers = Headers::Map(fields).members("te").any(|word| word.eq_ignore_ascii_case("trailers"));
+        remove_hop_by_hop(fields);
+        ended.retain(|name| !(takes_trailers && name == TE));
+        if takes_trailers {
+            fields.insert(TE, HeaderValue::from_static("trailers"));
+        }
+        overrides.retain(|name| fields.contains_key(name));
+    }
+    ended.iter().for_each(|name| drop(fields.remove(name)));
+    overrides
+}
+
+/// Whether nothing ends here but a `Connection` that names no field: so it is with nearly every browser.
+fn names_nothing(fields: &HeaderMap, ended: &[HeaderName]) -> bool {
+    let is_plain =
+        |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"keep-alive") || value.as_bytes().eq_ignore_ascii_case(b"close");
+    match ended {
+        [] => true,
+        [name] => *name == CONNECTION && fields.get_all(CONNECTION).iter().all(is_plain),
+        _ => false,
+    }
+}
+
+/// The protocols that a request wants to upgrade to. `h2c`, `HTTP/2.0` and `TLS/1.2` are offers to this daemon, and are ignored (RFC 9110 section 7.8).
+pub(super) fn wanted_protocol(headers: Headers<'_>) -> Option<HeaderValue> {
+    let is_offer = |protocol: &str| {
+        ["", "h2c", "http", "tls"].iter().any(|name| protocol.split('/').next().unwrap_or_default().eq_ignore_ascii_case(name))
+    };
+    let is_requested = headers.members("connection").any(|option| option.eq_ignore_ascii_case("upgrade"));
+    let protocols: Vec<_> = headers.members("upgrade").filter(|protocol| is_requested && !is_offer(protocol)).collect();
+    HeaderValue::from_str(&protocols.join(", ")).ok().filter(|protocols| !protocols.is_empty())
+}
+
+/// Puts an upgrade in again after hop-by-hop fields were removed.
+pub(super) fn set_upgrade(fields: &mut HeaderMap, protocol: HeaderValue) {
+    fields.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    fields.insert(UPGRADE, protocol);
+}
+
+/// Makes several lines of a field one.
+pub(super) fn join_in_place(fields: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
+    if fields.get_all(name).into_iter().nth(1).is_some()
+        && let Some(joined) = join_lines(fields, name, separator)
+    {
+        fields.insert(name, joined);
+    }
+}
+
+/// All lines of a field as one.
+pub(super) fn join_lines(fields: &HeaderMap, name: &HeaderName, separator: &[u8]) -> Option<HeaderValue> {
+    let mut lines = fields.get_all(name).into_iter();
+    let first = lines.next()?;
+    let Some(second) = lines.next() else { return Some(first.clone()) };
+    let all: Vec<&[u8]> = [first, second].into_iter().chain(lines).map(HeaderValue::as_bytes).collect();
+    HeaderValue::from_bytes(&all.join(separator)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use http::header::{ACCEPT, CONTENT_LENGTH, COOKIE};
+
+    use super::*;
+
+    fn fields(lines: &[(&'static str, &'static str)]) -> HeaderMap {
+        lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
+    }
+
+    #[test]
+    fn what_is_for_the_connection_goes_no_further() {
+        let mut message = fields(&[
+            ("connection", "close, X-Secret, content-length, Host"),
+            ("x-secret", "1"),
+            ("content-length", "3"),
+            ("host", "shop.example"),
+            ("keep-alive", "timeout=5"),
+            ("te", "gzip, trailers"),
+            ("transfer-encoding", "chunked"),
+            ("proxy-authorization", "Basic eA=="),
+            ("accept", "*/*"),
+        ]);
+        assert!(remove_unforwarded(&mut message, false).is_empty());
+        assert_eq!(message, fields(&[("content-length", "3"), ("host", "shop.example"), ("te", "trailers"), ("accept", "*/*")]));
+        assert!(message.contains_key(CONTENT_LENGTH) && message.contains_key(ACCEPT));
+    }
+
+    #[test]
+    fn names_with_underscores_are_no_way_around() {
+        let mut request = fields(&[("x_host", "1"), ("x_forwarded_for", "1"), ("user_agent", "1"), ("my_field", "1")]);
+        assert!(remove_unforwarded(&mut request, true).is_empty());
+        assert_eq!(request, fields(&[("my_field", "1")]));
+    }
+
+    #[test]
+    fn an_upgrade_is_one_only_where_the_connection_says_so() {
+        let cases = [
+            (&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")][..], Some("websocket")),
+            (&[("connection", "upgrade, http2-settings"), ("upgrade", "h2c"), ("http2-settings", "x")], None),
+            (&[("connection", "upgrade"), ("upgrade", "h2c, websocket")], Some("websocket")),
+            (&[("connection", "keep-alive"), ("upgrade", "websocket")], None),
+            (&[("connection", "upgrade")], None),
+            (&[("connection", "upgrade"), ("upgrade", "TLS/1.2, HTTP/2.0")], None),
+            (&[], None),
+        ];
+        for (lines, expected) in cases {
+            assert_eq!(
+                wanted_protocol(Headers::Map(&fields(lines))).as_ref().map(HeaderValue::as_bytes),
+                expected.map(str::as_bytes),
+                "{lines:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn lines_are_joined_in_their_order() {
+        let crumbs = fields(&[("cookie", "a=1"), ("accept", "x"), ("cookie", "b=2")]);
+        assert_eq!(join_lines(&crumbs, &COOKIE, b"; ").expect("two"), "a=1; b=2");
+        assert_eq!(join_lines(&crumbs, &ACCEPT, b", ").expect("one"), "x");
+        assert_eq!(join_lines(&crumbs, &UPGRADE, b", "), None);
+    }
+}

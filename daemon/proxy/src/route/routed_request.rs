@@ -1,0 +1,209 @@
+//! A request that has to be answered from the cache or by its origin, and what becomes of the answer.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::header::{
+    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_LOCATION, EXPIRES, HeaderMap, HeaderName, HeaderValue, LOCATION, SET_COOKIE, UPGRADE,
+};
+use http::request::Parts;
+use http::{Response, StatusCode, Uri, response};
+use isochrone_freshness::remove_hop_by_hop;
+
+use super::cache_key::with_query;
+use super::client::OwnMark;
+use super::compiled::CompiledRoute;
+use super::head::Headers;
+use super::headers::set_upgrade;
+use super::host::RequestHost;
+use super::target::TargetPath;
+use super::{Origin, PageKey, Policy, RefusalForm};
+use crate::body::ResponseBody;
+
+/// Fields by which an answer could be shared in spite of `Cache-Control: private`.
+const TARGETED: [HeaderName; 4] = [
+    HeaderName::from_static("cdn-cache-control"),
+    HeaderName::from_static("surrogate-control"),
+    HeaderName::from_static("x-accel-expires"),
+    HeaderName::from_static("x-reverse-proxy-ttl"),
+];
+
+/// Whether a request wants to leave HTTP, and how it asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Upgrade {
+    /// It stays HTTP.
+    #[default]
+    None,
+    /// `Upgrade` over HTTP/1.1: the visitor expects 101.
+    Http1,
+    /// Extended CONNECT over HTTP/2 or 3 (RFC 8441). It comes here as the GET with `Upgrade` that HTTP/1.1 has in its place, and goes to the origin so.
+    ExtendedConnect,
+}
+
+/// A request that has to be answered from the cache or by its origin.
+#[derive(Debug, Clone)]
+pub struct RoutedRequest {
+    /// Whose it is.
+    pub origin: Arc<Origin>,
+    /// The rule that holds, by its place.
+    pub rule: Option<usize>,
+    /// What holds for it.
+    pub policy: Arc<Policy>,
+    /// Whether the cache takes part: false where the rule or a cookie says so, and for upgrades. Nothing is looked up or stored then; an unsafe method makes its page forgotten all the same.
+    pub uses_cache: bool,
+    /// Its page.
+    pub key: PageKey,
+    /// The target as visitors write it, absolute.
+    pub target: Uri,
+    /// The visitor, seen through trusted proxies.
+    pub client: IpAddr,
+    /// Whether it leaves HTTP. Such a request never uses the cache.
+    pub upgrade: Upgrade,
+    /// Whether every GET and HEAD with the same `Host` and target as they were sent, over a connection with TLS or without as this one, has the same route and key, whatever its
+    /// other fields are. Never so for upgrades and behind a trusted proxy.
+    pub is_by_target: bool,
+    /// The visitor's `Accept-Encoding`, all lines joined. The one in `head` is for the origin.
+    ///
+    /// Where the proxy compresses for itself, the origin is asked for `identity`: one answer is stored then, and every encoding is made of it once. Everywhere else the origin is
+    /// asked for what the visitor accepts.
+    pub accept_encoding: Option<HeaderValue>,
+    /// What the origin gets to see: target, `Host`, fields. Hop-by-hop fields are gone, what is not in the key as well. These are the fields that `Vary` is compared by.
+    pub head: Parts,
+    /// `If-None-Match` as the client sent it, if the ETags of compressed copies in it were changed back for the origin.
+    pub(crate) client_etags: Option<HeaderValue>,
+    pub(super) settings: Arc<CompiledRoute>,
+    /// The port that the visitor named.
+    pub(super) port: Option<u16>,
+    pub(super) mark: Arc<OwnMark>,
+}
+
+impl RoutedRequest {
+    /// Whether large files are fetched and stored in slices.
+    pub(crate) fn uses_slices(&self) -> bool {
+        self.settings.uses_slices
+    }
+
+    /// The `Accept-Encoding` for a response that only this client gets: the client's own, unless the route sets or removes it.
+    pub(crate) fn client_accept_encoding(&self) -> Option<&HeaderValue> {
+        let by_route = self.settings.request_headers.iter().find(|(name, _)| name == ACCEPT_ENCODING);
+        by_route.map_or(self.accept_encoding.as_ref(), |(_, value)| value.as_ref())
+    }
+
+    /// Whether `key.scheme = true` is set.
+    pub(crate) fn names_scheme(&self) -> bool {
+        self.settings.recipe.scheme == Some(true)
+    }
+
+    /// Has the origin compress as the visitor asks for: for pages that are known not to be cacheable, which nobody else will get.
+    pub fn pass_accept_encoding(&mut self) {
+        match self.accept_encoding.clone() {
+            Some(value) => self.head.headers.insert(ACCEPT_ENCODING, value),
+            None => self.head.headers.remove(ACCEPT_ENCODING),
+        };
+    }
+
+    /// Makes an answer of the origin one of this site, once, before it is stored: without hop-by-hop fields, with `Via`, and with `Location` and cookies as the visitor's paths are.
+    ///
+    /// A redirect to the very page, by another scheme or in another spelling, becomes `private`: from the cache it would send those around in circles who are there already.
+    pub fn receive(&self, answer: &mut response::Parts) {
+        let protocol = (answer.status == StatusCode::SWITCHING_PROTOCOLS).then(|| answer.headers.get(UPGRADE).cloned()).flatten();
+        let fields = &mut answer.headers;
+        remove_hop_by_hop(fields);
+        if let Some(protocol) = protocol {
+            set_upgrade(fields, protocol);
+        }
+        self.mark.sign(fields, answer.version);
+        if !fields.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
+            return;
+        }
+        let own = RequestHost { name: self.key.host.clone(), port: self.port };
+        for name in [LOCATION, CONTENT_LOCATION] {
+            let public =
+                fields.get(&name).and_then(|value| edit_text(value, |text| self.settings.paths.location(text, &own, &self.origin.inner)));
+            if let Some(public) = public {
+                fields.insert(name, public);
+            }
+        }
+        self.receive_cookies(fields, &own);
+        if answer.status.is_redirection() && self.leads_back(fields) {
+            TARGETED.iter().for_each(|name| drop(fields.remove(name)));
+            fields.append(CACHE_CONTROL, HeaderValue::from_static("private"));
+        }
+    }
+
+    fn receive_cookies(&self, fields: &mut HeaderMap, own: &RequestHost) {
+        if let http::header::Entry::Occupied(mut cookies) = fields.entry(SET_COOKIE) {
+            for cookie in cookies.iter_mut() {
+                if let Some(public) = edit_text(cookie, |text| self.settings.paths.cookie(text, own, &self.origin.inner)) {
+                    *cookie = public;
+                }
+            }
+        }
+    }
+
+    /// Whether `Location` has the request's own key.
+    fn leads_back(&self, fields: &HeaderMap) -> bool {
+        let Some(location) = fields.get(LOCATION).and_then(|value| str::from_utf8(value.as_bytes()).ok()) else { return false };
+        let location = location.split_once('#').map_or(location, |(url, _)| url);
+        let target = match location.split_once("//") {
+            Some((scheme, rest)) if scheme.is_empty() || scheme.ends_with(':') => {
+                let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+                if RequestHost::parse(authority.as_bytes()).is_none_or(|host| host.name != self.key.host) {
+                    return false;
+                }
+                target
+            }
+            _ => location,
+        };
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let path = if path.is_empty() { "/" } else { path };
+        TargetPath::parse(path).is_ok_and(|path| *with_query(&path.text, &self.settings.recipe.query.choose(query).key) == *self.key.path)
+    }
+
+    /// Makes an answer ready for the visitor, each time that it is given, after `Age` was set: without tags and what is said to caches alone, with the route's own fields.
+    /// The stored fields stay as the origin sent them, so that a 304 can renew them.
+    pub fn finish(&self, answer: &mut response::Parts) {
+        let fields = &mut answer.headers;
+        while let Some(name) = fields.keys().find(|name| self.policy.is_for_caches(name.as_str())).cloned() {
+            fields.remove(name);
+        }
+        self.tell_browsers(answer);
+        self.policy.apply_response_headers(&mut answer.headers);
+    }
+
+    /// Gives browsers the route's own lifetime, unless the answer is one that must not be kept. Browsers count `Age` against it, so that is added.
+    fn tell_browsers(&self, answer: &mut response::Parts) {
+        let Some(ttl) = self.policy.browser_ttl else { return };
+        let is_kept = answer.status.is_success() || answer.status.is_redirection();
+        let is_barred = answer.headers.get_all(CACHE_CONTROL).iter().any(|line| forbids_browser_ttl(line.as_bytes()));
+        if !is_kept || is_barred || !self.uses_cache {
+            return;
+        }
+        let age = answer.headers.get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok()).unwrap_or_default();
+        let value = HeaderValue::from_str(&format!("max-age={}", ttl.as_secs().saturating_add(age))).expect("a number is ASCII");
+        answer.headers.insert(CACHE_CONTROL, value);
+        answer.headers.remove(EXPIRES);
+    }
+
+    /// The answer where there is none to give: the origin's own page for that status, or a problem in JSON. Visitors see the detail, so it names nothing internal.
+    #[must_use]
+    pub fn fail(&self, status: StatusCode, detail: &str) -> Response<ResponseBody> {
+        let mut response = self.origin.fail(status, detail, RefusalForm::of(Headers::Map(&self.head.headers)));
+        self.policy.apply_response_headers(response.headers_mut());
+        // Whatever the site's own answers may be kept for, this one is not.
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+    }
+}
+
+/// Whether a `Cache-Control` line restricts caching, so that `cache.browser_ttl` must not replace it.
+pub(crate) fn forbids_browser_ttl(line: &[u8]) -> bool {
+    let mut words = line.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-');
+    words.any(|word| ["no-store", "no-cache", "private"].iter().any(|barred| word.eq_ignore_ascii_case(barred.as_bytes())))
+}
+
+/// Edits a header value as text. Each byte is one character, so values that are not ASCII keep their bytes.
+fn edit_text(value: &HeaderValue, edit: impl FnOnce(&str) -> Option<String>) -> Option<HeaderValue> {
+    let edited = edit(&value.as_bytes().iter().copied().map(char::from).collect::<String>())?;
+    HeaderValue::from_bytes(&edited.chars().map(|c| u8::try_from(c).ok()).collect::<Option<Vec<u8>>>()?).ok()
+}
