@@ -1,28 +1,28 @@
-//! Bodies on their way through: of requests, and of answers.
+//! Streaming request and response bodies.
 
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full};
 
-/// A request's body as it comes from the visitor, trailers included.
+/// A request body from the client, including trailers.
 pub type RequestBody = UnsyncBoxBody<Bytes, BodyError>;
 
-/// An answer's body on its way to the visitor, trailers included.
+/// A response body for the client, including trailers.
 pub type ResponseBody = UnsyncBoxBody<Bytes, BodyError>;
 
-/// Why a body ended before its end. Whoever passes it on breaks off as well, so that nobody takes a part for the whole.
+/// Why a body was truncated. Code that forwards the body must abort too, so that the receiver does not treat it as complete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
-    /// The visitor broke off.
+    /// The client aborted.
     #[error("the visitor went away: {0}")]
     Visitor(String),
-    /// The origin broke off, or sent what is no body.
+    /// The origin aborted, or sent an invalid body.
     #[error("the origin broke off its answer: {0}")]
     Origin(String),
-    /// The origin has another file by now: what was sent of the old one cannot be completed.
+    /// The file changed at the origin, so the partly sent old version cannot be completed.
     #[error("the file changed while it was being sent")]
     Changed,
-    /// Nothing came for too long.
+    /// A read timed out.
     #[error("nothing came for too long")]
     Silent,
     /// A stored body could not be read back.
@@ -30,13 +30,13 @@ pub enum BodyError {
     Store(String),
 }
 
-/// A body without bytes.
+/// An empty body.
 #[must_use]
 pub fn empty() -> ResponseBody {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body of these bytes.
+/// A body that consists of `bytes`.
 #[must_use]
 pub fn whole(bytes: Bytes) -> ResponseBody {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()

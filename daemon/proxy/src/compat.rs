@@ -1,6 +1,6 @@
-//! The purge calls of Fastly's and Cloudflare's APIs, for plugins that know no others.
+//! The purge calls of the Fastly and Cloudflare APIs, for plugins that support only those.
 //!
-//! A service or zone whose id is an origin's name is that origin. Any other id stands for all origins that the caller may purge.
+//! A service or zone id that equals an origin's name selects that origin. Any other id selects all origins that the caller may purge.
 
 use http::request::Parts;
 use http::{Response, StatusCode};
@@ -14,9 +14,9 @@ use crate::Proxy;
 use crate::cache::PurgeWhat;
 use crate::route::{PurgeFault, PurgeRights, Table};
 
-/// What a call asks for.
+/// A parsed API call.
 enum ApiCall {
-    /// To be told this.
+    /// A query, with the value to return.
     Tell(Value),
     /// A purge in a service or zone.
     Purge { id: String, targets: Vec<PurgeWhat> },
@@ -24,7 +24,8 @@ enum ApiCall {
 
 type ApiRefusal = (StatusCode, String);
 
-/// Answers a call below `/compat/fastly` or `/compat/cloudflare`, or without that prefix. Who is no operator may purge the origins whose key the call has.
+/// Handles a call under `/compat/fastly` or `/compat/cloudflare`, or without that prefix. A caller that is not an operator may purge only
+/// the origins whose purge key it sends.
 pub async fn answer(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool) -> Response<Value> {
     let is_fastly = ["/compat/fastly/", "/service/"].iter().any(|prefix| head.uri.path().starts_with(prefix));
     match perform(proxy, head, body, is_operator, is_fastly).await {
@@ -106,7 +107,7 @@ struct CloudflarePurge {
     purge_everything: bool,
 }
 
-/// The fields that may stand beside a URL select one variant; here all go.
+/// Headers next to a URL would select one variant. They are ignored, and all variants are purged.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum CloudflareFile {
@@ -119,7 +120,7 @@ fn cloudflare(head: &Parts, body: &[u8], table: &Table, rights: &PurgeRights) ->
         ("GET", ["zones"]) => {
             let asked =
                 head.uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("name=")).map(str::to_ascii_lowercase);
-            // A zone is called by its domain, also where the site is at www.
+            // A zone is named after its domain, even if the site is at www.
             let owner = asked.as_ref().map(|name| table.origin_of(name).or_else(|| table.origin_of(&format!("www.{name}"))));
             let origins =
                 rights.origins().iter().filter(|origin| owner.is_none_or(|owner| owner.is_some_and(|owner| owner.name == origin.name)));
@@ -141,7 +142,7 @@ fn cloudflare(head: &Parts, body: &[u8], table: &Table, rights: &PurgeRights) ->
     }
 }
 
-/// The parts of the path behind those of the prefixes that it has.
+/// The path segments that remain after stripping any of `prefixes`.
 fn segments<'a>(head: &'a Parts, prefixes: &[&str]) -> Vec<&'a str> {
     let path = prefixes.iter().fold(head.uri.path(), |path, prefix| path.strip_prefix(prefix).unwrap_or(path));
     path.trim_matches('/').split('/').collect()

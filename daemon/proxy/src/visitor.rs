@@ -1,4 +1,4 @@
-//! Who asks, and over what.
+//! The client of a request, and its connection.
 
 use std::fmt;
 use std::future::Future;
@@ -13,13 +13,14 @@ use isochrone_ident::lock;
 
 use crate::upstream::Io;
 
-/// Passes interim answers (1xx) on to a visitor. Where they cannot be sent, or must not be, they are dropped: all of them are optional (RFC 9110 section 15.2).
+/// Forwards interim (1xx) responses to a client. They are optional (RFC 9110 section 15.2), so they are dropped if they cannot or must not
+/// be sent.
 pub trait Interim: Send + Sync {
-    /// Sends one, before the final answer has begun.
+    /// Sends an interim response. Call it before the final response starts.
     fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()>;
 }
 
-/// For visitors that get none.
+/// Discards interim responses.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoInterim;
 
@@ -29,40 +30,41 @@ impl Interim for NoInterim {
     }
 }
 
-/// What is known of a request beside the request.
+/// The connection details of a request.
 #[derive(Clone)]
 pub struct Visitor {
-    /// Who connected: the visitor, or a proxy before this one.
+    /// The peer's address: the client, or a proxy in front of this one.
     pub peer: SocketAddr,
-    /// The client by the connection: the peer, or whom the PROXY protocol named. Fields of the request are not looked at yet.
+    /// The peer's IP address, or the one from the PROXY protocol. Request headers have not been considered yet.
     pub client: IpAddr,
-    /// Whether the connection has TLS.
+    /// Whether the connection uses TLS.
     pub is_tls: bool,
-    /// The name that TLS was asked for.
+    /// The TLS server name (SNI).
     pub server_name: Option<Arc<str>>,
-    /// The protocol.
+    /// The HTTP version.
     pub version: Version,
-    /// The way for interim answers.
+    /// The sink for interim responses.
     pub interim: Arc<dyn Interim>,
 }
 
-/// The visitor's end of a connection that is to speak another protocol, such as WebSocket. Lies in the extensions of a request that asks for that.
+/// The client's side of a connection that is being upgraded, for example to WebSocket. It is stored in the extensions of the upgrade
+/// request.
 ///
-/// It gives the connection's bytes once an answer with 101 has been sent, so whoever answers so awaits it in a task of its own, and joins it with the origin's end.
-/// Any other answer is an answer like all others, and this then gives an error. It is the same over HTTP/2: an extended CONNECT (RFC 8441) comes as the GET with
-/// `Upgrade` that HTTP/1.1 has in its place, and a 101 leaves as the 200 that accepts it.
+/// It resolves to the raw connection once a 101 has been sent, so the handler awaits it in a separate task and joins it to the origin's
+/// side. Any other response is sent normally, and this resolves to an error. HTTP/2 works the same way: an extended CONNECT (RFC 8441) is
+/// presented as the equivalent HTTP/1.1 GET with `Upgrade`, and a 101 is sent as a 200.
 #[derive(Clone)]
 pub struct UpgradeEnd(Arc<Mutex<PendingEnd>>);
 
 type PendingEnd = BoxFuture<'static, Result<Box<dyn Io>, NotUpgraded>>;
 
-/// The visitor went away before the connection changed, or was given another answer than 101.
+/// The client disconnected before the upgrade, or the response was not a 101.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the visitor's connection did not change its protocol")]
 pub struct NotUpgraded;
 
 impl UpgradeEnd {
-    /// The end that this future gives. It is polled to its end once, by one of the clones.
+    /// Wraps a future that resolves to the connection. Only one of the clones may poll it to completion.
     pub fn new(end: impl Future<Output = Result<Box<dyn Io>, NotUpgraded>> + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(Box::pin(end))))
     }

@@ -1,4 +1,4 @@
-//! The proxy's listeners, as the settings describe them.
+//! Starts the proxy's listeners from the settings.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::http3::{Http3Listener, Http3Options};
 use crate::node::WallClock;
 use crate::traces::{SpanMaker, TracedProxy};
 
-/// Between two looks at the certificates' files.
+/// How often the certificate files are checked for changes.
 const CERTIFICATES: Duration = Duration::from_secs(10);
 
-/// Where visitors connect.
+/// The listeners that clients connect to.
 pub(crate) struct SiteListeners {
     proxy: Proxy,
     tcp: Vec<ProxyListener>,
@@ -30,10 +30,10 @@ pub(crate) struct SiteListeners {
 }
 
 impl SiteListeners {
-    /// Opens the listeners. `inherited` are sockets that the service manager has opened, and keeps open while the daemon is restarted.
+    /// Opens the listeners. `inherited` are sockets that the service manager opened and keeps open across daemon restarts.
     ///
     /// # Errors
-    /// When an address cannot be had, or a certificate not be read; nothing is left open.
+    /// If an address cannot be bound or a certificate cannot be read. Nothing is left open.
     pub(crate) fn start(
         sites: &ProxiedSites,
         settings: &NodeSettings,
@@ -99,7 +99,7 @@ impl SiteListeners {
         Ok(Self { proxy: Proxy::clone(&sites.proxy), tcp: listeners, http3 })
     }
 
-    /// Answers what was accepted, and says how many connections were cut because the time was over.
+    /// Finishes the requests in flight. Returns how many connections were closed at the timeout.
     pub(crate) async fn drain(self, within: Duration) -> usize {
         self.tcp.iter().for_each(|listener| listener.advertise_http3(None));
         let tcp = futures_util::future::join_all(self.tcp.into_iter().map(|listener| listener.drain(within)));
@@ -117,7 +117,7 @@ impl SiteListeners {
     }
 }
 
-/// Answers purges, and refuses all else.
+/// Serves purge requests and rejects all others.
 #[derive(Clone)]
 struct PurgesAlone(Proxy);
 
@@ -134,7 +134,7 @@ impl Answerer for PurgesAlone {
     }
 }
 
-/// Sockets of the service manager, by their addresses.
+/// Sockets from the service manager, looked up by address.
 struct InheritedSockets(Vec<TcpListener>);
 
 impl InheritedSockets {
@@ -145,17 +145,17 @@ impl InheritedSockets {
     }
 }
 
-/// The certificates that the sites are served with.
+/// Loads the sites' certificates.
 ///
 /// # Errors
-/// When one cannot be read, or has no key that belongs to it.
+/// If a certificate cannot be read or has no matching key.
 pub(crate) fn certificates(tls: &ProxyTls) -> anyhow::Result<Arc<Certificates>> {
     let files = tls.files().into_iter().map(|files| CertificateSource::Pair { certificate: files.cert, key: files.key });
     let directory = tls.directory.clone().map(CertificateSource::Folder);
     Certificates::load(files.chain(directory).collect()).map(Arc::new).context("proxy.tls")
 }
 
-/// Takes up certificates that were renewed on the disk. A bad one is said, and the one in force stays.
+/// Reloads certificates that changed on disk. An invalid one is logged, and the active one stays in use.
 async fn follow_certificates(certificates: Arc<Certificates>) {
     loop {
         tokio::time::sleep(CERTIFICATES).await;
@@ -169,7 +169,7 @@ async fn follow_certificates(certificates: Arc<Certificates>) {
     }
 }
 
-/// What HTTP/3 has in common with the API's listener.
+/// The HTTP/3 limits, in the type shared with the API listener.
 fn http3_limits(proxy: &ProxySettings) -> EdgeLimits {
     EdgeLimits {
         connections: proxy.max_connections,

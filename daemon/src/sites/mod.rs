@@ -1,7 +1,7 @@
-//! The caching proxy in the daemon: the sites of the cluster file and the one of the node file, their visitors, and what operators ask.
+//! Runs the caching proxy in the daemon: the sites from the cluster file and the node file, their listeners, and the operator API.
 //!
 //! ```text
-//!   cluster file ──(council)──> Sites ──> Proxy <── listeners <── visitors
+//!   cluster file ──(council)──> Sites ──> Proxy <── listeners <── clients
 //!   node file ─────proxy.to─────┘  └─ Ledger: totals, the last hour, the access log
 //!   admin listener ── sites, why, purge, warm, /compat ──> SiteOperator
 //! ```
@@ -30,12 +30,12 @@ pub(crate) use listen::{SiteListeners, certificates};
 pub(crate) use origin_hook::ProxyOrigins;
 pub use origin_hook::check_origins;
 
-/// What the site of `proxy.to` is called.
+/// The name of the site that `proxy.to` defines.
 const OWN_SITE: &str = "site";
 
-/// So often does what nobody can be given any more leave the cache.
+/// How often entries that can no longer be served are removed from the cache.
 const SWEEP_EVERY: Duration = Duration::from_mins(5);
-/// So often is it asked whether many purges call for that sooner.
+/// How often to check whether a backlog of purges requires an earlier sweep.
 const SWEEP_LOOK: Duration = Duration::from_millis(250);
 
 /// All sites of this daemon.
@@ -47,15 +47,15 @@ pub(crate) struct ProxiedSites {
     /// The listeners' limits for a request, which apply to `isochrone why` too.
     header_count_max: usize,
     header_bytes_max: usize,
-    /// The site of the node file; it takes every host that no other one has.
+    /// The node file's site. It serves every host that no other site claims.
     own: Option<OriginSpec>,
 }
 
 impl ProxiedSites {
-    /// The proxy that the settings describe, without visitors yet. `None` where there is none.
+    /// Creates the proxy from the settings, without listeners. Returns `None` if `proxy.listen` is not set.
     ///
     /// # Errors
-    /// When the access log cannot be opened, or `proxy.to` not be used.
+    /// If the access log cannot be opened or `proxy.to` is invalid.
     pub(crate) fn new(settings: &NodeSettings, environment: &Environment) -> anyhow::Result<Option<Arc<Self>>> {
         let proxy = &settings.proxy;
         if proxy.listen.is_none() {
@@ -108,7 +108,7 @@ impl ProxiedSites {
     }
 }
 
-/// Ends a point of each site's last hour, for ever.
+/// Periodically adds a point to each site's last hour. Never returns.
 async fn note_the_hour(sites: Arc<ProxiedSites>) {
     let mut points = tokio::time::interval(POINT_EVERY);
     points.tick().await;
@@ -124,7 +124,7 @@ async fn note_the_hour(sites: Arc<ProxiedSites>) {
     }
 }
 
-/// Removes what was purged and what is too old from the cache, for ever.
+/// Periodically removes purged and expired entries from the cache. Never returns.
 async fn sweep(proxy: Arc<Proxy>) {
     loop {
         let due = tokio::time::Instant::now() + SWEEP_EVERY;
@@ -138,7 +138,8 @@ async fn sweep(proxy: Arc<Proxy>) {
     }
 }
 
-/// A site that has a name is asked by it, since it may be one of many at its address, and has its certificate for it. One on this machine gets to see the visitor's `Host`.
+/// The site for `proxy.to`. An upstream with a DNS name gets that name as `Host`, because it may be a virtual host and its certificate is
+/// for that name. With `localhost` or an IP address, it gets the client's `Host`.
 fn own_site(url: &str, profile: CacheProfile) -> OriginSpec {
     let upstreams = vec![UpstreamSpec { url: url.to_owned(), weight: 1, backup: false }];
     let authority = url.parse::<http::Uri>().ok().and_then(|url| url.authority().cloned());
@@ -150,7 +151,7 @@ fn own_site(url: &str, profile: CacheProfile) -> OriginSpec {
     OriginSpec { name: OWN_SITE.to_owned(), hosts: vec!["*".to_owned()], profile, upstreams, transfer, ..OriginSpec::default() }
 }
 
-/// How the route sees the daemon. Its name in `Via` has to be its own: the seed is new at each start.
+/// The routing table's settings. The daemon's name in `Via` must be unique, so it includes the seed, which is new at each start.
 fn table_settings(settings: &NodeSettings, seed: u64) -> TableSettings {
     TableSettings {
         trusted: settings.proxy.trusted.nets().to_vec(),
@@ -160,7 +161,7 @@ fn table_settings(settings: &NodeSettings, seed: u64) -> TableSettings {
     }
 }
 
-/// How this cache works with the others.
+/// The options for clustering this cache with its peers.
 pub(crate) fn cluster_options(proxy: &ProxySettings) -> ClusterOptions {
     ClusterOptions {
         lease: proxy.cluster.lease.duration(),

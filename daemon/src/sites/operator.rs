@@ -1,4 +1,4 @@
-//! What operators ask of the proxy, as JSON.
+//! The proxy's operator API, in JSON.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn region_json(region: &RegionPurged) -> Value {
     })
 }
 
-/// One thing to purge, and nothing that would be passed over in silence.
+/// Parses a purge with exactly one target. Unknown fields are rejected instead of silently ignored.
 fn read_purge(text: &[u8]) -> Result<Purge, String> {
     let written: serde_json::Map<String, Value> = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     let names: Vec<_> = written.keys().filter(|name| *name != "soft").collect();
@@ -76,7 +76,7 @@ impl ProxiedSites {
         json!({ "origins": origins.collect::<Value>() })
     }
 
-    /// The request that a question is about, and what is known of its page here.
+    /// Parses a `why` or `warm` request. Returns its URL, its headers and the local `why` report.
     fn read_question(&self, question: &[u8]) -> Result<(Uri, HeaderMap, Value), OperatorRefusal> {
         let question: WhyQuestion = serde_json::from_slice(question)
             .map_err(|error| OperatorRefusal::Invalid(format!("a question is {{\"url\": ..., \"fields\": {{...}}}}: {error}")))?;

@@ -1,4 +1,4 @@
-//! The last hour of an origin, a point every twenty seconds.
+//! An origin's traffic over the last hour, sampled every twenty seconds.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::tally::TrafficTotals;
 /// The time between two points.
 pub const POINT_EVERY: Duration = Duration::from_secs(20);
 
-/// Points of an hour.
+/// The number of points in an hour.
 const POINTS_MAX: usize = 180;
 
 /// The traffic in each interval of [`POINT_EVERY`], oldest first. All lists have the same length.
@@ -22,7 +22,7 @@ pub struct HourPoints {
     pub askable: VecDeque<u64>,
     /// Requests served from the cache.
     pub hits: VecDeque<u64>,
-    /// Bytes of bodies.
+    /// Body bytes.
     pub bytes: VecDeque<u64>,
     /// 5xx responses.
     pub errors: VecDeque<u64>,
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_holds_what_came_since_the_one_before_and_an_hour_is_kept() {
+    fn points_hold_deltas_and_one_hour_is_kept() {
         let mut hour = TrafficHour::default();
         let mut totals = TrafficTotals::default();
         for point in 1..=200_u64 {

@@ -9,10 +9,10 @@ use serde::Serialize;
 use super::escape::{escape_json, escape_text};
 use crate::pipeline::Outcome;
 
-/// How lines are written.
+/// The format of the access log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
-    /// A JSON object a line.
+    /// One JSON object per line.
     #[default]
     Json,
     /// The combined format of Apache httpd and nginx, followed by the cache result.

@@ -50,9 +50,9 @@ impl Default for Samples {
 /// What is logged, and where.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogOptions {
-    /// How a line looks.
+    /// The line format.
     pub format: LogFormat,
-    /// Where it goes.
+    /// The destination.
     pub sink: LogSink,
     /// Which requests are logged.
     pub samples: Samples,
@@ -106,7 +106,7 @@ impl AccessLog {
     /// Opens the sink, and starts its thread.
     ///
     /// # Errors
-    /// [`LogError`] when the file cannot be opened or the thread not be started.
+    /// [`LogError`] if the file cannot be opened or the thread cannot be started.
     pub fn start(options: LogOptions) -> Result<Self, LogError> {
         let (queue, lines) = sync_channel(QUEUE_MAX);
         let mut output = LogOutput::open(&options.sink)?;

@@ -1,4 +1,4 @@
-//! Compressed copies of stored bodies: which are worth it, how they are made, what they are called, and who gets them.
+//! Compressed copies of stored bodies: eligibility, compression, ETags and content negotiation.
 
 use std::io::Write;
 
@@ -11,12 +11,13 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use super::{Content, StoredBody};
 
-/// Shorter bodies do not gain enough.
+/// Shorter bodies are not worth compressing.
 const ENCODED_BYTES_MIN: u64 = 512;
-/// Longer ones take the processor for too long: half a second at this length.
+/// Longer bodies take too much CPU time: half a second at this length.
 const ENCODED_BYTES_MAX: u64 = 16 << 20;
 
-/// Types that gain, beside all of `text` and what is written in JSON or XML. Pictures, films and archives are compressed already, and a stream of events would stall.
+/// Compressible media types, in addition to `text/*`, `+json` and `+xml`. Images, videos and archives are already compressed, and an event
+/// stream would stall.
 const COMPRESSIBLE: [&str; 11] = [
     "application/javascript",
     "application/json",
@@ -31,7 +32,7 @@ const COMPRESSIBLE: [&str; 11] = [
     "image/x-icon",
 ];
 
-/// Checksums of other bytes than those of the copy.
+/// Checksums of the original body, which do not match a compressed copy.
 const DIGESTS: [HeaderName; 4] = [
     HeaderName::from_static("content-digest"),
     HeaderName::from_static("content-md5"),
@@ -39,7 +40,7 @@ const DIGESTS: [HeaderName; 4] = [
     HeaderName::from_static("repr-digest"),
 ];
 
-/// An encoding that copies are made in.
+/// A content coding for compressed copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Encoding {
     /// `br`.
@@ -51,10 +52,10 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// The smallest copies first.
+    /// All encodings, smallest output first.
     pub const ALL: [Self; 3] = [Self::Brotli, Self::Zstd, Self::Gzip];
 
-    /// As `Content-Encoding` has it.
+    /// The `Content-Encoding` token.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -70,7 +71,7 @@ impl Encoding {
         self.compress_pieces(&[bytes])
     }
 
-    /// The same for a body in pieces, without joining them.
+    /// Compresses a body made of several chunks without concatenating them.
     pub(crate) fn compress_pieces(self, pieces: &[impl AsRef<[u8]>]) -> Bytes {
         let length = pieces.iter().map(|piece| piece.as_ref().len()).sum::<usize>();
         let write = |encoder: &mut dyn Write| pieces.iter().try_for_each(|piece| encoder.write_all(piece.as_ref()));
@@ -89,7 +90,7 @@ impl Encoding {
                 write(&mut encoder).and_then(|()| encoder.finish())
             }
         };
-        copy.expect("writing to memory does not fail").into_boxed_slice().into()
+        copy.expect("writing to memory cannot fail").into_boxed_slice().into()
     }
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn will_be_compressible(headers: &HeaderMap, length: Option<u64>) -> 
     length.is_none_or(|length| (ENCODED_BYTES_MIN..=ENCODED_BYTES_MAX).contains(&length)) && has_compressible_type(headers)
 }
 
-/// Whether a response is whole, unencoded text that may be transformed.
+/// Whether a response is complete, unencoded text that may be transformed.
 pub(crate) fn has_compressible_type(headers: &HeaderMap) -> bool {
     let mut directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     headers.get(CONTENT_TYPE).and_then(|kind| str::from_utf8(kind.as_bytes()).ok()).is_some_and(is_type_compressible)
@@ -119,12 +120,12 @@ fn is_type_compressible(kind: &str) -> bool {
         && (kind.starts_with("text/") || kind.ends_with("+json") || kind.ends_with("+xml") || COMPRESSIBLE.contains(&&*kind))
 }
 
-/// Makes an answer's fields those of its copy in that encoding. The copy's tag is the origin's with the encoding behind it, and weak: equal pages may be compressed differently.
-/// Ranges are given of the original alone.
+/// Rewrites a response's headers for its copy in `encoding`. The ETag gets the encoding as a suffix and becomes weak, because equal bodies
+/// may compress differently. Ranges are served only from the original.
 pub fn describe(fields: &mut HeaderMap, encoding: Encoding) {
     fields.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding.as_str()));
     if let Some(tag) = fields.get(ETAG).and_then(|tag| CopyTag::parse(tag.as_bytes())) {
-        let tag = HeaderValue::from_bytes(&tag.of_copy(encoding)).expect("a tag with letters in it is a tag");
+        let tag = HeaderValue::from_bytes(&tag.of_copy(encoding)).expect("an ETag with an ASCII suffix is a valid header value");
         fields.insert(ETAG, tag);
     }
     vary_by_encoding(fields);
@@ -203,12 +204,12 @@ impl<'a> CopyTag<'a> {
     }
 }
 
-/// How much a visitor wants each encoding, in thousandths.
+/// The client's q-value for each encoding, in thousandths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AcceptedEncodings([u16; Encoding::ALL.len()]);
 
 impl AcceptedEncodings {
-    /// What `Accept-Encoding` says, all its lines joined (RFC 9110 section 12.5.3).
+    /// Parses `Accept-Encoding`, with all its lines joined (RFC 9110 section 12.5.3).
     #[must_use]
     pub fn parse(field: &[u8]) -> Self {
         let (mut weights, mut others) = ([None; Encoding::ALL.len()], 0);
@@ -226,13 +227,13 @@ impl AcceptedEncodings {
         Self(weights.map(|weight| weight.unwrap_or(others)))
     }
 
-    /// Whether the visitor can read that encoding.
+    /// Whether the client accepts `encoding`.
     #[must_use]
     pub fn has(self, encoding: Encoding) -> bool {
         Encoding::ALL.iter().zip(self.0).any(|(other, weight)| *other == encoding && weight > 0)
     }
 
-    /// The one that the visitor wants most; among equals the smallest.
+    /// The client's preferred encoding. Ties go to the one with the smallest output.
     #[must_use]
     pub fn best(self) -> Option<Encoding> {
         let mut best = (0, None);
@@ -244,7 +245,8 @@ impl AcceptedEncodings {
         best.1
     }
 
-    /// `If-None-Match` with the tags of the originals beside those of the copies that this visitor can still read: then it matches whichever of them the visitor has.
+    /// Extends `If-None-Match` with the original ETag of each copy whose encoding the client still accepts, so that it matches whichever
+    /// representation the client has.
     #[must_use]
     pub fn with_originals(self, if_none_match: &HeaderValue) -> HeaderValue {
         let mut tags = if_none_match.as_bytes().to_vec();
@@ -253,10 +255,11 @@ impl AcceptedEncodings {
                 tags.extend_from_slice(&[b", W/\"", original, b"\""].concat());
             }
         }
-        HeaderValue::from_bytes(&tags).expect("parts of a value are a value")
+        HeaderValue::from_bytes(&tags).expect("built from parts of a valid header value")
     }
 
-    /// The tag of the copy that a visitor with that `If-None-Match` has of an answer with the tag `tag`: what a 304 names, in place of `tag`. `None`: it has no copy, or the original.
+    /// The ETag that a 304 should carry instead of `tag`: that of the compressed copy named in `If-None-Match`. `None` if the client has no
+    /// copy, or has the original.
     #[must_use]
     pub fn tag_of_copy(self, if_none_match: &HeaderValue, tag: &HeaderValue) -> Option<HeaderValue> {
         let wanted = CopyTag::parse(tag.as_bytes())?;
@@ -273,7 +276,7 @@ impl AcceptedEncodings {
     }
 }
 
-/// The weight in `0.8`, in thousandths. One that cannot be read counts as none.
+/// Parses a q-value such as `0.8` into thousandths. An invalid value counts as 0.
 fn per_mille(weight: &[u8]) -> u16 {
     let weight = std::str::from_utf8(weight).ok().and_then(|weight| weight.parse::<f32>().ok());
     weight.filter(|weight| (0.0..=1.0).contains(weight)).map_or(0, |weight| (weight * 1000.0) as u16)
@@ -299,9 +302,9 @@ mod tests {
         bytes
     }
 
-    /// Lengths at which buffers end.
+    /// The lengths are at buffer boundaries.
     #[test]
-    fn every_copy_is_the_same_bytes_when_it_is_decoded() {
+    fn every_encoding_round_trips() {
         let text: Vec<u8> = (0..10_u32 << 20).map(|at| (at.wrapping_mul(2_654_435_761) >> 27) as u8 + b'a').collect();
         for length in [0, 1, 4095, 4096, 4097, 65_535, 65_536, 65_537, 10 << 20] {
             for encoding in Encoding::ALL {
@@ -313,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gains_is_compressed_and_nothing_else() {
+    fn only_eligible_responses_are_compressed() {
         let long = StoredBody::whole(vec![b'a'; 512].into());
         let cases: [(&[(&'static str, &'static str)], bool); 11] = [
             (&[("content-type", "text/html; charset=utf-8")], true),
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_a_weak_tag_of_its_own_and_says_that_others_get_another() {
+    fn a_copy_has_its_own_weak_etag_and_varies_by_encoding() {
         let mut copy = fields(&[("etag", "\"v1\""), ("content-length", "9"), ("content-md5", "x"), ("vary", "Cookie")]);
         describe(&mut copy, Encoding::Brotli);
         assert_eq!(copy, fields(&[("etag", "W/\"v1-br\""), ("content-encoding", "br"), ("vary", "Cookie"), ("vary", "accept-encoding")]));
@@ -345,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn visitors_get_the_encoding_that_they_want_most() {
+    fn clients_get_their_preferred_encoding() {
         let cases = [
             ("gzip, deflate, br, zstd", Some(Encoding::Brotli)),
             ("deflate,GZIP", Some(Encoding::Gzip)),
@@ -361,7 +364,7 @@ mod tests {
         }
     }
 
-    /// A 304 for whichever copy the visitor has, as long as it can read it.
+    /// The client gets a 304 for whichever copy it has, as long as it accepts that encoding.
     #[test]
     fn tags_of_copies_match_their_original() {
         let (tag, both) = (HeaderValue::from_static("\"v1\""), AcceptedEncodings::parse(b"br, gzip"));

@@ -1,4 +1,4 @@
-//! One stored answer, as code works with it.
+//! A cached response in unpacked form.
 
 use std::sync::Arc;
 
@@ -8,29 +8,30 @@ use isochrone_freshness::Stored;
 use super::encode::{Encoding, describe};
 use super::{OriginId, PurgeEpoch, StoredBody, Tag};
 
-/// A stored answer. Never changes; a 304 of the origin makes another one that shares the body. Memory keeps it as a [`super::PackedObject`].
+/// An immutable cached response. A 304 from the origin creates a new one that shares the body. In memory it is stored as a
+/// [`super::PackedObject`].
 #[derive(Debug, Clone)]
 pub struct Object {
-    /// Its status.
+    /// The status code.
     pub status: StatusCode,
-    /// Its fields as visitors get them, without `Age`, `Cache-Status` and `Content-Length`.
+    /// The headers sent to clients, without `Age`, `Cache-Status` and `Content-Length`.
     pub fields: HeaderMap,
-    /// The request's fields that its `Vary` names, normalised.
+    /// The request headers that `Vary` names, normalised.
     pub asked_fields: HeaderMap,
-    /// Its freshness.
+    /// The freshness data.
     pub stored: Stored,
-    /// Its tags: see [`super::take_tags`].
+    /// The purge tags. See [`super::take_tags`].
     pub tags: Arc<[Tag]>,
-    /// The purges that were applied when its request left.
+    /// The purge epoch at the time the upstream request was sent.
     pub epoch: PurgeEpoch,
     /// The origin that it came from.
     pub origin: OriginId,
-    /// Its body.
+    /// The body.
     pub body: StoredBody,
 }
 
 impl Object {
-    /// The answer in that encoding, with the fields that belong to it, if somebody has made it: see [`super::Cache::add_encoded`].
+    /// The copy in `encoding` with its headers, if one exists. See [`super::Cache::add_encoded`].
     #[must_use]
     pub fn encoded(&self, encoding: Encoding) -> Option<Self> {
         let body = self.body.encoded(encoding)?.clone();

@@ -1,4 +1,4 @@
-//! Stored answers as memory keeps them: few allocations, and a head that is written out as it is.
+//! The in-memory form of cached responses: few allocations, and a header block that is ready to send.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,14 +18,14 @@ use crate::details;
 use crate::message::HeaderCase;
 use crate::route::PageKey;
 
-/// Bodies up to here lie behind the fields, in the same allocation.
+/// Bodies up to this size are stored after the headers, in the same allocation.
 pub(super) const SHORT_BODY_BYTES_MAX: usize = 1024;
 
-/// The answers that are stored for one page, newest first. Cloning shares them.
+/// The variants stored for one cache key, newest first. Cloning shares them.
 #[derive(Debug, Clone)]
 pub struct PackedPage(PageVariants);
 
-/// Most pages have one variant, and then the list of them is spared.
+/// Most keys have one variant, which needs no separate list allocation.
 #[derive(Debug, Clone)]
 enum PageVariants {
     One([Arc<PackedObject>; 1]),
@@ -33,7 +33,7 @@ enum PageVariants {
 }
 
 impl PackedPage {
-    /// A page with these answers; `None` without any.
+    /// Returns `None` if `variants` is empty.
     pub(super) fn new(mut variants: Vec<Arc<PackedObject>>) -> Option<Self> {
         match variants.len() {
             0 => None,
@@ -42,7 +42,7 @@ impl PackedPage {
         }
     }
 
-    /// The answers, newest first; never empty.
+    /// The variants, newest first. Never empty.
     #[must_use]
     pub fn variants(&self) -> &[Arc<PackedObject>] {
         match &self.0 {
@@ -51,12 +51,12 @@ impl PackedPage {
         }
     }
 
-    /// The lengths of its bodies.
+    /// The total length of the bodies.
     pub(super) fn body_bytes(&self) -> u64 {
         self.variants().iter().flat_map(|object| object.body.pieces()).map(|piece| piece.len() as u64).sum()
     }
 
-    /// The bytes of memory that it takes, without its entry in the index.
+    /// The memory size in bytes, excluding the index entry.
     pub(super) fn bytes(&self) -> u64 {
         let list = match &self.0 {
             PageVariants::One(_) => 0,
@@ -66,7 +66,7 @@ impl PackedPage {
     }
 }
 
-/// A stored answer in memory.
+/// A cached response in memory.
 #[derive(Debug)]
 pub struct PackedObject {
     /// See [`TextPart`].
@@ -77,15 +77,15 @@ pub struct PackedObject {
     tags: Arc<[Tag]>,
     pub(super) origin: OriginId,
     epoch: PurgeEpoch,
-    /// None of the purges up to that one concerns it.
+    /// No purge up to this epoch matches the response.
     checked: AtomicU64,
     traits: EntryTraits,
     body: StoredBody,
-    /// The fields that belong to the body's encoded copies, in their order.
+    /// The header blocks of the body's compressed copies, in the same order.
     encoded_fields: Box<[Bytes]>,
 }
 
-/// A stored answer without its body, as it is written to a disk. Encoded copies are not written: they are made anew when somebody asks.
+/// The on-disk form of a cached response, without its body. Compressed copies are not written; they are recreated on demand.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct ObjectRecord {
     text: Bytes,
@@ -99,25 +99,26 @@ pub(super) struct ObjectRecord {
 }
 
 impl ObjectRecord {
-    /// Has it checked against all purges after that one: those of an earlier process that it counted and nobody else remembers have their numbers given anew.
+    /// Forces a check against all purges after `epoch`. Their epochs may be reused, if an earlier process counted purges that no other
+    /// daemon remembers.
     pub(super) fn recheck_from(&mut self, epoch: PurgeEpoch) {
         self.checked = self.checked.min(epoch);
         self.epoch = self.epoch.min(epoch);
     }
 }
 
-/// What the text of an answer consists of, in this order. A short body comes behind.
+/// The sections of `text`, in order. A short body follows them.
 #[derive(Debug, Clone, Copy)]
 enum TextPart {
-    /// Its fields, as HTTP/1.1 writes them.
+    /// The response headers in HTTP/1.1 format.
     Fields,
-    /// The request's fields that its `Vary` names.
+    /// The request headers that `Vary` names.
     AskedFields,
-    /// The names in its `Vary`, each as a field without a value.
+    /// The names in `Vary`, each as a header with an empty value.
     VaryNames,
-    /// The fields that were for this cache alone.
+    /// The headers meant only for this cache.
     SurrogateFields,
-    /// The page's host, its path, an end of line, and what else counts.
+    /// The cache key: host, path, a line feed, and the remainder.
     PageName,
 }
 
@@ -164,7 +165,7 @@ impl PackedObject {
         }
     }
 
-    /// All of it but the body, as it is written to a disk.
+    /// The on-disk record: everything except the body.
     pub(super) fn record(&self) -> ObjectRecord {
         ObjectRecord {
             text: self.text.slice(..self.ends[PARTS - 1] as usize),
@@ -178,7 +179,7 @@ impl PackedObject {
         }
     }
 
-    /// The answer that was written so, with its body. `None`: no answer was ever written so.
+    /// Rebuilds a response from its record and body. Returns `None` if the record is invalid.
     pub(super) fn restore(record: ObjectRecord, mut body: StoredBody) -> Option<Self> {
         let ObjectRecord { text, ends, status, freshness, tags, origin, epoch, checked } = record;
         if !ends.is_sorted() || ends[PARTS - 1] as usize != text.len() {
@@ -192,7 +193,7 @@ impl PackedObject {
         Some(Self { traits: EntryTraits::of(&packed.unpack()), ..packed })
     }
 
-    /// The answer with its fields as maps.
+    /// Unpacks the response, with its headers as maps.
     #[must_use]
     pub fn unpack(&self) -> Object {
         let vary = header_lines(self.part(TextPart::VaryNames)).map(|(name, _)| field_name(name)).collect();
@@ -234,7 +235,7 @@ impl PackedObject {
         header_value(self.part(TextPart::SurrogateFields), details::REASON.as_str())
     }
 
-    /// As [`PackedObject::asked_field`], for a name from [`PackedObject::vary`].
+    /// Like [`PackedObject::asked_field`], for a name from [`PackedObject::vary`].
     pub(crate) fn asked_value(&self, name: &[u8]) -> Option<&[u8]> {
         header_lines(self.part(TextPart::AskedFields)).find(|(other, _)| *other == name).map(|(_, value)| value)
     }
@@ -244,60 +245,61 @@ impl PackedObject {
         self.part(TextPart::VaryNames) == other.part(TextPart::VaryNames)
     }
 
-    /// Its status.
+    /// The status code.
     #[must_use]
     pub const fn status(&self) -> StatusCode {
         self.status
     }
 
-    /// All its fields as HTTP/1.1 writes them, names as the origin spelled them, each with its end of line: ready to be sent. `Content-Length`, `Age` and `Cache-Status` are not among them.
+    /// The header block in HTTP/1.1 format, ready to send. Names keep the origin's case, and each line ends with CRLF. It excludes
+    /// `Content-Length`, `Age` and `Cache-Status`.
     #[must_use]
     pub fn fields(&self) -> &[u8] {
         self.part(TextPart::Fields)
     }
 
-    /// The first value of the field with that name, which is in lower case.
+    /// The first value of a response header. `name` is in lower case.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&[u8]> {
         header_value(self.fields(), name)
     }
 
-    /// The same of the request's fields that its `Vary` names.
+    /// The first value of a request header that `Vary` names.
     #[must_use]
     pub fn asked_field(&self, name: &str) -> Option<&[u8]> {
         header_value(self.part(TextPart::AskedFields), name)
     }
 
-    /// The names of the request's fields that selected it, in lower case.
+    /// The header names in `Vary`, in lower case.
     pub fn vary(&self) -> impl Iterator<Item = &[u8]> {
         header_lines(self.part(TextPart::VaryNames)).map(|(name, _)| name)
     }
 
-    /// Its `Age` then.
+    /// The `Age` at `now`.
     #[must_use]
     pub fn age(&self, now: WallMicros) -> Duration {
         self.freshness.age(now)
     }
 
-    /// Whether it is fresh then, and may be given without a question.
+    /// Whether it is fresh at `now` and may be served without revalidation.
     #[must_use]
     pub fn is_fresh(&self, now: WallMicros) -> bool {
         self.freshness.is_fresh(now)
     }
 
-    /// Whether it has all of its body: not that of a 206.
+    /// Whether the body is complete, unlike that of a 206.
     #[must_use]
     pub const fn is_whole(&self) -> bool {
         self.freshness.is_whole()
     }
 
-    /// Its body.
+    /// The body.
     #[must_use]
     pub const fn body(&self) -> &StoredBody {
         &self.body
     }
 
-    /// The fields and the body in that encoding, if somebody has made it.
+    /// The header block and body of the copy in `encoding`, if one exists.
     #[must_use]
     pub fn encoded(&self, encoding: Encoding) -> Option<(&[u8], &StoredBody)> {
         let at = self.body.copies().iter().position(|copy| copy.encoding == encoding)?;
@@ -309,33 +311,33 @@ impl PackedObject {
         self.freshness.received()
     }
 
-    /// Whether nobody can be given it any more: it has no validator, and all its windows for stale answers are over.
+    /// Whether it can never be served again: it has no validator, and all its stale windows have passed.
     pub(super) fn is_useless(&self, now: WallMicros) -> bool {
         let has_validator = || self.field("etag").or_else(|| self.field("last-modified")).is_some();
         self.freshness.is_over(now) && !has_validator()
     }
 
-    /// What it is purged by.
+    /// The tags by which it can be purged.
     pub(super) fn tags(&self) -> &[Tag] {
         &self.tags
     }
 
-    /// None of the purges up to this one concerns it.
+    /// No purge up to this epoch matches the response.
     pub(crate) fn checked(&self) -> PurgeEpoch {
         PurgeEpoch(self.checked.load(Ordering::Relaxed))
     }
 
-    /// No purge up to that one concerns it.
+    /// Records that no purge up to `epoch` matches the response.
     pub(super) fn pass(&self, epoch: PurgeEpoch) {
         self.checked.fetch_max(epoch.0, Ordering::Relaxed);
     }
 
-    /// The page's host, its path, an end of line, and what else counts.
+    /// The cache key: host, path, a line feed, and the remainder.
     pub(super) fn page_name(&self) -> &[u8] {
         self.part(TextPart::PageName)
     }
 
-    /// The key of the page that it belongs to, whose hash is that.
+    /// Rebuilds the cache key, given its hash.
     pub(super) fn key(&self, hash: u128) -> PageKey {
         let name = String::from_utf8_lossy(self.page_name());
         let (page, rest) = name.split_once('\n').unwrap_or((&name, ""));
@@ -343,18 +345,18 @@ impl PackedObject {
         PageKey { hash, host: host.into(), path: path.into(), rest: rest.into() }
     }
 
-    /// Whether it belongs to that page: pages are found by a hash.
+    /// Whether it belongs to `key`. Lookups go by hash, so a collision is possible.
     pub(crate) fn is_of(&self, key: &PageKey) -> bool {
         let path_and_rest = self.page_name().strip_prefix(key.host.as_bytes());
         path_and_rest.and_then(|name| name.strip_prefix(key.path.as_bytes())?.strip_prefix(b"\n")) == Some(key.rest.as_bytes())
     }
 
-    /// Whether both answer requests with the same fields.
+    /// Whether both were selected by the same request headers.
     pub(super) fn is_asked_like(&self, other: &Self) -> bool {
         [TextPart::AskedFields, TextPart::VaryNames].into_iter().all(|part| self.part(part) == other.part(part))
     }
 
-    /// The bytes of memory that it takes.
+    /// The memory size in bytes.
     fn bytes(&self) -> u64 {
         let shared = |bytes: &Bytes| allocated(bytes.len()) + SHARED_BYTES as u64;
         let is_within = self.text.len() > self.ends[PARTS - 1] as usize;
@@ -376,14 +378,14 @@ impl PackedObject {
     fn read_fields(&self, part: TextPart) -> HeaderMap {
         let mut fields = HeaderMap::new();
         for (name, value) in header_lines(self.part(part)) {
-            let value = HeaderValue::from_maybe_shared(self.text.slice_ref(value)).expect("it was the value of a field");
+            let value = HeaderValue::from_maybe_shared(self.text.slice_ref(value)).expect("packed from a valid header value");
             fields.append(field_name(name), value);
         }
         fields
     }
 }
 
-/// Puts a short body behind the text, into the same allocation.
+/// Appends a short body to `text`, so that both share one allocation.
 fn with_short_body(text: &mut Vec<u8>, body: &mut StoredBody) -> Bytes {
     let start = text.len();
     match &mut body.content {
@@ -398,14 +400,14 @@ fn with_short_body(text: &mut Vec<u8>, body: &mut StoredBody) -> Bytes {
 }
 
 fn place(length: usize) -> u32 {
-    u32::try_from(length).expect("the fields of an answer are bounded far below 4 GiB")
+    u32::try_from(length).expect("response headers are limited to far less than 4 GiB")
 }
 
 fn field_name(name: &[u8]) -> HeaderName {
-    HeaderName::from_bytes(name).expect("it was the name of a field")
+    HeaderName::from_bytes(name).expect("packed from a valid header name")
 }
 
-/// A copy whose allocation is as long as it is.
+/// Copies `text` into an allocation without spare capacity.
 fn exact(text: &[u8]) -> Bytes {
     Bytes::from(Box::<[u8]>::from(text))
 }
@@ -422,7 +424,7 @@ fn write_field(name: &[u8], value: &[u8], text: &mut Vec<u8>) {
     }
 }
 
-/// Names and values. Neither has an end of line within.
+/// Iterates over the names and values of a header block. Neither contains a line break.
 pub(crate) fn header_lines(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     text.split(|byte| *byte == b'\n').filter_map(|line| {
         let colon = line.iter().position(|byte| *byte == b':')?;

@@ -1,4 +1,4 @@
-//! The freshness of a stored answer in a third of its bytes: most answers have neither a part nor fields for this cache alone.
+//! A cached response's freshness data in a third of the size. Most responses have neither a content range nor surrogate headers.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, StatusCode};
 use isochrone_freshness::{ContentRange, Stored};
 use isochrone_ident::WallMicros;
 
-/// What [`Stored`] says, but for its names and fields. Times are in microseconds.
+/// [`Stored`] without its `Vary` names and surrogate headers. Times are in microseconds.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct PackedFreshness {
     received: WallMicros,
@@ -15,7 +15,7 @@ pub(super) struct PackedFreshness {
     stale_while_revalidate: u64,
     stale_if_error: u64,
     stale_on_disconnect: u64,
-    /// First byte, the one after the last, and the length of the whole.
+    /// The start, exclusive end and complete length of a partial response.
     part: Option<Box<[u64; 3]>>,
     must_validate: bool,
     never_stale: bool,
@@ -25,7 +25,7 @@ pub(super) struct PackedFreshness {
 
 impl PackedFreshness {
     pub(super) fn pack(stored: &Stored) -> Self {
-        // Every field by name: one that is new has to find its place here.
+        // Destructured exhaustively, so that a new field cannot be missed.
         let Stored {
             received,
             initial_age,
@@ -82,28 +82,28 @@ impl PackedFreshness {
         Duration::from_micros(self.lifetime)
     }
 
-    /// As [`Stored::age`].
+    /// Same as [`Stored::age`].
     pub(super) fn age(&self, now: WallMicros) -> Duration {
         Duration::from_micros(self.initial_age.saturating_add(now.0.saturating_sub(self.received.0)))
     }
 
-    /// As [`Stored::is_fresh`].
+    /// Same as [`Stored::is_fresh`].
     pub(super) fn is_fresh(&self, now: WallMicros) -> bool {
         !self.must_validate && self.age(now) < Duration::from_micros(self.lifetime)
     }
 
-    /// Whether it may not even be given stale, if it is not renewed.
+    /// Whether all stale windows have passed, so that it cannot be served without revalidation.
     pub(super) fn is_over(&self, now: WallMicros) -> bool {
         let stale = self.stale_while_revalidate.max(self.stale_if_error).max(self.stale_on_disconnect);
         self.age(now) > Duration::from_micros(self.lifetime.saturating_add(stale))
     }
 
-    /// Whether it has all of its body.
+    /// Whether the body is complete.
     pub(super) const fn is_whole(&self) -> bool {
         self.part.is_none()
     }
 
-    /// Bytes that it has outside of itself.
+    /// The size of its heap allocation.
     pub(super) fn bytes_outside(&self) -> usize {
         self.part.as_ref().map_or(0, |_| size_of::<[u64; 3]>())
     }

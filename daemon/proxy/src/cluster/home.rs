@@ -1,4 +1,4 @@
-//! Which daemon a miss asks before the origin: rendezvous ranking over the caches that answer (U7).
+//! Chooses the home daemon that a miss goes to before the origin, by rendezvous hashing over the responsive caches (U7).
 
 use std::time::Duration;
 
@@ -7,8 +7,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{CacheCluster, CacheMember, OtherCache};
 
 impl CacheCluster {
-    /// The home of a page, or of a later slice of it: the first in rank of this region; for that one, the first of the cluster, if the round trip to it is below `reach`.
-    /// `None`: this daemon asks the origin.
+    /// The home daemon of a cache key, or of one of its later slices: the highest-ranked daemon in this region. That daemon in turn uses
+    /// the highest-ranked one in the cluster, if the round trip to it is below `reach`. `None` means that this daemon fetches from the
+    /// origin.
     pub(crate) fn home(&self, page: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
         let rank = |member: &&CacheMember| xxh3_64_with_seed(&(page ^ member.node.0).to_le_bytes(), slice);
         let state = self.state();
@@ -18,7 +19,7 @@ impl CacheCluster {
         in_region.or_else(|| higher().max_by_key(rank).filter(|home| self.is_within(home, reach))).cloned()
     }
 
-    /// Whether any page could have another home than this daemon.
+    /// Whether any key could have a home other than this daemon.
     pub(crate) fn has_homes(&self, reach: Duration) -> bool {
         self.state().caches().any(|other| self.answers(other) && self.is_within(&other.member, reach))
     }
@@ -27,7 +28,7 @@ impl CacheCluster {
         other.region == self.me.region || other.round_trip.unwrap_or(self.options.lease) < reach
     }
 
-    /// Whether it has missed no more than a heartbeat or two.
+    /// Whether the peer has missed at most a heartbeat or two.
     fn answers(&self, other: &OtherCache) -> bool {
         let patience = 3 * self.options.heartbeat + 2 * other.member.round_trip.unwrap_or_default();
         other.synced_at.is_some_and(|at| at.elapsed() < patience)

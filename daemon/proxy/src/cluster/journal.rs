@@ -1,4 +1,4 @@
-//! Which purges a cache has applied, and the recent ones among them for those who missed them.
+//! The version vector of applied purges, and a journal of recent purges for peers that missed them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::wire::PurgeEntry;
 use crate::cache::PurgeWhat;
 
-/// An answer to a heartbeat ends with the purge that passes so many bytes.
+/// A heartbeat response ends with the purge that exceeds this size.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// For each taker, the number up to which its purges are applied. It only grows.
+/// A version vector: for each accepting daemon ("taker"), the number up to which its purges are applied. It only grows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgeVector(BTreeMap<StoreId, u64>);
 
@@ -32,11 +32,11 @@ impl PurgeVector {
     }
 }
 
-/// The last purges of all takers, in memory.
+/// The most recent purges of all daemons, in memory.
 pub(super) struct PurgeJournal {
     pub(super) applied: PurgeVector,
     entries: BTreeMap<StoreId, VecDeque<Arc<PurgeEntry>>>,
-    /// The taker of each entry, in the order in which they go.
+    /// The accepting daemon of each entry, in eviction order.
     takers: VecDeque<StoreId>,
     bytes: usize,
     bytes_max: usize,
@@ -47,7 +47,7 @@ impl PurgeJournal {
         Self { applied, entries: BTreeMap::new(), takers: VecDeque::new(), bytes: 0, bytes_max }
     }
 
-    /// Adds a purge that is later than all of its taker.
+    /// Appends a purge. It must be newer than all others from the same daemon.
     pub(super) fn add(&mut self, entry: Arc<PurgeEntry>) {
         self.applied.0.insert(entry.taker, entry.number);
         self.bytes += weight(&entry);
@@ -60,7 +60,7 @@ impl PurgeJournal {
         }
     }
 
-    /// A page of what it has beyond that vector, and whether that is all.
+    /// Returns one batch of the purges that `known` lacks, and whether the batch holds all of them.
     pub(super) fn after(&self, known: &PurgeVector) -> (Vec<Arc<PurgeEntry>>, bool) {
         let (mut page, mut bytes) = (Vec::new(), 0);
         for (taker, entries) in &self.entries {
@@ -76,7 +76,7 @@ impl PurgeJournal {
     }
 }
 
-/// About the memory that an entry takes.
+/// The approximate memory size of an entry.
 fn weight(entry: &PurgeEntry) -> usize {
     let batch = &entry.batch;
     let texts = batch.targets.iter().map(|what| match what {

@@ -1,23 +1,28 @@
-//! The caches of all daemons as one: purges reach each of them, and a page has a home among them.
+//! Joins the caches of all daemons: purges reach every cache, and each cache key has a home daemon.
 //!
 //! ```text
-//!   purge ──> cache, journal ──push──> each other cache ──> its disk ──confirmation──> receipt
-//!                   └────── heartbeat: what have I missed? ──> lease ──> in touch, or isolated
+//!   purge ──> cache, journal ──push──> every peer cache ──> its disk ──confirmation──> receipt
+//!                   └────── heartbeat: what have I missed? ──> lease ──> in sync, or isolated
 //!   miss ──> home in the region ──> home in the cluster ──> origin
 //! ```
 //!
-//! Purges commute, so nothing orders them: each daemon numbers those that it takes, and a version vector says which ones a cache has applied.
+//! Purges commute, so they need no global order. Each daemon numbers the purges that it accepts, and a version vector records which ones a
+//! cache has applied.
 //!
-//! - **U1** A purge is applied where it is taken, and pushed to every other cache at once.
-//! - **U2** A cache confirms a purge once its disk tier and its vector are on disk. A disk tier that is behind the vector at a start is emptied.
-//! - **U3** Each heartbeat fetches what the other cache has applied and this one has not. Where that is in no journal any more, everything is purged.
-//! - **U4** A heartbeat that left nothing missing is a lease, counted from when it was sent. A cache without leases from a majority, itself included, is isolated.
-//! - **U5** A purge is settled when its taker and a majority have it on disk, and every lease that those had granted is over or held by a cache that has it too. Any later
-//!   majority of leases includes one of them: a cache has the purge, or knows that it is isolated.
-//! - **U6** A home daemon answers only when it has every purge that its asker had. What the asker applies later it checks itself.
-//! - **U7** A miss only goes to a daemon that ranks higher for the page, so that daemons never wait for one another in a circle.
+//! - **U1** A purge is applied by the daemon that accepts it, and pushed to every other cache immediately.
+//! - **U2** A cache confirms a purge once its disk tier and its vector are on disk. A disk tier that is behind the vector at startup is
+//!   emptied.
+//! - **U3** Each heartbeat fetches the purges that the peer has applied and this cache has not. If they are no longer in the journal,
+//!   everything is purged.
+//! - **U4** A heartbeat that leaves no purge missing grants a lease, counted from when it was sent. A cache without leases from a majority,
+//!   itself included, is isolated.
+//! - **U5** A purge is settled when the accepting daemon and a majority have it on disk, and every lease that they had granted has expired
+//!   or is held by a cache that also has the purge. Any later majority of leases includes one of them, so a cache either has the purge or
+//!   knows that it is isolated.
+//! - **U6** A home daemon responds only when it has every purge that the requesting daemon had. The requester checks later purges itself.
+//! - **U7** A miss only goes to a daemon that ranks higher for the key, so daemons never wait for each other in a cycle.
 //!
-//! Leases rest on monotonic clocks whose rates differ by less than 5 %. Wall clocks play no part.
+//! Leases rely on monotonic clocks whose rates differ by less than 5 %. They do not use wall clocks.
 
 mod home;
 mod journal;
@@ -53,52 +58,52 @@ use wire::{CacheCall, PurgeEntry};
 pub use peers::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 pub use receipt::{PurgeProgress, PurgeReceipt, RegionPurged};
 
-/// This cache among the others.
+/// This daemon's membership in the cluster of caches.
 pub(crate) struct CacheCluster {
     pub(crate) me: CacheMember,
     pub(crate) options: ClusterOptions,
     pub(crate) peers: Arc<dyn CachePeers>,
-    /// Room for misses that go to other daemons, and for those that come from them.
+    /// Concurrency limits for misses sent to other daemons, and for misses received from them.
     pub(crate) fills_out: Arc<Semaphore>,
     pub(crate) fills_in: Semaphore,
     store: StoreId,
-    /// The number of the first purge that this start takes.
+    /// The number of the first purge that this process accepts.
     first_number: u64,
     cache: Arc<Cache>,
     wall: WallClock,
     background: Handle,
     started: Instant,
-    /// Microseconds from the start until it is isolated: 0 before its first lease, the greatest number while there is no other cache.
+    /// When the lease expires, in microseconds since startup. It is 0 before the first lease, and `u64::MAX` while there is no other cache.
     lease_micros: AtomicU64,
     has_caught_up: watch::Sender<bool>,
     state: Mutex<SyncState>,
-    /// The purges that are applied.
+    /// The applied purges.
     applied: watch::Sender<PurgeVector>,
-    /// Those that were given to the disk, and whether it took them.
+    /// The purges that were flushed to disk, and whether the write succeeded.
     flushed: watch::Sender<(PurgeVector, bool)>,
     has_unsent: Notify,
 }
 
-/// Changed under one lock, which is also held while a purge is applied.
+/// State guarded by one lock, which is also held while a purge is applied.
 struct SyncState {
     journal: PurgeJournal,
     is_member: bool,
     others: BTreeMap<NodeId, OtherCache>,
-    /// Until when others may count on a heartbeat that was answered here.
+    /// When each lease that this daemon granted expires.
     granted: BTreeMap<NodeId, Instant>,
     unsent: Vec<Arc<PurgeEntry>>,
-    /// Up to which of the purges taken here each cache has confirmed.
+    /// For each cache, the highest locally accepted purge that it has confirmed.
     confirmed: BTreeMap<NodeId, u64>,
-    /// Who waits for the confirmations of a purge, by its number. Each cache sends one.
+    /// The waiter for each purge's confirmations, by purge number. Each cache confirms once.
     waiting: BTreeMap<u64, mpsc::UnboundedSender<PurgeConfirmation>>,
 }
 
-/// What is known of another member.
+/// The state of a peer.
 struct OtherCache {
     member: CacheMember,
-    /// Until it says otherwise, it has one.
+    /// Assumed true until the peer reports otherwise.
     has_cache: bool,
-    /// When the last heartbeat left that brought all it had.
+    /// The send time of the last heartbeat that returned all missing purges.
     synced_at: Option<Instant>,
 }
 
@@ -109,7 +114,7 @@ impl SyncState {
 }
 
 impl CacheCluster {
-    /// Takes up where the last start ended, and begins to compare purges with the others.
+    /// Restores the state of the previous run and starts synchronizing purges with the peers.
     pub(crate) fn start(parts: ClusterParts, cache: Arc<Cache>, wall: WallClock, background: Handle) -> Arc<Self> {
         let vector = sync::recall(parts.kept.as_deref(), &cache, wall());
         let state = SyncState {
@@ -150,13 +155,13 @@ impl CacheCluster {
         lock(&self.state)
     }
 
-    /// Whether it may lack a purge that was settled (U4). On the path of every hit: no lock.
+    /// Whether this cache may lack a settled purge (U4). Lock-free, because every hit calls it.
     pub(crate) fn is_isolated(&self) -> bool {
         let lease = self.lease_micros.load(Ordering::Acquire);
         lease != u64::MAX && self.started.elapsed() >= Duration::from_micros(lease) && !PlantedBug::LeaseNeverEnds.is_planted()
     }
 
-    /// The same, once a daemon that has just started has had the time of a lease to catch up.
+    /// Like `is_isolated`, but a daemon that has just started first gets up to one lease period to catch up.
     pub(crate) async fn stays_isolated(self: &Arc<Self>) -> bool {
         if !self.is_isolated() {
             return false;
@@ -169,7 +174,7 @@ impl CacheCluster {
         self.is_isolated()
     }
 
-    /// Asks all other caches at once; `None` of those that do not answer in time.
+    /// Calls all other caches concurrently. A cache that does not respond in time yields `None`.
     pub(crate) async fn call_all(&self, call: &CacheCall, deadline: Duration) -> Vec<(CacheMember, Option<Bytes>)> {
         let members: Vec<_> = self.state().caches().map(|other| other.member.clone()).collect();
         let (body, is_bulk) = (wire::encode(call), matches!(call, CacheCall::Warm { .. }));
@@ -178,7 +183,7 @@ impl CacheCluster {
     }
 }
 
-/// Describes this part's metrics to the recorder that is installed.
+/// Describes this module's metrics to the installed recorder.
 pub(crate) fn describe() {
     describe_counter!("isochrone_proxy_purges_total", "Purges that were applied here, wherever they were taken");
     describe_counter!("isochrone_proxy_purges_refused_total", "Purge requests that were refused, by status");

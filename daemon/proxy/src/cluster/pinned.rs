@@ -1,4 +1,4 @@
-//! What caches say to each other keeps its bytes (M3).
+//! Pins the wire format of messages between caches (M3).
 
 use isochrone_pins::MessagePins;
 

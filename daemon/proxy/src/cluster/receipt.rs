@@ -1,4 +1,4 @@
-//! A purge from when it is taken until it is settled (U5), and what is told of it.
+//! Tracks a purge from acceptance until it is settled (U5), and reports its progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,49 +15,49 @@ use super::{CacheCluster, CacheMember, SyncState};
 use crate::cache::{PurgeBatch, PurgeEpoch};
 use crate::planted::PlantedBug;
 
-/// How one region took a purge.
+/// The progress of a purge in one region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionPurged {
-    /// Its name.
+    /// The region's name.
     pub region: Arc<str>,
-    /// Its daemons with a cache.
+    /// The number of its daemons that have a cache.
     pub daemons: usize,
-    /// Those of them that have confirmed.
+    /// How many of them have confirmed.
     pub confirmed: usize,
-    /// Until the last of them had, or until the wait ended.
+    /// The time until the last confirmation, or until the wait ended.
     pub took: Duration,
 }
 
 impl RegionPurged {
-    /// Whether all its daemons have applied it.
+    /// Whether all daemons in the region have applied the purge.
     #[must_use]
     pub const fn is_applied(&self) -> bool {
         self.confirmed == self.daemons
     }
 }
 
-/// What came of a purge.
+/// The result of a purge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PurgeReceipt {
-    /// Its number where it was taken.
+    /// The purge's epoch on the daemon that accepted it.
     pub epoch: PurgeEpoch,
-    /// Whether every cache has it, or knows that it is isolated.
+    /// Whether every cache either has the purge or knows that it is isolated.
     pub is_settled: bool,
-    /// All regions with a cache, the quickest first.
+    /// All regions with a cache, fastest first.
     pub regions: Vec<RegionPurged>,
 }
 
-/// A cache has applied a purge.
+/// One cache's confirmation that it has applied a purge.
 #[derive(Debug, Clone)]
 pub(super) struct PurgeConfirmation {
     node: NodeId,
     at: Instant,
     is_kept: bool,
-    /// Who held a lease of it then, and until when.
+    /// The leases that the cache had granted at that time: holder and expiry.
     leases: Arc<[(NodeId, Instant)]>,
 }
 
-/// A purge that is applied here and on its way to the others. It goes on when this is dropped.
+/// A purge that was applied locally and is propagating to the peers. Dropping this does not cancel it.
 pub struct PurgeProgress {
     cluster: Arc<CacheCluster>,
     number: u64,
@@ -69,7 +69,7 @@ pub struct PurgeProgress {
 }
 
 impl CacheCluster {
-    /// Takes a purge.
+    /// Accepts a purge.
     pub(crate) fn purge(self: &Arc<Self>, batch: PurgeBatch) -> PurgeProgress {
         let (taken, (confirm, coming)) = (Instant::now(), mpsc::unbounded_channel());
         self.adopt_members();
@@ -82,7 +82,7 @@ impl CacheCluster {
         PurgeProgress { cluster: self.clone(), number, epoch, taken, caches, coming, confirmations: BTreeMap::new() }
     }
 
-    /// Tells those who wait how far a cache is with the purges that were taken here.
+    /// Notifies the waiters of the locally accepted purges that `node` has newly confirmed.
     pub(super) fn confirm(&self, state: &mut SyncState, node: NodeId, report: &FlushReport) {
         let (before, through) = (state.confirmed.entry(node).or_default(), report.flushed.of(self.store));
         if through <= *before {
@@ -91,14 +91,15 @@ impl CacheCluster {
         let leases = report.leases.iter().map(|(holder, left)| (*holder, end_of(*left))).collect();
         let confirmation = PurgeConfirmation { node, at: Instant::now(), is_kept: report.is_kept, leases };
         for (_, waiter) in state.waiting.range(std::mem::replace(before, through) + 1..=through) {
-            // A waiter takes itself off the list before it goes.
+            // A waiter unregisters itself before it is dropped.
             drop(waiter.send(confirmation.clone()));
         }
     }
 }
 
 impl PurgeProgress {
-    /// The next region all of whose daemons have confirmed. `None` when the purge is settled, or there is no hope of that within two leases.
+    /// Waits for the next region whose daemons have all confirmed. Returns `None` when the purge is settled, or cannot settle within two
+    /// lease periods.
     pub async fn next_region(&mut self) -> Option<RegionPurged> {
         let lease = self.cluster.options.lease;
         loop {
@@ -119,12 +120,12 @@ impl PurgeProgress {
         }
     }
 
-    /// Waits for all of them.
+    /// Waits for all regions.
     pub async fn settle(&mut self) {
         while self.next_region().await.is_some() {}
     }
 
-    /// How it stands now.
+    /// The current state of the purge.
     #[must_use]
     pub fn receipt(&self) -> PurgeReceipt {
         let regions: BTreeMap<_, _> = self.caches.iter().map(|cache| (&cache.region, self.region(&cache.region))).collect();
@@ -134,7 +135,7 @@ impl PurgeProgress {
         PurgeReceipt { epoch: self.epoch, is_settled, regions }
     }
 
-    /// U5. `None` while the majority is lacking.
+    /// When the purge settles (U5). `None` until this daemon and a majority have it on disk.
     fn settles_at(&self) -> Option<Instant> {
         let has_kept = |node| self.confirmations.get(&node).is_some_and(|confirmation| confirmation.is_kept);
         let has_majority = self.caches.iter().filter(|cache| has_kept(cache.node)).count() > self.caches.len() / 2;

@@ -1,4 +1,4 @@
-//! How purges travel: pushed by their taker, fetched by heartbeats, written to the disk (U1 to U4).
+//! Purge replication: the accepting daemon pushes purges, heartbeats fetch missed ones, and each cache persists them (U1 to U4).
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use super::{CacheCluster, OtherCache, PeerFault, SyncState};
 use crate::cache::{Cache, Purge, PurgeEpoch, PurgeWhat};
 use crate::planted::PlantedBug;
 
-/// Purges that follow a push within this time share the next one.
+/// Purges that arrive within this time after a push are batched into the next one.
 const PUSH_PAUSE: Duration = Duration::from_millis(3);
-/// No daemon asks for a longer lease.
+/// The longest lease that a daemon requests.
 const LEASE_MAX: Duration = Duration::from_secs(60);
 
 const EVERYTHING: Purge = Purge { what: PurgeWhat::All(true), soft: false };
 
-/// The purges that were applied before this start. A cache that does not know all of them is emptied (U2).
+/// Restores the vector of purges applied before this start. Empties the cache if it lacks any of them (U2).
 pub(super) fn recall(kept: Option<&[u8]>, cache: &Cache, now: WallMicros) -> PurgeVector {
     let kept = kept.filter(|_| !PlantedBug::VectorNotKept.is_planted());
     let (vector, epoch): (PurgeVector, PurgeEpoch) = kept.and_then(decode).unwrap_or_default();
@@ -33,13 +33,13 @@ pub(super) fn recall(kept: Option<&[u8]>, cache: &Cache, now: WallMicros) -> Pur
     vector
 }
 
-/// When a lease that begins now is over by every clock.
+/// When a lease that starts now has expired on every clock, allowing for drift.
 pub(super) fn end_of(lease: Duration) -> Instant {
     Instant::now() + lease.min(LEASE_MAX) * 21 / 20
 }
 
 impl CacheCluster {
-    /// Follows the council's list of members.
+    /// Updates the peers from the council's member list.
     pub(crate) fn adopt_members(self: &Arc<Self>) {
         let mut guard = self.state();
         let (state, members) = (&mut *guard, self.peers.members());
@@ -49,7 +49,7 @@ impl CacheCluster {
             match state.others.entry(member.node) {
                 Entry::Occupied(known) => known.into_mut().member = member,
                 Entry::Vacant(place) => {
-                    // It may hold a lease of the start before.
+                    // The peer may hold a lease granted before this daemon restarted.
                     state.granted.entry(member.node).or_insert_with(|| end_of(self.options.lease));
                     self.background.spawn(self.clone().follow(member.node));
                     place.insert(OtherCache { member, has_cache: true, synced_at: None });
@@ -59,7 +59,7 @@ impl CacheCluster {
         self.renew_lease(state);
     }
 
-    /// U4.
+    /// Recomputes the lease from the latest heartbeats (U4).
     fn renew_lease(&self, state: &SyncState) {
         let mut synced: Vec<_> = state.caches().map(|other| other.synced_at).collect();
         synced.sort_unstable();
@@ -74,7 +74,7 @@ impl CacheCluster {
         self.has_caught_up.send_if_modified(|has| lease > 0 && !std::mem::replace(has, true));
     }
 
-    /// Tells operators when the daemon has been cut off, or is back. Gives whether it is.
+    /// Logs when the daemon becomes isolated or recovers, and updates the gauge. Returns whether it is isolated.
     pub(crate) fn tell_isolation(&self, was_isolated: bool) -> bool {
         let is_isolated = self.is_isolated() && self.started.elapsed() > self.options.lease;
         gauge!("isochrone_proxy_isolated").set(u8::from(is_isolated));
@@ -97,7 +97,7 @@ impl CacheCluster {
         }
     }
 
-    /// Gives the time until the next heartbeat; `None` where the daemon is no member any more.
+    /// Handles a heartbeat response. Returns the delay until the next heartbeat, or `None` if the peer is no longer a member.
     fn take_catch_up(&self, node: NodeId, sent: Instant, answer: Result<CatchUp, PeerFault>) -> Option<Duration> {
         let mut state = self.state();
         let other = state.others.get_mut(&node)?;
@@ -120,7 +120,7 @@ impl CacheCluster {
         Some(pause)
     }
 
-    /// Applies those purges that are new. Where others are missing before them, or up to `reach`, everything is purged (U3).
+    /// Applies the new purges. If any are missing before them, or up to `reach`, everything is purged (U3).
     fn apply(&self, state: &mut SyncState, entries: Vec<Arc<PurgeEntry>>, reach: Option<&PurgeVector>) {
         let (now, mut has_gap) = ((self.wall)(), false);
         for entry in entries {
@@ -146,26 +146,26 @@ impl CacheCluster {
         }
     }
 
-    /// Applies a purge that is taken here, and has it sent (U1).
+    /// Applies a locally accepted purge and queues it for the next push (U1).
     pub(super) fn take(&self, state: &mut SyncState, entry: Arc<PurgeEntry>) {
         self.apply(state, vec![entry.clone()], None);
         state.unsent.push(entry);
         self.has_unsent.notify_one();
     }
 
-    /// Every purge that the cache has applied by now.
+    /// The vector of all purges applied so far.
     pub(crate) fn applied(&self) -> PurgeVector {
         self.state().journal.applied.clone()
     }
 
-    /// Waits a heartbeat long for those purges to come, and tells whether they have (U6).
+    /// Waits up to one heartbeat interval for the `wanted` purges. Returns whether they have been applied (U6).
     pub(crate) async fn reaches(&self, wanted: &PurgeVector) -> bool {
         let mut applied = self.applied.subscribe();
         PlantedBug::HomeLagsBehind.is_planted()
             || timeout(self.options.heartbeat, applied.wait_for(|applied| applied.covers(wanted))).await.is_ok()
     }
 
-    /// Sends what is taken here to all others, once: heartbeats make up for what is lost.
+    /// Pushes locally accepted purges to all peers. There is no retry, because heartbeats repair lost pushes.
     pub(super) async fn push(self: Arc<Self>) {
         loop {
             self.has_unsent.notified().await;
@@ -191,7 +191,7 @@ impl CacheCluster {
         }
     }
 
-    /// Writes what was applied to the disk, many purges at a time (U2).
+    /// Persists applied purges in batches (U2).
     pub(super) async fn flush(self: Arc<Self>, mut applied: watch::Receiver<PurgeVector>) {
         while applied.changed().await.is_ok() {
             let kept = {
@@ -215,7 +215,7 @@ impl CacheCluster {
         FlushReport { flushed, is_kept, leases: state.granted.iter().map(|(node, until)| (*node, *until - now)).collect() }
     }
 
-    /// Answers a push. Pushes overtake one another, so that it waits a little for those before it.
+    /// Handles a push. Pushes can arrive out of order, so it waits briefly for earlier ones.
     pub(crate) async fn answer_push(&self, entries: Vec<Arc<PurgeEntry>>) -> Option<FlushReport> {
         let (first, last) = (entries.first()?.clone(), entries.last()?.number);
         let (mut applied, mut flushed) = (self.applied.subscribe(), self.flushed.subscribe());
@@ -226,7 +226,7 @@ impl CacheCluster {
         Some(self.report(&mut self.state()))
     }
 
-    /// Answers a heartbeat, which grants a lease (U4).
+    /// Handles a heartbeat and grants a lease (U4).
     pub(crate) fn answer_heartbeat(&self, from: NodeId, known: &PurgeVector, lease: Duration) -> CatchUp {
         let mut state = self.state();
         state.granted.insert(from, end_of(lease));

@@ -1,4 +1,4 @@
-//! What caches say to each other, in `postcard`. Fields count by their places: a new message is a new variant at the end.
+//! Messages between caches, encoded with `postcard`. The encoding is positional, so add a new message as the last variant.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,59 +13,59 @@ use serde::{Deserialize, Serialize};
 use super::journal::PurgeVector;
 use crate::cache::{PurgeBatch, PurgeEpoch, Tag};
 
-/// A purge with its place among those that its taker took.
+/// A purge with its sequence number on the daemon that accepted it (`taker`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgeEntry {
     pub(crate) taker: StoreId,
     pub(crate) number: u64,
-    /// The number of the one before. A start leaves a gap between them.
+    /// The number of the previous purge. A restart leaves a gap in the numbers.
     pub(crate) previous: u64,
-    /// No cache applies it under a lower one.
+    /// The lowest epoch under which a cache may apply it.
     pub(crate) epoch: PurgeEpoch,
     pub(crate) batch: PurgeBatch,
 }
 
-/// A call.
+/// A request from one cache to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum CacheCall {
-    /// Purges that the caller took, in order. Answered with a [`FlushReport`].
+    /// Purges that the caller accepted, in order. The response is a [`FlushReport`].
     Push(Vec<Arc<PurgeEntry>>),
-    /// What the caller has, and for how long it counts on the answer, a [`CatchUp`].
+    /// The caller's applied purges and the lease that it requests. The response is a [`CatchUp`].
     Heartbeat { applied: PurgeVector, lease: Duration },
-    /// What does no harm where it is lost: pages that unsafe requests changed, and nanoseconds that clients used of their rate limits.
+    /// Best-effort updates: keys invalidated by unsafe requests, and the nanoseconds of their rate limits that clients have used.
     Hints { changed: Vec<WireKey>, spent: Vec<(u64, u64)> },
-    /// Answered with what `isochrone why` tells, in JSON.
+    /// Requests the report of `isochrone why`. The response is JSON.
     Why { url: String, fields: WireFields },
-    /// Has a page fetched. Answered in JSON.
+    /// Warms the cache with a URL. The response is JSON.
     Warm { url: String },
 }
 
-/// How far a cache is.
+/// A cache's progress in persisting purges.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FlushReport {
     pub(crate) flushed: PurgeVector,
-    /// Whether its disk took that.
+    /// Whether the disk write succeeded.
     pub(crate) is_kept: bool,
-    /// Who holds a lease of it, and for how much longer.
+    /// The leases that the cache has granted: holder and remaining time.
     pub(crate) leases: Vec<(NodeId, Duration)>,
 }
 
-/// The answer to a heartbeat.
+/// The response to a heartbeat.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CatchUp {
     pub(crate) missed: Vec<Arc<PurgeEntry>>,
-    /// All that was applied there; `None` where its journal has more that was missed.
+    /// The responder's applied purges. `None` if its journal holds more missed purges than fit in this response.
     pub(crate) applied: Option<PurgeVector>,
     pub(crate) report: FlushReport,
 }
 
-/// Host, path and rest of a page's key.
+/// The host, path and remainder of a cache key.
 pub(crate) type WireKey = [Box<str>; 3];
 
-/// A request as its route has left it.
+/// A routed request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WireErrand {
-    /// Stands for all settings of its origin.
+    /// A fingerprint of all settings of its origin.
     pub(crate) settings: u64,
     pub(crate) rule: Option<usize>,
     pub(crate) key: WireKey,
@@ -106,17 +106,17 @@ pub(crate) enum HomeEvent {
     },
 }
 
-/// The head of a home daemon's response.
+/// The status and headers of a home daemon's response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HomeHead {
     pub(crate) status: u16,
     pub(crate) fields: WireFields,
     pub(crate) length: Option<u64>,
-    /// `None`: the answer is the origin's own, for this request alone.
+    /// `None` if the response came straight from the origin and is for this request only.
     pub(crate) copy: Option<HomeCopy>,
 }
 
-/// What a stored answer's fields do not tell.
+/// Metadata of a cached response that its headers do not carry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct HomeCopy {
     pub(crate) tags: Arc<[Tag]>,
@@ -124,7 +124,7 @@ pub(crate) struct HomeCopy {
     pub(crate) lifetime: Duration,
 }
 
-/// Header fields.
+/// HTTP headers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WireFields(Vec<(String, Vec<u8>)>);
 
@@ -148,7 +148,7 @@ impl WireFields {
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(message).expect("messages are plain values").into()
+    postcard::to_stdvec(message).expect("messages contain only serializable values").into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
