@@ -93,7 +93,7 @@ fn the_logs_tell_why_visitors_are_refused() {
     let daemon = LoneDaemon::start(&format!("[proxy]\nlisten = '127.0.0.1:0'\nthreads = 1\nto = 'http://{to}'\nlog.file = 'access'\n"));
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
     for (path, field, told) in [
-        ("/", "content-length: 0\r\ncontent-length: 1", "one `Content-Length` at most"),
+        ("/", "content-length: 0\r\ncontent-length: 1", "more than one `Content-Length`"),
         ("/a%2F..%2Fb?secret", &format!("traceparent: 00-{trace}-00f067aa0ba902b7-01"), "status=400 reason=\"bad-target\""),
         ("/", "accept: */*", "page=\"shop.example/\" status=502 reason=\"origin-"),
     ] {
