@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_begins_with_anything_else_is_refused() {
+    async fn a_connection_without_a_valid_header_is_refused() {
         let long = [b"PROXY TCP4 ".to_vec(), vec![b'1'; 200]].concat();
         let mut endless = version2(Command::Proxy);
         endless[14..16].copy_from_slice(&u16::MAX.to_be_bytes());

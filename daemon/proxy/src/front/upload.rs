@@ -134,8 +134,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_may_come_as_slowly_as_it_likes() {
-        let whole = parts(&[59; 100]).collect().await.expect("no silence is long").to_bytes();
+    async fn a_body_has_no_total_timeout() {
+        let whole = parts(&[59; 100]).collect().await.expect("no pause reaches the timeout").to_bytes();
         assert_eq!(whole.len(), 100);
     }
 

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_success_of_an_old_request_brings_nobody_back() {
+    async fn a_late_success_of_an_old_request_does_not_restore_an_upstream() {
         let health = ServerHealth::new(LIMITS);
         (0..3).for_each(|_| health.fail("refused"));
         health.succeed();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn health_checks_need_two_answers_in_a_row_for_either_verdict() {
+    async fn health_checks_need_two_results_in_a_row_for_either_verdict() {
         let health = ServerHealth::new(LIMITS);
         let bad = || Err("500".to_owned());
         health.check(bad());
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_few_failures_among_many_good_answers_take_nobody_out() {
+    async fn a_few_failures_among_many_successes_do_not_take_an_upstream_out() {
         let health = ServerHealth::new(LIMITS);
         for _ in 0..20 {
             health.fail("reset");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_max_fails_requests_say_nothing() {
+    async fn without_max_fails_requests_do_not_affect_health() {
         let health = ServerHealth::new(HealthLimits { max_fails: 0, ..LIMITS });
         (0..50).for_each(|_| health.fail("refused"));
         assert_eq!(health.share(), 1.0);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_tell_what_is_spoken_and_where() {
+    fn urls_give_the_protocol_and_address() {
         let cases = [
             ("http://app", UpstreamProtocol::Plain, "app", 80, ""),
             ("http://app:3000/", UpstreamProtocol::Plain, "app", 3000, ""),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_upstream_is_refused_with_a_reason() {
+    fn an_invalid_url_is_refused_with_a_reason() {
         for url in ["", "app:80", "ftp://app", "http://", "http://user:secret@app", "http://app/?a=1", "http://a b"] {
             assert!(UpstreamUrl::parse(url).is_err(), "{url}");
         }

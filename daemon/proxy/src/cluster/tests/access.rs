@@ -8,7 +8,7 @@ use super::world::{World, numbered};
 const REQUEST: &str = "GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n";
 
 #[tokio::test(start_paused = true)]
-async fn a_rate_limit_counts_in_each_daemon_or_in_all_together() {
+async fn a_rate_limit_applies_per_daemon_or_cluster_wide() {
     // For 20 s, each daemon is sent a request every 10 ms, or every 100 ms.
     let cases = [
         ("", 10, 3100..=3150),
@@ -32,7 +32,7 @@ async fn a_rate_limit_counts_in_each_daemon_or_in_all_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn denied_addresses_get_no_hit_and_a_set_holds_as_it_was_read_last() {
+async fn denied_addresses_get_no_hit_and_the_last_read_of_a_set_applies() {
     let world = World::new(1, "deny = [\"198.51.100.0/24\", \"kv:data/blocked\"]", numbered).await;
     let sets =
         [(None, 200), (Some(vec![]), 200), (Some(vec!["nonsense".into(), "203.0.113.0/30".into()]), 403), (None, 403), (Some(vec![]), 200)];

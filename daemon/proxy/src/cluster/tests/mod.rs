@@ -1,4 +1,4 @@
-//! Whole proxies as a cluster in one thread and virtual time, over a simulated network and simulated disks.
+//! Runs a cluster of complete proxies on one thread in virtual time, with a simulated network and disks.
 
 #![allow(clippy::unwrap_used)] // in tests, a panic is the report
 

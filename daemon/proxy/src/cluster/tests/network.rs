@@ -1,4 +1,4 @@
-//! What a simulated daemon has in the place of mesh and store.
+//! The simulated replacements for a daemon's mesh and store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(super) fn member(seen_from: usize, daemon: usize) -> CacheMember {
     CacheMember { node: NodeId(daemon as u128), region: REGIONS[daemon % 3].into(), round_trip: Some(2 * one_way(seen_from, daemon)) }
 }
 
-/// One start of one daemon. After its crash it reaches nobody, and no disk.
+/// One run of one daemon. After it crashes, it can reach neither its peers nor its disk.
 #[derive(Clone)]
 pub(super) struct Life {
     pub(super) world: Arc<World>,
@@ -39,7 +39,7 @@ impl Life {
         daemon.starts == self.start && daemon.proxy.is_some()
     }
 
-    /// How long a message takes; `None`: it is lost.
+    /// The latency of a message, or `None` if it is lost.
     fn delay(&self, to: usize) -> Option<Duration> {
         let (lasts, state) = (self.lasts(), &mut *self.world.state());
         let is_lost = !lasts || state.cuts.contains(&(self.me, to)) || state.chance.random_bool(state.loss);

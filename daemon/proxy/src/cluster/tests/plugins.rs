@@ -1,4 +1,4 @@
-//! The purge requests of each plugin against three regions, one of them cut off: what goes, and what stays.
+//! Replays each plugin's purge requests against three regions, one of them partitioned, and checks which entries are purged.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ const CMS: &str = "192.0.2.5";
 const RIGHTS: &str =
     "purge = { clients = \"192.0.2.5\", key_sha256 = \"9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08\" }";
 
-/// Each page's letter, name and tags. The last one is of an origin that the CMS may not purge.
+/// Each page's letter, URL and tags. The last one belongs to an origin that the CMS may not purge.
 const PAGES: [(char, &str, &str); 7] = [
     ('f', "/", "front"),
     ('a', "/news/1", "node:1 cat_p_1 /books/1"),
@@ -31,7 +31,7 @@ const OWN: &str = "cache.internal:6081";
 /// The admin listener.
 const API: &str = "cache.internal:9090";
 
-/// Method and target, `Host`, further lines and maybe a body, and the letters of the pages that go.
+/// The method and target, `Host`, further header lines with an optional body, and the letters of the pages that are purged.
 type PluginCase<'a> = (&'a str, &'a str, &'a str, &'a str);
 
 async fn world(preset: &str) -> Arc<World> {
@@ -46,7 +46,7 @@ async fn world(preset: &str) -> Arc<World> {
     .await
 }
 
-/// The status of the answer, and `Isochrone-Purge` or the body.
+/// Returns the response's status, and its `Isochrone-Purge` header or its body.
 async fn send(world: &World, client: &str, (line, host, rest, _): PluginCase<'_>) -> (u16, String) {
     let (fields, body) = rest.split_once("\n\n").unwrap_or((rest, ""));
     let fields: String = fields.lines().flat_map(|line| [line, "\r\n"]).collect();
@@ -60,7 +60,7 @@ async fn send(world: &World, client: &str, (line, host, rest, _): PluginCase<'_>
     (got.status, format!("{:?} {}", got.fields.get("isochrone-purge"), got.text()))
 }
 
-/// For each region, the letters of the pages that the origin has made after so many requests.
+/// For each region, the letters of the pages that the origin generated after its first `asked` requests.
 async fn newer_than(world: &World, asked: usize) -> [String; 3] {
     let mut newer: [String; 3] = Default::default();
     for (daemon, (letter, page, _)) in (0..3).flat_map(|daemon| PAGES.map(|page| (daemon, page))) {
@@ -203,7 +203,7 @@ async fn typo3() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_refused_says_why_and_purges_nothing() {
+async fn a_rejected_request_gives_a_reason_and_purges_nothing() {
     let (world, long) = (world("wordpress").await, format!("xkey: {}", "x".repeat(10_241)));
     let cases = [
         (VISITOR, 405, ("BAN /", OWN, "X-Ban-All: 1", "may not purge")),

@@ -1,10 +1,11 @@
-//! Editors change pages and purge them, visitors read them everywhere, and things break, all by one seed.
+//! A seeded simulation: editors change and purge pages, clients read them in every region, and faults are injected.
 //!
-//! - A request that begins after a purge was settled gets no older edition, unless its answer says `isolated`. With `isolation = "refuse"` it never does.
-//! - After healing nobody is isolated, and every purge holds that was answered, settled or not.
-//! - Then each cache has exactly those pages left that a scan over names and tags leaves.
+//! - A request that starts after a purge has settled gets no older edition, unless its response says `isolated`. With
+//!   `isolation = "refuse"` it never does.
+//! - After healing, no daemon is isolated, and every acknowledged purge is in effect, settled or not.
+//! - Each cache then holds exactly the entries that a linear scan over URLs and tags would leave.
 //!
-//! The long form: `SEEDS=2000 cargo test -p isochrone-proxy --lib cluster::tests::proof`.
+//! A longer run: `SEEDS=2000 cargo test -p isochrone-proxy --lib cluster::tests::proof`.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -23,23 +24,24 @@ use crate::cache::{Purge, PurgeWhat};
 use crate::cluster::ClusterOptions;
 use crate::planted::{PLANTED, PlantedBug};
 
-/// The first half of them live an hour. The others live a second, are given stale while they are revalidated, and change their tags.
+/// The first half have a lifetime of an hour. The others have one of a second, are served stale while they are revalidated, and change
+/// their tags.
 const PAGES: usize = 12;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
 struct PageHistory {
     edition: u64,
-    /// The last edition whose purge was settled, and whose purge is on its taker's disk.
+    /// The last edition whose purge settled, and the last whose purge is on the accepting daemon's disk.
     settled: u64,
     answered: u64,
-    /// Changes without a new edition: 304s tell it.
+    /// Changes without a new edition, and is delivered by 304s.
     label: u64,
 }
 
 struct Chronicle {
     chance: SmallRng,
     pages: [PageHistory; PAGES],
-    /// Whether the origin is always quick.
+    /// Whether the origin always responds quickly.
     is_calm: bool,
     checked: u64,
     violations: Vec<String>,
@@ -83,13 +85,13 @@ impl Trial {
         self.world.state().daemons.len()
     }
 
-    /// Waits up to so long, and tells whether the time of faults goes on.
+    /// Sleeps for up to `millis`. Returns whether the fault phase is still running.
     async fn pause(&self, millis: usize) -> bool {
         sleep(ms(1 + self.below(millis) as u64)).await;
         Instant::now() < self.until
     }
 
-    /// Reads a page, which has to be of that edition at least.
+    /// Reads a page and checks that it is at least `edition`.
     async fn check(&self, daemon: usize, page: usize, edition: u64, is_healed: bool) {
         let Some((life, _)) = self.world.running(daemon) else { return };
         let got = self.world.get(daemon, &path(page)).await;
@@ -109,7 +111,7 @@ impl Trial {
         }
     }
 
-    /// A purge that concerns a page, and all pages that a scan finds for it.
+    /// A purge that matches `page`, and all pages that a linear scan finds for it.
     fn purge_of(&self, page: usize) -> (Purge, Vec<usize>) {
         let (what, modulus) = match self.below(30) {
             0 => (PurgeWhat::All(true), 1),
@@ -127,7 +129,7 @@ impl Trial {
             let page = self.below(PAGES);
             self.chronicle().pages[page].edition += 1;
             let (edition, kept) = (self.chronicle().pages[page].edition, self.world.state().daemons[life.me].kept.clone());
-            // A page without a window for stale answers is as gone after a soft purge.
+            // Without a stale window, a soft purge has the same effect as a hard one.
             let receipt = proxy.purge(&Purge { soft: page < PAGES / 2 && self.below(4) == 0, ..self.purge_of(page).0 }).await;
             let is_kept = self.world.state().daemons[life.me].kept != kept && life.me != 0;
             let history = &mut self.chronicle().pages[page];
@@ -138,7 +140,7 @@ impl Trial {
         }
     }
 
-    /// One fault after the other. Only the first daemon's store is ever full.
+    /// Injects one fault after another. Only the first daemon's store is ever full.
     async fn break_things(self) {
         while self.pause(5000).await {
             let (world, daemon, other) = (&self.world, self.below(self.daemons()), self.below(self.daemons()));
@@ -170,7 +172,7 @@ impl Trial {
         daemons.iter().for_each(|daemon| self.world.start(*daemon));
     }
 
-    /// What the disk tier's thread does when it is idle.
+    /// Simulates the idle work of the disk tier's thread.
     async fn write_behind(self) {
         while self.pause(2000).await {
             if let Some((_, proxy)) = self.world.running(self.below(self.daemons())) {
@@ -194,7 +196,7 @@ impl Trial {
         sleep(ms(2000)).await;
     }
 
-    /// Index equals scan, also for a tag that only a revalidation has brought.
+    /// Checks that the index agrees with a scan, even for a tag that only a revalidation added.
     async fn compare_with_scan(&self) {
         let relabelled = PAGES - 1;
         self.chronicle().pages[relabelled].label = 1;
@@ -214,7 +216,7 @@ impl Trial {
     }
 }
 
-/// The violations of a run, and how many answers were held against a purge.
+/// Returns the violations of a run, and how many responses were checked against a purge.
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn run(seed: u64) -> (Vec<String>, u64) {
     let mut chance = SmallRng::seed_from_u64(seed);
@@ -238,14 +240,14 @@ async fn run(seed: u64) -> (Vec<String>, u64) {
     trial.world.heal().await;
     trial.read_everything().await;
     trial.compare_with_scan().await;
-    // The world and its proxies hold one another.
+    // Breaks the reference cycle between the world and its proxies.
     trial.world.state().daemons.clear();
     let chronicle = trial.chronicle();
     (chronicle.violations.clone(), chronicle.checked)
 }
 
 #[test]
-fn whatever_breaks_no_daemon_serves_what_was_purged_without_saying_so() {
+fn no_fault_makes_a_daemon_silently_serve_a_purged_entry() {
     let (seeds, mut checked) = (std::env::var("SEEDS").map_or(10, |seeds| seeds.parse().unwrap()), 0);
     for seed in 0..seeds {
         let (violations, more) = run(seed);

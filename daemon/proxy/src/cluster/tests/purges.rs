@@ -1,4 +1,4 @@
-//! Receipts, isolation and catching up, case by case.
+//! Individual cases of purge receipts, isolation and catch-up.
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -15,7 +15,7 @@ fn applied(receipt: &PurgeReceipt) -> (usize, usize, bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn u1_each_region_confirms_after_its_own_round_trip_and_epochs_grow_wherever_purges_are_taken() {
+async fn u1_each_region_confirms_after_its_own_round_trip_and_epochs_grow_wherever_purges_are_accepted() {
     let world = World::new(6, "", numbered).await;
     let receipt = world.purge_tag(0, "a").await;
     for (daemon, RegionPurged { confirmed, took, .. }) in receipt.regions.iter().enumerate() {
@@ -25,7 +25,7 @@ async fn u1_each_region_confirms_after_its_own_round_trip_and_epochs_grow_wherev
 }
 
 #[tokio::test(start_paused = true)]
-async fn u5_a_purge_waits_out_the_lease_of_a_region_that_is_cut_off_but_only_once() {
+async fn u5_a_purge_waits_out_the_lease_of_a_partitioned_region_but_only_once() {
     let world = World::new(3, "", numbered).await;
     for page in ["/a", "/b", "/a", "/a"] {
         world.get(2, page).await;
@@ -39,7 +39,7 @@ async fn u5_a_purge_waits_out_the_lease_of_a_region_that_is_cut_off_but_only_onc
     assert!(world.purge_tag(0, "/c").await.is_settled && began.elapsed() < ms(100));
     assert_eq!(applied(&world.purge_tag(2, "/d").await), (1, 3, false));
 
-    // More than one answer to a heartbeat holds.
+    // More purges than fit in one heartbeat response.
     for number in 0..3000 {
         drop(world.proxy(1).begin_purge(Purge { what: PurgeWhat::Tag((number % 9).to_string()), soft: false }.into()));
     }
@@ -62,7 +62,7 @@ async fn u3_a_daemon_that_starts_from_its_disk_catches_up_before_it_serves_and_k
 }
 
 #[tokio::test(start_paused = true)]
-async fn u2_a_disk_tier_of_before_a_purge_is_not_trusted() {
+async fn u2_a_disk_tier_that_predates_a_purge_is_not_trusted() {
     let world = World::new(1, "", numbered).await;
     world.get(0, "/a").await;
     world.purge_tag(0, "/other").await;
@@ -98,7 +98,7 @@ async fn purges_of_other_pages_do_not_keep_requests_from_sharing_a_fill() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_soft_purge_only_so_many_pages_are_refreshed_at_a_time() {
+async fn concurrent_refreshes_after_a_soft_purge_are_limited() {
     let world =
         World::new(1, "stale.while_revalidate = \"1h\"", |head, number| SiteAnswer { head_ms: 500, ..numbered(head, number) }).await;
     let pages: Vec<_> = (0..20).map(|page| format!("/{page}")).collect();
@@ -131,14 +131,14 @@ async fn many_patterns_and_prefixes_lose_no_purge_and_spare_what_is_read_meanwhi
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_with_more_tags_than_count_is_not_stored() {
+async fn a_response_with_too_many_tags_is_not_stored() {
     let tags = |count: &str| (0..count.parse().unwrap()).map(|tag: u32| format!("{tag} ")).collect::<String>();
     let world = World::new(1, "", move |head, _| SiteAnswer::new("max-age=60", "a").with("xkey", tags(&head.uri.path()[1..]))).await;
     assert!(world.get(0, "/10000").await.says("stored") && world.get(0, "/10001").await.says("too-large"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn sweeps_spare_a_page_that_nobody_reads_from_more_purges_than_the_tables_hold() {
+async fn sweeps_let_an_unread_entry_survive_more_purges_than_the_tables_hold() {
     let world = World::new(1, "", numbered).await;
     world.get(0, "/unread").await;
     for round in 0..40 {

@@ -17,13 +17,13 @@ use tokio::time::sleep;
 use super::ms;
 use crate::upstream::MemoryNet;
 
-/// An answer as it is when its request comes, and how long it takes.
+/// A response, fixed when its request arrives, and its delays.
 #[derive(Clone)]
 pub(super) struct SiteAnswer {
     pub(super) status: u16,
     pub(super) fields: Vec<(&'static str, String)>,
     pub(super) body: Bytes,
-    /// Before the head, and before each half of the body.
+    /// The delay before the headers, and before each half of the body.
     pub(super) head_ms: u64,
     pub(super) half_ms: u64,
 }

@@ -14,7 +14,7 @@ use super::world::{VISITOR, World, numbered};
 const SHIELD: &str = "shield = true";
 
 #[tokio::test(start_paused = true)]
-async fn h2_the_origin_is_asked_once_a_region_and_behind_a_shield_or_when_it_is_slow_once() {
+async fn h2_the_origin_gets_one_request_per_region_or_one_in_total_if_shielded_or_slow() {
     for (settings, head_ms, asked) in [("", 5, 3), (SHIELD, 5, 1), ("", 500, 1), ("shield = false", 500, 3)] {
         let world = World::new(6, settings, move |head, number| SiteAnswer { head_ms, ..numbered(head, number) }).await;
         // Each daemon learns how long the origin takes.
@@ -29,7 +29,7 @@ async fn h2_the_origin_is_asked_once_a_region_and_behind_a_shield_or_when_it_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_expires_with_its_original_whatever_gave_that_its_lifetime() {
+async fn a_copy_expires_with_its_original_whatever_set_the_lifetime() {
     let answers = [
         ("", SiteAnswer::new("max-age=60", "a")),
         ("", SiteAnswer::new("max-age=0", "a").with("surrogate-control", "max-age=60")),
@@ -49,7 +49,7 @@ async fn a_copy_expires_with_its_original_whatever_gave_that_its_lifetime() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn private_answers_stay_their_askers_and_variants_stay_apart() {
+async fn private_responses_are_not_shared_and_variants_stay_separate() {
     let world = World::new(3, SHIELD, |head, number| match head.headers.get("x-shop") {
         Some(shop) => SiteAnswer::new("max-age=60", shop.as_bytes().to_vec()).with("vary", "x-shop"),
         None => numbered(head, number).with("set-cookie", format!("s={number}")),
@@ -104,7 +104,7 @@ async fn h3_each_slice_of_a_large_file_leaves_the_origin_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_changes_a_page_reads_the_change_at_once_and_all_others_soon() {
+async fn a_writer_reads_its_change_immediately_and_other_clients_soon_after() {
     let world = World::new(3, SHIELD, numbered).await;
     for daemon in 0..3 {
         join_all((0..3).map(|daemon| world.get(daemon, "/"))).await;
@@ -131,7 +131,7 @@ async fn a_hot_page_never_misses_in_any_region_and_a_cold_one_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn warming_fills_every_daemon_by_one_request_and_why_tells_of_each() {
+async fn warming_fills_every_daemon_with_one_request_and_why_reports_each() {
     let (world, url) = (World::new(6, "", numbered).await, "http://shop.example/a".parse().unwrap());
     assert!(world.proxy(1).warm_everywhere(&url).await.iter().all(|told| told["cached"] == true));
     world.cut_off(5);

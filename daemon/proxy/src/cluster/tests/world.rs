@@ -1,4 +1,4 @@
-//! A cluster of proxies, what can break in it, and its visitors.
+//! A simulated cluster of proxies, with its faults and clients.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -38,7 +38,7 @@ pub(super) const OPTIONS: ClusterOptions = ClusterOptions {
     hot_hits: 8,
 };
 
-/// The text of an origin with that host.
+/// The configuration of an origin for `host`.
 pub(super) fn origin(host: &str, more: &str) -> String {
     format!("[[origin]]\nhosts = {host:?}\nupstreams = \"http://192.0.2.80\"\n{more}\n")
 }
@@ -48,7 +48,7 @@ pub(super) struct Machine {
     pub(super) proxy: Option<Proxy>,
     pub(super) starts: u64,
     pub(super) has_no_cache: bool,
-    /// Its store: what it holds, how long a sync takes, whether it takes nothing.
+    /// Its store: the contents, the sync latency, and whether writes fail.
     pub(super) kept: Option<Bytes>,
     pub(super) sync_ms: u64,
     pub(super) is_full: bool,
@@ -60,11 +60,11 @@ pub(super) struct Machine {
 pub(super) struct WorldState {
     pub(super) daemons: Vec<Machine>,
     pub(super) chance: SmallRng,
-    /// From whom to whom nothing gets through.
+    /// The partitioned links, as (from, to).
     pub(super) cuts: BTreeSet<(usize, usize)>,
     pub(super) loss: f64,
     pub(super) jitter_ms: u64,
-    /// What every set holds.
+    /// The members of every set.
     pub(super) denied: Option<Vec<Bytes>>,
 }
 
@@ -77,12 +77,12 @@ pub(super) struct World {
     began: Instant,
 }
 
-/// What a visitor got.
+/// The response that a client received.
 #[derive(Debug)]
 pub(super) struct Visited {
     pub(super) status: u16,
     pub(super) fields: HeaderMap,
-    /// `None`: it broke off.
+    /// `None` if the body was truncated.
     pub(super) body: Option<Bytes>,
 }
 
@@ -91,13 +91,13 @@ impl Visited {
         std::str::from_utf8(self.body.as_ref().expect("a whole body")).unwrap()
     }
 
-    /// Whether `Cache-Status` has that in it.
+    /// Whether `Cache-Status` contains `word`.
     pub(super) fn says(&self, word: &str) -> bool {
         self.fields["cache-status"].to_str().unwrap().contains(word)
     }
 }
 
-/// Head and body of a request as HTTP/1.1 writes it.
+/// Parses an HTTP/1.1 request into its parts and body.
 pub(super) fn parsed(text: &str) -> (Parts, &[u8]) {
     let mut fields = [httparse::EMPTY_HEADER; 16];
     let mut read = httparse::Request::new(&mut fields);
@@ -108,7 +108,7 @@ pub(super) fn parsed(text: &str) -> (Parts, &[u8]) {
 }
 
 impl World {
-    /// So many daemons before `shop.example`, which is told the number of each request, from 1.
+    /// Starts `daemons` proxies in front of `shop.example`. The origin's handler gets each request's number, starting at 1.
     pub(super) async fn new(
         daemons: usize,
         more: &str,
@@ -169,7 +169,7 @@ impl World {
         proxy.join(ClusterParts { me: member(me, me), store: StoreId(me as u128), incarnation: Incarnation(start), kept, peers, options });
     }
 
-    /// A loss of power.
+    /// Simulates a power loss.
     pub(super) fn crash(&self, daemon: usize) {
         let state = &mut *self.state();
         let machine = &mut state.daemons[daemon];
@@ -199,7 +199,7 @@ impl World {
         self.proxy(daemon).purge(&Purge { what: PurgeWhat::Tag(tag.to_owned()), soft: false }).await
     }
 
-    /// A path of the shop, or a host and a path.
+    /// Fetches a path on the shop, or a host and path.
     pub(super) async fn get(&self, daemon: usize, page: &str) -> Visited {
         let (host, path) = page.split_at(page.find('/').unwrap());
         let host = if host.is_empty() { "shop.example" } else { host };
@@ -215,7 +215,7 @@ impl World {
     }
 }
 
-/// A page that tells the number of its request, and has its path for a tag.
+/// A response whose body is the request's number and whose tag is its path.
 pub(super) fn numbered(head: &Parts, number: usize) -> SiteAnswer {
     SiteAnswer::new("max-age=3600", number.to_string()).with("surrogate-key", head.uri.path())
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1, as visitors speak it.
+//! HTTP/1.1 clients.
 
 use std::time::Duration;
 
@@ -27,13 +27,13 @@ async fn hits_and_other_requests_take_turns_on_one_connection() {
 }
 
 #[tokio::test]
-async fn requests_that_come_together_are_answered_in_their_order() {
+async fn pipelined_requests_get_their_responses_in_order() {
     let (listener, site) = start();
     let mut visitor = Raw::connect(&listener).await;
     let get = |target: &str| format!("GET {target} HTTP/1.1\r\nHost: a.example\r\n\r\n");
     let post = "POST /echo HTTP/1.1\r\nHost: a.example\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
     let all = [get("/hit"), get("/a"), get("/hints"), post.to_owned(), get("/hit"), get("/b"), get("/hit")].concat();
-    // In pieces of all kinds.
+    // Split into writes of various sizes.
     for size in [1, 7, 64, all.len()] {
         for piece in all.as_bytes().chunks(size) {
             visitor.io.write_all(piece).await.expect("it reads");
@@ -47,7 +47,7 @@ async fn requests_that_come_together_are_answered_in_their_order() {
 }
 
 #[tokio::test]
-async fn every_method_gets_its_answer() {
+async fn every_method_gets_a_response() {
     let (listener, _site) = start();
     let mut visitor = Raw::connect(&listener).await;
     for method in ["OPTIONS", "DELETE", "PATCH", "M-SEARCH", "PROPFIND"] {
@@ -63,7 +63,7 @@ async fn every_method_gets_its_answer() {
 }
 
 #[tokio::test]
-async fn an_old_client_is_answered_and_parted_from() {
+async fn an_http10_client_gets_a_response_and_is_disconnected() {
     let (listener, _site) = start();
     let mut visitor = Raw::connect(&listener).await;
     visitor.send("GET /a HTTP/1.0\r\n\r\n").await;
@@ -71,7 +71,7 @@ async fn an_old_client_is_answered_and_parted_from() {
 }
 
 #[tokio::test]
-async fn nothing_is_read_behind_a_request_that_is_refused() {
+async fn nothing_is_read_after_a_refused_request() {
     let (listener, site) = start();
     for (fields, status) in [("Content-Length: 5\r\nTransfer-Encoding: chunked", 400), ("Transfer-Encoding: gzip, chunked", 501)] {
         let mut visitor = Raw::connect(&listener).await;
@@ -84,7 +84,7 @@ async fn nothing_is_read_behind_a_request_that_is_refused() {
 }
 
 #[tokio::test]
-async fn heads_are_taken_up_to_their_bounds() {
+async fn headers_are_accepted_up_to_the_limits() {
     let (listener, _site) = start();
     let ask = async |target: &str, fields: &str| {
         let mut visitor = Raw::connect(&listener).await;
@@ -101,7 +101,7 @@ async fn heads_are_taken_up_to_their_bounds() {
 }
 
 #[tokio::test]
-async fn a_visitor_who_has_said_all_still_gets_his_answer() {
+async fn a_client_that_half_closes_still_gets_its_response() {
     let (listener, site) = start();
     let mut visitor = Raw::connect(&listener).await;
     visitor.send("GET /wait HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
@@ -112,7 +112,7 @@ async fn a_visitor_who_has_said_all_still_gets_his_answer() {
 }
 
 #[tokio::test]
-async fn a_body_is_asked_for_when_somebody_reads_it() {
+async fn continue_is_sent_when_the_body_is_read() {
     let (listener, _site) = start();
     let ask = |target: &str| format!("POST {target} HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n");
     let mut visitor = Raw::connect(&listener).await;
@@ -126,7 +126,7 @@ async fn a_body_is_asked_for_when_somebody_reads_it() {
 }
 
 #[tokio::test]
-async fn a_visitor_who_falls_silent_inside_a_body_is_not_waited_for() {
+async fn a_stalled_request_body_times_out() {
     let limits = FrontLimits { body_idle: Duration::from_millis(200), ..FrontLimits::default() };
     let (listener, _site) = start_with(ProxyListenerOptions { limits, ..options() });
     let mut visitor = Raw::connect(&listener).await;
@@ -137,7 +137,7 @@ async fn a_visitor_who_falls_silent_inside_a_body_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn events_leave_one_by_one() {
+async fn events_are_sent_one_by_one() {
     let (listener, site) = start();
     let mut visitor = Raw::connect(&listener).await;
     visitor.send("GET /events HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
@@ -148,7 +148,7 @@ async fn events_leave_one_by_one() {
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_does_not_pass_for_a_whole_one() {
+async fn a_truncated_response_does_not_look_complete() {
     let (listener, site) = start();
     let mut visitor = Raw::connect(&listener).await;
     visitor.send("GET /broken HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
@@ -158,7 +158,7 @@ async fn an_answer_that_breaks_off_does_not_pass_for_a_whole_one() {
 }
 
 #[tokio::test]
-async fn early_hints_come_before_the_answer() {
+async fn early_hints_come_before_the_response() {
     let (listener, _site) = start();
     let mut visitor = Raw::connect(&listener).await;
     for _ in 0..3 {
@@ -180,12 +180,12 @@ async fn trailers_pass_both_ways() {
 }
 
 #[tokio::test]
-async fn websockets_pass_and_last_until_their_listener_is_cut() {
+async fn websockets_pass_and_last_until_the_drain_timeout() {
     let (listener, _site) = start();
     let (mut socket, _) = tokio_tungstenite::connect_async(format!("ws://{}/switch", listener.address())).await.expect("accepted");
     let mut say = async |text: &'static str| {
         socket.send(Message::text(text)).await.expect("open");
-        assert_eq!(socket.next().await.expect("open").expect("an answer"), Message::text(text));
+        assert_eq!(socket.next().await.expect("open").expect("a reply"), Message::text(text));
     };
     say("hello").await;
     let mut other = Raw::connect(&listener).await;
@@ -205,7 +205,7 @@ async fn websockets_pass_and_last_until_their_listener_is_cut() {
 }
 
 #[tokio::test]
-async fn a_connection_goes_on_where_another_protocol_is_asked_for_and_not_given() {
+async fn a_connection_stays_usable_after_a_declined_upgrade() {
     let (listener, site) = start();
     let mut visitor = Raw::connect(&listener).await;
     visitor.send("GET /a HTTP/1.1\r\nHost: a.example\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n").await;
@@ -214,7 +214,7 @@ async fn a_connection_goes_on_where_another_protocol_is_asked_for_and_not_given(
 }
 
 #[tokio::test]
-async fn a_listener_that_drains_answers_what_it_has_accepted() {
+async fn a_draining_listener_finishes_accepted_requests() {
     let (listener, site) = start();
     let mut waiting = Raw::connect(&listener).await;
     waiting.send("GET /wait HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
@@ -229,7 +229,7 @@ async fn a_listener_that_drains_answers_what_it_has_accepted() {
 }
 
 #[tokio::test]
-async fn a_large_page_is_the_same_from_memory_and_from_its_file() {
+async fn a_large_body_is_the_same_from_memory_and_from_its_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = Some(FileOptions { folder: folder.path().into(), bytes_max: 8 << 20 });
     let limits = FrontLimits { files, ..FrontLimits::default() };
@@ -266,7 +266,7 @@ async fn every_kind_of_response_is_framed_so_that_the_next_one_is_found() {
 }
 
 #[tokio::test]
-async fn a_body_of_another_length_than_was_said_ends_its_connection() {
+async fn a_body_that_does_not_match_its_length_closes_the_connection() {
     let (listener, _site) = start();
     for (said, sent) in [(4, "\r\n\r\nabc"), (9, "\r\n\r\nabcdef")] {
         let mut visitor = Raw::connect(&listener).await;

@@ -1,4 +1,4 @@
-//! HTTP/2, as visitors speak it.
+//! HTTP/2 clients.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -27,7 +27,7 @@ async fn connect(listener: &ProxyListener) -> SendRequest<Bytes> {
 }
 
 async fn whole(response: ResponseFuture) -> (StatusCode, String, Option<HeaderMap>) {
-    let (head, mut body) = response.await.expect("an answer").into_parts();
+    let (head, mut body) = response.await.expect("a response").into_parts();
     let mut text = Vec::new();
     while let Some(data) = body.data().await {
         let data = data.expect("all of it");
@@ -42,7 +42,7 @@ fn get(client: &mut SendRequest<Bytes>, target: &str) -> ResponseFuture {
 }
 
 #[tokio::test]
-async fn many_requests_are_answered_side_by_side() {
+async fn many_requests_are_served_concurrently() {
     let (listener, site) = start();
     let mut client = connect(&listener).await;
     let waiting = get(&mut client, "/wait");
@@ -77,7 +77,7 @@ async fn a_body_longer_than_every_window_comes_back_with_its_trailers() {
 }
 
 #[tokio::test]
-async fn early_hints_come_before_the_answer() {
+async fn early_hints_come_before_the_response() {
     let (listener, _site) = start();
     let mut client = connect(&listener).await;
     let mut response = get(&mut client, "/hints");
@@ -87,11 +87,11 @@ async fn early_hints_come_before_the_answer() {
 }
 
 #[tokio::test]
-async fn events_leave_one_by_one() {
+async fn events_are_sent_one_by_one() {
     let (listener, site) = start();
     let mut client = connect(&listener).await;
     site.permit();
-    let mut body: RecvStream = get(&mut client, "/events").await.expect("an answer").into_body();
+    let mut body: RecvStream = get(&mut client, "/events").await.expect("a response").into_body();
     for count in 0..5 {
         assert_eq!(body.data().await.expect("more").expect("open"), format!("data: {count}\n\n"));
         site.permit();
@@ -99,7 +99,7 @@ async fn events_leave_one_by_one() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_given_up_is_worked_on_no_longer() {
+async fn a_cancelled_request_is_no_longer_processed() {
     let (listener, site) = start();
     let mut client = connect(&listener).await;
     let ask = request("/wait").body(()).expect("a request");
@@ -112,10 +112,10 @@ async fn a_request_that_is_given_up_is_worked_on_no_longer() {
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_does_not_pass_for_a_whole_one() {
+async fn a_truncated_response_does_not_look_complete() {
     let (listener, site) = start();
     let mut client = connect(&listener).await;
-    let mut body = get(&mut client, "/broken").await.expect("an answer").into_body();
+    let mut body = get(&mut client, "/broken").await.expect("a response").into_body();
     assert_eq!(body.data().await.expect("a part").expect("a part"), "begun");
     site.permit();
     assert!(body.data().await.expect("an error").is_err());
@@ -125,30 +125,30 @@ async fn an_answer_that_breaks_off_does_not_pass_for_a_whole_one() {
 async fn a_websocket_passes_over_a_stream() {
     let (listener, _site) = start();
     let mut client = connect(&listener).await;
-    // The settings by which the server allows it come with its first frames.
+    // The setting that enables extended CONNECT arrives with the server's first frames.
     while !client.is_extended_connect_protocol_enabled() {
         whole(get(&mut client, "/a")).await;
     }
     let mut ask = Request::builder().method(Method::CONNECT).uri("http://a.example/switch").body(()).expect("a request");
     ask.extensions_mut().insert(Protocol::from_static("websocket"));
     let (response, sender) = client.send_request(ask, false).expect("open");
-    let (head, receiver) = response.await.expect("an answer").into_parts();
+    let (head, receiver) = response.await.expect("a response").into_parts();
     assert_eq!(head.status, StatusCode::OK);
     let tunnel = Tunnel::new(receiver, sender, Activity::begin().work());
     let mut socket = WebSocketStream::from_raw_socket(tunnel, Role::Client, None).await;
     for text in ["hello".to_owned(), "x".repeat(300_000)] {
         socket.send(Message::text(text.clone())).await.expect("open");
-        assert_eq!(socket.next().await.expect("open").expect("an answer"), Message::text(text));
+        assert_eq!(socket.next().await.expect("open").expect("a reply"), Message::text(text));
     }
     assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK, "other requests go on beside it");
 }
 
 #[tokio::test]
-async fn a_tunnel_to_anywhere_is_refused_and_a_head_beyond_the_bounds_as_well() {
+async fn plain_connect_and_oversized_headers_are_refused() {
     let (listener, _site) = start();
     let mut client = connect(&listener).await;
     let tunnel = Request::builder().method(Method::CONNECT).uri("b.example:443").body(()).expect("a request");
-    assert_eq!(client.send_request(tunnel, true).expect("open").0.await.expect("an answer").status(), StatusCode::NOT_IMPLEMENTED);
+    assert_eq!(client.send_request(tunnel, true).expect("open").0.await.expect("a response").status(), StatusCode::NOT_IMPLEMENTED);
     let with = |bytes: usize, fields: usize| {
         let mut ask = request("/a").header("cookie", "x".repeat(bytes));
         for n in 0..fields {
@@ -157,18 +157,18 @@ async fn a_tunnel_to_anywhere_is_refused_and_a_head_beyond_the_bounds_as_well() 
         ask.body(()).expect("a request")
     };
     for (ask, status) in [(with(60_000, 0), 200), (with(70_000, 0), 431), (with(1, 190), 200), (with(1, 200), 431)] {
-        assert_eq!(client.send_request(ask, true).expect("open").0.await.expect("an answer").status(), status);
+        assert_eq!(client.send_request(ask, true).expect("open").0.await.expect("a response").status(), status);
     }
 }
 
 #[tokio::test]
-async fn a_listener_that_drains_says_so_and_answers_what_was_asked() {
+async fn a_draining_listener_sends_goaway_and_finishes_accepted_requests() {
     let (listener, site) = start();
     let mut client = connect(&listener).await;
     let waiting = get(&mut client, "/wait");
     site.until_working(1).await;
     let draining = tokio::spawn(listener.drain(Duration::from_secs(60)));
-    // Requests are taken until the client has heard of it.
+    // Requests are accepted until the client has received the GOAWAY.
     while let Ok(mut ready) = client.clone().ready().await {
         let Ok((response, _)) = ready.send_request(request("/a").body(()).expect("a request"), true) else { break };
         if response.await.is_err() {
@@ -181,7 +181,7 @@ async fn a_listener_that_drains_says_so_and_answers_what_was_asked() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_ends_with_a_word() {
+async fn an_idle_connection_ends_with_goaway() {
     let short = Duration::from_millis(200);
     let limits = FrontLimits { idle: short, header_read: short, ..FrontLimits::default() };
     let (listener, _site) = start_with(ProxyListenerOptions { limits, ..options() });

@@ -1,4 +1,4 @@
-//! Visitors over real connections, and a site that they ask.
+//! Tests of the listener, with real client connections and a test site.
 
 mod http1;
 mod http2;

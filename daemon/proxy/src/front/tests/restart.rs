@@ -1,4 +1,4 @@
-//! One process after the other on the same port.
+//! Consecutive processes on the same port.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use super::site::{Raw, options, start_with};
 use crate::front::{ProxyListenerOptions, listening_sockets};
 
 #[tokio::test]
-async fn nobody_is_refused_while_one_listener_takes_over_from_another() {
+async fn no_connection_is_refused_while_one_listener_takes_over_from_another() {
     let sockets = listening_sockets(options().address, 2).expect("a free port");
     let handed_over =
         || ProxyListenerOptions { inherited: sockets.iter().map(|one| one.try_clone().expect("open")).collect(), ..options() };
@@ -23,7 +23,7 @@ async fn nobody_is_refused_while_one_listener_takes_over_from_another() {
         let (is_over, asked) = (Arc::clone(&is_over), Arc::clone(&asked));
         visitors.spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
-                let mut connection = Raw::over(tokio::net::TcpStream::connect(address).await.expect("nobody is refused"));
+                let mut connection = Raw::over(tokio::net::TcpStream::connect(address).await.expect("no client is refused"));
                 let target = if visitor % 2 == 0 { "/hit" } else { "/a" };
                 assert_eq!(connection.get(target).await.status(), 200);
                 asked.fetch_add(1, Ordering::Relaxed);
@@ -35,13 +35,13 @@ async fn nobody_is_refused_while_one_listener_takes_over_from_another() {
         while asked.load(Ordering::Relaxed) < before + 50 {
             sleep(Duration::from_millis(1)).await;
         }
-        // The old one ends before the new one begins: what comes between them waits.
+        // The old listener stops before the new one starts. Connections in between wait in the backlog.
         assert_eq!(listener.drain(Duration::from_secs(60)).await.cut, 0);
         listener = start_with(handed_over()).0;
         assert_eq!(listener.address(), address);
     }
     is_over.store(true, Ordering::Relaxed);
     while let Some(visitor) = visitors.join_next().await {
-        visitor.expect("each of its requests was answered");
+        visitor.expect("every request got a response");
     }
 }

@@ -1,4 +1,4 @@
-//! What the visitors of these tests ask, and how they connect.
+//! The site and the clients that these tests use.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,23 +26,23 @@ use crate::body::{BodyError, RequestBody, ResponseBody, empty, whole};
 use crate::front::{Answerer, FrontLimits, GlanceBody, ProxyListener, ProxyListenerOptions, SimpleRequest};
 use crate::{UpgradeEnd, Visitor};
 
-/// Far beyond what anything here takes, however busy the machine is.
+/// A timeout far longer than any step here takes, even under load.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A site whose paths say what they do.
+/// A site whose paths name their behaviour.
 #[derive(Clone)]
 pub(super) struct Site(Arc<State>);
 
 struct State {
-    /// Requests that were answered at a glance.
+    /// Requests served on the fast path.
     glances: AtomicUsize,
-    /// Requests whose answer is being made.
+    /// Requests in flight.
     working: watch::Sender<usize>,
-    /// `/wait` takes one to answer, `/events` one for each event.
+    /// `/wait` needs one permit to respond, and `/events` one per event.
     permits: Semaphore,
-    /// A body of 1 MiB in which each piece is another.
+    /// A 1 MiB body whose chunks all differ.
     large: Arc<[Bytes]>,
-    /// How many bytes `/endless` was asked for.
+    /// How many bytes have been read from `/endless`.
     produced: AtomicUsize,
 }
 
@@ -66,12 +66,12 @@ impl Site {
         self.0.produced.load(Ordering::Relaxed)
     }
 
-    /// Lets `/wait` answer, or `/events` go on.
+    /// Lets `/wait` respond, or `/events` continue.
     pub(super) fn permit(&self) {
         self.0.permits.add_permits(1);
     }
 
-    /// Waits until so many requests are being answered.
+    /// Waits until `count` requests are in flight.
     pub(super) async fn until_working(&self, count: usize) {
         let mut working = self.0.working.subscribe();
         let reached = working.wait_for(|working| *working == count);
@@ -133,7 +133,7 @@ impl Site {
         }
     }
 
-    /// Breaks off once that is permitted.
+    /// A body that fails once it gets a permit.
     fn broken(&self) -> ResponseBody {
         let site = self.clone();
         let begun = stream::iter([Ok(Frame::data(Bytes::from_static(b"begun")))]);
@@ -194,7 +194,7 @@ impl Answerer for Site {
     }
 }
 
-/// Accepts another protocol: whatever comes is sent back.
+/// Accepts an upgrade and echoes everything that it receives.
 fn switch(mut request: Request<RequestBody>) -> Response<ResponseBody> {
     let Some(end) = request.extensions_mut().remove::<UpgradeEnd>() else {
         return with_status(StatusCode::UPGRADE_REQUIRED, String::new());
@@ -204,7 +204,7 @@ fn switch(mut request: Request<RequestBody>) -> Response<ResponseBody> {
         response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, derive_accept_key(key.as_bytes()).parse().expect("text"));
         tokio::spawn(async move {
             let (sink, stream) = WebSocketStream::from_raw_socket(end.await.expect("accepted"), Role::Server, None).await.split();
-            // The visitor may go at any time.
+            // The client may disconnect at any time.
             let _ = stream.try_filter(|message| std::future::ready(message.is_text())).forward(sink).await;
         });
     } else {
@@ -217,7 +217,7 @@ fn switch(mut request: Request<RequestBody>) -> Response<ResponseBody> {
     response
 }
 
-/// Six bytes in pieces, under that `Content-Length`.
+/// Six bytes in several chunks, with `length` as `Content-Length`.
 fn pieces(length: Option<&str>) -> Response<ResponseBody> {
     let frames = ["abc", "", "def"].map(|piece| Ok(Frame::data(Bytes::from(piece))));
     let mut response = Response::new(StreamBody::new(stream::iter(frames)).boxed_unsync());
@@ -235,7 +235,7 @@ fn with_status(status: StatusCode, words: String) -> Response<ResponseBody> {
     response
 }
 
-/// Options for a free port on this machine.
+/// Options for a free loopback port.
 pub(super) fn options() -> ProxyListenerOptions {
     ProxyListenerOptions {
         address: SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -257,14 +257,14 @@ pub(super) fn start_with(options: ProxyListenerOptions) -> (ProxyListener, Site)
     (ProxyListener::start(options, site.clone()).expect("a free port"), site)
 }
 
-/// A visitor who writes his requests himself.
+/// A client that writes raw requests.
 pub(super) struct Raw<T> {
     pub(super) io: T,
-    /// Read, and not looked at.
+    /// Bytes that were read but not yet parsed.
     rest: Vec<u8>,
 }
 
-/// An answer as it came.
+/// A response as it was received.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) head: String,
@@ -302,7 +302,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Raw<T> {
         self.answer().await
     }
 
-    /// What comes up to that text, the text included.
+    /// Reads up to and including `end`.
     pub(super) async fn until(&mut self, end: &str) -> String {
         loop {
             if let Some(at) = self.rest.windows(end.len()).position(|part| part == end.as_bytes()) {
@@ -317,7 +317,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Raw<T> {
         timeout(PATIENCE, self.io.read_buf(&mut self.rest)).await.expect("in time")
     }
 
-    /// The next answer, interim ones included, with its body.
+    /// Reads the next response, interim or final, with its body.
     pub(super) async fn answer(&mut self) -> Answer {
         let head = self.until("\r\n\r\n").await;
         let mut answer = Answer { head, body: String::new() };
@@ -346,14 +346,14 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Raw<T> {
         answer
     }
 
-    /// What comes until the connection ends.
+    /// Reads until the connection closes.
     pub(super) async fn end(mut self) -> String {
         while self.more().await.is_ok_and(|count| count > 0) {}
         String::from_utf8(self.rest).expect("text")
     }
 }
 
-/// The fields that every request over HTTP/2 has here.
+/// A builder with the headers that all HTTP/2 requests in these tests have.
 pub(super) fn request(target: &str) -> http::request::Builder {
     Request::get(format!("http://a.example{target}")).header(HOST, "a.example")
 }

@@ -1,4 +1,4 @@
-//! TLS: certificates by name, and who may name another client.
+//! Certificate selection by SNI, and which peers may send a PROXY header.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 use super::site::{Raw, Site, options, start_with};
 use crate::front::{CertificateSource, Certificates, ProxyListener, ProxyListenerOptions};
 
-/// A folder of certificates, each for the hosts that it was made for.
+/// A directory of generated certificates.
 struct Folder {
     folder: TempDir,
     roots: Vec<CertificateDer<'static>>,
@@ -30,7 +30,7 @@ impl Folder {
         self.folder.path()
     }
 
-    /// Writes a new pair, or its key alone.
+    /// Writes a new certificate and key, or only the key.
     fn write(&mut self, name: &str, hosts: &[&str], has_certificate: bool) {
         let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
         let made = rcgen::generate_simple_self_signed(hosts).expect("a certificate");
@@ -104,14 +104,14 @@ async fn a_host_that_the_certificate_does_not_cover_is_misdirected() {
 }
 
 #[tokio::test]
-async fn both_versions_are_spoken_and_sessions_are_resumed() {
+async fn both_tls_versions_work_and_sessions_are_resumed() {
     let folder = Folder::new(&[("a", &["a.example"])]);
     let (listener, _site, _) = start(&folder);
     for version in ALL {
         let client = folder.client(&[version]);
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
             let mut visitor = connect(&listener, &client, "a.example").await.expect("connected");
-            // Tickets of TLS 1.3 come behind the handshake.
+            // TLS 1.3 sends session tickets after the handshake.
             assert_eq!(get(&mut visitor, "/large-hit", "a.example").await, 200);
             let tls = visitor.io.get_ref().1;
             assert_eq!((tls.protocol_version(), tls.handshake_kind()), (Some(version.version), Some(kind)));
@@ -120,7 +120,7 @@ async fn both_versions_are_spoken_and_sessions_are_resumed() {
 }
 
 #[tokio::test]
-async fn a_pair_of_which_only_one_half_is_new_stays_as_it_was() {
+async fn a_half_replaced_pair_keeps_the_previous_certificate() {
     let mut folder = Folder::new(&[("a", &["a.example"]), ("b", &["b.example"])]);
     let (listener, _site, certificates) = start(&folder);
     assert!(certificates.follow().is_none());
@@ -147,7 +147,7 @@ async fn http2_is_chosen_by_alpn() {
     tokio::spawn(connection);
     let mut ask = async |uri: &str| {
         let ask = http::Request::get(uri).body(()).expect("a request");
-        client.send_request(ask, true).expect("open").0.await.expect("an answer").status().as_u16()
+        client.send_request(ask, true).expect("open").0.await.expect("a response").status().as_u16()
     };
     assert_eq!((ask("https://a.example/a").await, ask("https://b.example/a").await), (200, 421));
 }
