@@ -9,6 +9,7 @@
 //! It returns `Some` if the input was valid enough to reach its main checks. Every seed has to, unless its name starts with `invalid`.
 
 mod api;
+mod codec;
 mod freshness;
 mod http1;
 mod http2;
@@ -21,6 +22,7 @@ mod seeded;
 mod values;
 
 pub use api::api_request;
+pub use codec::{http1_chunked, http1_request, http1_response};
 pub use freshness::{freshness, http_date};
 pub use http1::{api_fast_path, fragment_http1, proxy_protocol};
 pub use http2::{fragment_http2, fragment_path};
