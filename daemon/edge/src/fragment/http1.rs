@@ -42,6 +42,8 @@ impl RequestScan {
                     (*byte, self.expected) = (0, ExpectedLine::Unknown);
                     return true;
                 }
+                // hyper accepts any number of leading zeros, so they must not fill the line.
+                Some(b'0') if matches!(self.line.as_slice(), b"0" | b"content-length:0") => {}
                 Some(byte) if self.line.len() < LINE_BYTES_MAX && !byte.is_ascii_whitespace() => self.line.push(byte.to_ascii_lowercase()),
                 Some(_) => {}
             }
