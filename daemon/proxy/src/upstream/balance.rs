@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slow_and_the_busy_are_passed_by() {
+    fn slow_and_busy_upstreams_are_avoided() {
         assert_eq!(share_of_first(&[candidate(0, 1.0, 0, 100), candidate(1, 1.0, 0, 10)]), 0.0);
         assert_eq!(share_of_first(&[candidate(0, 1.0, 20, 10), candidate(1, 1.0, 2, 10)]), 0.0);
         assert_eq!(

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_does_not_answer_holds_nobody_up() {
+    async fn an_unresponsive_address_does_not_block_the_others() {
         let dial = async |addresses: &[&str]| {
             let addresses: Vec<SocketAddr> = addresses.iter().map(|address| address.parse().unwrap()).collect();
             let began = Instant::now();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn families_take_turns_and_lower_priorities_come_last() {
+    fn families_alternate_and_lower_priorities_come_last() {
         let endpoints =
             [endpoint("10.0.0.1:1", 0, 1), endpoint("10.0.0.2:1", 0, 1), endpoint("[fd00::1]:1", 0, 1), endpoint("10.0.0.3:1", 5, 1)];
         for seed in 0..50 {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_of_a_service_come_first_as_often_as_their_weight_says() {
+    fn srv_targets_come_first_in_proportion_to_their_weight() {
         let endpoints = [endpoint("10.0.0.1:1", 0, 3), endpoint("10.0.0.2:1", 0, 1), endpoint("10.0.0.3:1", 0, 0)];
         let mut rng = SmallRng::seed_from_u64(7);
         let first = (0..4000).filter(|_| order(&endpoints, true, &mut rng)[0].to_string() == "10.0.0.1:1").count();

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn upstreams_are_told_the_visitors_address() {
+    fn upstreams_get_the_clients_address() {
         assert_eq!(addresses(1, Some("203.0.113.7"), "10.0.0.1:80"), "PROXY TCP4 203.0.113.7 10.0.0.1 0 80\r\n");
         assert_eq!(addresses(1, Some("203.0.113.7"), "[fd00::1]:80"), "PROXY TCP6 ::ffff:203.0.113.7 fd00::1 0 80\r\n");
         let binary = addresses(2, Some("2001:db8::7"), "10.0.0.1:443");
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn health_checks_speak_for_the_daemon_itself() {
+    fn health_checks_name_no_client() {
         assert_eq!(addresses(1, None, "10.0.0.1:80"), "PROXY UNKNOWN\r\n");
         assert_eq!(addresses(2, None, "10.0.0.1:80"), "Local Unspecified");
     }

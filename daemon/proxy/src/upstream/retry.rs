@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fifth_of_all_requests_are_repeated_at_most() {
+    fn at_most_a_fifth_of_all_requests_are_retried() {
         let budget = UpstreamRetryBudget::new();
         let repeated = (0..10_000).filter(|_| {
             budget.earn();

@@ -1,4 +1,4 @@
-//! Which upstream gets a request, and what a change of the settings keeps.
+//! Load balancing, and the state that survives a configuration change.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn equal_upstreams_share_requests_and_backups_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backup_is_asked_when_nobody_else_is_well() {
+async fn a_backup_is_used_when_no_other_upstream_is_healthy() {
     let net = MemoryNet::default();
     let backup = serve(&net, "10.0.0.3:80", |_, _| ok("backup"));
     let mut spec = origin_of(&URLS);
@@ -128,7 +128,7 @@ async fn a_change_of_settings_keeps_connections_and_health_of_upstreams_that_sta
 }
 
 #[tokio::test(start_paused = true)]
-async fn pools_that_nobody_asks_for_are_forgotten() {
+async fn unused_pools_are_dropped() {
     let net = MemoryNet::default();
     let asked = serve_all(&net);
     let upstreams = upstreams(&net);

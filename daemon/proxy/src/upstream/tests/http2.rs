@@ -20,7 +20,7 @@ use crate::upstream::{LentRequest, UpstreamError};
 
 const URL: &str = "h2c://10.0.0.1:50051";
 
-/// An origin that answers each request by `act`. It notes requests, and `open` for each connection.
+/// An origin that handles each request with `act`. It records each request, and `open` for each connection.
 fn serve<F: Future<Output = ()> + Send + 'static>(
     net: &MemoryNet,
     act: impl Fn(http::Request<RecvStream>, SendResponse<Bytes>) -> F + Copy + Send + 'static,
@@ -83,7 +83,7 @@ async fn requests_share_one_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_is_only_lent_has_the_encodings_that_are_named_beside_it() {
+async fn a_borrowed_request_is_sent_with_the_overriding_accept_encoding() {
     let net = MemoryNet::default();
     let asked = serve(&net, async |_, respond| say(respond, "hi"));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
@@ -97,7 +97,7 @@ async fn a_request_that_is_only_lent_has_the_encodings_that_are_named_beside_it(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_of_grpc_has_its_trailers_in_both_directions() {
+async fn a_grpc_call_has_trailers_in_both_directions() {
     let net = MemoryNet::default();
     serve(&net, async |request, mut respond| {
         let (body, trailers) = read(request.into_body()).await;
@@ -116,7 +116,7 @@ async fn a_call_of_grpc_has_its_trailers_in_both_directions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn interim_answers_come_over_http2_too() {
+async fn interim_responses_come_over_http2_too() {
     let net = MemoryNet::default();
     serve(&net, async |_, mut respond| {
         let hint = Response::builder().status(103).header(header::LINK, "</a.css>").body(()).unwrap();
@@ -131,7 +131,7 @@ async fn interim_answers_come_over_http2_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_post_is_repeated_only_if_the_upstream_says_that_it_refused_it() {
+async fn a_post_is_retried_only_if_the_upstream_refused_the_stream() {
     let net = MemoryNet::default();
     let asked = serve(&net, async |request, mut respond| match request.uri().path() {
         "/refused" if request.version() == Version::HTTP_2 => respond.send_reset(Reason::REFUSED_STREAM),
@@ -145,7 +145,7 @@ async fn a_post_is_repeated_only_if_the_upstream_says_that_it_refused_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_is_not_repeated_after_garbage() {
+async fn a_request_is_not_retried_after_an_invalid_response() {
     let net = MemoryNet::default();
     let mut connections = net.listen("10.0.0.1:50051".parse().unwrap());
     let opened = Asked::default();
@@ -174,7 +174,7 @@ async fn a_request_is_not_repeated_after_garbage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_websocket_reaches_an_upstream_that_speaks_http2_alone() {
+async fn a_websocket_reaches_an_http2_only_upstream() {
     let net = MemoryNet::default();
     let asked = serve(&net, async |mut request, mut respond| {
         assert_eq!(request.extensions().get::<Protocol>().map(Protocol::as_str), Some("websocket"));
@@ -252,7 +252,7 @@ async fn an_upload_that_the_origin_does_not_read_blocks_no_other_upload() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_is_retired_when_a_request_times_out_or_is_abandoned_in_silence() {
+async fn a_connection_is_retired_when_a_request_times_out_or_is_abandoned_on_a_silent_connection() {
     let net = MemoryNet::default();
     let asked = serve(&net, async |request, respond| {
         if request.uri().path() == "/lost" {

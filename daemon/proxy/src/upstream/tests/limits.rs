@@ -1,4 +1,4 @@
-//! Time, connections and queues have bounds, and whoever meets one is told which.
+//! Timeouts and limits on connections and queues. Each error names the limit that was reached.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const HOST: &str = "10.0.0.1:80";
 const URL: &str = "http://10.0.0.1";
 
 #[tokio::test(start_paused = true)]
-async fn an_origin_that_says_nothing_is_late() {
+async fn an_origin_that_never_responds_times_out() {
     let net = MemoryNet::default();
     let asked = serve(&net, HOST, |_, _| Act::Hang);
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
@@ -24,7 +24,7 @@ async fn an_origin_that_says_nothing_is_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_within_an_answer_ends_it_but_not_an_event_stream() {
+async fn a_stalled_response_times_out_unless_it_is_an_event_stream() {
     let net = MemoryNet::default();
     let mut connections = net.listen(HOST.parse().unwrap());
     tokio::spawn(async move {
@@ -113,7 +113,7 @@ async fn connections_are_bounded_where_the_settings_say_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_in_vain_for_a_connection_is_told_the_setting() {
+async fn a_timeout_waiting_for_a_connection_names_the_setting() {
     let net = MemoryNet::default();
     serve(&net, HOST, |_, _| Act::Say("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhalf".to_owned()));
     let mut spec = origin_of(&[URL]);

@@ -1,4 +1,4 @@
-//! Over real sockets, with an origin that closes idle connections whenever it likes.
+//! Tests over real sockets, with an origin that closes idle connections at random.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -40,7 +40,7 @@ async fn impatient() -> (SocketAddr, Asked) {
     (address, seen)
 }
 
-/// Sends GETs and POSTs with pauses of up to 20 ms, from 16 hands at a time.
+/// Sends GETs and POSTs from 16 concurrent clients, with pauses of up to 20 ms.
 async fn visit(pool: &Pool, requests: u64) -> Vec<(String, Result<u16, UpstreamError>)> {
     let hands = (0..16_u64).map(|hand| async move {
         let mut rng = SmallRng::seed_from_u64(1000 + hand);
@@ -66,7 +66,7 @@ async fn visit(pool: &Pool, requests: u64) -> Vec<(String, Result<u16, UpstreamE
 }
 
 #[tokio::test]
-async fn idle_connections_that_close_at_random_cost_no_get_and_repeat_no_post() {
+async fn idle_connections_that_close_at_random_fail_no_get_and_retry_no_post() {
     let (address, asked) = impatient().await;
     let pool = Upstreams::new(Arc::new(SystemNet::from_system()), 1, Handle::current()).pool(&origin_of(&[&format!("http://{address}")]));
     let answers = visit(&pool, 4800).await;
@@ -81,7 +81,7 @@ async fn idle_connections_that_close_at_random_cost_no_get_and_repeat_no_post() 
             assert_eq!(*answer, Ok(200), "{name}");
         } else {
             assert!(times <= 1, "{name} ran {times} times");
-            assert!(answer.is_err() || times == 1, "{name} was answered but did not run");
+            assert!(answer.is_err() || times == 1, "{name} got a response but did not run");
         }
     }
     assert!(pool.health()[0].is_up);

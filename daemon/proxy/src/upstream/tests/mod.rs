@@ -64,14 +64,14 @@ async fn text(body: ResponseBody) -> String {
     String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap()
 }
 
-/// Status and body of the answer, which has to come.
+/// The status and body of the response. Panics if there is none.
 async fn answer(pool: &Pool, request: Request<RequestBody>) -> (u16, String) {
     let response = send(pool, request).await.unwrap().response;
     let (head, body) = response.into_parts();
     (head.status.as_u16(), text(body).await)
 }
 
-/// Remembers interim answers.
+/// Records interim responses.
 #[derive(Default)]
 struct Heard(Mutex<Vec<(StatusCode, HeaderMap)>>);
 

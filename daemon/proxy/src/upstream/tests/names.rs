@@ -1,4 +1,4 @@
-//! Upstreams whose names lead elsewhere in time.
+//! Upstreams whose DNS records change over time.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ async fn the_last_good_addresses_stay_when_a_lookup_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_is_looked_up_at_once_when_nobody_answers_at_its_address() {
+async fn a_name_is_resolved_again_immediately_when_its_address_is_unreachable() {
     let net = net();
     net.set_name("app", &["10.0.0.9".parse().unwrap()], Duration::from_secs(3600));
     let pool = upstreams(&net).pool(&origin_of(&["http://app"]));
@@ -59,7 +59,7 @@ async fn a_name_is_looked_up_at_once_when_nobody_answers_at_its_address() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_name_is_told_and_found_once_it_exists() {
+async fn an_unknown_name_is_reported_and_found_once_it_exists() {
     let net = net();
     let pool = upstreams(&net).pool(&origin_of(&["http://app"]));
     assert!(send(&pool, get("/")).await.unwrap_err().to_string().contains("app has no address"));
@@ -69,7 +69,7 @@ async fn an_unknown_name_is_told_and_found_once_it_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_leads_to_its_servers_and_their_ports() {
+async fn srv_records_give_servers_and_ports() {
     let net = net();
     serve(&net, "10.0.0.3:8080", |_, _| ok("third"));
     let record = |target: &str, port, priority| ServiceRecord { target: target.to_owned(), port, priority, weight: 1 };

@@ -1,4 +1,4 @@
-//! Origins that do as they are told, and remember what they were asked.
+//! Scripted origins that record their requests.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::super::MemoryNet;
 
-/// What an origin was asked, a text for each request: head and body as they came.
+/// The requests that an origin received, each as raw text with headers and body.
 #[derive(Clone, Default)]
 pub(super) struct Asked(Arc<Mutex<Vec<String>>>);
 
@@ -25,7 +25,7 @@ impl Asked {
     }
 }
 
-/// Reads one request to its end, by its length or its chunks; `None` when there is no further one.
+/// Reads one complete request, framed by length or chunked. `None` if there are no more.
 pub(super) async fn read_request(io: &mut (impl AsyncRead + Unpin)) -> Option<String> {
     let mut read = Vec::new();
     loop {
@@ -46,20 +46,20 @@ pub(super) async fn read_request(io: &mut (impl AsyncRead + Unpin)) -> Option<St
 
 /// What an origin does with a request.
 pub(super) enum Act {
-    /// Writes these bytes, and reads on.
+    /// Writes these bytes and keeps reading.
     Say(String),
     /// Writes these bytes, and closes.
     SayAndClose(String),
-    /// Never answers.
+    /// Never responds.
     Hang,
 }
 
-/// An answer with a length.
+/// A 200 response with `Content-Length`.
 pub(super) fn ok(body: &str) -> Act {
     Act::Say(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()))
 }
 
-/// Answers the requests of one connection. `act` is told how many came before over it, and the request.
+/// Serves one connection. `act` gets the number of earlier requests on it, and the request.
 pub(super) async fn converse(mut io: impl AsyncRead + AsyncWrite + Unpin, asked: &Asked, act: &(impl Fn(usize, &str) -> Act + Sync)) {
     for number in 0.. {
         let Some(request) = read_request(&mut io).await else { return };
@@ -79,7 +79,7 @@ pub(super) async fn converse(mut io: impl AsyncRead + AsyncWrite + Unpin, asked:
     }
 }
 
-/// An origin in memory that goes on for as long as the test does.
+/// An in-memory origin that runs until the test ends.
 pub(super) fn serve(net: &MemoryNet, address: &str, act: impl Fn(usize, &str) -> Act + Send + Sync + 'static) -> Asked {
     let address: SocketAddr = address.parse().unwrap();
     let (mut connections, asked, act) = (net.listen(address), Asked::default(), Arc::new(act));

@@ -1,4 +1,4 @@
-//! What HTTP/1.1 can do beside questions and answers.
+//! HTTP/1.1 beyond a simple request and response.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ use crate::upstream::UpstreamError;
 const HOST: &str = "10.0.0.1:80";
 const URL: &str = "http://10.0.0.1";
 
-/// A body that comes piece by piece, as the test sends it.
+/// A body that streams the chunks which the test sends.
 fn streamed(mut pieces: mpsc::Receiver<Frame<Bytes>>) -> RequestBody {
     StreamBody::new(futures_util::stream::poll_fn(move |cx| pieces.poll_recv(cx).map(|piece| piece.map(Ok)))).boxed_unsync()
 }
 
 #[tokio::test(start_paused = true)]
-async fn interim_answers_are_passed_on_in_order_before_the_final_one() {
+async fn interim_responses_are_forwarded_in_order_before_the_final_one() {
     let net = MemoryNet::default();
     let hints = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\nHTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </b.css>\r\n\r\n";
     serve(&net, HOST, move |_, _| Act::Say(format!("{hints}HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi")));
@@ -110,7 +110,7 @@ async fn trailers_pass_both_ways() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_may_take_as_long_as_it_moves() {
+async fn an_upload_does_not_time_out_while_it_makes_progress() {
     let net = MemoryNet::default();
     let asked = serve(&net, HOST, |_, _| ok("got it"));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
@@ -127,7 +127,7 @@ async fn an_upload_may_take_as_long_as_it_moves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heads_may_be_large_and_garbage_is_refused_at_once() {
+async fn headers_may_be_large_and_invalid_responses_fail_immediately() {
     let net = MemoryNet::default();
     let large = "x".repeat(70 * 1024);
     serve(&net, HOST, move |_, request| {
@@ -149,7 +149,7 @@ async fn heads_may_be_large_and_garbage_is_refused_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_of_another_length_than_it_says_spoils_nobody_elses() {
+async fn a_response_with_the_wrong_length_corrupts_no_other_response() {
     let net = MemoryNet::default();
     let asked = serve(&net, HOST, |number, request| {
         let length = if request.starts_with("GET /long") { 2 } else { 9 };
@@ -178,7 +178,7 @@ async fn an_upstreams_own_path_comes_before_the_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_gives_up_closes_the_connection_and_whoever_reads_to_the_end_keeps_it() {
+async fn a_cancelled_request_closes_the_connection_and_a_fully_read_response_keeps_it() {
     let net = MemoryNet::default();
     let mut connections = net.listen(HOST.parse().unwrap());
     let open = Arc::new(Mutex::new(0));
@@ -203,11 +203,11 @@ async fn whoever_gives_up_closes_the_connection_and_whoever_reads_to_the_end_kee
         *open.lock().unwrap()
     };
     let given_up = tokio::time::timeout(Duration::from_millis(500), send(&pool, get("/"))).await;
-    assert!(given_up.is_err() && open().await == 0, "before the answer");
+    assert!(given_up.is_err() && open().await == 0, "before the response");
     let mut body = send(&pool, get("/large")).await.unwrap().response.into_body();
     body.frame().await.unwrap().unwrap();
     drop(body);
-    assert_eq!(open().await, 0, "within the answer");
+    assert_eq!(open().await, 0, "during the response");
     answer(&pool, get("/")).await;
     answer(&pool, get("/")).await;
     assert_eq!((open().await, pool.health()[0].in_flight), (1, 0));

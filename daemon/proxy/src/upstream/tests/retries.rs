@@ -1,4 +1,4 @@
-//! Nothing that may have run is sent twice; everything else is answered.
+//! Retries. A request that is unsafe to run twice is never resent if it may have run.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn a_connection_serves_one_request_after_another() {
 #[tokio::test(start_paused = true)]
 async fn a_get_survives_the_death_of_an_idle_connection() {
     let net = MemoryNet::default();
-    // Each connection is closed when the second request has come: just as if it had crossed the closing.
+    // Each connection closes when its second request arrives, as if the request had raced with an idle close.
     let asked = serve(&net, HOST, |number, _| if number == 0 { ok("well") } else { Act::SayAndClose(String::new()) });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     answer(&pool, get("/1")).await;
@@ -38,7 +38,7 @@ async fn a_get_survives_the_death_of_an_idle_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_post_that_may_have_run_is_not_repeated() {
+async fn a_post_that_may_have_run_is_not_retried() {
     let net = MemoryNet::default();
     let asked = serve(&net, HOST, |number, _| if number == 0 { ok("well") } else { Act::SayAndClose(String::new()) });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
@@ -49,7 +49,7 @@ async fn a_post_that_may_have_run_is_not_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_get_is_not_repeated_once_an_answer_began_or_on_a_new_connection() {
+async fn a_get_is_not_retried_once_a_response_began_or_on_a_new_connection() {
     let net = MemoryNet::default();
     let asked =
         serve(&net, HOST, |number, _| if number == 0 { ok("well") } else { Act::SayAndClose("HTTP/1.1 200 OK\r\nSet-".to_owned()) });
@@ -108,7 +108,7 @@ async fn no_upstream_at_all_is_an_error_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_gateway_is_tried_elsewhere_where_the_settings_say_so() {
+async fn a_bad_gateway_is_retried_on_another_upstream_if_configured() {
     let net = MemoryNet::default();
     let bad = serve(&net, "10.0.0.2:80", |_, _| Act::Say("HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n".to_owned()));
     serve(&net, HOST, |_, _| ok("well"));

@@ -1,4 +1,4 @@
-//! TLS towards upstreams: whoever answers has to prove the name that the request has as `Host`.
+//! TLS to upstreams: the server's certificate must be valid for the request's `Host`.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::upstream::UpstreamError;
 const HOST: &str = "10.0.0.1:443";
 const URL: &str = "https://10.0.0.1";
 
-/// An authority, and what it has signed.
+/// A CA that signs test certificates.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -48,7 +48,7 @@ fn path(file: &NamedTempFile) -> String {
     file.path().to_str().unwrap().to_owned()
 }
 
-/// An origin with TLS that speaks HTTP/1.1. With `clients` it wants a certificate of theirs.
+/// An HTTP/1.1 origin with TLS. With `clients`, it requires a client certificate from that CA.
 fn serve(net: &MemoryNet, authority: &Authority, name: &str, clients: Option<&Authority>) -> Asked {
     let (certificate, key) = authority.sign(name);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -82,7 +82,7 @@ fn serve(net: &MemoryNet, authority: &Authority, name: &str, clients: Option<&Au
 }
 
 #[tokio::test]
-async fn the_host_that_is_sent_is_asked_for_and_proved() {
+async fn the_host_is_sent_as_sni_and_verified() {
     let (net, authority) = (MemoryNet::default(), Authority::new());
     serve(&net, &authority, "shop.example", None);
     let ca = authority.file();
@@ -98,7 +98,7 @@ async fn the_host_that_is_sent_is_asked_for_and_proved() {
 }
 
 #[tokio::test]
-async fn strangers_are_refused_unless_the_settings_take_anybody() {
+async fn untrusted_certificates_are_refused_unless_verification_is_off() {
     let (net, authority) = (MemoryNet::default(), Authority::new());
     let asked = serve(&net, &authority, "shop.example", None);
     let ca = Authority::new().file();
@@ -126,7 +126,7 @@ async fn an_upstream_may_ask_for_our_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_files_are_read_anew_and_bad_ones_change_nothing() {
+async fn changed_files_are_reloaded_and_invalid_ones_change_nothing() {
     let (net, authority) = (MemoryNet::default(), Authority::new());
     serve(&net, &authority, "shop.example", None);
     let ca = file("not yet");
