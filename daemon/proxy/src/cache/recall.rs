@@ -72,22 +72,10 @@ impl Cache {
         }
     }
 
-    /// Like [`Cache::recall_or_stream_slice`], but the result is always in memory, and counted even beyond the limit.
-    pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
-        let slice = self.recall_or_stream_slice(set, index).await?;
-        if !slice.is_on_disk() {
-            return Some(slice);
-        }
-        let bytes = http_body_util::BodyExt::collect(slice.read(0..slice.length)).await.ok()?.to_bytes();
-        let mut slice = StoredBody::of_pieces(vec![bytes]);
-        slice.count_in(&self.memory.ledger);
-        Some(Arc::new(slice))
-    }
-
     /// Looks on disk for a slice that is not in memory. Returns `None` at once if the disk has none.
     ///
     /// A slice that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
-    pub(crate) async fn recall_or_stream_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
+    pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
         let (slot, range) = (set.slot(index), set.range(index));
         let admit = |_: &DiskTier, content| {
             let DiskContent::Slice(body) = content else { return None };

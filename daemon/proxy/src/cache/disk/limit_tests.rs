@@ -148,7 +148,7 @@ async fn a_slice_without_room_in_memory_is_streamed() {
     let bytes = text(1, 0, SLICE_BYTES as usize);
     cache.store_slice(&set, 0, StoredBody::of_pieces(vec![bytes.clone().into()])).expect("the disk has room");
     cache.purges_kept().await;
-    let slice = cache.recall_or_stream_slice(&set, 0).await.expect("it was written");
+    let slice = cache.recall_slice(&set, 0).await.expect("it was written");
     assert!(slice.joined().is_none() && read(&slice, 0..SLICE_BYTES).await == Some(bytes));
 }
 
@@ -207,6 +207,26 @@ async fn on_a_small_volume_the_oldest_responses_make_room() {
         }
         assert!(files.bytes() > 15 << 20, "it grows again when the volume has room");
     }
+}
+
+#[tokio::test]
+async fn a_scan_of_more_than_the_volume_holds_still_gets_hits() {
+    let (cache, files) = cache_of(8);
+    files.capacity.store(20 << 20, Ordering::Relaxed);
+    for at in 0..130 {
+        store(&cache, at, 200_000).await;
+    }
+    let cache = Cache::with_files(memory_of(64), files, 1 << 30).expect("simulated files can be read");
+    let mut count = 0;
+    for at in 0..130 {
+        match recalled(&cache, &page(at)).await {
+            Some(_) => count += 1,
+            None => drop(cache.store(&page(at), object(&cache, text(at, 0, 200_000)))),
+        }
+    }
+    assert!(count > 50, "{count}");
+    cache.purges_kept().await;
+    assert_eq!(cache.report().disk.expect("it has a disk tier").waiting, 0);
 }
 
 #[tokio::test]

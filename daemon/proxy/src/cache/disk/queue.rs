@@ -186,7 +186,9 @@ impl WriteQueue {
     pub(super) fn request_sync(&self) -> u64 {
         let mut state = self.state();
         state.sync_requests += 1;
-        self.notify(&mut state);
+        state.has_work = true;
+        // Always, because it also ends a pause.
+        self.wakeup.notify_one();
         state.sync_requests
     }
 
@@ -227,6 +229,12 @@ impl WriteQueue {
             (false, true) => WriterWakeup::Work,
             (false, false) => WriterWakeup::Idle,
         }
+    }
+
+    /// Blocks for `timeout`, unless a sync is requested or the queue is closed.
+    pub(super) fn pause(&self, timeout: Duration) {
+        let can_wait = |state: &mut QueueState| !state.is_closed && state.sync_requests <= *self.synced.borrow();
+        drop(self.wakeup.wait_timeout_while(self.state(), timeout, can_wait));
     }
 
     pub(super) fn batch(&self) -> WriteBatch {

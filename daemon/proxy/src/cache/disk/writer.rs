@@ -2,7 +2,7 @@
 //!
 //! | error | reaction |
 //! |---|---|
-//! | the volume is full | evict the oldest segments and retry at once |
+//! | the volume is full | evict the oldest segments and retry |
 //! | any other, or still full | suspend: remove the purge file, refuse new content, and retry every second |
 //!
 //! While writing is suspended, the index is still right and reads go on. A start would find no purge file and discard everything.
@@ -32,6 +32,9 @@ const SUSPENDED_TICK: Duration = Duration::from_millis(50);
 const RETRY_TICKS: u32 = 20;
 /// A full volume suspends writing after so many evictions that did not help.
 const EVICTIONS_MAX: u32 = 2;
+/// A response waits this long before it evicts others from a full volume. Otherwise a crawler, or a process that takes
+/// whatever is freed, would turn over the whole cache within moments.
+const EVICTION_PAUSE: Duration = Duration::from_secs(1);
 /// A sweep checks so many records between two batches of the queue.
 const SWEEP_STEP_RECORDS: usize = 4096;
 
@@ -176,7 +179,7 @@ impl DiskWriter {
         self.with_space(0, |writer| writer.log.enforce_limits())
     }
 
-    /// Runs an operation. If the volume is full, it evicts at least `bytes` and runs it again.
+    /// Runs an operation. If the volume is full, it evicts at least `bytes` and runs it again. Only bodies wait for that.
     fn with_space<T>(&mut self, bytes: u64, mut operation: impl FnMut(&mut Self) -> io::Result<T>) -> io::Result<T> {
         let mut evictions = 0;
         loop {
@@ -185,6 +188,9 @@ impl DiskWriter {
                 result => return result,
             }
             tracing::debug!(stored_bytes = self.log.bytes(), "the volume of proxy.disk_dir is full; evicting the oldest responses");
+            if bytes > 0 {
+                self.queue.pause(EVICTION_PAUSE);
+            }
             self.log.free_space(bytes)?;
         }
     }
