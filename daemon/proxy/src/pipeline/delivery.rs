@@ -31,8 +31,9 @@ pub(super) fn apply_conditions(asked: &Asked<'_>, head: &mut response::Parts, le
     let (status, part) = match deliver(asked, head.status, headers, length) {
         Delivery::Absent => return None,
         Delivery::Whole => {
-            headers
-                .extend(length.filter(|_| head.status != StatusCode::NO_CONTENT).map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
+            if let Some(length) = length.filter(|_| head.status != StatusCode::NO_CONTENT) {
+                headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
+            }
             (head.status, BodyPart::Whole)
         }
         Delivery::NotModified => {
