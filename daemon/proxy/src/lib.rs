@@ -26,7 +26,8 @@ pub mod front;
 pub mod http1;
 mod message;
 mod pipeline;
-mod planted;
+#[doc(hidden)] // public for the simulations only
+pub mod planted;
 pub mod route;
 pub mod upstream;
 pub mod visitor;

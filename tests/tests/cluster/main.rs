@@ -10,6 +10,7 @@ mod failures;
 mod founding;
 mod http3;
 mod locks;
+mod proxy;
 mod removal;
 mod repair;
 mod sagas;

@@ -33,6 +33,7 @@ use crate::cache::PIECE_BYTES_MAX;
 use crate::cluster::wire::{HomeCopy, HomeEvent, HomeHead, HomeRequest, WireFields, decode, encode};
 use crate::cluster::{CacheCluster, CacheMember, PeerChannel};
 use crate::details;
+use crate::planted::PlantedBug;
 use crate::upstream::{FetchFailure, Sending, Try, UpstreamError};
 use crate::visitor::Interim;
 
@@ -140,6 +141,7 @@ async fn exchange(
     loop {
         match decode(&tokio::time::timeout_at(deadline, channel.receive()).await.ok()??)? {
             HomeEvent::Waiting => {}
+            HomeEvent::Interim { .. } if PlantedBug::HomeDropsInterims.is_planted() => {}
             HomeEvent::Interim { status, headers } => sending.interim.send(StatusCode::from_u16(status).ok()?, headers.read()?).await,
             HomeEvent::Response { head, details } => return Some(Ok((head, details, channel))),
             HomeEvent::OriginFailed { detail } => return OriginFailure::after_request(&detail).map(Err),

@@ -302,7 +302,7 @@ impl Fetch<'_> {
         let context = self.context;
         let is_own_range = matches!(plan, Plan::Range(sent) if sent.get(RANGE) == context.range());
         let ignored_range = matches!(plan, Plan::Range(_)) && head.status == StatusCode::OK && context.range().is_some();
-        if *plan != Plan::AsSent && !self.is_background && !ignored_range {
+        if *plan != Plan::AsSent && !self.is_background && !ignored_range && !PlantedBug::ConditionsDropped.is_planted() {
             let mut headers = context.request.head.headers.clone();
             // Another daemon's validators are those of its shared entry, not its client's.
             if context.role.is_for_peer {
@@ -420,7 +420,11 @@ fn is_withdrawal(status: StatusCode) -> bool {
 
 /// The checks of the freshness crate, and the route's limits.
 fn storable(context: &FetchContext, response: &Answered<'_>, length: Option<u64>) -> Result<Stored, NotStored> {
-    let stored = storing(&context.asked_whole(), response, context.options())?;
+    let stored = if PlantedBug::CookiesIgnoredWhenStoring.is_planted() {
+        storing(&Asked { fields: &HeaderMap::new(), ..context.asked_whole() }, response, context.options())?
+    } else {
+        storing(&context.asked_whole(), response, context.options())?
+    };
     if length.is_some_and(|length| length > context.request.policy.object_bytes) || has_too_many_tags(response.fields) {
         return Err(NotStored::TooLarge);
     }

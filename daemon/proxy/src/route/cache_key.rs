@@ -10,6 +10,7 @@ use super::compiled::{CompiledRoute, OwnUrl};
 use super::headers::{HeaderKind, OverrideAction};
 use super::key::{KeyParts, RULE_PART, SCHEME_PART, TARGET_PART};
 use super::visible_headers::VisibleHeaders;
+use crate::planted::PlantedBug;
 
 /// How the request target changes on its way upstream.
 #[derive(Debug, Default)]
@@ -46,7 +47,7 @@ impl KeyInput<'_> {
             parts.add("port", itoa::Buffer::new().format(port).as_bytes());
         }
         // By default plain HTTP is the scheme that the key does not name.
-        if settings.recipe.scheme.unwrap_or(client.is_https) {
+        if settings.recipe.scheme.unwrap_or(client.is_https) && !PlantedBug::SchemeNotInKey.is_planted() {
             parts.add(SCHEME_PART, client.scheme().as_bytes());
         }
         if let Some(rule) = self.rule_part {

@@ -25,7 +25,7 @@ impl Case<'_> {
         let is_explained = match status {
             _ if !request.head.is_read() => status == direct,
             0 | 502 | 503 => self.has_origin_failed(),
-            _ if self.resource.kind == Kind::Ticket => status == direct || (status, direct) == (206, 200),
+            _ if self.resource.kind == Kind::Ticket => self.has_status(direct) || (status, direct) == (206, 200),
             200 => has_body,
             206 => has_body && sent.has("Range"),
             304 => sent.has("If-None-Match") || sent.has("If-Modified-Since"),

@@ -122,6 +122,12 @@ impl Case<'_> {
         self.resource.respond(&self.exchange.direct, self.exchange.states[0], self.own_fetches().last().map_or(0, |fetch| fetch.upstream))
     }
 
+    /// Whether the status is the one that the origin would have sent. A 200 has the same bytes as a 206 for `bytes=0-`.
+    fn has_status(&self, direct: u16) -> bool {
+        let Exchange { request, response, .. } = self.exchange;
+        response.status == direct || ((response.status, direct) == (200, 206) && request.head.headers.get("Range") == Some("bytes=0-"))
+    }
+
     fn bypasses(&self, exchange: &Exchange) -> bool {
         self.setup.bypasses(self.resource.section, &exchange.request.head)
     }

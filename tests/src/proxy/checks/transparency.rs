@@ -8,6 +8,9 @@ use crate::proxy::message::{FETCH_ID, REQUEST_ID, Upload};
 use crate::proxy::origin::{Fetch, REASON};
 use crate::proxy::resource::{Kind, NOTE, Resource};
 
+/// According to the manual, a shorter response that is not stored is not compressed.
+const COMPRESSED_BYTES_MIN: usize = 1_400;
+
 impl Case<'_> {
     pub(super) fn check_upstream_requests(&self) -> Checked {
         let Exchange { request, direct, response, .. } = self.exchange;
@@ -22,8 +25,11 @@ impl Case<'_> {
             let keeps_case = response.reason.is_none() || seen.headers.has_spelling(REQUEST_ID);
             require(keeps_case, self.transparency(), || "a request header name lost its case".to_owned())?;
         }
+        // A private 304 confirms nothing about a shared entry, so the manual lists a retry without conditions.
+        let is_retried = |fetch: &Fetch| fetch.reply.status == 304 && self.is_private(&fetch.reply) && fetch.request.has_identity();
+        let retries = usize::from(!self.is_uncacheable() && self.own_fetches().next().is_some_and(is_retried));
         let (count, may_be_sliced) = (self.own_fetches().count(), self.resource.kind == Kind::File && !self.is_uncacheable());
-        require(count <= 1 || may_be_sliced || self.has_origin_failed(), self.transparency(), || {
+        require(count <= 1 + retries || may_be_sliced || self.has_origin_failed(), self.transparency(), || {
             format!("it caused {count} upstream requests")
         })
     }
@@ -70,10 +76,10 @@ impl Case<'_> {
         if !self.is_private(&fetch.reply) && !self.bypasses(self.exchange) {
             return Ok(());
         }
-        let is_served = !matches!(direct.status, 206 | 304) || response.status == direct.status;
+        let is_served = !matches!(direct.status, 206 | 304) || self.has_status(direct.status);
         require(is_served, Transparency, || format!("it got {}; the origin would have sent {}", response.status, direct.status))?;
         let is_compressible = direct.headers.has("Content-Encoding") && response.status == 200 && request.head.method == "GET";
-        let is_compressed = !is_compressible || self.resource.length < 512 || response.headers.has("Content-Encoding");
+        let is_compressed = !is_compressible || self.resource.length < COMPRESSED_BYTES_MIN || response.headers.has("Content-Encoding");
         require(is_compressed, Transparency, || "it lost the origin's compression".to_owned())
     }
 }

@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 use crate::body::BodyError;
 use crate::cache::{Cache, CountedBytes, PIECE_BYTES_MAX, StoredBody};
 use crate::pipeline::delivery::too_short;
+use crate::planted::PlantedBug;
 
 const PIECE_BYTES: u64 = PIECE_BYTES_MAX as u64;
 /// How far apart the readers of a body that is not kept may be.
@@ -236,11 +237,17 @@ impl BodyState {
 
     fn has_room(&self) -> bool {
         let lag = self.received.saturating_sub(self.slowest());
-        !self.is_passing || lag < PIECE_BYTES || self.readers.len() > 1 && lag < WINDOW_BYTES && self.loose_bytes() < PIECE_BYTES
+        if PlantedBug::FillWaitsForSlowestReader.is_planted() {
+            return lag < PIECE_BYTES;
+        }
+        !self.is_passing
+            || PlantedBug::NoBackpressure.is_planted()
+            || lag < PIECE_BYTES
+            || self.readers.len() > 1 && lag < WINDOW_BYTES && self.loose_bytes() < PIECE_BYTES
     }
 
     fn has_starved_reader(&self) -> bool {
-        self.readers.values().any(|reader| reader.waker.is_some())
+        self.readers.values().any(|reader| reader.waker.is_some()) && !PlantedBug::FillWaitsForSlowestReader.is_planted()
     }
 
     fn detach_slowest(&mut self) {
@@ -326,7 +333,7 @@ impl FillReader {
             (None, Some(Ok(()))) if self.end.is_some() => return Poll::Ready(Some(Err(too_short()))),
             (None, Some(Ok(()))) => return Poll::Ready(state.trailers.clone().map(|trailers| Ok(Frame::trailers(trailers)))),
         };
-        if state.is_passing {
+        if state.is_passing || PlantedBug::FillWaitsForSlowestReader.is_planted() {
             state.trim();
             state.wake_writer();
         }

@@ -35,6 +35,7 @@ use super::fill::{FillBody, FillReader};
 use super::storage::Storage;
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::{Object, PurgeEpoch, SLICE_BYTES, SlicePart, SliceSet};
+use crate::planted::PlantedBug;
 use load::SliceLoad;
 
 pub(super) use feed::Feed;
@@ -169,7 +170,7 @@ impl SliceReader {
         let mut loading = lock(&slices.loading);
         // Under the lock, because a load stores its slice before it leaves the table.
         if let Some(stored) = slices.storage.cache.slice(set, index) {
-            return Some(stored.read(bytes));
+            return Some(stored.read(if PlantedBug::SliceOffsetIgnored.is_planted() { 0..bytes.end - bytes.start } else { bytes }));
         }
         let joined = loading.get(&set.slot(index)).and_then(|body| body.reader(bytes.start, Some(bytes.end)));
         let reader: FillReader = match joined {

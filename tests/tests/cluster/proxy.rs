@@ -1,0 +1,81 @@
+//! The short form of the proxy's generated test. `cargo sim --proxy` runs more seeds.
+
+use isochrone_proxy::planted::PlantedBug;
+use tests::proxy::{Form, Invariant, Plan, Report, Topology, run};
+
+/// Runs a seed, and requires that the cache was in use and that every invariant held.
+fn passes(seed: u64, form: Form) -> Report {
+    let report = run(Plan::new(seed, form));
+    assert!(report.violations.is_empty(), "{report}");
+    assert!(report.shared * 10 > report.requests, "too few responses were shared to show anything: {report}");
+    report
+}
+
+/// Requires that the requests for one resource pass, and that they violate the invariant once the bug is planted.
+/// After a change to the generator, run whole seeds with the bug to find a new seed and resource.
+fn catches(bug: PlantedBug, invariant: Invariant, seed: u64, resource: usize) {
+    let plan = Plan { only: Some(resource), ..Plan::new(seed, Form::Simulated) };
+    let clean = run(plan);
+    assert!(clean.violations.is_empty(), "{clean}");
+    let report = bug.plant_during(|| run(plan));
+    assert!(report.violations.iter().any(|violation| violation.invariant == invariant), "{bug:?} is not caught as {invariant}: {report}");
+    let text = report.to_string();
+    assert!(text.contains(&format!("{invariant}: ")) && text.ends_with(&format!("cargo sim --proxy --seed {seed} --resource {resource}")));
+}
+
+#[test]
+fn one_daemon_keeps_every_invariant_in_both_profiles() {
+    let setups = [1, 5, 6].map(|seed| passes(seed, Form::Simulated).setup);
+    assert!(setups.iter().any(|setup| setup.is_safe) && setups.iter().any(|setup| !setup.is_safe));
+    assert!(setups.iter().any(|setup| setup.has_memory_pressure) && setups.iter().any(|setup| setup.has_load_balancer));
+}
+
+#[test]
+fn three_regions_with_a_shield_keep_every_invariant() {
+    assert_eq!(passes(9, Form::Simulated).setup.topology, Topology::Shield);
+}
+
+#[test]
+fn the_real_binary_keeps_every_invariant_over_sockets_and_across_a_restart() {
+    assert!(passes(0, Form::Sockets).setup.has_disk);
+}
+
+#[test]
+fn real_daemons_with_a_shield_keep_every_invariant() {
+    assert_eq!(passes(4, Form::Sockets).setup.topology, Topology::Shield);
+}
+
+#[test]
+fn i1_a_page_stored_for_a_cookie_without_a_lifetime_is_caught() {
+    catches(PlantedBug::CookiesIgnoredWhenStoring, Invariant::Isolation, 1, 25);
+}
+
+#[test]
+fn i2_a_key_without_the_scheme_is_caught() {
+    catches(PlantedBug::SchemeNotInKey, Invariant::CompleteKey, 0, 6);
+}
+
+#[test]
+fn i3_a_lost_304_is_caught() {
+    catches(PlantedBug::ConditionsDropped, Invariant::Transparency, 5, 12);
+}
+
+#[test]
+fn i4_a_misplaced_range_is_caught() {
+    catches(PlantedBug::SliceOffsetIgnored, Invariant::WholeBodies, 6, 41);
+}
+
+#[test]
+fn i5_a_paused_download_that_stalls_another_is_caught() {
+    catches(PlantedBug::FillWaitsForSlowestReader, Invariant::Independence, 0, 43);
+}
+
+#[test]
+fn i6_memory_held_for_slow_clients_is_caught() {
+    catches(PlantedBug::NoBackpressure, Invariant::BoundedMemory, 1, 44);
+}
+
+#[test]
+fn i7_an_interim_response_lost_at_a_home_daemon_is_caught() {
+    catches(PlantedBug::HomeDropsInterims, Invariant::OneDaemon, 7, 22);
+}
