@@ -70,7 +70,7 @@ impl OriginFailure {
     }
 }
 
-/// Whether that status of the origin counts as its failure (RFC 5861 section 4).
+/// Whether a status from the origin counts as a failure (RFC 5861 section 4).
 pub(super) fn is_failure(status: StatusCode) -> bool {
     matches!(
         status,
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_failures_at_once_are_one() {
+    async fn concurrent_failures_count_as_one() {
         let pauses = RefreshPauses::default();
         for _ in 0..100 {
             pauses.failed(1, OriginFailure::NoResponse(UpstreamError::Late));

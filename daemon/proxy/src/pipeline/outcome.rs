@@ -1,4 +1,4 @@
-//! What became of a request: everything that an access log, metrics and statistics tell of it.
+//! The outcome of a request: everything that the access log, metrics and statistics record.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use isochrone_ident::WallMicros;
 use crate::route::Origin;
 use crate::upstream::Try;
 
-/// Is told of every request when it is over. It is called where requests are served, so it returns at once.
+/// Is notified of every finished request. It runs on the serving threads, so it must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// A request is over: its last byte was handed out, or its visitor has left.
+    /// Called when the last byte of the response was handed to the connection, or the client disconnected.
     fn answered(&self, outcome: Outcome);
 
-    /// Whether every hit has to be told so. Otherwise those that are answered at a glance come as sums, which costs a hit less.
+    /// Whether every hit needs its own outcome. Otherwise fast-path hits are reported as totals, which is cheaper.
     fn wants_each_hit(&self) -> bool {
         true
     }
 
-    /// Hits of an origin that were answered at a glance, and the bytes of their bodies.
+    /// Reports an origin's fast-path hits and their body bytes.
     fn glanced(&self, _origin: &Origin, _hits: u64, _bytes: u64) {}
 }
 
-/// For those who want to know nothing.
+/// An observer that ignores everything.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoObserver;
 
@@ -37,27 +37,27 @@ impl Observer for NoObserver {
     }
 }
 
-/// Where an answer came from, in one word.
+/// The cache result: where a response came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AnsweredBy {
-    /// The cache, with a fresh answer.
+    /// A fresh cached response.
     Hit,
-    /// The cache, with a stale answer that is being revalidated.
+    /// A stale cached response, served while it is revalidated.
     Updating,
-    /// The cache, with a stale answer, since the origin fails.
+    /// A stale cached response, served because the origin failed.
     Stale,
-    /// The cache, after the origin had said that its answer still holds.
+    /// A cached response that the origin has just validated.
     Revalidated,
     /// The origin, through the cache.
     Miss,
-    /// The origin, past the cache.
+    /// The origin, bypassing the cache.
     Bypass,
-    /// This daemon itself: a redirect, a refusal, an error.
+    /// This daemon itself: a redirect, a refusal or an error.
     Daemon,
 }
 
 impl AnsweredBy {
-    /// As it is shown.
+    /// The name in logs and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -72,63 +72,63 @@ impl AnsweredBy {
     }
 }
 
-/// How the body of an answer ended.
+/// How a response body ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BodyEnd {
-    /// All of it was handed out.
+    /// It was sent completely.
     Whole,
-    /// The visitor left before.
+    /// The client disconnected first.
     Left,
-    /// The origin broke it off.
+    /// The origin truncated it.
     Broken,
 }
 
-/// A request and its answer.
+/// A finished request and its response.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// When the request's head was there.
+    /// When the request headers had arrived.
     pub began: WallMicros,
-    /// The visitor, seen through trusted proxies.
+    /// The client's address, seen through trusted proxies.
     pub client: IpAddr,
-    /// The visitor's protocol.
+    /// The client's HTTP version.
     pub version: Version,
-    /// Whether the visitor's connection has TLS.
+    /// Whether the client's connection uses TLS.
     pub is_tls: bool,
     /// The request's method.
     pub method: Method,
-    /// The target as the visitor wrote it, absolute.
+    /// The client's target, as an absolute URI.
     pub target: Uri,
-    /// The origin; `None` where none has the host, or the request was refused before.
+    /// The origin. `None` if no origin serves the host, or the request was refused before one was found.
     pub origin: Option<Arc<Origin>>,
-    /// The rule that held, by its place in the origin's list.
+    /// The index of the matching rule in the origin's list.
     pub rule: Option<usize>,
-    /// The answer's status; 499 where the visitor left before there was one.
+    /// The response status, or 499 if the client disconnected before there was one.
     pub status: StatusCode,
-    /// The bytes of its body.
+    /// Response body bytes.
     pub bytes: u64,
-    /// How its body ended.
+    /// How the body ended.
     pub end: BodyEnd,
-    /// Where it came from.
+    /// Where the response came from.
     pub answered_by: AnsweredBy,
-    /// Why the request went on to the origin.
+    /// Why the request was forwarded to the origin.
     pub forwarded: Option<ForwardReason>,
-    /// Why the origin's answer was not stored, as far as that was known when it was over.
+    /// Why the origin's response was not stored, if that was known when the request finished.
     pub not_stored: Option<NotStored>,
-    /// The `detail` of its `Cache-Status` where that tells more than the two above: why it was refused, how the origin failed.
+    /// The `detail` of `Cache-Status`, if it adds to the two fields above: why the request was refused, or how the origin failed.
     pub detail: Option<&'static str>,
-    /// The trace that its `traceparent` names (W3C Trace Context).
+    /// The trace id from `traceparent` (W3C Trace Context).
     pub trace_id: Option<u128>,
-    /// Whether it shared the origin's answer to somebody else's request.
+    /// Whether it was collapsed into another request's upstream fetch.
     pub is_collapsed: bool,
-    /// All tries to reach an upstream; the last one gave the answer.
+    /// All upstream attempts. The last one produced the response.
     pub tries: Vec<Try>,
-    /// From the request's head to the answer's.
+    /// The time from the request headers to the response headers.
     pub head_took: Duration,
-    /// From the request's head to the end of the answer's body.
+    /// The time from the request headers to the end of the response body.
     pub took: Duration,
 }
 
-/// The trace in a `traceparent`: `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
+/// Parses the trace id from a `traceparent` such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`.
 pub(super) fn trace_id(traceparent: &[u8]) -> Option<u128> {
     let digits = traceparent.split(|byte| *byte == b'-').nth(1).filter(|id| id.len() == 32 && id.iter().all(u8::is_ascii_hexdigit))?;
     u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().filter(|id| *id != 0)

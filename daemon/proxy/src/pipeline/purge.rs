@@ -1,4 +1,4 @@
-//! Purges: applied here at once, and then by every other cache.
+//! Purges, which are applied locally first and then by every other cache.
 
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, header};
@@ -14,13 +14,13 @@ use crate::route::{DirectAnswer, Headers, PurgeForm};
 use crate::visitor::Visitor;
 
 impl PurgeReceipt {
-    /// The header that gives a CMS the purge's number, and how many regions have applied it.
+    /// The header that reports the purge's epoch to a CMS, and how many regions have applied it.
     #[must_use]
     pub fn field(&self) -> (HeaderName, HeaderValue) {
         let lacking = self.regions.iter().filter(|region| !region.is_applied()).count();
         let all = self.regions.len().max(1);
         let text = format!("epoch={}; regions={}/{all}", self.epoch.0, all - lacking);
-        (HeaderName::from_static("isochrone-purge"), HeaderValue::try_from(text).expect("digits and signs"))
+        (HeaderName::from_static("isochrone-purge"), HeaderValue::try_from(text).expect("the text is ASCII"))
     }
 }
 
@@ -31,18 +31,18 @@ impl Proxy {
         Some(self.0.cluster.get()?.purge(batch))
     }
 
-    /// Purges in all caches, and waits until that is settled. With a disk tier, the purge is on disk by then.
+    /// Purges all caches and waits until the purge is settled. With a disk tier, the purge is on disk by then.
     pub async fn purge(&self, purge: &Purge) -> PurgeReceipt {
         let Some(mut progress) = self.begin_purge(purge.clone().into()) else { return self.purge_alone(&purge.clone().into()).await };
         progress.settle().await;
         progress.receipt()
     }
 
-    /// The same for a CMS, which waits no longer than [`crate::cluster::ClusterOptions::plugin_wait`].
+    /// Purges on behalf of a CMS, waiting at most [`crate::cluster::ClusterOptions::plugin_wait`].
     pub async fn purge_for_plugin(&self, batch: PurgeBatch) -> PurgeReceipt {
         let Some(cluster) = self.0.cluster.get() else { return self.purge_alone(&batch).await };
         let mut progress = cluster.purge(batch);
-        // The receipt says how far it got.
+        // On a timeout, the receipt shows the progress so far.
         let _ = timeout(cluster.options.plugin_wait, progress.settle()).await;
         progress.receipt()
     }
@@ -63,7 +63,7 @@ impl Proxy {
         self.0.table.load().purge_form(head, visitor)
     }
 
-    /// Responds to a purge request, which never goes to an origin. `None` for a refresh, which goes on as a GET.
+    /// Responds to a purge request, which never goes to an origin. Returns `None` for a refresh, which continues as a GET.
     pub(super) async fn serve_purge(&self, form: PurgeForm, head: &Parts, visitor: &Visitor) -> Option<Response<ResponseBody>> {
         let (table, began) = (self.table(), self.0.storage.now());
         let response = match table.purge_request(head, visitor) {

@@ -1,7 +1,8 @@
-//! Rate limits by the generic cell rate algorithm: for each client, the time until which its requests are paid for.
+//! Rate limiting with the generic cell rate algorithm (GCRA). Each client has a theoretical arrival time, up to which its requests are paid
+//! for.
 //!
-//! A limit for the whole cluster adds what other daemons have admitted to that time. What they admit before they hear of one another is a debt, which the client pays
-//! afterwards: over a long time the rate is exact.
+//! A cluster-wide limit adds the requests that other daemons admitted to that time. Requests admitted before the daemons exchange their
+//! counts become a debt that the client pays later, so the long-term rate is exact.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,17 +12,17 @@ use isochrone_config::RateLimitSpec;
 use isochrone_ident::lock;
 use tokio::time::Instant;
 
-/// The table has so many sets of [`WAYS`] clients. Where one is full, the client that owes least is forgotten.
+/// The number of sets, each with [`WAYS`] clients. A full set evicts the client that owes least.
 const SETS: usize = 16_384;
 const WAYS: usize = 4;
-/// Of so many clients are the others told with each heartbeat.
+/// The most clients reported to the peers per heartbeat.
 const TOLD_MAX: usize = 16_384;
 
-/// Clients by a hash, each with its time in nanoseconds since `began`.
+/// Maps a client's hash to its theoretical arrival time, in nanoseconds since `began`.
 pub(super) struct RateTable {
     began: Instant,
     sets: Vec<Mutex<[(u64, u64); WAYS]>>,
-    /// What was admitted here, and the others have not heard of.
+    /// Usage admitted here that has not been reported to the peers yet.
     spent: Mutex<BTreeMap<u64, u64>>,
 }
 
@@ -33,7 +34,7 @@ impl RateTable {
     /// Counts a request.
     ///
     /// # Errors
-    /// How long the client has to wait; nothing was counted.
+    /// How long the client must wait. The request was not counted.
     pub(super) fn admit(&self, client: u64, limit: &RateLimitSpec) -> Result<(), Duration> {
         let (now, cost) = (nanos(self.began.elapsed()), nanos(limit.per / limit.requests));
         self.with_client(client, |paid_until| {
@@ -54,7 +55,7 @@ impl RateTable {
         Ok(())
     }
 
-    /// What was admitted since the last call.
+    /// Takes the usage admitted since the last call.
     pub(super) fn take_spent(&self) -> Vec<(u64, u64)> {
         std::mem::take(&mut *lock(&self.spent)).into_iter().collect()
     }
@@ -67,7 +68,7 @@ impl RateTable {
 
     fn with_client<T>(&self, client: u64, change: impl FnOnce(&mut u64) -> T) -> T {
         let mut set = lock(&self.sets[client as usize % SETS]);
-        let place = set.iter_mut().min_by_key(|(known, paid_until)| (*known != client, *paid_until)).expect("a set has places");
+        let place = set.iter_mut().min_by_key(|(known, paid_until)| (*known != client, *paid_until)).expect("a set is never empty");
         if place.0 != client {
             *place = (client, 0);
         }

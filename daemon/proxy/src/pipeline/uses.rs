@@ -33,11 +33,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uses_are_counted_by_page() {
+    fn uses_are_counted_by_key() {
         let uses = UseCounts::default();
         let (page, other) = (7 << 100, 9 << 100);
         assert_eq!((uses.count(page), uses.count(page), uses.count(page)), (1, 2, 3));
-        assert_eq!(uses.count(other), 1, "it takes the place");
+        assert_eq!(uses.count(other), 1, "it takes over the slot");
         assert_eq!(uses.count(page), 1);
     }
 }

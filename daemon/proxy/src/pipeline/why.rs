@@ -1,4 +1,4 @@
-//! Why a page is answered as it is: what `isochrone why` prints.
+//! The report that `isochrone why` prints: how a URL would be served, and why.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -17,56 +17,56 @@ use super::{Proxy, own_visitor};
 use crate::cache::{Content, Object};
 use crate::route::{Prepared, RouteTrace, shown_value};
 
-/// What is known of a page here.
+/// This daemon's report on a URL.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Why {
-    /// How the route decided.
+    /// The routing decisions.
     #[serde(flatten)]
     pub route: RouteTrace,
-    /// What such a request would get now: `hit`, `stale, and refreshed meanwhile`, or the reason for which the origin would be asked.
+    /// What such a request would get now: `hit`, `stale, and refreshed meanwhile`, or the reason for forwarding it to the origin.
     pub next: String,
-    /// The purges that were applied.
+    /// The current purge epoch.
     pub epoch: u64,
-    /// Whether the daemon is cut off from the majority, and may miss purges.
+    /// Whether the daemon is partitioned from the majority and may miss purges.
     pub isolated: bool,
-    /// The stored answers, newest first.
+    /// The cached responses, newest first.
     pub variants: Vec<WhyVariant>,
-    /// The page is known not to be cacheable.
+    /// Set if the key is marked as uncacheable.
     pub uncacheable: Option<WhyNotStored>,
-    /// Why answers were not stored of late, newest first.
+    /// Why recent responses were not stored, newest first.
     pub not_stored: Vec<WhyNotStored>,
 }
 
-/// One stored answer.
+/// One cached response.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct WhyVariant {
     /// Its status.
     pub status: u16,
     /// Its length in bytes.
     pub bytes: u64,
-    /// Whether it is a large file of which only the slices are stored that somebody asked for.
+    /// Whether it is a large file of which only the requested slices are stored.
     pub is_sliced: bool,
-    /// The request fields that select it, as `name: value`.
+    /// The request headers that select it, as `name: value`.
     pub selected_by: Vec<String>,
-    /// How old it is, in seconds.
+    /// Its age in seconds.
     pub age_s: u64,
-    /// How long it is still fresh, in seconds; below zero: for how long it has been stale.
+    /// Its remaining freshness in seconds. Negative if it is stale.
     pub ttl_s: i64,
-    /// The purges that were applied when it was asked for.
+    /// The purge epoch at the time it was fetched.
     pub epoch: u64,
 }
 
-/// Why an answer was not stored.
+/// Why a response was not stored.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct WhyNotStored {
-    /// The reason, from the closed list of `Cache-Status`.
+    /// The reason, from the fixed set used in `Cache-Status`.
     pub reason: &'static str,
-    /// How long ago, or for how much longer it holds.
+    /// How long ago it happened, or how much longer the marker lasts.
     pub seconds: u64,
 }
 
 impl Proxy {
-    /// What is known of the page that a GET of that absolute URL with those fields is for. `None` where no origin has the host.
+    /// Reports on a GET of an absolute URL with these headers. `None` if no origin serves the host.
     #[must_use]
     pub fn why(&self, target: &Uri, fields: &HeaderMap) -> Option<Why> {
         let storage = &self.0.storage;
@@ -106,7 +106,7 @@ impl Proxy {
     }
 }
 
-/// A GET for that URL, as a connection would bring it.
+/// Builds a GET for `target` in the form that a listener would deliver.
 pub(super) fn get(target: &Uri, fields: &HeaderMap) -> Option<Parts> {
     if fields.len() > crate::front::FrontLimits::FIELDS_MAX {
         return None;
@@ -139,12 +139,12 @@ impl WhyNotStored {
     }
 }
 
-/// So many pages are remembered with reasons; two that share a place drive each other out.
+/// How many keys have their reasons recorded. Two that share a slot displace each other.
 const PAGES: usize = 4096;
-/// So many reasons of each.
+/// How many reasons are kept per key.
 const REASONS: usize = 3;
 
-/// The last reasons for which answers were not stored, of the pages that were asked for last.
+/// The latest reasons why responses were not stored, for recently requested keys.
 pub(super) struct NotStoredLog(Vec<Mutex<NotStoredReasons>>);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -160,7 +160,7 @@ impl Default for NotStoredLog {
 }
 
 impl NotStoredLog {
-    /// Notes a reason.
+    /// Records a reason.
     pub(super) fn record(&self, page: u128, reason: NotStored, now: WallMicros) {
         let mut place = lock(self.place(page));
         if place.page != page {
@@ -170,7 +170,7 @@ impl NotStoredLog {
         place.reasons[0] = Some((reason, now));
     }
 
-    /// The reasons of a page, newest first, and when.
+    /// A key's reasons with their times, newest first.
     fn of(&self, page: u128) -> impl Iterator<Item = (NotStored, WallMicros)> + use<> {
         let place = *lock(self.place(page));
         place.reasons.into_iter().flatten().filter(move |_| place.page == page)
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_reasons_of_a_page_are_remembered_newest_first() {
+    fn the_last_reasons_of_a_key_are_kept_newest_first() {
         let refused = NotStoredLog::default();
         for (at, reason) in [NotStored::Private, NotStored::SetCookie, NotStored::TooLarge, NotStored::NoStore].into_iter().enumerate() {
             refused.record(7, reason, WallMicros(at as u64));
@@ -198,6 +198,6 @@ mod tests {
         );
         assert_eq!(refused.of(8).count(), 0);
         refused.record(7 + PAGES as u128, NotStored::Private, WallMicros(9));
-        assert_eq!(refused.of(7).count(), 0, "another page has its place");
+        assert_eq!(refused.of(7).count(), 0, "another key has taken its slot");
     }
 }

@@ -1,4 +1,4 @@
-//! What a route decides once its rule is known.
+//! The effective settings of a route.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,34 +7,34 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use isochrone_config::{CacheKeySpec, CacheProfile, RateLimitSpec, RouteSpec, SetCookieSpec};
 use isochrone_freshness::{ClientDirectives, FreshnessOptions, SetCookie};
 
-/// The settings that hold for a request, worked out when the table was compiled.
+/// The settings that apply to a request, computed when the table is compiled.
 #[derive(Debug, Clone)]
 pub struct Policy {
-    /// Whether answers are cached.
+    /// Whether responses are cached.
     pub is_cached: bool,
-    /// What freshness depends on.
+    /// The freshness settings.
     pub freshness: FreshnessOptions,
-    /// Passes interim answers on over HTTP/1.1 too, and sends the RFC's answers where ours are more careful.
+    /// Whether the profile is `rfc9111`: sends `Surrogate-Capability` upstream, forwards `Cache-Groups`, and turns off hot-entry refreshes.
     pub is_pure_rfc: bool,
-    /// What browsers are told as `max-age`.
+    /// The `max-age` sent to browsers.
     pub browser_ttl: Option<Duration>,
-    /// How long an uncacheable page is remembered as such.
+    /// How long a key stays marked as uncacheable.
     pub uncacheable_ttl: Duration,
-    /// The largest answer that is stored, in bytes.
+    /// The largest response that is stored, in bytes.
     pub object_bytes: u64,
-    /// Stored at the so-manieth request.
+    /// The number of requests for a key at which its response is stored.
     pub min_uses: u32,
-    /// Whether answers are compressed here. The origin is then asked for `identity`.
+    /// Whether the proxy compresses responses. It then requests `identity` from the origin.
     pub is_compressed: bool,
-    /// Whether a miss asks a home daemon in another region; `None`: where that is quicker than the origin.
+    /// Whether a miss goes to a home daemon in another region. `None` does so if that is faster than the origin.
     pub shield: Option<bool>,
     /// How many requests one client may send.
     pub rate_limit: Option<RateLimitSpec>,
-    /// Set on answers to visitors; `None` removes the field.
+    /// Headers to set on responses to clients. `None` removes the header.
     pub response_fields: Vec<(HeaderName, Option<HeaderValue>)>,
 }
 
-/// What holds where nothing is said.
+/// The defaults for settings that are not configured.
 impl Default for Policy {
     fn default() -> Self {
         Self {
@@ -54,7 +54,7 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// What a route's settings mean, with the defaults of its profile where they say nothing. Bad fields are told to `fault`, and left out.
+    /// Resolves a route's settings, with its profile's defaults. Invalid headers are reported to `fault` and left out.
     pub(super) fn of(profile: CacheProfile, spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Self {
         let default = Self::of_profile(profile);
         let freshness = FreshnessOptions {
@@ -93,7 +93,7 @@ impl Policy {
             CacheProfile::Safe => safe,
             CacheProfile::Rfc9111 => Self {
                 is_pure_rfc: true,
-                // What the origin sent is what visitors get, to the byte.
+                // Clients get the origin's bytes unchanged.
                 is_compressed: false,
                 freshness: FreshnessOptions { set_cookie: SetCookie::Store, cookies_bar_heuristics: false, ..safe.freshness },
                 ..safe
@@ -112,12 +112,12 @@ impl Policy {
         }
     }
 
-    /// Sets and removes the route's fields of an answer.
+    /// Sets and removes the route's response headers.
     pub(super) fn apply_response_headers(&self, fields: &mut HeaderMap) {
         apply(&self.response_fields, fields);
     }
 
-    /// The settings in words, one a line.
+    /// Describes the settings, one per line.
     pub(super) fn describe(&self) -> Vec<String> {
         let mut lines = vec![format!("cache: {}", if self.is_cached { "on" } else { "off" })];
         let mut tell = |name: &str, value: Option<Duration>| lines.extend(value.map(|value| format!("{name}: {value:?}")));
@@ -147,7 +147,7 @@ const fn set_cookie(spec: SetCookieSpec) -> SetCookie {
     }
 }
 
-/// Makes changes that [`field_changes`] gave.
+/// Applies changes returned by [`field_changes`].
 pub(super) fn apply(changes: &[(HeaderName, Option<HeaderValue>)], fields: &mut HeaderMap) {
     for (name, value) in changes {
         match value {
@@ -157,7 +157,7 @@ pub(super) fn apply(changes: &[(HeaderName, Option<HeaderValue>)], fields: &mut 
     }
 }
 
-/// Fields to set, or to remove where the text is empty. Bad ones are told to `fault`, and left out.
+/// Parses headers to set, or to remove if the value is empty. Invalid ones are reported to `fault` and left out.
 pub(super) fn field_changes(texts: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> Vec<(HeaderName, Option<HeaderValue>)> {
     let change = |(name, text): (&String, &String)| {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
@@ -175,7 +175,7 @@ pub(super) fn field_changes(texts: &BTreeMap<String, String>, fault: &mut impl F
     texts.iter().filter_map(change).collect()
 }
 
-/// An origin's settings with those of a rule over them.
+/// Overrides an origin's settings with those of a rule.
 pub(super) fn overlay(base: &RouteSpec, rule: &RouteSpec) -> RouteSpec {
     let merge = |base: &BTreeMap<String, String>, rule: &BTreeMap<String, String>| {
         let is_replaced = |name: &String| rule.keys().any(|other| other.eq_ignore_ascii_case(name));

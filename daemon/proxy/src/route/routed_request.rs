@@ -1,4 +1,4 @@
-//! A request that has to be answered from the cache or by its origin, and what becomes of the answer.
+//! A routed request, and the changes that its route makes to the response.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::target::TargetPath;
 use super::{Origin, PageKey, Policy, RefusalForm};
 use crate::body::ResponseBody;
 
-/// Fields by which an answer could be shared in spite of `Cache-Control: private`.
+/// Headers that could make a response shareable despite `Cache-Control: private`.
 const TARGETED: [HeaderName; 4] = [
     HeaderName::from_static("cdn-cache-control"),
     HeaderName::from_static("surrogate-control"),
@@ -28,51 +28,54 @@ const TARGETED: [HeaderName; 4] = [
     HeaderName::from_static("x-reverse-proxy-ttl"),
 ];
 
-/// Whether a request wants to leave HTTP, and how it asked.
+/// Whether and how a request asks for a protocol upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Upgrade {
-    /// It stays HTTP.
+    /// No upgrade.
     #[default]
     None,
-    /// `Upgrade` over HTTP/1.1: the visitor expects 101.
+    /// `Upgrade` over HTTP/1.1. The client expects a 101.
     Http1,
-    /// Extended CONNECT over HTTP/2 or 3 (RFC 8441). It comes here as the GET with `Upgrade` that HTTP/1.1 has in its place, and goes to the origin so.
+    /// Extended CONNECT over HTTP/2 or 3 (RFC 8441). It arrives here, and goes to the origin, as the equivalent HTTP/1.1 GET with
+    /// `Upgrade`.
     ExtendedConnect,
 }
 
-/// A request that has to be answered from the cache or by its origin.
+/// A request that will be served from the cache or by its origin.
 #[derive(Debug, Clone)]
 pub struct RoutedRequest {
-    /// Whose it is.
+    /// The site that it is for.
     pub origin: Arc<Origin>,
-    /// The rule that holds, by its place.
+    /// The index of the matching rule.
     pub rule: Option<usize>,
-    /// What holds for it.
+    /// The effective settings.
     pub policy: Arc<Policy>,
-    /// Whether the cache takes part: false where the rule or a cookie says so, and for upgrades. Nothing is looked up or stored then; an unsafe method makes its page forgotten all the same.
+    /// False if the rule, a cookie, credentials or an upgrade bypass the cache. Nothing is looked up or stored then, but an unsafe method
+    /// still invalidates the cache entry.
     pub uses_cache: bool,
-    /// Its page.
+    /// The cache key.
     pub key: PageKey,
-    /// The target as visitors write it, absolute.
+    /// The public target, as an absolute URI.
     pub target: Uri,
-    /// The visitor, seen through trusted proxies.
+    /// The client's address, seen through trusted proxies.
     pub client: IpAddr,
-    /// Whether it leaves HTTP. Such a request never uses the cache.
+    /// The requested upgrade. An upgrade never uses the cache.
     pub upgrade: Upgrade,
-    /// Whether every GET and HEAD with the same `Host` and target as they were sent, over a connection with TLS or without as this one, has the same route and key, whatever its
-    /// other fields are. Never so for upgrades and behind a trusted proxy.
+    /// Whether every GET and HEAD with the same raw `Host` and target, and the same use of TLS, has the same route and key regardless of
+    /// its other headers. Always false for upgrades and behind a trusted proxy.
     pub is_by_target: bool,
-    /// The visitor's `Accept-Encoding`, all lines joined. The one in `head` is for the origin.
+    /// The client's `Accept-Encoding`, all lines joined. The one in `head` is for the origin.
     ///
-    /// Where the proxy compresses for itself, the origin is asked for `identity`: one answer is stored then, and every encoding is made of it once. Everywhere else the origin is
-    /// asked for what the visitor accepts.
+    /// If the proxy compresses responses itself, it requests `identity`, stores one response and derives each encoding from it once.
+    /// Otherwise the origin gets the client's value.
     pub accept_encoding: Option<HeaderValue>,
-    /// What the origin gets to see: target, `Host`, fields. Hop-by-hop fields are gone, what is not in the key as well. These are the fields that `Vary` is compared by.
+    /// The upstream request: target, `Host` and headers. Hop-by-hop headers and anything that the key excludes have been removed. `Vary` is
+    /// matched against these headers.
     pub head: Parts,
     /// `If-None-Match` as the client sent it, if the ETags of compressed copies in it were changed back for the origin.
     pub(crate) client_etags: Option<HeaderValue>,
     pub(super) settings: Arc<CompiledRoute>,
-    /// The port that the visitor named.
+    /// The port that the client specified.
     pub(super) port: Option<u16>,
     pub(super) mark: Arc<OwnMark>,
 }
@@ -94,7 +97,8 @@ impl RoutedRequest {
         self.settings.recipe.scheme == Some(true)
     }
 
-    /// Has the origin compress as the visitor asks for: for pages that are known not to be cacheable, which nobody else will get.
+    /// Forwards the client's `Accept-Encoding` to the origin. Used for responses that are known to be uncacheable, which no other client
+    /// gets.
     pub fn pass_accept_encoding(&mut self) {
         match self.accept_encoding.clone() {
             Some(value) => self.head.headers.insert(ACCEPT_ENCODING, value),
@@ -102,9 +106,11 @@ impl RoutedRequest {
         };
     }
 
-    /// Makes an answer of the origin one of this site, once, before it is stored: without hop-by-hop fields, with `Via`, and with `Location` and cookies as the visitor's paths are.
+    /// Adapts an origin's response to the public site, once, before it is stored. Removes hop-by-hop headers, adds `Via`, and rewrites
+    /// `Location` and cookies to public paths.
     ///
-    /// A redirect to the very page, by another scheme or in another spelling, becomes `private`: from the cache it would send those around in circles who are there already.
+    /// A redirect to the same cache key, with another scheme or spelling, becomes `private`. If it were cached, clients that are already at
+    /// its target would loop.
     pub fn receive(&self, answer: &mut response::Parts) {
         let protocol = (answer.status == StatusCode::SWITCHING_PROTOCOLS).then(|| answer.headers.get(UPGRADE).cloned()).flatten();
         let fields = &mut answer.headers;
@@ -160,8 +166,8 @@ impl RoutedRequest {
         TargetPath::parse(path).is_ok_and(|path| *with_query(&path.text, &self.settings.recipe.query.choose(query).key) == *self.key.path)
     }
 
-    /// Makes an answer ready for the visitor, each time that it is given, after `Age` was set: without tags and what is said to caches alone, with the route's own fields.
-    /// The stored fields stay as the origin sent them, so that a 304 can renew them.
+    /// Prepares a response for the client each time it is served, after `Age` is set. Removes tags and cache-only headers, and applies the
+    /// route's headers. The stored headers stay as the origin sent them, so that a 304 can update them.
     pub fn finish(&self, answer: &mut response::Parts) {
         let fields = &mut answer.headers;
         while let Some(name) = fields.keys().find(|name| self.policy.is_for_caches(name.as_str())).cloned() {
@@ -171,7 +177,7 @@ impl RoutedRequest {
         self.policy.apply_response_headers(&mut answer.headers);
     }
 
-    /// Gives browsers the route's own lifetime, unless the answer is one that must not be kept. Browsers count `Age` against it, so that is added.
+    /// Applies the route's browser lifetime, unless the response must not be cached. `Age` is added to it, because browsers subtract it.
     fn tell_browsers(&self, answer: &mut response::Parts) {
         let Some(ttl) = self.policy.browser_ttl else { return };
         let is_kept = answer.status.is_success() || answer.status.is_redirection();
@@ -185,12 +191,13 @@ impl RoutedRequest {
         answer.headers.remove(EXPIRES);
     }
 
-    /// The answer where there is none to give: the origin's own page for that status, or a problem in JSON. Visitors see the detail, so it names nothing internal.
+    /// Builds an error response: the site's own page for `status`, or a JSON problem. Clients see `detail`, so it must name nothing
+    /// internal.
     #[must_use]
     pub fn fail(&self, status: StatusCode, detail: &str) -> Response<ResponseBody> {
         let mut response = self.origin.fail(status, detail, RefusalForm::of(Headers::Map(&self.head.headers)));
         self.policy.apply_response_headers(response.headers_mut());
-        // Whatever the site's own answers may be kept for, this one is not.
+        // An error is never cacheable, whatever headers the route sets.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
     }
