@@ -21,7 +21,7 @@ const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 /// The address of a client that a trusted proxy names in an unreadable way. It must not inherit the proxy's rights (I1).
 const UNKNOWN_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// The way that a request has come.
+/// The path that a request took through trusted proxies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ClientPath {
     /// The client: the nearest address that is not a trusted proxy.
@@ -29,7 +29,7 @@ pub(super) struct ClientPath {
     /// The trusted proxies after the client, the nearest first.
     proxies: Vec<IpAddr>,
     pub(super) is_https: bool,
-    /// Whether a trusted proxy brought the request.
+    /// Whether the request came through a trusted proxy.
     pub(super) is_proxied: bool,
     /// Whether proxies and origins use `Forwarded` (RFC 7239).
     uses_forwarded: bool,
@@ -94,7 +94,7 @@ fn ascii(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).expect("hosts and addresses are ASCII")
 }
 
-/// Every request needs one, and `Display` takes 1,000 instructions for an address of IPv4.
+/// Formats IPv4 by hand, because every request needs this and `Display` takes 1,000 instructions.
 fn address_value(address: IpAddr) -> HeaderValue {
     let IpAddr::V4(address) = address else { return ascii(&address.to_string()) };
     let (mut text, mut length) = ([b'.'; 16], 0);
@@ -109,7 +109,7 @@ fn address_value(address: IpAddr) -> HeaderValue {
     HeaderValue::from_bytes(&text[..length - 1]).expect("digits and dots")
 }
 
-/// A value whose clones count no references, which all threads would else take turns at. Each text is kept once, for good.
+/// Interns a value for the life of the process. Its clones need no reference count, which all threads would contend for.
 fn lasting(text: String) -> HeaderValue {
     static TEXTS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut texts = lock(&TEXTS);
@@ -124,17 +124,18 @@ fn parameter<'a>(element: &'a str, wanted: &str) -> Option<&'a str> {
     pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim().trim_matches('"'))
 }
 
-/// This daemon in `Via` and `CDN-Loop` (RFC 9110 section 7.6.3, RFC 8586).
+/// This daemon's name in `Via` and `CDN-Loop` (RFC 9110 section 7.6.3, RFC 8586).
 #[derive(Debug, Clone)]
 pub(super) struct OwnMark {
     name: HeaderValue,
     finds_loops: bool,
-    /// For messages that came by HTTP/1.0, 1.1, 2 and 3.
+    /// The values for messages received over HTTP/1.0, 1.1, 2 and 3.
     via: [HeaderValue; 4],
 }
 
 impl OwnMark {
-    /// Characters that the fields do not allow become dashes; no name at all is `isochrone`, which others may have too, so that it tells no loop.
+    /// Characters that these headers do not allow become dashes. An empty name becomes `isochrone`, which is not unique, so loop detection
+    /// is off.
     pub(super) fn new(name: &str) -> Self {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~:".contains(c);
         let name: String = name.chars().map(|c| if is_allowed(c) { c } else { '-' }).collect();
@@ -143,7 +144,7 @@ impl OwnMark {
         Self { via: ["1.0", "1.1", "2", "3"].map(|version| lasting(format!("{version} {name}"))), name: lasting(name), finds_loops }
     }
 
-    /// Whether a request has been here before.
+    /// Whether a request has already passed through this daemon.
     pub(super) fn is_in(&self, headers: Headers<'_>) -> bool {
         let is_own = |name: Option<&str>| name.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(self.name.as_bytes()));
         self.finds_loops
@@ -151,7 +152,7 @@ impl OwnMark {
                 || headers.members("cdn-loop").any(|hop| is_own(hop.split(';').next().map(str::trim))))
     }
 
-    /// Adds it to a request; to `CDN-Loop` only where a network before this daemon uses that.
+    /// Adds the name to a request's `Via`, and to `CDN-Loop` if the request already has that header.
     pub(super) fn sign_request(&self, fields: &mut HeaderMap, version: Version) {
         self.sign(fields, version);
         if fields.contains_key(CDN_LOOP) {
@@ -159,7 +160,7 @@ impl OwnMark {
         }
     }
 
-    /// Adds it to a message.
+    /// Adds the name to a message's `Via`.
     pub(super) fn sign(&self, fields: &mut HeaderMap, version: Version) {
         let place = match version {
             Version::HTTP_09 | Version::HTTP_10 => 0,
@@ -203,7 +204,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn addresses_are_written_as_they_are_shown(address: IpAddr) {
+        fn addresses_are_formatted_like_display(address: IpAddr) {
             prop_assert_eq!(address_value(address), address.to_string());
         }
     }
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_trusted_proxy_says_that_a_visitor_came_by_https() {
+    fn only_a_trusted_proxy_can_report_that_a_client_used_https() {
         assert!(approach("10.0.0.1", &[("x-forwarded-proto", "https")], false).is_https);
         assert!(!approach("192.0.2.9", &[("x-forwarded-proto", "https")], false).is_https);
         assert!(approach("10.0.0.1", &[("forwarded", "for=203.0.113.1;proto=https, for=10.0.0.2")], true).is_https);
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn origins_are_told_the_client_first_and_nothing_that_it_wrote() {
+    fn origins_get_the_client_first_and_nothing_that_it_wrote() {
         let approach = approach("10.0.0.1", &[("x-forwarded-for", "6.6.6.6, 203.0.113.1"), ("x-forwarded-for", "2001:db8::7")], false);
         let mut fields = HeaderMap::new();
         ClientPath { uses_forwarded: true, ..approach }.write_headers(&mut fields, &RequestHost::parse(b"shop.example").expect("a host"));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_knows_its_own_mark() {
+    fn a_daemon_recognises_its_own_name() {
         let mark = OwnMark::new("edge 1.eu");
         let mut fields = HeaderMap::new();
         assert!(!mark.is_in(Headers::Map(&fields)));
@@ -271,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_a_visitor_forges_never_becomes_the_client(forged in prop::collection::vec("[0-9]{1,3}\\.0\\.0\\.1|x|é|::1|10\\.0\\.0\\.9", 0..5)) {
+        fn a_forged_address_never_becomes_the_client(forged in prop::collection::vec("[0-9]{1,3}\\.0\\.0\\.1|x|é|::1|10\\.0\\.0\\.9", 0..5)) {
             let mut hops = forged.join(", ");
             hops.push_str(if forged.is_empty() { "203.0.113.1" } else { ", 203.0.113.1" });
             let client: IpAddr = "203.0.113.1".parse().expect("an address");

@@ -1,4 +1,4 @@
-//! The settings of one route, ready for requests.
+//! The compiled settings of one route.
 
 use std::sync::Arc;
 
@@ -17,23 +17,23 @@ use super::recipe::KeyRecipe;
 use super::target::normalise_query;
 use super::template::{TemplateValues, UrlTemplate};
 
-/// Where a certificate authority looks for the answer to its challenge, over plain http.
+/// The path at which a CA fetches the response to its ACME challenge, over plain HTTP.
 const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
 
-/// Where requests are sent instead.
+/// The target of a redirect.
 #[derive(Debug)]
 struct RedirectTarget {
     to: UrlTemplate,
-    /// `None`: 308 to the same page over https, which is for good, and 302 to all else.
+    /// `None` means 308 for the same URL over HTTPS, which is permanent, and 302 otherwise.
     status: Option<StatusCode>,
 }
 
-/// The settings of an origin with those of a rule over them.
+/// An origin's settings, overridden by those of a rule.
 #[derive(Debug)]
 pub(super) struct CompiledRoute {
     pub(super) policy: Arc<Policy>,
     pub(super) recipe: KeyRecipe,
-    /// Requests with one of these cookies go past the cache.
+    /// Requests with one of these cookies bypass the cache.
     pub(super) bypass: AnyOf,
     /// Whether requests with `Authorization` use the cache.
     pub(super) caches_authorized: bool,
@@ -43,7 +43,7 @@ pub(super) struct CompiledRoute {
     pub(super) fingerprint: u64,
     pub(super) paths: PathChange,
     redirect: Option<RedirectTarget>,
-    /// Answered with that status, without asking anybody.
+    /// A fixed status to respond with, without contacting the origin.
     pub(super) respond: Option<StatusCode>,
     pub(super) request_headers: Vec<(HeaderName, Option<HeaderValue>)>,
 }
@@ -64,7 +64,7 @@ impl OwnUrl<'_> {
 }
 
 impl CompiledRoute {
-    /// Bad settings are told to `fault`, and left out.
+    /// Invalid settings are reported to `fault` and left out.
     pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
         let recipe = KeyRecipe::new(&spec.key, fault);
@@ -90,7 +90,8 @@ impl CompiledRoute {
         }
     }
 
-    /// Whether it redirects a request. One that would lead to the request's own URL is none, so that `https://{host}{path}` can stand for a whole site.
+    /// The redirect for a request, if any. A redirect to the request's own URL is skipped, so `https://{host}{path}` can apply to a whole
+    /// site.
     pub(super) fn redirect(&self, own: &OwnUrl<'_>) -> Option<(StatusCode, String)> {
         let RedirectTarget { to, status } = self.redirect.as_ref()?;
         let query = normalise_query(own.query);
@@ -108,13 +109,14 @@ impl CompiledRoute {
         Some((status.unwrap_or(default), location))
     }
 
-    /// Whether its redirect may lead to the very request, and is none then.
+    /// Whether the redirect can lead to the request's own URL, in which case it is skipped.
     pub(super) fn may_redirect_to_itself(&self) -> bool {
         self.redirect.as_ref().is_some_and(|redirect| redirect.to.follows_path())
     }
 }
 
-/// Whether a URL is the request's own, the scheme aside. A URL without a port is taken for one with the visitor's, which a container or a balancer may have mapped.
+/// Whether a URL is the request's own, ignoring the scheme. A URL without a port matches the client's port, which a container or load
+/// balancer may have mapped.
 fn is_same_page(location: &str, own: &OwnUrl<'_>) -> bool {
     let Some((_, rest)) = location.split_once("://") else { return false };
     let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));

@@ -107,7 +107,7 @@ impl Table {
     /// Routes a request.
     ///
     /// # Errors
-    /// The response, if this daemon gives it itself: a refusal, a redirect or a rule's status.
+    /// The response, if this daemon generates it itself: a refusal, a redirect or a rule's status.
     pub(crate) fn route(&self, head: &RequestHead<'_>, visitor: &Visitor) -> Result<Route<'_>, Box<DirectAnswer>> {
         let client = self.client_path(head.headers, visitor);
         let refuse = |refusal, origin| refused(refusal, origin, client.address, head.headers);

@@ -1,4 +1,4 @@
-//! An errand on its way to the page's home daemon, which takes it as it is: who the visitor is and which rule holds is decided once.
+//! Passes a routed request to its home daemon, which does not route it again. The client and the rule are determined only once.
 
 use http::Request;
 use http::header::ACCEPT_ENCODING;
@@ -18,7 +18,7 @@ impl PageKey {
 }
 
 impl RoutedRequest {
-    /// This errand with that GET for the origin.
+    /// The wire form of this request, with `head` as the upstream GET.
     pub(crate) fn to_wire(&self, head: &Parts) -> WireErrand {
         WireErrand {
             settings: self.origin.settings,
@@ -34,7 +34,7 @@ impl RoutedRequest {
 }
 
 impl Table {
-    /// The errand of another daemon, which compresses the answer itself. `None` where its origin has other settings here.
+    /// Rebuilds a request routed by another daemon, which compresses the response itself. `None` if the origin's settings differ here.
     pub(crate) fn take_over(&self, errand: WireErrand) -> Option<RoutedRequest> {
         let key = PageKey::from_wire(errand.key);
         let origin = self.origin_of(&key.host).filter(|origin| origin.settings == errand.settings)?;

@@ -11,7 +11,7 @@ use super::recipe::KeyRecipe;
 pub(super) enum HeaderKind {
     /// It is forwarded.
     EndToEnd,
-    /// It ends at this daemon.
+    /// It is not forwarded.
     HopByHop,
     /// It says who the client is, which only a trusted proxy may do.
     Client,
@@ -96,8 +96,8 @@ impl OverrideAction {
 /// End-to-end headers that a route may replace.
 const SET_HERE: [&str; 4] = ["user-agent", "accept-language", "accept-encoding", "x-device"];
 
-/// Removes what ends at this daemon of a request: hop-by-hop fields, and what the client says about itself where that is not believed. `te: trailers` stays, since gRPC asks for it end
-/// to end. Gives the names of those left that may tell the origin another target or method.
+/// Removes the request headers that are not forwarded: hop-by-hop headers, and untrusted claims about the client. `te: trailers` stays,
+/// because gRPC needs it end to end. Returns the names of the remaining headers that may override the target or method.
 pub(super) fn remove_unforwarded(fields: &mut HeaderMap, believes_client: bool) -> Vec<HeaderName> {
     let (mut ended, mut overrides) = (Vec::new(), Vec::new());
     for name in fields.keys() {
@@ -121,7 +121,7 @@ pub(super) fn remove_unforwarded(fields: &mut HeaderMap, believes_client: bool) 
     overrides
 }
 
-/// Whether nothing ends here but a `Connection` that names no field: so it is with nearly every browser.
+/// Whether the only header to remove is a `Connection` that names no other header, as with nearly every browser.
 fn names_nothing(fields: &HeaderMap, ended: &[HeaderName]) -> bool {
     let is_plain =
         |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"keep-alive") || value.as_bytes().eq_ignore_ascii_case(b"close");
@@ -142,13 +142,13 @@ pub(super) fn wanted_protocol(headers: Headers<'_>) -> Option<HeaderValue> {
     HeaderValue::from_str(&protocols.join(", ")).ok().filter(|protocols| !protocols.is_empty())
 }
 
-/// Puts an upgrade in again after hop-by-hop fields were removed.
+/// Restores the upgrade headers after hop-by-hop headers were removed.
 pub(super) fn set_upgrade(fields: &mut HeaderMap, protocol: HeaderValue) {
     fields.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     fields.insert(UPGRADE, protocol);
 }
 
-/// Makes several lines of a field one.
+/// Merges all lines of a header into one.
 pub(super) fn join_in_place(fields: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
     if fields.get_all(name).into_iter().nth(1).is_some()
         && let Some(joined) = join_lines(fields, name, separator)
@@ -157,7 +157,7 @@ pub(super) fn join_in_place(fields: &mut HeaderMap, name: &HeaderName, separator
     }
 }
 
-/// All lines of a field as one.
+/// All lines of a header as one value.
 pub(super) fn join_lines(fields: &HeaderMap, name: &HeaderName, separator: &[u8]) -> Option<HeaderValue> {
     let mut lines = fields.get_all(name).into_iter();
     let first = lines.next()?;
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_the_connection_goes_no_further() {
+    fn hop_by_hop_headers_are_not_forwarded() {
         let mut message = fields(&[
             ("connection", "close, X-Secret, content-length, Host"),
             ("x-secret", "1"),
@@ -195,14 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn names_with_underscores_are_no_way_around() {
+    fn names_with_underscores_do_not_evade_removal() {
         let mut request = fields(&[("x_host", "1"), ("x_forwarded_for", "1"), ("user_agent", "1"), ("my_field", "1")]);
         assert!(remove_unforwarded(&mut request, true).is_empty());
         assert_eq!(request, fields(&[("my_field", "1")]));
     }
 
     #[test]
-    fn an_upgrade_is_one_only_where_the_connection_says_so() {
+    fn an_upgrade_counts_only_if_connection_names_it() {
         let cases = [
             (&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")][..], Some("websocket")),
             (&[("connection", "upgrade, http2-settings"), ("upgrade", "h2c"), ("http2-settings", "x")], None),

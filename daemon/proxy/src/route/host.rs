@@ -1,22 +1,22 @@
-//! Host names: as requests have them, and whose they are.
+//! Parses host names and maps them to origins.
 
 use std::collections::HashMap;
 
 use foldhash::fast::FixedState;
 
-/// The longest name that DNS has.
+/// The maximum length of a DNS name.
 const NAME_MAX: usize = 253;
 
 /// The host of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RequestHost {
-    /// In lower case, without a port and without a dot at its end. IPv6 addresses have their brackets.
+    /// In lower case, without a port or trailing dot. IPv6 addresses keep their brackets.
     pub(super) name: Box<str>,
     pub(super) port: Option<u16>,
 }
 
 impl RequestHost {
-    /// Reads the value of `Host` or an authority. `None`: it is neither a name nor an address.
+    /// Parses a `Host` value or an authority. `None` if it is neither a name nor an address.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let name_end =
@@ -33,12 +33,12 @@ impl RequestHost {
         is_name(name).then(|| Self { name: name.to_ascii_lowercase().into(), port })
     }
 
-    /// The port, unless it is the scheme's own.
+    /// The port, unless it is the scheme's default.
     pub(super) fn odd_port(&self, is_https: bool) -> Option<u16> {
         self.port.filter(|port| *port != if is_https { 443 } else { 80 })
     }
 
-    /// Whether a text is just what [`RequestHost::authority`] gives.
+    /// Whether `text` is exactly what [`RequestHost::authority`] returns.
     pub(super) fn is_written(&self, text: &[u8], is_https: bool) -> bool {
         match (text.strip_prefix(self.name.as_bytes()), self.odd_port(is_https)) {
             (Some(rest), None) => rest.is_empty(),
@@ -47,7 +47,7 @@ impl RequestHost {
         }
     }
 
-    /// As it stands in a URL.
+    /// The host and port as they appear in a URL.
     pub(super) fn authority(&self, is_https: bool) -> String {
         match self.odd_port(is_https) {
             Some(port) => format!("{}:{port}", self.name),
@@ -68,26 +68,26 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(is_allowed)
 }
 
-/// Whose a host is: exact names before wildcards, the longest wildcard before shorter ones, `*` last.
+/// Maps hosts to origins. Exact names take precedence, then wildcards from longest to shortest, then `*`.
 #[derive(Debug, Default)]
 pub(super) struct HostIndex {
     exact: HashMap<Box<str>, usize, FixedState>,
-    /// By what follows the star, its dot included.
+    /// Keyed by the suffix after the star, including its dot.
     wildcards: HashMap<Box<str>, usize, FixedState>,
     any: Option<usize>,
 }
 
-/// Why a host cannot be an origin's.
+/// Why a host cannot be assigned to an origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HostFault {
-    /// It is no name.
+    /// It is not a valid name.
     Name,
-    /// It belongs to that origin already.
+    /// It already belongs to this origin.
     Taken(usize),
 }
 
 impl HostIndex {
-    /// Gives a host, a wildcard or `*` to an origin.
+    /// Assigns a host, a wildcard or `*` to an origin.
     pub(super) fn insert(&mut self, host: &str, origin: usize) -> Result<(), HostFault> {
         let host = host.to_ascii_lowercase();
         let before = match host.strip_prefix('*') {
@@ -114,7 +114,7 @@ impl HostIndex {
         self.any
     }
 
-    /// The origin that answers for whatever no other one has.
+    /// The catch-all origin, for hosts that no other origin serves.
     pub(super) fn any(&self) -> Option<usize> {
         self.any
     }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_knows_whether_it_is_written_as_it_would_write_itself() {
+    fn a_host_recognises_its_canonical_spelling() {
         for text in [
             "shop.example",
             "Shop.example",

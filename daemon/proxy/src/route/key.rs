@@ -36,21 +36,21 @@ impl KeyParts {
 /// Names up to this many bytes are hashed without an allocation.
 const SHORT: usize = 512;
 
-/// The name of a page: host, path, query and whatever else its route counts. Its variants by `Vary` share it.
+/// A cache key: host, path, query and whatever else the route includes. All `Vary` variants share it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageKey {
-    /// The name's hash.
+    /// The hash of the key.
     pub hash: u128,
     /// The host, in lower case and without a port.
     pub host: Box<str>,
-    /// The path and the query that count, normalised: what is purged by URL and prefix.
+    /// The normalised path and retained query. Purges by URL and prefix match against it.
     pub path: Box<str>,
-    /// What else counts (a port, scheme, cookies, fields, device, language); mostly empty.
+    /// The other parts (port, scheme, cookies, headers, device, language). Usually empty.
     pub rest: Box<str>,
 }
 
 impl PageKey {
-    /// The page with that name.
+    /// Builds a key from its parts.
     #[must_use]
     pub fn new(host: &str, path: &str, rest: &str) -> Self {
         Self::of_parts(host.into(), path.into(), rest.into())
@@ -92,7 +92,7 @@ impl PageKey {
         Self::new(&self.host, &self.path, &self.rest.lines().filter(is_kept).collect::<Vec<_>>().join("\n"))
     }
 
-    /// The same without copies.
+    /// Builds a key from owned parts, without copying.
     pub(super) fn of_parts(host: Box<str>, path: Box<str>, rest: Box<str>) -> Self {
         Self { hash: hash(&host, &path, &rest), host, path, rest }
     }

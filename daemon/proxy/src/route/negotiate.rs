@@ -1,10 +1,10 @@
-//! Requests reduced to what a site tells apart: its languages, and small screens from large ones.
+//! Reduces a request to the classes that a site distinguishes: language, and mobile or desktop.
 
 use http::{HeaderName, HeaderValue};
 
 pub(super) const CLIENT_HINT_MOBILE: HeaderName = HeaderName::from_static("sec-ch-ua-mobile");
 
-/// The kind of a visitor's device.
+/// The class of a client's device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeviceKind {
     Mobile,
@@ -12,7 +12,7 @@ pub(super) enum DeviceKind {
 }
 
 impl DeviceKind {
-    /// By the browser's own word, or by its name: browsers of phones say `Mobi` in it. Tablets count as desktops.
+    /// Uses the client hint, or else `User-Agent`, which contains `Mobi` on phones. Tablets count as desktops.
     pub(super) fn of(mobile_hint: Option<&[u8]>, user_agent: Option<&[u8]>) -> Self {
         if let Some(hint) = mobile_hint {
             return if hint == b"?1" { Self::Mobile } else { Self::Desktop };
@@ -22,7 +22,7 @@ impl DeviceKind {
         if has(b"Mobi") && !has(b"iPad") { Self::Mobile } else { Self::Desktop }
     }
 
-    /// As it stands in the key and in `X-Device`.
+    /// The value in the cache key and in `X-Device`.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Mobile => "mobile",
@@ -30,7 +30,7 @@ impl DeviceKind {
         }
     }
 
-    /// One browser's name for all of them, so that origins that look for themselves see two kinds as well.
+    /// One `User-Agent` per class, so that origins that detect devices themselves also see only two.
     pub(super) const fn user_agent(self) -> &'static str {
         match self {
             Self::Mobile => {
@@ -41,7 +41,7 @@ impl DeviceKind {
     }
 }
 
-/// The language among the site's that `Accept-Language` asks for first; the site's first one where it asks for none of them (RFC 4647 section 3.4).
+/// The site's language that `Accept-Language` prefers, or the site's first language if none matches (RFC 4647 section 3.4).
 pub(super) fn language<'a>(accepted: &[u8], languages: &'a [HeaderValue]) -> Option<&'a HeaderValue> {
     let mut best = (0, languages.first()?);
     for range in accepted.split(|byte| *byte == b',').filter_map(|range| str::from_utf8(range).ok()) {
@@ -60,13 +60,13 @@ fn spoken<'a>(languages: &'a [HeaderValue], range: &[u8]) -> Option<&'a HeaderVa
     exact.or_else(|| languages.iter().find(|language| is_spoken(language.as_bytes(), range)))
 }
 
-/// Whether a language is what a range asks for: `de` and `de-CH` both get `de`, and `de` gets `de-CH` from a site that has no other German.
+/// Whether a language matches a range. `de` and `de-CH` both get `de`, and `de` gets `de-CH` from a site that has no other German.
 fn is_spoken(language: &[u8], range: &[u8]) -> bool {
     let (short, long) = if language.len() < range.len() { (language, range) } else { (range, language) };
     !short.is_empty() && long[..short.len()].eq_ignore_ascii_case(short) && long.get(short.len()).is_none_or(|next| *next == b'-')
 }
 
-/// The weight in `q=0.8`, in thousandths. One that cannot be read counts as none.
+/// Parses `q=0.8` into thousandths. An invalid value counts as 0.
 fn per_mille(parameter: &str) -> u32 {
     let weight = parameter.trim().strip_prefix("q=").and_then(|weight| weight.parse::<f32>().ok());
     weight.filter(|weight| (0.0..=1.0).contains(weight)).map_or(0, |weight| (weight * 1000.0) as u32)
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn languages_come_down_to_the_site_s() {
+    fn languages_are_reduced_to_those_of_the_site() {
         let languages = ["en", "fr", "fr-CA", "pt-BR"].map(HeaderValue::from_static);
         let cases = [
             ("fr", "fr"),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn phones_are_told_from_all_else() {
+    fn phones_are_distinguished_from_other_devices() {
         let device = |agent: &'static str| DeviceKind::of(None, Some(agent.as_bytes()));
         assert_eq!(
             device("Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) Version/18.0 Mobile/15E148 Safari/604.1"),

@@ -1,4 +1,4 @@
-//! An origin in force.
+//! A compiled, active origin.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,22 +20,22 @@ use super::table::TableFault;
 use crate::body::ResponseBody;
 use crate::cache::OriginId;
 
-/// An origin in force.
+/// A compiled, active origin.
 #[derive(Debug, Clone)]
 pub struct Origin {
     /// Its name in logs and metrics.
     pub name: Arc<str>,
     /// Its settings.
     pub spec: OriginSpec,
-    /// What its stored answers are known by.
+    /// The id stored with its cached responses.
     pub id: OriginId,
-    /// Stands for all its settings: daemons share answers only where it is the same.
+    /// A hash of all its settings. Daemons share responses only if it is equal.
     pub(super) settings: u64,
-    /// Clients that get 403, beside those in its sets.
+    /// Clients that get 403, in addition to those in its sets.
     pub(crate) denied: AddressSet,
-    /// What holds where no rule does.
+    /// The route for requests that match no rule.
     pub(super) base: Arc<CompiledRoute>,
-    /// What holds with each rule.
+    /// The route of each rule.
     pub(super) routes: Vec<Arc<CompiledRoute>>,
     pub(super) rules: Arc<RuleList>,
     /// Whether its cacheable routes differ in [`CompiledRoute::fingerprint`].
@@ -47,14 +47,14 @@ pub struct Origin {
     /// Rules that never match, each with the earlier rule that takes all its requests, if that is why.
     unreachable: Vec<(usize, Option<usize>)>,
     pub(super) inner: InnerAddresses,
-    /// The `Host` that upstreams get in place of the visitor's.
+    /// The `Host` that upstreams get instead of the client's.
     pub(super) upstream_host: Option<HeaderValue>,
     pages: Vec<(StatusRange, Bytes)>,
     maintenance_allow: AddressSet,
     purge_clients: AddressSet,
 }
 
-/// A status, or the first of its class.
+/// A single status, or a class identified by its first status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StatusRange {
     One(u16),
@@ -62,7 +62,7 @@ enum StatusRange {
 }
 
 impl Origin {
-    /// Compiles an origin. What is wrong with it, and what can never have an effect, is added to the faults.
+    /// Compiles an origin. Errors and warnings about ineffective settings are added to `faults`.
     pub(super) fn new(spec: &OriginSpec, purge_clients: &AddressSet, faults: &mut Vec<TableFault>) -> Self {
         let mut general = Vec::new();
         let mut fault = |reason: String| general.push(reason);
@@ -78,7 +78,7 @@ impl Origin {
             conditions.push(CompiledConditions::new(&rule.when, &mut |reason| reasons.push(reason)));
             let route = overlay(&spec.route, &rule.route);
             routes.push(Arc::new(CompiledRoute::new(spec.profile, &route, &mut |reason| reasons.push(reason))));
-            // A bad setting of the origin would be told again by each of its rules.
+            // Otherwise each rule would report the origin's invalid settings again.
             reasons.retain(|reason| !general.contains(reason));
             faults.extend(reasons.into_iter().map(|reason| TableFault::error(&spec.name, rule.line, reason)));
         }
@@ -135,23 +135,24 @@ impl Origin {
         Some(self.routes[rule].fingerprint)
     }
 
-    /// Whether that client may purge its pages. The client is the one that trusted proxies name, never a proxy itself.
+    /// Whether `client` may purge its entries. It is the address that trusted proxies report, never a proxy's own.
     #[must_use]
     pub fn may_purge(&self, client: IpAddr) -> bool {
         self.purge_clients.contains(client)
     }
 
-    /// Whether clients in private networks may purge its pages.
+    /// Whether clients in private networks may purge its entries.
     pub(super) fn lets_private_purge(&self) -> bool {
         self.purge_clients.has_private()
     }
 
-    /// Whether it is closed for that client.
+    /// Whether maintenance mode blocks `client`.
     pub(super) fn is_closed_for(&self, client: IpAddr) -> bool {
         self.spec.maintenance && !self.maintenance_allow.contains(client)
     }
 
-    /// Its page for a status that is answered here, or a problem in JSON. Visitors see the detail, so it names nothing internal.
+    /// Builds an error response: the site's own page for `status`, or a JSON problem. Clients see `detail`, so it must name nothing
+    /// internal.
     #[must_use]
     pub fn fail(&self, status: StatusCode, detail: &str, form: RefusalForm) -> Response<ResponseBody> {
         self.refuse(status, &word_of(status), detail, form)
@@ -163,18 +164,18 @@ impl Origin {
         refuse(status, word, detail, form, page(StatusRange::One(code)).or_else(|| page(StatusRange::Class(code / 100))))
     }
 
-    /// The rule that holds. One whose redirect would lead to the request itself does not.
+    /// The matching rule. A rule whose redirect would lead to the request's own URL is skipped.
     pub(super) fn find_rule(&self, input: &RuleInput<'_>, own: &OwnUrl<'_>) -> RuleFound {
         self.rules.find(input, |place| self.is_passed_over(place, own))
     }
 
-    /// Whether a rule is there to redirect requests, but not this one.
+    /// Whether a rule has a redirect that does not apply to this request.
     pub(super) fn is_passed_over(&self, place: usize, own: &OwnUrl<'_>) -> bool {
         let has_own_redirect = self.spec.rules[place].route.redirect.as_ref().is_some_and(|redirect| !redirect.is_empty());
         has_own_redirect && self.routes[place].redirect(own).is_none()
     }
 
-    /// What holds with that rule, or without any.
+    /// The route of `rule`, or the base route for `None`.
     pub(super) fn route(&self, rule: Option<usize>) -> &Arc<CompiledRoute> {
         rule.map_or(&self.base, |place| &self.routes[place])
     }

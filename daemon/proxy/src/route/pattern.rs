@@ -120,17 +120,17 @@ fn last_line(error: &regex::Error) -> String {
     text.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
 }
 
-/// Patterns of which one has to match. Without any, none does.
+/// A list of patterns, any of which may match. An empty list matches nothing.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AnyOf(Box<[RulePattern]>);
 
 impl AnyOf {
-    /// Those texts. Each bad one is told to `fault`, and left out.
+    /// Compiles `texts`. Invalid ones are reported to `fault` and left out.
     pub(super) fn new<T: AsRef<str>>(texts: &[T], fault: &mut impl FnMut(String)) -> Self {
         Self(texts.iter().filter_map(|text| RulePattern::new(text.as_ref()).map_err(&mut *fault).ok()).collect())
     }
 
-    /// The same for paths.
+    /// Compiles path patterns in the same way.
     pub(super) fn for_paths(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
         Self(texts.iter().filter_map(|text| RulePattern::for_path(text).map_err(&mut *fault).ok()).collect())
     }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_cannot_be_read_says_why() {
+    fn an_invalid_pattern_gives_a_reason() {
         let error = RulePattern::new("re:a(b").expect_err("unclosed");
         assert_eq!(error, "`re:a(b` is not a regular expression: unclosed group");
         assert!(RulePattern::new("/a/[b").expect_err("unclosed").starts_with("`/a/[b` is not a glob: "));

@@ -1,4 +1,4 @@
-//! Paths on their way to an origin, and what it says about its paths on the way back.
+//! Rewrites request paths for the origin, and the origin's paths in responses back to public ones.
 
 use isochrone_config::OriginSpec;
 
@@ -6,15 +6,15 @@ use super::host::RequestHost;
 use super::target::TargetPath;
 use super::template::{TemplateValues, UrlTemplate};
 
-/// An address under which an origin may speak of itself.
+/// An address by which an origin may refer to itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct InnerAddress {
     host: RequestHost,
-    /// In front of all its paths; empty mostly.
+    /// The prefix of all its paths. Usually empty.
     base: Box<str>,
 }
 
-/// The addresses of an origin that visitors should not see.
+/// An origin's internal addresses, which clients should not see.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct InnerAddresses(Box<[InnerAddress]>);
 
@@ -48,13 +48,13 @@ impl InnerAddresses {
 /// How a route changes paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct PathChange {
-    /// Without a slash at its end.
+    /// The stripped prefix, without a trailing slash.
     stripped: Option<Box<str>>,
     rewrite: Option<UrlTemplate>,
 }
 
 impl PathChange {
-    /// Bad settings are told to `fault`, and left out.
+    /// Invalid settings are reported to `fault` and left out.
     pub(super) fn new(strip_prefix: Option<&str>, rewrite: Option<&str>, fault: &mut impl FnMut(String)) -> Self {
         let stripped = strip_prefix.map(|prefix| prefix.trim_end_matches('/')).filter(|prefix| !prefix.is_empty());
         if let Some(prefix) = stripped.filter(|prefix| !prefix.starts_with('/')) {
@@ -74,7 +74,7 @@ impl PathChange {
         path == "*" || self.stripped.as_deref().is_none_or(|prefix| below(path, prefix).is_some())
     }
 
-    /// The target that the origin gets in place of this one; `None` where it is the same.
+    /// The upstream target, or `None` if it is unchanged.
     pub(super) fn inward(&self, values: TemplateValues<'_>) -> Option<String> {
         let stripped = self.stripped.as_deref().and_then(|prefix| below(values.path, prefix));
         if stripped.is_none() && self.rewrite.is_none() {
@@ -88,12 +88,12 @@ impl PathChange {
         })
     }
 
-    /// Whether paths of the origin are other ones for visitors.
+    /// Whether the origin's paths need no mapping to public ones.
     fn is_trivial(&self) -> bool {
         self.stripped.is_none() && self.rewrite.as_ref().and_then(UrlTemplate::prefix_of_path).is_none_or(str::is_empty)
     }
 
-    /// What visitors call a path of the origin. One that begins with the stripped prefix is taken for an origin's that knows where it is seen.
+    /// Maps an origin's path to the public one. A path that already starts with the stripped prefix is assumed to be public.
     fn outward(&self, path: &str) -> String {
         let path = match self.rewrite.as_ref().and_then(UrlTemplate::prefix_of_path) {
             Some(prefix) if !prefix.is_empty() => below(path, prefix.trim_end_matches('/')).unwrap_or(path),
@@ -105,7 +105,8 @@ impl PathChange {
         }
     }
 
-    /// `Location` and `Content-Location` as visitors have to see them; `None` where they are right. The origin's own addresses become paths, which hold for http and https alike.
+    /// Rewrites `Location` or `Content-Location` for clients, or returns `None` if it needs no change. The origin's internal URLs become
+    /// paths, which work for both HTTP and HTTPS.
     pub(super) fn location(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
         let is_trivial = self.is_trivial() && !inner.has_bases();
         let (front, rest) = match value.find("//") {
@@ -131,7 +132,8 @@ impl PathChange {
         Some(format!("{}{public}{}", if is_inner { "" } else { front }, &rest[path_end..]))
     }
 
-    /// `Set-Cookie` as visitors have to get it; `None` where it is right. A domain that only the inside knows is left out, since browsers would refuse the cookie.
+    /// Rewrites `Set-Cookie` for clients, or returns `None` if it needs no change. An internal domain is removed, because browsers would
+    /// reject the cookie.
     pub(super) fn cookie(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
         let mut is_changed = false;
         let mut parts = Vec::new();
@@ -156,7 +158,7 @@ impl PathChange {
     }
 }
 
-/// The path below a prefix that ends where a segment does.
+/// The rest of `path` after `prefix`, which must end at a segment boundary.
 fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     match path.strip_prefix(prefix)? {
         "" => Some("/"),
@@ -164,7 +166,7 @@ fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     }
 }
 
-/// The port that tells one site from another; those of http and https do not.
+/// The port, if it distinguishes one site from another. 80 and 443 do not.
 fn own_port_of(host: &RequestHost) -> Option<u16> {
     host.port.filter(|port| !matches!(port, 80 | 443))
 }

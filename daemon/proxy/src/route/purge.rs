@@ -1,4 +1,4 @@
-//! Who may purge what, and which pages a purge is about as people write it.
+//! Purge authorization, and the resolution of purge targets to cache keys.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,36 +13,36 @@ use super::target::TargetPath;
 use super::{Origin, Table};
 use crate::cache::{PurgeBatch, PurgeWhat, TAG_BYTES_MAX, TAGS_MAX};
 
-/// Where plugins send their key.
+/// The headers in which plugins send their purge key.
 const KEY_FIELDS: [&str; 4] = ["x-purge-key", "fastly-key", "x-auth-key", "authorization"];
-/// What browsers encode of a URL that is typed, beside all that is not ASCII.
+/// The ASCII characters that browsers percent-encode in a typed URL. They encode all non-ASCII characters too.
 const UNTYPED: &AsciiSet = &CONTROLS.add(b' ');
 
 /// Why a purge is refused. Nothing was purged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PurgeFault {
-    /// It cannot be understood, or is past a limit.
+    /// It is malformed or exceeds a limit.
     #[error("{0}")]
     Malformed(String),
-    /// No origin has that host.
+    /// No origin serves the host.
     #[error("no origin answers for the host {0}")]
     UnknownHost(String),
-    /// The host is another origin's.
+    /// The host belongs to an origin that the caller may not purge.
     #[error("this key may not purge {0}")]
     Forbidden(String),
 }
 
-/// The origins that somebody may purge.
+/// The origins that a caller may purge.
 #[derive(Debug, Clone)]
 pub struct PurgeRights {
-    /// Never empty, but for an operator of a daemon without origins.
+    /// Empty only for an operator of a daemon without origins.
     pub(super) origins: Vec<Arc<Origin>>,
-    /// Also those that only other daemons know.
+    /// Also covers origins that only other daemons know.
     is_for_all: bool,
 }
 
 impl PurgeRights {
-    /// Those origins; `None` where there is none.
+    /// The rights for `origins`, or `None` if there are none.
     pub(super) fn of<'a>(origins: impl Iterator<Item = &'a Arc<Origin>>) -> Option<Self> {
         let origins: Vec<_> = origins.cloned().collect();
         (!origins.is_empty()).then_some(Self { origins, is_for_all: false })
@@ -54,7 +54,7 @@ impl PurgeRights {
         &self.origins
     }
 
-    /// The same for the origin of that name alone, if it is among them.
+    /// Narrows the rights to the origin `name`, if they include it.
     #[must_use]
     pub fn confined_to(&self, name: &str) -> Option<Self> {
         Self::of(self.origins.iter().filter(|origin| *origin.name == *name))
@@ -62,7 +62,7 @@ impl PurgeRights {
 }
 
 impl Origin {
-    /// Whether a request has its key. Sums are compared, so that the time tells nothing of the key.
+    /// Whether a request carries the origin's purge key. Hashes are compared, so timing reveals nothing about the key.
     fn has_key_in(&self, fields: &HeaderMap) -> bool {
         let Some(sum) = &self.spec.purge.key else { return false };
         let keys = KEY_FIELDS.iter().filter_map(|name| fields.get(*name)?.to_str().ok());
@@ -82,13 +82,13 @@ impl Table {
         PurgeRights { origins: self.origins().to_vec(), is_for_all: true }
     }
 
-    /// What the key in these fields may purge; `None`: nothing.
+    /// The rights that the purge key in these headers grants, if any.
     #[must_use]
     pub fn rights_of_key(&self, fields: &HeaderMap) -> Option<PurgeRights> {
         PurgeRights::of(self.origins().iter().filter(|origin| origin.has_key_in(fields)))
     }
 
-    /// A purge as people write it, in the names that pages are stored under. Tags and "everything" end where the rights do.
+    /// Resolves purge targets as users write them to the form used in cache keys. Purges of tags and of everything are limited to `rights`.
     ///
     /// # Errors
     /// [`PurgeFault`].
@@ -111,7 +111,7 @@ impl Table {
         Ok(PurgeBatch { origins, targets, pattern: None, soft })
     }
 
-    /// Reads a URL with or without its scheme.
+    /// Parses a URL with or without a scheme.
     fn place_of(&self, url: &str, rights: &PurgeRights) -> Result<PurgePlace<'_>, PurgeFault> {
         let rest = url.trim().split('#').next().unwrap_or_default();
         let rest = rest.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])).map_or(rest, |(_, rest)| rest);
@@ -133,7 +133,7 @@ fn checked_tag(tag: String) -> Result<PurgeWhat, PurgeFault> {
     if tag.len() > TAG_BYTES_MAX {
         return Err(PurgeFault::Malformed(format!("a tag has {TAG_BYTES_MAX} bytes at most; this one has {}", tag.len())));
     }
-    // The name of a TYPO3 site is a part of its tags, and free text.
+    // TYPO3 tags include the site's name, which is free text.
     if tag.is_empty() || tag.contains([' ', '\t', ',', '"']) && !tag.starts_with("typo3:") {
         return Err(PurgeFault::Malformed(format!("{tag:?} is no tag: spaces, commas and quotes separate tags")));
     }
@@ -153,7 +153,8 @@ impl PurgePlace<'_> {
         format!("{}{}{}", self.host, self.path, self.query.as_ref().map(|query| format!("?{query}")).unwrap_or_default())
     }
 
-    /// Which parameters count depends on the rule, and that may depend on what a purge does not tell: cookies, say. So each rule's answer is one of the pages.
+    /// The URL's key under every route. The retained parameters depend on the rule, which may depend on data that a purge lacks, such as
+    /// cookies.
     fn pages(&self) -> Vec<String> {
         let (query, mut urls) = (self.query.as_deref().unwrap_or_default(), Vec::new());
         for route in std::iter::once(&self.origin.base).chain(&self.origin.routes) {

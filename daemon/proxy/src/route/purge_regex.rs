@@ -1,21 +1,22 @@
-//! The regular expressions that plugins write for Varnish, read as the tags and prefixes that they stand for.
+//! Converts the regular expressions that plugins write for Varnish into tags and prefixes.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// Groups within groups.
+/// The maximum nesting depth of groups.
 const DEPTH_MAX: usize = 8;
-/// All texts that a part of an expression stands for have so many bytes at most.
+/// The maximum total size of the strings that a subexpression expands to.
 const EXPANDED_BYTES_MAX: usize = 256 << 10;
-/// Stands for whatever says that a tag begins or ends there.
+/// A placeholder for any construct that marks the start or end of a tag.
 const EDGE: &str = " ";
 
-/// Whether an expression is found in every text.
+/// Whether an expression matches everything.
 pub(super) fn matches_all(regex: &str) -> bool {
     matches!(regex, "" | "." | ".*" | "^.*" | ".*$" | "^.*$" | ".+")
 }
 
-/// The tags of alternatives such as `((^|,)a(,|$))|((^|,)b(,|$))` and `(^|,)(a|b)(,|$)`. A dot is a dot. `None`: it stands for no list of tags.
+/// Extracts the tags from alternatives such as `((^|,)a(,|$))|((^|,)b(,|$))` and `(^|,)(a|b)(,|$)`. Dots are literal. `None` if the
+/// expression is not a list of tags.
 pub(super) fn tags_of(regex: &str) -> Option<Vec<String>> {
     let regex = regex.replace("(,.+)?$", "$");
     let mut rest = regex.chars().peekable();
@@ -67,7 +68,7 @@ fn bytes_of(texts: &[String]) -> usize {
     texts.iter().map(|text| text.len() + 1).sum()
 }
 
-/// The text that an expression such as `/news/.*` begins with, where anything may follow. A dot before that is a dot.
+/// The literal prefix of an expression such as `/news/.*`. Dots before the trailing wildcard are literal.
 pub(super) fn prefix_of(regex: &str) -> Option<String> {
     let literal = [".*$", ".*", "(.*)"].iter().find_map(|any| regex.strip_suffix(any)).unwrap_or(regex);
     let (mut rest, mut prefix) = (literal.chars(), String::new());
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_list_or_too_long_a_one_gives_no_tags() {
+    fn a_non_list_or_an_oversized_list_gives_no_tags() {
         for regex in ["cat_.*", r"p\d", "(a", "a)", "a||b", "a,b", "[ab]", &"(a|b)".repeat(40), &"(".repeat(10_000)] {
             assert_eq!(tags_of(regex), None, "{regex}");
         }
@@ -98,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_tags_come_back_that_a_plugin_has_escaped(tags in prop::collection::btree_set("[!#-+\\--~]{1,12}", 1..20)) {
+        fn escaped_tags_round_trip(tags in prop::collection::btree_set("[!#-+\\--~]{1,12}", 1..20)) {
             let escaped: Vec<_> = tags.iter().map(|tag| regex::escape(tag)).collect();
             let each: Vec<_> = escaped.iter().map(|tag| format!("((^|,){tag}(,|$))")).collect();
             for regex in [each.join("|"), format!("(^|,)({})(,|$)", escaped.join("|")), format!("({})(,.+)?$", escaped.join("|"))] {

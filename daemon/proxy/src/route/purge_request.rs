@@ -1,4 +1,4 @@
-//! The purge requests that plugins of content management systems send to Varnish, nginx and Fastly, as what they mean.
+//! Parses the purge requests that CMS plugins send to Varnish, nginx and Fastly.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,25 +15,25 @@ use crate::body::ResponseBody;
 use crate::cache::{PagePattern, PurgeBatch, PurgeWhat, typo3_tag};
 use crate::visitor::Visitor;
 
-/// Fields with tags between spaces or commas.
+/// Headers with tags separated by spaces or commas.
 const TAG_LISTS: [&str; 6] = ["xkey", "xkey-purge", "xkey-softpurge", "surrogate-key", "x-ban-tags", "x-cache-tags"];
-/// Drupal's, which may have bars between them too.
+/// Drupal's tag headers, which may also use `|` as a separator.
 const DRUPAL_TAG_LISTS: [&str; 2] = ["cache-tags", "purge-cache-tags"];
-/// Fields with a regular expression over tags.
+/// Headers with a regular expression over tags.
 const TAG_REGEXES: [&str; 2] = ["x-magento-tags-pattern", "apiplatform-ban-regex"];
-/// Fields that ask for everything.
+/// Headers that purge everything.
 const EVERYTHING: [&str; 4] = ["varnish-ban-all", "x-ban-all", "clear-cache", "x-pool"];
 
 /// How a request asks for a purge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PurgeForm {
-    /// It is a purge and nothing else.
+    /// A plain purge.
     Purge,
-    /// It is a GET whose page is to be purged first.
+    /// A GET whose cache entry is purged first.
     Refresh,
 }
 
-/// What a request names, before hosts are known.
+/// The target of a purge request, before hosts are resolved.
 enum PurgeAim {
     Everything,
     Tags(Vec<String>),
@@ -74,10 +74,11 @@ impl Table {
         self.origin_of(&self.host_of(head, visitor).ok()?.name)?.purge_form(head, || self.client_of(head.headers, visitor))
     }
 
-    /// What a purge request is about. Its host names the origin; where it names this daemon instead, it is for every origin that its sender may purge.
+    /// Parses a purge request. Its host selects the origin. If the host names this daemon instead, the purge applies to every origin that
+    /// the sender may purge.
     ///
     /// # Errors
-    /// The refusal: 405 for clients that may not, 400 with the reason for what cannot be understood. It never goes to an origin.
+    /// The refusal: 405 for an unauthorized client, or 400 with a reason for a malformed request. The request never goes to an origin.
     pub fn purge_request(&self, head: &Parts, visitor: &Visitor) -> Result<PurgeBatch, Box<Response<ResponseBody>>> {
         let (client, fields) = (self.client_of(Headers::Map(&head.headers), visitor), &head.headers);
         let turn_away = |refusal, origin| Box::new(refused(refusal, origin, client, Headers::Map(fields)).response);
@@ -122,12 +123,12 @@ fn text<'a>(fields: &'a HeaderMap, name: &str) -> Option<&'a str> {
     std::str::from_utf8(fields.get(name)?.as_bytes()).ok()
 }
 
-/// What follows the origin's path for purges.
+/// The rest of the target after the origin's purge path.
 fn below_purge_path<'a>(origin: &Origin, target: &'a str) -> Option<&'a str> {
     target.strip_prefix(origin.spec.purge.path.as_deref()?).filter(|rest| rest.starts_with('/'))
 }
 
-/// What the fields name; `None` where the target does.
+/// The purge target named by the headers, or `None` if the request target names it.
 fn aim_of_fields(method: &str, fields: &HeaderMap) -> Result<Option<PurgeAim>, PurgeFault> {
     let regexes = TAG_REGEXES.into_iter().chain((method == "BAN").then_some("x-cache-tags"));
     if let Some((name, regex)) = regexes.filter_map(|name| Some((name, text(fields, name)?))).next() {
@@ -174,18 +175,18 @@ fn aim_of_target(method: &str, target: &str, host: &str, fields: &HeaderMap) -> 
     })
 }
 
-/// An expression for just that text.
+/// A regular expression that matches exactly `text`.
 fn whole(text: &str) -> String {
     format!("^{}$", regex::escape(text))
 }
 
-/// All hosts of these origins, unless a wildcard is among them.
+/// All hosts of these origins, or `None` if one is a wildcard.
 fn hosts_of(rights: &PurgeRights) -> Option<Vec<&String>> {
     rights.origins.iter().flat_map(|origin| &origin.spec.hosts).map(|host| (!host.starts_with('*')).then_some(host)).collect()
 }
 
 fn on_all_hosts(target: &str, rights: &PurgeRights) -> (Vec<PurgeWhat>, Option<PagePattern>) {
-    // A page's name may have its query in another order, so that the pattern takes every query.
+    // A cache key may have its query in another order, so the pattern matches any query.
     let path = || format!(r"^{}(\?|$)", regex::escape(target.split('?').next().unwrap_or_default()));
     match hosts_of(rights) {
         _ if target == "/" => (vec![PurgeWhat::All(true)], None),
@@ -194,7 +195,7 @@ fn on_all_hosts(target: &str, rights: &PurgeRights) -> (Vec<PurgeWhat>, Option<P
     }
 }
 
-/// Prefixes in place of a pattern, where it stands for some.
+/// Replaces a pattern with equivalent prefixes, if there are any.
 fn simplified(pattern: PagePattern, rights: &PurgeRights) -> Result<(Vec<PurgeWhat>, Option<PagePattern>), PurgeFault> {
     let matcher = pattern.compile().map_err(|error| PurgeFault::Malformed(format!("the pattern cannot be used: {error}")))?;
     let prefix = if matches_all(&pattern.path) { Some("/".to_owned()) } else { pattern.path.strip_prefix('^').and_then(prefix_of) };

@@ -1,4 +1,4 @@
-//! Which parameters of a query count.
+//! Selects the query parameters that are part of the cache key.
 
 use std::borrow::Cow;
 
@@ -63,7 +63,7 @@ enum KeptParameters {
     AllBut(AnyOf),
 }
 
-/// Which parameters count, and whether their order does.
+/// Which parameters are in the key, and whether their order matters.
 #[derive(Debug, Clone)]
 pub(super) struct QueryRecipe {
     kept: KeptParameters,
@@ -72,17 +72,18 @@ pub(super) struct QueryRecipe {
     sort: Option<bool>,
 }
 
-/// A query after the choice.
+/// A filtered query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChosenQuery<'a> {
-    /// As the key has it: normalised, and in order where order does not count.
+    /// The query in the cache key: normalised, and sorted unless order matters.
     pub(super) key: Cow<'a, str>,
-    /// As the origin gets it: what was left out is gone, all else is as the visitor wrote it, since signatures may depend on that.
+    /// The query sent to the origin. Dropped parameters are removed and the rest keeps the client's spelling, because signatures may depend
+    /// on it.
     pub(super) sent: Cow<'a, str>,
 }
 
 impl QueryRecipe {
-    /// Bad patterns are told to `fault`, and left out.
+    /// Invalid patterns are reported to `fault` and left out.
     pub(super) fn new(spec: Option<&QueryKeySpec>, sort: Option<bool>, fault: &mut impl FnMut(String)) -> Self {
         let mut names = |texts: &[String]| AnyOf::new(&spelled_out(texts), fault);
         let kept = match spec {
@@ -111,7 +112,7 @@ impl QueryRecipe {
         let sent = if is_complete && self.sort != Some(true) { Cow::Borrowed(raw) } else { Cow::Owned(kept.join("&")) };
         let mut normal: Vec<Cow<'_, str>> = kept.into_iter().map(normalise_query).collect();
         if self.sort != Some(false) {
-            // Values of one name stay in their order, which many servers heed.
+            // Values with the same name keep their order, because many servers depend on it.
             normal.sort_by(|one, other| name_of(one).cmp(name_of(other)));
         }
         ChosenQuery { key: Cow::Owned(normal.join("&")), sent }
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_count_is_neither_in_the_key_nor_sent() {
+    fn dropped_parameters_are_neither_in_the_key_nor_sent() {
         let marketing = recipe(&QueryKeySpec::Drop(texts(&["@marketing", "x"])));
         let only = recipe(&QueryKeySpec::Only(texts(&["v", r"f\[*"])));
         let cases = [
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn order_counts_between_values_of_one_name_alone() {
+    fn order_matters_only_between_values_of_one_name() {
         let all = recipe(&QueryKeySpec::All);
         assert_eq!(all.choose("b=1&a=2&a=1").key, "a=2&a=1&b=1");
         assert_eq!(all.choose("b=1&a=2&a=1").sent, "b=1&a=2&a=1");

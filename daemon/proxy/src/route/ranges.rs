@@ -1,19 +1,19 @@
-//! Ranges of addresses, searched in a time that hardly grows with their number.
+//! Sets of IP address ranges, with logarithmic lookup.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 use isochrone_config::{AddressRanges, PRIVATE_RANGES};
 
-/// A set of addresses. IPv4 addresses are the same whether they are written as such or mapped into IPv6.
+/// A set of addresses. An IPv4 address and its IPv4-mapped IPv6 form are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct AddressSet {
-    /// First and last address of each range, in order and apart from one another.
+    /// The first and last address of each range. Ranges are sorted and disjoint.
     ranges: Box<[(u128, u128)]>,
 }
 
 impl AddressSet {
-    /// Those ranges: networks, single addresses, `@private`. Each bad one is told to `fault`, and left out.
+    /// Parses networks, single addresses and `@private`. Invalid ones are reported to `fault` and left out.
     pub(crate) fn parse(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
         let mut nets = Vec::new();
         for text in texts {
@@ -47,12 +47,12 @@ impl AddressSet {
         Self { ranges: joined.into() }
     }
 
-    /// The addresses of both.
+    /// The union of both sets.
     pub(super) fn joined(&self, other: &Self) -> Self {
         Self::of_ranges(self.ranges.iter().chain(&other.ranges).copied().collect())
     }
 
-    /// Whether it has addresses that only a private network has. This machine's own do not count.
+    /// Whether it contains private addresses other than loopback.
     pub(super) fn has_private(&self) -> bool {
         let nets = PRIVATE_RANGES.iter().filter_map(|range| range.parse::<IpNet>().ok()).filter(|net| !net.addr().is_loopback());
         let private: Self = nets.collect();
@@ -79,7 +79,7 @@ fn number_of(address: IpAddr) -> u128 {
     .to_bits()
 }
 
-/// An IPv4 address that came over an IPv6 socket, as what it is.
+/// Converts an IPv4-mapped IPv6 address to IPv4.
 pub(super) fn canonical(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(mapped) => mapped.to_ipv4_mapped().map_or(address, IpAddr::V4),
@@ -87,7 +87,7 @@ pub(super) fn canonical(address: IpAddr) -> IpAddr {
     }
 }
 
-/// An address as `X-Forwarded-For` and `Forwarded` write it: with or without a port, IPv6 with or without brackets.
+/// Parses an address from `X-Forwarded-For` or `Forwarded`. The port and IPv6 brackets are optional.
 pub(super) fn parse_hop(text: &str) -> Option<IpAddr> {
     let text = text.trim().trim_matches('"');
     let bracketed = text.strip_prefix('[').and_then(|rest| rest.split_once(']')).and_then(|(address, _)| address.parse::<Ipv6Addr>().ok());
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_search_finds_what_looking_at_each_range_finds(nets in prop::collection::vec((any::<u32>(), 0_u8..=32), 0..20), address in any::<u32>(), near in any::<prop::sample::Index>()) {
+        fn the_search_agrees_with_a_linear_scan(nets in prop::collection::vec((any::<u32>(), 0_u8..=32), 0..20), address in any::<u32>(), near in any::<prop::sample::Index>()) {
             let nets: Vec<IpNet> = nets.into_iter().map(|(bits, length)| IpNet::new(IpAddr::V4(bits.into()), length).expect("a length").trunc()).collect();
             let set: AddressSet = nets.iter().copied().collect();
             let edge = if nets.is_empty() { IpAddr::V4(address.into()) } else { near.get(&nets).broadcast() };

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn cookies_that_do_not_count_are_gone() {
+    fn cookies_outside_the_key_are_removed() {
         let spec = CacheKeySpec { cookies: Some(vec!["X-Magento-Vary".to_owned(), "cur*".to_owned()]), ..CacheKeySpec::default() };
         let (key, fields) = reduced(&spec, &[("cookie", "_ga=1; currency=EUR"), ("cookie", "X-Magento-Vary=abc; session=secret")]);
         assert_eq!(key, "cookies=X-Magento-Vary=abc; currency=EUR");

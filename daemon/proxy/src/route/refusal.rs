@@ -1,4 +1,4 @@
-//! Answers that need neither cache nor origin: why, and in which form.
+//! Responses that need neither cache nor origin: their reasons and formats.
 
 use bytes::Bytes;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
@@ -9,19 +9,20 @@ use super::head::Headers;
 use super::target::PathFault;
 use crate::body::{ResponseBody, empty, whole};
 
-/// Methods by which caches are purged. They are meant for this daemon, and never reach an origin.
+/// Purge methods. This daemon handles them, and they never reach an origin.
 pub(super) const PURGES: [&str; 7] = ["PURGE", "BAN", "URIBAN", "PURGEKEYS", "PURGETAGS", "REFRESH", "SOFTPURGE"];
-/// What a refused method could have been.
+/// The `Allow` value for a refused method.
 pub(super) const ALLOWED: HeaderValue = HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS");
-/// When a visitor may try again, in seconds.
+/// The `Retry-After` value, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("10");
 
-/// Whether a method never gets as far as the rules: purges, tunnels, and TRACE, which would show a visitor what proxies add for the origin alone.
+/// Whether a method is handled before the rules: purges, CONNECT, and TRACE, which would show a client the headers that proxies add for the
+/// origin.
 pub(super) fn is_answered_here(method: &Method) -> bool {
     *method == Method::CONNECT || *method == Method::TRACE || PURGES.contains(&method.as_str())
 }
 
-/// Why a request gets no further.
+/// Why routing refuses a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RouteRefusal {
     #[error("the request has no Host, several, or one that is no host name")]
@@ -51,7 +52,7 @@ pub(super) enum RouteRefusal {
 }
 
 impl RouteRefusal {
-    /// In one word, for `Cache-Status` and the log.
+    /// The reason as one token, for `Cache-Status` and the log.
     pub(super) const fn word(self) -> &'static str {
         match self {
             Self::Host => "bad-host",
@@ -79,20 +80,20 @@ impl RouteRefusal {
     }
 }
 
-/// How a visitor wants to be refused, by its `Accept`.
+/// The error format that a client prefers, according to `Accept`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RefusalForm {
-    /// As a page: browsers.
+    /// An HTML page, for browsers.
     Page,
-    /// As a problem in JSON (RFC 9457): programs.
+    /// A JSON problem (RFC 9457), for programs.
     Problem,
-    /// The origin's own page where it has one, else a problem.
+    /// The origin's own page if it has one, otherwise a problem.
     #[default]
     Either,
 }
 
 impl RefusalForm {
-    /// What `Accept` names first.
+    /// The first format that `Accept` names.
     pub(super) fn of(headers: Headers<'_>) -> Self {
         let named = headers.members("accept").find_map(|range| match range.split(';').next().unwrap_or_default().trim() {
             "text/html" | "application/xhtml+xml" => Some(Self::Page),
@@ -103,7 +104,7 @@ impl RefusalForm {
     }
 }
 
-/// The answer for a status in that form; `own` is the site's own page for it. The detail is for visitors.
+/// Builds the response for `status` in `form`. `own` is the site's own page for it. Clients see `detail`.
 pub(super) fn refuse(status: StatusCode, word: &str, detail: &str, form: RefusalForm, own: Option<&Bytes>) -> Response<ResponseBody> {
     let (kind, body) = match (form, own) {
         (RefusalForm::Page | RefusalForm::Either, Some(page)) => ("text/html; charset=utf-8", page.clone()),
@@ -127,7 +128,7 @@ pub(super) fn refuse(status: StatusCode, word: &str, detail: &str, form: Refusal
     response
 }
 
-/// The name of a status as a word: `bad-gateway`.
+/// A status's reason phrase as a token, such as `bad-gateway`.
 pub(super) fn word_of(status: StatusCode) -> String {
     status.canonical_reason().unwrap_or("error").to_ascii_lowercase().replace(' ', "-")
 }

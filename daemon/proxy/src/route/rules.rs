@@ -16,15 +16,15 @@ pub(super) struct RuleInput<'a> {
     pub(super) path: &'a str,
     /// The path with its escapes decoded, as origins compare it (I1).
     pub(super) decoded: &'a [u8],
-    /// As it was sent.
+    /// The query as it was sent.
     pub(super) query: &'a str,
     pub(super) headers: &'a VisibleHeaders<'a>,
 }
 
-/// A condition, by the name that it has in the settings.
+/// A condition's name in the settings.
 pub(super) type ConditionName = &'static str;
 
-/// When a rule holds. All conditions that it has must.
+/// A rule's conditions. The rule matches if all of them do.
 #[derive(Debug)]
 pub(super) struct CompiledConditions {
     paths: Option<AnyOf>,
@@ -36,7 +36,7 @@ pub(super) struct CompiledConditions {
 }
 
 impl CompiledConditions {
-    /// Bad conditions are told to `fault`.
+    /// Invalid conditions are reported to `fault`.
     pub(super) fn new(spec: &RuleMatch, fault: &mut impl FnMut(String)) -> Self {
         let mut some = |texts: &[String]| (!texts.is_empty()).then(|| AnyOf::new(texts, fault));
         let (parameters, cookies) = (some(&spec.query), some(&spec.cookie));
@@ -60,12 +60,12 @@ impl CompiledConditions {
         Self { paths, methods, parameters, fields, cookies, clients }
     }
 
-    /// The first condition that does not hold.
+    /// The first condition that fails.
     pub(super) fn lacking(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
         self.lacking_in_target(input).or_else(|| self.lacking_beside_target(input))
     }
 
-    /// The same of those that depend on method and target alone.
+    /// The first failing condition among those that depend only on method and target.
     fn lacking_in_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
         let has_path = self.paths.as_ref().is_none_or(|paths| {
             paths.matches(input.decoded) || input.path.len() != input.decoded.len() && paths.matches(input.path.as_bytes())
@@ -81,7 +81,7 @@ impl CompiledConditions {
         }
     }
 
-    /// A rule for GET is one for HEAD, which asks what a GET would be answered.
+    /// A rule for GET also matches HEAD, which asks for the headers of a GET.
     fn takes_head(&self, method: &Method) -> bool {
         method == Method::HEAD && self.methods.contains(&Method::GET)
     }
@@ -98,7 +98,7 @@ impl CompiledConditions {
         }
     }
 
-    /// Whether host and target alone do not tell if it holds. HEAD without GET is such a case, since both are found by the same target.
+    /// Whether matching needs more than host and target. That includes a rule for HEAD without GET, since both methods share a target.
     fn looks_beside_target(&self) -> bool {
         let splits_head = self.methods.contains(&Method::HEAD) && !self.methods.contains(&Method::GET);
         !self.fields.is_empty() || self.cookies.is_some() || self.clients.is_some() || splits_head
@@ -109,7 +109,7 @@ impl CompiledConditions {
         self.looks_beside_target() || self.parameters.is_some() || !self.methods.is_empty() && !self.methods.contains(&Method::GET)
     }
 
-    /// Whether it surely holds for every request for which the other one does.
+    /// Whether this rule is known to match every request that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let covers = |wide: &Option<AnyOf>, narrow: &Option<AnyOf>| match (wide, narrow) {
             (None, _) => true,
@@ -136,7 +136,7 @@ impl CompiledConditions {
             }
     }
 
-    /// Why no request can ever fulfil them.
+    /// Why no request can match, if that is the case.
     pub(super) fn impossible(&self) -> Option<String> {
         for pattern in self.paths.iter().flat_map(AnyOf::iter) {
             if let RulePattern::Exact(start) | RulePattern::Prefix(start) = pattern
@@ -151,12 +151,12 @@ impl CompiledConditions {
     }
 }
 
-/// What was found for a request.
+/// The result of a rule search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RuleFound {
-    /// By its place; `None`: no rule holds.
+    /// The rule's index, or `None` if no rule matches.
     pub(super) rule: Option<usize>,
-    /// Whether another request with the same target would surely find the same.
+    /// Whether every request with the same target is certain to get the same result.
     pub(super) is_by_target: bool,
 }
 

@@ -18,33 +18,33 @@ use super::routed_request::RoutedRequest;
 use crate::body::ResponseBody;
 use crate::visitor::Visitor;
 
-/// Said where a private range may purge and no proxy is trusted.
+/// The warning for a private range that may purge while no proxy is trusted.
 const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer every visitor seems to have one: name the balancer in `proxy.trusted`, or everybody can purge";
 
-/// What the daemon's own settings say about requests.
+/// The daemon's own settings that affect routing.
 #[derive(Debug, Clone, Default)]
 pub struct TableSettings {
-    /// Proxies whose `X-Forwarded-For` is believed.
+    /// Proxies whose `X-Forwarded-For` is trusted.
     pub trusted: Vec<IpNet>,
-    /// Who may purge pages of every origin.
+    /// Clients that may purge every origin.
     pub purge_clients: Vec<IpNet>,
-    /// This daemon in `Via` and `CDN-Loop`, for finding loops. No two daemons have the same.
+    /// This daemon's unique name in `Via` and `CDN-Loop`, for loop detection.
     pub own_name: String,
-    /// Whether trusted proxies tell of their visitors in `Forwarded` (RFC 7239) and not in `X-Forwarded-For`. Origins then get it as well.
+    /// Whether trusted proxies report clients in `Forwarded` (RFC 7239) instead of `X-Forwarded-For`. Origins then get `Forwarded` too.
     pub uses_forwarded: bool,
 }
 
-/// What is wrong with an origin, or can never have an effect.
+/// An error or warning about an origin's settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("origin {origin}: {reason}")]
 pub struct TableFault {
-    /// Its name.
+    /// The origin's name.
     pub origin: String,
-    /// The line of the rule, where it is one.
+    /// The rule's line number, if the fault is in a rule.
     pub line: Option<usize>,
-    /// Why.
+    /// The explanation.
     pub reason: String,
-    /// Whether it is only said: the table works, but not all of it can have an effect.
+    /// Whether it is only a warning: the table works, but some setting has no effect.
     pub is_warning: bool,
 }
 
@@ -54,27 +54,27 @@ impl TableFault {
     }
 }
 
-/// An answer that needs neither cache nor origin: a redirect, a refusal, maintenance.
+/// A response that needs neither cache nor origin: a redirect, a refusal or maintenance.
 #[derive(Debug)]
 pub struct DirectAnswer {
-    /// The answer.
+    /// The response.
     pub response: Response<ResponseBody>,
-    /// Why, in one word of a closed list, for `Cache-Status` and the log.
+    /// The reason, one token from a fixed set, for `Cache-Status` and the log.
     pub reason: &'static str,
-    /// The visitor, seen through trusted proxies.
+    /// The client's address, seen through trusted proxies.
     pub client: IpAddr,
-    /// Whose request it was; `None` where no origin has the host.
+    /// The request's origin. `None` if no origin serves the host.
     pub origin: Option<Arc<Origin>>,
-    /// The rule that says so, by its place.
+    /// The index of the rule that caused it.
     pub rule: Option<usize>,
 }
 
-/// What becomes of a request.
+/// The result of routing a request.
 #[derive(Debug)]
 pub enum Prepared {
-    /// It goes on.
+    /// The request continues to the cache or the origin.
     Errand(Box<RoutedRequest>),
-    /// It is answered here.
+    /// This daemon responds directly.
     Answer(Box<DirectAnswer>),
 }
 
@@ -86,14 +86,14 @@ pub struct Table {
     hosts: HostIndex,
     pub(super) trusted: AddressSet,
     pub(super) uses_forwarded: bool,
-    /// Whether some origin takes purges as GET or POST.
+    /// Whether any origin accepts purges as GET or POST.
     pub(super) has_plain_purges: bool,
     pub(super) own_mark: Arc<OwnMark>,
 }
 
 impl Default for Table {
     fn default() -> Self {
-        Self::compile(&[], TableSettings::default()).expect("nothing is wrong with no origin")
+        Self::compile(&[], TableSettings::default()).expect("an empty table is valid")
     }
 }
 
@@ -101,7 +101,7 @@ impl Table {
     /// Compiles the origins of a cluster file.
     ///
     /// # Errors
-    /// Everything that is wrong with them, warnings included.
+    /// All their errors and warnings.
     pub fn compile(origins: &[OriginSpec], settings: TableSettings) -> Result<Self, Vec<TableFault>> {
         Self::recompile(origins, settings, &[])
     }
@@ -160,34 +160,34 @@ impl Table {
         &self.origins
     }
 
-    /// What can never have an effect.
+    /// Warnings about settings that have no effect.
     #[must_use]
     pub fn warnings(&self) -> &[TableFault] {
         &self.warnings
     }
 
-    /// Whether what that client of a connection says about its visitors is believed. Its requests are never found by host and target alone.
+    /// Whether `client` is a trusted proxy. Its requests are never routed by host and target alone.
     #[must_use]
     pub fn is_trusted(&self, client: IpAddr) -> bool {
         self.trusted.contains(canonical(client))
     }
 
-    /// The origin of a host's name in lower case.
+    /// The origin that serves a lower-case host name.
     pub(crate) fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
         self.hosts.find(name).map(|place| &self.origins[place])
     }
 
-    /// The same where it is not just the one that takes all hosts.
+    /// Like `origin_of`, but excludes the catch-all origin.
     pub(super) fn named_origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
         self.hosts.find(name).filter(|place| Some(*place) != self.hosts.any()).map(|place| &self.origins[place])
     }
 
-    /// The origin that answers for whatever no other one has.
+    /// The catch-all origin, for hosts that no other origin serves.
     pub(super) fn any_origin(&self) -> Option<&Arc<Origin>> {
         self.hosts.any().map(|place| &self.origins[place])
     }
 
-    /// Finds the route of a request, and makes ready what the origin gets to see.
+    /// Routes a request and builds the upstream request.
     #[must_use]
     pub fn prepare(&self, head: Parts, visitor: &Visitor) -> Prepared {
         match self.route(&RequestHead::of(&head), visitor).and_then(|route| self.upstream_request(route, head)) {

@@ -26,7 +26,7 @@ pub(super) struct LenientReading {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TargetPath<'a> {
     pub(super) text: Cow<'a, str>,
-    /// How it is read by servers that are lenient, where that differs.
+    /// How lenient servers read the path, if that differs.
     pub(super) lenient: Option<LenientReading>,
     /// The path as servers read it that do not resolve `.` and `..`, if it has such segments.
     pub(super) with_dots: Option<String>,
@@ -47,7 +47,7 @@ impl<'a> TargetPath<'a> {
     }
 }
 
-/// Whether nothing in the path could have to be changed. `false` may be wrong, and costs time only.
+/// Whether the path is already normal. A false negative only costs time.
 fn is_normal(raw: &str) -> bool {
     let mut before = 0;
     raw.starts_with('/')
@@ -67,7 +67,7 @@ const fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// The byte that `%XX` at the front of the text stands for.
+/// Decodes the `%XX` at the start of `text`.
 fn escaped(text: &[u8]) -> Option<u8> {
     let digit = |at: usize| text.get(at).and_then(|digit| char::from(*digit).to_digit(16));
     (text.first() == Some(&b'%')).then(|| Some((digit(1)? * 16 + digit(2)?) as u8)).flatten()
@@ -272,7 +272,7 @@ mod tests {
         }
 
         #[test]
-        fn a_path_that_passes_unchanged_would_come_out_of_the_long_way_unchanged(raw in "/[a-c./%;]{0,10}") {
+        fn a_path_accepted_by_the_fast_path_is_unchanged_by_the_slow_path(raw in "/[a-c./%;]{0,10}") {
             if is_normal(&raw) {
                 prop_assert_eq!(normalise_escapes(&raw).and_then(|text| resolve_dots(&text, false)), Ok(raw));
             }

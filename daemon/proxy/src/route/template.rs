@@ -1,4 +1,4 @@
-//! Texts of settings in which parts of the request stand.
+//! Templates in settings, with placeholders for parts of the request.
 
 /// A part of a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,7 +9,7 @@ enum TemplatePiece {
     Query,
 }
 
-/// What a request puts into a template.
+/// The values for a template's placeholders.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TemplateValues<'a> {
     /// Without a port.
@@ -18,7 +18,8 @@ pub(super) struct TemplateValues<'a> {
     pub(super) query: &'a str,
 }
 
-/// A URL or path with `{host}`, `{path}` and `{query}` in it. One without any `?` or `{query}` keeps the request's query; one with a `?` at its end drops it.
+/// A URL or path with `{host}`, `{path}` and `{query}` placeholders. Without `?` or `{query}` it keeps the request's query. A trailing `?`
+/// drops the query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UrlTemplate {
     pieces: Box<[TemplatePiece]>,
@@ -26,7 +27,7 @@ pub(super) struct UrlTemplate {
 }
 
 impl UrlTemplate {
-    /// Reads a template; the error says what is wrong.
+    /// Parses a template, or explains why it is invalid.
     pub(super) fn new(text: &str) -> Result<Self, String> {
         let mut pieces = Vec::new();
         let mut rest = text;
@@ -52,7 +53,7 @@ impl UrlTemplate {
             match piece {
                 TemplatePiece::Text(piece) => text.push_str(piece),
                 TemplatePiece::Host => text.push_str(values.host),
-                // In a query a path is one value, and cannot end it to begin another.
+                // Inside a query the path is one value, so it must not be able to start another parameter.
                 TemplatePiece::Path if text.contains('?') => text.push_str(&values.path.replace('&', "%26").replace('+', "%2B")),
                 TemplatePiece::Path => text.push_str(values.path),
                 TemplatePiece::Query => text.push_str(values.query),
@@ -66,7 +67,7 @@ impl UrlTemplate {
         text
     }
 
-    /// What stands before the path, where the template is that and the path alone: such a change can be turned back.
+    /// The prefix, if the template is just a literal prefix and the path. Such a rewrite is reversible.
     pub(super) fn prefix_of_path(&self) -> Option<&str> {
         match &*self.pieces {
             [TemplatePiece::Path] => Some(""),
@@ -75,7 +76,7 @@ impl UrlTemplate {
         }
     }
 
-    /// What every text made of it begins with.
+    /// The literal that every expansion starts with.
     pub(super) fn literal_start(&self) -> &str {
         match self.pieces.first() {
             Some(TemplatePiece::Text(text)) => text,
@@ -84,13 +85,13 @@ impl UrlTemplate {
         }
     }
 
-    /// Whether it follows the request's path, so that it may lead a request back to itself.
+    /// Whether it includes the request's path, and so may redirect a request to itself.
     pub(super) fn follows_path(&self) -> bool {
         self.pieces.contains(&TemplatePiece::Path)
     }
 }
 
-/// Characters that a URL cannot have, as it has them.
+/// Percent-encodes the characters that a URL cannot contain.
 fn escaped(text: &str) -> Box<str> {
     const BARRED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'`');
     percent_encoding::utf8_percent_encode(text, BARRED).to_string().into()

@@ -1,4 +1,4 @@
-//! Why a request went the way it did, in words.
+//! A readable explanation of how a request is routed.
 
 use http::request::Parts;
 use serde::Serialize;
@@ -14,24 +14,24 @@ use crate::visitor::Visitor;
 /// The decisions about one request, for `isochrone why` and `config test`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RouteTrace {
-    /// The origin's name; `None` where no origin has the host.
+    /// The origin's name. `None` if no origin serves the host.
     pub origin: Option<String>,
-    /// The rule that holds, or that none does.
+    /// The matching rule, or a note that none matches.
     pub rule: String,
-    /// The rules before it, and which condition each of them lacked.
+    /// The earlier rules, each with the condition that failed.
     pub passed_over: Vec<String>,
-    /// The page, as it is purged: host and path.
+    /// The host and path by which the entry is purged.
     pub page: Option<String>,
-    /// What else is in its key.
+    /// The other parts of the cache key.
     pub key: Option<String>,
-    /// What holds for it, a setting a line.
+    /// The effective settings, one per line.
     pub policy: Vec<String>,
-    /// What is done: sent to the origin as this target, or answered here with that status.
+    /// The result: the target sent to the origin, or the status of a direct response.
     pub outcome: String,
 }
 
 impl Table {
-    /// Tells how a request would go, without doing it.
+    /// Explains how a request would be routed, without sending it.
     #[must_use]
     pub fn trace(&self, head: &Parts, visitor: &Visitor) -> RouteTrace {
         let passed_over = |rule| self.passed_over(head, visitor, rule).unwrap_or_default();
@@ -57,7 +57,7 @@ impl Table {
         }
     }
 
-    /// What each rule before that one lacked.
+    /// Why each rule before `rule` did not match.
     fn passed_over(&self, head: &Parts, visitor: &Visitor, rule: Option<usize>) -> Option<Vec<String>> {
         let head = RequestHead::of(head);
         let (client, located) = (self.client_path(head.headers, visitor), self.locate(&head, visitor).ok()?);

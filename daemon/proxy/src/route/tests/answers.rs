@@ -1,4 +1,4 @@
-//! What becomes of an origin's answers.
+//! How a route changes an origin's responses.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn plain() -> RoutedRequest {
 }
 
 #[test]
-fn an_answer_becomes_one_of_this_site() {
+fn a_response_is_adapted_to_the_public_site() {
     let mut answer = answered(
         302,
         &[
@@ -36,7 +36,7 @@ fn an_answer_becomes_one_of_this_site() {
 }
 
 #[test]
-fn a_redirect_to_the_very_page_is_for_its_visitor_alone() {
+fn a_redirect_to_the_same_key_is_private() {
     let errand = plain();
     let is_private = |location: &str| {
         let mut answer = answered(301, &[("location", location), ("cache-control", "max-age=60"), ("cdn-cache-control", "max-age=60")]);
@@ -56,7 +56,7 @@ fn a_redirect_to_the_very_page_is_for_its_visitor_alone() {
 }
 
 #[test]
-fn a_changed_protocol_stays_changed() {
+fn a_101_keeps_its_upgrade_headers() {
     let mut answer = answered(101, &[("connection", "upgrade"), ("upgrade", "websocket"), ("sec-websocket-accept", "x")]);
     plain().receive(&mut answer);
     assert_eq!(
@@ -67,7 +67,7 @@ fn a_changed_protocol_stays_changed() {
 }
 
 #[test]
-fn visitors_see_no_tags_and_what_the_route_adds() {
+fn clients_get_the_routes_headers_and_no_tags() {
     let route = RouteSpec {
         response_fields: [("x-frame-options".to_owned(), "DENY".to_owned()), ("server".to_owned(), String::new())].into(),
         ..RouteSpec::default()
@@ -115,7 +115,7 @@ fn browsers_get_a_lifetime_of_their_own() {
 }
 
 #[test]
-fn an_answer_names_the_protocol_by_which_it_came() {
+fn via_names_the_protocol_of_the_upstream_response() {
     let mut answer = answered(200, &[("via", "1.1 app")]);
     answer.version = Version::HTTP_2;
     plain().receive(&mut answer);

@@ -1,4 +1,4 @@
-//! Whatever comes from visitors, origins and files, the answer is one of those that there are.
+//! Any input from clients, origins or configuration files gives a well-defined result.
 
 use http::{Method, Response, Version};
 use isochrone_config::{CacheKeySpec, QueryKeySpec, RouteSpec, RuleMatch};
@@ -79,7 +79,7 @@ fn lines() -> impl Strategy<Value = HeaderMap> {
 
 proptest! {
     #[test]
-    fn every_request_goes_on_or_is_answered(
+    fn every_request_is_routed_or_gets_a_direct_response(
         target in "(http://[a-z.:0-9\\[\\]]{0,8})?/?([ab/.%;?&=\\\\é]|%2[ef5F]|%5c){0,12}",
         fields in lines(),
         answered in lines(),
@@ -105,7 +105,7 @@ proptest! {
     }
 
     #[test]
-    fn every_setting_is_taken_or_told(text in "(re:)?([*a/{}\\[\\]?\\\\.:@,é-]|host|path|query|https://|10\\.0\\.0\\.0/8){0,8}") {
+    fn every_setting_is_accepted_or_reported(text in "(re:)?([*a/{}\\[\\]?\\\\.:@,é-]|host|path|query|https://|10\\.0\\.0\\.0/8){0,8}") {
         let key = CacheKeySpec { query: Some(QueryKeySpec::Only(vec![text.clone()])), cookies: Some(vec![text.clone()]), fields: Some(vec![text.clone()]), languages: Some(vec![text.clone()]), ..CacheKeySpec::default() };
         let route = RouteSpec {
             key,

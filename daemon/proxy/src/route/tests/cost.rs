@@ -1,4 +1,4 @@
-//! What a request costs before its answer is looked for.
+//! The cost of a request before the cache lookup.
 
 use isochrone_config::RouteSpec;
 
@@ -16,7 +16,8 @@ fn an_ordinary_request_takes_few_allocations() {
         ("connection", "keep-alive"),
     ];
     let (request, visitor) = (head("GET", "/products/1?page=2", &lines), visitor(VISITOR));
-    // The first clone of a value allocates, so this makes them like those that a connection has read, and the table like one that is in use.
+    // The first clone of a header value allocates. This warm-up makes the values like those read from a connection, and the table like one
+    // in use.
     errand(table.prepare(request.clone(), &visitor));
     let counted = allocation_counter::measure(|| drop(std::hint::black_box(table.prepare(request, &visitor))));
     assert!((1..=9).contains(&counted.count_total), "{counted:?}");

@@ -1,11 +1,11 @@
-//! What `config check` says of origins.
+//! The errors and warnings of `config check` for origins.
 
 use isochrone_config::{CacheKeySpec, OriginSpec, QueryKeySpec, RouteSpec, RuleMatch};
 
 use super::*;
 use crate::route::TableFault;
 
-/// What is wrong, a line each: `3!` is an error in line 3, `3?` a warning.
+/// One line per fault: `3!` is an error in line 3, and `3?` a warning.
 fn faults(origins: &[OriginSpec]) -> Vec<String> {
     let compiled = Table::compile(origins, TableSettings::default());
     let faults = compiled.as_ref().map_or_else(Clone::clone, |table| table.warnings().to_vec());
@@ -20,7 +20,7 @@ fn with_rules(rules: Vec<(RuleMatch, RouteSpec)>) -> Vec<String> {
 }
 
 #[test]
-fn a_rule_that_never_holds_is_told_with_its_line() {
+fn a_rule_that_never_matches_is_reported_with_its_line() {
     let cookie = RuleMatch { path: texts(&["/a/b"]), cookie: texts(&["x"]), ..RuleMatch::default() };
     let told = with_rules(vec![
         (on_path("/a/*"), RouteSpec::default()),
@@ -39,7 +39,7 @@ fn a_rule_that_never_holds_is_told_with_its_line() {
 }
 
 #[test]
-fn an_impossible_condition_is_told() {
+fn an_impossible_condition_is_reported() {
     let method = |method: &str| RuleMatch { method: texts(&[method]), ..RuleMatch::default() };
     let told = with_rules(vec![
         (on_path("api/*"), RouteSpec::default()),
@@ -57,7 +57,7 @@ fn an_impossible_condition_is_told() {
 }
 
 #[test]
-fn every_bad_setting_is_told_once() {
+fn every_invalid_setting_is_reported_once() {
     let base = RouteSpec {
         redirect: Some("shop.example{path}".to_owned()),
         rewrite: Some("/{file}".to_owned()),
@@ -106,7 +106,7 @@ fn a_host_with_two_origins_is_an_error() {
 }
 
 #[test]
-fn a_private_range_that_may_purge_is_told_where_no_balancer_is_named() {
+fn a_private_range_that_may_purge_is_reported_if_no_balancer_is_trusted() {
     let purged_by = |clients: &str| OriginSpec { purge_clients: texts(&[clients]), ..shop(RouteSpec::default(), Vec::new()) };
     assert!(faults(&[purged_by("10.1.0.0/16")])[0].starts_with("0? private addresses may purge."));
     assert!(faults(&[purged_by("127.0.0.1")]).is_empty() && faults(&[purged_by("192.0.2.1")]).is_empty());

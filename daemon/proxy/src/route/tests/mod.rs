@@ -1,4 +1,4 @@
-//! Requests through whole tables, as visitors send them.
+//! Routes client requests through complete tables.
 
 mod answers;
 mod any_input;
@@ -64,7 +64,7 @@ fn visitor(client: &str) -> Visitor {
     }
 }
 
-/// A request's head; `Host` is `shop.example` unless the fields or the target say otherwise.
+/// A request without a body. `Host` is `shop.example` unless the headers or the target name another host.
 fn head(method: &str, target: &str, lines: &[(&str, &str)]) -> Parts {
     let mut request = Request::builder().method(method).uri(target);
     if target.starts_with(['/', '*']) && !lines.iter().any(|(name, _)| *name == "host") {
@@ -94,7 +94,7 @@ fn answer(prepared: Prepared) -> DirectAnswer {
     }
 }
 
-/// Status and reason of an answer that is given here.
+/// The status and reason of a direct response.
 fn refusal(table: &Table, method: &str, target: &str, lines: &[(&str, &str)]) -> (u16, &'static str) {
     let answer = answer(table.prepare(head(method, target, lines), &visitor(VISITOR)));
     (answer.response.status().as_u16(), answer.reason)

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Fields by which frameworks can be told another host, path, scheme, client or method than the request's.
+/// Headers that can make frameworks see another host, path, scheme, client or method.
 const FORGERIES: [&str; 22] = [
     "x-forwarded-host",
     "x-forwarded-for",
@@ -41,7 +41,7 @@ fn reduced() -> RouteSpec {
     RouteSpec { key, ..RouteSpec::default() }
 }
 
-/// Everything that an origin can see of a request, but for the order of its fields.
+/// Everything that an origin can see of a request, except the order of its headers.
 fn seen(errand: &RoutedRequest) -> String {
     let mut lines: Vec<String> = errand.head.headers.iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
     lines.sort();
@@ -49,7 +49,7 @@ fn seen(errand: &RoutedRequest) -> String {
 }
 
 #[test]
-fn an_origin_that_echoes_forged_fields_has_nothing_to_echo() {
+fn an_origin_that_echoes_forged_headers_has_nothing_to_echo() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
     let forged: Vec<(&str, &str)> = FORGERIES.iter().map(|name| (*name, "evil")).collect();
     let (errand, plain) = (get(&table, "/", &forged), get(&table, "/", &[]));
@@ -61,7 +61,7 @@ fn an_origin_that_echoes_forged_fields_has_nothing_to_echo() {
 }
 
 #[test]
-fn a_field_goes_on_where_the_key_names_it() {
+fn a_header_is_forwarded_if_the_key_names_it() {
     let key = CacheKeySpec { fields: Some(texts(&["X-Forwarded-Prefix", "x-currency"])), ..CacheKeySpec::default() };
     let table = table(&[shop(RouteSpec { key, ..RouteSpec::default() }, Vec::new())]);
     let errand = get(&table, "/", &[("x-forwarded-prefix", "/shop"), ("x-currency", "EUR")]);
@@ -87,7 +87,7 @@ fn what_a_trusted_proxy_says_of_the_target_is_in_the_key() {
 }
 
 #[test]
-fn an_odd_port_is_in_the_key_since_origins_write_it_into_links() {
+fn a_non_default_port_is_in_the_key_since_origins_write_it_into_links() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
     let with_port = get(&table, "/", &[("host", "shop.example:1337")]);
     assert_eq!((&*with_port.key.rest, &with_port.head.headers["host"]), ("port=1337", &HeaderValue::from_static("shop.example:1337")));
@@ -95,7 +95,7 @@ fn an_odd_port_is_in_the_key_since_origins_write_it_into_links() {
 }
 
 #[test]
-fn requests_that_write_lose_nothing_and_store_nothing_where_reading_is_reduced() {
+fn writes_are_forwarded_intact_and_not_stored_if_the_key_reduces_reads() {
     let table = table(&[shop(reduced(), Vec::new())]);
     let post = errand(
         table.prepare(head("POST", "/cart?utm_x=1", &[("cookie", "session=1"), ("x-http-method-override", "PUT")]), &visitor(VISITOR)),
@@ -116,7 +116,7 @@ fn cookies_in_several_lines_reach_the_origin_as_one() {
 }
 
 #[test]
-fn a_cookie_that_bypasses_leaves_the_request_whole() {
+fn a_cookie_that_bypasses_leaves_the_request_intact() {
     let route = RouteSpec { bypass_cookies: Some(texts(&["SESS*"])), ..reduced() };
     let table = table(&[shop(route, Vec::new())]);
     let member = get(&table, "/?utm_x=1", &[("cookie", "_ga=1"), ("cookie", "SESS1=a")]);
@@ -129,7 +129,7 @@ fn a_cookie_that_bypasses_leaves_the_request_whole() {
 }
 
 #[test]
-fn origins_are_asked_for_bytes_that_all_encodings_can_be_made_of() {
+fn identity_is_requested_so_that_every_encoding_can_be_derived() {
     let lines = [("accept-encoding", "gzip"), ("accept-encoding", "br")];
     let mut errand = get(&table(&[shop(RouteSpec::default(), Vec::new())]), "/", &lines);
     assert_eq!(
@@ -151,7 +151,7 @@ fn request_lines() -> impl Strategy<Value = Vec<(String, String)>> {
 
 proptest! {
     #[test]
-    fn nothing_that_does_not_count_changes_key_or_request(
+    fn excluded_input_changes_neither_key_nor_request(
         lines in request_lines(),
         parameters in prop::collection::vec("(utm_[a-z]{0,2}|gclid|x[a-z]{0,2})=evil[0-9]{0,3}", 1..4),
         kept in "(a=1&b=2|b=2|)",

@@ -97,7 +97,7 @@ fn a_doubled_slash_works_and_evades_no_rule() {
 }
 
 #[test]
-fn the_first_rule_that_holds_is_laid_over_the_origin_s_settings() {
+fn the_first_matching_rule_overrides_the_origins_settings() {
     let base = RouteSpec {
         compress: Some(false),
         response_fields: [("X-A".to_owned(), "1".to_owned()), ("x-b".to_owned(), "1".to_owned())].into(),
@@ -137,7 +137,7 @@ fn every_kind_of_condition_can_decide() {
 }
 
 #[test]
-fn a_page_is_found_by_its_target_where_nothing_else_decides() {
+fn a_request_is_routed_by_its_target_if_nothing_else_decides() {
     let cookie = RuleMatch { path: texts(&["/cart/*"]), cookie: texts(&["session"]), ..RuleMatch::default() };
     let by_cookie = CacheKeySpec { cookies: Some(texts(&["currency"])), ..CacheKeySpec::default() };
     let rules = vec![
@@ -154,7 +154,7 @@ fn a_page_is_found_by_its_target_where_nothing_else_decides() {
 }
 
 #[test]
-fn a_purge_reaches_the_page_under_every_rule_s_key() {
+fn a_purge_reaches_the_entry_under_every_rules_key() {
     let drop = CacheKeySpec { query: Some(QueryKeySpec::Drop(texts(&["@marketing"]))), ..CacheKeySpec::default() };
     let mut origin = shop(
         RouteSpec::default(),
@@ -174,7 +174,7 @@ fn a_purge_reaches_the_page_under_every_rule_s_key() {
     let page = get(&table, "/page?gclid=3&b=1&a=2", &[("cookie", "a=1")]).key;
     assert!(purge.targets.contains(&url(&format!("{}{}", page.host, page.path))));
 
-    // Behind a trusted balancer it is the visitor that counts, not the balancer.
+    // Behind a trusted load balancer, the client's address counts and not the balancer's.
     let through = |client| table.purge_request(&head("PURGE", "/", &[("x-forwarded-for", client)]), &visitor(BALANCER));
     assert!(through(VISITOR).is_ok());
     assert_eq!(through("198.51.100.1").expect_err("a stranger").status(), 405);
@@ -182,7 +182,7 @@ fn a_purge_reaches_the_page_under_every_rule_s_key() {
 }
 
 #[test]
-fn a_trace_tells_each_decision() {
+fn a_trace_reports_each_decision() {
     let when = RuleMatch { path: texts(&["/a/*"]), cookie: texts(&["session"]), ..RuleMatch::default() };
     let mut rules = vec![rule(on_path("/b"), off()), rule(when, off()), rule(on_path("/a/*"), RouteSpec::default())];
     (rules[0].line, rules[2].line) = (Some(7), Some(15));
@@ -210,7 +210,7 @@ fn any_rule() -> impl Strategy<Value = RuleMatch> {
 
 proptest! {
     #[test]
-    fn the_rule_that_is_found_is_the_first_that_holds(
+    fn the_rule_that_is_found_is_the_first_that_matches(
         rules in prop::collection::vec(any_rule(), 0..12),
         path in prop::sample::select(vec!["/", "/a", "/a/", "/a/b", "/a/x.css", "/ab", "/b/c", "/b", "/c/d", "*"]),
         method in prop::sample::select(vec![Method::GET, Method::HEAD, Method::POST]),
@@ -237,7 +237,7 @@ proptest! {
             }
         }
 
-        // A rule of which it is said that it never holds never does, but for `OPTIONS *`, which is no path.
+        // A rule reported as unreachable never matches, except for `OPTIONS *`, whose target is not a path.
         let all = conditions();
         if let Some(first) = first.filter(|_| path != "*") {
             prop_assert!(!all[..first].iter().any(|earlier| earlier.covers(&all[first])));

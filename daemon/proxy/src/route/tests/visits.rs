@@ -10,7 +10,7 @@ fn redirect(to: &str) -> RouteSpec {
     RouteSpec { redirect: Some(to.to_owned()), ..RouteSpec::default() }
 }
 
-/// Status and `Location` of an answer that is given here.
+/// The status and `Location` of a direct response.
 fn sent_to(prepared: Prepared) -> (u16, String) {
     let response = answer(prepared).response;
     (response.status().as_u16(), response.headers()["location"].to_str().expect("text").to_owned())
@@ -44,7 +44,7 @@ fn a_site_can_be_moved_to_https_without_a_loop() {
 }
 
 #[test]
-fn a_rule_that_redirects_lets_those_pass_who_are_there_already() {
+fn a_redirect_rule_skips_requests_already_at_its_target() {
     let rules = vec![
         rule(RuleMatch::default(), redirect("https://www.shop.example{path}")),
         rule(on_path("/off/*"), RouteSpec { cache: Some(false), ..RouteSpec::default() }),
@@ -57,7 +57,7 @@ fn a_rule_that_redirects_lets_those_pass_who_are_there_already() {
 }
 
 #[test]
-fn preflights_can_be_answered_by_a_rule() {
+fn a_rule_can_respond_to_preflights() {
     let when = RuleMatch { method: texts(&["OPTIONS"]), ..RuleMatch::default() };
     let cors = RouteSpec {
         respond: Some(204),
@@ -156,7 +156,7 @@ fn an_upgrade_reaches_the_origin_and_never_the_cache() {
 }
 
 #[test]
-fn methods_go_on_unless_they_are_for_this_daemon() {
+fn methods_are_forwarded_unless_they_are_for_this_daemon() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
     for method in ["PROPFIND", "M-SEARCH", "OPTIONS", "DELETE"] {
         assert_eq!(errand(table.prepare(head(method, "/", &[]), &visitor(VISITOR))).head.method, method);
