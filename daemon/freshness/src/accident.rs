@@ -1,4 +1,4 @@
-//! Which stale answer stands in when the origin fails.
+//! Selects the stale response to serve when the origin fails.
 
 use std::time::Duration;
 
@@ -12,24 +12,24 @@ use crate::stored::Asked;
 /// How the origin failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accident {
-    /// It answered with 5xx.
+    /// It responded with 5xx.
     ServerError,
-    /// It could not be reached, or the connection ended before its answer had come.
+    /// It was unreachable, or the connection closed before its response arrived.
     Unreachable,
 }
 
-/// A stored answer that may be given in place of the origin's.
+/// A stored response that may be served instead of the origin's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StandIn {
-    /// Which candidate.
+    /// The candidate's index.
     pub index: usize,
     /// Its `Age`.
     pub age: Duration,
 }
 
-/// The stored answer that is given in place of an origin that failed: `stale-if-error` of the answer or the request (RFC 5861 section 4), and for
-/// [`Accident::Unreachable`] also RFC 9111 section 4.2.4. One that is still fresh, and was only asked about because the request wished it, stands in as well:
-/// such wishes are preferences. `None`: the failure is passed on, as 502 or 504 where there is no answer.
+/// The stored response to serve when the origin fails, under the response's or request's `stale-if-error` (RFC 5861 section 4), and for
+/// [`Accident::Unreachable`] also under RFC 9111 section 4.2.4. A fresh response that was revalidated only at the client's request
+/// qualifies too, because request directives are preferences. With `None` the failure is forwarded, as 502 or 504 if there is no response.
 #[must_use]
 pub fn stand_in(
     asked: &Asked<'_>,

@@ -1,4 +1,4 @@
-//! Which of the stored answers is given, if any.
+//! Selects the stored response to serve, if any.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::stored::{Asked, Stored};
 use crate::storing::has_validator;
 use crate::vary::is_match;
 
-/// One stored answer for the request's target.
+/// One stored response for the request's target.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate<'a> {
-    /// The fields of the request that brought it, those that its `Vary` names at least.
+    /// The headers of the request that fetched it, at least those that its `Vary` names.
     pub asked_fields: &'a HeaderMap,
-    /// Its own fields.
+    /// Its response headers.
     pub fields: &'a HeaderMap,
     /// Its freshness.
     pub stored: &'a Stored,
@@ -29,29 +29,29 @@ pub struct Candidate<'a> {
 /// What to do with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Choice {
-    /// Give that one.
+    /// Serve this candidate.
     Reuse {
-        /// Which candidate.
+        /// The candidate's index.
         index: usize,
         /// Its `Age`.
         age: Duration,
-        /// It is stale, and to be revalidated in the background (RFC 5861 section 3).
+        /// It is stale and must be revalidated in the background (RFC 5861 section 3).
         refresh: bool,
     },
-    /// Ask the origin whether that one still holds, with [`crate::validation_fields`].
+    /// Revalidate this candidate with the origin, using [`crate::validation_fields`].
     Validate {
-        /// Which candidate.
+        /// The candidate's index.
         index: usize,
-        /// Why it is not simply given.
+        /// Why it cannot be served as it is.
         reason: ForwardReason,
     },
-    /// Ask the origin.
+    /// Fetch from the origin.
     Fetch(ForwardReason),
-    /// `only-if-cached`, and nothing can be given: 504.
+    /// The request has `only-if-cached` and nothing can be served: 504.
     OnlyIfCached,
 }
 
-/// Chooses among what is stored for the request's target.
+/// Chooses among the responses stored for the request's target.
 #[must_use]
 pub fn choose(asked: &Asked<'_>, candidates: &[Candidate<'_>], now: WallMicros, options: &FreshnessOptions) -> Choice {
     let asks = RequestDirectives::heard(asked.fields, options);
@@ -76,7 +76,7 @@ pub fn select_variant(asked: &Asked<'_>, candidates: &[Candidate<'_>], options: 
     if may_share(asked.fields, &candidates[index], options) { Ok(index) } else { Err(ForwardReason::Request) }
 }
 
-/// The candidate that answers a request as far as `Vary`, ranges and conditions go, fresh or not; else why there is none.
+/// The candidate that satisfies the request's `Vary` headers, range and conditions, fresh or not. Otherwise the reason why none does.
 pub(crate) fn select(asked: &Asked<'_>, candidates: &[Candidate<'_>]) -> Result<usize, ForwardReason> {
     if !matches!(*asked.method, Method::GET | Method::HEAD) {
         return Err(ForwardReason::Method);
@@ -102,25 +102,25 @@ pub(crate) fn select(asked: &Asked<'_>, candidates: &[Candidate<'_>]) -> Result<
     selected
 }
 
-/// An answer that tells what it varies by comes before one that omits it, then the most recent (RFC 9111 section 4.1).
+/// Prefers a response with `Vary` to one without, and then the most recent (RFC 9111 section 4.1).
 fn is_preferred(one: &Stored, other: &Stored) -> bool {
     let rank = |stored: &Stored| (!stored.vary.is_empty(), Duration::from_micros(stored.received.0).saturating_sub(stored.initial_age));
     rank(one) > rank(other)
 }
 
-/// Whether what is stored has all that the request asks for.
+/// Whether the stored body contains all the requested bytes.
 fn holds_asked_part(asked: &Asked<'_>, candidate: &Candidate<'_>) -> bool {
     candidate.stored.part.is_none() || deliver(asked, candidate.stored.status, candidate.fields, None) != Delivery::Absent
 }
 
-/// Whether a stored answer is given without asking the origin, and if so whether it is refreshed meanwhile; else why not.
+/// `Ok` if a stored response can be served without revalidation, with whether it needs a background refresh. Otherwise the reason why not.
 fn reuse(stored: &Stored, asks: &RequestDirectives, now: WallMicros) -> Result<bool, ForwardReason> {
     let age = stored.age(now);
     let is_fresh = stored.is_fresh(now);
     if stored.must_validate {
         return Err(ForwardReason::Stale);
     }
-    // Browsers reload with `max-age=0`, which an immutable answer need not heed (RFC 8246 section 2).
+    // Browsers reload with `max-age=0`, which is ignored for an immutable response (RFC 8246 section 2).
     let is_too_old = asks.max_age.is_some_and(|max_age| age > max_age) && !(stored.is_immutable && is_fresh);
     let is_too_short = asks.min_fresh.is_some_and(|min_fresh| stored.lifetime.saturating_sub(age) < min_fresh);
     if asks.is_no_cache || is_too_old || is_too_short {
@@ -128,7 +128,7 @@ fn reuse(stored: &Stored, asks: &RequestDirectives, now: WallMicros) -> Result<b
     }
     let staleness = age.saturating_sub(stored.lifetime);
     let is_stale_welcome = !stored.never_stale && asks.max_stale.is_some_and(|max_stale| staleness <= max_stale);
-    // Whoever names a `max-age` wants nothing stale, unless it says so (RFC 9111 section 5.2.1.1).
+    // A request with `max-age` accepts no stale response unless it also has `max-stale` (RFC 9111 section 5.2.1.1).
     let is_in_window = asks.max_age.is_none() && staleness < stored.stale_while_revalidate;
     match () {
         () if is_fresh || is_stale_welcome => Ok(false),

@@ -1,19 +1,19 @@
-//! A request's conditions, held against a stored answer (RFC 9110 section 13).
+//! Evaluates a request's preconditions against a stored response (RFC 9110 section 13).
 
 use http::{HeaderMap, header};
 
 use crate::date::{HttpDate, field_date};
 use crate::etag::{entity_tag, is_strongly_equal, is_weakly_equal, lists};
 
-/// 2026-01-01. Settles the century of a `Date` with a two-digit year.
+/// 2026-01-01. Determines the century of a `Date` with a two-digit year.
 const THIS_CENTURY: HttpDate = HttpDate(1_767_225_600);
 
 fn generated(stored: &HeaderMap) -> HttpDate {
     field_date(stored, &header::DATE, THIS_CENTURY).unwrap_or(THIS_CENTURY)
 }
 
-/// Whether the client's copy is still right, so that it gets a 304. `If-None-Match` comes before `If-Modified-Since`; without `Last-Modified` the latter is
-/// compared with `Date` (RFC 9111 section 4.3.2).
+/// Whether the client's copy is current, so that it gets a 304. `If-None-Match` takes precedence over `If-Modified-Since`, which is
+/// compared with `Date` if there is no `Last-Modified` (RFC 9111 section 4.3.2).
 pub(crate) fn is_not_modified(asked: &HeaderMap, stored: &HeaderMap) -> bool {
     if asked.contains_key(header::IF_NONE_MATCH) {
         return lists(asked, &header::IF_NONE_MATCH, entity_tag(stored), is_weakly_equal);
@@ -26,7 +26,7 @@ pub(crate) fn is_not_modified(asked: &HeaderMap, stored: &HeaderMap) -> bool {
     field_date(asked, &header::IF_MODIFIED_SINCE, generated).is_some_and(|since| modified <= since)
 }
 
-/// Whether a range is meant for this answer: `If-Range` is missing, or names it beyond doubt (RFC 9110 section 13.1.5).
+/// Whether `Range` applies to this response: `If-Range` is absent or matches a strong validator (RFC 9110 section 13.1.5).
 pub(crate) fn is_range_meant(asked: &HeaderMap, stored: &HeaderMap) -> bool {
     let Some(condition) = asked.get(header::IF_RANGE).map(http::HeaderValue::as_bytes) else { return true };
     if condition.ends_with(b"\"") {
@@ -35,11 +35,11 @@ pub(crate) fn is_range_meant(asked: &HeaderMap, stored: &HeaderMap) -> bool {
     let generated = generated(stored);
     let modified = field_date(stored, &header::LAST_MODIFIED, generated);
     let named = field_date(asked, &header::IF_RANGE, generated);
-    // Within the second in which it changed, an answer may have changed twice (RFC 9110 section 8.8.2.2).
+    // A date is a weak validator within the second of the change, because there may have been two changes (RFC 9110 section 8.8.2.2).
     modified.is_some() && modified == named && modified < Some(generated)
 }
 
-/// Whether a request has conditions that only the origin evaluates, and this answer does not show that they hold.
+/// Whether a request has preconditions that only the origin evaluates, and the stored response does not prove them true.
 pub(crate) fn is_for_origin(asked: &HeaderMap, stored: &HeaderMap) -> bool {
     if asked.contains_key(header::IF_MATCH) {
         return !lists(asked, &header::IF_MATCH, entity_tag(stored), is_strongly_equal);

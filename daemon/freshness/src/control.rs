@@ -1,5 +1,5 @@
-//! Which of an answer's fields decides how it is cached. From the first that says anything: `CDN-Cache-Control` (RFC 9213), `Surrogate-Control`,
-//! `X-Accel-Expires`, `Cache-Control` with `Expires`. The others are ignored, except that in the `safe` profile
+//! Selects the response header that controls caching. The first with any directive wins: `CDN-Cache-Control` (RFC 9213),
+//! `Surrogate-Control`, `X-Accel-Expires`, then `Cache-Control` with `Expires`. The others are ignored, except that in the `safe` profile
 //! `private` and `no-store` override `Surrogate-Control`.
 
 use std::time::Duration;
@@ -18,16 +18,16 @@ const CDN_CACHE_CONTROL: HeaderName = HeaderName::from_static("cdn-cache-control
 pub(crate) const SURROGATE_CONTROL: HeaderName = HeaderName::from_static("surrogate-control");
 pub(crate) const X_ACCEL_EXPIRES: HeaderName = HeaderName::from_static("x-accel-expires");
 
-/// How long the origin says that an answer is fresh.
+/// The explicit freshness lifetime from the origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SaidLifetime {
-    /// That long after the answer was generated.
+    /// Counted from when the response was generated.
     SinceGenerated(Duration),
-    /// That long after it came here.
+    /// Counted from when it was received.
     SinceReceived(Duration),
 }
 
-/// What the origin says about caching an answer.
+/// The origin's caching directives for a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OriginControl {
     pub(crate) directives: AnswerDirectives,
@@ -63,13 +63,13 @@ fn restricted(mut directives: AnswerDirectives, fields: &HeaderMap) -> AnswerDir
     directives
 }
 
-/// When an answer was generated, by its own account; else when it came (RFC 9110 section 6.6.1).
+/// When a response was generated: its `Date`, or else when it was received (RFC 9110 section 6.6.1).
 pub(crate) fn generated(answered: &Answered<'_>) -> HttpDate {
     let received = HttpDate::at(answered.received);
     field_date(answered.fields, &header::DATE, received).unwrap_or(received)
 }
 
-/// `s-maxage` comes before `max-age` (RFC 9111 section 4.2.1).
+/// `s-maxage` takes precedence over `max-age` (RFC 9111 section 4.2.1).
 impl From<AnswerDirectives> for OriginControl {
     fn from(directives: AnswerDirectives) -> Self {
         let lifetime = directives.s_maxage.or(directives.max_age).map(SaidLifetime::SinceGenerated);
@@ -77,20 +77,20 @@ impl From<AnswerDirectives> for OriginControl {
     }
 }
 
-/// `Cache-Control`, and `Expires` where that says no lifetime.
+/// Reads `Cache-Control`, and `Expires` if that has no lifetime.
 fn cache_control(answered: &Answered<'_>) -> OriginControl {
     let mut control = OriginControl::from(AnswerDirectives::of(answered.fields, header::CACHE_CONTROL));
     if control.lifetime.is_none() && answered.fields.contains_key(header::EXPIRES) {
         let expires = field_date(answered.fields, &header::EXPIRES, HttpDate::at(answered.received));
-        // A date that cannot be read is in the past (RFC 9111 section 5.3).
+        // An invalid date counts as in the past (RFC 9111 section 5.3).
         let seconds = expires.map_or(0, |expires| expires.seconds_since(generated(answered)));
         control.lifetime = Some(SaidLifetime::SinceGenerated(Duration::from_secs(seconds)));
     }
     control
 }
 
-/// `CDN-Cache-Control`: a dictionary of structured fields. An empty or malformed one is not there, and a duration that is no integer is left out
-/// (RFC 9213 section 2.1).
+/// Parses `CDN-Cache-Control`, a Structured Fields dictionary. An empty or malformed header is ignored, and so is a duration that is not an
+/// integer (RFC 9213 section 2.1).
 fn targeted(fields: &HeaderMap) -> Option<AnswerDirectives> {
     fields.get(CDN_CACHE_CONTROL)?;
     let lines: Vec<&[u8]> = fields.get_all(CDN_CACHE_CONTROL).iter().map(http::HeaderValue::as_bytes).collect();
@@ -112,8 +112,8 @@ fn targeted(fields: &HeaderMap) -> Option<AnswerDirectives> {
     Some(says)
 }
 
-/// `Surrogate-Control`: `no-store` and `max-age`, which may have a second number, of seconds for stale answers. A directive that ends in `;name` is for the
-/// surrogate of that name, and replaces those for all. `None`: it says nothing about storing.
+/// Parses `Surrogate-Control`: `no-store`, and `max-age` with an optional stale window in seconds. A directive that ends in `;name` targets
+/// that surrogate and replaces the untargeted ones. `None` if the header has no caching directive.
 fn surrogate(fields: &HeaderMap) -> Option<AnswerDirectives> {
     fields.get(SURROGATE_CONTROL)?;
     surrogate_named(fields, b"isochrone").or_else(|| surrogate_named(fields, b""))
@@ -140,7 +140,7 @@ fn surrogate_named(fields: &HeaderMap, wanted: &[u8]) -> Option<AnswerDirectives
     (says.is_no_store || says.max_age.is_some()).then_some(says)
 }
 
-/// `X-Accel-Expires`: seconds from now, or `@` and a time in seconds since the Unix epoch. Zero: not stored. Anything else is not there.
+/// Parses `X-Accel-Expires`: seconds from now, or `@` and a Unix time in seconds. Zero means do not store. Any other value is ignored.
 fn accelerator(answered: &Answered<'_>) -> Option<OriginControl> {
     let value = answered.fields.get(X_ACCEL_EXPIRES)?.as_bytes();
     let lifetime = match value.strip_prefix(b"@") {

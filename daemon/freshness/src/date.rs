@@ -1,4 +1,5 @@
-//! HTTP dates (RFC 9110 section 5.6.7), read as strictly as RFC 9111 section 4.2 has it: names in any case, everything else to the letter.
+//! HTTP dates (RFC 9110 section 5.6.7), parsed as strictly as RFC 9111 section 4.2 requires: names are case-insensitive, and everything
+//! else must match exactly.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use isochrone_ident::WallMicros;
@@ -12,35 +13,35 @@ const SECONDS_A_DAY: i64 = 86_400;
 pub(crate) struct HttpDate(pub(crate) i64);
 
 impl HttpDate {
-    /// The second in which that time lies.
+    /// Truncates `wall` to whole seconds.
     pub(crate) fn at(wall: WallMicros) -> Self {
-        Self(i64::try_from(wall.0 / 1_000_000).expect("a 64-bit count of microseconds has fewer seconds"))
+        Self(i64::try_from(wall.0 / 1_000_000).expect("u64 microseconds fit in i64 seconds"))
     }
 
-    /// How many seconds it is after another one; zero if it is before.
+    /// The seconds since `earlier`, or zero if that is later.
     pub(crate) fn seconds_since(self, earlier: Self) -> u64 {
         u64::try_from(self.0 - earlier.0).unwrap_or(0)
     }
 
-    /// The date as it is written today: `Sun, 06 Nov 1994 08:49:37 GMT`.
+    /// Formats the date as an IMF-fixdate: `Sun, 06 Nov 1994 08:49:37 GMT`.
     pub(crate) fn to_value(self) -> HeaderValue {
         let (days, second) = (self.0.div_euclid(SECONDS_A_DAY), self.0.rem_euclid(SECONDS_A_DAY));
         let (year, month, day) = civil_date(days);
         let weekday = &DAYS[usize::try_from((days + 4).rem_euclid(7)).expect("a remainder of 7")][..3];
         let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
         let text = format!("{weekday}, {day:02} {} {year:04} {hour:02}:{minute:02}:{second:02} GMT", MONTHS[month - 1]);
-        HeaderValue::try_from(text).expect("letters and digits are valid in a field")
+        HeaderValue::try_from(text).expect("letters and digits are valid in a header")
     }
 }
 
-/// The date in a field that has exactly one line. `None`: there is none, or it is not valid.
+/// Parses a date header that has exactly one line. `None` if it is absent or invalid.
 pub(crate) fn field_date(fields: &HeaderMap, name: &HeaderName, now: HttpDate) -> Option<HttpDate> {
     let mut lines = fields.get_all(name).iter();
     let line = lines.next()?;
     if lines.next().is_some() { None } else { parse(line.as_bytes(), now) }
 }
 
-/// Reads any of the three forms. `now` settles the century of two-digit years.
+/// Parses any of the three formats. `now` determines the century of two-digit years.
 pub(crate) fn parse(text: &[u8], now: HttpDate) -> Option<HttpDate> {
     match text.iter().position(|&byte| byte == b',') {
         Some(3) => parse_fixdate(text),
@@ -101,7 +102,7 @@ fn parse_asctime(text: &[u8]) -> Option<HttpDate> {
     reader.end(year, month, day, second)
 }
 
-/// What is left to read.
+/// The remaining input.
 struct DateReader<'a>(&'a [u8]);
 
 impl<'a> DateReader<'a> {
@@ -111,7 +112,7 @@ impl<'a> DateReader<'a> {
         Some(taken)
     }
 
-    /// Exactly that text, in any case. What does not fit stays.
+    /// Consumes `text`, ignoring case. Consumes nothing on a mismatch.
     fn literal(&mut self, text: &[u8]) -> Option<()> {
         self.0.get(..text.len())?.eq_ignore_ascii_case(text).then(|| self.0 = &self.0[text.len()..])
     }
@@ -121,7 +122,7 @@ impl<'a> DateReader<'a> {
         digits.iter().try_fold(0, |sum, digit| digit.is_ascii_digit().then(|| sum * 10 + i64::from(digit - b'0')))
     }
 
-    /// A day of the week, in full or its first three letters. Whether it is the date's own is not checked: nobody counts by it.
+    /// Consumes a weekday, in full or as three letters. It is not checked against the date, because nothing depends on it.
     fn weekday(&mut self, length: usize) -> Option<()> {
         let name = self.take(length)?;
         let is_day = |day: &&str| name.eq_ignore_ascii_case(if length == 3 { &day.as_bytes()[..3] } else { day.as_bytes() });
@@ -144,7 +145,7 @@ impl<'a> DateReader<'a> {
         (hour < 24 && minute < 60 && second <= 60).then_some(hour * 3600 + minute * 60 + second)
     }
 
-    /// The date, if nothing is left to read and there is such a day.
+    /// The date, if all input is consumed and the day exists.
     fn end(&self, year: i64, month: usize, day: i64, second: i64) -> Option<HttpDate> {
         let days = days_since_epoch(year, month, day);
         let exists = day >= 1 && civil_date(days) == (year, month, day);
@@ -158,7 +159,7 @@ fn days_since_epoch(year: i64, month: usize, day: i64) -> i64 {
     let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };
     let day_of_year = (153 * month + 2) / 5 + day - 1;
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    // 719,468 days lie between 0000-03-01 and the epoch.
+    // There are 719,468 days from 0000-03-01 to the epoch.
     year * 365 + leap_days + day_of_year - 719_468
 }
 
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_no_date() {
+    fn everything_else_is_invalid() {
         for text in [
             "",
             "0",
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_with_two_lines_has_no_date() {
+    fn a_header_with_two_lines_has_no_date() {
         let mut fields = HeaderMap::new();
         let line = NOW.to_value();
         fields.append(http::header::EXPIRES, line.clone());
@@ -277,7 +278,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(seconds in -62_000_000_000_i64..253_402_300_800) {
+        fn dates_round_trip(seconds in -62_000_000_000_i64..253_402_300_800) {
             let date = HttpDate(seconds);
             prop_assert_eq!(parse(date.to_value().as_bytes(), NOW), Some(date));
         }

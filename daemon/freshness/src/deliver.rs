@@ -1,4 +1,4 @@
-//! What of a whole answer a request gets: RFC 9110's conditionals and ranges.
+//! Applies RFC 9110's preconditions and ranges to decide which part of a response a request gets.
 
 use std::ops::Range;
 
@@ -12,11 +12,11 @@ use crate::stored::Asked;
 /// One range of a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// The bytes, of the whole: what `Content-Range` says.
+    /// The range within the complete body, as in `Content-Range`.
     pub bytes: Range<u64>,
-    /// The same bytes, counted from the start of the stored body: what is read. Differs from `bytes` where only a part is stored.
+    /// The same range as offsets into the stored body. It differs from `bytes` if only a part is stored.
     pub stored: Range<u64>,
-    /// The length of the whole.
+    /// The complete length.
     pub complete: u64,
 }
 
@@ -28,24 +28,25 @@ impl Part {
     }
 }
 
-/// What is sent of a stored answer.
+/// What to send of a stored response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Delivery {
-    /// All of it, as it is.
+    /// The complete response.
     Whole,
     /// 304, without a body.
     NotModified,
     /// 206 with that part.
     Part(Part),
-    /// 416; the length of the whole.
+    /// 416, with the complete length.
     Unsatisfiable(u64),
-    /// Only a part is stored, and not the one that is asked for: the origin is asked.
+    /// Only a part is stored, and it lacks the requested bytes. The request goes to the origin.
     Absent,
 }
 
-/// Evaluates the request's conditions and its range (RFC 9110 sections 13.2.2 and 14.2) against an answer with that status, those fields and a body of `length`
-/// bytes. A stored 206 is told by its status and its `Content-Range`. A request for several ranges gets the whole. Never 412: `If-Match` and
-/// `If-Unmodified-Since` are for the origin (RFC 9111 section 4.3.2), and [`crate::choose`] sends such requests there unless they hold.
+/// Evaluates the request's preconditions and range (RFC 9110 sections 13.2.2 and 14.2) against a response with this status, these headers
+/// and a body of `length` bytes. A stored 206 is recognised by its status and `Content-Range`. A request for several ranges gets the
+/// complete response. The result is never 412: `If-Match` and `If-Unmodified-Since` are for the origin (RFC 9111 section 4.3.2), and
+/// [`crate::choose`] forwards such requests unless the conditions are true.
 #[must_use]
 pub fn deliver(asked: &Asked<'_>, status: StatusCode, fields: &HeaderMap, length: Option<u64>) -> Delivery {
     let range = if *asked.method == Method::GET && is_range_meant(asked.fields, fields) { ByteRange::of(asked.fields) } else { None };
@@ -61,7 +62,7 @@ pub fn deliver(asked: &Asked<'_>, status: StatusCode, fields: &HeaderMap, length
 fn deliver_of_whole(range: Option<ByteRange>, length: u64) -> Delivery {
     match range {
         None => Delivery::Whole,
-        // An empty body has no last bytes that a 206 could name, and yet they can be asked for (RFC 9110 section 14.1.2).
+        // A suffix range is satisfiable for an empty body, but a 206 cannot express it (RFC 9110 section 14.1.2).
         Some(ByteRange::Last(1..)) if length == 0 => Delivery::Whole,
         Some(range) => range
             .within(length)

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-/// What longer durations are taken for: 136 years.
+/// Longer durations are clamped to this: 136 years.
 pub(crate) const DELTA_SECONDS_MAX: u64 = u32::MAX as u64;
 
-/// Reads digits, with leading zeros if there are any. `None`: something else.
+/// Parses digits, allowing leading zeros. Returns `None` for anything else.
 pub(crate) fn delta_seconds(digits: &[u8]) -> Option<Duration> {
     let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
     is_number.then(|| {
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digits_are_seconds_and_too_many_are_very_long() {
+    fn digits_are_seconds_and_large_values_are_clamped() {
         assert_eq!(delta_seconds(b"003600"), Some(Duration::from_secs(3600)));
         assert_eq!(delta_seconds(b"2147483648"), Some(Duration::from_secs(1 << 31)));
         for long in ["99999999999", "18446744073709551616", &"9".repeat(100)] {
@@ -28,7 +28,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_no_duration() {
+    fn anything_else_is_invalid() {
         for garbage in ["", "-5", "+5", "5.0", "5 ", " 5", "5a", "a5", "'5'", "\u{665}"] {
             assert_eq!(delta_seconds(garbage.as_bytes()), None, "{garbage}");
         }

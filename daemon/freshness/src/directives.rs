@@ -1,4 +1,4 @@
-//! `Cache-Control` and the fields that have its meaning: directives by name, whatever they were written in.
+//! Parses the directives of `Cache-Control` and of the headers that share its semantics.
 
 use std::time::Duration;
 
@@ -11,33 +11,33 @@ use crate::options::{ClientDirectives, FreshnessOptions};
 /// What follows a directive's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DirectiveArgument<'a> {
-    /// Nothing.
+    /// No argument.
     None,
-    /// A token or what stood between quotes.
+    /// A token, or the contents of a quoted string.
     Text(&'a [u8]),
-    /// Something that is neither.
+    /// Neither a token nor a quoted string.
     Malformed,
 }
 
 impl<'a> DirectiveArgument<'a> {
-    /// The argument of a directive that needs seconds. `None`: it has something else, or nothing.
+    /// The argument as seconds. `None` if it is missing or not a number.
     fn seconds(self) -> Option<Duration> {
         if let Self::Text(digits) = self { delta_seconds(digits) } else { None }
     }
 
-    /// The field names that it lists, or none.
+    /// The header names that it lists, if any.
     fn field_names(self) -> impl Iterator<Item = HeaderName> + 'a {
         let text = if let Self::Text(text) = self { text } else { b"" };
         text.split(|&byte| byte == b',').filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
     }
 }
 
-/// The directives of all lines of a field.
+/// The directives in all lines of a header.
 pub(crate) fn directives(fields: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = (&[u8], DirectiveArgument<'_>)> {
     field_members(fields, name).map(split_directive)
 }
 
-/// Parts `name=argument`. Blanks are not allowed around the `=`, and make the argument malformed.
+/// Splits `name=argument`. Whitespace around the `=` makes the argument malformed.
 pub(crate) fn split_directive(member: &[u8]) -> (&[u8], DirectiveArgument<'_>) {
     let Some(equals) = member.iter().position(|&byte| byte == b'=') else { return (member, DirectiveArgument::None) };
     let (name, text) = (&member[..equals], &member[equals + 1..]);
@@ -50,7 +50,7 @@ pub(crate) fn split_directive(member: &[u8]) -> (&[u8], DirectiveArgument<'_>) {
     (name.trim_ascii_end(), argument)
 }
 
-/// What the directives of an answer say to a shared cache (RFC 9111 section 5.2.2, RFC 5861, RFC 8246).
+/// The response directives that apply to a shared cache (RFC 9111 section 5.2.2, RFC 5861, RFC 8246).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AnswerDirectives {
     pub(crate) is_no_store: bool,
@@ -65,7 +65,7 @@ pub(crate) struct AnswerDirectives {
     pub(crate) s_maxage: Option<Duration>,
     pub(crate) stale_while_revalidate: Option<Duration>,
     pub(crate) stale_if_error: Option<Duration>,
-    /// The fields that `no-cache="…"` and `private="…"` name.
+    /// The headers that `no-cache="…"` and `private="…"` name.
     pub(crate) withheld: Vec<HeaderName>,
     /// Some member of the list is not a directive, as in `private; max-age=0`.
     pub(crate) is_malformed: bool,
@@ -94,7 +94,7 @@ impl AnswerDirectives {
         }
     }
 
-    /// Adds a directive. What restricts holds in whatever form it comes; what permits is taken only as it is defined.
+    /// Adds a directive. A restriction applies in any form, but a permission only in its defined form.
     pub(crate) fn add(&mut self, name: &[u8], argument: DirectiveArgument<'_>) {
         let is_bare = argument == DirectiveArgument::None;
         match lower_case(name, &mut [0; LONGEST_NAME]) {
@@ -124,23 +124,23 @@ fn is_well_formed(member: &[u8]) -> bool {
     parts.next().is_some_and(is_token) && parts.next().is_none_or(is_argument)
 }
 
-/// `no-cache` and `private` concern the fields that they name, or else the whole answer.
+/// `no-cache` and `private` apply to the headers that they name, or else to the whole response.
 fn limit(whole: &mut bool, withheld: &mut Vec<HeaderName>, argument: DirectiveArgument<'_>) {
     let before = withheld.len();
     withheld.extend(argument.field_names());
     *whole |= withheld.len() == before;
 }
 
-/// Of several durations the shortest holds, and one that cannot be read is zero (RFC 9111 section 4.2.1).
+/// The shortest of several durations wins, and an invalid one counts as zero (RFC 9111 section 4.2.1).
 fn shorten(duration: &mut Option<Duration>, argument: DirectiveArgument<'_>) {
     let given = argument.seconds().unwrap_or_default();
     *duration = Some(duration.map_or(given, |other| other.min(given)));
 }
 
-/// As long as the longest directive that is known, `stale-while-revalidate`.
+/// The length of the longest known directive, `stale-while-revalidate`.
 const LONGEST_NAME: usize = 22;
 
-/// A directive's name in lower case; empty where it is longer than all that are known.
+/// A directive's name in lower case. Empty if it is longer than any known directive.
 fn lower_case<'a>(name: &[u8], buffer: &'a mut [u8; LONGEST_NAME]) -> &'a [u8] {
     let Some(lower) = buffer.get_mut(..name.len()) else { return b"" };
     lower.copy_from_slice(name);
@@ -148,7 +148,7 @@ fn lower_case<'a>(name: &[u8], buffer: &'a mut [u8; LONGEST_NAME]) -> &'a [u8] {
     lower
 }
 
-/// What a request asks of caches (RFC 9111 section 5.2.1, RFC 5861 section 4). What cannot be read asks nothing.
+/// A request's cache directives (RFC 9111 section 5.2.1, RFC 5861 section 4). Invalid ones are ignored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct RequestDirectives {
     pub(crate) is_no_cache: bool,
@@ -161,7 +161,7 @@ pub(crate) struct RequestDirectives {
 }
 
 impl RequestDirectives {
-    /// Those that the route's settings let a request have.
+    /// The request's directives that the route's settings honour.
     pub(crate) fn heard(fields: &HeaderMap, options: &FreshnessOptions) -> Self {
         let asks = Self::of(fields);
         match options.client_directives {
@@ -170,7 +170,7 @@ impl RequestDirectives {
         }
     }
 
-    /// `Pragma` counts where there is no `Cache-Control` (RFC 9111 section 5.4).
+    /// `Pragma` applies only if there is no `Cache-Control` (RFC 9111 section 5.4).
     fn of(fields: &HeaderMap) -> Self {
         let mut asks = Self::default();
         if fields.contains_key(http::header::CACHE_CONTROL) {
@@ -216,40 +216,40 @@ mod tests {
     }
 
     #[test]
-    fn names_have_any_case_and_unknown_ones_are_passed_over() {
+    fn names_are_case_insensitive_and_unknown_ones_are_ignored() {
         assert!(answer("foo, No-StOrE, x-a-name-that-is-longer-than-any-other=5").is_no_store);
         assert_eq!(max_age("foobar, MaX-aGe=3600"), Some(3600));
         assert_eq!(max_age("smax-age=5, max-agee=5, x-max-age=5"), None);
     }
 
     #[test]
-    fn a_duration_may_stand_between_double_quotes() {
+    fn a_duration_may_be_quoted() {
         assert_eq!(max_age(r#"max-age="3600""#), Some(3600));
     }
 
     #[test]
-    fn what_stands_between_quotes_is_no_directive() {
+    fn quoted_text_is_not_a_directive() {
         assert_eq!(max_age(r#"extension="max-age=3600", max-age=1"#), Some(1));
         assert_eq!(max_age(r#"max-age=1, extension="no-store, max-age=0""#), Some(1));
         assert!(!answer(r#"extension="a, no-store, b""#).is_no_store);
     }
 
     #[test]
-    fn a_duration_that_cannot_be_read_is_zero() {
+    fn an_invalid_duration_is_zero() {
         for value in ["", "=", "='3600'", "=-3600", "=3600.0", "=3600a", "=a3600", "= 3600", " =3600", "=\"3600", "=\"\"", "=\"3600\"x"] {
             assert_eq!(max_age(&format!("max-age{value}")), Some(0), "{value}");
         }
     }
 
     #[test]
-    fn the_shortest_of_several_durations_holds() {
+    fn the_shortest_of_several_durations_wins() {
         for value in ["max-age=1800, max-age=1", "max-age=1, max-age=1800", "max-age=1800\nmax-age=1", "max-age=1\nmax-age=1800"] {
             assert_eq!(max_age(value), Some(1), "{value}");
         }
     }
 
     #[test]
-    fn no_cache_and_private_concern_the_fields_that_they_name() {
+    fn no_cache_and_private_apply_to_the_headers_that_they_name() {
         let says = answer(r#"no-cache="Set-Cookie, a", private=b"#);
         assert!(!says.is_no_cache && !says.is_private);
         assert_eq!(says.withheld, ["set-cookie", "a", "b"]);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_restricts_holds_with_an_argument_too_and_what_permits_does_not() {
+    fn restrictions_apply_with_an_argument_but_permissions_do_not() {
         assert!(answer("no-store=1").is_no_store && answer("must-revalidate=x").must_revalidate);
         assert!(!answer("public=1").is_public && !answer("must-understand=0").must_understand && !answer("immutable=?0").is_immutable);
     }
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_asks_nothing_with_what_cannot_be_read() {
+    fn invalid_request_directives_are_ignored() {
         let mut fields = HeaderMap::new();
         fields.insert("cache-control", "max-age=x, min-fresh, max-stale=-1, stale-if-error=\"a\"".parse().unwrap());
         assert_eq!(RequestDirectives::of(&fields), RequestDirectives::default());

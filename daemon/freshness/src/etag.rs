@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderName, header};
 
 use crate::list::entity_tags;
 
-/// An answer's entity tag, as it came.
+/// A response's entity tag, as received.
 pub(crate) fn entity_tag(fields: &HeaderMap) -> Option<&[u8]> {
     fields.get(header::ETAG).map(http::HeaderValue::as_bytes)
 }
@@ -13,18 +13,18 @@ pub(crate) fn is_weak(tag: &[u8]) -> bool {
     tag.starts_with(b"W/")
 }
 
-/// The same tag, weak or not.
+/// Weak comparison: the tags are equal, ignoring `W/`.
 pub(crate) fn is_weakly_equal(one: &[u8], other: &[u8]) -> bool {
     let opaque = |tag| <[u8]>::strip_prefix(tag, b"W/").unwrap_or(tag);
     opaque(one) == opaque(other)
 }
 
-/// The same tag, and it stands for the very same bytes.
+/// Strong comparison: the tags are equal and not weak.
 pub(crate) fn is_strongly_equal(one: &[u8], other: &[u8]) -> bool {
     one == other && !is_weak(one)
 }
 
-/// Whether the tags that a condition lists include that one. `*` stands for all.
+/// Whether a precondition header lists `tag`. `*` matches anything.
 pub(crate) fn lists(asked: &HeaderMap, condition: &HeaderName, tag: Option<&[u8]>, is_equal: fn(&[u8], &[u8]) -> bool) -> bool {
     entity_tags(asked, condition).any(|listed| listed == b"*" || tag.is_some_and(|tag| is_equal(listed, tag)))
 }

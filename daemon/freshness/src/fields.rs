@@ -1,4 +1,4 @@
-//! Which fields are forwarded, stored and given again.
+//! Which headers are forwarded, stored and served.
 
 use http::{HeaderMap, HeaderName, header};
 
@@ -9,15 +9,15 @@ use crate::list::field_members;
 use crate::options::{FreshnessOptions, SetCookie};
 use crate::stored::Answered;
 
-/// About one connection only (RFC 9110 section 7.6.1).
+/// Whether a header applies to one connection only (RFC 9110 section 7.6.1).
 fn is_hop_by_hop(name: &HeaderName) -> bool {
     matches!(name.as_str(), "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade")
 }
 
-/// For every recipient, so that `Connection` may not name them. Without these a message would be read or cached as another one.
+/// Headers that `Connection` may not name. Removing them would change how a message is parsed or cached.
 static END_TO_END: [HeaderName; 6] =
     [header::CACHE_CONTROL, header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE, header::HOST, header::VARY];
-/// Never stored: about another proxy (RFC 9111 section 3.1), the answer's way here, or trailers that are not kept.
+/// Never stored, because they concern another proxy (RFC 9111 section 3.1), the response's transit, or trailers that are not kept.
 static UNSTORED: [HeaderName; 5] = [
     header::AGE,
     header::PROXY_AUTHENTICATE,
@@ -26,12 +26,12 @@ static UNSTORED: [HeaderName; 5] = [
     header::TRAILER,
 ];
 const SURROGATE: [HeaderName; 2] = [SURROGATE_CONTROL, X_ACCEL_EXPIRES];
-/// What describes the stored bytes: a validation does not change them.
+/// Headers that describe the stored bytes. A revalidation does not change them.
 static OF_STORED_BYTES: [HeaderName; 4] =
     [HeaderName::from_static("content-md5"), header::CONTENT_ENCODING, header::CONTENT_LENGTH, header::CONTENT_RANGE];
 
-/// Removes what concerns one connection only: `Connection`, the fields that it names, and those that are always hop-by-hop (RFC 9110 section 7.6.1). For requests
-/// and answers alike; whoever upgrades a connection, or wants `TE: trailers` on the next one, sets these fields again.
+/// Removes `Connection`, the headers that it names, and those that are always hop-by-hop (RFC 9110 section 7.6.1), from a request or
+/// response. A caller that upgrades the connection or needs `TE: trailers` on the next hop must set those headers again.
 pub fn remove_hop_by_hop(fields: &mut HeaderMap) {
     let (first, second) = {
         let mut found = fields.iter().filter(|(name, _)| is_hop_by_hop(name));
@@ -39,7 +39,7 @@ pub fn remove_hop_by_hop(fields: &mut HeaderMap) {
     };
     match (first, second) {
         (None, _) => return,
-        // All that most messages have.
+        // The common case.
         (Some((name, value)), None) if name == header::CONNECTION && value.as_bytes().eq_ignore_ascii_case(b"keep-alive") => {}
         _ => {
             let named = field_members(fields, header::CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
@@ -51,13 +51,14 @@ pub fn remove_hop_by_hop(fields: &mut HeaderMap) {
     fields.remove(header::CONNECTION);
 }
 
-/// Removes the fields that speak to this cache alone: `Surrogate-Control` and `X-Accel-Expires`. For answers on their way to visitors; `CDN-Cache-Control` stays.
+/// Removes the headers meant only for this cache, `Surrogate-Control` and `X-Accel-Expires`, from a response to a client.
+/// `CDN-Cache-Control` stays.
 pub fn remove_surrogate_fields(fields: &mut HeaderMap) {
     remove(fields, &SURROGATE);
 }
 
-/// The fields under which an answer is stored, as visitors get them later: without hop-by-hop and surrogate fields, `Age`, the fields that `no-cache="…"` and
-/// `private="…"` name, and `Set-Cookie` unless cookies are stored. An answer without a valid `Date` gets one (RFC 9110 section 6.6.1).
+/// The headers to store and later serve. They exclude hop-by-hop and surrogate headers, `Age`, the headers that `no-cache="…"` and
+/// `private="…"` name, and `Set-Cookie` unless cookies are stored. A response without a valid `Date` gets one (RFC 9110 section 6.6.1).
 #[must_use]
 pub fn stored_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> HeaderMap {
     let mut fields = reusable_fields(answered, options);
@@ -65,8 +66,8 @@ pub fn stored_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Hea
     fields
 }
 
-/// The fields of an answer, or of a 304, that are for the visitor who asked for it and nobody else: those that `no-cache="…"` and `private="…"` name, and
-/// `Set-Cookie` where it is passed on. They come beside the [`stored_fields`].
+/// The headers of a response or 304 that only the requesting client gets: those that `no-cache="…"` and `private="…"` name, and
+/// `Set-Cookie` if it is passed through. They are sent in addition to the [`stored_fields`].
 #[must_use]
 pub fn asker_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> HeaderMap {
     let mut names = origin_control(answered, options).directives.withheld;
@@ -85,7 +86,7 @@ pub fn asker_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Head
     fields
 }
 
-/// The same as [`stored_fields`], with the surrogate fields.
+/// Like [`stored_fields`], but keeps the surrogate headers.
 fn reusable_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> HeaderMap {
     let mut fields = answered.fields.clone();
     remove_hop_by_hop(&mut fields);
@@ -101,7 +102,7 @@ fn reusable_fields(answered: &Answered<'_>, options: &FreshnessOptions) -> Heade
     fields
 }
 
-/// Replaces stored fields with those of an answer that validated them (RFC 9111 section 3.2).
+/// Updates stored headers with those of the response that validated them (RFC 9111 section 3.2).
 pub(crate) fn update_fields(fields: &mut HeaderMap, validated: &Answered<'_>, options: &FreshnessOptions) {
     let mut newer = reusable_fields(validated, options);
     remove(&mut newer, &OF_STORED_BYTES);
@@ -112,13 +113,13 @@ pub(crate) fn update_fields(fields: &mut HeaderMap, validated: &Answered<'_>, op
     fields.extend(newer);
 }
 
-/// What of an answer's fields speaks to this cache alone.
+/// The response headers meant only for this cache.
 pub(crate) fn surrogate_fields(fields: &HeaderMap) -> HeaderMap {
     let lines = SURROGATE.into_iter().flat_map(|name| fields.get_all(&name).iter().map(move |value| (name.clone(), value.clone())));
     lines.collect()
 }
 
-/// Leaves of a stored answer's fields those that a 304 made of it has: all but the description of the body that is not sent (RFC 9110 section 15.4.5).
+/// Reduces a stored response's headers to those of a 304, by removing the ones that describe the body (RFC 9110 section 15.4.5).
 pub fn keep_for_not_modified(fields: &mut HeaderMap) {
     remove(fields, &OF_STORED_BYTES);
     remove(fields, &[header::CONTENT_LANGUAGE, header::CONTENT_TYPE]);
@@ -127,7 +128,7 @@ pub fn keep_for_not_modified(fields: &mut HeaderMap) {
     }
 }
 
-/// Removes all lines of these fields.
+/// Removes all lines of these headers.
 pub(crate) fn remove(fields: &mut HeaderMap, names: &[HeaderName]) {
     for name in names {
         fields.remove(name);

@@ -1,22 +1,22 @@
-//! What the answer to a HEAD request does to a stored answer to GET.
+//! The effect of a HEAD response on a stored GET response.
 
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
 use crate::stored::Answered;
 
-/// What becomes of the stored answer.
+/// What to do with the stored response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeadEffect {
-    /// It stays as it is.
+    /// Leave it unchanged.
     Nothing,
-    /// It is the same representation: [`crate::refresh`] it with the answer to HEAD.
+    /// It is the same representation: [`crate::refresh`] it with the HEAD response.
     Refresh,
-    /// The origin has another one by now: [`crate::Stored::expire`] it.
+    /// The origin's representation has changed: [`crate::Stored::expire`] it.
     Expire,
 }
 
-/// What the answer to a HEAD request does to a stored answer to GET that it would have selected (RFC 9111 section 4.3.5): another `ETag`, date or length means
-/// another representation. So does the word that there is none any more.
+/// The effect of a HEAD response on the stored GET response that the request selects (RFC 9111 section 4.3.5). A different `ETag`, date or
+/// length means that the representation has changed, and so does a status saying that it no longer exists.
 #[must_use]
 pub fn head_effect(fields: &HeaderMap, answered: &Answered<'_>) -> HeadEffect {
     match answered.status {

@@ -1,15 +1,15 @@
-//! What an unsafe request makes invalid.
+//! Invalidation by unsafe requests.
 
 use http::{Uri, header};
 
 use crate::stored::{Answered, Asked};
 use crate::uri::{is_same_origin, resolve};
 
-/// Methods that change nothing, by the register of methods (RFC 9110 section 16.1).
+/// The safe methods in the HTTP method registry (RFC 9110 section 16.1).
 const SAFE: [&str; 8] = ["GET", "HEAD", "OPTIONS", "PROPFIND", "QUERY", "REPORT", "SEARCH", "TRACE"];
 
-/// The targets whose stored answers that answer invalidates: after a 2xx or 3xx to an unsafe or unknown method the request's own target, and those of
-/// `Location` and `Content-Location` that have the same origin (RFC 9111 section 4.4). Absolute URIs, each once; empty for safe methods.
+/// The absolute URIs that a response invalidates, without duplicates. After a 2xx or 3xx to an unsafe or unknown method, these are the
+/// request's target and any same-origin `Location` and `Content-Location` (RFC 9111 section 4.4). Empty for safe methods.
 #[must_use]
 pub fn invalidated(asked: &Asked<'_>, answered: &Answered<'_>) -> Vec<Uri> {
     let has_failed = !answered.status.is_success() && !answered.status.is_redirection();

@@ -1,23 +1,26 @@
 //! HTTP caching as pure functions (rule H1): RFC 9111, with 9110's conditionals and ranges, 5861, 8246 and 9213.
 //!
 //! ```text
-//!   request, answer, times ──> storing ──> Stored, or why it is not stored; stored_fields, asker_fields
+//!   request, response, time ─> storing ──> Stored, or why it is not stored; stored_fields, asker_fields
 //!   request, [Stored], now ──> choose ───> reuse | validate | fetch, and why
 //!        validate, fetch ────> validation_fields ──> the origin ──> 304 ──> confirmed ──> refresh ──> Stored, fresh again
-//!                                                       └─ fails ─> stand_in ──> a stale answer, or none
-//!   request, what is given ──> deliver ──> whole | 304 | a part | 416
-//!   unsafe request, answer ──> invalidated ──> URIs; HEAD, answer ──> head_effect
+//!                                                       └─ fails ─> stand_in ──> a stale response, or none
+//!   request, response ───────> deliver ──> whole | 304 | a part | 416
+//!   unsafe request, response ──> invalidated ──> URIs; HEAD, response ──> head_effect
 //! ```
 //!
-//! No clock, no socket, no store: the time is an argument, and what is to be done comes out as a value. A hit, `choose` and `deliver`, allocates nothing.
+//! There is no clock, socket or store: the time is an argument, and decisions are returned as values. A hit (`choose` and `deliver`) does
+//! not allocate.
 //!
 //! Where the standards leave a choice:
-//! - A request for several ranges gets the whole answer. A part without the length of its whole is not stored.
-//! - Answers that depend on credentials, conditions, the connection or a rate (401, 412, 429 and their like) are not stored, whatever they say.
-//! - `CDN-Cache-Control`, `Surrogate-Control` and `X-Accel-Expires` are heard in that order, and whoever is heard replaces `Cache-Control` and `Expires`.
+//! - A request for several ranges gets the complete response. A partial response without the complete length is not stored.
+//! - Responses that depend on credentials, preconditions, the connection or a rate limit (such as 401, 412 and 429) are never stored,
+//!   whatever their directives.
+//! - `CDN-Cache-Control`, `Surrogate-Control` and `X-Accel-Expires` are tried in that order, and the first that applies replaces
+//!   `Cache-Control` and `Expires`.
 //! - The `safe` profile is stricter than the standards: see [`FreshnessOptions::cookies_bar_heuristics`].
-//! - `stale-while-revalidate` and `stale-if-error` hold beside `s-maxage`, as origins mean them, and never beside `must-revalidate`.
-//! - A reload that meets a broken origin gets what is stored and fresh.
+//! - `stale-while-revalidate` and `stale-if-error` apply together with `s-maxage`, as origins intend, but never with `must-revalidate`.
+//! - If the origin fails during a reload, the client gets the stored response if it is fresh.
 
 mod accident;
 mod choose;

@@ -1,4 +1,4 @@
-//! How old an answer is, and how long it is fresh (RFC 9111 section 4.2).
+//! The age and freshness lifetime of a response (RFC 9111 section 4.2).
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use crate::list::field_members;
 use crate::options::FreshnessOptions;
 use crate::stored::{Answered, Asked};
 
-/// An `Age` from which on an answer is older than any lifetime (RFC 9111 section 1.2.2).
+/// An `Age` of at least this counts as older than any lifetime (RFC 9111 section 1.2.2).
 const OVERFLOWN_AGE: Duration = Duration::from_secs(1 << 31);
 
-/// How long an answer is fresh, counted from its generation, and who says so.
+/// A response's freshness lifetime, counted from its generation, and where it comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FreshnessLifetime {
-    /// A setting of the route.
+    /// Set by the route.
     Ruled(Duration),
-    /// The origin.
+    /// Set explicitly by the origin.
     Said(Duration),
-    /// Nobody: it is guessed.
+    /// A heuristic lifetime.
     Guessed(Duration),
-    /// Nobody, and the request had cookies that the answer may depend on: it is not guessed.
+    /// No explicit lifetime, and no heuristic, because the response may depend on the request's cookies.
     Unguessed,
 }
 
@@ -36,17 +36,17 @@ impl FreshnessLifetime {
     }
 }
 
-/// How old an answer was when it was received (RFC 9111 section 4.2.3).
+/// A response's age when it was received (RFC 9111 section 4.2.3).
 pub(crate) fn initial_age(answered: &Answered<'_>) -> Duration {
     let apparent_age = Duration::from_secs(HttpDate::at(answered.received).seconds_since(generated(answered)));
     let delay = Duration::from_micros(answered.received.0.saturating_sub(answered.requested.0));
-    // Of several members the first counts; what is no number is passed over (RFC 9111 section 5.1).
+    // The first of several members applies, and a non-numeric value is ignored (RFC 9111 section 5.1).
     let age = field_members(answered.fields, header::AGE).next().and_then(delta_seconds).unwrap_or_default();
     let age = if age < OVERFLOWN_AGE { age } else { Duration::from_secs(DELTA_SECONDS_MAX) };
     apparent_age.max(age + delay)
 }
 
-/// How long that answer is fresh. `None`: its status is stored only where somebody says how long, and nobody does.
+/// A response's freshness lifetime. `None` if its status requires an explicit lifetime and it has none.
 pub(crate) fn lifetime(
     asked: &Asked<'_>,
     answered: &Answered<'_>,
@@ -68,13 +68,13 @@ pub(crate) fn lifetime(
     }
 }
 
-/// What the route's settings say: for single status codes, or for everything that is no error.
+/// The lifetime from the route's settings, for a specific status or for all non-error statuses.
 fn ruled(status: StatusCode, is_storable: bool, options: &FreshnessOptions) -> Option<Duration> {
     let by_status = options.ttl_status.iter().find(|(code, _)| *code == status.as_u16()).map(|(_, ttl)| *ttl);
     by_status.or(options.ttl.filter(|_| is_storable && status.as_u16() < 400))
 }
 
-/// A tenth of the time since the last change, or else the default of the route, which is not for errors.
+/// The heuristic lifetime: a tenth of the time since `Last-Modified`, or else the route's default, which does not apply to errors.
 fn guessed(answered: &Answered<'_>, initial_age: Duration, options: &FreshnessOptions) -> Duration {
     match field_date(answered.fields, &header::LAST_MODIFIED, HttpDate::at(answered.received)) {
         Some(modified) => (Duration::from_secs(generated(answered).seconds_since(modified)) / 10).min(options.heuristic_max),

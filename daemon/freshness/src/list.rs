@@ -1,4 +1,4 @@
-//! Fields whose value is a list: members between commas, over all lines of the field (RFC 9110 sections 5.3 and 5.6.1).
+//! Parses headers whose value is a comma-separated list, across all their lines (RFC 9110 sections 5.3 and 5.6.1).
 
 use http::{HeaderMap, header::AsHeaderName};
 
@@ -7,16 +7,16 @@ use http::{HeaderMap, header::AsHeaderName};
 enum BackslashMeaning {
     /// It escapes the next character, as in a quoted-string.
     Escapes,
-    /// It is a character like others, as in an entity tag.
+    /// It is an ordinary character, as in an entity tag.
     Plain,
 }
 
-/// The members of one line, without the blanks around them. A comma between quotes does not part members; empty members are left out.
+/// The members of one line, with whitespace trimmed. A quoted comma is not a separator, and empty members are skipped.
 #[derive(Debug, Clone)]
 pub(crate) struct ListMembers<'a> {
     rest: &'a [u8],
     backslash: BackslashMeaning,
-    /// Ends with the first quote that is never closed: what follows it is read as if it stood outside, so that an unclosed quote hides no directive.
+    /// Cleared at the first unclosed quote. The rest is parsed as unquoted, so that an unclosed quote cannot hide a directive.
     is_quoting: bool,
 }
 
@@ -25,19 +25,19 @@ pub(crate) fn members(line: &[u8]) -> ListMembers<'_> {
     ListMembers { rest: line, backslash: BackslashMeaning::Escapes, is_quoting: true }
 }
 
-/// The members of all lines of a field.
+/// The members of all lines of a header.
 pub(crate) fn field_members(fields: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
     fields.get_all(name).into_iter().flat_map(|line| members(line.as_bytes()))
 }
 
-/// The entity tags of all lines of a field.
+/// The entity tags in all lines of a header.
 pub(crate) fn entity_tags(fields: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
     let lines = fields.get_all(name).into_iter();
     lines.flat_map(|line| ListMembers { rest: line.as_bytes(), backslash: BackslashMeaning::Plain, is_quoting: true })
 }
 
 impl ListMembers<'_> {
-    /// Where the first member of the rest ends: at a comma, or with the line.
+    /// Where the next member ends: at a comma or the end of the line.
     fn end(&mut self) -> usize {
         let mut at = 0;
         while let Some(&byte) = self.rest.get(at) {
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn commas_part_members_but_for_those_between_quotes() {
+    fn unquoted_commas_separate_members() {
         assert_eq!(split(r#" a , ,b="c, d" ,,e"#), ["a", r#"b="c, d""#, "e"]);
         assert_eq!(split(r#"a="b\", c", d"#), [r#"a="b\", c""#, "d"]);
         assert_eq!(split(""), [""; 0]);

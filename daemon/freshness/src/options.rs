@@ -1,56 +1,57 @@
-//! What an origin's settings decide about freshness.
+//! The settings that affect freshness.
 
 use std::time::Duration;
 
 use http::StatusCode;
 
-/// What is done with an answer that has `Set-Cookie`.
+/// How to handle a response with `Set-Cookie`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetCookie {
-    /// It is passed on and not stored.
+    /// Forward it without storing it.
     Pass,
-    /// It is stored as it is: pure RFC 9111.
+    /// Store it unchanged, as RFC 9111 allows.
     Store,
-    /// It is stored and sent without the field.
+    /// Store and serve it without the header.
     Strip,
 }
 
-/// Whether visitors may drive the origin with directives in their requests.
+/// Whether clients can force upstream requests with cache directives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientDirectives {
     /// RFC 9111 section 5.2.1.
     Honour,
-    /// `Cache-Control` and `Pragma` of requests have no effect, `only-if-cached` excepted.
+    /// A request's `Cache-Control` and `Pragma` are ignored, except for `only-if-cached`.
     Ignore,
 }
 
 /// The settings of a route that freshness depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FreshnessOptions {
-    /// What is done with `Set-Cookie`.
+    /// How to handle `Set-Cookie`.
     pub set_cookie: SetCookie,
-    /// What requests may ask for.
+    /// Whether request directives are honoured.
     pub client_directives: ClientDirectives,
-    /// The lifetime of what is no error, counted from receipt. Replaces the one that the origin says, and its `no-cache`; what bars storing holds on.
+    /// The lifetime of non-error responses, counted from receipt. It overrides the origin's lifetime and `no-cache`, but not anything that
+    /// forbids storing.
     pub ttl: Option<Duration>,
-    /// The same for single status codes, errors among them. Comes before `ttl`.
+    /// Lifetimes for specific status codes, including errors. They take precedence over `ttl`.
     pub ttl_status: Vec<(u16, Duration)>,
-    /// The lifetime of what is no error, where the origin says nothing and there is no `Last-Modified` to guess from; zero: none.
+    /// The lifetime of non-error responses that have neither an explicit lifetime nor `Last-Modified`. Zero disables it.
     pub default_ttl: Duration,
-    /// The longest heuristic lifetime (RFC 9111 section 4.2.2); zero: no heuristic.
+    /// The longest heuristic lifetime (RFC 9111 section 4.2.2). Zero disables the heuristic.
     pub heuristic_max: Duration,
     /// Turns on the precautions of the `safe` profile. Requests with `Cookie` or `Authorization` store and reuse only responses with an explicit
     /// lifetime, `private` and `no-store` override `Surrogate-Control`, and a response with malformed directives is not stored.
     pub cookies_bar_heuristics: bool,
-    /// Stale answers while one is revalidated, where the origin says nothing.
+    /// The `stale-while-revalidate` window if the origin sets none.
     pub stale_while_revalidate: Duration,
-    /// Stale answers when the origin answers with 5xx, where it says nothing.
+    /// The `stale-if-error` window for 5xx responses if the origin sets none.
     pub stale_if_error: Duration,
-    /// Stale answers when the origin cannot be reached (RFC 9111 section 4.2.4), never against its directives.
+    /// The stale window while the origin is unreachable (RFC 9111 section 4.2.4). It never overrides the origin's directives.
     pub stale_on_disconnect: Duration,
 }
 
-/// Safe for every site: see the fields.
+/// Defaults that are safe for every site.
 impl Default for FreshnessOptions {
     fn default() -> Self {
         Self {
@@ -83,7 +84,7 @@ impl FreshnessOptions {
         by_status.or(general).is_some_and(|ttl| !ttl.is_zero())
     }
 
-    /// What RFC 9111 allows and nothing more careful: for `profile = "rfc9111"`.
+    /// The options for `profile = "rfc9111"`: everything that RFC 9111 allows, without extra precautions.
     #[must_use]
     pub fn rfc9111() -> Self {
         Self { set_cookie: SetCookie::Store, cookies_bar_heuristics: false, ..Self::default() }

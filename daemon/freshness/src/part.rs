@@ -1,4 +1,4 @@
-//! Stored parts of a body: 206 answers, and how they are joined.
+//! Partial (206) responses, and how stored parts are combined.
 
 use std::ops::Range;
 
@@ -8,17 +8,18 @@ use crate::etag::{entity_tag, is_strongly_equal};
 use crate::range::number;
 use crate::stored::{Answered, Stored};
 
-/// Which bytes a 206 answer has. Never empty, and within the whole.
+/// The byte range of a 206 response. It is never empty and is within the complete length.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContentRange {
-    /// The bytes, of the whole.
+    /// The range within the complete body.
     pub bytes: Range<u64>,
-    /// The length of the whole.
+    /// The complete length.
     pub complete: u64,
 }
 
 impl ContentRange {
-    /// Which part a 206 answer is. `None`: it is none, or one whose `Content-Range` is malformed, without the length of the whole, or at odds with `Content-Length`.
+    /// The range of a 206 response. `None` for another status, or if `Content-Range` is malformed, lacks the complete length or contradicts
+    /// `Content-Length`.
     pub(crate) fn of(answered: &Answered<'_>) -> Option<Self> {
         if answered.status == StatusCode::PARTIAL_CONTENT { Self::of_fields(answered.fields) } else { None }
     }
@@ -47,50 +48,50 @@ impl ContentRange {
     /// The value of `Content-Range`.
     pub(crate) fn to_value(&self) -> HeaderValue {
         let text = format!("bytes {}-{}/{}", self.bytes.start, self.bytes.end.saturating_sub(1), self.complete);
-        HeaderValue::try_from(text).expect("digits are valid in a field")
+        HeaderValue::try_from(text).expect("digits are valid in a header")
     }
 }
 
-/// A part of a body that is stored or about to be, with its [`crate::stored_fields`].
+/// A partial response that is stored or about to be, with its [`crate::stored_fields`].
 #[derive(Debug, Clone, Copy)]
 pub struct Fragment<'a> {
-    /// The fields.
+    /// The headers.
     pub fields: &'a HeaderMap,
-    /// Its bytes.
+    /// The byte range.
     pub range: &'a ContentRange,
 }
 
-/// A stretch of one of two bodies.
+/// A slice of one of the two bodies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Piece {
-    /// These bytes of the body that was stored, counted from its own start.
+    /// Offsets into the stored body.
     Held(Range<u64>),
-    /// These bytes of the body that came, counted from its own start.
+    /// Offsets into the newly received body.
     Came(Range<u64>),
 }
 
-/// Two parts made one.
+/// Two parts combined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// 200 where all bytes are there, else 206.
+    /// 200 if the body is complete, otherwise 206.
     pub status: StatusCode,
-    /// The fields, `Content-Length` and `Content-Range` included.
+    /// The headers, including `Content-Length` and `Content-Range`.
     pub fields: HeaderMap,
-    /// Which bytes it has.
+    /// The combined range.
     pub range: ContentRange,
-    /// What its body is made of, in order.
+    /// The slices that form the body, in order.
     pub pieces: Vec<Piece>,
 }
 
 impl Joined {
-    /// Its freshness, which is that of the part that came.
+    /// Its freshness, taken from the newly received part.
     #[must_use]
     pub fn stored(&self, came: Stored) -> Stored {
         Stored { status: self.status, part: (!self.range.is_whole()).then(|| self.range.clone()), ..came }
     }
 }
 
-/// Joins a part that came to one that is stored (RFC 9111 section 3.4): only where both have the same strong `ETag`, and no gap between them.
+/// Combines a received part with a stored one (RFC 9111 section 3.4). Both must have the same strong `ETag`, with no gap between them.
 #[must_use]
 pub fn joined(held: &Fragment<'_>, came: &Fragment<'_>) -> Option<Joined> {
     let (old, new) = (&held.range.bytes, &came.range.bytes);

@@ -9,14 +9,15 @@ use crate::list::members;
 /// One range of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ByteRange {
-    /// From that byte, to the end or to that byte, which is included.
+    /// From the first offset to the second, inclusive, or to the end.
     From(u64, Option<u64>),
-    /// That many bytes from the end.
+    /// A suffix of this length.
     Last(u64),
 }
 
 impl ByteRange {
-    /// The range of a request. `None`: it gets the whole, since it asks for none, for several, in another unit, or not in a way that can be read.
+    /// Parses `Range`. `None` means that the complete response is sent, because the header is absent or invalid, or has several ranges or
+    /// another unit.
     #[must_use]
     pub fn of(asked: &HeaderMap) -> Option<Self> {
         let mut lines = asked.get_all(header::RANGE).iter();
@@ -40,7 +41,7 @@ impl ByteRange {
         }
     }
 
-    /// The bytes that it means in a body of that length. `None`: there are none.
+    /// Resolves the range in a body of `length` bytes. `None` if it is unsatisfiable.
     #[must_use]
     pub fn within(self, length: u64) -> Option<Range<u64>> {
         let bytes = match self {
@@ -51,7 +52,7 @@ impl ByteRange {
     }
 }
 
-/// Reads digits; a number beyond all lengths is the largest.
+/// Parses digits, saturating on overflow.
 pub(crate) fn number(digits: &[u8]) -> Option<u64> {
     let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
     is_number.then(|| digits.iter().fold(0, |sum: u64, digit| sum.saturating_mul(10).saturating_add(u64::from(digit - b'0'))))

@@ -1,11 +1,12 @@
-//! Why an answer was not stored, and why a request went on to the origin: two closed lists, whose words stand in `Cache-Status`, the access log and the metrics.
+//! Why a response was not stored, and why a request was forwarded. These two fixed sets appear in `Cache-Status`, the access log and the
+//! metrics.
 
-/// Why an answer was not stored.
+/// Why a response was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum NotStored {
     /// It sets a cookie.
     SetCookie,
-    /// The request had `Authorization`, and the answer does not say that it may be shared (RFC 9111 section 3.5).
+    /// The request had `Authorization`, and the response does not allow sharing (RFC 9111 section 3.5).
     Authorization,
     /// `private`.
     Private,
@@ -17,26 +18,26 @@ pub enum NotStored {
     NoFreshness,
     /// A status that is not stored without an explicit lifetime, or is never final.
     Status,
-    /// The method's answers are not stored.
+    /// Responses to this method are not stored.
     Method,
-    /// Larger than what is stored.
+    /// It exceeds the size limit.
     TooLarge,
-    /// Fewer bytes came than were announced.
+    /// The body was shorter than announced.
     Truncated,
-    /// Everybody who waited for it left.
+    /// All waiting clients disconnected.
     Aborted,
-    /// A rule says so.
+    /// A rule forbids storing it.
     Rule,
-    /// It was not asked for often enough.
+    /// It was not requested often enough.
     MinUses,
     /// A purge overtook it.
     Purged,
-    /// Memory was short.
+    /// There was not enough memory.
     Memory,
 }
 
 impl NotStored {
-    /// As it is shown.
+    /// The name in `Cache-Status`, logs and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -59,28 +60,28 @@ impl NotStored {
     }
 }
 
-/// Why a request went on to the origin: RFC 9211's words for `fwd`, and our own details for some of its misses.
+/// Why a request was forwarded to the origin: RFC 9211's `fwd` values, plus details for some misses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ForwardReason {
-    /// The cache is off for it.
+    /// The request bypasses the cache.
     Bypass,
-    /// The method is not one that is answered from the cache.
+    /// The method is not served from the cache.
     Method,
     /// Nothing is stored for its target.
     UriMiss,
-    /// What is stored is for other request fields.
+    /// No stored variant matches the request's headers.
     VaryMiss,
-    /// The request asked for it.
+    /// The request did not allow using the stored response.
     Request,
-    /// What is stored is stale.
+    /// The stored response is stale.
     Stale,
     /// Only a part is stored.
     Partial,
     /// `uri-miss`: it was purged.
     Purged,
-    /// `uri-miss`: it had to make room.
+    /// `uri-miss`: it was evicted.
     Evicted,
-    /// `uri-miss`: the daemon started anew.
+    /// `uri-miss`: the daemon restarted.
     Restarted,
 }
 
@@ -99,7 +100,7 @@ impl ForwardReason {
         }
     }
 
-    /// What `fwd` does not tell, as a `detail`.
+    /// The `detail` that refines `fwd`, if any.
     #[must_use]
     pub const fn detail(self) -> Option<&'static str> {
         match self {

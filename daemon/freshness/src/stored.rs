@@ -1,4 +1,4 @@
-//! What is known of a stored answer, and of the messages that it comes from.
+//! The freshness data of a stored response, and the request and response that it is computed from.
 
 use std::time::Duration;
 
@@ -7,78 +7,79 @@ use isochrone_ident::WallMicros;
 
 use crate::part::ContentRange;
 
-/// A request, as far as caching looks at it.
+/// The parts of a request that caching depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Asked<'a> {
     /// Its method.
     pub method: &'a Method,
     /// Its target as an absolute URI.
     pub target: &'a Uri,
-    /// Its fields.
+    /// Its headers.
     pub fields: &'a HeaderMap,
 }
 
-/// An answer of the origin, and when it was asked for and came.
+/// An origin's response, with its request and response times.
 #[derive(Debug, Clone, Copy)]
 pub struct Answered<'a> {
     /// Its status.
     pub status: StatusCode,
-    /// Its fields.
+    /// Its headers.
     pub fields: &'a HeaderMap,
     /// When the request was sent.
     pub requested: WallMicros,
-    /// When the head of the answer had come.
+    /// When the response headers arrived.
     pub received: WallMicros,
 }
 
-/// What reuse of a stored answer depends on, worked out once.
+/// Everything that reuse of a stored response depends on, computed once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// The answer's status.
+    /// The response's status.
     pub status: StatusCode,
     /// When it was received.
     pub received: WallMicros,
-    /// How old it was then (RFC 9111 section 4.2.3, `corrected_initial_age`).
+    /// Its age on receipt (RFC 9111 section 4.2.3, `corrected_initial_age`).
     pub initial_age: Duration,
-    /// How long it is fresh, counted from its generation.
+    /// Its freshness lifetime, counted from its generation.
     pub lifetime: Duration,
     /// `no-cache`: always validated.
     pub must_validate: bool,
-    /// Not given stale because a request or a setting allows it: `must-revalidate`, `proxy-revalidate`, `s-maxage`, or an answer to cookies that says nothing.
+    /// Neither a request nor a setting can allow serving it stale. Set by `must-revalidate`, `proxy-revalidate` and `s-maxage`, and for a
+    /// response without an explicit lifetime to a request with cookies.
     pub never_stale: bool,
-    /// How long it is given stale while it is being revalidated.
+    /// How long it may be served stale while it is revalidated.
     pub stale_while_revalidate: Duration,
-    /// How long it is given stale when the origin answers with 5xx.
+    /// How long it may be served stale when the origin responds with 5xx.
     pub stale_if_error: Duration,
-    /// How long it is given stale when the origin cannot be reached.
+    /// How long it may be served stale when the origin is unreachable.
     pub stale_on_disconnect: Duration,
-    /// The names of the request fields that selected it, in lower case and order.
+    /// The header names in `Vary`, in lower case and sorted.
     pub vary: Vec<HeaderName>,
-    /// `immutable`: a reload does not have it validated while it is fresh (RFC 8246).
+    /// `immutable`: a reload does not revalidate it while it is fresh (RFC 8246).
     pub is_immutable: bool,
-    /// Which bytes of the body it has; `None`: all. A body of another length than that is not stored.
+    /// The range of a partial response, or `None` if it is complete. A body whose length differs from the range is not stored.
     pub part: Option<ContentRange>,
-    /// What the origin said to this cache alone, and visitors do not get: a 304 may leave it out, and it holds on.
+    /// The headers meant only for this cache, which clients do not get. They stay in effect if a 304 omits them.
     pub surrogate_fields: HeaderMap,
 }
 
 impl Stored {
-    /// Its age then (RFC 9111 section 4.2.3).
+    /// Its age at `now` (RFC 9111 section 4.2.3).
     #[must_use]
     pub fn age(&self, now: WallMicros) -> Duration {
         self.initial_age.saturating_add(Duration::from_micros(now.0.saturating_sub(self.received.0)))
     }
 
-    /// Whether it is fresh then.
+    /// Whether it is fresh at `now`.
     #[must_use]
     pub fn is_fresh(&self, now: WallMicros) -> bool {
         !self.must_validate && self.age(now) < self.lifetime
     }
 
-    /// Makes it stale from then on: its windows for stale answers begin. For soft purges and [`crate::HeadEffect::Expire`].
+    /// Makes it stale from `now`, which starts its stale windows. Used for soft purges and [`crate::HeadEffect::Expire`].
     pub fn expire(&mut self, now: WallMicros) {
         self.lifetime = self.lifetime.min(self.age(now));
-        // An answer that came after that moment has used up some of them on its way.
+        // A response received after `now` has already used up part of its windows.
         let used = Duration::from_micros(self.received.0.saturating_sub(now.0));
         for window in [&mut self.stale_while_revalidate, &mut self.stale_if_error, &mut self.stale_on_disconnect] {
             *window = window.saturating_sub(used);
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_came_after_it_had_expired_is_given_stale_no_longer_than_others() {
+    fn a_response_received_after_its_expiry_gets_no_longer_stale_window() {
         let second = Duration::from_secs;
         let answer =
             Stored { received: WallMicros(10_000_000), lifetime: second(60), stale_while_revalidate: second(3), ..Stored::default() };

@@ -1,4 +1,4 @@
-//! Whether an answer is stored (RFC 9111 section 3), and what a validation makes of it (section 4.3.4).
+//! Whether a response is stored (RFC 9111 section 3), and how a revalidation updates it (section 4.3.4).
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::stored::{Answered, Asked, Stored};
 use crate::uri::resolve;
 use crate::vary::vary_names;
 
-/// Whether that answer to that request is stored.
+/// Decides whether a response may be stored, and computes its freshness.
 ///
 /// # Errors
 /// [`NotStored`]: why not.
@@ -54,13 +54,14 @@ pub fn check_refresh(
     storing(asked, &Answered { status: entry.stored.status, fields: &fields, ..*validated }, options).map(drop)
 }
 
-/// Freshness and fields of a stored answer after a 304 (RFC 9111 section 4.3.4), or after an answer to HEAD (section 4.3.5). `fields` are the stored ones, and
-/// are updated: what the origin sent replaces what is there, what it left out stays. The visitor whose request validated it also gets [`crate::asker_fields`].
-/// `Vary` may have changed, or the answer was another variant's: its selecting fields are now those of this request.
+/// Updates a stored response's freshness and headers after a 304 (RFC 9111 section 4.3.4) or a HEAD response (section 4.3.5). `fields` are
+/// the stored headers: those that the origin sent are replaced, and the rest stay. The client whose request validated it also gets
+/// [`crate::asker_fields`]. `Vary` may have changed, or the response may have belonged to another variant, so its selecting headers are now
+/// those of this request.
 pub fn refresh(asked: &Asked<'_>, fields: &mut HeaderMap, validated: &Answered<'_>, stored: &Stored, options: &FreshnessOptions) -> Stored {
     fields.extend(stored.surrogate_fields.clone());
     update_fields(fields, validated, options);
-    // An answer that was validated is as old as the validation, which may have come from another cache.
+    // A validated response takes the age of the validating response, which may have come from another cache.
     fields.extend(validated.fields.get(header::AGE).map(|age| (header::AGE, age.clone())));
     let answered = Answered { status: stored.status, fields, ..*validated };
     let control = origin_control(&answered, options);
@@ -75,7 +76,7 @@ pub fn refresh(asked: &Asked<'_>, fields: &mut HeaderMap, validated: &Answered<'
     if may_be_kept { refreshed } else { for_this_request_only(refreshed) }
 }
 
-/// What is left of a stored answer that would not be stored any more: the origin is asked each time.
+/// Marks a stored response that is no longer storable, so that every request goes to the origin.
 fn for_this_request_only(stored: Stored) -> Stored {
     Stored {
         must_validate: true,
@@ -87,7 +88,7 @@ fn for_this_request_only(stored: Stored) -> Stored {
     }
 }
 
-/// Answers to GET are stored, and those to POST that say they are the target's own (RFC 9110 section 9.3.3).
+/// Responses to GET are stored, and responses to POST whose `Content-Location` is the target (RFC 9110 section 9.3.3).
 fn check_method(asked: &Asked<'_>, answered: &Answered<'_>, control: &OriginControl) -> Result<(), NotStored> {
     let is_of_target = || {
         let location = answered.fields.get(header::CONTENT_LOCATION).and_then(|value| resolve(asked.target, value.as_bytes()));
@@ -101,7 +102,8 @@ fn check_method(asked: &Asked<'_>, answered: &Answered<'_>, control: &OriginCont
     if is_stored { Ok(()) } else { Err(NotStored::Method) }
 }
 
-/// Every final status may be stored, but for those that depend on what no `Vary` tells: the request's conditions, range, credentials, connection or rate.
+/// Any final status may be stored, except those that depend on something `Vary` does not cover: the request's preconditions, range,
+/// credentials, connection or rate.
 fn check_status(answered: &Answered<'_>) -> Result<(), NotStored> {
     let is_stored = match answered.status.as_u16() {
         ..200 | 304 | 401 | 407 | 408 | 412 | 416 | 417 | 421 | 425 | 426 | 428 | 429 | 431 | 511 => false,
@@ -111,7 +113,7 @@ fn check_status(answered: &Answered<'_>) -> Result<(), NotStored> {
     if is_stored { Ok(()) } else { Err(NotStored::Status) }
 }
 
-/// `must-understand` overrides `no-store` for the status codes that are understood, and bars the others (RFC 9111 section 5.2.2.3).
+/// `must-understand` overrides `no-store` for known status codes, and forbids storing the others (RFC 9111 section 5.2.2.3).
 fn check_directives(status: StatusCode, says: &AnswerDirectives, options: &FreshnessOptions) -> Result<(), NotStored> {
     let is_understood = status.canonical_reason().is_some();
     match says {
@@ -123,7 +125,7 @@ fn check_directives(status: StatusCode, says: &AnswerDirectives, options: &Fresh
     }
 }
 
-/// What bars storing because of who asked, and how.
+/// Checks for properties of the request that forbid storing.
 fn check_request(asked: &Asked<'_>, answered: &Answered<'_>, says: &AnswerDirectives, options: &FreshnessOptions) -> Result<(), NotStored> {
     if RequestDirectives::heard(asked.fields, options).is_no_store {
         return Err(NotStored::NoStore);
@@ -139,12 +141,13 @@ fn check_request(asked: &Asked<'_>, answered: &Answered<'_>, says: &AnswerDirect
     Ok(())
 }
 
-/// The freshness of an answer that may be stored.
+/// Computes the freshness of a storable response.
 fn assess(answered: &Answered<'_>, says: &AnswerDirectives, lifetime: FreshnessLifetime, options: &FreshnessOptions) -> Stored {
     let must_validate = says.is_no_cache && !matches!(lifetime, FreshnessLifetime::Ruled(_));
     let is_strict = must_validate || says.must_revalidate || says.proxy_revalidate || lifetime == FreshnessLifetime::Unguessed;
     let never_stale = is_strict || says.s_maxage.is_some();
-    // An origin that sends `s-maxage` with a window means the window: an extension may override what a directive implies (RFC 9111 section 4).
+    // An explicit stale window applies even with `s-maxage`, because an extension may override what a directive implies (RFC 9111 section
+    // 4).
     let window = |said: Option<Duration>, by_default: Duration| match said {
         _ if is_strict => Duration::ZERO,
         Some(said) => said,
@@ -168,13 +171,13 @@ fn assess(answered: &Answered<'_>, says: &AnswerDirectives, lifetime: FreshnessL
     }
 }
 
-/// Whether a stored answer could ever be given: fresh, stale in a window, or after validation.
+/// Whether a stored response could ever be served: fresh, in a stale window, or after revalidation.
 fn is_ever_reused(stored: &Stored, fields: &HeaderMap) -> bool {
     let has_window = !stored.stale_while_revalidate.is_zero() || !stored.stale_if_error.is_zero();
     has_validator(fields) || !stored.must_validate && (stored.lifetime > stored.initial_age || has_window)
 }
 
-/// Whether the origin can be asked if an answer with these fields still holds.
+/// Whether a response with these headers can be revalidated.
 pub(crate) fn has_validator(fields: &HeaderMap) -> bool {
     fields.contains_key(header::ETAG) || fields.contains_key(header::LAST_MODIFIED)
 }

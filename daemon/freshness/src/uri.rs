@@ -1,9 +1,9 @@
-//! References that answers make to other URIs (RFC 3986 section 5).
+//! Resolves URI references in responses (RFC 3986 section 5).
 
 use http::Uri;
 use http::uri::{Authority, PathAndQuery, Scheme};
 
-/// The absolute URI that a reference means in an answer for `base`, without its fragment. `None`: it is malformed or not hierarchical.
+/// Resolves a reference against `base` and drops its fragment. `None` if it is malformed or not hierarchical.
 pub(crate) fn resolve(base: &Uri, reference: &[u8]) -> Option<Uri> {
     let reference = std::str::from_utf8(reference).ok()?;
     let reference = reference.split_once('#').map_or(reference, |(before, _)| before);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_place_is_no_uri() {
+    fn malformed_and_non_hierarchical_references_do_not_resolve() {
         let base = "http://a/b".parse().unwrap();
         for reference in ["mailto:a@b", "http:", "http:g", "//", "a b"] {
             assert_eq!(resolve(&base, reference.as_bytes()), None, "{reference}");

@@ -1,7 +1,7 @@
-//! Which requests a stored answer is for (RFC 9111 section 4.1).
+//! Matches requests against a stored response's `Vary` (RFC 9111 section 4.1).
 //!
-//! Two requests match in a field when its members are the same, whatever blanks and lines they came with. `Accept-Language` and `Accept-Encoding` are read as
-//! what they mean: order and case do not count there. Everything is compared in place: a hit allocates nothing.
+//! Two values of a header match if they have the same members, ignoring whitespace and how they are split into lines. `Accept-Language` and
+//! `Accept-Encoding` are compared semantically, ignoring order and case. Comparison is in place, so a hit does not allocate.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -12,14 +12,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use crate::choose::Candidate;
 use crate::list::{field_members, members};
 
-/// Fields that a `Vary` may name. With more of them an answer is for one request only.
+/// The most headers that `Vary` may name. A response with more matches no other request.
 const VARY_NAMES_MAX: usize = 32;
-/// Members of a list that are compared regardless of their order; longer lists are compared as they stand.
+/// Lists up to this length are compared regardless of order. Longer ones are compared in order.
 const UNORDERED_MEMBERS_MAX: usize = 32;
 
-/// The fields that an answer's `Vary` names, each once, in order. `None`: it matches no other request.
+/// The header names in a response's `Vary`, sorted and deduplicated. `None` if the response matches no other request.
 pub(crate) fn vary_names(fields: &HeaderMap) -> Option<Vec<HeaderName>> {
-    // What is no name, `*` included, cannot be compared.
+    // `*` and invalid names cannot be compared.
     let mut names = field_members(fields, header::VARY).map(HeaderName::from_bytes).collect::<Result<Vec<_>, _>>().ok()?;
     names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
     names.dedup();
@@ -27,21 +27,22 @@ pub(crate) fn vary_names(fields: &HeaderMap) -> Option<Vec<HeaderName>> {
     is_comparable.then_some(names)
 }
 
-/// The fields of a request that `vary` names, each normalised to one line: what [`crate::Candidate::asked_fields`] is compared with, and what tells variants apart.
+/// The request headers that `vary` names, each normalised to one line. They distinguish variants, and are compared with
+/// [`crate::Candidate::asked_fields`].
 #[must_use]
 pub fn selecting_fields(asked: &HeaderMap, vary: &[HeaderName]) -> HeaderMap {
     vary.iter().filter_map(|name| Some((name.clone(), normalised(name, &line(asked, name)?)))).collect()
 }
 
-/// Whether a request has the same selecting fields as the one that brought an answer.
+/// Whether a request has the same selecting headers as the one that fetched the candidate.
 pub(crate) fn is_match(asked: &HeaderMap, candidate: &Candidate<'_>) -> bool {
     let is_alike =
         |name| is_same_field(name, asked, candidate.asked_fields) || (name == header::ACCEPT_LANGUAGE && is_first_choice(asked, candidate));
     candidate.stored.vary.iter().all(is_alike)
 }
 
-/// Whether the answer is in the one language that a request prefers to all others, and was made for a request that preferred none to it. What they would have taken
-/// otherwise then makes no difference.
+/// Whether the response's language is this request's sole first choice, and the original request preferred no other language to it. The
+/// lower-ranked languages of both are then irrelevant.
 fn is_first_choice(asked: &HeaderMap, candidate: &Candidate<'_>) -> bool {
     let Some(language) = line(candidate.fields, &header::CONTENT_LANGUAGE) else { return false };
     let rank = |fields| {
@@ -57,7 +58,7 @@ fn is_same_field(name: &HeaderName, one: &HeaderMap, other: &HeaderMap) -> bool 
     let (one, other) = match (line(one, name), line(other, name)) {
         (None, None) => return true,
         (Some(one), Some(other)) => (one, other),
-        // An empty field is not an absent one.
+        // An empty header differs from an absent one.
         _ => return false,
     };
     is_same_vary_value(name.as_str().as_bytes(), &one, &other)
@@ -74,7 +75,7 @@ pub fn is_same_vary_value(name: &[u8], one: &[u8], other: &[u8]) -> bool {
         }
 }
 
-/// All lines of a field as one (RFC 9110 section 5.3).
+/// All lines of a header as one value (RFC 9110 section 5.3).
 fn line<'a>(fields: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, [u8]>> {
     let mut lines = fields.get_all(name).iter().map(HeaderValue::as_bytes);
     let first = lines.next()?;
@@ -119,7 +120,7 @@ fn preference(member: &[u8]) -> WeightedPreference<'_> {
     WeightedPreference { name: member[..end].trim_ascii(), weight: weight.map_or(1000, thousandths) }
 }
 
-/// Reads a weight: `0.5` is 500 (RFC 9110 section 12.4.2). What is not a weight counts as 1.
+/// Parses a q-value into thousandths: `0.5` is 500 (RFC 9110 section 12.4.2). An invalid one counts as 1.
 fn thousandths(weight: &[u8]) -> u16 {
     match weight {
         b"0" => 0,
@@ -130,7 +131,7 @@ fn thousandths(weight: &[u8]) -> u16 {
     }
 }
 
-/// The same languages with the same weights, in whatever order and case.
+/// Whether both list the same languages with the same weights, ignoring order and case.
 fn is_same_languages(one: &[u8], other: &[u8]) -> bool {
     // Browsers send them in the order in which they are normalised.
     if preferences(one).eq(preferences(other)) {
@@ -143,7 +144,7 @@ fn is_same_languages(one: &[u8], other: &[u8]) -> bool {
         && preferences(one).all(|language| count(one, &language) == count(other, &language))
 }
 
-/// In lower case, the preferred ones first, equals by name.
+/// Normalises languages: lower case, sorted by descending weight and then by name.
 fn languages_line(line: &[u8]) -> Vec<u8> {
     let languages = preferences(line).map(|language| (language.name.to_ascii_lowercase(), language.weight));
     let mut languages: Vec<(Vec<u8>, u16)> = languages.collect();
@@ -157,7 +158,7 @@ fn languages_line(line: &[u8]) -> Vec<u8> {
 fn weight_suffix(weight: u16) -> String {
     let mut suffix = String::new();
     if weight < 1000 {
-        write!(suffix, ";q=0.{weight:03}").expect("a string takes everything");
+        write!(suffix, ";q=0.{weight:03}").expect("writing to a string cannot fail");
     }
     suffix
 }
@@ -167,14 +168,14 @@ const CODINGS: [&str; 8] = ["br", "compress", "dcb", "dcz", "deflate", "gzip", "
 const IDENTITY: u16 = 1 << 6;
 const EVERY_CODING: u16 = (1 << CODINGS.len()) - 1;
 
-/// Which content codings a request accepts (RFC 9110 section 12.5.3). How much it prefers one to another does not count: it takes them all.
+/// The content codings that a request accepts (RFC 9110 section 12.5.3). Relative weights are ignored, because any accepted coding will do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AcceptedCodings {
     /// A bit for each of [`CODINGS`].
     accepted: u16,
     /// Whether codings that are not listed are accepted, by `*`.
     takes_others: bool,
-    /// Whether it lists some that have no bit.
+    /// Whether it lists unknown codings, which have no bit.
     has_unknown: bool,
 }
 
@@ -190,7 +191,7 @@ impl AcceptedCodings {
                 bit => refused |= bit,
             }
         }
-        // Without a word about it, what is not encoded is accepted, and what is encoded is not.
+        // Unless they are listed, `identity` is accepted and other codings are not.
         let by_default = match others {
             None => IDENTITY,
             Some(true) => EVERY_CODING,
@@ -207,7 +208,7 @@ fn known_coding(name: &[u8]) -> u16 {
     CODINGS.iter().position(is_named).map_or(0, |index| 1 << index)
 }
 
-/// Codings without a bit of their own. They are compared as they stand.
+/// Codings without a bit of their own. They are compared in order.
 fn unknown_codings(line: &[u8]) -> impl Iterator<Item = WeightedPreference<'_>> {
     preferences(line).filter(|coding| coding.name != b"*" && known_coding(coding.name) == 0)
 }
@@ -217,7 +218,7 @@ fn is_same_codings(one: &[u8], other: &[u8]) -> bool {
     codings == AcceptedCodings::of(other) && (!codings.has_unknown || unknown_codings(one).eq(unknown_codings(other)))
 }
 
-/// What is accepted and, where it would be otherwise, what is refused; by name.
+/// Normalises codings: the accepted ones, and those refused against the default, sorted by name.
 fn codings_line(line: &[u8]) -> Vec<u8> {
     let codings = AcceptedCodings::of(line);
     let by_default = if codings.takes_others { EVERY_CODING } else { IDENTITY };
