@@ -1,6 +1,7 @@
-//! Arbitrary and mutated bytes for what the proxy reads from origins, visitors and editors. The route's own parsers, the freshness room's and the listener's are tested where they are.
+//! Arbitrary and mutated bytes for the proxy's input from origins, clients and editors. The parsers of the router, the freshness crate and
+//! the listener have their own tests.
 //!
-//! Each property takes a few hundred cases here. The long form: `PROPTEST_CASES=100000 cargo test -p isochrone-proxy --release any_bytes::`.
+//! Each property runs a few hundred cases here. A longer run: `PROPTEST_CASES=100000 cargo test -p isochrone-proxy --release any_bytes::`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::scripted_site::Site;
 
 const NOW: WallMicros = WallMicros(1_000_000_000);
 
-/// Changes bytes at some places: a byte is replaced, put in, or taken out.
+/// Applies edits, each of which replaces, inserts or removes a byte.
 fn mutated(bytes: &[u8], edits: &[(prop::sample::Index, u8, u8)]) -> Vec<u8> {
     edits.iter().fold(bytes.to_vec(), |mut bytes, (place, byte, kind)| {
         let at = place.index(bytes.len() + 1);
@@ -32,7 +33,7 @@ fn mutated(bytes: &[u8], edits: &[(prop::sample::Index, u8, u8)]) -> Vec<u8> {
 }
 
 fn edits(most: usize) -> impl Strategy<Value = Vec<(prop::sample::Index, u8, u8)>> {
-    // What separates things changes more than what does not.
+    // Separators affect parsing more than other bytes do.
     let byte = prop_oneof![any::<u8>(), prop::sample::select(b" ,;:=\"/\\\r\n\t0-9".to_vec())];
     prop::collection::vec((any::<prop::sample::Index>(), byte, any::<u8>()), 0..most)
 }
@@ -50,7 +51,7 @@ fn lines(names: &'static [&'static str]) -> impl Strategy<Value = HeaderMap> {
     })
 }
 
-/// A cache with one page, which has the tags that its fields name.
+/// A cache with one entry, tagged according to its headers.
 fn cache_with(host: &str, path: &str, mut fields: HeaderMap) -> (Cache, PageKey) {
     let cache = Cache::new(CacheOptions { memory_bytes: 1 << 20, ..CacheOptions::default() });
     let key = PageKey::new(host, path, "");
@@ -63,7 +64,7 @@ fn cache_with(host: &str, path: &str, mut fields: HeaderMap) -> (Cache, PageKey)
     (cache, key)
 }
 
-/// The rule by which a purge concerns a page, in one line for each kind.
+/// The reference rule for whether a purge matches an entry, one line per kind.
 fn concerns(what: &PurgeWhat, page: &str) -> bool {
     let normal = |url: &str| {
         let url = url.split_once("://").filter(|(scheme, _)| !scheme.contains('/')).map_or(url, |(_, rest)| rest);
@@ -141,7 +142,7 @@ proptest! {
     }
 
     #[test]
-    fn the_encoding_that_a_visitor_gets_is_one_that_it_accepts(fields in lines(&["accept-encoding", "if-none-match", "etag"])) {
+    fn a_client_gets_only_an_encoding_that_it_accepts(fields in lines(&["accept-encoding", "if-none-match", "etag"])) {
         let field = |name| fields.get(name).cloned().unwrap_or(HeaderValue::from_static(""));
         let accepted = AcceptedEncodings::parse(field("accept-encoding").as_bytes());
         prop_assert!(accepted.best().is_none_or(|best| accepted.has(best)));
@@ -151,9 +152,9 @@ proptest! {
         let _ = accepted.tag_of_copy(&tags, &field("etag"));
     }
 
-    /// Nobody hangs, and a body that is told as whole is the same for whoever comes next.
+    /// No request hangs, and a body delivered as complete is the same for the next client.
     #[test]
-    fn whatever_an_origin_sends_visitors_get_an_answer(
+    fn clients_get_a_response_whatever_an_origin_sends(
         answer in prop::sample::select(vec![ANSWER, CHUNKED, PART, EARLY]),
         edits in edits(6),
         noise in prop::option::weighted(0.1, any::<Vec<u8>>()),

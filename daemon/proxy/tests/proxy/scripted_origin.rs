@@ -1,4 +1,4 @@
-//! An origin that answers by a script, byte for byte, over connections in memory.
+//! A scripted origin that sends exact bytes over in-memory connections.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,16 +18,16 @@ pub(crate) struct Seen {
     pub(crate) method: String,
     /// Its target.
     pub(crate) target: String,
-    /// Its fields, names in lower case.
+    /// Its headers, with lower-case names.
     pub(crate) fields: Vec<(String, String)>,
     /// Its body.
     pub(crate) body: Vec<u8>,
-    /// When it came.
+    /// When it arrived.
     pub(crate) at: Instant,
 }
 
 impl Seen {
-    /// The first value of a field.
+    /// The first value of a header.
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
         self.fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str())
     }
@@ -58,7 +58,7 @@ impl Script {
         self
     }
 
-    /// Goes on with another script.
+    /// Continues with another script.
     pub(crate) fn then(mut self, next: Self) -> Self {
         self.0.extend(next.0);
         self
@@ -71,13 +71,13 @@ impl Script {
     }
 }
 
-/// An answer with these fields, each on its line, and this body.
+/// A response with these headers, one per line, and this body.
 pub(crate) fn answer(status: u16, fields: &str, body: impl AsRef<[u8]>) -> Script {
     let body = body.as_ref();
     head(status, &format!("content-length: {}\n{fields}", body.len())).send(body)
 }
 
-/// The head of an answer, whose body is up to the script.
+/// A response's status line and headers. The script supplies the body.
 pub(crate) fn head(status: u16, fields: &str) -> Script {
     let lines: String = fields.lines().filter(|line| !line.trim().is_empty()).map(|line| format!("{}\r\n", line.trim())).collect();
     Script::default().send(format!("HTTP/1.1 {status} Scripted\r\n{lines}\r\n"))
@@ -94,22 +94,22 @@ pub(crate) struct ScriptedOrigin {
 }
 
 impl ScriptedOrigin {
-    /// One that answers so.
+    /// An origin that responds with `answers`.
     pub(crate) fn new(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) -> Self {
         Self { answers: Arc::new(Mutex::new(Arc::new(answers))), seen: Arc::default(), is_down: Arc::default() }
     }
 
-    /// Answers otherwise from now on.
+    /// Replaces the script for later requests.
     pub(crate) fn change(&self, answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) {
         *self.answers.lock().unwrap() = Arc::new(answers);
     }
 
-    /// Takes no connections and answers nothing while it is down.
+    /// While it is down, it accepts no connections and sends no responses.
     pub(crate) fn set_down(&self, is_down: bool) {
         *self.is_down.lock().unwrap() = is_down;
     }
 
-    /// What it has been asked so far.
+    /// The requests received so far.
     pub(crate) fn seen(&self) -> Vec<Seen> {
         self.seen.lock().unwrap().clone()
     }
@@ -150,7 +150,7 @@ impl Net for ScriptedOrigin {
     }
 }
 
-/// Reads one request with its body, chunked ones included. `None` where the connection ends before one.
+/// Reads one request with its body, which may be chunked. `None` if the connection closes first.
 async fn read_request(stream: &mut DuplexStream, buffer: &mut Vec<u8>) -> io::Result<Option<Seen>> {
     loop {
         if let Some((mut seen, length)) = parse(buffer) {

@@ -1,4 +1,4 @@
-//! A site behind a proxy, both in memory and in paused time, and visitors for it.
+//! A site behind a proxy, both in memory with paused time, and clients for it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use crate::scripted_origin::{Script, ScriptedOrigin, Seen};
 
-/// The time at which all tests begin: 2026-01-01.
+/// The start time of all tests: 2026-01-01.
 const BEGINNING: u64 = 1_767_225_600_000_000;
 
-/// What the proxy reported.
+/// The outcomes that the proxy reported.
 #[derive(Debug, Default)]
 pub(crate) struct Reports(Mutex<Vec<Outcome>>);
 
@@ -29,14 +29,14 @@ impl Observer for Reports {
     }
 }
 
-/// An answer that a visitor has read to its end.
+/// A response that a client has read to the end.
 #[derive(Debug, Clone)]
 pub(crate) struct Got {
     /// Its status.
     pub(crate) status: StatusCode,
-    /// Its fields.
+    /// Its headers.
     pub(crate) fields: HeaderMap,
-    /// Its body, or how it broke off.
+    /// Its body, or the error that truncated it.
     pub(crate) body: Result<Bytes, BodyError>,
 }
 
@@ -46,12 +46,12 @@ impl Got {
         String::from_utf8(self.body.clone().expect("a whole body").to_vec()).expect("text")
     }
 
-    /// A field, or nothing.
+    /// A header's value, or an empty string.
     pub(crate) fn field(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", |value| value.to_str().expect("text"))
     }
 
-    /// What this cache says of itself.
+    /// The `Cache-Status` header.
     pub(crate) fn cache_status(&self) -> &str {
         self.field("cache-status")
     }
@@ -68,12 +68,12 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// One whose origin answers so, with default settings.
+    /// A site with default settings whose origin responds with `answers`.
     pub(crate) fn new(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) -> Self {
         Self::with(answers, |_| {})
     }
 
-    /// One with other settings.
+    /// A site with changed settings.
     pub(crate) fn with(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static, change: impl Fn(&mut OriginSpec)) -> Self {
         let origin = ScriptedOrigin::new(answers);
         let reports = Arc::new(Reports::default());
@@ -98,17 +98,17 @@ impl Site {
         Self { proxy, origin, reports }
     }
 
-    /// Begins a request, whose answer's body has not been read.
+    /// Sends a request and returns the response with its body unread.
     pub(crate) async fn open(&self, request: Request<RequestBody>) -> Response<ResponseBody> {
         self.open_for(request, Arc::new(NoInterim)).await
     }
 
-    /// The same for a visitor who is told of interim answers.
+    /// Like `open`, for a client that receives interim responses.
     pub(crate) async fn open_for(&self, request: Request<RequestBody>, interim: Arc<dyn Interim>) -> Response<ResponseBody> {
         self.proxy.answer(request, Visitor { interim, ..visitor() }).await
     }
 
-    /// Does a request with these fields, each on its line, and reads the answer.
+    /// Sends a request with these headers, one per line, and reads the response.
     pub(crate) async fn ask(&self, method: &str, path: &str, fields: &str) -> Got {
         read(self.open(request(method, path, fields)).await).await
     }
@@ -123,18 +123,18 @@ impl Site {
         self.proxy.purge(&Purge { what: PurgeWhat::All(true), soft: false }).await;
     }
 
-    /// How often the origin was asked.
+    /// The number of requests that the origin has received.
     pub(crate) fn asked(&self) -> usize {
         self.origin.seen().len()
     }
 
-    /// What was reported of requests that are over.
+    /// The outcomes of finished requests.
     pub(crate) fn reports(&self) -> Vec<Outcome> {
         self.reports.0.lock().unwrap().clone()
     }
 }
 
-/// Whoever asks in these tests.
+/// The client in these tests.
 pub(crate) fn visitor() -> Visitor {
     let client = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
     Visitor {
@@ -157,7 +157,7 @@ pub(crate) fn request(method: &str, path: &str, fields: &str) -> Request<Request
     request.body(body::empty()).expect("a request")
 }
 
-/// Reads an answer to its end.
+/// Reads a response to the end.
 pub(crate) async fn read(response: Response<ResponseBody>) -> Got {
     let (head, body) = response.into_parts();
     Got { status: head.status, fields: head.headers, body: body.collect().await.map(|body| body.to_bytes()) }

@@ -1,4 +1,4 @@
-//! What is stored is given again, and what is private is not.
+//! Stored responses are reused, and private ones are not.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::scripted_origin::answer;
 use crate::scripted_site::{Site, read, request};
 
 #[tokio::test(start_paused = true)]
-async fn the_second_visitor_gets_what_the_first_one_brought() {
+async fn the_second_client_gets_the_cached_response() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello"));
     let first = site.get("/").await;
     assert_eq!(first.text(), "hello");
@@ -23,7 +23,7 @@ async fn the_second_visitor_gets_what_the_first_one_brought() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_is_answered_from_the_stored_get() {
+async fn a_head_is_served_from_the_stored_get() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello"));
     site.get("/").await;
     let head = site.ask("HEAD", "/", "").await;
@@ -32,7 +32,7 @@ async fn a_head_is_answered_from_the_stored_get() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_that_tells_of_another_answer_has_the_stored_one_validated() {
+async fn a_head_response_that_differs_forces_revalidation() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=5\netag: \"1\"", "hello"));
     site.get("/").await;
     sleep(Duration::from_secs(6)).await;
@@ -59,9 +59,9 @@ async fn everybody_gets_their_own_cookie() {
     }
 }
 
-/// A known fault of caches: the answer to a request with `Authorization` is served to strangers.
+/// A known fault of caches: the response to a request with `Authorization` is served to other clients.
 #[tokio::test(start_paused = true)]
-async fn what_a_user_was_given_is_not_given_to_strangers() {
+async fn a_response_to_credentials_is_not_served_to_other_clients() {
     let site = Site::new(|seen| answer(200, "cache-control: max-age=60", seen.field("authorization").unwrap_or("nobody")));
     assert_eq!(site.ask("GET", "/", "authorization: Bearer alice").await.text(), "Bearer alice");
     assert_eq!(site.get("/").await.text(), "nobody");
@@ -80,7 +80,7 @@ async fn variants_are_told_apart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_page_that_still_holds_is_not_sent_again() {
+async fn a_revalidated_entry_is_not_downloaded_again() {
     let site = Site::new(|seen| match seen.field("if-none-match") {
         Some("\"1\"") => crate::scripted_origin::head(304, "etag: \"1\"\ncache-control: max-age=100"),
         _ => answer(200, "cache-control: max-age=10\netag: \"1\"", "hello"),
@@ -96,7 +96,7 @@ async fn a_stale_page_that_still_holds_is_not_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_visitor_whose_copy_is_right_gets_no_body() {
+async fn a_client_with_a_current_copy_gets_no_body() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=10\netag: \"1\"", "hello"));
     for _ in 0..2 {
         let got = site.ask("GET", "/", "if-none-match: \"1\"").await;
@@ -108,7 +108,7 @@ async fn a_visitor_whose_copy_is_right_gets_no_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unsafe_request_has_its_page_fetched_anew() {
+async fn an_unsafe_request_invalidates_its_entry() {
     let site = Site::new(|seen| match seen.method.as_str() {
         "GET" => answer(200, "cache-control: max-age=60", "hello"),
         _ => answer(201, "location: /other", ""),
@@ -137,7 +137,7 @@ async fn a_request_that_failed_leaves_the_page_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_to_post_that_is_the_pages_own_serves_later_gets() {
+async fn a_post_response_that_represents_its_target_serves_later_gets() {
     let site = Site::new(|seen| answer(200, &format!("cache-control: max-age=60\ncontent-location: {}", seen.target), "posted"));
     site.ask("POST", "/", "").await;
     assert_eq!(site.get("/").await.text(), "posted");
@@ -145,7 +145,7 @@ async fn an_answer_to_post_that_is_the_pages_own_serves_later_gets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_asked_for_once_is_not_stored_where_two_uses_are_wanted() {
+async fn the_first_request_is_not_stored_if_min_uses_is_two() {
     let rule = |spec: &mut isochrone_config::OriginSpec| spec.route.min_uses = Some(2);
     let site = Site::with(|_| answer(200, "cache-control: max-age=60", "hello"), rule);
     assert_eq!(site.get("/").await.cache_status(), "isochrone; fwd=uri-miss; detail=min-uses");
@@ -161,7 +161,7 @@ async fn a_get_with_a_body_is_no_page() {
     assert_eq!(site.get("/").await.text(), "");
 }
 
-/// Origins may answer with a part although nobody asked for one; what came is put together.
+/// An origin may send a 206 without a range request. The parts are combined.
 #[tokio::test(start_paused = true)]
 async fn parts_are_joined_under_one_strong_tag() {
     let site = Site::new(|seen| match seen.field("x-part") {
@@ -176,7 +176,7 @@ async fn parts_are_joined_under_one_strong_tag() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_withheld_from_others_reaches_who_asked() {
+async fn withheld_headers_reach_the_requesting_client() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60, private=\"x-mine\"\nx-mine: secret", "hello"));
     assert_eq!(site.get("/").await.field("x-mine"), "secret");
     let other = site.get("/").await;

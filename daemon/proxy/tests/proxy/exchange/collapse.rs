@@ -1,4 +1,4 @@
-//! Many visitors for one page: the origin is asked once, and nobody waits in vain.
+//! Request collapsing: concurrent requests for one key cause one upstream request, and no client waits needlessly.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ async fn crowd(site: &Site, visitors: usize, path: &str) -> Vec<Got> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_thousand_visitors_of_a_new_page_are_one_request_at_the_origin() {
+async fn a_thousand_concurrent_misses_are_one_request_at_the_origin() {
     let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=60", "hello")));
     let began = Instant::now();
     let got = crowd(&site, 1000, "/").await;
@@ -26,7 +26,7 @@ async fn a_thousand_visitors_of_a_new_page_are_one_request_at_the_origin() {
 
 /// A known fault of caches: private pages are fetched one after another.
 #[tokio::test(start_paused = true)]
-async fn nobody_queues_for_private_pages() {
+async fn no_client_queues_for_private_pages() {
     let site = Site::new(|_| Script::default().wait(Duration::from_millis(200)).then(answer(200, "cache-control: private", "hello")));
     let began = Instant::now();
     crowd(&site, 100, "/").await;
@@ -39,7 +39,7 @@ async fn nobody_queues_for_private_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_cacheable_answer_ends_that_a_page_counts_as_private() {
+async fn the_first_cacheable_response_clears_the_uncacheable_marker() {
     let site = Site::new(|_| answer(200, "cache-control: private", "mine"));
     site.get("/").await;
     site.origin.change(|_| answer(200, "cache-control: max-age=60", "ours"));
@@ -48,7 +48,7 @@ async fn the_first_cacheable_answer_ends_that_a_page_counts_as_private() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_waited_five_seconds_for_a_head_asks_alone() {
+async fn a_client_that_waits_five_seconds_for_headers_sends_its_own_request() {
     let site = Site::new(|_| Script::default().wait(Duration::from_secs(20)).then(answer(200, "cache-control: max-age=60", "hello")));
     let slow = tokio::spawn({
         let site = site.clone();
@@ -63,7 +63,7 @@ async fn who_has_waited_five_seconds_for_a_head_asks_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn visitors_whose_vary_fields_differ_get_their_own_answer() {
+async fn clients_whose_vary_headers_differ_get_their_own_response() {
     let site = Site::new(|seen| {
         let tone = seen.field("x-tone").unwrap_or("none").to_owned();
         Script::default().wait(Duration::from_millis(100)).then(answer(200, "cache-control: max-age=60\nvary: x-tone", tone))
@@ -81,7 +81,7 @@ async fn visitors_whose_vary_fields_differ_get_their_own_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_reader_stops_nobody() {
+async fn a_slow_reader_blocks_no_other_client() {
     let piece = "x".repeat(64 << 10);
     let site = Site::new(move |_| {
         let mut script = head(200, &format!("cache-control: max-age=60\ncontent-length: {}", piece.len() * 32));
@@ -99,7 +99,7 @@ async fn a_slow_reader_stops_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fill_goes_on_when_its_visitor_leaves() {
+async fn a_fill_continues_when_its_client_disconnects() {
     let site =
         Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").send("hello").wait(Duration::from_secs(1)).send("world"));
     drop(site.open(request("GET", "/", "")).await);
@@ -109,7 +109,7 @@ async fn a_fill_goes_on_when_its_visitor_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_fill_that_nobody_reads_is_given_up() {
+async fn a_large_fill_without_readers_is_abandoned() {
     let site = Site::new(|_| {
         let script = head(200, "cache-control: max-age=60\ncontent-length: 100000000").send("begin");
         (0..100).fold(script, |script, _| script.wait(Duration::from_secs(1)).send("more"))
@@ -121,7 +121,7 @@ async fn a_large_fill_that_nobody_reads_is_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_truncated_answer_is_told_as_broken_and_never_stored() {
+async fn a_truncated_response_is_reported_as_broken_and_never_stored() {
     let site =
         Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").send("hello").wait(Duration::from_millis(10)).close());
     for got in crowd(&site, 10, "/").await {
@@ -133,7 +133,7 @@ async fn a_truncated_answer_is_told_as_broken_and_never_stored() {
 
 /// A known fault of caches: collapsed requests hang until the timeout.
 #[tokio::test(start_paused = true)]
-async fn a_short_lived_page_keeps_nobody_waiting_for_more_than_its_fetch() {
+async fn a_short_lived_entry_delays_no_client_for_longer_than_its_fetch() {
     let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=1", "hello")));
     let visits = (0..50).map(|visitor| {
         let site = &site;
@@ -181,7 +181,7 @@ async fn what_is_too_large_to_keep_reaches_everybody_and_is_not_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_truncated_answer_of_unknown_length_is_told_as_broken_too() {
+async fn a_truncated_response_of_unknown_length_is_reported_as_broken_too() {
     let site = Site::new(|_| {
         let script = head(200, "cache-control: max-age=60\ntransfer-encoding: chunked").send("5\r\nhello\r\n");
         script.wait(Duration::from_millis(10)).close()
@@ -193,9 +193,9 @@ async fn a_truncated_answer_of_unknown_length_is_told_as_broken_too() {
     assert_eq!(site.get("/").await.text(), "whole");
 }
 
-/// `no-cache` asks for a question each time: what one visitor got is not for those who waited beside it.
+/// `no-cache` requires revalidation for each request, so the response is not shared with the waiting clients.
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_has_to_be_asked_for_each_time_is_not_shared() {
+async fn a_no_cache_response_is_not_shared_with_waiting_clients() {
     let site = Site::new(|seen| {
         let name = seen.field("cookie").unwrap_or("nobody").to_owned();
         Script::default().wait(Duration::from_millis(100)).then(answer(200, &format!("cache-control: no-cache\netag: \"{name}\""), name))

@@ -1,4 +1,4 @@
-//! Compressed copies: made once, given to those who can read them, and right for every condition.
+//! Compressed copies are made once, served to clients that accept them, and correct for every precondition.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn site() -> Site {
     Site::new(|_| answer(200, "cache-control: max-age=60\ncontent-type: text/plain\netag: \"1\"", TEXT.repeat(100)))
 }
 
-/// Asks until the copy is there: it is made meanwhile.
+/// Repeats the request until the copy, which is made in the background, exists.
 async fn compressed(site: &Site, encoding: &str) -> Got {
     for _ in 0..1000 {
         let got = site.ask("GET", "/", &format!("accept-encoding: {encoding}")).await;
@@ -27,7 +27,7 @@ async fn compressed(site: &Site, encoding: &str) -> Got {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_can_read_a_copy_gets_it_and_others_the_original() {
+async fn clients_that_accept_a_copy_get_it_and_others_the_original() {
     let site = site();
     for encoding in ["br", "zstd", "gzip"] {
         let got = compressed(&site, encoding).await;
@@ -61,7 +61,7 @@ async fn ranges_are_of_the_original() {
     assert_eq!((got.text().as_str(), got.field("content-encoding")), ("All work", ""));
 }
 
-/// The origin compresses what is for one visitor alone, and what it sent so is no answer for others.
+/// The origin compresses private responses, and those are not served to other clients.
 #[tokio::test(start_paused = true)]
 async fn private_pages_are_compressed_by_the_origin() {
     let site = Site::new(|seen| match seen.field("accept-encoding") {

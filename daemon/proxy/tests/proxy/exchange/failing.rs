@@ -1,4 +1,4 @@
-//! The origin fails: what is stored stands in where that is allowed, and the origin is left alone.
+//! When the origin fails, stale responses are served where allowed and the proxy backs off.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ async fn an_error_behind_the_scenes_replaces_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_refresh_a_page_runs_behind_stale_answers() {
+async fn one_refresh_per_entry_runs_while_stale_responses_are_served() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=1, stale-while-revalidate=600", "old"));
     site.get("/").await;
     sleep(Duration::from_secs(2)).await;
@@ -107,7 +107,7 @@ async fn a_purge_overtakes_the_fill_that_began_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_of_other_pages_keep_no_answer_from_being_stored() {
+async fn changes_to_other_pages_do_not_prevent_storing() {
     let site = Site::new(|seen| match seen.method.as_str() {
         "GET" => Script::default().wait(Duration::from_secs(1)).then(answer(200, "cache-control: max-age=60", "page")),
         _ => answer(200, "", ""),
@@ -125,7 +125,7 @@ async fn changes_of_other_pages_keep_no_answer_from_being_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_from_before_a_change_is_not_stored_after_it() {
+async fn a_response_from_before_a_change_is_not_stored_after_it() {
     let site = Site::new(|seen| match seen.method.as_str() {
         "GET" => Script::default().wait(Duration::from_secs(1)).then(answer(200, "cache-control: max-age=60", "old")),
         _ => answer(200, "", ""),
@@ -143,7 +143,7 @@ async fn an_answer_from_before_a_change_is_not_stored_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_page_that_has_become_private_is_not_given_stale() {
+async fn a_page_that_has_become_private_is_not_served_stale() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=1, stale-while-revalidate=600", "ours"));
     site.get("/").await;
     sleep(Duration::from_secs(2)).await;

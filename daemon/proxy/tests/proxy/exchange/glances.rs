@@ -21,7 +21,7 @@ const PLAIN: SimpleRequest<'_> = SimpleRequest {
     fields: &[],
 };
 
-/// The answer's fields, with its status as one of them, and its body.
+/// The response's headers, with the status as one of them, and its body.
 type Glanced = (BTreeMap<String, String>, Vec<u8>);
 
 fn glance(site: &Site, request: &SimpleRequest<'_>) -> Option<Glanced> {
@@ -39,7 +39,7 @@ fn glance(site: &Site, request: &SimpleRequest<'_>) -> Option<Glanced> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_glance_is_logged_and_equals_a_parsed_hit() {
+async fn a_fast_path_hit_is_logged_and_equals_a_parsed_hit() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60\netag: \"1\"\nx-own: 7", "hello"));
     assert_eq!(glance(&site, &PLAIN), None, "nothing is stored");
     site.get("/").await;
@@ -54,7 +54,7 @@ async fn a_glance_is_logged_and_equals_a_parsed_hit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_visitor_whose_copy_is_right_gets_no_body_at_a_glance() {
+async fn a_client_with_a_current_copy_gets_no_body_on_the_fast_path() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60\netag: \"1\"", "hello"));
     site.get("/").await;
     let hit = site.ask("GET", "/", "if-none-match: \"1\"").await;
@@ -66,7 +66,7 @@ async fn a_visitor_whose_copy_is_right_gets_no_body_at_a_glance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_given_at_a_glance_that_has_changed() {
+async fn the_fast_path_serves_nothing_that_has_changed() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello"));
     let ready = || async {
         site.get("/").await;
@@ -85,7 +85,7 @@ async fn nothing_is_given_at_a_glance_that_has_changed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_glance_selects_the_variant_and_serves_nothing_stale() {
+async fn the_fast_path_selects_the_variant_and_serves_nothing_stale() {
     let site = Site::new(|seen| match seen.target.as_str() {
         "/" => answer(200, "cache-control: max-age=10", "hello"),
         _ => answer(200, "cache-control: max-age=10\nvary: x-tone", "hello"),
@@ -104,7 +104,7 @@ async fn a_glance_selects_the_variant_and_serves_nothing_stale() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_are_given_at_a_glance_to_those_who_can_read_them() {
+async fn the_fast_path_serves_compressed_copies_to_clients_that_accept_them() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60\ncontent-type: text/plain", "hello ".repeat(1000)));
     site.get("/").await;
     let brotli = SimpleRequest { accept_encoding: Some(b"gzip, br"), ..PLAIN };

@@ -1,4 +1,4 @@
-//! The proxy's exchange as a whole, between visitors and an origin that answers by a script: in memory, and in paused time.
+//! Tests of the whole pipeline between clients and a scripted origin, in memory with paused time.
 
 mod cached;
 mod collapse;

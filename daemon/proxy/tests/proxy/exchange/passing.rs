@@ -1,4 +1,4 @@
-//! What is not for the cache passes as it comes: events, uploads, trailers, other protocols. And what became of it all is told.
+//! Uncached traffic is streamed through: events, uploads, trailers and upgrades. Every outcome is reported.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::scripted_origin::{Script, answer, head};
 use crate::scripted_site::{Site, request};
 
-/// A known fault of caches: an event stream arrives in lumps.
+/// A known fault of caches: an event stream is buffered and arrives in bursts.
 #[tokio::test(start_paused = true)]
 async fn every_event_passes_at_once() {
     for cached in ["", "cache-control: max-age=60\n"] {
@@ -39,7 +39,7 @@ async fn every_event_passes_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cacheable_answer_is_sent_while_it_comes() {
+async fn a_cacheable_response_is_streamed() {
     let site =
         Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").send("hello").wait(Duration::from_secs(1)).send("world"));
     let mut body = site.open(request("GET", "/", "")).await.into_body();
@@ -110,7 +110,7 @@ async fn a_connection_that_leaves_http_is_joined() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_request_is_told_when_it_is_over() {
+async fn every_finished_request_is_reported() {
     let site = Site::new(|seen| match seen.target.as_str() {
         "/private" => answer(200, "cache-control: private", "mine"),
         "/slow" => Script::default().wait(Duration::from_secs(9)).then(answer(200, "", "")),

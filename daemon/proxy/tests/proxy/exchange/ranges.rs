@@ -1,4 +1,4 @@
-//! Parts of pages and of large files: right bytes, few requests, never a mixture.
+//! Ranges of small and large files: correct bytes, few upstream requests, and never a mix of versions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,12 +13,12 @@ use crate::scripted_site::{Site, read, request};
 
 const MIB: u64 = 1 << 20;
 
-/// The bytes of a file: each eight tell their place and the file's version.
+/// The bytes of a file. Each group of eight encodes its offset and the file's version.
 fn bytes(version: u8, range: std::ops::Range<u64>) -> Vec<u8> {
     range.map(|place| ((place / 8) >> ((place % 8) * 8)) as u8 ^ version).collect()
 }
 
-/// The bytes that a request asks for, of a file of that length.
+/// The requested range in a file of `length` bytes.
 fn asked_range(seen: &Seen, length: u64) -> Option<std::ops::Range<u64>> {
     let (first, last) = seen.field("range")?.strip_prefix("bytes=")?.split_once('-')?;
     Some(match (first.parse::<u64>(), last.parse::<u64>()) {
@@ -27,7 +27,7 @@ fn asked_range(seen: &Seen, length: u64) -> Option<std::ops::Range<u64>> {
     })
 }
 
-/// What a file server answers, in pieces that take a moment each.
+/// A file server's response, in chunks with a short delay each.
 fn file(seen: &Seen, version: u8, length: u64) -> Script {
     let fields = format!("etag: \"{version}\"\naccept-ranges: bytes\ncache-control: max-age=60");
     if seen.field("if-none-match") == Some(&format!("\"{version}\"")) {
@@ -142,7 +142,7 @@ async fn a_file_that_changes_while_it_is_read_is_never_mixed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_visitor_who_seeks_leaves_the_rest_of_the_file_at_the_origin() {
+async fn a_client_that_seeks_leaves_the_rest_of_the_file_at_the_origin() {
     let length = 30 * MIB;
     let site = Site::new(move |seen| file(seen, 1, length));
     let got = site.ask("GET", "/", "range: bytes=-10").await;

@@ -1,4 +1,4 @@
-//! Why a page is answered as it is.
+//! The `why` report.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::scripted_origin::answer;
 use crate::scripted_site::Site;
 
 #[tokio::test(start_paused = true)]
-async fn a_page_tells_what_is_stored_and_what_comes_next() {
+async fn why_reports_what_is_stored_and_what_comes_next() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60, stale-while-revalidate=60\nvary: x-tone", "hello"));
     let why = |path: &str| site.proxy.why(&format!("http://site.example{path}").parse().unwrap(), &HeaderMap::new()).unwrap();
     assert_eq!(why("/").next, "the origin is asked: uri-miss");
@@ -26,7 +26,7 @@ async fn a_page_tells_what_is_stored_and_what_comes_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_page_tells_why_it_is_not_stored() {
+async fn why_reports_the_reason_for_not_storing() {
     let site = Site::new(|_| answer(200, "cache-control: private", "mine"));
     site.get("/").await;
     sleep(Duration::from_secs(10)).await;
@@ -37,7 +37,7 @@ async fn a_page_tells_why_it_is_not_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_may_purge_does_and_nobody_else() {
+async fn only_authorized_clients_can_purge() {
     for (clients, status, asked) in [("192.0.2.0/24", 200, 2), ("10.0.0.0/8", 405, 1)] {
         let site = Site::with(|_| answer(200, "cache-control: max-age=60", "hello"), |spec| spec.purge_clients = vec![clients.to_owned()]);
         site.get("/").await;

@@ -1,4 +1,4 @@
-//! Faults that a seed has found, each as its own small scene.
+//! Regression tests for bugs that the simulation found.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use crate::scripted_origin::{Script, Seen, answer, head};
 use crate::scripted_site::Site;
 
-/// Each request for such a variant was validated anew.
+/// The bug: every request for such a variant was revalidated again.
 #[tokio::test(start_paused = true)]
 async fn a_stored_answer_that_is_confirmed_for_another_variant_is_that_one_too() {
     let site = Site::new(|seen| match seen.field("if-none-match") {
@@ -22,9 +22,9 @@ async fn a_stored_answer_that_is_confirmed_for_another_variant_is_that_one_too()
     assert_eq!(site.asked(), 2);
 }
 
-/// Only answers for which others could wait were held back.
+/// The bug: only responses to collapsible requests were kept from being stored.
 #[tokio::test(start_paused = true)]
-async fn what_was_asked_for_before_a_post_is_not_stored_after_it() {
+async fn a_response_requested_before_a_post_is_not_stored_after_it() {
     let site = Site::new(|_| answer(200, "cache-control: private", "mine"));
     site.get("/").await;
     site.origin.change(|seen| match seen.method.as_str() {
@@ -42,9 +42,9 @@ async fn what_was_asked_for_before_a_post_is_not_stored_after_it() {
     assert_eq!(site.get("/").await.text(), "after");
 }
 
-/// Whoever came while a body was on its way got it, however old it was by then.
+/// The bug: a client that arrived while a body was in flight got it, however stale it was by then.
 #[tokio::test(start_paused = true)]
-async fn nobody_joins_an_answer_that_is_out_of_date_before_it_is_over() {
+async fn no_client_joins_a_fill_that_has_become_stale() {
     let slow = |text: &'static str| {
         let half = text.len() / 2;
         let script: Script = head(200, &format!("content-length: {}\ncache-control: max-age=1", text.len()));
@@ -61,9 +61,10 @@ async fn nobody_joins_an_answer_that_is_out_of_date_before_it_is_over() {
     assert_eq!(first.await.expect("no panic").text(), "first");
 }
 
-/// Whoever had looked at the cache before a purge, and waited, asked the origin about what he had seen, and its 304 brought that back for everybody.
+/// The bug: a request that did its lookup before a purge and then waited revalidated the purged entry, and the 304 restored it for all
+/// clients.
 #[tokio::test(start_paused = true)]
-async fn what_was_purged_does_not_return_with_a_304_to_somebody_who_had_waited() {
+async fn a_304_to_a_waiting_request_does_not_restore_a_purged_entry() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=1\netag: \"1\"", "before"));
     site.get("/").await;
     sleep(Duration::from_secs(2)).await;
@@ -88,9 +89,9 @@ async fn what_was_purged_does_not_return_with_a_304_to_somebody_who_had_waited()
     assert_eq!(site.get("/").await.text(), "after");
 }
 
-/// Nobody was left to hear the answer, from which the cache would have learnt that the page is another one.
+/// The bug: with the client gone, the response that would have invalidated the entry was never read.
 #[tokio::test(start_paused = true)]
-async fn a_page_is_forgotten_when_the_visitor_who_changes_it_does_not_wait_for_the_answer() {
+async fn an_entry_is_invalidated_even_if_the_writing_client_disconnects() {
     let site = Site::new(|_| answer(200, "cache-control: max-age=60", "before"));
     site.get("/").await;
     site.origin.change(|seen| match seen.method.as_str() {

@@ -1,4 +1,4 @@
-//! The caching proxy in virtual time, each run from one seed. The long form is `cargo sim-proxy --seeds 1000`.
+//! Seeded simulations of the caching proxy in virtual time. For a longer run, use `cargo sim-proxy --seeds 1000`.
 
 mod found;
 mod site;
@@ -16,7 +16,7 @@ fn check(seed: u64) -> Result<(), String> {
     Err(format!("seed {seed}: {outcome}\n    {}\n  again: {}", outcome.violations.join("\n    "), again(plan)))
 }
 
-/// Runs many seeds on two threads; each run is one thread of its own.
+/// Runs many seeds on two threads. Each run is single-threaded.
 fn check_all(first: u64, count: u64) {
     let half = |from: u64| (first + from..first + count).step_by(2).filter_map(|seed| check(seed).err()).collect::<Vec<_>>();
     let failures = thread::scope(|scope| {
@@ -27,7 +27,7 @@ fn check_all(first: u64, count: u64) {
 }
 
 #[test]
-fn whatever_breaks_visitors_get_what_is_right_or_are_told() {
+fn under_any_fault_clients_get_a_correct_response_or_an_error() {
     check_all(1, 100);
 }
 

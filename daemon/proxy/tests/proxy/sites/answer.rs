@@ -1,23 +1,23 @@
-//! What a scripted origin sends: bytes, silences and an end, in that order.
+//! What a scripted origin sends: bytes, pauses and an optional close.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-/// One step of an answer.
+/// One step of a response.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     /// Sends these bytes.
     Send(Bytes),
-    /// Sends nothing for so long.
+    /// Pauses for this long.
     Pause(Duration),
     /// Closes the connection.
     Close,
-    /// Closes the connection unless another request comes so soon.
+    /// Closes the connection unless another request arrives within this time.
     CloseWhenIdle(Duration),
 }
 
-/// An answer, made of its head's lines and what follows them.
+/// A response: its header lines and what follows them.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     head: String,
@@ -27,7 +27,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// An answer with that status line's end, such as `404 Not Found`.
+    /// A response with this status code and reason, such as `404 Not Found`.
     pub(crate) fn status(status: &str) -> Self {
         Self { head: format!("HTTP/1.1 {status}\r\n"), before: Vec::new(), body: Vec::new(), end: None }
     }
@@ -47,18 +47,18 @@ impl Answer {
         Self { head: String::new(), before: Vec::new(), body: vec![Step::Send(bytes.into())], end: Some(Step::Close) }
     }
 
-    /// Nothing at all: the connection ends.
+    /// Closes the connection without a response.
     pub(crate) fn hang_up() -> Self {
         Self::raw(Bytes::new())
     }
 
-    /// With one more field.
+    /// Adds a header.
     pub(crate) fn field(mut self, name: &str, value: &str) -> Self {
         self.head.push_str(&format!("{name}: {value}\r\n"));
         self
     }
 
-    /// With that body, and its length.
+    /// Sets the body and its `Content-Length`.
     pub(crate) fn body(self, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         let length = bytes.len().to_string();
@@ -67,7 +67,7 @@ impl Answer {
         answer
     }
 
-    /// With a body in chunks, so much time after each, which then goes on in silence.
+    /// Sets a chunked body with `gap` after each chunk. The body never ends.
     pub(crate) fn open_chunks(self, chunks: &[&str], gap: Duration) -> Self {
         let mut answer = self.field("Transfer-Encoding", "chunked");
         for chunk in chunks {
@@ -76,37 +76,37 @@ impl Answer {
         answer.pause(Duration::from_secs(600))
     }
 
-    /// Followed by these bytes, whatever the head says.
+    /// Appends raw bytes, regardless of the headers.
     pub(crate) fn then(mut self, bytes: impl Into<Bytes>) -> Self {
         self.body.push(Step::Send(bytes.into()));
         self
     }
 
-    /// Followed by silence.
+    /// Appends a pause.
     pub(crate) fn pause(mut self, time: Duration) -> Self {
         self.body.push(Step::Pause(time));
         self
     }
 
-    /// The head comes only after so long.
+    /// Delays the headers.
     pub(crate) fn after(mut self, time: Duration) -> Self {
         self.before.push(Step::Pause(time));
         self
     }
 
-    /// The connection ends with it, and nothing says so before.
+    /// Closes the connection after the response, without announcing it.
     pub(crate) fn close(mut self) -> Self {
         self.end = Some(Step::Close);
         self
     }
 
-    /// The connection ends when it is idle for so long after it, and nothing says so before.
+    /// Closes the connection once it has been idle for `time`, without announcing it.
     pub(crate) fn close_when_idle(mut self, time: Duration) -> Self {
         self.end = Some(Step::CloseWhenIdle(time));
         self
     }
 
-    /// What to do, in order; of an answer to HEAD, the body is left out.
+    /// The steps in order. The body is omitted for HEAD.
     pub(crate) fn steps(&self, is_head: bool) -> Vec<Step> {
         let mut steps = self.before.clone();
         if !self.head.is_empty() {

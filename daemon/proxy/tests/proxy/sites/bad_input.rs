@@ -1,4 +1,4 @@
-//! Nonsense from either side gets a clear answer: never a hang, never a stored error.
+//! Invalid input from either side gets a clear error response. It never hangs, and the error is never stored.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn a_host_that_no_origin_has_is_misdirected() {
 }
 
 #[tokio::test]
-async fn an_origin_that_talks_nonsense_is_a_bad_gateway_and_forgotten() {
+async fn an_invalid_origin_response_is_a_bad_gateway_and_not_stored() {
     let nonsense: [fn() -> Answer; 6] = [
         Answer::hang_up,
         || Answer::raw("SSH-2.0-OpenSSH_9.2\r\n"),
@@ -71,7 +71,7 @@ async fn an_origin_that_is_silent_is_a_timeout() {
 }
 
 #[tokio::test]
-async fn an_answer_that_stands_still_is_broken_off() {
+async fn a_stalled_response_is_aborted() {
     let origin =
         Origin::start(|_| Answer::status("200 OK").field("Content-Length", "10").then("half").pause(Duration::from_secs(60))).await;
     let site = Site::with(&origin.url(), |spec| spec.transfer.between_bytes_timeout = Duration::from_millis(200)).await;

@@ -25,7 +25,7 @@ async fn every_method_and_status_passes() {
 }
 
 #[tokio::test]
-async fn head_is_answered_from_the_page_and_never_stands_for_it() {
+async fn head_is_served_from_the_cached_get_and_never_replaces_it() {
     let origin = Origin::start(|_| Answer::fresh("a page").field("ETag", "\"1\"")).await;
     let site = Site::before(&origin).await;
     let first = site.ask(Ask::new("HEAD", "/")).await;
@@ -36,7 +36,7 @@ async fn head_is_answered_from_the_page_and_never_stands_for_it() {
 }
 
 #[tokio::test]
-async fn a_visitor_who_has_the_page_gets_no_body() {
+async fn a_client_with_a_current_copy_gets_no_body() {
     let origin = Origin::start(|asked| {
         let etag = "\"1\"";
         let is_known = asked.field("if-none-match").contains(etag);
@@ -53,7 +53,7 @@ async fn a_visitor_who_has_the_page_gets_no_body() {
 }
 
 #[tokio::test]
-async fn visitors_of_every_version_get_the_page() {
+async fn clients_of_every_http_version_get_the_page() {
     let origin = Origin::start(|asked| match asked.target.as_str() {
         "/chunks" => Answer::status("200 OK")
             .field("Cache-Control", "max-age=60")
@@ -75,7 +75,7 @@ async fn visitors_of_every_version_get_the_page() {
 }
 
 #[tokio::test]
-async fn requests_that_are_sent_together_are_answered_in_their_order() {
+async fn pipelined_requests_get_their_responses_in_order() {
     let origin = Origin::start(|asked| Answer::fresh(format!("<{}>", asked.target))).await;
     let site = Site::before(&origin).await;
     site.get("/2").await;
@@ -86,7 +86,7 @@ async fn requests_that_are_sent_together_are_answered_in_their_order() {
 }
 
 #[tokio::test]
-async fn a_visitor_who_waits_for_100_continue_gets_it() {
+async fn a_client_that_waits_for_100_continue_gets_it() {
     let origin = Origin::start(|asked| Answer::page(asked.body.clone())).await;
     let site = Site::before(&origin).await;
     let request = b"PUT /file HTTP/1.1\r\nHost: site.example\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n";

@@ -1,4 +1,4 @@
-//! One request fills the cache for all who wait, each at their own pace.
+//! Request collapsing: one fetch serves all waiting clients, each at its own pace.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::sites::site::Site;
 use crate::sites::visitor::{self, Ask, PATIENCE};
 
 #[tokio::test]
-async fn those_who_wait_get_what_is_there_already() {
+async fn waiting_clients_get_the_bytes_received_so_far() {
     let origin = Origin::start(|_| {
         let answer = Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Content-Length", "2000");
         answer.then("a".repeat(1000)).pause(Duration::from_secs(600))
@@ -24,14 +24,14 @@ async fn those_who_wait_get_what_is_there_already() {
             let frame = tokio::time::timeout(PATIENCE, body.frame()).await.unwrap_or_else(|_| panic!("visitor {visitor} has {come} bytes"));
             come += frame.expect("more").expect("no error").into_data().map_or(0, |data| data.len());
         }
-        // it goes on, so that all are of one fill
+        // Keep reading, so that all clients share one fill.
         tokio::spawn(async move { body.frame().await });
     }
     assert_eq!(origin.count("/slow"), 1);
 }
 
 #[tokio::test]
-async fn a_fill_goes_on_when_the_first_visitor_leaves() {
+async fn a_fill_continues_when_the_first_client_disconnects() {
     let origin = Origin::start(|_| {
         let answer = Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Content-Length", "8");
         answer.then("half").pause(Duration::from_millis(500)).then("half")

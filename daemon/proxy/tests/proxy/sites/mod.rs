@@ -1,4 +1,4 @@
-//! Whole sites: real connections to the proxy's listener, and behind it an origin that says what the test has it say. Most cases are faults that others published.
+//! End-to-end tests with real connections to the proxy's listener and a scripted origin. Most cases are bugs published for other caches.
 
 #![allow(clippy::unwrap_used)]
 

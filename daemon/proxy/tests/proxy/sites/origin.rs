@@ -1,4 +1,4 @@
-//! An origin on loopback that says exactly what a test has it say, lies included: HTTP/1.1 by hand, on bare TCP.
+//! A scripted HTTP/1.1 origin on a raw loopback TCP socket. It sends exactly what the test specifies, even if that is invalid.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,12 +12,12 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::sites::answer::{Answer, Step};
 
-/// A request as it came.
+/// A request as it was received.
 #[derive(Debug, Clone)]
 pub(crate) struct Asked {
-    /// Its place among all requests of this origin, from 1.
+    /// Its sequence number at this origin, from 1.
     pub(crate) number: usize,
-    /// The connection, from 1.
+    /// The connection's number, from 1.
     pub(crate) connection: usize,
     pub(crate) method: String,
     pub(crate) target: String,
@@ -26,7 +26,7 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// A field's value, or nothing.
+    /// A header's value, or an empty string.
     pub(crate) fn field(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", |value| value.to_str().unwrap_or("not text"))
     }
@@ -50,7 +50,7 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// Answers each request as the script says.
+    /// Starts an origin that responds to each request with `script`.
     pub(crate) async fn start(script: impl Fn(&Asked) -> Answer + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
         let address = listener.local_addr().expect("it is bound");
@@ -77,12 +77,12 @@ impl Origin {
         format!("http://{}", self.address)
     }
 
-    /// All requests that came, in their order.
+    /// All requests received, in order.
     pub(crate) fn asked(&self) -> Vec<Asked> {
         self.shared.asked.lock().unwrap().clone()
     }
 
-    /// How many requests came for that target.
+    /// The number of requests for `target`.
     pub(crate) fn count(&self, target: &str) -> usize {
         self.shared.asked.lock().unwrap().iter().filter(|asked| asked.target == target).count()
     }
@@ -92,7 +92,7 @@ impl Origin {
         self.shared.asked.lock().unwrap().last().cloned().expect("somebody asked")
     }
 
-    /// The largest number of requests that were being answered at a time.
+    /// The peak number of concurrent requests.
     pub(crate) fn most_under_way(&self) -> usize {
         self.shared.most_under_way.load(Ordering::Relaxed)
     }
@@ -124,7 +124,7 @@ impl Shared {
     }
 }
 
-/// Whether the connection goes on after these steps.
+/// Runs the steps. Returns whether the connection stays open.
 async fn send(stream: &mut TcpStream, steps: Vec<Step>) -> io::Result<bool> {
     for step in steps {
         match step {

@@ -1,4 +1,4 @@
-//! What is one visitor's is nobody else's, and costs the others no time.
+//! One client's private responses reach no other client, and delay none.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::sites::site::Site;
 use crate::sites::visitor::Ask;
 
 #[tokio::test]
-async fn a_page_that_sets_a_cookie_is_given_to_nobody_else() {
+async fn a_response_that_sets_a_cookie_is_not_shared() {
     let origin = Origin::start(|asked| Answer::fresh("welcome").field("Set-Cookie", &format!("session={}", asked.number))).await;
     let site = Site::before(&origin).await;
     let mut sessions = BTreeSet::new();
@@ -20,7 +20,7 @@ async fn a_page_that_sets_a_cookie_is_given_to_nobody_else() {
 }
 
 #[tokio::test]
-async fn an_answer_to_somebody_who_is_logged_in_is_not_given_to_strangers() {
+async fn a_response_to_a_logged_in_client_is_not_shared() {
     let origin = Origin::start(|asked| Answer::fresh(format!("for {}", asked.field("authorization")))).await;
     let site = Site::before(&origin).await;
     let owner = site.ask(Ask::get("/account").field("Authorization", "Bearer anna")).await;
@@ -41,7 +41,7 @@ async fn a_public_response_to_credentials_is_shared_only_where_the_route_says_so
 }
 
 #[tokio::test]
-async fn visitors_of_a_private_page_do_not_queue() {
+async fn requests_for_a_private_page_do_not_queue() {
     let origin = Origin::start(|_| Answer::page("yours").field("Cache-Control", "private").after(Duration::from_millis(500))).await;
     let site = Site::before(&origin).await;
     for round in 0..2 {
@@ -53,7 +53,7 @@ async fn visitors_of_a_private_page_do_not_queue() {
 }
 
 #[tokio::test]
-async fn a_page_that_is_known_as_private_is_asked_for_in_the_visitors_encodings() {
+async fn a_known_private_page_is_fetched_with_the_clients_accept_encoding() {
     let origin = Origin::start(|asked| {
         let lines: Vec<_> = asked.fields.get_all("accept-encoding").iter().collect();
         Answer::page(format!("{lines:?}")).field("Cache-Control", "private")
@@ -67,7 +67,7 @@ async fn a_page_that_is_known_as_private_is_asked_for_in_the_visitors_encodings(
 }
 
 #[tokio::test]
-async fn that_pages_are_private_is_remembered_in_few_bytes() {
+async fn uncacheable_markers_take_little_memory() {
     let origin = Origin::start(|_| Answer::page(vec![b'x'; 4096]).field("Cache-Control", "private")).await;
     let site = Site::before(&origin).await;
     let before = site.proxy.report().memory_bytes;

@@ -1,4 +1,4 @@
-//! What was purged is not given again.
+//! A purged response is not served again.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ async fn a_purge_takes_what_it_names_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn an_answer_that_was_under_way_during_a_purge_is_not_stored() {
+async fn a_response_in_flight_during_a_purge_is_not_stored() {
     let (origin, site) = numbered(Duration::from_millis(500)).await;
     let (early, ()) = tokio::join!(site.get("/news"), async {
         while origin.count("/news") == 0 {

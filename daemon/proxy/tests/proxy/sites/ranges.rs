@@ -1,4 +1,4 @@
-//! Parts never stand for the whole, and visitors who only want parts fill the cache too.
+//! A partial response is never served as complete, and range requests fill the cache too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,12 +12,12 @@ use crate::sites::visitor::Ask;
 
 const MIB: usize = 1 << 20;
 
-/// A file of numbered lines, so that each part tells its place.
+/// A file of numbered lines, so that each range identifies its offset.
 fn file(length: usize, mark: char) -> Vec<u8> {
     (0..length / 16).flat_map(|line| format!("{line:014}{mark}\n").into_bytes()).collect()
 }
 
-/// What was asked for: all of it, or the one range.
+/// Serves the whole file or the requested range.
 fn serve(asked: &Asked, content: &[u8], etag: &str, sent: &AtomicUsize) -> Answer {
     let head =
         |status: &str| Answer::status(status).field("ETag", etag).field("Cache-Control", "max-age=3600").field("Accept-Ranges", "bytes");
@@ -45,7 +45,7 @@ async fn file_server(content: Vec<u8>) -> (Origin, Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn a_part_is_never_given_as_the_whole() {
+async fn a_partial_response_is_never_served_as_complete() {
     let content = file(MIB, 'a');
     let (origin, _) = file_server(content.clone()).await;
     let site = Site::before(&origin).await;
@@ -58,7 +58,7 @@ async fn a_part_is_never_given_as_the_whole() {
 }
 
 #[tokio::test]
-async fn visitors_who_only_want_parts_fill_the_cache() {
+async fn clients_that_only_request_ranges_fill_the_cache() {
     let content = file(5 * MIB, 'a');
     let (origin, sent) = file_server(content.clone()).await;
     let site = Site::before(&origin).await;
@@ -84,7 +84,7 @@ async fn a_hundred_bytes_of_a_large_file_do_not_cost_all_of_it() {
 }
 
 #[tokio::test]
-async fn a_file_that_changes_midway_is_never_given_as_a_mixture() {
+async fn a_file_that_changes_midway_is_never_served_as_a_mix_of_versions() {
     let (old, new) = (file(24 * MIB, 'a'), file(24 * MIB, 'b'));
     let is_new = Arc::new(AtomicBool::new(false));
     let (now, before, after) = (Arc::clone(&is_new), old.clone(), new.clone());

@@ -1,4 +1,4 @@
-//! What a daemon finds again after it was killed: the folder is copied at some moment, and another daemon begins with the copy.
+//! Recovery after a kill. The cache directory is copied at some point, and another daemon starts from the copy.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::sites::visitor::Ask;
 
 const MIB: usize = 1 << 20;
 
-/// As a kill would leave the folder.
+/// Copies the directory as a kill would leave it.
 fn copy(folder: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     for file in fs::read_dir(folder).unwrap() {

@@ -1,4 +1,4 @@
-//! Origins and rules as their visitors see them.
+//! Origins and rules as clients see them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn parameters_that_do_not_count_make_no_new_page_and_reach_no_origin() {
 }
 
 #[tokio::test]
-async fn the_first_rule_that_holds_decides() {
+async fn the_first_matching_rule_decides() {
     let origin = Origin::start(|asked| Answer::page(asked.number.to_string())).await;
     let site = Site::with(&origin.url(), |spec| {
         let stored = RouteSpec { ttl: Some(Duration::from_secs(600)), ..RouteSpec::default() };
@@ -51,7 +51,7 @@ async fn a_cookie_is_stripped_where_a_rule_says_so() {
 }
 
 #[tokio::test]
-async fn a_visitor_with_a_session_gets_their_own_page() {
+async fn a_client_with_a_session_gets_its_own_page() {
     let origin = Origin::start(|asked| Answer::fresh(format!("for <{}>", asked.field("cookie")))).await;
     let site = Site::with(&origin.url(), |spec| spec.route.bypass_cookies = Some(vec!["SESS*".to_owned()])).await;
     assert_eq!(site.get("/").await.text(), "for <>");
@@ -62,7 +62,7 @@ async fn a_visitor_with_a_session_gets_their_own_page() {
 }
 
 #[tokio::test]
-async fn a_redirect_of_the_origin_keeps_visitors_on_the_site() {
+async fn a_redirect_from_the_origin_keeps_clients_on_the_site() {
     let origin = Origin::start(|asked| {
         let to = format!("http://{}/app/login", asked.field("host"));
         Answer::status("302 Found").field("Location", &to).field("Set-Cookie", "s=1; Path=/app/").body("")
@@ -80,7 +80,7 @@ async fn a_redirect_of_the_origin_keeps_visitors_on_the_site() {
 }
 
 #[tokio::test]
-async fn visitors_see_the_sites_own_page_while_its_origin_is_down() {
+async fn clients_see_the_sites_own_page_while_its_origin_is_down() {
     let origin = Origin::start(|_| Answer::hang_up()).await;
     let site = Site::with(&origin.url(), |spec| spec.errors = BTreeMap::from([("5xx".to_owned(), "<h1>Back soon</h1>".to_owned())])).await;
     let got = site.ask(Ask::get("/").field("Accept", "text/html")).await;

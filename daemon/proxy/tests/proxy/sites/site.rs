@@ -1,4 +1,4 @@
-//! The proxy with its real listener, before an origin.
+//! The proxy with its real listener, in front of an origin.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use crate::sites::origin::Origin;
 use crate::sites::visitor::{self, Ask, Got};
 
-/// A site as its visitors see it.
+/// A site as its clients see it.
 pub(crate) struct Site {
     pub(crate) address: SocketAddr,
     pub(crate) proxy: Proxy,
@@ -27,22 +27,22 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// With the settings that hold where nothing is said.
+    /// A site with default settings.
     pub(crate) async fn before(origin: &Origin) -> Self {
         Self::with(&origin.url(), |_| {}).await
     }
 
-    /// With others.
+    /// A site with changed settings.
     pub(crate) async fn with(url: &str, change: impl FnOnce(&mut OriginSpec)) -> Self {
         Self::over(Arc::new(SystemNet::from_system()), url, change).await
     }
 
-    /// Over another network than the machine's.
+    /// A site that reaches its origin through `net`.
     pub(crate) async fn over(net: Arc<dyn Net>, url: &str, change: impl FnOnce(&mut OriginSpec)) -> Self {
         Self::start(net, None, 64 << 20, url, change)
     }
 
-    /// With answers that outlive it in a folder.
+    /// A site with a disk tier in `folder`, which outlives it.
     pub(crate) fn on_disk(folder: &Path, origin: &Origin, memory_bytes: u64) -> Self {
         let disk = DiskOptions { folder: folder.to_owned(), bytes_max: 256 << 20 };
         Self::start(Arc::new(SystemNet::from_system()), Some(disk), memory_bytes, &origin.url(), |_| {})
@@ -78,13 +78,13 @@ impl Site {
         visitor::ask(self.address, ask).await
     }
 
-    /// So many visitors at once.
+    /// Sends `visitors` concurrent GETs.
     pub(crate) async fn crowd(&self, visitors: usize, target: &str) -> Vec<Got> {
         join_all((0..visitors).map(|_| self.get(target))).await
     }
 }
 
-/// A free port of loopback, and the bounds of a daemon where nothing is said.
+/// Options with a free loopback port and the default limits.
 fn listening(tls: Option<Arc<Certificates>>) -> ProxyListenerOptions {
     ProxyListenerOptions {
         address: SocketAddr::from(([127, 0, 0, 1], 0)),

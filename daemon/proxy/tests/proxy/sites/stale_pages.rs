@@ -1,4 +1,4 @@
-//! What is given while an origin is slow, errs or is gone.
+//! What is served while an origin is slow, failing or unreachable.
 
 use std::time::{Duration, Instant};
 
@@ -8,18 +8,18 @@ use crate::sites::answer::Answer;
 use crate::sites::origin::{Asked, Origin};
 use crate::sites::site::Site;
 
-/// Stale as soon as it is there.
+/// A response that is already stale on arrival.
 fn aged(directives: &str) -> Answer {
     Answer::page("good").field("Cache-Control", &format!("max-age=60, {directives}")).field("Age", "61").field("ETag", "\"1\"")
 }
 
-/// A good answer first, and then only errors.
+/// One good response, and then only errors.
 fn errs_later(directives: &'static str) -> impl Fn(&Asked) -> Answer {
     move |asked| if asked.number == 1 { aged(directives) } else { Answer::status("500 Internal Server Error").body("oops") }
 }
 
 #[tokio::test]
-async fn an_origin_that_errs_is_left_in_peace_while_the_old_page_is_given() {
+async fn the_proxy_backs_off_from_a_failing_origin_and_serves_stale() {
     let origin = Origin::start(errs_later("stale-if-error=3600")).await;
     let site = Site::before(&origin).await;
     for _ in 0..50 {
@@ -42,7 +42,7 @@ async fn an_error_in_the_background_does_not_replace_a_good_page() {
 }
 
 #[tokio::test]
-async fn a_page_that_must_be_revalidated_is_not_given_stale() {
+async fn a_response_that_must_be_revalidated_is_not_served_stale() {
     for directive in ["must-revalidate", "proxy-revalidate", "no-cache", "s-maxage=1"] {
         let origin = Origin::start(move |asked| if asked.number == 1 { aged(directive) } else { Answer::hang_up() }).await;
         let site = Site::before(&origin).await;
@@ -63,7 +63,7 @@ async fn an_origin_that_is_gone_is_covered_by_what_is_stored() {
 }
 
 #[tokio::test]
-async fn many_visitors_of_a_new_page_are_one_request() {
+async fn concurrent_misses_are_collapsed_into_one_request() {
     let origin = Origin::start(|_| Answer::fresh("new").after(Duration::from_millis(300))).await;
     let site = Site::before(&origin).await;
     let answers = site.crowd(200, "/new").await;
@@ -72,7 +72,7 @@ async fn many_visitors_of_a_new_page_are_one_request() {
 }
 
 #[tokio::test]
-async fn nobody_waits_long_for_a_page_that_expires_all_the_time() {
+async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
     let origin = Origin::start(|_| Answer::page("now").field("Cache-Control", "max-age=1").after(Duration::from_millis(100))).await;
     let site = Site::before(&origin).await;
     let began = Instant::now();

@@ -1,4 +1,4 @@
-//! What goes on for long: events, uploads, sockets. Nothing is held back, and nothing ends it but its two ends.
+//! Long-lived streams: events, uploads and WebSockets. The proxy neither buffers nor ends them.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -74,7 +74,7 @@ async fn an_upload_reaches_the_origin_while_it_is_still_being_sent() {
     answer.abort();
 }
 
-/// A WebSocket server that says everything back.
+/// A WebSocket echo server.
 async fn echo() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! The way to the origins: what breaks there does not break here, and nothing runs twice that must not.
+//! Upstream failures are contained, and no request runs twice unless that is safe.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,7 +20,7 @@ use crate::sites::site::Site;
 use crate::sites::visitor::{self, Ask};
 
 #[tokio::test]
-async fn connections_that_the_origin_closes_cost_no_answer_and_repeat_no_post() {
+async fn connections_that_the_origin_closes_lose_no_response_and_retry_no_post() {
     let origin = Origin::start(|asked| {
         let idle = Duration::from_micros(asked.number as u64 * 7919 % 5000);
         Answer::page("here").close_when_idle(idle)
@@ -42,7 +42,7 @@ async fn connections_that_the_origin_closes_cost_no_answer_and_repeat_no_post() 
 }
 
 #[tokio::test]
-async fn a_post_that_an_http2_origin_answers_with_garbage_is_not_sent_again() {
+async fn a_post_is_not_retried_after_an_invalid_http2_response() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("h2c://{}", listener.local_addr().unwrap());
     let orders = Arc::new(AtomicUsize::new(0));
@@ -83,7 +83,7 @@ async fn many_slow_requests_at_a_time_meet_no_hidden_limit() {
 }
 
 #[tokio::test]
-async fn reloads_make_no_upstream_ill() {
+async fn reloads_mark_no_upstream_unhealthy() {
     let origin =
         Origin::start(
             |asked| if asked.target == "/health" { Answer::page("ok").after(Duration::from_millis(500)) } else { Answer::page("here") },
@@ -100,7 +100,7 @@ async fn reloads_make_no_upstream_ill() {
     }
 }
 
-/// A name whose address changes with each look-up; whoever had the last one is gone.
+/// A name whose address changes with each lookup. The previous address becomes unreachable.
 struct Moving {
     addresses: [SocketAddr; 2],
     looked_up: AtomicUsize,

@@ -1,4 +1,4 @@
-//! One page in several forms: languages, encodings and whatever else `Vary` names.
+//! Variants of one URL: languages, encodings and anything else that `Vary` names.
 
 use std::time::Instant;
 
@@ -25,7 +25,7 @@ async fn newspaper() -> (Origin, Site) {
 }
 
 #[tokio::test]
-async fn visitors_get_no_encoding_that_only_others_accept() {
+async fn clients_get_no_encoding_that_only_others_accept() {
     let origin = Origin::start(|asked| {
         let all: Vec<_> = asked.fields.get_all("accept-encoding").iter().filter_map(|value| value.to_str().ok()).collect();
         let answer = Answer::fresh("pretend").field("Vary", "Accept-Encoding").field("Content-Type", "text/plain");

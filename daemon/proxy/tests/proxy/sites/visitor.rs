@@ -1,4 +1,4 @@
-//! Somebody who asks, and what they get.
+//! Test clients and the responses that they receive.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Longer than any answer takes that comes at all, on a busy machine too.
+/// A timeout longer than any response takes, even under load.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A request to be sent.
@@ -40,14 +40,14 @@ impl Ask {
     }
 }
 
-/// An answer as its visitor got it.
+/// A response as the client received it.
 #[derive(Debug, Clone)]
 pub(crate) struct Got {
     pub(crate) status: StatusCode,
     pub(crate) fields: HeaderMap,
-    /// What came of the body.
+    /// The body bytes received.
     pub(crate) body: Vec<u8>,
-    /// Whether it came to its end.
+    /// Whether the body was complete.
     pub(crate) is_whole: bool,
 }
 
@@ -57,23 +57,23 @@ impl Got {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// A field's value, or nothing.
+    /// A header's value, or an empty string.
     pub(crate) fn field(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", |value| value.to_str().unwrap_or("not text"))
     }
 
-    /// Whether it says that it came from the cache (RFC 9211).
+    /// Whether `Cache-Status` reports a hit (RFC 9211).
     pub(crate) fn is_hit(&self) -> bool {
         self.field("cache-status").split(';').any(|part| part.trim() == "hit")
     }
 }
 
-/// Asks over a connection of its own.
+/// Sends a request on a new connection and reads the response.
 pub(crate) async fn ask(site: SocketAddr, ask: Ask) -> Got {
     receive(open(site, ask)).await
 }
 
-/// Asks over a connection of its own, and gives the answer once its head is there.
+/// Sends a request on a new connection and returns once the response headers arrive.
 pub(crate) async fn open(site: SocketAddr, ask: Ask) -> hyper::Result<http::Response<Incoming>> {
     let stream = TcpStream::connect(site).await.expect("the proxy listens");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.expect("a connection needs no answer");
@@ -85,7 +85,7 @@ pub(crate) async fn open(site: SocketAddr, ask: Ask) -> hyper::Result<http::Resp
     sender.send_request(request).await
 }
 
-/// A visitor who speaks HTTP/2 without TLS, all over one connection.
+/// An h2c client that uses one connection for all requests.
 #[derive(Clone)]
 pub(crate) struct Http2Visitor(http2::SendRequest<Full<Bytes>>);
 
@@ -102,7 +102,7 @@ impl Http2Visitor {
         receive(self.open(ask)).await
     }
 
-    /// Gives the answer once its head is there.
+    /// Returns once the response headers arrive.
     pub(crate) async fn open(&mut self, ask: Ask) -> hyper::Result<http::Response<Incoming>> {
         let mut request = ask.0.map(Full::new);
         let target = format!("http://site.example{}", request.uri());
@@ -127,7 +127,7 @@ async fn receive(answer: impl Future<Output = hyper::Result<http::Response<Incom
     got
 }
 
-/// Sends these bytes and reads until the proxy closes the connection, or is silent for a second.
+/// Sends raw bytes and reads until the proxy closes the connection or sends nothing for a second.
 pub(crate) async fn say(site: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(site).await.expect("the proxy listens");
     stream.write_all(bytes).await.expect("the proxy reads");

@@ -1,4 +1,4 @@
-//! What visitors get is what the origin sent, to the last byte, from the origin and from the cache; and what is broken off is not taken for whole.
+//! Clients get exactly the origin's bytes, on a miss and on a hit. A truncated body is never treated as complete.
 
 use std::io::Read;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::sites::origin::Origin;
 use crate::sites::site::Site;
 use crate::sites::visitor::{Ask, Got, PATIENCE};
 
-/// The body as it was before its encoding.
+/// The decoded body.
 fn decoded(got: &Got) -> Vec<u8> {
     let mut plain = Vec::new();
     match got.field("content-encoding") {
@@ -44,7 +44,7 @@ async fn bodies_of_every_length_arrive_whole_in_every_encoding() {
 }
 
 #[tokio::test]
-async fn large_heads_pass_and_are_stored() {
+async fn large_headers_pass_and_are_stored() {
     let line = |number: usize| format!("{number}").repeat(7000);
     let origin = Origin::start(move |_| {
         (0..10).fold(Answer::fresh("big"), |answer, number| answer.field(&format!("X-Big-{number}"), &line(number)))
@@ -64,7 +64,7 @@ async fn large_heads_pass_and_are_stored() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_cut_off_is_cut_off_for_the_visitor_and_not_stored() {
+async fn a_truncated_response_is_truncated_for_the_client_and_not_stored() {
     let short = || Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Content-Length", "100").then("only this").close();
     let unended = || {
         Answer::status("200 OK")
@@ -90,7 +90,7 @@ async fn an_answer_that_is_cut_off_is_cut_off_for_the_visitor_and_not_stored() {
 }
 
 #[tokio::test]
-async fn bytes_beyond_the_announced_length_belong_to_nobody() {
+async fn bytes_beyond_the_announced_length_reach_no_client() {
     let origin = Origin::start(|asked| match asked.target.as_str() {
         "/long" => Answer::page("right").then("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwrong"),
         _ => Answer::page("other"),
@@ -129,7 +129,7 @@ async fn odd_but_valid_chunks_are_understood() {
 }
 
 #[tokio::test]
-async fn an_answer_that_stands_still_after_its_visitor_left_is_given_up() {
+async fn a_response_that_stalls_after_its_client_left_is_abandoned() {
     let part = "x".repeat(60_000);
     let origin = Origin::start(move |asked| match asked.number {
         1 => Answer::status("200 OK")

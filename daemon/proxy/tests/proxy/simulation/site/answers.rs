@@ -1,4 +1,4 @@
-//! What the origin answers: what is right, or what its faults make of it.
+//! The simulated origin's responses, correct or faulty.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use super::page::{Audience, Page, Stamp};
 use super::records::Records;
 use crate::scripted_origin::{Script, Seen, head};
 
-/// Behind a body that is longer than announced: whoever takes it for the next answer gives it to somebody.
+/// Sent after the announced end of a body. A proxy that takes it for the next response would serve it to a client.
 const SMUGGLED: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nx-smuggled: yes\r\ncache-control: max-age=600\r\n\r\nevil";
 
-/// So many bytes never come of a body that is announced as too long.
+/// The number of bytes missing from a body whose announced length is too long.
 const MISSING: u64 = 10;
 
-/// What goes wrong with an answer.
+/// A fault in a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     None,
@@ -55,33 +55,33 @@ impl Fault {
     ];
 }
 
-/// How the origin is at the moment.
+/// The origin's current behaviour.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mood {
-    /// The share of answers with a fault.
+    /// The share of responses with a fault.
     pub(crate) faults: f64,
-    /// Whether it takes its time.
+    /// Whether it responds slowly.
     pub(crate) is_slow: bool,
 }
 
-/// What an edition is answered with.
+/// The response data for one edition of a page.
 struct Edition<'a> {
     page: &'a Page,
     stamp: Stamp,
-    /// Fields of an answer of any kind.
+    /// The headers common to all its responses.
     fields: String,
 }
 
-/// The language that a request gets: it is a part of [`Stamp::variant`].
+/// The language that a request gets. It is part of [`Stamp::variant`].
 pub(crate) fn language(field: Option<&str>) -> u8 {
     u8::from(field.is_some_and(|field| field.starts_with("de")))
 }
 
-/// Added to the variant where the origin has encoded it.
+/// Added to the variant if the origin has encoded the body.
 pub(crate) const ENCODED: u8 = 2;
 
 impl Records {
-    /// The origin's answer to a request.
+    /// The origin's response to a request.
     pub(crate) fn answer(&mut self, seen: &Seen) -> Script {
         let host = seen.field("host").unwrap_or_default();
         let Some(index) = self.pages.iter().position(|page| page.host == host && page.path == seen.target) else {
@@ -127,7 +127,7 @@ impl Records {
                 return Script::default().send(bytes).close();
             }
             Fault::WrongNotModified => {
-                // Without a validator it confirms whatever it was asked about, another variant too.
+                // A 304 without a validator confirms whichever response was revalidated, even another variant.
                 let is_told = page.has_languages || page.has_encodings || self.chance.random();
                 let fields = if is_told { edition.fields.clone() } else { page.cache_fields() };
                 let id = self.note_answer(stamp, page.length, delay);
@@ -156,7 +156,7 @@ impl Records {
         self.send(edition, &fields, range.as_ref(), fault)
     }
 
-    /// Sends a body in some pieces, whole or not.
+    /// Sends a body in several chunks, complete or truncated.
     fn send(&mut self, edition: &Edition<'_>, fields: &str, range: Option<&Range<u64>>, fault: Fault) -> Script {
         let length = edition.page.length;
         let (status, part) = match range {
@@ -173,7 +173,7 @@ impl Records {
             Fault::BrokenOff => announced(body.len()).then(self.pieces(half)).close(),
             Fault::Silent => announced(body.len()).then(self.pieces(half)).wait(Duration::from_secs(40)).close(),
             Fault::TooLong => announced(body.len() + MISSING as usize).then(self.pieces(&body)).close(),
-            // A part of which less comes than it says is broken off as well.
+            // A range that is shorter than announced is truncated too.
             Fault::TooShort if range.is_some() => announced(body.len()).then(self.pieces(half)).close(),
             Fault::TooShort => announced(half.len()).send([half, SMUGGLED.as_bytes()].concat()),
             Fault::Chunked | Fault::ChunkedBrokenOff | Fault::ChunkedGarbage => {
@@ -201,7 +201,7 @@ impl Records {
     }
 }
 
-/// Who an answer is for.
+/// The client that a response is for.
 fn owner(page: &Page, seen: &Seen) -> u16 {
     let visitor = |field: Option<&str>, before: &str| field.and_then(|field| field.strip_prefix(before)?.parse().ok()).unwrap_or_default();
     match page.audience {
@@ -224,7 +224,7 @@ fn is_confirmed(page: &Page, stamp: Stamp, seen: &Seen) -> bool {
     }
 }
 
-/// The range that a request asks for, where it may have one.
+/// The requested range, if it applies.
 fn range(page: &Page, stamp: Stamp, seen: &Seen) -> Option<Range<u64>> {
     let is_same = |tag: &str| page.validator_field(stamp).is_some_and(|(_, own)| own == tag);
     if seen.field("if-range").is_some_and(|tag| !is_same(tag)) {
@@ -241,7 +241,7 @@ fn range(page: &Page, stamp: Stamp, seen: &Seen) -> Option<Range<u64>> {
     (range.start < range.end).then_some(range)
 }
 
-/// A seeded chance for one part of the simulation.
+/// A seeded random generator for one part of the simulation.
 pub(crate) fn chance(seed: u64, part: u64) -> SmallRng {
     rand::SeedableRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ part)
 }

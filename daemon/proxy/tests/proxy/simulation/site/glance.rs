@@ -1,4 +1,4 @@
-//! Asks as the listener does for simple requests: at a glance first.
+//! Tries the fast path first for simple requests, as the listener does.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use isochrone_proxy::front::{GlanceBody, SimpleRequest};
@@ -6,10 +6,10 @@ use isochrone_proxy::{Proxy, Visitor};
 
 use super::records::{End, Got, Visit};
 
-/// What makes a request one that is not simple.
+/// Headers that exclude a request from the fast path.
 const NOT_SIMPLE: [&str; 4] = ["authorization", "cache-control", "range", "if-range"];
 
-/// What the proxy has ready for a request, where it is a simple one.
+/// The fast-path response, if the request is simple and there is one.
 pub(crate) fn glance(proxy: &Proxy, visit: &Visit, (host, target): (&str, &str), visitor: &Visitor) -> Option<Got> {
     if visit.method == "POST" || NOT_SIMPLE.iter().any(|name| visit.field(name).is_some()) {
         return None;

@@ -1,12 +1,12 @@
-//! A site behind the proxy, with its visitors, its editors and its faults, all from one seed and in virtual time.
+//! A site behind the proxy, with clients, editors and faults, all driven by one seed in virtual time.
 //!
 //! ```text
-//!   visitors ──> Proxy::answer ──> origin in memory: answers rightly, or with a fault
+//!   clients ───> Proxy::answer ──> origin in memory: responds correctly, or with a fault
 //!      │            ^ purges, new settings, outages     │
 //!      └── what they got ──> records <── what it said ──┘
 //! ```
 //!
-//! First things break, and every answer is compared with what the origin has said; then they are well, and hits have to come back.
+//! First faults are injected, and every response is checked against what the origin sent. Then the faults stop, and hits must resume.
 
 mod answers;
 mod glance;
@@ -36,37 +36,38 @@ use page::Page;
 use records::{ON_DISCONNECT, Records, Visit};
 use visitors::Reading;
 
-/// A thread's table of ready answers counts for the first proxy that it serves.
+/// A thread's table of pre-rendered responses is charged to the first proxy that it serves.
 const READY_TABLE_BYTES: u64 = 4 << 20;
 
-/// The time at which all runs begin: 2026-01-01.
+/// The start time of all runs: 2026-01-01.
 const BEGINNING: u64 = 1_767_225_600_000_000;
 
-/// By then nothing is left alone any more because it failed or was private.
+/// After this long, all refresh pauses and uncacheable markers have expired.
 const HEALED_AFTER: Duration = Duration::from_secs(200);
 
-/// Whether a run follows from its seed alone. Tokio wakes the tasks that wait on one `watch` in a random order, and lets a seed decide it only when it is built with
-/// `--cfg tokio_unstable`, which `.cargo/config.toml` sets. Without it a run takes one of the orders that are possible, unless it has one visitor alone.
+/// Whether a run is determined by its seed alone. Tokio wakes the tasks that wait on one `watch` in random order, which can be seeded only
+/// with `--cfg tokio_unstable`. `.cargo/config.toml` sets that. Without it, a run with more than one client takes any of the possible
+/// orders.
 #[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
 pub(crate) const EXACT: bool = cfg!(tokio_unstable);
 
-/// What one run is like.
+/// The parameters of one run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
-    /// Everything grows from it.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
-    /// How long things break, in virtual time.
+    /// How long faults are injected, in virtual time.
     pub(crate) time: Duration,
-    /// How many visitors there are; `None`: the seed decides.
+    /// The number of clients. With `None`, the seed decides.
     pub(crate) visitors: Option<u16>,
     /// Prints every event.
     pub(crate) is_shown: bool,
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Outcome {
-    /// What was not as it must be.
+    /// The violations found.
     pub(crate) violations: Vec<String>,
     /// A digest of every event.
     pub(crate) digest: u64,
@@ -81,13 +82,13 @@ impl fmt::Display for Outcome {
 }
 
 impl Plan {
-    /// The usual run of a seed.
+    /// The default plan for a seed.
     pub(crate) const fn new(seed: u64) -> Self {
         Self { seed, time: Duration::from_secs(30), visitors: None, is_shown: false }
     }
 
-    /// Whether nothing depends on the machine's time. Copies in other encodings are made by threads of their own, and evictions wait for the machine's clock: so every fourth seed
-    /// has both, and the others neither.
+    /// Whether the run is independent of real time. Compression runs on separate threads and eviction uses the real clock, so only every
+    /// fourth seed enables them.
     pub(crate) const fn is_timeless(&self) -> bool {
         !self.seed.is_multiple_of(4)
     }
@@ -112,7 +113,7 @@ thread_local! {
     static PANICS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Counts panics of tasks, which end without a word otherwise.
+/// Counts task panics, which would otherwise go unnoticed.
 fn count_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -195,7 +196,7 @@ impl Site {
         Outcome { violations: records.violations.clone(), digest: records.digest(), visits: records.visits, hits: records.hits }
     }
 
-    /// Everything is well again: pages that may be shared are given from the cache, as they are now, and nothing is left behind.
+    /// Stops the faults, then checks that the current version of each shareable page is served from the cache and that nothing has leaked.
     async fn heal(&self) {
         self.origin.set_down(false);
         self.proxy.apply(&[self.spec()]).expect("settings without faults");
@@ -204,7 +205,7 @@ impl Site {
         let pages = self.records().pages.clone();
         for (index, page) in pages.iter().enumerate() {
             let is_shared = matches!(page.audience, page::Audience::All | page::Audience::Authorized);
-            // What is full lets nobody in at first sight, and what is too large never.
+            // A full cache admits no entry on its first request, and never admits one that is too large.
             let is_small = self.is_timeless || page.length < 10_000;
             let mut last = None;
             for _ in 0..4 {

@@ -1,4 +1,4 @@
-//! The pages of the simulated site, and bodies whose every byte tells where it belongs.
+//! The pages of the simulated site. Their bodies encode their own edition and offset throughout.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use rand::seq::IndexedRandom;
 /// The hosts of the site.
 pub(crate) const HOSTS: [&str; 2] = ["site.example", "shop.example"];
 
-/// From this length on a file is kept in slices, with some to spare.
+/// Large enough, with a margin, for a file to be stored in slices.
 const LARGE_BYTES: u64 = 9 << 20;
 
-/// Whom the answers of a page are for.
+/// Which clients a page's responses are for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// Everybody.
+    /// All clients.
     All,
-    /// One visitor, as `Cache-Control: private` says.
+    /// One client, marked with `Cache-Control: private`.
     One,
-    /// One visitor, as only `Set-Cookie` tells.
+    /// One client, indicated only by `Set-Cookie`.
     CookieOwner,
-    /// Who has credentials gets an own answer, all others the same. Nothing but `Authorization` tells.
+    /// Each client with credentials gets its own response, and all others share one. Only `Authorization` indicates this.
     Authorized,
 }
 
-/// By what the origin knows whether a page has changed.
+/// The kind of validator that the origin uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Validator {
     StrongTag,
@@ -35,7 +35,7 @@ pub(crate) enum Validator {
     None,
 }
 
-/// A page, as its origin means it.
+/// A page as the origin defines it.
 #[derive(Debug, Clone)]
 pub(crate) struct Page {
     pub(crate) host: &'static str,
@@ -53,7 +53,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Some page; a large file where that is wanted.
+    /// A random page, or a large file if `is_large`.
     pub(crate) fn any(index: usize, is_large: bool, chance: &mut SmallRng) -> Self {
         let seconds = |among: &[u64], chance: &mut SmallRng| Duration::from_secs(*among.choose(chance).expect("some"));
         let audiences =
@@ -71,7 +71,7 @@ impl Page {
             lifetime: seconds(&[1, 2, 5, 20, 60], chance),
             while_revalidate: seconds(&[0, 0, 3, 10], chance),
             if_error: seconds(&[0, 0, 5, 30], chance),
-            // With it an answer may be shared although its request had credentials (RFC 9111 section 3.5).
+            // `must-revalidate` would allow sharing the response to a request with credentials (RFC 9111 section 3.5).
             must_revalidate: audience != Audience::Authorized && chance.random_bool(0.2),
             has_languages: !is_large && chance.random_bool(0.25),
             has_encodings: !is_large && chance.random_bool(0.25),
@@ -82,7 +82,7 @@ impl Page {
         self.length >= LARGE_BYTES
     }
 
-    /// What the page says to caches, a field a line.
+    /// The page's caching headers, one per line.
     pub(crate) fn cache_fields(&self) -> String {
         let mut control = format!("max-age={}", self.lifetime.as_secs());
         for (name, window) in [("stale-while-revalidate", self.while_revalidate), ("stale-if-error", self.if_error)] {
@@ -104,7 +104,7 @@ impl Page {
         format!("cache-control: {control}\n{vary}surrogate-key: {} all-pages\ncontent-type: text/plain\n", self.tag)
     }
 
-    /// The field that tells this edition from others.
+    /// The validator header of this edition.
     pub(crate) fn validator_field(&self, stamp: Stamp) -> Option<(&'static str, String)> {
         let tag = format!("\"{}-{}-{}-{}\"", stamp.page, stamp.version, stamp.owner, stamp.variant);
         match self.validator {
@@ -119,20 +119,20 @@ impl Page {
     }
 }
 
-/// Which edition of which page: stands in every cell of its body, with the cell's place.
+/// Identifies an edition of a page. Every cell of the body contains it, with the cell's index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
     /// Which page.
     pub(crate) page: u8,
-    /// How often it had changed.
+    /// How often the page had changed.
     pub(crate) version: u16,
-    /// Whose it is; 0: everybody's.
+    /// The client that it is for, or 0 for all clients.
     pub(crate) owner: u16,
     /// The language, and whether it is encoded by the origin.
     pub(crate) variant: u8,
 }
 
-/// The bytes of a cell, of which the first eight tell.
+/// The size of a cell. Its first eight bytes carry the data.
 const CELL: u64 = 32;
 
 impl Stamp {
@@ -159,7 +159,7 @@ impl Stamp {
         bytes
     }
 
-    /// Where bytes that begin at `start` are not this body's, and what is there.
+    /// Describes where `bytes`, at offset `start`, differ from this body. `None` if they match.
     pub(crate) fn foreign(self, start: u64, bytes: &[u8]) -> Option<String> {
         let own = self.bytes(start..start + bytes.len() as u64);
         if own == bytes {

@@ -1,4 +1,4 @@
-//! What the origin has said and what was purged, and whether an answer to a visitor agrees with it.
+//! The oracle: records the origin's responses and the purges, and checks each client's response against them.
 
 use std::time::Duration;
 
@@ -11,30 +11,30 @@ use xxhash_rust::xxh3::Xxh3;
 use super::answers::{ENCODED, Mood, language};
 use super::page::{Page, Stamp};
 
-/// Stale answers while the origin is away, by the site's settings.
+/// The site's stale window while the origin is unreachable.
 pub(crate) const ON_DISCONNECT: Duration = Duration::from_secs(20);
 
-/// An answer of the origin, or that an earlier one still holds.
+/// A response from the origin, which may be a revalidation of an earlier one.
 #[derive(Debug, Clone, Copy)]
 struct Answer {
     order: u64,
-    /// When its head left.
+    /// When its headers were sent.
     at: Duration,
     stamp: Stamp,
     length: u64,
 }
 
-/// A purge that has returned, or a change that makes a page out of date as one does.
+/// A completed purge, or a change that invalidates a page in the same way.
 #[derive(Debug)]
 struct Purged {
     purge: Purge,
-    /// Nothing that was made before this is right for whoever comes after `returned`.
+    /// A request that starts after `returned` must not get a response generated before this.
     began: u64,
     returned: u64,
     at: Duration,
 }
 
-/// A request, as far as its answer depends on it.
+/// The parts of a request that its response depends on.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Visit {
     pub(crate) visitor: u16,
@@ -46,18 +46,18 @@ pub(crate) struct Visit {
     pub(crate) at: Duration,
 }
 
-/// How reading an answer ended.
+/// How reading a response ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum End {
-    /// As one that is whole.
+    /// The body appeared complete.
     Whole,
-    /// It broke off, and the visitor knows.
+    /// The body was truncated, and the client noticed.
     BrokenOff,
-    /// The visitor left.
+    /// The client disconnected.
     Left,
 }
 
-/// What a visitor got.
+/// The response that a client received.
 #[derive(Debug)]
 pub(crate) struct Got {
     pub(crate) status: StatusCode,
@@ -66,7 +66,7 @@ pub(crate) struct Got {
     pub(crate) end: End,
 }
 
-/// Everything that is known of a run. All of it happens one after the other, which `order` counts.
+/// The history of a run. Events are sequential and numbered by `order`.
 pub(crate) struct Records {
     pub(crate) pages: Vec<Page>,
     pub(crate) versions: Vec<u16>,
@@ -94,7 +94,7 @@ impl Got {
         self.fields.get(name)?.to_str().ok()
     }
 
-    /// What this cache says of itself.
+    /// The `Cache-Status` header.
     pub(crate) fn cache_status(&self) -> &str {
         self.field("cache-status").unwrap_or_default()
     }
@@ -128,7 +128,7 @@ impl Records {
         self.order
     }
 
-    /// The visit, as one that begins now.
+    /// Stamps a request as starting now.
     pub(crate) fn begin(&mut self, visit: Visit) -> Visit {
         Visit { order: self.next_order(), at: self.now(), ..visit }
     }
@@ -150,7 +150,7 @@ impl Records {
         self.trace.digest()
     }
 
-    /// Notes an answer of the origin whose head leaves after `delay`, and gives the number that it is known by.
+    /// Records an origin response whose headers are sent after `delay`. Returns its id.
     pub(crate) fn note_answer(&mut self, stamp: Stamp, length: u64, delay: Duration) -> usize {
         let answer = Answer { order: self.next_order(), at: self.now() + delay, stamp, length };
         self.tell(&format!("origin {}: {stamp:?} after {delay:?}", self.answers.len()));
@@ -158,14 +158,14 @@ impl Records {
         self.answers.len() - 1
     }
 
-    /// Notes a purge that has returned, and concerns what was made before `began`.
+    /// Records a completed purge, which applies to responses generated before `began`.
     pub(crate) fn note_purge(&mut self, purge: Purge, began: u64, at: Duration) {
         self.tell(&format!("purged {purge:?}"));
         let returned = self.next_order();
         self.purges.push(Purged { purge, began, returned, at });
     }
 
-    /// Compares what a visitor got with what is known.
+    /// Checks a client's response against the records.
     pub(crate) fn check(&mut self, visit: &Visit, got: &Got) {
         self.visits += 1;
         self.hits += u64::from(got.cache_status().contains("; hit"));
@@ -193,7 +193,7 @@ impl Records {
         }
     }
 
-    /// Notes that something is not as it must be.
+    /// Records a violation.
     pub(crate) fn fail(&mut self, fault: &str) {
         let text = format!("at {} ms: {fault}", self.now().as_millis());
         self.tell(&text);
@@ -204,7 +204,7 @@ impl Records {
         self.answers.get(got.number("x-made")?)
     }
 
-    /// The last time that the origin vouched for it.
+    /// The origin's latest response that generated or validated it.
     fn vouched(&self, got: &Got) -> Option<&Answer> {
         let confirmed = got.number("x-confirmed").and_then(|id| self.answers.get(id));
         self.made(got).into_iter().chain(confirmed).max_by_key(|answer| answer.order)
@@ -219,11 +219,11 @@ impl Records {
             return Err(format!("somebody else's cookie: {cookie}"));
         }
         let is_expected = match got.status.as_u16() {
-            // What is wrong in itself may reach who asked for it, and nobody else.
+            // An origin's faulty response may reach only the client that requested it.
             _ if got.fields.contains_key("x-error") => is_own_word(got),
             200 => got.fields.contains_key("x-made") || visit.method != "GET",
             206 => visit.field("range").is_some() && got.fields.contains_key("x-made"),
-            // One that nobody asked for may be the origin's own word.
+            // An unsolicited 304 may have come straight from the origin.
             304 => visit.field("if-none-match").is_some() || visit.field("if-modified-since").is_some() || is_own_word(got),
             416 => visit.field("range").is_some(),
             500 | 502 | 503 | 504 => true,
@@ -292,7 +292,7 @@ impl Records {
         if let Some(purged) = hard.iter().find(|purged| made.order < purged.began) {
             return Err(format!("made before {purged:?}"));
         }
-        // The windows for stale answers begin with the last one.
+        // The stale windows start at the last soft purge.
         let last = soft.iter().filter(|purged| vouched.order < purged.began).max_by_key(|purged| purged.at);
         match last {
             Some(purged) if stale_window(page, got).is_none_or(|window| visit.at >= purged.at + window) => {
@@ -311,18 +311,18 @@ impl Records {
     }
 }
 
-/// Whether the origin has said it to this request and to no other.
+/// Whether the origin sent this response for this request only.
 fn is_own_word(got: &Got) -> bool {
     let status = got.cache_status();
     status.contains("; fwd=") && !status.contains("; collapsed") && !status.contains("; stored")
 }
 
-/// For how long an answer may be given after its lifetime, by what the cache says of it. `None`: it is told as fresh.
+/// How long past its lifetime a response may be served, given its `Cache-Status`. `None` if it is reported as fresh.
 fn stale_window(page: &Page, got: &Got) -> Option<Duration> {
     let status = got.cache_status();
     let detail = status.split_once("detail=").map_or("", |(_, detail)| detail);
     let window = match detail {
-        // Whoever joins an answer that is still coming refreshes it as well.
+        // A request that joins an in-flight response also triggers a refresh.
         _ if status.contains("; collapsed") => page.while_revalidate,
         "updating" => page.while_revalidate,
         "origin-error" | "origin-full" => page.if_error,
@@ -332,7 +332,7 @@ fn stale_window(page: &Page, got: &Got) -> Option<Duration> {
     Some(if page.must_revalidate { Duration::ZERO } else { window })
 }
 
-/// Whether a purge concerns a page.
+/// Whether a purge matches a page.
 fn concerns(what: &PurgeWhat, page: &Page) -> bool {
     let url = format!("{}{}", page.host, page.path);
     match what {
@@ -344,7 +344,7 @@ fn concerns(what: &PurgeWhat, page: &Page) -> bool {
     }
 }
 
-/// The body of a copy that the proxy has made. `None` where only a part of it came.
+/// Decodes the body of a copy that the proxy compressed. `None` if it is incomplete.
 fn decode(got: &Got) -> Result<Option<Vec<u8>>, String> {
     if got.end != End::Whole {
         return Ok(None);

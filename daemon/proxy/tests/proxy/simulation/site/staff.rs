@@ -1,4 +1,4 @@
-//! Who runs the site: editors who change pages and purge them, and operators who change settings while requests are under way.
+//! Simulated editors, who change and purge pages, and operators, who change settings while requests are in flight.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ impl Site {
         }
     }
 
-    /// Purges, by all that there is to purge by.
+    /// Sends purges of every kind.
     pub(super) async fn purge(self, mut chance: SmallRng, until: Duration) {
         loop {
             sleep(Duration::from_millis(*[5, 100, 2000, 10_000].choose(&mut chance).expect("some"))).await;
@@ -50,7 +50,7 @@ impl Site {
         }
     }
 
-    /// Puts other settings in force, takes the origin away for a while, and looks at the memory.
+    /// Changes settings, takes the origin down for a while, and checks memory use.
     pub(super) async fn operate(self, mut chance: SmallRng, until: Duration) {
         while self.records().now() < until {
             match chance.random_range(0..6) {
@@ -70,7 +70,7 @@ impl Site {
         }
     }
 
-    /// Puts settings in force that change how requests travel, but not what is right.
+    /// Applies settings that change how requests are forwarded, but not which responses are correct.
     pub(super) fn apply(&self, chance: &mut SmallRng) {
         let mut spec = self.spec();
         spec.transfer.tries = chance.random_range(1..4);

@@ -1,4 +1,4 @@
-//! What visitors do: they ask in many ways, read slowly, and leave.
+//! Simulated clients, which send varied requests, read slowly and disconnect.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,19 +16,20 @@ use super::Site;
 use super::glance::glance;
 use super::records::{End, Got, Visit};
 
-/// By then every request has ended, whatever the origin does: one that waits for somebody else's answer, asks itself, and gets the longest body.
+/// Every request ends within this time, whatever the origin does. The worst case waits on a cache lock, then fetches the longest body
+/// itself.
 const ENDED_WITHIN: Duration = Duration::from_secs(120);
 
-/// How an answer is read.
+/// How a response is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reading {
-    /// As it comes.
+    /// As fast as it arrives.
     Quick,
-    /// With so many milliseconds between the pieces.
+    /// With this many milliseconds between chunks.
     Slow(u64),
-    /// Only that many pieces.
+    /// Only this many chunks.
     Leaves(usize),
-    /// Not at all, unless it begins within so many milliseconds.
+    /// Not at all, unless it starts within this many milliseconds.
     GivesUp(u64),
 }
 
@@ -44,7 +45,7 @@ impl Reading {
 }
 
 impl Site {
-    /// A visitor who comes again and again, until the time is over.
+    /// A client that keeps sending requests until `until`.
     pub(crate) async fn visit(self, visitor: u16, mut chance: SmallRng, until: Duration) {
         let mut validators = vec![None; self.records().pages.len()];
         loop {
@@ -63,7 +64,7 @@ impl Site {
     }
 
     fn any_visit(&self, visitor: u16, chance: &mut SmallRng, validators: &[Option<(&'static str, String)>]) -> Visit {
-        // The first pages are asked for more often.
+        // The first pages are requested more often.
         let page = chance.random_range(0..validators.len()).min(chance.random_range(0..validators.len()));
         let length = self.records().pages[page].length;
         let is_large = self.records().pages[page].is_large();
@@ -105,11 +106,11 @@ impl Site {
         self.records().begin(Visit { visitor, page, method, fields, ..Visit::default() })
     }
 
-    /// Does a request, and checks what comes of it. `None` where the visitor left before it began.
+    /// Sends a request and checks the response. `None` if the client disconnected before the response started.
     pub(crate) async fn ask(&self, visit: &Visit, reading: Reading) -> Option<Got> {
         let answered = timeout(ENDED_WITHIN, self.ask_and_read(visit, reading)).await;
         let mut records = self.records();
-        // What is looked at once more when the time is up may be there after all, though nobody was told.
+        // The timeout polls the request once more, so it may complete then even though a wake-up was lost.
         let is_late = records.now() >= visit.at + ENDED_WITHIN;
         match answered.ok().filter(|_| !is_late) {
             Some(Some((got, began))) => {
@@ -130,7 +131,7 @@ impl Site {
         }
     }
 
-    /// The answer, and when the origin took a POST.
+    /// The response, and when the origin accepted a POST.
     async fn ask_and_read(&self, visit: &Visit, reading: Reading) -> Option<(Got, u64)> {
         let (host, path) = {
             let page = &self.records().pages[visit.page];
