@@ -462,7 +462,7 @@ fn the_readme_begins_with_the_two_commands() {
     let readme = read("README.md");
     let lines = shell_lines(&readme);
     let first = |start: &str| lines.iter().position(|line| line.starts_with(start)).unwrap_or_else(|| panic!("no {start}"));
-    assert!(first("cargo run --release -- dev") < 5);
+    assert!(first("cargo run --profile quick -- dev") < 5);
     assert!(first("cargo test ") < 5);
     let tests: BTreeSet<&&str> = lines.iter().filter(|line| line.starts_with("cargo test ")).collect();
     assert_eq!(tests, BTreeSet::from([&"cargo test --workspace --locked"]), "one test command");
