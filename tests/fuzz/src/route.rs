@@ -89,7 +89,6 @@ pub fn route(mut input: &[u8]) -> Option<()> {
             }
             Prepared::Errand(routed) => {
                 check_upstream_request(&routed);
-                assert!(peer == LOAD_BALANCER || !routed.head.headers.contains_key("x-original-url"), "a client overrides the path");
                 let (mut response, ()) = Response::new(()).into_parts();
                 (response.status, response.headers) = (status, headers.clone());
                 routed.receive(&mut response);
@@ -107,7 +106,7 @@ fn check_upstream_request(routed: &RoutedRequest) {
     let (path, headers) = (routed.head.uri.path(), &routed.head.headers);
     assert!(path.starts_with('/') || path == "*", "the origin gets the path {path}");
     assert_eq!(headers.get_all(HOST).iter().count(), 1);
-    assert_eq!(["keep-alive", "proxy-connection"].iter().find(|name| headers.contains_key(**name)), None);
+    assert_eq!(["keep-alive", "proxy-connection", "x-original-url"].iter().find(|name| headers.contains_key(**name)), None);
     if &*routed.key.host != "shop.example" {
         return;
     }
