@@ -1,8 +1,6 @@
 //! Details of an HTTP/1.1 message that the `http` crate's types cannot hold. They travel in the message's extensions, beside
 //! [`hyper::ext::ReasonPhrase`].
 
-#![allow(dead_code, reason = "the codec and the pipeline are adopting these types")]
-
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -12,7 +12,7 @@ use isochrone_ident::lock;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::Net;
 use super::balance::SmoothedLatency;
@@ -81,12 +81,16 @@ struct KeptPool {
 /// By origin name. An origin has several pools, newest first, for some time after its settings change.
 type OriginPools = BTreeMap<String, Vec<Arc<KeptPool>>>;
 
+/// Adding a pool copies one shard, so thousands of origins can be added one at a time.
+type PoolShards = [ArcSwap<OriginPools>; SHARDS];
+const SHARDS: usize = 256;
+
 /// The pools of all origins. An upstream keeps its health across configuration changes, and its connections if their settings stay the same.
 pub struct Upstreams {
     net: Arc<dyn Net>,
     seed: AtomicU64,
     background: Handle,
-    pools: Arc<ArcSwap<OriginPools>>,
+    pools: Arc<PoolShards>,
     /// Held while pools are added or dropped.
     changing: Arc<Mutex<()>>,
     large_windows: Arc<Semaphore>,
@@ -97,7 +101,7 @@ impl Upstreams {
     /// Starts without pools. DNS refreshes and health checks run on `background`, and `seed` seeds all random choices.
     #[must_use]
     pub fn new(net: Arc<dyn Net>, seed: u64, background: Handle) -> Self {
-        let (pools, changing) = (Arc::new(ArcSwap::<OriginPools>::default()), Arc::new(Mutex::new(())));
+        let (pools, changing): (Arc<PoolShards>, _) = (Arc::new(std::array::from_fn(|_| ArcSwap::default())), Arc::new(Mutex::new(())));
         let _sweep = BackgroundTask(background.spawn(sweep(Arc::clone(&pools), Arc::clone(&changing))));
         Self {
             net,
@@ -113,12 +117,13 @@ impl Upstreams {
     /// The pool for this origin. It is cheap enough to call for every request. An unused pool is dropped after some minutes.
     #[must_use]
     pub fn pool(&self, spec: &OriginSpec) -> Arc<Pool> {
-        find(&self.pools.load(), spec).unwrap_or_else(|| self.add(spec))
+        let shard = &self.pools[xxh3_64(spec.name.as_bytes()) as usize % SHARDS];
+        find(&shard.load(), spec).unwrap_or_else(|| self.add(shard, spec))
     }
 
-    fn add(&self, spec: &OriginSpec) -> Arc<Pool> {
+    fn add(&self, shard: &ArcSwap<OriginPools>, spec: &OriginSpec) -> Arc<Pool> {
         let _changing = lock(&self.changing);
-        let old = self.pools.load_full();
+        let old = shard.load_full();
         if let Some(pool) = find(&old, spec) {
             return pool;
         }
@@ -128,7 +133,7 @@ impl Upstreams {
         let kept = KeptPool { basis, pool: Arc::clone(&pool), is_wanted: AtomicBool::new(true), sweeps: AtomicU32::new(0) };
         let mut pools = OriginPools::clone(&old);
         pools.entry(spec.name.clone()).or_default().insert(0, Arc::new(kept));
-        self.pools.store(Arc::new(pools));
+        shard.store(Arc::new(pools));
         pool
     }
 
@@ -232,29 +237,33 @@ fn limits(basis: &PoolBasis) -> HealthLimits {
 }
 
 /// Closes connections that have been idle too long, reloads changed TLS files, and drops unused pools.
-async fn sweep(pools: Arc<ArcSwap<OriginPools>>, changing: Arc<Mutex<()>>) {
+async fn sweep(shards: Arc<PoolShards>, changing: Arc<Mutex<()>>) {
     loop {
         sleep(SWEEP).await;
-        let now = Instant::now();
-        let current = pools.load_full();
-        let mut is_any_forgotten = false;
-        for kept in current.values().flatten() {
-            for member in &kept.pool.members {
-                member.server.connections.expire(now);
-                if let Some(tls) = &member.server.opener.tls {
-                    tls.refresh();
-                }
+        shards.iter().for_each(|pools| sweep_shard(pools, &changing));
+    }
+}
+
+fn sweep_shard(pools: &ArcSwap<OriginPools>, changing: &Mutex<()>) {
+    let now = Instant::now();
+    let current = pools.load_full();
+    let mut is_any_forgotten = false;
+    for kept in current.values().flatten() {
+        for member in &kept.pool.members {
+            member.server.connections.expire(now);
+            if let Some(tls) = &member.server.opener.tls {
+                tls.refresh();
             }
-            is_any_forgotten |= kept.grow_old();
         }
-        drop(current);
-        if is_any_forgotten {
-            let _changing = lock(&changing);
-            let mut left = OriginPools::clone(&pools.load());
-            left.values_mut().for_each(|kept| kept.retain(|kept| !kept.is_forgotten()));
-            left.retain(|_, kept| !kept.is_empty());
-            pools.store(Arc::new(left));
-        }
+        is_any_forgotten |= kept.grow_old();
+    }
+    drop(current);
+    if is_any_forgotten {
+        let _changing = lock(changing);
+        let mut left = OriginPools::clone(&pools.load());
+        left.values_mut().for_each(|kept| kept.retain(|kept| !kept.is_forgotten()));
+        left.retain(|_, kept| !kept.is_empty());
+        pools.store(Arc::new(left));
     }
 }
 

@@ -2,10 +2,17 @@
 
 use std::sync::Arc;
 
-use super::super::{Cache, CacheOptions, Content, Object, Purge, PurgeBatch, PurgeWhat};
+use http::uri::Scheme;
+use isochrone_config::{OriginSpec, UpstreamSpec};
+use isochrone_ident::WallMicros;
+
+use super::super::{Cache, CacheOptions, Content, DiskOptions, Object, Purge, PurgeBatch, PurgeWhat};
 use super::CacheFiles;
 use super::simulated::SimulatedFiles;
-use crate::route::PageKey;
+use crate::account::Ledger;
+use crate::route::{PageKey, TableSettings};
+use crate::upstream::SystemNet;
+use crate::{NoInterim, Proxy, ProxyParts, Visitor};
 
 /// `/kept`, `/long`, `/purged`, `/old/1` and `/film` of `shop.example`, and the last slice of `/film`.
 const PAGES: &str = "\
@@ -33,14 +40,16 @@ const PAGES: &str = "\
 const PURGES: &str = "\
     3300000019fd23b98fb04e4e070095a0cd80eacba2a3a40101000003a6b2d8d08ae6bfdb1a1102000003001102000005000000050000000500000004000000";
 
-fn released_files() -> Arc<SimulatedFiles> {
+fn released_contents() -> [(&'static str, Vec<u8>); 3] {
     let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).expect("ASCII"), 16).expect("hexadecimal");
     let decode = |text: &str| text.as_bytes().chunks(2).map(byte).collect::<Vec<_>>();
-    let files = Arc::new(SimulatedFiles::default());
     let bodies = ("x".repeat(1030) + &"7".repeat(10)).into_bytes();
-    for (name, bytes) in
-        [("0000000000.bodies-v1", bodies), ("0000000000.pages-v1", decode(PAGES)), ("0000000001.purges-v1", decode(PURGES))]
-    {
+    [("0000000000.bodies-v1", bodies), ("0000000000.pages-v1", decode(PAGES)), ("0000000001.purges-v1", decode(PURGES))]
+}
+
+fn released_files() -> Arc<SimulatedFiles> {
+    let files = Arc::new(SimulatedFiles::default());
+    for (name, bytes) in released_contents() {
         files.append(name, &bytes).expect("there is room");
     }
     files
@@ -107,4 +116,46 @@ async fn the_slices_of_a_format_1_entry_stay_readable() {
     let cache = cache_on(&released_files());
     let Content::Slices(set) = take(&cache, "/film").await.expect("it was written").body.content else { panic!("it is sliced") };
     assert_eq!(cache.recall_slice(&set, 8).await.expect("it was written").joined().expect("it is in memory"), "7777777777");
+}
+
+/// The status of a plain HTTP request that may not go upstream, at a proxy that starts on the released files.
+async fn status_after_upgrade(only_scheme: Option<Scheme>, path: &str) -> u16 {
+    let folder = tempfile::tempdir().expect("a directory");
+    for (name, bytes) in released_contents() {
+        std::fs::write(folder.path().join(name), bytes).expect("written");
+    }
+    let proxy = Proxy::new(ProxyParts {
+        // A minute after the files were written.
+        wall: Arc::new(|| WallMicros(1_798_259_963_000_000)),
+        net: Arc::new(SystemNet::from_system()),
+        seed: 1,
+        background: tokio::runtime::Handle::current(),
+        cache: CacheOptions { disk: Some(DiskOptions { folder: folder.path().into(), bytes_max: 1 << 30 }), ..CacheOptions::default() },
+        table: TableSettings::default(),
+        observer: Arc::new(Ledger::new(None)),
+    });
+    let upstreams = vec![UpstreamSpec { url: "http://127.0.0.1:1".to_owned(), weight: 1, backup: false }];
+    proxy.apply(&[OriginSpec { name: "site".to_owned(), hosts: vec!["*".to_owned()], upstreams, ..OriginSpec::default() }]).expect("valid");
+    if let Some(scheme) = only_scheme {
+        proxy.serve_only(scheme);
+    }
+    let request = http::Request::get(path).header("host", "shop.example").header("cache-control", "only-if-cached");
+    let peer = std::net::SocketAddr::from(([192, 0, 2, 7], 40_000));
+    let client = Visitor {
+        peer,
+        client: peer.ip(),
+        is_tls: false,
+        server_name: None,
+        version: http::Version::HTTP_11,
+        interim: Arc::new(NoInterim),
+    };
+    proxy.answer(request.body(crate::body::empty()).expect("a request"), client).await.status().as_u16()
+}
+
+#[tokio::test]
+async fn i2_format_1_entries_stay_hits_only_where_their_scheme_is_known() {
+    assert_eq!(status_after_upgrade(Some(Scheme::HTTP), "/kept").await, 200);
+    assert_eq!(status_after_upgrade(Some(Scheme::HTTP), "/purged").await, 504);
+    assert_eq!(status_after_upgrade(Some(Scheme::HTTPS), "/kept").await, 504);
+    assert_eq!(status_after_upgrade(None, "/kept").await, 504);
 }
