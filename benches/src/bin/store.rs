@@ -1,4 +1,4 @@
-//! The store's figures: redb against fjall in the shape of our committer, and then the store itself with a million keys.
+//! The store's figures: redb alone, used as a committer without a write-ahead log would use it, and then the store itself with a million keys.
 //!
 //! `cargo run --release -p benches --bin store` (a few minutes; `--keys` and `--seconds` make it shorter).
 
@@ -36,21 +36,13 @@ struct Arguments {
     open: Option<PathBuf>,
 }
 
-/// An engine in our committer's shape: each write reads what is held, replaces it and appends to a log; a batch is synced once.
-trait Engine: Sized {
-    const NAME: &'static str;
-    fn open(dir: &Path) -> Result<Self, Failure>;
-    fn batch(&mut self, rows: &[([u8; 32], &[u8])]) -> Result<(), Failure>;
-}
-
 const RECORDS: TableDefinition<'static, &'static [u8], &'static [u8]> = TableDefinition::new("records");
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("log");
 
+/// Each write reads the old value, replaces it and appends to a log. A batch is synced once.
 struct Redb(redb::Database, u64);
 
-impl Engine for Redb {
-    const NAME: &'static str = "redb 4";
-
+impl Redb {
     fn open(dir: &Path) -> Result<Self, Failure> {
         Ok(Self(redb::Builder::new().set_cache_size(128 << 20).create(dir.join("redb"))?, 0))
     }
@@ -78,9 +70,9 @@ fn row_key(number: u64) -> [u8; 32] {
     key
 }
 
-fn compare<E: Engine>(arguments: &Arguments, value_bytes: usize) -> Result<(), Failure> {
+fn redb_alone(arguments: &Arguments, value_bytes: usize) -> Result<(), Failure> {
     let dir = tempfile::tempdir_in(&arguments.dir)?;
-    let mut engine = E::open(dir.path())?;
+    let mut engine = Redb::open(dir.path())?;
     let value = vec![7; value_bytes];
     let mut numbers: Vec<[u8; 32]> = (0..arguments.keys).map(row_key).collect();
     numbers.sort_unstable();
@@ -99,7 +91,7 @@ fn compare<E: Engine>(arguments: &Arguments, value_bytes: usize) -> Result<(), F
         }
         let rate = times.len() as f64 * f64::from(batch) / started.elapsed().as_secs_f64();
         let [p50, p99, max] = [times.value_at_quantile(0.5), times.value_at_quantile(0.99), times.max()].map(|us| us as f64 / 1000.0);
-        println!("| {} | {value_bytes} | {batch} | {rate:.0} | {p50:.2} | {p99:.2} | {max:.1} |", E::NAME);
+        println!("| redb | {value_bytes} | {batch} | {rate:.0} | {p50:.2} | {p99:.2} | {max:.1} |");
     }
     Ok(())
 }
@@ -232,7 +224,7 @@ async fn main() -> Result<(), Failure> {
     println!("{} keys; a write reads, replaces and logs; one sync a batch; 128 MiB of cache\n", arguments.keys);
     println!("| engine | value bytes | batch | writes/s | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|---|---|");
     for value_bytes in [100, 256] {
-        compare::<Redb>(&arguments, value_bytes)?;
+        redb_alone(&arguments, value_bytes)?;
     }
     whole_store(&arguments).await
 }
