@@ -312,7 +312,9 @@ impl<D: Deployment> Driver<'_, D> {
         });
         // A proxy that changes an ETag keeps the origin's text inside it.
         let is_source = |sent: &&String| etag.as_ref().is_some_and(|etag| etag.contains(sent.trim_start_matches("W/").trim_matches('"')));
-        let origin_etag = sent.iter().find(|sent| etag.as_ref() == Some(sent)).or_else(|| sent.iter().find(is_source)).cloned();
+        // It compresses the uncompressed body, whose ETag is the strong one if the origin has sent both.
+        let source = || sent.iter().filter(is_source).min_by_key(|sent| sent.starts_with("W/"));
+        let origin_etag = sent.iter().find(|sent| etag.as_ref() == Some(sent)).or_else(source).cloned();
         Some(CachedCopy { etag, origin_etag, last_modified: header("Last-Modified"), version: content.version })
     }
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::stream::{BoxStream, StreamExt};
@@ -12,8 +13,13 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::ext::ReasonPhrase;
 use isochrone_freshness::{Asked, Delivery, deliver, keep_for_not_modified};
+use tokio::time::timeout;
 
 use crate::body::{BodyError, ResponseBody};
+use crate::cache::Cache;
+
+const MEASURED_BYTES_MAX: usize = 1 << 20;
+const MEASURE_WAIT: Duration = Duration::from_secs(1);
 
 /// Which bytes of a body a client gets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,6 +104,34 @@ impl BodyCursor {
     pub(super) fn into_body(self, length: Option<u64>) -> ResponseBody {
         let first = futures_util::stream::iter((!self.rest.is_empty()).then(|| Ok(Frame::data(self.rest))));
         stream_body(Box::pin(first.chain(http_body_util::BodyStream::new(self.body))), length)
+    }
+}
+
+/// Reads ahead in a body of unknown length, because a range can be served only once the length is known. If the body ends within
+/// [`MEASURED_BYTES_MAX`] and [`MEASURE_WAIT`], the result has an exact length.
+pub(super) async fn measure(mut body: ResponseBody, cache: &Cache) -> ResponseBody {
+    let Some(memory) = cache.reserve(MEASURED_BYTES_MAX as u64) else { return body };
+    let (mut start, mut last) = (Vec::new(), None);
+    let read = async {
+        while start.len() <= MEASURED_BYTES_MAX {
+            match body.frame().await.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => start.extend_from_slice(&data),
+                Some(Ok(Err(_))) | None => return true,
+                Some(Err(error)) => {
+                    last = Some(Err(error));
+                    break;
+                }
+            }
+        }
+        false
+    };
+    let length = timeout(MEASURE_WAIT, read).await.unwrap_or(false).then_some(start.len() as u64);
+    let start = (!start.is_empty()).then(|| Ok(Frame::data(Bytes::from(start))));
+    // The reservation lasts as long as the body.
+    let frames = futures_util::stream::iter(start.into_iter().chain(last)).inspect(move |_| _ = &memory);
+    match length {
+        Some(_) => stream_body(Box::pin(frames), length),
+        None => stream_body(Box::pin(frames.chain(http_body_util::BodyStream::new(body))), None),
     }
 }
 

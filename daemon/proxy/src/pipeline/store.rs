@@ -15,7 +15,7 @@ use isochrone_freshness::{
 
 use super::cache_lock::{CacheLock, LockResult};
 use super::context::{FetchContext, range_header};
-use super::delivery::{BodyPart, apply_conditions, cut, is_event_stream};
+use super::delivery::{BodyPart, apply_conditions, cut, is_event_stream, measure};
 use super::failure::{OriginFailure, is_failure};
 use super::fetch::{FetchResult, UpstreamResponse};
 use super::fill::{Fill, FillReader};
@@ -165,7 +165,12 @@ impl Fetch<'_> {
         let is_refresh = self.is_background || context.role.is_refresh;
         let home = (*plan == Plan::Whole && self.lock.is_some()).then_some(HomeRoute { slice: 0, is_refresh });
         let sending = if self.is_background { context.sending_silently() } else { context.sending() };
-        Box::pin(fetcher.get(context, head, sending, home)).await
+        let mut response = Box::pin(fetcher.get(context, head, sending, home)).await?;
+        let needs_length = !matches!(plan, Plan::Range(_)) && !self.is_background && context.range().is_some();
+        if needs_length && response.head.status == StatusCode::OK && response.body.size_hint().exact().is_none() {
+            response.body = Box::pin(measure(response.body, &self.handler.storage.cache)).await;
+        }
+        Ok(response)
     }
 
     fn decide(&mut self, plan: &Plan, response: UpstreamResponse, since: Checkpoint) -> Step {

@@ -6,7 +6,7 @@ use crate::proxy::client::Ending;
 use crate::proxy::driver::Exchange;
 use crate::proxy::message::{FETCH_ID, REQUEST_ID, Upload};
 use crate::proxy::origin::{Fetch, REASON};
-use crate::proxy::resource::{Kind, NOTE, Resource};
+use crate::proxy::resource::{Kind, NOTE, Ranges, Resource};
 
 /// According to the manual, a shorter response that is not stored is not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1_400;
@@ -14,8 +14,9 @@ const COMPRESSED_BYTES_MIN: usize = 1_400;
 impl Case<'_> {
     pub(super) fn check_upstream_requests(&self) -> Checked {
         let Exchange { request, direct, response, .. } = self.exchange;
-        // A rule that changes the path may change its spelling too.
-        let is_rewritten = direct.path() != request.head.path();
+        // A rule that changes the path may change its spelling too, and one that changes the query escapes raw characters.
+        let is_escaped = direct.query() != request.head.query() && direct.path().contains(['<', '>', '`', '"']);
+        let is_rewritten = direct.path() != request.head.path() || is_escaped;
         for Fetch { request: seen, upload, .. } in self.own_fetches() {
             let is_same_target = if is_rewritten { seen.query() == direct.query() } else { seen.target == direct.target };
             require(is_same_target, Transparency, || format!("the origin got the target {} instead of {}", seen.target, direct.target))?;
@@ -27,7 +28,10 @@ impl Case<'_> {
         }
         // A private 304 confirms nothing about a shared entry, so the manual lists a retry without conditions.
         let is_retried = |fetch: &Fetch| fetch.reply.status == 304 && self.is_private(&fetch.reply) && fetch.request.has_identity();
-        let retries = usize::from(!self.is_uncacheable() && self.own_fetches().next().is_some_and(is_retried));
+        // It also lists one after a 206 that lacks a part of the requested range.
+        let lacks_range = |fetch: &Fetch| fetch.reply.status == 206 && matches!(self.resource.ranges, Ranges::Earlier | Ranges::Shortened);
+        let retries =
+            usize::from(self.own_fetches().next().is_some_and(|fetch| is_retried(fetch) && !self.is_uncacheable() || lacks_range(fetch)));
         let (count, may_be_sliced) = (self.own_fetches().count(), self.resource.kind == Kind::File && !self.is_uncacheable());
         require(count <= 1 + retries || may_be_sliced || self.has_origin_failed(), self.transparency(), || {
             format!("it caused {count} upstream requests")
@@ -76,10 +80,15 @@ impl Case<'_> {
         if !self.is_private(&fetch.reply) && !self.bypasses(self.exchange) {
             return Ok(());
         }
-        let is_served = !matches!(direct.status, 206 | 304) || self.has_status(direct.status);
+        // The manual allows a 200 for a range if the length of the body cannot be found by reading 1 MiB ahead.
+        let lacks_length = !fetch.request.headers.has("Range") && !response.headers.has("Content-Length");
+        let is_unmeasured = direct.status == 206 && lacks_length && (self.resource.length > 1 << 20 || self.setup.has_memory_pressure);
+        let is_served = !matches!(direct.status, 206 | 304) || self.has_status(direct.status) || is_unmeasured;
         require(is_served, Transparency, || format!("it got {}; the origin would have sent {}", response.status, direct.status))?;
         let is_compressible = direct.headers.has("Content-Encoding") && response.status == 200 && request.head.method == "GET";
-        let is_compressed = !is_compressible || self.resource.length < COMPRESSED_BYTES_MIN || response.headers.has("Content-Encoding");
+        // Without memory for an encoder, I6 comes first.
+        let is_optional = self.resource.length < COMPRESSED_BYTES_MIN || self.setup.has_memory_pressure;
+        let is_compressed = !is_compressible || is_optional || response.headers.has("Content-Encoding");
         require(is_compressed, Transparency, || "it lost the origin's compression".to_owned())
     }
 }
