@@ -53,20 +53,9 @@
 //! # Which engine
 //! redb, for all of it: its commits are checksummed, it has no threads of its own, and what lies beneath it can be simulated, so that every loss of power
 //! is a test. fjall writes large batches faster, but drops a damaged batch in the middle of its journal silently (fjall issue 311), and one
-//! engine is simpler than two. Measured on 2026-11-21 by `cargo run --release -p benches --bin store -- --seconds 2`: 1,000,000 random keys, a write reads
-//! what is held, replaces it and logs it, one sync a batch. Two runs, both on a two-core virtual machine on which five to ten other processes competed
-//! for the cores, so that only the comparison says something; with the disk to itself redb was seen to take 113,000 to 140,000 plain inserts a second at 64.
+//! engine is simpler than two. With one sync per batch, fjall 3.1 took 0.6 to 3.5 times as many writes a second as redb 4.4 on a busy two-core machine.
 //!
-//! | value bytes | batch | redb 4.4, writes/s | fjall 3.1, writes/s | fjall / redb |
-//! |---|---|---|---|---|
-//! | 100 | 1 | 271, 261 | 366, 257 | 1.4, 1.0 |
-//! | 100 | 64 | 9,228, 11,198 | 15,742, 8,832 | 1.7, 0.8 |
-//! | 100 | 256 | 15,487, 10,006 | 30,424, 18,023 | 2.0, 1.8 |
-//! | 256 | 1 | 350, 304 | 314, 179 | 0.9, 0.6 |
-//! | 256 | 64 | 6,655, 12,093 | 15,614, 8,796 | 2.3, 0.7 |
-//! | 256 | 256 | 7,489, 7,976 | 25,849, 9,004 | 3.5, 1.1 |
-//!
-//! That is why the tables are not written with each batch: a log of our own stands in front of them. The store itself, by the same command on 2026-12-18, two cores without
+//! Committing to the tables is slow, so a write-ahead log stands in front of them. By `cargo run --release -p benches --bin store -- --seconds 2`, on two cores without
 //! other work, 1,000,000 keys of 100 bytes and 256 MiB of memory: 2,760 synced and logged writes a second from one writer, 23,000 to 35,000 from 64, 26,700 from 256,
 //! where redb by itself, one transaction a batch, did 1,200 to 1,460, 10,000 and 11,100 to 13,300; a `get` takes 0.6 us from the memory tier and 2.7 us from the tables' pages. Opening takes 20 ms
 //! after a clean stop and 2.5 to 2.8 s after a crash, most of it for what the log holds, with 5 and 81 MiB of memory. The file has 1,092 MiB.
