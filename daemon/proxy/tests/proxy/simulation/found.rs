@@ -9,7 +9,7 @@ use crate::scripted_site::Site;
 
 /// The bug: every request for such a variant was revalidated again.
 #[tokio::test(start_paused = true)]
-async fn a_stored_answer_that_is_confirmed_for_another_variant_is_that_one_too() {
+async fn variants_that_share_an_etag_are_each_fetched_once() {
     let site = Site::new(|seen| match seen.field("if-none-match") {
         Some(_) => head(304, "cache-control: max-age=60\nvary: x-tone\netag: \"1\""),
         None => answer(200, "cache-control: max-age=60\nvary: x-tone\netag: \"1\"", "hello"),
