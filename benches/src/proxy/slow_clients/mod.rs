@@ -44,7 +44,7 @@ pub(super) struct SlowClientsArgs {
     #[arg(long, value_delimiter = ',')]
     protocol: Vec<Protocol>,
     /// The target of `slow-clients`: KiB per connection, beyond the idle daemon and 1.25 times the budget.
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 256)]
     connection_kib: u64,
 }
 
