@@ -65,7 +65,7 @@ impl Cache {
         self.memory.has_slice(set.slot(index)) || self.disk.as_ref().is_some_and(|disk| disk.entry(set.slot(index)).is_some())
     }
 
-    /// Waits up to 50 ms if the disk is behind with its writes. Call it before a fill, so that the write queue does not overflow.
+    /// Waits up to 50 ms if the disk is behind with its writes. Call it before fetching a slice, so that the write queue does not overflow.
     pub(crate) async fn keep_pace(&self) {
         if let Some(disk) = &self.disk {
             disk.keep_pace().await;

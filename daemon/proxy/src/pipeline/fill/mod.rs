@@ -107,9 +107,6 @@ impl Pump {
     async fn run(self, mut upstream: ResponseBody) {
         let Fill { body, length, .. } = &*self.fill;
         let (mut received, mut is_settled) = (0, self.fill.not_stored.is_some());
-        if !is_settled && length.is_some_and(|length| length > crate::cache::PIECE_BYTES_MAX as u64) {
-            self.handler.storage.cache.keep_pace().await;
-        }
         let end = loop {
             let frame = tokio::select! {
                 biased;
