@@ -19,7 +19,11 @@ const NOT_STORED: &[(&str, &str, &str)] = &[
     ),
     ("authorization", "the request has `Authorization`", "nothing, unless the response is the same for all users"),
     ("vary-star", "the response has `Vary: *`, or an invalid `Vary`", "have the origin list the headers that the response depends on"),
-    ("no-freshness", "the response has no lifetime", "have the origin send `Cache-Control: max-age`, or set `cache.default_ttl`"),
+    (
+        "no-freshness",
+        "the response has no lifetime",
+        "have the origin send `Cache-Control: max-age`, or set `cache.default_ttl` (for requests with cookies, `cache.ttl`)",
+    ),
     ("status", "responses with this status are not stored by default", "give the status a lifetime in `cache.ttl_status`"),
     ("too-large", "the response is too large, or has too many tags", "raise `cache.object_bytes`, or send fewer tags"),
     ("min-uses", "the URL has not been requested often enough", "request it again, or lower `cache.min_uses`"),
@@ -86,8 +90,9 @@ fn verdict(report: &Value) -> (String, Option<&'static str>) {
             Some("give it a longer lifetime, or set `stale.while_revalidate`"),
         ),
         (_, "request", _) => (
-            "MISS: the request's headers demand a response from the origin.".to_owned(),
-            Some("set `cache.client_directives = \"ignore\"`"),
+            "MISS: the request's headers demand a response from the origin, or it has cookies and the entry has no explicit lifetime."
+                .to_owned(),
+            Some("set `cache.client_directives = \"ignore\"`; for cookies, give the response a lifetime or set `key.cookies`"),
         ),
         _ => (format!("MISS: {next}."), None),
     }
