@@ -307,14 +307,16 @@ impl<D: Deployment> Driver<'_, D> {
         let ([content], 200 | 206, 1..) = (&exchange.matches[..], exchange.response.status, exchange.decoded_bytes) else { return None };
         let header = |name| exchange.response.headers.get(name).map(str::to_owned);
         let etag = header("ETag");
-        let sent = self.origin.replies(exchange.resource, |fetch| {
-            fetch.reply.headers.get("ETag").filter(|_| fetch.reply.content.as_ref() == Some(content)).map(str::to_owned)
+        let mut sent = self.origin.replies(exchange.resource, |fetch| {
+            let tag = fetch.reply.headers.get("ETag").filter(|_| fetch.reply.content.as_ref() == Some(content))?;
+            Some((fetch.reply.status == 304 || fetch.reply.headers.has("Content-Encoding"), tag.to_owned()))
         });
+        // A proxy compresses the uncompressed body, so the ETags that came with that one go first.
+        sent.sort_by_key(|(is_other, _)| *is_other);
+        let sent: Vec<String> = sent.into_iter().map(|(_, tag)| tag).collect();
         // A proxy that changes an ETag keeps the origin's text inside it.
         let is_source = |sent: &&String| etag.as_ref().is_some_and(|etag| etag.contains(sent.trim_start_matches("W/").trim_matches('"')));
-        // It compresses the uncompressed body, whose ETag is the strong one if the origin has sent both.
-        let source = || sent.iter().filter(is_source).min_by_key(|sent| sent.starts_with("W/"));
-        let origin_etag = sent.iter().find(|sent| etag.as_ref() == Some(sent)).or_else(source).cloned();
+        let origin_etag = sent.iter().find(|sent| etag.as_ref() == Some(sent)).or_else(|| sent.iter().find(is_source)).cloned();
         Some(CachedCopy { etag, origin_etag, last_modified: header("Last-Modified"), version: content.version })
     }
 }
