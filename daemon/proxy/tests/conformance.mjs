@@ -7,7 +7,7 @@
 //   --results FILE  also write the result of every test there, as JSON
 //
 // The binary is target/release/isochrone, or the one that ISOCHRONE_BINARY names.
-// Exit code: 0 if docs/proxy-caching.md explains every failure, 1 if not, 2 if the suite could not run.
+// Exit code: 0 if docs/cache-policy.md explains every failure, 1 if not, 2 if the suite could not run.
 
 import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'

@@ -75,7 +75,7 @@ fn verdict(report: &Value) -> (String, Option<&'static str>) {
         ),
         (_, _, Some(reason)) => match NOT_STORED.iter().find(|known| known.0 == reason) {
             Some((_, what, change)) => (format!("NOT CACHED: {what} ({reason})."), Some(change)),
-            None => (format!("NOT CACHED: {}.", reason.escape_debug()), Some("look up this reason in docs/proxy-caching.md")),
+            None => (format!("NOT CACHED: {}.", reason.escape_debug()), Some("look up this reason in docs/cache-policy.md")),
         },
         (_, "uri-miss", _) => (
             "MISS: nothing is cached under this key yet.".to_owned(),
