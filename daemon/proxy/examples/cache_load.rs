@@ -1,7 +1,7 @@
-//! Measures the cache where it is full: `cargo run -p isochrone-proxy --example cache_load`.
+//! Measures a full cache: `cargo run -p isochrone-proxy --example cache_load`.
 //!
-//! 1. Five million pages of 50 to 200 bytes against 512 MiB, most of them asked for twice: memory stays within a tenth of the budget, and no call takes 20 ms of the processor.
-//! 2. 10 GiB of large files pass a cache of 1 GiB that is full of small pages: those are found as often as before.
+//! 1. Five million pages of 50 to 200 bytes against 512 MiB, most of them requested twice: memory stays within a tenth of the budget, and no call takes 20 ms of CPU time.
+//! 2. 10 GiB of large files pass through a 1 GiB cache that is full of small pages: the hit ratio of those stays the same.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,15 +31,15 @@ fn main() {
 fn small_pages() {
     const PAGES: u64 = 5_000_000;
     let cache = cache(512 << 20);
-    let mut chance = SmallRng::seed_from_u64(1);
+    let mut rng = SmallRng::seed_from_u64(1);
     let mut worst = Duration::ZERO;
     let mut resident_max = 0;
     for at in 0..PAGES {
-        let length = chance.random_range(50..200);
-        // Most are asked for again a little later: by then they are known, and displace others.
-        for page in [at, at.saturating_sub(chance.random_range(0..1000))] {
+        let length = rng.random_range(50..200);
+        // Most are requested again a little later. They are then admitted, and evict others.
+        for page in [at, at.saturating_sub(rng.random_range(0..1000))] {
             let began = processor_time();
-            ask(&cache, page, length);
+            fetch(&cache, page, length);
             worst = worst.max(processor_time() - began);
         }
         if at % 100_000 == 0 {
@@ -56,13 +56,13 @@ fn small_pages() {
 fn large_files() {
     const PAGES: u64 = 300_000;
     let cache = cache(1 << 30);
-    let mut chance = SmallRng::seed_from_u64(2);
+    let mut rng = SmallRng::seed_from_u64(2);
     let mut ratio = |with_files: bool| {
         let mut hits = 0;
         for at in 0..1_000_000_u64 {
             // Zipf's law with an exponent of one.
-            let page = (chance.random::<f64>() * (PAGES as f64).ln()).exp() as u64;
-            hits += u64::from(ask(&cache, page, 2000 + (page * 7919 % 6000) as usize));
+            let page = (rng.random::<f64>() * (PAGES as f64).ln()).exp() as u64;
+            hits += u64::from(fetch(&cache, page, 2000 + (page * 7919 % 6000) as usize));
             if with_files && at % 200 == 0 {
                 pass_file(&cache, at / 400);
             }
@@ -77,7 +77,7 @@ fn large_files() {
     println!("large: {:?}, resident {}", cache.report(), resident());
 }
 
-/// A file of 4 MiB in slices, which come twice.
+/// Requests a 4 MiB file in slices. The caller requests each file twice.
 fn pass_file(cache: &Cache, file: u64) {
     let key = PageKey::new("files.example", &format!("/{file}"), "");
     let set = SliceSet::new(&key, &HeaderValue::from_static("\"1\""), 4 * SLICE_BYTES, cache.epoch()).expect("a strong tag");
@@ -94,8 +94,8 @@ fn cache(memory_bytes: u64) -> Cache {
     Cache::new(CacheOptions { memory_bytes, ..CacheOptions::default() })
 }
 
-/// Looks a page up, and stores it if it is not there. Whether it was.
-fn ask(cache: &Cache, page: u64, length: usize) -> bool {
+/// Looks a page up, and stores it on a miss. Returns whether it was a hit.
+fn fetch(cache: &Cache, page: u64, length: usize) -> bool {
     let key = PageKey::new("shop.example", &format!("/products/{page}"), "");
     let is_there = cache.packed(&key).is_some();
     if !is_there {

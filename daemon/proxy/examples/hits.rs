@@ -1,6 +1,6 @@
-//! What a hit costs the listener for visitors, without what the cache takes to find it: `cargo run --release -p isochrone-proxy --example hits`.
+//! The cost of a hit in the listener, excluding the cache lookup: `cargo run --release -p isochrone-proxy --example hits`.
 //!
-//! Prints the CPU time of the listener's thread per request over real sockets. With a number behind it, it only asks for so many hits of 1 KiB, for counting their instructions.
+//! Prints the CPU time of the listener's thread per request over real sockets. Given a number, it sends only that many requests for 1 KiB, for counting instructions.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{Read, Write};
@@ -58,16 +58,16 @@ fn main() {
     };
     let listener = ProxyListener::start(options, site).unwrap();
     match std::env::args().nth(1) {
-        Some(count) => ask(listener.address(), "/small", 1024, count.parse().unwrap()),
+        Some(count) => fetch(listener.address(), "/small", 1024, count.parse().unwrap()),
         None => {
-            ask(listener.address(), "/small", 1024, 200_000);
-            ask(listener.address(), "/other", 1024, 200_000);
-            ask(listener.address(), "/large", 1 << 20, 10_000);
+            fetch(listener.address(), "/small", 1024, 200_000);
+            fetch(listener.address(), "/other", 1024, 200_000);
+            fetch(listener.address(), "/large", 1 << 20, 10_000);
         }
     }
 }
 
-fn ask(address: SocketAddr, target: &str, bytes: usize, requests: usize) {
+fn fetch(address: SocketAddr, target: &str, bytes: usize, requests: usize) {
     let mut streams: Vec<TcpStream> = (0..CONNECTIONS).map(|_| TcpStream::connect(address).unwrap()).collect();
     let mut buffer = vec![0; 1 << 20];
     let request = format!("GET {target} HTTP/1.1\r\nhost: localhost:8080\r\naccept: */*\r\n\r\n");

@@ -1,8 +1,8 @@
 //! Runs the caching proxy in virtual time, each run from one seed: `cargo sim-proxy --seeds 1000 --first 1`.
 //!
-//! That is `cargo run -p isochrone-proxy --release --example simulate --`, with tokio built so that the same seed does the same each time.
+//! That is `cargo run -p isochrone-proxy --release --example simulate --`, with tokio built so that a seed always gives the same run.
 //!
-//! `--seconds N` of virtual time things break; `--trace` prints every event.
+//! `--seconds N` sets how long faults are injected, in virtual time; `--trace` prints every event.
 
 #[allow(clippy::unwrap_used, dead_code)] // shared with the tests, which use more of it
 #[path = "../tests/proxy/scripted_origin.rs"]
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use site::{EXACT, Plan, run};
 
-/// Every so many seeds one runs twice, and must do the same.
+/// One in this many seeds runs twice, to check that it is deterministic.
 const TWICE: u64 = 50;
 
 const USAGE: &str = "simulate [--seeds N] [--first S] [--seconds N] [--trace]";
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
     for seed in plan.seed..plan.seed + seeds {
         let plan = Plan { seed, ..plan };
         let mut outcome = run(plan);
-        if EXACT && seeds > 1 && seed % TWICE == 1 && plan.is_timeless() && run(plan) != outcome {
+        if EXACT && seeds > 1 && seed % TWICE == 1 && plan.is_deterministic() && run(plan) != outcome {
             outcome.violations.push("a second run differs".to_owned());
         }
         if !outcome.violations.is_empty() || seeds == 1 {

@@ -1,4 +1,4 @@
-//! The caching proxy before one origin: `cargo run -p isochrone-proxy --example site -- --to http://127.0.0.1:3000 --listen 127.0.0.1:8080 [--tls FOLDER] [--rfc9111] [--memory-mib 512]`.
+//! The caching proxy in front of one origin: `cargo run -p isochrone-proxy --example site -- --to http://127.0.0.1:3000 --listen 127.0.0.1:8080 [--tls FOLDER] [--rfc9111] [--memory-mib 512]`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use isochrone_proxy::upstream::SystemNet;
 use isochrone_proxy::{Proxy, ProxyParts};
 use tokio::runtime::Handle;
 
-/// The daemon's, so that a profile of this is one of the daemon.
+/// The daemon's allocator, so that profiles are comparable.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -62,11 +62,11 @@ async fn main() {
         wall: Arc::new(wall),
     };
     let listener = ProxyListener::start(options, proxy).unwrap_or_else(|error| panic!("{error}"));
-    println!("{} stands before {to}", listener.address());
+    println!("listening on {}, proxying to {to}", listener.address());
     std::future::pending().await
 }
 
 fn wall() -> WallMicros {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("the clock is set");
-    WallMicros(since_1970.as_micros().try_into().expect("it is not that late"))
+    WallMicros(since_1970.as_micros().try_into().expect("the time fits into 64 bits"))
 }

@@ -39,33 +39,41 @@ fn edits(most: usize) -> impl Strategy<Value = Vec<(prop::sample::Index, u8, u8)
 }
 
 fn lines(names: &'static [&'static str]) -> impl Strategy<Value = HeaderMap> {
-    let telling: &[&[u8]] =
+    let meaningful: &[&[u8]] =
         &[b"front post-7  blog", b"/foo,/bar", b"\"scripts\", \"v2\"", b"12", b"br;q=0.5, gzip", b"\"a-br\", W/\"b-gzip\""];
-    let value = (prop::sample::select(telling.to_vec()), edits(8)).prop_map(|(text, edits)| mutated(text, &edits));
+    let value = (prop::sample::select(meaningful.to_vec()), edits(8)).prop_map(|(text, edits)| mutated(text, &edits));
     prop::collection::vec((prop::sample::select(names), prop_oneof![value, any::<Vec<u8>>()]), 0..6).prop_map(|lines| {
         let readable = lines.into_iter().filter_map(|(name, value)| Some((name, HeaderValue::from_bytes(&value).ok()?)));
-        readable.fold(HeaderMap::new(), |mut fields, (name, value)| {
-            fields.append(HeaderName::from_static(name), value);
-            fields
+        readable.fold(HeaderMap::new(), |mut headers, (name, value)| {
+            headers.append(HeaderName::from_static(name), value);
+            headers
         })
     })
 }
 
 /// A cache with one entry, tagged according to its headers.
-fn cache_with(host: &str, path: &str, mut fields: HeaderMap) -> (Cache, PageKey) {
+fn cache_with(host: &str, path: &str, mut headers: HeaderMap) -> (Cache, PageKey) {
     let cache = Cache::new(CacheOptions { memory_bytes: 1 << 20, ..CacheOptions::default() });
     let key = PageKey::new(host, path, "");
-    let tags = take_tags(&mut fields);
+    let tags = take_tags(&mut headers);
     let stored = Stored { received: NOW, lifetime: Duration::from_secs(60), ..Stored::default() };
     let (epoch, body) = (cache.epoch(), StoredBody::whole("hello".into()));
-    let object =
-        Object { status: StatusCode::OK, fields, asked_fields: HeaderMap::new(), stored, tags, epoch, origin: Default::default(), body };
-    cache.store(&key, object).expect("there is room");
+    let object = Object {
+        status: StatusCode::OK,
+        fields: headers,
+        asked_fields: HeaderMap::new(),
+        stored,
+        tags,
+        epoch,
+        origin: Default::default(),
+        body,
+    };
+    cache.store(&key, object).expect("it fits");
     (cache, key)
 }
 
 /// The reference rule for whether a purge matches an entry, one line per kind.
-fn concerns(what: &PurgeWhat, page: &str) -> bool {
+fn purge_matches(what: &PurgeWhat, page: &str) -> bool {
     let normal = |url: &str| {
         let url = url.split_once("://").filter(|(scheme, _)| !scheme.contains('/')).map_or(url, |(_, rest)| rest);
         let (host, path) = url.split_at(url.find('/').unwrap_or(url.len()));
@@ -80,7 +88,7 @@ fn concerns(what: &PurgeWhat, page: &str) -> bool {
     }
 }
 
-const ANSWER: &str = "HTTP/1.1 200 OK\r\ncontent-length: 11\r\ncache-control: max-age=60, stale-if-error=9\r\netag: \"1\"\r\nvary: accept-language\r\n\
+const RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 11\r\ncache-control: max-age=60, stale-if-error=9\r\netag: \"1\"\r\nvary: accept-language\r\n\
     content-type: text/plain\r\nsurrogate-key: a b\r\nage: 1\r\ndate: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\nhello world";
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ncache-control: max-age=60\r\n\r\n5\r\nhello\r\n6;a=b\r\n world\r\n0\r\nx-end: 1\r\n\r\n";
 const PART: &str = "HTTP/1.1 206 Partial Content\r\ncontent-length: 5\r\ncontent-range: bytes 0-4/11\r\ncache-control: max-age=60\r\netag: \"1\"\r\n\r\nhello";
@@ -89,25 +97,25 @@ const EARLY: &str = "HTTP/1.1 103 Early Hints\r\nlink: </a>; rel=preload\r\n\r\n
 proptest! {
     #[test]
     fn a_page_is_purged_by_each_of_its_tags_and_by_no_other(
-        fields in lines(&["surrogate-key", "xkey", "cache-tag", "cache-tags", "cache-groups", "x-magento-tags", "typo3-pid", "typo3-sitename"]),
+        headers in lines(&["surrogate-key", "xkey", "cache-tag", "cache-tags", "cache-groups", "x-magento-tags", "typo3-pid", "typo3-sitename"]),
         which in any::<prop::sample::Index>(),
         other in "[a-z]{1,3}",
     ) {
-        let words: Vec<String> = fields
+        let words: Vec<String> = headers
             .iter()
             .filter(|(name, _)| !name.as_str().starts_with("typo3"))
             .flat_map(|(_, line)| line.as_bytes().split(|byte| b" \t,\"".contains(byte)))
             .filter_map(|word| String::from_utf8(word.to_vec()).ok().filter(|word| !word.is_empty()))
             .collect();
         for word in words.get(which.index(words.len().max(1))).into_iter().chain([&other]) {
-            let (cache, key) = cache_with("shop.example", "/a", fields.clone());
+            let (cache, key) = cache_with("shop.example", "/a", headers.clone());
             cache.purge(&Purge { what: PurgeWhat::Tag(word.clone()), soft: false }, NOW);
             prop_assert_eq!(cache.page(&key).is_none(), words.contains(word), "{}", word);
         }
     }
 
     #[test]
-    fn a_purge_concerns_the_pages_that_it_names(
+    fn a_purge_matches_the_pages_that_it_names(
         path in "/[ab/]{0,4}(\\?a)?",
         texts in prop::collection::vec(("(https?://)?(shop|SHOP|shop.example|Shop.Example|sho)?[:/.]?[ab/é]{0,4}(\\?a)?", 0..4), 1..6),
     ) {
@@ -115,14 +123,14 @@ proptest! {
         let mut is_purged = false;
         for (text, kind) in texts {
             let what = match kind { 0 => PurgeWhat::Url(text), 1 => PurgeWhat::Prefix(text), 2 => PurgeWhat::Host(text), _ => PurgeWhat::Tag(text) };
-            is_purged |= concerns(&what, &format!("shop.example{path}"));
+            is_purged |= purge_matches(&what, &format!("shop.example{path}"));
             cache.purge(&Purge { what, soft: false }, NOW);
             prop_assert_eq!(cache.page(&key).is_none(), is_purged);
         }
     }
 
     #[test]
-    fn a_purge_in_writing_is_read_as_it_was_or_refused(text in any::<String>(), soft: bool, kind in 0..5, edits in edits(4), bytes: Vec<u8>) {
+    fn a_json_purge_round_trips_or_is_rejected(text in any::<String>(), soft: bool, kind in 0..5, edits in edits(4), bytes: Vec<u8>) {
         let what = match kind {
             0 => PurgeWhat::Url(text),
             1 => PurgeWhat::Prefix(text),
@@ -142,31 +150,31 @@ proptest! {
     }
 
     #[test]
-    fn a_client_gets_only_an_encoding_that_it_accepts(fields in lines(&["accept-encoding", "if-none-match", "etag"])) {
-        let field = |name| fields.get(name).cloned().unwrap_or(HeaderValue::from_static(""));
-        let accepted = AcceptedEncodings::parse(field("accept-encoding").as_bytes());
+    fn a_client_gets_only_an_encoding_that_it_accepts(headers in lines(&["accept-encoding", "if-none-match", "etag"])) {
+        let header = |name| headers.get(name).cloned().unwrap_or(HeaderValue::from_static(""));
+        let accepted = AcceptedEncodings::parse(header("accept-encoding").as_bytes());
         prop_assert!(accepted.best().is_none_or(|best| accepted.has(best)));
         prop_assert_eq!(accepted.best().is_none(), !Encoding::ALL.into_iter().any(|encoding| accepted.has(encoding)));
-        let tags = accepted.with_originals(&field("if-none-match"));
-        prop_assert!(tags.as_bytes().starts_with(field("if-none-match").as_bytes()));
-        let _ = accepted.tag_of_copy(&tags, &field("etag"));
+        let tags = accepted.with_originals(&header("if-none-match"));
+        prop_assert!(tags.as_bytes().starts_with(header("if-none-match").as_bytes()));
+        let _ = accepted.tag_of_copy(&tags, &header("etag"));
     }
 
     /// No request hangs, and a body delivered as complete is the same for the next client.
     #[test]
     fn clients_get_a_response_whatever_an_origin_sends(
-        answer in prop::sample::select(vec![ANSWER, CHUNKED, PART, EARLY]),
+        response in prop::sample::select(vec![RESPONSE, CHUNKED, PART, EARLY]),
         edits in edits(6),
         noise in prop::option::weighted(0.1, any::<Vec<u8>>()),
         request in prop::sample::select(vec!["", "range: bytes=1-3", "if-none-match: \"1\"", "accept-encoding: br", "accept-language: de"]),
     ) {
-        let bytes: Arc<[u8]> = noise.unwrap_or_else(|| mutated(answer.as_bytes(), &edits)).into();
+        let bytes: Arc<[u8]> = noise.unwrap_or_else(|| mutated(response.as_bytes(), &edits)).into();
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
         runtime.block_on(async {
             let site = Site::new(move |_| Script::default().send(&bytes).close());
             let limit = Duration::from_secs(300);
-            let first = tokio::time::timeout(limit, site.ask("GET", "/", request)).await.expect("an end");
-            let second = tokio::time::timeout(limit, site.ask("GET", "/", request)).await.expect("an end");
+            let first = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
+            let second = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
             if second.cache_status().starts_with("isochrone; hit") && first.status == second.status {
                 assert_eq!(first.body, second.body);
             }

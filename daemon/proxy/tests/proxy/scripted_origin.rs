@@ -13,23 +13,23 @@ use tokio::time::{Instant, sleep};
 
 /// A request as the origin saw it.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct OriginRequest {
     /// Its method.
     pub(crate) method: String,
     /// Its target.
     pub(crate) target: String,
     /// Its headers, with lower-case names.
-    pub(crate) fields: Vec<(String, String)>,
+    pub(crate) headers: Vec<(String, String)>,
     /// Its body.
     pub(crate) body: Vec<u8>,
     /// When it arrived.
     pub(crate) at: Instant,
 }
 
-impl Seen {
+impl OriginRequest {
     /// The first value of a header.
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str())
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(header, _)| header == name).map(|(_, value)| value.as_str())
     }
 }
 
@@ -72,36 +72,36 @@ impl Script {
 }
 
 /// A response with these headers, one per line, and this body.
-pub(crate) fn answer(status: u16, fields: &str, body: impl AsRef<[u8]>) -> Script {
+pub(crate) fn respond(status: u16, headers: &str, body: impl AsRef<[u8]>) -> Script {
     let body = body.as_ref();
-    head(status, &format!("content-length: {}\n{fields}", body.len())).send(body)
+    head(status, &format!("content-length: {}\n{headers}", body.len())).send(body)
 }
 
 /// A response's status line and headers. The script supplies the body.
-pub(crate) fn head(status: u16, fields: &str) -> Script {
-    let lines: String = fields.lines().filter(|line| !line.trim().is_empty()).map(|line| format!("{}\r\n", line.trim())).collect();
+pub(crate) fn head(status: u16, headers: &str) -> Script {
+    let lines: String = headers.lines().filter(|line| !line.trim().is_empty()).map(|line| format!("{}\r\n", line.trim())).collect();
     Script::default().send(format!("HTTP/1.1 {status} Scripted\r\n{lines}\r\n"))
 }
 
-type Answers = dyn Fn(&Seen) -> Script + Send + Sync;
+type Handler = dyn Fn(&OriginRequest) -> Script + Send + Sync;
 
 /// The origin, which is a network with one server.
 #[derive(Clone)]
 pub(crate) struct ScriptedOrigin {
-    answers: Arc<Mutex<Arc<Answers>>>,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    handler: Arc<Mutex<Arc<Handler>>>,
+    seen: Arc<Mutex<Vec<OriginRequest>>>,
     is_down: Arc<Mutex<bool>>,
 }
 
 impl ScriptedOrigin {
     /// An origin that responds with `answers`.
-    pub(crate) fn new(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) -> Self {
-        Self { answers: Arc::new(Mutex::new(Arc::new(answers))), seen: Arc::default(), is_down: Arc::default() }
+    pub(crate) fn new(handler: impl Fn(&OriginRequest) -> Script + Send + Sync + 'static) -> Self {
+        Self { handler: Arc::new(Mutex::new(Arc::new(handler))), seen: Arc::default(), is_down: Arc::default() }
     }
 
     /// Replaces the script for later requests.
-    pub(crate) fn change(&self, answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) {
-        *self.answers.lock().unwrap() = Arc::new(answers);
+    pub(crate) fn change(&self, handler: impl Fn(&OriginRequest) -> Script + Send + Sync + 'static) {
+        *self.handler.lock().unwrap() = Arc::new(handler);
     }
 
     /// While it is down, it accepts no connections and sends no responses.
@@ -110,7 +110,7 @@ impl ScriptedOrigin {
     }
 
     /// The requests received so far.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn seen(&self) -> Vec<OriginRequest> {
         self.seen.lock().unwrap().clone()
     }
 
@@ -121,8 +121,8 @@ impl ScriptedOrigin {
                 return Ok(());
             }
             self.seen.lock().unwrap().push(seen.clone());
-            let answers = self.answers.lock().unwrap().clone();
-            for step in answers(&seen).0 {
+            let handler = self.handler.lock().unwrap().clone();
+            for step in handler(&seen).0 {
                 match step {
                     Step::Send(bytes) => stream.write_all(&bytes).await?,
                     Step::Wait(time) => sleep(time).await,
@@ -151,13 +151,13 @@ impl Net for ScriptedOrigin {
 }
 
 /// Reads one request with its body, which may be chunked. `None` if the connection closes first.
-async fn read_request(stream: &mut DuplexStream, buffer: &mut Vec<u8>) -> io::Result<Option<Seen>> {
+async fn read_request(stream: &mut DuplexStream, buffer: &mut Vec<u8>) -> io::Result<Option<OriginRequest>> {
     loop {
         if let Some((mut seen, length)) = parse(buffer) {
             let at = Instant::now();
             buffer.drain(..length);
-            let is_chunked = seen.field("transfer-encoding").is_some();
-            let length: usize = seen.field("content-length").map_or(0, |length| length.parse().unwrap());
+            let is_chunked = seen.header("transfer-encoding").is_some();
+            let length: usize = seen.header("content-length").map_or(0, |length| length.parse().unwrap());
             while if is_chunked { !buffer.ends_with(b"0\r\n\r\n") } else { buffer.len() < length } {
                 if stream.read_buf(buffer).await? == 0 {
                     return Ok(None);
@@ -173,18 +173,18 @@ async fn read_request(stream: &mut DuplexStream, buffer: &mut Vec<u8>) -> io::Re
     }
 }
 
-fn parse(buffer: &[u8]) -> Option<(Seen, usize)> {
+fn parse(buffer: &[u8]) -> Option<(OriginRequest, usize)> {
     let mut headers = [httparse::EMPTY_HEADER; 100];
     let mut request = httparse::Request::new(&mut headers);
     let length = match request.parse(buffer).unwrap() {
         httparse::Status::Complete(length) => length,
         httparse::Status::Partial => return None,
     };
-    let fields = request.headers.iter().map(|field| (field.name.to_lowercase(), String::from_utf8_lossy(field.value).into_owned()));
-    let seen = Seen {
+    let headers = request.headers.iter().map(|header| (header.name.to_lowercase(), String::from_utf8_lossy(header.value).into_owned()));
+    let seen = OriginRequest {
         method: request.method.unwrap().to_owned(),
         target: request.path.unwrap().to_owned(),
-        fields: fields.collect(),
+        headers: headers.collect(),
         body: Vec::new(),
         at: Instant::now(),
     };

@@ -14,7 +14,7 @@ use isochrone_proxy::{BodyError, Interim, NoInterim, Observer, Outcome, Proxy, P
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::scripted_origin::{Script, ScriptedOrigin, Seen};
+use crate::scripted_origin::{OriginRequest, Script, ScriptedOrigin};
 
 /// The start time of all tests: 2026-01-01.
 const BEGINNING: u64 = 1_767_225_600_000_000;
@@ -31,29 +31,29 @@ impl Observer for Reports {
 
 /// A response that a client has read to the end.
 #[derive(Debug, Clone)]
-pub(crate) struct Got {
+pub(crate) struct ClientResponse {
     /// Its status.
     pub(crate) status: StatusCode,
     /// Its headers.
-    pub(crate) fields: HeaderMap,
+    pub(crate) headers: HeaderMap,
     /// Its body, or the error that truncated it.
     pub(crate) body: Result<Bytes, BodyError>,
 }
 
-impl Got {
+impl ClientResponse {
     /// The whole body, as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8(self.body.clone().expect("a whole body").to_vec()).expect("text")
     }
 
     /// A header's value, or an empty string.
-    pub(crate) fn field(&self, name: &str) -> &str {
-        self.fields.get(name).map_or("", |value| value.to_str().expect("text"))
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().expect("text"))
     }
 
     /// The `Cache-Status` header.
     pub(crate) fn cache_status(&self) -> &str {
-        self.field("cache-status")
+        self.header("cache-status")
     }
 }
 
@@ -69,13 +69,13 @@ pub(crate) struct Site {
 
 impl Site {
     /// A site with default settings whose origin responds with `answers`.
-    pub(crate) fn new(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static) -> Self {
-        Self::with(answers, |_| {})
+    pub(crate) fn new(handler: impl Fn(&OriginRequest) -> Script + Send + Sync + 'static) -> Self {
+        Self::with(handler, |_| {})
     }
 
     /// A site with changed settings.
-    pub(crate) fn with(answers: impl Fn(&Seen) -> Script + Send + Sync + 'static, change: impl Fn(&mut OriginSpec)) -> Self {
-        let origin = ScriptedOrigin::new(answers);
+    pub(crate) fn with(handler: impl Fn(&OriginRequest) -> Script + Send + Sync + 'static, change: impl Fn(&mut OriginSpec)) -> Self {
+        let origin = ScriptedOrigin::new(handler);
         let reports = Arc::new(Reports::default());
         let began = Instant::now();
         let proxy = Proxy::new(ProxyParts {
@@ -94,7 +94,7 @@ impl Site {
             ..OriginSpec::default()
         };
         change(&mut spec);
-        proxy.apply(&[spec]).expect("an origin without faults");
+        proxy.apply(&[spec]).expect("a valid origin");
         Self { proxy, origin, reports }
     }
 
@@ -105,17 +105,17 @@ impl Site {
 
     /// Like `open`, for a client that receives interim responses.
     pub(crate) async fn open_for(&self, request: Request<RequestBody>, interim: Arc<dyn Interim>) -> Response<ResponseBody> {
-        self.proxy.answer(request, Visitor { interim, ..visitor() }).await
+        self.proxy.answer(request, Visitor { interim, ..client_info() }).await
     }
 
     /// Sends a request with these headers, one per line, and reads the response.
-    pub(crate) async fn ask(&self, method: &str, path: &str, fields: &str) -> Got {
-        read(self.open(request(method, path, fields)).await).await
+    pub(crate) async fn fetch(&self, method: &str, path: &str, headers: &str) -> ClientResponse {
+        read(self.open(request(method, path, headers)).await).await
     }
 
     /// Gets a page.
-    pub(crate) async fn get(&self, path: &str) -> Got {
-        self.ask("GET", path, "").await
+    pub(crate) async fn get(&self, path: &str) -> ClientResponse {
+        self.fetch("GET", path, "").await
     }
 
     /// Purges everything.
@@ -124,7 +124,7 @@ impl Site {
     }
 
     /// The number of requests that the origin has received.
-    pub(crate) fn asked(&self) -> usize {
+    pub(crate) fn origin_requests(&self) -> usize {
         self.origin.seen().len()
     }
 
@@ -135,7 +135,7 @@ impl Site {
 }
 
 /// The client in these tests.
-pub(crate) fn visitor() -> Visitor {
+pub(crate) fn client_info() -> Visitor {
     let client = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
     Visitor {
         peer: SocketAddr::new(client, 40_000),
@@ -148,17 +148,17 @@ pub(crate) fn visitor() -> Visitor {
 }
 
 /// A request without a body.
-pub(crate) fn request(method: &str, path: &str, fields: &str) -> Request<RequestBody> {
+pub(crate) fn request(method: &str, path: &str, headers: &str) -> Request<RequestBody> {
     let mut request = Request::builder().method(method).uri(path).header("host", "site.example");
-    for line in fields.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let (name, value) = line.split_once(": ").expect("a field");
+    for line in headers.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        let (name, value) = line.split_once(": ").expect("a header");
         request = request.header(name, value);
     }
     request.body(body::empty()).expect("a request")
 }
 
 /// Reads a response to the end.
-pub(crate) async fn read(response: Response<ResponseBody>) -> Got {
+pub(crate) async fn read(response: Response<ResponseBody>) -> ClientResponse {
     let (head, body) = response.into_parts();
-    Got { status: head.status, fields: head.headers, body: body.collect().await.map(|body| body.to_bytes()) }
+    ClientResponse { status: head.status, headers: head.headers, body: body.collect().await.map(|body| body.to_bytes()) }
 }

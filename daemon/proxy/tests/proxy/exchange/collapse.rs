@@ -5,57 +5,57 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::scripted_origin::{Script, answer, head};
-use crate::scripted_site::{Got, Site, read, request};
+use crate::scripted_origin::{Script, head, respond};
+use crate::scripted_site::{ClientResponse, Site, read, request};
 
-async fn crowd(site: &Site, visitors: usize, path: &str) -> Vec<Got> {
-    join_all((0..visitors).map(|_| site.get(path))).await
+async fn get_concurrently(site: &Site, clients: usize, path: &str) -> Vec<ClientResponse> {
+    join_all((0..clients).map(|_| site.get(path))).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_thousand_concurrent_misses_are_one_request_at_the_origin() {
-    let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=60", "hello")));
+    let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(respond(200, "cache-control: max-age=60", "hello")));
     let began = Instant::now();
-    let got = crowd(&site, 1000, "/").await;
+    let got = get_concurrently(&site, 1000, "/").await;
     assert!(got.iter().all(|got| got.text() == "hello"));
     assert!(began.elapsed() < Duration::from_millis(350), "{:?}", began.elapsed());
-    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin_requests(), 1);
     let collapsed = got.iter().filter(|got| got.cache_status().contains("; collapsed")).count();
     assert_eq!(collapsed, 999);
 }
 
-/// A known fault of caches: private pages are fetched one after another.
+/// A known bug in other caches: private pages are fetched one after another.
 #[tokio::test(start_paused = true)]
 async fn no_client_queues_for_private_pages() {
-    let site = Site::new(|_| Script::default().wait(Duration::from_millis(200)).then(answer(200, "cache-control: private", "hello")));
+    let site = Site::new(|_| Script::default().wait(Duration::from_millis(200)).then(respond(200, "cache-control: private", "hello")));
     let began = Instant::now();
-    crowd(&site, 100, "/").await;
+    get_concurrently(&site, 100, "/").await;
     assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
-    assert_eq!(site.asked(), 100);
+    assert_eq!(site.origin_requests(), 100);
     let began = Instant::now();
-    crowd(&site, 100, "/").await;
+    get_concurrently(&site, 100, "/").await;
     assert!(began.elapsed() < Duration::from_millis(300), "{:?}", began.elapsed());
-    assert_eq!(site.asked(), 200);
+    assert_eq!(site.origin_requests(), 200);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_first_cacheable_response_clears_the_uncacheable_marker() {
-    let site = Site::new(|_| answer(200, "cache-control: private", "mine"));
+    let site = Site::new(|_| respond(200, "cache-control: private", "mine"));
     site.get("/").await;
-    site.origin.change(|_| answer(200, "cache-control: max-age=60", "ours"));
+    site.origin.change(|_| respond(200, "cache-control: max-age=60", "ours"));
     assert_eq!(site.get("/").await.cache_status(), "isochrone; fwd=uri-miss; stored");
     assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=60");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_five_seconds_for_headers_sends_its_own_request() {
-    let site = Site::new(|_| Script::default().wait(Duration::from_secs(20)).then(answer(200, "cache-control: max-age=60", "hello")));
+    let site = Site::new(|_| Script::default().wait(Duration::from_secs(20)).then(respond(200, "cache-control: max-age=60", "hello")));
     let slow = tokio::spawn({
         let site = site.clone();
         async move { site.get("/").await }
     });
     sleep(Duration::from_secs(1)).await;
-    site.origin.change(|_| answer(200, "cache-control: max-age=60", "quick"));
+    site.origin.change(|_| respond(200, "cache-control: max-age=60", "quick"));
     let began = Instant::now();
     assert_eq!(site.get("/").await.text(), "quick");
     assert_eq!(began.elapsed().as_secs(), 5);
@@ -65,19 +65,19 @@ async fn a_client_that_waits_five_seconds_for_headers_sends_its_own_request() {
 #[tokio::test(start_paused = true)]
 async fn clients_whose_vary_headers_differ_get_their_own_response() {
     let site = Site::new(|seen| {
-        let tone = seen.field("x-tone").unwrap_or("none").to_owned();
-        Script::default().wait(Duration::from_millis(100)).then(answer(200, "cache-control: max-age=60\nvary: x-tone", tone))
+        let tone = seen.header("x-tone").unwrap_or("none").to_owned();
+        Script::default().wait(Duration::from_millis(100)).then(respond(200, "cache-control: max-age=60\nvary: x-tone", tone))
     });
     let tones = ["loud", "soft", "low"];
-    let asked = (0..300).map(|visitor| {
-        let tone = tones[visitor % 3];
+    let requests = (0..300).map(|client| {
+        let tone = tones[client % 3];
         let site = &site;
-        async move { (tone, site.ask("GET", "/", &format!("x-tone: {tone}")).await.text()) }
+        async move { (tone, site.fetch("GET", "/", &format!("x-tone: {tone}")).await.text()) }
     });
-    for (tone, got) in join_all(asked).await {
+    for (tone, got) in join_all(requests).await {
         assert_eq!(tone, got);
     }
-    assert_eq!(site.asked(), 3);
+    assert_eq!(site.origin_requests(), 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,7 +95,7 @@ async fn a_slow_reader_blocks_no_other_client() {
     assert_eq!(site.get("/").await.text().len(), 2 << 20);
     assert!(began.elapsed() < Duration::from_secs(1));
     assert_eq!(read(slow).await.text().len(), 2 << 20);
-    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin_requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +105,7 @@ async fn a_fill_continues_when_its_client_disconnects() {
     drop(site.open(request("GET", "/", "")).await);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=58");
-    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin_requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,7 +116,7 @@ async fn a_large_fill_without_readers_is_abandoned() {
     });
     drop(site.open(request("GET", "/", "")).await);
     sleep(Duration::from_secs(2)).await;
-    site.origin.change(|_| answer(200, "cache-control: max-age=60", "hello"));
+    site.origin.change(|_| respond(200, "cache-control: max-age=60", "hello"));
     assert_eq!(site.get("/").await.text(), "hello");
 }
 
@@ -124,21 +124,21 @@ async fn a_large_fill_without_readers_is_abandoned() {
 async fn a_truncated_response_is_reported_as_broken_and_never_stored() {
     let site =
         Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").send("hello").wait(Duration::from_millis(10)).close());
-    for got in crowd(&site, 10, "/").await {
+    for got in get_concurrently(&site, 10, "/").await {
         assert!(got.body.is_err());
     }
-    site.origin.change(|_| answer(200, "cache-control: max-age=60", "whole"));
+    site.origin.change(|_| respond(200, "cache-control: max-age=60", "whole"));
     assert_eq!(site.get("/").await.text(), "whole");
 }
 
-/// A known fault of caches: collapsed requests hang until the timeout.
+/// A known bug in other caches: collapsed requests hang until the timeout.
 #[tokio::test(start_paused = true)]
 async fn a_short_lived_entry_delays_no_client_for_longer_than_its_fetch() {
-    let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(answer(200, "cache-control: max-age=1", "hello")));
-    let visits = (0..50).map(|visitor| {
+    let site = Site::new(|_| Script::default().wait(Duration::from_millis(300)).then(respond(200, "cache-control: max-age=1", "hello")));
+    let clients = (0..50).map(|client| {
         let site = &site;
         async move {
-            sleep(Duration::from_millis(7 * visitor)).await;
+            sleep(Duration::from_millis(7 * client)).await;
             let mut longest = Duration::ZERO;
             for _ in 0..40 {
                 let began = Instant::now();
@@ -149,20 +149,20 @@ async fn a_short_lived_entry_delays_no_client_for_longer_than_its_fetch() {
             longest
         }
     });
-    let longest = join_all(visits).await.into_iter().max().unwrap();
+    let longest = join_all(clients).await.into_iter().max().unwrap();
     assert!(longest < Duration::from_secs(1), "{longest:?}");
-    assert!(site.asked() < 20, "{}", site.asked());
+    assert!(site.origin_requests() < 20, "{}", site.origin_requests());
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_more_than_ten_thousand_wait() {
-    let site = Site::new(|_| Script::default().wait(Duration::from_secs(1)).then(answer(200, "cache-control: max-age=60", "hello")));
-    crowd(&site, 10_003, "/").await;
-    assert_eq!(site.asked(), 3, "the first one, and the two who found no room to wait");
+    let site = Site::new(|_| Script::default().wait(Duration::from_secs(1)).then(respond(200, "cache-control: max-age=60", "hello")));
+    get_concurrently(&site, 10_003, "/").await;
+    assert_eq!(site.origin_requests(), 3, "the first request, and the two that exceeded the waiter limit");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_too_large_to_keep_reaches_everybody_and_is_not_stored() {
+async fn an_oversized_response_reaches_all_waiters_and_is_not_stored() {
     let piece = "x".repeat(64 << 10);
     let rule = |spec: &mut isochrone_config::OriginSpec| spec.route.object_bytes = Some("1MiB".parse().unwrap());
     let site = Site::with(
@@ -173,10 +173,10 @@ async fn what_is_too_large_to_keep_reaches_everybody_and_is_not_stored() {
         },
         rule,
     );
-    for got in crowd(&site, 5, "/").await {
+    for got in get_concurrently(&site, 5, "/").await {
         assert_eq!(got.text().len(), 4 << 20);
     }
-    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin_requests(), 1);
     assert!(site.get("/").await.cache_status().starts_with("isochrone; fwd=uri-miss"));
 }
 
@@ -186,10 +186,10 @@ async fn a_truncated_response_of_unknown_length_is_reported_as_broken_too() {
         let script = head(200, "cache-control: max-age=60\ntransfer-encoding: chunked").send("5\r\nhello\r\n");
         script.wait(Duration::from_millis(10)).close()
     });
-    for got in crowd(&site, 10, "/").await {
+    for got in get_concurrently(&site, 10, "/").await {
         assert!(got.body.is_err());
     }
-    site.origin.change(|_| answer(200, "cache-control: max-age=60", "whole"));
+    site.origin.change(|_| respond(200, "cache-control: max-age=60", "whole"));
     assert_eq!(site.get("/").await.text(), "whole");
 }
 
@@ -197,14 +197,14 @@ async fn a_truncated_response_of_unknown_length_is_reported_as_broken_too() {
 #[tokio::test(start_paused = true)]
 async fn a_no_cache_response_is_not_shared_with_waiting_clients() {
     let site = Site::new(|seen| {
-        let name = seen.field("cookie").unwrap_or("nobody").to_owned();
-        Script::default().wait(Duration::from_millis(100)).then(answer(200, &format!("cache-control: no-cache\netag: \"{name}\""), name))
+        let name = seen.header("cookie").unwrap_or("nobody").to_owned();
+        Script::default().wait(Duration::from_millis(100)).then(respond(200, &format!("cache-control: no-cache\netag: \"{name}\""), name))
     });
-    let asked = (0..10).map(|visitor| {
+    let requests = (0..10).map(|client| {
         let site = &site;
-        async move { (format!("name={visitor}"), site.ask("GET", "/", &format!("cookie: name={visitor}")).await.text()) }
+        async move { (format!("name={client}"), site.fetch("GET", "/", &format!("cookie: name={client}")).await.text()) }
     });
-    for (own, got) in join_all(asked).await {
+    for (own, got) in join_all(requests).await {
         assert_eq!(own, got);
     }
 }

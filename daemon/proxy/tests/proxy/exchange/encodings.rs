@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::scripted_origin::answer;
-use crate::scripted_site::{Got, Site};
+use crate::scripted_origin::respond;
+use crate::scripted_site::{ClientResponse, Site};
 
 const TEXT: &str = "All work and no play makes Jack a dull boy. ";
 
 fn site() -> Site {
-    Site::new(|_| answer(200, "cache-control: max-age=60\ncontent-type: text/plain\netag: \"1\"", TEXT.repeat(100)))
+    Site::new(|_| respond(200, "cache-control: max-age=60\ncontent-type: text/plain\netag: \"1\"", TEXT.repeat(100)))
 }
 
 /// Repeats the request until the copy, which is made in the background, exists.
-async fn compressed(site: &Site, encoding: &str) -> Got {
+async fn compressed(site: &Site, encoding: &str) -> ClientResponse {
     for _ in 0..1000 {
-        let got = site.ask("GET", "/", &format!("accept-encoding: {encoding}")).await;
-        if got.field("content-encoding") == encoding {
+        let got = site.fetch("GET", "/", &format!("accept-encoding: {encoding}")).await;
+        if got.header("content-encoding") == encoding {
             return got;
         }
         assert_eq!(got.text(), TEXT.repeat(100));
@@ -32,24 +32,24 @@ async fn clients_that_accept_a_copy_get_it_and_others_the_original() {
     for encoding in ["br", "zstd", "gzip"] {
         let got = compressed(&site, encoding).await;
         assert!(got.body.unwrap().len() < TEXT.len() * 4, "{encoding}");
-        assert_eq!(got.fields["vary"], "accept-encoding");
+        assert_eq!(got.headers["vary"], "accept-encoding");
     }
     let plain = site.get("/").await;
-    assert_eq!((plain.text(), plain.field("content-encoding"), plain.field("vary")), (TEXT.repeat(100), "", "accept-encoding"));
-    assert_eq!(site.ask("HEAD", "/", "accept-encoding: br").await.field("content-encoding"), "br");
-    assert_eq!(site.asked(), 1);
-    assert_eq!(site.origin.seen()[0].field("accept-encoding"), Some("identity"));
+    assert_eq!((plain.text(), plain.header("content-encoding"), plain.header("vary")), (TEXT.repeat(100), "", "accept-encoding"));
+    assert_eq!(site.fetch("HEAD", "/", "accept-encoding: br").await.header("content-encoding"), "br");
+    assert_eq!(site.origin_requests(), 1);
+    assert_eq!(site.origin.seen()[0].header("accept-encoding"), Some("identity"));
 }
 
-/// A known fault of caches: the tag vanishes or never matches after compression.
+/// A known bug in other caches: the tag vanishes or never matches after compression.
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_validated_by_its_own_tag() {
     let site = site();
-    let tag = compressed(&site, "br").await.field("etag").to_owned();
+    let tag = compressed(&site, "br").await.header("etag").to_owned();
     assert_ne!(tag, "\"1\"");
-    let again = site.ask("GET", "/", &format!("accept-encoding: br\nif-none-match: {tag}")).await;
-    assert_eq!((again.status.as_u16(), again.field("etag"), again.field("vary")), (304, tag.as_str(), "accept-encoding"));
-    let other = site.ask("GET", "/", &format!("accept-encoding: gzip\nif-none-match: {tag}")).await;
+    let again = site.fetch("GET", "/", &format!("accept-encoding: br\nif-none-match: {tag}")).await;
+    assert_eq!((again.status.as_u16(), again.header("etag"), again.header("vary")), (304, tag.as_str(), "accept-encoding"));
+    let other = site.fetch("GET", "/", &format!("accept-encoding: gzip\nif-none-match: {tag}")).await;
     assert_eq!(other.status.as_u16(), 200);
 }
 
@@ -57,24 +57,24 @@ async fn a_copy_is_validated_by_its_own_tag() {
 async fn ranges_are_of_the_original() {
     let site = site();
     compressed(&site, "br").await;
-    let got = site.ask("GET", "/", "accept-encoding: br\nrange: bytes=0-7").await;
-    assert_eq!((got.text().as_str(), got.field("content-encoding")), ("All work", ""));
+    let got = site.fetch("GET", "/", "accept-encoding: br\nrange: bytes=0-7").await;
+    assert_eq!((got.text().as_str(), got.header("content-encoding")), ("All work", ""));
 }
 
 /// The origin compresses private responses, and those are not served to other clients.
 #[tokio::test(start_paused = true)]
 async fn private_pages_are_compressed_by_the_origin() {
-    let site = Site::new(|seen| match seen.field("accept-encoding") {
-        Some("gzip") => answer(200, "cache-control: private\ncontent-encoding: gzip", "packed"),
-        _ => answer(200, "cache-control: private", "plain"),
+    let site = Site::new(|seen| match seen.header("accept-encoding") {
+        Some("gzip") => respond(200, "cache-control: private\ncontent-encoding: gzip", "packed"),
+        _ => respond(200, "cache-control: private", "plain"),
     });
     site.get("/").await;
-    assert_eq!(site.ask("GET", "/", "accept-encoding: gzip").await.text(), "packed");
-    site.origin.change(|seen| match seen.field("accept-encoding") {
-        Some("gzip") => answer(200, "cache-control: max-age=60\nvary: accept-encoding\ncontent-encoding: gzip", "packed"),
-        _ => answer(200, "cache-control: max-age=60\nvary: accept-encoding", "plain"),
+    assert_eq!(site.fetch("GET", "/", "accept-encoding: gzip").await.text(), "packed");
+    site.origin.change(|seen| match seen.header("accept-encoding") {
+        Some("gzip") => respond(200, "cache-control: max-age=60\nvary: accept-encoding\ncontent-encoding: gzip", "packed"),
+        _ => respond(200, "cache-control: max-age=60\nvary: accept-encoding", "plain"),
     });
-    assert_eq!(site.ask("GET", "/", "accept-encoding: gzip").await.text(), "packed");
+    assert_eq!(site.fetch("GET", "/", "accept-encoding: gzip").await.text(), "packed");
     assert_eq!(site.get("/").await.text(), "plain");
     assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=60");
 }

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use tokio::time::sleep;
 
-use crate::scripted_origin::answer;
-use crate::scripted_site::{Got, Site};
+use crate::scripted_origin::respond;
+use crate::scripted_site::{ClientResponse, Site};
 
 const RESPONSE_HEADERS: [&str; 10] = [
     "ETag: \"1\"",
@@ -40,8 +40,8 @@ fn routes() -> Vec<RouteSpec> {
     vec![RouteSpec::default(), RouteSpec { compress: Some(false), ..RouteSpec::default() }, browser_ttl, headers]
 }
 
-fn comparable(got: Got) -> (u16, Vec<String>, Vec<u8>) {
-    let mut headers: Vec<_> = got.fields.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
+fn comparable(got: ClientResponse) -> (u16, Vec<String>, Vec<u8>) {
+    let mut headers: Vec<_> = got.headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
     headers.sort();
     (got.status.as_u16(), headers, got.body.unwrap().to_vec())
 }
@@ -62,14 +62,14 @@ proptest! {
         let (fast, slow) = runtime.block_on(async {
             let headers = format!("cache-control: {cache_control}\n{}", headers.join("\n"));
             let body = "a".repeat(if status == 204 { 0 } else { length });
-            let site = Site::with(move |_| answer(status, &headers, &body), |spec| spec.route = route.clone());
+            let site = Site::with(move |_| respond(status, &headers, &body), |spec| spec.route = route.clone());
             // The first request stores the entry and the second has it compressed.
             for _ in 0..2 {
-                site.ask("GET", "/", encoding).await;
+                site.fetch("GET", "/", encoding).await;
                 sleep(Duration::from_secs(2)).await;
             }
             let request = format!("{encoding}\n{condition}");
-            (site.ask(method, "/", &request).await, site.ask(method, "/", &format!("{request}\n{SLOW_PATH}")).await)
+            (site.fetch(method, "/", &request).await, site.fetch(method, "/", &format!("{request}\n{SLOW_PATH}")).await)
         });
         prop_assert!(fast.cache_status().contains("; hit"), "{}", fast.cache_status());
         prop_assert_eq!(comparable(fast), comparable(slow));

@@ -3,9 +3,9 @@
 mod cached;
 mod collapse;
 mod encodings;
-mod failing;
-mod glances;
+mod fast_path;
 mod hit_paths;
-mod passing;
+mod origin_failures;
 mod ranges;
-mod told;
+mod streaming;
+mod why;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use http_body_util::BodyExt;
 use tokio::time::sleep;
 
-use crate::scripted_origin::{Script, Seen, answer, head};
+use crate::scripted_origin::{OriginRequest, Script, head, respond};
 use crate::scripted_site::{Site, read, request};
 
 const MIB: u64 = 1 << 20;
@@ -19,8 +19,8 @@ fn bytes(version: u8, range: std::ops::Range<u64>) -> Vec<u8> {
 }
 
 /// The requested range in a file of `length` bytes.
-fn asked_range(seen: &Seen, length: u64) -> Option<std::ops::Range<u64>> {
-    let (first, last) = seen.field("range")?.strip_prefix("bytes=")?.split_once('-')?;
+fn requested_range(seen: &OriginRequest, length: u64) -> Option<std::ops::Range<u64>> {
+    let (first, last) = seen.header("range")?.strip_prefix("bytes=")?.split_once('-')?;
     Some(match (first.parse::<u64>(), last.parse::<u64>()) {
         (Ok(first), last) => first..last.map_or(length, |last| length.min(last + 1)),
         (Err(_), suffix) => length.saturating_sub(suffix.unwrap())..length,
@@ -28,15 +28,15 @@ fn asked_range(seen: &Seen, length: u64) -> Option<std::ops::Range<u64>> {
 }
 
 /// A file server's response, in chunks with a short delay each.
-fn file(seen: &Seen, version: u8, length: u64) -> Script {
-    let fields = format!("etag: \"{version}\"\naccept-ranges: bytes\ncache-control: max-age=60");
-    if seen.field("if-none-match") == Some(&format!("\"{version}\"")) {
-        return head(304, &fields);
+fn file(seen: &OriginRequest, version: u8, length: u64) -> Script {
+    let headers = format!("etag: \"{version}\"\naccept-ranges: bytes\ncache-control: max-age=60");
+    if seen.header("if-none-match") == Some(&format!("\"{version}\"")) {
+        return head(304, &headers);
     }
-    let range = asked_range(seen, length);
+    let range = requested_range(seen, length);
     let (status, sent) = range.map_or((200, 0..length), |range| (206, range));
     let placed = if status == 206 { format!("content-range: bytes {}-{}/{length}\n", sent.start, sent.end - 1) } else { String::new() };
-    let script = head(status, &format!("content-length: {}\n{placed}{fields}", sent.end - sent.start));
+    let script = head(status, &format!("content-length: {}\n{placed}{headers}", sent.end - sent.start));
     let starts = (sent.start..sent.end).step_by(256 << 10);
     starts.fold(script, |script, start| {
         script.wait(Duration::from_micros(100)).send(bytes(version, start..(start + (256 << 10)).min(sent.end)))
@@ -44,42 +44,43 @@ fn file(seen: &Seen, version: u8, length: u64) -> Script {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ranges_come_from_the_stored_whole() {
-    let site = Site::new(|_| answer(200, "cache-control: max-age=60", "hello world"));
+async fn ranges_are_served_from_the_stored_response() {
+    let site = Site::new(|_| respond(200, "cache-control: max-age=60", "hello world"));
     for _ in 0..2 {
         for (range, part, text) in [("0-4", "bytes 0-4/11", "hello"), ("6-", "bytes 6-10/11", "world"), ("-3", "bytes 8-10/11", "rld")] {
-            let got = site.ask("GET", "/", &format!("range: bytes={range}")).await;
-            assert_eq!((got.status.as_u16(), got.field("content-range"), got.text().as_str()), (206, part, text));
+            let got = site.fetch("GET", "/", &format!("range: bytes={range}")).await;
+            assert_eq!((got.status.as_u16(), got.header("content-range"), got.text().as_str()), (206, part, text));
         }
-        assert_eq!(site.ask("GET", "/", "range: bytes=11-").await.status.as_u16(), 416);
+        assert_eq!(site.fetch("GET", "/", "range: bytes=11-").await.status.as_u16(), 416);
     }
     assert_eq!(site.get("/").await.text(), "hello world");
-    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin_requests(), 1);
 }
 
-/// A known fault of caches: clients that only send ranges never fill the cache.
+/// A known bug in other caches: clients that only send ranges never fill the cache.
 #[tokio::test(start_paused = true)]
 async fn ranges_alone_fill_the_cache() {
     let length = 5 * MIB;
     let site = Site::new(move |seen| file(seen, 1, length));
     for part in 0..20 {
         let start = (part * 7 % 20) * length / 20;
-        let got = site.ask("GET", "/", &format!("range: bytes={start}-{}", start + 999)).await;
+        let got = site.fetch("GET", "/", &format!("range: bytes={start}-{}", start + 999)).await;
         assert_eq!(got.body.unwrap(), bytes(1, start..start + 1000));
     }
-    let sent: u64 = site.origin.seen().iter().map(|seen| asked_range(seen, length).map_or(length, |range| range.end - range.start)).sum();
+    let sent: u64 =
+        site.origin.seen().iter().map(|seen| requested_range(seen, length).map_or(length, |range| range.end - range.start)).sum();
     assert!(sent <= length + MIB, "{sent}");
 }
 
-/// A known fault of caches: a 206 is stored and served as the whole file.
+/// A known bug in other caches: a 206 is stored and served as the whole file.
 #[tokio::test(start_paused = true)]
-async fn a_part_never_stands_for_the_whole() {
+async fn a_partial_response_is_never_served_as_the_whole_file() {
     for length in [3 * MIB, 9 * MIB] {
         let site = Site::new(move |seen| file(seen, 1, length));
         let start = 2 * MIB + 5;
-        assert_eq!(site.ask("GET", "/", &format!("range: bytes={start}-{}", start + 9)).await.body.unwrap(), bytes(1, start..start + 10));
+        assert_eq!(site.fetch("GET", "/", &format!("range: bytes={start}-{}", start + 9)).await.body.unwrap(), bytes(1, start..start + 10));
         let got = site.get("/").await;
-        assert_eq!((got.status.as_u16(), got.field("content-length")), (200, length.to_string().as_str()));
+        assert_eq!((got.status.as_u16(), got.header("content-length")), (200, length.to_string().as_str()));
         assert!(got.body.unwrap() == bytes(1, 0..length));
     }
 }
@@ -91,11 +92,11 @@ async fn a_large_file_is_read_once_and_kept_in_slices() {
     let got = site.get("/").await;
     assert_eq!(got.cache_status(), "isochrone; fwd=uri-miss; stored");
     assert!(got.body.unwrap() == bytes(1, 0..length));
-    assert_eq!(site.asked(), 1);
-    let got = site.ask("GET", "/", &format!("range: bytes={}-{}", MIB - 5, 5 * MIB + 5)).await;
+    assert_eq!(site.origin_requests(), 1);
+    let got = site.fetch("GET", "/", &format!("range: bytes={}-{}", MIB - 5, 5 * MIB + 5)).await;
     assert_eq!(got.cache_status(), "isochrone; hit; ttl=60");
     assert!(got.body.unwrap() == bytes(1, MIB - 5..5 * MIB + 6));
-    assert_eq!(site.asked(), 1);
+    assert_eq!(site.origin_requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,23 +104,23 @@ async fn a_range_of_a_large_file_touches_its_slices_alone() {
     let length = 100 * MIB;
     let site = Site::new(move |seen| file(seen, 1, length));
     let start = 50 * MIB + MIB / 2;
-    let readers = join_all((0..10).map(|_| site.ask("GET", "/", "range: bytes=52953088-54001663"))).await;
+    let readers = join_all((0..10).map(|_| site.fetch("GET", "/", "range: bytes=52953088-54001663"))).await;
     assert!(readers.into_iter().all(|got| got.body.unwrap() == bytes(1, start..start + MIB)));
-    let asked: Vec<_> = site.origin.seen().iter().map(|seen| seen.field("range").unwrap().to_owned()).collect();
-    assert_eq!(asked, ["bytes=52428800-54525951"], "one request for the two slices");
+    let requests: Vec<_> = site.origin.seen().iter().map(|seen| seen.header("range").unwrap().to_owned()).collect();
+    assert_eq!(requests, ["bytes=52428800-54525951"], "one request for the two slices");
 }
 
-/// A known fault of caches: the background refresh of a slice fetches the whole file.
+/// A known bug in other caches: the background refresh of a slice fetches the whole file.
 #[tokio::test(start_paused = true)]
 async fn a_stale_file_is_refreshed_by_slices_too() {
     let length = 20 * MIB;
     let site = Site::new(move |seen| file(seen, 1, length));
     let range = "range: bytes=5242880-5242889";
-    site.ask("GET", "/", range).await;
+    site.fetch("GET", "/", range).await;
     sleep(Duration::from_secs(61)).await;
     site.origin.change(move |seen| file(seen, 2, length));
-    assert_eq!(site.ask("GET", "/", range).await.body.unwrap(), bytes(2, 5 * MIB..5 * MIB + 10));
-    assert!(site.origin.seen().iter().all(|seen| asked_range(seen, length).is_some_and(|range| range.end - range.start <= MIB)));
+    assert_eq!(site.fetch("GET", "/", range).await.body.unwrap(), bytes(2, 5 * MIB..5 * MIB + 10));
+    assert!(site.origin.seen().iter().all(|seen| requested_range(seen, length).is_some_and(|range| range.end - range.start <= MIB)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,7 +131,7 @@ async fn a_file_that_changes_while_it_is_read_is_never_mixed() {
         let version = version.clone();
         move |seen| file(seen, version.load(Ordering::Relaxed) as u8, length)
     });
-    site.ask("GET", "/", "range: bytes=3145728-3145800").await;
+    site.fetch("GET", "/", "range: bytes=3145728-3145800").await;
     let mut reading = site.open(request("GET", "/", "range: bytes=3145728-")).await.into_body();
     let first = reading.frame().await.unwrap().unwrap().into_data().unwrap();
     assert!(bytes(1, 3 * MIB..4 * MIB).starts_with(&first));
@@ -145,7 +146,7 @@ async fn a_file_that_changes_while_it_is_read_is_never_mixed() {
 async fn a_client_that_seeks_leaves_the_rest_of_the_file_at_the_origin() {
     let length = 30 * MIB;
     let site = Site::new(move |seen| file(seen, 1, length));
-    let got = site.ask("GET", "/", "range: bytes=-10").await;
+    let got = site.fetch("GET", "/", "range: bytes=-10").await;
     assert_eq!(got.body.unwrap(), bytes(1, length - 10..length));
     sleep(Duration::from_secs(1)).await;
     assert!(site.proxy.report().large_bytes < 10 * MIB);
@@ -153,12 +154,12 @@ async fn a_client_that_seeks_leaves_the_rest_of_the_file_at_the_origin() {
 
 #[tokio::test(start_paused = true)]
 async fn private_files_are_sent_in_ranges_too() {
-    let site = Site::new(|seen| match seen.field("range") {
-        Some("bytes=0-4") => answer(206, "cache-control: private\ncontent-range: bytes 0-4/11", "hello"),
-        _ => answer(200, "cache-control: private", "hello world"),
+    let site = Site::new(|seen| match seen.header("range") {
+        Some("bytes=0-4") => respond(206, "cache-control: private\ncontent-range: bytes 0-4/11", "hello"),
+        _ => respond(200, "cache-control: private", "hello world"),
     });
     for _ in 0..2 {
-        let got = site.ask("GET", "/", "range: bytes=0-4").await;
+        let got = site.fetch("GET", "/", "range: bytes=0-4").await;
         assert_eq!((got.status.as_u16(), got.text().as_str()), (206, "hello"));
     }
 }

@@ -1,6 +1,6 @@
 //! Seeded simulations of the caching proxy in virtual time. For a longer run, use `cargo sim-proxy --seeds 1000`.
 
-mod found;
+mod regressions;
 mod site;
 
 use std::thread;
@@ -34,8 +34,8 @@ fn under_any_fault_clients_get_a_correct_response_or_an_error() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in [1, 2, 3, 5, 6, 7, 9, 10] {
-        let plan = Plan { visitors: if EXACT { None } else { Some(1) }, ..Plan::new(seed) };
-        assert!(plan.is_timeless());
+        let plan = Plan { clients: if EXACT { None } else { Some(1) }, ..Plan::new(seed) };
+        assert!(plan.is_deterministic());
         assert_eq!(run(plan), run(plan));
     }
 }

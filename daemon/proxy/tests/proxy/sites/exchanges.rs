@@ -2,23 +2,23 @@
 
 use http::StatusCode;
 
-use crate::sites::answer::Answer;
+use crate::sites::client::{self, ClientRequest, Http2Client};
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::{self, Ask, Http2Visitor};
 
 #[tokio::test]
 async fn every_method_and_status_passes() {
-    let origin = Origin::start(|asked| {
-        let status = asked.target.trim_start_matches('/').to_owned();
-        Answer::status(&format!("{status} Whatever")).body(format!("{} {}", asked.method, String::from_utf8_lossy(&asked.body)))
+    let origin = Origin::start(|request| {
+        let status = request.target.trim_start_matches('/').to_owned();
+        Reply::status(&format!("{status} Whatever")).body(format!("{} {}", request.method, String::from_utf8_lossy(&request.body)))
     })
     .await;
-    let site = Site::before(&origin).await;
+    let site = Site::in_front_of(&origin).await;
     for method in ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "PROPFIND", "M-SEARCH", "REPORT"] {
         let body = if method == "GET" { "" } else { "text" };
         for status in [200, 201, 207, 299, 302, 400, 418, 451, 500, 503, 599] {
-            let got = site.ask(Ask::new(method, &format!("/{status}")).body(body)).await;
+            let got = site.fetch(ClientRequest::new(method, &format!("/{status}")).body(body)).await;
             assert_eq!((got.status.as_u16(), got.text()), (status, format!("{method} {body}")), "{method} {status}");
         }
     }
@@ -26,98 +26,98 @@ async fn every_method_and_status_passes() {
 
 #[tokio::test]
 async fn head_is_served_from_the_cached_get_and_never_replaces_it() {
-    let origin = Origin::start(|_| Answer::fresh("a page").field("ETag", "\"1\"")).await;
-    let site = Site::before(&origin).await;
-    let first = site.ask(Ask::new("HEAD", "/")).await;
-    assert_eq!((first.status, first.field("content-length"), first.body.len()), (StatusCode::OK, "6", 0));
+    let origin = Origin::start(|_| Reply::fresh("a page").header("ETag", "\"1\"")).await;
+    let site = Site::in_front_of(&origin).await;
+    let first = site.fetch(ClientRequest::new("HEAD", "/")).await;
+    assert_eq!((first.status, first.header("content-length"), first.body.len()), (StatusCode::OK, "6", 0));
     assert_eq!(site.get("/").await.text(), "a page");
-    let second = site.ask(Ask::new("HEAD", "/")).await;
-    assert!(second.is_hit() && second.field("content-length") == "6" && second.body.is_empty());
+    let second = site.fetch(ClientRequest::new("HEAD", "/")).await;
+    assert!(second.is_hit() && second.header("content-length") == "6" && second.body.is_empty());
 }
 
 #[tokio::test]
 async fn a_client_with_a_current_copy_gets_no_body() {
-    let origin = Origin::start(|asked| {
+    let origin = Origin::start(|request| {
         let etag = "\"1\"";
-        let is_known = asked.field("if-none-match").contains(etag);
-        let answer = if is_known { Answer::status("304 Not Modified") } else { Answer::page("a page") };
-        answer.field("ETag", etag).field("Cache-Control", "no-cache")
+        let is_known = request.header("if-none-match").contains(etag);
+        let reply = if is_known { Reply::status("304 Not Modified") } else { Reply::page("a page") };
+        reply.header("ETag", etag).header("Cache-Control", "no-cache")
     })
     .await;
-    let site = Site::before(&origin).await;
+    let site = Site::in_front_of(&origin).await;
     for turn in 0..3 {
-        let got = site.ask(Ask::get("/").field("If-None-Match", "\"1\"")).await;
-        assert_eq!((got.status, got.text().as_str(), got.field("etag")), (StatusCode::NOT_MODIFIED, "", "\"1\""), "turn {turn}");
+        let got = site.fetch(ClientRequest::get("/").header("If-None-Match", "\"1\"")).await;
+        assert_eq!((got.status, got.text().as_str(), got.header("etag")), (StatusCode::NOT_MODIFIED, "", "\"1\""), "turn {turn}");
         assert_eq!(site.get("/").await.text(), "a page", "turn {turn}");
     }
 }
 
 #[tokio::test]
 async fn clients_of_every_http_version_get_the_page() {
-    let origin = Origin::start(|asked| match asked.target.as_str() {
-        "/chunks" => Answer::status("200 OK")
-            .field("Cache-Control", "max-age=60")
-            .field("Transfer-Encoding", "chunked")
+    let origin = Origin::start(|request| match request.target.as_str() {
+        "/chunks" => Reply::status("200 OK")
+            .header("Cache-Control", "max-age=60")
+            .header("Transfer-Encoding", "chunked")
             .then("6\r\na page\r\n0\r\n\r\n"),
-        _ => Answer::fresh("a page"),
+        _ => Reply::fresh("a page"),
     })
     .await;
-    let site = Site::before(&origin).await;
-    let mut http2 = Http2Visitor::connect(site.address).await;
+    let site = Site::in_front_of(&origin).await;
+    let mut http2 = Http2Client::connect(site.address).await;
     for target in ["/length", "/chunks"] {
         for turn in 0..2 {
-            let old = visitor::say(site.address, format!("GET {target} HTTP/1.0\r\nHost: site.example\r\n\r\n").as_bytes()).await;
+            let old = client::send_raw(site.address, format!("GET {target} HTTP/1.0\r\nHost: site.example\r\n\r\n").as_bytes()).await;
             assert!(old.ends_with("\r\n\r\na page") && !old.contains("hunked"), "{target}, turn {turn}: {old}");
             assert_eq!(site.get(target).await.text(), "a page", "{target}, turn {turn}");
-            assert_eq!(http2.ask(Ask::get(target)).await.text(), "a page", "{target}, turn {turn}");
+            assert_eq!(http2.fetch(ClientRequest::get(target)).await.text(), "a page", "{target}, turn {turn}");
         }
     }
 }
 
 #[tokio::test]
 async fn pipelined_requests_get_their_responses_in_order() {
-    let origin = Origin::start(|asked| Answer::fresh(format!("<{}>", asked.target))).await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(|request| Reply::fresh(format!("<{}>", request.target))).await;
+    let site = Site::in_front_of(&origin).await;
     site.get("/2").await;
     let requests: String = (1..=5).map(|number| format!("GET /{number} HTTP/1.1\r\nHost: site.example\r\n\r\n")).collect();
-    let heard = visitor::say(site.address, requests.as_bytes()).await;
-    let pages: Vec<&str> = heard.split('<').skip(1).filter_map(|rest| rest.split('>').next()).collect();
+    let received = client::send_raw(site.address, requests.as_bytes()).await;
+    let pages: Vec<&str> = received.split('<').skip(1).filter_map(|rest| rest.split('>').next()).collect();
     assert_eq!(pages, ["/1", "/2", "/3", "/4", "/5"]);
 }
 
 #[tokio::test]
 async fn a_client_that_waits_for_100_continue_gets_it() {
-    let origin = Origin::start(|asked| Answer::page(asked.body.clone())).await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(|request| Reply::page(request.body.clone())).await;
+    let site = Site::in_front_of(&origin).await;
     let request = b"PUT /file HTTP/1.1\r\nHost: site.example\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n";
     let mut socket = tokio::net::TcpStream::connect(site.address).await.unwrap();
     tokio::io::AsyncWriteExt::write_all(&mut socket, request).await.unwrap();
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for (wanted, then) in [("HTTP/1.1 100 Continue\r\n\r\n", "data"), ("\r\n\r\ndata", "")] {
         let listen = async {
-            while !String::from_utf8_lossy(&heard).contains(wanted) {
+            while !String::from_utf8_lossy(&received).contains(wanted) {
                 assert_ne!(
-                    tokio::io::AsyncReadExt::read_buf(&mut socket, &mut heard).await.unwrap(),
+                    tokio::io::AsyncReadExt::read_buf(&mut socket, &mut received).await.unwrap(),
                     0,
                     "{}",
-                    String::from_utf8_lossy(&heard)
+                    String::from_utf8_lossy(&received)
                 );
             }
         };
-        tokio::time::timeout(visitor::PATIENCE, listen).await.expect("an answer comes");
+        tokio::time::timeout(client::TIMEOUT, listen).await.expect("a response arrives");
         tokio::io::AsyncWriteExt::write_all(&mut socket, then.as_bytes()).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn what_is_not_in_the_key_cannot_change_the_page() {
-    let origin = Origin::start(|asked| {
-        let fields: Vec<String> =
-            asked.fields.iter().map(|(name, value)| format!("{name}: {}", String::from_utf8_lossy(value.as_bytes()))).collect();
-        Answer::fresh(format!("{} {}\n{}", asked.method, asked.target, fields.join("\n")))
+    let origin = Origin::start(|request| {
+        let headers: Vec<String> =
+            request.headers.iter().map(|(name, value)| format!("{name}: {}", String::from_utf8_lossy(value.as_bytes()))).collect();
+        Reply::fresh(format!("{} {}\n{}", request.method, request.target, headers.join("\n")))
     })
     .await;
-    let site = Site::before(&origin).await;
+    let site = Site::in_front_of(&origin).await;
     let names = [
         "X-Forwarded-Host",
         "X-Host",
@@ -131,7 +131,7 @@ async fn what_is_not_in_the_key_cannot_change_the_page() {
     ];
     for (place, name) in names.into_iter().enumerate() {
         let target = format!("/{place}");
-        site.ask(Ask::get(&target).field(name, "evil.example")).await;
+        site.fetch(ClientRequest::get(&target).header(name, "evil.example")).await;
         let next = site.get(&target).await;
         assert!(!next.text().contains("evil.example"), "{name} reached the origin and the cache: {}", next.text());
     }

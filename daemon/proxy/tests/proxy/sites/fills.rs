@@ -4,25 +4,26 @@ use std::time::Duration;
 
 use http_body_util::BodyExt;
 
-use crate::sites::answer::Answer;
+use crate::sites::client::{self, ClientRequest, TIMEOUT};
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::{self, Ask, PATIENCE};
 
 #[tokio::test]
 async fn waiting_clients_get_the_bytes_received_so_far() {
     let origin = Origin::start(|_| {
-        let answer = Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Content-Length", "2000");
-        answer.then("a".repeat(1000)).pause(Duration::from_secs(600))
+        let reply = Reply::status("200 OK").header("Cache-Control", "max-age=60").header("Content-Length", "2000");
+        reply.then("a".repeat(1000)).pause(Duration::from_secs(600))
     })
     .await;
-    let site = Site::before(&origin).await;
-    for visitor in 0..3 {
-        let mut body = visitor::open(site.address, Ask::get("/slow")).await.expect("a head").into_body();
-        let mut come = 0;
-        while come < 1000 {
-            let frame = tokio::time::timeout(PATIENCE, body.frame()).await.unwrap_or_else(|_| panic!("visitor {visitor} has {come} bytes"));
-            come += frame.expect("more").expect("no error").into_data().map_or(0, |data| data.len());
+    let site = Site::in_front_of(&origin).await;
+    for client in 0..3 {
+        let mut body = client::open(site.address, ClientRequest::get("/slow")).await.expect("response headers").into_body();
+        let mut received_bytes = 0;
+        while received_bytes < 1000 {
+            let frame =
+                tokio::time::timeout(TIMEOUT, body.frame()).await.unwrap_or_else(|_| panic!("client {client} has {received_bytes} bytes"));
+            received_bytes += frame.expect("more").expect("no error").into_data().map_or(0, |data| data.len());
         }
         // Keep reading, so that all clients share one fill.
         tokio::spawn(async move { body.frame().await });
@@ -33,12 +34,12 @@ async fn waiting_clients_get_the_bytes_received_so_far() {
 #[tokio::test]
 async fn a_fill_continues_when_the_first_client_disconnects() {
     let origin = Origin::start(|_| {
-        let answer = Answer::status("200 OK").field("Cache-Control", "max-age=60").field("Content-Length", "8");
-        answer.then("half").pause(Duration::from_millis(500)).then("half")
+        let reply = Reply::status("200 OK").header("Cache-Control", "max-age=60").header("Content-Length", "8");
+        reply.then("half").pause(Duration::from_millis(500)).then("half")
     })
     .await;
-    let site = Site::before(&origin).await;
-    let first = visitor::open(site.address, Ask::get("/")).await.expect("a head");
+    let site = Site::in_front_of(&origin).await;
+    let first = client::open(site.address, ClientRequest::get("/")).await.expect("response headers");
     let (second, ()) = tokio::join!(site.get("/"), async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(first);
@@ -50,16 +51,16 @@ async fn a_fill_continues_when_the_first_client_disconnects() {
 
 #[tokio::test]
 async fn one_request_refreshes_a_page_that_many_want() {
-    let origin = Origin::start(|asked| {
-        let answer =
-            Answer::page(format!("edition {}", asked.number)).after(Duration::from_millis(if asked.number == 1 { 0 } else { 300 }));
-        let age = if asked.number == 1 { "61" } else { "0" };
-        answer.field("Cache-Control", "max-age=60, stale-while-revalidate=600").field("Age", age)
+    let origin = Origin::start(|request| {
+        let reply =
+            Reply::page(format!("edition {}", request.number)).after(Duration::from_millis(if request.number == 1 { 0 } else { 300 }));
+        let age = if request.number == 1 { "61" } else { "0" };
+        reply.header("Cache-Control", "max-age=60, stale-while-revalidate=600").header("Age", age)
     })
     .await;
-    let site = Site::before(&origin).await;
+    let site = Site::in_front_of(&origin).await;
     site.get("/").await;
-    assert!(site.crowd(50, "/").await.iter().all(|got| got.text() == "edition 1"), "somebody waited");
+    assert!(site.get_concurrently(50, "/").await.iter().all(|got| got.text() == "edition 1"), "a client waited for the refresh");
     while site.get("/").await.text() != "edition 2" {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -68,8 +69,8 @@ async fn one_request_refreshes_a_page_that_many_want() {
 
 #[tokio::test]
 async fn what_is_stored_stays_within_its_memory() {
-    let origin = Origin::start(|_| Answer::fresh(vec![b'x'; 1 << 20])).await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(|_| Reply::fresh(vec![b'x'; 1 << 20])).await;
+    let site = Site::in_front_of(&origin).await;
     for number in 0..100 {
         assert_eq!(site.get(&format!("/{number}")).await.body.len(), 1 << 20);
     }

@@ -2,10 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod answer;
+mod client;
 mod origin;
+mod reply;
 mod site;
-mod visitor;
 
 mod bad_input;
 mod exchanges;

@@ -10,36 +10,36 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::sites::answer::{Answer, Step};
+use crate::sites::reply::{Reply, Step};
 
 /// A request as it was received.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
+pub(crate) struct OriginRequest {
     /// Its sequence number at this origin, from 1.
     pub(crate) number: usize,
     /// The connection's number, from 1.
     pub(crate) connection: usize,
     pub(crate) method: String,
     pub(crate) target: String,
-    pub(crate) fields: HeaderMap,
+    pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-impl Asked {
+impl OriginRequest {
     /// A header's value, or an empty string.
-    pub(crate) fn field(&self, name: &str) -> &str {
-        self.fields.get(name).map_or("", |value| value.to_str().unwrap_or("not text"))
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap_or("not text"))
     }
 }
 
-type Script = dyn Fn(&Asked) -> Answer + Send + Sync;
+type Script = dyn Fn(&OriginRequest) -> Reply + Send + Sync;
 
 struct Shared {
     script: Box<Script>,
-    asked: Mutex<Vec<Asked>>,
+    requests: Mutex<Vec<OriginRequest>>,
     connections: AtomicUsize,
-    under_way: AtomicUsize,
-    most_under_way: AtomicUsize,
+    in_flight: AtomicUsize,
+    peak_in_flight: AtomicUsize,
 }
 
 /// The origin. It ends with the test's runtime.
@@ -51,22 +51,22 @@ pub(crate) struct Origin {
 
 impl Origin {
     /// Starts an origin that responds to each request with `script`.
-    pub(crate) async fn start(script: impl Fn(&Asked) -> Answer + Send + Sync + 'static) -> Self {
+    pub(crate) async fn start(script: impl Fn(&OriginRequest) -> Reply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
         let address = listener.local_addr().expect("it is bound");
         let shared = Arc::new(Shared {
             script: Box::new(script),
-            asked: Mutex::default(),
+            requests: Mutex::default(),
             connections: AtomicUsize::new(0),
-            under_way: AtomicUsize::new(0),
-            most_under_way: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
+            peak_in_flight: AtomicUsize::new(0),
         });
         let origin = Self { address, shared: Arc::clone(&shared) };
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let connection = shared.connections.fetch_add(1, Ordering::Relaxed) + 1;
                 let shared = Arc::clone(&shared);
-                tokio::spawn(async move { shared.converse(stream, connection).await });
+                tokio::spawn(async move { shared.serve_connection(stream, connection).await });
             }
         });
         origin
@@ -78,49 +78,49 @@ impl Origin {
     }
 
     /// All requests received, in order.
-    pub(crate) fn asked(&self) -> Vec<Asked> {
-        self.shared.asked.lock().unwrap().clone()
+    pub(crate) fn requests(&self) -> Vec<OriginRequest> {
+        self.shared.requests.lock().unwrap().clone()
     }
 
     /// The number of requests for `target`.
     pub(crate) fn count(&self, target: &str) -> usize {
-        self.shared.asked.lock().unwrap().iter().filter(|asked| asked.target == target).count()
+        self.shared.requests.lock().unwrap().iter().filter(|request| request.target == target).count()
     }
 
     /// The last request.
-    pub(crate) fn last(&self) -> Asked {
-        self.shared.asked.lock().unwrap().last().cloned().expect("somebody asked")
+    pub(crate) fn last(&self) -> OriginRequest {
+        self.shared.requests.lock().unwrap().last().cloned().expect("the origin received a request")
     }
 
     /// The peak number of concurrent requests.
-    pub(crate) fn most_under_way(&self) -> usize {
-        self.shared.most_under_way.load(Ordering::Relaxed)
+    pub(crate) fn peak_in_flight(&self) -> usize {
+        self.shared.peak_in_flight.load(Ordering::Relaxed)
     }
 }
 
 impl Shared {
-    async fn converse(&self, mut stream: TcpStream, connection: usize) -> io::Result<()> {
+    async fn serve_connection(&self, mut stream: TcpStream, connection: usize) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut read = BytesMut::new();
-        while let Some(asked) = read_request(&mut stream, &mut read, connection).await? {
-            let asked = self.note(asked);
-            let under_way = self.under_way.fetch_add(1, Ordering::Relaxed) + 1;
-            self.most_under_way.fetch_max(under_way, Ordering::Relaxed);
-            let steps = (self.script)(&asked).steps(asked.method == "HEAD");
-            let goes_on = send(&mut stream, steps).await;
-            self.under_way.fetch_sub(1, Ordering::Relaxed);
-            if !goes_on? {
+        while let Some(request) = read_request(&mut stream, &mut read, connection).await? {
+            let request = self.record(request);
+            let in_flight = self.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
+            self.peak_in_flight.fetch_max(in_flight, Ordering::Relaxed);
+            let steps = (self.script)(&request).steps(request.method == "HEAD");
+            let stays_open = send(&mut stream, steps).await;
+            self.in_flight.fetch_sub(1, Ordering::Relaxed);
+            if !stays_open? {
                 break;
             }
         }
         Ok(())
     }
 
-    fn note(&self, mut asked: Asked) -> Asked {
-        let mut all = self.asked.lock().unwrap();
-        asked.number = all.len() + 1;
-        all.push(asked.clone());
-        asked
+    fn record(&self, mut request: OriginRequest) -> OriginRequest {
+        let mut all = self.requests.lock().unwrap();
+        request.number = all.len() + 1;
+        all.push(request.clone());
+        request
     }
 }
 
@@ -141,7 +141,7 @@ async fn send(stream: &mut TcpStream, steps: Vec<Step>) -> io::Result<bool> {
 }
 
 /// The next request with its body; `None` at the end of the connection.
-async fn read_request(stream: &mut TcpStream, read: &mut BytesMut, connection: usize) -> io::Result<Option<Asked>> {
+async fn read_request(stream: &mut TcpStream, read: &mut BytesMut, connection: usize) -> io::Result<Option<OriginRequest>> {
     let head_end = loop {
         if let Some(at) = read.windows(4).position(|four| four == b"\r\n\r\n") {
             break at + 4;
@@ -153,26 +153,26 @@ async fn read_request(stream: &mut TcpStream, read: &mut BytesMut, connection: u
     let head = String::from_utf8_lossy(&read.split_to(head_end)).into_owned();
     let mut lines = head.split("\r\n");
     let mut first = lines.next().unwrap_or_default().split(' ');
-    let mut fields = HeaderMap::new();
+    let mut headers = HeaderMap::new();
     for (name, value) in lines.filter_map(|line| line.split_once(':')) {
-        let name = HeaderName::from_bytes(name.as_bytes()).expect("the proxy sends field names");
-        fields.append(name, HeaderValue::from_bytes(value.trim().as_bytes()).expect("the proxy sends field values"));
+        let name = HeaderName::from_bytes(name.as_bytes()).expect("the proxy sends valid header names");
+        headers.append(name, HeaderValue::from_bytes(value.trim().as_bytes()).expect("the proxy sends valid header values"));
     }
-    let mut asked = Asked {
+    let mut request = OriginRequest {
         number: 0,
         connection,
         method: first.next().unwrap_or_default().to_owned(),
         target: first.next().unwrap_or_default().to_owned(),
-        fields,
+        headers,
         body: Vec::new(),
     };
-    asked.body = read_body(stream, read, &asked).await?;
-    Ok(Some(asked))
+    request.body = read_body(stream, read, &request).await?;
+    Ok(Some(request))
 }
 
-async fn read_body(stream: &mut TcpStream, read: &mut BytesMut, asked: &Asked) -> io::Result<Vec<u8>> {
-    if asked.field("transfer-encoding") != "chunked" {
-        let length = asked.field("content-length").parse().unwrap_or(0);
+async fn read_body(stream: &mut TcpStream, read: &mut BytesMut, request: &OriginRequest) -> io::Result<Vec<u8>> {
+    if request.header("transfer-encoding") != "chunked" {
+        let length = request.header("content-length").parse().unwrap_or(0);
         return take(stream, read, length).await;
     }
     let mut body = Vec::new();

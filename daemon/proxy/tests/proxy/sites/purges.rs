@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 
-use crate::sites::answer::Answer;
+use crate::sites::client::ClientRequest;
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::Ask;
 
 async fn numbered(delay: Duration) -> (Origin, Site) {
-    let origin =
-        Origin::start(move |asked| Answer::fresh(format!("edition {}", asked.number)).field("Surrogate-Key", "news sport").after(delay))
-            .await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(move |request| {
+        Reply::fresh(format!("edition {}", request.number)).header("Surrogate-Key", "news sport").after(delay)
+    })
+    .await;
+    let site = Site::in_front_of(&origin).await;
     (origin, site)
 }
 
@@ -22,7 +23,7 @@ fn purge(what: PurgeWhat) -> Purge {
 }
 
 #[tokio::test]
-async fn a_purge_by_http_takes_the_page_that_came_by_https_too() {
+async fn a_url_purge_ignores_the_scheme() {
     let (_origin, site) = numbered(Duration::ZERO).await;
     for scheme in ["http", "https"] {
         let before = site.get("/news").await.text();
@@ -33,7 +34,7 @@ async fn a_purge_by_http_takes_the_page_that_came_by_https_too() {
 }
 
 #[tokio::test]
-async fn a_purge_takes_what_it_names_and_nothing_else() {
+async fn a_purge_removes_only_what_it_matches() {
     let others = [
         PurgeWhat::Url("http://site.example/new".to_owned()),
         PurgeWhat::Prefix("site.example/sport".to_owned()),
@@ -75,13 +76,13 @@ async fn a_response_in_flight_during_a_purge_is_not_stored() {
 }
 
 #[tokio::test]
-async fn strangers_cannot_purge_and_the_origin_never_hears_of_it() {
+async fn an_unauthorized_purge_is_rejected_and_not_forwarded() {
     let (origin, site) = numbered(Duration::ZERO).await;
     site.get("/news").await;
-    let refused = site.ask(Ask::new("PURGE", "/news")).await;
+    let refused = site.fetch(ClientRequest::new("PURGE", "/news")).await;
     assert_eq!(refused.status.as_u16(), 405);
     assert!(site.get("/news").await.is_hit());
-    assert_eq!(origin.asked().len(), 1);
+    assert_eq!(origin.requests().len(), 1);
 }
 
 #[tokio::test]
@@ -89,6 +90,6 @@ async fn a_purge_request_of_a_known_client_works() {
     let (origin, _) = numbered(Duration::ZERO).await;
     let site = Site::with(&origin.url(), |spec| spec.purge_clients = vec!["127.0.0.0/8".to_owned()]).await;
     let before = site.get("/news").await.text();
-    assert_eq!(site.ask(Ask::new("PURGE", "/news")).await.status.as_u16(), 200);
+    assert_eq!(site.fetch(ClientRequest::new("PURGE", "/news")).await.status.as_u16(), 200);
     assert_ne!(site.get("/news").await.text(), before);
 }

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 
-use crate::sites::answer::Answer;
+use crate::sites::client::ClientRequest;
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::Ask;
 
 const MIB: usize = 1 << 20;
 
@@ -24,7 +24,7 @@ fn copy(folder: &Path) -> tempfile::TempDir {
 
 #[tokio::test]
 async fn pages_return_after_a_kill_and_what_was_purged_does_not() {
-    let origin = Origin::start(|asked| Answer::fresh(format!("edition {}", asked.number))).await;
+    let origin = Origin::start(|request| Reply::fresh(format!("edition {}", request.number))).await;
     let folder = tempfile::tempdir().unwrap();
     let site = Site::on_disk(folder.path(), &origin, 64 << 20);
     let mut kept = Vec::new();
@@ -58,18 +58,18 @@ async fn a_file_that_is_larger_than_memory_returns_whole() {
 async fn large_file_returns(memory_bytes: u64) {
     let content = (0..251).collect::<Vec<u8>>().repeat(20 * MIB / 251);
     let served = content.clone();
-    let origin = Origin::start(move |_| Answer::fresh(served.clone()).field("ETag", "\"a\"").field("Accept-Ranges", "bytes")).await;
+    let origin = Origin::start(move |_| Reply::fresh(served.clone()).header("ETag", "\"a\"").header("Accept-Ranges", "bytes")).await;
     let folder = tempfile::tempdir().unwrap();
     let site = Site::on_disk(folder.path(), &origin, memory_bytes);
     assert!(site.get("/film").await.body == content);
-    let asked = origin.count("/film");
+    let before = origin.count("/film");
     site.proxy.flush().await;
     let copy = copy(folder.path());
     let after = Site::on_disk(copy.path(), &origin, memory_bytes);
-    let part = after.ask(Ask::get("/film").field("Range", "bytes=5000000-7000000")).await;
+    let part = after.fetch(ClientRequest::get("/film").header("Range", "bytes=5000000-7000000")).await;
     assert!(part.body == content[5_000_000..=7_000_000]);
     let whole = after.get("/film").await;
     assert!(whole.body == content);
-    assert!(part.is_hit() && whole.is_hit(), "{}", whole.field("cache-status"));
-    assert_eq!(origin.count("/film"), asked, "the origin is not asked again");
+    assert!(part.is_hit() && whole.is_hit(), "{}", whole.header("cache-status"));
+    assert_eq!(origin.count("/film"), before, "the origin gets no further request");
 }

@@ -6,18 +6,18 @@ use std::time::Duration;
 use http::StatusCode;
 use isochrone_config::{QueryKeySpec, RouteSpec, RuleMatch, RuleSpec, SetCookieSpec};
 
-use crate::sites::answer::Answer;
+use crate::sites::client::ClientRequest;
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::Ask;
 
 fn rule(path: &str, route: RouteSpec) -> RuleSpec {
     RuleSpec { line: None, when: RuleMatch { path: vec![path.to_owned()], ..RuleMatch::default() }, route }
 }
 
 #[tokio::test]
-async fn parameters_that_do_not_count_make_no_new_page_and_reach_no_origin() {
-    let origin = Origin::start(|asked| Answer::fresh(asked.target.clone())).await;
+async fn dropped_parameters_share_the_entry_and_do_not_reach_the_origin() {
+    let origin = Origin::start(|request| Reply::fresh(request.target.clone())).await;
     let site = Site::with(&origin.url(), |spec| spec.route.key.query = Some(QueryKeySpec::Drop(vec!["utm_*".to_owned()]))).await;
     let first = site.get("/shop?b=2&utm_source=mail&a=1").await;
     assert!(!first.text().contains("utm"), "{}", first.text());
@@ -28,7 +28,7 @@ async fn parameters_that_do_not_count_make_no_new_page_and_reach_no_origin() {
 
 #[tokio::test]
 async fn the_first_matching_rule_decides() {
-    let origin = Origin::start(|asked| Answer::page(asked.number.to_string())).await;
+    let origin = Origin::start(|request| Reply::page(request.number.to_string())).await;
     let site = Site::with(&origin.url(), |spec| {
         let stored = RouteSpec { ttl: Some(Duration::from_secs(600)), ..RouteSpec::default() };
         spec.rules = vec![rule("/media/own/*", RouteSpec { cache: Some(false), ..stored.clone() }), rule("/media/*", stored)];
@@ -42,30 +42,30 @@ async fn the_first_matching_rule_decides() {
 
 #[tokio::test]
 async fn a_cookie_is_stripped_where_a_rule_says_so() {
-    let origin = Origin::start(|_| Answer::fresh("style").field("Set-Cookie", "tracker=1")).await;
+    let origin = Origin::start(|_| Reply::fresh("style").header("Set-Cookie", "tracker=1")).await;
     let site = Site::with(&origin.url(), |spec| spec.route.set_cookie = Some(SetCookieSpec::Strip)).await;
     for is_hit in [false, true] {
         let got = site.get("/a.css").await;
-        assert_eq!((got.field("set-cookie"), got.is_hit()), ("", is_hit));
+        assert_eq!((got.header("set-cookie"), got.is_hit()), ("", is_hit));
     }
 }
 
 #[tokio::test]
 async fn a_client_with_a_session_gets_its_own_page() {
-    let origin = Origin::start(|asked| Answer::fresh(format!("for <{}>", asked.field("cookie")))).await;
+    let origin = Origin::start(|request| Reply::fresh(format!("for <{}>", request.header("cookie")))).await;
     let site = Site::with(&origin.url(), |spec| spec.route.bypass_cookies = Some(vec!["SESS*".to_owned()])).await;
     assert_eq!(site.get("/").await.text(), "for <>");
-    let owner = site.ask(Ask::get("/").field("Cookie", "lang=en; SESSabc=1")).await;
+    let owner = site.fetch(ClientRequest::get("/").header("Cookie", "lang=en; SESSabc=1")).await;
     assert!(owner.text().contains("SESSabc=1") && !owner.is_hit(), "{}", owner.text());
-    let other = site.ask(Ask::get("/").field("Cookie", "lang=en")).await;
+    let other = site.fetch(ClientRequest::get("/").header("Cookie", "lang=en")).await;
     assert!(other.is_hit() && other.text() == "for <>", "{}", other.text());
 }
 
 #[tokio::test]
 async fn a_redirect_from_the_origin_keeps_clients_on_the_site() {
-    let origin = Origin::start(|asked| {
-        let to = format!("http://{}/app/login", asked.field("host"));
-        Answer::status("302 Found").field("Location", &to).field("Set-Cookie", "s=1; Path=/app/").body("")
+    let origin = Origin::start(|request| {
+        let to = format!("http://{}/app/login", request.header("host"));
+        Reply::status("302 Found").header("Location", &to).header("Set-Cookie", "s=1; Path=/app/").body("")
     })
     .await;
     let own_name = origin.address.to_string();
@@ -76,23 +76,23 @@ async fn a_redirect_from_the_origin_keeps_clients_on_the_site() {
     .await;
     let got = site.get("/account").await;
     assert_eq!(origin.last().target, "/app/account");
-    assert!(!got.field("location").contains(&own_name), "{}", got.field("location"));
+    assert!(!got.header("location").contains(&own_name), "{}", got.header("location"));
 }
 
 #[tokio::test]
 async fn clients_see_the_sites_own_page_while_its_origin_is_down() {
-    let origin = Origin::start(|_| Answer::hang_up()).await;
+    let origin = Origin::start(|_| Reply::hang_up()).await;
     let site = Site::with(&origin.url(), |spec| spec.errors = BTreeMap::from([("5xx".to_owned(), "<h1>Back soon</h1>".to_owned())])).await;
-    let got = site.ask(Ask::get("/").field("Accept", "text/html")).await;
+    let got = site.fetch(ClientRequest::get("/").header("Accept", "text/html")).await;
     assert!(got.status.is_server_error() && got.text().contains("Back soon"), "{} {}", got.status, got.text());
-    assert!(got.field("content-type").starts_with("text/html"));
-    let program = site.ask(Ask::get("/").field("Accept", "application/json")).await;
-    assert!(program.field("content-type").contains("json"), "{}", program.field("content-type"));
+    assert!(got.header("content-type").starts_with("text/html"));
+    let program = site.fetch(ClientRequest::get("/").header("Accept", "application/json")).await;
+    assert!(program.header("content-type").contains("json"), "{}", program.header("content-type"));
 }
 
 #[tokio::test]
-async fn during_maintenance_only_those_who_are_let_in_reach_the_origin() {
-    let origin = Origin::start(|_| Answer::fresh("inside")).await;
+async fn during_maintenance_only_allowed_clients_reach_the_origin() {
+    let origin = Origin::start(|_| Reply::fresh("inside")).await;
     for (allowed, status) in [("10.0.0.0/8", StatusCode::SERVICE_UNAVAILABLE), ("127.0.0.0/8", StatusCode::OK)] {
         let site = Site::with(&origin.url(), |spec| {
             spec.maintenance = true;
@@ -101,5 +101,5 @@ async fn during_maintenance_only_those_who_are_let_in_reach_the_origin() {
         .await;
         assert_eq!(site.get("/").await.status, status, "{allowed}");
     }
-    assert_eq!(origin.asked().len(), 1);
+    assert_eq!(origin.requests().len(), 1);
 }

@@ -15,8 +15,8 @@ use isochrone_proxy::upstream::{Net, SystemNet};
 use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
 use tokio::runtime::Handle;
 
+use crate::sites::client::{self, ClientRequest, ClientResponse};
 use crate::sites::origin::Origin;
-use crate::sites::visitor::{self, Ask, Got};
 
 /// A site as its clients see it.
 pub(crate) struct Site {
@@ -28,7 +28,7 @@ pub(crate) struct Site {
 
 impl Site {
     /// A site with default settings.
-    pub(crate) async fn before(origin: &Origin) -> Self {
+    pub(crate) async fn in_front_of(origin: &Origin) -> Self {
         Self::with(&origin.url(), |_| {}).await
     }
 
@@ -70,17 +70,17 @@ impl Site {
         Self { address: listener.address(), proxy, spec, _listener: listener }
     }
 
-    pub(crate) async fn get(&self, target: &str) -> Got {
-        self.ask(Ask::get(target)).await
+    pub(crate) async fn get(&self, target: &str) -> ClientResponse {
+        self.fetch(ClientRequest::get(target)).await
     }
 
-    pub(crate) async fn ask(&self, ask: Ask) -> Got {
-        visitor::ask(self.address, ask).await
+    pub(crate) async fn fetch(&self, request: ClientRequest) -> ClientResponse {
+        client::fetch(self.address, request).await
     }
 
     /// Sends `visitors` concurrent GETs.
-    pub(crate) async fn crowd(&self, visitors: usize, target: &str) -> Vec<Got> {
-        join_all((0..visitors).map(|_| self.get(target))).await
+    pub(crate) async fn get_concurrently(&self, clients: usize, target: &str) -> Vec<ClientResponse> {
+        join_all((0..clients).map(|_| self.get(target))).await
     }
 }
 
@@ -99,5 +99,5 @@ fn listening(tls: Option<Arc<Certificates>>) -> ProxyListenerOptions {
 
 fn wall() -> WallMicros {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("the clock is set");
-    WallMicros(since_1970.as_micros().try_into().expect("it is not that late"))
+    WallMicros(since_1970.as_micros().try_into().expect("the time fits into 64 bits"))
 }

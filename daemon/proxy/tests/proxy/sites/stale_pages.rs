@@ -4,35 +4,35 @@ use std::time::{Duration, Instant};
 
 use http::StatusCode;
 
-use crate::sites::answer::Answer;
-use crate::sites::origin::{Asked, Origin};
+use crate::sites::origin::{Origin, OriginRequest};
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
 
 /// A response that is already stale on arrival.
-fn aged(directives: &str) -> Answer {
-    Answer::page("good").field("Cache-Control", &format!("max-age=60, {directives}")).field("Age", "61").field("ETag", "\"1\"")
+fn aged(directives: &str) -> Reply {
+    Reply::page("good").header("Cache-Control", &format!("max-age=60, {directives}")).header("Age", "61").header("ETag", "\"1\"")
 }
 
 /// One good response, and then only errors.
-fn errs_later(directives: &'static str) -> impl Fn(&Asked) -> Answer {
-    move |asked| if asked.number == 1 { aged(directives) } else { Answer::status("500 Internal Server Error").body("oops") }
+fn fails_after_first(directives: &'static str) -> impl Fn(&OriginRequest) -> Reply {
+    move |request| if request.number == 1 { aged(directives) } else { Reply::status("500 Internal Server Error").body("oops") }
 }
 
 #[tokio::test]
 async fn the_proxy_backs_off_from_a_failing_origin_and_serves_stale() {
-    let origin = Origin::start(errs_later("stale-if-error=3600")).await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(fails_after_first("stale-if-error=3600")).await;
+    let site = Site::in_front_of(&origin).await;
     for _ in 0..50 {
         let got = site.get("/").await;
         assert_eq!((got.status, got.text().as_str()), (StatusCode::OK, "good"));
     }
-    assert!(origin.count("/") <= 4, "{} requests to an origin that errs", origin.count("/"));
+    assert!(origin.count("/") <= 4, "{} requests to a failing origin", origin.count("/"));
 }
 
 #[tokio::test]
 async fn an_error_in_the_background_does_not_replace_a_good_page() {
-    let origin = Origin::start(errs_later("stale-while-revalidate=3600")).await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(fails_after_first("stale-while-revalidate=3600")).await;
+    let site = Site::in_front_of(&origin).await;
     for turn in 1..=10 {
         let got = site.get("/").await;
         assert_eq!((got.status, got.text().as_str()), (StatusCode::OK, "good"), "at turn {turn}");
@@ -44,8 +44,8 @@ async fn an_error_in_the_background_does_not_replace_a_good_page() {
 #[tokio::test]
 async fn a_response_that_must_be_revalidated_is_not_served_stale() {
     for directive in ["must-revalidate", "proxy-revalidate", "no-cache", "s-maxage=1"] {
-        let origin = Origin::start(move |asked| if asked.number == 1 { aged(directive) } else { Answer::hang_up() }).await;
-        let site = Site::before(&origin).await;
+        let origin = Origin::start(move |request| if request.number == 1 { aged(directive) } else { Reply::hang_up() }).await;
+        let site = Site::in_front_of(&origin).await;
         assert_eq!(site.get("/").await.text(), "good");
         let got = site.get("/").await;
         assert!(got.status == StatusCode::BAD_GATEWAY || got.status == StatusCode::GATEWAY_TIMEOUT, "{directive}: {}", got.status);
@@ -53,9 +53,9 @@ async fn a_response_that_must_be_revalidated_is_not_served_stale() {
 }
 
 #[tokio::test]
-async fn an_origin_that_is_gone_is_covered_by_what_is_stored() {
-    let origin = Origin::start(|asked| if asked.number == 1 { aged("public") } else { Answer::hang_up() }).await;
-    let site = Site::before(&origin).await;
+async fn stale_is_served_while_the_origin_is_unreachable() {
+    let origin = Origin::start(|request| if request.number == 1 { aged("public") } else { Reply::hang_up() }).await;
+    let site = Site::in_front_of(&origin).await;
     for _ in 0..3 {
         let got = site.get("/").await;
         assert_eq!((got.status, got.text().as_str()), (StatusCode::OK, "good"));
@@ -64,23 +64,23 @@ async fn an_origin_that_is_gone_is_covered_by_what_is_stored() {
 
 #[tokio::test]
 async fn concurrent_misses_are_collapsed_into_one_request() {
-    let origin = Origin::start(|_| Answer::fresh("new").after(Duration::from_millis(300))).await;
-    let site = Site::before(&origin).await;
-    let answers = site.crowd(200, "/new").await;
-    assert!(answers.iter().all(|got| got.text() == "new"));
+    let origin = Origin::start(|_| Reply::fresh("new").after(Duration::from_millis(300))).await;
+    let site = Site::in_front_of(&origin).await;
+    let responses = site.get_concurrently(200, "/new").await;
+    assert!(responses.iter().all(|got| got.text() == "new"));
     assert_eq!(origin.count("/new"), 1);
 }
 
 #[tokio::test]
 async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
-    let origin = Origin::start(|_| Answer::page("now").field("Cache-Control", "max-age=1").after(Duration::from_millis(100))).await;
-    let site = Site::before(&origin).await;
+    let origin = Origin::start(|_| Reply::page("now").header("Cache-Control", "max-age=1").after(Duration::from_millis(100))).await;
+    let site = Site::in_front_of(&origin).await;
     let began = Instant::now();
     let mut longest = Duration::ZERO;
     while began.elapsed() < Duration::from_millis(2500) {
         let turn = Instant::now();
-        assert!(site.crowd(30, "/now").await.iter().all(|got| got.text() == "now"));
+        assert!(site.get_concurrently(30, "/now").await.iter().all(|got| got.text() == "now"));
         longest = longest.max(turn.elapsed());
     }
-    assert!(longest < Duration::from_secs(4), "somebody waited for {longest:?}");
+    assert!(longest < Duration::from_secs(4), "a client waited for {longest:?}");
 }

@@ -17,31 +17,31 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{WebSocketStream, accept_async, client_async};
 
-use crate::sites::answer::Answer;
+use crate::sites::client::{self, ClientRequest, Http2Client, TIMEOUT};
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::{self, Ask, Http2Visitor, PATIENCE};
 
 async fn next_text(body: &mut Incoming) -> String {
-    let frame = tokio::time::timeout(PATIENCE, body.frame()).await.expect("an event comes at once");
-    let data = frame.expect("the stream goes on").expect("the stream is well").into_data().expect("an event");
+    let frame = tokio::time::timeout(TIMEOUT, body.frame()).await.expect("an event comes at once");
+    let data = frame.expect("the stream goes on").expect("the stream has no error").into_data().expect("an event");
     String::from_utf8(data.to_vec()).expect("events are text")
 }
 
 #[tokio::test]
 async fn events_arrive_while_the_stream_is_open() {
     let origin = Origin::start(|_| {
-        Answer::status("200 OK")
-            .field("Content-Type", "text/event-stream")
+        Reply::status("200 OK")
+            .header("Content-Type", "text/event-stream")
             .open_chunks(&["data: 1\n\n", "data: 2\n\n"], Duration::from_millis(300))
     })
     .await;
-    let site = Site::before(&origin).await;
-    let events = Ask::get("/events").field("Accept-Encoding", "gzip, br").field("Accept", "text/event-stream");
-    let mut http2 = Http2Visitor::connect(site.address).await;
-    let streams = [visitor::open(site.address, events.clone()).await, http2.open(events).await];
-    for answer in streams {
-        let mut body = answer.expect("a head").into_body();
+    let site = Site::in_front_of(&origin).await;
+    let events = ClientRequest::get("/events").header("Accept-Encoding", "gzip, br").header("Accept", "text/event-stream");
+    let mut http2 = Http2Client::connect(site.address).await;
+    let streams = [client::open(site.address, events.clone()).await, http2.open(events).await];
+    for reply in streams {
+        let mut body = reply.expect("response headers").into_body();
         assert_eq!(next_text(&mut body).await, "data: 1\n\n");
         assert_eq!(next_text(&mut body).await, "data: 2\n\n");
     }
@@ -59,7 +59,7 @@ async fn an_upload_reaches_the_origin_while_it_is_still_being_sent() {
     let (mut client, connection) = http1::handshake(TokioIo::new(TcpStream::connect(site.address).await.unwrap())).await.unwrap();
     tokio::spawn(connection);
     let request = Request::post("/upload").header("host", "site.example").body(body).unwrap();
-    let answer = tokio::spawn(client.send_request(request));
+    let reply = tokio::spawn(client.send_request(request));
     let origin = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut read = Vec::new();
@@ -70,8 +70,8 @@ async fn an_upload_reaches_the_origin_while_it_is_still_being_sent() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, origin).await.expect("no piece is held back");
-    answer.abort();
+    tokio::time::timeout(TIMEOUT, origin).await.expect("no piece is held back");
+    reply.abort();
 }
 
 /// A WebSocket echo server.
@@ -96,14 +96,14 @@ async fn echo() -> String {
 async fn socket(site: &Site) -> WebSocketStream<TcpStream> {
     let stream = TcpStream::connect(site.address).await.unwrap();
     let (socket, _) =
-        tokio::time::timeout(PATIENCE, client_async("ws://site.example/socket", stream)).await.expect("an answer").expect("a WebSocket");
+        tokio::time::timeout(TIMEOUT, client_async("ws://site.example/socket", stream)).await.expect("a response").expect("a WebSocket");
     socket
 }
 
-async fn says_back(socket: &mut WebSocketStream<TcpStream>, text: &str) {
+async fn assert_echo(socket: &mut WebSocketStream<TcpStream>, text: &str) {
     socket.send(Message::text(text)).await.expect("the socket is open");
-    let heard = tokio::time::timeout(PATIENCE, socket.next()).await.expect("an echo").expect("the socket stays open").expect("a message");
-    assert_eq!(heard, Message::text(text));
+    let received = tokio::time::timeout(TIMEOUT, socket.next()).await.expect("an echo").expect("the socket stays open").expect("a message");
+    assert_eq!(received, Message::text(text));
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn web_sockets_pass_a_route_that_is_cached() {
     let site = Site::with(&echo().await, |_| {}).await;
     let mut socket = socket(&site).await;
     for text in ["one", "two", &"long ".repeat(50_000)] {
-        says_back(&mut socket, text).await;
+        assert_echo(&mut socket, text).await;
     }
 }
 
@@ -128,6 +128,6 @@ async fn web_sockets_stay_open_while_routes_are_added() {
         site.proxy.apply(&origins).expect("the origins are valid");
     }
     for socket in &mut sockets {
-        says_back(socket, "still there").await;
+        assert_echo(socket, "still there").await;
     }
 }

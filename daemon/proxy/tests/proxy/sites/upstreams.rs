@@ -14,24 +14,24 @@ use isochrone_proxy::upstream::{Io, Net, Resolved, SystemNet};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::sites::answer::Answer;
+use crate::sites::client::{self, ClientRequest};
 use crate::sites::origin::Origin;
+use crate::sites::reply::Reply;
 use crate::sites::site::Site;
-use crate::sites::visitor::{self, Ask};
 
 #[tokio::test]
 async fn connections_that_the_origin_closes_lose_no_response_and_retry_no_post() {
-    let origin = Origin::start(|asked| {
-        let idle = Duration::from_micros(asked.number as u64 * 7919 % 5000);
-        Answer::page("here").close_when_idle(idle)
+    let origin = Origin::start(|request| {
+        let idle = Duration::from_micros(request.number as u64 * 7919 % 5000);
+        Reply::page("here").close_when_idle(idle)
     })
     .await;
-    let site = Site::before(&origin).await;
+    let site = Site::in_front_of(&origin).await;
     let mut posts = 0;
     for number in 0..600 {
         let target = format!("/{number}");
         if number % 3 == 0 {
-            let got = site.ask(Ask::new("POST", &target).body("order")).await;
+            let got = site.fetch(ClientRequest::new("POST", &target).body("order")).await;
             posts += usize::from(got.status == StatusCode::OK);
             assert!(origin.count(&target) <= 1, "order {number} ran twice");
         } else {
@@ -69,24 +69,25 @@ async fn a_post_is_not_retried_after_an_invalid_http2_response() {
         }
     });
     let site = Site::with(&url, |_| {}).await;
-    let got = site.ask(Ask::new("POST", "/order").body("one")).await;
+    let got = site.fetch(ClientRequest::new("POST", "/order").body("one")).await;
     assert_eq!(got.status, StatusCode::BAD_GATEWAY);
     assert_eq!(orders.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
 async fn many_slow_requests_at_a_time_meet_no_hidden_limit() {
-    let origin = Origin::start(|_| Answer::page("done").after(Duration::from_millis(1000))).await;
-    let site = Site::before(&origin).await;
-    let answers = futures_util::future::join_all((0..250).map(|number| visitor::ask(site.address, Ask::get(&format!("/{number}"))))).await;
-    assert!(answers.iter().all(|got| got.status == StatusCode::OK));
+    let origin = Origin::start(|_| Reply::page("done").after(Duration::from_millis(1000))).await;
+    let site = Site::in_front_of(&origin).await;
+    let responses =
+        futures_util::future::join_all((0..250).map(|number| client::fetch(site.address, ClientRequest::get(&format!("/{number}"))))).await;
+    assert!(responses.iter().all(|got| got.status == StatusCode::OK));
 }
 
 #[tokio::test]
 async fn reloads_mark_no_upstream_unhealthy() {
     let origin =
         Origin::start(
-            |asked| if asked.target == "/health" { Answer::page("ok").after(Duration::from_millis(500)) } else { Answer::page("here") },
+            |request| if request.target == "/health" { Reply::page("ok").after(Duration::from_millis(500)) } else { Reply::page("here") },
         )
         .await;
     let health =
@@ -121,17 +122,17 @@ impl Net for Moving {
 
 #[tokio::test]
 async fn an_upstream_whose_name_moves_is_followed_without_an_error() {
-    let first = Origin::start(|_| Answer::page("first")).await;
-    let second = Origin::start(|_| Answer::page("second")).await;
+    let first = Origin::start(|_| Reply::page("first")).await;
+    let second = Origin::start(|_| Reply::page("second")).await;
     let net = Moving { addresses: [first.address, second.address], looked_up: AtomicUsize::new(0) };
     let site = Site::over(Arc::new(net), "http://app.example:8080", |_| {}).await;
     let mut seen = BTreeSet::new();
     let began = Instant::now();
-    while seen.len() < 2 && began.elapsed() < visitor::PATIENCE {
+    while seen.len() < 2 && began.elapsed() < client::TIMEOUT {
         let got = site.get("/").await;
         assert_eq!(got.status, StatusCode::OK);
         seen.insert(got.text());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(seen.len(), 2, "the name moved, and only {seen:?} was asked");
+    assert_eq!(seen.len(), 2, "the name moved, and only {seen:?} got requests");
 }

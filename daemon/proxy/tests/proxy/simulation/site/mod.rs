@@ -8,12 +8,12 @@
 //!
 //! First faults are injected, and every response is checked against what the origin sent. Then the faults stop, and hits must resume.
 
-mod answers;
-mod glance;
+mod clients;
+mod fast_path;
+mod operators;
 mod page;
 mod records;
-mod staff;
-mod visitors;
+mod responses;
 
 use std::cell::Cell;
 use std::fmt;
@@ -31,10 +31,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::scripted_origin::ScriptedOrigin;
-use answers::{Mood, chance};
+use clients::Reading;
 use page::Page;
-use records::{ON_DISCONNECT, Records, Visit};
-use visitors::Reading;
+use records::{ClientRequest, ON_DISCONNECT, Records};
+use responses::{Behaviour, seeded_rng};
 
 /// A thread's table of pre-rendered responses is charged to the first proxy that it serves.
 const READY_TABLE_BYTES: u64 = 4 << 20;
@@ -59,7 +59,7 @@ pub(crate) struct Plan {
     /// How long faults are injected, in virtual time.
     pub(crate) time: Duration,
     /// The number of clients. With `None`, the seed decides.
-    pub(crate) visitors: Option<u16>,
+    pub(crate) clients: Option<u16>,
     /// Prints every event.
     pub(crate) is_shown: bool,
 }
@@ -71,25 +71,25 @@ pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
     /// A digest of every event.
     pub(crate) digest: u64,
-    visits: u64,
+    requests: u64,
     hits: u64,
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} violations, {} requests, {} hits, trace {:016x}", self.violations.len(), self.visits, self.hits, self.digest)
+        write!(f, "{} violations, {} requests, {} hits, trace {:016x}", self.violations.len(), self.requests, self.hits, self.digest)
     }
 }
 
 impl Plan {
     /// The default plan for a seed.
     pub(crate) const fn new(seed: u64) -> Self {
-        Self { seed, time: Duration::from_secs(30), visitors: None, is_shown: false }
+        Self { seed, time: Duration::from_secs(30), clients: None, is_shown: false }
     }
 
     /// Whether the run is independent of real time. Compression runs on separate threads and eviction uses the real clock, so only every
     /// fourth seed enables them.
-    pub(crate) const fn is_timeless(&self) -> bool {
+    pub(crate) const fn is_deterministic(&self) -> bool {
         !self.seed.is_multiple_of(4)
     }
 }
@@ -106,7 +106,7 @@ struct Site {
     proxy: Proxy,
     origin: ScriptedOrigin,
     records: Arc<Mutex<Records>>,
-    is_timeless: bool,
+    is_deterministic: bool,
 }
 
 thread_local! {
@@ -152,18 +152,18 @@ pub(crate) fn run(plan: Plan) -> Outcome {
 
 impl Site {
     fn new(plan: Plan) -> Self {
-        let mut dice = chance(plan.seed, 1);
-        let count = dice.random_range(3..12);
-        let has_large = dice.random_bool(0.1);
-        let pages = (0..count).map(|index| Page::any(index, has_large && index == 1, &mut dice)).collect();
-        let mood = Mood { faults: dice.random_range(0.0..0.4), is_slow: true };
-        let mut records = Records::new(pages, mood, chance(plan.seed, 2));
+        let mut random = seeded_rng(plan.seed, 1);
+        let count = random.random_range(3..12);
+        let has_large = random.random_bool(0.1);
+        let pages = (0..count).map(|index| Page::any(index, has_large && index == 1, &mut random)).collect();
+        let behaviour = Behaviour { faults: random.random_range(0.0..0.4), is_slow: true };
+        let mut records = Records::new(pages, behaviour, seeded_rng(plan.seed, 2));
         records.is_shown = plan.is_shown;
         let records = Arc::new(Mutex::new(records));
-        let answering = records.clone();
-        let origin = ScriptedOrigin::new(move |seen| lock(&answering).answer(seen));
+        let at_origin = records.clone();
+        let origin = ScriptedOrigin::new(move |seen| lock(&at_origin).respond(seen));
         let began = Instant::now();
-        let memory_bytes = if plan.is_timeless() { 64 << 20 } else { dice.random_range(1..16) << 20 };
+        let memory_bytes = if plan.is_deterministic() { 64 << 20 } else { random.random_range(1..16) << 20 };
         let proxy = Proxy::new(ProxyParts {
             wall: Arc::new(move || WallMicros(BEGINNING + u64::try_from(began.elapsed().as_micros()).expect("a short run"))),
             net: Arc::new(origin.clone()),
@@ -173,7 +173,7 @@ impl Site {
             table: TableSettings::default(),
             observer: Arc::new(NoObserver),
         });
-        Self { proxy, origin, records, is_timeless: plan.is_timeless() }
+        Self { proxy, origin, records, is_deterministic: plan.is_deterministic() }
     }
 
     fn records(&self) -> std::sync::MutexGuard<'_, Records> {
@@ -181,52 +181,52 @@ impl Site {
     }
 
     async fn run(self, plan: Plan) -> Outcome {
-        self.apply(&mut chance(plan.seed, 3));
+        self.apply(&mut seeded_rng(plan.seed, 3));
         let mut tasks = JoinSet::new();
-        let visitors = plan.visitors.unwrap_or_else(|| chance(plan.seed, 4).random_range(2..16));
-        for visitor in 1..=visitors {
-            tasks.spawn(self.clone().visit(visitor, chance(plan.seed, 100 + u64::from(visitor)), plan.time));
+        let clients = plan.clients.unwrap_or_else(|| seeded_rng(plan.seed, 4).random_range(2..16));
+        for client in 1..=clients {
+            tasks.spawn(self.clone().run_client(client, seeded_rng(plan.seed, 100 + u64::from(client)), plan.time));
         }
-        tasks.spawn(self.clone().edit(chance(plan.seed, 5), plan.time));
-        tasks.spawn(self.clone().purge(chance(plan.seed, 6), plan.time));
-        tasks.spawn(self.clone().operate(chance(plan.seed, 7), plan.time));
+        tasks.spawn(self.clone().edit(seeded_rng(plan.seed, 5), plan.time));
+        tasks.spawn(self.clone().purge(seeded_rng(plan.seed, 6), plan.time));
+        tasks.spawn(self.clone().operate(seeded_rng(plan.seed, 7), plan.time));
         tasks.join_all().await;
         self.heal().await;
         let records = self.records();
-        Outcome { violations: records.violations.clone(), digest: records.digest(), visits: records.visits, hits: records.hits }
+        Outcome { violations: records.violations.clone(), digest: records.digest(), requests: records.requests, hits: records.hits }
     }
 
     /// Stops the faults, then checks that the current version of each shareable page is served from the cache and that nothing has leaked.
     async fn heal(&self) {
         self.origin.set_down(false);
-        self.proxy.apply(&[self.spec()]).expect("settings without faults");
-        self.records().mood = Mood { faults: 0.0, is_slow: false };
+        self.proxy.apply(&[self.spec()]).expect("valid settings");
+        self.records().behaviour = Behaviour { faults: 0.0, is_slow: false };
         sleep(HEALED_AFTER).await;
         let pages = self.records().pages.clone();
         for (index, page) in pages.iter().enumerate() {
             let is_shared = matches!(page.audience, page::Audience::All | page::Audience::Authorized);
             // A full cache admits no entry on its first request, and never admits one that is too large.
-            let is_small = self.is_timeless || page.length < 10_000;
+            let is_small = self.is_deterministic || page.length < 10_000;
             let mut last = None;
             for _ in 0..4 {
-                let visit = self.records().begin(Visit {
-                    visitor: 99,
+                let planned = self.records().begin(ClientRequest {
+                    client: 99,
                     page: index,
                     method: "GET",
-                    fields: vec![("cookie", "visitor=99".to_owned())],
-                    ..Visit::default()
+                    headers: vec![("cookie", "client=99".to_owned())],
+                    ..ClientRequest::default()
                 });
-                last = self.ask(&visit, Reading::Quick).await;
+                last = self.fetch(&planned, Reading::Quick).await;
             }
             let status = last.map(|got| got.cache_status().to_owned()).unwrap_or_default();
             if is_shared && is_small && !status.contains("; hit") {
-                self.records().fail(&format!("no hit although all is well: {page:?}: {status}"));
+                self.records().fail(&format!("no hit after the faults stopped: {page:?}: {status}"));
             }
         }
         sleep(HEALED_AFTER).await;
         let report = self.proxy.report();
         if ![0, READY_TABLE_BYTES].contains(&report.reserved_bytes) {
-            self.records().fail(&format!("memory is held for bodies that are over: {report:?}"));
+            self.records().fail(&format!("memory is still reserved for finished bodies: {report:?}"));
         }
     }
 
@@ -235,7 +235,7 @@ impl Site {
             name: "site".to_owned(),
             hosts: page::HOSTS.map(str::to_owned).to_vec(),
             upstreams: vec![UpstreamSpec { url: "http://origin.internal:80".to_owned(), weight: 1, backup: false }],
-            route: RouteSpec { compress: Some(!self.is_timeless), stale_on_disconnect: Some(ON_DISCONNECT), ..RouteSpec::default() },
+            route: RouteSpec { compress: Some(!self.is_deterministic), stale_on_disconnect: Some(ON_DISCONNECT), ..RouteSpec::default() },
             ..OriginSpec::default()
         };
         spec.transfer.first_byte_timeout = Duration::from_secs(8);

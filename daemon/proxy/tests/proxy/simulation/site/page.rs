@@ -54,27 +54,27 @@ pub(crate) struct Page {
 
 impl Page {
     /// A random page, or a large file if `is_large`.
-    pub(crate) fn any(index: usize, is_large: bool, chance: &mut SmallRng) -> Self {
-        let seconds = |among: &[u64], chance: &mut SmallRng| Duration::from_secs(*among.choose(chance).expect("some"));
+    pub(crate) fn any(index: usize, is_large: bool, rng: &mut SmallRng) -> Self {
+        let seconds = |among: &[u64], rng: &mut SmallRng| Duration::from_secs(*among.choose(rng).expect("some"));
         let audiences =
             [Audience::All, Audience::All, Audience::All, Audience::All, Audience::One, Audience::CookieOwner, Audience::Authorized];
         let validators = [Validator::StrongTag, Validator::StrongTag, Validator::WeakTag, Validator::Date, Validator::None];
         let lengths = [0, 1, 7, 100, 1000, 5000, 40_000, 200_000];
-        let audience = if is_large { Audience::All } else { *audiences.choose(chance).expect("some") };
+        let audience = if is_large { Audience::All } else { *audiences.choose(rng).expect("some") };
         Self {
-            host: HOSTS.choose(chance).expect("some"),
+            host: HOSTS.choose(rng).expect("some"),
             path: format!("/{}/{index}", ["news", "media"][index % 2]),
             tag: format!("group-{}", index % 3),
             audience,
-            validator: if is_large { Validator::StrongTag } else { *validators.choose(chance).expect("some") },
-            length: if is_large { LARGE_BYTES + 4321 } else { *lengths.choose(chance).expect("some") },
-            lifetime: seconds(&[1, 2, 5, 20, 60], chance),
-            while_revalidate: seconds(&[0, 0, 3, 10], chance),
-            if_error: seconds(&[0, 0, 5, 30], chance),
+            validator: if is_large { Validator::StrongTag } else { *validators.choose(rng).expect("some") },
+            length: if is_large { LARGE_BYTES + 4321 } else { *lengths.choose(rng).expect("some") },
+            lifetime: seconds(&[1, 2, 5, 20, 60], rng),
+            while_revalidate: seconds(&[0, 0, 3, 10], rng),
+            if_error: seconds(&[0, 0, 5, 30], rng),
             // `must-revalidate` would allow sharing the response to a request with credentials (RFC 9111 section 3.5).
-            must_revalidate: audience != Audience::Authorized && chance.random_bool(0.2),
-            has_languages: !is_large && chance.random_bool(0.25),
-            has_encodings: !is_large && chance.random_bool(0.25),
+            must_revalidate: audience != Audience::Authorized && rng.random_bool(0.2),
+            has_languages: !is_large && rng.random_bool(0.25),
+            has_encodings: !is_large && rng.random_bool(0.25),
         }
     }
 
@@ -83,7 +83,7 @@ impl Page {
     }
 
     /// The page's caching headers, one per line.
-    pub(crate) fn cache_fields(&self) -> String {
+    pub(crate) fn cache_headers(&self) -> String {
         let mut control = format!("max-age={}", self.lifetime.as_secs());
         for (name, window) in [("stale-while-revalidate", self.while_revalidate), ("stale-if-error", self.if_error)] {
             if !window.is_zero() {
@@ -105,7 +105,7 @@ impl Page {
     }
 
     /// The validator header of this edition.
-    pub(crate) fn validator_field(&self, stamp: Stamp) -> Option<(&'static str, String)> {
+    pub(crate) fn validator_header(&self, stamp: Stamp) -> Option<(&'static str, String)> {
         let tag = format!("\"{}-{}-{}-{}\"", stamp.page, stamp.version, stamp.owner, stamp.variant);
         match self.validator {
             Validator::StrongTag => Some(("etag", tag)),

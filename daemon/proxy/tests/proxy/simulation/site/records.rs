@@ -8,15 +8,15 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::answers::{ENCODED, Mood, language};
 use super::page::{Page, Stamp};
+use super::responses::{Behaviour, ENCODED, language};
 
 /// The site's stale window while the origin is unreachable.
 pub(crate) const ON_DISCONNECT: Duration = Duration::from_secs(20);
 
 /// A response from the origin, which may be a revalidation of an earlier one.
 #[derive(Debug, Clone, Copy)]
-struct Answer {
+struct OriginResponse {
     order: u64,
     /// When its headers were sent.
     at: Duration,
@@ -36,11 +36,11 @@ struct Purged {
 
 /// The parts of a request that its response depends on.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Visit {
-    pub(crate) visitor: u16,
+pub(crate) struct ClientRequest {
+    pub(crate) client: u16,
     pub(crate) page: usize,
     pub(crate) method: &'static str,
-    pub(crate) fields: Vec<(&'static str, String)>,
+    pub(crate) headers: Vec<(&'static str, String)>,
     /// When it began.
     pub(crate) order: u64,
     pub(crate) at: Duration,
@@ -52,16 +52,16 @@ pub(crate) enum End {
     /// The body appeared complete.
     Whole,
     /// The body was truncated, and the client noticed.
-    BrokenOff,
+    Truncated,
     /// The client disconnected.
     Left,
 }
 
 /// The response that a client received.
 #[derive(Debug)]
-pub(crate) struct Got {
+pub(crate) struct ClientResponse {
     pub(crate) status: StatusCode,
-    pub(crate) fields: HeaderMap,
+    pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
     pub(crate) end: End,
 }
@@ -70,52 +70,52 @@ pub(crate) struct Got {
 pub(crate) struct Records {
     pub(crate) pages: Vec<Page>,
     pub(crate) versions: Vec<u16>,
-    pub(crate) mood: Mood,
-    pub(crate) chance: SmallRng,
+    pub(crate) behaviour: Behaviour,
+    pub(crate) rng: SmallRng,
     pub(crate) violations: Vec<String>,
-    pub(crate) visits: u64,
+    pub(crate) requests: u64,
     pub(crate) hits: u64,
     pub(crate) is_shown: bool,
-    answers: Vec<Answer>,
+    responses: Vec<OriginResponse>,
     purges: Vec<Purged>,
     order: u64,
     began: Instant,
     trace: Xxh3,
 }
 
-impl Visit {
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(field, _)| *field == name).map(|(_, value)| &**value)
+impl ClientRequest {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(header, _)| *header == name).map(|(_, value)| &**value)
     }
 }
 
-impl Got {
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        self.fields.get(name)?.to_str().ok()
+impl ClientResponse {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
     }
 
     /// The `Cache-Status` header.
     pub(crate) fn cache_status(&self) -> &str {
-        self.field("cache-status").unwrap_or_default()
+        self.header("cache-status").unwrap_or_default()
     }
 
     fn number(&self, name: &str) -> Option<usize> {
-        self.field(name)?.parse().ok()
+        self.header(name)?.parse().ok()
     }
 }
 
 impl Records {
-    pub(crate) fn new(pages: Vec<Page>, mood: Mood, chance: SmallRng) -> Self {
+    pub(crate) fn new(pages: Vec<Page>, behaviour: Behaviour, rng: SmallRng) -> Self {
         Self {
             versions: vec![1; pages.len()],
             pages,
-            mood,
-            chance,
+            behaviour,
+            rng,
             violations: Vec::new(),
-            visits: 0,
+            requests: 0,
             hits: 0,
             is_shown: false,
-            answers: Vec::new(),
+            responses: Vec::new(),
             purges: Vec::new(),
             order: 0,
             began: Instant::now(),
@@ -129,8 +129,8 @@ impl Records {
     }
 
     /// Stamps a request as starting now.
-    pub(crate) fn begin(&mut self, visit: Visit) -> Visit {
-        Visit { order: self.next_order(), at: self.now(), ..visit }
+    pub(crate) fn begin(&mut self, planned: ClientRequest) -> ClientRequest {
+        ClientRequest { order: self.next_order(), at: self.now(), ..planned }
     }
 
     pub(crate) fn now(&self) -> Duration {
@@ -138,7 +138,7 @@ impl Records {
     }
 
     /// Adds an event to the trace, whose digest tells two runs apart.
-    pub(crate) fn tell(&mut self, event: &str) {
+    pub(crate) fn log_event(&mut self, event: &str) {
         let line = format!("{:>7} {event}\n", self.now().as_millis());
         self.trace.update(line.as_bytes());
         if self.is_shown {
@@ -151,113 +151,117 @@ impl Records {
     }
 
     /// Records an origin response whose headers are sent after `delay`. Returns its id.
-    pub(crate) fn note_answer(&mut self, stamp: Stamp, length: u64, delay: Duration) -> usize {
-        let answer = Answer { order: self.next_order(), at: self.now() + delay, stamp, length };
-        self.tell(&format!("origin {}: {stamp:?} after {delay:?}", self.answers.len()));
-        self.answers.push(answer);
-        self.answers.len() - 1
+    pub(crate) fn record_response(&mut self, stamp: Stamp, length: u64, delay: Duration) -> usize {
+        let response = OriginResponse { order: self.next_order(), at: self.now() + delay, stamp, length };
+        self.log_event(&format!("origin {}: {stamp:?} after {delay:?}", self.responses.len()));
+        self.responses.push(response);
+        self.responses.len() - 1
     }
 
     /// Records a completed purge, which applies to responses generated before `began`.
-    pub(crate) fn note_purge(&mut self, purge: Purge, began: u64, at: Duration) {
-        self.tell(&format!("purged {purge:?}"));
+    pub(crate) fn record_purge(&mut self, purge: Purge, began: u64, at: Duration) {
+        self.log_event(&format!("purged {purge:?}"));
         let returned = self.next_order();
         self.purges.push(Purged { purge, began, returned, at });
     }
 
     /// Checks a client's response against the records.
-    pub(crate) fn check(&mut self, visit: &Visit, got: &Got) {
-        self.visits += 1;
+    pub(crate) fn check(&mut self, planned: &ClientRequest, got: &ClientResponse) {
+        self.requests += 1;
         self.hits += u64::from(got.cache_status().contains("; hit"));
-        let page = &self.pages[visit.page];
-        let told = format!(
-            "visitor {} {} {}{} {:?} since {}: {} {} made={} confirmed={} {} bytes {:?}",
-            visit.visitor,
-            visit.method,
+        let page = &self.pages[planned.page];
+        let summary = format!(
+            "client {} {} {}{} {:?} since {}: {} {} made={} confirmed={} {} bytes {:?}",
+            planned.client,
+            planned.method,
             page.host,
             page.path,
-            visit.fields,
-            visit.at.as_millis(),
+            planned.headers,
+            planned.at.as_millis(),
             got.status.as_u16(),
             got.cache_status(),
-            got.field("x-made").unwrap_or("-"),
-            got.field("x-confirmed").unwrap_or("-"),
+            got.header("x-made").unwrap_or("-"),
+            got.header("x-confirmed").unwrap_or("-"),
             got.body.len(),
             got.end
         );
-        self.tell(&told);
-        let faults =
-            [self.check_head(visit, got), self.check_body(visit, got), self.check_purges(visit, got), self.check_freshness(visit, got)];
+        self.log_event(&summary);
+        let faults = [
+            self.check_head(planned, got),
+            self.check_body(planned, got),
+            self.check_purges(planned, got),
+            self.check_freshness(planned, got),
+        ];
         for fault in faults.into_iter().filter_map(Result::err) {
-            self.fail(&format!("{fault}\n      {told}"));
+            self.fail(&format!("{fault}\n      {summary}"));
         }
     }
 
     /// Records a violation.
     pub(crate) fn fail(&mut self, fault: &str) {
         let text = format!("at {} ms: {fault}", self.now().as_millis());
-        self.tell(&text);
+        self.log_event(&text);
         self.violations.push(text);
     }
 
-    fn made(&self, got: &Got) -> Option<&Answer> {
-        self.answers.get(got.number("x-made")?)
+    fn made(&self, got: &ClientResponse) -> Option<&OriginResponse> {
+        self.responses.get(got.number("x-made")?)
     }
 
     /// The origin's latest response that generated or validated it.
-    fn vouched(&self, got: &Got) -> Option<&Answer> {
-        let confirmed = got.number("x-confirmed").and_then(|id| self.answers.get(id));
-        self.made(got).into_iter().chain(confirmed).max_by_key(|answer| answer.order)
+    fn last_validated(&self, got: &ClientResponse) -> Option<&OriginResponse> {
+        let confirmed = got.number("x-confirmed").and_then(|id| self.responses.get(id));
+        self.made(got).into_iter().chain(confirmed).max_by_key(|response| response.order)
     }
 
-    fn check_head(&self, visit: &Visit, got: &Got) -> Result<(), String> {
-        let page = &self.pages[visit.page];
-        if got.fields.contains_key("x-smuggled") {
-            return Err("the rest of one answer was given as another".to_owned());
+    fn check_head(&self, planned: &ClientRequest, got: &ClientResponse) -> Result<(), String> {
+        let page = &self.pages[planned.page];
+        if got.headers.contains_key("x-smuggled") {
+            return Err("the excess bytes of one response were served as another".to_owned());
         }
-        if let Some(cookie) = got.field("set-cookie").filter(|cookie| *cookie != format!("owner={}", visit.visitor)) {
-            return Err(format!("somebody else's cookie: {cookie}"));
+        if let Some(cookie) = got.header("set-cookie").filter(|cookie| *cookie != format!("owner={}", planned.client)) {
+            return Err(format!("another client's cookie: {cookie}"));
         }
         let is_expected = match got.status.as_u16() {
             // An origin's faulty response may reach only the client that requested it.
-            _ if got.fields.contains_key("x-error") => is_own_word(got),
-            200 => got.fields.contains_key("x-made") || visit.method != "GET",
-            206 => visit.field("range").is_some() && got.fields.contains_key("x-made"),
+            _ if got.headers.contains_key("x-error") => is_passed_through(got),
+            200 => got.headers.contains_key("x-made") || planned.method != "GET",
+            206 => planned.header("range").is_some() && got.headers.contains_key("x-made"),
             // An unsolicited 304 may have come straight from the origin.
-            304 => visit.field("if-none-match").is_some() || visit.field("if-modified-since").is_some() || is_own_word(got),
-            416 => visit.field("range").is_some(),
+            304 => planned.header("if-none-match").is_some() || planned.header("if-modified-since").is_some() || is_passed_through(got),
+            416 => planned.header("range").is_some(),
             500 | 502 | 503 | 504 => true,
             _ => false,
         };
         if !is_expected {
-            return Err(format!("an answer with {} that nothing explains", got.status));
+            return Err(format!("unexpected status {}", got.status));
         }
-        let Some(Answer { stamp, .. }) = self.made(got) else { return Ok(()) };
-        if usize::from(stamp.page) != visit.page {
+        let Some(OriginResponse { stamp, .. }) = self.made(got) else { return Ok(()) };
+        if usize::from(stamp.page) != planned.page {
             return Err(format!("another page: {stamp:?}"));
         }
-        if stamp.owner != 0 && stamp.owner != visit.visitor {
-            return Err(format!("somebody else's page: {stamp:?}"));
+        if stamp.owner != 0 && stamp.owner != planned.client {
+            return Err(format!("another client's page: {stamp:?}"));
         }
-        if page.has_languages && stamp.variant & 1 != language(visit.field("accept-language")) {
+        if page.has_languages && stamp.variant & 1 != language(planned.header("accept-language")) {
             return Err(format!("another language: {stamp:?}"));
         }
-        let reads_gzip = visit.field("accept-encoding").is_some_and(|field| field.contains("gzip"));
+        let reads_gzip = planned.header("accept-encoding").is_some_and(|header| header.contains("gzip"));
         if stamp.variant & ENCODED != 0 && !reads_gzip {
-            return Err(format!("an encoding that the visitor cannot read: {stamp:?}"));
+            return Err(format!("an encoding that the client does not accept: {stamp:?}"));
         }
         Ok(())
     }
 
-    fn check_body(&self, visit: &Visit, got: &Got) -> Result<(), String> {
-        let (Some(made), true) = (self.made(got), visit.method == "GET" && got.status.is_success()) else { return Ok(()) };
-        let is_copy = made.stamp.variant & ENCODED == 0 && got.fields.contains_key("content-encoding");
+    fn check_body(&self, planned: &ClientRequest, got: &ClientResponse) -> Result<(), String> {
+        let (Some(made), true) = (self.made(got), planned.method == "GET" && got.status.is_success()) else { return Ok(()) };
+        let is_copy = made.stamp.variant & ENCODED == 0 && got.headers.contains_key("content-encoding");
         let decoded = if is_copy { decode(got)? } else { None };
         if is_copy && decoded.is_none() {
             return Ok(());
         }
         let body = decoded.as_ref().unwrap_or(&got.body);
-        let range = match got.field("content-range") {
+        let range = match got.header("content-range") {
             None => 0..made.length,
             Some(text) => {
                 let parsed = text.strip_prefix("bytes ").and_then(|text| text.split_once('/'));
@@ -271,11 +275,11 @@ impl Records {
             }
         };
         if let Some(foreign) = made.stamp.foreign(range.start, body) {
-            return Err(format!("a mixture: {foreign}"));
+            return Err(format!("mixed bodies: {foreign}"));
         }
         let expected = range.end.saturating_sub(range.start);
         if got.end == End::Whole && body.len() as u64 != expected {
-            return Err(format!("{} bytes of {expected} are told as whole", body.len()));
+            return Err(format!("{} bytes of {expected} were delivered as a complete body", body.len()));
         }
         let announced = got.number("content-length");
         if got.end == End::Whole && announced.is_some_and(|announced| announced != got.body.len()) {
@@ -284,41 +288,43 @@ impl Records {
         Ok(())
     }
 
-    fn check_purges(&self, visit: &Visit, got: &Got) -> Result<(), String> {
-        let (Some(made), Some(vouched)) = (self.made(got), self.vouched(got)) else { return Ok(()) };
-        let page = &self.pages[visit.page];
-        let concerning = self.purges.iter().filter(|purged| purged.returned < visit.order && concerns(&purged.purge.what, page));
-        let (soft, hard): (Vec<_>, Vec<_>) = concerning.partition(|purged| purged.purge.soft);
+    fn check_purges(&self, planned: &ClientRequest, got: &ClientResponse) -> Result<(), String> {
+        let (Some(made), Some(last_validated)) = (self.made(got), self.last_validated(got)) else { return Ok(()) };
+        let page = &self.pages[planned.page];
+        let matching = self.purges.iter().filter(|purged| purged.returned < planned.order && purge_matches(&purged.purge.what, page));
+        let (soft, hard): (Vec<_>, Vec<_>) = matching.partition(|purged| purged.purge.soft);
         if let Some(purged) = hard.iter().find(|purged| made.order < purged.began) {
-            return Err(format!("made before {purged:?}"));
+            return Err(format!("generated before {purged:?}"));
         }
         // The stale windows start at the last soft purge.
-        let last = soft.iter().filter(|purged| vouched.order < purged.began).max_by_key(|purged| purged.at);
+        let last = soft.iter().filter(|purged| last_validated.order < purged.began).max_by_key(|purged| purged.at);
         match last {
-            Some(purged) if stale_window(page, got).is_none_or(|window| visit.at >= purged.at + window) => {
-                Err(format!("given as fresh, or for too long, since {purged:?}"))
+            Some(purged) if stale_window(page, got).is_none_or(|window| planned.at >= purged.at + window) => {
+                Err(format!("served as fresh, or stale for too long, since {purged:?}"))
             }
             _ => Ok(()),
         }
     }
 
-    fn check_freshness(&self, visit: &Visit, got: &Got) -> Result<(), String> {
-        let Some(vouched) = self.vouched(got).filter(|vouched| vouched.order < visit.order) else { return Ok(()) };
-        let page = &self.pages[visit.page];
-        let stale_since = vouched.at + page.lifetime;
-        let is_allowed = visit.at < stale_since + stale_window(page, got).unwrap_or_default();
-        if is_allowed { Ok(()) } else { Err(format!("stale since {} ms, and given", stale_since.as_millis())) }
+    fn check_freshness(&self, planned: &ClientRequest, got: &ClientResponse) -> Result<(), String> {
+        let Some(last_validated) = self.last_validated(got).filter(|last_validated| last_validated.order < planned.order) else {
+            return Ok(());
+        };
+        let page = &self.pages[planned.page];
+        let stale_since = last_validated.at + page.lifetime;
+        let is_allowed = planned.at < stale_since + stale_window(page, got).unwrap_or_default();
+        if is_allowed { Ok(()) } else { Err(format!("stale since {} ms, but served", stale_since.as_millis())) }
     }
 }
 
 /// Whether the origin sent this response for this request only.
-fn is_own_word(got: &Got) -> bool {
+fn is_passed_through(got: &ClientResponse) -> bool {
     let status = got.cache_status();
     status.contains("; fwd=") && !status.contains("; collapsed") && !status.contains("; stored")
 }
 
 /// How long past its lifetime a response may be served, given its `Cache-Status`. `None` if it is reported as fresh.
-fn stale_window(page: &Page, got: &Got) -> Option<Duration> {
+fn stale_window(page: &Page, got: &ClientResponse) -> Option<Duration> {
     let status = got.cache_status();
     let detail = status.split_once("detail=").map_or("", |(_, detail)| detail);
     let window = match detail {
@@ -333,7 +339,7 @@ fn stale_window(page: &Page, got: &Got) -> Option<Duration> {
 }
 
 /// Whether a purge matches a page.
-fn concerns(what: &PurgeWhat, page: &Page) -> bool {
+fn purge_matches(what: &PurgeWhat, page: &Page) -> bool {
     let url = format!("{}{}", page.host, page.path);
     match what {
         PurgeWhat::Url(other) => *other == url,
@@ -345,16 +351,16 @@ fn concerns(what: &PurgeWhat, page: &Page) -> bool {
 }
 
 /// Decodes the body of a copy that the proxy compressed. `None` if it is incomplete.
-fn decode(got: &Got) -> Result<Option<Vec<u8>>, String> {
+fn decode(got: &ClientResponse) -> Result<Option<Vec<u8>>, String> {
     if got.end != End::Whole {
         return Ok(None);
     }
     let mut body = Vec::new();
-    let read = match got.field("content-encoding").unwrap_or_default() {
+    let read = match got.header("content-encoding").unwrap_or_default() {
         "gzip" => std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(&*got.body), &mut body).map(drop),
         "zstd" => zstd::stream::copy_decode(&*got.body, &mut body),
         "br" => brotli::BrotliDecompress(&mut &*got.body, &mut body),
-        other => return Err(format!("an encoding that nobody made: {other}")),
+        other => return Err(format!("unknown encoding: {other}")),
     };
     read.map(|()| Some(body)).map_err(|error| format!("a copy that cannot be read: {error}"))
 }

@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 
 use super::page::{Audience, Page, Stamp};
 use super::records::Records;
-use crate::scripted_origin::{Script, Seen, head};
+use crate::scripted_origin::{OriginRequest, Script, head};
 
 /// Sent after the announced end of a body. A proxy that takes it for the next response would serve it to a client.
 const SMUGGLED: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nx-smuggled: yes\r\ncache-control: max-age=600\r\n\r\nevil";
@@ -24,14 +24,14 @@ pub(crate) enum Fault {
     Error(u16),
     NoHead,
     HalfHead,
-    Garbage,
-    BrokenOff,
-    Silent,
+    InvalidBytes,
+    Truncated,
+    Stalled,
     TooShort,
     TooLong,
     Chunked,
-    ChunkedBrokenOff,
-    ChunkedGarbage,
+    ChunkedTruncated,
+    InvalidChunk,
     WrongNotModified,
     WrongPart,
 }
@@ -42,14 +42,14 @@ impl Fault {
         Self::Error(503),
         Self::NoHead,
         Self::HalfHead,
-        Self::Garbage,
-        Self::BrokenOff,
-        Self::Silent,
+        Self::InvalidBytes,
+        Self::Truncated,
+        Self::Stalled,
         Self::TooShort,
         Self::TooLong,
         Self::Chunked,
-        Self::ChunkedBrokenOff,
-        Self::ChunkedGarbage,
+        Self::ChunkedTruncated,
+        Self::InvalidChunk,
         Self::WrongNotModified,
         Self::WrongPart,
     ];
@@ -57,7 +57,7 @@ impl Fault {
 
 /// The origin's current behaviour.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Mood {
+pub(crate) struct Behaviour {
     /// The share of responses with a fault.
     pub(crate) faults: f64,
     /// Whether it responds slowly.
@@ -69,12 +69,12 @@ struct Edition<'a> {
     page: &'a Page,
     stamp: Stamp,
     /// The headers common to all its responses.
-    fields: String,
+    headers: String,
 }
 
 /// The language that a request gets. It is part of [`Stamp::variant`].
-pub(crate) fn language(field: Option<&str>) -> u8 {
-    u8::from(field.is_some_and(|field| field.starts_with("de")))
+pub(crate) fn language(header: Option<&str>) -> u8 {
+    u8::from(header.is_some_and(|header| header.starts_with("de")))
 }
 
 /// Added to the variant if the origin has encoded the body.
@@ -82,8 +82,8 @@ pub(crate) const ENCODED: u8 = 2;
 
 impl Records {
     /// The origin's response to a request.
-    pub(crate) fn answer(&mut self, seen: &Seen) -> Script {
-        let host = seen.field("host").unwrap_or_default();
+    pub(crate) fn respond(&mut self, seen: &OriginRequest) -> Script {
+        let host = seen.header("host").unwrap_or_default();
         let Some(index) = self.pages.iter().position(|page| page.host == host && page.path == seen.target) else {
             return head(404, "content-length: 0");
         };
@@ -93,53 +93,53 @@ impl Records {
             return head(200, &format!("content-length: 0\nx-posted: {order}"));
         }
         let fault =
-            if self.chance.random_bool(self.mood.faults) { *Fault::ALL.choose(&mut self.chance).expect("some") } else { Fault::None };
+            if self.rng.random_bool(self.behaviour.faults) { *Fault::ALL.choose(&mut self.rng).expect("some") } else { Fault::None };
         let delay = self.delay();
         let page = self.pages[index].clone();
         let stamp = Stamp { page: index as u8, version: self.versions[index], owner: owner(&page, seen), variant: variant(&page, seen) };
-        let mut edition = Edition { page: &page, stamp, fields: page.cache_fields() };
-        edition.fields += &page.validator_field(stamp).map(|(name, value)| format!("{name}: {value}\n")).unwrap_or_default();
+        let mut edition = Edition { page: &page, stamp, headers: page.cache_headers() };
+        edition.headers += &page.validator_header(stamp).map(|(name, value)| format!("{name}: {value}\n")).unwrap_or_default();
         if page.audience == Audience::CookieOwner {
-            edition.fields += &format!("set-cookie: owner={}\n", stamp.owner);
+            edition.headers += &format!("set-cookie: owner={}\n", stamp.owner);
         }
         if stamp.variant & ENCODED != 0 {
-            edition.fields += "content-encoding: gzip\n";
+            edition.headers += "content-encoding: gzip\n";
         }
-        let script = self.answer_edition(&edition, seen, fault, delay);
+        let script = self.respond_with(&edition, seen, fault, delay);
         Script::default().wait(delay).then(script)
     }
 
     fn delay(&mut self) -> Duration {
-        let choices: &[u64] = if self.mood.is_slow { &[0, 0, 0, 5, 20, 100, 400, 400, 2500, 6000, 20_000] } else { &[0, 5, 20] };
+        let choices: &[u64] = if self.behaviour.is_slow { &[0, 0, 0, 5, 20, 100, 400, 400, 2500, 6000, 20_000] } else { &[0, 5, 20] };
         // The longest are rare.
-        let most = if self.chance.random_bool(0.1) { choices.len() } else { choices.len().min(8) };
-        Duration::from_millis(*choices[..most].choose(&mut self.chance).expect("some"))
+        let most = if self.rng.random_bool(0.1) { choices.len() } else { choices.len().min(8) };
+        Duration::from_millis(*choices[..most].choose(&mut self.rng).expect("some"))
     }
 
-    fn answer_edition(&mut self, edition: &Edition<'_>, seen: &Seen, fault: Fault, delay: Duration) -> Script {
+    fn respond_with(&mut self, edition: &Edition<'_>, seen: &OriginRequest, fault: Fault, delay: Duration) -> Script {
         let (page, stamp) = (edition.page, edition.stamp);
         match fault {
             Fault::Error(status) => return head(status, "content-length: 5\nx-error: yes").send("error"),
             Fault::NoHead => return Script::default().close(),
             Fault::HalfHead => return Script::default().send("HTTP/1.1 200 OK\r\ncontent-le").close(),
-            Fault::Garbage => {
-                let bytes: Vec<u8> = (0..self.chance.random_range(1..300)).map(|_| self.chance.random()).collect();
+            Fault::InvalidBytes => {
+                let bytes: Vec<u8> = (0..self.rng.random_range(1..300)).map(|_| self.rng.random()).collect();
                 return Script::default().send(bytes).close();
             }
             Fault::WrongNotModified => {
                 // A 304 without a validator confirms whichever response was revalidated, even another variant.
-                let is_told = page.has_languages || page.has_encodings || self.chance.random();
-                let fields = if is_told { edition.fields.clone() } else { page.cache_fields() };
-                let id = self.note_answer(stamp, page.length, delay);
-                return head(304, &format!("{fields}x-confirmed: {id}"));
+                let has_validator = page.has_languages || page.has_encodings || self.rng.random();
+                let headers = if has_validator { edition.headers.clone() } else { page.cache_headers() };
+                let id = self.record_response(stamp, page.length, delay);
+                return head(304, &format!("{headers}x-confirmed: {id}"));
             }
             Fault::None if is_confirmed(page, stamp, seen) => {
-                let id = self.note_answer(stamp, page.length, delay);
-                return head(304, &format!("{}x-confirmed: {id}", edition.fields));
+                let id = self.record_response(stamp, page.length, delay);
+                return head(304, &format!("{}x-confirmed: {id}", edition.headers));
             }
             _ if seen.method == "HEAD" => {
-                let id = self.note_answer(stamp, page.length, delay);
-                return head(200, &format!("{}content-length: {}\nx-confirmed: {id}", edition.fields, page.length));
+                let id = self.record_response(stamp, page.length, delay);
+                return head(200, &format!("{}content-length: {}\nx-confirmed: {id}", edition.headers, page.length));
             }
             _ => {}
         }
@@ -150,14 +150,14 @@ impl Records {
             Fault::TooLong => page.length + MISSING,
             _ => page.length,
         };
-        let id = self.note_answer(stamp, announced, delay);
+        let id = self.record_response(stamp, announced, delay);
         let mark = if fault == Fault::WrongPart { "x-error: yes".to_owned() } else { format!("x-made: {id}") };
-        let fields = format!("{}{mark}\n", edition.fields);
-        self.send(edition, &fields, range.as_ref(), fault)
+        let headers = format!("{}{mark}\n", edition.headers);
+        self.send(edition, &headers, range.as_ref(), fault)
     }
 
     /// Sends a body in several chunks, complete or truncated.
-    fn send(&mut self, edition: &Edition<'_>, fields: &str, range: Option<&Range<u64>>, fault: Fault) -> Script {
+    fn send(&mut self, edition: &Edition<'_>, headers: &str, range: Option<&Range<u64>>, fault: Fault) -> Script {
         let length = edition.page.length;
         let (status, part) = match range {
             Some(range) if fault == Fault::WrongPart => (206, format!("content-range: bytes {}-{}/{length}\n", range.start, range.end)),
@@ -166,23 +166,23 @@ impl Records {
             None => (200, String::new()),
         };
         let body = edition.stamp.bytes(range.cloned().unwrap_or(0..length));
-        let fields = format!("{fields}{part}");
-        let announced = |length: usize| head(status, &format!("content-length: {length}\n{fields}"));
+        let headers = format!("{headers}{part}");
+        let announced = |length: usize| head(status, &format!("content-length: {length}\n{headers}"));
         let half = &body[..body.len() / 2];
         match fault {
-            Fault::BrokenOff => announced(body.len()).then(self.pieces(half)).close(),
-            Fault::Silent => announced(body.len()).then(self.pieces(half)).wait(Duration::from_secs(40)).close(),
+            Fault::Truncated => announced(body.len()).then(self.pieces(half)).close(),
+            Fault::Stalled => announced(body.len()).then(self.pieces(half)).wait(Duration::from_secs(40)).close(),
             Fault::TooLong => announced(body.len() + MISSING as usize).then(self.pieces(&body)).close(),
             // A range that is shorter than announced is truncated too.
             Fault::TooShort if range.is_some() => announced(body.len()).then(self.pieces(half)).close(),
             Fault::TooShort => announced(half.len()).send([half, SMUGGLED.as_bytes()].concat()),
-            Fault::Chunked | Fault::ChunkedBrokenOff | Fault::ChunkedGarbage => {
-                let script = head(status, &format!("transfer-encoding: chunked\n{fields}"));
+            Fault::Chunked | Fault::ChunkedTruncated | Fault::InvalidChunk => {
+                let script = head(status, &format!("transfer-encoding: chunked\n{headers}"));
                 let chunk = |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
                 let script = if half.is_empty() { script } else { script.send(chunk(half)).wait(Duration::from_millis(5)) };
                 match fault {
-                    Fault::ChunkedBrokenOff => script.close(),
-                    Fault::ChunkedGarbage => script.send("xyz\r\nevil").close(),
+                    Fault::ChunkedTruncated => script.close(),
+                    Fault::InvalidChunk => script.send("xyz\r\nevil").close(),
                     _ if half.len() == body.len() => script.send("0\r\n\r\n"),
                     _ => script.send(chunk(&body[half.len()..])).send("0\r\n\r\n"),
                 }
@@ -192,45 +192,46 @@ impl Records {
     }
 
     fn pieces(&mut self, body: &[u8]) -> Script {
-        let count = if self.mood.is_slow { self.chance.random_range(1..5) } else { 1 };
+        let count = if self.behaviour.is_slow { self.rng.random_range(1..5) } else { 1 };
         let size = body.len().div_ceil(count).max(1);
         body.chunks(size).fold(Script::default(), |script, piece| {
-            let wait = if count == 1 { 0 } else { *[0, 5, 100, 900].choose(&mut self.chance).expect("some") };
+            let wait = if count == 1 { 0 } else { *[0, 5, 100, 900].choose(&mut self.rng).expect("some") };
             script.send(piece).wait(Duration::from_millis(wait))
         })
     }
 }
 
 /// The client that a response is for.
-fn owner(page: &Page, seen: &Seen) -> u16 {
-    let visitor = |field: Option<&str>, before: &str| field.and_then(|field| field.strip_prefix(before)?.parse().ok()).unwrap_or_default();
+fn owner(page: &Page, seen: &OriginRequest) -> u16 {
+    let client =
+        |header: Option<&str>, before: &str| header.and_then(|header| header.strip_prefix(before)?.parse().ok()).unwrap_or_default();
     match page.audience {
         Audience::All => 0,
-        Audience::One | Audience::CookieOwner => visitor(seen.field("cookie"), "visitor="),
-        Audience::Authorized => visitor(seen.field("authorization"), "Bearer "),
+        Audience::One | Audience::CookieOwner => client(seen.header("cookie"), "client="),
+        Audience::Authorized => client(seen.header("authorization"), "Bearer "),
     }
 }
 
-fn variant(page: &Page, seen: &Seen) -> u8 {
-    let is_encoded = page.has_encodings && seen.field("accept-encoding").is_some_and(|field| field.contains("gzip"));
-    (if page.has_languages { language(seen.field("accept-language")) } else { 0 }) + if is_encoded { ENCODED } else { 0 }
+fn variant(page: &Page, seen: &OriginRequest) -> u8 {
+    let is_encoded = page.has_encodings && seen.header("accept-encoding").is_some_and(|header| header.contains("gzip"));
+    (if page.has_languages { language(seen.header("accept-language")) } else { 0 }) + if is_encoded { ENCODED } else { 0 }
 }
 
-fn is_confirmed(page: &Page, stamp: Stamp, seen: &Seen) -> bool {
-    match page.validator_field(stamp) {
-        Some(("etag", tag)) => seen.field("if-none-match").is_some_and(|tags| tags.contains(tag.trim_start_matches("W/"))),
-        Some((_, date)) => seen.field("if-none-match").is_none() && seen.field("if-modified-since") == Some(&date),
+fn is_confirmed(page: &Page, stamp: Stamp, seen: &OriginRequest) -> bool {
+    match page.validator_header(stamp) {
+        Some(("etag", tag)) => seen.header("if-none-match").is_some_and(|tags| tags.contains(tag.trim_start_matches("W/"))),
+        Some((_, date)) => seen.header("if-none-match").is_none() && seen.header("if-modified-since") == Some(&date),
         None => false,
     }
 }
 
 /// The requested range, if it applies.
-fn range(page: &Page, stamp: Stamp, seen: &Seen) -> Option<Range<u64>> {
-    let is_same = |tag: &str| page.validator_field(stamp).is_some_and(|(_, own)| own == tag);
-    if seen.field("if-range").is_some_and(|tag| !is_same(tag)) {
+fn range(page: &Page, stamp: Stamp, seen: &OriginRequest) -> Option<Range<u64>> {
+    let is_same = |tag: &str| page.validator_header(stamp).is_some_and(|(_, own)| own == tag);
+    if seen.header("if-range").is_some_and(|tag| !is_same(tag)) {
         return None;
     }
-    let (first, last) = seen.field("range")?.strip_prefix("bytes=")?.split_once('-')?;
+    let (first, last) = seen.header("range")?.strip_prefix("bytes=")?.split_once('-')?;
     let length = page.length;
     let range = match (first.parse::<u64>(), last.parse::<u64>()) {
         (Ok(first), Ok(last)) => first..(last + 1).min(length),
@@ -242,6 +243,6 @@ fn range(page: &Page, stamp: Stamp, seen: &Seen) -> Option<Range<u64>> {
 }
 
 /// A seeded random generator for one part of the simulation.
-pub(crate) fn chance(seed: u64, part: u64) -> SmallRng {
+pub(crate) fn seeded_rng(seed: u64, part: u64) -> SmallRng {
     rand::SeedableRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ part)
 }

@@ -4,31 +4,31 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::scripted_origin::{Script, Seen, answer, head};
+use crate::scripted_origin::{OriginRequest, Script, head, respond};
 use crate::scripted_site::Site;
 
 /// The bug: every request for such a variant was revalidated again.
 #[tokio::test(start_paused = true)]
 async fn variants_that_share_an_etag_are_each_fetched_once() {
-    let site = Site::new(|seen| match seen.field("if-none-match") {
+    let site = Site::new(|seen| match seen.header("if-none-match") {
         Some(_) => head(304, "cache-control: max-age=60\nvary: x-tone\netag: \"1\""),
-        None => answer(200, "cache-control: max-age=60\nvary: x-tone\netag: \"1\"", "hello"),
+        None => respond(200, "cache-control: max-age=60\nvary: x-tone\netag: \"1\"", "hello"),
     });
-    site.ask("GET", "/", "x-tone: loud").await;
+    site.fetch("GET", "/", "x-tone: loud").await;
     for _ in 0..3 {
-        assert_eq!(site.ask("GET", "/", "x-tone: soft").await.text(), "hello");
+        assert_eq!(site.fetch("GET", "/", "x-tone: soft").await.text(), "hello");
     }
-    assert_eq!(site.ask("GET", "/", "x-tone: loud").await.cache_status(), "isochrone; hit; ttl=60");
-    assert_eq!(site.asked(), 2);
+    assert_eq!(site.fetch("GET", "/", "x-tone: loud").await.cache_status(), "isochrone; hit; ttl=60");
+    assert_eq!(site.origin_requests(), 2);
 }
 
 /// The bug: only responses to collapsible requests were kept from being stored.
 #[tokio::test(start_paused = true)]
 async fn a_response_requested_before_a_post_is_not_stored_after_it() {
-    let site = Site::new(|_| answer(200, "cache-control: private", "mine"));
+    let site = Site::new(|_| respond(200, "cache-control: private", "mine"));
     site.get("/").await;
     site.origin.change(|seen| match seen.method.as_str() {
-        "POST" => answer(200, "", "done"),
+        "POST" => respond(200, "", "done"),
         _ => head(200, "content-length: 6\ncache-control: max-age=60").wait(Duration::from_secs(1)).send("before"),
     });
     let slow = tokio::spawn({
@@ -36,9 +36,9 @@ async fn a_response_requested_before_a_post_is_not_stored_after_it() {
         async move { site.get("/").await }
     });
     sleep(Duration::from_millis(500)).await;
-    site.ask("POST", "/", "").await;
+    site.fetch("POST", "/", "").await;
     assert_eq!(slow.await.expect("no panic").text(), "before");
-    site.origin.change(|_| answer(200, "cache-control: max-age=60", "after"));
+    site.origin.change(|_| respond(200, "cache-control: max-age=60", "after"));
     assert_eq!(site.get("/").await.text(), "after");
 }
 
@@ -65,25 +65,25 @@ async fn no_client_joins_a_fill_that_has_become_stale() {
 /// clients.
 #[tokio::test(start_paused = true)]
 async fn a_304_to_a_waiting_request_does_not_restore_a_purged_entry() {
-    let site = Site::new(|_| answer(200, "cache-control: max-age=1\netag: \"1\"", "before"));
+    let site = Site::new(|_| respond(200, "cache-control: max-age=1\netag: \"1\"", "before"));
     site.get("/").await;
     sleep(Duration::from_secs(2)).await;
     let confirms_after = |seconds| {
-        move |seen: &Seen| match seen.field("if-none-match") {
+        move |seen: &OriginRequest| match seen.header("if-none-match") {
             Some(_) => Script::default().wait(Duration::from_secs(seconds)).then(head(304, "cache-control: max-age=60\netag: \"1\"")),
-            None => answer(200, "cache-control: max-age=60\netag: \"2\"", "after"),
+            None => respond(200, "cache-control: max-age=60\netag: \"2\"", "after"),
         }
     };
     site.origin.change(confirms_after(20));
-    let visit = || {
+    let spawn_get = || {
         let site = site.clone();
         tokio::spawn(async move { site.get("/").await })
     };
-    let (leads, waits) = (visit(), visit());
+    let (lock_holder, waiter) = (spawn_get(), spawn_get());
     sleep(Duration::from_secs(3)).await;
     site.purge_all().await;
     site.origin.change(confirms_after(0));
-    for earlier in [leads, waits] {
+    for earlier in [lock_holder, waiter] {
         earlier.await.expect("no panic");
     }
     assert_eq!(site.get("/").await.text(), "after");
@@ -92,12 +92,12 @@ async fn a_304_to_a_waiting_request_does_not_restore_a_purged_entry() {
 /// The bug: with the client gone, the response that would have invalidated the entry was never read.
 #[tokio::test(start_paused = true)]
 async fn an_entry_is_invalidated_even_if_the_writing_client_disconnects() {
-    let site = Site::new(|_| answer(200, "cache-control: max-age=60", "before"));
+    let site = Site::new(|_| respond(200, "cache-control: max-age=60", "before"));
     site.get("/").await;
     site.origin.change(|seen| match seen.method.as_str() {
-        "POST" => Script::default().wait(Duration::from_secs(10)).then(answer(200, "", "done")),
-        _ => answer(200, "cache-control: max-age=60", "after"),
+        "POST" => Script::default().wait(Duration::from_secs(10)).then(respond(200, "", "done")),
+        _ => respond(200, "cache-control: max-age=60", "after"),
     });
-    timeout(Duration::from_secs(1), site.ask("POST", "/", "")).await.expect_err("he leaves");
+    timeout(Duration::from_secs(1), site.fetch("POST", "/", "")).await.expect_err("the client disconnects");
     assert_eq!(site.get("/").await.text(), "after");
 }

@@ -13,13 +13,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// A timeout longer than any response takes, even under load.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A request to be sent.
 #[derive(Debug, Clone)]
-pub(crate) struct Ask(Request<Bytes>);
+pub(crate) struct ClientRequest(Request<Bytes>);
 
-impl Ask {
+impl ClientRequest {
     pub(crate) fn get(target: &str) -> Self {
         Self::new("GET", target)
     }
@@ -28,8 +28,8 @@ impl Ask {
         Self(Request::builder().method(method).uri(target).body(Bytes::new()).expect("the test's target is valid"))
     }
 
-    pub(crate) fn field(mut self, name: &str, value: &str) -> Self {
-        let name = HeaderName::from_bytes(name.as_bytes()).expect("the test's field is valid");
+    pub(crate) fn header(mut self, name: &str, value: &str) -> Self {
+        let name = HeaderName::from_bytes(name.as_bytes()).expect("the test's header is valid");
         self.0.headers_mut().append(name, value.parse().expect("the test's value is valid"));
         self
     }
@@ -42,43 +42,43 @@ impl Ask {
 
 /// A response as the client received it.
 #[derive(Debug, Clone)]
-pub(crate) struct Got {
+pub(crate) struct ClientResponse {
     pub(crate) status: StatusCode,
-    pub(crate) fields: HeaderMap,
+    pub(crate) headers: HeaderMap,
     /// The body bytes received.
     pub(crate) body: Vec<u8>,
     /// Whether the body was complete.
     pub(crate) is_whole: bool,
 }
 
-impl Got {
+impl ClientResponse {
     /// The body as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
     /// A header's value, or an empty string.
-    pub(crate) fn field(&self, name: &str) -> &str {
-        self.fields.get(name).map_or("", |value| value.to_str().unwrap_or("not text"))
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap_or("not text"))
     }
 
     /// Whether `Cache-Status` reports a hit (RFC 9211).
     pub(crate) fn is_hit(&self) -> bool {
-        self.field("cache-status").split(';').any(|part| part.trim() == "hit")
+        self.header("cache-status").split(';').any(|part| part.trim() == "hit")
     }
 }
 
 /// Sends a request on a new connection and reads the response.
-pub(crate) async fn ask(site: SocketAddr, ask: Ask) -> Got {
-    receive(open(site, ask)).await
+pub(crate) async fn fetch(site: SocketAddr, request: ClientRequest) -> ClientResponse {
+    receive(open(site, request)).await
 }
 
 /// Sends a request on a new connection and returns once the response headers arrive.
-pub(crate) async fn open(site: SocketAddr, ask: Ask) -> hyper::Result<http::Response<Incoming>> {
+pub(crate) async fn open(site: SocketAddr, request: ClientRequest) -> hyper::Result<http::Response<Incoming>> {
     let stream = TcpStream::connect(site).await.expect("the proxy listens");
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.expect("a connection needs no answer");
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.expect("the handshake sends nothing");
     tokio::spawn(connection);
-    let mut request = ask.0.map(Full::new);
+    let mut request = request.0.map(Full::new);
     if !request.headers().contains_key("host") {
         request.headers_mut().insert("host", "site.example".parse().expect("a name is a value"));
     }
@@ -87,9 +87,9 @@ pub(crate) async fn open(site: SocketAddr, ask: Ask) -> hyper::Result<http::Resp
 
 /// An h2c client that uses one connection for all requests.
 #[derive(Clone)]
-pub(crate) struct Http2Visitor(http2::SendRequest<Full<Bytes>>);
+pub(crate) struct Http2Client(http2::SendRequest<Full<Bytes>>);
 
-impl Http2Visitor {
+impl Http2Client {
     pub(crate) async fn connect(site: SocketAddr) -> Self {
         let stream = TcpStream::connect(site).await.expect("the proxy listens");
         let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
@@ -98,24 +98,24 @@ impl Http2Visitor {
         Self(sender)
     }
 
-    pub(crate) async fn ask(&mut self, ask: Ask) -> Got {
-        receive(self.open(ask)).await
+    pub(crate) async fn fetch(&mut self, request: ClientRequest) -> ClientResponse {
+        receive(self.open(request)).await
     }
 
     /// Returns once the response headers arrive.
-    pub(crate) async fn open(&mut self, ask: Ask) -> hyper::Result<http::Response<Incoming>> {
-        let mut request = ask.0.map(Full::new);
+    pub(crate) async fn open(&mut self, request: ClientRequest) -> hyper::Result<http::Response<Incoming>> {
+        let mut request = request.0.map(Full::new);
         let target = format!("http://site.example{}", request.uri());
         *request.uri_mut() = target.parse().expect("the test's target is valid");
         self.0.send_request(request).await
     }
 }
 
-async fn receive(answer: impl Future<Output = hyper::Result<http::Response<Incoming>>>) -> Got {
-    let answer = tokio::time::timeout(PATIENCE, answer).await.expect("an answer comes").expect("the answer is HTTP");
-    let (head, mut body) = answer.into_parts();
-    let mut got = Got { status: head.status, fields: head.headers, body: Vec::new(), is_whole: true };
-    while let Some(frame) = tokio::time::timeout(PATIENCE, body.frame()).await.expect("the body comes to an end") {
+async fn receive(reply: impl Future<Output = hyper::Result<http::Response<Incoming>>>) -> ClientResponse {
+    let reply = tokio::time::timeout(TIMEOUT, reply).await.expect("a response arrives").expect("the response is valid HTTP");
+    let (head, mut body) = reply.into_parts();
+    let mut got = ClientResponse { status: head.status, headers: head.headers, body: Vec::new(), is_whole: true };
+    while let Some(frame) = tokio::time::timeout(TIMEOUT, body.frame()).await.expect("the body comes to an end") {
         match frame {
             Ok(frame) => got.body.extend_from_slice(&frame.into_data().unwrap_or_default()),
             Err(_) => got.is_whole = false,
@@ -128,10 +128,10 @@ async fn receive(answer: impl Future<Output = hyper::Result<http::Response<Incom
 }
 
 /// Sends raw bytes and reads until the proxy closes the connection or sends nothing for a second.
-pub(crate) async fn say(site: SocketAddr, bytes: &[u8]) -> String {
+pub(crate) async fn send_raw(site: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(site).await.expect("the proxy listens");
     stream.write_all(bytes).await.expect("the proxy reads");
-    let mut heard = Vec::new();
-    while let Ok(Ok(1..)) = tokio::time::timeout(Duration::from_secs(1), stream.read_buf(&mut heard)).await {}
-    String::from_utf8_lossy(&heard).into_owned()
+    let mut received = Vec::new();
+    while let Ok(Ok(1..)) = tokio::time::timeout(Duration::from_secs(1), stream.read_buf(&mut received)).await {}
+    String::from_utf8_lossy(&received).into_owned()
 }

@@ -19,14 +19,14 @@ pub(crate) enum Step {
 
 /// A response: its header lines and what follows them.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     head: String,
     before: Vec<Step>,
     body: Vec<Step>,
     end: Option<Step>,
 }
 
-impl Answer {
+impl Reply {
     /// A response with this status code and reason, such as `404 Not Found`.
     pub(crate) fn status(status: &str) -> Self {
         Self { head: format!("HTTP/1.1 {status}\r\n"), before: Vec::new(), body: Vec::new(), end: None }
@@ -39,7 +39,7 @@ impl Answer {
 
     /// 200 with that text, fresh for an hour.
     pub(crate) fn fresh(text: impl Into<Bytes>) -> Self {
-        Self::page(text).field("Cache-Control", "max-age=3600")
+        Self::page(text).header("Cache-Control", "max-age=3600")
     }
 
     /// Bytes that need not be HTTP.
@@ -53,7 +53,7 @@ impl Answer {
     }
 
     /// Adds a header.
-    pub(crate) fn field(mut self, name: &str, value: &str) -> Self {
+    pub(crate) fn header(mut self, name: &str, value: &str) -> Self {
         self.head.push_str(&format!("{name}: {value}\r\n"));
         self
     }
@@ -62,18 +62,18 @@ impl Answer {
     pub(crate) fn body(self, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         let length = bytes.len().to_string();
-        let mut answer = self.field("Content-Length", &length);
-        answer.body.push(Step::Send(bytes));
-        answer
+        let mut reply = self.header("Content-Length", &length);
+        reply.body.push(Step::Send(bytes));
+        reply
     }
 
     /// Sets a chunked body with `gap` after each chunk. The body never ends.
     pub(crate) fn open_chunks(self, chunks: &[&str], gap: Duration) -> Self {
-        let mut answer = self.field("Transfer-Encoding", "chunked");
+        let mut reply = self.header("Transfer-Encoding", "chunked");
         for chunk in chunks {
-            answer = answer.then(format!("{:x}\r\n{chunk}\r\n", chunk.len())).pause(gap);
+            reply = reply.then(format!("{:x}\r\n{chunk}\r\n", chunk.len())).pause(gap);
         }
-        answer.pause(Duration::from_secs(600))
+        reply.pause(Duration::from_secs(600))
     }
 
     /// Appends raw bytes, regardless of the headers.

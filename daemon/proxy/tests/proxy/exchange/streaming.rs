@@ -15,10 +15,10 @@ use isochrone_proxy::{AnsweredBy, BodyEnd, Interim, UpgradeEnd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::time::{Instant, sleep};
 
-use crate::scripted_origin::{Script, answer, head};
+use crate::scripted_origin::{Script, head, respond};
 use crate::scripted_site::{Site, request};
 
-/// A known fault of caches: an event stream is buffered and arrives in bursts.
+/// A known bug in other caches: an event stream is buffered and arrives in bursts.
 #[tokio::test(start_paused = true)]
 async fn every_event_passes_at_once() {
     for cached in ["", "cache-control: max-age=60\n"] {
@@ -50,7 +50,7 @@ async fn a_cacheable_response_is_streamed() {
 
 #[tokio::test(start_paused = true)]
 async fn uploads_are_sent_on_as_they_come() {
-    let site = Site::new(|seen| answer(200, "", seen.body.len().to_string()));
+    let site = Site::new(|seen| respond(200, "", seen.body.len().to_string()));
     let pieces = stream::unfold(0, |sent| async move {
         sleep(Duration::from_secs(30)).await;
         (sent < 5).then(|| (Ok(Frame::data(Bytes::from_static(&[b'x'; 100]))), sent + 1))
@@ -73,8 +73,8 @@ async fn trailers_pass() {
 struct Hints(Mutex<Vec<(StatusCode, HeaderMap)>>);
 
 impl Interim for Hints {
-    fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()> {
-        self.0.lock().unwrap().push((status, fields));
+    fn send(&self, status: StatusCode, headers: HeaderMap) -> BoxFuture<'_, ()> {
+        self.0.lock().unwrap().push((status, headers));
         Box::pin(std::future::ready(()))
     }
 }
@@ -82,7 +82,7 @@ impl Interim for Hints {
 #[tokio::test(start_paused = true)]
 async fn early_hints_pass_and_are_not_stored() {
     let hint = "HTTP/1.1 103 Early Hints\r\nlink: </style.css>\r\n\r\n";
-    let site = Site::new(move |_| Script::default().send(hint).then(answer(200, "cache-control: max-age=60", "hello")));
+    let site = Site::new(move |_| Script::default().send(hint).then(respond(200, "cache-control: max-age=60", "hello")));
     for hints_expected in [1, 0] {
         let hints = Arc::new(Hints::default());
         let response = site.open_for(request("GET", "/", ""), hints.clone()).await;
@@ -92,39 +92,39 @@ async fn early_hints_pass_and_are_not_stored() {
     }
 }
 
-/// A known fault of caches: a WebSocket fails on a cached route.
+/// A known bug in other caches: a WebSocket fails on a cached route.
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_leaves_http_is_joined() {
+async fn an_upgraded_connection_is_tunnelled() {
     let site = Site::new(|_| {
         head(101, "connection: upgrade\nupgrade: websocket").send("hello").wait(Duration::from_secs(3600)).send("still here")
     });
-    let (mut visitor, ours) = duplex(1024);
+    let (mut client, ours) = duplex(1024);
     let mut upgrade: Request<_> = request("GET", "/", "connection: upgrade\nupgrade: websocket\nsec-websocket-version: 13");
     upgrade.extensions_mut().insert(UpgradeEnd::new(std::future::ready(Ok(Box::new(ours) as Box<dyn Io>))));
     let response = site.open(upgrade).await;
     assert_eq!((response.status().as_u16(), response.headers()["upgrade"].to_str().unwrap()), (101, "websocket"));
     let mut greeting = [0; 15];
-    visitor.write_all(b"ping").await.unwrap();
-    visitor.read_exact(&mut greeting).await.unwrap();
+    client.write_all(b"ping").await.unwrap();
+    client.read_exact(&mut greeting).await.unwrap();
     assert_eq!(&greeting, b"hellostill here");
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_finished_request_is_reported() {
     let site = Site::new(|seen| match seen.target.as_str() {
-        "/private" => answer(200, "cache-control: private", "mine"),
-        "/slow" => Script::default().wait(Duration::from_secs(9)).then(answer(200, "", "")),
-        _ => answer(200, "cache-control: max-age=60", "hello"),
+        "/private" => respond(200, "cache-control: private", "mine"),
+        "/slow" => Script::default().wait(Duration::from_secs(9)).then(respond(200, "", "")),
+        _ => respond(200, "cache-control: max-age=60", "hello"),
     });
     site.get("/").await;
     site.get("/").await;
     site.get("/private").await;
-    site.ask("POST", "/", "").await;
+    site.fetch("POST", "/", "").await;
     drop(site.open(request("GET", "/", "")).await);
     assert!(tokio::time::timeout(Duration::from_secs(1), site.get("/slow")).await.is_err());
-    let told = site.reports();
+    let report = site.reports();
     let words: Vec<_> =
-        told.iter().map(|outcome| (outcome.answered_by, outcome.forwarded, outcome.status.as_u16(), outcome.bytes)).collect();
+        report.iter().map(|outcome| (outcome.answered_by, outcome.forwarded, outcome.status.as_u16(), outcome.bytes)).collect();
     assert_eq!(
         words,
         [
@@ -136,7 +136,7 @@ async fn every_finished_request_is_reported() {
             (AnsweredBy::Daemon, None, 499, 0),
         ]
     );
-    assert_eq!(told[2].not_stored, Some(NotStored::Private));
-    assert_eq!((told[0].end, told[4].end), (BodyEnd::Whole, BodyEnd::Left));
-    assert_eq!((told[0].tries.len(), told[1].tries.len()), (1, 0));
+    assert_eq!(report[2].not_stored, Some(NotStored::Private));
+    assert_eq!((report[0].end, report[4].end), (BodyEnd::Whole, BodyEnd::Left));
+    assert_eq!((report[0].tries.len(), report[1].tries.len()), (1, 0));
 }
