@@ -17,12 +17,12 @@ use crate::route::{PurgeFault, PurgeRights, Table};
 /// A parsed API call.
 enum ApiCall {
     /// A query, with the value to return.
-    Tell(Value),
+    Query(Value),
     /// A purge in a service or zone.
     Purge { id: String, targets: Vec<PurgeWhat> },
 }
 
-type ApiRefusal = (StatusCode, String);
+type ApiError = (StatusCode, String);
 
 /// Handles a call under `/compat/fastly` or `/compat/cloudflare`, or without that prefix. A caller that is not an operator may purge only
 /// the origins whose purge key it sends.
@@ -45,14 +45,14 @@ pub async fn answer(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool)
     }
 }
 
-async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is_fastly: bool) -> Result<Response<Value>, ApiRefusal> {
+async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is_fastly: bool) -> Result<Response<Value>, ApiError> {
     let table = proxy.table();
     let rights = if is_operator { Some(table.all_rights()) } else { table.rights_of_key(&head.headers) };
     let rights = rights.ok_or_else(|| (StatusCode::UNAUTHORIZED, "no origin has this purge key".to_owned()))?;
     let (id, targets) = match if is_fastly { fastly(head, body)? } else { cloudflare(head, body, &table, &rights)? } {
-        ApiCall::Tell(told) => return Ok(Response::new(told)),
+        ApiCall::Query(value) => return Ok(Response::new(value)),
         ApiCall::Purge { targets, .. } if targets.is_empty() => {
-            return Err((StatusCode::BAD_REQUEST, "it names nothing to purge".to_owned()));
+            return Err((StatusCode::BAD_REQUEST, "the request names nothing to purge".to_owned()));
         }
         ApiCall::Purge { id, targets } => (id, targets),
     };
@@ -76,9 +76,9 @@ struct FastlyPurge {
     surrogate_keys: Vec<String>,
 }
 
-fn fastly(head: &Parts, body: &[u8]) -> Result<ApiCall, ApiRefusal> {
+fn fastly(head: &Parts, body: &[u8]) -> Result<ApiCall, ApiError> {
     let (id, targets) = match (head.method.as_str(), &segments(head, &["/compat/fastly"])[..]) {
-        ("GET", ["service", id]) => return Ok(ApiCall::Tell(json!({ "id": decoded(id), "name": decoded(id) }))),
+        ("GET", ["service", id]) => return Ok(ApiCall::Query(json!({ "id": decoded(id), "name": decoded(id) }))),
         ("POST", ["service", id, "purge_all"]) => (*id, vec![PurgeWhat::All(true)]),
         ("POST", ["service", id, "purge"]) => {
             let keys = match head.headers.get("surrogate-key") {
@@ -112,25 +112,25 @@ struct CloudflarePurge {
 #[serde(untagged)]
 enum CloudflareFile {
     Plain(String),
-    WithFields { url: String },
+    WithHeaders { url: String },
 }
 
-fn cloudflare(head: &Parts, body: &[u8], table: &Table, rights: &PurgeRights) -> Result<ApiCall, ApiRefusal> {
+fn cloudflare(head: &Parts, body: &[u8], table: &Table, rights: &PurgeRights) -> Result<ApiCall, ApiError> {
     match (head.method.as_str(), &segments(head, &["/compat/cloudflare", "/client/v4"])[..]) {
         ("GET", ["zones"]) => {
-            let asked =
+            let domain =
                 head.uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("name=")).map(str::to_ascii_lowercase);
             // A zone is named after its domain, even if the site is at www.
-            let owner = asked.as_ref().map(|name| table.origin_of(name).or_else(|| table.origin_of(&format!("www.{name}"))));
+            let owner = domain.as_ref().map(|name| table.origin_of(name).or_else(|| table.origin_of(&format!("www.{name}"))));
             let origins =
                 rights.origins().iter().filter(|origin| owner.is_none_or(|owner| owner.is_some_and(|owner| owner.name == origin.name)));
             let zones = origins
-                .map(|origin| json!({ "id": origin.name, "name": asked.as_ref().or(origin.spec.hosts.first()), "status": "active" }));
-            Ok(ApiCall::Tell(zones.collect()))
+                .map(|origin| json!({ "id": origin.name, "name": domain.as_ref().or(origin.spec.hosts.first()), "status": "active" }));
+            Ok(ApiCall::Query(zones.collect()))
         }
         ("POST" | "DELETE", ["zones", id, "purge_cache"]) => {
             let purge: CloudflarePurge = read(body)?;
-            let urls = purge.files.into_iter().map(|(CloudflareFile::Plain(url) | CloudflareFile::WithFields { url })| url);
+            let urls = purge.files.into_iter().map(|(CloudflareFile::Plain(url) | CloudflareFile::WithHeaders { url })| url);
             let mut targets: Vec<_> = urls.map(PurgeWhat::Url).collect();
             targets.extend(purge.tags.into_iter().map(PurgeWhat::Tag));
             targets.extend(purge.hosts.into_iter().map(PurgeWhat::Host));
@@ -152,10 +152,10 @@ fn decoded(segment: &str) -> String {
     percent_decode_str(segment).decode_utf8_lossy().into_owned()
 }
 
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiRefusal> {
-    serde_json::from_slice(body).map_err(|error| (StatusCode::BAD_REQUEST, format!("the body is no purge in JSON: {error}")))
+fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(|error| (StatusCode::BAD_REQUEST, format!("the body is not a valid JSON purge request: {error}")))
 }
 
-fn unknown() -> ApiRefusal {
-    (StatusCode::NOT_FOUND, "only the purge calls of Fastly and Cloudflare are answered here".to_owned())
+fn unknown() -> ApiError {
+    (StatusCode::NOT_FOUND, "only the purge calls of the Fastly and Cloudflare APIs are supported".to_owned())
 }

@@ -32,22 +32,22 @@ pub struct HourPoints {
 
 /// The points, and the totals at the last one.
 #[derive(Debug, Default)]
-pub(super) struct TrafficHour {
+pub(super) struct HourlyTraffic {
     points: HourPoints,
     last: TrafficTotals,
 }
 
-impl TrafficHour {
+impl HourlyTraffic {
     /// Adds a point for the traffic since the last one.
-    pub(super) fn note(&mut self, now: TrafficTotals, upstreams_up: usize) {
+    pub(super) fn add_point(&mut self, now: TrafficTotals, upstreams_up: usize) {
         let before = std::mem::replace(&mut self.last, now);
         let points = &mut self.points;
-        let grown = |of: fn(&TrafficTotals) -> u64| of(&now).saturating_sub(of(&before));
-        push(&mut points.requests, grown(TrafficTotals::all));
-        push(&mut points.askable, grown(TrafficTotals::cacheable));
-        push(&mut points.hits, grown(TrafficTotals::hits));
-        push(&mut points.bytes, grown(TrafficTotals::all_bytes));
-        push(&mut points.errors, grown(|totals| totals.errors));
+        let delta = |of: fn(&TrafficTotals) -> u64| of(&now).saturating_sub(of(&before));
+        push(&mut points.requests, delta(TrafficTotals::all));
+        push(&mut points.askable, delta(TrafficTotals::cacheable));
+        push(&mut points.hits, delta(TrafficTotals::hits));
+        push(&mut points.bytes, delta(TrafficTotals::all_bytes));
+        push(&mut points.errors, delta(|totals| totals.errors));
         push(&mut points.upstreams_up, upstreams_up as u64);
     }
 
@@ -69,13 +69,13 @@ mod tests {
 
     #[test]
     fn points_hold_deltas_and_one_hour_is_kept() {
-        let mut hour = TrafficHour::default();
+        let mut hour = HourlyTraffic::default();
         let mut totals = TrafficTotals::default();
         for point in 1..=200_u64 {
             totals.requests[0] += point;
             totals.requests[4] += 1;
             totals.bytes[0] += 10;
-            hour.note(totals, 2);
+            hour.add_point(totals, 2);
         }
         let points = hour.points();
         assert_eq!(points.requests.len(), 180);

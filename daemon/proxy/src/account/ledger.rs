@@ -7,21 +7,21 @@ use arc_swap::ArcSwap;
 use isochrone_ident::lock;
 use serde::{Deserialize, Serialize};
 
-use super::hour::{HourPoints, TrafficHour};
+use super::hour::{HourPoints, HourlyTraffic};
 use super::log::AccessLog;
-use super::tally::{CACHE_RESULTS, OriginTally};
+use super::tally::{CACHE_RESULTS, OriginTotals};
 use crate::pipeline::{AnsweredBy, Observer, Outcome};
 use crate::route::Origin;
 
 /// The origin name under which requests that match no origin are counted.
 pub const NO_ORIGIN: &str = "none";
 
-type OriginTallies = BTreeMap<Arc<str>, Arc<OriginTally>>;
+type TotalsByOrigin = BTreeMap<Arc<str>, Arc<OriginTotals>>;
 
 /// Records every request.
 pub struct Ledger {
-    tallies: ArcSwap<OriginTallies>,
-    hours: Mutex<BTreeMap<Arc<str>, TrafficHour>>,
+    tallies: ArcSwap<TotalsByOrigin>,
+    hours: Mutex<BTreeMap<Arc<str>, HourlyTraffic>>,
     log: Option<AccessLog>,
 }
 
@@ -61,9 +61,9 @@ impl Ledger {
         let names: BTreeSet<&Arc<str>> = names.iter().collect();
         self.tallies.rcu(|tallies| {
             let kept = tallies.iter().filter(|(name, _)| names.contains(name) || name.as_ref() == NO_ORIGIN);
-            let mut new: OriginTallies = kept.map(|(name, tally)| (Arc::clone(name), Arc::clone(tally))).collect();
+            let mut new: TotalsByOrigin = kept.map(|(name, tally)| (Arc::clone(name), Arc::clone(tally))).collect();
             for &name in &names {
-                new.entry(Arc::clone(name)).or_insert_with(|| Arc::new(OriginTally::new(name)));
+                new.entry(Arc::clone(name)).or_insert_with(|| Arc::new(OriginTotals::new(name)));
             }
             new
         });
@@ -74,7 +74,7 @@ impl Ledger {
     pub fn note(&self, upstreams_up: impl Fn(&str) -> usize) {
         let mut hours = lock(&self.hours);
         for (name, tally) in self.tallies.load().iter().filter(|(name, _)| name.as_ref() != NO_ORIGIN) {
-            hours.entry(Arc::clone(name)).or_default().note(tally.totals(), upstreams_up(name));
+            hours.entry(Arc::clone(name)).or_default().add_point(tally.totals(), upstreams_up(name));
         }
     }
 
@@ -105,7 +105,7 @@ impl Ledger {
 
     /// Adds hits that were counted in bulk, without an [`Outcome`] each.
     pub fn add_hits(&self, origin: &str, requests: u64, bytes: u64) {
-        self.tally(origin).add_plain(AnsweredBy::Hit, requests, bytes);
+        self.tally(origin).add_counts(AnsweredBy::Hit, requests, bytes);
     }
 
     /// Whether the access log needs an [`Outcome`] for each hit.
@@ -114,13 +114,13 @@ impl Ledger {
         self.log.as_ref().is_some_and(AccessLog::tells_hits)
     }
 
-    fn tally(&self, origin: &str) -> Arc<OriginTally> {
+    fn tally(&self, origin: &str) -> Arc<OriginTotals> {
         if let Some(tally) = self.tallies.load().get(origin) {
             return Arc::clone(tally);
         }
-        let new = Arc::new(OriginTally::new(origin));
+        let new = Arc::new(OriginTotals::new(origin));
         self.tallies.rcu(|tallies| {
-            let mut tallies = OriginTallies::clone(tallies);
+            let mut tallies = TotalsByOrigin::clone(tallies);
             tallies.entry(origin.into()).or_insert_with(|| Arc::clone(&new));
             tallies
         });

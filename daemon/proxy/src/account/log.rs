@@ -62,7 +62,7 @@ pub struct LogOptions {
 
 /// Why the access log cannot be written. Nothing was started.
 #[derive(Debug, thiserror::Error)]
-#[error("the access log {path}: {reason}", path = .path.display())]
+#[error("cannot open the access log {path}: {reason}", path = .path.display())]
 pub struct LogError {
     path: PathBuf,
     reason: io::Error,
@@ -82,7 +82,7 @@ impl LogSampler {
 
     /// Whether this request is logged. Of n requests, n times the share are.
     #[expect(clippy::cast_precision_loss, reason = "after 2^53 requests it is uneven by one")]
-    fn takes(&self) -> bool {
+    fn sample(&self) -> bool {
         if self.share >= 1.0 {
             return true;
         }
@@ -110,9 +110,9 @@ impl AccessLog {
     pub fn start(options: LogOptions) -> Result<Self, LogError> {
         let (queue, lines) = sync_channel(QUEUE_MAX);
         let mut output = LogOutput::open(&options.sink)?;
-        let refuse = |reason| LogError { path: PathBuf::from("-"), reason };
+        let error = |reason| LogError { path: PathBuf::from("-"), reason };
         let writer =
-            std::thread::Builder::new().name("access-log".to_owned()).spawn(move || write_all(&lines, &mut output)).map_err(refuse)?;
+            std::thread::Builder::new().name("access-log".to_owned()).spawn(move || write_all(&lines, &mut output)).map_err(error)?;
         Ok(Self {
             hit: LogSampler::new(options.samples.hit),
             error: LogSampler::new(options.samples.error),
@@ -138,7 +138,7 @@ impl AccessLog {
             AnsweredBy::Hit => &self.hit,
             _ => &self.other,
         };
-        if !sampler.takes() {
+        if !sampler.sample() {
             return;
         }
         let line = line(outcome, &self.options.region, self.options.format);
@@ -176,7 +176,7 @@ fn write_all(lines: &Receiver<String>, output: &mut LogOutput) {
         match output.write(buffer.as_bytes()) {
             Ok(()) => has_warned = false,
             Err(error) if !has_warned => {
-                tracing::warn!(%error, "the access log cannot be written; its lines are lost until it can be");
+                tracing::warn!(%error, "cannot write the access log; lines are dropped until a write succeeds");
                 has_warned = true;
             }
             Err(_) => {}

@@ -24,7 +24,7 @@ fn index_of(result: AnsweredBy) -> usize {
 
 /// The totals of one cache result. They duplicate the metrics, which cannot be read back.
 #[derive(Default)]
-struct ResultTally {
+struct ResultTotals {
     requests: AtomicU64,
     bytes: AtomicU64,
     head_seconds: OnceLock<Histogram>,
@@ -38,9 +38,9 @@ struct OriginCounters {
 }
 
 /// The totals of an origin since the daemon started. Its metrics are registered on first use, so an idle site costs little.
-pub(super) struct OriginTally {
+pub(super) struct OriginTotals {
     origin: Arc<str>,
-    results: [ResultTally; 7],
+    results: [ResultTotals; 7],
     errors: AtomicU64,
     broken: AtomicU64,
     counters: OnceLock<OriginCounters>,
@@ -59,7 +59,7 @@ pub(super) struct TrafficTotals {
     pub(super) broken: u64,
 }
 
-impl OriginTally {
+impl OriginTotals {
     pub(super) fn new(origin: &str) -> Self {
         let zero = AtomicU64::default;
         Self { origin: origin.into(), results: Default::default(), errors: zero(), broken: zero(), counters: OnceLock::new() }
@@ -81,7 +81,7 @@ impl OriginTally {
     pub(super) fn add(&self, outcome: &Outcome) {
         let register = || histogram!("isochrone_proxy_head_seconds", self.labels(outcome.answered_by));
         self.results[index_of(outcome.answered_by)].head_seconds.get_or_init(register).record(outcome.head_took.as_secs_f64());
-        self.add_plain(outcome.answered_by, 1, outcome.bytes);
+        self.add_counts(outcome.answered_by, 1, outcome.bytes);
         if outcome.status.is_server_error() {
             self.errors.fetch_add(1, Ordering::Relaxed);
         }
@@ -92,7 +92,7 @@ impl OriginTally {
     }
 
     /// Counts requests and bytes only.
-    pub(super) fn add_plain(&self, from: AnsweredBy, requests: u64, bytes: u64) {
+    pub(super) fn add_counts(&self, from: AnsweredBy, requests: u64, bytes: u64) {
         let (index, counters) = (index_of(from), self.counters());
         let result = &self.results[index];
         result.requests.fetch_add(requests, Ordering::Relaxed);

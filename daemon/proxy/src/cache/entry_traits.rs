@@ -4,7 +4,7 @@ use http::header::CACHE_CONTROL;
 use isochrone_freshness::has_origin_lifetime;
 
 use super::Object;
-use super::encode::{is_compressible, varies_by_encoding};
+use super::compression::{is_compressible, varies_by_encoding};
 use crate::details;
 use crate::route::forbids_browser_ttl;
 

@@ -10,9 +10,9 @@ use super::page_notes::PageNotes;
 /// Records that a key is uncacheable, so that no request waits on its cache lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
-    /// Why.
+    /// Why the response was not stored.
     pub reason: NotStored,
-    /// Until when.
+    /// When the marker expires.
     pub until: WallMicros,
 }
 
@@ -47,19 +47,19 @@ impl MarkerTable {
         self.0.bytes_max()
     }
 
-    pub(super) fn set(&self, page: u128, reason: NotStored, now: WallMicros, ttl: Duration) {
+    pub(super) fn set(&self, hash: u128, reason: NotStored, now: WallMicros, ttl: Duration) {
         let until = WallMicros(now.0.saturating_add(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX)));
-        let place = REASONS.iter().position(|other| *other == reason).expect("every reason is in the list");
-        self.0.set(page, place as u8, until);
+        let index = REASONS.iter().position(|other| *other == reason).expect("every reason is in the list");
+        self.0.set(hash, index as u8, until);
     }
 
-    pub(super) fn get(&self, page: u128, now: WallMicros) -> Option<Marker> {
-        let (place, until) = self.0.get(page, now)?;
-        Some(Marker { reason: *REASONS.get(usize::from(place))?, until })
+    pub(super) fn get(&self, hash: u128, now: WallMicros) -> Option<Marker> {
+        let (index, until) = self.0.get(hash, now)?;
+        Some(Marker { reason: *REASONS.get(usize::from(index))?, until })
     }
 
-    pub(super) fn clear(&self, page: u128) {
-        self.0.clear(page);
+    pub(super) fn clear(&self, hash: u128) {
+        self.0.clear(hash);
     }
 }
 
@@ -68,12 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_tells_its_reason_until_it_ends() {
+    fn a_marker_returns_its_reason_until_it_expires() {
         let (markers, now) = (MarkerTable::new(1 << 12), WallMicros(5_000_000));
-        for (page, reason) in (1_u128 << 100..).zip(REASONS) {
-            markers.set(page, reason, now, Duration::from_secs(2));
-            assert_eq!(markers.get(page, now), Some(Marker { reason, until: WallMicros(7_000_000) }));
-            assert_eq!(markers.get(page, WallMicros(7_000_000)), None);
+        for (hash, reason) in (1_u128 << 100..).zip(REASONS) {
+            markers.set(hash, reason, now, Duration::from_secs(2));
+            assert_eq!(markers.get(hash, now), Some(Marker { reason, until: WallMicros(7_000_000) }));
+            assert_eq!(markers.get(hash, WallMicros(7_000_000)), None);
         }
     }
 }

@@ -18,9 +18,9 @@ use moka::policy::EvictionPolicy;
 use moka::sync::Cache as Index;
 
 use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryLedger};
-use super::held::{IndexEntry, LargeEntry};
+use super::index_entry::{IndexEntry, LargeEntry};
 use super::shares::{MemoryShares, shares};
-use super::tally::{CacheTally, PageFate};
+use super::stats::{CacheStats, MissReason};
 use super::{PackedPage, StoredBody};
 
 /// Entries from this size on are large. Small ones therefore hold no counted bodies.
@@ -38,7 +38,7 @@ pub(super) struct CacheMemory {
     small: SizeClass,
     large: SizeClass,
     pub(super) ledger: Arc<MemoryLedger>,
-    tally: Arc<CacheTally>,
+    stats: Arc<CacheStats>,
     /// Held while the placeholders are resized.
     rebalancing: Mutex<()>,
 }
@@ -53,13 +53,13 @@ pub(super) enum NotAdmitted {
 }
 
 impl CacheMemory {
-    pub(super) fn new(bytes_max: u64, tally: Arc<CacheTally>) -> Self {
+    pub(super) fn new(bytes_max: u64, stats: Arc<CacheStats>) -> Self {
         Self {
             bytes_max,
-            small: SizeClass::new(bytes_max, &tally),
-            large: SizeClass::new(bytes_max, &tally),
+            small: SizeClass::new(bytes_max, &stats),
+            large: SizeClass::new(bytes_max, &stats),
             ledger: Arc::default(),
-            tally,
+            stats,
             rebalancing: Mutex::default(),
         }
     }
@@ -79,7 +79,7 @@ impl CacheMemory {
     }
 
     /// Writes nothing that threads share, whereas moka records every `get`, even a miss.
-    pub(super) fn has_page(&self, hash: u128) -> bool {
+    pub(super) fn has_entry(&self, hash: u128) -> bool {
         self.small.index.contains_key(&hash) || self.large.index.contains_key(&hash)
     }
 
@@ -98,8 +98,8 @@ impl CacheMemory {
     }
 
     /// Inserts or replaces an entry. The caller holds the lock of the hash.
-    pub(super) fn put_page(&self, hash: u128, page: PackedPage) -> Result<(), NotAdmitted> {
-        let is_known = self.has_page(hash);
+    pub(super) fn put_entry(&self, hash: u128, page: PackedPage) -> Result<(), NotAdmitted> {
+        let is_known = self.has_entry(hash);
         let (class, other, held) = if page.bytes() < LARGE_BYTES_MIN {
             (&self.small, &self.large, IndexEntry::Small(page))
         } else {
@@ -122,20 +122,20 @@ impl CacheMemory {
         self.large.index.invalidate(&hash);
     }
 
-    fn put(&self, class: &SizeClass, hash: u128, held: IndexEntry, is_known: bool) -> Result<(), NotAdmitted> {
+    fn put(&self, class: &SizeClass, hash: u128, entry: IndexEntry, is_known: bool) -> Result<(), NotAdmitted> {
         // Counted pieces are freed without a call to the index, so the shares may be out of date.
         self.rebalance();
         let shares = self.shares();
         let share = if std::ptr::eq(class, &self.small) { shares.small } else { shares.large };
-        if held.bytes() > share {
+        if entry.bytes() > share {
             return Err(NotAdmitted::TooLarge);
         }
-        if !is_known && !class.has_room_for(&held) && !self.tally.knows(hash) {
-            self.tally.remember(hash, PageFate::Requested);
+        if !is_known && !class.fits(&entry) && !self.stats.knows(hash) {
+            self.stats.remember(hash, MissReason::Requested);
             return Err(NotAdmitted::Unknown);
         }
-        class.counts.add(&held);
-        class.index.insert(hash, held);
+        class.counts.add(&entry);
+        class.index.insert(hash, entry);
         if std::ptr::eq(class, &self.large) {
             // moka takes writes in batches. A batch of large entries may exceed their share, and would then evict the placeholder.
             class.index.run_pending_tasks();
@@ -234,13 +234,13 @@ impl CacheMemory {
 
     /// All cache entries, in no order. Those that are added or removed meanwhile may be missing.
     pub(super) fn pages(&self) -> impl Iterator<Item = (u128, PackedPage)> {
-        self.small.index.iter().chain(self.large.index.iter()).filter_map(|(hash, held)| Some((*hash, held.page()?)))
+        self.small.index.iter().chain(self.large.index.iter()).filter_map(|(hash, entry)| Some((*hash, entry.page()?)))
     }
 }
 
 /// One of the two indices.
 struct SizeClass {
-    index: Index<u128, IndexEntry, PageHash>,
+    index: Index<u128, IndexEntry, KeyHasher>,
     bytes_max: u64,
     counts: Arc<ClassCounts>,
     placeholder: AtomicU64,
@@ -257,42 +257,42 @@ struct ClassCounts {
 }
 
 impl ClassCounts {
-    fn weigh(&self, held: &IndexEntry) -> u64 {
-        held.bytes().div_ceil(self.unit)
+    fn weigh(&self, entry: &IndexEntry) -> u64 {
+        entry.bytes().div_ceil(self.unit)
     }
 
-    fn add(&self, held: &IndexEntry) {
-        if matches!(held, IndexEntry::Placeholder(_)) {
+    fn add(&self, entry: &IndexEntry) {
+        if matches!(entry, IndexEntry::Placeholder(_)) {
             return;
         }
-        self.bytes.fetch_add(self.weigh(held) * self.unit, Ordering::Relaxed);
+        self.bytes.fetch_add(self.weigh(entry) * self.unit, Ordering::Relaxed);
         self.entries.fetch_add(1, Ordering::Relaxed);
-        self.objects.fetch_add(held.objects(), Ordering::Relaxed);
+        self.objects.fetch_add(entry.objects(), Ordering::Relaxed);
     }
 
-    fn remove(&self, held: &IndexEntry) {
-        if matches!(held, IndexEntry::Placeholder(_)) {
+    fn remove(&self, entry: &IndexEntry) {
+        if matches!(entry, IndexEntry::Placeholder(_)) {
             return;
         }
-        self.bytes.fetch_sub(self.weigh(held) * self.unit, Ordering::Relaxed);
+        self.bytes.fetch_sub(self.weigh(entry) * self.unit, Ordering::Relaxed);
         self.entries.fetch_sub(1, Ordering::Relaxed);
-        self.objects.fetch_sub(held.objects(), Ordering::Relaxed);
+        self.objects.fetch_sub(entry.objects(), Ordering::Relaxed);
     }
 }
 
 impl SizeClass {
-    fn new(bytes_max: u64, tally: &Arc<CacheTally>) -> Self {
+    fn new(bytes_max: u64, stats: &Arc<CacheStats>) -> Self {
         let unit = (bytes_max >> 31).next_power_of_two().max(16);
         let bytes_max = bytes_max / unit * unit;
-        let (counts, tally) = (Arc::new(ClassCounts { unit, ..ClassCounts::default() }), tally.clone());
+        let (counts, stats) = (Arc::new(ClassCounts { unit, ..ClassCounts::default() }), stats.clone());
         let (weighing, counted) = (counts.clone(), counts.clone());
         let index = Index::builder()
             .max_capacity(bytes_max / unit)
-            .weigher(move |_, held: &IndexEntry| u32::try_from(weighing.weigh(held)).unwrap_or(u32::MAX))
+            .weigher(move |_, entry: &IndexEntry| u32::try_from(weighing.weigh(entry)).unwrap_or(u32::MAX))
             .eviction_policy(EvictionPolicy::lru())
-            .eviction_listener(move |hash, held, cause| {
-                counted.remove(&held);
-                let page = match held {
+            .eviction_listener(move |hash, entry, cause| {
+                counted.remove(&entry);
+                let page = match entry {
                     IndexEntry::Small(page) => Some(page),
                     IndexEntry::Large(large) => match large.take() {
                         Some(LargeEntry::Page(page)) => Some(page),
@@ -301,10 +301,10 @@ impl SizeClass {
                     IndexEntry::Placeholder(_) => return,
                 };
                 if cause == RemovalCause::Size {
-                    tally.evict(*hash, page.as_ref());
+                    stats.evict(*hash, page.as_ref());
                 }
             })
-            .build_with_hasher(PageHash::default());
+            .build_with_hasher(KeyHasher::default());
         index.insert(PLACEHOLDER, IndexEntry::Placeholder(0));
         Self { index, bytes_max, counts, placeholder: AtomicU64::default() }
     }
@@ -314,8 +314,8 @@ impl SizeClass {
     }
 
     /// Whether it fits without an eviction.
-    fn has_room_for(&self, held: &IndexEntry) -> bool {
-        self.bytes() + self.counts.weigh(held) * self.counts.unit + self.placeholder.load(Ordering::Relaxed) <= self.bytes_max
+    fn fits(&self, entry: &IndexEntry) -> bool {
+        self.bytes() + self.counts.weigh(entry) * self.counts.unit + self.placeholder.load(Ordering::Relaxed) <= self.bytes_max
     }
 
     /// Moves the placeholder towards `wanted` bytes. Each call counts as a use of it, so that it is never evicted itself.
@@ -336,9 +336,9 @@ impl SizeClass {
 
 /// Uses the hash of a key unchanged.
 #[derive(Debug, Clone, Copy, Default)]
-struct PageHash(u64);
+struct KeyHasher(u64);
 
-impl BuildHasher for PageHash {
+impl BuildHasher for KeyHasher {
     type Hasher = Self;
 
     fn build_hasher(&self) -> Self {
@@ -346,7 +346,7 @@ impl BuildHasher for PageHash {
     }
 }
 
-impl Hasher for PageHash {
+impl Hasher for KeyHasher {
     fn finish(&self) -> u64 {
         self.0
     }

@@ -1,10 +1,11 @@
 //! The cache: entries with their variants, markers of uncacheable responses, purges, one memory budget for all of it, and the disk tier.
 
+mod compression;
 mod counted;
 mod disk;
-mod encode;
+mod disk_lookup;
 mod entry_traits;
-mod held;
+mod index_entry;
 mod markers;
 mod memory;
 mod object;
@@ -17,24 +18,23 @@ mod purge_log;
 mod purge_marks;
 mod purge_pattern;
 mod purge_scope;
-mod recall;
 mod report;
 mod reservation;
 mod shares;
 mod slices;
+mod stats;
 mod stored_body;
 mod tags;
-mod tally;
 #[cfg(test)]
 mod tests;
 mod weight;
 
+pub use compression::{AcceptedEncodings, Encoding, describe, is_compressible, vary_by_encoding};
+pub(crate) use compression::{has_compressible_type, is_copy_etag, restore_etags, will_be_compressible};
 pub(crate) use counted::CountedBytes;
 #[cfg(test)]
 pub(crate) use disk::simulated::SimulatedFiles;
 pub use disk::{CacheFiles, FolderFiles};
-pub use encode::{AcceptedEncodings, Encoding, describe, is_compressible, vary_by_encoding};
-pub(crate) use encode::{has_compressible_type, is_copy_etag, restore_etags, will_be_compressible};
 pub use markers::Marker;
 pub use object::Object;
 pub use packed::{PackedObject, PackedPage};
@@ -45,7 +45,7 @@ pub use purge_pattern::PagePattern;
 pub use report::{CacheReport, DiskReport};
 pub use reservation::Reservation;
 pub use slices::{SLICE_BYTES, SlicePart, SliceSet};
+pub use stats::{EVICTION_AGES, Evictions};
 pub use stored_body::{BodyWriter, Content, EncodedBody, PIECE_BYTES_MAX, StoredBody};
 pub(crate) use tags::{TAG_BYTES_MAX, TAGS_MAX, has_too_many_tags, joined_tags};
 pub use tags::{Tag, take_tags, typo3_tag};
-pub use tally::{EVICTION_AGES, Evictions};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::{HeaderMap, StatusCode};
 use isochrone_freshness::Stored;
 
-use super::encode::{Encoding, describe};
+use super::compression::{Encoding, describe};
 use super::{OriginId, PurgeEpoch, StoredBody, Tag};
 
 /// An immutable cached response. A 304 from the origin creates a new one that shares the body. In memory it is stored as a

@@ -9,7 +9,7 @@ use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use isochrone_ident::WallMicros;
 
-use super::encode::{Encoding, describe};
+use super::compression::{Encoding, describe};
 use super::entry_traits::EntryTraits;
 use super::packed_freshness::PackedFreshness;
 use super::weight::{SHARED_BYTES, allocated};
@@ -23,11 +23,11 @@ pub(super) const SHORT_BODY_BYTES_MAX: usize = 1024;
 
 /// The variants stored for one cache key, newest first. Cloning shares them.
 #[derive(Debug, Clone)]
-pub struct PackedPage(PageVariants);
+pub struct PackedPage(EntryVariants);
 
 /// Most keys have one variant, which needs no separate list allocation.
 #[derive(Debug, Clone)]
-enum PageVariants {
+enum EntryVariants {
     One([Arc<PackedObject>; 1]),
     More(Arc<[Arc<PackedObject>]>),
 }
@@ -37,8 +37,8 @@ impl PackedPage {
     pub(super) fn new(mut variants: Vec<Arc<PackedObject>>) -> Option<Self> {
         match variants.len() {
             0 => None,
-            1 => variants.pop().map(|only| Self(PageVariants::One([only]))),
-            _ => Some(Self(PageVariants::More(variants.into()))),
+            1 => variants.pop().map(|only| Self(EntryVariants::One([only]))),
+            _ => Some(Self(EntryVariants::More(variants.into()))),
         }
     }
 
@@ -46,8 +46,8 @@ impl PackedPage {
     #[must_use]
     pub fn variants(&self) -> &[Arc<PackedObject>] {
         match &self.0 {
-            PageVariants::One(only) => only,
-            PageVariants::More(variants) => variants,
+            EntryVariants::One(only) => only,
+            EntryVariants::More(variants) => variants,
         }
     }
 
@@ -59,8 +59,8 @@ impl PackedPage {
     /// The memory size in bytes, excluding the index entry.
     pub(super) fn bytes(&self) -> u64 {
         let list = match &self.0 {
-            PageVariants::One(_) => 0,
-            PageVariants::More(variants) => allocated(SHARED_BYTES + size_of_val(&**variants)),
+            EntryVariants::One(_) => 0,
+            EntryVariants::More(variants) => allocated(SHARED_BYTES + size_of_val(&**variants)),
         };
         list + self.variants().iter().map(|object| object.bytes()).sum::<u64>()
     }
@@ -82,7 +82,7 @@ pub struct PackedObject {
     traits: EntryTraits,
     body: StoredBody,
     /// The header blocks of the body's compressed copies, in the same order.
-    encoded_fields: Box<[Bytes]>,
+    encoded_headers: Box<[Bytes]>,
 }
 
 /// The on-disk form of a cached response, without its body. Compressed copies are not written; they are recreated on demand.
@@ -111,15 +111,15 @@ impl ObjectRecord {
 #[derive(Debug, Clone, Copy)]
 enum TextPart {
     /// The response headers in HTTP/1.1 format.
-    Fields,
+    Headers,
     /// The request headers that `Vary` names.
-    AskedFields,
+    RequestHeaders,
     /// The names in `Vary`, each as a header with an empty value.
     VaryNames,
     /// The headers meant only for this cache.
-    SurrogateFields,
+    SurrogateHeaders,
     /// The cache key: host, path, a line feed, and the remainder.
-    PageName,
+    Key,
 }
 
 const PARTS: usize = 5;
@@ -131,27 +131,27 @@ impl PackedObject {
         let mut end = |part: TextPart, text: &[u8]| ends[part as usize] = place(text.len());
         let mut surrogate_fields = object.stored.surrogate_fields.clone();
         let case = surrogate_fields.remove(details::CASE).map(|names| HeaderCase::from_value(&names));
-        write_fields(&object.fields, case.as_ref(), &mut text);
-        end(TextPart::Fields, &text);
-        write_fields(&object.asked_fields, None, &mut text);
-        end(TextPart::AskedFields, &text);
-        object.stored.vary.iter().for_each(|name| write_field(name.as_str().as_bytes(), b"", &mut text));
+        write_headers(&object.fields, case.as_ref(), &mut text);
+        end(TextPart::Headers, &text);
+        write_headers(&object.asked_fields, None, &mut text);
+        end(TextPart::RequestHeaders, &text);
+        object.stored.vary.iter().for_each(|name| write_header(name.as_str().as_bytes(), b"", &mut text));
         end(TextPart::VaryNames, &text);
-        write_fields(&surrogate_fields, None, &mut text);
-        end(TextPart::SurrogateFields, &text);
+        write_headers(&surrogate_fields, None, &mut text);
+        end(TextPart::SurrogateHeaders, &text);
         text.extend_from_slice(&[key.host.as_bytes(), key.path.as_bytes(), b"\n", key.rest.as_bytes()].concat());
-        end(TextPart::PageName, &text);
+        end(TextPart::Key, &text);
         let mut body = object.body.clone();
         let text = with_short_body(&mut text, &mut body);
-        let encoded_fields = body.copies().iter().map(|copy| {
-            let mut fields = object.fields.clone();
-            describe(&mut fields, copy.encoding);
+        let encoded_headers = body.copies().iter().map(|copy| {
+            let mut headers = object.fields.clone();
+            describe(&mut headers, copy.encoding);
             let mut text = Vec::new();
-            write_fields(&fields, case.as_ref(), &mut text);
+            write_headers(&headers, case.as_ref(), &mut text);
             exact(&text)
         });
         Self {
-            encoded_fields: encoded_fields.collect(),
+            encoded_headers: encoded_headers.collect(),
             traits: EntryTraits::of(object),
             text,
             ends,
@@ -188,21 +188,21 @@ impl PackedObject {
         let text = with_short_body(&mut text.into(), &mut body);
         let (tags, checked) = (if tags.is_empty() { Arc::default() } else { tags.into() }, AtomicU64::new(checked.0));
         let status = StatusCode::from_u16(status).ok()?;
-        let (traits, encoded_fields) = (EntryTraits::default(), Box::default());
-        let packed = Self { text, ends, status, freshness, tags, origin, epoch, checked, traits, body, encoded_fields };
+        let (traits, encoded_headers) = (EntryTraits::default(), Box::default());
+        let packed = Self { text, ends, status, freshness, tags, origin, epoch, checked, traits, body, encoded_headers };
         Some(Self { traits: EntryTraits::of(&packed.unpack()), ..packed })
     }
 
     /// Unpacks the response, with its headers as maps.
     #[must_use]
     pub fn unpack(&self) -> Object {
-        let vary = header_lines(self.part(TextPart::VaryNames)).map(|(name, _)| field_name(name)).collect();
-        let mut surrogate_fields = self.read_fields(TextPart::SurrogateFields);
+        let vary = header_lines(self.part(TextPart::VaryNames)).map(|(name, _)| header_name(name)).collect();
+        let mut surrogate_fields = self.read_headers(TextPart::SurrogateHeaders);
         surrogate_fields.extend(self.header_case().map(|names| (details::CASE, names)));
         Object {
             status: self.status,
-            fields: self.read_fields(TextPart::Fields),
-            asked_fields: self.read_fields(TextPart::AskedFields),
+            fields: self.read_headers(TextPart::Headers),
+            asked_fields: self.read_headers(TextPart::RequestHeaders),
             stored: self.freshness.unpack(vary, surrogate_fields),
             tags: self.tags.clone(),
             origin: self.origin,
@@ -232,12 +232,12 @@ impl PackedObject {
 
     /// The origin's reason phrase, if it is not the usual one.
     pub(crate) fn reason(&self) -> Option<&[u8]> {
-        header_value(self.part(TextPart::SurrogateFields), details::REASON.as_str())
+        header_value(self.part(TextPart::SurrogateHeaders), details::REASON.as_str())
     }
 
     /// Like [`PackedObject::asked_field`], for a name from [`PackedObject::vary`].
     pub(crate) fn asked_value(&self, name: &[u8]) -> Option<&[u8]> {
-        header_lines(self.part(TextPart::AskedFields)).find(|(other, _)| *other == name).map(|(_, value)| value)
+        header_lines(self.part(TextPart::RequestHeaders)).find(|(other, _)| *other == name).map(|(_, value)| value)
     }
 
     /// Whether both name the same headers in `Vary`.
@@ -255,7 +255,7 @@ impl PackedObject {
     /// `Content-Length`, `Age` and `Cache-Status`.
     #[must_use]
     pub fn fields(&self) -> &[u8] {
-        self.part(TextPart::Fields)
+        self.part(TextPart::Headers)
     }
 
     /// The first value of a response header. `name` is in lower case.
@@ -267,7 +267,7 @@ impl PackedObject {
     /// The first value of a request header that `Vary` names.
     #[must_use]
     pub fn asked_field(&self, name: &str) -> Option<&[u8]> {
-        header_value(self.part(TextPart::AskedFields), name)
+        header_value(self.part(TextPart::RequestHeaders), name)
     }
 
     /// The header names in `Vary`, in lower case.
@@ -303,7 +303,7 @@ impl PackedObject {
     #[must_use]
     pub fn encoded(&self, encoding: Encoding) -> Option<(&[u8], &StoredBody)> {
         let at = self.body.copies().iter().position(|copy| copy.encoding == encoding)?;
-        Some((&self.encoded_fields[at], &self.body.copies()[at].body))
+        Some((&self.encoded_headers[at], &self.body.copies()[at].body))
     }
 
     /// When it was received.
@@ -333,13 +333,13 @@ impl PackedObject {
     }
 
     /// The cache key: host, path, a line feed, and the remainder.
-    pub(super) fn page_name(&self) -> &[u8] {
-        self.part(TextPart::PageName)
+    pub(super) fn key_bytes(&self) -> &[u8] {
+        self.part(TextPart::Key)
     }
 
     /// Rebuilds the cache key, given its hash.
     pub(super) fn key(&self, hash: u128) -> PageKey {
-        let name = String::from_utf8_lossy(self.page_name());
+        let name = String::from_utf8_lossy(self.key_bytes());
         let (page, rest) = name.split_once('\n').unwrap_or((&name, ""));
         let (host, path) = page.split_at(page.find('/').unwrap_or(page.len()));
         PageKey { hash, host: host.into(), path: path.into(), rest: rest.into() }
@@ -347,13 +347,13 @@ impl PackedObject {
 
     /// Whether it belongs to `key`. Lookups go by hash, so a collision is possible.
     pub(crate) fn is_of(&self, key: &PageKey) -> bool {
-        let path_and_rest = self.page_name().strip_prefix(key.host.as_bytes());
+        let path_and_rest = self.key_bytes().strip_prefix(key.host.as_bytes());
         path_and_rest.and_then(|name| name.strip_prefix(key.path.as_bytes())?.strip_prefix(b"\n")) == Some(key.rest.as_bytes())
     }
 
     /// Whether both were selected by the same request headers.
-    pub(super) fn is_asked_like(&self, other: &Self) -> bool {
-        [TextPart::AskedFields, TextPart::VaryNames].into_iter().all(|part| self.part(part) == other.part(part))
+    pub(super) fn is_same_variant(&self, other: &Self) -> bool {
+        [TextPart::RequestHeaders, TextPart::VaryNames].into_iter().all(|part| self.part(part) == other.part(part))
     }
 
     /// The memory size in bytes.
@@ -367,7 +367,7 @@ impl PackedObject {
             + tags
             + if is_within { 0 } else { self.body.bytes_outside() }
             + self.body.copies().iter().map(|copy| copy.body.bytes_outside() + allocated(size_of_val(copy))).sum::<u64>()
-            + self.encoded_fields.iter().map(|fields| shared(fields) + size_of::<Bytes>() as u64).sum::<u64>()
+            + self.encoded_headers.iter().map(|headers| shared(headers) + size_of::<Bytes>() as u64).sum::<u64>()
     }
 
     fn part(&self, part: TextPart) -> &[u8] {
@@ -375,13 +375,13 @@ impl PackedObject {
         &self.text[start as usize..self.ends[part as usize] as usize]
     }
 
-    fn read_fields(&self, part: TextPart) -> HeaderMap {
-        let mut fields = HeaderMap::new();
+    fn read_headers(&self, part: TextPart) -> HeaderMap {
+        let mut headers = HeaderMap::new();
         for (name, value) in header_lines(self.part(part)) {
             let value = HeaderValue::from_maybe_shared(self.text.slice_ref(value)).expect("packed from a valid header value");
-            fields.append(field_name(name), value);
+            headers.append(header_name(name), value);
         }
-        fields
+        headers
     }
 }
 
@@ -403,7 +403,7 @@ fn place(length: usize) -> u32 {
     u32::try_from(length).expect("response headers are limited to far less than 4 GiB")
 }
 
-fn field_name(name: &[u8]) -> HeaderName {
+fn header_name(name: &[u8]) -> HeaderName {
     HeaderName::from_bytes(name).expect("packed from a valid header name")
 }
 
@@ -412,13 +412,13 @@ fn exact(text: &[u8]) -> Bytes {
     Bytes::from(Box::<[u8]>::from(text))
 }
 
-fn write_fields(fields: &HeaderMap, case: Option<&HeaderCase>, text: &mut Vec<u8>) {
-    for (name, value) in fields.iter().filter(|(name, _)| **name != CONTENT_LENGTH) {
-        write_field(case.map_or(name.as_str().as_bytes(), |case| case.spell(name.as_str())), value.as_bytes(), text);
+fn write_headers(headers: &HeaderMap, case: Option<&HeaderCase>, text: &mut Vec<u8>) {
+    for (name, value) in headers.iter().filter(|(name, _)| **name != CONTENT_LENGTH) {
+        write_header(case.map_or(name.as_str().as_bytes(), |case| case.spell(name.as_str())), value.as_bytes(), text);
     }
 }
 
-fn write_field(name: &[u8], value: &[u8], text: &mut Vec<u8>) {
+fn write_header(name: &[u8], value: &[u8], text: &mut Vec<u8>) {
     for part in [name, b": ", value, b"\r\n"] {
         text.extend_from_slice(part);
     }

@@ -10,11 +10,11 @@ use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_ident::{WallMicros, lock};
 
 use super::disk::{CacheFiles, DiskContent, DiskParts, DiskTier, FolderFiles, OtherVariants};
+use super::disk_lookup::{entry_of, has_disk_body};
 use super::markers::MarkerTable;
 use super::memory::{CacheMemory, NotAdmitted};
 use super::purge_log::{PurgeCandidate, PurgeLog};
-use super::recall::{has_disk_body, page_of};
-use super::tally::{CacheTally, PageFate};
+use super::stats::{CacheStats, MissReason};
 use super::{
     CacheReport, CountedBytes, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged,
     Reservation, SliceSet, StoredBody, Tag,
@@ -24,7 +24,7 @@ use crate::route::PageKey;
 /// Markers of uncacheable responses take a 32nd of the budget.
 const MARKER_SHARE: u64 = 32;
 /// The record of why entries left the cache takes a 64th.
-const FATE_SHARE: u64 = 64;
+const MISS_REASON_SHARE: u64 = 64;
 /// Purge marks grow as needed, up to an eighth of the budget and within these bounds. Folding a full table blocks lookups, hence the upper one.
 const PURGE_SHARE: u64 = 8;
 const PURGE_BYTES_MIN: u64 = 2 << 20;
@@ -74,7 +74,7 @@ impl Page {
 pub struct Cache {
     options: CacheOptions,
     pub(super) memory: Arc<CacheMemory>,
-    pub(super) tally: Arc<CacheTally>,
+    pub(super) stats: Arc<CacheStats>,
     purges: Arc<PurgeLog>,
     markers: MarkerTable,
     pub(super) disk: Option<DiskTier>,
@@ -121,13 +121,13 @@ impl Cache {
 
     fn in_memory(options: CacheOptions) -> Self {
         let all = options.memory_bytes;
-        let tally = Arc::new(CacheTally::new(all / FATE_SHARE));
-        let memory = Arc::new(CacheMemory::new(all - all / MARKER_SHARE - all / FATE_SHARE, tally.clone()));
+        let stats = Arc::new(CacheStats::new(all / MISS_REASON_SHARE));
+        let memory = Arc::new(CacheMemory::new(all - all / MARKER_SHARE - all / MISS_REASON_SHARE, stats.clone()));
         let purge_bytes = (all / PURGE_SHARE).clamp(PURGE_BYTES_MIN, PURGE_BYTES_MAX).min(all / 4);
         Self {
             purges: Arc::new(PurgeLog::new(purge_bytes, memory.ledger.clone())),
             memory,
-            tally,
+            stats,
             markers: MarkerTable::new(all / MARKER_SHARE),
             disk: None,
             changing: [const { Mutex::new(()) }; 64],
@@ -138,7 +138,7 @@ impl Cache {
     /// The entry in memory for a key. Purged variants are left out, and softly purged ones are stale.
     #[must_use]
     pub fn page(&self, key: &PageKey) -> Option<Page> {
-        Some(Page::unpack(&self.memory.has_page(key.hash).then(|| self.packed(key))??))
+        Some(Page::unpack(&self.memory.has_entry(key.hash).then(|| self.packed(key))??))
     }
 
     /// The same in its packed form, for hits. It neither allocates nor locks, except on the first lookup after a purge.
@@ -154,13 +154,13 @@ impl Cache {
 
     /// As [`Cache::packed`], but cheaper for a key that has no entry.
     pub(crate) fn packed_if_present(&self, key: &PageKey) -> Option<PackedPage> {
-        self.memory.has_page(key.hash).then(|| self.packed(key))?
+        self.memory.has_entry(key.hash).then(|| self.packed(key))?
     }
 
-    /// Why a page is not there: it never was, as far as is known, or it was purged or evicted, or lost by a restart.
+    /// Why a key has no entry: it was never stored as far as is known, or it was purged, evicted or lost in a restart.
     #[must_use]
     pub fn absence(&self, key: &PageKey) -> ForwardReason {
-        self.tally.absence(key.hash)
+        self.stats.absence(key.hash)
     }
 
     /// The epoch of the last purge. A response is stored with the epoch at which its request was sent.
@@ -175,7 +175,7 @@ impl Cache {
     /// [`NotStored::Purged`] if a purge overtook it. [`NotStored::MinUses`] if memory is full and the key was not requested before.
     /// [`NotStored::Memory`] if it is too large for the memory that is left.
     pub fn store(&self, key: &PageKey, mut object: Object) -> Result<Arc<Object>, NotStored> {
-        self.tally.observe_time(object.stored.received);
+        self.stats.observe_time(object.stored.received);
         object.body.count_in(&self.memory.ledger);
         let packed = Arc::new(PackedObject::pack(key, &object));
         let _changing = self.lock(key.hash);
@@ -183,7 +183,7 @@ impl Cache {
         let resident = self.resident(key);
         let others = if resident.is_some() { OtherVariants::Remove } else { OtherVariants::Keep };
         let mut variants = resident.or_else(|| self.queued(key)).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
-        variants.retain(|other| !other.is_asked_like(&packed));
+        variants.retain(|other| !other.is_same_variant(&packed));
         variants.insert(0, packed);
         self.put(key, variants, others)?;
         self.markers.clear(key.hash);
@@ -208,7 +208,7 @@ impl Cache {
         let variants = self.resident(key).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
         if let Some(page) = PackedPage::new(variants.into_iter().map(add).collect()) {
             // Copies are not written to disk. If there is no room for this one, the entry stays as it was.
-            let _ = self.memory.put_page(key.hash, page);
+            let _ = self.memory.put_entry(key.hash, page);
         }
         Object { body: object.body.with_copy(&copy), ..object.clone() }
     }
@@ -231,14 +231,14 @@ impl Cache {
     /// Invalidates an entry, as an unsafe request requires (RFC 9111 section 4.4).
     pub fn forget(&self, key: &PageKey) {
         let _changing = self.lock(key.hash);
-        self.tally.purge(self.resident(key).map_or(0, |page| page.variants().len()));
+        self.stats.purge(self.resident(key).map_or(0, |page| page.variants().len()));
         self.remove(key.hash);
-        self.tally.remember(key.hash, PageFate::Requested);
+        self.stats.remember(key.hash, MissReason::Requested);
     }
 
     /// Records that a key is uncacheable.
     pub fn mark(&self, key: &PageKey, reason: NotStored, now: WallMicros, ttl: Duration) {
-        self.tally.observe_time(now);
+        self.stats.observe_time(now);
         self.markers.set(key.hash, reason, now, ttl);
     }
 
@@ -248,14 +248,14 @@ impl Cache {
         self.markers.get(key.hash, now)
     }
 
-    /// Applies a purge. What it matches is not served once this returns. Repeating a purge takes no further room.
+    /// Applies a purge. What it matches is not served once this returns. Repeating a purge takes no further memory.
     pub fn purge(&self, purge: &Purge, now: WallMicros) -> Purged {
         self.purge_numbered(&purge.clone().into(), PurgeEpoch::default(), now)
     }
 
     /// Applies a purge that already has a number. The epoch is at least that high afterwards.
     pub fn purge_numbered(&self, purge: &PurgeBatch, number: PurgeEpoch, now: WallMicros) -> Purged {
-        self.tally.observe_time(now);
+        self.stats.observe_time(now);
         let epoch = self.purges.apply(purge, number, now);
         if let Some(disk) = &self.disk {
             disk.save_purges();
@@ -272,7 +272,7 @@ impl Cache {
     /// Whether a purge after `checked` matches a response in flight that has these tags.
     pub(crate) fn is_overtaken(&self, key: &PageKey, origin: OriginId, tags: &[Tag], checked: PurgeEpoch) -> bool {
         let url = [key.host.as_bytes(), key.path.as_bytes()].concat();
-        self.purges.concerns(&PurgeCandidate { url: &url, origin, tags, object: None, checked })
+        self.purges.matches_since_check(&PurgeCandidate { url: &url, origin, tags, object: None, checked })
     }
 
     /// Whether the purge tables need a [`Cache::sweep`] soon. If they fill up, the site with the most purges loses entries.
@@ -284,7 +284,7 @@ impl Cache {
     /// Removes the responses in memory that were purged or can never be served again, and returns their number. The disk tier is
     /// swept afterwards in the background. It visits every entry, so do not call it on a serving thread.
     pub fn sweep(&self, now: WallMicros) -> usize {
-        self.tally.observe_time(now);
+        self.stats.observe_time(now);
         let epoch = self.purges.begin_sweep();
         // Changes that were checked against an earlier epoch finish first, so that the sweep sees them.
         self.changing.iter().for_each(|changing| drop(lock(changing)));
@@ -356,7 +356,7 @@ impl Cache {
         let (page_bytes, large_bytes) = self.memory.bytes();
         let (entries, objects) = self.memory.counts();
         let reserved_bytes = self.memory.ledger.outside();
-        let note_bytes = self.markers.bytes_max() + self.tally.fates_bytes() + self.memory.ledger.tables();
+        let note_bytes = self.markers.bytes_max() + self.stats.miss_reasons_bytes() + self.memory.ledger.tables();
         CacheReport {
             memory_bytes_max: self.options.memory_bytes,
             memory_bytes: page_bytes + large_bytes + reserved_bytes + note_bytes,
@@ -366,7 +366,7 @@ impl Cache {
             note_bytes,
             entries,
             objects,
-            evictions: self.tally.evictions(),
+            evictions: self.stats.evictions(),
             disk: self.disk.as_ref().map(DiskTier::report),
         }
     }
@@ -378,18 +378,18 @@ impl Cache {
 
     /// The entry in memory, purged variants included.
     pub(super) fn resident(&self, key: &PageKey) -> Option<PackedPage> {
-        self.memory.has_page(key.hash).then(|| self.memory.page(key.hash))?.filter(|page| page.variants()[0].is_of(key))
+        self.memory.has_entry(key.hash).then(|| self.memory.page(key.hash))?.filter(|page| page.variants()[0].is_of(key))
     }
 
     /// The entry in the disk tier's write queue, purged variants included.
     fn queued(&self, key: &PageKey) -> Option<PackedPage> {
-        page_of(self.disk.as_ref()?.queued(key.hash)?, key)
+        entry_of(self.disk.as_ref()?.queued(key.hash)?, key)
     }
 
     /// The variants that the purges leave. The others are counted as purged.
     pub(super) fn valid_variants(&self, key: &PageKey, page: &PackedPage) -> Vec<Arc<PackedObject>> {
         let valid: Vec<_> = page.variants().iter().filter_map(|object| self.purges.revise(key.hash, object.clone())).collect();
-        self.tally.purge(page.variants().len() - valid.len());
+        self.stats.purge(page.variants().len() - valid.len());
         valid
     }
 
@@ -399,10 +399,10 @@ impl Cache {
         let mut variants = self.valid_variants(key, &self.resident(key)?);
         let valid = variants.len();
         if valid == 0 {
-            self.tally.remember(key.hash, PageFate::Purged);
+            self.stats.remember(key.hash, MissReason::Purged);
         }
         variants.retain(|object| is_useful(object));
-        self.tally.expire(valid - variants.len());
+        self.stats.expire(valid - variants.len());
         self.put(key, variants, OtherVariants::Remove).ok()?;
         self.resident(key)
     }
@@ -410,13 +410,13 @@ impl Cache {
     /// Replaces an entry in memory and on disk. The caller holds its lock. Where the new entry is refused, the old one is removed.
     fn put(&self, key: &PageKey, mut variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
         let kept = self.options.variants_max.max(1);
-        self.tally.drop_variants(variants.len().saturating_sub(kept));
+        self.stats.drop_variants(variants.len().saturating_sub(kept));
         variants.truncate(kept);
         let Some(page) = PackedPage::new(variants) else {
             self.remove(key.hash);
             return Ok(());
         };
-        let admitted = if has_disk_body(&page) { Err(NotAdmitted::TooLarge) } else { self.memory.put_page(key.hash, page.clone()) };
+        let admitted = if has_disk_body(&page) { Err(NotAdmitted::TooLarge) } else { self.memory.put_entry(key.hash, page.clone()) };
         if admitted.is_err() {
             self.memory.remove(key.hash);
         }

@@ -125,7 +125,7 @@ impl PurgeLog {
         self.count_memory(&tables);
     }
 
-    /// Returns the room that the record took, in marks. A repeated purge takes none.
+    /// Returns the table capacity that the record took, in marks. A repeated purge takes none.
     fn add(&self, tables: &mut PurgeTables, record: &PurgeRecord, matcher: impl FnOnce() -> Option<PageMatcher>) -> usize {
         let pattern = match record {
             PurgeRecord::Mark(key, mark) => return tables.marks.mark(*key, *mark).into(),
@@ -174,7 +174,7 @@ impl PurgeLog {
         self.epoch()
     }
 
-    /// Frees room in the tables. Everything in memory and on disk must have been checked up to `swept`.
+    /// Frees capacity in the tables. Everything in memory and on disk must have been checked up to `swept`.
     pub(super) fn finish_sweep(&self, swept: PurgeEpoch) {
         // The lock is released between folds, so that lookups wait for one at most.
         for _ in 0..FOLDS_MAX {
@@ -192,13 +192,13 @@ impl PurgeLog {
     }
 
     /// Whether a purge of either kind has matched a response since it was checked.
-    pub(super) fn concerns(&self, candidate: &PurgeCandidate<'_>) -> bool {
+    pub(super) fn matches_since_check(&self, candidate: &PurgeCandidate<'_>) -> bool {
         self.read().latest(candidate).latest() > candidate.checked
     }
 
     /// Whether no purge matches a response. If so, it is marked as checked.
     pub(super) fn pass(&self, object: &PackedObject) -> bool {
-        let (verdict, epoch) = self.judge(object);
+        let (verdict, epoch) = self.verdict(object);
         let is_kept = verdict == PurgeVerdict::Kept;
         if is_kept {
             object.pass(epoch);
@@ -208,7 +208,7 @@ impl PurgeLog {
 
     /// A variant of the entry with this hash after all purges: the same one, a stale copy, or `None`. The result is marked as checked.
     pub(super) fn revise(&self, hash: u128, object: Arc<PackedObject>) -> Option<Arc<PackedObject>> {
-        let (verdict, epoch) = self.judge(&object);
+        let (verdict, epoch) = self.verdict(&object);
         let object = match verdict {
             PurgeVerdict::Purged => return None,
             PurgeVerdict::Kept => object,
@@ -223,9 +223,9 @@ impl PurgeLog {
     }
 
     /// The effect of the purges after [`PackedObject::checked`], and the epoch up to which that holds.
-    fn judge(&self, object: &PackedObject) -> (PurgeVerdict, PurgeEpoch) {
+    fn verdict(&self, object: &PackedObject) -> (PurgeVerdict, PurgeEpoch) {
         let tables = self.read();
-        let (url, checked) = (object.page_name().split(|byte| *byte == b'\n').next().unwrap_or_default(), object.checked());
+        let (url, checked) = (object.key_bytes().split(|byte| *byte == b'\n').next().unwrap_or_default(), object.checked());
         let mark = tables.latest(&PurgeCandidate { url, origin: object.origin, tags: object.tags(), object: Some(object), checked });
         let verdict = if mark.hard > checked {
             PurgeVerdict::Purged

@@ -203,7 +203,7 @@ impl PurgeMarks {
         if key == mark.scopes[0].key() {
             self.last_of_scopes = self.last_of_scopes.max(mark.mark.latest());
         }
-        note_length(&mut self.lengths, &mark);
+        record_length(&mut self.lengths, &mark);
         self.marks.insert(key, mark).is_none()
     }
 
@@ -242,7 +242,7 @@ impl PurgeMarks {
             let wider = target.widen(mark.scopes).filter(|_| mark.mark.latest() <= up_to);
             match wider {
                 Some(scopes) => folded.entry(scopes).or_default().join(mark.mark),
-                None => note_length(&mut lengths, mark),
+                None => record_length(&mut lengths, mark),
             }
             wider.is_none()
         });
@@ -253,7 +253,7 @@ impl PurgeMarks {
     }
 }
 
-fn note_length(lengths: &mut BTreeMap<(PurgeScope, u32), PurgeEpoch>, mark: &ScopedMark) {
+fn record_length(lengths: &mut BTreeMap<(PurgeScope, u32), PurgeEpoch>, mark: &ScopedMark) {
     if mark.prefix_length > 0 {
         let last = lengths.entry((mark.scopes[0], mark.prefix_length)).or_default();
         *last = mark.mark.latest().max(*last);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_purged_is_concerned_by_folded_marks_alone() {
+    fn only_folded_marks_match_a_url_that_was_never_purged() {
         let mut marks = PurgeMarks::new(4);
         (1..=5).for_each(|epoch| purge(&mut marks, "blog.test", epoch, epoch));
         assert_eq!(last_purge(&marks, "blog.test", 99), 3, "three of five were folded");

@@ -1,6 +1,6 @@
 //! The cache's status report.
 
-use super::tally::Evictions;
+use super::stats::Evictions;
 
 /// How full the cache is, and what left it. Memory is counted as the allocator takes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

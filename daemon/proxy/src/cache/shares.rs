@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_large_gets_what_small_pages_leave() {
+    fn large_entries_get_the_memory_that_small_ones_leave() {
         let cases = [
             ((800, 0, 0), (750, 800)),
             ((800, 300, 0), (750, 500)),

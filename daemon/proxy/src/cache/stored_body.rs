@@ -9,9 +9,9 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 
+use super::compression::Encoding;
 use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryCharge, MemoryLedger, PIECE_OVERHEAD_BYTES};
 use super::disk::BodyOnDisk;
-use super::encode::Encoding;
 use super::slices::SliceSet;
 use super::weight::{SHARED_BYTES, allocated};
 use crate::body::{BodyError, ResponseBody};
@@ -24,7 +24,7 @@ pub const PIECE_BYTES_MAX: usize = 64 << 10;
 pub struct StoredBody {
     /// Its length in bytes.
     pub length: u64,
-    /// Where it is.
+    /// Where its bytes are stored.
     pub content: Content,
     /// Its copies in the encodings that clients have requested.
     encoded: Option<Arc<[EncodedBody]>>,
@@ -55,7 +55,7 @@ pub enum Content {
 /// A body in another encoding.
 #[derive(Debug, Clone)]
 pub struct EncodedBody {
-    /// Which.
+    /// The content coding.
     pub encoding: Encoding,
     /// The encoded bytes.
     pub body: StoredBody,
@@ -77,7 +77,7 @@ impl StoredBody {
             1 if pieces[0].len() <= PIECE_BYTES_MAX => Self::whole(pieces.remove(0)),
             _ => {
                 let length = pieces.iter().map(|piece| piece.len() as u64).sum();
-                let pieces = pieces.into_iter().flat_map(cut).collect();
+                let pieces = pieces.into_iter().flat_map(split_into_pieces).collect();
                 Self { length, content: Content::Pieces(pieces), encoded: None, backing: None }
             }
         }
@@ -234,7 +234,7 @@ fn place(at: u64, bytes: &Bytes) -> usize {
 }
 
 /// Splits bytes into pieces of the maximum length, without copying.
-fn cut(mut piece: Bytes) -> impl Iterator<Item = Bytes> {
+fn split_into_pieces(mut piece: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || (!piece.is_empty()).then(|| piece.split_to(piece.len().min(PIECE_BYTES_MAX))))
 }
 

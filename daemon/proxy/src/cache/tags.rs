@@ -11,7 +11,7 @@ pub(crate) const TAGS_MAX: usize = 10_000;
 pub(crate) const TAG_BYTES_MAX: usize = 10 << 10;
 
 /// The headers that list tags. Some separate them by spaces, some by commas, and `Cache-Groups` has them in quotes (RFC 9875): no tag contains any of these.
-const TAG_FIELDS: [HeaderName; 8] = [
+const TAG_HEADERS: [HeaderName; 8] = [
     HeaderName::from_static("surrogate-key"),
     HeaderName::from_static("xkey"),
     HeaderName::from_static("cache-tag"),
@@ -22,8 +22,8 @@ const TAG_FIELDS: [HeaderName; 8] = [
     HeaderName::from_static("x-tags"),
 ];
 /// TYPO3's headers: the id of a page, and its site.
-const PAGE_FIELD: HeaderName = HeaderName::from_static("typo3-pid");
-const SITE_FIELD: HeaderName = HeaderName::from_static("typo3-sitename");
+const TYPO3_PAGE: HeaderName = HeaderName::from_static("typo3-pid");
+const TYPO3_SITE: HeaderName = HeaderName::from_static("typo3-sitename");
 
 /// The hash of a tag from `Surrogate-Key`, `Cache-Tag` or a similar header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
@@ -48,14 +48,14 @@ pub fn typo3_tag(page: &str, site: Option<&str>) -> String {
 }
 
 /// Removes the tag headers from a response and returns the tags. Clients do not get them.
-pub fn take_tags(fields: &mut HeaderMap) -> Arc<[Tag]> {
+pub fn take_tags(headers: &mut HeaderMap) -> Arc<[Tag]> {
     let mut tags = Vec::new();
-    for name in TAG_FIELDS {
-        tags.extend(words(fields, &name).take(TAGS_MAX - tags.len()).map(|word| Tag(xxh3_64(word))));
-        fields.remove(&name);
+    for name in TAG_HEADERS {
+        tags.extend(words(headers, &name).take(TAGS_MAX - tags.len()).map(|word| Tag(xxh3_64(word))));
+        headers.remove(&name);
     }
-    let site = fields.remove(SITE_FIELD);
-    let page = fields.remove(PAGE_FIELD);
+    let site = headers.remove(TYPO3_SITE);
+    let page = headers.remove(TYPO3_PAGE);
     if let Some(page) = page.as_ref().and_then(text) {
         tags.push(Tag::new(&typo3_tag(page, None)));
         tags.extend(site.as_ref().and_then(text).map(|site| Tag::new(&typo3_tag(page, Some(site)))));
@@ -66,8 +66,8 @@ pub fn take_tags(fields: &mut HeaderMap) -> Arc<[Tag]> {
 }
 
 /// Whether a response has more than [`TAGS_MAX`] tags.
-pub(crate) fn has_too_many_tags(fields: &HeaderMap) -> bool {
-    TAG_FIELDS.iter().flat_map(|name| words(fields, name)).nth(TAGS_MAX).is_some()
+pub(crate) fn has_too_many_tags(headers: &HeaderMap) -> bool {
+    TAG_HEADERS.iter().flat_map(|name| words(headers, name)).nth(TAGS_MAX).is_some()
 }
 
 /// Merges the tags of a 304 into the stored ones. If that makes too many, only the newer ones are kept.
@@ -78,8 +78,8 @@ pub(crate) fn joined_tags(older: &[Tag], newer: Arc<[Tag]>) -> Arc<[Tag]> {
     if tags.len() > TAGS_MAX.max(older.len()) { newer } else { tags.into() }
 }
 
-fn words<'a>(fields: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-    let words = fields.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| matches!(byte, b' ' | b'\t' | b',' | b'"')));
+fn words<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let words = headers.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| matches!(byte, b' ' | b'\t' | b',' | b'"')));
     words.filter(|word| !word.is_empty() && word.len() <= TAG_BYTES_MAX)
 }
 
@@ -91,9 +91,9 @@ fn text(value: &HeaderValue) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn tags(fields: &[(&'static str, &str)]) -> (Arc<[Tag]>, HeaderMap) {
+    fn tags(headers: &[(&'static str, &str)]) -> (Arc<[Tag]>, HeaderMap) {
         let mut map = HeaderMap::new();
-        for (name, value) in fields {
+        for (name, value) in headers {
             map.append(HeaderName::from_static(name), value.parse().expect("a value"));
         }
         (take_tags(&mut map), map)
@@ -108,7 +108,7 @@ mod tests {
     type Case = (&'static [(&'static str, &'static str)], &'static [&'static str]);
 
     #[test]
-    fn every_plugin_s_tags_are_read_and_kept_from_visitors() {
+    fn every_plugins_tags_are_parsed_and_hidden_from_clients() {
         let cases: [Case; 8] = [
             (&[("surrogate-key", "front post-7  blog")], &["front", "post-7", "blog"]),
             (&[("cache-tags", "node:1 node_list")], &["node:1", "node_list"]),
@@ -119,9 +119,9 @@ mod tests {
             (&[("typo3-pid", "12"), ("typo3-sitename", "shop")], &["typo3::12", "typo3:shop:12"]),
             (&[("surrogate-key", " , ")], &[]),
         ];
-        for (fields, expected) in cases {
-            let (found, left) = tags(fields);
-            assert_eq!(found[..], of(expected), "{fields:?}");
+        for (headers, expected) in cases {
+            let (found, left) = tags(headers);
+            assert_eq!(found[..], of(expected), "{headers:?}");
             assert!(left.is_empty(), "{left:?}");
         }
         let (_, left) = tags(&[("etag", "\"1\""), ("xkey", "a")]);

@@ -1,4 +1,4 @@
-//! Answers that go in and come out again.
+//! Storing, looking up, purging and evicting cached responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +67,7 @@ fn what_is_stored_is_found_as_it_was() {
     let key = page("/a?b=1");
     assert!(cache.page(&key).is_none());
     let stored = object(&cache, "en", "hello");
-    cache.store(&key, stored.clone()).expect("there is room");
+    cache.store(&key, stored.clone()).expect("it fits");
     let found = &cache.page(&key).expect("it was stored").variants[0];
     assert_eq!((found.status, &found.fields, &found.asked_fields), (stored.status, &stored.fields, &stored.asked_fields));
     assert_eq!((&found.stored, &found.tags, found.epoch), (&stored.stored, &stored.tags, stored.epoch));
@@ -82,28 +82,28 @@ fn what_is_stored_is_found_as_it_was() {
 }
 
 #[test]
-fn another_page_with_the_same_hash_is_a_miss() {
+fn another_key_with_the_same_hash_is_a_miss() {
     let cache = cache();
     let key = page("/a");
-    cache.store(&key, object(&cache, "en", "a")).expect("there is room");
+    cache.store(&key, object(&cache, "en", "a")).expect("it fits");
     for other in [PageKey { path: "/b".into(), ..key.clone() }, PageKey { rest: "https".into(), ..key.clone() }] {
         assert!(cache.page(&other).is_none());
     }
 }
 
 #[test]
-fn variants_come_newest_first_and_the_oldest_goes() {
+fn variants_are_listed_newest_first_and_the_oldest_is_evicted() {
     let cache = cache();
     let key = page("/a");
     for (language, text) in [("en", "one"), ("de", "two"), ("en", "three"), ("fr", "four"), ("pt", "five")] {
-        cache.store(&key, object(&cache, language, text)).expect("there is room");
+        cache.store(&key, object(&cache, language, text)).expect("it fits");
     }
     assert_eq!(texts(&cache, &key), ["five", "four", "three"]);
     assert_eq!(cache.report().evictions.variants, 1);
 }
 
 #[test]
-fn a_purge_takes_what_it_concerns_and_a_fill_that_began_before_it() {
+fn a_purge_removes_matching_entries_and_fills_that_began_before_it() {
     let whats = [
         PurgeWhat::Url("https://shop.example/a".to_owned()),
         PurgeWhat::Url("Shop.example/a".to_owned()),
@@ -116,13 +116,13 @@ fn a_purge_takes_what_it_concerns_and_a_fill_that_began_before_it() {
     for what in whats {
         let cache = cache();
         let key = PageKey::new("shop.example", "/a", "https");
-        cache.store(&key, object(&cache, "en", "old")).expect("there is room");
+        cache.store(&key, object(&cache, "en", "old")).expect("it fits");
         let late = object(&cache, "de", "old");
         cache.purge(&hard(what.clone()), later(1));
         assert!(cache.page(&key).is_none(), "{what:?}");
         assert_eq!(cache.absence(&key), ForwardReason::Purged);
         assert_eq!(cache.store(&key, late).map(drop), Err(NotStored::Purged), "{what:?}");
-        cache.store(&key, object(&cache, "en", "new")).expect("it was asked for after the purge");
+        cache.store(&key, object(&cache, "en", "new")).expect("it was requested after the purge");
         assert_eq!(texts(&cache, &key), ["new"], "{what:?}");
     }
 }
@@ -131,7 +131,7 @@ fn a_purge_takes_what_it_concerns_and_a_fill_that_began_before_it() {
 fn a_purge_leaves_the_neighbours_alone() {
     let cache = cache();
     let key = page("/node/11");
-    cache.store(&key, object(&cache, "en", "here")).expect("there is room");
+    cache.store(&key, object(&cache, "en", "here")).expect("it fits");
     let others = [
         PurgeWhat::Url("shop.example/node/1".to_owned()),
         PurgeWhat::Url("shop.example/node/11?".to_owned()),
@@ -147,10 +147,10 @@ fn a_purge_leaves_the_neighbours_alone() {
 }
 
 #[test]
-fn a_soft_purge_makes_an_answer_stale_from_then_on() {
+fn a_soft_purge_makes_a_response_stale() {
     let cache = cache();
     let key = page("/a");
-    cache.store(&key, object(&cache, "en", "kept")).expect("there is room");
+    cache.store(&key, object(&cache, "en", "kept")).expect("it fits");
     cache.purge(&Purge { what: PurgeWhat::Tag("front".to_owned()), soft: true }, later(10));
     let found = &cache.page(&key).expect("it is kept").variants[0];
     assert_eq!(found.stored.lifetime, Duration::from_secs(10));
@@ -160,11 +160,11 @@ fn a_soft_purge_makes_an_answer_stale_from_then_on() {
         origin: crate::cache::OriginId::default(),
         ..Object::clone(found)
     };
-    cache.store(&key, renewed).expect("there is room");
+    cache.store(&key, renewed).expect("it fits");
     assert_eq!(
         cache.page(&key).expect("it is kept").variants[0].stored.lifetime,
         Duration::from_secs(60),
-        "it was asked for after the purge"
+        "it was requested after the purge"
     );
 }
 
@@ -175,20 +175,20 @@ fn a_purge_with_a_number_of_its_own_raises_the_epoch() {
     assert_eq!(
         cache.purge_numbered(&hard(PurgeWhat::All(true)).into(), PurgeEpoch(7), later(0)).epoch,
         PurgeEpoch(8),
-        "one that comes again counts again"
+        "a repeated purge gets a new epoch"
     );
     assert_eq!(cache.epoch(), PurgeEpoch(8));
 }
 
 #[test]
-fn a_sweep_removes_what_nobody_can_be_given() {
+fn a_sweep_removes_entries_that_can_never_be_served() {
     let cache = cache();
     for path in ["/purged/1", "/purged/2", "/kept"] {
-        cache.store(&page(path), object(&cache, "en", "text")).expect("there is room");
+        cache.store(&page(path), object(&cache, "en", "text")).expect("it fits");
     }
     let mut over = object(&cache, "en", "over");
     over.fields.remove("etag");
-    cache.store(&page("/over"), over).expect("there is room");
+    cache.store(&page("/over"), over).expect("it fits");
     cache.purge(&hard(PurgeWhat::Prefix("shop.example/purged/".to_owned())), later(1));
     assert_eq!(cache.sweep(later(59)), 2);
     assert_eq!(cache.sweep(later(61)), 1);
@@ -198,21 +198,21 @@ fn a_sweep_removes_what_nobody_can_be_given() {
 }
 
 #[test]
-fn a_marker_is_cleared_by_the_first_answer_that_is_stored() {
+fn storing_a_response_clears_the_uncacheable_marker() {
     let cache = cache();
     let key = page("/a");
     cache.mark(&key, NotStored::Private, later(0), Duration::from_secs(120));
     assert_eq!(cache.marker(&key, later(119)).map(|marker| marker.reason), Some(NotStored::Private));
-    cache.store(&key, object(&cache, "en", "text")).expect("there is room");
+    cache.store(&key, object(&cache, "en", "text")).expect("it fits");
     assert_eq!(cache.marker(&key, later(0)), None);
 }
 
 #[test]
-fn encoded_copies_stay_with_their_answer_and_survive_a_304() {
+fn compressed_copies_stay_with_their_response_and_survive_a_304() {
     let cache = cache();
     let key = page("/a");
     let text = "a long text ".repeat(500);
-    cache.store(&key, object(&cache, "en", &text)).expect("there is room");
+    cache.store(&key, object(&cache, "en", &text)).expect("it fits");
     let before = cache.report().memory_bytes;
     let found = cache.page(&key).expect("it was stored").variants[0].clone();
     let copy = EncodedBody { encoding: Encoding::Gzip, body: StoredBody::whole(Encoding::Gzip.compress(text.as_bytes())) };
@@ -222,7 +222,7 @@ fn encoded_copies_stay_with_their_answer_and_survive_a_304() {
 
     let found = cache.page(&key).expect("it is there").variants[0].clone();
     let renewed = Object { fields: map(&[("etag", "\"a\""), ("x-new", "1")]), ..Object::clone(&found) };
-    cache.store(&key, renewed).expect("there is room");
+    cache.store(&key, renewed).expect("it fits");
     let packed = cache.packed(&key).expect("it is there");
     let (fields, body) = packed.variants()[0].encoded(Encoding::Gzip).expect("it was kept");
     assert_eq!(fields, b"etag: W/\"a-gzip\"\r\nx-new: 1\r\ncontent-encoding: gzip\r\nvary: accept-encoding\r\n");
@@ -233,27 +233,27 @@ fn encoded_copies_stay_with_their_answer_and_survive_a_304() {
 fn a_copy_of_a_body_that_was_replaced_is_not_kept() {
     let cache = cache();
     let key = page("/a");
-    cache.store(&key, object(&cache, "en", "old")).expect("there is room");
+    cache.store(&key, object(&cache, "en", "old")).expect("it fits");
     let old = cache.page(&key).expect("it was stored").variants[0].clone();
-    cache.store(&key, object(&cache, "en", "new")).expect("there is room");
+    cache.store(&key, object(&cache, "en", "new")).expect("it fits");
     cache.add_encoded(&key, &old, &EncodedBody { encoding: Encoding::Gzip, body: StoredBody::whole("x".into()) });
     assert!(cache.page(&key).expect("it is there").variants[0].encoded(Encoding::Gzip).is_none());
 }
 
 #[test]
-fn slices_are_found_by_the_tag_that_they_came_with() {
+fn slices_are_keyed_by_their_etag() {
     let cache = cache();
     let key = page("/film");
     let set = |tag| SliceSet::new(&key, &HeaderValue::from_static(tag), 2 * SLICE_BYTES + 10, cache.epoch());
     assert_eq!(set("W/\"1\""), None);
     let (one, two) = (set("\"1\"").expect("strong"), set("\"2\"").expect("strong"));
     let last = || StoredBody::whole(vec![7; 10].into());
-    cache.store_slice(&one, 2, last()).expect("there is room");
+    cache.store_slice(&one, 2, last()).expect("it fits");
     assert_eq!(cache.store_slice(&one, 1, last()), Err(NotStored::Truncated));
     assert_eq!(cache.store_slice(&one, 3, StoredBody::whole(Bytes::new())), Err(NotStored::Truncated));
     assert!(cache.slice(&one, 2).is_some() && cache.slice(&one, 1).is_none() && cache.slice(&two, 2).is_none());
     cache.purge(&hard(PurgeWhat::All(true)), later(1));
-    assert!(cache.slice(&set("\"1\"").expect("strong"), 2).is_none(), "a purge makes another set of it");
+    assert!(cache.slice(&set("\"1\"").expect("strong"), 2).is_none(), "a purge starts a new slice set");
     cache.forget_slices(&one);
     assert!(cache.slice(&one, 2).is_none());
 }
@@ -275,16 +275,16 @@ fn memory_stays_within_its_budget_whatever_is_stored() {
 }
 
 #[test]
-fn bodies_under_way_count_and_what_is_stored_makes_room() {
+fn in_flight_bodies_count_against_the_budget_and_evict_entries() {
     let cache = cache_of(16 << 20);
     for at in 0..5_000 {
         let _ = cache.store(&page(&format!("/{at}")), object(&cache, "en", &"x".repeat(4_000)));
     }
-    let mut reservation = cache.reserve(0).expect("nothing is always there");
+    let mut reservation = cache.reserve(0).expect("an empty reservation always succeeds");
     for part in 1..=60 {
         assert!(reservation.resize(part * 100_000));
     }
-    assert!(!reservation.resize(12 << 20), "more than half is not given");
+    assert!(!reservation.resize(12 << 20), "at most half of the budget can be reserved");
     let report = cache.report();
     assert_eq!(report.reserved_bytes, 6_000_000);
     assert!(report.memory_bytes <= report.memory_bytes_max + (1 << 20), "{report:?}");
@@ -293,10 +293,10 @@ fn bodies_under_way_count_and_what_is_stored_makes_room() {
 }
 
 #[test]
-fn a_full_cache_lets_in_what_is_asked_for_again() {
+fn a_full_cache_admits_a_key_on_its_second_request() {
     let cache = cache_of(4 << 20);
     let store = |path: &str| cache.store(&page(path), object(&cache, "en", &"x".repeat(4_000))).map(drop);
-    let fitting = (0..10_000).find(|at| store(&format!("/{at}")).is_err()).expect("it is full some time");
+    let fitting = (0..10_000).find(|at| store(&format!("/{at}")).is_err()).expect("the cache fills up");
     assert!(fitting > 500);
     assert_eq!(store("/new"), Err(NotStored::MinUses));
     assert_eq!(store("/new"), Ok(()));
@@ -331,7 +331,7 @@ fn durations() -> impl Strategy<Value = Duration> {
     ]
 }
 
-fn field_maps() -> impl Strategy<Value = HeaderMap> {
+fn header_maps() -> impl Strategy<Value = HeaderMap> {
     let value = prop::collection::vec(prop_oneof![32..127_u8, 128..=255_u8, Just(9)], 0..20);
     prop::collection::vec(("[a-z][a-z0-9-]{0,8}", value), 0..6).prop_map(|fields| {
         let mut map = HeaderMap::new();
@@ -344,12 +344,12 @@ fn field_maps() -> impl Strategy<Value = HeaderMap> {
 }
 
 proptest! {
-    /// Nothing of an answer is lost on its way into memory and back.
+    /// Packing and unpacking a response loses nothing.
     #[test]
     fn packing_keeps_everything(
-        fields in field_maps(),
-        asked_fields in field_maps(),
-        surrogate_fields in field_maps(),
+        fields in header_maps(),
+        asked_fields in header_maps(),
+        surrogate_fields in header_maps(),
         times in prop::array::uniform5(durations()),
         flags in prop::array::uniform3(any::<bool>()),
         part in prop::option::of((0..50_u64, 50..99_u64)),
@@ -390,9 +390,9 @@ proptest! {
         prop_assert_eq!(format!("{:?}", Object { body: object.body.clone(), ..unpacked }), format!("{object:?}"));
     }
 
-    /// Any range of a body in any pieces is those bytes.
+    /// Reading a range returns the right bytes, however the body is split into pieces.
     #[test]
-    fn a_range_is_those_bytes(lengths in prop::collection::vec(0..70_000_usize, 0..5), from in 0.0..1.0_f64, to in 0.0..1.0_f64) {
+    fn a_range_read_returns_the_right_bytes(lengths in prop::collection::vec(0..70_000_usize, 0..5), from in 0.0..1.0_f64, to in 0.0..1.0_f64) {
         let bytes: Vec<u8> = (0..lengths.iter().sum::<usize>()).map(|at| (at * 31 % 251) as u8).collect();
         let (mut rest, mut pieces) = (Bytes::from(bytes.clone()), Vec::new());
         lengths.iter().for_each(|length| pieces.push(rest.split_to(*length)));
@@ -403,7 +403,7 @@ proptest! {
         prop_assert!(read(&body, 0..body.length) == bytes);
     }
 
-    /// The parts of a range, one after the other, are the range.
+    /// The slice parts of a range add up to exactly that range.
     #[test]
     fn slices_cover_a_range_without_gap(length in 1..5_000_000_u64, from in 0..5_000_000_u64, to in 0..6_000_000_u64) {
         let set = SliceSet::new(&page("/film"), &HeaderValue::from_static("\"1\""), length, PurgeEpoch(0)).expect("a strong tag");
@@ -427,7 +427,7 @@ pub(super) fn counted_body(cache: &Cache, pieces: usize) -> Option<StoredBody> {
 #[test]
 fn h5_a_piece_counts_until_its_last_slice_is_dropped() {
     let cache = cache();
-    let piece = cache.allocate(&["ab".into(), "cd".into()]).expect("there is room");
+    let piece = cache.allocate(&["ab".into(), "cd".into()]).expect("it fits");
     let tail = piece.bytes().slice(1..);
     drop(piece);
     assert_eq!(tail, "bcd");
@@ -442,7 +442,7 @@ fn h5_a_body_counts_once_in_the_index_and_again_while_a_client_reads_it_after_re
     let key = page("/a");
     for body in [counted_body(&cache, 16), None] {
         let body = body.unwrap_or_else(|| StoredBody::of_pieces(vec![vec![7; 1 << 20].into()]));
-        cache.store(&key, Object { body, ..object(&cache, "en", "") }).expect("there is room");
+        cache.store(&key, Object { body, ..object(&cache, "en", "") }).expect("it fits");
         let found = cache.page(&key).expect("it was stored").variants[0].clone();
         cache.store(&key, Object::clone(&found)).expect("a revalidation shares the body");
         let report = cache.report();
@@ -478,7 +478,7 @@ fn single_variants_can_be_changed_and_removed() {
     let cache = cache();
     let key = page("/a");
     for (language, text) in [("en", "one"), ("de", "two"), ("fr", "three")] {
-        cache.store(&key, object(&cache, language, text)).expect("there is room");
+        cache.store(&key, object(&cache, language, text)).expect("it fits");
     }
     cache.replace_variants(&key, |mut variants| {
         variants.remove(1);
@@ -491,9 +491,9 @@ fn single_variants_can_be_changed_and_removed() {
 }
 
 #[test]
-fn a_refused_reservation_gives_back_nothing() {
+fn a_refused_reservation_releases_nothing() {
     let cache = Cache::new(CacheOptions { memory_bytes: 1 << 20, ..CacheOptions::default() });
-    let held = cache.reserve(1000).expect("there is room");
+    let held = cache.reserve(1000).expect("it fits");
     for _ in 0..3 {
         assert!(cache.reserve(1 << 20).is_none());
     }

@@ -4,24 +4,29 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{CacheCluster, CacheMember, OtherCache};
+use super::{CacheCluster, CacheMember, PeerCache};
 
 impl CacheCluster {
     /// The home daemon of a cache key, or of one of its later slices: the highest-ranked daemon in this region. That daemon in turn uses
     /// the highest-ranked one in the cluster, if the round trip to it is below `reach`. `None` means that this daemon fetches from the
     /// origin.
-    pub(crate) fn home(&self, page: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
-        let rank = |member: &&CacheMember| xxh3_64_with_seed(&(page ^ member.node.0).to_le_bytes(), slice);
+    pub(crate) fn home(&self, key_hash: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
+        let rank = |member: &&CacheMember| xxh3_64_with_seed(&(key_hash ^ member.node.0).to_le_bytes(), slice);
         let state = self.state();
-        let higher =
-            || state.caches().filter(|other| self.answers(other)).map(|other| &other.member).filter(|other| rank(other) > rank(&&self.me));
+        let higher = || {
+            state
+                .caches()
+                .filter(|other| self.is_responsive(other))
+                .map(|other| &other.member)
+                .filter(|other| rank(other) > rank(&&self.me))
+        };
         let in_region = higher().filter(|other| other.region == self.me.region).max_by_key(rank);
         in_region.or_else(|| higher().max_by_key(rank).filter(|home| self.is_within(home, reach))).cloned()
     }
 
     /// Whether any key could have a home other than this daemon.
     pub(crate) fn has_homes(&self, reach: Duration) -> bool {
-        self.state().caches().any(|other| self.answers(other) && self.is_within(&other.member, reach))
+        self.state().caches().any(|other| self.is_responsive(other) && self.is_within(&other.member, reach))
     }
 
     fn is_within(&self, other: &CacheMember, reach: Duration) -> bool {
@@ -29,8 +34,8 @@ impl CacheCluster {
     }
 
     /// Whether the peer has missed at most a heartbeat or two.
-    fn answers(&self, other: &OtherCache) -> bool {
-        let patience = 3 * self.options.heartbeat + 2 * other.member.round_trip.unwrap_or_default();
-        other.synced_at.is_some_and(|at| at.elapsed() < patience)
+    fn is_responsive(&self, other: &PeerCache) -> bool {
+        let max_age = 3 * self.options.heartbeat + 2 * other.member.round_trip.unwrap_or_default();
+        other.synced_at.is_some_and(|at| at.elapsed() < max_age)
     }
 }

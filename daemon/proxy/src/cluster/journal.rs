@@ -10,24 +10,24 @@ use super::wire::PurgeEntry;
 use crate::cache::PurgeWhat;
 
 /// A heartbeat response ends with the purge that exceeds this size.
-const PAGE_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 
-/// A version vector: for each accepting daemon ("taker"), the number up to which its purges are applied. It only grows.
+/// A version vector: for each accepting daemon, the number up to which its purges are applied. It only grows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgeVector(BTreeMap<StoreId, u64>);
 
 impl PurgeVector {
-    pub(super) fn of(&self, taker: StoreId) -> u64 {
-        self.0.get(&taker).copied().unwrap_or_default()
+    pub(super) fn of(&self, source: StoreId) -> u64 {
+        self.0.get(&source).copied().unwrap_or_default()
     }
 
     pub(super) fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|(taker, number)| self.of(*taker) >= *number)
+        other.0.iter().all(|(source, number)| self.of(*source) >= *number)
     }
 
     pub(super) fn join(&mut self, other: &Self) {
-        for (taker, number) in &other.0 {
-            self.0.insert(*taker, self.of(*taker).max(*number));
+        for (source, number) in &other.0 {
+            self.0.insert(*source, self.of(*source).max(*number));
         }
     }
 }
@@ -37,42 +37,42 @@ pub(super) struct PurgeJournal {
     pub(super) applied: PurgeVector,
     entries: BTreeMap<StoreId, VecDeque<Arc<PurgeEntry>>>,
     /// The accepting daemon of each entry, in eviction order.
-    takers: VecDeque<StoreId>,
+    sources: VecDeque<StoreId>,
     bytes: usize,
     bytes_max: usize,
 }
 
 impl PurgeJournal {
     pub(super) fn new(applied: PurgeVector, bytes_max: usize) -> Self {
-        Self { applied, entries: BTreeMap::new(), takers: VecDeque::new(), bytes: 0, bytes_max }
+        Self { applied, entries: BTreeMap::new(), sources: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Appends a purge. It must be newer than all others from the same daemon.
     pub(super) fn add(&mut self, entry: Arc<PurgeEntry>) {
-        self.applied.0.insert(entry.taker, entry.number);
+        self.applied.0.insert(entry.source, entry.number);
         self.bytes += weight(&entry);
-        self.takers.push_back(entry.taker);
-        self.entries.entry(entry.taker).or_default().push_back(entry);
+        self.sources.push_back(entry.source);
+        self.entries.entry(entry.source).or_default().push_back(entry);
         while self.bytes > self.bytes_max
-            && let Some(taker) = self.takers.pop_front()
+            && let Some(source) = self.sources.pop_front()
         {
-            self.bytes -= self.entries.get_mut(&taker).and_then(VecDeque::pop_front).map_or(0, |oldest| weight(&oldest));
+            self.bytes -= self.entries.get_mut(&source).and_then(VecDeque::pop_front).map_or(0, |oldest| weight(&oldest));
         }
     }
 
     /// Returns one batch of the purges that `known` lacks, and whether the batch holds all of them.
     pub(super) fn after(&self, known: &PurgeVector) -> (Vec<Arc<PurgeEntry>>, bool) {
-        let (mut page, mut bytes) = (Vec::new(), 0);
-        for (taker, entries) in &self.entries {
-            for entry in entries.range(entries.partition_point(|entry| entry.number <= known.of(*taker))..) {
-                if bytes > PAGE_BYTES {
-                    return (page, false);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (source, entries) in &self.entries {
+            for entry in entries.range(entries.partition_point(|entry| entry.number <= known.of(*source))..) {
+                if bytes > BATCH_BYTES {
+                    return (batch, false);
                 }
                 bytes += weight(entry);
-                page.push(entry.clone());
+                batch.push(entry.clone());
             }
         }
-        (page, true)
+        (batch, true)
     }
 }
 

@@ -88,7 +88,7 @@ pub(crate) struct CacheCluster {
 struct SyncState {
     journal: PurgeJournal,
     is_member: bool,
-    others: BTreeMap<NodeId, OtherCache>,
+    others: BTreeMap<NodeId, PeerCache>,
     /// When each lease that this daemon granted expires.
     granted: BTreeMap<NodeId, Instant>,
     unsent: Vec<Arc<PurgeEntry>>,
@@ -99,7 +99,7 @@ struct SyncState {
 }
 
 /// The state of a peer.
-struct OtherCache {
+struct PeerCache {
     member: CacheMember,
     /// Assumed true until the peer reports otherwise.
     has_cache: bool,
@@ -108,7 +108,7 @@ struct OtherCache {
 }
 
 impl SyncState {
-    fn caches(&self) -> impl Iterator<Item = &OtherCache> {
+    fn caches(&self) -> impl Iterator<Item = &PeerCache> {
         self.others.values().filter(|other| other.has_cache)
     }
 }
@@ -116,7 +116,7 @@ impl SyncState {
 impl CacheCluster {
     /// Restores the state of the previous run and starts synchronizing purges with the peers.
     pub(crate) fn start(parts: ClusterParts, cache: Arc<Cache>, wall: WallClock, background: Handle) -> Arc<Self> {
-        let vector = sync::recall(parts.kept.as_deref(), &cache, wall());
+        let vector = sync::restore_vector(parts.kept.as_deref(), &cache, wall());
         let state = SyncState {
             journal: PurgeJournal::new(vector.clone(), parts.options.journal_bytes),
             is_member: false,
@@ -178,21 +178,21 @@ impl CacheCluster {
     pub(crate) async fn call_all(&self, call: &CacheCall, deadline: Duration) -> Vec<(CacheMember, Option<Bytes>)> {
         let members: Vec<_> = self.state().caches().map(|other| other.member.clone()).collect();
         let (body, is_bulk) = (wire::encode(call), matches!(call, CacheCall::Warm { .. }));
-        let answers = join_all(members.iter().map(|member| self.peers.call(member.node, body.clone(), deadline, is_bulk))).await;
-        members.into_iter().zip(answers.into_iter().map(Result::ok)).collect()
+        let responses = join_all(members.iter().map(|member| self.peers.call(member.node, body.clone(), deadline, is_bulk))).await;
+        members.into_iter().zip(responses.into_iter().map(Result::ok)).collect()
     }
 }
 
 /// Describes this module's metrics to the installed recorder.
 pub(crate) fn describe() {
-    describe_counter!("isochrone_proxy_purges_total", "Purges that were applied here, wherever they were taken");
-    describe_counter!("isochrone_proxy_purges_refused_total", "Purge requests that were refused, by status");
+    describe_counter!("isochrone_proxy_purges_total", "Purges applied on this daemon, whichever daemon accepted them");
+    describe_counter!("isochrone_proxy_purges_refused_total", "Rejected purge requests, by status");
     describe_counter!(
         "isochrone_proxy_purge_gaps_total",
-        "Times that the cache was emptied since the purges that it had missed were in no journal"
+        "Times the whole cache was purged because missed purges were no longer in any journal"
     );
-    describe_histogram!("isochrone_proxy_purge_seconds", Unit::Seconds, "From taking a purge to a region's confirmation");
-    describe_gauge!("isochrone_proxy_isolated", "1 while this daemon is cut off from the majority and may miss purges");
+    describe_histogram!("isochrone_proxy_purge_seconds", Unit::Seconds, "Time from accepting a purge until a region confirms it");
+    describe_gauge!("isochrone_proxy_isolated", "1 while this daemon is partitioned from the majority and may miss purges");
     describe_counter!("isochrone_proxy_home_requests_total", "Misses that went to a home daemon, by outcome");
-    describe_counter!("isochrone_proxy_rate_limited_total", "Requests beyond a rate limit, by origin; those of a dry run too");
+    describe_counter!("isochrone_proxy_rate_limited_total", "Requests over a rate limit, including dry runs, by origin");
 }

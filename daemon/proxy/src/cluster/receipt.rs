@@ -9,7 +9,7 @@ use metrics::histogram;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::sync::end_of;
+use super::sync::lease_expiry;
 use super::wire::{FlushReport, PurgeEntry};
 use super::{CacheCluster, CacheMember, SyncState};
 use crate::cache::{PurgeBatch, PurgeEpoch};
@@ -62,24 +62,24 @@ pub struct PurgeProgress {
     cluster: Arc<CacheCluster>,
     number: u64,
     epoch: PurgeEpoch,
-    taken: Instant,
+    accepted_at: Instant,
     caches: Vec<CacheMember>,
-    coming: mpsc::UnboundedReceiver<PurgeConfirmation>,
+    incoming: mpsc::UnboundedReceiver<PurgeConfirmation>,
     confirmations: BTreeMap<NodeId, PurgeConfirmation>,
 }
 
 impl CacheCluster {
     /// Accepts a purge.
     pub(crate) fn purge(self: &Arc<Self>, batch: PurgeBatch) -> PurgeProgress {
-        let (taken, (confirm, coming)) = (Instant::now(), mpsc::unbounded_channel());
+        let (accepted_at, (confirm, incoming)) = (Instant::now(), mpsc::unbounded_channel());
         self.adopt_members();
         let mut state = self.state();
         let previous = state.journal.applied.of(self.store);
         let (number, epoch) = (self.first_number.max(previous + 1), PurgeEpoch(self.cache.epoch().0 + 1));
-        self.take(&mut state, Arc::new(PurgeEntry { taker: self.store, number, previous, epoch, batch }));
+        self.accept(&mut state, Arc::new(PurgeEntry { source: self.store, number, previous, epoch, batch }));
         state.waiting.insert(number, confirm);
         let caches = state.caches().map(|other| &other.member).chain([&self.me]).cloned().collect();
-        PurgeProgress { cluster: self.clone(), number, epoch, taken, caches, coming, confirmations: BTreeMap::new() }
+        PurgeProgress { cluster: self.clone(), number, epoch, accepted_at, caches, incoming, confirmations: BTreeMap::new() }
     }
 
     /// Notifies the waiters of the locally accepted purges that `node` has newly confirmed.
@@ -88,7 +88,7 @@ impl CacheCluster {
         if through <= *before {
             return;
         }
-        let leases = report.leases.iter().map(|(holder, left)| (*holder, end_of(*left))).collect();
+        let leases = report.leases.iter().map(|(holder, left)| (*holder, lease_expiry(*left))).collect();
         let confirmation = PurgeConfirmation { node, at: Instant::now(), is_kept: report.is_kept, leases };
         for (_, waiter) in state.waiting.range(std::mem::replace(before, through) + 1..=through) {
             // A waiter unregisters itself before it is dropped.
@@ -104,11 +104,11 @@ impl PurgeProgress {
         let lease = self.cluster.options.lease;
         loop {
             let has_all = self.caches.iter().all(|cache| self.confirmations.contains_key(&cache.node));
-            let unsettled = if has_all { self.taken } else { self.taken + lease };
-            let until = self.settles_at().map_or(unsettled, |at| at.min(self.taken + 2 * lease));
+            let unsettled = if has_all { self.accepted_at } else { self.accepted_at + lease };
+            let until = self.settles_at().map_or(unsettled, |at| at.min(self.accepted_at + 2 * lease));
             let confirmation = match until <= Instant::now() {
-                true => self.coming.try_recv().ok()?,
-                false => timeout_at(until, self.coming.recv()).await.ok()??,
+                true => self.incoming.try_recv().ok()?,
+                false => timeout_at(until, self.incoming.recv()).await.ok()??,
             };
             let node = confirmation.node;
             self.confirmations.insert(node, confirmation);
@@ -141,14 +141,19 @@ impl PurgeProgress {
         let has_majority = self.caches.iter().filter(|cache| has_kept(cache.node)).count() > self.caches.len() / 2;
         let leases = self.confirmations.values().flat_map(|confirmation| confirmation.leases.iter());
         let open = leases.filter(|(holder, _)| !self.confirmations.contains_key(holder) && !PlantedBug::LeasesNotAwaited.is_planted());
-        (has_majority && has_kept(self.cluster.me.node)).then(|| open.map(|(_, until)| *until).max().unwrap_or(self.taken))
+        (has_majority && has_kept(self.cluster.me.node)).then(|| open.map(|(_, until)| *until).max().unwrap_or(self.accepted_at))
     }
 
     fn region(&self, name: &Arc<str>) -> RegionPurged {
         let daemons = self.caches.iter().filter(|cache| cache.region == *name);
         let times: Vec<_> = daemons.map(|cache| self.confirmations.get(&cache.node).map(|confirmation| confirmation.at)).collect();
-        let last = times.iter().map(|at| at.unwrap_or_else(Instant::now)).max().unwrap_or(self.taken);
-        RegionPurged { region: name.clone(), daemons: times.len(), confirmed: times.iter().flatten().count(), took: last - self.taken }
+        let last = times.iter().map(|at| at.unwrap_or_else(Instant::now)).max().unwrap_or(self.accepted_at);
+        RegionPurged {
+            region: name.clone(),
+            daemons: times.len(),
+            confirmed: times.iter().flatten().count(),
+            took: last - self.accepted_at,
+        }
     }
 }
 

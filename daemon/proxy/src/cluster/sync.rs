@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::journal::PurgeVector;
 use super::wire::{CacheCall, CatchUp, FlushReport, PurgeEntry, decode, encode};
-use super::{CacheCluster, OtherCache, PeerFault, SyncState};
+use super::{CacheCluster, PeerCache, PeerFault, SyncState};
 use crate::cache::{Cache, Purge, PurgeEpoch, PurgeWhat};
 use crate::planted::PlantedBug;
 
@@ -24,7 +24,7 @@ const LEASE_MAX: Duration = Duration::from_secs(60);
 const EVERYTHING: Purge = Purge { what: PurgeWhat::All(true), soft: false };
 
 /// Restores the vector of purges applied before this start. Empties the cache if it lacks any of them (U2).
-pub(super) fn recall(kept: Option<&[u8]>, cache: &Cache, now: WallMicros) -> PurgeVector {
+pub(super) fn restore_vector(kept: Option<&[u8]>, cache: &Cache, now: WallMicros) -> PurgeVector {
     let kept = kept.filter(|_| !PlantedBug::VectorNotKept.is_planted());
     let (vector, epoch): (PurgeVector, PurgeEpoch) = kept.and_then(decode).unwrap_or_default();
     if cache.epoch() < epoch && !PlantedBug::DiskTierNotSynced.is_planted() {
@@ -34,7 +34,7 @@ pub(super) fn recall(kept: Option<&[u8]>, cache: &Cache, now: WallMicros) -> Pur
 }
 
 /// When a lease that starts now has expired on every clock, allowing for drift.
-pub(super) fn end_of(lease: Duration) -> Instant {
+pub(super) fn lease_expiry(lease: Duration) -> Instant {
     Instant::now() + lease.min(LEASE_MAX) * 21 / 20
 }
 
@@ -50,9 +50,9 @@ impl CacheCluster {
                 Entry::Occupied(known) => known.into_mut().member = member,
                 Entry::Vacant(place) => {
                     // The peer may hold a lease granted before this daemon restarted.
-                    state.granted.entry(member.node).or_insert_with(|| end_of(self.options.lease));
-                    self.background.spawn(self.clone().follow(member.node));
-                    place.insert(OtherCache { member, has_cache: true, synced_at: None });
+                    state.granted.entry(member.node).or_insert_with(|| lease_expiry(self.options.lease));
+                    self.background.spawn(self.clone().send_heartbeats(member.node));
+                    place.insert(PeerCache { member, has_cache: true, synced_at: None });
                 }
             }
         }
@@ -79,7 +79,7 @@ impl CacheCluster {
         let is_isolated = self.is_isolated() && self.started.elapsed() > self.options.lease;
         gauge!("isochrone_proxy_isolated").set(u8::from(is_isolated));
         match (was_isolated, is_isolated) {
-            (false, true) => tracing::warn!("the proxy reaches no majority of the caches, and may miss purges"),
+            (false, true) => tracing::warn!("the proxy is partitioned from the majority of caches and may miss purges"),
             (true, false) => tracing::info!("the proxy has caught up with the purges of the other caches"),
             _ => {}
         }
@@ -87,21 +87,22 @@ impl CacheCluster {
     }
 
     /// Sends heartbeats to a daemon for as long as it is a member (U3).
-    async fn follow(self: Arc<Self>, node: NodeId) {
+    async fn send_heartbeats(self: Arc<Self>, node: NodeId) {
         loop {
             let (sent, lease) = (Instant::now(), self.options.lease);
             let call = encode(&CacheCall::Heartbeat { applied: self.applied(), lease });
-            let answer = self.peers.call(node, call, lease / 2, false).await.and_then(|bytes| decode(&bytes).ok_or(PeerFault::Unanswered));
-            let Some(pause) = self.take_catch_up(node, sent, answer) else { return };
+            let response =
+                self.peers.call(node, call, lease / 2, false).await.and_then(|bytes| decode(&bytes).ok_or(PeerFault::Unanswered));
+            let Some(pause) = self.handle_catch_up(node, sent, response) else { return };
             sleep_until(sent + pause).await;
         }
     }
 
     /// Handles a heartbeat response. Returns the delay until the next heartbeat, or `None` if the peer is no longer a member.
-    fn take_catch_up(&self, node: NodeId, sent: Instant, answer: Result<CatchUp, PeerFault>) -> Option<Duration> {
+    fn handle_catch_up(&self, node: NodeId, sent: Instant, response: Result<CatchUp, PeerFault>) -> Option<Duration> {
         let mut state = self.state();
         let other = state.others.get_mut(&node)?;
-        let pause = match answer {
+        let pause = match response {
             Err(PeerFault::Unanswered) => self.options.heartbeat,
             Err(PeerFault::NoCache) => {
                 other.has_cache = false;
@@ -124,7 +125,7 @@ impl CacheCluster {
     fn apply(&self, state: &mut SyncState, entries: Vec<Arc<PurgeEntry>>, reach: Option<&PurgeVector>) {
         let (now, mut has_gap) = ((self.wall)(), false);
         for entry in entries {
-            let known = state.journal.applied.of(entry.taker);
+            let known = state.journal.applied.of(entry.source);
             if entry.number > known {
                 has_gap |= entry.previous > known;
                 self.cache.purge_numbered(&entry.batch, entry.epoch, now);
@@ -137,7 +138,9 @@ impl CacheCluster {
             state.journal.applied.join(reach);
         }
         if has_gap && !PlantedBug::GapIgnored.is_planted() {
-            tracing::warn!("the cache is emptied: it has missed purges that the other daemon no longer has (proxy.cluster.journal_bytes)");
+            tracing::warn!(
+                "purging the whole cache: it missed purges that are no longer in the peer's journal (proxy.cluster.journal_bytes)"
+            );
             counter!("isochrone_proxy_purge_gaps_total").increment(1);
             self.cache.purge(&EVERYTHING, now);
         }
@@ -147,7 +150,7 @@ impl CacheCluster {
     }
 
     /// Applies a locally accepted purge and queues it for the next push (U1).
-    pub(super) fn take(&self, state: &mut SyncState, entry: Arc<PurgeEntry>) {
+    pub(super) fn accept(&self, state: &mut SyncState, entry: Arc<PurgeEntry>) {
         self.apply(state, vec![entry.clone()], None);
         state.unsent.push(entry);
         self.has_unsent.notify_one();
@@ -183,8 +186,8 @@ impl CacheCluster {
         for node in state.caches().map(|other| other.member.node) {
             let (cluster, body) = (self.clone(), body.clone());
             self.background.spawn(async move {
-                let answer = cluster.peers.call(node, body, cluster.options.lease / 2, false).await;
-                if let Some(report) = answer.ok().and_then(|bytes| decode(&bytes)) {
+                let response = cluster.peers.call(node, body, cluster.options.lease / 2, false).await;
+                if let Some(report) = response.ok().and_then(|bytes| decode(&bytes)) {
                     cluster.confirm(&mut cluster.state(), node, &report);
                 }
             });
@@ -219,9 +222,9 @@ impl CacheCluster {
     pub(crate) async fn answer_push(&self, entries: Vec<Arc<PurgeEntry>>) -> Option<FlushReport> {
         let (first, last) = (entries.first()?.clone(), entries.last()?.number);
         let (mut applied, mut flushed) = (self.applied.subscribe(), self.flushed.subscribe());
-        if timeout(self.options.heartbeat, applied.wait_for(|applied| applied.of(first.taker) >= first.previous)).await.is_ok() {
+        if timeout(self.options.heartbeat, applied.wait_for(|applied| applied.of(first.source) >= first.previous)).await.is_ok() {
             self.apply(&mut self.state(), entries, None);
-            drop(timeout(self.options.heartbeat, flushed.wait_for(|(flushed, _)| flushed.of(first.taker) >= last)).await);
+            drop(timeout(self.options.heartbeat, flushed.wait_for(|(flushed, _)| flushed.of(first.source) >= last)).await);
         }
         Some(self.report(&mut self.state()))
     }
@@ -229,7 +232,7 @@ impl CacheCluster {
     /// Handles a heartbeat and grants a lease (U4).
     pub(crate) fn answer_heartbeat(&self, from: NodeId, known: &PurgeVector, lease: Duration) -> CatchUp {
         let mut state = self.state();
-        state.granted.insert(from, end_of(lease));
+        state.granted.insert(from, lease_expiry(lease));
         if let Some(other) = state.others.get_mut(&from) {
             other.has_cache = true;
         }

@@ -13,10 +13,12 @@ use serde::{Deserialize, Serialize};
 use super::journal::PurgeVector;
 use crate::cache::{PurgeBatch, PurgeEpoch, Tag};
 
-/// A purge with its sequence number on the daemon that accepted it (`taker`).
+/// A purge with its sequence number on the daemon that accepted it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgeEntry {
-    pub(crate) taker: StoreId,
+    /// The daemon that accepted it.
+    #[serde(rename = "taker")]
+    pub(crate) source: StoreId,
     pub(crate) number: u64,
     /// The number of the previous purge. A restart leaves a gap in the numbers.
     pub(crate) previous: u64,
@@ -129,8 +131,8 @@ pub(crate) struct HomeCopy {
 pub(crate) struct WireFields(Vec<(String, Vec<u8>)>);
 
 impl WireFields {
-    pub(crate) fn of(fields: &HeaderMap) -> Self {
-        Self(fields.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect())
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        Self(headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect())
     }
 
     /// Returns `None` if a header is invalid, or if there are so many that adding another one later could panic.
@@ -139,11 +141,11 @@ impl WireFields {
         if self.0.len() > HEADERS_MAX {
             return None;
         }
-        let mut fields = HeaderMap::new();
+        let mut headers = HeaderMap::new();
         for (name, value) in &self.0 {
-            fields.try_append(name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value).ok()?).ok()?;
+            headers.try_append(name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value).ok()?).ok()?;
         }
-        Some(fields)
+        Some(headers)
     }
 }
 
@@ -169,7 +171,7 @@ mod tests {
     #[test]
     fn the_bytes_of_a_purge_and_of_a_heartbeat_are_pinned() {
         let batch = Purge { what: PurgeWhat::Tag("a".to_owned()), soft: true }.into();
-        let entry = PurgeEntry { taker: StoreId(9), number: 8, previous: 7, epoch: PurgeEpoch(6), batch };
+        let entry = PurgeEntry { source: StoreId(9), number: 8, previous: 7, epoch: PurgeEpoch(6), batch };
         assert_eq!(encode(&CacheCall::Push(vec![entry.into()]))[..], [0, 1, 9, 8, 7, 6, 0, 1, 3, 1, b'a', 0, 1]);
         assert_eq!(encode(&CacheCall::Heartbeat { applied: PurgeVector::default(), lease: Duration::from_secs(3) })[..], [1, 0, 3, 0]);
     }

@@ -43,7 +43,7 @@ impl KeyInput<'_> {
         if is_reduced {
             settings.recipe.add_parts(&self.headers, &mut parts);
         }
-        if let Some(port) = host.odd_port(client.is_https) {
+        if let Some(port) = host.non_default_port(client.is_https) {
             parts.add("port", itoa::Buffer::new().format(port).as_bytes());
         }
         // By default plain HTTP is the scheme that the key does not name.
@@ -58,7 +58,7 @@ impl KeyInput<'_> {
         let key_path = with_query(path, &chosen.key);
         let sent_query = if is_reduced { &chosen.sent } else { query };
         let sent_path = head.path_and_query().0;
-        let rewritten = settings.paths.inward(OwnUrl { query: sent_query, ..self.url }.values());
+        let rewritten = settings.paths.to_upstream(OwnUrl { query: sent_query, ..self.url }.values());
         let spelled = match () {
             () if rewritten.is_some() || self.resolves_dots || sent_path.is_empty() => Some(with_query(path, sent_query)),
             () if sent_query != query => Some(with_query(sent_path, sent_query)),

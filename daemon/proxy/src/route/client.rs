@@ -110,7 +110,7 @@ fn address_value(address: IpAddr) -> HeaderValue {
 }
 
 /// Interns a value for the life of the process. Its clones need no reference count, which all threads would contend for.
-fn lasting(text: String) -> HeaderValue {
+fn intern(text: String) -> HeaderValue {
     static TEXTS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut texts = lock(&TEXTS);
     let text = texts.get(text.as_str()).copied().unwrap_or_else(|| text.leak());
@@ -141,7 +141,7 @@ impl OwnMark {
         let name: String = name.chars().map(|c| if is_allowed(c) { c } else { '-' }).collect();
         let finds_loops = !name.is_empty();
         let name = if name.is_empty() { "isochrone".to_owned() } else { name };
-        Self { via: ["1.0", "1.1", "2", "3"].map(|version| lasting(format!("{version} {name}"))), name: lasting(name), finds_loops }
+        Self { via: ["1.0", "1.1", "2", "3"].map(|version| intern(format!("{version} {name}"))), name: intern(name), finds_loops }
     }
 
     /// Whether a request has already passed through this daemon.
@@ -153,22 +153,22 @@ impl OwnMark {
     }
 
     /// Adds the name to a request's `Via`, and to `CDN-Loop` if the request already has that header.
-    pub(super) fn sign_request(&self, fields: &mut HeaderMap, version: Version) {
-        self.sign(fields, version);
-        if fields.contains_key(CDN_LOOP) {
-            fields.append(CDN_LOOP, self.name.clone());
+    pub(super) fn sign_request(&self, headers: &mut HeaderMap, version: Version) {
+        self.sign(headers, version);
+        if headers.contains_key(CDN_LOOP) {
+            headers.append(CDN_LOOP, self.name.clone());
         }
     }
 
     /// Adds the name to a message's `Via`.
-    pub(super) fn sign(&self, fields: &mut HeaderMap, version: Version) {
-        let place = match version {
+    pub(super) fn sign(&self, headers: &mut HeaderMap, version: Version) {
+        let index = match version {
             Version::HTTP_09 | Version::HTTP_10 => 0,
             Version::HTTP_2 => 2,
             Version::HTTP_3 => 3,
             _ => 1,
         };
-        fields.append(VIA, self.via[place].clone());
+        headers.append(VIA, self.via[index].clone());
     }
 }
 
@@ -187,8 +187,8 @@ mod tests {
         AddressSet::parse(&TRUSTED.map(str::to_owned), &mut |fault| panic!("{fault}"))
     }
 
-    fn approach(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> ClientPath {
-        let fields =
+    fn client_path(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> ClientPath {
+        let headers =
             lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect();
         let client: IpAddr = client.parse().expect("an address");
         let visitor = Visitor {
@@ -199,7 +199,7 @@ mod tests {
             version: Version::HTTP_11,
             interim: Arc::new(NoInterim),
         };
-        ClientPath::of(Headers::Map(&fields), &visitor, &trusted(), uses_forwarded)
+        ClientPath::of(Headers::Map(&headers), &visitor, &trusted(), uses_forwarded)
     }
 
     proptest! {
@@ -225,7 +225,7 @@ mod tests {
         ];
         for (peer, hops, client) in cases {
             assert_eq!(
-                approach(peer, &[("x-forwarded-for", hops)], false).address,
+                client_path(peer, &[("x-forwarded-for", hops)], false).address,
                 client.parse::<IpAddr>().expect("an address"),
                 "{peer} <- {hops}"
             );
@@ -234,30 +234,32 @@ mod tests {
 
     #[test]
     fn only_a_trusted_proxy_can_report_that_a_client_used_https() {
-        assert!(approach("10.0.0.1", &[("x-forwarded-proto", "https")], false).is_https);
-        assert!(!approach("192.0.2.9", &[("x-forwarded-proto", "https")], false).is_https);
-        assert!(approach("10.0.0.1", &[("forwarded", "for=203.0.113.1;proto=https, for=10.0.0.2")], true).is_https);
-        assert!(!approach("10.0.0.1", &[("forwarded", "for=203.0.113.1;proto=https")], false).is_https);
+        assert!(client_path("10.0.0.1", &[("x-forwarded-proto", "https")], false).is_https);
+        assert!(!client_path("192.0.2.9", &[("x-forwarded-proto", "https")], false).is_https);
+        assert!(client_path("10.0.0.1", &[("forwarded", "for=203.0.113.1;proto=https, for=10.0.0.2")], true).is_https);
+        assert!(!client_path("10.0.0.1", &[("forwarded", "for=203.0.113.1;proto=https")], false).is_https);
     }
 
     #[test]
     fn origins_get_the_client_first_and_nothing_that_it_wrote() {
-        let approach = approach("10.0.0.1", &[("x-forwarded-for", "6.6.6.6, 203.0.113.1"), ("x-forwarded-for", "2001:db8::7")], false);
-        let mut fields = HeaderMap::new();
-        ClientPath { uses_forwarded: true, ..approach }.write_headers(&mut fields, &RequestHost::parse(b"shop.example").expect("a host"));
-        assert_eq!(fields["x-forwarded-for"], "203.0.113.1, 2001:db8::7, 10.0.0.1");
-        assert_eq!(fields["x-forwarded-proto"], "http");
-        assert_eq!(fields["forwarded"], "for=203.0.113.1;host=\"shop.example\";proto=http, for=\"[2001:db8::7]\", for=10.0.0.1");
+        let client_path =
+            client_path("10.0.0.1", &[("x-forwarded-for", "6.6.6.6, 203.0.113.1"), ("x-forwarded-for", "2001:db8::7")], false);
+        let mut headers = HeaderMap::new();
+        ClientPath { uses_forwarded: true, ..client_path }
+            .write_headers(&mut headers, &RequestHost::parse(b"shop.example").expect("a host"));
+        assert_eq!(headers["x-forwarded-for"], "203.0.113.1, 2001:db8::7, 10.0.0.1");
+        assert_eq!(headers["x-forwarded-proto"], "http");
+        assert_eq!(headers["forwarded"], "for=203.0.113.1;host=\"shop.example\";proto=http, for=\"[2001:db8::7]\", for=10.0.0.1");
     }
 
     #[test]
     fn a_daemon_recognises_its_own_name() {
         let mark = OwnMark::new("edge 1.eu");
-        let mut fields = HeaderMap::new();
-        assert!(!mark.is_in(Headers::Map(&fields)));
-        mark.sign_request(&mut fields, Version::HTTP_2);
-        assert_eq!((&fields["via"], fields.get("cdn-loop")), (&HeaderValue::from_static("2 edge-1.eu"), None));
-        assert!(mark.is_in(Headers::Map(&fields)) && !OwnMark::new("edge-2.eu").is_in(Headers::Map(&fields)));
+        let mut headers = HeaderMap::new();
+        assert!(!mark.is_in(Headers::Map(&headers)));
+        mark.sign_request(&mut headers, Version::HTTP_2);
+        assert_eq!((&headers["via"], headers.get("cdn-loop")), (&HeaderValue::from_static("2 edge-1.eu"), None));
+        assert!(mark.is_in(Headers::Map(&headers)) && !OwnMark::new("edge-2.eu").is_in(Headers::Map(&headers)));
 
         let mut through_cdn = HeaderMap::from_iter([(CDN_LOOP, HeaderValue::from_static("other"))]);
         mark.sign_request(&mut through_cdn, Version::HTTP_11);
@@ -266,8 +268,8 @@ mod tests {
         let elsewhere = HeaderMap::from_iter([(CDN_LOOP, HeaderValue::from_static("other; v=1, EDGE-1.eu; x=y"))]);
         assert!(mark.is_in(Headers::Map(&elsewhere)));
         let nameless = OwnMark::new("");
-        nameless.sign_request(&mut fields, Version::HTTP_11);
-        assert!(!nameless.is_in(Headers::Map(&fields)));
+        nameless.sign_request(&mut headers, Version::HTTP_11);
+        assert!(!nameless.is_in(Headers::Map(&headers)));
     }
 
     proptest! {
@@ -276,8 +278,8 @@ mod tests {
             let mut hops = forged.join(", ");
             hops.push_str(if forged.is_empty() { "203.0.113.1" } else { ", 203.0.113.1" });
             let client: IpAddr = "203.0.113.1".parse().expect("an address");
-            prop_assert_eq!(approach("10.0.0.1", &[("x-forwarded-for", &hops)], false).address, client);
-            prop_assert_eq!(approach("203.0.113.1", &[("x-forwarded-for", &hops)], false).address, client);
+            prop_assert_eq!(client_path("10.0.0.1", &[("x-forwarded-for", &hops)], false).address, client);
+            prop_assert_eq!(client_path("203.0.113.1", &[("x-forwarded-for", &hops)], false).address, client);
         }
     }
 }

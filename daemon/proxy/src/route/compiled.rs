@@ -11,7 +11,7 @@ use super::Policy;
 use super::client::ClientPath;
 use super::host::RequestHost;
 use super::pattern::AnyOf;
-use super::policy::field_changes;
+use super::policy::header_changes;
 use super::public_path::PathChange;
 use super::recipe::KeyRecipe;
 use super::target::normalise_query;
@@ -64,29 +64,29 @@ impl OwnUrl<'_> {
 }
 
 impl CompiledRoute {
-    /// Invalid settings are reported to `fault` and left out.
-    pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Self {
+    /// Invalid settings are reported to `report` and left out.
+    pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, report: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-        let recipe = KeyRecipe::new(&spec.key, fault);
+        let recipe = KeyRecipe::new(&spec.key, report);
         let shaping = (&spec.strip_prefix, &spec.rewrite, &spec.request_fields);
         let sharing = (spec.ttl, &spec.ttl_status, spec.default_ttl, spec.set_cookie, spec.cache_authorized);
         Self {
             caches_authorized: spec.cache_authorized.unwrap_or(profile == CacheProfile::Rfc9111 || recipe.counts(&AUTHORIZATION)),
             uses_slices: spec.slices.unwrap_or(true),
             fingerprint: xxh3_64(format!("{shaping:?}{sharing:?}").as_bytes()),
-            policy: Arc::new(Policy::of(profile, spec, fault)),
+            policy: Arc::new(Policy::of(profile, spec, report)),
             recipe,
-            bypass: AnyOf::new(spec.bypass_cookies.as_deref().unwrap_or_default(), fault),
-            paths: PathChange::new(texts(&spec.strip_prefix).as_deref(), texts(&spec.rewrite).as_deref(), fault),
-            redirect: redirect(spec, fault),
+            bypass: AnyOf::new(spec.bypass_cookies.as_deref().unwrap_or_default(), report),
+            paths: PathChange::new(texts(&spec.strip_prefix).as_deref(), texts(&spec.rewrite).as_deref(), report),
+            redirect: redirect(spec, report),
             respond: spec.respond.and_then(|code| {
                 let status = StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()));
                 status.or_else(|| {
-                    fault(format!("`respond` gives a status from 200 to 599; {code} is none"));
+                    report(format!("`respond` must be a status from 200 to 599, not {code}"));
                     None
                 })
             }),
-            request_headers: field_changes(&spec.request_fields, fault),
+            request_headers: header_changes(&spec.request_fields, report),
         }
     }
 
@@ -127,15 +127,15 @@ fn is_same_page(location: &str, own: &OwnUrl<'_>) -> bool {
         && query == own.query
 }
 
-fn redirect(spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Option<RedirectTarget> {
+fn redirect(spec: &RouteSpec, report: &mut impl FnMut(String)) -> Option<RedirectTarget> {
     let text = spec.redirect.as_deref().filter(|redirect| !redirect.is_empty())?;
-    let to = UrlTemplate::new(text).map_err(&mut *fault).ok()?;
+    let to = UrlTemplate::new(text).map_err(&mut *report).ok()?;
     if !["http://", "https://", "/"].iter().any(|start| to.literal_start().starts_with(start)) {
-        fault(format!("`redirect` leads to a URL or a path; `{text}` is neither"));
+        report(format!("`redirect` must be a URL or a path, not `{text}`"));
     }
     let status = spec.redirect_status.filter(|code| matches!(code, 301 | 302 | 303 | 307 | 308));
     if let Some(code) = spec.redirect_status.filter(|_| status.is_none()) {
-        fault(format!("`redirect_status` is 301, 302, 303, 307 or 308; {code} is none of them"));
+        report(format!("`redirect_status` must be 301, 302, 303, 307 or 308, not {code}"));
     }
     Some(RedirectTarget { to, status: status.and_then(|code| StatusCode::from_u16(code).ok()) })
 }

@@ -13,7 +13,7 @@ use super::compiled::{CompiledRoute, OwnUrl};
 use super::head::{Headers, RequestHead};
 use super::headers::{HeaderKind, wanted_protocol};
 use super::host::RequestHost;
-use super::refusal::{ALLOWED, RefusalForm, RouteRefusal, is_answered_here, refuse};
+use super::refusal::{ALLOWED, RefusalForm, RouteRefusal, is_handled_locally, refuse};
 use super::rules::{RuleFound, RuleInput};
 use super::target::{TargetPath, decode_path};
 use super::visible_headers::{VisibleHeaders, cookie_name};
@@ -196,8 +196,8 @@ impl Table {
     fn check_request(&self, head: &RequestHead<'_>, client: IpAddr, origin: &Arc<Origin>) -> Result<(), Box<DirectAnswer>> {
         let refusal = match () {
             () if head.summary.has_via && self.own_mark.is_in(head.headers) => RouteRefusal::Loop,
-            () if !head.is_read() && is_answered_here(head.method) => RouteRefusal::Method,
-            () if origin.is_closed_for(client) => RouteRefusal::Maintenance,
+            () if !head.is_read() && is_handled_locally(head.method) => RouteRefusal::Method,
+            () if origin.is_in_maintenance_for(client) => RouteRefusal::Maintenance,
             () if max_forwards(head.method, head.headers) == Some(0) => {
                 let mut response = refuse(StatusCode::NO_CONTENT, "", "", RefusalForm::Either, None);
                 response.headers_mut().insert(ALLOW, ALLOWED);
@@ -218,9 +218,9 @@ pub(super) fn max_forwards(method: &Method, headers: Headers<'_>) -> Option<u64>
 }
 
 pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, client: IpAddr, headers: Headers<'_>) -> Box<DirectAnswer> {
-    let (status, word, detail, form) = (refusal.status(), refusal.word(), refusal.to_string(), RefusalForm::of(headers));
-    let response = origin.map_or_else(|| refuse(status, word, &detail, form, None), |origin| origin.refuse(status, word, &detail, form));
-    Box::new(DirectAnswer { response, reason: word, client, origin: origin.cloned(), rule: None })
+    let (status, token, detail, form) = (refusal.status(), refusal.token(), refusal.to_string(), RefusalForm::of(headers));
+    let response = origin.map_or_else(|| refuse(status, token, &detail, form, None), |origin| origin.refuse(status, token, &detail, form));
+    Box::new(DirectAnswer { response, reason: token, client, origin: origin.cloned(), rule: None })
 }
 
 impl Location<'_, '_> {
@@ -251,7 +251,7 @@ fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, 
         (response, "redirect")
     } else {
         let status = settings.respond?;
-        (origin.refuse(status, "rule", "a rule of this site gives this response", RefusalForm::of(headers)), "rule")
+        (origin.refuse(status, "rule", "this response is set by a rule of this site", RefusalForm::of(headers)), "rule")
     };
     settings.policy.apply_response_headers(response.headers_mut());
     Some(Box::new(DirectAnswer { response, reason, client: url.client.address, origin: Some(origin.clone()), rule }))

@@ -34,13 +34,13 @@ impl RequestHost {
     }
 
     /// The port, unless it is the scheme's default.
-    pub(super) fn odd_port(&self, is_https: bool) -> Option<u16> {
+    pub(super) fn non_default_port(&self, is_https: bool) -> Option<u16> {
         self.port.filter(|port| *port != if is_https { 443 } else { 80 })
     }
 
     /// Whether `text` is exactly what [`RequestHost::authority`] returns.
     pub(super) fn is_written(&self, text: &[u8], is_https: bool) -> bool {
-        match (text.strip_prefix(self.name.as_bytes()), self.odd_port(is_https)) {
+        match (text.strip_prefix(self.name.as_bytes()), self.non_default_port(is_https)) {
             (Some(rest), None) => rest.is_empty(),
             (Some([b':', first, ..]), Some(_)) => *first != b'0',
             _ => false,
@@ -49,7 +49,7 @@ impl RequestHost {
 
     /// The host and port as they appear in a URL.
     pub(super) fn authority(&self, is_https: bool) -> String {
-        match self.odd_port(is_https) {
+        match self.non_default_port(is_https) {
             Some(port) => format!("{}:{port}", self.name),
             None => self.name.as_ref().to_owned(),
         }
@@ -79,7 +79,7 @@ pub(super) struct HostIndex {
 
 /// Why a host cannot be assigned to an origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum HostFault {
+pub(super) enum HostError {
     /// It is not a valid name.
     Name,
     /// It already belongs to this origin.
@@ -88,16 +88,16 @@ pub(super) enum HostFault {
 
 impl HostIndex {
     /// Assigns a host, a wildcard or `*` to an origin.
-    pub(super) fn insert(&mut self, host: &str, origin: usize) -> Result<(), HostFault> {
+    pub(super) fn insert(&mut self, host: &str, origin: usize) -> Result<(), HostError> {
         let host = host.to_ascii_lowercase();
         let before = match host.strip_prefix('*') {
             Some("") => self.any.replace(origin),
             Some(suffix) if suffix.strip_prefix('.').is_some_and(is_name) => self.wildcards.insert(suffix.into(), origin),
-            Some(_) => return Err(HostFault::Name),
+            Some(_) => return Err(HostError::Name),
             None if is_name(&host) => self.exact.insert(host.into(), origin),
-            None => return Err(HostFault::Name),
+            None => return Err(HostError::Name),
         };
-        before.map_or(Ok(()), |before| Err(HostFault::Taken(before)))
+        before.map_or(Ok(()), |before| Err(HostError::Taken(before)))
     }
 
     /// The origin of a name in lower case.
@@ -203,9 +203,9 @@ mod tests {
     fn a_host_belongs_to_one_origin() {
         let mut hosts = HostIndex::default();
         assert_eq!(hosts.insert("Shop.example", 0), Ok(()));
-        assert_eq!(hosts.insert("shop.example", 1), Err(HostFault::Taken(0)));
+        assert_eq!(hosts.insert("shop.example", 1), Err(HostError::Taken(0)));
         for bad in ["", "*x.example", "http://shop.example", "shop.example:80", "a.*.example"] {
-            assert_eq!(hosts.insert(bad, 1), Err(HostFault::Name), "{bad}");
+            assert_eq!(hosts.insert(bad, 1), Err(HostError::Name), "{bad}");
         }
         assert_eq!(hosts.find("unknown.example"), None);
     }

@@ -47,7 +47,7 @@ pub(super) fn language<'a>(accepted: &[u8], languages: &'a [HeaderValue]) -> Opt
     for range in accepted.split(|byte| *byte == b',').filter_map(|range| str::from_utf8(range).ok()) {
         let (tag, weight) = range.split_once(';').map_or((range, 1000), |(tag, weight)| (tag, per_mille(weight)));
         if weight > best.0
-            && let Some(found) = spoken(languages, tag.trim().as_bytes())
+            && let Some(found) = find_language(languages, tag.trim().as_bytes())
         {
             best = (weight, found);
         }
@@ -55,13 +55,13 @@ pub(super) fn language<'a>(accepted: &[u8], languages: &'a [HeaderValue]) -> Opt
     Some(best.1)
 }
 
-fn spoken<'a>(languages: &'a [HeaderValue], range: &[u8]) -> Option<&'a HeaderValue> {
+fn find_language<'a>(languages: &'a [HeaderValue], range: &[u8]) -> Option<&'a HeaderValue> {
     let exact = languages.iter().find(|language| language.as_bytes().eq_ignore_ascii_case(range));
-    exact.or_else(|| languages.iter().find(|language| is_spoken(language.as_bytes(), range)))
+    exact.or_else(|| languages.iter().find(|language| matches_range(language.as_bytes(), range)))
 }
 
 /// Whether a language matches a range. `de` and `de-CH` both get `de`, and `de` gets `de-CH` from a site that has no other German.
-fn is_spoken(language: &[u8], range: &[u8]) -> bool {
+fn matches_range(language: &[u8], range: &[u8]) -> bool {
     let (short, long) = if language.len() < range.len() { (language, range) } else { (range, language) };
     !short.is_empty() && long[..short.len()].eq_ignore_ascii_case(short) && long.get(short.len()).is_none_or(|next| *next == b'-')
 }
@@ -93,8 +93,8 @@ mod tests {
             ("f", "en"),
             ("", "en"),
         ];
-        for (asked, expected) in cases {
-            assert_eq!(language(asked.as_bytes(), &languages).expect("a default"), expected, "{asked}");
+        for (accepted, expected) in cases {
+            assert_eq!(language(accepted.as_bytes(), &languages).expect("a default"), expected, "{accepted}");
         }
         assert_eq!(language(b"", &[]), None);
     }
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(device("Mozilla/5.0 (iPad; CPU OS 12_0 like Mac OS X) Version/12.0 Mobile/15E148 Safari/604.1"), DeviceKind::Desktop);
         assert_eq!(device("curl/8.0"), DeviceKind::Desktop);
         for device in [DeviceKind::Mobile, DeviceKind::Desktop] {
-            assert_eq!(DeviceKind::of(None, Some(device.user_agent().as_bytes())), device, "what stands for a kind is of that kind");
+            assert_eq!(DeviceKind::of(None, Some(device.user_agent().as_bytes())), device, "the substitute User-Agent has the same class");
         }
     }
 }

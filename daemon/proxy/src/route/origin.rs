@@ -14,7 +14,7 @@ use super::host::RequestHost;
 use super::policy::overlay;
 use super::public_path::InnerAddresses;
 use super::ranges::AddressSet;
-use super::refusal::{RefusalForm, refuse, word_of};
+use super::refusal::{RefusalForm, refuse, token_of};
 use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
 use super::table::TableFault;
 use crate::body::ResponseBody;
@@ -65,13 +65,13 @@ impl Origin {
     /// Compiles an origin. Errors and warnings about ineffective settings are added to `faults`.
     pub(super) fn new(spec: &OriginSpec, purge_clients: &AddressSet, faults: &mut Vec<TableFault>) -> Self {
         let mut general = Vec::new();
-        let mut fault = |reason: String| general.push(reason);
-        let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &mut fault));
-        let upstream_host = upstream_host(spec, &mut fault);
-        let pages = pages(&spec.errors, &mut fault);
-        let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut fault);
-        let own_purge_clients = AddressSet::parse(&spec.purge_clients, &mut fault);
-        let denied = AddressSet::parse(&spec.deny, &mut fault);
+        let mut report = |reason: String| general.push(reason);
+        let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &mut report));
+        let upstream_host = upstream_host(spec, &mut report);
+        let pages = pages(&spec.errors, &mut report);
+        let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut report);
+        let own_purge_clients = AddressSet::parse(&spec.purge_clients, &mut report);
+        let denied = AddressSet::parse(&spec.deny, &mut report);
         let (mut conditions, mut routes) = (Vec::new(), Vec::new());
         for rule in &spec.rules {
             let mut reasons = Vec::new();
@@ -120,10 +120,10 @@ impl Origin {
     pub(super) fn warnings(&self) -> impl Iterator<Item = TableFault> {
         self.unreachable.iter().filter_map(|&(index, shadowing)| {
             let name = |earlier: usize| {
-                self.spec.rules[earlier].line.map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule in line {line}"))
+                self.spec.rules[earlier].line.map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"))
             };
             let shadowed =
-                shadowing.map(|earlier| format!("it never holds: {} comes first and holds for all of its requests", name(earlier)));
+                shadowing.map(|earlier| format!("the rule never matches: {} comes first and matches all of its requests", name(earlier)));
             let reason = self.rules.as_slice()[index].impossible().or(shadowed)?;
             Some(TableFault { is_warning: true, ..TableFault::error(&self.name, self.spec.rules[index].line, reason) })
         })
@@ -142,12 +142,12 @@ impl Origin {
     }
 
     /// Whether clients in private networks may purge its entries.
-    pub(super) fn lets_private_purge(&self) -> bool {
+    pub(super) fn allows_private_purges(&self) -> bool {
         self.purge_clients.has_private()
     }
 
     /// Whether maintenance mode blocks `client`.
-    pub(super) fn is_closed_for(&self, client: IpAddr) -> bool {
+    pub(super) fn is_in_maintenance_for(&self, client: IpAddr) -> bool {
         self.spec.maintenance && !self.maintenance_allow.contains(client)
     }
 
@@ -155,29 +155,29 @@ impl Origin {
     /// internal.
     #[must_use]
     pub fn fail(&self, status: StatusCode, detail: &str, form: RefusalForm) -> Response<ResponseBody> {
-        self.refuse(status, &word_of(status), detail, form)
+        self.refuse(status, &token_of(status), detail, form)
     }
 
-    pub(super) fn refuse(&self, status: StatusCode, word: &str, detail: &str, form: RefusalForm) -> Response<ResponseBody> {
+    pub(super) fn refuse(&self, status: StatusCode, token: &str, detail: &str, form: RefusalForm) -> Response<ResponseBody> {
         let code = status.as_u16();
         let page = |range| self.pages.iter().find(|(named, _)| *named == range).map(|(_, page)| page);
-        refuse(status, word, detail, form, page(StatusRange::One(code)).or_else(|| page(StatusRange::Class(code / 100))))
+        refuse(status, token, detail, form, page(StatusRange::One(code)).or_else(|| page(StatusRange::Class(code / 100))))
     }
 
     /// The matching rule. A rule whose redirect would lead to the request's own URL is skipped.
     pub(super) fn find_rule(&self, input: &RuleInput<'_>, own: &OwnUrl<'_>) -> RuleFound {
-        self.rules.find(input, |place| self.is_passed_over(place, own))
+        self.rules.find(input, |index| self.is_skipped_redirect(index, own))
     }
 
     /// Whether a rule has a redirect that does not apply to this request.
-    pub(super) fn is_passed_over(&self, place: usize, own: &OwnUrl<'_>) -> bool {
-        let has_own_redirect = self.spec.rules[place].route.redirect.as_ref().is_some_and(|redirect| !redirect.is_empty());
-        has_own_redirect && self.routes[place].redirect(own).is_none()
+    pub(super) fn is_skipped_redirect(&self, index: usize, own: &OwnUrl<'_>) -> bool {
+        let has_own_redirect = self.spec.rules[index].route.redirect.as_ref().is_some_and(|redirect| !redirect.is_empty());
+        has_own_redirect && self.routes[index].redirect(own).is_none()
     }
 
     /// The route of `rule`, or the base route for `None`.
     pub(super) fn route(&self, rule: Option<usize>) -> &Arc<CompiledRoute> {
-        rule.map_or(&self.base, |place| &self.routes[place])
+        rule.map_or(&self.base, |index| &self.routes[index])
     }
 }
 
@@ -193,16 +193,16 @@ fn digest<'a>(spec: &OriginSpec, routes: impl Iterator<Item = &'a Arc<CompiledRo
     xxh3_64(format!("{:?}{fingerprints:?}", without_lines(spec)).as_bytes())
 }
 
-fn upstream_host(spec: &OriginSpec, fault: &mut impl FnMut(String)) -> Option<HeaderValue> {
+fn upstream_host(spec: &OriginSpec, report: &mut impl FnMut(String)) -> Option<HeaderValue> {
     let text = spec.transfer.host.as_deref()?;
     let value = HeaderValue::from_str(text).ok().filter(|value| RequestHost::parse(value.as_bytes()).is_some());
     if value.is_none() {
-        fault(format!("`{text}` is no host that an upstream could be told"));
+        report(format!("`{text}` is not a valid Host header for an upstream"));
     }
     value
 }
 
-fn pages(errors: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> Vec<(StatusRange, Bytes)> {
+fn pages(errors: &BTreeMap<String, String>, report: &mut impl FnMut(String)) -> Vec<(StatusRange, Bytes)> {
     let mut pages = Vec::new();
     for (status, page) in errors {
         let range = match status.strip_suffix("xx") {
@@ -211,7 +211,7 @@ fn pages(errors: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> V
         };
         match range {
             Some(range) => pages.push((range, Bytes::from(page.clone()))),
-            None => fault(format!("`{status}` is neither a status, such as 502, nor a class: 4xx or 5xx")),
+            None => report(format!("`{status}` is neither a status, such as 502, nor a class: 4xx or 5xx")),
         }
     }
     pages

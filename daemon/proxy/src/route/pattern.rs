@@ -125,14 +125,14 @@ fn last_line(error: &regex::Error) -> String {
 pub(super) struct AnyOf(Box<[RulePattern]>);
 
 impl AnyOf {
-    /// Compiles `texts`. Invalid ones are reported to `fault` and left out.
-    pub(super) fn new<T: AsRef<str>>(texts: &[T], fault: &mut impl FnMut(String)) -> Self {
-        Self(texts.iter().filter_map(|text| RulePattern::new(text.as_ref()).map_err(&mut *fault).ok()).collect())
+    /// Compiles `texts`. Invalid ones are reported to `report` and left out.
+    pub(super) fn new<T: AsRef<str>>(texts: &[T], report: &mut impl FnMut(String)) -> Self {
+        Self(texts.iter().filter_map(|text| RulePattern::new(text.as_ref()).map_err(&mut *report).ok()).collect())
     }
 
     /// Compiles path patterns in the same way.
-    pub(super) fn for_paths(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
-        Self(texts.iter().filter_map(|text| RulePattern::for_path(text).map_err(&mut *fault).ok()).collect())
+    pub(super) fn for_paths(texts: &[String], report: &mut impl FnMut(String)) -> Self {
+        Self(texts.iter().filter_map(|text| RulePattern::for_path(text).map_err(&mut *report).ok()).collect())
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -54,8 +54,8 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Resolves a route's settings, with its profile's defaults. Invalid headers are reported to `fault` and left out.
-    pub(super) fn of(profile: CacheProfile, spec: &RouteSpec, fault: &mut impl FnMut(String)) -> Self {
+    /// Resolves a route's settings, with its profile's defaults. Invalid headers are reported to `report` and left out.
+    pub(super) fn of(profile: CacheProfile, spec: &RouteSpec, report: &mut impl FnMut(String)) -> Self {
         let default = Self::of_profile(profile);
         let freshness = FreshnessOptions {
             set_cookie: spec.set_cookie.map_or(default.freshness.set_cookie, set_cookie),
@@ -82,7 +82,7 @@ impl Policy {
             is_compressed: spec.compress.unwrap_or(default.is_compressed),
             shield: spec.shield,
             rate_limit: spec.rate_limit.filter(|limit| limit.requests > 0),
-            response_fields: field_changes(&spec.response_fields, fault),
+            response_fields: header_changes(&spec.response_fields, report),
             ..default
         }
     }
@@ -113,28 +113,28 @@ impl Policy {
     }
 
     /// Sets and removes the route's response headers.
-    pub(super) fn apply_response_headers(&self, fields: &mut HeaderMap) {
-        apply(&self.response_fields, fields);
+    pub(super) fn apply_response_headers(&self, headers: &mut HeaderMap) {
+        apply(&self.response_fields, headers);
     }
 
     /// Describes the settings, one per line.
     pub(super) fn describe(&self) -> Vec<String> {
         let mut lines = vec![format!("cache: {}", if self.is_cached { "on" } else { "off" })];
-        let mut tell = |name: &str, value: Option<Duration>| lines.extend(value.map(|value| format!("{name}: {value:?}")));
+        let mut add_line = |name: &str, value: Option<Duration>| lines.extend(value.map(|value| format!("{name}: {value:?}")));
         let some = |value: Duration| (!value.is_zero()).then_some(value);
-        tell("ttl", self.freshness.ttl);
-        self.freshness.ttl_status.iter().for_each(|(status, ttl)| tell(&format!("ttl of {status}"), Some(*ttl)));
-        tell("ttl where the origin says nothing", some(self.freshness.default_ttl));
-        tell("ttl told to browsers", self.browser_ttl);
-        tell("stale while revalidating", some(self.freshness.stale_while_revalidate));
-        tell("stale on errors", some(self.freshness.stale_if_error));
-        tell("stale while the origin is away", some(self.freshness.stale_on_disconnect));
+        add_line("ttl", self.freshness.ttl);
+        self.freshness.ttl_status.iter().for_each(|(status, ttl)| add_line(&format!("ttl for status {status}"), Some(*ttl)));
+        add_line("default ttl", some(self.freshness.default_ttl));
+        add_line("browser ttl", self.browser_ttl);
+        add_line("stale while revalidate", some(self.freshness.stale_while_revalidate));
+        add_line("stale if error", some(self.freshness.stale_if_error));
+        add_line("stale if the origin is unreachable", some(self.freshness.stale_on_disconnect));
         lines.push(match self.freshness.set_cookie {
-            SetCookie::Pass => "answers with Set-Cookie: not stored".to_owned(),
-            SetCookie::Store => "answers with Set-Cookie: stored as they are".to_owned(),
-            SetCookie::Strip => "answers with Set-Cookie: stored without it".to_owned(),
+            SetCookie::Pass => "responses with Set-Cookie: not stored".to_owned(),
+            SetCookie::Store => "responses with Set-Cookie: stored with the header".to_owned(),
+            SetCookie::Strip => "responses with Set-Cookie: stored without the header".to_owned(),
         });
-        lines.push(format!("compression: {}", if self.is_compressed { "here" } else { "the origin's" }));
+        lines.push(format!("compression: {}", if self.is_compressed { "by the proxy" } else { "left to the origin" }));
         lines
     }
 }
@@ -147,28 +147,28 @@ const fn set_cookie(spec: SetCookieSpec) -> SetCookie {
     }
 }
 
-/// Applies changes returned by [`field_changes`].
-pub(super) fn apply(changes: &[(HeaderName, Option<HeaderValue>)], fields: &mut HeaderMap) {
+/// Applies changes returned by [`header_changes`].
+pub(super) fn apply(changes: &[(HeaderName, Option<HeaderValue>)], headers: &mut HeaderMap) {
     for (name, value) in changes {
         match value {
-            Some(value) => drop(fields.insert(name, value.clone())),
-            None => drop(fields.remove(name)),
+            Some(value) => drop(headers.insert(name, value.clone())),
+            None => drop(headers.remove(name)),
         }
     }
 }
 
-/// Parses headers to set, or to remove if the value is empty. Invalid ones are reported to `fault` and left out.
-pub(super) fn field_changes(texts: &BTreeMap<String, String>, fault: &mut impl FnMut(String)) -> Vec<(HeaderName, Option<HeaderValue>)> {
+/// Parses headers to set, or to remove if the value is empty. Invalid ones are reported to `report` and left out.
+pub(super) fn header_changes(texts: &BTreeMap<String, String>, report: &mut impl FnMut(String)) -> Vec<(HeaderName, Option<HeaderValue>)> {
     let change = |(name, text): (&String, &String)| {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
-            fault(format!("`{name}` is not a valid header name"));
+            report(format!("`{name}` is not a valid header name"));
             return None;
         };
         if text.is_empty() {
             return Some((name, None));
         }
         let value = HeaderValue::from_str(text)
-            .map_err(|_| fault(format!("the value of `{name}` has characters that a field cannot have")))
+            .map_err(|_| report(format!("the value of `{name}` has characters that are not allowed in a header")))
             .ok()?;
         Some((name, Some(value)))
     };

@@ -26,9 +26,9 @@ impl InnerAddresses {
             let base = if path.is_empty() { String::new() } else { format!("/{}", path.trim_end_matches('/')) };
             Some(InnerAddress { host: RequestHost::parse(authority.as_bytes())?, base: base.into() })
         });
-        let told =
+        let configured =
             spec.transfer.host.iter().filter_map(|host| Some(InnerAddress { host: RequestHost::parse(host.as_bytes())?, base: "".into() }));
-        Self(upstreams.chain(told).collect())
+        Self(upstreams.chain(configured).collect())
     }
 
     /// The host of the first upstream.
@@ -54,15 +54,15 @@ pub(super) struct PathChange {
 }
 
 impl PathChange {
-    /// Invalid settings are reported to `fault` and left out.
-    pub(super) fn new(strip_prefix: Option<&str>, rewrite: Option<&str>, fault: &mut impl FnMut(String)) -> Self {
+    /// Invalid settings are reported to `report` and left out.
+    pub(super) fn new(strip_prefix: Option<&str>, rewrite: Option<&str>, report: &mut impl FnMut(String)) -> Self {
         let stripped = strip_prefix.map(|prefix| prefix.trim_end_matches('/')).filter(|prefix| !prefix.is_empty());
         if let Some(prefix) = stripped.filter(|prefix| !prefix.starts_with('/')) {
-            fault(format!("`strip_prefix` begins with a slash; `{prefix}` does not"));
+            report(format!("`strip_prefix` must start with a slash, but is `{prefix}`"));
         }
-        let rewrite = rewrite.and_then(|text| UrlTemplate::new(text).map_err(&mut *fault).ok());
+        let rewrite = rewrite.and_then(|text| UrlTemplate::new(text).map_err(&mut *report).ok());
         if rewrite.as_ref().is_some_and(|template| !template.literal_start().starts_with('/')) {
-            fault("`rewrite` gives a path, which begins with a slash".to_owned());
+            report("`rewrite` must be a path that starts with a slash".to_owned());
         }
         // Requests are compared in normal form.
         let normal = |prefix: &str| TargetPath::parse(prefix).map_or_else(|_| prefix.into(), |path| path.text.into());
@@ -75,7 +75,7 @@ impl PathChange {
     }
 
     /// The upstream target, or `None` if it is unchanged.
-    pub(super) fn inward(&self, values: TemplateValues<'_>) -> Option<String> {
+    pub(super) fn to_upstream(&self, values: TemplateValues<'_>) -> Option<String> {
         let stripped = self.stripped.as_deref().and_then(|prefix| below(values.path, prefix));
         if stripped.is_none() && self.rewrite.is_none() {
             return None;
@@ -94,7 +94,7 @@ impl PathChange {
     }
 
     /// Maps an origin's path to the public one. A path that already starts with the stripped prefix is assumed to be public.
-    fn outward(&self, path: &str) -> String {
+    fn to_public(&self, path: &str) -> String {
         let path = match self.rewrite.as_ref().and_then(UrlTemplate::prefix_of_path) {
             Some(prefix) if !prefix.is_empty() => below(path, prefix.trim_end_matches('/')).unwrap_or(path),
             _ => path,
@@ -124,7 +124,7 @@ impl PathChange {
         }
         let path_end = rest.find(['?', '#']).unwrap_or(rest.len());
         let path = if path_end == 0 { "/" } else { &rest[..path_end] };
-        let mut public = self.outward(inner.without_base(path));
+        let mut public = self.to_public(inner.without_base(path));
         if (is_inner || front.is_empty()) && public[1.min(public.len())..].trim_start_matches('\t').starts_with(['/', '\\']) {
             // Browsers read `//host` and `/\host` as another site.
             public.insert_str(0, "/.");
@@ -137,14 +137,14 @@ impl PathChange {
     pub(super) fn cookie(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
         let mut is_changed = false;
         let mut parts = Vec::new();
-        for (place, part) in value.split(';').enumerate() {
+        for (index, part) in value.split(';').enumerate() {
             let (name, content) = part.split_once('=').map_or((part, ""), |(name, content)| (name.trim(), content.trim()));
-            if place > 0 && name.eq_ignore_ascii_case("domain") && is_inner_domain(content, own, inner) {
+            if index > 0 && name.eq_ignore_ascii_case("domain") && is_inner_domain(content, own, inner) {
                 is_changed = true;
                 continue;
             }
-            if place > 0 && name.eq_ignore_ascii_case("path") && content.starts_with('/') {
-                let public = self.outward(inner.without_base(content));
+            if index > 0 && name.eq_ignore_ascii_case("path") && content.starts_with('/') {
+                let public = self.to_public(inner.without_base(content));
                 let public = if content == "/" && public.len() > 1 { public.trim_end_matches('/') } else { &public };
                 if public != content {
                     is_changed = true;
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     fn change(strip_prefix: Option<&str>, rewrite: Option<&str>) -> PathChange {
-        PathChange::new(strip_prefix, rewrite, &mut |fault| panic!("{fault}"))
+        PathChange::new(strip_prefix, rewrite, &mut |report| panic!("{report}"))
     }
 
     fn inner(urls: &[&str], host: Option<&str>) -> InnerAddresses {
@@ -215,7 +215,7 @@ mod tests {
         ];
         for (strip, rewrite, path, query, expected) in cases {
             let values = TemplateValues { host: "shop.example", path, query };
-            assert_eq!(change(strip, rewrite).inward(values).as_deref(), expected, "{strip:?} {rewrite:?} {path}");
+            assert_eq!(change(strip, rewrite).to_upstream(values).as_deref(), expected, "{strip:?} {rewrite:?} {path}");
         }
     }
 

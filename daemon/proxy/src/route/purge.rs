@@ -14,9 +14,9 @@ use super::{Origin, Table};
 use crate::cache::{PurgeBatch, PurgeWhat, TAG_BYTES_MAX, TAGS_MAX};
 
 /// The headers in which plugins send their purge key.
-const KEY_FIELDS: [&str; 4] = ["x-purge-key", "fastly-key", "x-auth-key", "authorization"];
+const KEY_HEADERS: [&str; 4] = ["x-purge-key", "fastly-key", "x-auth-key", "authorization"];
 /// The ASCII characters that browsers percent-encode in a typed URL. They encode all non-ASCII characters too.
-const UNTYPED: &AsciiSet = &CONTROLS.add(b' ');
+const BROWSER_ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 
 /// Why a purge is refused. Nothing was purged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +25,7 @@ pub enum PurgeFault {
     #[error("{0}")]
     Malformed(String),
     /// No origin serves the host.
-    #[error("no origin answers for the host {0}")]
+    #[error("no origin serves the host {0}")]
     UnknownHost(String),
     /// The host belongs to an origin that the caller may not purge.
     #[error("this key may not purge {0}")]
@@ -63,15 +63,15 @@ impl PurgeRights {
 
 impl Origin {
     /// Whether a request carries the origin's purge key. Hashes are compared, so timing reveals nothing about the key.
-    fn has_key_in(&self, fields: &HeaderMap) -> bool {
+    fn has_key_in(&self, headers: &HeaderMap) -> bool {
         let Some(sum) = &self.spec.purge.key else { return false };
-        let keys = KEY_FIELDS.iter().filter_map(|name| fields.get(*name)?.to_str().ok());
+        let keys = KEY_HEADERS.iter().filter_map(|name| headers.get(*name)?.to_str().ok());
         keys.map(|key| key.strip_prefix("Bearer ").unwrap_or(key).trim())
             .any(|key| !key.is_empty() && Sha256::digest(key)[..] == sum.as_bytes()[..])
     }
 
-    pub(super) fn takes_purges_of(&self, client: IpAddr, fields: &HeaderMap) -> bool {
-        self.may_purge(client) || self.has_key_in(fields)
+    pub(super) fn accepts_purges_from(&self, client: IpAddr, headers: &HeaderMap) -> bool {
+        self.may_purge(client) || self.has_key_in(headers)
     }
 }
 
@@ -84,8 +84,8 @@ impl Table {
 
     /// The rights that the purge key in these headers grants, if any.
     #[must_use]
-    pub fn rights_of_key(&self, fields: &HeaderMap) -> Option<PurgeRights> {
-        PurgeRights::of(self.origins().iter().filter(|origin| origin.has_key_in(fields)))
+    pub fn rights_of_key(&self, headers: &HeaderMap) -> Option<PurgeRights> {
+        PurgeRights::of(self.origins().iter().filter(|origin| origin.has_key_in(headers)))
     }
 
     /// Resolves purge targets as users write them to the form used in cache keys. Purges of tags and of everything are limited to `rights`.
@@ -94,7 +94,7 @@ impl Table {
     /// [`PurgeFault`].
     pub fn resolve_purge(&self, written: Vec<PurgeWhat>, soft: bool, rights: &PurgeRights) -> Result<PurgeBatch, PurgeFault> {
         if written.len() > TAGS_MAX {
-            return Err(PurgeFault::Malformed(format!("a purge names {TAGS_MAX} things at most; this one has {}", written.len())));
+            return Err(PurgeFault::Malformed(format!("a purge may have at most {TAGS_MAX} targets; this one has {}", written.len())));
         }
         let mut targets = Vec::new();
         for what in written {
@@ -102,9 +102,9 @@ impl Table {
                 PurgeWhat::All(false) => return Err(PurgeFault::Malformed("\"all\": false purges nothing".to_owned())),
                 PurgeWhat::All(true) => targets.push(what),
                 PurgeWhat::Tag(tag) => targets.push(checked_tag(tag)?),
-                PurgeWhat::Host(host) => targets.push(PurgeWhat::Host(self.place_of(&host, rights)?.host.into())),
-                PurgeWhat::Prefix(prefix) => targets.push(PurgeWhat::Prefix(self.place_of(&prefix, rights)?.prefix())),
-                PurgeWhat::Url(url) => targets.extend(self.place_of(&url, rights)?.pages().into_iter().map(PurgeWhat::Url)),
+                PurgeWhat::Host(host) => targets.push(PurgeWhat::Host(self.parse_purge_url(&host, rights)?.host.into())),
+                PurgeWhat::Prefix(prefix) => targets.push(PurgeWhat::Prefix(self.parse_purge_url(&prefix, rights)?.prefix())),
+                PurgeWhat::Url(url) => targets.extend(self.parse_purge_url(&url, rights)?.pages().into_iter().map(PurgeWhat::Url)),
             }
         }
         let origins = rights.origins.iter().filter(|_| !rights.is_for_all).map(|origin| origin.id).collect();
@@ -112,43 +112,43 @@ impl Table {
     }
 
     /// Parses a URL with or without a scheme.
-    fn place_of(&self, url: &str, rights: &PurgeRights) -> Result<PurgePlace<'_>, PurgeFault> {
+    fn parse_purge_url(&self, url: &str, rights: &PurgeRights) -> Result<PurgeUrl<'_>, PurgeFault> {
         let rest = url.trim().split('#').next().unwrap_or_default();
         let rest = rest.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])).map_or(rest, |(_, rest)| rest);
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let lacks_host = || PurgeFault::Malformed(format!("{url:?} does not begin with a host, as shop.example/news does"));
+        let lacks_host = || PurgeFault::Malformed(format!("{url:?} must start with a host, as in shop.example/news"));
         let host = RequestHost::parse(authority.as_bytes()).ok_or_else(lacks_host)?.name;
         let origin = self.origin_of(&host).ok_or_else(|| PurgeFault::UnknownHost(host.to_string()))?;
         if !rights.is_for_all && !rights.origins.iter().any(|allowed| allowed.name == origin.name) {
             return Err(PurgeFault::Forbidden(host.into()));
         }
-        let target = utf8_percent_encode(target, UNTYPED).to_string();
+        let target = utf8_percent_encode(target, BROWSER_ESCAPED).to_string();
         let (path, query) = target.split_once('?').map_or((target.as_str(), None), |(path, query)| (path, Some(query.to_owned())));
         let path = TargetPath::parse(path).map_err(|fault| PurgeFault::Malformed(fault.to_string()))?.text.into_owned();
-        Ok(PurgePlace { origin, host, path, query })
+        Ok(PurgeUrl { origin, host, path, query })
     }
 }
 
 fn checked_tag(tag: String) -> Result<PurgeWhat, PurgeFault> {
     if tag.len() > TAG_BYTES_MAX {
-        return Err(PurgeFault::Malformed(format!("a tag has {TAG_BYTES_MAX} bytes at most; this one has {}", tag.len())));
+        return Err(PurgeFault::Malformed(format!("a tag may have at most {TAG_BYTES_MAX} bytes; this one has {}", tag.len())));
     }
     // TYPO3 tags include the site's name, which is free text.
     if tag.is_empty() || tag.contains([' ', '\t', ',', '"']) && !tag.starts_with("typo3:") {
-        return Err(PurgeFault::Malformed(format!("{tag:?} is no tag: spaces, commas and quotes separate tags")));
+        return Err(PurgeFault::Malformed(format!("{tag:?} is not a valid tag: spaces, commas and quotes separate tags")));
     }
     Ok(PurgeWhat::Tag(tag))
 }
 
 /// A URL in its normal form.
-struct PurgePlace<'a> {
+struct PurgeUrl<'a> {
     origin: &'a Origin,
     host: Box<str>,
     path: String,
     query: Option<String>,
 }
 
-impl PurgePlace<'_> {
+impl PurgeUrl<'_> {
     fn prefix(&self) -> String {
         format!("{}{}{}", self.host, self.path, self.query.as_ref().map(|query| format!("?{query}")).unwrap_or_default())
     }

@@ -34,7 +34,7 @@ pub(crate) enum PurgeForm {
 }
 
 /// The target of a purge request, before hosts are resolved.
-enum PurgeAim {
+enum PurgeTarget {
     Everything,
     Tags(Vec<String>),
     Page(String),
@@ -80,47 +80,48 @@ impl Table {
     /// # Errors
     /// The refusal: 405 for an unauthorized client, or 400 with a reason for a malformed request. The request never goes to an origin.
     pub fn purge_request(&self, head: &Parts, visitor: &Visitor) -> Result<PurgeBatch, Box<Response<ResponseBody>>> {
-        let (client, fields) = (self.client_of(Headers::Map(&head.headers), visitor), &head.headers);
-        let turn_away = |refusal, origin| Box::new(refused(refusal, origin, client, Headers::Map(fields)).response);
-        let host = self.host_of(&RequestHead::of(head), visitor).map_err(|refusal| turn_away(refusal, None))?.name;
+        let (client, headers) = (self.client_of(Headers::Map(&head.headers), visitor), &head.headers);
+        let reject = |refusal, origin| Box::new(refused(refusal, origin, client, Headers::Map(headers)).response);
+        let host = self.host_of(&RequestHead::of(head), visitor).map_err(|refusal| reject(refusal, None))?.name;
         let named = self.named_origin_of(&host);
-        let origins = named.map_or(self.origins(), std::slice::from_ref).iter().filter(|origin| origin.takes_purges_of(client, fields));
-        let rights = PurgeRights::of(origins).ok_or_else(|| turn_away(RouteRefusal::Purge, named))?;
+        let origins =
+            named.map_or(self.origins(), std::slice::from_ref).iter().filter(|origin| origin.accepts_purges_from(client, headers));
+        let rights = PurgeRights::of(origins).ok_or_else(|| reject(RouteRefusal::Purge, named))?;
         self.read_purge(head, &host, &rights).map_err(|fault| match fault {
-            PurgeFault::Forbidden(_) => turn_away(RouteRefusal::Purge, named),
+            PurgeFault::Forbidden(_) => reject(RouteRefusal::Purge, named),
             fault => Box::new(refuse(StatusCode::BAD_REQUEST, "bad-purge", &fault.to_string(), RefusalForm::Problem, None)),
         })
     }
 
     fn read_purge(&self, head: &Parts, host: &str, rights: &PurgeRights) -> Result<PurgeBatch, PurgeFault> {
-        let (method, fields) = (head.method.as_str(), &head.headers);
+        let (method, headers) = (head.method.as_str(), &head.headers);
         let soft = matches!(method, "REFRESH" | "SOFTPURGE")
-            || fields.contains_key("xkey-softpurge")
-            || text(fields, "fastly-soft-purge") == Some("1");
+            || headers.contains_key("xkey-softpurge")
+            || text(headers, "fastly-soft-purge") == Some("1");
         let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
         let target = self.origin_of(host).and_then(|origin| below_purge_path(origin, target)).unwrap_or(target);
-        let aim = match aim_of_fields(method, fields)? {
-            Some(aim) => aim,
-            None => aim_of_target(method, target, host, fields)?,
+        let purge = match target_from_headers(method, headers)? {
+            Some(purge) => purge,
+            None => target_from_url(method, target, host, headers)?,
         };
         let is_hostless = |origin: &&Arc<Origin>| origin.spec.purge.hostless || method == "URIBAN" && self.named_origin_of(host).is_none();
-        let hostless = PurgeRights::of(rights.origins.iter().filter(is_hostless)).filter(|_| matches!(aim, PurgeAim::Page(_)));
+        let hostless = PurgeRights::of(rights.origins.iter().filter(is_hostless)).filter(|_| matches!(purge, PurgeTarget::Page(_)));
         let rights = hostless.as_ref().unwrap_or(rights);
-        let (targets, pattern) = match aim {
-            PurgeAim::Everything => (vec![PurgeWhat::All(true)], None),
-            PurgeAim::Tags(tags) => (tags.into_iter().map(PurgeWhat::Tag).collect(), None),
-            PurgeAim::Page(target) if hostless.is_some() => on_all_hosts(&target, rights),
-            PurgeAim::Page(target) => (vec![PurgeWhat::Url(format!("{host}{target}"))], None),
-            PurgeAim::Prefix(prefix) if prefix == "/" && self.origin_of(host).is_none() => (vec![PurgeWhat::All(true)], None),
-            PurgeAim::Prefix(prefix) => (vec![PurgeWhat::Prefix(format!("{host}{prefix}"))], None),
-            PurgeAim::Pattern(pattern) => simplified(pattern, rights)?,
+        let (targets, pattern) = match purge {
+            PurgeTarget::Everything => (vec![PurgeWhat::All(true)], None),
+            PurgeTarget::Tags(tags) => (tags.into_iter().map(PurgeWhat::Tag).collect(), None),
+            PurgeTarget::Page(target) if hostless.is_some() => on_all_hosts(&target, rights),
+            PurgeTarget::Page(target) => (vec![PurgeWhat::Url(format!("{host}{target}"))], None),
+            PurgeTarget::Prefix(prefix) if prefix == "/" && self.origin_of(host).is_none() => (vec![PurgeWhat::All(true)], None),
+            PurgeTarget::Prefix(prefix) => (vec![PurgeWhat::Prefix(format!("{host}{prefix}"))], None),
+            PurgeTarget::Pattern(pattern) => simplified(pattern, rights)?,
         };
         Ok(PurgeBatch { pattern, ..self.resolve_purge(targets, soft, rights)? })
     }
 }
 
-fn text<'a>(fields: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    std::str::from_utf8(fields.get(name)?.as_bytes()).ok()
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    std::str::from_utf8(headers.get(name)?.as_bytes()).ok()
 }
 
 /// The rest of the target after the origin's purge path.
@@ -129,49 +130,50 @@ fn below_purge_path<'a>(origin: &Origin, target: &'a str) -> Option<&'a str> {
 }
 
 /// The purge target named by the headers, or `None` if the request target names it.
-fn aim_of_fields(method: &str, fields: &HeaderMap) -> Result<Option<PurgeAim>, PurgeFault> {
+fn target_from_headers(method: &str, headers: &HeaderMap) -> Result<Option<PurgeTarget>, PurgeFault> {
     let regexes = TAG_REGEXES.into_iter().chain((method == "BAN").then_some("x-cache-tags"));
-    if let Some((name, regex)) = regexes.filter_map(|name| Some((name, text(fields, name)?))).next() {
+    if let Some((name, regex)) = regexes.filter_map(|name| Some((name, text(headers, name)?))).next() {
         let fault = || PurgeFault::Malformed(format!("{name} is neither `.*` nor alternatives of whole tags, such as `(^|,)(a|b)(,|$)`"));
         let is_for_all = !regex.is_empty() && matches_all(regex);
-        return Ok(Some(if is_for_all { PurgeAim::Everything } else { PurgeAim::Tags(tags_of(regex).ok_or_else(fault)?) }));
+        return Ok(Some(if is_for_all { PurgeTarget::Everything } else { PurgeTarget::Tags(tags_of(regex).ok_or_else(fault)?) }));
     }
     let (mut tags, mut has_list) = (Vec::new(), false);
     for name in TAG_LISTS.into_iter().chain(DRUPAL_TAG_LISTS) {
         let separates = |sign| matches!(sign, ' ' | '\t' | ',') || sign == '|' && DRUPAL_TAG_LISTS.contains(&name);
-        for line in fields.get_all(name) {
+        for line in headers.get_all(name) {
             has_list = true;
             tags.extend(String::from_utf8_lossy(line.as_bytes()).split(separates).filter(|tag| !tag.is_empty()).map(str::to_owned));
         }
     }
-    tags.extend(text(fields, "varnish-ban-typo3-pid").map(|page| typo3_tag(page, text(fields, "varnish-ban-typo3-sitename"))));
-    let regexes = [text(fields, "x-host"), text(fields, "x-url").or_else(|| text(fields, "x-ban-regex")), text(fields, "x-content-type")];
+    tags.extend(text(headers, "varnish-ban-typo3-pid").map(|page| typo3_tag(page, text(headers, "varnish-ban-typo3-sitename"))));
+    let regexes =
+        [text(headers, "x-host"), text(headers, "x-url").or_else(|| text(headers, "x-ban-regex")), text(headers, "x-content-type")];
     let [host, path, content_type] = regexes.map(|regex| regex.unwrap_or_default().to_owned());
     match () {
-        () if EVERYTHING.iter().any(|name| fields.contains_key(*name)) => Ok(Some(PurgeAim::Everything)),
-        () if !tags.is_empty() => Ok(Some(PurgeAim::Tags(tags))),
+        () if EVERYTHING.iter().any(|name| headers.contains_key(*name)) => Ok(Some(PurgeTarget::Everything)),
+        () if !tags.is_empty() => Ok(Some(PurgeTarget::Tags(tags))),
         () if has_list => Err(PurgeFault::Malformed("the list of tags is empty".to_owned())),
-        () if method == "BAN" && regexes != [None; 3] => Ok(Some(PurgeAim::Pattern(PagePattern { host, path, content_type }))),
+        () if method == "BAN" && regexes != [None; 3] => Ok(Some(PurgeTarget::Pattern(PagePattern { host, path, content_type }))),
         () => Ok(None),
     }
 }
 
-fn aim_of_target(method: &str, target: &str, host: &str, fields: &HeaderMap) -> Result<PurgeAim, PurgeFault> {
+fn target_from_url(method: &str, target: &str, host: &str, headers: &HeaderMap) -> Result<PurgeTarget, PurgeFault> {
     let path = target.split('?').next().unwrap_or_default();
-    let on_host = |path: &str| PurgeAim::Pattern(PagePattern { host: whole(host), path: format!("^{path}"), ..PagePattern::default() });
+    let on_host = |path: &str| PurgeTarget::Pattern(PagePattern { host: whole(host), path: format!("^{path}"), ..PagePattern::default() });
     if matches!(method, "PURGEKEYS" | "PURGETAGS") || method == "BAN" && target == "/" {
         return Err(PurgeFault::Malformed(format!(
-            "{method} names what to purge in a header, such as Cache-Tags, X-Cache-Tags, xkey or X-Url"
+            "{method} needs the purge target in a header, such as Cache-Tags, X-Cache-Tags, xkey or X-Url"
         )));
     }
-    if text(fields, "x-purge-method") == Some("regex") || path.ends_with(".*") {
+    if text(headers, "x-purge-method") == Some("regex") || path.ends_with(".*") {
         let regex = if path.ends_with(".*") { path } else { target };
-        return Ok(prefix_of(regex).map_or_else(|| on_host(regex), PurgeAim::Prefix));
+        return Ok(prefix_of(regex).map_or_else(|| on_host(regex), PurgeTarget::Prefix));
     }
     Ok(match target.split_once('*') {
-        Some((prefix, "")) => PurgeAim::Prefix(prefix.to_owned()),
+        Some((prefix, "")) => PurgeTarget::Prefix(prefix.to_owned()),
         Some(_) if method == "BAN" => on_host(&target.split('*').map(regex::escape).collect::<Vec<_>>().join(".*")),
-        _ => PurgeAim::Page(target.to_owned()),
+        _ => PurgeTarget::Page(target.to_owned()),
     })
 }
 

@@ -83,9 +83,9 @@ pub(super) struct ChosenQuery<'a> {
 }
 
 impl QueryRecipe {
-    /// Invalid patterns are reported to `fault` and left out.
-    pub(super) fn new(spec: Option<&QueryKeySpec>, sort: Option<bool>, fault: &mut impl FnMut(String)) -> Self {
-        let mut names = |texts: &[String]| AnyOf::new(&spelled_out(texts), fault);
+    /// Invalid patterns are reported to `report` and left out.
+    pub(super) fn new(spec: Option<&QueryKeySpec>, sort: Option<bool>, report: &mut impl FnMut(String)) -> Self {
+        let mut names = |texts: &[String]| AnyOf::new(&expand_presets(texts), report);
         let kept = match spec {
             None | Some(QueryKeySpec::All) => KeptParameters::All,
             Some(QueryKeySpec::Only(texts)) => KeptParameters::Only(names(texts)),
@@ -101,7 +101,7 @@ impl QueryRecipe {
 
     pub(super) fn choose<'a>(&self, raw: &'a str) -> ChosenQuery<'a> {
         let is_kept = |parameter: &&str| !parameter.is_empty() && self.keeps(parameter);
-        if raw.is_empty() || self.is_settled(raw) && raw.split('&').all(|parameter| is_kept(&parameter)) {
+        if raw.is_empty() || self.is_normalised(raw) && raw.split('&').all(|parameter| is_kept(&parameter)) {
             return ChosenQuery { key: Cow::Borrowed(raw), sent: Cow::Borrowed(raw) };
         }
         let mut kept: Vec<&str> = raw.split('&').filter(is_kept).collect();
@@ -119,7 +119,7 @@ impl QueryRecipe {
     }
 
     /// Whether normalising and sorting would change nothing.
-    fn is_settled(&self, raw: &str) -> bool {
+    fn is_normalised(&self, raw: &str) -> bool {
         matches!(normalise_query(raw), Cow::Borrowed(_)) && (self.sort == Some(false) || raw.split('&').map(name_of).is_sorted())
     }
 
@@ -132,7 +132,7 @@ impl QueryRecipe {
     }
 }
 
-fn spelled_out(texts: &[String]) -> Vec<&str> {
+fn expand_presets(texts: &[String]) -> Vec<&str> {
     let mut names = Vec::new();
     for text in texts {
         if text == "@marketing" { names.extend(MARKETING) } else { names.push(text.as_str()) }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn recipe(spec: &QueryKeySpec) -> QueryRecipe {
-        QueryRecipe::new(Some(spec), None, &mut |fault| panic!("{fault}"))
+        QueryRecipe::new(Some(spec), None, &mut |report| panic!("{report}"))
     }
 
     fn texts(texts: &[&str]) -> Vec<String> {

@@ -13,13 +13,13 @@ pub(crate) struct AddressSet {
 }
 
 impl AddressSet {
-    /// Parses networks, single addresses and `@private`. Invalid ones are reported to `fault` and left out.
-    pub(crate) fn parse(texts: &[String], fault: &mut impl FnMut(String)) -> Self {
+    /// Parses networks, single addresses and `@private`. Invalid ones are reported to `report` and left out.
+    pub(crate) fn parse(texts: &[String], report: &mut impl FnMut(String)) -> Self {
         let mut nets = Vec::new();
         for text in texts {
             match AddressRanges::try_from(vec![text.clone()]) {
                 Ok(ranges) => nets.extend_from_slice(ranges.nets()),
-                Err(error) => fault(error.to_string()),
+                Err(error) => report(error.to_string()),
             }
         }
         nets.into_iter().collect()
@@ -103,7 +103,7 @@ mod tests {
 
     fn ranges(texts: &[&str]) -> AddressSet {
         let texts: Vec<String> = texts.iter().map(|text| (*text).to_owned()).collect();
-        AddressSet::parse(&texts, &mut |fault| panic!("{fault}"))
+        AddressSet::parse(&texts, &mut |report| panic!("{report}"))
     }
 
     #[test]
@@ -125,12 +125,12 @@ mod tests {
     }
 
     #[test]
-    fn private_addresses_have_a_name_and_unknown_names_are_faults() {
+    fn private_is_a_known_set_and_unknown_sets_are_errors() {
         let private = ranges(&["@private"]);
         assert!(private.contains("192.168.3.4".parse().expect("v4")) && private.contains("::ffff:10.1.1.1".parse().expect("v6")));
         assert!(!private.contains("192.0.2.1".parse().expect("v4")));
         let mut faults = Vec::new();
-        AddressSet::parse(&["@nobody".to_owned(), "10.0.0.0/33".to_owned()], &mut |fault| faults.push(fault));
+        AddressSet::parse(&["@nobody".to_owned(), "10.0.0.0/33".to_owned()], &mut |report| faults.push(report));
         assert_eq!(faults.len(), 2);
     }
 

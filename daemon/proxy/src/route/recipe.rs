@@ -28,13 +28,13 @@ pub(super) struct KeyRecipe {
 }
 
 impl KeyRecipe {
-    /// Invalid settings are reported to `fault` and left out.
-    pub(super) fn new(spec: &CacheKeySpec, fault: &mut impl FnMut(String)) -> Self {
+    /// Invalid settings are reported to `report` and left out.
+    pub(super) fn new(spec: &CacheKeySpec, report: &mut impl FnMut(String)) -> Self {
         let mut headers = Vec::new();
         for name in spec.fields.iter().flatten() {
             match HeaderName::from_bytes(name.as_bytes()) {
                 Ok(name) => headers.push(name),
-                Err(_) => fault(format!("`{name}` is not a valid header name")),
+                Err(_) => report(format!("`{name}` is not a valid header name")),
             }
         }
         let mut languages = Vec::new();
@@ -42,13 +42,13 @@ impl KeyRecipe {
             let is_tag = !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             match HeaderValue::from_str(tag) {
                 Ok(language) if is_tag => languages.push(language),
-                _ => fault(format!("`{tag}` is not a language tag: write `en` or `pt-BR`")),
+                _ => report(format!("`{tag}` is not a language tag: write `en` or `pt-BR`")),
             }
         }
         Self {
             scheme: spec.scheme,
-            query: QueryRecipe::new(spec.query.as_ref(), spec.sort, fault),
-            cookies: spec.cookies.as_ref().map(|names| AnyOf::new(names, fault)),
+            query: QueryRecipe::new(spec.query.as_ref(), spec.sort, report),
+            cookies: spec.cookies.as_ref().map(|names| AnyOf::new(names, report)),
             headers,
             has_device: spec.device.unwrap_or(false),
             languages,
@@ -157,9 +157,9 @@ mod tests {
     #[test]
     fn cookies_outside_the_key_are_removed() {
         let spec = CacheKeySpec { cookies: Some(vec!["X-Magento-Vary".to_owned(), "cur*".to_owned()]), ..CacheKeySpec::default() };
-        let (key, fields) = reduced(&spec, &[("cookie", "_ga=1; currency=EUR"), ("cookie", "X-Magento-Vary=abc; session=secret")]);
+        let (key, headers) = reduced(&spec, &[("cookie", "_ga=1; currency=EUR"), ("cookie", "X-Magento-Vary=abc; session=secret")]);
         assert_eq!(key, "cookies=X-Magento-Vary=abc; currency=EUR");
-        assert_eq!(fields["cookie"], "X-Magento-Vary=abc; currency=EUR");
+        assert_eq!(headers["cookie"], "X-Magento-Vary=abc; currency=EUR");
         assert_eq!(reduced(&spec, &[("cookie", "_ga=1")]), (String::new(), HeaderMap::new()));
     }
 

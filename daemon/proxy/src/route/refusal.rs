@@ -6,7 +6,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use serde_json::json;
 
 use super::head::Headers;
-use super::target::PathFault;
+use super::target::PathError;
 use crate::body::{ResponseBody, empty, whole};
 
 /// Purge methods. This daemon handles them, and they never reach an origin.
@@ -18,42 +18,42 @@ const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("10");
 
 /// Whether a method is handled before the rules: purges, CONNECT, and TRACE, which would show a client the headers that proxies add for the
 /// origin.
-pub(super) fn is_answered_here(method: &Method) -> bool {
+pub(super) fn is_handled_locally(method: &Method) -> bool {
     *method == Method::CONNECT || *method == Method::TRACE || PURGES.contains(&method.as_str())
 }
 
 /// Why routing refuses a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RouteRefusal {
-    #[error("the request has no Host, several, or one that is no host name")]
+    #[error("the Host header is missing, repeated or invalid")]
     Host,
-    #[error("the request's Host is not the host of its target")]
+    #[error("the Host header does not match the request's authority")]
     HostConflict,
     #[error("no site is served under this host name")]
     UnknownHost,
     #[error("{0}")]
-    Path(#[from] PathFault),
-    #[error("the path has an encoded slash or a backslash, and names another page where that is taken for a slash")]
+    Path(#[from] PathError),
+    #[error("the path is ambiguous: it has an encoded slash or a backslash that some servers treat as a slash")]
     HiddenSlash,
     #[error("the request's target is neither a path nor a URL")]
     Target,
     #[error("the request's target is too long")]
     TooLong,
-    #[error("the request has been here before: the origin leads back to this proxy")]
+    #[error("proxy loop detected: the origin forwards requests back to this proxy")]
     Loop,
     #[error("this site has no such path")]
     OutsidePrefix,
-    #[error("this method is not passed on")]
+    #[error("this method is not allowed")]
     Method,
     #[error("this client may not purge")]
     Purge,
-    #[error("the site is being worked on; please come back a little later")]
+    #[error("the site is down for maintenance; please try again later")]
     Maintenance,
 }
 
 impl RouteRefusal {
     /// The reason as one token, for `Cache-Status` and the log.
-    pub(super) const fn word(self) -> &'static str {
+    pub(super) const fn token(self) -> &'static str {
         match self {
             Self::Host => "bad-host",
             Self::HostConflict => "host-conflict",
@@ -105,31 +105,31 @@ impl RefusalForm {
 }
 
 /// Builds the response for `status` in `form`. `own` is the site's own page for it. Clients see `detail`.
-pub(super) fn refuse(status: StatusCode, word: &str, detail: &str, form: RefusalForm, own: Option<&Bytes>) -> Response<ResponseBody> {
+pub(super) fn refuse(status: StatusCode, token: &str, detail: &str, form: RefusalForm, own: Option<&Bytes>) -> Response<ResponseBody> {
     let (kind, body) = match (form, own) {
         (RefusalForm::Page | RefusalForm::Either, Some(page)) => ("text/html; charset=utf-8", page.clone()),
         (RefusalForm::Page, None) => ("text/html; charset=utf-8", plain_page(status, detail).into()),
-        (RefusalForm::Problem, _) | (RefusalForm::Either, None) => ("application/problem+json", problem(status, word, detail).into()),
+        (RefusalForm::Problem, _) | (RefusalForm::Either, None) => ("application/problem+json", problem(status, token, detail).into()),
     };
     let has_body =
         !status.is_informational() && !matches!(status, StatusCode::NO_CONTENT | StatusCode::RESET_CONTENT | StatusCode::NOT_MODIFIED);
     let mut response = Response::new(if has_body { whole(body) } else { empty() });
     *response.status_mut() = status;
-    let fields = response.headers_mut();
+    let headers = response.headers_mut();
     if has_body {
-        fields.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     }
-    fields.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     match status {
-        StatusCode::SERVICE_UNAVAILABLE => drop(fields.insert(RETRY_AFTER, RETRY_SECONDS)),
-        StatusCode::METHOD_NOT_ALLOWED => drop(fields.insert(ALLOW, ALLOWED)),
+        StatusCode::SERVICE_UNAVAILABLE => drop(headers.insert(RETRY_AFTER, RETRY_SECONDS)),
+        StatusCode::METHOD_NOT_ALLOWED => drop(headers.insert(ALLOW, ALLOWED)),
         _ => {}
     }
     response
 }
 
 /// A status's reason phrase as a token, such as `bad-gateway`.
-pub(super) fn word_of(status: StatusCode) -> String {
+pub(super) fn token_of(status: StatusCode) -> String {
     status.canonical_reason().unwrap_or("error").to_ascii_lowercase().replace(' ', "-")
 }
 
@@ -140,9 +140,9 @@ fn is_retryable(status: StatusCode) -> bool {
     )
 }
 
-fn problem(status: StatusCode, word: &str, detail: &str) -> String {
+fn problem(status: StatusCode, token: &str, detail: &str) -> String {
     let problem = json!({
-        "type": format!("urn:isochrone:problem:{word}"),
+        "type": format!("urn:isochrone:problem:{token}"),
         "title": status.canonical_reason().unwrap_or("Error"),
         "status": status.as_u16(),
         "detail": detail,

@@ -30,48 +30,48 @@ pub(super) struct CompiledConditions {
     paths: Option<AnyOf>,
     methods: Vec<Method>,
     parameters: Option<AnyOf>,
-    fields: Vec<(HeaderName, RulePattern)>,
+    headers: Vec<(HeaderName, RulePattern)>,
     cookies: Option<AnyOf>,
     clients: Option<AddressSet>,
 }
 
 impl CompiledConditions {
-    /// Invalid conditions are reported to `fault`.
-    pub(super) fn new(spec: &RuleMatch, fault: &mut impl FnMut(String)) -> Self {
-        let mut some = |texts: &[String]| (!texts.is_empty()).then(|| AnyOf::new(texts, fault));
+    /// Invalid conditions are reported to `report`.
+    pub(super) fn new(spec: &RuleMatch, report: &mut impl FnMut(String)) -> Self {
+        let mut some = |texts: &[String]| (!texts.is_empty()).then(|| AnyOf::new(texts, report));
         let (parameters, cookies) = (some(&spec.query), some(&spec.cookie));
-        let paths = (!spec.path.is_empty()).then(|| AnyOf::for_paths(&spec.path, fault));
+        let paths = (!spec.path.is_empty()).then(|| AnyOf::for_paths(&spec.path, report));
         let mut methods = Vec::new();
         for text in &spec.method {
             match Method::from_bytes(text.to_ascii_uppercase().as_bytes()) {
                 Ok(method) => methods.push(method),
-                Err(_) => fault(format!("`{text}` is not a method")),
+                Err(_) => report(format!("`{text}` is not a method")),
             }
         }
-        let mut fields = Vec::new();
+        let mut headers = Vec::new();
         for (name, pattern) in &spec.fields {
             match (HeaderName::from_bytes(name.as_bytes()), RulePattern::new(pattern)) {
-                (Ok(name), Ok(pattern)) => fields.push((name, pattern)),
-                (Err(_), _) => fault(format!("`{name}` is not a valid header name")),
-                (_, Err(error)) => fault(error),
+                (Ok(name), Ok(pattern)) => headers.push((name, pattern)),
+                (Err(_), _) => report(format!("`{name}` is not a valid header name")),
+                (_, Err(error)) => report(error),
             }
         }
-        let clients = (!spec.client.is_empty()).then(|| AddressSet::parse(&spec.client, fault));
-        Self { paths, methods, parameters, fields, cookies, clients }
+        let clients = (!spec.client.is_empty()).then(|| AddressSet::parse(&spec.client, report));
+        Self { paths, methods, parameters, headers, cookies, clients }
     }
 
     /// The first condition that fails.
-    pub(super) fn lacking(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
-        self.lacking_in_target(input).or_else(|| self.lacking_beside_target(input))
+    pub(super) fn first_mismatch(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
+        self.mismatch_in_target(input).or_else(|| self.mismatch_outside_target(input))
     }
 
     /// The first failing condition among those that depend only on method and target.
-    fn lacking_in_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
+    fn mismatch_in_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
         let has_path = self.paths.as_ref().is_none_or(|paths| {
             paths.matches(input.decoded) || input.path.len() != input.decoded.len() && paths.matches(input.path.as_bytes())
         });
         let method = input.headers.head.method;
-        let has_method = self.methods.is_empty() || self.methods.contains(method) || self.takes_head(method);
+        let has_method = self.methods.is_empty() || self.methods.contains(method) || self.matches_head(method);
         let has_parameter = |names: &AnyOf| input.query.split('&').any(|text| !text.is_empty() && names.matches(&decoded_name(text)));
         match () {
             () if !has_path => Some("path"),
@@ -82,14 +82,14 @@ impl CompiledConditions {
     }
 
     /// A rule for GET also matches HEAD, which asks for the headers of a GET.
-    fn takes_head(&self, method: &Method) -> bool {
+    fn matches_head(&self, method: &Method) -> bool {
         method == Method::HEAD && self.methods.contains(&Method::GET)
     }
 
-    fn lacking_beside_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
-        let has_field = |(name, pattern): &(HeaderName, RulePattern)| input.headers.values(name).any(|value| pattern.matches(&value));
+    fn mismatch_outside_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
+        let has_header = |(name, pattern): &(HeaderName, RulePattern)| input.headers.values(name).any(|value| pattern.matches(&value));
         match () {
-            () if !self.fields.iter().all(has_field) => Some("fields"),
+            () if !self.headers.iter().all(has_header) => Some("header"),
             () if !self.cookies.as_ref().is_none_or(|names| input.headers.cookies().any(|cookie| names.matches(cookie_name(cookie)))) => {
                 Some("cookie")
             }
@@ -99,14 +99,14 @@ impl CompiledConditions {
     }
 
     /// Whether matching needs more than host and target. That includes a rule for HEAD without GET, since both methods share a target.
-    fn looks_beside_target(&self) -> bool {
+    fn needs_more_than_target(&self) -> bool {
         let splits_head = self.methods.contains(&Method::HEAD) && !self.methods.contains(&Method::GET);
-        !self.fields.is_empty() || self.cookies.is_some() || self.clients.is_some() || splits_head
+        !self.headers.is_empty() || self.cookies.is_some() || self.clients.is_some() || splits_head
     }
 
     /// Whether it can match one request and not another that has the same cache key.
     pub(super) fn is_conditional(&self) -> bool {
-        self.looks_beside_target() || self.parameters.is_some() || !self.methods.is_empty() && !self.methods.contains(&Method::GET)
+        self.needs_more_than_target() || self.parameters.is_some() || !self.methods.is_empty() && !self.methods.contains(&Method::GET)
     }
 
     /// Whether this rule is known to match every request that `other` matches.
@@ -117,17 +117,17 @@ impl CompiledConditions {
             (Some(wide), None) => wide.iter().any(|pattern| matches!(pattern, RulePattern::Any)),
         };
         let has_same = |(name, pattern): &(HeaderName, RulePattern)| {
-            other.fields.iter().any(|(named, narrow)| named == name && pattern.covers(narrow))
+            other.headers.iter().any(|(named, narrow)| named == name && pattern.covers(narrow))
         };
         let all_paths = self
             .paths
             .as_ref()
             .is_some_and(|paths| paths.iter().any(|path| matches!(path, RulePattern::Prefix(start) if **start == *b"/")));
-        let takes = |method: &Method| self.methods.contains(method) || self.takes_head(method);
+        let takes = |method: &Method| self.methods.contains(method) || self.matches_head(method);
         (all_paths || covers(&self.paths, &other.paths))
             && (self.methods.is_empty() || !other.methods.is_empty() && other.methods.iter().all(takes))
             && (self.parameters.is_none() || other.parameters.is_some() && covers(&self.parameters, &other.parameters))
-            && self.fields.iter().all(has_same)
+            && self.headers.iter().all(has_same)
             && (self.cookies.is_none() || other.cookies.is_some() && covers(&self.cookies, &other.cookies))
             && match (&self.clients, &other.clients) {
                 (None, _) => true,
@@ -143,11 +143,14 @@ impl CompiledConditions {
                 && !start.is_empty()
                 && !start.starts_with(b"/")
             {
-                return Some(format!("paths begin with a slash, so `{}` matches none", String::from_utf8_lossy(start)));
+                return Some(format!("the rule never matches: the path `{}` does not start with a slash", String::from_utf8_lossy(start)));
             }
         }
-        let is_answered_here = |method: &&Method| super::refusal::is_answered_here(method);
-        self.methods.iter().find(is_answered_here).map(|method| format!("{method} is answered by the proxy itself and meets no rule"))
+        let is_handled_locally = |method: &&Method| super::refusal::is_handled_locally(method);
+        self.methods
+            .iter()
+            .find(is_handled_locally)
+            .map(|method| format!("{method} is handled by the proxy itself and never reaches a rule"))
     }
 }
 
@@ -185,13 +188,13 @@ impl RuleList {
                 if index >= first {
                     return;
                 }
-                if rule.lacking_in_target(input).is_some() {
+                if rule.mismatch_in_target(input).is_some() {
                     continue;
                 }
-                if rule.looks_beside_target() {
+                if rule.needs_more_than_target() {
                     first_conditional = first_conditional.min(index);
                 }
-                if rule.lacking_beside_target(input).is_none() && !is_skipped(index) {
+                if rule.mismatch_outside_target(input).is_none() && !is_skipped(index) {
                     first = index;
                 }
             }

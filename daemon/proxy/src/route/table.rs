@@ -12,14 +12,14 @@ use isochrone_config::{OriginSpec, PurgeSpec};
 use super::Origin;
 use super::client::OwnMark;
 use super::head::RequestHead;
-use super::host::{HostFault, HostIndex};
+use super::host::{HostError, HostIndex};
 use super::ranges::{AddressSet, canonical};
 use super::routed_request::RoutedRequest;
 use crate::body::ResponseBody;
 use crate::visitor::Visitor;
 
 /// The warning for a private range that may purge while no proxy is trusted.
-const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer every visitor seems to have one: name the balancer in `proxy.trusted`, or everybody can purge";
+const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer every client appears to have a private address: list the balancer in `proxy.trusted`, or any client can purge";
 
 /// The daemon's own settings that affect routing.
 #[derive(Debug, Clone, Default)]
@@ -109,18 +109,20 @@ impl Table {
     /// The same, but sites that are unchanged from `previous` are not compiled again. Those must have had the same `settings`.
     pub(crate) fn recompile(origins: &[OriginSpec], settings: TableSettings, previous: &[Arc<Origin>]) -> Result<Self, Vec<TableFault>> {
         let (mut faults, mut hosts) = (Vec::new(), HostIndex::default());
-        for (place, spec) in origins.iter().enumerate() {
-            let mut tell = |reason, is_warning| faults.push(TableFault { is_warning, ..TableFault::error(&spec.name, None, reason) });
+        for (index, spec) in origins.iter().enumerate() {
+            let mut report = |reason, is_warning| faults.push(TableFault { is_warning, ..TableFault::error(&spec.name, None, reason) });
             if spec.hosts.is_empty() {
-                tell("it has no host, so that no request is for it".to_owned(), true);
+                report("it has no hosts, so it receives no requests".to_owned(), true);
             }
             for host in &spec.hosts {
-                match hosts.insert(host, place) {
+                match hosts.insert(host, index) {
                     Ok(()) => {}
-                    Err(HostFault::Name) => tell(format!("`{host}` is no host: write `shop.example`, `*.shop.example` or `*`"), false),
-                    Err(HostFault::Taken(before)) if before == place => tell(format!("it has the host `{host}` twice"), true),
-                    Err(HostFault::Taken(before)) => {
-                        tell(format!("the host `{host}` belongs to the origin {} already", origins[before].name), false)
+                    Err(HostError::Name) => {
+                        report(format!("`{host}` is not a valid host: write `shop.example`, `*.shop.example` or `*`"), false)
+                    }
+                    Err(HostError::Taken(before)) if before == index => report(format!("the host `{host}` is listed twice"), true),
+                    Err(HostError::Taken(before)) => {
+                        report(format!("the host `{host}` already belongs to the origin {}", origins[before].name), false)
                     }
                 }
             }
@@ -135,9 +137,9 @@ impl Table {
             origin
         };
         let origins: Vec<Arc<Origin>> = origins.iter().map(compile).collect();
-        let careless = origins.iter().filter(|origin| trusted.is_empty() && origin.lets_private_purge());
+        let exposed = origins.iter().filter(|origin| trusted.is_empty() && origin.allows_private_purges());
         faults.extend(
-            careless.map(|origin| TableFault { is_warning: true, ..TableFault::error(&origin.name, None, PURGED_BY_ALL.to_owned()) }),
+            exposed.map(|origin| TableFault { is_warning: true, ..TableFault::error(&origin.name, None, PURGED_BY_ALL.to_owned()) }),
         );
         if faults.iter().any(|fault| !fault.is_warning) {
             return Err(faults);
@@ -174,17 +176,17 @@ impl Table {
 
     /// The origin that serves a lower-case host name.
     pub(crate) fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
-        self.hosts.find(name).map(|place| &self.origins[place])
+        self.hosts.find(name).map(|index| &self.origins[index])
     }
 
     /// Like `origin_of`, but excludes the catch-all origin.
     pub(super) fn named_origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
-        self.hosts.find(name).filter(|place| Some(*place) != self.hosts.any()).map(|place| &self.origins[place])
+        self.hosts.find(name).filter(|index| Some(*index) != self.hosts.any()).map(|index| &self.origins[index])
     }
 
     /// The catch-all origin, for hosts that no other origin serves.
     pub(super) fn any_origin(&self) -> Option<&Arc<Origin>> {
-        self.hosts.any().map(|place| &self.origins[place])
+        self.hosts.any().map(|index| &self.origins[index])
     }
 
     /// Routes a request and builds the upstream request.
@@ -192,7 +194,7 @@ impl Table {
     pub fn prepare(&self, head: Parts, visitor: &Visitor) -> Prepared {
         match self.route(&RequestHead::of(&head), visitor).and_then(|route| self.upstream_request(route, head)) {
             Ok(request) => Prepared::Errand(request),
-            Err(answer) => Prepared::Answer(answer),
+            Err(direct) => Prepared::Answer(direct),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// Why a path is refused: servers disagree on what it means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum PathFault {
+pub(super) enum PathError {
     #[error("a % in the path is not followed by two hexadecimal digits")]
     Escape,
     #[error("the path has an encoded NUL")]
@@ -34,7 +34,7 @@ pub(super) struct TargetPath<'a> {
 
 impl<'a> TargetPath<'a> {
     /// Normalises the path of a request. Nearly all paths are normal already, and are borrowed.
-    pub(super) fn parse(raw: &'a str) -> Result<Self, PathFault> {
+    pub(super) fn parse(raw: &'a str) -> Result<Self, PathError> {
         if is_normal(raw) {
             return Ok(Self { text: Cow::Borrowed(raw), lenient: None, with_dots: None });
         }
@@ -96,14 +96,14 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, [u8]> {
     Cow::Owned(decoded)
 }
 
-fn normalise_escapes(raw: &str) -> Result<String, PathFault> {
+fn normalise_escapes(raw: &str) -> Result<String, PathError> {
     let bytes = raw.as_bytes();
     let mut text = String::with_capacity(raw.len() + 8);
     let mut at = 0;
     while let Some(&byte) = bytes.get(at) {
         if byte == b'%' {
-            match escaped(&bytes[at..]).ok_or(PathFault::Escape)? {
-                0 => return Err(PathFault::Control),
+            match escaped(&bytes[at..]).ok_or(PathError::Escape)? {
+                0 => return Err(PathError::Control),
                 byte if is_unreserved(byte) => text.push(char::from(byte)),
                 byte => push_escape(byte, &mut text),
             }
@@ -120,16 +120,16 @@ fn normalise_escapes(raw: &str) -> Result<String, PathFault> {
     Ok(text)
 }
 
-/// Removes `.` and `..` (RFC 3986 section 5.2.4). With `bars_dots`, `..` is a fault instead.
-fn resolve_dots(path: &str, bars_dots: bool) -> Result<String, PathFault> {
+/// Removes `.` and `..` (RFC 3986 section 5.2.4). With `rejects_dots`, `..` is a fault instead.
+fn resolve_dots(path: &str, rejects_dots: bool) -> Result<String, PathError> {
     let mut kept: Vec<&str> = Vec::new();
     let mut ends_in_folder = false;
     for segment in path.split('/').skip(usize::from(path.starts_with('/'))) {
         // Some servers drop what follows a semicolon before they resolve dots, others after.
         let name = segment.split_once(';').map_or(segment, |(name, _)| name);
         let is_dots = matches!(name, "." | "..");
-        if is_dots && (bars_dots && name == ".." || name != segment) {
-            return Err(PathFault::HiddenDots);
+        if is_dots && (rejects_dots && name == ".." || name != segment) {
+            return Err(PathError::HiddenDots);
         }
         ends_in_folder = is_dots;
         match segment {
@@ -149,7 +149,7 @@ fn resolve_dots(path: &str, bars_dots: bool) -> Result<String, PathFault> {
     Ok(text)
 }
 
-fn read_leniently(path: &str, has_hidden_slash: bool) -> Result<LenientReading, PathFault> {
+fn read_leniently(path: &str, has_hidden_slash: bool) -> Result<LenientReading, PathError> {
     let slashed = path.strip_suffix("%0A").unwrap_or(path).replace("%2F", "/").replace("%5C", "/");
     let slashed = resolve_dots(&slashed, true)?;
     let mut path = String::with_capacity(slashed.len());
@@ -189,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    fn normal(raw: &str) -> Result<String, PathFault> {
+    fn normal(raw: &str) -> Result<String, PathError> {
         TargetPath::parse(raw).map(|path| path.text.into_owned())
     }
 
@@ -226,16 +226,16 @@ mod tests {
     #[test]
     fn paths_on_which_servers_disagree_are_refused() {
         let cases = [
-            ("/100%", PathFault::Escape),
-            ("/a%2", PathFault::Escape),
-            ("/a%zz", PathFault::Escape),
-            ("/a%00.css", PathFault::Control),
-            ("/static/..%2fadmin", PathFault::HiddenDots),
-            ("/static/%2e%2e%5cadmin", PathFault::HiddenDots),
-            (r"/static/..\admin", PathFault::HiddenDots),
-            ("/static%2F..%2Fadmin", PathFault::HiddenDots),
-            ("/static/..;/admin", PathFault::HiddenDots),
-            ("/static/.;x/admin", PathFault::HiddenDots),
+            ("/100%", PathError::Escape),
+            ("/a%2", PathError::Escape),
+            ("/a%zz", PathError::Escape),
+            ("/a%00.css", PathError::Control),
+            ("/static/..%2fadmin", PathError::HiddenDots),
+            ("/static/%2e%2e%5cadmin", PathError::HiddenDots),
+            (r"/static/..\admin", PathError::HiddenDots),
+            ("/static%2F..%2Fadmin", PathError::HiddenDots),
+            ("/static/..;/admin", PathError::HiddenDots),
+            ("/static/.;x/admin", PathError::HiddenDots),
         ];
         for (raw, fault) in cases {
             assert_eq!(normal(raw), Err(fault), "{raw}");

@@ -32,13 +32,13 @@ impl UrlTemplate {
         let mut pieces = Vec::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('{') {
-            let (name, after) = after.split_once('}').ok_or_else(|| format!("`{text}` has a `{{` without its `}}`"))?;
+            let (name, after) = after.split_once('}').ok_or_else(|| format!("`{text}` has an unclosed `{{`"))?;
             pieces.push(TemplatePiece::Text(escaped(before)));
             pieces.push(match name {
                 "host" => TemplatePiece::Host,
                 "path" => TemplatePiece::Path,
                 "query" => TemplatePiece::Query,
-                _ => return Err(format!("`{{{name}}}` in `{text}` is none of `{{host}}`, `{{path}}` and `{{query}}`")),
+                _ => return Err(format!("unknown placeholder `{{{name}}}` in `{text}`: use `{{host}}`, `{{path}}` or `{{query}}`")),
             });
             rest = after;
         }
@@ -93,8 +93,8 @@ impl UrlTemplate {
 
 /// Percent-encodes the characters that a URL cannot contain.
 fn escaped(text: &str) -> Box<str> {
-    const BARRED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'`');
-    percent_encoding::utf8_percent_encode(text, BARRED).to_string().into()
+    const ESCAPED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'`');
+    percent_encoding::utf8_percent_encode(text, ESCAPED).to_string().into()
 }
 
 #[cfg(test)]
@@ -126,8 +126,11 @@ mod tests {
     }
 
     #[test]
-    fn unknown_names_are_faults() {
-        assert_eq!(UrlTemplate::new("/{uri}").expect_err("unknown"), "`{uri}` in `/{uri}` is none of `{host}`, `{path}` and `{query}`");
-        assert_eq!(UrlTemplate::new("/{path").expect_err("open"), "`/{path` has a `{` without its `}`");
+    fn unknown_placeholders_are_errors() {
+        assert_eq!(
+            UrlTemplate::new("/{uri}").expect_err("unknown"),
+            "unknown placeholder `{uri}` in `/{uri}`: use `{host}`, `{path}` or `{query}`"
+        );
+        assert_eq!(UrlTemplate::new("/{path").expect_err("open"), "`/{path` has an unclosed `{`");
     }
 }

@@ -45,14 +45,14 @@ impl Table {
                 policy: request.policy.describe(),
                 outcome: outcome_of(&request),
             },
-            Prepared::Answer(answer) => RouteTrace {
-                origin: answer.origin.as_ref().map(|origin| origin.name.to_string()),
-                rule: answer.origin.as_ref().map_or_else(|| "none".to_owned(), |origin| rule_name(origin, answer.rule)),
-                passed_over: answer.rule.map(|rule| passed_over(Some(rule))).unwrap_or_default(),
+            Prepared::Answer(direct) => RouteTrace {
+                origin: direct.origin.as_ref().map(|origin| origin.name.to_string()),
+                rule: direct.origin.as_ref().map_or_else(|| "none".to_owned(), |origin| rule_name(origin, direct.rule)),
+                passed_over: direct.rule.map(|rule| passed_over(Some(rule))).unwrap_or_default(),
                 page: None,
                 key: None,
                 policy: Vec::new(),
-                outcome: format!("answered here with {}: {}", answer.response.status().as_u16(), answer.reason),
+                outcome: format!("the proxy responds with {}: {}", direct.response.status().as_u16(), direct.reason),
             },
         }
     }
@@ -66,13 +66,13 @@ impl Table {
         let input = RuleInput { path, decoded: &decode_path(path), query: located.query, headers: &headers };
         let rules = located.origin.rules.as_slice();
         let before = rules.iter().enumerate().take(rule.unwrap_or(rules.len()));
-        let lacking = before.map(|(place, conditions)| {
+        let skipped = before.map(|(index, conditions)| {
             let reason = conditions
-                .lacking(&input)
+                .first_mismatch(&input)
                 .map_or_else(|| "it would redirect to the same URL".to_owned(), |condition| format!("`{condition}` does not match"));
-            format!("{}: {reason}", rule_name(located.origin, Some(place)))
+            format!("{}: {reason}", rule_name(located.origin, Some(index)))
         });
-        Some(lacking.collect())
+        Some(skipped.collect())
     }
 }
 
@@ -98,15 +98,15 @@ fn shown_parts(rest: &str) -> String {
 }
 
 fn rule_name(origin: &Origin, rule: Option<usize>) -> String {
-    let Some(place) = rule else { return "none: the origin's own settings hold".to_owned() };
-    match origin.spec.rules[place].line {
-        Some(line) => format!("rule {} in line {line}", place + 1),
-        None => format!("rule {}", place + 1),
+    let Some(index) = rule else { return "none: the origin's own settings apply".to_owned() };
+    match origin.spec.rules[index].line {
+        Some(line) => format!("rule {} on line {line}", index + 1),
+        None => format!("rule {}", index + 1),
     }
 }
 
 fn outcome_of(request: &RoutedRequest) -> String {
-    let way = if request.uses_cache { "looked up in the cache, and else" } else { "past the cache" };
+    let cache = if request.uses_cache { "looked up in the cache; on a miss," } else { "bypasses the cache;" };
     let host = request.head.headers.get(http::header::HOST).map_or("", |host| host.to_str().unwrap_or_default());
-    format!("{way} sent to the origin as {} {} for {host}", request.head.method, request.head.uri)
+    format!("{cache} sent to the origin as {} {} for {host}", request.head.method, request.head.uri)
 }

@@ -9,7 +9,7 @@ use super::head::RequestHead;
 use super::headers::HeaderKind;
 use super::host::RequestHost;
 
-/// A request's headers without the hop-by-hop ones, and with this daemon's account of the client in place of the client's own.
+/// A request's headers without the hop-by-hop ones, and and with `X-Forwarded-For` and the like as this daemon writes them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct VisibleHeaders<'a> {
     pub(super) head: &'a RequestHead<'a>,

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_torn_or_changed_record_is_seen() {
+    fn a_torn_or_corrupt_record_is_detected() {
         let record = (7_u64, "text".to_owned());
         let bytes = frame(&record);
         assert_eq!(unframe(&bytes), FramedBytes::Whole(record, bytes.len()));

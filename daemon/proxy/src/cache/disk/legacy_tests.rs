@@ -1,4 +1,4 @@
-//! Files in disk format 1, as the daemon of commit fa3cf9b wrote them.
+//! Files in disk format 1, as release 0.3.0 wrote them.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ fn released_contents() -> [(&'static str, Vec<u8>); 3] {
 fn released_files() -> Arc<SimulatedFiles> {
     let files = Arc::new(SimulatedFiles::default());
     for (name, bytes) in released_contents() {
-        files.append(name, &bytes).expect("there is room");
+        files.append(name, &bytes).expect("it fits");
     }
     files
 }
@@ -79,7 +79,7 @@ async fn format_1_entries_are_never_recalled_and_can_be_taken_once() {
         assert_eq!(object.body.joined().expect("it is in memory"), body);
         assert_eq!(object.fields["cache-control"], "max-age=3600");
         assert!(cache.page(&key(path, "")).is_none() && take(&cache, path).await.is_none());
-        cache.store(&key(path, "https"), object).expect("no purge concerns it");
+        cache.store(&key(path, "https"), object).expect("no purge matches it");
     }
     drop(cache);
     let cache = cache_on(&files);

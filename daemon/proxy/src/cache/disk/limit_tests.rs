@@ -142,7 +142,7 @@ async fn h5_slow_clients_of_the_disk_stay_within_the_budget() {
 }
 
 #[tokio::test]
-async fn a_slice_without_room_in_memory_is_streamed() {
+async fn a_slice_that_does_not_fit_in_memory_is_streamed() {
     let (cache, _) = cache_of(1);
     let set = SliceSet::new(&page(1), &HeaderValue::from_static("\"1\""), SLICE_BYTES, cache.epoch()).expect("a strong tag");
     let bytes = text(1, 0, SLICE_BYTES as usize);
@@ -186,7 +186,7 @@ async fn a_download_from_disk_outlasts_the_eviction_of_its_segment() {
 }
 
 #[tokio::test]
-async fn on_a_small_volume_the_oldest_responses_make_room() {
+async fn on_a_small_volume_the_oldest_responses_are_evicted() {
     for (length, count) in [(200_000, 100), (900, 15_000)] {
         let (cache, files) = cache_of(8);
         files.capacity.store(10 << 20, Ordering::Relaxed);

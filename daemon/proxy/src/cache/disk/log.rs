@@ -91,13 +91,13 @@ impl DiskLog {
             None if self.reader.index.place(change.hash).is_none() => return Ok(()),
             None => DiskRecord::Gone(change.hash),
             Some(DiskContent::Slice(body)) => DiskRecord::Slice(change.hash, self.write_body(body, &[])?),
-            Some(DiskContent::Page(page)) => self.page_record(change.hash, page, change.others)?,
+            Some(DiskContent::Page(page)) => self.entry_record(change.hash, page, change.others)?,
         };
         self.pages.append(&record)
     }
 
     /// Writes the bodies of an entry that are not on disk yet, and returns its record.
-    fn page_record(&mut self, hash: u128, page: &PackedPage, others: OtherVariants) -> io::Result<DiskRecord> {
+    fn entry_record(&mut self, hash: u128, page: &PackedPage, others: OtherVariants) -> io::Result<DiskRecord> {
         let last = self.reader.index.place(hash).and_then(|place| Some((self.reader.record(place).ok()?, place)));
         let written = last.as_ref().map(|(record, _)| record.places()).unwrap_or_default();
         let mut variants = Vec::new();
@@ -111,7 +111,7 @@ impl DiskLog {
         }
         if let (Some((DiskRecord::Page(_, objects), place)), OtherVariants::Keep) = (last, others) {
             let is_other =
-                |old: &PackedObject| page.variants().iter().all(|new| new.page_name() == old.page_name() && !new.is_asked_like(old));
+                |old: &PackedObject| page.variants().iter().all(|new| new.key_bytes() == old.key_bytes() && !new.is_same_variant(old));
             variants.extend(self.revise(hash, objects, place).0.into_iter().filter(|(old, _)| is_other(old)));
             variants.truncate(self.variants_max);
         }

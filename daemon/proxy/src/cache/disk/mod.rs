@@ -52,7 +52,7 @@ use writer::DiskWriter;
 pub(super) use body::BodyOnDisk;
 pub use files::{CacheFiles, FolderFiles};
 pub(super) use queue::{DiskContent, OtherVariants};
-pub(super) use reader::RecallError;
+pub(super) use reader::ReadError;
 
 /// The write queue may take a third of the memory budget, up to this.
 const QUEUE_BYTES_MAX: u64 = 64 << 20;
@@ -153,9 +153,9 @@ impl DiskTier {
     }
 
     /// Reads a record and its bodies on a reader thread.
-    pub(super) async fn read(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, RecallError> {
+    pub(super) async fn read(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, ReadError> {
         let reader = self.reader.clone();
-        self.reader.pool.try_run(move || reader.recall(hash, place)).await.ok_or(RecallError::Unavailable)?
+        self.reader.pool.try_run(move || reader.recall(hash, place)).await.ok_or(ReadError::Unavailable)?
     }
 
     /// Waits a moment if the writer is far behind.
@@ -163,12 +163,12 @@ impl DiskTier {
         self.queue.keep_pace().await;
     }
 
-    /// Has new purges written.
+    /// Wakes the writer to save new purges.
     pub(super) fn save_purges(&self) {
         self.queue.wake();
     }
 
-    /// Has all records checked against the purges up to `epoch`. Unless it `is_needed`, the writer decides whether that is worthwhile.
+    /// Requests a check of all records against the purges up to `epoch`. Unless it `is_needed`, the writer decides whether that is worthwhile.
     pub(super) fn sweep(&self, epoch: PurgeEpoch, is_needed: bool) {
         self.queue.request_sweep(epoch, is_needed);
     }

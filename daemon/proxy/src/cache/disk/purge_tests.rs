@@ -24,7 +24,7 @@ fn cache_on(files: &Arc<SimulatedFiles>) -> Cache {
 }
 
 fn store(cache: &Cache, key: &PageKey, origin: &str) {
-    cache.store(key, Object { origin: OriginId::of(origin), ..object(cache, text(0, 0, 100)) }).expect("there is room");
+    cache.store(key, Object { origin: OriginId::of(origin), ..object(cache, text(0, 0, 100)) }).expect("it fits");
 }
 
 fn purge_url(cache: &Cache, at: usize, soft: bool) {
@@ -133,7 +133,7 @@ async fn a_pattern_removes_only_its_matches_after_a_restart() {
 }
 
 #[test]
-fn repeated_purges_of_one_url_take_no_room_and_cause_no_sweep() {
+fn repeated_purges_of_one_url_take_no_memory_and_cause_no_sweep() {
     let cache = Cache::new(options());
     purge_url(&cache, 1, false);
     let before = cache.report().note_bytes;
@@ -161,7 +161,7 @@ async fn a_lost_tombstone_does_not_bring_back_what_a_sweep_removed() {
         }
         files.remove(&tombstones).expect("the sweep wrote it");
         if is_truncated {
-            files.append(&tombstones, &[]).expect("there is room");
+            files.append(&tombstones, &[]).expect("it fits");
         }
         for cache in [cache_on(&files), cache_on(&files.after_kill())] {
             assert!(cache.recall(&page(1)).await.is_none());
@@ -172,14 +172,14 @@ async fn a_lost_tombstone_does_not_bring_back_what_a_sweep_removed() {
 
 /// Stores, purges, sweeps and restarts at random. With faults, a page may be lost; without, it is exactly what was stored last.
 async fn run_at_random(seed: u64, has_faults: bool) {
-    let chance = &mut SmallRng::seed_from_u64(seed);
+    let rng = &mut SmallRng::seed_from_u64(seed);
     let mut files = Arc::new(SimulatedFiles::default());
     let mut cache = cache_on(&files);
     // The versions that each page may have.
     let mut allowed: HashMap<usize, Vec<usize>> = HashMap::new();
     for step in 0..150 {
-        let at = chance.random_range(0..12);
-        match chance.random_range(0..if has_faults { 14 } else { 11 }) {
+        let at = rng.random_range(0..12);
+        match rng.random_range(0..if has_faults { 14 } else { 11 }) {
             0..=3 => {
                 let _ = cache.store(&page(at), object(&cache, text(at, step, 1_500)));
                 allowed.entry(at).or_default().retain(|_| has_faults);
@@ -199,7 +199,7 @@ async fn run_at_random(seed: u64, has_faults: bool) {
                 if !has_faults {
                     cache.purges_kept().await;
                 }
-                files = files.after_power_loss(chance);
+                files = files.after_power_loss(rng);
                 cache = cache_on(&files);
             }
             9 | 10 => {
@@ -210,9 +210,9 @@ async fn run_at_random(seed: u64, has_faults: bool) {
                 };
                 assert!(is_right, "seed {seed}, step {step}, page {at}: {:?}", found.map(|body| body[..8].escape_ascii().to_string()));
             }
-            11 => files.failing_appends.store(chance.random_range(0..3), Ordering::Relaxed),
-            12 => files.failing_syncs.store(chance.random_range(0..2), Ordering::Relaxed),
-            _ => files.capacity.store(files.bytes() + chance.random_range(1..50_000), Ordering::Relaxed),
+            11 => files.failing_appends.store(rng.random_range(0..3), Ordering::Relaxed),
+            12 => files.failing_syncs.store(rng.random_range(0..2), Ordering::Relaxed),
+            _ => files.capacity.store(files.bytes() + rng.random_range(1..50_000), Ordering::Relaxed),
         }
     }
 }

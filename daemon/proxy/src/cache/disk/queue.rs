@@ -264,7 +264,7 @@ impl WriteQueue {
         self.state().file_bytes = bytes;
     }
 
-    /// Wakes those who wait for the requests to sync up to this one.
+    /// Wakes the tasks that wait for sync requests up to this one.
     pub(super) fn confirm_sync(&self, request: u64) {
         self.synced.send_replace(request);
     }

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Two, so that verifying a large body does not hold up every other read.
 const THREADS: usize = 2;
-/// So many reads may be queued.
+/// The capacity of the read queue.
 const READS_MAX: usize = 1024;
 
 type ReadJob = Box<dyn FnOnce() + Send>;

@@ -18,14 +18,14 @@ use super::{CacheFiles, DiskContent};
 
 /// Why a record could not be read. Either way the lookup is a miss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum RecallError {
+pub(in super::super) enum ReadError {
     /// It is torn or damaged, or its body was evicted.
     Lost,
     /// The read queue is full, or file descriptors or the disk are not available now. A later read may succeed.
     Unavailable,
 }
 
-impl From<io::Error> for RecallError {
+impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => Self::Lost,
@@ -62,10 +62,10 @@ impl DiskReader {
     }
 
     /// Reads a record with its bodies. The result is current only if the index still has `place` afterwards.
-    pub(super) fn recall(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, RecallError> {
+    pub(super) fn recall(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, ReadError> {
         let objects = match self.record(place)? {
-            record if record.hash() != hash => return Err(RecallError::Lost),
-            DiskRecord::Gone(_) => return Err(RecallError::Lost),
+            record if record.hash() != hash => return Err(ReadError::Lost),
+            DiskRecord::Gone(_) => return Err(ReadError::Lost),
             DiskRecord::Slice(_, body) => return Ok(DiskContent::Slice(Arc::new(self.body(body)?))),
             DiskRecord::Page(_, objects) | DiskRecord::LegacyPage(_, objects) => objects,
         };
@@ -74,15 +74,15 @@ impl DiskReader {
             let body = match body {
                 DiskBody::Here(bytes) => StoredBody::whole(bytes),
                 DiskBody::Slices(set) => StoredBody::sliced(set),
-                DiskBody::At(body) => match self.body(body).map_err(RecallError::from) {
+                DiskBody::At(body) => match self.body(body).map_err(ReadError::from) {
                     // The other variants are still good.
-                    Err(RecallError::Lost) => continue,
+                    Err(ReadError::Lost) => continue,
                     read => read?,
                 },
             };
             variants.extend(self.restore(object, body, place).map(Arc::new));
         }
-        PackedPage::new(variants).map(DiskContent::Page).ok_or(RecallError::Lost)
+        PackedPage::new(variants).map(DiskContent::Page).ok_or(ReadError::Lost)
     }
 
     pub(super) fn record(&self, place: RecordPlace) -> io::Result<DiskRecord> {

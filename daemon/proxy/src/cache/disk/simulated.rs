@@ -1,4 +1,4 @@
-//! Files in memory that lose power.
+//! In-memory files that simulate crashes, power loss and I/O errors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,9 +21,9 @@ pub(crate) struct SimulatedFiles {
     pub(crate) is_full: AtomicBool,
     /// The size of the volume; 0 for no limit. An append that does not fit writes what does.
     pub(crate) capacity: AtomicU64,
-    /// So many of the next appends write half of their bytes and fail.
+    /// The number of upcoming appends that write half of their bytes and fail.
     pub(crate) failing_appends: AtomicU64,
-    /// So many of the next syncs fail, and lose what was not synced.
+    /// The number of upcoming syncs that fail and lose the unsynced bytes.
     pub(crate) failing_syncs: AtomicU64,
 }
 
@@ -43,14 +43,14 @@ impl SimulatedFiles {
         Arc::new(Self { files: Mutex::new(self.files().clone()), ..Self::default() })
     }
 
-    /// The same files after a loss of power: of what was not synced, some is there, and the end of that may be anything.
-    pub(crate) fn after_power_loss(&self, chance: &mut impl RngExt) -> Arc<Self> {
+    /// The same files after a power loss: a random prefix of the unsynced bytes survives, and its end may be zeroed.
+    pub(crate) fn after_power_loss(&self, rng: &mut impl RngExt) -> Arc<Self> {
         let after = self.after_kill();
         for file in after.files().values_mut() {
-            let torn = chance.random_range(file.synced..=file.bytes.len());
+            let torn = rng.random_range(file.synced..=file.bytes.len());
             file.bytes.truncate(torn);
-            let garbled = chance.random_range(file.synced..=torn);
-            if chance.random_bool(0.5) {
+            let garbled = rng.random_range(file.synced..=torn);
+            if rng.random_bool(0.5) {
                 file.bytes[garbled..].fill(0);
             }
         }
@@ -58,13 +58,13 @@ impl SimulatedFiles {
     }
 
     /// Changes one byte of a file whose name has `part` in it.
-    pub(crate) fn damage(&self, part: &str, chance: &mut impl RngExt) {
+    pub(crate) fn damage(&self, part: &str, rng: &mut impl RngExt) {
         let mut files = self.files();
         let mut named: Vec<_> = files.iter_mut().filter(|(name, file)| name.contains(part) && !file.bytes.is_empty()).collect();
-        let which = chance.random_range(0..named.len());
+        let which = rng.random_range(0..named.len());
         let bytes = &mut named[which].1.bytes;
-        let at = chance.random_range(0..bytes.len());
-        bytes[at] ^= 1 << chance.random_range(0..8);
+        let at = rng.random_range(0..bytes.len());
+        bytes[at] ^= 1 << rng.random_range(0..8);
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! What outlives a restart, a kill, a loss of power and a bad disk, and what must not.
+//! What survives a restart, a kill, a power loss and disk corruption, and what must not.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(super) fn page(at: usize) -> PageKey {
     PageKey::new("shop.example", &format!("/{at}"), "")
 }
 
-/// Bytes that tell which page and version they are of.
+/// A body that identifies its page and version.
 pub(super) fn text(at: usize, version: usize, length: usize) -> Vec<u8> {
     let mut text = format!("{at}:{version};").into_bytes();
     text = text.repeat(length / text.len() + 1);
@@ -66,7 +66,7 @@ fn length_of(at: usize) -> usize {
 
 fn fill(cache: &Cache) {
     for at in 0..1_000 {
-        cache.store(&page(at), object(cache, text(at, 0, length_of(at)))).expect("there is room");
+        cache.store(&page(at), object(cache, text(at, 0, length_of(at)))).expect("it fits");
     }
 }
 
@@ -82,7 +82,7 @@ async fn found(cache: &Cache) -> usize {
 }
 
 #[tokio::test]
-async fn a_thousand_answers_outlive_a_restart_and_a_kill() {
+async fn a_thousand_responses_survive_a_restart_and_a_kill() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = Some(DiskOptions { folder: folder.path().join("cache"), bytes_max: 1 << 30 });
     let on_disk = CacheOptions { disk, ..options() };
@@ -102,7 +102,7 @@ async fn a_thousand_answers_outlive_a_restart_and_a_kill() {
 }
 
 #[tokio::test]
-async fn what_was_purged_or_forgotten_does_not_return() {
+async fn purged_and_invalidated_entries_do_not_return() {
     let whats = [
         PurgeWhat::Url("shop.example/3".to_owned()),
         PurgeWhat::Prefix("shop.example/3".to_owned()),
@@ -114,7 +114,7 @@ async fn what_was_purged_or_forgotten_does_not_return() {
         let files = Arc::new(SimulatedFiles::default());
         let cache = cache_on(&files);
         for at in [3, 4] {
-            cache.store(&page(at), object(&cache, text(at, 0, 2_000))).expect("there is room");
+            cache.store(&page(at), object(&cache, text(at, 0, 2_000))).expect("it fits");
         }
         cache.purges_kept().await;
         cache.purge(&Purge { what: what.clone(), soft: false }, NOW);
@@ -124,20 +124,20 @@ async fn what_was_purged_or_forgotten_does_not_return() {
         assert_eq!(recalled(&after, &page(3)).await, None, "{what:?}");
         assert_eq!(recalled(&after, &page(4)).await, None, "{what:?}");
         assert_eq!(after.absence(&page(3)), ForwardReason::Purged);
-        after.store(&page(3), object(&after, text(3, 1, 2_000))).expect("it was asked for after the purge");
+        after.store(&page(3), object(&after, text(3, 1, 2_000))).expect("it was requested after the purge");
         assert_eq!(recalled(&after, &page(3)).await, Some(text(3, 1, 2_000)));
     }
 }
 
-/// The numbers of purges that no file has are given anew, and an answer that was stored under one of them is not spared for it.
+/// A restart reuses the epochs of purges that left nothing on disk. A response stored under such an epoch must still be purged.
 #[tokio::test]
-async fn a_purge_after_a_restart_takes_what_was_stored_under_a_higher_number() {
+async fn a_purge_after_a_restart_removes_entries_stored_under_a_higher_epoch() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     for _ in 0..5 {
         cache.purge(&Purge { what: PurgeWhat::All(false), soft: false }, NOW);
     }
-    cache.store(&page(1), object(&cache, text(1, 0, 10))).expect("there is room");
+    cache.store(&page(1), object(&cache, text(1, 0, 10))).expect("it fits");
     drop(cache);
     let after = cache_on(&files);
     assert!(after.epoch().0 < 5);
@@ -149,13 +149,13 @@ async fn a_purge_after_a_restart_takes_what_was_stored_under_a_higher_number() {
 async fn a_validation_writes_no_body() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
-    cache.store(&page(1), object(&cache, text(1, 0, 10 << 20))).expect("there is room");
+    cache.store(&page(1), object(&cache, text(1, 0, 10 << 20))).expect("it fits");
     cache.purges_kept().await;
     let before = files.written.load(Ordering::Relaxed);
     for second in 0..1_000 {
         let found = cache.page(&page(1)).expect("it is there").variants[0].clone();
         let stored = Stored { received: WallMicros(NOW.0 + second * 1_000_000), ..found.stored.clone() };
-        cache.store(&page(1), Object { stored, ..Object::clone(&found) }).expect("there is room");
+        cache.store(&page(1), Object { stored, ..Object::clone(&found) }).expect("it fits");
         if second % 5 == 0 {
             cache.purges_kept().await;
         }
@@ -167,19 +167,19 @@ async fn a_validation_writes_no_body() {
     assert_eq!(recalled(&after, &page(1)).await, Some(text(1, 0, 10 << 20)));
 }
 
-/// Whatever is torn or damaged is a miss, and never other bytes; and no loss of power brings back what was purged.
+/// A torn or corrupt record is a miss, never wrong bytes, and no power loss restores a purged entry.
 #[tokio::test]
 async fn a_bad_disk_gives_misses() {
     for seed in 0..12 {
-        let chance = &mut SmallRng::seed_from_u64(seed);
+        let rng = &mut SmallRng::seed_from_u64(seed);
         let mut files = Arc::new(SimulatedFiles::default());
         // The versions that a page may have; none before a purge.
         let mut allowed: HashMap<usize, Vec<usize>> = HashMap::new();
         for round in 0..4 {
             let cache = cache_on(&files);
             for version in round * 100..round * 100 + 60 {
-                let at = chance.random_range(0..20);
-                match chance.random_range(0..12) {
+                let at = rng.random_range(0..20);
+                match rng.random_range(0..12) {
                     0 => {
                         cache.purge(&Purge { what: PurgeWhat::Url(format!("shop.example/{at}")), soft: false }, NOW);
                         cache.purges_kept().await;
@@ -187,18 +187,18 @@ async fn a_bad_disk_gives_misses() {
                     }
                     1 => cache.purges_kept().await,
                     _ => {
-                        cache.store(&page(at), object(&cache, text(at, version, length_of(version)))).expect("there is room");
+                        cache.store(&page(at), object(&cache, text(at, version, length_of(version)))).expect("it fits");
                         allowed.entry(at).or_default().push(version);
                     }
                 }
             }
-            files = files.after_power_loss(chance);
+            files = files.after_power_loss(rng);
             drop(cache);
-            if chance.random_bool(0.5) {
-                files.damage("bodies", chance);
+            if rng.random_bool(0.5) {
+                files.damage("bodies", rng);
             }
-            if chance.random_bool(0.5) {
-                files.damage("pages", chance);
+            if rng.random_bool(0.5) {
+                files.damage("pages", rng);
             }
             let cache = cache_on(&files.after_kill());
             for at in 0..20 {
@@ -213,7 +213,7 @@ async fn a_bad_disk_gives_misses() {
 }
 
 #[tokio::test]
-async fn purges_that_cannot_be_read_leave_nothing_to_trust() {
+async fn an_unreadable_purge_file_discards_all_entries() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     fill(&cache);
@@ -225,16 +225,16 @@ async fn purges_that_cannot_be_read_leave_nothing_to_trust() {
 }
 
 #[tokio::test]
-async fn the_oldest_goes_where_the_disk_is_full_and_what_is_validated_stays() {
+async fn a_full_disk_evicts_the_oldest_entries_and_keeps_revalidated_ones() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = Cache::with_files(CacheOptions { memory_bytes: 1 << 30, ..options() }, files.clone(), 64 << 20)
         .expect("simulated files can be read");
-    cache.store(&page(0), object(&cache, text(0, 0, 50_000))).expect("there is room");
+    cache.store(&page(0), object(&cache, text(0, 0, 50_000))).expect("it fits");
     for at in 1..4_000 {
-        cache.store(&page(at), object(&cache, text(at, 0, 50_000))).expect("there is room");
+        cache.store(&page(at), object(&cache, text(at, 0, 50_000))).expect("it fits");
         if at % 100 == 0 {
             let found = cache.page(&page(0)).expect("it is there").variants[0].clone();
-            cache.store(&page(0), Object::clone(&found)).expect("there is room");
+            cache.store(&page(0), Object::clone(&found)).expect("it fits");
             cache.purges_kept().await;
             assert!(files.bytes() <= 70 << 20, "{}", files.bytes());
         }
@@ -248,11 +248,11 @@ async fn the_oldest_goes_where_the_disk_is_full_and_what_is_validated_stays() {
 }
 
 #[tokio::test]
-async fn small_answers_alone_fill_a_disk_no_further_than_it_may_be() {
+async fn small_responses_stay_within_the_disk_limit() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = Cache::with_files(options(), files.clone(), 8 << 20).expect("simulated files can be read");
     for at in 0..30_000 {
-        cache.store(&page(at), object(&cache, text(at, 0, 500))).expect("there is room");
+        cache.store(&page(at), object(&cache, text(at, 0, 500))).expect("it fits");
         if at % 10_000 == 0 {
             cache.purges_kept().await;
         }
@@ -265,7 +265,7 @@ async fn small_answers_alone_fill_a_disk_no_further_than_it_may_be() {
 }
 
 #[tokio::test]
-async fn a_purge_that_cannot_be_written_holds_after_a_restart() {
+async fn a_purge_that_cannot_be_written_still_applies_after_a_restart() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     fill(&cache);
@@ -273,7 +273,7 @@ async fn a_purge_that_cannot_be_written_holds_after_a_restart() {
     files.is_full.store(true, Ordering::Relaxed);
     cache.purge(&Purge { what: PurgeWhat::Tag("front".to_owned()), soft: false }, NOW);
     cache.purges_kept().await;
-    cache.store(&page(1), object(&cache, text(1, 1, 10))).expect("memory goes on");
+    cache.store(&page(1), object(&cache, text(1, 1, 10))).expect("memory still accepts it");
     assert_eq!(recalled(&cache, &page(1)).await, Some(text(1, 1, 10)));
     drop(cache);
     assert_eq!(found(&cache_on(&files.after_kill())).await, 0);
@@ -284,9 +284,9 @@ async fn slices_outlive_a_restart() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     let set = SliceSet::new(&page(1), &HeaderValue::from_static("\"1\""), SLICE_BYTES + 10, cache.epoch()).expect("a strong tag");
-    cache.store_slice(&set, 1, StoredBody::whole(vec![7; 10].into())).expect("there is room");
+    cache.store_slice(&set, 1, StoredBody::whole(vec![7; 10].into())).expect("it fits");
     let sliced = Object { body: StoredBody::sliced(set), ..object(&cache, Vec::new()) };
-    cache.store(&page(1), sliced).expect("there is room");
+    cache.store(&page(1), sliced).expect("it fits");
     drop(cache);
     let after = cache_on(&files);
     let found = after.recall(&page(1)).await.expect("it was written").variants[0].clone();

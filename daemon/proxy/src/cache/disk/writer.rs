@@ -30,12 +30,12 @@ const IDLE: Duration = Duration::from_secs(1);
 /// While writing is suspended, requests to sync are confirmed at this interval, and every [`RETRY_TICKS`] intervals writing is retried.
 const SUSPENDED_TICK: Duration = Duration::from_millis(50);
 const RETRY_TICKS: u32 = 20;
-/// A full volume suspends writing after so many evictions that did not help.
+/// A full volume suspends writing after this many evictions that did not help.
 const EVICTIONS_MAX: u32 = 2;
 /// A response waits this long before it evicts others from a full volume. Otherwise a crawler, or a process that takes
 /// whatever is freed, would turn over the whole cache within moments.
 const EVICTION_PAUSE: Duration = Duration::from_secs(1);
-/// A sweep checks so many records between two batches of the queue.
+/// A sweep checks this many records between two batches of the queue.
 const SWEEP_STEP_RECORDS: usize = 4096;
 
 /// A sweep in progress. Records that are written after its start are already checked, so it ends at the segment that was then the last.

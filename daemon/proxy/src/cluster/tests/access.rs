@@ -22,7 +22,7 @@ async fn a_rate_limit_applies_per_daemon_or_cluster_wide() {
             for daemon in 0..3 {
                 let got = world.get(daemon, "/").await;
                 passed += u32::from(got.status == 200);
-                assert!(got.status == 200 || got.status == 429 && got.fields.contains_key("retry-after"));
+                assert!(got.status == 200 || got.status == 429 && got.headers.contains_key("retry-after"));
             }
             sleep(ms(pause_ms)).await;
         }

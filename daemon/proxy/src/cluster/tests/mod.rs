@@ -4,10 +4,10 @@
 
 mod access;
 mod network;
+mod origin;
 mod plugins;
 mod proof;
 mod purges;
-mod site;
 mod tiers;
 mod world;
 

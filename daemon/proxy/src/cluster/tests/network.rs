@@ -27,23 +27,23 @@ pub(super) fn member(seen_from: usize, daemon: usize) -> CacheMember {
 
 /// One run of one daemon. After it crashes, it can reach neither its peers nor its disk.
 #[derive(Clone)]
-pub(super) struct Life {
+pub(super) struct DaemonRun {
     pub(super) world: Arc<World>,
     pub(super) me: usize,
     pub(super) start: u64,
 }
 
-impl Life {
-    pub(super) fn lasts(&self) -> bool {
+impl DaemonRun {
+    pub(super) fn is_running(&self) -> bool {
         let daemon = &self.world.state().daemons[self.me];
         daemon.starts == self.start && daemon.proxy.is_some()
     }
 
     /// The latency of a message, or `None` if it is lost.
     fn delay(&self, to: usize) -> Option<Duration> {
-        let (lasts, state) = (self.lasts(), &mut *self.world.state());
-        let is_lost = !lasts || state.cuts.contains(&(self.me, to)) || state.chance.random_bool(state.loss);
-        (!is_lost).then(|| one_way(self.me, to) + ms(state.chance.random_range(0..=state.jitter_ms)))
+        let (is_running, state) = (self.is_running(), &mut *self.world.state());
+        let is_lost = !is_running || state.partitions.contains(&(self.me, to)) || state.rng.random_bool(state.loss);
+        (!is_lost).then(|| one_way(self.me, to) + ms(state.rng.random_range(0..=state.jitter_ms)))
     }
 
     async fn travel(&self, to: usize) {
@@ -54,21 +54,21 @@ impl Life {
     }
 }
 
-impl CachePeers for Life {
+impl CachePeers for DaemonRun {
     fn members(&self) -> Vec<CacheMember> {
-        let count = if self.lasts() { self.world.state().daemons.len() } else { 0 };
+        let count = if self.is_running() { self.world.state().daemons.len() } else { 0 };
         (0..count).map(|daemon| member(self.me, daemon)).collect()
     }
 
     fn call(&self, to: NodeId, body: Bytes, deadline: Duration, _: bool) -> BoxFuture<'static, Result<Bytes, PeerFault>> {
-        let (life, to) = (self.clone(), to.0 as usize);
+        let (daemon_run, to) = (self.clone(), to.0 as usize);
         let exchange = async move {
-            life.travel(to).await;
-            let fault = if life.world.state().daemons[to].has_no_cache { PeerFault::NoCache } else { PeerFault::Unanswered };
-            let (other, proxy) = life.world.running(to).ok_or(fault)?;
-            let answer = proxy.answer_call(NodeId(life.me as u128), &body).await;
-            other.travel(life.me).await;
-            answer.ok_or(fault)
+            daemon_run.travel(to).await;
+            let fault = if daemon_run.world.state().daemons[to].has_no_cache { PeerFault::NoCache } else { PeerFault::Unanswered };
+            let (other, proxy) = daemon_run.world.running(to).ok_or(fault)?;
+            let response = proxy.answer_call(NodeId(daemon_run.me as u128), &body).await;
+            other.travel(daemon_run.me).await;
+            response.ok_or(fault)
         };
         Box::pin(async move { timeout(deadline, exchange).await.unwrap_or(Err(PeerFault::Unanswered)) })
     }
@@ -76,8 +76,8 @@ impl CachePeers for Life {
     fn open(&self, to: NodeId) -> BoxFuture<'static, Option<Box<dyn PeerChannel>>> {
         let channel = self.world.running(to.0 as usize).map(|(other, proxy)| {
             let (there, back) = (mpsc::channel(16), mpsc::channel(16));
-            let near = ChannelEnd { life: self.clone(), to: other.me, out: there.0, coming: back.1 };
-            let far = ChannelEnd { life: other, to: self.me, out: back.0, coming: there.1 };
+            let near = ChannelEnd { daemon_run: self.clone(), to: other.me, out: there.0, incoming: back.1 };
+            let far = ChannelEnd { daemon_run: other, to: self.me, out: back.0, incoming: there.1 };
             tokio::spawn(async move { proxy.answer_channel(Box::new(far)).await });
             Box::new(near) as Box<dyn PeerChannel>
         });
@@ -85,12 +85,12 @@ impl CachePeers for Life {
     }
 
     fn keep(&self, kept: Bytes) -> BoxFuture<'static, bool> {
-        let (life, sync_ms) = (self.clone(), self.world.state().daemons[self.me].sync_ms);
+        let (daemon_run, sync_ms) = (self.clone(), self.world.state().daemons[self.me].sync_ms);
         Box::pin(async move {
             sleep(ms(sync_ms)).await;
-            let is_kept = life.lasts() && !life.world.state().daemons[life.me].is_full;
+            let is_kept = daemon_run.is_running() && !daemon_run.world.state().daemons[daemon_run.me].is_full;
             if is_kept {
-                life.world.state().daemons[life.me].kept = Some(kept);
+                daemon_run.world.state().daemons[daemon_run.me].kept = Some(kept);
             }
             is_kept
         })
@@ -102,20 +102,20 @@ impl CachePeers for Life {
 }
 
 struct ChannelEnd {
-    life: Life,
+    daemon_run: DaemonRun,
     to: usize,
     out: mpsc::Sender<(Instant, Bytes)>,
-    coming: mpsc::Receiver<(Instant, Bytes)>,
+    incoming: mpsc::Receiver<(Instant, Bytes)>,
 }
 
 impl PeerChannel for ChannelEnd {
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Option<()>> {
-        Box::pin(async { self.out.send((Instant::now() + self.life.delay(self.to)?, frame)).await.ok() })
+        Box::pin(async { self.out.send((Instant::now() + self.daemon_run.delay(self.to)?, frame)).await.ok() })
     }
 
     fn receive(&mut self) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async {
-            let (due, frame) = self.coming.recv().await?;
+            let (due, frame) = self.incoming.recv().await?;
             sleep_until(due).await;
             Some(frame)
         })

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::ms;
-use super::site::SiteAnswer;
-use super::world::{VISITOR, World, origin, parsed};
+use super::origin::OriginResponse;
+use super::world::{CLIENT, World, origin, parsed};
 
 const CMS: &str = "192.0.2.5";
 /// The key is `test`.
@@ -39,32 +39,32 @@ async fn world(preset: &str) -> Arc<World> {
     World::new(3, &settings, |head, number| {
         assert_eq!(head.method, "GET", "no purge reaches the origin");
         let place = PAGES.iter().position(|page| head.uri == page.1).expect("no purge reaches the origin");
-        let answer = SiteAnswer::new("max-age=3600", number.to_string()).with("cache-tags", PAGES[place].2);
-        let answer = answer.with("content-type", if PAGES[place].0 == 'i' { "image/png" } else { "text/html" });
-        answer.with("typo3-pid", place.to_string()).with("typo3-sitename", "My Shop")
+        let response = OriginResponse::new("max-age=3600", number.to_string()).with("cache-tags", PAGES[place].2);
+        let response = response.with("content-type", if PAGES[place].0 == 'i' { "image/png" } else { "text/html" });
+        response.with("typo3-pid", place.to_string()).with("typo3-sitename", "My Shop")
     })
     .await
 }
 
 /// Returns the response's status, and its `Isochrone-Purge` header or its body.
 async fn send(world: &World, client: &str, (line, host, rest, _): PluginCase<'_>) -> (u16, String) {
-    let (fields, body) = rest.split_once("\n\n").unwrap_or((rest, ""));
-    let fields: String = fields.lines().flat_map(|line| [line, "\r\n"]).collect();
-    let request = format!("{line} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n{body}");
+    let (headers, body) = rest.split_once("\n\n").unwrap_or((rest, ""));
+    let headers: String = headers.lines().flat_map(|line| [line, "\r\n"]).collect();
+    let request = format!("{line} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n{body}");
     if host == API {
         let (head, body) = parsed(&request);
-        let answer = crate::compat::answer(&world.proxy(0), &head, body, false).await;
-        return (answer.status().as_u16(), format!("{:?} {}", answer.headers().get("isochrone-purge"), answer.body()));
+        let response = crate::compat::answer(&world.proxy(0), &head, body, false).await;
+        return (response.status().as_u16(), format!("{:?} {}", response.headers().get("isochrone-purge"), response.body()));
     }
     let got = world.send(0, client, &request).await;
-    (got.status, format!("{:?} {}", got.fields.get("isochrone-purge"), got.text()))
+    (got.status, format!("{:?} {}", got.headers.get("isochrone-purge"), got.text()))
 }
 
 /// For each region, the letters of the pages that the origin generated after its first `asked` requests.
-async fn newer_than(world: &World, asked: usize) -> [String; 3] {
+async fn newer_than(world: &World, requests: usize) -> [String; 3] {
     let mut newer: [String; 3] = Default::default();
     for (daemon, (letter, page, _)) in (0..3).flat_map(|daemon| PAGES.map(|page| (daemon, page))) {
-        newer[daemon].extend((world.get(daemon, page).await.text().parse::<usize>().unwrap() > asked).then_some(letter));
+        newer[daemon].extend((world.get(daemon, page).await.text().parse::<usize>().unwrap() > requests).then_some(letter));
     }
     newer
 }
@@ -73,13 +73,13 @@ async fn replay(preset: &str, cases: &[PluginCase<'_>]) {
     let world = world(preset).await;
     newer_than(&world, 0).await;
     for case in cases {
-        world.cut_off(2);
-        let (asked, began) = (world.asked(), Instant::now());
-        let (status, told) = send(&world, if case.2.contains(": test") { VISITOR } else { CMS }, *case).await;
-        assert!(status == 200 && began.elapsed() < ms(1000), "{case:?}: {status} {told}");
-        assert!(told.contains("regions=2/3") || case.0 == "GET /about", "{case:?}: {told}");
+        world.partition(2);
+        let (requests, began) = (world.origin_requests(), Instant::now());
+        let (status, report) = send(&world, if case.2.contains(": test") { CLIENT } else { CMS }, *case).await;
+        assert!(status == 200 && began.elapsed() < ms(1000), "{case:?}: {status} {report}");
+        assert!(report.contains("regions=2/3") || case.0 == "GET /about", "{case:?}: {report}");
         world.heal().await;
-        assert_eq!(newer_than(&world, asked).await, [case.3; 3], "{case:?}");
+        assert_eq!(newer_than(&world, requests).await, [case.3; 3], "{case:?}");
     }
 }
 
@@ -206,9 +206,9 @@ async fn typo3() {
 async fn a_rejected_request_gives_a_reason_and_purges_nothing() {
     let (world, long) = (world("wordpress").await, format!("xkey: {}", "x".repeat(10_241)));
     let cases = [
-        (VISITOR, 405, ("BAN /", OWN, "X-Ban-All: 1", "may not purge")),
-        (VISITOR, 405, ("GET /purge/", SITE, "", "may not purge")),
-        (VISITOR, 405, ("POST /", SITE, "Fastly-Key: wrong", "may not purge")),
+        (CLIENT, 405, ("BAN /", OWN, "X-Ban-All: 1", "may not purge")),
+        (CLIENT, 405, ("GET /purge/", SITE, "", "may not purge")),
+        (CLIENT, 405, ("POST /", SITE, "Fastly-Key: wrong", "may not purge")),
         (CMS, 405, ("PURGE /.*", "other.example", "X-Purge-Key: test", "may not purge")),
         (CMS, 400, ("PURGE /about", OWN, "", "cache.internal")),
         (CMS, 400, ("BAN /", OWN, "", "in a header")),
@@ -227,10 +227,10 @@ async fn a_rejected_request_gives_a_reason_and_purges_nothing() {
         (CMS, 200, ("GET /client/v4/zones/?name=other.example", API, "X-Auth-Key: test", "\"result\":[]")),
     ];
     newer_than(&world, 0).await;
-    let asked = world.asked();
+    let requests = world.origin_requests();
     for (client, expected, case) in cases {
-        let (status, told) = send(&world, client, case).await;
-        assert!(status == expected && told.contains(case.3), "{case:?}: {status} {told}");
+        let (status, report) = send(&world, client, case).await;
+        assert!(status == expected && report.contains(case.3), "{case:?}: {status} {report}");
     }
-    assert_eq!(newer_than(&world, asked).await, [""; 3]);
+    assert_eq!(newer_than(&world, requests).await, [""; 3]);
 }

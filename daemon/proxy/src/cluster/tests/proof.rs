@@ -1,6 +1,6 @@
 //! A seeded simulation: editors change and purge pages, clients read them in every region, and faults are injected.
 //!
-//! - A request that starts after a purge has settled gets no older edition, unless its response says `isolated`. With
+//! - A request that starts after a purge has settled gets no older version, unless its response says `isolated`. With
 //!   `isolation = "refuse"` it never does.
 //! - After healing, no daemon is isolated, and every acknowledged purge is in effect, settled or not.
 //! - Each cache then holds exactly the entries that a linear scan over URLs and tags would leave.
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::ms;
-use super::site::SiteAnswer;
+use super::origin::OriginResponse;
 use super::world::{Machine, OPTIONS, World};
 use crate::cache::{Purge, PurgeWhat};
 use crate::cluster::ClusterOptions;
@@ -30,27 +30,27 @@ const PAGES: usize = 12;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
 struct PageHistory {
-    edition: u64,
-    /// The last edition whose purge settled, and the last whose purge is on the accepting daemon's disk.
+    version: u64,
+    /// The last version whose purge settled, and the last whose purge is on the accepting daemon's disk.
     settled: u64,
-    answered: u64,
-    /// Changes without a new edition, and is delivered by 304s.
+    acknowledged: u64,
+    /// Changes without a new version, and is delivered by 304s.
     label: u64,
 }
 
-struct Chronicle {
-    chance: SmallRng,
+struct History {
+    rng: SmallRng,
     pages: [PageHistory; PAGES],
     /// Whether the origin always responds quickly.
-    is_calm: bool,
+    is_fast: bool,
     checked: u64,
     violations: Vec<String>,
 }
 
 #[derive(Clone)]
-struct Trial {
+struct Simulation {
     world: Arc<World>,
-    chronicle: Arc<Mutex<Chronicle>>,
+    history: Arc<Mutex<History>>,
     refuses: bool,
     until: Instant,
 }
@@ -59,26 +59,26 @@ fn path(page: usize) -> String {
     format!("/{}/{page}", page % 4)
 }
 
-fn answer(chronicle: &mut Chronicle, head: &Parts) -> SiteAnswer {
+fn respond(history: &mut History, head: &Parts) -> OriginResponse {
     let page: usize = head.uri.path()[3..].parse().unwrap();
-    let PageHistory { edition, label, .. } = chronicle.pages[page];
+    let PageHistory { version, label, .. } = history.pages[page];
     let (tag, control) =
-        (format!("\"{edition}\""), if page < PAGES / 2 { "max-age=3600" } else { "max-age=1, stale-while-revalidate=3600" });
+        (format!("\"{version}\""), if page < PAGES / 2 { "max-age=3600" } else { "max-age=1, stale-while-revalidate=3600" });
     let status = if head.headers.get("if-none-match").is_some_and(|known| *known == tag) { 304 } else { 200 };
-    let [head_ms, half_ms] = [(); 2].map(|()| if chronicle.is_calm { 0 } else { *[1, 1, 30, 700].choose(&mut chronicle.chance).unwrap() });
-    let whole = SiteAnswer::new(control, format!("{edition:04}"))
+    let [head_ms, half_ms] = [(); 2].map(|()| if history.is_fast { 0 } else { *[1, 1, 30, 700].choose(&mut history.rng).unwrap() });
+    let whole = OriginResponse::new(control, format!("{version:04}"))
         .with("etag", tag)
         .with("xkey", format!("group-{} label-{page}-{label}", page % 5));
-    SiteAnswer { status, head_ms, half_ms, ..whole }
+    OriginResponse { status, head_ms, half_ms, ..whole }
 }
 
-impl Trial {
-    fn chronicle(&self) -> MutexGuard<'_, Chronicle> {
-        self.chronicle.lock().unwrap()
+impl Simulation {
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap()
     }
 
     fn below(&self, bound: usize) -> usize {
-        self.chronicle().chance.random_range(0..bound)
+        self.history().rng.random_range(0..bound)
     }
 
     fn daemons(&self) -> usize {
@@ -91,22 +91,23 @@ impl Trial {
         Instant::now() < self.until
     }
 
-    /// Reads a page and checks that it is at least `edition`.
-    async fn check(&self, daemon: usize, page: usize, edition: u64, is_healed: bool) {
-        let Some((life, _)) = self.world.running(daemon) else { return };
+    /// Reads a page and checks that it is at least `version`.
+    async fn check(&self, daemon: usize, page: usize, version: u64, is_healed: bool) {
+        let Some((daemon_run, _)) = self.world.running(daemon) else { return };
         let got = self.world.get(daemon, &path(page)).await;
-        let is_current = || got.status == 200 && got.body.as_ref().map_or(!is_healed, |_| got.text().parse::<u64>().unwrap() >= edition);
-        let is_right = if got.says("isolated") { !is_healed && got.status == if self.refuses { 503 } else { 200 } } else { is_current() };
-        self.chronicle().checked += u64::from(edition > 0 && !got.says("isolated"));
-        if !is_right && life.lasts() {
-            self.chronicle().violations.push(format!("daemon {daemon}, page {page}, edition {edition}: {got:?}"));
+        let is_current = || got.status == 200 && got.body.as_ref().map_or(!is_healed, |_| got.text().parse::<u64>().unwrap() >= version);
+        let is_right =
+            if got.has_cache_status("isolated") { !is_healed && got.status == if self.refuses { 503 } else { 200 } } else { is_current() };
+        self.history().checked += u64::from(version > 0 && !got.has_cache_status("isolated"));
+        if !is_right && daemon_run.is_running() {
+            self.history().violations.push(format!("daemon {daemon}, page {page}, version {version}: {got:?}"));
         }
     }
 
-    async fn visit(self) {
+    async fn read_pages(self) {
         while self.pause(100).await {
             let page = self.below(PAGES);
-            let settled = self.chronicle().pages[page].settled;
+            let settled = self.history().pages[page].settled;
             self.check(self.below(self.daemons()), page, settled, false).await;
         }
     }
@@ -125,28 +126,28 @@ impl Trial {
 
     async fn edit(self) {
         while self.pause(2500).await {
-            let Some((life, proxy)) = self.world.running(self.below(self.daemons())) else { continue };
+            let Some((daemon_run, proxy)) = self.world.running(self.below(self.daemons())) else { continue };
             let page = self.below(PAGES);
-            self.chronicle().pages[page].edition += 1;
-            let (edition, kept) = (self.chronicle().pages[page].edition, self.world.state().daemons[life.me].kept.clone());
+            self.history().pages[page].version += 1;
+            let (version, kept) = (self.history().pages[page].version, self.world.state().daemons[daemon_run.me].kept.clone());
             // Without a stale window, a soft purge has the same effect as a hard one.
             let receipt = proxy.purge(&Purge { soft: page < PAGES / 2 && self.below(4) == 0, ..self.purge_of(page).0 }).await;
-            let is_kept = self.world.state().daemons[life.me].kept != kept && life.me != 0;
-            let history = &mut self.chronicle().pages[page];
-            if life.lasts() && (receipt.is_settled || is_kept) {
-                history.answered = history.answered.max(edition);
-                history.settled = history.settled.max(if receipt.is_settled { edition } else { 0 });
+            let is_kept = self.world.state().daemons[daemon_run.me].kept != kept && daemon_run.me != 0;
+            let page_history = &mut self.history().pages[page];
+            if daemon_run.is_running() && (receipt.is_settled || is_kept) {
+                page_history.acknowledged = page_history.acknowledged.max(version);
+                page_history.settled = page_history.settled.max(if receipt.is_settled { version } else { 0 });
             }
         }
     }
 
     /// Injects one fault after another. Only the first daemon's store is ever full.
-    async fn break_things(self) {
+    async fn inject_faults(self) {
         while self.pause(5000).await {
             let (world, daemon, other) = (&self.world, self.below(self.daemons()), self.below(self.daemons()));
             match self.below(14) {
-                0..3 => world.cut_off(daemon),
-                3 => drop(world.state().cuts.insert((daemon, other))),
+                0..3 => world.partition(daemon),
+                3 => drop(world.state().partitions.insert((daemon, other))),
                 4 => world.state().loss = 0.2,
                 5 => world.state().jitter_ms = 400,
                 6 => world.state().daemons[daemon].sync_ms = 600,
@@ -160,7 +161,7 @@ impl Trial {
                 _ => self.restart(vec![daemon]).await,
             }
             if self.below(3) == 0 {
-                self.mend();
+                self.clear_faults();
             }
         }
     }
@@ -181,17 +182,17 @@ impl Trial {
         }
     }
 
-    fn mend(&self) {
+    fn clear_faults(&self) {
         let mut state = self.world.state();
-        state.cuts.clear();
+        state.partitions.clear();
         (state.loss, state.jitter_ms) = (0.0, 20);
         state.daemons.iter_mut().for_each(|machine| (machine.sync_ms, machine.is_full) = (1, false));
     }
 
     async fn read_everything(&self) {
         for (daemon, page) in (0..self.daemons()).flat_map(|daemon| (0..PAGES).map(move |page| (daemon, page))) {
-            let answered = self.chronicle().pages[page].answered;
-            self.check(daemon, page, answered, true).await;
+            let acknowledged = self.history().pages[page].acknowledged;
+            self.check(daemon, page, acknowledged, true).await;
         }
         sleep(ms(2000)).await;
     }
@@ -199,7 +200,7 @@ impl Trial {
     /// Checks that the index agrees with a scan, even for a tag that only a revalidation added.
     async fn compare_with_scan(&self) {
         let relabelled = PAGES - 1;
-        self.chronicle().pages[relabelled].label = 1;
+        self.history().pages[relabelled].label = 1;
         sleep(ms(2000)).await;
         let by_label = (Purge { what: PurgeWhat::Tag(format!("label-{relabelled}-1")), soft: false }, vec![relabelled]);
         for (purge, scanned) in [by_label, self.purge_of(self.below(PAGES))] {
@@ -209,7 +210,7 @@ impl Trial {
                 let is_gone = |page: &usize| proxy.cache().page(&crate::route::PageKey::new("shop.example", &path(*page), "")).is_none();
                 let gone: Vec<_> = (0..PAGES).filter(is_gone).collect();
                 if gone != scanned || !receipt.is_settled {
-                    self.chronicle().violations.push(format!("{purge:?} took {gone:?}, not {scanned:?}: {receipt:?}"));
+                    self.history().violations.push(format!("{purge:?} took {gone:?}, not {scanned:?}: {receipt:?}"));
                 }
             }
         }
@@ -219,31 +220,30 @@ impl Trial {
 /// Returns the violations of a run, and how many responses were checked against a purge.
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn run(seed: u64) -> (Vec<String>, u64) {
-    let mut chance = SmallRng::seed_from_u64(seed);
-    let (daemons, refuses) = (*[2, 3, 3, 3, 5, 6].choose(&mut chance).unwrap(), chance.random());
-    let options = ClusterOptions { journal_bytes: if chance.random() { 400 } else { 1 << 20 }, refreshes: 64, ..OPTIONS };
-    let settings = format!("shield = {}\nisolation = {:?}", chance.random::<bool>(), if refuses { "refuse" } else { "serve" });
-    let chronicle =
-        Arc::new(Mutex::new(Chronicle { chance, pages: Default::default(), is_calm: false, checked: 0, violations: Vec::new() }));
-    let at_origin = chronicle.clone();
-    let world = World::with(options, daemons, &settings, move |head, _| answer(&mut at_origin.lock().unwrap(), head)).await;
-    let (trial, mut tasks) = (Trial { world, chronicle, refuses, until: Instant::now() + ms(40_000) }, JoinSet::new());
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let (daemons, refuses) = (*[2, 3, 3, 3, 5, 6].choose(&mut rng).unwrap(), rng.random());
+    let options = ClusterOptions { journal_bytes: if rng.random() { 400 } else { 1 << 20 }, refreshes: 64, ..OPTIONS };
+    let settings = format!("shield = {}\nisolation = {:?}", rng.random::<bool>(), if refuses { "refuse" } else { "serve" });
+    let history = Arc::new(Mutex::new(History { rng, pages: Default::default(), is_fast: false, checked: 0, violations: Vec::new() }));
+    let at_origin = history.clone();
+    let world = World::with(options, daemons, &settings, move |head, _| respond(&mut at_origin.lock().unwrap(), head)).await;
+    let (simulation, mut tasks) = (Simulation { world, history, refuses, until: Instant::now() + ms(40_000) }, JoinSet::new());
     for _ in 0..2 {
-        (0..4).for_each(|_| drop(tasks.spawn(trial.clone().visit())));
-        tasks.spawn(trial.clone().edit());
-        tasks.spawn(trial.clone().break_things());
-        tasks.spawn(trial.clone().write_behind());
+        (0..4).for_each(|_| drop(tasks.spawn(simulation.clone().read_pages())));
+        tasks.spawn(simulation.clone().edit());
+        tasks.spawn(simulation.clone().inject_faults());
+        tasks.spawn(simulation.clone().write_behind());
     }
     tasks.join_all().await;
-    trial.mend();
-    trial.chronicle().is_calm = true;
-    trial.world.heal().await;
-    trial.read_everything().await;
-    trial.compare_with_scan().await;
+    simulation.clear_faults();
+    simulation.history().is_fast = true;
+    simulation.world.heal().await;
+    simulation.read_everything().await;
+    simulation.compare_with_scan().await;
     // Breaks the reference cycle between the world and its proxies.
-    trial.world.state().daemons.clear();
-    let chronicle = trial.chronicle();
-    (chronicle.violations.clone(), chronicle.checked)
+    simulation.world.state().daemons.clear();
+    let history = simulation.history();
+    (history.violations.clone(), history.checked)
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn no_fault_makes_a_daemon_silently_serve_a_purged_entry() {
         assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
         checked += more;
     }
-    println!("{checked} answers in {seeds} runs were held against a purge");
+    println!("{checked} responses in {seeds} runs were checked against a purge");
     assert!(checked > 200 * seeds);
 }
 

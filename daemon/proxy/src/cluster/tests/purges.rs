@@ -5,7 +5,7 @@ use tokio::time::{Instant, sleep};
 
 use super::ms;
 use super::network::one_way;
-use super::site::SiteAnswer;
+use super::origin::OriginResponse;
 use super::world::{World, numbered};
 use crate::cache::{PagePattern, Purge, PurgeBatch, PurgeWhat};
 use crate::cluster::{PurgeReceipt, RegionPurged};
@@ -30,10 +30,10 @@ async fn u5_a_purge_waits_out_the_lease_of_a_partitioned_region_but_only_once() 
     for page in ["/a", "/b", "/a", "/a"] {
         world.get(2, page).await;
     }
-    world.cut_off(2);
+    world.partition(2);
     assert_eq!(applied(&world.purge_tag(0, "/a").await), (2, 3, true));
     let marked = world.get(2, "/a").await;
-    assert!(marked.text() == "1" && marked.says("hit") && marked.says("detail=isolated"), "{marked:?}");
+    assert!(marked.text() == "1" && marked.has_cache_status("hit") && marked.has_cache_status("detail=isolated"), "{marked:?}");
     sleep(ms(500)).await;
     let began = Instant::now();
     assert!(world.purge_tag(0, "/c").await.is_settled && began.elapsed() < ms(100));
@@ -46,7 +46,7 @@ async fn u5_a_purge_waits_out_the_lease_of_a_partitioned_region_but_only_once() 
     world.heal().await;
     assert_eq!(world.get(2, "/a").await.text(), "3");
     let kept = world.get(2, "/b").await;
-    assert!(kept.says("hit") && !kept.says("isolated"), "{kept:?}");
+    assert!(kept.has_cache_status("hit") && !kept.has_cache_status("isolated"), "{kept:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,29 +87,29 @@ async fn daemons_without_a_cache_are_not_waited_for() {
 
 #[tokio::test(start_paused = true)]
 async fn purges_of_other_pages_do_not_keep_requests_from_sharing_a_fill() {
-    let world = World::new(1, "", |head, number| SiteAnswer { head_ms: 500, ..numbered(head, number) }).await;
-    let visit = async |turn: u64| {
+    let world = World::new(1, "", |head, number| OriginResponse { head_ms: 500, ..numbered(head, number) }).await;
+    let fetch = async |turn: u64| {
         sleep(ms(turn * 10)).await;
         world.purge_tag(0, "other").await;
         world.get(0, "/").await
     };
-    join_all((0..20).map(visit)).await;
-    assert_eq!(world.asked(), 1);
+    join_all((0..20).map(fetch)).await;
+    assert_eq!(world.origin_requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_refreshes_after_a_soft_purge_are_limited() {
     let world =
-        World::new(1, "stale.while_revalidate = \"1h\"", |head, number| SiteAnswer { head_ms: 500, ..numbered(head, number) }).await;
+        World::new(1, "stale.while_revalidate = \"1h\"", |head, number| OriginResponse { head_ms: 500, ..numbered(head, number) }).await;
     let pages: Vec<_> = (0..20).map(|page| format!("/{page}")).collect();
     let read_all = || join_all(pages.iter().map(|page| world.get(0, page)));
     read_all().await;
     world.proxy(0).purge(&Purge { what: PurgeWhat::All(true), soft: true }).await;
     for round in 0..5 {
-        assert_eq!(read_all().await.iter().filter(|got| got.says("updating")).count(), 20 - 4 * round);
+        assert_eq!(read_all().await.iter().filter(|got| got.has_cache_status("updating")).count(), 20 - 4 * round);
         sleep(ms(1000)).await;
     }
-    assert_eq!(world.asked(), 40);
+    assert_eq!(world.origin_requests(), 40);
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,20 +121,20 @@ async fn many_patterns_and_prefixes_lose_no_purge_and_spare_what_is_read_meanwhi
     for length in 1..200 {
         world.proxy(0).purge(&Purge { what: PurgeWhat::Prefix(format!("shop.example/{}", "x".repeat(length))), soft: false }).await;
     }
-    assert!(world.get(0, "/unread").await.says("hit"));
+    assert!(world.get(0, "/unread").await.has_cache_status("hit"));
     for number in 0..100 {
         let pattern = Some(PagePattern { path: format!(r"/{number}\.png$"), ..PagePattern::default() });
         world.proxy(0).purge_for_plugin(PurgeBatch { pattern, ..PurgeBatch::default() }).await;
-        assert!(world.get(0, "/read").await.says("hit"));
+        assert!(world.get(0, "/read").await.has_cache_status("hit"));
     }
-    assert!(world.get(0, "/0.png").await.says("purged"));
+    assert!(world.get(0, "/0.png").await.has_cache_status("purged"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_response_with_too_many_tags_is_not_stored() {
     let tags = |count: &str| (0..count.parse().unwrap()).map(|tag: u32| format!("{tag} ")).collect::<String>();
-    let world = World::new(1, "", move |head, _| SiteAnswer::new("max-age=60", "a").with("xkey", tags(&head.uri.path()[1..]))).await;
-    assert!(world.get(0, "/10000").await.says("stored") && world.get(0, "/10001").await.says("too-large"));
+    let world = World::new(1, "", move |head, _| OriginResponse::new("max-age=60", "a").with("xkey", tags(&head.uri.path()[1..]))).await;
+    assert!(world.get(0, "/10000").await.has_cache_status("stored") && world.get(0, "/10001").await.has_cache_status("too-large"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,5 +148,5 @@ async fn sweeps_let_an_unread_entry_survive_more_purges_than_the_tables_hold() {
             world.proxy(0).sweep();
         }
     }
-    assert!(world.get(0, "/unread").await.says("hit") && !world.proxy(0).wants_sweep());
+    assert!(world.get(0, "/unread").await.has_cache_status("hit") && !world.proxy(0).wants_sweep());
 }

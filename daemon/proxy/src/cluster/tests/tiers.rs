@@ -8,79 +8,86 @@ use http::HeaderMap;
 use tokio::time::sleep;
 
 use super::ms;
-use super::site::SiteAnswer;
-use super::world::{VISITOR, World, numbered};
+use super::origin::OriginResponse;
+use super::world::{CLIENT, World, numbered};
 
 const SHIELD: &str = "shield = true";
 
 #[tokio::test(start_paused = true)]
 async fn h2_the_origin_gets_one_request_per_region_or_one_in_total_if_shielded_or_slow() {
-    for (settings, head_ms, asked) in [("", 5, 3), (SHIELD, 5, 1), ("", 500, 1), ("shield = false", 500, 3)] {
-        let world = World::new(6, settings, move |head, number| SiteAnswer { head_ms, ..numbered(head, number) }).await;
+    for (settings, head_ms, requests) in [("", 5, 3), (SHIELD, 5, 1), ("", 500, 1), ("shield = false", 500, 3)] {
+        let world = World::new(6, settings, move |head, number| OriginResponse { head_ms, ..numbered(head, number) }).await;
         // Each daemon learns how long the origin takes.
-        join_all((0..6).map(|daemon| world.send(daemon, VISITOR, "POST /form HTTP/1.1\r\nHost: shop.example\r\n\r\n"))).await;
+        join_all((0..6).map(|daemon| world.send(daemon, CLIENT, "POST /form HTTP/1.1\r\nHost: shop.example\r\n\r\n"))).await;
         for page in ["/a", "/b", "/c", "/d"] {
-            let before = world.asked();
-            let all = join_all((0..60).map(|visitor| world.get(visitor % 6, page))).await;
-            assert!(all.iter().all(|got| got.status == 200 && !got.fields.contains_key("surrogate-key")));
-            assert_eq!(world.asked() - before, asked, "{settings} {head_ms} {page}");
+            let before = world.origin_requests();
+            let all = join_all((0..60).map(|client| world.get(client % 6, page))).await;
+            assert!(all.iter().all(|got| got.status == 200 && !got.headers.contains_key("surrogate-key")));
+            assert_eq!(world.origin_requests() - before, requests, "{settings} {head_ms} {page}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_expires_with_its_original_whatever_set_the_lifetime() {
-    let answers = [
-        ("", SiteAnswer::new("max-age=60", "a")),
-        ("", SiteAnswer::new("max-age=0", "a").with("surrogate-control", "max-age=60")),
-        ("cache.default_ttl = \"1min\"", SiteAnswer::new("public", "a")),
-        ("cache.ttl = \"1min\"", SiteAnswer::new("max-age=1", "a")),
+    let handler = [
+        ("", OriginResponse::new("max-age=60", "a")),
+        ("", OriginResponse::new("max-age=0", "a").with("surrogate-control", "max-age=60")),
+        ("cache.default_ttl = \"1min\"", OriginResponse::new("public", "a")),
+        ("cache.ttl = \"1min\"", OriginResponse::new("max-age=1", "a")),
     ];
-    for (settings, answer) in answers {
-        let world = World::new(3, &format!("{SHIELD}\n{settings}"), move |_, _| answer.clone()).await;
+    for (settings, response) in handler {
+        let world = World::new(3, &format!("{SHIELD}\n{settings}"), move |_, _| response.clone()).await;
         for daemon in 0..3 {
             world.get(daemon, "/").await;
             sleep(ms(19_000)).await;
         }
-        assert!(join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().all(|got| got.says("hit")) && world.asked() == 1);
+        assert!(
+            join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().all(|got| got.has_cache_status("hit"))
+                && world.origin_requests() == 1
+        );
         sleep(ms(4000)).await;
-        assert!(join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().all(|got| got.says("fwd")) && world.asked() == 2);
+        assert!(
+            join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().all(|got| got.has_cache_status("fwd"))
+                && world.origin_requests() == 2
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn private_responses_are_not_shared_and_variants_stay_separate() {
     let world = World::new(3, SHIELD, |head, number| match head.headers.get("x-shop") {
-        Some(shop) => SiteAnswer::new("max-age=60", shop.as_bytes().to_vec()).with("vary", "x-shop"),
+        Some(shop) => OriginResponse::new("max-age=60", shop.as_bytes().to_vec()).with("vary", "x-shop"),
         None => numbered(head, number).with("set-cookie", format!("s={number}")),
     })
     .await;
-    let all = join_all((0..12).map(|visitor| world.get(visitor % 3, "/cart"))).await;
-    assert_eq!((all.iter().map(|got| &got.fields["set-cookie"]).collect::<BTreeSet<_>>().len(), world.asked()), (12, 12));
-    let visit = async |visitor: usize| {
-        let request = format!("GET / HTTP/1.1\r\nHost: shop.example\r\nX-Shop: {}\r\n\r\n", visitor % 2);
-        assert_eq!(world.send(visitor % 3, VISITOR, &request).await.text(), (visitor % 2).to_string());
+    let all = join_all((0..12).map(|client| world.get(client % 3, "/cart"))).await;
+    assert_eq!((all.iter().map(|got| &got.headers["set-cookie"]).collect::<BTreeSet<_>>().len(), world.origin_requests()), (12, 12));
+    let fetch = async |client: usize| {
+        let request = format!("GET / HTTP/1.1\r\nHost: shop.example\r\nX-Shop: {}\r\n\r\n", client % 2);
+        assert_eq!(world.send(client % 3, CLIENT, &request).await.text(), (client % 2).to_string());
     };
-    join_all((0..12).map(visit)).await;
+    join_all((0..12).map(fetch)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_fill_survives_the_death_of_its_home_and_is_never_a_mixture() {
     for (dies_ms, changes, expected) in [(500, false, Some("1111")), (2500, false, Some("1111")), (2500, true, None)] {
         let body = move |number: usize| if changes { number.to_string().repeat(4) } else { "1111".to_owned() };
-        let world = World::new(3, SHIELD, move |_, number| SiteAnswer {
+        let world = World::new(3, SHIELD, move |_, number| OriginResponse {
             head_ms: 1000,
             half_ms: 1000,
-            ..SiteAnswer::new("max-age=60", body(number)).with("xkey", "a")
+            ..OriginResponse::new("max-age=60", body(number)).with("xkey", "a")
         })
         .await;
-        let home = join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().position(|got| !got.says("home")).unwrap();
+        let home =
+            join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().position(|got| !got.has_cache_status("home")).unwrap();
         world.purge_tag(0, "a").await;
         let (got, ()) = tokio::join!(world.get((home + 1) % 3, "/"), async {
             sleep(ms(dies_ms)).await;
             world.crash(home);
         });
-        assert_eq!((got.body, world.asked()), (expected.map(Bytes::from), 3), "{dies_ms}");
+        assert_eq!((got.body, world.origin_requests()), (expected.map(Bytes::from), 3), "{dies_ms}");
     }
 }
 
@@ -89,18 +96,18 @@ async fn h3_each_slice_of_a_large_file_leaves_the_origin_once() {
     let file: Bytes = (0..9_u32 << 18).flat_map(u32::to_le_bytes).collect();
     let at_origin = file.clone();
     let world = World::new(3, SHIELD, move |head, _| {
-        let whole = SiteAnswer::new("max-age=3600", at_origin.clone()).with("etag", "\"1\"").with("accept-ranges", "bytes");
+        let whole = OriginResponse::new("max-age=3600", at_origin.clone()).with("etag", "\"1\"").with("accept-ranges", "bytes");
         let Some((first, last)) = head.headers.get("range").and_then(|range| range.to_str().ok()?[6..].split_once('-')) else {
             return whole;
         };
         let body = at_origin.slice(first.parse::<usize>().unwrap()..=last.parse().unwrap());
-        SiteAnswer { status: 206, body, ..whole.with("content-range", format!("bytes {first}-{last}/{}", at_origin.len())) }
+        OriginResponse { status: 206, body, ..whole.with("content-range", format!("bytes {first}-{last}/{}", at_origin.len())) }
     })
     .await;
     for daemon in 0..3 {
         assert!(world.get(daemon, "/film").await.body.unwrap() == file);
     }
-    assert_eq!(world.asked(), 9);
+    assert_eq!(world.origin_requests(), 9);
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,7 +115,7 @@ async fn a_writer_reads_its_change_immediately_and_other_clients_soon_after() {
     let world = World::new(3, SHIELD, numbered).await;
     for daemon in 0..3 {
         join_all((0..3).map(|daemon| world.get(daemon, "/"))).await;
-        let changed: usize = world.send(daemon, VISITOR, "POST / HTTP/1.1\r\nHost: shop.example\r\n\r\n").await.text().parse().unwrap();
+        let changed: usize = world.send(daemon, CLIENT, "POST / HTTP/1.1\r\nHost: shop.example\r\n\r\n").await.text().parse().unwrap();
         for reader in [daemon, 0, 1, 2] {
             assert!(world.get(reader, "/").await.text().parse::<usize>().unwrap() > changed);
             sleep(ms(1000)).await;
@@ -118,24 +125,24 @@ async fn a_writer_reads_its_change_immediately_and_other_clients_soon_after() {
 
 #[tokio::test(start_paused = true)]
 async fn a_hot_page_never_misses_in_any_region_and_a_cold_one_expires() {
-    let world = World::new(3, SHIELD, |_, number| SiteAnswer::new("max-age=20", number.to_string())).await;
+    let world = World::new(3, SHIELD, |_, number| OriginResponse::new("max-age=20", number.to_string())).await;
     let everywhere = |page| join_all((0..3).map(|daemon| world.get(daemon, page)));
     everywhere("/cold").await;
     everywhere("/hot").await;
     for _ in 0..600 {
-        assert!(everywhere("/hot").await.iter().all(|got| got.says("hit")));
+        assert!(everywhere("/hot").await.iter().all(|got| got.has_cache_status("hit")));
         sleep(ms(100)).await;
     }
-    assert_eq!(world.asked(), 2 + 3);
-    assert!(world.get(0, "/cold").await.says("fwd"));
+    assert_eq!(world.origin_requests(), 2 + 3);
+    assert!(world.get(0, "/cold").await.has_cache_status("fwd"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn warming_fills_every_daemon_with_one_request_and_why_reports_each() {
     let (world, url) = (World::new(6, "", numbered).await, "http://shop.example/a".parse().unwrap());
-    assert!(world.proxy(1).warm_everywhere(&url).await.iter().all(|told| told["cached"] == true));
-    world.cut_off(5);
-    let told = world.proxy(0).why_everywhere(&url, &HeaderMap::new()).await;
-    let count = |name: &str, value: &str| told.iter().filter(|one| one[name] == value).count();
-    assert_eq!((world.asked(), count("next", "hit"), count("error", "no answer")), (1, 5, 1));
+    assert!(world.proxy(1).warm_everywhere(&url).await.iter().all(|report| report["cached"] == true));
+    world.partition(5);
+    let report = world.proxy(0).why_everywhere(&url, &HeaderMap::new()).await;
+    let count = |name: &str, value: &str| report.iter().filter(|one| one[name] == value).count();
+    assert_eq!((world.origin_requests(), count("next", "hit"), count("error", "no answer")), (1, 5, 1));
 }

@@ -17,15 +17,15 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use super::ms;
-use super::network::{Life, member};
-use super::site::{SiteAnswer, serve};
+use super::network::{DaemonRun, member};
+use super::origin::{OriginResponse, serve};
 use crate::cache::{Cache, CacheOptions, Purge, PurgeWhat, SimulatedFiles};
 use crate::cluster::{ClusterOptions, ClusterParts, PurgeReceipt};
 use crate::route::TableSettings;
 use crate::upstream::MemoryNet;
 use crate::{NoInterim, NoObserver, Proxy, ProxyParts, Visitor, body};
 
-pub(super) const VISITOR: &str = "203.0.113.1";
+pub(super) const CLIENT: &str = "203.0.113.1";
 
 pub(super) const OPTIONS: ClusterOptions = ClusterOptions {
     lease: ms(3000),
@@ -59,9 +59,9 @@ pub(super) struct Machine {
 
 pub(super) struct WorldState {
     pub(super) daemons: Vec<Machine>,
-    pub(super) chance: SmallRng,
+    pub(super) rng: SmallRng,
     /// The partitioned links, as (from, to).
-    pub(super) cuts: BTreeSet<(usize, usize)>,
+    pub(super) partitions: BTreeSet<(usize, usize)>,
     pub(super) loss: f64,
     pub(super) jitter_ms: u64,
     /// The members of every set.
@@ -73,37 +73,37 @@ pub(super) struct World {
     options: ClusterOptions,
     spec: ClusterSpec,
     net: MemoryNet,
-    asked: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
     began: Instant,
 }
 
 /// The response that a client received.
 #[derive(Debug)]
-pub(super) struct Visited {
+pub(super) struct ClientResponse {
     pub(super) status: u16,
-    pub(super) fields: HeaderMap,
+    pub(super) headers: HeaderMap,
     /// `None` if the body was truncated.
     pub(super) body: Option<Bytes>,
 }
 
-impl Visited {
+impl ClientResponse {
     pub(super) fn text(&self) -> &str {
         std::str::from_utf8(self.body.as_ref().expect("a whole body")).unwrap()
     }
 
     /// Whether `Cache-Status` contains `word`.
-    pub(super) fn says(&self, word: &str) -> bool {
-        self.fields["cache-status"].to_str().unwrap().contains(word)
+    pub(super) fn has_cache_status(&self, word: &str) -> bool {
+        self.headers["cache-status"].to_str().unwrap().contains(word)
     }
 }
 
 /// Parses an HTTP/1.1 request into its parts and body.
 pub(super) fn parsed(text: &str) -> (Parts, &[u8]) {
-    let mut fields = [httparse::EMPTY_HEADER; 16];
-    let mut read = httparse::Request::new(&mut fields);
+    let mut headers = [httparse::EMPTY_HEADER; 16];
+    let mut read = httparse::Request::new(&mut headers);
     let end = read.parse(text.as_bytes()).unwrap().unwrap();
     let head = Request::builder().method(read.method.unwrap()).uri(read.path.unwrap());
-    let head = read.headers.iter().fold(head, |head, field| head.header(field.name, field.value));
+    let head = read.headers.iter().fold(head, |head, header| head.header(header.name, header.value));
     (head.body(()).unwrap().into_parts().0, &text.as_bytes()[end..])
 }
 
@@ -112,25 +112,25 @@ impl World {
     pub(super) async fn new(
         daemons: usize,
         more: &str,
-        answers: impl Fn(&Parts, usize) -> SiteAnswer + Send + Sync + 'static,
+        handler: impl Fn(&Parts, usize) -> OriginResponse + Send + Sync + 'static,
     ) -> Arc<Self> {
-        Self::with(OPTIONS, daemons, more, answers).await
+        Self::with(OPTIONS, daemons, more, handler).await
     }
 
     pub(super) async fn with(
         options: ClusterOptions,
         daemons: usize,
         more: &str,
-        answers: impl Fn(&Parts, usize) -> SiteAnswer + Send + Sync + 'static,
+        handler: impl Fn(&Parts, usize) -> OriginResponse + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let (machines, chance) = ((0..daemons).map(|_| Machine::default()).collect(), SmallRng::seed_from_u64(1));
-        let asked = Arc::new(AtomicUsize::new(0));
+        let (machines, rng) = ((0..daemons).map(|_| Machine::default()).collect(), SmallRng::seed_from_u64(1));
+        let requests = Arc::new(AtomicUsize::new(0));
         let world = Arc::new(Self {
-            state: Mutex::new(WorldState { daemons: machines, chance, cuts: BTreeSet::new(), loss: 0.0, jitter_ms: 0, denied: None }),
+            state: Mutex::new(WorldState { daemons: machines, rng, partitions: BTreeSet::new(), loss: 0.0, jitter_ms: 0, denied: None }),
             options,
             spec: ClusterSpec::parse(&origin("shop.example", more), "cluster.toml").unwrap(),
-            asked: asked.clone(),
-            net: serve(move |head| answers(head, asked.fetch_add(1, Ordering::Relaxed) + 1)),
+            requests: requests.clone(),
+            net: serve(move |head| handler(head, requests.fetch_add(1, Ordering::Relaxed) + 1)),
             began: Instant::now(),
         });
         (0..daemons).for_each(|daemon| world.start(daemon));
@@ -143,8 +143,8 @@ impl World {
     }
 
     /// Requests at the origin so far.
-    pub(super) fn asked(&self) -> usize {
-        self.asked.load(Ordering::Relaxed)
+    pub(super) fn origin_requests(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
     }
 
     pub(super) fn start(self: &Arc<Self>, me: usize) {
@@ -165,7 +165,7 @@ impl World {
         (machine.proxy, machine.starts) = (Some(proxy.clone()), machine.starts + 1);
         let (start, kept, options) = (machine.starts, machine.kept.clone(), self.options);
         drop(state);
-        let peers = Arc::new(Life { world: self.clone(), me, start });
+        let peers = Arc::new(DaemonRun { world: self.clone(), me, start });
         proxy.join(ClusterParts { me: member(me, me), store: StoreId(me as u128), incarnation: Incarnation(start), kept, peers, options });
     }
 
@@ -173,22 +173,22 @@ impl World {
     pub(super) fn crash(&self, daemon: usize) {
         let state = &mut *self.state();
         let machine = &mut state.daemons[daemon];
-        (machine.proxy, machine.files) = (None, machine.files.after_power_loss(&mut state.chance));
+        (machine.proxy, machine.files) = (None, machine.files.after_power_loss(&mut state.rng));
     }
 
-    pub(super) fn cut_off(&self, daemon: usize) {
+    pub(super) fn partition(&self, daemon: usize) {
         let state = &mut *self.state();
-        state.cuts.extend((0..state.daemons.len()).flat_map(|other| [(daemon, other), (other, daemon)]));
+        state.partitions.extend((0..state.daemons.len()).flat_map(|other| [(daemon, other), (other, daemon)]));
     }
 
     pub(super) async fn heal(&self) {
-        self.state().cuts.clear();
+        self.state().partitions.clear();
         sleep(self.options.lease).await;
     }
 
-    pub(super) fn running(self: &Arc<Self>, me: usize) -> Option<(Life, Proxy)> {
+    pub(super) fn running(self: &Arc<Self>, me: usize) -> Option<(DaemonRun, Proxy)> {
         let machine = &self.state().daemons[me];
-        Some((Life { world: self.clone(), me, start: machine.starts }, machine.proxy.clone()?))
+        Some((DaemonRun { world: self.clone(), me, start: machine.starts }, machine.proxy.clone()?))
     }
 
     pub(super) fn proxy(&self, daemon: usize) -> Proxy {
@@ -200,22 +200,23 @@ impl World {
     }
 
     /// Fetches a path on the shop, or a host and path.
-    pub(super) async fn get(&self, daemon: usize, page: &str) -> Visited {
+    pub(super) async fn get(&self, daemon: usize, page: &str) -> ClientResponse {
         let (host, path) = page.split_at(page.find('/').unwrap());
         let host = if host.is_empty() { "shop.example" } else { host };
-        self.send(daemon, VISITOR, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await
+        self.send(daemon, CLIENT, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await
     }
 
-    pub(super) async fn send(&self, daemon: usize, client: &str, request: &str) -> Visited {
+    pub(super) async fn send(&self, daemon: usize, client: &str, request: &str) -> ClientResponse {
         let (client, interim): (IpAddr, _) = (client.parse().unwrap(), Arc::new(NoInterim));
-        let visitor = Visitor { peer: (client, 1).into(), client, is_tls: false, server_name: None, version: Version::HTTP_11, interim };
+        let client_info =
+            Visitor { peer: (client, 1).into(), client, is_tls: false, server_name: None, version: Version::HTTP_11, interim };
         let (head, body) =
-            Box::pin(self.proxy(daemon).answer(Request::from_parts(parsed(request).0, body::empty()), visitor)).await.into_parts();
-        Visited { status: head.status.as_u16(), fields: head.headers, body: body.collect().await.ok().map(|body| body.to_bytes()) }
+            Box::pin(self.proxy(daemon).answer(Request::from_parts(parsed(request).0, body::empty()), client_info)).await.into_parts();
+        ClientResponse { status: head.status.as_u16(), headers: head.headers, body: body.collect().await.ok().map(|body| body.to_bytes()) }
     }
 }
 
 /// A response whose body is the request's number and whose tag is its path.
-pub(super) fn numbered(head: &Parts, number: usize) -> SiteAnswer {
-    SiteAnswer::new("max-age=3600", number.to_string()).with("surrogate-key", head.uri.path())
+pub(super) fn numbered(head: &Parts, number: usize) -> OriginResponse {
+    OriginResponse::new("max-age=3600", number.to_string()).with("surrogate-key", head.uri.path())
 }

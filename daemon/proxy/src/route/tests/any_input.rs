@@ -50,7 +50,7 @@ fn busy() -> OriginSpec {
 }
 
 fn value() -> impl Strategy<Value = Vec<u8>> {
-    let telling = prop::sample::select(vec![
+    let meaningful = prop::sample::select(vec![
         "upgrade",
         "trailers",
         "h2c, x",
@@ -62,7 +62,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
         "0",
         "shop.example:1",
     ]);
-    prop_oneof![prop::collection::vec(any::<u8>(), 0..12), telling.prop_map(|text| text.as_bytes().to_vec())]
+    prop_oneof![prop::collection::vec(any::<u8>(), 0..12), meaningful.prop_map(|text| text.as_bytes().to_vec())]
 }
 
 fn lines() -> impl Strategy<Value = HeaderMap> {
@@ -70,9 +70,9 @@ fn lines() -> impl Strategy<Value = HeaderMap> {
     prop::collection::vec(line, 0..10).prop_map(|lines| {
         let readable =
             lines.into_iter().filter_map(|(name, value)| Some((HeaderName::from_static(name), HeaderValue::from_bytes(&value).ok()?)));
-        readable.fold(HeaderMap::new(), |mut fields, (name, value)| {
-            fields.append(name, value);
-            fields
+        readable.fold(HeaderMap::new(), |mut headers, (name, value)| {
+            headers.append(name, value);
+            headers
         })
     })
 }
@@ -81,26 +81,26 @@ proptest! {
     #[test]
     fn every_request_is_routed_or_gets_a_direct_response(
         target in "(http://[a-z.:0-9\\[\\]]{0,8})?/?([ab/.%;?&=\\\\é]|%2[ef5F]|%5c){0,12}",
-        fields in lines(),
-        answered in lines(),
+        headers in lines(),
+        response_headers in lines(),
         location in "(https?:)?/{0,3}[a-z.]{0,12}(:[0-9]{0,6})?[/?#a-z]{0,6}",
         method in prop::sample::select(vec![Method::GET, Method::POST, Method::OPTIONS]),
         version in prop::sample::select(vec![Version::HTTP_10, Version::HTTP_11, Version::HTTP_2]),
-        client in prop::sample::select(vec![VISITOR, BALANCER]),
+        client in prop::sample::select(vec![CLIENT, BALANCER]),
     ) {
         let Ok(target) = target.parse::<http::Uri>() else { return Ok(()) };
         let table = table(&[busy()]);
         let (mut head, ()) = Request::new(()).into_parts();
-        (head.uri, head.headers, head.method, head.version) = (target, fields, method, version);
-        drop(table.purge_request(&head, &visitor(client)));
-        drop(table.trace(&head, &visitor(client)));
-        if let Prepared::Errand(errand) = table.prepare(head, &visitor(client)) {
-            prop_assert!(errand.head.uri.path().starts_with(['/', '*']) && errand.target.authority().is_some());
-            prop_assert_eq!(errand.head.headers.get_all("host").iter().count(), 1);
-            let (mut answer, ()) = Response::builder().status(302).header("location", &location).header("set-cookie", &location).body(()).expect("an answer").into_parts();
-            answer.headers.extend(answered);
-            errand.receive(&mut answer);
-            errand.finish(&mut answer);
+        (head.uri, head.headers, head.method, head.version) = (target, headers, method, version);
+        drop(table.purge_request(&head, &client_info(client)));
+        drop(table.trace(&head, &client_info(client)));
+        if let Prepared::Errand(request) = table.prepare(head, &client_info(client)) {
+            prop_assert!(request.head.uri.path().starts_with(['/', '*']) && request.target.authority().is_some());
+            prop_assert_eq!(request.head.headers.get_all("host").iter().count(), 1);
+            let (mut response, ()) = Response::builder().status(302).header("location", &location).header("set-cookie", &location).body(()).expect("a response").into_parts();
+            response.headers.extend(response_headers);
+            request.receive(&mut response);
+            request.finish(&mut response);
         }
     }
 
@@ -121,7 +121,7 @@ proptest! {
         origin.transfer.host = Some(text.clone());
         origin.upstreams[0].url = text;
         if let Ok(table) = Table::compile(&[origin], TableSettings::default()) {
-            drop(table.trace(&head("GET", "/a/a?a", &[]), &visitor(VISITOR)));
+            drop(table.trace(&head("GET", "/a/a?a", &[]), &client_info(CLIENT)));
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Routes client requests through complete tables.
 
-mod answers;
+mod allocations;
 mod any_input;
-mod cost;
-mod faults;
-mod principle;
+mod config_errors;
+mod direct_responses;
+mod responses;
 mod routing;
-mod visits;
+mod unkeyed_input;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use isochrone_config::{OriginSpec, RouteSpec, RuleMatch, RuleSpec, UpstreamSpec}
 use super::{DirectAnswer, Prepared, RoutedRequest, Table, TableSettings};
 use crate::visitor::{NoInterim, Visitor};
 
-const VISITOR: &str = "203.0.113.7";
+const CLIENT: &str = "203.0.113.7";
 const BALANCER: &str = "10.0.0.1";
 
 /// An origin for `shop.example`.
@@ -48,11 +48,10 @@ fn on_path(path: &str) -> RuleMatch {
 
 pub(super) fn table(origins: &[OriginSpec]) -> Table {
     let trusted = vec!["10.0.0.0/8".parse().expect("a range")];
-    Table::compile(origins, TableSettings { trusted, own_name: "edge-1".to_owned(), ..TableSettings::default() })
-        .expect("a table without faults")
+    Table::compile(origins, TableSettings { trusted, own_name: "edge-1".to_owned(), ..TableSettings::default() }).expect("a valid table")
 }
 
-fn visitor(client: &str) -> Visitor {
+fn client_info(client: &str) -> Visitor {
     let client: IpAddr = client.parse().expect("an address");
     Visitor {
         peer: (client, 4711).into(),
@@ -77,34 +76,34 @@ fn head(method: &str, target: &str, lines: &[(&str, &str)]) -> Parts {
 }
 
 pub(super) fn get(table: &Table, target: &str, lines: &[(&str, &str)]) -> RoutedRequest {
-    errand(table.prepare(head("GET", target, lines), &visitor(VISITOR)))
+    routed(table.prepare(head("GET", target, lines), &client_info(CLIENT)))
 }
 
-fn errand(prepared: Prepared) -> RoutedRequest {
+fn routed(prepared: Prepared) -> RoutedRequest {
     match prepared {
-        Prepared::Errand(errand) => *errand,
-        Prepared::Answer(answer) => panic!("answered here: {} {:?}", answer.reason, answer.response.headers()),
+        Prepared::Errand(request) => *request,
+        Prepared::Answer(direct) => panic!("direct response: {} {:?}", direct.reason, direct.response.headers()),
     }
 }
 
-fn answer(prepared: Prepared) -> DirectAnswer {
+fn direct(prepared: Prepared) -> DirectAnswer {
     match prepared {
-        Prepared::Errand(errand) => panic!("goes on to the origin: {:?}", errand.head),
-        Prepared::Answer(answer) => *answer,
+        Prepared::Errand(request) => panic!("routed to the origin: {:?}", request.head),
+        Prepared::Answer(direct) => *direct,
     }
 }
 
 /// The status and reason of a direct response.
 fn refusal(table: &Table, method: &str, target: &str, lines: &[(&str, &str)]) -> (u16, &'static str) {
-    let answer = answer(table.prepare(head(method, target, lines), &visitor(VISITOR)));
-    (answer.response.status().as_u16(), answer.reason)
+    let direct = direct(table.prepare(head(method, target, lines), &client_info(CLIENT)));
+    (direct.response.status().as_u16(), direct.reason)
 }
 
-fn fields(lines: &[(&'static str, &str)]) -> HeaderMap {
+fn header_map(lines: &[(&'static str, &str)]) -> HeaderMap {
     lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect()
 }
 
-async fn body_of(answer: DirectAnswer) -> String {
-    let bytes = answer.response.into_body().collect().await.expect("a body of this daemon").to_bytes();
+async fn body_of(direct: DirectAnswer) -> String {
+    let bytes = direct.response.into_body().collect().await.expect("a body of this daemon").to_bytes();
     String::from_utf8(bytes.to_vec()).expect("text")
 }

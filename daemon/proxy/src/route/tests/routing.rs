@@ -29,9 +29,9 @@ fn a_host_finds_its_origin_whatever_its_port_and_case() {
 #[tokio::test]
 async fn an_unknown_host_gets_a_problem() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
-    let answer = answer(table.prepare(head("GET", "/", &[("host", "other.example")]), &visitor(VISITOR)));
-    assert_eq!(answer.response.headers()["content-type"], "application/problem+json");
-    assert!(body_of(answer).await.contains("no site is served under this host name"));
+    let reply = direct(table.prepare(head("GET", "/", &[("host", "other.example")]), &client_info(CLIENT)));
+    assert_eq!(reply.response.headers()["content-type"], "application/problem+json");
+    assert!(body_of(reply).await.contains("no site is served under this host name"));
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn a_request_has_one_host() {
     assert_eq!(refusal(&table, "GET", "/", &[("host", "shop.example/x")]), (400, "bad-host"));
     let mut without = head("GET", "/", &[]);
     without.headers.clear();
-    assert_eq!(answer(table.prepare(without, &visitor(VISITOR))).reason, "bad-host");
+    assert_eq!(direct(table.prepare(without, &client_info(CLIENT))).reason, "bad-host");
 
     // RFC 9112 section 3.2.2: the host of an absolute target counts, and Host is ignored.
     let absolute = get(&table, "http://shop.example/a?b=1", &[("host", "other.example")]);
@@ -51,25 +51,25 @@ fn a_request_has_one_host() {
 
     let mut h2 = head("GET", "https://shop.example/a", &[("host", "www.shop.example")]);
     h2.version = Version::HTTP_2;
-    assert_eq!(answer(table.prepare(h2, &visitor(VISITOR))).reason, "host-conflict");
+    assert_eq!(direct(table.prepare(h2, &client_info(CLIENT))).reason, "host-conflict");
 }
 
 #[test]
-fn a_health_check_of_http_1_0_needs_no_host_where_one_origin_has_all() {
+fn an_http_1_0_health_check_needs_no_host_with_a_catch_all_origin() {
     let all = OriginSpec { hosts: texts(&["*"]), ..shop(RouteSpec::default(), Vec::new()) };
     let mut check = head("GET", "/health", &[]);
     check.headers.clear();
     check.version = Version::HTTP_10;
-    assert_eq!(errand(table(&[all]).prepare(check, &visitor(VISITOR))).head.headers["host"], "app.internal:3000");
+    assert_eq!(routed(table(&[all]).prepare(check, &client_info(CLIENT))).head.headers["host"], "app.internal:3000");
 }
 
 #[test]
 fn rules_see_the_normal_path_and_the_origin_the_clients() {
     let table = table(&[shop(RouteSpec::default(), vec![rule(on_path("/admin/*"), off())])]);
     for raw in ["/admin/x", "/%61dmin/x", "/static/../admin/x", "/./admin/x", "/admin/%78"] {
-        let errand = get(&table, raw, &[]);
+        let request = get(&table, raw, &[]);
         assert_eq!(
-            (errand.rule, &*errand.key.path, errand.head.uri.path(), errand.uses_cache),
+            (request.rule, &*request.key.path, request.head.uri.path(), request.uses_cache),
             (Some(0), "/admin/x", if raw.contains("/.") { "/admin/x" } else { raw }, false),
             "{raw}"
         );
@@ -91,8 +91,8 @@ fn a_doubled_slash_works_and_evades_no_rule() {
         RouteSpec::default(),
         vec![rule(on_path("/media/*"), RouteSpec { ttl: Some(std::time::Duration::from_secs(9)), ..RouteSpec::default() })],
     )]);
-    let slip = get(&table, "//media/x.png", &[]);
-    assert_eq!((slip.rule, slip.uses_cache, slip.head.uri.path()), (Some(0), false, "//media/x.png"));
+    let doubled = get(&table, "//media/x.png", &[]);
+    assert_eq!((doubled.rule, doubled.uses_cache, doubled.head.uri.path()), (Some(0), false, "//media/x.png"));
     assert!(get(&table, "/other//x.png", &[]).uses_cache);
 }
 
@@ -123,17 +123,17 @@ fn every_kind_of_condition_can_decide() {
         client: texts(&["203.0.113.0/24"]),
     };
     let table = table(&[shop(RouteSpec::default(), vec![rule(when, off())])]);
-    let holds = |method: &str, target: &str, kind: &str, cookie: &str, client: &str| {
-        errand(table.prepare(head(method, target, &[("x-kind", kind), ("cookie", cookie)]), &visitor(client))).rule.is_some()
+    let matches = |method: &str, target: &str, kind: &str, cookie: &str, client: &str| {
+        routed(table.prepare(head(method, target, &[("x-kind", kind), ("cookie", cookie)]), &client_info(client))).rule.is_some()
     };
-    assert!(holds("GET", "/a?draft=1", "beta-2", "x=1; SESS9=1", VISITOR));
-    assert!(holds("HEAD", "/bb?x&draft", "beta", "SESS=1", VISITOR));
-    assert!(!holds("POST", "/a?draft=1", "beta", "SESS=1", VISITOR));
-    assert!(!holds("GET", "/c?draft=1", "beta", "SESS=1", VISITOR));
-    assert!(!holds("GET", "/a?drafts=1", "beta", "SESS=1", VISITOR));
-    assert!(!holds("GET", "/a?draft=1", "alpha", "SESS=1", VISITOR));
-    assert!(!holds("GET", "/a?draft=1", "beta", "OTHER=SESS", VISITOR));
-    assert!(!holds("GET", "/a?draft=1", "beta", "SESS=1", "198.51.100.1"));
+    assert!(matches("GET", "/a?draft=1", "beta-2", "x=1; SESS9=1", CLIENT));
+    assert!(matches("HEAD", "/bb?x&draft", "beta", "SESS=1", CLIENT));
+    assert!(!matches("POST", "/a?draft=1", "beta", "SESS=1", CLIENT));
+    assert!(!matches("GET", "/c?draft=1", "beta", "SESS=1", CLIENT));
+    assert!(!matches("GET", "/a?drafts=1", "beta", "SESS=1", CLIENT));
+    assert!(!matches("GET", "/a?draft=1", "alpha", "SESS=1", CLIENT));
+    assert!(!matches("GET", "/a?draft=1", "beta", "OTHER=SESS", CLIENT));
+    assert!(!matches("GET", "/a?draft=1", "beta", "SESS=1", "198.51.100.1"));
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn a_request_is_routed_by_its_target_if_nothing_else_decides() {
     for (target, expected) in [("/", true), ("/media/x", true), ("/cart/x", false), ("/prices/x", false), ("/off/x", false)] {
         assert_eq!(get(&table, target, &[]).is_by_target, expected, "{target}");
     }
-    assert!(!errand(table.prepare(head("POST", "/", &[]), &visitor(VISITOR))).is_by_target);
-    assert!(!errand(table.prepare(head("GET", "/", &[]), &visitor(BALANCER))).is_by_target);
+    assert!(!routed(table.prepare(head("POST", "/", &[]), &client_info(CLIENT))).is_by_target);
+    assert!(!routed(table.prepare(head("GET", "/", &[]), &client_info(BALANCER))).is_by_target);
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_purge_reaches_the_entry_under_every_rules_key() {
     origin.purge_clients = texts(&["203.0.113.7"]);
     let table = table(&[origin]);
     let request = head("PURGE", "/x/../page?b=1&a=2&gclid=3", &[("host", "SHOP.example:8080")]);
-    let purge = table.purge_request(&request, &visitor(VISITOR)).expect("an allowed client");
+    let purge = table.purge_request(&request, &client_info(CLIENT)).expect("an allowed client");
     let url = |url: &str| crate::cache::PurgeWhat::Url(url.to_owned());
     assert_eq!(purge.targets, ["shop.example/page?a=2&b=1&gclid=3", "shop.example/page?a=2&b=1"].map(url));
     let resolved = |written| table.resolve_purge(vec![url(written)], false, &table.all_rights()).map(|purge| purge.targets);
@@ -175,9 +175,9 @@ fn a_purge_reaches_the_entry_under_every_rules_key() {
     assert!(purge.targets.contains(&url(&format!("{}{}", page.host, page.path))));
 
     // Behind a trusted load balancer, the client's address counts and not the balancer's.
-    let through = |client| table.purge_request(&head("PURGE", "/", &[("x-forwarded-for", client)]), &visitor(BALANCER));
-    assert!(through(VISITOR).is_ok());
-    assert_eq!(through("198.51.100.1").expect_err("a stranger").status(), 405);
+    let through = |client| table.purge_request(&head("PURGE", "/", &[("x-forwarded-for", client)]), &client_info(BALANCER));
+    assert!(through(CLIENT).is_ok());
+    assert_eq!(through("198.51.100.1").expect_err("an unauthorized client").status(), 405);
     assert_eq!(refusal(&table, "PURGE", "/page", &[]), (405, "method"), "never sent to an origin");
 }
 
@@ -187,15 +187,15 @@ fn a_trace_reports_each_decision() {
     let mut rules = vec![rule(on_path("/b"), off()), rule(when, off()), rule(on_path("/a/*"), RouteSpec::default())];
     (rules[0].line, rules[2].line) = (Some(7), Some(15));
     let table = table(&[shop(RouteSpec::default(), rules)]);
-    let trace = table.trace(&head("GET", "/a/x?b&a", &[]), &visitor(VISITOR));
+    let trace = table.trace(&head("GET", "/a/x?b&a", &[]), &client_info(CLIENT));
     assert_eq!(trace.origin.as_deref(), Some("shop"));
-    assert_eq!(trace.rule, "rule 3 in line 15");
-    assert_eq!(trace.passed_over, ["rule 1 in line 7: `path` does not match", "rule 2: `cookie` does not match"]);
+    assert_eq!(trace.rule, "rule 3 on line 15");
+    assert_eq!(trace.passed_over, ["rule 1 on line 7: `path` does not match", "rule 2: `cookie` does not match"]);
     assert_eq!(trace.page.as_deref(), Some("shop.example/a/x?a&b"));
-    assert_eq!(trace.outcome, "looked up in the cache, and else sent to the origin as GET /a/x?b&a for shop.example");
+    assert_eq!(trace.outcome, "looked up in the cache; on a miss, sent to the origin as GET /a/x?b&a for shop.example");
     assert!(trace.policy.contains(&"cache: on".to_owned()));
-    let lost = table.trace(&head("GET", "/", &[("host", "other.example")]), &visitor(VISITOR));
-    assert_eq!((lost.origin, lost.outcome.as_str()), (None, "answered here with 421: unknown-host"));
+    let lost = table.trace(&head("GET", "/", &[("host", "other.example")]), &client_info(CLIENT));
+    assert_eq!((lost.origin, lost.outcome.as_str()), (None, "the proxy responds with 421: unknown-host"));
 }
 
 fn any_rule() -> impl Strategy<Value = RuleMatch> {
@@ -221,11 +221,11 @@ proptest! {
         let search = |cookie: &str| {
             let parts = head(method.as_str(), path, &[("cookie", cookie)]);
             let head = RequestHead::of(&parts);
-            let client = ClientPath::of(head.headers, &visitor(VISITOR), &AddressSet::default(), false);
+            let client = ClientPath::of(head.headers, &client_info(CLIENT), &AddressSet::default(), false);
             let host = RequestHost::parse(b"shop.example").expect("a host");
             let headers = VisibleHeaders { head: &head, client: &client, host: &host };
             let input = RuleInput { path, decoded: path.as_bytes(), query: "", headers: &headers };
-            (conditions().iter().position(|rule| rule.lacking(&input).is_none()), list.find(&input, |_| false))
+            (conditions().iter().position(|rule| rule.first_mismatch(&input).is_none()), list.find(&input, |_| false))
         };
         let (first, found) = search(cookie);
         prop_assert_eq!(found.rule, first);

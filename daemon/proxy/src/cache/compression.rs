@@ -96,8 +96,8 @@ impl Encoding {
 
 /// Whether a stored response may be compressed, and is worth it.
 #[must_use]
-pub fn is_compressible(fields: &HeaderMap, body: &StoredBody) -> bool {
-    !matches!(body.content, Content::Slices(_)) && will_be_compressible(fields, Some(body.length))
+pub fn is_compressible(headers: &HeaderMap, body: &StoredBody) -> bool {
+    !matches!(body.content, Content::Slices(_)) && will_be_compressible(headers, Some(body.length))
 }
 
 /// The same for a response whose body is still arriving.
@@ -122,20 +122,20 @@ fn is_type_compressible(kind: &str) -> bool {
 
 /// Rewrites a response's headers for its copy in `encoding`. The ETag gets the encoding as a suffix and becomes weak, because equal bodies
 /// may compress differently. Ranges are served only from the original.
-pub fn describe(fields: &mut HeaderMap, encoding: Encoding) {
-    fields.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding.as_str()));
-    if let Some(tag) = fields.get(ETAG).and_then(|tag| CopyTag::parse(tag.as_bytes())) {
+pub fn describe(headers: &mut HeaderMap, encoding: Encoding) {
+    headers.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding.as_str()));
+    if let Some(tag) = headers.get(ETAG).and_then(|tag| CopyTag::parse(tag.as_bytes())) {
         let tag = HeaderValue::from_bytes(&tag.of_copy(encoding)).expect("an ETag with an ASCII suffix is a valid header value");
-        fields.insert(ETAG, tag);
+        headers.insert(ETAG, tag);
     }
-    vary_by_encoding(fields);
-    DIGESTS.into_iter().chain([CONTENT_LENGTH, ACCEPT_RANGES]).for_each(|name| drop(fields.remove(name)));
+    vary_by_encoding(headers);
+    DIGESTS.into_iter().chain([CONTENT_LENGTH, ACCEPT_RANGES]).for_each(|name| drop(headers.remove(name)));
 }
 
 /// Adds `Vary: Accept-Encoding`. It belongs on the original and on a 304 too.
-pub fn vary_by_encoding(fields: &mut HeaderMap) {
-    if !varies_by_encoding(fields) {
-        fields.append(VARY, HeaderValue::from_name(ACCEPT_ENCODING));
+pub fn vary_by_encoding(headers: &mut HeaderMap) {
+    if !varies_by_encoding(headers) {
+        headers.append(VARY, HeaderValue::from_name(ACCEPT_ENCODING));
     }
 }
 
@@ -211,9 +211,9 @@ pub struct AcceptedEncodings([u16; Encoding::ALL.len()]);
 impl AcceptedEncodings {
     /// Parses `Accept-Encoding`, with all its lines joined (RFC 9110 section 12.5.3).
     #[must_use]
-    pub fn parse(field: &[u8]) -> Self {
+    pub fn parse(header: &[u8]) -> Self {
         let (mut weights, mut others) = ([None; Encoding::ALL.len()], 0);
-        for member in field.split(|byte| *byte == b',') {
+        for member in header.split(|byte| *byte == b',') {
             let mut parts = member.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
             let name = parts.next().unwrap_or_default();
             let weight = parts.find_map(|part| part.strip_prefix(b"q=").or_else(|| part.strip_prefix(b"Q="))).map_or(1000, per_mille);
@@ -288,8 +288,8 @@ mod tests {
 
     use super::*;
 
-    fn fields(fields: &[(&'static str, &'static str)]) -> HeaderMap {
-        fields.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
+    fn headers(headers: &[(&'static str, &'static str)]) -> HeaderMap {
+        headers.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
     }
 
     fn decoded(encoding: Encoding, copy: &[u8]) -> Vec<u8> {
@@ -332,16 +332,16 @@ mod tests {
             (&[("content-type", "text/css"), ("content-range", "bytes 0-511/1000")], false),
         ];
         for (named, expected) in cases {
-            assert_eq!(is_compressible(&fields(named), &long), expected, "{named:?}");
+            assert_eq!(is_compressible(&headers(named), &long), expected, "{named:?}");
         }
-        assert!(!is_compressible(&fields(&[("content-type", "text/css")]), &StoredBody::whole(vec![b'a'; 511].into())));
+        assert!(!is_compressible(&headers(&[("content-type", "text/css")]), &StoredBody::whole(vec![b'a'; 511].into())));
     }
 
     #[test]
     fn a_copy_has_its_own_weak_etag_and_varies_by_encoding() {
-        let mut copy = fields(&[("etag", "\"v1\""), ("content-length", "9"), ("content-md5", "x"), ("vary", "Cookie")]);
+        let mut copy = headers(&[("etag", "\"v1\""), ("content-length", "9"), ("content-md5", "x"), ("vary", "Cookie")]);
         describe(&mut copy, Encoding::Brotli);
-        assert_eq!(copy, fields(&[("etag", "W/\"v1-br\""), ("content-encoding", "br"), ("vary", "Cookie"), ("vary", "accept-encoding")]));
+        assert_eq!(copy, headers(&[("etag", "W/\"v1-br\""), ("content-encoding", "br"), ("vary", "Cookie"), ("vary", "accept-encoding")]));
         let before = copy.clone();
         vary_by_encoding(&mut copy);
         assert_eq!(copy, before);
@@ -359,8 +359,8 @@ mod tests {
             ("", None),
             ("br;q=x", None),
         ];
-        for (field, expected) in cases {
-            assert_eq!(AcceptedEncodings::parse(field.as_bytes()).best(), expected, "{field}");
+        for (header, expected) in cases {
+            assert_eq!(AcceptedEncodings::parse(header.as_bytes()).best(), expected, "{header}");
         }
     }
 

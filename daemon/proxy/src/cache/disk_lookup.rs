@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::disk::{DiskContent, DiskEntry, DiskTier, RecallError};
-use super::tally::PageFate;
+use super::disk::{DiskContent, DiskEntry, DiskTier, ReadError};
+use super::stats::MissReason;
 use super::{Cache, Object, PackedPage, Page, SliceSet, StoredBody};
 use crate::route::PageKey;
 
@@ -27,17 +27,17 @@ impl Cache {
             // Another request may have been faster.
             let resident = self.resident(key);
             let is_resident = resident.is_some();
-            let found = resident.or_else(|| page_of(content, key))?;
+            let found = resident.or_else(|| entry_of(content, key))?;
             let Some(page) = PackedPage::new(self.valid_variants(key, &found)) else {
                 self.memory.remove(key.hash);
                 disk.remove(key.hash);
-                self.tally.remember(key.hash, PageFate::Purged);
+                self.stats.remember(key.hash, MissReason::Purged);
                 return None;
             };
             // It was requested before, so a full memory admits it. If it is too large, it is served from this copy.
-            self.tally.remember(key.hash, PageFate::Evicted);
+            self.stats.remember(key.hash, MissReason::Evicted);
             if !is_resident && !has_disk_body(&page) {
-                let _ = self.memory.put_page(key.hash, page.clone());
+                let _ = self.memory.put_entry(key.hash, page.clone());
             }
             Some(Page::unpack(&page))
         };
@@ -51,7 +51,7 @@ impl Cache {
     pub(crate) async fn take_legacy(&self, key: &PageKey) -> Option<Page> {
         self.disk.as_ref().filter(|disk| disk.has_legacy())?;
         let take = |disk: &DiskTier, content| {
-            let page = page_of(content, key)?;
+            let page = entry_of(content, key)?;
             disk.remove(key.hash);
             let valid = self.valid_variants(key, &page).into_iter();
             let variants: Vec<_> = valid.map(|object| Arc::new(Object { epoch: object.checked(), ..object.unpack() })).collect();
@@ -83,7 +83,7 @@ impl Cache {
                 return None;
             }
             if !body.is_on_disk() {
-                self.tally.remember(slot, PageFate::Evicted);
+                self.stats.remember(slot, MissReason::Evicted);
                 let _ = self.memory.put_slice(slot, body.clone());
             }
             Some(body)
@@ -116,9 +116,9 @@ impl Cache {
                 (DiskEntry::Written(current), Some((place, result))) if current == place => result,
                 (DiskEntry::Written(_), _) => continue,
             };
-            if matches!(result, Err(RecallError::Lost)) {
+            if matches!(result, Err(ReadError::Lost)) {
                 disk.remove(hash);
-                self.tally.remember(hash, PageFate::Lost);
+                self.stats.remember(hash, MissReason::Lost);
             }
             return accept(disk, result.ok()?);
         }
@@ -127,7 +127,7 @@ impl Cache {
 }
 
 /// The content as an entry of this key. Another key may have the same hash.
-pub(super) fn page_of(content: DiskContent, key: &PageKey) -> Option<PackedPage> {
+pub(super) fn entry_of(content: DiskContent, key: &PageKey) -> Option<PackedPage> {
     let DiskContent::Page(page) = content else { return None };
     page.variants()[0].is_of(key).then_some(page)
 }

@@ -15,10 +15,10 @@ fn an_ordinary_request_takes_few_allocations() {
         ("cookie", "a=1"),
         ("connection", "keep-alive"),
     ];
-    let (request, visitor) = (head("GET", "/products/1?page=2", &lines), visitor(VISITOR));
+    let (request, client) = (head("GET", "/products/1?page=2", &lines), client_info(CLIENT));
     // The first clone of a header value allocates. This warm-up makes the values like those read from a connection, and the table like one
     // in use.
-    errand(table.prepare(request.clone(), &visitor));
-    let counted = allocation_counter::measure(|| drop(std::hint::black_box(table.prepare(request, &visitor))));
+    routed(table.prepare(request.clone(), &client));
+    let counted = allocation_counter::measure(|| drop(std::hint::black_box(table.prepare(request, &client))));
     assert!((1..=9).contains(&counted.count_total), "{counted:?}");
 }

@@ -19,34 +19,34 @@ use crate::upstream::MemoryNet;
 
 /// A response, fixed when its request arrives, and its delays.
 #[derive(Clone)]
-pub(super) struct SiteAnswer {
+pub(super) struct OriginResponse {
     pub(super) status: u16,
-    pub(super) fields: Vec<(&'static str, String)>,
+    pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Bytes,
     /// The delay before the headers, and before each half of the body.
     pub(super) head_ms: u64,
     pub(super) half_ms: u64,
 }
 
-impl SiteAnswer {
+impl OriginResponse {
     pub(super) fn new(cache_control: &str, body: impl Into<Bytes>) -> Self {
-        Self { status: 200, fields: vec![("cache-control", cache_control.to_owned())], body: body.into(), head_ms: 5, half_ms: 0 }
+        Self { status: 200, headers: vec![("cache-control", cache_control.to_owned())], body: body.into(), head_ms: 5, half_ms: 0 }
     }
 
     pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
-        self.fields.push((name, value.into()));
+        self.headers.push((name, value.into()));
         self
     }
 }
 
 /// A network with an origin at `192.0.2.80`.
-pub(super) fn serve(answers: impl Fn(&Parts) -> SiteAnswer + Send + Sync + 'static) -> MemoryNet {
-    let (net, answers) = (MemoryNet::default(), Arc::new(answers));
+pub(super) fn serve(handler: impl Fn(&Parts) -> OriginResponse + Send + Sync + 'static) -> MemoryNet {
+    let (net, handler) = (MemoryNet::default(), Arc::new(handler));
     let mut connections = net.listen(([192, 0, 2, 80], 80).into());
     let service = service_fn(move |request: Request<Incoming>| {
-        let SiteAnswer { status, fields, mut body, head_ms, half_ms } = answers(&request.into_parts().0);
+        let OriginResponse { status, headers, mut body, head_ms, half_ms } = handler(&request.into_parts().0);
         let head = Response::builder().status(status).header("content-length", body.len());
-        let head = fields.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
         let halves = stream::iter([body.split_to(body.len() / 2), body]).then(move |half| async move {
             sleep(ms(half_ms)).await;
             Ok::<_, Infallible>(Frame::data(half))

@@ -42,31 +42,31 @@ fn reduced() -> RouteSpec {
 }
 
 /// Everything that an origin can see of a request, except the order of its headers.
-fn seen(errand: &RoutedRequest) -> String {
-    let mut lines: Vec<String> = errand.head.headers.iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
+fn seen(request: &RoutedRequest) -> String {
+    let mut lines: Vec<String> = request.head.headers.iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
     lines.sort();
-    format!("{} {}", errand.head.uri, lines.join("; "))
+    format!("{} {}", request.head.uri, lines.join("; "))
 }
 
 #[test]
 fn an_origin_that_echoes_forged_headers_has_nothing_to_echo() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
     let forged: Vec<(&str, &str)> = FORGERIES.iter().map(|name| (*name, "evil")).collect();
-    let (errand, plain) = (get(&table, "/", &forged), get(&table, "/", &[]));
-    assert_eq!(errand.key, plain.key);
-    assert_eq!(seen(&errand), seen(&plain));
-    assert_eq!(errand.head.headers["x-forwarded-host"], "shop.example");
-    assert_eq!(errand.head.headers["x-forwarded-for"], VISITOR);
-    assert_eq!(errand.head.headers["via"], "1.1 edge-1");
+    let (request, plain) = (get(&table, "/", &forged), get(&table, "/", &[]));
+    assert_eq!(request.key, plain.key);
+    assert_eq!(seen(&request), seen(&plain));
+    assert_eq!(request.head.headers["x-forwarded-host"], "shop.example");
+    assert_eq!(request.head.headers["x-forwarded-for"], CLIENT);
+    assert_eq!(request.head.headers["via"], "1.1 edge-1");
 }
 
 #[test]
 fn a_header_is_forwarded_if_the_key_names_it() {
     let key = CacheKeySpec { fields: Some(texts(&["X-Forwarded-Prefix", "x-currency"])), ..CacheKeySpec::default() };
     let table = table(&[shop(RouteSpec { key, ..RouteSpec::default() }, Vec::new())]);
-    let errand = get(&table, "/", &[("x-forwarded-prefix", "/shop"), ("x-currency", "EUR")]);
+    let request = get(&table, "/", &[("x-forwarded-prefix", "/shop"), ("x-currency", "EUR")]);
     assert_eq!(
-        (&*errand.key.rest, &errand.head.headers["x-forwarded-prefix"]),
+        (&*request.key.rest, &request.head.headers["x-forwarded-prefix"]),
         ("x-forwarded-prefix=/shop\nx-currency=EUR", &HeaderValue::from_static("/shop"))
     );
 }
@@ -74,9 +74,9 @@ fn a_header_is_forwarded_if_the_key_names_it() {
 #[test]
 fn what_a_trusted_proxy_says_of_the_target_is_in_the_key() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
-    let through = |lines: &[(&str, &str)]| errand(table.prepare(head("GET", "/", lines), &visitor(BALANCER)));
+    let through = |lines: &[(&str, &str)]| routed(table.prepare(head("GET", "/", lines), &client_info(BALANCER)));
     let usual =
-        [("x-forwarded-for", VISITOR), ("x-forwarded-proto", "https"), ("x-forwarded-port", "443"), ("x-forwarded-host", "shop.example")];
+        [("x-forwarded-for", CLIENT), ("x-forwarded-proto", "https"), ("x-forwarded-port", "443"), ("x-forwarded-host", "shop.example")];
     assert_eq!(&*through(&usual).key.rest, "scheme=https");
     let prefixed = through(&[("x-forwarded-prefix", "/shop")]);
     assert_eq!(
@@ -97,8 +97,8 @@ fn a_non_default_port_is_in_the_key_since_origins_write_it_into_links() {
 #[test]
 fn writes_are_forwarded_intact_and_not_stored_if_the_key_reduces_reads() {
     let table = table(&[shop(reduced(), Vec::new())]);
-    let post = errand(
-        table.prepare(head("POST", "/cart?utm_x=1", &[("cookie", "session=1"), ("x-http-method-override", "PUT")]), &visitor(VISITOR)),
+    let post = routed(
+        table.prepare(head("POST", "/cart?utm_x=1", &[("cookie", "session=1"), ("x-http-method-override", "PUT")]), &client_info(CLIENT)),
     );
     assert_eq!(
         (post.uses_cache, post.head.uri.to_string(), &post.head.headers["cookie"]),
@@ -111,8 +111,8 @@ fn writes_are_forwarded_intact_and_not_stored_if_the_key_reduces_reads() {
 #[test]
 fn cookies_in_several_lines_reach_the_origin_as_one() {
     let table = table(&[shop(RouteSpec::default(), Vec::new())]);
-    let errand = get(&table, "/", &[("cookie", "a=1"), ("cookie", "b=2")]);
-    assert_eq!(errand.head.headers.get_all("cookie").iter().collect::<Vec<_>>(), ["a=1; b=2"]);
+    let request = get(&table, "/", &[("cookie", "a=1"), ("cookie", "b=2")]);
+    assert_eq!(request.head.headers.get_all("cookie").iter().collect::<Vec<_>>(), ["a=1; b=2"]);
 }
 
 #[test]
@@ -124,20 +124,20 @@ fn a_cookie_that_bypasses_leaves_the_request_intact() {
         (member.uses_cache, member.head.uri.to_string(), &member.head.headers["cookie"]),
         (false, "/?utm_x=1".to_owned(), &HeaderValue::from_static("_ga=1; SESS1=a"))
     );
-    let stranger = get(&table, "/?utm_x=1", &[("cookie", "_ga=1")]);
-    assert_eq!((stranger.uses_cache, stranger.head.uri.to_string(), stranger.head.headers.get("cookie")), (true, "/".to_owned(), None));
+    let anonymous = get(&table, "/?utm_x=1", &[("cookie", "_ga=1")]);
+    assert_eq!((anonymous.uses_cache, anonymous.head.uri.to_string(), anonymous.head.headers.get("cookie")), (true, "/".to_owned(), None));
 }
 
 #[test]
 fn identity_is_requested_so_that_every_encoding_can_be_derived() {
     let lines = [("accept-encoding", "gzip"), ("accept-encoding", "br")];
-    let mut errand = get(&table(&[shop(RouteSpec::default(), Vec::new())]), "/", &lines);
+    let mut request = get(&table(&[shop(RouteSpec::default(), Vec::new())]), "/", &lines);
     assert_eq!(
-        (&errand.head.headers["accept-encoding"], errand.accept_encoding.clone()),
+        (&request.head.headers["accept-encoding"], request.accept_encoding.clone()),
         (&HeaderValue::from_static("identity"), Some(HeaderValue::from_static("gzip, br")))
     );
-    errand.pass_accept_encoding();
-    assert_eq!(errand.head.headers["accept-encoding"], "gzip, br");
+    request.pass_accept_encoding();
+    assert_eq!(request.head.headers["accept-encoding"], "gzip, br");
     let own = table(&[shop(RouteSpec { compress: Some(false), ..RouteSpec::default() }, Vec::new())]);
     assert_eq!(get(&own, "/", &lines).head.headers["accept-encoding"], "gzip, br");
 }
@@ -161,10 +161,10 @@ proptest! {
         let lines: Vec<(&str, &str)> = lines.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let method = if is_head { Method::HEAD } else { Method::GET };
         let dirty = format!("/page?{}&{kept}", parameters.join("&"));
-        let errand = errand(table.prepare(head(method.as_str(), &dirty, &lines), &visitor(VISITOR)));
+        let request = routed(table.prepare(head(method.as_str(), &dirty, &lines), &client_info(CLIENT)));
         let plain = get(&table, format!("/page?{kept}").trim_end_matches('?'), &[]);
-        prop_assert!(!seen(&errand).contains("evil"), "{}", seen(&errand));
-        prop_assert_eq!(&errand.key, &plain.key);
-        prop_assert_eq!(seen(&errand), seen(&plain));
+        prop_assert!(!seen(&request).contains("evil"), "{}", seen(&request));
+        prop_assert_eq!(&request.key, &plain.key);
+        prop_assert_eq!(seen(&request), seen(&plain));
     }
 }

@@ -20,7 +20,7 @@ pub const EVICTION_AGES: [Duration; 7] = [
     Duration::from_secs(7 * 24 * 3600),
 ];
 
-/// How long the fate of an entry is remembered.
+/// How long a miss reason is remembered.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 
 /// Counters of the responses that left the cache, by reason.
@@ -40,7 +40,7 @@ pub struct Evictions {
 
 /// Why an entry is not in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PageFate {
+pub(super) enum MissReason {
     /// It was requested but not admitted, or it was invalidated by an unsafe request.
     Requested = 1,
     Purged = 2,
@@ -49,8 +49,8 @@ pub(super) enum PageFate {
     Lost = 4,
 }
 
-/// The counters, and the fates of entries.
-pub(super) struct CacheTally {
+/// The counters, and why entries left.
+pub(super) struct CacheStats {
     /// The latest time that a caller passed in.
     now: AtomicU64,
     for_room: AtomicU64,
@@ -58,12 +58,12 @@ pub(super) struct CacheTally {
     purged: AtomicU64,
     variants: AtomicU64,
     ages: [AtomicU64; EVICTION_AGES.len() + 1],
-    fates: PageNotes,
+    miss_reasons: PageNotes,
 }
 
-impl CacheTally {
-    /// `fates_bytes` is the size of the table of fates.
-    pub(super) fn new(fates_bytes: u64) -> Self {
+impl CacheStats {
+    /// `miss_reasons_bytes` is the size of the table of miss reasons.
+    pub(super) fn new(miss_reasons_bytes: u64) -> Self {
         Self {
             now: AtomicU64::default(),
             for_room: AtomicU64::default(),
@@ -71,7 +71,7 @@ impl CacheTally {
             purged: AtomicU64::default(),
             variants: AtomicU64::default(),
             ages: Default::default(),
-            fates: PageNotes::new(fates_bytes),
+            miss_reasons: PageNotes::new(miss_reasons_bytes),
         }
     }
 
@@ -94,7 +94,7 @@ impl CacheTally {
             self.ages[class].fetch_add(1, Ordering::Relaxed);
         }
         self.for_room.fetch_add(objects.len() as u64, Ordering::Relaxed);
-        self.remember(hash, PageFate::Evicted);
+        self.remember(hash, MissReason::Evicted);
     }
 
     /// Counts responses that expired beyond any use.
@@ -113,28 +113,28 @@ impl CacheTally {
     }
 
     /// Records why an entry is not in memory.
-    pub(super) fn remember(&self, hash: u128, fate: PageFate) {
+    pub(super) fn remember(&self, hash: u128, reason: MissReason) {
         let until = WallMicros(self.now().0.saturating_add(REMEMBERED.as_micros() as u64));
-        self.fates.set(hash, fate as u8, until);
+        self.miss_reasons.set(hash, reason as u8, until);
     }
 
     /// Whether an entry was stored or requested before.
     pub(super) fn knows(&self, hash: u128) -> bool {
-        self.fates.get(hash, self.now()).is_some()
+        self.miss_reasons.get(hash, self.now()).is_some()
     }
 
     /// Why an entry is missing.
     pub(super) fn absence(&self, hash: u128) -> ForwardReason {
-        match self.fates.get(hash, self.now()).map(|(fate, _)| fate) {
-            Some(fate) if fate == PageFate::Purged as u8 => ForwardReason::Purged,
-            Some(fate) if fate == PageFate::Evicted as u8 => ForwardReason::Evicted,
-            Some(fate) if fate == PageFate::Lost as u8 => ForwardReason::Restarted,
+        match self.miss_reasons.get(hash, self.now()).map(|(reason, _)| reason) {
+            Some(reason) if reason == MissReason::Purged as u8 => ForwardReason::Purged,
+            Some(reason) if reason == MissReason::Evicted as u8 => ForwardReason::Evicted,
+            Some(reason) if reason == MissReason::Lost as u8 => ForwardReason::Restarted,
             _ => ForwardReason::UriMiss,
         }
     }
 
-    pub(super) fn fates_bytes(&self) -> u64 {
-        self.fates.bytes_max()
+    pub(super) fn miss_reasons_bytes(&self) -> u64 {
+        self.miss_reasons.bytes_max()
     }
 
     pub(super) fn evictions(&self) -> Evictions {

@@ -22,7 +22,7 @@ fn with_rules(rules: Vec<(RuleMatch, RouteSpec)>) -> Vec<String> {
 #[test]
 fn a_rule_that_never_matches_is_reported_with_its_line() {
     let cookie = RuleMatch { path: texts(&["/a/b"]), cookie: texts(&["x"]), ..RuleMatch::default() };
-    let told = with_rules(vec![
+    let reported = with_rules(vec![
         (on_path("/a/*"), RouteSpec::default()),
         (cookie, RouteSpec::default()),
         (on_path("/a*"), RouteSpec::default()),
@@ -30,10 +30,10 @@ fn a_rule_that_never_matches_is_reported_with_its_line() {
         (RuleMatch { method: texts(&["POST"]), ..RuleMatch::default() }, RouteSpec::default()),
     ]);
     assert_eq!(
-        told,
+        reported,
         [
-            "2? it never holds: the rule in line 1 comes first and holds for all of its requests",
-            "5? it never holds: the rule in line 4 comes first and holds for all of its requests",
+            "2? the rule never matches: the rule on line 1 comes first and matches all of its requests",
+            "5? the rule never matches: the rule on line 4 comes first and matches all of its requests",
         ]
     );
 }
@@ -41,17 +41,17 @@ fn a_rule_that_never_matches_is_reported_with_its_line() {
 #[test]
 fn an_impossible_condition_is_reported() {
     let method = |method: &str| RuleMatch { method: texts(&[method]), ..RuleMatch::default() };
-    let told = with_rules(vec![
+    let reported = with_rules(vec![
         (on_path("api/*"), RouteSpec::default()),
         (method("PURGE"), RouteSpec::default()),
         (method("G T"), RouteSpec::default()),
     ]);
     assert_eq!(
-        told,
+        reported,
         [
             "3! `G T` is not a method",
-            "1? paths begin with a slash, so `api/` matches none",
-            "2? PURGE is answered by the proxy itself and meets no rule",
+            "1? the rule never matches: the path `api/` does not start with a slash",
+            "2? PURGE is handled by the proxy itself and never reaches a rule",
         ]
     );
 }
@@ -79,12 +79,12 @@ fn every_invalid_setting_is_reported_once() {
             r#"9! "10.0.0.0/40" is not a range of addresses such as "10.0.0.0/8", an address, or "@private" for all private ones"#,
             "9! `en_US` is not a language tag: write `en` or `pt-BR`",
             "9! `re:(` is not a regular expression: unclosed group",
-            "9! `redirect_status` is 301, 302, 303, 307 or 308; 200 is none of them",
-            "9! `respond` gives a status from 200 to 599; 99 is none",
+            "9! `redirect_status` must be 301, 302, 303, 307 or 308, not 200",
+            "9! `respond` must be a status from 200 to 599, not 99",
             "0! `a b` is not a valid header name",
-            "0! the value of `x` has characters that a field cannot have",
-            "0! `{file}` in `/{file}` is none of `{host}`, `{path}` and `{query}`",
-            "0! `redirect` leads to a URL or a path; `shop.example{path}` is neither",
+            "0! the value of `x` has characters that are not allowed in a header",
+            "0! unknown placeholder `{file}` in `/{file}`: use `{host}`, `{path}` or `{query}`",
+            "0! `redirect` must be a URL or a path, not `shop.example{path}`",
             "0! `50x` is neither a status, such as 502, nor a class: 4xx or 5xx",
             r#"0! "me" is not a range of addresses such as "10.0.0.0/8", an address, or "@private" for all private ones"#,
         ]
@@ -98,9 +98,9 @@ fn a_host_with_two_origins_is_an_error() {
     assert_eq!(
         faults(&[shop(RouteSpec::default(), Vec::new()), other, nowhere]),
         [
-            "0! the host `SHOP.example` belongs to the origin shop already",
-            "0! `a b` is no host: write `shop.example`, `*.shop.example` or `*`",
-            "0? it has no host, so that no request is for it",
+            "0! the host `SHOP.example` already belongs to the origin shop",
+            "0! `a b` is not a valid host: write `shop.example`, `*.shop.example` or `*`",
+            "0? it has no hosts, so it receives no requests",
         ]
     );
 }
