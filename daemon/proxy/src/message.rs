@@ -70,12 +70,17 @@ impl HeaderCase {
 pub(crate) struct Speller<'a> {
     packed: &'a [u8],
     position: usize,
+    /// The [`name_bit`] of each name. It spares most names that the message did not have a search.
+    present: u64,
 }
 
 impl<'a> Speller<'a> {
     /// Without a [`HeaderCase`], all names stay in lower case.
     pub(crate) fn new(case: Option<&'a HeaderCase>) -> Self {
-        Self { packed: case.map_or(&[], |case| &case.0), position: 0 }
+        let packed = case.map_or(&[][..], |case| &case.0);
+        let mut rest = packed;
+        let present = std::iter::from_fn(|| next_name(&mut rest)).fold(0, |present, name| present | name_bit(name));
+        Self { packed, position: 0, present }
     }
 
     /// Like [`HeaderCase::spell`].
@@ -83,10 +88,13 @@ impl<'a> Speller<'a> {
     where
         'a: 'n,
     {
+        if self.present & name_bit(name.as_bytes()) == 0 {
+            return name.as_bytes();
+        }
         for (start, end) in [(self.position, self.packed.len()), (0, self.position)] {
             let mut rest = &self.packed[start..end];
             while let Some(spelled) = next_name(&mut rest) {
-                if spelled.eq_ignore_ascii_case(name.as_bytes()) {
+                if spelled.len() == name.len() && is_spelling_of(spelled, name.as_bytes()) {
                     self.position = end - rest.len();
                     return spelled;
                 }
@@ -94,6 +102,16 @@ impl<'a> Speller<'a> {
         }
         name.as_bytes()
     }
+}
+
+/// One of 64 bits, chosen by a name's length and first letter in either case.
+fn name_bit(name: &[u8]) -> u64 {
+    1 << ((name.len() * 5 + usize::from(name.first().map_or(0, |first| first & 0x1f))) % 64)
+}
+
+/// Compares two names of one length. It has no early exit, because nearly all such pairs match and a branch per byte costs more.
+fn is_spelling_of(spelled: &[u8], lower_case: &[u8]) -> bool {
+    spelled.iter().zip(lower_case).fold(0, |difference, (a, b)| difference | (a.to_ascii_lowercase() ^ b)) == 0
 }
 
 fn next_name<'a>(packed: &mut &'a [u8]) -> Option<&'a [u8]> {

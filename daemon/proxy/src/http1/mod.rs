@@ -14,6 +14,7 @@
 mod copied_head;
 mod decoder;
 mod encoder;
+mod header_name;
 mod request;
 mod response;
 #[cfg(test)]

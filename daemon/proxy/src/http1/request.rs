@@ -5,11 +5,12 @@ use std::borrow::Cow;
 use std::mem::MaybeUninit;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version};
+use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use httparse::{EMPTY_HEADER, Header, Status};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use super::copied_head::CopiedHead;
+use super::header_name::header_name;
 use super::{Framing, HEADERS_MAX, has_token, parse_length};
 use crate::message::{RawTarget, is_connection_auth_scheme};
 
@@ -209,7 +210,7 @@ impl RequestHead<'_> {
         };
         let mut headers = HeaderMap::with_capacity(self.headers.len() + ADDED_HEADERS);
         for header in &*self.headers {
-            let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_| NOT_HTTP1)?;
+            let name = header_name(header.name).map_err(|_| NOT_HTTP1)?;
             headers.append(name, HeaderValue::from_maybe_shared(copy.part(header.value)).map_err(|_| NOT_HTTP1)?);
         }
         *request.headers_mut() = headers;

@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version};
 use httparse::{ParserConfig, Status};
 use hyper::ext::ReasonPhrase;
 
 use super::copied_head::CopiedHead;
+use super::header_name::header_name;
 use super::{Framing, RESPONSE_HEAD_BYTES_MAX, has_token, header_slots, members, parse_length};
 
 /// Spare capacity in the header map for `Via` and `Cache-Status`.
@@ -66,7 +67,7 @@ pub fn parse_response(bytes: &[u8], method: &Method) -> Result<Option<ResponseHe
     let mut headers = HeaderMap::with_capacity(parsed.headers.len() + ADDED_HEADERS);
     let (mut says_close, mut says_keep_alive) = (false, false);
     for header in &*parsed.headers {
-        let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_| InvalidResponse::Syntax(httparse::Error::HeaderName))?;
+        let name = header_name(header.name).map_err(|_| InvalidResponse::Syntax(httparse::Error::HeaderName))?;
         if name == CONNECTION {
             if header.value.eq_ignore_ascii_case(b"keep-alive") {
                 // It names no other header, so dropping it here saves removing it later.

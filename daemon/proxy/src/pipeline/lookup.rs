@@ -115,7 +115,7 @@ impl Storage {
                 let refresh = (is_stale || self.is_hot(context, &entry.stored, now)).then(|| miss(ForwardReason::Stale));
                 Lookup::Hit { entry, status, refresh }
             }
-            Choice::Fetch(ForwardReason::UriMiss) => Lookup::Miss(miss(self.cache.absence(context.key()))),
+            Choice::Fetch(ForwardReason::UriMiss) if !self.is_uncacheable(context) => Lookup::Miss(miss(self.cache.absence(context.key()))),
             Choice::Validate { reason, .. } | Choice::Fetch(reason) => Lookup::Miss(miss(reason)),
             Choice::OnlyIfCached => Lookup::OnlyIfCached,
         }

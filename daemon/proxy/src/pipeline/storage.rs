@@ -15,11 +15,13 @@ use super::entry_changes::EntryChanges;
 use super::invalidations::{InvalidationCount, Invalidations, UrlFilter};
 use super::uses::UseCounts;
 use super::why::NotStoredLog;
-use crate::cache::{Cache, EncodedBody, Object, Purge, PurgeEpoch, PurgeWhat};
+use crate::cache::{Cache, EncodedBody, Marker, Object, Purge, PurgeEpoch, PurgeWhat};
 use crate::route::PageKey;
 
 /// How long a file is fetched whole after its origin gave a slice that did not fit.
 const UNSLICED_TTL: Duration = Duration::from_secs(600);
+/// A marker is renewed at most this often, so that a popular uncacheable URL does not make all threads write to the same memory.
+const MARKER_RENEWAL: Duration = Duration::from_secs(1);
 
 /// What had happened when a request was sent. Its response is not stored if a later purge or invalidation concerns it.
 #[derive(Debug, Clone, Copy)]
@@ -137,12 +139,17 @@ impl Storage {
 
     /// Records why a response was not stored. If the next one will not be either, requests stop waiting for each other.
     pub(super) fn record_not_stored(&self, context: &FetchContext, reason: NotStored, now: WallMicros) {
+        let (key, ttl) = (uncacheable_key(context.key(), context.is_personal()), context.request.policy.uncacheable_ttl);
+        let is_recent = |marker: Marker| u128::from(marker.until.0 - now.0) + MARKER_RENEWAL.min(ttl / 2).as_micros() > ttl.as_micros();
+        if self.cache.marker(&key, now).is_some_and(|marker| marker.reason == reason && is_recent(marker)) {
+            return;
+        }
         self.not_stored.record(context.key().hash, reason, now);
         let is_transient =
             matches!(reason, NotStored::Truncated | NotStored::Aborted | NotStored::Purged | NotStored::Memory | NotStored::MinUses);
         let is_clients_wish = reason == NotStored::NoStore && context.forbids_storing();
         if !is_transient && !is_clients_wish {
-            self.cache.mark(&uncacheable_key(context.key(), context.is_personal()), reason, now, context.request.policy.uncacheable_ttl);
+            self.cache.mark(&key, reason, now, ttl);
         }
     }
 

@@ -27,8 +27,8 @@ use crate::http1::{BodyDecoder, BodyEncoder, Decoded, ResponseHead, parse_respon
 
 /// The read buffer for headers and small bodies. An idle connection keeps it.
 const SMALL_READ_BYTES: usize = 8 << 10;
-/// The read buffer for large bodies.
-const LARGE_READ_BYTES: usize = 64 << 10;
+/// The read buffer for large bodies. A slow client keeps up to four of them alive.
+const LARGE_READ_BYTES: usize = 32 << 10;
 /// No more of a request body is read while this much waits for the upstream.
 const UNSENT_BYTES_MAX: usize = 32 << 10;
 

@@ -28,6 +28,8 @@ use crate::pipeline::delivery::too_short;
 use crate::planted::PlantedBug;
 
 const PIECE_BYTES: u64 = PIECE_BYTES_MAX as u64;
+/// How far a body that is not kept is read ahead of its only reader.
+const READ_AHEAD_BYTES: u64 = 16 << 10;
 /// How far apart the readers of a body that is not kept may be.
 const WINDOW_BYTES: u64 = 1 << 20;
 /// How long, over the whole body, readers wait for a slower one before it is detached.
@@ -242,7 +244,7 @@ impl BodyState {
         }
         !self.is_passing
             || PlantedBug::NoBackpressure.is_planted()
-            || lag < PIECE_BYTES
+            || lag < READ_AHEAD_BYTES
             || self.readers.len() > 1 && lag < WINDOW_BYTES && self.loose_bytes() < PIECE_BYTES
     }
 
@@ -409,12 +411,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn i6_a_lone_reader_may_take_its_time_and_holds_one_piece() {
+    async fn i6_a_lone_reader_may_take_its_time_and_little_is_read_ahead() {
         let ((body, reader), bytes) = (body(64 << 20), numbered(2 << 20));
         body.stop_keeping();
         let filling = tokio::spawn(fill(body.clone(), bytes.clone(), 16 << 10));
         tokio::time::sleep(Duration::from_secs(3600)).await;
-        assert_eq!(body.state().received, PIECE_BYTES);
+        assert_eq!(body.state().received, READ_AHEAD_BYTES);
         assert!(read_all(reader).await == Ok(bytes));
         filling.await.expect("no panic");
     }

@@ -36,9 +36,6 @@ use page::Page;
 use records::{ClientRequest, ON_DISCONNECT, Records};
 use responses::{Behaviour, seeded_rng};
 
-/// A thread's table of pre-rendered responses is charged to the first proxy that it serves.
-const READY_TABLE_BYTES: u64 = 4 << 20;
-
 /// The start time of all runs: 2026-01-01.
 const BEGINNING: u64 = 1_767_225_600_000_000;
 
@@ -225,7 +222,7 @@ impl Site {
         }
         sleep(HEALED_AFTER).await;
         let report = self.proxy.report();
-        if ![0, READY_TABLE_BYTES].contains(&report.reserved_bytes) {
+        if report.reserved_bytes != 0 {
             self.records().fail(&format!("memory is still reserved for finished bodies: {report:?}"));
         }
     }
