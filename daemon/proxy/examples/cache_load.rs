@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use isochrone_freshness::Stored;
 use isochrone_ident::WallMicros;
 use isochrone_proxy::cache::{BodyWriter, Cache, CacheOptions, Object, SLICE_BYTES, SliceSet, StoredBody};
-use isochrone_proxy::route::PageKey;
+use isochrone_proxy::route::CacheKey;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
@@ -79,7 +79,7 @@ fn large_files() {
 
 /// Requests a 4 MiB file in slices. The caller requests each file twice.
 fn pass_file(cache: &Cache, file: u64) {
-    let key = PageKey::new("files.example", &format!("/{file}"), "");
+    let key = CacheKey::new("files.example", &format!("/{file}"), "");
     let set = SliceSet::new(&key, &HeaderValue::from_static("\"1\""), 4 * SLICE_BYTES, cache.epoch()).expect("a strong tag");
     for part in set.parts(0..set.length) {
         if cache.slice(&set, part.index).is_none() {
@@ -96,7 +96,7 @@ fn cache(memory_bytes: u64) -> Cache {
 
 /// Looks a page up, and stores it on a miss. Returns whether it was a hit.
 fn fetch(cache: &Cache, page: u64, length: usize) -> bool {
-    let key = PageKey::new("shop.example", &format!("/products/{page}"), "");
+    let key = CacheKey::new("shop.example", &format!("/products/{page}"), "");
     let is_there = cache.packed(&key).is_some();
     if !is_there {
         let object = Object {

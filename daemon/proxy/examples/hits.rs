@@ -12,8 +12,8 @@ use bytes::{BufMut, Bytes};
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use isochrone_ident::WallMicros;
-use isochrone_proxy::front::{Answerer, FrontLimits, GlanceBody, ProxyListener, ProxyListenerOptions, SimpleRequest};
-use isochrone_proxy::{RequestBody, ResponseBody, Visitor, body};
+use isochrone_proxy::front::{FastPathBody, FrontLimits, ProxyListener, ProxyListenerOptions, RequestHandler, SimpleRequest};
+use isochrone_proxy::{ClientInfo, RequestBody, ResponseBody, body};
 
 const CONNECTIONS: usize = 16;
 
@@ -25,15 +25,15 @@ struct Fixed {
     large: Arc<[Bytes]>,
 }
 
-impl Answerer for Fixed {
-    fn answer(&self, _: Request<RequestBody>, _: Visitor) -> BoxFuture<'static, Response<ResponseBody>> {
+impl RequestHandler for Fixed {
+    fn answer(&self, _: Request<RequestBody>, _: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>> {
         Box::pin(std::future::ready(Response::new(body::whole(self.small.clone()))))
     }
 
-    fn glance(&self, request: &SimpleRequest<'_>, _: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
+    fn try_fast_path(&self, request: &SimpleRequest<'_>, _: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         let body = match request.target {
-            "/small" => GlanceBody::Whole(self.small.clone()),
-            "/large" => GlanceBody::Pieces(Arc::clone(&self.large)),
+            "/small" => FastPathBody::Whole(self.small.clone()),
+            "/large" => FastPathBody::Pieces(Arc::clone(&self.large)),
             _ => return None,
         };
         head.put_slice(&self.head);

@@ -13,20 +13,20 @@ pub type ResponseBody = UnsyncBoxBody<Bytes, BodyError>;
 /// Why a body was truncated. Code that forwards the body must abort too, so that the receiver does not treat it as complete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
-    /// The client aborted.
-    #[error("the visitor went away: {0}")]
+    /// The client aborted the request or disconnected.
+    #[error("the client aborted the request: {0}")]
     Visitor(String),
     /// The origin aborted, or sent an invalid body.
-    #[error("the origin broke off its answer: {0}")]
+    #[error("the origin's response body failed: {0}")]
     Origin(String),
     /// The file changed at the origin, so the partly sent old version cannot be completed.
     #[error("the file changed while it was being sent")]
     Changed,
-    /// A read timed out.
-    #[error("nothing came for too long")]
+    /// A read timed out: no data arrived within the idle timeout.
+    #[error("timed out reading the body")]
     Silent,
     /// A stored body could not be read back.
-    #[error("a stored answer could not be read: {0}")]
+    #[error("cannot read the cached response: {0}")]
     Store(String),
 }
 

@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 
 use crate::Proxy;
 use crate::cache::PurgeWhat;
-use crate::route::{PurgeFault, PurgeRights, Table};
+use crate::route::{PurgeError, PurgeRights, Table};
+
+#[allow(deprecated)]
+pub use crate::deprecated::answer;
 
 /// A parsed API call.
 enum ApiCall {
@@ -26,7 +29,7 @@ type ApiError = (StatusCode, String);
 
 /// Handles a call under `/compat/fastly` or `/compat/cloudflare`, or without that prefix. A caller that is not an operator may purge only
 /// the origins whose purge key it sends.
-pub async fn answer(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool) -> Response<Value> {
+pub async fn handle(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool) -> Response<Value> {
     let is_fastly = ["/compat/fastly/", "/service/"].iter().any(|prefix| head.uri.path().starts_with(prefix));
     match perform(proxy, head, body, is_operator, is_fastly).await {
         Ok(response) if is_fastly => response,
@@ -57,17 +60,17 @@ async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is
         ApiCall::Purge { id, targets } => (id, targets),
     };
     let rights = match table.all_rights().confined_to(&id) {
-        Some(_) => rights.confined_to(&id).ok_or(PurgeFault::Forbidden(id)),
+        Some(_) => rights.confined_to(&id).ok_or(PurgeError::Forbidden(id)),
         None => Ok(rights),
     };
     // Fastly's purge of everything is never soft.
     let soft = head.headers.get("fastly-soft-purge").is_some_and(|value| value == "1") && targets != [PurgeWhat::All(true)];
-    let batch = rights.and_then(|rights| table.resolve_purge(targets, soft, &rights)).map_err(|fault| {
-        (if matches!(fault, PurgeFault::Forbidden(_)) { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST }, fault.to_string())
+    let batch = rights.and_then(|rights| table.resolve_purge(targets, soft, &rights)).map_err(|error| {
+        (if matches!(error, PurgeError::Forbidden(_)) { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST }, error.to_string())
     })?;
     let receipt = proxy.purge_for_plugin(batch).await;
     let mut response = Response::new(json!({ "status": "ok", "id": receipt.epoch.0.to_string() }));
-    response.headers_mut().extend([receipt.field()]);
+    response.headers_mut().extend([receipt.header()]);
     Ok(response)
 }
 

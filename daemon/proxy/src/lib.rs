@@ -8,7 +8,7 @@
 //!                                └ cluster: purges and misses between daemons
 //! ```
 //!
-//! [`front`] reads a request from a connection and passes it to [`Proxy::answer`], which tests and simulations call directly. Every request
+//! [`front`] reads a request from a connection and passes it to [`Proxy::handle`], which tests and simulations call directly. Every request
 //! then passes the same phases: route, cache key, access, lookup, fetch, store, body filters, respond and log. `docs/proxy-pipeline.md`
 //! follows a hit and a miss through them, and rules I1 to I7 of `docs/rules.md` say what they guarantee.
 //!
@@ -17,6 +17,7 @@
 pub mod account;
 pub mod body;
 pub mod cache;
+pub mod client_info;
 pub mod cluster;
 pub mod compat;
 mod deprecated;
@@ -30,13 +31,14 @@ mod pipeline;
 pub mod planted;
 pub mod route;
 pub mod upstream;
-pub mod visitor;
 
+#[allow(deprecated)]
+pub use crate::deprecated::{AnsweredBy, Visitor, visitor};
 pub use body::{BodyError, RequestBody, ResponseBody};
-pub use pipeline::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
-pub use visitor::{Interim, NoInterim, NotUpgraded, UpgradeEnd, Visitor};
+pub use client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
+pub use pipeline::{BodyEnd, CacheResult, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
 
-/// Describes this room's metrics to the recorder that is installed.
+/// Describes this crate's metrics to the installed recorder.
 pub fn describe() {
     upstream::describe();
     account::describe();

@@ -5,25 +5,25 @@
 /// A bug that breaks a rule of [`crate::cluster`], or one of the invariants I1 to I7.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlantedBug {
-    /// A fill counts as made when it ends.
+    /// A fill gets the purge epoch of its end instead of its start.
     FillDatedAtItsEnd,
     /// A request joins a fill that a purge has overtaken.
     JoinsOvertakenFill,
-    /// A 304 counts as asked for when it comes.
+    /// A revalidation gets the purge epoch of its 304 instead of its request.
     RevalidationDatedAtItsEnd,
-    /// The tags of a 304 are not taken.
+    /// The tags of a 304 are ignored.
     NewerTagsIgnored,
-    /// A daemon that is cut off does not know it.
+    /// A partitioned daemon does not notice that its lease has expired.
     LeaseNeverEnds,
-    /// A purge is answered while a daemon without it has a lease.
+    /// A purge is reported as settled while a daemon that lacks it still has a lease.
     LeasesNotAwaited,
-    /// Purges that no journal has any more are passed over.
+    /// Missed purges that are no longer in any journal are skipped.
     GapIgnored,
     /// A purge is confirmed before the disk tier has it, and a start does not notice.
     DiskTierNotSynced,
-    /// A start forgets which purges there were.
+    /// A restart loses the vector of applied purges.
     VectorNotKept,
-    /// A home daemon answers before it has the purges of its asker.
+    /// A home daemon responds before it has the purges of the requesting daemon.
     HomeLagsBehind,
     /// I1: a response to a request with cookies is stored as if the request had none.
     CookiesIgnoredWhenStoring,

@@ -11,8 +11,8 @@ use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode};
 use isochrone_config::{NodeSettings, Proxy as ProxySettings, ProxyTls};
 use isochrone_edge::{EdgeLimits, FileOptions};
-use isochrone_proxy::front::{Answerer, CertificateSource, Certificates, FrontLimits, Gate, ProxyListener, ProxyListenerOptions};
-use isochrone_proxy::{Proxy, RequestBody, ResponseBody, Visitor};
+use isochrone_proxy::front::{CertificateSource, Certificates, FrontLimits, Gate, ProxyListener, ProxyListenerOptions, RequestHandler};
+use isochrone_proxy::{ClientInfo, Proxy, RequestBody, ResponseBody};
 
 use super::ProxiedSites;
 use crate::http3::{Http3Listener, Http3Options};
@@ -49,7 +49,7 @@ impl SiteListeners {
     }
 
     fn open(
-        answerer: &impl Answerer,
+        handler: &impl RequestHandler,
         sites: &ProxiedSites,
         settings: &NodeSettings,
         wall: &WallClock,
@@ -83,12 +83,12 @@ impl SiteListeners {
             };
             let listener = match key {
                 "proxy.purge_listen" => ProxyListener::start(options, PurgesAlone(Proxy::clone(&sites.proxy))),
-                _ => ProxyListener::start(options, answerer.clone()),
+                _ => ProxyListener::start(options, handler.clone()),
             };
             let listener = listener.context(key)?;
             tracing::info!(address = %listener.address(), key, "sites are served");
             if let Some(tls) = tls.filter(|_| proxy.http3) {
-                let gate = Gate::new(answerer.clone(), Arc::clone(&tls), limits(settings));
+                let gate = Gate::new(handler.clone(), Arc::clone(&tls), limits(settings));
                 let options = Http3Options { address: listener.address(), threads: proxy.threads, tls, limits: http3_limits(proxy) };
                 let over_udp = Http3Listener::start(options, gate);
                 http3 = Some(over_udp.context("proxy.listen over UDP, for HTTP/3 (`proxy.http3 = false` does without)")?);
@@ -121,11 +121,11 @@ impl SiteListeners {
 #[derive(Clone)]
 struct PurgesAlone(Proxy);
 
-impl Answerer for PurgesAlone {
-    fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>> {
+impl RequestHandler for PurgesAlone {
+    fn answer(&self, request: Request<RequestBody>, client_info: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>> {
         let (head, body) = request.into_parts();
-        if self.0.is_purge(&head, &visitor) {
-            return Answerer::answer(&self.0, Request::from_parts(head, body), visitor);
+        if self.0.is_purge(&head, &client_info) {
+            return RequestHandler::answer(&self.0, Request::from_parts(head, body), client_info);
         }
         let mut response = Response::new(isochrone_proxy::body::whole("this listener takes purges alone\n".into()));
         *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
@@ -159,7 +159,7 @@ pub(crate) fn certificates(tls: &ProxyTls) -> anyhow::Result<Arc<Certificates>> 
 async fn follow_certificates(certificates: Arc<Certificates>) {
     loop {
         tokio::time::sleep(CERTIFICATES).await;
-        match certificates.follow() {
+        match certificates.reload_if_changed() {
             Some(errors) if errors.is_empty() => tracing::info!("the certificates of the sites were reloaded"),
             Some(errors) => {
                 errors.iter().for_each(|error| tracing::warn!(%error, "a new certificate is not taken; the old one stays in use"))

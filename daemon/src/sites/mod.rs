@@ -117,7 +117,7 @@ async fn note_the_hour(sites: Arc<ProxiedSites>) {
         let sites = Arc::clone(&sites);
         let record = move || {
             let health = sites.proxy.upstream_health();
-            sites.ledger.note(|name| health.get(name).map_or(0, |upstreams| upstreams.iter().filter(|one| one.is_up).count()));
+            sites.ledger.add_point(|name| health.get(name).map_or(0, |upstreams| upstreams.iter().filter(|one| one.is_up).count()));
         };
         // Thousands of sites take too long for the thread that runs the mesh.
         drop(tokio::task::spawn_blocking(record).await);

@@ -9,7 +9,7 @@ use isochrone_edge::{OperatorRefusal, SiteOperator};
 use isochrone_proxy::account::POINT_EVERY;
 use isochrone_proxy::cache::Purge;
 use isochrone_proxy::cluster::RegionPurged;
-use isochrone_proxy::route::PurgeFault;
+use isochrone_proxy::route::PurgeError;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -102,7 +102,7 @@ impl SiteOperator for ProxiedSites {
                     "in_flight": one.in_flight, "latency_ms": millis(one.latency),
                 })
             });
-            let mut value = serde_json::to_value(self.ledger.figures(&spec.name)).unwrap_or_default();
+            let mut value = serde_json::to_value(self.ledger.stats(&spec.name)).unwrap_or_default();
             value["name"] = spec.name.as_str().into();
             value["hosts"] = spec.hosts.clone().into();
             value["maintenance"] = spec.maintenance.into();
@@ -145,7 +145,7 @@ impl SiteOperator for ProxiedSites {
         })?;
         let table = self.proxy.table();
         let batch = table.resolve_purge(vec![purge.what], purge.soft, &table.all_rights()).map_err(|fault| match fault {
-            PurgeFault::UnknownHost(_) => OperatorRefusal::NotFound(fault.to_string()),
+            PurgeError::UnknownHost(_) => OperatorRefusal::NotFound(fault.to_string()),
             _ => OperatorRefusal::Invalid(fault.to_string()),
         })?;
         let progress = self.proxy.begin_purge(batch).ok_or_else(|| OperatorRefusal::Conflict("the proxy is starting".to_owned()))?;
@@ -165,6 +165,6 @@ impl SiteOperator for ProxiedSites {
     }
 
     fn compat<'a>(&'a self, head: &'a request::Parts, body: &'a [u8], is_operator: bool) -> BoxFuture<'a, Response<Value>> {
-        Box::pin(isochrone_proxy::compat::answer(&self.proxy, head, body, is_operator))
+        Box::pin(isochrone_proxy::compat::handle(&self.proxy, head, body, is_operator))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use isochrone_config::{ClusterSpec, OriginSpec};
 use isochrone_node::OriginHook;
-use isochrone_proxy::route::{Table, TableFault, TableSettings};
+use isochrone_proxy::route::{Table, TableError, TableSettings};
 
 use super::ProxiedSites;
 
@@ -13,7 +13,7 @@ pub(crate) struct ProxyOrigins(pub(crate) Option<Arc<ProxiedSites>>);
 
 impl OriginHook for ProxyOrigins {
     fn check(&self, origins: &[OriginSpec]) -> Result<Vec<String>, String> {
-        let line = |fault: &TableFault| match fault.line {
+        let line = |fault: &TableError| match fault.line {
             Some(line) => format!("line {line}: {fault}"),
             None => fault.to_string(),
         };

@@ -6,8 +6,8 @@ use futures_util::future::BoxFuture;
 use http::header::HOST;
 use http::{Request, Response};
 use isochrone_edge::{RequestSpan, TRACEPARENT};
-use isochrone_proxy::front::{Answerer, GlanceBody, SimpleRequest};
-use isochrone_proxy::{Proxy, RequestBody, ResponseBody, Visitor};
+use isochrone_proxy::front::{FastPathBody, RequestHandler, SimpleRequest};
+use isochrone_proxy::{ClientInfo, Proxy, RequestBody, ResponseBody};
 
 use super::span::SpanMaker;
 
@@ -18,17 +18,17 @@ pub(crate) struct TracedProxy {
     pub(crate) spans: Arc<SpanMaker>,
 }
 
-impl Answerer for TracedProxy {
-    fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>> {
+impl RequestHandler for TracedProxy {
+    fn answer(&self, request: Request<RequestBody>, client_info: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>> {
         let (mut head, body) = request.into_parts();
         let Some(mut span) = self.spans.sampled(&head, None) else {
-            return Answerer::answer(&self.proxy, Request::from_parts(head, body), visitor);
+            return RequestHandler::answer(&self.proxy, Request::from_parts(head, body), client_info);
         };
-        span.note("url.scheme", if visitor.is_tls { "https" } else { "http" });
+        span.note("url.scheme", if client_info.is_tls { "https" } else { "http" });
         span.note("url.path", head.uri.path());
         span.note("server.address", head.uri.host().or_else(|| head.headers.get(HOST)?.to_str().ok()).unwrap_or_default());
         span.hand_on(&mut head.headers);
-        let (span, answer) = (Box::new(span), Answerer::answer(&self.proxy, Request::from_parts(head, body), visitor));
+        let (span, answer) = (Box::new(span), RequestHandler::answer(&self.proxy, Request::from_parts(head, body), client_info));
         Box::pin(async move {
             let response = answer.await;
             span.answered(response.status(), response.headers());
@@ -36,8 +36,8 @@ impl Answerer for TracedProxy {
         })
     }
 
-    fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
+    fn try_fast_path(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         let has_parent = request.fields.iter().any(|field| field.name == TRACEPARENT);
-        if has_parent { None } else { Answerer::glance(&self.proxy, request, visitor, head) }
+        if has_parent { None } else { RequestHandler::try_fast_path(&self.proxy, request, client_info, head) }
     }
 }

@@ -64,7 +64,7 @@ async fn respond(mut stream: DuplexStream, response: Bytes, size: usize) -> std:
 /// A client's GET. `None` if the body ends with an error.
 async fn get(proxy: &Proxy, path: &str, (name, value): (&str, &str)) -> Option<Response<Bytes>> {
     let request = Request::get(path).header(HOST, "shop.example").header(name, value).body(body::empty()).expect("a request");
-    let (parts, body) = Box::pin(proxy.answer(request, client(CLIENT))).await.into_parts();
+    let (parts, body) = Box::pin(proxy.handle(request, client(CLIENT))).await.into_parts();
     Some(Response::from_parts(parts, body.collect().await.ok()?.to_bytes()))
 }
 
@@ -216,10 +216,10 @@ pub fn peer_message(input: &[u8]) -> Option<()> {
         }
         let home_request = lock(&peer.received).first().cloned();
         let reached = match kind {
-            0 => Box::pin(proxy.answer_call(NodeId(2), message)).await.map(drop),
+            0 => Box::pin(proxy.handle_peer_call(NodeId(2), message)).await.map(drop),
             3 => {
                 let channel = Peer { frames: vec![edited(&home_request?, message)], ..peer.clone() };
-                Box::pin(proxy.answer_channel(Box::new(channel))).await
+                Box::pin(proxy.handle_peer_channel(Box::new(channel))).await
             }
             _ => home_request.map(drop),
         };

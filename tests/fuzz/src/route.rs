@@ -9,7 +9,7 @@ use http::{Method, Request, Response, StatusCode, Version};
 use isochrone_config::ClusterSpec;
 use isochrone_proxy::cache::{PurgeBatch, PurgeWhat};
 use isochrone_proxy::route::{Prepared, RoutedRequest, Table, TableSettings};
-use isochrone_proxy::{NoInterim, Visitor};
+use isochrone_proxy::{ClientInfo, NoInterim};
 
 use crate::input::{take_headers, take_line, take_request};
 
@@ -68,9 +68,9 @@ static TABLES: LazyLock<[Table; 2]> = LazyLock::new(|| {
     })
 });
 
-pub(crate) fn client(address: [u8; 4]) -> Visitor {
+pub(crate) fn client(address: [u8; 4]) -> ClientInfo {
     let (peer, client) = ((address, 40_000).into(), address.into());
-    Visitor { peer, client, is_tls: false, server_name: None, version: Version::HTTP_11, interim: Arc::new(NoInterim) }
+    ClientInfo { peer, client, is_tls: false, server_name: None, version: Version::HTTP_11, interim: Arc::new(NoInterim) }
 }
 
 /// The input is a request, and optionally a status line with response headers.

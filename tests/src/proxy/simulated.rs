@@ -20,10 +20,10 @@ use isochrone_ident::WallMicros;
 use isochrone_node::{Node, WallClock};
 use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::cluster::ClusterOptions;
-use isochrone_proxy::front::{GlanceBody, SimpleRequest};
+use isochrone_proxy::front::{FastPathBody, SimpleRequest};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::{Io, Net, Resolved};
-use isochrone_proxy::{BodyError, Interim, NoObserver, Proxy, ProxyParts, Visitor, body};
+use isochrone_proxy::{BodyError, ClientInfo, Interim, NoObserver, Proxy, ProxyParts, body};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
@@ -234,7 +234,7 @@ impl Interim for EarlyHints {
 async fn send(proxy: &Proxy, request: &Request) -> Result<(ResponseHead, BodyStream), String> {
     let (parts, ()) = request.to_http().into_parts();
     let hints = Arc::new(EarlyHints::default());
-    let visitor = Visitor {
+    let client_info = ClientInfo {
         peer: SocketAddr::from((request.peer, 1024 + request.id as u16)),
         client: request.peer.into(),
         is_tls: request.is_tls,
@@ -242,7 +242,7 @@ async fn send(proxy: &Proxy, request: &Request) -> Result<(ResponseHead, BodyStr
         version: parts.version,
         interim: Arc::clone(&hints) as Arc<dyn Interim>,
     };
-    if let Some((head, chunks)) = try_fast_path(proxy, request, &visitor) {
+    if let Some((head, chunks)) = try_fast_path(proxy, request, &client_info) {
         let ([_, status, _], headers) = read_head(&mut &head[..]).await.map_err(|error| error.to_string())?;
         let head = ResponseHead { status: status.parse().unwrap_or(0), headers, reason: None, early_hints: Some(0) };
         return Ok((head, stream::iter(chunks).map(Ok).boxed_local()));
@@ -255,13 +255,13 @@ async fn send(proxy: &Proxy, request: &Request) -> Result<(ResponseHead, BodyStr
             StreamBody::new(stream::iter([Ok(Frame::data(sent)), Err(BodyError::Visitor("connection reset".to_owned()))])).boxed_unsync()
         }
     };
-    let response = Box::pin(proxy.answer(http::Request::from_parts(parts, upload), visitor)).await;
+    let response = Box::pin(proxy.handle(http::Request::from_parts(parts, upload), client_info)).await;
     let head = ResponseHead { early_hints: Some(hints.0.load(Ordering::Relaxed)), ..ResponseHead::from_http(&response) };
     Ok((head, response.into_body().into_data_stream().map_err(|error| error.to_string()).boxed_local()))
 }
 
 /// Offers a request to the fast path if the HTTP/1.1 listener would. Returns the rendered headers and the body.
-fn try_fast_path(proxy: &Proxy, request: &Request, visitor: &Visitor) -> Option<(Vec<u8>, Vec<Bytes>)> {
+fn try_fast_path(proxy: &Proxy, request: &Request, client_info: &ClientInfo) -> Option<(Vec<u8>, Vec<Bytes>)> {
     let headers = &request.head.headers;
     let is_simple = ["Authorization", "Cache-Control", "Range", "If-Range", "If-Match", "Upgrade"].iter().all(|name| !headers.has(name));
     if request.protocol != Protocol::Http1 || !request.head.is_read() || !is_simple {
@@ -280,10 +280,10 @@ fn try_fast_path(proxy: &Proxy, request: &Request, visitor: &Visitor) -> Option<
         fields: &fields,
     };
     let mut head = Vec::new();
-    let chunks = match proxy.glance(&simple, visitor, &mut head)? {
+    let chunks = match proxy.try_fast_path(&simple, client_info, &mut head)? {
         _ if simple.is_head => Vec::new(),
-        GlanceBody::Whole(bytes) => vec![bytes],
-        GlanceBody::Pieces(pieces) => pieces.to_vec(),
+        FastPathBody::Whole(bytes) => vec![bytes],
+        FastPathBody::Pieces(pieces) => pieces.to_vec(),
     };
     head.extend_from_slice(b"\r\n");
     Some((head, chunks))

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::hour::{HourPoints, HourlyTraffic};
 use super::log::AccessLog;
 use super::tally::{CACHE_RESULTS, OriginTotals};
-use crate::pipeline::{AnsweredBy, Observer, Outcome};
+use crate::pipeline::{CacheResult, Observer, Outcome};
 use crate::route::Origin;
 
 /// The origin name under which requests that match no origin are counted.
@@ -27,7 +27,7 @@ pub struct Ledger {
 
 /// The requests and bytes of one cache result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct WordFigures {
+pub struct ResultStats {
     /// Requests.
     pub requests: u64,
     /// Response body bytes.
@@ -36,9 +36,9 @@ pub struct WordFigures {
 
 /// An origin's request statistics.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct OriginFigures {
+pub struct OriginStats {
     /// Totals since the daemon started, by cache result.
-    pub answers: BTreeMap<String, WordFigures>,
+    pub answers: BTreeMap<String, ResultStats>,
     /// 5xx responses since the daemon started.
     pub errors: u64,
     /// Responses whose body the origin truncated.
@@ -71,7 +71,7 @@ impl Ledger {
     }
 
     /// Adds a point to every origin's last hour. Call it every [`super::POINT_EVERY`]. `upstreams_up` returns an origin's healthy upstreams.
-    pub fn note(&self, upstreams_up: impl Fn(&str) -> usize) {
+    pub fn add_point(&self, upstreams_up: impl Fn(&str) -> usize) {
         let mut hours = lock(&self.hours);
         for (name, tally) in self.tallies.load().iter().filter(|(name, _)| name.as_ref() != NO_ORIGIN) {
             hours.entry(Arc::clone(name)).or_default().add_point(tally.totals(), upstreams_up(name));
@@ -80,15 +80,15 @@ impl Ledger {
 
     /// An origin's statistics.
     #[must_use]
-    pub fn figures(&self, origin: &str) -> OriginFigures {
-        let Some(totals) = self.tallies.load().get(origin).map(|tally| tally.totals()) else { return OriginFigures::default() };
+    pub fn stats(&self, origin: &str) -> OriginStats {
+        let Some(totals) = self.tallies.load().get(origin).map(|tally| tally.totals()) else { return OriginStats::default() };
         let results = CACHE_RESULTS.iter().enumerate().filter(|(at, _)| totals.requests[*at] > 0);
         let answers = results
-            .map(|(at, result)| (result.as_str().to_owned(), WordFigures { requests: totals.requests[at], bytes: totals.bytes[at] }));
+            .map(|(at, result)| (result.as_str().to_owned(), ResultStats { requests: totals.requests[at], bytes: totals.bytes[at] }));
         let hours = lock(&self.hours);
         #[expect(clippy::cast_precision_loss, reason = "a ratio")]
         let hit_ratio = (totals.cacheable() > 0).then(|| totals.hits() as f64 / totals.cacheable() as f64);
-        OriginFigures {
+        OriginStats {
             answers: answers.collect(),
             errors: totals.errors,
             broken: totals.broken,
@@ -105,13 +105,13 @@ impl Ledger {
 
     /// Adds hits that were counted in bulk, without an [`Outcome`] each.
     pub fn add_hits(&self, origin: &str, requests: u64, bytes: u64) {
-        self.tally(origin).add_counts(AnsweredBy::Hit, requests, bytes);
+        self.tally(origin).add_counts(CacheResult::Hit, requests, bytes);
     }
 
     /// Whether the access log needs an [`Outcome`] for each hit.
     #[must_use]
-    pub fn tells_hits(&self) -> bool {
-        self.log.as_ref().is_some_and(AccessLog::tells_hits)
+    pub fn logs_hits(&self) -> bool {
+        self.log.as_ref().is_some_and(AccessLog::logs_hits)
     }
 
     fn tally(&self, origin: &str) -> Arc<OriginTotals> {
@@ -136,16 +136,20 @@ impl Observer for Ledger {
             None => self.tally(origin).add(&outcome),
         }
         if let Some(log) = &self.log {
-            log.tell(&outcome);
+            log.log(&outcome);
         }
     }
 
     fn wants_each_hit(&self) -> bool {
-        self.tells_hits()
+        self.logs_hits()
+    }
+
+    fn fast_path_hits(&self, origin: &Origin, hits: u64, bytes: u64) {
+        self.add_hits(&origin.name, hits, bytes);
     }
 
     fn glanced(&self, origin: &Origin, hits: u64, bytes: u64) {
-        self.add_hits(&origin.name, hits, bytes);
+        self.fast_path_hits(origin, hits, bytes);
     }
 }
 
@@ -158,17 +162,19 @@ mod tests {
     fn the_hit_ratio_excludes_bypassed_requests() {
         let ledger = Ledger::new(None);
         ledger.set_origins(&["shop".into(), "blog".into()]);
-        for answered_by in [AnsweredBy::Hit, AnsweredBy::Hit, AnsweredBy::Stale, AnsweredBy::Miss, AnsweredBy::Bypass, AnsweredBy::Daemon] {
+        for answered_by in
+            [CacheResult::Hit, CacheResult::Hit, CacheResult::Stale, CacheResult::Miss, CacheResult::Bypass, CacheResult::Daemon]
+        {
             ledger.answered(Outcome { answered_by, ..outcome() });
         }
         ledger.add_hits("shop", 4, 4096);
-        ledger.note(|name| name.len());
-        let figures = ledger.figures("shop");
-        assert_eq!(figures.hit_ratio, Some(7.0 / 8.0));
-        assert_eq!(figures.answers["hit"], WordFigures { requests: 6, bytes: 2 * 512 + 4096 });
-        assert_eq!(figures.hour.upstreams_up, [4]);
-        assert_eq!(ledger.figures("blog").hit_ratio, None);
-        assert_eq!(ledger.figures("blog").hour.requests, [0]);
+        ledger.add_point(|name| name.len());
+        let stats = ledger.stats("shop");
+        assert_eq!(stats.hit_ratio, Some(7.0 / 8.0));
+        assert_eq!(stats.answers["hit"], ResultStats { requests: 6, bytes: 2 * 512 + 4096 });
+        assert_eq!(stats.hour.upstreams_up, [4]);
+        assert_eq!(ledger.stats("blog").hit_ratio, None);
+        assert_eq!(ledger.stats("blog").hour.requests, [0]);
     }
 
     #[test]
@@ -177,6 +183,6 @@ mod tests {
         ledger.set_origins(&["shop".into()]);
         ledger.answered(outcome());
         ledger.set_origins(&["blog".into()]);
-        assert_eq!(ledger.figures("shop"), OriginFigures::default());
+        assert_eq!(ledger.stats("shop"), OriginStats::default());
     }
 }

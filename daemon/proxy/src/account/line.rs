@@ -200,7 +200,7 @@ pub(super) mod tests {
     use isochrone_ident::WallMicros;
 
     use super::*;
-    use crate::pipeline::{AnsweredBy, BodyEnd};
+    use crate::pipeline::{BodyEnd, CacheResult};
     use crate::route::{Origin, Table, TableSettings};
     use crate::upstream::Try;
 
@@ -226,7 +226,7 @@ pub(super) mod tests {
             status: StatusCode::OK,
             bytes: 512,
             end: BodyEnd::Whole,
-            answered_by: AnsweredBy::Miss,
+            answered_by: CacheResult::Miss,
             forwarded: Some(ForwardReason::UriMiss),
             not_stored: Some(NotStored::SetCookie),
             detail: None,

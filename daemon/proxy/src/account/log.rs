@@ -12,7 +12,7 @@ use std::time::Duration;
 use metrics::{Counter, counter};
 
 use super::line::{LogFormat, line};
-use crate::pipeline::{AnsweredBy, Outcome};
+use crate::pipeline::{CacheResult, Outcome};
 
 /// The capacity of the queue. Further lines are dropped and counted.
 const QUEUE_MAX: usize = 16_384;
@@ -126,16 +126,16 @@ impl AccessLog {
 
     /// Whether any hits are logged.
     #[must_use]
-    pub fn tells_hits(&self) -> bool {
+    pub fn logs_hits(&self) -> bool {
         self.hit.share > 0.0
     }
 
     /// Logs a request if it is sampled.
-    pub fn tell(&self, outcome: &Outcome) {
+    pub fn log(&self, outcome: &Outcome) {
         let is_error = outcome.status.is_server_error() || outcome.end == crate::pipeline::BodyEnd::Broken;
         let sampler = match outcome.answered_by {
             _ if is_error => &self.error,
-            AnsweredBy::Hit => &self.hit,
+            CacheResult::Hit => &self.hit,
             _ => &self.other,
         };
         if !sampler.sample() {
@@ -240,11 +240,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("access.log");
         let log = AccessLog::start(options(&path, Samples { hit: 0.01, error: 1.0, other: 0.0 })).expect("a file");
-        let hit = Outcome { answered_by: AnsweredBy::Hit, ..outcome() };
+        let hit = Outcome { answered_by: CacheResult::Hit, ..outcome() };
         let error = Outcome { status: http::StatusCode::BAD_GATEWAY, ..outcome() };
-        (0..500).for_each(|_| log.tell(&hit));
-        (0..3).for_each(|_| log.tell(&error));
-        log.tell(&outcome());
+        (0..500).for_each(|_| log.log(&hit));
+        (0..3).for_each(|_| log.log(&error));
+        log.log(&outcome());
         drop(log);
         let text = std::fs::read_to_string(&path).expect("written");
         assert_eq!(text.matches("\"cache\":\"hit\"").count(), 5);

@@ -15,8 +15,10 @@ mod trouble;
 
 use metrics::{Unit, describe_counter, describe_histogram};
 
+#[allow(deprecated)]
+pub use crate::deprecated::{OriginFigures, WordFigures};
 pub use hour::{HourPoints, POINT_EVERY};
-pub use ledger::{Ledger, NO_ORIGIN, OriginFigures, WordFigures};
+pub use ledger::{Ledger, NO_ORIGIN, OriginStats, ResultStats};
 pub use line::{LogFormat, line};
 pub use log::{AccessLog, LogError, LogOptions, LogSink, Samples};
 pub(crate) use trouble::{log_failed, log_refused};

@@ -5,20 +5,20 @@ use std::sync::{Arc, OnceLock};
 
 use metrics::{Counter, Histogram, Label, counter, histogram};
 
-use crate::pipeline::{AnsweredBy, BodyEnd, Outcome};
+use crate::pipeline::{BodyEnd, CacheResult, Outcome};
 
 /// All cache results, in the order of the totals.
-pub(super) const CACHE_RESULTS: [AnsweredBy; 7] = [
-    AnsweredBy::Hit,
-    AnsweredBy::Updating,
-    AnsweredBy::Stale,
-    AnsweredBy::Revalidated,
-    AnsweredBy::Miss,
-    AnsweredBy::Bypass,
-    AnsweredBy::Daemon,
+pub(super) const CACHE_RESULTS: [CacheResult; 7] = [
+    CacheResult::Hit,
+    CacheResult::Updating,
+    CacheResult::Stale,
+    CacheResult::Revalidated,
+    CacheResult::Miss,
+    CacheResult::Bypass,
+    CacheResult::Daemon,
 ];
 
-fn index_of(result: AnsweredBy) -> usize {
+fn index_of(result: CacheResult) -> usize {
     CACHE_RESULTS.iter().position(|known| *known == result).unwrap_or(0)
 }
 
@@ -65,7 +65,7 @@ impl OriginTotals {
         Self { origin: origin.into(), results: Default::default(), errors: zero(), broken: zero(), counters: OnceLock::new() }
     }
 
-    fn labels(&self, result: AnsweredBy) -> Vec<Label> {
+    fn labels(&self, result: CacheResult) -> Vec<Label> {
         vec![Label::new("origin", Arc::clone(&self.origin)), Label::new("cache", result.as_str())]
     }
 
@@ -92,7 +92,7 @@ impl OriginTotals {
     }
 
     /// Counts requests and bytes only.
-    pub(super) fn add_counts(&self, from: AnsweredBy, requests: u64, bytes: u64) {
+    pub(super) fn add_counts(&self, from: CacheResult, requests: u64, bytes: u64) {
         let (index, counters) = (index_of(from), self.counters());
         let result = &self.results[index];
         result.requests.fetch_add(requests, Ordering::Relaxed);

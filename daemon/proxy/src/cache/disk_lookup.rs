@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::disk::{DiskContent, DiskEntry, DiskTier, ReadError};
 use super::stats::MissReason;
-use super::{Cache, Object, PackedPage, Page, SliceSet, StoredBody};
-use crate::route::PageKey;
+use super::{Cache, CacheEntry, Object, PackedEntry, SliceSet, StoredBody};
+use crate::route::CacheKey;
 
 /// A lookup starts over if the record is replaced or moved while it is read, at most this often.
 const READS_MAX: usize = 3;
@@ -22,13 +22,13 @@ impl Cache {
     /// Looks on disk for an entry that is not in memory. Returns `None` at once if the disk has none.
     ///
     /// A large body that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
-    pub async fn recall(&self, key: &PageKey) -> Option<Page> {
+    pub async fn load_from_disk(&self, key: &CacheKey) -> Option<CacheEntry> {
         let admit = |disk: &DiskTier, content| {
             // Another request may have been faster.
             let resident = self.resident(key);
             let is_resident = resident.is_some();
             let found = resident.or_else(|| entry_of(content, key))?;
-            let Some(page) = PackedPage::new(self.valid_variants(key, &found)) else {
+            let Some(packed) = PackedEntry::new(self.valid_variants(key, &found)) else {
                 self.memory.remove(key.hash);
                 disk.remove(key.hash);
                 self.stats.remember(key.hash, MissReason::Purged);
@@ -36,26 +36,26 @@ impl Cache {
             };
             // It was requested before, so a full memory admits it. If it is too large, it is served from this copy.
             self.stats.remember(key.hash, MissReason::Evicted);
-            if !is_resident && !has_disk_body(&page) {
-                let _ = self.memory.put_entry(key.hash, page.clone());
+            if !is_resident && !has_disk_body(&packed) {
+                let _ = self.memory.put_entry(key.hash, packed.clone());
             }
-            Some(Page::unpack(&page))
+            Some(CacheEntry::unpack(&packed))
         };
         self.read_disk(key.hash, WantedFormat::Current, admit).await
     }
 
     /// Takes an entry that was written in disk format 1 off the disk, without its purged variants. Its slices stay readable.
     ///
-    /// Such entries have other keys and were stored by other rules, so [`Cache::recall`] never returns them. The caller decides
+    /// Such entries have other keys and were stored by other rules, so [`Cache::load_from_disk`] never returns them. The caller decides
     /// which variants are safe, and stores those under their new key. Returns `None` at once if the disk has no such entry.
-    pub(crate) async fn take_legacy(&self, key: &PageKey) -> Option<Page> {
+    pub(crate) async fn take_legacy(&self, key: &CacheKey) -> Option<CacheEntry> {
         self.disk.as_ref().filter(|disk| disk.has_legacy())?;
         let take = |disk: &DiskTier, content| {
-            let page = entry_of(content, key)?;
+            let packed = entry_of(content, key)?;
             disk.remove(key.hash);
-            let valid = self.valid_variants(key, &page).into_iter();
+            let valid = self.valid_variants(key, &packed).into_iter();
             let variants: Vec<_> = valid.map(|object| Arc::new(Object { epoch: object.checked(), ..object.unpack() })).collect();
-            (!variants.is_empty()).then_some(Page { variants })
+            (!variants.is_empty()).then_some(CacheEntry { variants })
         };
         self.read_disk(key.hash, WantedFormat::Legacy, take).await
     }
@@ -75,7 +75,7 @@ impl Cache {
     /// Looks on disk for a slice that is not in memory. Returns `None` at once if the disk has none.
     ///
     /// A slice that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
-    pub async fn recall_slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
+    pub async fn load_slice_from_disk(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
         let (slot, range) = (set.slot(index), set.range(index));
         let admit = |_: &DiskTier, content| {
             let DiskContent::Slice(body) = content else { return None };
@@ -92,7 +92,7 @@ impl Cache {
     }
 
     /// Resolves once no restart can undo the purges that were applied here; at once without a disk tier. Confirm a purge after that.
-    pub async fn purges_kept(&self) {
+    pub async fn sync_purges(&self) {
         if let Some(disk) = &self.disk {
             disk.sync().await;
         }
@@ -127,12 +127,12 @@ impl Cache {
 }
 
 /// The content as an entry of this key. Another key may have the same hash.
-pub(super) fn entry_of(content: DiskContent, key: &PageKey) -> Option<PackedPage> {
-    let DiskContent::Page(page) = content else { return None };
-    page.variants()[0].is_of(key).then_some(page)
+pub(super) fn entry_of(content: DiskContent, key: &CacheKey) -> Option<PackedEntry> {
+    let DiskContent::Entry(packed) = content else { return None };
+    packed.variants()[0].is_of(key).then_some(packed)
 }
 
 /// Whether a body is streamed from disk. Such an entry is never kept in memory, where it would keep an evicted segment open.
-pub(super) fn has_disk_body(page: &PackedPage) -> bool {
-    page.variants().iter().any(|object| object.body().is_on_disk())
+pub(super) fn has_disk_body(packed: &PackedEntry) -> bool {
+    packed.variants().iter().any(|object| object.body().is_on_disk())
 }

@@ -6,13 +6,13 @@ use isochrone_ident::lock;
 
 use super::counted::IndexedCharges;
 use super::weight::{ENTRY_BYTES, SHARED_BYTES, allocated};
-use super::{PackedPage, StoredBody};
+use super::{PackedEntry, StoredBody};
 
 /// An entry of the index.
 #[derive(Debug, Clone)]
 pub(super) enum IndexEntry {
     /// A small cache entry.
-    Small(PackedPage),
+    Small(PackedEntry),
     /// A large entry. moka drops evicted values some time later, which is too late for megabytes, so the content can be taken out.
     Large(Arc<LargeCell>),
     /// A placeholder for bytes that are in use elsewhere.
@@ -22,7 +22,7 @@ pub(super) enum IndexEntry {
 /// A large cache entry, or a slice of a file.
 #[derive(Debug, Clone)]
 pub(super) enum LargeEntry {
-    Page(PackedPage),
+    Responses(PackedEntry),
     Slice(Arc<StoredBody>),
 }
 
@@ -47,11 +47,11 @@ impl LargeCell {
 impl IndexEntry {
     pub(super) fn large(content: LargeEntry) -> Self {
         let (bytes, objects) = match &content {
-            LargeEntry::Page(page) => (page.bytes(), page.variants().len() as u64),
+            LargeEntry::Responses(packed) => (packed.bytes(), packed.variants().len() as u64),
             LargeEntry::Slice(body) => (allocated(SHARED_BYTES + size_of::<StoredBody>()) + body.bytes_outside(), 0),
         };
         let charges = match &content {
-            LargeEntry::Page(page) => IndexedCharges::new(page.variants().iter().flat_map(|object| object.body().charges())),
+            LargeEntry::Responses(packed) => IndexedCharges::new(packed.variants().iter().flat_map(|object| object.body().charges())),
             LargeEntry::Slice(body) => IndexedCharges::new(body.charges()),
         };
         let bytes = ENTRY_BYTES + allocated(SHARED_BYTES + size_of::<LargeCell>()) + bytes;
@@ -61,7 +61,7 @@ impl IndexEntry {
     /// The bytes of memory that it takes.
     pub(super) fn bytes(&self) -> u64 {
         match self {
-            Self::Small(page) => ENTRY_BYTES + page.bytes(),
+            Self::Small(packed) => ENTRY_BYTES + packed.bytes(),
             Self::Large(large) => large.bytes,
             Self::Placeholder(bytes) => *bytes,
         }
@@ -70,18 +70,18 @@ impl IndexEntry {
     /// The number of responses in it.
     pub(super) fn objects(&self) -> u64 {
         match self {
-            Self::Small(page) => page.variants().len() as u64,
+            Self::Small(packed) => packed.variants().len() as u64,
             Self::Large(large) => large.objects,
             Self::Placeholder(_) => 0,
         }
     }
 
     /// Its cache entry, unless it is something else or was evicted.
-    pub(super) fn page(self) -> Option<PackedPage> {
+    pub(super) fn packed(self) -> Option<PackedEntry> {
         match self {
-            Self::Small(page) => Some(page),
+            Self::Small(packed) => Some(packed),
             Self::Large(large) => match large.content()? {
-                LargeEntry::Page(page) => Some(page),
+                LargeEntry::Responses(packed) => Some(packed),
                 LargeEntry::Slice(_) => None,
             },
             Self::Placeholder(_) => None,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use isochrone_freshness::NotStored;
 use isochrone_ident::WallMicros;
 
-use super::page_notes::PageNotes;
+use super::key_table::KeyTable;
 
 /// Records that a key is uncacheable, so that no request waits on its cache lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Marker {
 }
 
 /// All markers. They have a table of their own, so that private responses evict nothing.
-pub(super) struct MarkerTable(PageNotes);
+pub(super) struct MarkerTable(KeyTable);
 
 /// Every reason. A marker stores its position in this list.
 const REASONS: [NotStored; 15] = [
@@ -40,7 +40,7 @@ const REASONS: [NotStored; 15] = [
 
 impl MarkerTable {
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self(PageNotes::new(bytes_max))
+        Self(KeyTable::new(bytes_max))
     }
 
     pub(super) fn bytes_max(&self) -> u64 {

@@ -21,7 +21,7 @@ use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryLedger};
 use super::index_entry::{IndexEntry, LargeEntry};
 use super::shares::{MemoryShares, shares};
 use super::stats::{CacheStats, MissReason};
-use super::{PackedPage, StoredBody};
+use super::{PackedEntry, StoredBody};
 
 /// Entries from this size on are large. Small ones therefore hold no counted bodies.
 const LARGE_BYTES_MIN: u64 = COUNTED_BYTES_MIN;
@@ -64,9 +64,9 @@ impl CacheMemory {
         }
     }
 
-    pub(super) fn page(&self, hash: u128) -> Option<PackedPage> {
-        self.small.index.get(&hash).and_then(IndexEntry::page).or_else(|| match self.large(hash)? {
-            LargeEntry::Page(page) => Some(page),
+    pub(super) fn entry(&self, hash: u128) -> Option<PackedEntry> {
+        self.small.index.get(&hash).and_then(IndexEntry::packed).or_else(|| match self.large(hash)? {
+            LargeEntry::Responses(packed) => Some(packed),
             LargeEntry::Slice(_) => None,
         })
     }
@@ -74,7 +74,7 @@ impl CacheMemory {
     pub(super) fn slice(&self, slot: u128) -> Option<Arc<StoredBody>> {
         match self.large(slot)? {
             LargeEntry::Slice(body) => Some(body),
-            LargeEntry::Page(_) => None,
+            LargeEntry::Responses(_) => None,
         }
     }
 
@@ -98,12 +98,12 @@ impl CacheMemory {
     }
 
     /// Inserts or replaces an entry. The caller holds the lock of the hash.
-    pub(super) fn put_entry(&self, hash: u128, page: PackedPage) -> Result<(), NotAdmitted> {
+    pub(super) fn put_entry(&self, hash: u128, packed: PackedEntry) -> Result<(), NotAdmitted> {
         let is_known = self.has_entry(hash);
-        let (class, other, held) = if page.bytes() < LARGE_BYTES_MIN {
-            (&self.small, &self.large, IndexEntry::Small(page))
+        let (class, other, held) = if packed.bytes() < LARGE_BYTES_MIN {
+            (&self.small, &self.large, IndexEntry::Small(packed))
         } else {
-            (&self.large, &self.small, IndexEntry::large(LargeEntry::Page(page)))
+            (&self.large, &self.small, IndexEntry::large(LargeEntry::Responses(packed)))
         };
         self.put(class, hash, held, is_known)?;
         if is_known {
@@ -233,8 +233,8 @@ impl CacheMemory {
     }
 
     /// All cache entries, in no order. Those that are added or removed meanwhile may be missing.
-    pub(super) fn pages(&self) -> impl Iterator<Item = (u128, PackedPage)> {
-        self.small.index.iter().chain(self.large.index.iter()).filter_map(|(hash, entry)| Some((*hash, entry.page()?)))
+    pub(super) fn entries(&self) -> impl Iterator<Item = (u128, PackedEntry)> {
+        self.small.index.iter().chain(self.large.index.iter()).filter_map(|(hash, entry)| Some((*hash, entry.packed()?)))
     }
 }
 
@@ -292,16 +292,16 @@ impl SizeClass {
             .eviction_policy(EvictionPolicy::lru())
             .eviction_listener(move |hash, entry, cause| {
                 counted.remove(&entry);
-                let page = match entry {
-                    IndexEntry::Small(page) => Some(page),
+                let packed = match entry {
+                    IndexEntry::Small(packed) => Some(packed),
                     IndexEntry::Large(large) => match large.take() {
-                        Some(LargeEntry::Page(page)) => Some(page),
+                        Some(LargeEntry::Responses(packed)) => Some(packed),
                         Some(LargeEntry::Slice(_)) | None => None,
                     },
                     IndexEntry::Placeholder(_) => return,
                 };
                 if cause == RemovalCause::Size {
-                    stats.evict(*hash, page.as_ref());
+                    stats.evict(*hash, packed.as_ref());
                 }
             })
             .build_with_hasher(KeyHasher::default());

@@ -16,14 +16,14 @@ use super::weight::{SHARED_BYTES, allocated};
 use super::{Content, Object, OriginId, PurgeEpoch, StoredBody, Tag};
 use crate::details;
 use crate::message::HeaderCase;
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// Bodies up to this size are stored after the headers, in the same allocation.
 pub(super) const SHORT_BODY_BYTES_MAX: usize = 1024;
 
 /// The variants stored for one cache key, newest first. Cloning shares them.
 #[derive(Debug, Clone)]
-pub struct PackedPage(EntryVariants);
+pub struct PackedEntry(EntryVariants);
 
 /// Most keys have one variant, which needs no separate list allocation.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ enum EntryVariants {
     More(Arc<[Arc<PackedObject>]>),
 }
 
-impl PackedPage {
+impl PackedEntry {
     /// Returns `None` if `variants` is empty.
     pub(super) fn new(mut variants: Vec<Arc<PackedObject>>) -> Option<Self> {
         match variants.len() {
@@ -125,7 +125,7 @@ enum TextPart {
 const PARTS: usize = 5;
 
 impl PackedObject {
-    pub(super) fn pack(key: &PageKey, object: &Object) -> Self {
+    pub(super) fn pack(key: &CacheKey, object: &Object) -> Self {
         let mut text = Vec::new();
         let mut ends = [0; PARTS];
         let mut end = |part: TextPart, text: &[u8]| ends[part as usize] = place(text.len());
@@ -213,7 +213,7 @@ impl PackedObject {
 
     /// The header names that are not in lower case. `Content-Length` is not stored, and has capitals if any other name has.
     fn header_case(&self) -> Option<HeaderValue> {
-        let names = header_lines(self.fields()).map(|(name, _)| name).filter(|name| name.iter().any(u8::is_ascii_uppercase));
+        let names = header_lines(self.header_block()).map(|(name, _)| name).filter(|name| name.iter().any(u8::is_ascii_uppercase));
         let names: Vec<_> = names.flat_map(|name| [name, b","]).flatten().copied().collect();
         (!names.is_empty()).then(|| HeaderValue::from_bytes(&[&names[..], b"Content-Length"].concat()).ok())?
     }
@@ -235,8 +235,8 @@ impl PackedObject {
         header_value(self.part(TextPart::SurrogateHeaders), details::REASON.as_str())
     }
 
-    /// Like [`PackedObject::asked_field`], for a name from [`PackedObject::vary`].
-    pub(crate) fn asked_value(&self, name: &[u8]) -> Option<&[u8]> {
+    /// Like [`PackedObject::request_header`], for a name from [`PackedObject::vary`].
+    pub(crate) fn request_header_value(&self, name: &[u8]) -> Option<&[u8]> {
         header_lines(self.part(TextPart::RequestHeaders)).find(|(other, _)| *other == name).map(|(_, value)| value)
     }
 
@@ -254,19 +254,19 @@ impl PackedObject {
     /// The header block in HTTP/1.1 format, ready to send. Names keep the origin's case, and each line ends with CRLF. It excludes
     /// `Content-Length`, `Age` and `Cache-Status`.
     #[must_use]
-    pub fn fields(&self) -> &[u8] {
+    pub fn header_block(&self) -> &[u8] {
         self.part(TextPart::Headers)
     }
 
     /// The first value of a response header. `name` is in lower case.
     #[must_use]
-    pub fn field(&self, name: &str) -> Option<&[u8]> {
-        header_value(self.fields(), name)
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        header_value(self.header_block(), name)
     }
 
     /// The first value of a request header that `Vary` names.
     #[must_use]
-    pub fn asked_field(&self, name: &str) -> Option<&[u8]> {
+    pub fn request_header(&self, name: &str) -> Option<&[u8]> {
         header_value(self.part(TextPart::RequestHeaders), name)
     }
 
@@ -313,7 +313,7 @@ impl PackedObject {
 
     /// Whether it can never be served again: it has no validator, and all its stale windows have passed.
     pub(super) fn is_useless(&self, now: WallMicros) -> bool {
-        let has_validator = || self.field("etag").or_else(|| self.field("last-modified")).is_some();
+        let has_validator = || self.header("etag").or_else(|| self.header("last-modified")).is_some();
         self.freshness.is_over(now) && !has_validator()
     }
 
@@ -338,15 +338,15 @@ impl PackedObject {
     }
 
     /// Rebuilds the cache key, given its hash.
-    pub(super) fn key(&self, hash: u128) -> PageKey {
+    pub(super) fn key(&self, hash: u128) -> CacheKey {
         let name = String::from_utf8_lossy(self.key_bytes());
         let (page, rest) = name.split_once('\n').unwrap_or((&name, ""));
         let (host, path) = page.split_at(page.find('/').unwrap_or(page.len()));
-        PageKey { hash, host: host.into(), path: path.into(), rest: rest.into() }
+        CacheKey { hash, host: host.into(), path: path.into(), rest: rest.into() }
     }
 
     /// Whether it belongs to `key`. Lookups go by hash, so a collision is possible.
-    pub(crate) fn is_of(&self, key: &PageKey) -> bool {
+    pub(crate) fn is_of(&self, key: &CacheKey) -> bool {
         let path_and_rest = self.key_bytes().strip_prefix(key.host.as_bytes());
         path_and_rest.and_then(|name| name.strip_prefix(key.path.as_bytes())?.strip_prefix(b"\n")) == Some(key.rest.as_bytes())
     }

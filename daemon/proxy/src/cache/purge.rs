@@ -6,7 +6,7 @@ use super::purge_log::PurgeRecord;
 use super::purge_marks::{MarkSubject, PurgeMark, ScopedMark};
 use super::purge_pattern::PatternMark;
 use super::purge_scope::PurgeScope;
-use super::{PagePattern, Tag};
+use super::{Tag, UrlPattern};
 
 /// A longer prefix is cut to this length. A lookup hashes the URL once for each purged length, so this bounds its cost.
 const PREFIX_BYTES_MAX: usize = 4096;
@@ -67,7 +67,7 @@ pub struct PurgeBatch {
     /// What it matches.
     pub targets: Vec<PurgeWhat>,
     /// A pattern that it matches as well.
-    pub pattern: Option<PagePattern>,
+    pub pattern: Option<UrlPattern>,
     /// Marks responses as stale instead of removing them.
     pub soft: bool,
 }

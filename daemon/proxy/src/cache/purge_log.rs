@@ -12,9 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::counted::{CountedTable, MemoryLedger};
 use super::purge::{host_of, origin_marks};
 use super::purge_marks::{MARK_BYTES, MarkSubject, PurgeMark, PurgeMarks, ScopedMark};
-use super::purge_pattern::{PATTERN_BYTES, PageMatcher, PatternMark, PurgePatterns};
+use super::purge_pattern::{PATTERN_BYTES, PatternMark, PurgePatterns, UrlMatcher};
 use super::purge_scope::PurgeScope;
-use super::{OriginId, PackedObject, PagePattern, PurgeBatch, PurgeEpoch, Tag};
+use super::{OriginId, PackedObject, PurgeBatch, PurgeEpoch, Tag, UrlPattern};
 
 /// Each pattern is tried on every response, so their number is limited whatever the memory.
 const PATTERNS_MAX: std::ops::RangeInclusive<u64> = 64..=1024;
@@ -93,7 +93,7 @@ impl PurgeLog {
 
     /// Applies a purge under the next epoch, or under `number` if that is higher.
     pub(super) fn apply(&self, batch: &PurgeBatch, number: PurgeEpoch, now: WallMicros) -> PurgeEpoch {
-        let mut matcher = batch.pattern.as_ref().and_then(|pattern| PagePattern::compile(pattern).ok());
+        let mut matcher = batch.pattern.as_ref().and_then(|pattern| UrlPattern::compile(pattern).ok());
         let mut tables = self.write();
         let epoch = PurgeEpoch(number.0.max(self.epoch().0 + 1));
         let records = batch.records(PurgeMark::new(epoch, batch.soft, now));
@@ -126,7 +126,7 @@ impl PurgeLog {
     }
 
     /// Returns the table capacity that the record took, in marks. A repeated purge takes none.
-    fn add(&self, tables: &mut PurgeTables, record: &PurgeRecord, matcher: impl FnOnce() -> Option<PageMatcher>) -> usize {
+    fn add(&self, tables: &mut PurgeTables, record: &PurgeRecord, matcher: impl FnOnce() -> Option<UrlMatcher>) -> usize {
         let pattern = match record {
             PurgeRecord::Mark(key, mark) => return tables.marks.mark(*key, *mark).into(),
             PurgeRecord::Pattern(pattern) => &**pattern,
@@ -282,7 +282,7 @@ impl PurgeTables {
             scopes.for_each(|scope| look_up(scope.key()));
         }
         for (pattern, matcher) in self.patterns.after(checked) {
-            let content_type = || candidate.object.map(|object| object.field("content-type").unwrap_or_default());
+            let content_type = || candidate.object.map(|object| object.header("content-type").unwrap_or_default());
             let is_in_scope = pattern.origins.is_empty() || pattern.origins.contains(&origin);
             if is_in_scope && matcher.matches(host, &url[host.len()..], content_type()) {
                 latest.join(pattern.mark);

@@ -14,7 +14,7 @@ pub(super) const PATTERN_BYTES: u64 = 32 << 10;
 
 /// Matches the responses in which each of three regular expressions is found. An empty one is found everywhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct PagePattern {
+pub struct UrlPattern {
     /// In the host.
     pub host: String,
     /// In path and query.
@@ -23,25 +23,25 @@ pub struct PagePattern {
     pub content_type: String,
 }
 
-/// A compiled [`PagePattern`].
+/// A compiled [`UrlPattern`].
 #[derive(Debug)]
-pub(crate) struct PageMatcher {
+pub(crate) struct UrlMatcher {
     pub(crate) host: Regex,
     path: Regex,
     content_type: Regex,
 }
 
-impl PagePattern {
+impl UrlPattern {
     /// # Errors
     /// An expression is invalid or too large.
-    pub(crate) fn compile(&self) -> Result<PageMatcher, regex::Error> {
+    pub(crate) fn compile(&self) -> Result<UrlMatcher, regex::Error> {
         let compile =
             |text| RegexBuilder::new(text).unicode(false).size_limit(COMPILED_BYTES_MAX).dfa_size_limit(COMPILED_BYTES_MAX).build();
-        Ok(PageMatcher { host: compile(&self.host)?, path: compile(&self.path)?, content_type: compile(&self.content_type)? })
+        Ok(UrlMatcher { host: compile(&self.host)?, path: compile(&self.path)?, content_type: compile(&self.content_type)? })
     }
 }
 
-impl PageMatcher {
+impl UrlMatcher {
     /// A content type that is not known yet matches.
     pub(super) fn matches(&self, host: &[u8], path: &[u8], content_type: Option<&[u8]>) -> bool {
         self.host.is_match(host) && self.path.is_match(path) && content_type.is_none_or(|kind| self.content_type.is_match(kind))
@@ -51,7 +51,7 @@ impl PageMatcher {
 /// A purge by a pattern.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct PatternMark {
-    pub(super) pattern: PagePattern,
+    pub(super) pattern: UrlPattern,
     /// Empty for all origins.
     pub(super) origins: Vec<OriginId>,
     pub(super) mark: PurgeMark,
@@ -59,7 +59,7 @@ pub(super) struct PatternMark {
 
 /// The patterns that were purged, oldest first. The caller replaces a pattern that is removed by a purge of its whole origins.
 #[derive(Debug, Default)]
-pub(super) struct PurgePatterns(VecDeque<(PatternMark, PageMatcher)>);
+pub(super) struct PurgePatterns(VecDeque<(PatternMark, UrlMatcher)>);
 
 impl PurgePatterns {
     pub(super) fn len(&self) -> usize {
@@ -67,12 +67,12 @@ impl PurgePatterns {
     }
 
     /// The patterns that were purged after `checked`, newest first.
-    pub(super) fn after(&self, checked: PurgeEpoch) -> impl DoubleEndedIterator<Item = &(PatternMark, PageMatcher)> {
+    pub(super) fn after(&self, checked: PurgeEpoch) -> impl DoubleEndedIterator<Item = &(PatternMark, UrlMatcher)> {
         self.0.range(self.0.partition_point(|(pattern, _)| pattern.mark.latest() <= checked)..).rev()
     }
 
     /// Adds a pattern, unless it is known already: a snapshot on disk may overlap the records that follow it.
-    pub(super) fn push(&mut self, pattern: PatternMark, matcher: PageMatcher) {
+    pub(super) fn push(&mut self, pattern: PatternMark, matcher: UrlMatcher) {
         if self.0.back().is_none_or(|(last, _)| last.mark.latest() < pattern.mark.latest()) {
             self.0.push_back((pattern, matcher));
         }

@@ -6,7 +6,7 @@ use http::HeaderValue;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::PurgeEpoch;
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// The length of a slice; the last one of a file may be shorter.
 pub const SLICE_BYTES: u64 = 1 << 20;
@@ -32,7 +32,7 @@ impl SliceSet {
     /// The slices of a response with this strong `ETag` and length, requested at this epoch. `None` for a weak `ETag`, whose bytes
     /// may differ (RFC 9110 section 8.8.1).
     #[must_use]
-    pub fn new(key: &PageKey, tag: &HeaderValue, length: u64, epoch: PurgeEpoch) -> Option<Self> {
+    pub fn new(key: &CacheKey, tag: &HeaderValue, length: u64, epoch: PurgeEpoch) -> Option<Self> {
         let tag = tag.as_bytes();
         let is_strong = tag.len() >= 2 && tag.starts_with(b"\"") && tag.ends_with(b"\"");
         let name = [&key.hash.to_le_bytes()[..], &length.to_le_bytes(), tag].concat();

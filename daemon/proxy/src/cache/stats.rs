@@ -6,8 +6,8 @@ use std::time::Duration;
 use isochrone_freshness::ForwardReason;
 use isochrone_ident::WallMicros;
 
-use super::PackedPage;
-use super::page_notes::PageNotes;
+use super::PackedEntry;
+use super::key_table::KeyTable;
 
 /// The upper bounds of the buckets of [`Evictions::ages`]. The last bucket has none.
 pub const EVICTION_AGES: [Duration; 7] = [
@@ -58,7 +58,7 @@ pub(super) struct CacheStats {
     purged: AtomicU64,
     variants: AtomicU64,
     ages: [AtomicU64; EVICTION_AGES.len() + 1],
-    miss_reasons: PageNotes,
+    miss_reasons: KeyTable,
 }
 
 impl CacheStats {
@@ -71,7 +71,7 @@ impl CacheStats {
             purged: AtomicU64::default(),
             variants: AtomicU64::default(),
             ages: Default::default(),
-            miss_reasons: PageNotes::new(miss_reasons_bytes),
+            miss_reasons: KeyTable::new(miss_reasons_bytes),
         }
     }
 
@@ -85,9 +85,9 @@ impl CacheStats {
     }
 
     /// Counts the eviction of an entry or a slice.
-    pub(super) fn evict(&self, hash: u128, page: Option<&PackedPage>) {
+    pub(super) fn evict(&self, hash: u128, entry: Option<&PackedEntry>) {
         let now = self.now();
-        let objects = page.map_or(&[][..], PackedPage::variants);
+        let objects = entry.map_or(&[][..], PackedEntry::variants);
         for object in objects {
             let age = Duration::from_micros(now.0.saturating_sub(object.received().0));
             let class = EVICTION_AGES.iter().position(|bound| age < *bound).unwrap_or(EVICTION_AGES.len());
@@ -124,7 +124,7 @@ impl CacheStats {
     }
 
     /// Why an entry is missing.
-    pub(super) fn absence(&self, hash: u128) -> ForwardReason {
+    pub(super) fn miss_reason(&self, hash: u128) -> ForwardReason {
         match self.miss_reasons.get(hash, self.now()).map(|(reason, _)| reason) {
             Some(reason) if reason == MissReason::Purged as u8 => ForwardReason::Purged,
             Some(reason) if reason == MissReason::Evicted as u8 => ForwardReason::Evicted,

@@ -15,7 +15,7 @@ use super::{
     BodyWriter, Cache, CacheOptions, EncodedBody, Encoding, Object, PIECE_BYTES_MAX, PackedObject, Purge, PurgeEpoch, PurgeWhat,
     SLICE_BYTES, SliceSet, StoredBody, Tag,
 };
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 const RECEIVED: WallMicros = WallMicros(1_000_000_000);
 
@@ -35,8 +35,8 @@ fn map(fields: &[(&'static str, &'static str)]) -> HeaderMap {
     fields.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
 }
 
-fn page(path: &str) -> PageKey {
-    PageKey::new("shop.example", path, "")
+fn page(path: &str) -> CacheKey {
+    CacheKey::new("shop.example", path, "")
 }
 
 fn object(cache: &Cache, language: &'static str, text: &str) -> Object {
@@ -52,9 +52,9 @@ fn object(cache: &Cache, language: &'static str, text: &str) -> Object {
     }
 }
 
-fn texts(cache: &Cache, key: &PageKey) -> Vec<String> {
+fn texts(cache: &Cache, key: &CacheKey) -> Vec<String> {
     let text = |object: &Arc<Object>| String::from_utf8_lossy(&object.body.joined().expect("it is in memory")).into_owned();
-    cache.page(key).map(|page| page.variants.iter().map(text).collect()).unwrap_or_default()
+    cache.entry(key).map(|page| page.variants.iter().map(text).collect()).unwrap_or_default()
 }
 
 fn hard(what: PurgeWhat) -> Purge {
@@ -65,18 +65,18 @@ fn hard(what: PurgeWhat) -> Purge {
 fn what_is_stored_is_found_as_it_was() {
     let cache = cache();
     let key = page("/a?b=1");
-    assert!(cache.page(&key).is_none());
+    assert!(cache.entry(&key).is_none());
     let stored = object(&cache, "en", "hello");
     cache.store(&key, stored.clone()).expect("it fits");
-    let found = &cache.page(&key).expect("it was stored").variants[0];
+    let found = &cache.entry(&key).expect("it was stored").variants[0];
     assert_eq!((found.status, &found.fields, &found.asked_fields), (stored.status, &stored.fields, &stored.asked_fields));
     assert_eq!((&found.stored, &found.tags, found.epoch), (&stored.stored, &stored.tags, stored.epoch));
     assert_eq!(texts(&cache, &key), ["hello"]);
     let packed = cache.packed(&key).expect("it was stored");
     let packed = &packed.variants()[0];
-    assert_eq!(packed.fields(), b"content-type: text/plain\r\netag: \"a\"\r\nx-empty: \r\nx-two: 1\r\nx-two: 2\r\n");
-    assert_eq!((packed.field("etag"), packed.field("x-empty"), packed.field("x")), (Some(&b"\"a\""[..]), Some(&b""[..]), None));
-    assert_eq!(packed.asked_field("accept-language"), Some(&b"en"[..]));
+    assert_eq!(packed.header_block(), b"content-type: text/plain\r\netag: \"a\"\r\nx-empty: \r\nx-two: 1\r\nx-two: 2\r\n");
+    assert_eq!((packed.header("etag"), packed.header("x-empty"), packed.header("x")), (Some(&b"\"a\""[..]), Some(&b""[..]), None));
+    assert_eq!(packed.request_header("accept-language"), Some(&b"en"[..]));
     assert_eq!(packed.vary().collect::<Vec<_>>(), [b"accept-language"]);
     assert!(packed.is_fresh(later(59)) && !packed.is_fresh(later(60)));
 }
@@ -86,8 +86,8 @@ fn another_key_with_the_same_hash_is_a_miss() {
     let cache = cache();
     let key = page("/a");
     cache.store(&key, object(&cache, "en", "a")).expect("it fits");
-    for other in [PageKey { path: "/b".into(), ..key.clone() }, PageKey { rest: "https".into(), ..key.clone() }] {
-        assert!(cache.page(&other).is_none());
+    for other in [CacheKey { path: "/b".into(), ..key.clone() }, CacheKey { rest: "https".into(), ..key.clone() }] {
+        assert!(cache.entry(&other).is_none());
     }
 }
 
@@ -115,12 +115,12 @@ fn a_purge_removes_matching_entries_and_fills_that_began_before_it() {
     ];
     for what in whats {
         let cache = cache();
-        let key = PageKey::new("shop.example", "/a", "https");
+        let key = CacheKey::new("shop.example", "/a", "https");
         cache.store(&key, object(&cache, "en", "old")).expect("it fits");
         let late = object(&cache, "de", "old");
         cache.purge(&hard(what.clone()), later(1));
-        assert!(cache.page(&key).is_none(), "{what:?}");
-        assert_eq!(cache.absence(&key), ForwardReason::Purged);
+        assert!(cache.entry(&key).is_none(), "{what:?}");
+        assert_eq!(cache.miss_reason(&key), ForwardReason::Purged);
         assert_eq!(cache.store(&key, late).map(drop), Err(NotStored::Purged), "{what:?}");
         cache.store(&key, object(&cache, "en", "new")).expect("it was requested after the purge");
         assert_eq!(texts(&cache, &key), ["new"], "{what:?}");
@@ -152,7 +152,7 @@ fn a_soft_purge_makes_a_response_stale() {
     let key = page("/a");
     cache.store(&key, object(&cache, "en", "kept")).expect("it fits");
     cache.purge(&Purge { what: PurgeWhat::Tag("front".to_owned()), soft: true }, later(10));
-    let found = &cache.page(&key).expect("it is kept").variants[0];
+    let found = &cache.entry(&key).expect("it is kept").variants[0];
     assert_eq!(found.stored.lifetime, Duration::from_secs(10));
     let renewed = Object {
         stored: Stored { lifetime: Duration::from_secs(60), ..found.stored.clone() },
@@ -162,7 +162,7 @@ fn a_soft_purge_makes_a_response_stale() {
     };
     cache.store(&key, renewed).expect("it fits");
     assert_eq!(
-        cache.page(&key).expect("it is kept").variants[0].stored.lifetime,
+        cache.entry(&key).expect("it is kept").variants[0].stored.lifetime,
         Duration::from_secs(60),
         "it was requested after the purge"
     );
@@ -214,13 +214,13 @@ fn compressed_copies_stay_with_their_response_and_survive_a_304() {
     let text = "a long text ".repeat(500);
     cache.store(&key, object(&cache, "en", &text)).expect("it fits");
     let before = cache.report().memory_bytes;
-    let found = cache.page(&key).expect("it was stored").variants[0].clone();
+    let found = cache.entry(&key).expect("it was stored").variants[0].clone();
     let copy = EncodedBody { encoding: Encoding::Gzip, body: StoredBody::whole(Encoding::Gzip.compress(text.as_bytes())) };
     let with_copy = cache.add_encoded(&key, &found, &copy);
     assert_eq!(with_copy.encoded(Encoding::Gzip).expect("it was added").fields["etag"], "W/\"a-gzip\"");
     assert!(cache.report().memory_bytes >= before + copy.body.length, "copies count");
 
-    let found = cache.page(&key).expect("it is there").variants[0].clone();
+    let found = cache.entry(&key).expect("it is there").variants[0].clone();
     let renewed = Object { fields: map(&[("etag", "\"a\""), ("x-new", "1")]), ..Object::clone(&found) };
     cache.store(&key, renewed).expect("it fits");
     let packed = cache.packed(&key).expect("it is there");
@@ -234,10 +234,10 @@ fn a_copy_of_a_body_that_was_replaced_is_not_kept() {
     let cache = cache();
     let key = page("/a");
     cache.store(&key, object(&cache, "en", "old")).expect("it fits");
-    let old = cache.page(&key).expect("it was stored").variants[0].clone();
+    let old = cache.entry(&key).expect("it was stored").variants[0].clone();
     cache.store(&key, object(&cache, "en", "new")).expect("it fits");
     cache.add_encoded(&key, &old, &EncodedBody { encoding: Encoding::Gzip, body: StoredBody::whole("x".into()) });
-    assert!(cache.page(&key).expect("it is there").variants[0].encoded(Encoding::Gzip).is_none());
+    assert!(cache.entry(&key).expect("it is there").variants[0].encoded(Encoding::Gzip).is_none());
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn slices_are_keyed_by_their_etag() {
     assert!(cache.slice(&one, 2).is_some() && cache.slice(&one, 1).is_none() && cache.slice(&two, 2).is_none());
     cache.purge(&hard(PurgeWhat::All(true)), later(1));
     assert!(cache.slice(&set("\"1\"").expect("strong"), 2).is_none(), "a purge starts a new slice set");
-    cache.forget_slices(&one);
+    cache.invalidate_slices(&one);
     assert!(cache.slice(&one, 2).is_none());
 }
 
@@ -301,10 +301,10 @@ fn a_full_cache_admits_a_key_on_its_second_request() {
     assert_eq!(store("/new"), Err(NotStored::MinUses));
     assert_eq!(store("/new"), Ok(()));
     assert_eq!(cache.report().evictions.for_room, 1);
-    assert!(cache.page(&page("/new")).is_some());
-    assert!(cache.page(&page("/0")).is_none());
-    assert_eq!(cache.absence(&page("/0")), ForwardReason::Evicted);
-    assert_eq!(cache.absence(&page("/never")), ForwardReason::UriMiss);
+    assert!(cache.entry(&page("/new")).is_some());
+    assert!(cache.entry(&page("/0")).is_none());
+    assert_eq!(cache.miss_reason(&page("/0")), ForwardReason::Evicted);
+    assert_eq!(cache.miss_reason(&page("/never")), ForwardReason::UriMiss);
 }
 
 #[test]
@@ -381,7 +381,7 @@ proptest! {
             body: StoredBody::whole(vec![b'\n'; length].into()),
             fields,
         };
-        let key = PageKey::new("shop.example", "/a", "cookie=1\ndevice=mobile");
+        let key = CacheKey::new("shop.example", "/a", "cookie=1\ndevice=mobile");
         let packed = PackedObject::pack(&key, &object);
         prop_assert!(packed.is_of(&key));
         prop_assert_eq!(packed.key(key.hash), key);
@@ -443,13 +443,13 @@ fn h5_a_body_counts_once_in_the_index_and_again_while_a_client_reads_it_after_re
     for body in [counted_body(&cache, 16), None] {
         let body = body.unwrap_or_else(|| StoredBody::of_pieces(vec![vec![7; 1 << 20].into()]));
         cache.store(&key, Object { body, ..object(&cache, "en", "") }).expect("it fits");
-        let found = cache.page(&key).expect("it was stored").variants[0].clone();
+        let found = cache.entry(&key).expect("it was stored").variants[0].clone();
         cache.store(&key, Object::clone(&found)).expect("a revalidation shares the body");
         let report = cache.report();
         assert_eq!((report.reserved_bytes, report.large_bytes >> 20), (0, 1));
         let download = found.body.read(0..1 << 20);
         drop(found);
-        cache.forget(&key);
+        cache.invalidate(&key);
         assert_eq!(cache.report().reserved_bytes >> 20, 1);
         drop(download);
         assert_eq!(cache.report().reserved_bytes, 0);
@@ -487,7 +487,7 @@ fn single_variants_can_be_changed_and_removed() {
     });
     assert_eq!(texts(&cache, &key), ["changed", "one"]);
     cache.replace_variants(&key, |_| Vec::new());
-    assert!(cache.page(&key).is_none());
+    assert!(cache.entry(&key).is_none());
 }
 
 #[test]

@@ -13,13 +13,13 @@ use crate::Proxy;
 impl CacheService for Proxy {
     fn call(&self, from: NodeId, body: Bytes) -> BoxFuture<'static, Option<Bytes>> {
         let proxy = self.clone();
-        Box::pin(async move { proxy.answer_call(from, &body).await })
+        Box::pin(async move { proxy.handle_peer_call(from, &body).await })
     }
 
     fn serve(&self, channel: Box<dyn PeerChannel>) -> BoxFuture<'static, ()> {
         let proxy = self.clone();
         Box::pin(async move {
-            proxy.answer_channel(channel).await;
+            proxy.handle_peer_channel(channel).await;
         })
     }
 }

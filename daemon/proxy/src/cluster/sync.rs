@@ -75,7 +75,7 @@ impl CacheCluster {
     }
 
     /// Logs when the daemon becomes isolated or recovers, and updates the gauge. Returns whether it is isolated.
-    pub(crate) fn tell_isolation(&self, was_isolated: bool) -> bool {
+    pub(crate) fn report_isolation(&self, was_isolated: bool) -> bool {
         let is_isolated = self.is_isolated() && self.started.elapsed() > self.options.lease;
         gauge!("isochrone_proxy_isolated").set(u8::from(is_isolated));
         match (was_isolated, is_isolated) {
@@ -202,7 +202,7 @@ impl CacheCluster {
                 (state.journal.applied.clone(), self.cache.epoch())
             };
             if !PlantedBug::DiskTierNotSynced.is_planted() {
-                self.cache.purges_kept().await;
+                self.cache.sync_purges().await;
             }
             let is_kept = self.peers.keep(encode(&kept)).await;
             self.flushed.send_replace((kept.0, is_kept));
@@ -219,7 +219,7 @@ impl CacheCluster {
     }
 
     /// Handles a push. Pushes can arrive out of order, so it waits briefly for earlier ones.
-    pub(crate) async fn answer_push(&self, entries: Vec<Arc<PurgeEntry>>) -> Option<FlushReport> {
+    pub(crate) async fn handle_push(&self, entries: Vec<Arc<PurgeEntry>>) -> Option<FlushReport> {
         let (first, last) = (entries.first()?.clone(), entries.last()?.number);
         let (mut applied, mut flushed) = (self.applied.subscribe(), self.flushed.subscribe());
         if timeout(self.options.heartbeat, applied.wait_for(|applied| applied.of(first.source) >= first.previous)).await.is_ok() {
@@ -230,7 +230,7 @@ impl CacheCluster {
     }
 
     /// Handles a heartbeat and grants a lease (U4).
-    pub(crate) fn answer_heartbeat(&self, from: NodeId, known: &PurgeVector, lease: Duration) -> CatchUp {
+    pub(crate) fn handle_heartbeat(&self, from: NodeId, known: &PurgeVector, lease: Duration) -> CatchUp {
         let mut state = self.state();
         state.granted.insert(from, lease_expiry(lease));
         if let Some(other) = state.others.get_mut(&from) {

@@ -37,7 +37,11 @@ pub(crate) enum CacheCall {
     /// Best-effort updates: keys invalidated by unsafe requests, and the nanoseconds of their rate limits that clients have used.
     Hints { changed: Vec<WireKey>, spent: Vec<(u64, u64)> },
     /// Requests the report of `isochrone why`. The response is JSON.
-    Why { url: String, fields: WireFields },
+    Why {
+        url: String,
+        #[serde(rename = "fields")]
+        headers: WireHeaders,
+    },
     /// Warms the cache with a URL. The response is JSON.
     Warm { url: String },
 }
@@ -66,24 +70,26 @@ pub(crate) type WireKey = [Box<str>; 3];
 
 /// A routed request.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct WireErrand {
+pub(crate) struct WireRequest {
     /// A fingerprint of all settings of its origin.
     pub(crate) settings: u64,
     pub(crate) rule: Option<usize>,
     pub(crate) key: WireKey,
     pub(crate) target: String,
     pub(crate) origin_target: String,
-    pub(crate) fields: WireFields,
+    #[serde(rename = "fields")]
+    pub(crate) headers: WireHeaders,
     pub(crate) client: IpAddr,
     pub(crate) port: Option<u16>,
 }
 
 /// The first frame to a home daemon, followed in the same frame by the request's [`crate::details`]. The home sends [`HomeEvent`]s, or drops
-/// the channel. A home of release 0.3.0 always drops it, because [`WireErrand::settings`] differs.
+/// the channel. A home of release 0.3.0 always drops it, because [`WireRequest::settings`] differs.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HomeRequest {
     pub(crate) applied: PurgeVector,
-    pub(crate) errand: WireErrand,
+    #[serde(rename = "errand")]
+    pub(crate) routed: WireRequest,
     pub(crate) is_refresh: bool,
     pub(crate) is_shielded: bool,
 }
@@ -95,12 +101,12 @@ pub(crate) enum HomeEvent {
     Waiting,
     Interim {
         status: u16,
-        headers: WireFields,
+        headers: WireHeaders,
     },
-    /// Followed by the pieces of the body, an empty frame, and the trailers as [`WireFields`].
+    /// Followed by the pieces of the body, an empty frame, and the trailers as [`WireHeaders`].
     Response {
         head: HomeHead,
-        details: WireFields,
+        details: WireHeaders,
     },
     /// The origin got the request and failed. This is the `detail` of `Cache-Status`.
     OriginFailed {
@@ -112,7 +118,8 @@ pub(crate) enum HomeEvent {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HomeHead {
     pub(crate) status: u16,
-    pub(crate) fields: WireFields,
+    #[serde(rename = "fields")]
+    pub(crate) headers: WireHeaders,
     pub(crate) length: Option<u64>,
     /// `None` if the response came straight from the origin and is for this request only.
     pub(crate) copy: Option<HomeCopy>,
@@ -128,9 +135,9 @@ pub(crate) struct HomeCopy {
 
 /// HTTP headers.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct WireFields(Vec<(String, Vec<u8>)>);
+pub(crate) struct WireHeaders(Vec<(String, Vec<u8>)>);
 
-impl WireFields {
+impl WireHeaders {
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         Self(headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect())
     }
@@ -164,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_peer_cannot_fill_a_header_map() {
-        let read = |count| WireFields((0..count).map(|n| (format!("x{n}"), Vec::new())).collect()).read().map(|headers| headers.len());
+        let read = |count| WireHeaders((0..count).map(|n| (format!("x{n}"), Vec::new())).collect()).read().map(|headers| headers.len());
         assert_eq!((read(4096), read(24_576)), (Some(4096), None));
     }
 

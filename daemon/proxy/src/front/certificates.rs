@@ -49,7 +49,7 @@ impl SiteCertificate {
         let (_, own) = X509Certificate::from_der(&chain[0]).map_err(|error| unusable(error.to_string()))?;
         let names = names_in(&own);
         if names.is_empty() {
-            return Err(unusable("names no host as an alternative name of its subject".to_owned()));
+            return Err(unusable("has no host name or IP address among its subject alternative names".to_owned()));
         }
         gauge!("isochrone_proxy_tls_not_after_seconds", "name" => names[0].to_string()).set(own.validity().not_after.timestamp() as f64);
         let pair = |reason| TlsError::Pair { certificate: certificate.to_owned(), key: key.to_owned(), reason };
@@ -84,13 +84,13 @@ fn names_in(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {
 
 /// The active certificates.
 #[derive(Debug, Default)]
-struct InForce {
+struct ActiveCertificates {
     all: Vec<Arc<SiteCertificate>>,
     /// By name. A host has several if it has keys of several types.
     by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>>,
 }
 
-impl InForce {
+impl ActiveCertificates {
     fn new(all: Vec<Arc<SiteCertificate>>) -> Self {
         let mut by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>> = HashMap::new();
         for certificate in &all {
@@ -111,13 +111,13 @@ impl InForce {
 
 /// The certificate resolver for rustls.
 #[derive(Debug, Default)]
-struct CertificateChooser(ArcSwap<InForce>);
+struct CertificateChooser(ArcSwap<ActiveCertificates>);
 
 impl ResolvesServerCert for CertificateChooser {
     /// `None` aborts the handshake, so an unknown name never gets another host's certificate. A client without SNI gets the first.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let in_force = self.0.load();
-        let candidates = hello.server_name().map_or(&in_force.all[..], |name| in_force.of(name));
+        let active = self.0.load();
+        let candidates = hello.server_name().map_or(&active.all[..], |name| active.of(name));
         let fits = |certificate: &&Arc<SiteCertificate>| certificate.key.key.choose_scheme(hello.signature_schemes()).is_some();
         candidates.iter().find(fits).or_else(|| candidates.first()).map(|certificate| Arc::clone(&certificate.key))
     }
@@ -144,7 +144,7 @@ impl Certificates {
         let pairs = pairs_of(&sources)?;
         let stamps = Mutex::new(stamps_of(&pairs));
         let all = pairs.iter().map(|(certificate, key)| SiteCertificate::read(certificate, key).map(Arc::new));
-        let chooser = Arc::new(CertificateChooser(ArcSwap::from_pointee(InForce::new(all.collect::<Result<_, _>>()?))));
+        let chooser = Arc::new(CertificateChooser(ArcSwap::from_pointee(ActiveCertificates::new(all.collect::<Result<_, _>>()?))));
         Ok(Self { sources, config: Arc::new(config(Arc::clone(&chooser))), chooser, stamps })
     }
 
@@ -167,13 +167,13 @@ impl Certificates {
                 }
             }
         }
-        self.chooser.0.store(Arc::new(InForce::new(all)));
+        self.chooser.0.store(Arc::new(ActiveCertificates::new(all)));
         counter!("isochrone_http_tls_reloads_total", "result" => if errors.is_empty() { "ok" } else { "refused" }).increment(1);
         errors
     }
 
     /// Reloads all certificates if a file was changed, added or removed. Returns `None` if none was.
-    pub fn follow(&self) -> Option<Vec<TlsError>> {
+    pub fn reload_if_changed(&self) -> Option<Vec<TlsError>> {
         let now = stamps_of(&pairs_of(&self.sources).unwrap_or_default());
         let before = std::mem::replace(&mut *lock(&self.stamps), now.clone());
         (before != now).then(|| self.reload())

@@ -20,7 +20,7 @@ use super::refusal::FrontRefusal;
 use super::session::ClientConnection;
 use super::{FrontServer, http1, http2, proxy_header};
 use crate::account::log_refused;
-use crate::visitor::{NoInterim, Visitor};
+use crate::client_info::{ClientInfo, NoInterim};
 
 impl ConnectionServer for FrontServer {
     fn meter(&self) -> &ConnectionMeter {
@@ -39,7 +39,7 @@ impl ConnectionServer for FrontServer {
         // A dual-stack socket reports IPv4 clients as mapped IPv6 addresses.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let Some(client) = self.client_of(&mut stream, peer).await else { return };
-        let visitor = Visitor {
+        let client_info = ClientInfo {
             peer,
             client: client.ip().to_canonical(),
             is_tls: self.tls.is_some(),
@@ -49,8 +49,8 @@ impl ConnectionServer for FrontServer {
         };
         // Boxed, so that a plain connection does not pay for the size of the TLS future.
         match self.tls.clone() {
-            Some(certificates) => Box::pin(self.serve_tls(&certificates, stream, visitor, phase)).await,
-            None => Box::pin(self.serve_http(stream, Protocol::Unknown, visitor, None, phase)).await,
+            Some(certificates) => Box::pin(self.serve_tls(&certificates, stream, client_info, phase)).await,
+            None => Box::pin(self.serve_http(stream, Protocol::Unknown, client_info, None, phase)).await,
         }
     }
 }
@@ -76,27 +76,27 @@ impl FrontServer {
         self: &Arc<Self>,
         certificates: &Certificates,
         stream: TcpStream,
-        mut visitor: Visitor,
+        mut client_info: ClientInfo,
         phase: watch::Receiver<Phase>,
     ) {
         let handshake = TlsAcceptor::from(certificates.config()).accept(stream).inspect_err(|error| {
             if error.kind() == ErrorKind::InvalidData {
-                log_refused(visitor.client, "tls_handshake", error);
+                log_refused(client_info.client, "tls_handshake", error);
             }
         });
         let Some(stream) = greet(handshake, self.limits.handshake, &self.meter).await else { return };
         let (_, tls) = stream.get_ref();
         let protocol = if tls.alpn_protocol() == Some(b"h2") { Protocol::Http2 } else { Protocol::Http1 };
-        visitor.server_name = tls.server_name().map(Arc::from);
-        let certificate = visitor.server_name.as_deref().and_then(|name| certificates.of(name));
-        Box::pin(self.serve_http(stream, protocol, visitor, certificate, phase)).await;
+        client_info.server_name = tls.server_name().map(Arc::from);
+        let certificate = client_info.server_name.as_deref().and_then(|name| certificates.of(name));
+        Box::pin(self.serve_http(stream, protocol, client_info, certificate, phase)).await;
     }
 
     async fn serve_http<T: Transport>(
         self: &Arc<Self>,
         io: T,
         protocol: Protocol,
-        visitor: Visitor,
+        client_info: ClientInfo,
         certificate: Option<Arc<SiteCertificate>>,
         phase: watch::Receiver<Phase>,
     ) {
@@ -104,7 +104,7 @@ impl FrontServer {
         let mut io = Watched::new(io, Arc::clone(&activity), self.meter.received.clone(), self.meter.sent.clone());
         let mut guard = Guard { activity: Arc::clone(&activity), limits: self.limits.of_connections(), phase };
         let Some(protocol) = tell(protocol, &mut io, &mut guard).await else { return };
-        let session = Arc::new(ClientConnection { front: Arc::clone(self), activity, visitor, certificate, auth: OnceLock::new() });
+        let session = Arc::new(ClientConnection { front: Arc::clone(self), activity, client_info, certificate, auth: OnceLock::new() });
         match protocol {
             Protocol::Http2 => Box::pin(http2::serve(io, session, &mut guard)).await,
             _ => http1::serve(io, &session, &mut guard).await,

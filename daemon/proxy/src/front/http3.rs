@@ -9,21 +9,21 @@ use isochrone_edge::http3::{AnswerBody, AnswerError, Http3Answerer, InterimAnswe
 use rustls::ServerConfig;
 
 use super::upload::UPLOAD_WINDOW_BYTES;
-use super::{Answerer, Certificates, Gate};
-use crate::{Interim, Visitor};
+use super::{Certificates, Gate, RequestHandler};
+use crate::{ClientInfo, Interim};
 
 impl Interim for InterimAnswers {
-    fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()> {
-        InterimAnswers::send(self, status, fields)
+    fn send(&self, status: StatusCode, headers: HeaderMap) -> BoxFuture<'_, ()> {
+        InterimAnswers::send(self, status, headers)
     }
 }
 
-impl<A: Answerer> Http3Answerer for Gate<A> {
+impl<A: RequestHandler> Http3Answerer for Gate<A> {
     fn answer(&self, request: Request<Upload>, peer: Peer) -> BoxFuture<'_, Response<AnswerBody>> {
         let Peer { address, server_name, interim } = peer;
         let (client, interim) = (address.ip(), Arc::new(interim));
-        let visitor = Visitor { peer: address, client, is_tls: true, server_name, version: Version::HTTP_3, interim };
-        Box::pin(async move { Gate::answer(self, request, visitor).await.map(|body| body.map_err(AnswerError::from).boxed_unsync()) })
+        let client_info = ClientInfo { peer: address, client, is_tls: true, server_name, version: Version::HTTP_3, interim };
+        Box::pin(async move { Gate::handle(self, request, client_info).await.map(|body| body.map_err(AnswerError::from).boxed_unsync()) })
     }
 
     fn upload_window_bytes(&self) -> Option<u32> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use isochrone_edge::FileOptions;
 use isochrone_edge::serving::ConnectionLimits;
 
-use crate::http1::{HEADERS_MAX, RequestLimits};
+use crate::http1::RequestLimits;
 
 /// The limits of a client-facing listener. A body has no limit on its length or duration, only on its pauses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct FrontLimits {
     pub head_bytes: usize,
     /// Bytes of the target (414) or of one header (431). More closes the connection.
     pub line_bytes: usize,
-    /// Headers per request, at most [`FrontLimits::FIELDS_MAX`]. More gets 431 and closes the connection.
+    /// Headers per request, at most [`FrontLimits::HEADERS_MAX`]. More gets 431 and closes the connection.
     pub fields: usize,
     /// Timeout from the first byte of a request, or the start of the connection, to the end of the headers. It gives 408 and closes the
     /// connection.
@@ -58,7 +58,7 @@ impl Default for FrontLimits {
 
 impl FrontLimits {
     /// The parser has stack space for this many headers.
-    pub const FIELDS_MAX: usize = HEADERS_MAX;
+    pub const HEADERS_MAX: usize = crate::http1::HEADERS_MAX;
 
     pub(super) const fn of_requests(&self) -> RequestLimits {
         RequestLimits { head_bytes: self.head_bytes, line_bytes: self.line_bytes, headers: self.fields }

@@ -1,9 +1,9 @@
-//! The client side: from a TCP connection to [`Answerer::answer`] and back.
+//! The client side: from a TCP connection to [`RequestHandler::answer`] and back.
 //!
 //! ```text
-//!   TCP ──> PROXY header ──> TLS ──┬─ HTTP/1.x ──┬─> Answerer::glance (fast path for hits)
-//!           (load balancers)  SNI  │             └─> Answerer::answer
-//!                                  └─ HTTP/2 ──────> Answerer::answer, one call per stream
+//!   TCP ──> PROXY header ──> TLS ──┬─ HTTP/1.x ──┬─> RequestHandler::try_fast_path (hits)
+//!           (load balancers)  SNI  │             └─> RequestHandler::answer
+//!                                  └─ HTTP/2 ──────> RequestHandler::answer, one call per stream
 //! ```
 //!
 //! Connections are accepted, spread over threads and drained by the same code as the API's ([`isochrone_edge::serving`]). This module only
@@ -14,12 +14,12 @@
 //! A restart refuses no connection if the listening sockets outlive the process ([`ProxyListenerOptions::inherited`]). `SO_REUSEPORT` cannot
 //! give that: the kernel resets the connections queued for a socket that closes.
 
-mod answerer;
 mod certificates;
 mod connection;
 #[doc(hidden)]
 pub mod fuzz;
 mod gate;
+mod handler;
 mod http1;
 mod http2;
 mod http3;
@@ -36,17 +36,22 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use answerer::AnyAnswerer;
 use arc_swap::ArcSwapOption;
+use handler::DynHandler;
 use http::HeaderValue;
 use http1::BodyFiles;
 use ipnet::IpNet;
 use isochrone_edge::serving::{Listener, Sockets};
 use isochrone_edge::{ConnectionMeter, Drained, ListenError, WallClock};
 
-pub use answerer::{Answerer, GlanceBody, SimpleRequest};
+#[allow(deprecated)]
+pub use crate::deprecated::GlanceBody;
 pub use certificates::{CertificateSource, Certificates};
 pub use gate::Gate;
+/// The former name of [`RequestHandler`].
+#[doc(hidden)]
+pub use handler::RequestHandler as Answerer;
+pub use handler::{FastPathBody, RequestHandler, SimpleRequest};
 pub use limits::FrontLimits;
 
 /// Options of a client-facing listener.
@@ -69,7 +74,7 @@ pub struct ProxyListenerOptions {
 
 /// Serves client connections.
 struct FrontServer {
-    answerer: Box<dyn AnyAnswerer>,
+    handler: Box<dyn DynHandler>,
     tls: Option<Arc<Certificates>>,
     proxy_protocol: Vec<IpNet>,
     limits: FrontLimits,
@@ -93,17 +98,17 @@ impl ProxyListener {
     ///
     /// # Errors
     /// [`ListenError`] if the address cannot be bound. No socket stays open.
-    pub fn start<A: Answerer>(options: ProxyListenerOptions, answerer: A) -> Result<Self, ListenError> {
-        Self::start_any(options, Box::new(answerer))
+    pub fn start<A: RequestHandler>(options: ProxyListenerOptions, handler: A) -> Result<Self, ListenError> {
+        Self::start_any(options, Box::new(handler))
     }
 
-    fn start_any(options: ProxyListenerOptions, answerer: Box<dyn AnyAnswerer>) -> Result<Self, ListenError> {
+    fn start_any(options: ProxyListenerOptions, handler: Box<dyn DynHandler>) -> Result<Self, ListenError> {
         let ProxyListenerOptions { address, threads, inherited, tls, proxy_protocol, limits, wall } = options;
         let sockets = if inherited.is_empty() { Sockets::bind(address, threads)? } else { Sockets::inherit(&inherited, threads)? };
         let alt_svc = SiteAltSvc::default();
         let meter = ConnectionMeter::of("proxy");
         let files = limits.files.clone().map(|options| BodyFiles::new("proxy", options));
-        let front = FrontServer { answerer, tls, proxy_protocol, limits, files, wall, meter, alt_svc: Arc::clone(&alt_svc) };
+        let front = FrontServer { handler, tls, proxy_protocol, limits, files, wall, meter, alt_svc: Arc::clone(&alt_svc) };
         Ok(Self { listener: Listener::start("proxy", sockets, front)?, alt_svc })
     }
 

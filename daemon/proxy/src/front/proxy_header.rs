@@ -33,7 +33,7 @@ pub(super) async fn read<T: AsyncRead + Unpin>(io: &mut T) -> io::Result<Option<
         // The line has no length field, and nothing behind it may be consumed.
         while !header.ends_with(b"\r\n") {
             if header.len() == LINE_BYTES_MAX || !header.starts_with(b"PROXY ") {
-                return Err(invalid("there is none"));
+                return Err(invalid("the connection does not start with one"));
             }
             let next = header.len() + 1;
             fill(io, &mut header, next).await?;

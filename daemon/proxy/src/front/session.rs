@@ -10,16 +10,16 @@ use super::FrontServer;
 use super::certificates::SiteCertificate;
 use super::limits::FrontLimits;
 use super::refusal::FrontRefusal;
+use crate::client_info::ClientInfo;
 use crate::http1::InvalidRequest;
 use crate::message::ConnectionAuth;
-use crate::visitor::Visitor;
 
 /// One client connection.
 pub(super) struct ClientConnection {
     pub(super) front: Arc<FrontServer>,
     pub(super) activity: Arc<Activity>,
     /// The client. Its version is HTTP/1.1 and it drops interim responses; each request overrides both.
-    pub(super) visitor: Visitor,
+    pub(super) client_info: ClientInfo,
     /// The certificate that SNI selected.
     pub(super) certificate: Option<Arc<SiteCertificate>>,
     /// Set by the first request that uses NTLM or Negotiate.

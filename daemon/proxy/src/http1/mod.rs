@@ -7,7 +7,7 @@
 //! | to either | `HeadWriter` | `BodyEncoder` |
 //!
 //! Requests are parsed strictly, because two parsers that disagree on where a request ends allow request smuggling. Responses are parsed as
-//! leniently as browsers do, and cleaned. Everything that is sent is framed anew, so no peer sees another peer's framing.
+//! leniently as browsers do, and cleaned. Everything that is sent is framed again, so no peer sees another peer's framing.
 //!
 //! hyper is not used because it cannot hand over the case of header names, and refuses targets that nginx and Varnish accept.
 

@@ -1,4 +1,4 @@
-//! The access phase: denied addresses, rate limits, and what a partitioned daemon may serve. It decides anew for every request.
+//! The access phase: denied addresses, rate limits, and what a partitioned daemon may serve. It runs for every request, hits included.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use metrics::counter;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::ClusterCell;
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::phases::Served;
 use super::rate::RateTable;
 use super::respond::refusal;
@@ -42,7 +42,7 @@ pub(super) enum Denial {
     Isolated,
 }
 
-/// The permission to go on.
+/// The result for a request that passed the access phase.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Admission {
     /// The daemon is partitioned from the majority, and may have missed purges (U4).
@@ -110,10 +110,14 @@ impl AccessControl {
             let changed = cluster.peers.read_set(&name).await.filter(|members| before.as_ref().is_none_or(|set| set.0 != *members));
             let set = changed.map(|members| {
                 let texts: Vec<_> = members.iter().map(|member| String::from_utf8_lossy(member).trim().to_owned()).collect();
-                let mut faults = 0;
-                let addresses = AddressSet::parse(&texts, &mut |_| faults += 1);
-                if faults > 0 {
-                    tracing::warn!(set = name, faults, "ignoring members of a denied set that are neither addresses nor ranges");
+                let mut invalid_count = 0;
+                let addresses = AddressSet::parse(&texts, &mut |_| invalid_count += 1);
+                if invalid_count > 0 {
+                    tracing::warn!(
+                        set = name,
+                        faults = invalid_count,
+                        "ignoring members of a denied set that are neither addresses nor ranges"
+                    );
                 }
                 Arc::new((members, addresses))
             });
@@ -127,9 +131,12 @@ impl Denial {
     pub(super) fn respond(self, request: &RoutedRequest) -> Served {
         match self {
             Self::Address => refusal(request, StatusCode::FORBIDDEN, "denied", "This site does not serve your address."),
-            Self::Isolated => {
-                refusal(request, StatusCode::SERVICE_UNAVAILABLE, "isolated", "This region cannot tell whether its pages are current.")
-            }
+            Self::Isolated => refusal(
+                request,
+                StatusCode::SERVICE_UNAVAILABLE,
+                "isolated",
+                "This region cannot verify that its cached pages are up to date.",
+            ),
             Self::Rate(wait) => {
                 let mut served = refusal(request, StatusCode::TOO_MANY_REQUESTS, "rate-limit", "Your address has sent too many requests.");
                 served.0.headers_mut().insert(RETRY_AFTER, (wait.as_secs() + u64::from(wait.subsec_nanos() > 0)).into());
@@ -142,7 +149,7 @@ impl Denial {
 impl Admission {
     /// Says in `Cache-Status` that a partitioned daemon served the response.
     pub(super) fn mark(self, mut served: Served) -> Served {
-        if self.is_isolated && served.1.answered_by != AnsweredBy::Daemon {
+        if self.is_isolated && served.1.result != CacheResult::Daemon {
             served.1.detail = Some("isolated");
         }
         served

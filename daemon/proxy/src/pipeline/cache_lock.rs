@@ -19,7 +19,7 @@ use crate::cache::{Object, PurgeEpoch, Tag};
 
 /// How long a request waits for the headers of another request's response.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// So many requests wait at a time; further ones go upstream themselves.
+/// The most requests that wait on locks at a time. Further ones go upstream themselves.
 const WAITERS_MAX: usize = 10_000;
 /// The most locks under one key, for requests that differ in the headers that `Vary` names.
 const LOCKS_PER_KEY_MAX: usize = 64;
@@ -50,7 +50,7 @@ pub(super) struct CacheLocks {
 }
 
 struct LockState {
-    /// The headers that told the cached variants apart, and the holder's values of them.
+    /// The headers that distinguish the cached variants, and the holder's values of them.
     vary: Vec<HeaderName>,
     variant: http::HeaderMap,
     epoch: PurgeEpoch,

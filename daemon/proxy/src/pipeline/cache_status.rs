@@ -8,7 +8,7 @@ use isochrone_freshness::{ForwardReason, NotStored, Stored};
 use isochrone_ident::WallMicros;
 
 use super::home::HOME_SCHEME;
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use crate::cluster::wire::HomeCopy;
 use crate::upstream::Try;
 
@@ -17,7 +17,7 @@ const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 /// What the phases record about a response.
 #[derive(Debug, Clone)]
 pub(super) struct CacheStatus {
-    pub(super) answered_by: AnsweredBy,
+    pub(super) result: CacheResult,
     /// Why the request went upstream.
     pub(super) forwarded: Option<ForwardReason>,
     /// The upstream status, if the client gets another one.
@@ -28,7 +28,7 @@ pub(super) struct CacheStatus {
     pub(super) not_stored: Option<NotStored>,
     /// Whether it is the response to another client's request.
     pub(super) is_collapsed: bool,
-    /// A word from the list in docs/proxy-diagnosis.md.
+    /// A token from the list in docs/proxy-diagnosis.md.
     pub(super) detail: Option<&'static str>,
     /// Headers for this client alone, which are added to the shared ones.
     pub(super) own_headers: HeaderMap,
@@ -39,9 +39,9 @@ pub(super) struct CacheStatus {
 }
 
 impl CacheStatus {
-    pub(super) fn of(answered_by: AnsweredBy) -> Self {
+    pub(super) fn of(result: CacheResult) -> Self {
         Self {
-            answered_by,
+            result,
             forwarded: None,
             origin_status: None,
             ttl: None,
@@ -56,21 +56,21 @@ impl CacheStatus {
     }
 
     /// For a request that went upstream.
-    pub(super) fn forwarded(answered_by: AnsweredBy, reason: ForwardReason) -> Self {
-        Self { forwarded: Some(reason), ..Self::of(answered_by) }
+    pub(super) fn forwarded(result: CacheResult, reason: ForwardReason) -> Self {
+        Self { forwarded: Some(reason), ..Self::of(result) }
     }
 
     /// Appends this cache's entry, after those of the caches that the response has passed.
-    pub(super) fn write(&self, fields: &mut HeaderMap) {
-        let text = HeaderValue::try_from(self.cache_status()).expect("words from closed lists and numbers");
-        fields.append(CACHE_STATUS, text);
+    pub(super) fn write(&self, headers: &mut HeaderMap) {
+        let text = HeaderValue::try_from(self.cache_status()).expect("fixed tokens and numbers are ASCII");
+        headers.append(CACHE_STATUS, text);
     }
 
     fn cache_status(&self) -> String {
         let mut text = String::with_capacity(96);
         text.push_str("isochrone");
         match self.forwarded {
-            None if self.answered_by == AnsweredBy::Daemon => {}
+            None if self.result == CacheResult::Daemon => {}
             None => text.push_str("; hit"),
             Some(reason) => {
                 text.push_str("; fwd=");
@@ -78,10 +78,10 @@ impl CacheStatus {
             }
         }
         if let Some(status) = self.origin_status {
-            write!(text, "; fwd-status={}", status.as_u16()).expect("a string takes everything");
+            write!(text, "; fwd-status={}", status.as_u16()).expect("writing to a string cannot fail");
         }
         if let Some(ttl) = self.ttl {
-            write!(text, "; ttl={ttl}").expect("a string takes everything");
+            write!(text, "; ttl={ttl}").expect("writing to a string cannot fail");
         }
         if self.is_stored {
             text.push_str("; stored");
@@ -111,32 +111,32 @@ mod tests {
 
     #[test]
     fn the_status_says_where_a_response_came_from_and_why() {
-        let hit = CacheStatus { ttl: Some(30), ..CacheStatus::of(AnsweredBy::Hit) };
+        let hit = CacheStatus { ttl: Some(30), ..CacheStatus::of(CacheResult::Hit) };
         assert_eq!(hit.cache_status(), "isochrone; hit; ttl=30");
 
-        let stale = CacheStatus { ttl: Some(-5), detail: Some("updating"), ..CacheStatus::of(AnsweredBy::Updating) };
+        let stale = CacheStatus { ttl: Some(-5), detail: Some("updating"), ..CacheStatus::of(CacheResult::Updating) };
         assert_eq!(stale.cache_status(), "isochrone; hit; ttl=-5; detail=updating");
 
-        let miss = CacheStatus { is_stored: true, is_collapsed: true, ..CacheStatus::forwarded(AnsweredBy::Miss, ForwardReason::Purged) };
+        let miss = CacheStatus { is_stored: true, is_collapsed: true, ..CacheStatus::forwarded(CacheResult::Miss, ForwardReason::Purged) };
         assert_eq!(miss.cache_status(), "isochrone; fwd=uri-miss; stored; collapsed; detail=purged");
 
         let private =
-            CacheStatus { not_stored: Some(NotStored::SetCookie), ..CacheStatus::forwarded(AnsweredBy::Miss, ForwardReason::UriMiss) };
+            CacheStatus { not_stored: Some(NotStored::SetCookie), ..CacheStatus::forwarded(CacheResult::Miss, ForwardReason::UriMiss) };
         assert_eq!(private.cache_status(), "isochrone; fwd=uri-miss; detail=set-cookie");
 
         let validated = CacheStatus {
             origin_status: Some(StatusCode::NOT_MODIFIED),
             is_stored: true,
-            ..CacheStatus::forwarded(AnsweredBy::Revalidated, ForwardReason::Stale)
+            ..CacheStatus::forwarded(CacheResult::Revalidated, ForwardReason::Stale)
         };
         assert_eq!(validated.cache_status(), "isochrone; fwd=stale; fwd-status=304; stored");
     }
 
     #[test]
     fn it_follows_the_entries_of_upstream_caches() {
-        let mut fields = HeaderMap::new();
-        fields.insert(CACHE_STATUS, HeaderValue::from_static("origin; hit"));
-        CacheStatus::of(AnsweredBy::Hit).write(&mut fields);
-        assert_eq!(fields.get_all(CACHE_STATUS).iter().collect::<Vec<_>>(), ["origin; hit", "isochrone; hit"]);
+        let mut headers = HeaderMap::new();
+        headers.insert(CACHE_STATUS, HeaderValue::from_static("origin; hit"));
+        CacheStatus::of(CacheResult::Hit).write(&mut headers);
+        assert_eq!(headers.get_all(CACHE_STATUS).iter().collect::<Vec<_>>(), ["origin; hit", "isochrone; hit"]);
     }
 }

@@ -9,15 +9,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use isochrone_freshness::{Answered, Asked, ClientDirectives, FreshnessOptions, NotStored, is_personal, storing};
 
 use crate::cache::AcceptedEncodings;
-use crate::route::{Headers, PageKey, RoutedRequest};
+use crate::client_info::{Interim, NoInterim};
+use crate::route::{CacheKey, Headers, RoutedRequest};
 use crate::upstream::Sending;
-use crate::visitor::{Interim, NoInterim};
 
 fn is_condition_or_range(name: &HeaderName) -> bool {
     matches!(name.as_str(), "if-match" | "if-none-match" | "if-modified-since" | "if-unmodified-since" | "if-range" | "range")
 }
 
-/// What a request is among daemons. All false for a client's request.
+/// A request's role between daemons. All false for a client's request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ClusterRole {
     /// It is another daemon's miss. That daemon stores the response and prepares it for its client.
@@ -52,7 +52,7 @@ impl FetchContext {
         Arc::new(Self { request, unconditional, role, interim })
     }
 
-    pub(super) fn key(&self) -> &PageKey {
+    pub(super) fn key(&self) -> &CacheKey {
         &self.request.key
     }
 
@@ -66,12 +66,12 @@ impl FetchContext {
     }
 
     /// The client's request, for the freshness crate.
-    pub(super) fn asked(&self) -> Asked<'_> {
+    pub(super) fn request_view(&self) -> Asked<'_> {
         Asked { method: &self.request.head.method, target: &self.request.target, fields: &self.request.head.headers }
     }
 
     /// A GET for the whole response, for the freshness crate.
-    pub(super) fn asked_whole(&self) -> Asked<'_> {
+    pub(super) fn whole_request_view(&self) -> Asked<'_> {
         Asked { method: &Method::GET, target: &self.request.target, fields: self.whole_headers() }
     }
 
@@ -123,7 +123,7 @@ impl FetchContext {
     pub(super) fn may_share_part(&self, response: &Answered<'_>) -> bool {
         let headers = HeaderMap::new();
         !matches!(
-            storing(&Asked { fields: &headers, ..self.asked_whole() }, response, self.options()),
+            storing(&Asked { fields: &headers, ..self.whole_request_view() }, response, self.options()),
             Err(NotStored::Private | NotStored::NoStore)
         )
     }
@@ -133,8 +133,8 @@ impl FetchContext {
         Sending { client: self.request.client, interim: self.interim.clone() }
     }
 
-    /// For a request that the client does not know of.
-    pub(super) fn sending_silently(&self) -> Sending {
+    /// For a background or follow-up request, whose interim responses are dropped.
+    pub(super) fn sending_without_interim(&self) -> Sending {
         Sending { client: self.request.client, interim: Arc::new(NoInterim) }
     }
 }

@@ -32,9 +32,9 @@ pub(super) enum BodyPart {
 
 /// Turns a response's head into the 200, 206, 304 or 416 that a request gets. `None`, with the head unchanged, if the response is a 206 that
 /// lacks the requested bytes.
-pub(super) fn apply_conditions(asked: &Asked<'_>, head: &mut response::Parts, length: Option<u64>) -> Option<BodyPart> {
+pub(super) fn apply_conditions(view: &Asked<'_>, head: &mut response::Parts, length: Option<u64>) -> Option<BodyPart> {
     let headers = &mut head.headers;
-    let (status, part) = match deliver(asked, head.status, headers, length) {
+    let (status, part) = match deliver(view, head.status, headers, length) {
         Delivery::Absent => return None,
         Delivery::Whole => {
             if let Some(length) = length.filter(|_| head.status != StatusCode::NO_CONTENT) {
@@ -62,7 +62,7 @@ pub(super) fn apply_conditions(asked: &Asked<'_>, head: &mut response::Parts, le
         head.status = status;
         head.extensions.remove::<ReasonPhrase>();
     }
-    Some(if asked.method == Method::HEAD { BodyPart::Empty } else { part })
+    Some(if view.method == Method::HEAD { BodyPart::Empty } else { part })
 }
 
 pub(super) fn is_event_stream(headers: &HeaderMap) -> bool {
@@ -136,7 +136,7 @@ pub(super) async fn measure(mut body: ResponseBody, cache: &Cache) -> ResponseBo
 }
 
 /// One range of a body.
-pub(super) fn cut(body: ResponseBody, range: Range<u64>) -> ResponseBody {
+pub(super) fn slice_body(body: ResponseBody, range: Range<u64>) -> ResponseBody {
     CountedBody { frames: Box::pin(http_body_util::BodyStream::new(body)), skip: range.start, left: Some(range.end - range.start) }
         .boxed_unsync()
 }

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::cache::{Cache, PackedObject};
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// Keys share these counters by a part of their hash.
 const COUNTERS: usize = 16_384;
 /// The slots of a thread's table. Two keys that share one displace each other.
 const SLOTS: usize = 2048;
-/// One in so many hits goes through the index, so that the entry is not evicted as unused.
+/// One in this many hits goes through the index, so that the entry is not evicted as unused.
 const INDEX_EVERY: u32 = 64;
 
 /// How many caches this process has had.
@@ -21,7 +21,7 @@ thread_local! {
     static RECENT: RefCell<Vec<Option<RecentEntry>>> = RefCell::new((0..SLOTS).map(|_| None).collect());
 }
 
-/// The only variant under a key, as a thread last found it. It says nothing about who may have it.
+/// The only variant under a key, as a thread last found it. Whether a request may share it is checked separately.
 struct RecentEntry {
     cache: u64,
     changes: u32,
@@ -49,7 +49,7 @@ impl EntryChanges {
     }
 
     /// Calls `select` with the unpurged variants in memory under a key, if there are any.
-    pub(super) fn find<T>(&self, cache: &Cache, key: &PageKey, select: impl FnOnce(&[Arc<PackedObject>]) -> Option<T>) -> Option<T> {
+    pub(super) fn find<T>(&self, cache: &Cache, key: &CacheKey, select: impl FnOnce(&[Arc<PackedObject>]) -> Option<T>) -> Option<T> {
         let changes = self.counter(key.hash).load(Ordering::Acquire);
         RECENT.with_borrow_mut(|slots| {
             let slot = &mut slots[(key.hash >> 64) as usize % SLOTS];
@@ -61,11 +61,11 @@ impl EntryChanges {
                 recent.hits_left -= 1;
                 return select(&[entry]);
             }
-            let page = cache.packed_if_present(key)?;
-            if let [entry] = page.variants() {
+            let cached = cache.packed_if_present(key)?;
+            if let [entry] = cached.variants() {
                 *slot = Some(RecentEntry { cache: self.cache, changes, hits_left: INDEX_EVERY, entry: Arc::downgrade(entry) });
             }
-            select(page.variants())
+            select(cached.variants())
         })
     }
 

@@ -62,7 +62,7 @@ impl OriginFailure {
     }
 
     /// The kind of failure, for the freshness crate.
-    pub(super) const fn accident(&self) -> Accident {
+    pub(super) const fn kind(&self) -> Accident {
         match self {
             Self::Status(_) | Self::NoResponse(UpstreamError::Full(_)) => Accident::ServerError,
             Self::NoResponse(_) => Accident::Unreachable,
@@ -80,7 +80,7 @@ pub(super) fn is_failure(status: StatusCode) -> bool {
 
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-const PAGES_MAX: usize = 65_536;
+const KEYS_MAX: usize = 65_536;
 
 /// The cache keys whose refresh failed, and until when they are not retried.
 #[derive(Debug, Default)]
@@ -95,35 +95,35 @@ struct RefreshPause {
 
 impl RefreshPauses {
     /// The failure for which a key is paused.
-    pub(super) fn failure(&self, page: u128) -> Option<OriginFailure> {
+    pub(super) fn failure(&self, hash: u128) -> Option<OriginFailure> {
         let now = Instant::now();
-        self.pages().get(&page).filter(|pause| now < pause.until).map(|pause| pause.failure.clone())
+        self.pauses().get(&hash).filter(|pause| now < pause.until).map(|pause| pause.failure.clone())
     }
 
     /// Pauses a key: for 5 s, and twice as long after each failure that follows, up to 60 s.
-    pub(super) fn failed(&self, page: u128, failure: OriginFailure) {
+    pub(super) fn failed(&self, hash: u128, failure: OriginFailure) {
         let now = Instant::now();
-        let mut pages = self.pages();
-        if pages.len() >= PAGES_MAX {
-            pages.retain(|_, pause| now < pause.until);
+        let mut pauses = self.pauses();
+        if pauses.len() >= KEYS_MAX {
+            pauses.retain(|_, pause| now < pause.until);
         }
-        if pages.len() >= PAGES_MAX {
+        if pauses.len() >= KEYS_MAX {
             return;
         }
-        let length = match pages.get(&page) {
+        let length = match pauses.get(&hash) {
             Some(pause) if now < pause.until => pause.length,
             Some(pause) if now < pause.until + LONGEST_PAUSE => (pause.length * 2).min(LONGEST_PAUSE),
             _ => FIRST_PAUSE,
         };
-        pages.insert(page, RefreshPause { until: now + length, length, failure });
+        pauses.insert(hash, RefreshPause { until: now + length, length, failure });
     }
 
     /// Ends a key's pause.
-    pub(super) fn succeeded(&self, page: u128) {
-        self.pages().remove(&page);
+    pub(super) fn succeeded(&self, hash: u128) {
+        self.pauses().remove(&hash);
     }
 
-    fn pages(&self) -> MutexGuard<'_, HashMap<u128, RefreshPause, FixedState>> {
+    fn pauses(&self) -> MutexGuard<'_, HashMap<u128, RefreshPause, FixedState>> {
         lock(&self.0)
     }
 }

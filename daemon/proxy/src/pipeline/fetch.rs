@@ -15,9 +15,9 @@ use super::peers::ChangedUrls;
 use crate::body::{self, RequestBody, ResponseBody};
 use crate::message::PreferredUpstream;
 use crate::route::{Origin, RoutedRequest};
-use crate::upstream::{FetchFailure, Fetched, LentRequest, Pool, Sending, Try, Upstreams};
+use crate::upstream::{BorrowedRequest, FetchFailure, Fetched, Pool, Sending, Try, Upstreams};
 
-/// The way to the origins and to the other daemons.
+/// Sends requests to origins and to home daemons.
 pub(super) struct Fetcher {
     upstreams: Upstreams,
     /// URLs whose home daemon may still have an entry that was invalidated here.
@@ -39,7 +39,7 @@ pub(super) type FetchResult = Result<UpstreamResponse, FetchFailure>;
 
 impl UpstreamResponse {
     /// The response for the freshness crate.
-    pub(super) fn answered(&self) -> Answered<'_> {
+    pub(super) fn response_view(&self) -> Answered<'_> {
         Answered { status: self.head.status, fields: &self.head.headers, requested: self.requested, received: self.received }
     }
 
@@ -84,8 +84,8 @@ impl Fetcher {
     /// Sends the client's own request, which has no body, to the origin, with its conditions, range and `Accept-Encoding`.
     pub(super) async fn send_as_sent(&self, context: &FetchContext) -> FetchResult {
         let (routed, requested) = (&context.request, (self.wall)());
-        let request = LentRequest { head: &routed.head, accept_encoding: routed.client_accept_encoding() };
-        Ok(self.receive(routed, requested, self.pool(&routed.origin).send_lent(request, context.sending()).await?))
+        let request = BorrowedRequest { head: &routed.head, accept_encoding: routed.client_accept_encoding() };
+        Ok(self.receive(routed, requested, self.pool(&routed.origin).send_borrowed(request, context.sending()).await?))
     }
 
     fn receive(&self, routed: &RoutedRequest, requested: WallMicros, Fetched { response, tries }: Fetched) -> UpstreamResponse {

@@ -12,7 +12,7 @@ use isochrone_ident::WallMicros;
 
 use crate::body::{self, ResponseBody};
 use crate::cache::{AcceptedEncodings, Content, Encoding, PackedObject, StoredBody, header_lines, header_value};
-use crate::front::GlanceBody;
+use crate::front::FastPathBody;
 use crate::message::HeaderCase;
 use crate::route::{Policy, RequestHead};
 
@@ -46,8 +46,8 @@ impl Hit {
             (None, None) => (false, best),
             _ if !entry.status().is_success() => return None,
             (Some(tag), _) if copy_headers.and_then(|headers| header_value(headers, "etag")) == Some(tag) => (true, best),
-            (Some(tag), _) if entry.field("etag") == Some(tag) && !crate::cache::is_copy_etag(tag) => (true, None),
-            (None, Some(date)) if entry.field("last-modified") == Some(date) => (true, None),
+            (Some(tag), _) if entry.header("etag") == Some(tag) && !crate::cache::is_copy_etag(tag) => (true, None),
+            (None, Some(date)) if entry.header("last-modified") == Some(date) => (true, None),
             _ => return None,
         };
         Some(Self { age: entry.age(now), entry, encoding, is_negotiated, is_not_modified })
@@ -63,11 +63,11 @@ impl Hit {
         (!self.is_not_modified).then(|| copy.map_or(self.entry.body(), |(_, body)| body))
     }
 
-    pub(super) fn glance_body(&self) -> GlanceBody {
+    pub(super) fn fast_path_body(&self) -> FastPathBody {
         match self.body().map(|body| &body.content) {
-            Some(Content::Whole(bytes)) => GlanceBody::Whole(bytes.clone()),
-            Some(Content::Pieces(pieces)) => GlanceBody::Pieces(pieces.clone()),
-            Some(Content::Slices(_)) | None => GlanceBody::Whole(Bytes::new()),
+            Some(Content::Whole(bytes)) => FastPathBody::Whole(bytes.clone()),
+            Some(Content::Pieces(pieces)) => FastPathBody::Pieces(pieces.clone()),
+            Some(Content::Slices(_)) | None => FastPathBody::Whole(Bytes::new()),
         }
     }
 
@@ -83,7 +83,7 @@ impl Hit {
 
     /// The same response for HTTP/2, HTTP/3 and callers without a connection.
     pub(super) fn response(&self, policy: &Policy, method: &Method) -> Response<ResponseBody> {
-        let mut text = Vec::with_capacity(self.entry.fields().len() + 192);
+        let mut text = Vec::with_capacity(self.entry.header_block().len() + 192);
         self.write_headers(policy, &mut text);
         let text = Bytes::from(text);
         let body = self.body().filter(|_| method != Method::HEAD);
@@ -111,7 +111,7 @@ impl Hit {
         let is_kept_by_browsers = self.status().as_u16() < 400 && !self.entry.traits().forbids_browser_ttl;
         let browser_ttl = policy.browser_ttl.filter(|_| is_kept_by_browsers);
         if browser_ttl.is_some() || self.is_not_modified || self.entry.traits().has_cache_header {
-            let has_etag = self.is_not_modified && self.entry.field("etag").is_some();
+            let has_etag = self.is_not_modified && self.entry.header("etag").is_some();
             remove_lines(out, start, |name| {
                 let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
                 browser_ttl.is_some() && (is("cache-control") || is("expires"))
@@ -142,7 +142,7 @@ impl Hit {
         match copy {
             Some(headers) if !self.is_not_modified => out.extend_from_slice(headers),
             _ => {
-                out.extend_from_slice(self.entry.fields());
+                out.extend_from_slice(self.entry.header_block());
                 if self.is_negotiated && !traits.varies_by_encoding {
                     out.extend_from_slice(b"vary: accept-encoding\r\n");
                 }

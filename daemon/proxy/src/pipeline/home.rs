@@ -25,23 +25,23 @@ use super::context::{ClusterRole, FetchContext};
 use super::delivery::{is_event_stream, stream_body};
 use super::failure::OriginFailure;
 use super::fetch::{FetchResult, Fetcher, UpstreamResponse};
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::phases::Served;
 use super::resume::{Resume, ResumeCause};
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::PIECE_BYTES_MAX;
-use crate::cluster::wire::{HomeCopy, HomeEvent, HomeHead, HomeRequest, WireFields, decode, encode};
+use crate::client_info::Interim;
+use crate::cluster::wire::{HomeCopy, HomeEvent, HomeHead, HomeRequest, WireHeaders, decode, encode};
 use crate::cluster::{CacheCluster, CacheMember, PeerChannel};
 use crate::details;
 use crate::planted::PlantedBug;
 use crate::upstream::{FetchFailure, Sending, Try, UpstreamError};
-use crate::visitor::Interim;
 
 /// The prefix of a home daemon's name among the upstreams of a request's tries.
 pub(super) const HOME_SCHEME: &str = "home:";
 /// A home that waits for the origin says so at least this often.
 const KEEP_ALIVE_MAX: Duration = Duration::from_secs(1);
-/// So many interim responses may wait to be relayed; more are dropped.
+/// The most interim responses that wait to be relayed. Further ones are dropped.
 const INTERIMS_MAX: usize = 16;
 
 /// Which home a request goes to, and why.
@@ -91,9 +91,9 @@ impl Fetcher {
         }
         let home = cluster.home(key.hash, route.slice, self.reach(context))?;
         let permit = cluster.fills_out.clone().try_acquire_owned().ok()?;
-        let (errand, is_shielded) = (context.request.to_wire(head), context.role.is_shielded);
-        let request = HomeRequest { applied: cluster.applied(), errand, is_refresh: route.is_refresh, is_shielded };
-        let frame = encode(&(request, WireFields::of(&details::to_headers(&head.extensions))));
+        let (routed, is_shielded) = (context.request.to_wire(head), context.role.is_shielded);
+        let request = HomeRequest { applied: cluster.applied(), routed, is_refresh: route.is_refresh, is_shielded };
+        let frame = encode(&(request, WireHeaders::of(&details::to_headers(&head.extensions))));
         // The home may try several upstreams, each for as long as this daemon would.
         let transfer = &context.request.origin.spec.transfer;
         let limit = (transfer.connect_timeout + transfer.first_byte_timeout) * transfer.tries.max(1) + cluster.options.home_wait * 2;
@@ -110,12 +110,12 @@ impl Fetcher {
         };
 
         let (mut response, ()) = Response::new(()).into_parts();
-        (response.status, response.headers) = (StatusCode::from_u16(sent.status).ok()?, sent.fields.read()?);
+        (response.status, response.headers) = (StatusCode::from_u16(sent.status).ok()?, sent.headers.read()?);
         response.extensions = details::from_headers(&details.read()?);
-        // An event stream may be silent and open for hours.
+        // An event stream may be idle and open for hours.
         let is_open_ended = is_event_stream(&response.headers);
-        let silence = (!is_open_ended).then_some(transfer.between_bytes_timeout);
-        let mut body = read_body(channel, (!is_open_ended).then_some(permit), silence, sent.length);
+        let idle_timeout = (!is_open_ended).then_some(transfer.between_bytes_timeout);
+        let mut body = read_body(channel, (!is_open_ended).then_some(permit), idle_timeout, sent.length);
         if let Some(copy) = sent.copy {
             response.extensions.insert(HomeCopy { age: copy.age.saturating_add(home.round_trip.unwrap_or_default()), ..copy });
             let mut resume = Resume::new(self, context, ResumeCause::HomeLost, response.status, &response.headers, sent.length);
@@ -134,7 +134,7 @@ async fn exchange(
     home: &CacheMember,
     request: Bytes,
     sending: &Sending,
-) -> Option<Result<(HomeHead, WireFields, Box<dyn PeerChannel>), UpstreamError>> {
+) -> Option<Result<(HomeHead, WireHeaders, Box<dyn PeerChannel>), UpstreamError>> {
     let mut deadline = Instant::now() + cluster.options.home_wait;
     let mut channel = tokio::time::timeout_at(deadline, cluster.peers.open(home.node)).await.ok()??;
     tokio::time::timeout_at(deadline, channel.send(request)).await.ok()??;
@@ -154,24 +154,24 @@ async fn exchange(
 fn read_body(
     channel: Box<dyn PeerChannel>,
     permit: Option<OwnedSemaphorePermit>,
-    silence: Option<Duration>,
+    idle_timeout: Option<Duration>,
     length: Option<u64>,
 ) -> ResponseBody {
     let frames = stream::try_unfold(Some((channel, permit)), move |state| async move {
         let Some((mut channel, permit)) = state else { return Ok(None) };
-        let piece = receive(&mut *channel, silence).await?;
+        let piece = receive(&mut *channel, idle_timeout).await?;
         if !piece.is_empty() {
             return Ok(Some((Frame::data(piece), Some((channel, permit)))));
         }
-        let trailers = decode::<WireFields>(&receive(&mut *channel, silence).await?).and_then(|trailers| trailers.read());
+        let trailers = decode::<WireHeaders>(&receive(&mut *channel, idle_timeout).await?).and_then(|trailers| trailers.read());
         Ok(trailers.filter(|trailers| !trailers.is_empty()).map(|trailers| (Frame::trailers(trailers), None)))
     });
     stream_body(frames.boxed(), length)
 }
 
-async fn receive(channel: &mut dyn PeerChannel, silence: Option<Duration>) -> Result<Bytes, BodyError> {
-    let frame = match silence {
-        Some(silence) => timeout(silence, channel.receive()).await.map_err(|_| BodyError::Silent)?,
+async fn receive(channel: &mut dyn PeerChannel, idle_timeout: Option<Duration>) -> Result<Bytes, BodyError> {
+    let frame = match idle_timeout {
+        Some(idle_timeout) => timeout(idle_timeout, channel.receive()).await.map_err(|_| BodyError::Silent)?,
         None => channel.receive().await,
     };
     frame.ok_or_else(|| BodyError::Origin("the connection to the home daemon was lost".to_owned()))
@@ -183,19 +183,19 @@ struct RelayedInterims(mpsc::Sender<HomeEvent>);
 impl Interim for RelayedInterims {
     fn send(&self, status: StatusCode, headers: HeaderMap) -> BoxFuture<'_, ()> {
         // All interim responses are optional.
-        let _ = self.0.try_send(HomeEvent::Interim { status: status.as_u16(), headers: WireFields::of(&headers) });
+        let _ = self.0.try_send(HomeEvent::Interim { status: status.as_u16(), headers: WireHeaders::of(&headers) });
         Box::pin(std::future::ready(()))
     }
 }
 
 impl Proxy {
     /// Serves another daemon's miss. `None` if that daemon has to go to the origin itself, which the end of the channel tells it.
-    pub async fn answer_channel(&self, mut channel: Box<dyn PeerChannel>) -> Option<()> {
+    pub async fn handle_peer_channel(&self, mut channel: Box<dyn PeerChannel>) -> Option<()> {
         let (pipeline, cluster) = (&self.0, self.0.cluster.get()?);
         let (permit, wait) = (cluster.fills_in.try_acquire().ok()?, cluster.options.home_wait);
-        let (request, details): (HomeRequest, WireFields) = decode(&timeout(wait, channel.receive()).await.ok()??)?;
-        let HomeRequest { applied, errand, is_refresh, is_shielded } = request;
-        let mut request = pipeline.table.load().take_over(errand)?;
+        let (request, details): (HomeRequest, WireHeaders) = decode(&timeout(wait, channel.receive()).await.ok()??)?;
+        let HomeRequest { applied, routed, is_refresh, is_shielded } = request;
+        let mut request = pipeline.table.load().take_over(routed)?;
         request.head.extensions = details::from_headers(&details.read()?);
         cluster.reaches(&applied).await.then_some(())?;
 
@@ -223,15 +223,15 @@ impl Proxy {
 }
 
 async fn send_response(channel: &mut dyn PeerChannel, (response, status): Served) -> Option<()> {
-    if status.answered_by == AnsweredBy::Daemon {
+    if status.result == CacheResult::Daemon {
         // A second request would only load an origin that has seen this one. One that was not reached may be in reach of the other daemon.
         let detail = status.detail.filter(|detail| OriginFailure::after_request(detail).is_some())?;
         return channel.send(encode(&HomeEvent::OriginFailed { detail: detail.to_owned() })).await;
     }
     let (head, mut body) = response.into_parts();
-    let (fields, length, copy) = (WireFields::of(&head.headers), body.size_hint().exact(), status.copy.map(|copy| *copy));
-    let details = WireFields::of(&details::to_headers(&head.extensions));
-    channel.send(encode(&HomeEvent::Response { head: HomeHead { status: head.status.as_u16(), fields, length, copy }, details })).await?;
+    let (headers, length, copy) = (WireHeaders::of(&head.headers), body.size_hint().exact(), status.copy.map(|copy| *copy));
+    let details = WireHeaders::of(&details::to_headers(&head.extensions));
+    channel.send(encode(&HomeEvent::Response { head: HomeHead { status: head.status.as_u16(), headers, length, copy }, details })).await?;
     let mut trailers = HeaderMap::new();
     while let Some(frame) = body.frame().await {
         let mut data = frame.ok()?.into_data().unwrap_or_else(|frame| {
@@ -243,5 +243,5 @@ async fn send_response(channel: &mut dyn PeerChannel, (response, status): Served
         }
     }
     channel.send(Bytes::new()).await?;
-    channel.send(encode(&WireFields::of(&trailers))).await
+    channel.send(encode(&WireHeaders::of(&trailers))).await
 }

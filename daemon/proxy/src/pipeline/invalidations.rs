@@ -91,7 +91,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_url_is_missed_and_none_is_mistaken_while_its_set_has_room(
+        fn no_url_is_missed_and_there_is_no_false_positive_until_its_set_is_full(
             before in prop::collection::vec(0..12_u128, 0..30),
             since in prop::collection::vec(0..12_u128, 0..30),
         ) {

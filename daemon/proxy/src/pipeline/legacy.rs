@@ -20,13 +20,13 @@ impl Storage {
         if !knows_scheme || key.path.contains('&') || key.has_spelling() || request.origin.has_keyed_rule {
             return Vec::new();
         }
-        let Some(page) = self.cache.take_legacy(&key.legacy(request.names_scheme())).await else { return Vec::new() };
+        let Some(cached) = self.cache.take_legacy(&key.legacy(request.names_scheme())).await else { return Vec::new() };
         // A 304 may have copied one variant's body to another that has the same ETag.
         let is_own = |variant: &Object| {
             let tag = variant.fields.get(ETAG);
-            tag.is_none() || page.variants.iter().filter(|other| other.fields.get(ETAG) == tag).count() == 1
+            tag.is_none() || cached.variants.iter().filter(|other| other.fields.get(ETAG) == tag).count() == 1
         };
-        let safe = page.variants.iter().rev().filter(|variant| is_own(variant) && is_shareable(context, variant));
+        let safe = cached.variants.iter().rev().filter(|variant| is_own(variant) && is_shareable(context, variant));
         safe.map(|variant| self.store(context, Object::clone(variant), since).unwrap_or_else(|_| variant.clone())).collect()
     }
 }
@@ -38,5 +38,5 @@ fn is_shareable(context: &FetchContext, variant: &Object) -> bool {
     headers.extend(variant.stored.surrogate_fields.clone());
     let received = variant.stored.received;
     let response = Answered { status: variant.status, fields: &headers, requested: received, received };
-    storing(&Asked { fields: &cookie, ..context.asked_whole() }, &response, context.options()).is_ok()
+    storing(&Asked { fields: &cookie, ..context.whole_request_view() }, &response, context.options()).is_ok()
 }

@@ -15,22 +15,22 @@ use tokio::time::Instant;
 
 use super::cache_status::CacheStatus;
 use super::hit::Hit;
-use super::outcome::{AnsweredBy, BodyEnd, Observer, Outcome, trace_id};
+use super::outcome::{BodyEnd, CacheResult, Observer, Outcome, trace_id};
 use crate::account::log_failed;
 use crate::body::{BodyError, ResponseBody};
-use crate::route::{DirectAnswer, RequestHead, Route, RoutedRequest};
-use crate::visitor::Visitor;
+use crate::client_info::ClientInfo;
+use crate::route::{DirectResponse, RequestHead, Route, RoutedRequest};
 
 /// Refusals that are logged as warnings, because no setting asked for them.
 const BAD_INPUT: [&str; 5] = ["bad-host", "host-conflict", "bad-target", "unknown-host", "loop"];
 
 /// The outcome of a request about which nothing else is known. Its status is nginx's for a client that left before the response.
-fn blank_outcome(now: WallMicros, method: &Method, target: Uri, traceparent: Option<&[u8]>, visitor: &Visitor) -> Outcome {
+fn blank_outcome(now: WallMicros, method: &Method, target: Uri, traceparent: Option<&[u8]>, client_info: &ClientInfo) -> Outcome {
     Outcome {
         began: now,
-        client: visitor.client,
-        version: visitor.version,
-        is_tls: visitor.is_tls,
+        client: client_info.client,
+        version: client_info.version,
+        is_tls: client_info.is_tls,
         method: method.clone(),
         target,
         origin: None,
@@ -38,7 +38,7 @@ fn blank_outcome(now: WallMicros, method: &Method, target: Uri, traceparent: Opt
         status: StatusCode::from_u16(499).expect("three digits"),
         bytes: 0,
         end: BodyEnd::Left,
-        answered_by: AnsweredBy::Daemon,
+        answered_by: CacheResult::Daemon,
         forwarded: None,
         not_stored: None,
         detail: None,
@@ -51,10 +51,17 @@ fn blank_outcome(now: WallMicros, method: &Method, target: Uri, traceparent: Opt
 }
 
 /// Reports a fresh hit: as a count, unless the observer wants each one.
-pub(super) fn log_hit(observer: &dyn Observer, head: &RequestHead<'_>, route: &Route<'_>, visitor: &Visitor, hit: &Hit, now: WallMicros) {
+pub(super) fn log_hit(
+    observer: &dyn Observer,
+    head: &RequestHead<'_>,
+    route: &Route<'_>,
+    client_info: &ClientInfo,
+    hit: &Hit,
+    now: WallMicros,
+) {
     let bytes = hit.body().filter(|_| head.method != Method::HEAD).map_or(0, |body| body.length);
     if !observer.wants_each_hit() {
-        return observer.glanced(route.origin, 1, bytes);
+        return observer.fast_path_hits(route.origin, 1, bytes);
     }
     observer.answered(Outcome {
         client: route.client(),
@@ -63,8 +70,8 @@ pub(super) fn log_hit(observer: &dyn Observer, head: &RequestHead<'_>, route: &R
         status: hit.status(),
         bytes,
         end: BodyEnd::Whole,
-        answered_by: AnsweredBy::Hit,
-        ..blank_outcome(now, head.method, route.public_url(head), head.headers.get("traceparent"), visitor)
+        answered_by: CacheResult::Hit,
+        ..blank_outcome(now, head.method, route.public_url(head), head.headers.get("traceparent"), client_info)
     });
 }
 
@@ -77,9 +84,13 @@ pub(super) struct RequestLog {
 }
 
 impl RequestLog {
-    pub(super) fn begin(observer: Arc<dyn Observer>, now: WallMicros, head: &Parts, visitor: &Visitor) -> Self {
+    pub(super) fn begin(observer: Arc<dyn Observer>, now: WallMicros, head: &Parts, client_info: &ClientInfo) -> Self {
         let traceparent = head.headers.get("traceparent").map(HeaderValue::as_bytes);
-        Self { observer, began: Instant::now(), outcome: Some(blank_outcome(now, &head.method, head.uri.clone(), traceparent, visitor)) }
+        Self {
+            observer,
+            began: Instant::now(),
+            outcome: Some(blank_outcome(now, &head.method, head.uri.clone(), traceparent, client_info)),
+        }
     }
 
     pub(super) fn routed(&mut self, request: &RoutedRequest) {
@@ -102,12 +113,12 @@ impl RequestLog {
     }
 
     /// As [`RequestLog::finish`], for a response by this daemon itself.
-    pub(super) fn finish_direct(mut self, direct: DirectAnswer) -> Response<ResponseBody> {
-        let DirectAnswer { response, reason, client, origin, rule } = direct;
+    pub(super) fn finish_direct(mut self, direct: DirectResponse) -> Response<ResponseBody> {
+        let DirectResponse { response, reason, client, origin, rule } = direct;
         if let Some(outcome) = &mut self.outcome {
             (outcome.client, outcome.origin, outcome.rule) = (client, origin, rule);
         }
-        self.finish(response, CacheStatus { detail: Some(reason), ..CacheStatus::of(AnsweredBy::Daemon) })
+        self.finish(response, CacheStatus { detail: Some(reason), ..CacheStatus::of(CacheResult::Daemon) })
     }
 
     /// Adds `Cache-Status` to the response, and follows its body to the end.
@@ -115,7 +126,7 @@ impl RequestLog {
         status.write(response.headers_mut());
         if let Some(outcome) = &mut self.outcome {
             outcome.status = response.status();
-            outcome.answered_by = status.answered_by;
+            outcome.answered_by = status.result;
             outcome.forwarded = status.forwarded;
             outcome.not_stored = status.not_stored;
             outcome.is_collapsed = status.is_collapsed;

@@ -9,7 +9,7 @@ use isochrone_ident::WallMicros;
 
 use super::cache_status::{CacheStatus, ttl};
 use super::context::FetchContext;
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::storage::{Checkpoint, Storage};
 use crate::cache::{Object, PackedObject};
 use crate::route::{Policy, RequestHead, Route};
@@ -36,7 +36,7 @@ pub(super) struct Miss {
     pub(super) reason: ForwardReason,
     /// The variant that this request may revalidate, or get while the origin fails. It never sees the others (I1).
     pub(super) selected: Option<Arc<Object>>,
-    /// The request headers that told the cached variants apart.
+    /// The request headers that distinguish the cached variants.
     pub(super) vary: Vec<HeaderName>,
     /// False if the cached responses have to be revalidated for every request.
     pub(super) is_collapsible: bool,
@@ -66,8 +66,8 @@ impl Storage {
             self.keyed_urls.insert(key.url_hash());
         }
         let since = self.checkpoint();
-        let variants = match self.cache.page(key) {
-            Some(page) => page.variants,
+        let variants = match self.cache.entry(key) {
+            Some(cached) => cached.variants,
             None if self.has_disk => Box::pin(self.read_disk(context, since)).await,
             None => Vec::new(),
         };
@@ -76,12 +76,12 @@ impl Storage {
 
     pub(super) fn lookup_in_memory(&self, context: &FetchContext) -> Lookup {
         let since = self.checkpoint();
-        self.choose_variant(context, self.cache.page(context.key()).map(|page| page.variants).unwrap_or_default(), since)
+        self.choose_variant(context, self.cache.entry(context.key()).map(|cached| cached.variants).unwrap_or_default(), since)
     }
 
     async fn read_disk(&self, context: &FetchContext, since: Checkpoint) -> Vec<Arc<Object>> {
-        match self.cache.recall(context.key()).await {
-            Some(page) => page.variants,
+        match self.cache.load_from_disk(context.key()).await {
+            Some(cached) => cached.variants,
             None => self.adopt_legacy(context, since).await,
         }
     }
@@ -92,30 +92,32 @@ impl Storage {
             self.remove(context.key());
             variants.clear();
         }
-        let (now, asked) = (self.now(), context.asked());
+        let (now, view) = (self.now(), context.request_view());
         let candidates: Vec<_> = variants.iter().map(|variant| candidate(variant)).collect();
         let miss = |reason| Miss {
             reason,
-            selected: select_variant(&asked, &candidates, context.options()).ok().map(|index| variants[index].clone()),
+            selected: select_variant(&view, &candidates, context.options()).ok().map(|index| variants[index].clone()),
             vary: variants.first().map(|variant| variant.stored.vary.clone()).unwrap_or_default(),
             is_collapsible: variants.first().is_none_or(|variant| is_collapsible(&variant.stored)),
             since,
         };
-        match choose(&asked, &candidates, now, context.options()) {
+        match choose(&view, &candidates, now, context.options()) {
             Choice::Reuse { index, refresh: is_stale, .. } => {
                 let (entry, role) = (variants[index].clone(), context.role);
                 // The other daemon has a stale entry of its own to serve.
                 if role.is_for_peer && (is_stale || role.is_refresh && is_near_expiry(&entry.stored, now)) {
                     return Lookup::Miss(miss(ForwardReason::Stale));
                 }
-                let mut status = CacheStatus { ttl: Some(ttl(&entry.stored, now)), ..CacheStatus::of(AnsweredBy::Hit) };
+                let mut status = CacheStatus { ttl: Some(ttl(&entry.stored, now)), ..CacheStatus::of(CacheResult::Hit) };
                 if is_stale {
-                    (status.answered_by, status.detail) = (AnsweredBy::Updating, Some("updating"));
+                    (status.result, status.detail) = (CacheResult::Updating, Some("updating"));
                 }
                 let refresh = (is_stale || self.is_hot(context, &entry.stored, now)).then(|| miss(ForwardReason::Stale));
                 Lookup::Hit { entry, status, refresh }
             }
-            Choice::Fetch(ForwardReason::UriMiss) if !self.is_uncacheable(context) => Lookup::Miss(miss(self.cache.absence(context.key()))),
+            Choice::Fetch(ForwardReason::UriMiss) if !self.is_uncacheable(context) => {
+                Lookup::Miss(miss(self.cache.miss_reason(context.key())))
+            }
             Choice::Validate { reason, .. } | Choice::Fetch(reason) => Lookup::Miss(miss(reason)),
             Choice::OnlyIfCached => Lookup::OnlyIfCached,
         }
@@ -127,7 +129,7 @@ impl Storage {
             // Among variants with different `Vary` headers, several may match.
             variants.iter().all(|variant| variant.varies_like(&variants[0])).then_some(())?;
             for variant in variants {
-                let matches = |all, name| Some(route.matches_variant(head, name, variant.asked_value(name))? && all);
+                let matches = |all, name| Some(route.matches_variant(head, name, variant.request_header_value(name))? && all);
                 if variant.vary().try_fold(true, matches)? {
                     return Some(variant.clone());
                 }

@@ -24,7 +24,7 @@ use super::fetch::Fetcher;
 use super::fill::Fill;
 use super::filters::CopyMaker;
 use super::lookup::{Lookup, Miss, candidate};
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::respond::{Found, Source, origin_failed};
 use super::slices::Slices;
 use super::storage::Storage;
@@ -34,7 +34,7 @@ use crate::cache::{Object, PurgeEpoch, Tag};
 use crate::planted::PlantedBug;
 use crate::upstream::UpstreamError;
 
-/// While a stale entry could stand in, a client waits this long for the start of the new body before it gets the new headers (I4).
+/// While a stale entry could be served instead, a client waits this long for the start of the new body before it gets the new headers (I4).
 const BODY_WAIT: Duration = Duration::from_millis(500);
 
 /// The state of the fetch and store phases.
@@ -56,7 +56,7 @@ impl MissHandler {
     /// Finds a response for a miss. `None` if the request has to be looked up again.
     pub(super) async fn handle(self: &Arc<Self>, context: &Arc<FetchContext>, miss: Miss, may_collapse: bool) -> Option<Found> {
         let paused = miss.selected.as_ref().and_then(|_| self.pauses.failure(context.key().hash));
-        if let Some(found) = paused.and_then(|failure| self.serve_stale(context, &miss, &failure, &CacheStatus::of(AnsweredBy::Stale))) {
+        if let Some(found) = paused.and_then(|failure| self.serve_stale(context, &miss, &failure, &CacheStatus::of(CacheResult::Stale))) {
             return Some(found);
         }
         if context.request.head.method == Method::HEAD || context.has_preconditions() {
@@ -107,14 +107,14 @@ impl MissHandler {
         Some(self.found(context, &miss, task.await.unwrap_or_else(lost)).await)
     }
 
-    /// Whether a purge that may have come before this request concerns a response that was requested at that epoch.
+    /// Whether a purge that may have come before this request matches a response that was requested at that epoch.
     fn is_purged(&self, context: &FetchContext, miss: &Miss, tags: &[Tag], epoch: PurgeEpoch) -> bool {
         let is_older = epoch < miss.since.epoch && !PlantedBug::JoinsOvertakenFill.is_planted();
         is_older && self.storage.cache.is_overtaken(context.key(), context.request.origin.id, tags, epoch)
     }
 
     async fn wait(self: &Arc<Self>, context: &Arc<FetchContext>, miss: &Miss, waiter: LockWaiter) -> Option<Found> {
-        let collapsed = |answered_by| CacheStatus { is_collapsed: true, ..CacheStatus::forwarded(answered_by, miss.reason) };
+        let collapsed = |result| CacheStatus { is_collapsed: true, ..CacheStatus::forwarded(result, miss.reason) };
         // A response that another request fetched passes the checks of a lookup.
         let is_for_us = |object: &Object| {
             !self.is_purged(context, miss, &object.tags, object.epoch)
@@ -124,14 +124,16 @@ impl MissHandler {
         match waiter.result().await {
             LockResult::Filling(fill) if is_for_us(&fill.head) => {
                 let reader = fill.body.reader(0, fill.length);
-                Some(self.unless_broken(context, miss, fill, reader, collapsed(AnsweredBy::Miss)).await)
+                Some(self.fill_or_stale(context, miss, fill, reader, collapsed(CacheResult::Miss)).await)
             }
             LockResult::Stored(entry) if is_for_us(&entry) => {
-                let answered_by = if miss.selected.is_some() { AnsweredBy::Revalidated } else { AnsweredBy::Miss };
-                Some((Source::Entry(entry, None), collapsed(answered_by)))
+                let result = if miss.selected.is_some() { CacheResult::Revalidated } else { CacheResult::Miss };
+                Some((Source::Entry(entry, None), collapsed(result)))
             }
             LockResult::Filling(_) | LockResult::Stored(_) | LockResult::LookUpAgain => None,
-            LockResult::Failed(failure) => Some(self.fail(context, miss, &failure, CacheStatus::forwarded(AnsweredBy::Stale, miss.reason))),
+            LockResult::Failed(failure) => {
+                Some(self.fail(context, miss, &failure, CacheStatus::forwarded(CacheResult::Stale, miss.reason)))
+            }
             // A response that was uncacheable for a client with cookies may be cacheable for this one.
             LockResult::Uncacheable { was_personal: true } if !context.is_personal() => None,
             LockResult::Uncacheable { .. } | LockResult::Pending => {
@@ -143,13 +145,13 @@ impl MissHandler {
     /// What the client that sent the upstream request gets.
     pub(super) async fn found(&self, context: &FetchContext, miss: &Miss, outcome: FetchOutcome) -> Found {
         let FetchOutcome { reply, own_headers, tries } = outcome;
-        let status = CacheStatus { own_headers, tries, ..CacheStatus::forwarded(AnsweredBy::Miss, miss.reason) };
+        let status = CacheStatus { own_headers, tries, ..CacheStatus::forwarded(CacheResult::Miss, miss.reason) };
         match reply {
-            Reply::Filling(fill, reader) => Box::pin(self.unless_broken(context, miss, fill, Some(reader), status)).await,
+            Reply::Filling(fill, reader) => Box::pin(self.fill_or_stale(context, miss, fill, Some(reader), status)).await,
             Reply::Sliced(entry, feed) => (Source::Entry(entry, Some(feed)), CacheStatus { is_stored: true, ..status }),
             Reply::Revalidated(entry, not_stored) => {
                 let status = CacheStatus {
-                    answered_by: AnsweredBy::Revalidated,
+                    result: CacheResult::Revalidated,
                     origin_status: Some(StatusCode::NOT_MODIFIED),
                     ttl: Some(ttl(&entry.stored, self.storage.now())),
                     is_stored: not_stored.is_none(),
@@ -164,7 +166,7 @@ impl MissHandler {
     }
 
     /// The fill, or the stale entry if the fill's body fails at its start.
-    async fn unless_broken(
+    async fn fill_or_stale(
         &self,
         context: &FetchContext,
         miss: &Miss,
@@ -183,7 +185,7 @@ impl MissHandler {
 
     /// Forwards a HEAD or a request with preconditions. A response to HEAD also updates the entry (RFC 9111 section 4.3.5).
     async fn forward(&self, context: &FetchContext, miss: &Miss) -> Found {
-        let status = CacheStatus::forwarded(AnsweredBy::Miss, miss.reason);
+        let status = CacheStatus::forwarded(CacheResult::Miss, miss.reason);
         match self.fetcher.send_as_sent(context).await {
             Ok(response) => {
                 if let Some(entry) = miss.selected.as_ref().filter(|_| context.request.head.method == Method::HEAD) {
@@ -219,15 +221,15 @@ impl MissHandler {
     }
 
     fn serve_stale(&self, context: &FetchContext, miss: &Miss, failure: &OriginFailure, status: &CacheStatus) -> Option<Found> {
-        let entry = self.stale_entry(context, miss, failure.accident())?;
+        let entry = self.stale_entry(context, miss, failure.kind())?;
         let (ttl, detail) = (Some(ttl(&entry.stored, self.storage.now())), Some(failure.detail()));
-        Some((Source::Entry(entry.clone(), None), CacheStatus { answered_by: AnsweredBy::Stale, ttl, detail, ..status.clone() }))
+        Some((Source::Entry(entry.clone(), None), CacheStatus { result: CacheResult::Stale, ttl, detail, ..status.clone() }))
     }
 
     /// The entry that may be served while the origin fails. Another daemon decides that by its own entries.
-    pub(super) fn stale_entry<'a>(&self, context: &FetchContext, miss: &'a Miss, accident: Accident) -> Option<&'a Arc<Object>> {
+    pub(super) fn stale_entry<'a>(&self, context: &FetchContext, miss: &'a Miss, failure_kind: Accident) -> Option<&'a Arc<Object>> {
         let entry = miss.selected.as_ref().filter(|_| !context.role.is_for_peer)?;
-        stand_in(&context.asked(), &[candidate(entry)], accident, self.storage.now(), context.options()).map(|_| entry)
+        stand_in(&context.request_view(), &[candidate(entry)], failure_kind, self.storage.now(), context.options()).map(|_| entry)
     }
 
     /// Refreshes an entry that was just served, unless it is being fetched, its last refresh failed just now, or too many are in flight.

@@ -62,10 +62,10 @@ use isochrone_edge::WallClock;
 use tokio::runtime::Handle;
 
 use crate::cache::{Cache, CacheOptions, CacheReport};
+use crate::client_info::{ClientInfo, NoInterim};
 use crate::cluster::CacheCluster;
-use crate::route::{Prepared, RoutedRequest, Table, TableFault, TableSettings};
+use crate::route::{Prepared, RoutedRequest, Table, TableError, TableSettings};
 use crate::upstream::{Net, UpstreamHealth, Upstreams};
-use crate::visitor::{NoInterim, Visitor};
 use access::AccessControl;
 use fetch::Fetcher;
 use filters::CopyMaker;
@@ -74,7 +74,7 @@ use respond::Responder;
 use slices::Slices;
 use storage::Storage;
 
-pub use outcome::{AnsweredBy, BodyEnd, NoObserver, Observer, Outcome};
+pub use outcome::{BodyEnd, CacheResult, NoObserver, Observer, Outcome};
 pub use why::{Why, WhyNotStored, WhyVariant};
 
 /// What a proxy is built from.
@@ -148,7 +148,7 @@ impl Proxy {
     ///
     /// # Errors
     /// Everything that is wrong with them. The active sites stay.
-    pub fn apply(&self, origins: &[OriginSpec]) -> Result<(), Vec<TableFault>> {
+    pub fn apply(&self, origins: &[OriginSpec]) -> Result<(), Vec<TableError>> {
         self.0.table.store(Arc::new(self.compile(origins)?));
         Ok(())
     }
@@ -157,7 +157,7 @@ impl Proxy {
     ///
     /// # Errors
     /// Everything that is wrong with them.
-    pub fn compile(&self, origins: &[OriginSpec]) -> Result<Table, Vec<TableFault>> {
+    pub fn compile(&self, origins: &[OriginSpec]) -> Result<Table, Vec<TableError>> {
         Table::recompile(origins, self.0.table_settings.clone(), self.table().origins())
     }
 
@@ -196,7 +196,7 @@ impl Proxy {
 
     /// Waits until the disk tier, if there is one, has written its queue. For a daemon that stops.
     pub async fn flush(&self) {
-        self.0.storage.cache.purges_kept().await;
+        self.0.storage.cache.sync_purges().await;
     }
 
     /// How full the cache is.
@@ -209,7 +209,7 @@ impl Proxy {
 impl Pipeline {
     /// Routes a GET for this URL as if it came from this machine.
     fn route_own(&self, url: &Uri) -> Option<Box<RoutedRequest>> {
-        match self.table.load().prepare(why::get(url, &HeaderMap::new())?, &own_visitor(url)) {
+        match self.table.load().prepare(why::get(url, &HeaderMap::new())?, &local_client(url)) {
             Prepared::Errand(request) => Some(request),
             Prepared::Answer(_) => None,
         }
@@ -217,9 +217,9 @@ impl Pipeline {
 }
 
 /// This machine as a client.
-fn own_visitor(url: &Uri) -> Visitor {
+fn local_client(url: &Uri) -> ClientInfo {
     let client = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    Visitor {
+    ClientInfo {
         peer: SocketAddr::new(client, 0),
         client,
         is_tls: url.scheme_str() == Some("https"),

@@ -22,6 +22,13 @@ pub trait Observer: Send + Sync + 'static {
     }
 
     /// Reports an origin's fast-path hits and their body bytes.
+    fn fast_path_hits(&self, origin: &Origin, hits: u64, bytes: u64) {
+        #[allow(deprecated)]
+        self.glanced(origin, hits, bytes);
+    }
+
+    /// The former name of [`Observer::fast_path_hits`], whose default calls this one.
+    #[deprecated(note = "renamed to `fast_path_hits`")]
     fn glanced(&self, _origin: &Origin, _hits: u64, _bytes: u64) {}
 }
 
@@ -39,7 +46,7 @@ impl Observer for NoObserver {
 
 /// The cache result: where a response came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum AnsweredBy {
+pub enum CacheResult {
     /// A fresh cached response.
     Hit,
     /// A stale cached response, served while it is revalidated.
@@ -56,7 +63,7 @@ pub enum AnsweredBy {
     Daemon,
 }
 
-impl AnsweredBy {
+impl CacheResult {
     /// The name in logs and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -109,7 +116,7 @@ pub struct Outcome {
     /// How the body ended.
     pub end: BodyEnd,
     /// Where the response came from.
-    pub answered_by: AnsweredBy,
+    pub answered_by: CacheResult,
     /// Why the request was forwarded to the origin.
     pub forwarded: Option<ForwardReason>,
     /// Why the origin's response was not stored, if that was known when the request finished.

@@ -15,21 +15,21 @@ use super::cache_status::CacheStatus;
 use super::context::FetchContext;
 use super::failure::OriginFailure;
 use super::fetch::{FetchResult, UpstreamResponse};
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::phases::Served;
 use super::respond::{Source, origin_failed, refusal};
 use super::storage::Checkpoint;
 use crate::body::{BodyError, RequestBody};
+use crate::client_info::{ClientInfo, UpgradeEnd};
 use crate::route::{RoutedRequest, Upgrade};
-use crate::visitor::{UpgradeEnd, Visitor};
 
 impl Pipeline {
     /// Streams a request to the origin, and its response back.
-    pub(super) async fn pass(&self, mut request: Box<RoutedRequest>, body: RequestBody, visitor: &Visitor) -> Served {
+    pub(super) async fn pass(&self, mut request: Box<RoutedRequest>, body: RequestBody, client_info: &ClientInfo) -> Served {
         let status =
-            CacheStatus::forwarded(AnsweredBy::Bypass, if request.uses_cache { ForwardReason::Method } else { ForwardReason::Bypass });
+            CacheStatus::forwarded(CacheResult::Bypass, if request.uses_cache { ForwardReason::Method } else { ForwardReason::Bypass });
         let client_end = request.head.extensions.remove::<UpgradeEnd>();
-        let context = FetchContext::for_client(request, visitor.interim.clone());
+        let context = FetchContext::for_client(request, client_info.interim.clone());
         let before = self.storage.checkpoint();
         let upload_error = (!body.is_end_stream()).then(Arc::<OnceLock<BodyError>>::default);
 
@@ -60,7 +60,7 @@ impl Pipeline {
             tokio::spawn(tunnel(client, origin));
         }
         let was_purged = self.storage.cache.epoch() != before.epoch;
-        for url in invalidated(&context.asked(), &response.answered()) {
+        for url in invalidated(&context.request_view(), &response.response_view()) {
             self.invalidate_url(&context.request, &url);
         }
         // The request's own invalidation is not one that its response could have missed.
@@ -95,7 +95,8 @@ impl Pipeline {
         let may_be_stored = request.uses_cache && request.head.method == Method::POST;
         // It may be in an encoding of this client's choice.
         let is_encoded = request.policy.is_compressed && response.head.headers.contains_key(http::header::CONTENT_ENCODING);
-        let Some(Ok(stored)) = (may_be_stored && !is_encoded).then(|| storing(&context.asked(), &response.answered(), context.options()))
+        let Some(Ok(stored)) =
+            (may_be_stored && !is_encoded).then(|| storing(&context.request_view(), &response.response_view(), context.options()))
         else {
             let status = CacheStatus { tries: response.tries, ..status };
             return self.responder.respond_uncached(context, Response::from_parts(response.head, response.body), status);
@@ -103,8 +104,8 @@ impl Pipeline {
         if !request.key.is_plain() {
             self.storage.keyed_urls.insert(request.key.url_hash());
         }
-        let own_headers = asker_fields(&response.answered(), context.options());
-        let status = CacheStatus { answered_by: AnsweredBy::Miss, own_headers, tries: response.tries.clone(), ..status };
+        let own_headers = asker_fields(&response.response_view(), context.options());
+        let status = CacheStatus { result: CacheResult::Miss, own_headers, tries: response.tries.clone(), ..status };
         let (fill, reader) = self.misses.start_fill(context, stored, response, since, None, false);
         let served = self.responder.respond(context, Source::Fill(fill, Some(reader)), status.clone()).await;
         served.unwrap_or_else(|| origin_failed(request, &OriginFailure::Status(StatusCode::BAD_GATEWAY), status))
@@ -134,11 +135,11 @@ impl Drop for UnfinishedRequest<'_> {
     }
 }
 
-/// Joins both ends of an upgraded connection until one closes. It has no timeout, because a WebSocket may be silent for hours.
+/// Joins both ends of an upgraded connection until one closes. It has no timeout, because a WebSocket may be idle for hours.
 async fn tunnel(client: UpgradeEnd, origin: OnUpgrade) {
     let (client, origin) = tokio::join!(client, origin);
     if let (Ok(mut client), Ok(origin)) = (client, origin) {
-        // An error on either side ends the tunnel, and there is nobody to report it to.
+        // An error on either side ends the tunnel, and there is no caller to report it to.
         drop(copy_bidirectional(&mut client, &mut TokioIo::new(origin)).await);
     }
 }

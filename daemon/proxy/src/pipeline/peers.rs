@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep};
 
 use super::context::{ClusterRole, FetchContext};
 use super::{Pipeline, Proxy};
-use crate::cluster::wire::{CacheCall, WireFields, WireKey, decode, encode};
+use crate::client_info::NoInterim;
+use crate::cluster::wire::{CacheCall, WireHeaders, WireKey, decode, encode};
 use crate::cluster::{CacheCluster, ClusterParts};
-use crate::route::{PageKey, RoutedRequest};
-use crate::visitor::NoInterim;
+use crate::route::{CacheKey, RoutedRequest};
 
 /// How many invalidated URLs are remembered, and how many bytes of them are sent with each heartbeat.
 const CHANGED_MAX: usize = 16_384;
@@ -40,7 +40,7 @@ impl ChangedUrls {
         recent.since.len() >= CHANGED_MAX || recent.since.contains_key(&url)
     }
 
-    fn insert(&self, key: &PageKey, is_for_others: bool) {
+    fn insert(&self, key: &CacheKey, is_for_others: bool) {
         let mut recent = lock(&self.0);
         if recent.since.len() < CHANGED_MAX {
             recent.since.insert(key.url_hash(), Instant::now());
@@ -66,7 +66,7 @@ impl Proxy {
         pipeline.cluster.get_or_init(|| {
             let cluster = CacheCluster::start(parts, storage.cache.clone(), storage.wall.clone(), pipeline.background.clone());
             pipeline.background.spawn(pipeline.clone().send_hints(cluster.clone()));
-            pipeline.background.spawn(pipeline.clone().follow_denied_sets(cluster.clone()));
+            pipeline.background.spawn(pipeline.clone().poll_denied_sets(cluster.clone()));
             cluster
         });
     }
@@ -78,13 +78,13 @@ impl Proxy {
     }
 
     /// Responds to another daemon's call. `None` before [`Proxy::join`], and for a call that this version does not know.
-    pub async fn answer_call(&self, from: NodeId, body: &[u8]) -> Option<Bytes> {
+    pub async fn handle_peer_call(&self, from: NodeId, body: &[u8]) -> Option<Bytes> {
         let (pipeline, cluster) = (&self.0, self.0.cluster.get()?);
         Some(match decode(body)? {
-            CacheCall::Push(entries) => encode(&cluster.answer_push(entries).await?),
-            CacheCall::Heartbeat { applied, lease } => encode(&cluster.answer_heartbeat(from, &applied, lease)),
+            CacheCall::Push(entries) => encode(&cluster.handle_push(entries).await?),
+            CacheCall::Heartbeat { applied, lease } => encode(&cluster.handle_heartbeat(from, &applied, lease)),
             CacheCall::Hints { changed, spent } => {
-                for key in changed.into_iter().map(PageKey::from_wire) {
+                for key in changed.into_iter().map(CacheKey::from_wire) {
                     pipeline.fetcher.changed.insert(&key, false);
                     pipeline.storage.invalidate(&key, self.table().origin_of(&key.host).is_some_and(|origin| origin.has_key_parts));
                 }
@@ -93,7 +93,7 @@ impl Proxy {
                 }
                 Bytes::new()
             }
-            CacheCall::Why { url, fields } => self.why_here(&url.parse().ok()?, &fields.read()?).to_string().into(),
+            CacheCall::Why { url, headers } => self.why_here(&url.parse().ok()?, &headers.read()?).to_string().into(),
             CacheCall::Warm { url } => Box::pin(pipeline.warm(&url.parse().ok()?)).await.to_string().into(),
         })
     }
@@ -103,10 +103,10 @@ impl Proxy {
     }
 
     /// [`Proxy::why`] from every daemon, this one first. Each result has `region` and `node`, and may be an `error`.
-    pub async fn why_everywhere(&self, url: &Uri, fields: &HeaderMap) -> Vec<Value> {
-        let call = CacheCall::Why { url: url.to_string(), fields: WireFields::of(fields) };
+    pub async fn why_everywhere(&self, url: &Uri, headers: &HeaderMap) -> Vec<Value> {
+        let call = CacheCall::Why { url: url.to_string(), headers: WireHeaders::of(headers) };
         let deadline = self.0.cluster.get().map(|cluster| cluster.options.lease / 2).unwrap_or_default();
-        self.everywhere(&call, deadline, async { self.why_here(url, fields) }).await
+        self.everywhere(&call, deadline, async { self.why_here(url, headers) }).await
     }
 
     /// Makes every daemon fetch a URL through its home, so that the origin gets one request. Returns `status` and `cached` for each daemon, or
@@ -114,7 +114,7 @@ impl Proxy {
     pub async fn warm_everywhere(&self, url: &Uri) -> Vec<Value> {
         let deadline = self.0.route_own(url).map(|request| request.origin.spec.transfer.first_byte_timeout).unwrap_or_default();
         let here = async {
-            let timed_out = |_| json!({ "error": "it takes longer than the origin's first_byte_timeout" });
+            let timed_out = |_| json!({ "error": "timed out after the origin's first_byte_timeout" });
             tokio::time::timeout(deadline, Box::pin(self.0.warm(url))).await.unwrap_or_else(timed_out)
         };
         self.everywhere(&CacheCall::Warm { url: url.to_string() }, deadline, here).await
@@ -125,7 +125,7 @@ impl Proxy {
         let (mut others, own) = tokio::join!(cluster.call_all(call, deadline), here);
         others.sort_by(|a, b| a.0.region.cmp(&b.0.region));
         let parse = |reply: Option<Bytes>| serde_json::from_slice(&reply?).ok().filter(Value::is_object);
-        let others = others.into_iter().map(|(member, reply)| (member, parse(reply).unwrap_or_else(|| json!({ "error": "no answer" }))));
+        let others = others.into_iter().map(|(member, reply)| (member, parse(reply).unwrap_or_else(|| json!({ "error": "no response" }))));
         let all = [(cluster.me.clone(), own)].into_iter().chain(others).map(|(member, mut result)| {
             result["region"] = json!(member.region);
             result["node"] = member.node.to_string().into();
@@ -151,7 +151,7 @@ impl Pipeline {
         loop {
             sleep(cluster.options.heartbeat).await;
             cluster.adopt_members();
-            is_isolated = cluster.tell_isolation(is_isolated);
+            is_isolated = cluster.report_isolation(is_isolated);
             let (changed, spent) = (self.fetcher.changed.take_unsent(lease), self.access.take_spent());
             if !changed.is_empty() || !spent.is_empty() {
                 let cluster = cluster.clone();
@@ -160,7 +160,7 @@ impl Pipeline {
         }
     }
 
-    async fn follow_denied_sets(self: Arc<Self>, cluster: Arc<CacheCluster>) {
+    async fn poll_denied_sets(self: Arc<Self>, cluster: Arc<CacheCluster>) {
         loop {
             self.access.reload_denied_sets(&self.table.load_full(), &cluster).await;
             sleep(cluster.options.heartbeat).await;
@@ -169,7 +169,7 @@ impl Pipeline {
 
     async fn warm(&self, url: &Uri) -> Value {
         let Some(request) = self.route_own(url).filter(|request| request.uses_cache) else {
-            return json!({ "error": "its route does not use the cache" });
+            return json!({ "error": "the URL's route does not use the cache" });
         };
         let context = FetchContext::new(request, Arc::new(NoInterim), ClusterRole { is_shielded: true, ..ClusterRole::default() });
         let (mut response, status) = self.serve_cacheable(&context).await;

@@ -11,13 +11,13 @@ use super::context::FetchContext;
 use super::hit::Hit;
 use super::log::{RequestLog, log_hit};
 use super::lookup::Lookup;
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::respond::{Source, refusal};
 use super::{Pipeline, Proxy};
 use crate::body::{RequestBody, ResponseBody};
-use crate::front::{GlanceBody, SimpleRequest};
-use crate::route::{DirectAnswer, RequestHead, Route, RoutedRequest};
-use crate::visitor::Visitor;
+use crate::client_info::ClientInfo;
+use crate::front::{FastPathBody, SimpleRequest};
+use crate::route::{DirectResponse, RequestHead, Route, RoutedRequest};
 
 /// How often a request is looked up, if what it found or waited for turns out not to be for it. The last round takes no cache lock.
 const ROUNDS_MAX: usize = 3;
@@ -29,20 +29,20 @@ pub(super) type Served = (Response<ResponseBody>, CacheStatus);
 enum Start {
     Hit(Response<ResponseBody>),
     Routed(Box<RoutedRequest>, RequestLog),
-    Direct(Box<DirectAnswer>, RequestLog),
+    Direct(Box<DirectResponse>, RequestLog),
 }
 
 impl Proxy {
     /// Responds to a request.
-    pub async fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> Response<ResponseBody> {
+    pub async fn handle(&self, request: Request<RequestBody>, client_info: ClientInfo) -> Response<ResponseBody> {
         let pipeline = &self.0;
         let (head, body) = request.into_parts();
-        if let Some(form) = self.purge_form(&head, &visitor)
-            && let Some(response) = Box::pin(self.serve_purge(form, &head, &visitor)).await
+        if let Some(form) = self.purge_form(&head, &client_info)
+            && let Some(response) = Box::pin(self.serve_purge(form, &head, &client_info)).await
         {
             return response;
         }
-        let (request, log) = match pipeline.start(head, body.is_end_stream(), &visitor) {
+        let (request, log) = match pipeline.start(head, body.is_end_stream(), &client_info) {
             Start::Hit(response) => return response,
             Start::Direct(direct, log) => return log.finish_direct(*direct),
             Start::Routed(request, log) => (request, log),
@@ -50,37 +50,37 @@ impl Proxy {
         let is_cacheable = request.uses_cache && matches!(request.head.method, Method::GET | Method::HEAD) && body.is_end_stream();
         let (response, status) = match pipeline.access.admit(&request, is_cacheable).await {
             Err(denial) => denial.respond(&request),
-            Ok(_) if !is_cacheable => Box::pin(pipeline.pass(request, body, &visitor)).await,
-            Ok(admission) => admission.mark(pipeline.serve_cacheable(&FetchContext::for_client(request, visitor.interim)).await),
+            Ok(_) if !is_cacheable => Box::pin(pipeline.pass(request, body, &client_info)).await,
+            Ok(admission) => admission.mark(pipeline.serve_cacheable(&FetchContext::for_client(request, client_info.interim)).await),
         };
         log.finish(response, status)
     }
 
     /// Runs the phases of a request that is still in the connection's buffer, as far as they need no waiting: see
-    /// [`crate::front::Answerer::glance`]. If the result is `None`, nothing was counted or logged.
-    pub fn glance(&self, request: &SimpleRequest<'_>, visitor: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
+    /// [`crate::front::RequestHandler::try_fast_path`]. If the result is `None`, nothing was counted or logged.
+    pub fn try_fast_path(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         let table = self.0.table.load();
         let request = RequestHead::of_simple(request);
-        let route = table.route(&request, visitor).ok()?;
-        let hit = self.0.fresh_hit(&request, &route, visitor)?;
+        let route = table.route(&request, client_info).ok()?;
+        let hit = self.0.fresh_hit(&request, &route, client_info)?;
         hit.write_head(route.policy(), head);
-        Some(hit.glance_body())
+        Some(hit.fast_path_body())
     }
 }
 
 impl Pipeline {
     /// The route and cache key phases, and all the others for a fresh hit.
-    fn start(&self, parts: Parts, is_bodiless: bool, visitor: &Visitor) -> Start {
+    fn start(&self, parts: Parts, is_bodiless: bool, client_info: &ClientInfo) -> Start {
         let table = self.table.load();
         let head = RequestHead::of(&parts);
-        let route = table.route(&head, visitor);
+        let route = table.route(&head, client_info);
         if let Ok(route) = &route
             && is_bodiless
-            && let Some(hit) = self.fresh_hit(&head, route, visitor)
+            && let Some(hit) = self.fresh_hit(&head, route, client_info)
         {
             return Start::Hit(hit.response(route.policy(), head.method));
         }
-        let mut log = RequestLog::begin(self.observer.clone(), self.storage.now(), &parts, visitor);
+        let mut log = RequestLog::begin(self.observer.clone(), self.storage.now(), &parts, client_info);
         let host = parts.headers.get(http::header::HOST).cloned();
         match route.and_then(|route| table.upstream_request(route, parts)) {
             Ok(request) => {
@@ -96,7 +96,7 @@ impl Pipeline {
 
     /// The access, lookup and log phases on the borrowed request. `None` if any of them has to wait or refuses, or if the response is more
     /// than a fresh entry or its 304. [`Pipeline::serve_cacheable`] then gives the same result for a hit, only slower.
-    fn fresh_hit(&self, head: &RequestHead<'_>, route: &Route<'_>, visitor: &Visitor) -> Option<Hit> {
+    fn fresh_hit(&self, head: &RequestHead<'_>, route: &Route<'_>, client_info: &ClientInfo) -> Option<Hit> {
         let is_plain = route.uses_cache && head.is_read() && !head.summary.is_complex;
         if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || !self.access.allows_at_once(route) {
             return None;
@@ -105,7 +105,7 @@ impl Pipeline {
         let hit = Hit::select(self.storage.fresh_entry(head, route, now)?, head, route.policy(), now)?;
         // The rate limit comes last, so that a request is not counted here and again on the slow path.
         self.access.charge_at_once(route).then_some(())?;
-        log_hit(&*self.observer, head, route, visitor, &hit, now);
+        log_hit(&*self.observer, head, route, client_info, &hit, now);
         Some(hit)
     }
 
@@ -133,7 +133,7 @@ impl Pipeline {
             }
         }
         // The file changed upstream in every round.
-        let status = CacheStatus::forwarded(AnsweredBy::Miss, isochrone_freshness::ForwardReason::Partial);
+        let status = CacheStatus::forwarded(CacheResult::Miss, isochrone_freshness::ForwardReason::Partial);
         let (response, status) = Box::pin(self.misses.forward_uncached(context, status)).await;
         self.responder.respond_uncached(context, response, status)
     }

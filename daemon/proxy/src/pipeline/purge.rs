@@ -9,17 +9,17 @@ use super::Proxy;
 use super::log::RequestLog;
 use crate::body::{self, ResponseBody};
 use crate::cache::{Purge, PurgeBatch, PurgeEpoch};
+use crate::client_info::ClientInfo;
 use crate::cluster::{PurgeProgress, PurgeReceipt};
-use crate::route::{DirectAnswer, Headers, PurgeForm};
-use crate::visitor::Visitor;
+use crate::route::{DirectResponse, Headers, PurgeForm};
 
 impl PurgeReceipt {
     /// The header that reports the purge's epoch to a CMS, and how many regions have applied it.
     #[must_use]
-    pub fn field(&self) -> (HeaderName, HeaderValue) {
-        let lacking = self.regions.iter().filter(|region| !region.is_applied()).count();
+    pub fn header(&self) -> (HeaderName, HeaderValue) {
+        let unconfirmed = self.regions.iter().filter(|region| !region.is_applied()).count();
         let all = self.regions.len().max(1);
-        let text = format!("epoch={}; regions={}/{all}", self.epoch.0, all - lacking);
+        let text = format!("epoch={}; regions={}/{all}", self.epoch.0, all - unconfirmed);
         (HeaderName::from_static("isochrone-purge"), HeaderValue::try_from(text).expect("the text is ASCII"))
     }
 }
@@ -49,30 +49,30 @@ impl Proxy {
 
     async fn purge_alone(&self, batch: &PurgeBatch) -> PurgeReceipt {
         let epoch = self.0.storage.cache.purge_numbered(batch, PurgeEpoch::default(), self.0.storage.now()).epoch;
-        self.0.storage.cache.purges_kept().await;
+        self.0.storage.cache.sync_purges().await;
         PurgeReceipt { epoch, is_settled: true, regions: Vec::new() }
     }
 
     /// Whether a request asks for a purge, in any of the forms that plugins use.
     #[must_use]
-    pub fn is_purge(&self, head: &Parts, visitor: &Visitor) -> bool {
-        self.purge_form(head, visitor).is_some()
+    pub fn is_purge(&self, head: &Parts, client_info: &ClientInfo) -> bool {
+        self.purge_form(head, client_info).is_some()
     }
 
-    pub(super) fn purge_form(&self, head: &Parts, visitor: &Visitor) -> Option<PurgeForm> {
-        self.0.table.load().purge_form(head, visitor)
+    pub(super) fn purge_form(&self, head: &Parts, client_info: &ClientInfo) -> Option<PurgeForm> {
+        self.0.table.load().purge_form(head, client_info)
     }
 
     /// Responds to a purge request, which never goes to an origin. Returns `None` for a refresh, which continues as a GET.
-    pub(super) async fn serve_purge(&self, form: PurgeForm, head: &Parts, visitor: &Visitor) -> Option<Response<ResponseBody>> {
+    pub(super) async fn serve_purge(&self, form: PurgeForm, head: &Parts, client_info: &ClientInfo) -> Option<Response<ResponseBody>> {
         let (table, began) = (self.table(), self.0.storage.now());
-        let response = match table.purge_request(head, visitor) {
+        let response = match table.purge_request(head, client_info) {
             Ok(batch) => {
                 let receipt = self.purge_for_plugin(batch).await;
                 let mut response = Response::new(body::whole("purged\n".into()));
                 let headers = [(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")];
                 response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
-                response.headers_mut().extend([receipt.field()]);
+                response.headers_mut().extend([receipt.header()]);
                 (form == PurgeForm::Purge).then_some(response)?
             }
             Err(refusal) => {
@@ -80,9 +80,9 @@ impl Proxy {
                 *refusal
             }
         };
-        let mut log = RequestLog::begin(self.0.observer.clone(), began, head, visitor);
+        let mut log = RequestLog::begin(self.0.observer.clone(), began, head, client_info);
         log.set_host(head.headers.get(header::HOST));
-        let client = table.client_of(Headers::Map(&head.headers), visitor);
-        Some(log.finish_direct(DirectAnswer { response, reason: "purge", client, origin: None, rule: None }))
+        let client = table.client_of(Headers::Map(&head.headers), client_info);
+        Some(log.finish_direct(DirectResponse { response, reason: "purge", client, origin: None, rule: None }))
     }
 }

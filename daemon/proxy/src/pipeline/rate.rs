@@ -16,7 +16,7 @@ use tokio::time::Instant;
 const SETS: usize = 16_384;
 const WAYS: usize = 4;
 /// The most clients reported to the peers per heartbeat.
-const TOLD_MAX: usize = 16_384;
+const REPORTED_MAX: usize = 16_384;
 
 /// Maps a client's hash to its theoretical arrival time, in nanoseconds since `began`.
 pub(super) struct RateTable {
@@ -48,7 +48,7 @@ impl RateTable {
         })?;
         if limit.is_cluster_wide {
             let mut spent = lock(&self.spent);
-            if spent.len() < TOLD_MAX || spent.contains_key(&client) {
+            if spent.len() < REPORTED_MAX || spent.contains_key(&client) {
                 spent.entry(client).and_modify(|sum| *sum = sum.saturating_add(cost)).or_insert(cost);
             }
         }

@@ -16,7 +16,7 @@ use super::failure::OriginFailure;
 use super::fetch::Fetcher;
 use super::fill::{Fill, FillReader};
 use super::filters::{CopyMaker, compress_stream, restore_client_etag};
-use super::outcome::AnsweredBy;
+use super::outcome::CacheResult;
 use super::phases::Served;
 use super::resume::{Resume, ResumeCause};
 use super::slices::{Feed, Slices};
@@ -63,7 +63,7 @@ impl Responder {
     }
 
     pub(super) fn respond_uncached(&self, context: &FetchContext, response: Response<ResponseBody>, status: CacheStatus) -> Served {
-        if status.answered_by == AnsweredBy::Daemon {
+        if status.result == CacheResult::Daemon {
             return (response, status);
         }
         let (mut head, body) = response.into_parts();
@@ -72,7 +72,7 @@ impl Responder {
     }
 
     fn respond_from_entry(&self, context: &FetchContext, entry: &Object, mut status: CacheStatus) -> Option<Served> {
-        let (mut head, mut part) = self.head_of(context, &context.asked(), entry, Some(entry.body.length), &mut status)?;
+        let (mut head, mut part) = self.head_of(context, &context.request_view(), entry, Some(entry.body.length), &mut status)?;
         let mut stored = entry.body.clone();
         if context.request.policy.is_compressed && is_compressible(&entry.fields, &entry.body) {
             vary_by_encoding(&mut head.headers);
@@ -81,7 +81,7 @@ impl Responder {
                 && context.range().is_none()
                 && let Some(copy) = self.copies.best_copy(context, entry)
             {
-                let unconditional = Asked { fields: context.whole_headers(), ..context.asked() };
+                let unconditional = Asked { fields: context.whole_headers(), ..context.request_view() };
                 (head, part) = self.head_of(context, &unconditional, &copy, Some(copy.body.length), &mut status)?;
                 stored = copy.body;
             }
@@ -106,7 +106,7 @@ impl Responder {
         mut status: CacheStatus,
     ) -> Option<Served> {
         (status.is_stored, status.not_stored) = (fill.not_stored.is_none(), fill.not_stored);
-        let (mut head, part) = self.head_of(context, &context.asked(), &fill.head, fill.length, &mut status)?;
+        let (mut head, part) = self.head_of(context, &context.request_view(), &fill.head, fill.length, &mut status)?;
         if fill.head.stored.initial_age < Duration::from_secs(1) {
             // The client has it from the origin itself.
             head.headers.remove(AGE);
@@ -146,7 +146,7 @@ impl Responder {
         feed: Option<Arc<Feed>>,
         mut status: CacheStatus,
     ) -> Option<Served> {
-        let (head, part) = self.head_of(context, &context.asked(), entry, Some(set.length), &mut status)?;
+        let (head, part) = self.head_of(context, &context.request_view(), entry, Some(set.length), &mut status)?;
         let range = match part {
             BodyPart::Empty => return Some(finish(context, head, body::empty(), status)),
             BodyPart::Whole => 0..set.length,
@@ -157,7 +157,7 @@ impl Responder {
         if self.slices.has_all(&set, range.clone()) {
             resume.hash = None;
         } else if status.forwarded.is_none() {
-            (status.answered_by, status.forwarded) = (AnsweredBy::Miss, Some(ForwardReason::Partial));
+            (status.result, status.forwarded) = (CacheResult::Miss, Some(ForwardReason::Partial));
         }
         let length = range.end - range.start;
         let mut body = resume.wrap(self.slices.read(context, entry, set, range, feed)?);
@@ -176,7 +176,7 @@ impl Responder {
     fn head_of(
         &self,
         context: &FetchContext,
-        asked: &Asked<'_>,
+        view: &Asked<'_>,
         entry: &Object,
         length: Option<u64>,
         status: &mut CacheStatus,
@@ -187,13 +187,13 @@ impl Responder {
         head.extensions = details::from_headers(&entry.stored.surrogate_fields);
         head.headers.insert(AGE, HeaderValue::from(age.as_secs()));
         // Another daemon stores the response, unless it was renewed for its client only.
-        if context.role.is_for_peer && (status.answered_by != AnsweredBy::Revalidated || status.is_stored || status.is_collapsed) {
+        if context.role.is_for_peer && (status.result != CacheResult::Revalidated || status.is_stored || status.is_collapsed) {
             let mut stored = entry.stored.clone();
             details::take(&mut stored);
             head.headers.extend(stored.surrogate_fields);
             status.copy = Some(Box::new(HomeCopy { tags: entry.tags.clone(), age, lifetime: stored.lifetime }));
         }
-        let part = apply_conditions(asked, &mut head, length)?;
+        let part = apply_conditions(view, &mut head, length)?;
         Some((head, part))
     }
 }
@@ -212,12 +212,12 @@ fn finish(context: &FetchContext, mut head: response::Parts, body: ResponseBody,
 
 /// A refusal by this daemon. Clients see the explanation.
 pub(super) fn refusal(request: &RoutedRequest, status: StatusCode, detail: &'static str, explanation: &str) -> Served {
-    (request.fail(status, explanation), CacheStatus { detail: Some(detail), ..CacheStatus::of(AnsweredBy::Daemon) })
+    (request.fail(status, explanation), CacheStatus { detail: Some(detail), ..CacheStatus::of(CacheResult::Daemon) })
 }
 
 /// The error response for an origin that failed, with `Retry-After`.
 pub(super) fn origin_failed(request: &RoutedRequest, failure: &OriginFailure, status: CacheStatus) -> Served {
     let mut response = request.fail(failure.status(), failure.explanation());
     response.headers_mut().entry(RETRY_AFTER).or_insert(HeaderValue::from_static("5"));
-    (response, CacheStatus { answered_by: AnsweredBy::Daemon, detail: Some(failure.detail()), ..status })
+    (response, CacheStatus { result: CacheResult::Daemon, detail: Some(failure.detail()), ..status })
 }

@@ -13,7 +13,7 @@ use metrics::counter;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::context::{FetchContext, range_header};
-use super::delivery::{BodyCursor, cut, stream_body};
+use super::delivery::{BodyCursor, slice_body, stream_body};
 use super::fetch::{Fetcher, UpstreamResponse};
 use crate::body::{BodyError, ResponseBody};
 use crate::message::PreferredUpstream;
@@ -127,12 +127,12 @@ impl Resume {
         if response.head.status == StatusCode::PARTIAL_CONTENT {
             let part = ContentRange::of_fields(&response.head.headers).filter(|part| Some(part.complete) == self.length);
             match part.filter(|part| part.bytes.start <= next && next + left <= part.bytes.end && self.is_same_file(&response)) {
-                Some(part) => return Ok(cut(response.body, next - part.bytes.start..next - part.bytes.start + left)),
+                Some(part) => return Ok(slice_body(response.body, next - part.bytes.start..next - part.bytes.start + left)),
                 None => response = self.fetch(HeaderMap::new()).await?,
             }
         }
         if response.head.status == StatusCode::OK && response.body.size_hint().exact() == self.length && self.is_same_file(&response) {
-            return Ok(cut(response.body, next..next + left));
+            return Ok(slice_body(response.body, next..next + left));
         }
         // Two servers may have the same file under different ETags. If it begins with all that the client has, the client gets that server's
         // file whole. That cannot be shown for a range, whose client has other parts of the file already.
@@ -147,7 +147,7 @@ impl Resume {
         if let Some(upstream) = &self.upstream {
             head.extensions.insert(upstream.clone());
         }
-        let fetched = self.fetcher.get(&self.context, head, self.context.sending_silently(), None).await;
+        let fetched = self.fetcher.get(&self.context, head, self.context.sending_without_interim(), None).await;
         let response = fetched.map_err(|failure| BodyError::Origin(failure.to_string()))?;
         match response.head.status {
             status if status.is_server_error() && status != self.status => Err(BodyError::Origin(format!("it responded with {status}"))),
@@ -158,7 +158,7 @@ impl Resume {
     /// Whether a response has the file's strong ETag, and is not a personalised version of it.
     fn is_same_file(&self, response: &UpstreamResponse) -> bool {
         let has = |index: usize| response.head.headers.get(&IDENTITY[index]) == self.identity[index].as_ref();
-        has(1) && has(3) && self.context.may_share_part(&response.answered())
+        has(1) && has(3) && self.context.may_share_part(&response.response_view())
     }
 
     /// Reads past the bytes that the client has, and returns the rest if they are the same. The first `compared` identity headers must agree.

@@ -16,14 +16,14 @@ use super::invalidations::{InvalidationCount, Invalidations, UrlFilter};
 use super::uses::UseCounts;
 use super::why::NotStoredLog;
 use crate::cache::{Cache, EncodedBody, Marker, Object, Purge, PurgeEpoch, PurgeWhat};
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// How long a file is fetched whole after its origin gave a slice that did not fit.
 const UNSLICED_TTL: Duration = Duration::from_secs(600);
 /// A marker is renewed at most this often, so that a popular uncacheable URL does not make all threads write to the same memory.
 const MARKER_RENEWAL: Duration = Duration::from_secs(1);
 
-/// What had happened when a request was sent. Its response is not stored if a later purge or invalidation concerns it.
+/// What had happened when a request was sent. Its response is not stored if a later purge or invalidation matches it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Checkpoint {
     pub(super) epoch: PurgeEpoch,
@@ -90,7 +90,7 @@ impl Storage {
         let mut stored = self.cache.store(key, object);
         // Another thread may have invalidated the URL between the check and the store.
         if is_invalidated() {
-            self.cache.forget(key);
+            self.cache.invalidate(key);
             stored = Err(NotStored::Purged);
         }
         self.changes.record(key.hash);
@@ -101,17 +101,17 @@ impl Storage {
     }
 
     /// Whether a key has an entry in memory or on disk.
-    pub(super) async fn is_cached(&self, key: &PageKey) -> bool {
-        self.cache.packed(key).is_some() || self.cache.recall(key).await.is_some()
+    pub(super) async fn is_cached(&self, key: &CacheKey) -> bool {
+        self.cache.packed(key).is_some() || self.cache.load_from_disk(key).await.is_some()
     }
 
-    pub(super) fn add_encoded(&self, key: &PageKey, object: &Object, copy: &EncodedBody) {
+    pub(super) fn add_encoded(&self, key: &CacheKey, object: &Object, copy: &EncodedBody) {
         self.cache.add_encoded(key, object, copy);
         self.changes.record(key.hash);
     }
 
     /// Changes or removes one variant, unless it has been replaced meanwhile.
-    pub(super) fn change_variant(&self, key: &PageKey, variant: &Object, change: impl Fn(Object) -> Option<Object>) {
+    pub(super) fn change_variant(&self, key: &CacheKey, variant: &Object, change: impl Fn(Object) -> Option<Object>) {
         let is_it = |other: &Object| other.stored.received == variant.stored.received && other.asked_fields == variant.asked_fields;
         self.cache
             .replace_variants(key, |all| all.into_iter().filter_map(|one| if is_it(&one) { change(one) } else { Some(one) }).collect());
@@ -119,15 +119,15 @@ impl Storage {
     }
 
     /// Removes the entries under one key. Requests that come later do not join its fills.
-    pub(super) fn remove(&self, key: &PageKey) {
-        self.cache.forget(key);
+    pub(super) fn remove(&self, key: &CacheKey) {
+        self.cache.invalidate(key);
         self.changes.record(key.hash);
         self.locks.release_all(key.hash);
     }
 
     /// Removes every entry of a URL, whatever else is in its key, and keeps responses in flight from being stored (I2). `has_key_parts` says
     /// whether the site's settings add parts to keys.
-    pub(super) fn invalidate(&self, key: &PageKey, has_key_parts: bool) {
+    pub(super) fn invalidate(&self, key: &CacheKey, has_key_parts: bool) {
         let url = key.url_hash();
         self.invalidations.record(url);
         key.plain_keys().iter().for_each(|plain| self.remove(plain));
@@ -147,8 +147,8 @@ impl Storage {
         self.not_stored.record(context.key().hash, reason, now);
         let is_transient =
             matches!(reason, NotStored::Truncated | NotStored::Aborted | NotStored::Purged | NotStored::Memory | NotStored::MinUses);
-        let is_clients_wish = reason == NotStored::NoStore && context.forbids_storing();
-        if !is_transient && !is_clients_wish {
+        let is_forbidden_by_client = reason == NotStored::NoStore && context.forbids_storing();
+        if !is_transient && !is_forbidden_by_client {
             self.cache.mark(&key, reason, now, ttl);
         }
     }
@@ -163,7 +163,7 @@ impl Storage {
     }
 
     /// Stops slicing a file for a while.
-    pub(super) fn mark_unsliced(&self, key: &PageKey) {
+    pub(super) fn mark_unsliced(&self, key: &CacheKey) {
         self.cache.mark(&marker_key(key, MarkerKind::Unsliced), NotStored::Truncated, self.now(), UNSLICED_TTL);
     }
 
@@ -173,10 +173,10 @@ impl Storage {
 }
 
 /// The key of the marker that says that a response is uncacheable.
-pub(super) fn uncacheable_key(key: &PageKey, is_personal: bool) -> PageKey {
+pub(super) fn uncacheable_key(key: &CacheKey, is_personal: bool) -> CacheKey {
     marker_key(key, if is_personal { MarkerKind::UncacheableWithCookies } else { MarkerKind::Uncacheable })
 }
 
-fn marker_key(key: &PageKey, kind: MarkerKind) -> PageKey {
+fn marker_key(key: &CacheKey, kind: MarkerKind) -> CacheKey {
     key.derived(kind as u128)
 }

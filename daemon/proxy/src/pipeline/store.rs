@@ -15,7 +15,7 @@ use isochrone_freshness::{
 
 use super::cache_lock::{CacheLock, LockResult};
 use super::context::{FetchContext, range_header};
-use super::delivery::{BodyPart, apply_conditions, cut, is_event_stream, measure};
+use super::delivery::{BodyPart, apply_conditions, is_event_stream, measure, slice_body};
 use super::failure::{OriginFailure, is_failure};
 use super::fetch::{FetchResult, UpstreamResponse};
 use super::fill::{Fill, FillReader};
@@ -35,7 +35,7 @@ use crate::upstream::Try;
 /// The most upstream requests for one miss. A retry follows only a response that is of no use to the client.
 const REQUESTS_MAX: usize = 3;
 
-/// What came of a fetch.
+/// The result of a fetch.
 pub(super) enum Reply {
     /// A response that is being stored. The reader keeps its beginning.
     Filling(Arc<Fill>, FillReader),
@@ -151,7 +151,7 @@ impl Fetch<'_> {
     async fn send(&self, plan: &Plan) -> FetchResult {
         let (context, fetcher) = (self.context, &self.handler.fetcher);
         let validators =
-            || self.miss.selected.as_ref().map(|entry| validation_fields(&context.asked(), &[candidate(entry)])).unwrap_or_default();
+            || self.miss.selected.as_ref().map(|entry| validation_fields(&context.request_view(), &[candidate(entry)])).unwrap_or_default();
         let mut head = context.upstream_get(match plan {
             Plan::AsSent => return fetcher.send_as_sent(context).await,
             Plan::Unconditional => HeaderMap::new(),
@@ -164,7 +164,7 @@ impl Fetch<'_> {
         // Requests that cannot be collapsed skip the home daemon.
         let is_refresh = self.is_background || context.role.is_refresh;
         let home = (*plan == Plan::Whole && self.lock.is_some()).then_some(HomeRoute { slice: 0, is_refresh });
-        let sending = if self.is_background { context.sending_silently() } else { context.sending() };
+        let sending = if self.is_background { context.sending_without_interim() } else { context.sending() };
         let mut response = Box::pin(fetcher.get(context, head, sending, home)).await?;
         let needs_length = !matches!(plan, Plan::Range(_)) && !self.is_background && context.range().is_some();
         if needs_length && response.head.status == StatusCode::OK && response.body.size_hint().exact().is_none() {
@@ -175,8 +175,8 @@ impl Fetch<'_> {
 
     fn decide(&mut self, plan: &Plan, response: UpstreamResponse, since: Checkpoint) -> Step {
         let (context, status) = (self.context, response.head.status);
-        let is_covered = || is_failure(status) && self.handler.stale_entry(context, self.miss, Accident::ServerError).is_some();
-        if self.is_background && status.is_server_error() || is_covered() {
+        let may_serve_stale = || is_failure(status) && self.handler.stale_entry(context, self.miss, Accident::ServerError).is_some();
+        if self.is_background && status.is_server_error() || may_serve_stale() {
             return Step::plain(Reply::Failed(OriginFailure::Status(status)));
         }
         if status == StatusCode::NOT_MODIFIED {
@@ -197,26 +197,26 @@ impl Fetch<'_> {
     /// Stores a response as it is, or passes it on.
     fn decide_whole(&mut self, plan: &Plan, response: UpstreamResponse, since: Checkpoint) -> Step {
         let (context, storage, length) = (self.context, &self.handler.storage, response.body.size_hint().exact());
-        let stored = match storable(context, &response.answered(), length) {
+        let stored = match storable(context, &response.response_view(), length) {
             Ok(stored) => stored,
             Err(reason) => {
-                self.refuse(reason, response.head.status, &response);
+                self.record_uncacheable(reason, response.head.status, &response);
                 return self.pass(plan, response, Some(reason));
             }
         };
         if let Some(part) = &stored.part {
             // Parts of a large file would only displace each other.
-            let lacks_range = deliver(&context.asked(), stored.status, &response.head.headers, None) == Delivery::Absent;
+            let lacks_range = deliver(&context.request_view(), stored.status, &response.head.headers, None) == Delivery::Absent;
             if lacks_range || part.complete >= SLICED_FROM_BYTES {
                 return self.pass(plan, response, Some(NotStored::Status));
             }
         }
         if *plan == Plan::AsSent && response.head.headers.contains_key(CONTENT_ENCODING) && context.request.policy.is_compressed {
-            // It is in this client's encoding, under which no other request would find it. The next request is sent for everybody.
+            // It is in this client's encoding, under which no other request would find it. The next request fetches a shareable response.
             storage.clear_uncacheable(context);
             return self.pass(plan, response, None);
         }
-        let own_headers = asker_fields(&response.answered(), context.options());
+        let own_headers = asker_fields(&response.response_view(), context.options());
         let serves_ranges = response.head.headers.get(ACCEPT_RANGES).is_some_and(|unit| unit.as_bytes().eq_ignore_ascii_case(b"bytes"));
         let set = length
             .filter(|_| serves_ranges && stored.status == StatusCode::OK)
@@ -244,11 +244,11 @@ impl Fetch<'_> {
         let mut whole = response.head.headers.clone();
         whole.remove(CONTENT_RANGE);
         whole.remove(CONTENT_LENGTH);
-        let as_whole = Answered { status: StatusCode::OK, fields: &whole, ..response.answered() };
+        let as_whole = Answered { status: StatusCode::OK, fields: &whole, ..response.response_view() };
         let stored = match storable(context, &as_whole, Some(part.complete)) {
             Ok(stored) => stored,
             Err(reason) => {
-                self.refuse(reason, StatusCode::OK, &response);
+                self.record_uncacheable(reason, StatusCode::OK, &response);
                 return self.pass(&plan, response, Some(reason));
             }
         };
@@ -269,11 +269,11 @@ impl Fetch<'_> {
     }
 
     fn decide_not_modified(&self, plan: &Plan, response: UpstreamResponse) -> Step {
-        let (context, answered) = (self.context, response.answered());
+        let (context, view) = (self.context, response.response_view());
         if *plan == Plan::AsSent {
             return self.pass(plan, response, None);
         }
-        let is_confirmed = |entry: &&Arc<Object>| confirmed(&context.asked(), &[candidate(entry)], &answered) == Confirmed::Stored(0);
+        let is_confirmed = |entry: &&Arc<Object>| confirmed(&context.request_view(), &[candidate(entry)], &view) == Confirmed::Stored(0);
         let Some(entry) = self.miss.selected.as_ref().filter(|_| *plan != Plan::Unconditional).filter(is_confirmed) else {
             return Step::Retry(if *plan == Plan::Unconditional { Plan::AsSent } else { Plan::Unconditional });
         };
@@ -283,14 +283,14 @@ impl Fetch<'_> {
             &response,
             if PlantedBug::RevalidationDatedAtItsEnd.is_planted() { self.handler.storage.checkpoint() } else { self.miss.since },
         );
-        let reply = match check_refresh(&context.asked_whole(), &candidate(entry), &answered, context.options()) {
+        let reply = match check_refresh(&context.whole_request_view(), &candidate(entry), &view, context.options()) {
             // If a purge has overtaken it, or memory is short, it is still right for the requests that came before.
             Ok(()) => Reply::Revalidated(
                 self.handler.storage.store(context, renewed.clone(), self.miss.since).unwrap_or_else(|_| renewed.into()),
                 None,
             ),
             Err(reason) => {
-                self.refuse(reason, entry.status, &response);
+                self.record_uncacheable(reason, entry.status, &response);
                 // The origin has a private version for this client, which the shared validator says nothing about (I1).
                 if context.is_personal() && !self.is_background && reason != NotStored::SetCookie && !context.forbids_storing() {
                     return Step::Retry(Plan::Unconditional);
@@ -298,7 +298,7 @@ impl Fetch<'_> {
                 Reply::Revalidated(renewed.into(), Some(reason))
             }
         };
-        Step::Done(reply, asker_fields(&answered, context.options()))
+        Step::Done(reply, asker_fields(&view, context.options()))
     }
 
     /// Gives a response to this client alone, with its own conditions and range applied if they were not sent upstream.
@@ -316,11 +316,11 @@ impl Fetch<'_> {
             if context.role.is_for_peer || !head.headers.contains_key(LAST_MODIFIED) {
                 headers.remove(IF_MODIFIED_SINCE);
             }
-            let asked = Asked { fields: &headers, ..context.asked() };
-            match apply_conditions(&asked, &mut head, body.size_hint().exact()) {
+            let view = Asked { fields: &headers, ..context.request_view() };
+            match apply_conditions(&view, &mut head, body.size_hint().exact()) {
                 Some(BodyPart::Whole) => {}
                 Some(BodyPart::Empty) => body = body::empty(),
-                Some(BodyPart::Range(range)) => body = cut(body, range),
+                Some(BodyPart::Range(range)) => body = slice_body(body, range),
                 None if is_own_range || !matches!(plan, Plan::Range(_)) => {}
                 None => return Step::Retry(Plan::AsSent),
             }
@@ -329,7 +329,7 @@ impl Fetch<'_> {
     }
 
     /// Records that a response is not stored, and what that means for the selected entry. A client's own headers never remove it (I1).
-    fn refuse(&self, reason: NotStored, status: StatusCode, response: &UpstreamResponse) {
+    fn record_uncacheable(&self, reason: NotStored, status: StatusCode, response: &UpstreamResponse) {
         let (context, storage) = (self.context, &self.handler.storage);
         if status != StatusCode::RANGE_NOT_SATISFIABLE {
             storage.record_not_stored(context, reason, response.received);
@@ -341,7 +341,7 @@ impl Fetch<'_> {
         match is_about_resource && !context.has_identity() && !context.forbids_storing() {
             true if entry.stored.is_fresh(response.received) => self.end_stale_window(),
             true => storage.change_variant(context.key(), entry, |_| None),
-            // The origin has answered, so `stale-while-revalidate` has served its purpose.
+            // The origin has responded, so `stale-while-revalidate` has served its purpose.
             false
                 if status.is_success()
                     && !entry.stored.stale_while_revalidate.is_zero()
@@ -403,9 +403,9 @@ impl Step {
 impl MissHandler {
     /// Lets the response to a HEAD renew or expire the entry (RFC 9111 section 4.3.5).
     pub(super) fn apply_head_response(&self, context: &FetchContext, entry: &Object, response: &UpstreamResponse, since: Checkpoint) {
-        let answered = response.answered();
-        match head_effect(&entry.fields, &answered) {
-            HeadEffect::Refresh if check_refresh(&context.asked_whole(), &candidate(entry), &answered, context.options()).is_ok() => {
+        let view = response.response_view();
+        match head_effect(&entry.fields, &view) {
+            HeadEffect::Refresh if check_refresh(&context.whole_request_view(), &candidate(entry), &view, context.options()).is_ok() => {
                 // If it is not stored, the next GET fetches it.
                 drop(self.storage.store(context, renew(context, entry, response, since), since));
             }
@@ -418,7 +418,7 @@ impl MissHandler {
     }
 }
 
-/// Whether a status says that the resource is no longer there for everybody.
+/// Whether a status says that the resource is no longer publicly available.
 fn is_withdrawal(status: StatusCode) -> bool {
     status.is_redirection() || matches!(status.as_u16(), 401 | 403 | 404 | 410 | 451)
 }
@@ -426,9 +426,9 @@ fn is_withdrawal(status: StatusCode) -> bool {
 /// The checks of the freshness crate, and the route's limits.
 fn storable(context: &FetchContext, response: &Answered<'_>, length: Option<u64>) -> Result<Stored, NotStored> {
     let stored = if PlantedBug::CookiesIgnoredWhenStoring.is_planted() {
-        storing(&Asked { fields: &HeaderMap::new(), ..context.asked_whole() }, response, context.options())?
+        storing(&Asked { fields: &HeaderMap::new(), ..context.whole_request_view() }, response, context.options())?
     } else {
-        storing(&context.asked_whole(), response, context.options())?
+        storing(&context.whole_request_view(), response, context.options())?
     };
     if length.is_some_and(|length| length > context.request.policy.object_bytes) || has_too_many_tags(response.fields) {
         return Err(NotStored::TooLarge);
@@ -439,7 +439,7 @@ fn storable(context: &FetchContext, response: &Answered<'_>, length: Option<u64>
 
 /// The entry for a response, without its body.
 pub(super) fn new_entry(context: &FetchContext, mut stored: Stored, response: &UpstreamResponse, since: Checkpoint) -> Object {
-    let mut fields = stored_fields(&response.answered(), context.options());
+    let mut fields = stored_fields(&response.response_view(), context.options());
     // A home daemon has taken the tags out of the headers already.
     let copy = response.head.extensions.get::<HomeCopy>();
     let tags = copy.map_or_else(|| take_tags(&mut fields), |copy| copy.tags.clone());
@@ -461,7 +461,7 @@ pub(super) fn new_entry(context: &FetchContext, mut stored: Stored, response: &U
 fn renew(context: &FetchContext, entry: &Object, response: &UpstreamResponse, since: Checkpoint) -> Object {
     let mut entry = entry.clone();
     let kept = details::take(&mut entry.stored);
-    entry.stored = refresh(&context.asked_whole(), &mut entry.fields, &response.answered(), &entry.stored, context.options());
+    entry.stored = refresh(&context.whole_request_view(), &mut entry.fields, &response.response_view(), &entry.stored, context.options());
     entry.stored.surrogate_fields.extend(kept);
     entry.stored.must_validate |= has_too_many_tags(&entry.fields);
     let copy = response.head.extensions.get::<HomeCopy>();

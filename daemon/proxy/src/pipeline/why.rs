@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::cache_status::ttl;
 use super::lookup::candidate;
 use super::storage::uncacheable_key;
-use super::{Proxy, own_visitor};
+use super::{Proxy, local_client};
 use crate::cache::{Content, Object};
 use crate::route::{Prepared, RouteTrace, shown_value};
 
@@ -23,7 +23,7 @@ pub struct Why {
     /// The routing decisions.
     #[serde(flatten)]
     pub route: RouteTrace,
-    /// What such a request would get now: `hit`, `stale, and refreshed meanwhile`, or the reason for forwarding it to the origin.
+    /// What such a request would get now: `hit`, `stale, refreshed in the background`, or the reason for forwarding it to the origin.
     pub next: String,
     /// The current purge epoch.
     pub epoch: u64,
@@ -68,15 +68,15 @@ pub struct WhyNotStored {
 impl Proxy {
     /// Reports on a GET of an absolute URL with these headers. `None` if no origin serves the host.
     #[must_use]
-    pub fn why(&self, target: &Uri, fields: &HeaderMap) -> Option<Why> {
+    pub fn why(&self, target: &Uri, headers: &HeaderMap) -> Option<Why> {
         let storage = &self.0.storage;
         let now = storage.now();
-        let head = get(target, fields)?;
-        let visitor = own_visitor(target);
+        let head = get(target, headers)?;
+        let client_info = local_client(target);
         let table = self.table();
         let mut why = Why {
-            route: table.trace(&head, &visitor),
-            next: "answered here".to_owned(),
+            route: table.trace(&head, &client_info),
+            next: "direct response".to_owned(),
             epoch: storage.cache.epoch().0,
             isolated: self.is_isolated(),
             variants: Vec::new(),
@@ -84,22 +84,22 @@ impl Proxy {
             not_stored: Vec::new(),
         };
         why.route.origin.as_ref()?;
-        let Prepared::Errand(request) = table.prepare(head, &visitor) else { return Some(why) };
-        let held = storage.cache.page(&request.key).map(|page| page.variants).unwrap_or_default();
-        let asked = Asked { method: &request.head.method, target: &request.target, fields: &request.head.headers };
-        why.next = match choose(&asked, &held.iter().map(|variant| candidate(variant)).collect::<Vec<_>>(), now, &request.policy.freshness)
-        {
-            _ if !request.uses_cache => "the origin is asked: bypass".to_owned(),
-            Choice::Reuse { refresh: false, .. } => "hit".to_owned(),
-            Choice::Reuse { refresh: true, .. } => "stale, and refreshed meanwhile".to_owned(),
-            Choice::Validate { reason, .. } => format!("the origin is asked whether it still holds: {}", reason.fwd()),
-            Choice::Fetch(reason) => format!("the origin is asked: {}", reason.fwd()),
-            Choice::OnlyIfCached => "refused: only-if-cached".to_owned(),
-        };
-        why.variants = held.iter().map(|object| WhyVariant::of(object, now)).collect();
+        let Prepared::Errand(request) = table.prepare(head, &client_info) else { return Some(why) };
+        let variants = storage.cache.entry(&request.key).map(|cached| cached.variants).unwrap_or_default();
+        let view = Asked { method: &request.head.method, target: &request.target, fields: &request.head.headers };
+        why.next =
+            match choose(&view, &variants.iter().map(|variant| candidate(variant)).collect::<Vec<_>>(), now, &request.policy.freshness) {
+                _ if !request.uses_cache => "forwarded to the origin: bypass".to_owned(),
+                Choice::Reuse { refresh: false, .. } => "hit".to_owned(),
+                Choice::Reuse { refresh: true, .. } => "stale, refreshed in the background".to_owned(),
+                Choice::Validate { reason, .. } => format!("revalidated with the origin: {}", reason.fwd()),
+                Choice::Fetch(reason) => format!("forwarded to the origin: {}", reason.fwd()),
+                Choice::OnlyIfCached => "refused: only-if-cached".to_owned(),
+            };
+        why.variants = variants.iter().map(|object| WhyVariant::of(object, now)).collect();
         why.uncacheable = storage
             .cache
-            .marker(&uncacheable_key(&request.key, is_personal(asked.fields, &request.policy.freshness)), now)
+            .marker(&uncacheable_key(&request.key, is_personal(view.fields, &request.policy.freshness)), now)
             .map(|marker| WhyNotStored::of(marker.reason, now, marker.until));
         why.not_stored = storage.not_stored.of(request.key.hash).map(|(reason, at)| WhyNotStored::of(reason, at, now)).collect();
         Some(why)
@@ -107,12 +107,12 @@ impl Proxy {
 }
 
 /// Builds a GET for `target` in the form that a listener would deliver.
-pub(super) fn get(target: &Uri, fields: &HeaderMap) -> Option<Parts> {
-    if fields.len() > crate::front::FrontLimits::FIELDS_MAX {
+pub(super) fn get(target: &Uri, headers: &HeaderMap) -> Option<Parts> {
+    if headers.len() > crate::front::FrontLimits::HEADERS_MAX {
         return None;
     }
     let mut head = Request::get(target.path_and_query()?.as_str()).body(()).ok()?.into_parts().0;
-    head.headers = fields.clone();
+    head.headers = headers.clone();
     head.headers.try_insert(HOST, HeaderValue::from_str(target.authority()?.as_str()).ok()?).ok()?;
     Some(head)
 }
@@ -140,7 +140,7 @@ impl WhyNotStored {
 }
 
 /// How many keys have their reasons recorded. Two that share a slot displace each other.
-const PAGES: usize = 4096;
+const SLOTS: usize = 4096;
 /// How many reasons are kept per key.
 const REASONS: usize = 3;
 
@@ -149,35 +149,35 @@ pub(super) struct NotStoredLog(Vec<Mutex<NotStoredReasons>>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct NotStoredReasons {
-    page: u128,
+    hash: u128,
     reasons: [Option<(NotStored, WallMicros)>; REASONS],
 }
 
 impl Default for NotStoredLog {
     fn default() -> Self {
-        Self((0..PAGES).map(|_| Mutex::default()).collect())
+        Self((0..SLOTS).map(|_| Mutex::default()).collect())
     }
 }
 
 impl NotStoredLog {
     /// Records a reason.
-    pub(super) fn record(&self, page: u128, reason: NotStored, now: WallMicros) {
-        let mut place = lock(self.place(page));
-        if place.page != page {
-            *place = NotStoredReasons { page, reasons: [None; REASONS] };
+    pub(super) fn record(&self, hash: u128, reason: NotStored, now: WallMicros) {
+        let mut slot = lock(self.slot(hash));
+        if slot.hash != hash {
+            *slot = NotStoredReasons { hash, reasons: [None; REASONS] };
         }
-        place.reasons.rotate_right(1);
-        place.reasons[0] = Some((reason, now));
+        slot.reasons.rotate_right(1);
+        slot.reasons[0] = Some((reason, now));
     }
 
     /// A key's reasons with their times, newest first.
-    fn of(&self, page: u128) -> impl Iterator<Item = (NotStored, WallMicros)> + use<> {
-        let place = *lock(self.place(page));
-        place.reasons.into_iter().flatten().filter(move |_| place.page == page)
+    fn of(&self, hash: u128) -> impl Iterator<Item = (NotStored, WallMicros)> + use<> {
+        let slot = *lock(self.slot(hash));
+        slot.reasons.into_iter().flatten().filter(move |_| slot.hash == hash)
     }
 
-    fn place(&self, page: u128) -> &Mutex<NotStoredReasons> {
-        &self.0[page as usize % PAGES]
+    fn slot(&self, hash: u128) -> &Mutex<NotStoredReasons> {
+        &self.0[hash as usize % SLOTS]
     }
 }
 
@@ -197,7 +197,7 @@ mod tests {
             [(NotStored::NoStore, WallMicros(3)), (NotStored::TooLarge, WallMicros(2)), (NotStored::SetCookie, WallMicros(1))]
         );
         assert_eq!(refused.of(8).count(), 0);
-        refused.record(7 + PAGES as u128, NotStored::Private, WallMicros(9));
+        refused.record(7 + SLOTS as u128, NotStored::Private, WallMicros(9));
         assert_eq!(refused.of(7).count(), 0, "another key has taken its slot");
     }
 }

@@ -1,6 +1,6 @@
 //! The cache key phase. Everything that the proxy varies in the upstream request is in the key (I2).
 //!
-//! The key's host and path are in normal form, because purges name them. All other parts go into [`super::PageKey::rest`].
+//! The key's host and path are in normal form, because purges name them. All other parts go into [`super::CacheKey::rest`].
 
 use std::borrow::Cow;
 
@@ -98,7 +98,7 @@ impl KeyInput<'_> {
     fn is_implied(&self, name: &HeaderName, value: &[u8]) -> bool {
         let is_https = self.url.client.is_https;
         match name.as_str() {
-            "x-forwarded-host" => self.url.host.is_written(value, is_https),
+            "x-forwarded-host" => self.url.host.is_canonical(value, is_https),
             "x-forwarded-port" => matches!(value, b"80" | b"443"),
             _ => false,
         }

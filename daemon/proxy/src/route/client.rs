@@ -11,7 +11,7 @@ use isochrone_ident::lock;
 use super::head::Headers;
 use super::host::RequestHost;
 use super::ranges::{AddressSet, canonical, parse_hop};
-use crate::visitor::Visitor;
+use crate::client_info::ClientInfo;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -37,10 +37,10 @@ pub(super) struct ClientPath {
 
 impl ClientPath {
     /// Walks back from the connection over trusted proxies. What a client writes in front of their entries is never read.
-    pub(super) fn of(headers: Headers<'_>, visitor: &Visitor, trusted: &AddressSet, uses_forwarded: bool) -> Self {
-        let address = canonical(visitor.client);
+    pub(super) fn of(headers: Headers<'_>, client_info: &ClientInfo, trusted: &AddressSet, uses_forwarded: bool) -> Self {
+        let address = canonical(client_info.client);
         let is_proxied = !trusted.is_empty() && trusted.contains(address);
-        let mut path = Self { address, proxies: Vec::new(), is_https: visitor.is_tls, is_proxied, uses_forwarded };
+        let mut path = Self { address, proxies: Vec::new(), is_https: client_info.is_tls, is_proxied, uses_forwarded };
         if !is_proxied {
             return path;
         }
@@ -48,7 +48,7 @@ impl ClientPath {
             true => headers.members("forwarded").next().and_then(|hop| parameter(hop, "proto")),
             false => headers.members("x-forwarded-proto").next(),
         };
-        path.is_https = scheme.map_or(visitor.is_tls, |scheme| scheme.eq_ignore_ascii_case("https"));
+        path.is_https = scheme.map_or(client_info.is_tls, |scheme| scheme.eq_ignore_ascii_case("https"));
         for hop in headers.members(if uses_forwarded { "forwarded" } else { "x-forwarded-for" }).rev() {
             let hop = parse_hop(if uses_forwarded { parameter(hop, "for").unwrap_or_default() } else { hop });
             path.proxies.push(std::mem::replace(&mut path.address, hop.unwrap_or(UNKNOWN_CLIENT)));
@@ -179,7 +179,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::visitor::NoInterim;
+    use crate::client_info::NoInterim;
 
     const TRUSTED: [&str; 2] = ["10.0.0.0/8", "2001:db8::/32"];
 
@@ -191,7 +191,7 @@ mod tests {
         let headers =
             lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect();
         let client: IpAddr = client.parse().expect("an address");
-        let visitor = Visitor {
+        let client_info = ClientInfo {
             peer: (client, 1).into(),
             client,
             is_tls: false,
@@ -199,7 +199,7 @@ mod tests {
             version: Version::HTTP_11,
             interim: Arc::new(NoInterim),
         };
-        ClientPath::of(Headers::Map(&headers), &visitor, &trusted(), uses_forwarded)
+        ClientPath::of(Headers::Map(&headers), &client_info, &trusted(), uses_forwarded)
     }
 
     proptest! {

@@ -13,12 +13,12 @@ use super::compiled::{CompiledRoute, OwnUrl};
 use super::head::{Headers, RequestHead};
 use super::headers::{HeaderKind, wanted_protocol};
 use super::host::RequestHost;
-use super::refusal::{ALLOWED, RefusalForm, RouteRefusal, is_handled_locally, refuse};
+use super::refusal::{ALLOWED, ErrorFormat, RouteRefusal, is_handled_locally, refuse};
 use super::rules::{RuleFound, RuleInput};
 use super::target::{TargetPath, decode_path};
 use super::visible_headers::{VisibleHeaders, cookie_name};
-use super::{DirectAnswer, Origin, PageKey, Policy, Table};
-use crate::visitor::Visitor;
+use super::{CacheKey, DirectResponse, Origin, Policy, Table};
+use crate::client_info::ClientInfo;
 
 /// The result of the route phase. It borrows only the table, so the request can be moved on afterwards.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Route<'t> {
     pub(crate) origin: &'t Arc<Origin>,
     /// The index of the matching rule.
     pub(crate) rule: Option<usize>,
-    pub(crate) key: PageKey,
+    pub(crate) key: CacheKey,
     /// False if the rule, a cookie, credentials or an upgrade bypass the cache.
     pub(crate) uses_cache: bool,
     pub(super) settings: &'t Arc<CompiledRoute>,
@@ -108,10 +108,10 @@ impl Table {
     ///
     /// # Errors
     /// The response, if this daemon generates it itself: a refusal, a redirect or a rule's status.
-    pub(crate) fn route(&self, head: &RequestHead<'_>, visitor: &Visitor) -> Result<Route<'_>, Box<DirectAnswer>> {
-        let client = self.client_path(head.headers, visitor);
+    pub(crate) fn route(&self, head: &RequestHead<'_>, client_info: &ClientInfo) -> Result<Route<'_>, Box<DirectResponse>> {
+        let client = self.client_path(head.headers, client_info);
         let refuse = |refusal, origin| refused(refusal, origin, client.address, head.headers);
-        let location = self.locate(head, visitor).map_err(|(refusal, origin)| refuse(refusal, origin))?;
+        let location = self.locate(head, client_info).map_err(|(refusal, origin)| refuse(refusal, origin))?;
         let origin = location.origin;
         self.check_request(head, client.address, origin)?;
 
@@ -137,33 +137,33 @@ impl Table {
         let input = KeyInput { headers, url, rule_part: origin.rule_key_part(rule), uses_cache, resolves_dots: matched.resolves_dots };
         let (path, rest, target) = input.build(settings);
         let RequestHost { name, port } = location.host;
-        let key = PageKey::of_parts(name, path, rest);
+        let key = CacheKey::of_parts(name, path, rest);
         Ok(Route { origin, rule, key, uses_cache, settings, client, port, target, upgrade, is_by_target })
     }
 
-    pub(super) fn client_path(&self, headers: Headers<'_>, visitor: &Visitor) -> ClientPath {
-        ClientPath::of(headers, visitor, &self.trusted, self.uses_forwarded)
+    pub(super) fn client_path(&self, headers: Headers<'_>, client_info: &ClientInfo) -> ClientPath {
+        ClientPath::of(headers, client_info, &self.trusted, self.uses_forwarded)
     }
 
     /// Finds the site and normalises the path.
     pub(super) fn locate<'a>(
         &self,
         head: &RequestHead<'a>,
-        visitor: &Visitor,
+        client_info: &ClientInfo,
     ) -> Result<Location<'_, 'a>, (RouteRefusal, Option<&Arc<Origin>>)> {
-        let host = self.host_of(head, visitor).map_err(|refusal| (refusal, None))?;
+        let host = self.host_of(head, client_info).map_err(|refusal| (refusal, None))?;
         let origin = self.origin_of(&host.name).ok_or((RouteRefusal::UnknownHost, None))?;
         let (path, query) = head.path_and_query();
         let path = match path {
             "*" if head.method == Method::OPTIONS => TargetPath { text: Cow::Borrowed("*"), lenient: None, with_dots: None },
-            path if path.starts_with('/') || path.is_empty() => TargetPath::parse(path).map_err(|fault| (fault.into(), Some(origin)))?,
+            path if path.starts_with('/') || path.is_empty() => TargetPath::parse(path).map_err(|error| (error.into(), Some(origin)))?,
             _ => return Err((RouteRefusal::Target, Some(origin))),
         };
         Ok(Location { origin, host, path, query })
     }
 
     /// The host that a request is for (RFC 9112 section 3.2, RFC 9113 section 8.3.1).
-    pub(super) fn host_of(&self, head: &RequestHead<'_>, visitor: &Visitor) -> Result<RequestHost, RouteRefusal> {
+    pub(super) fn host_of(&self, head: &RequestHead<'_>, client_info: &ClientInfo) -> Result<RequestHost, RouteRefusal> {
         if head.summary.has_second_host {
             return Err(RouteRefusal::Host);
         }
@@ -181,27 +181,33 @@ impl Table {
         match header {
             Some(host) => Ok(host),
             // Load balancers send health checks like this.
-            None if head.version < Version::HTTP_11 => self.default_host(visitor).ok_or(RouteRefusal::Host),
+            None if head.version < Version::HTTP_11 => self.default_host(client_info).ok_or(RouteRefusal::Host),
             None => Err(RouteRefusal::Host),
         }
     }
 
     /// The host of an HTTP/1.0 request without one: the TLS server name, or the upstream's own if one site takes all hosts.
-    fn default_host(&self, visitor: &Visitor) -> Option<RequestHost> {
-        let by_tls = visitor.server_name.as_ref().and_then(|name| RequestHost::parse(name.as_bytes()));
+    fn default_host(&self, client_info: &ClientInfo) -> Option<RequestHost> {
+        let by_tls = client_info.server_name.as_ref().and_then(|name| RequestHost::parse(name.as_bytes()));
         by_tls.or_else(|| self.any_origin()?.inner.first_host().cloned())
     }
 
     /// The checks that come before the rules: loops, methods that end here, maintenance and `Max-Forwards`.
-    fn check_request(&self, head: &RequestHead<'_>, client: IpAddr, origin: &Arc<Origin>) -> Result<(), Box<DirectAnswer>> {
+    fn check_request(&self, head: &RequestHead<'_>, client: IpAddr, origin: &Arc<Origin>) -> Result<(), Box<DirectResponse>> {
         let refusal = match () {
             () if head.summary.has_via && self.own_mark.is_in(head.headers) => RouteRefusal::Loop,
             () if !head.is_read() && is_handled_locally(head.method) => RouteRefusal::Method,
             () if origin.is_in_maintenance_for(client) => RouteRefusal::Maintenance,
             () if max_forwards(head.method, head.headers) == Some(0) => {
-                let mut response = refuse(StatusCode::NO_CONTENT, "", "", RefusalForm::Either, None);
+                let mut response = refuse(StatusCode::NO_CONTENT, "", "", ErrorFormat::Either, None);
                 response.headers_mut().insert(ALLOW, ALLOWED);
-                return Err(Box::new(DirectAnswer { response, reason: "max-forwards", client, origin: Some(origin.clone()), rule: None }));
+                return Err(Box::new(DirectResponse {
+                    response,
+                    reason: "max-forwards",
+                    client,
+                    origin: Some(origin.clone()),
+                    rule: None,
+                }));
             }
             () => return Ok(()),
         };
@@ -217,10 +223,10 @@ pub(super) fn max_forwards(method: &Method, headers: Headers<'_>) -> Option<u64>
     str::from_utf8(headers.get("max-forwards")?).ok()?.trim().parse().ok()
 }
 
-pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, client: IpAddr, headers: Headers<'_>) -> Box<DirectAnswer> {
-    let (status, token, detail, form) = (refusal.status(), refusal.token(), refusal.to_string(), RefusalForm::of(headers));
+pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, client: IpAddr, headers: Headers<'_>) -> Box<DirectResponse> {
+    let (status, token, detail, form) = (refusal.status(), refusal.token(), refusal.to_string(), ErrorFormat::of(headers));
     let response = origin.map_or_else(|| refuse(status, token, &detail, form, None), |origin| origin.refuse(status, token, &detail, form));
-    Box::new(DirectAnswer { response, reason: token, client, origin: origin.cloned(), rule: None })
+    Box::new(DirectResponse { response, reason: token, client, origin: origin.cloned(), rule: None })
 }
 
 impl Location<'_, '_> {
@@ -243,18 +249,18 @@ impl Location<'_, '_> {
 }
 
 /// A rule's redirect or fixed status.
-fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, headers: Headers<'_>) -> Option<Box<DirectAnswer>> {
+fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, headers: Headers<'_>) -> Option<Box<DirectResponse>> {
     let settings = origin.route(rule);
     let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
-        let mut response = refuse(status, "redirect", &location, RefusalForm::of(headers), None);
+        let mut response = refuse(status, "redirect", &location, ErrorFormat::of(headers), None);
         response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
         (response, "redirect")
     } else {
         let status = settings.respond?;
-        (origin.refuse(status, "rule", "this response is set by a rule of this site", RefusalForm::of(headers)), "rule")
+        (origin.refuse(status, "rule", "this response is set by a rule of this site", ErrorFormat::of(headers)), "rule")
     };
     settings.policy.apply_response_headers(response.headers_mut());
-    Some(Box::new(DirectAnswer { response, reason, client: url.client.address, origin: Some(origin.clone()), rule }))
+    Some(Box::new(DirectResponse { response, reason, client: url.client.address, origin: Some(origin.clone()), rule }))
 }
 
 /// Whether the route's settings let this request use the cache.

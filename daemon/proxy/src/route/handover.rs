@@ -4,10 +4,10 @@ use http::Request;
 use http::header::ACCEPT_ENCODING;
 use http::request::Parts;
 
-use super::{PageKey, Policy, RoutedRequest, Table, Upgrade};
-use crate::cluster::wire::{WireErrand, WireFields, WireKey};
+use super::{CacheKey, Policy, RoutedRequest, Table, Upgrade};
+use crate::cluster::wire::{WireHeaders, WireKey, WireRequest};
 
-impl PageKey {
+impl CacheKey {
     pub(crate) fn to_wire(&self) -> WireKey {
         [self.host.clone(), self.path.clone(), self.rest.clone()]
     }
@@ -19,14 +19,14 @@ impl PageKey {
 
 impl RoutedRequest {
     /// The wire form of this request, with `head` as the upstream GET.
-    pub(crate) fn to_wire(&self, head: &Parts) -> WireErrand {
-        WireErrand {
+    pub(crate) fn to_wire(&self, head: &Parts) -> WireRequest {
+        WireRequest {
             settings: self.origin.settings,
             rule: self.rule,
             key: self.key.to_wire(),
             target: self.target.to_string(),
             origin_target: head.uri.to_string(),
-            fields: WireFields::of(&head.headers),
+            headers: WireHeaders::of(&head.headers),
             client: self.client,
             port: self.port,
         }
@@ -35,27 +35,27 @@ impl RoutedRequest {
 
 impl Table {
     /// Rebuilds a request routed by another daemon, which compresses the response itself. `None` if the origin's settings differ here.
-    pub(crate) fn take_over(&self, errand: WireErrand) -> Option<RoutedRequest> {
-        let key = PageKey::from_wire(errand.key);
-        let origin = self.origin_of(&key.host).filter(|origin| origin.settings == errand.settings)?;
-        let route = errand.rule.map_or(Some(&origin.base), |place| origin.routes.get(place))?;
-        let (mut head, ()) = Request::get(errand.origin_target).body(()).ok()?.into_parts();
-        head.headers = errand.fields.read()?;
+    pub(crate) fn take_over(&self, request: WireRequest) -> Option<RoutedRequest> {
+        let key = CacheKey::from_wire(request.key);
+        let origin = self.origin_of(&key.host).filter(|origin| origin.settings == request.settings)?;
+        let route = request.rule.map_or(Some(&origin.base), |place| origin.routes.get(place))?;
+        let (mut head, ()) = Request::get(request.origin_target).body(()).ok()?.into_parts();
+        head.headers = request.headers.read()?;
         Some(RoutedRequest {
             origin: origin.clone(),
-            rule: errand.rule,
+            rule: request.rule,
             policy: Policy { is_compressed: false, ..Policy::clone(&route.policy) }.into(),
             uses_cache: true,
             key,
-            target: errand.target.parse().ok()?,
-            client: errand.client,
+            target: request.target.parse().ok()?,
+            client: request.client,
             upgrade: Upgrade::None,
             is_by_target: false,
             accept_encoding: head.headers.get(ACCEPT_ENCODING).cloned(),
             head,
             client_etags: None,
             settings: route.clone(),
-            port: errand.port,
+            port: request.port,
             mark: self.own_mark.clone(),
         })
     }

@@ -98,36 +98,36 @@ const SET_HERE: [&str; 4] = ["user-agent", "accept-language", "accept-encoding",
 
 /// Removes the request headers that are not forwarded: hop-by-hop headers, and untrusted claims about the client. `te: trailers` stays,
 /// because gRPC needs it end to end. Returns the names of the remaining headers that may override the target or method.
-pub(super) fn remove_unforwarded(fields: &mut HeaderMap, believes_client: bool) -> Vec<HeaderName> {
-    let (mut ended, mut overrides) = (Vec::new(), Vec::new());
-    for name in fields.keys() {
+pub(super) fn remove_unforwarded(headers: &mut HeaderMap, is_trusted_proxy: bool) -> Vec<HeaderName> {
+    let (mut removed, mut overrides) = (Vec::new(), Vec::new());
+    for name in headers.keys() {
         match HeaderKind::of(name.as_str()) {
             HeaderKind::EndToEnd => {}
-            HeaderKind::Client if believes_client => {}
-            HeaderKind::HopByHop | HeaderKind::Client => ended.push(name.clone()),
+            HeaderKind::Client if is_trusted_proxy => {}
+            HeaderKind::HopByHop | HeaderKind::Client => removed.push(name.clone()),
             HeaderKind::Target | HeaderKind::Path | HeaderKind::Method => overrides.push(name.clone()),
         }
     }
-    if !names_nothing(fields, &ended) {
-        let takes_trailers = Headers::Map(fields).members("te").any(|word| word.eq_ignore_ascii_case("trailers"));
-        remove_hop_by_hop(fields);
-        ended.retain(|name| !(takes_trailers && name == TE));
+    if !names_nothing(headers, &removed) {
+        let takes_trailers = Headers::Map(headers).members("te").any(|word| word.eq_ignore_ascii_case("trailers"));
+        remove_hop_by_hop(headers);
+        removed.retain(|name| !(takes_trailers && name == TE));
         if takes_trailers {
-            fields.insert(TE, HeaderValue::from_static("trailers"));
+            headers.insert(TE, HeaderValue::from_static("trailers"));
         }
-        overrides.retain(|name| fields.contains_key(name));
+        overrides.retain(|name| headers.contains_key(name));
     }
-    ended.iter().for_each(|name| drop(fields.remove(name)));
+    removed.iter().for_each(|name| drop(headers.remove(name)));
     overrides
 }
 
 /// Whether the only header to remove is a `Connection` that names no other header, as with nearly every browser.
-fn names_nothing(fields: &HeaderMap, ended: &[HeaderName]) -> bool {
+fn names_nothing(headers: &HeaderMap, removed: &[HeaderName]) -> bool {
     let is_plain =
         |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"keep-alive") || value.as_bytes().eq_ignore_ascii_case(b"close");
-    match ended {
+    match removed {
         [] => true,
-        [name] => *name == CONNECTION && fields.get_all(CONNECTION).iter().all(is_plain),
+        [name] => *name == CONNECTION && headers.get_all(CONNECTION).iter().all(is_plain),
         _ => false,
     }
 }
@@ -143,23 +143,23 @@ pub(super) fn wanted_protocol(headers: Headers<'_>) -> Option<HeaderValue> {
 }
 
 /// Restores the upgrade headers after hop-by-hop headers were removed.
-pub(super) fn set_upgrade(fields: &mut HeaderMap, protocol: HeaderValue) {
-    fields.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    fields.insert(UPGRADE, protocol);
+pub(super) fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, protocol);
 }
 
 /// Merges all lines of a header into one.
-pub(super) fn join_in_place(fields: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
-    if fields.get_all(name).into_iter().nth(1).is_some()
-        && let Some(joined) = join_lines(fields, name, separator)
+pub(super) fn join_in_place(headers: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
+    if headers.get_all(name).into_iter().nth(1).is_some()
+        && let Some(joined) = join_lines(headers, name, separator)
     {
-        fields.insert(name, joined);
+        headers.insert(name, joined);
     }
 }
 
 /// All lines of a header as one value.
-pub(super) fn join_lines(fields: &HeaderMap, name: &HeaderName, separator: &[u8]) -> Option<HeaderValue> {
-    let mut lines = fields.get_all(name).into_iter();
+pub(super) fn join_lines(headers: &HeaderMap, name: &HeaderName, separator: &[u8]) -> Option<HeaderValue> {
+    let mut lines = headers.get_all(name).into_iter();
     let first = lines.next()?;
     let Some(second) = lines.next() else { return Some(first.clone()) };
     let all: Vec<&[u8]> = [first, second].into_iter().chain(lines).map(HeaderValue::as_bytes).collect();
@@ -172,13 +172,13 @@ mod tests {
 
     use super::*;
 
-    fn fields(lines: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn headers(lines: &[(&'static str, &'static str)]) -> HeaderMap {
         lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
     }
 
     #[test]
     fn hop_by_hop_headers_are_not_forwarded() {
-        let mut message = fields(&[
+        let mut message = headers(&[
             ("connection", "close, X-Secret, content-length, Host"),
             ("x-secret", "1"),
             ("content-length", "3"),
@@ -190,15 +190,15 @@ mod tests {
             ("accept", "*/*"),
         ]);
         assert!(remove_unforwarded(&mut message, false).is_empty());
-        assert_eq!(message, fields(&[("content-length", "3"), ("host", "shop.example"), ("te", "trailers"), ("accept", "*/*")]));
+        assert_eq!(message, headers(&[("content-length", "3"), ("host", "shop.example"), ("te", "trailers"), ("accept", "*/*")]));
         assert!(message.contains_key(CONTENT_LENGTH) && message.contains_key(ACCEPT));
     }
 
     #[test]
     fn names_with_underscores_do_not_evade_removal() {
-        let mut request = fields(&[("x_host", "1"), ("x_forwarded_for", "1"), ("user_agent", "1"), ("my_field", "1")]);
+        let mut request = headers(&[("x_host", "1"), ("x_forwarded_for", "1"), ("user_agent", "1"), ("my_field", "1")]);
         assert!(remove_unforwarded(&mut request, true).is_empty());
-        assert_eq!(request, fields(&[("my_field", "1")]));
+        assert_eq!(request, headers(&[("my_field", "1")]));
     }
 
     #[test]
@@ -214,7 +214,7 @@ mod tests {
         ];
         for (lines, expected) in cases {
             assert_eq!(
-                wanted_protocol(Headers::Map(&fields(lines))).as_ref().map(HeaderValue::as_bytes),
+                wanted_protocol(Headers::Map(&headers(lines))).as_ref().map(HeaderValue::as_bytes),
                 expected.map(str::as_bytes),
                 "{lines:?}"
             );
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn lines_are_joined_in_their_order() {
-        let crumbs = fields(&[("cookie", "a=1"), ("accept", "x"), ("cookie", "b=2")]);
+        let crumbs = headers(&[("cookie", "a=1"), ("accept", "x"), ("cookie", "b=2")]);
         assert_eq!(join_lines(&crumbs, &COOKIE, b"; ").expect("two"), "a=1; b=2");
         assert_eq!(join_lines(&crumbs, &ACCEPT, b", ").expect("one"), "x");
         assert_eq!(join_lines(&crumbs, &UPGRADE, b", "), None);

@@ -39,7 +39,7 @@ impl RequestHost {
     }
 
     /// Whether `text` is exactly what [`RequestHost::authority`] returns.
-    pub(super) fn is_written(&self, text: &[u8], is_https: bool) -> bool {
+    pub(super) fn is_canonical(&self, text: &[u8], is_https: bool) -> bool {
         match (text.strip_prefix(self.name.as_bytes()), self.non_default_port(is_https)) {
             (Some(rest), None) => rest.is_empty(),
             (Some([b':', first, ..]), Some(_)) => *first != b'0',
@@ -172,7 +172,7 @@ mod tests {
         ] {
             let host = RequestHost::parse(text.as_bytes()).expect("a host");
             for is_https in [true, false] {
-                assert_eq!(host.is_written(text.as_bytes(), is_https), host.authority(is_https) == text, "{text} {is_https}");
+                assert_eq!(host.is_canonical(text.as_bytes(), is_https), host.authority(is_https) == text, "{text} {is_https}");
             }
         }
     }

@@ -6,10 +6,10 @@ pub(super) const SCHEME_PART: &str = "scheme";
 pub(super) const RULE_PART: &str = "rule";
 /// The target as the origin gets it, where that is not the key's normal form.
 pub(super) const TARGET_PART: &str = "target";
-/// The values of [`PageKey::rest`] that most keys have: plain HTTP, and HTTPS.
+/// The values of [`CacheKey::rest`] that most keys have: plain HTTP, and HTTPS.
 const PLAIN_RESTS: [&str; 2] = ["", "scheme=https"];
 
-/// Builds [`PageKey::rest`]: one `name=value` per line.
+/// Builds [`CacheKey::rest`]: one `name=value` per line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct KeyParts(String);
 
@@ -38,7 +38,7 @@ const SHORT: usize = 512;
 
 /// A cache key: host, path, query and whatever else the route includes. All `Vary` variants share it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PageKey {
+pub struct CacheKey {
     /// The hash of the key.
     pub hash: u128,
     /// The host, in lower case and without a port.
@@ -49,7 +49,7 @@ pub struct PageKey {
     pub rest: Box<str>,
 }
 
-impl PageKey {
+impl CacheKey {
     /// Builds a key from its parts.
     #[must_use]
     pub fn new(host: &str, path: &str, rest: &str) -> Self {
@@ -73,7 +73,7 @@ impl PageKey {
         self.rest.lines().any(|part| part.split('=').next() == Some(TARGET_PART))
     }
 
-    /// Whether it is one of [`PageKey::plain_keys`].
+    /// Whether it is one of [`CacheKey::plain_keys`].
     pub(crate) fn is_plain(&self) -> bool {
         PLAIN_RESTS.contains(&&*self.rest)
     }

@@ -5,7 +5,7 @@
 //!
 //!   RequestHead ──> Table::route ──> Route: client, site, rule, policy, cache key
 //!    (borrowed)          │             └──> Table::upstream_request ──> RoutedRequest: what the origin gets
-//!                        └──> DirectAnswer: a redirect, a refusal or maintenance
+//!                        └──> DirectResponse: a redirect, a refusal or maintenance
 //! ```
 //!
 //! Whatever the origin sees of a cacheable request is in the cache key, or the origin names it in `Vary` (I2).
@@ -44,18 +44,18 @@ mod upstream_request;
 mod visible_headers;
 
 #[allow(deprecated)]
-pub use crate::deprecated::Errand;
+pub use crate::deprecated::{DirectAnswer, Errand, PageKey, PurgeFault, RefusalForm, TableFault};
 pub(crate) use decision::Route;
 pub(crate) use head::{Headers, RequestHead};
-pub use key::PageKey;
+pub use key::CacheKey;
 pub use origin::Origin;
 pub use policy::Policy;
-pub use purge::{PurgeFault, PurgeRights};
+pub use purge::{PurgeError, PurgeRights};
 pub(crate) use purge_request::PurgeForm;
 pub(crate) use ranges::AddressSet;
-pub use refusal::RefusalForm;
+pub use refusal::ErrorFormat;
 pub(crate) use routed_request::forbids_browser_ttl;
 pub use routed_request::{RoutedRequest, Upgrade};
-pub use table::{DirectAnswer, Prepared, Table, TableFault, TableSettings};
+pub use table::{DirectResponse, Prepared, Table, TableError, TableSettings};
 pub use trace::RouteTrace;
 pub(crate) use trace::shown_value;

@@ -14,9 +14,9 @@ use super::host::RequestHost;
 use super::policy::overlay;
 use super::public_path::InnerAddresses;
 use super::ranges::AddressSet;
-use super::refusal::{RefusalForm, refuse, token_of};
+use super::refusal::{ErrorFormat, refuse, token_of};
 use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
-use super::table::TableFault;
+use super::table::TableError;
 use crate::body::ResponseBody;
 use crate::cache::OriginId;
 
@@ -63,7 +63,7 @@ enum StatusRange {
 
 impl Origin {
     /// Compiles an origin. Errors and warnings about ineffective settings are added to `faults`.
-    pub(super) fn new(spec: &OriginSpec, purge_clients: &AddressSet, faults: &mut Vec<TableFault>) -> Self {
+    pub(super) fn new(spec: &OriginSpec, purge_clients: &AddressSet, errors: &mut Vec<TableError>) -> Self {
         let mut general = Vec::new();
         let mut report = |reason: String| general.push(reason);
         let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &mut report));
@@ -80,9 +80,9 @@ impl Origin {
             routes.push(Arc::new(CompiledRoute::new(spec.profile, &route, &mut |reason| reasons.push(reason))));
             // Otherwise each rule would report the origin's invalid settings again.
             reasons.retain(|reason| !general.contains(reason));
-            faults.extend(reasons.into_iter().map(|reason| TableFault::error(&spec.name, rule.line, reason)));
+            errors.extend(reasons.into_iter().map(|reason| TableError::error(&spec.name, rule.line, reason)));
         }
-        faults.extend(general.into_iter().map(|reason| TableFault::error(&spec.name, None, reason)));
+        errors.extend(general.into_iter().map(|reason| TableError::error(&spec.name, None, reason)));
         let rules = RuleList::new(conditions);
         let cached = || std::iter::once(&base).chain(&routes).filter(|route| route.policy.is_cached);
         let has_differing_routes = cached().zip(cached().skip(1)).any(|(one, next)| one.fingerprint != next.fingerprint);
@@ -117,7 +117,7 @@ impl Origin {
     }
 
     /// A warning for each rule that never matches.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = TableFault> {
+    pub(super) fn warnings(&self) -> impl Iterator<Item = TableError> {
         self.unreachable.iter().filter_map(|&(index, shadowing)| {
             let name = |earlier: usize| {
                 self.spec.rules[earlier].line.map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"))
@@ -125,7 +125,7 @@ impl Origin {
             let shadowed =
                 shadowing.map(|earlier| format!("the rule never matches: {} comes first and matches all of its requests", name(earlier)));
             let reason = self.rules.as_slice()[index].impossible().or(shadowed)?;
-            Some(TableFault { is_warning: true, ..TableFault::error(&self.name, self.spec.rules[index].line, reason) })
+            Some(TableError { is_warning: true, ..TableError::error(&self.name, self.spec.rules[index].line, reason) })
         })
     }
 
@@ -154,11 +154,11 @@ impl Origin {
     /// Builds an error response: the site's own page for `status`, or a JSON problem. Clients see `detail`, so it must name nothing
     /// internal.
     #[must_use]
-    pub fn fail(&self, status: StatusCode, detail: &str, form: RefusalForm) -> Response<ResponseBody> {
+    pub fn fail(&self, status: StatusCode, detail: &str, form: ErrorFormat) -> Response<ResponseBody> {
         self.refuse(status, &token_of(status), detail, form)
     }
 
-    pub(super) fn refuse(&self, status: StatusCode, token: &str, detail: &str, form: RefusalForm) -> Response<ResponseBody> {
+    pub(super) fn refuse(&self, status: StatusCode, token: &str, detail: &str, form: ErrorFormat) -> Response<ResponseBody> {
         let code = status.as_u16();
         let page = |range| self.pages.iter().find(|(named, _)| *named == range).map(|(_, page)| page);
         refuse(status, token, detail, form, page(StatusRange::One(code)).or_else(|| page(StatusRange::Class(code / 100))))

@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     fn change(strip_prefix: Option<&str>, rewrite: Option<&str>) -> PathChange {
-        PathChange::new(strip_prefix, rewrite, &mut |report| panic!("{report}"))
+        PathChange::new(strip_prefix, rewrite, &mut |error| panic!("{error}"))
     }
 
     fn inner(urls: &[&str], host: Option<&str>) -> InnerAddresses {

@@ -20,7 +20,7 @@ const BROWSER_ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 
 /// Why a purge is refused. Nothing was purged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PurgeFault {
+pub enum PurgeError {
     /// It is malformed or exceeds a limit.
     #[error("{0}")]
     Malformed(String),
@@ -91,15 +91,15 @@ impl Table {
     /// Resolves purge targets as users write them to the form used in cache keys. Purges of tags and of everything are limited to `rights`.
     ///
     /// # Errors
-    /// [`PurgeFault`].
-    pub fn resolve_purge(&self, written: Vec<PurgeWhat>, soft: bool, rights: &PurgeRights) -> Result<PurgeBatch, PurgeFault> {
+    /// [`PurgeError`].
+    pub fn resolve_purge(&self, written: Vec<PurgeWhat>, soft: bool, rights: &PurgeRights) -> Result<PurgeBatch, PurgeError> {
         if written.len() > TAGS_MAX {
-            return Err(PurgeFault::Malformed(format!("a purge may have at most {TAGS_MAX} targets; this one has {}", written.len())));
+            return Err(PurgeError::Malformed(format!("a purge may have at most {TAGS_MAX} targets; this one has {}", written.len())));
         }
         let mut targets = Vec::new();
         for what in written {
             match what {
-                PurgeWhat::All(false) => return Err(PurgeFault::Malformed("\"all\": false purges nothing".to_owned())),
+                PurgeWhat::All(false) => return Err(PurgeError::Malformed("\"all\": false purges nothing".to_owned())),
                 PurgeWhat::All(true) => targets.push(what),
                 PurgeWhat::Tag(tag) => targets.push(checked_tag(tag)?),
                 PurgeWhat::Host(host) => targets.push(PurgeWhat::Host(self.parse_purge_url(&host, rights)?.host.into())),
@@ -112,30 +112,30 @@ impl Table {
     }
 
     /// Parses a URL with or without a scheme.
-    fn parse_purge_url(&self, url: &str, rights: &PurgeRights) -> Result<PurgeUrl<'_>, PurgeFault> {
+    fn parse_purge_url(&self, url: &str, rights: &PurgeRights) -> Result<PurgeUrl<'_>, PurgeError> {
         let rest = url.trim().split('#').next().unwrap_or_default();
         let rest = rest.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])).map_or(rest, |(_, rest)| rest);
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let lacks_host = || PurgeFault::Malformed(format!("{url:?} must start with a host, as in shop.example/news"));
+        let lacks_host = || PurgeError::Malformed(format!("{url:?} must start with a host, as in shop.example/news"));
         let host = RequestHost::parse(authority.as_bytes()).ok_or_else(lacks_host)?.name;
-        let origin = self.origin_of(&host).ok_or_else(|| PurgeFault::UnknownHost(host.to_string()))?;
+        let origin = self.origin_of(&host).ok_or_else(|| PurgeError::UnknownHost(host.to_string()))?;
         if !rights.is_for_all && !rights.origins.iter().any(|allowed| allowed.name == origin.name) {
-            return Err(PurgeFault::Forbidden(host.into()));
+            return Err(PurgeError::Forbidden(host.into()));
         }
         let target = utf8_percent_encode(target, BROWSER_ESCAPED).to_string();
         let (path, query) = target.split_once('?').map_or((target.as_str(), None), |(path, query)| (path, Some(query.to_owned())));
-        let path = TargetPath::parse(path).map_err(|fault| PurgeFault::Malformed(fault.to_string()))?.text.into_owned();
+        let path = TargetPath::parse(path).map_err(|error| PurgeError::Malformed(error.to_string()))?.text.into_owned();
         Ok(PurgeUrl { origin, host, path, query })
     }
 }
 
-fn checked_tag(tag: String) -> Result<PurgeWhat, PurgeFault> {
+fn checked_tag(tag: String) -> Result<PurgeWhat, PurgeError> {
     if tag.len() > TAG_BYTES_MAX {
-        return Err(PurgeFault::Malformed(format!("a tag may have at most {TAG_BYTES_MAX} bytes; this one has {}", tag.len())));
+        return Err(PurgeError::Malformed(format!("a tag may have at most {TAG_BYTES_MAX} bytes; this one has {}", tag.len())));
     }
     // TYPO3 tags include the site's name, which is free text.
     if tag.is_empty() || tag.contains([' ', '\t', ',', '"']) && !tag.starts_with("typo3:") {
-        return Err(PurgeFault::Malformed(format!("{tag:?} is not a valid tag: spaces, commas and quotes separate tags")));
+        return Err(PurgeError::Malformed(format!("{tag:?} is not a valid tag: spaces, commas and quotes separate tags")));
     }
     Ok(PurgeWhat::Tag(tag))
 }

@@ -10,10 +10,10 @@ use super::decision::refused;
 use super::head::{Headers, RequestHead};
 use super::purge_regex::{matches_all, prefix_of, tags_of};
 use super::refusal::{PURGES, RouteRefusal, refuse};
-use super::{Origin, PurgeFault, PurgeRights, RefusalForm, Table};
+use super::{ErrorFormat, Origin, PurgeError, PurgeRights, Table};
 use crate::body::ResponseBody;
-use crate::cache::{PagePattern, PurgeBatch, PurgeWhat, typo3_tag};
-use crate::visitor::Visitor;
+use crate::cache::{PurgeBatch, PurgeWhat, UrlPattern, typo3_tag};
+use crate::client_info::ClientInfo;
 
 /// Headers with tags separated by spaces or commas.
 const TAG_LISTS: [&str; 6] = ["xkey", "xkey-purge", "xkey-softpurge", "surrogate-key", "x-ban-tags", "x-cache-tags"];
@@ -37,9 +37,9 @@ pub(crate) enum PurgeForm {
 enum PurgeTarget {
     Everything,
     Tags(Vec<String>),
-    Page(String),
+    Url(String),
     Prefix(String),
-    Pattern(PagePattern),
+    Pattern(UrlPattern),
 }
 
 impl Origin {
@@ -58,12 +58,12 @@ impl Origin {
 
 impl Table {
     /// The client's address, seen through trusted proxies.
-    pub(crate) fn client_of(&self, headers: Headers<'_>, visitor: &Visitor) -> IpAddr {
-        self.client_path(headers, visitor).address
+    pub(crate) fn client_of(&self, headers: Headers<'_>, client_info: &ClientInfo) -> IpAddr {
+        self.client_path(headers, client_info).address
     }
 
     /// Whether a request is a purge.
-    pub(crate) fn purge_form(&self, head: &Parts, visitor: &Visitor) -> Option<PurgeForm> {
+    pub(crate) fn purge_form(&self, head: &Parts, client_info: &ClientInfo) -> Option<PurgeForm> {
         if !matches!(head.method, Method::GET | Method::POST) {
             return PURGES.contains(&head.method.as_str()).then_some(PurgeForm::Purge);
         }
@@ -71,7 +71,7 @@ impl Table {
             return None;
         }
         let head = &RequestHead::of(head);
-        self.origin_of(&self.host_of(head, visitor).ok()?.name)?.purge_form(head, || self.client_of(head.headers, visitor))
+        self.origin_of(&self.host_of(head, client_info).ok()?.name)?.purge_form(head, || self.client_of(head.headers, client_info))
     }
 
     /// Parses a purge request. Its host selects the origin. If the host names this daemon instead, the purge applies to every origin that
@@ -79,21 +79,21 @@ impl Table {
     ///
     /// # Errors
     /// The refusal: 405 for an unauthorized client, or 400 with a reason for a malformed request. The request never goes to an origin.
-    pub fn purge_request(&self, head: &Parts, visitor: &Visitor) -> Result<PurgeBatch, Box<Response<ResponseBody>>> {
-        let (client, headers) = (self.client_of(Headers::Map(&head.headers), visitor), &head.headers);
+    pub fn purge_request(&self, head: &Parts, client_info: &ClientInfo) -> Result<PurgeBatch, Box<Response<ResponseBody>>> {
+        let (client, headers) = (self.client_of(Headers::Map(&head.headers), client_info), &head.headers);
         let reject = |refusal, origin| Box::new(refused(refusal, origin, client, Headers::Map(headers)).response);
-        let host = self.host_of(&RequestHead::of(head), visitor).map_err(|refusal| reject(refusal, None))?.name;
+        let host = self.host_of(&RequestHead::of(head), client_info).map_err(|refusal| reject(refusal, None))?.name;
         let named = self.named_origin_of(&host);
         let origins =
             named.map_or(self.origins(), std::slice::from_ref).iter().filter(|origin| origin.accepts_purges_from(client, headers));
         let rights = PurgeRights::of(origins).ok_or_else(|| reject(RouteRefusal::Purge, named))?;
-        self.read_purge(head, &host, &rights).map_err(|fault| match fault {
-            PurgeFault::Forbidden(_) => reject(RouteRefusal::Purge, named),
-            fault => Box::new(refuse(StatusCode::BAD_REQUEST, "bad-purge", &fault.to_string(), RefusalForm::Problem, None)),
+        self.read_purge(head, &host, &rights).map_err(|error| match error {
+            PurgeError::Forbidden(_) => reject(RouteRefusal::Purge, named),
+            error => Box::new(refuse(StatusCode::BAD_REQUEST, "bad-purge", &error.to_string(), ErrorFormat::Problem, None)),
         })
     }
 
-    fn read_purge(&self, head: &Parts, host: &str, rights: &PurgeRights) -> Result<PurgeBatch, PurgeFault> {
+    fn read_purge(&self, head: &Parts, host: &str, rights: &PurgeRights) -> Result<PurgeBatch, PurgeError> {
         let (method, headers) = (head.method.as_str(), &head.headers);
         let soft = matches!(method, "REFRESH" | "SOFTPURGE")
             || headers.contains_key("xkey-softpurge")
@@ -105,13 +105,13 @@ impl Table {
             None => target_from_url(method, target, host, headers)?,
         };
         let is_hostless = |origin: &&Arc<Origin>| origin.spec.purge.hostless || method == "URIBAN" && self.named_origin_of(host).is_none();
-        let hostless = PurgeRights::of(rights.origins.iter().filter(is_hostless)).filter(|_| matches!(purge, PurgeTarget::Page(_)));
+        let hostless = PurgeRights::of(rights.origins.iter().filter(is_hostless)).filter(|_| matches!(purge, PurgeTarget::Url(_)));
         let rights = hostless.as_ref().unwrap_or(rights);
         let (targets, pattern) = match purge {
             PurgeTarget::Everything => (vec![PurgeWhat::All(true)], None),
             PurgeTarget::Tags(tags) => (tags.into_iter().map(PurgeWhat::Tag).collect(), None),
-            PurgeTarget::Page(target) if hostless.is_some() => on_all_hosts(&target, rights),
-            PurgeTarget::Page(target) => (vec![PurgeWhat::Url(format!("{host}{target}"))], None),
+            PurgeTarget::Url(target) if hostless.is_some() => on_all_hosts(&target, rights),
+            PurgeTarget::Url(target) => (vec![PurgeWhat::Url(format!("{host}{target}"))], None),
             PurgeTarget::Prefix(prefix) if prefix == "/" && self.origin_of(host).is_none() => (vec![PurgeWhat::All(true)], None),
             PurgeTarget::Prefix(prefix) => (vec![PurgeWhat::Prefix(format!("{host}{prefix}"))], None),
             PurgeTarget::Pattern(pattern) => simplified(pattern, rights)?,
@@ -130,12 +130,12 @@ fn below_purge_path<'a>(origin: &Origin, target: &'a str) -> Option<&'a str> {
 }
 
 /// The purge target named by the headers, or `None` if the request target names it.
-fn target_from_headers(method: &str, headers: &HeaderMap) -> Result<Option<PurgeTarget>, PurgeFault> {
+fn target_from_headers(method: &str, headers: &HeaderMap) -> Result<Option<PurgeTarget>, PurgeError> {
     let regexes = TAG_REGEXES.into_iter().chain((method == "BAN").then_some("x-cache-tags"));
     if let Some((name, regex)) = regexes.filter_map(|name| Some((name, text(headers, name)?))).next() {
-        let fault = || PurgeFault::Malformed(format!("{name} is neither `.*` nor alternatives of whole tags, such as `(^|,)(a|b)(,|$)`"));
+        let error = || PurgeError::Malformed(format!("{name} is neither `.*` nor alternatives of whole tags, such as `(^|,)(a|b)(,|$)`"));
         let is_for_all = !regex.is_empty() && matches_all(regex);
-        return Ok(Some(if is_for_all { PurgeTarget::Everything } else { PurgeTarget::Tags(tags_of(regex).ok_or_else(fault)?) }));
+        return Ok(Some(if is_for_all { PurgeTarget::Everything } else { PurgeTarget::Tags(tags_of(regex).ok_or_else(error)?) }));
     }
     let (mut tags, mut has_list) = (Vec::new(), false);
     for name in TAG_LISTS.into_iter().chain(DRUPAL_TAG_LISTS) {
@@ -152,17 +152,17 @@ fn target_from_headers(method: &str, headers: &HeaderMap) -> Result<Option<Purge
     match () {
         () if EVERYTHING.iter().any(|name| headers.contains_key(*name)) => Ok(Some(PurgeTarget::Everything)),
         () if !tags.is_empty() => Ok(Some(PurgeTarget::Tags(tags))),
-        () if has_list => Err(PurgeFault::Malformed("the list of tags is empty".to_owned())),
-        () if method == "BAN" && regexes != [None; 3] => Ok(Some(PurgeTarget::Pattern(PagePattern { host, path, content_type }))),
+        () if has_list => Err(PurgeError::Malformed("the list of tags is empty".to_owned())),
+        () if method == "BAN" && regexes != [None; 3] => Ok(Some(PurgeTarget::Pattern(UrlPattern { host, path, content_type }))),
         () => Ok(None),
     }
 }
 
-fn target_from_url(method: &str, target: &str, host: &str, headers: &HeaderMap) -> Result<PurgeTarget, PurgeFault> {
+fn target_from_url(method: &str, target: &str, host: &str, headers: &HeaderMap) -> Result<PurgeTarget, PurgeError> {
     let path = target.split('?').next().unwrap_or_default();
-    let on_host = |path: &str| PurgeTarget::Pattern(PagePattern { host: whole(host), path: format!("^{path}"), ..PagePattern::default() });
+    let on_host = |path: &str| PurgeTarget::Pattern(UrlPattern { host: whole(host), path: format!("^{path}"), ..UrlPattern::default() });
     if matches!(method, "PURGEKEYS" | "PURGETAGS") || method == "BAN" && target == "/" {
-        return Err(PurgeFault::Malformed(format!(
+        return Err(PurgeError::Malformed(format!(
             "{method} needs the purge target in a header, such as Cache-Tags, X-Cache-Tags, xkey or X-Url"
         )));
     }
@@ -173,7 +173,7 @@ fn target_from_url(method: &str, target: &str, host: &str, headers: &HeaderMap) 
     Ok(match target.split_once('*') {
         Some((prefix, "")) => PurgeTarget::Prefix(prefix.to_owned()),
         Some(_) if method == "BAN" => on_host(&target.split('*').map(regex::escape).collect::<Vec<_>>().join(".*")),
-        _ => PurgeTarget::Page(target.to_owned()),
+        _ => PurgeTarget::Url(target.to_owned()),
     })
 }
 
@@ -187,19 +187,19 @@ fn hosts_of(rights: &PurgeRights) -> Option<Vec<&String>> {
     rights.origins.iter().flat_map(|origin| &origin.spec.hosts).map(|host| (!host.starts_with('*')).then_some(host)).collect()
 }
 
-fn on_all_hosts(target: &str, rights: &PurgeRights) -> (Vec<PurgeWhat>, Option<PagePattern>) {
+fn on_all_hosts(target: &str, rights: &PurgeRights) -> (Vec<PurgeWhat>, Option<UrlPattern>) {
     // A cache key may have its query in another order, so the pattern matches any query.
     let path = || format!(r"^{}(\?|$)", regex::escape(target.split('?').next().unwrap_or_default()));
     match hosts_of(rights) {
         _ if target == "/" => (vec![PurgeWhat::All(true)], None),
         Some(hosts) => (hosts.iter().map(|host| PurgeWhat::Url(format!("{host}{target}"))).collect(), None),
-        None => (Vec::new(), Some(PagePattern { path: path(), ..PagePattern::default() })),
+        None => (Vec::new(), Some(UrlPattern { path: path(), ..UrlPattern::default() })),
     }
 }
 
 /// Replaces a pattern with equivalent prefixes, if there are any.
-fn simplified(pattern: PagePattern, rights: &PurgeRights) -> Result<(Vec<PurgeWhat>, Option<PagePattern>), PurgeFault> {
-    let matcher = pattern.compile().map_err(|error| PurgeFault::Malformed(format!("the pattern cannot be used: {error}")))?;
+fn simplified(pattern: UrlPattern, rights: &PurgeRights) -> Result<(Vec<PurgeWhat>, Option<UrlPattern>), PurgeError> {
+    let matcher = pattern.compile().map_err(|error| PurgeError::Malformed(format!("the pattern cannot be used: {error}")))?;
     let prefix = if matches_all(&pattern.path) { Some("/".to_owned()) } else { pattern.path.strip_prefix('^').and_then(prefix_of) };
     Ok(match (prefix.filter(|_| matches_all(&pattern.content_type)), hosts_of(rights)) {
         (Some(prefix), _) if prefix == "/" && matches_all(&pattern.host) => (vec![PurgeWhat::All(true)], None),
@@ -207,7 +207,7 @@ fn simplified(pattern: PagePattern, rights: &PurgeRights) -> Result<(Vec<PurgeWh
             let hosts = hosts.iter().filter(|host| matcher.host.is_match(host.as_bytes()));
             let prefixes: Vec<_> = hosts.map(|host| PurgeWhat::Prefix(format!("{host}{prefix}"))).collect();
             if prefixes.is_empty() {
-                return Err(PurgeFault::UnknownHost(pattern.host));
+                return Err(PurgeError::UnknownHost(pattern.host));
             }
             (prefixes, None)
         }

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn recipe(spec: &QueryKeySpec) -> QueryRecipe {
-        QueryRecipe::new(Some(spec), None, &mut |report| panic!("{report}"))
+        QueryRecipe::new(Some(spec), None, &mut |error| panic!("{error}"))
     }
 
     fn texts(texts: &[&str]) -> Vec<String> {

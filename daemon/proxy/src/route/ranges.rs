@@ -103,7 +103,7 @@ mod tests {
 
     fn ranges(texts: &[&str]) -> AddressSet {
         let texts: Vec<String> = texts.iter().map(|text| (*text).to_owned()).collect();
-        AddressSet::parse(&texts, &mut |report| panic!("{report}"))
+        AddressSet::parse(&texts, &mut |error| panic!("{error}"))
     }
 
     #[test]
@@ -129,9 +129,9 @@ mod tests {
         let private = ranges(&["@private"]);
         assert!(private.contains("192.168.3.4".parse().expect("v4")) && private.contains("::ffff:10.1.1.1".parse().expect("v6")));
         assert!(!private.contains("192.0.2.1".parse().expect("v4")));
-        let mut faults = Vec::new();
-        AddressSet::parse(&["@nobody".to_owned(), "10.0.0.0/33".to_owned()], &mut |report| faults.push(report));
-        assert_eq!(faults.len(), 2);
+        let mut errors = Vec::new();
+        AddressSet::parse(&["@nobody".to_owned(), "10.0.0.0/33".to_owned()], &mut |error| errors.push(error));
+        assert_eq!(errors.len(), 2);
     }
 
     proptest! {

@@ -60,7 +60,7 @@ impl KeyRecipe {
         self.cookies.is_none() && self.headers.is_empty() && !self.has_device && self.languages.is_empty()
     }
 
-    /// Whether the settings can add a part to [`super::PageKey::rest`].
+    /// Whether the settings can add a part to [`super::CacheKey::rest`].
     pub(super) fn adds_parts(&self) -> bool {
         let has_cookies = self.cookies.as_ref().is_some_and(|names| !names.is_empty());
         has_cookies || !self.headers.is_empty() || self.has_device || !self.languages.is_empty() || self.scheme == Some(true)

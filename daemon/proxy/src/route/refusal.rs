@@ -82,7 +82,7 @@ impl RouteRefusal {
 
 /// The error format that a client prefers, according to `Accept`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum RefusalForm {
+pub enum ErrorFormat {
     /// An HTML page, for browsers.
     Page,
     /// A JSON problem (RFC 9457), for programs.
@@ -92,7 +92,7 @@ pub enum RefusalForm {
     Either,
 }
 
-impl RefusalForm {
+impl ErrorFormat {
     /// The first format that `Accept` names.
     pub(super) fn of(headers: Headers<'_>) -> Self {
         let named = headers.members("accept").find_map(|range| match range.split(';').next().unwrap_or_default().trim() {
@@ -105,11 +105,11 @@ impl RefusalForm {
 }
 
 /// Builds the response for `status` in `form`. `own` is the site's own page for it. Clients see `detail`.
-pub(super) fn refuse(status: StatusCode, token: &str, detail: &str, form: RefusalForm, own: Option<&Bytes>) -> Response<ResponseBody> {
+pub(super) fn refuse(status: StatusCode, token: &str, detail: &str, form: ErrorFormat, own: Option<&Bytes>) -> Response<ResponseBody> {
     let (kind, body) = match (form, own) {
-        (RefusalForm::Page | RefusalForm::Either, Some(page)) => ("text/html; charset=utf-8", page.clone()),
-        (RefusalForm::Page, None) => ("text/html; charset=utf-8", plain_page(status, detail).into()),
-        (RefusalForm::Problem, _) | (RefusalForm::Either, None) => ("application/problem+json", problem(status, token, detail).into()),
+        (ErrorFormat::Page | ErrorFormat::Either, Some(page)) => ("text/html; charset=utf-8", page.clone()),
+        (ErrorFormat::Page, None) => ("text/html; charset=utf-8", plain_page(status, detail).into()),
+        (ErrorFormat::Problem, _) | (ErrorFormat::Either, None) => ("application/problem+json", problem(status, token, detail).into()),
     };
     let has_body =
         !status.is_informational() && !matches!(status, StatusCode::NO_CONTENT | StatusCode::RESET_CONTENT | StatusCode::NOT_MODIFIED);
@@ -165,23 +165,23 @@ fn plain_page(status: StatusCode, detail: &str) -> String {
 mod tests {
     use super::*;
 
-    fn form(accept: &'static str) -> RefusalForm {
-        RefusalForm::of(Headers::Map(&http::HeaderMap::from_iter([(http::header::ACCEPT, HeaderValue::from_static(accept))])))
+    fn form(accept: &'static str) -> ErrorFormat {
+        ErrorFormat::of(Headers::Map(&http::HeaderMap::from_iter([(http::header::ACCEPT, HeaderValue::from_static(accept))])))
     }
 
     #[test]
     fn browsers_get_pages_and_programs_get_problems() {
-        assert_eq!(form("text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"), RefusalForm::Page);
-        assert_eq!(form("application/json, text/html;q=0.1"), RefusalForm::Problem);
-        assert_eq!(form("application/vnd.api+json"), RefusalForm::Problem);
-        assert_eq!(form("*/*"), RefusalForm::Either);
+        assert_eq!(form("text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"), ErrorFormat::Page);
+        assert_eq!(form("application/json, text/html;q=0.1"), ErrorFormat::Problem);
+        assert_eq!(form("application/vnd.api+json"), ErrorFormat::Problem);
+        assert_eq!(form("*/*"), ErrorFormat::Either);
 
         let kind = |form, own: Option<&Bytes>| refuse(StatusCode::BAD_GATEWAY, "x", "y", form, own).headers()[CONTENT_TYPE].clone();
         let page = Bytes::from_static(b"<p>");
-        assert_eq!(kind(RefusalForm::Either, Some(&page)), "text/html; charset=utf-8");
-        assert_eq!(kind(RefusalForm::Either, None), "application/problem+json");
-        assert_eq!(kind(RefusalForm::Problem, Some(&page)), "application/problem+json");
-        assert_eq!(kind(RefusalForm::Page, None), "text/html; charset=utf-8");
+        assert_eq!(kind(ErrorFormat::Either, Some(&page)), "text/html; charset=utf-8");
+        assert_eq!(kind(ErrorFormat::Either, None), "application/problem+json");
+        assert_eq!(kind(ErrorFormat::Problem, Some(&page)), "application/problem+json");
+        assert_eq!(kind(ErrorFormat::Page, None), "text/html; charset=utf-8");
     }
 
     #[test]

@@ -17,7 +17,7 @@ use super::head::Headers;
 use super::headers::set_upgrade;
 use super::host::RequestHost;
 use super::target::TargetPath;
-use super::{Origin, PageKey, Policy, RefusalForm};
+use super::{CacheKey, ErrorFormat, Origin, Policy};
 use crate::body::ResponseBody;
 
 /// Headers that could make a response shareable despite `Cache-Control: private`.
@@ -54,7 +54,7 @@ pub struct RoutedRequest {
     /// still invalidates the cache entry.
     pub uses_cache: bool,
     /// The cache key.
-    pub key: PageKey,
+    pub key: CacheKey,
     /// The public target, as an absolute URI.
     pub target: Uri,
     /// The client's address, seen through trusted proxies.
@@ -111,34 +111,34 @@ impl RoutedRequest {
     ///
     /// A redirect to the same cache key, with another scheme or spelling, becomes `private`. If it were cached, clients that are already at
     /// its target would loop.
-    pub fn receive(&self, answer: &mut response::Parts) {
-        let protocol = (answer.status == StatusCode::SWITCHING_PROTOCOLS).then(|| answer.headers.get(UPGRADE).cloned()).flatten();
-        let fields = &mut answer.headers;
-        remove_hop_by_hop(fields);
+    pub fn receive(&self, response: &mut response::Parts) {
+        let protocol = (response.status == StatusCode::SWITCHING_PROTOCOLS).then(|| response.headers.get(UPGRADE).cloned()).flatten();
+        let headers = &mut response.headers;
+        remove_hop_by_hop(headers);
         if let Some(protocol) = protocol {
-            set_upgrade(fields, protocol);
+            set_upgrade(headers, protocol);
         }
-        self.mark.sign(fields, answer.version);
-        if !fields.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
+        self.mark.sign(headers, response.version);
+        if !headers.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
             return;
         }
         let own = RequestHost { name: self.key.host.clone(), port: self.port };
         for name in [LOCATION, CONTENT_LOCATION] {
             let public =
-                fields.get(&name).and_then(|value| edit_text(value, |text| self.settings.paths.location(text, &own, &self.origin.inner)));
+                headers.get(&name).and_then(|value| edit_text(value, |text| self.settings.paths.location(text, &own, &self.origin.inner)));
             if let Some(public) = public {
-                fields.insert(name, public);
+                headers.insert(name, public);
             }
         }
-        self.receive_cookies(fields, &own);
-        if answer.status.is_redirection() && self.leads_back(fields) {
-            TARGETED.iter().for_each(|name| drop(fields.remove(name)));
-            fields.append(CACHE_CONTROL, HeaderValue::from_static("private"));
+        self.receive_cookies(headers, &own);
+        if response.status.is_redirection() && self.redirects_to_itself(headers) {
+            TARGETED.iter().for_each(|name| drop(headers.remove(name)));
+            headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
         }
     }
 
-    fn receive_cookies(&self, fields: &mut HeaderMap, own: &RequestHost) {
-        if let http::header::Entry::Occupied(mut cookies) = fields.entry(SET_COOKIE) {
+    fn receive_cookies(&self, headers: &mut HeaderMap, own: &RequestHost) {
+        if let http::header::Entry::Occupied(mut cookies) = headers.entry(SET_COOKIE) {
             for cookie in cookies.iter_mut() {
                 if let Some(public) = edit_text(cookie, |text| self.settings.paths.cookie(text, own, &self.origin.inner)) {
                     *cookie = public;
@@ -148,8 +148,8 @@ impl RoutedRequest {
     }
 
     /// Whether `Location` has the request's own key.
-    fn leads_back(&self, fields: &HeaderMap) -> bool {
-        let Some(location) = fields.get(LOCATION).and_then(|value| str::from_utf8(value.as_bytes()).ok()) else { return false };
+    fn redirects_to_itself(&self, headers: &HeaderMap) -> bool {
+        let Some(location) = headers.get(LOCATION).and_then(|value| str::from_utf8(value.as_bytes()).ok()) else { return false };
         let location = location.split_once('#').map_or(location, |(url, _)| url);
         let target = match location.split_once("//") {
             Some((scheme, rest)) if scheme.is_empty() || scheme.ends_with(':') => {
@@ -168,34 +168,34 @@ impl RoutedRequest {
 
     /// Prepares a response for the client each time it is served, after `Age` is set. Removes tags and cache-only headers, and applies the
     /// route's headers. The stored headers stay as the origin sent them, so that a 304 can update them.
-    pub fn finish(&self, answer: &mut response::Parts) {
-        let fields = &mut answer.headers;
-        while let Some(name) = fields.keys().find(|name| self.policy.is_for_caches(name.as_str())).cloned() {
-            fields.remove(name);
+    pub fn finish(&self, response: &mut response::Parts) {
+        let headers = &mut response.headers;
+        while let Some(name) = headers.keys().find(|name| self.policy.is_for_caches(name.as_str())).cloned() {
+            headers.remove(name);
         }
-        self.tell_browsers(answer);
-        self.policy.apply_response_headers(&mut answer.headers);
+        self.apply_browser_ttl(response);
+        self.policy.apply_response_headers(&mut response.headers);
     }
 
     /// Applies the route's browser lifetime, unless the response must not be cached. `Age` is added to it, because browsers subtract it.
-    fn tell_browsers(&self, answer: &mut response::Parts) {
+    fn apply_browser_ttl(&self, response: &mut response::Parts) {
         let Some(ttl) = self.policy.browser_ttl else { return };
-        let is_kept = answer.status.is_success() || answer.status.is_redirection();
-        let is_barred = answer.headers.get_all(CACHE_CONTROL).iter().any(|line| forbids_browser_ttl(line.as_bytes()));
-        if !is_kept || is_barred || !self.uses_cache {
+        let is_kept = response.status.is_success() || response.status.is_redirection();
+        let is_forbidden = response.headers.get_all(CACHE_CONTROL).iter().any(|line| forbids_browser_ttl(line.as_bytes()));
+        if !is_kept || is_forbidden || !self.uses_cache {
             return;
         }
-        let age = answer.headers.get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok()).unwrap_or_default();
+        let age = response.headers.get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok()).unwrap_or_default();
         let value = HeaderValue::from_str(&format!("max-age={}", ttl.as_secs().saturating_add(age))).expect("a number is ASCII");
-        answer.headers.insert(CACHE_CONTROL, value);
-        answer.headers.remove(EXPIRES);
+        response.headers.insert(CACHE_CONTROL, value);
+        response.headers.remove(EXPIRES);
     }
 
     /// Builds an error response: the site's own page for `status`, or a JSON problem. Clients see `detail`, so it must name nothing
     /// internal.
     #[must_use]
     pub fn fail(&self, status: StatusCode, detail: &str) -> Response<ResponseBody> {
-        let mut response = self.origin.fail(status, detail, RefusalForm::of(Headers::Map(&self.head.headers)));
+        let mut response = self.origin.fail(status, detail, ErrorFormat::of(Headers::Map(&self.head.headers)));
         self.policy.apply_response_headers(response.headers_mut());
         // An error is never cacheable, whatever headers the route sets.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -206,7 +206,7 @@ impl RoutedRequest {
 /// Whether a `Cache-Control` line restricts caching, so that `cache.browser_ttl` must not replace it.
 pub(crate) fn forbids_browser_ttl(line: &[u8]) -> bool {
     let mut words = line.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-');
-    words.any(|word| ["no-store", "no-cache", "private"].iter().any(|barred| word.eq_ignore_ascii_case(barred.as_bytes())))
+    words.any(|word| ["no-store", "no-cache", "private"].iter().any(|directive| word.eq_ignore_ascii_case(directive.as_bytes())))
 }
 
 /// Edits a header value as text. Each byte is one character, so values that are not ASCII keep their bytes.

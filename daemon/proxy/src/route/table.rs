@@ -16,7 +16,7 @@ use super::host::{HostError, HostIndex};
 use super::ranges::{AddressSet, canonical};
 use super::routed_request::RoutedRequest;
 use crate::body::ResponseBody;
-use crate::visitor::Visitor;
+use crate::client_info::ClientInfo;
 
 /// The warning for a private range that may purge while no proxy is trusted.
 const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer every client appears to have a private address: list the balancer in `proxy.trusted`, or any client can purge";
@@ -37,7 +37,7 @@ pub struct TableSettings {
 /// An error or warning about an origin's settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("origin {origin}: {reason}")]
-pub struct TableFault {
+pub struct TableError {
     /// The origin's name.
     pub origin: String,
     /// The rule's line number, if the fault is in a rule.
@@ -48,7 +48,7 @@ pub struct TableFault {
     pub is_warning: bool,
 }
 
-impl TableFault {
+impl TableError {
     pub(super) fn error(origin: &str, line: Option<usize>, reason: String) -> Self {
         Self { origin: origin.to_owned(), line, reason, is_warning: false }
     }
@@ -56,7 +56,7 @@ impl TableFault {
 
 /// A response that needs neither cache nor origin: a redirect, a refusal or maintenance.
 #[derive(Debug)]
-pub struct DirectAnswer {
+pub struct DirectResponse {
     /// The response.
     pub response: Response<ResponseBody>,
     /// The reason, one token from a fixed set, for `Cache-Status` and the log.
@@ -75,14 +75,14 @@ pub enum Prepared {
     /// The request continues to the cache or the origin.
     Errand(Box<RoutedRequest>),
     /// This daemon responds directly.
-    Answer(Box<DirectAnswer>),
+    Answer(Box<DirectResponse>),
 }
 
 /// All origins.
 #[derive(Debug)]
 pub struct Table {
     origins: Vec<Arc<Origin>>,
-    warnings: Vec<TableFault>,
+    warnings: Vec<TableError>,
     hosts: HostIndex,
     pub(super) trusted: AddressSet,
     pub(super) uses_forwarded: bool,
@@ -102,15 +102,15 @@ impl Table {
     ///
     /// # Errors
     /// All their errors and warnings.
-    pub fn compile(origins: &[OriginSpec], settings: TableSettings) -> Result<Self, Vec<TableFault>> {
+    pub fn compile(origins: &[OriginSpec], settings: TableSettings) -> Result<Self, Vec<TableError>> {
         Self::recompile(origins, settings, &[])
     }
 
     /// The same, but sites that are unchanged from `previous` are not compiled again. Those must have had the same `settings`.
-    pub(crate) fn recompile(origins: &[OriginSpec], settings: TableSettings, previous: &[Arc<Origin>]) -> Result<Self, Vec<TableFault>> {
-        let (mut faults, mut hosts) = (Vec::new(), HostIndex::default());
+    pub(crate) fn recompile(origins: &[OriginSpec], settings: TableSettings, previous: &[Arc<Origin>]) -> Result<Self, Vec<TableError>> {
+        let (mut errors, mut hosts) = (Vec::new(), HostIndex::default());
         for (index, spec) in origins.iter().enumerate() {
-            let mut report = |reason, is_warning| faults.push(TableFault { is_warning, ..TableFault::error(&spec.name, None, reason) });
+            let mut report = |reason, is_warning| errors.push(TableError { is_warning, ..TableError::error(&spec.name, None, reason) });
             if spec.hosts.is_empty() {
                 report("it has no hosts, so it receives no requests".to_owned(), true);
             }
@@ -132,23 +132,23 @@ impl Table {
         let previous: BTreeMap<&str, _> = previous.iter().map(|origin| (&*origin.name, origin)).collect();
         let compile = |spec: &OriginSpec| {
             let reused = previous.get(spec.name.as_str()).and_then(|origin| origin.reuse(spec));
-            let origin = reused.unwrap_or_else(|| Arc::new(Origin::new(spec, &purge_clients, &mut faults)));
-            faults.extend(origin.warnings());
+            let origin = reused.unwrap_or_else(|| Arc::new(Origin::new(spec, &purge_clients, &mut errors)));
+            errors.extend(origin.warnings());
             origin
         };
         let origins: Vec<Arc<Origin>> = origins.iter().map(compile).collect();
         let exposed = origins.iter().filter(|origin| trusted.is_empty() && origin.allows_private_purges());
-        faults.extend(
-            exposed.map(|origin| TableFault { is_warning: true, ..TableFault::error(&origin.name, None, PURGED_BY_ALL.to_owned()) }),
+        errors.extend(
+            exposed.map(|origin| TableError { is_warning: true, ..TableError::error(&origin.name, None, PURGED_BY_ALL.to_owned()) }),
         );
-        if faults.iter().any(|fault| !fault.is_warning) {
-            return Err(faults);
+        if errors.iter().any(|fault| !fault.is_warning) {
+            return Err(errors);
         }
         let has_plain_purges = origins.iter().any(|origin| origin.spec.purge != PurgeSpec::default());
         Ok(Self {
             has_plain_purges,
             origins,
-            warnings: faults,
+            warnings: errors,
             hosts,
             trusted,
             uses_forwarded,
@@ -164,7 +164,7 @@ impl Table {
 
     /// Warnings about settings that have no effect.
     #[must_use]
-    pub fn warnings(&self) -> &[TableFault] {
+    pub fn warnings(&self) -> &[TableError] {
         &self.warnings
     }
 
@@ -191,8 +191,8 @@ impl Table {
 
     /// Routes a request and builds the upstream request.
     #[must_use]
-    pub fn prepare(&self, head: Parts, visitor: &Visitor) -> Prepared {
-        match self.route(&RequestHead::of(&head), visitor).and_then(|route| self.upstream_request(route, head)) {
+    pub fn prepare(&self, head: Parts, client_info: &ClientInfo) -> Prepared {
+        match self.route(&RequestHead::of(&head), client_info).and_then(|route| self.upstream_request(route, head)) {
             Ok(request) => Prepared::Errand(request),
             Err(direct) => Prepared::Answer(direct),
         }

@@ -9,7 +9,7 @@ use super::rules::RuleInput;
 use super::target::decode_path;
 use super::visible_headers::VisibleHeaders;
 use super::{Origin, Prepared, RoutedRequest, Table};
-use crate::visitor::Visitor;
+use crate::client_info::ClientInfo;
 
 /// The decisions about one request, for `isochrone why` and `config test`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -33,9 +33,9 @@ pub struct RouteTrace {
 impl Table {
     /// Explains how a request would be routed, without sending it.
     #[must_use]
-    pub fn trace(&self, head: &Parts, visitor: &Visitor) -> RouteTrace {
-        let passed_over = |rule| self.passed_over(head, visitor, rule).unwrap_or_default();
-        match self.prepare(head.clone(), visitor) {
+    pub fn trace(&self, head: &Parts, client_info: &ClientInfo) -> RouteTrace {
+        let passed_over = |rule| self.passed_over(head, client_info, rule).unwrap_or_default();
+        match self.prepare(head.clone(), client_info) {
             Prepared::Errand(request) => RouteTrace {
                 origin: Some(request.origin.name.to_string()),
                 rule: rule_name(&request.origin, request.rule),
@@ -58,9 +58,9 @@ impl Table {
     }
 
     /// Why each rule before `rule` did not match.
-    fn passed_over(&self, head: &Parts, visitor: &Visitor, rule: Option<usize>) -> Option<Vec<String>> {
+    fn passed_over(&self, head: &Parts, client_info: &ClientInfo, rule: Option<usize>) -> Option<Vec<String>> {
         let head = RequestHead::of(head);
-        let (client, located) = (self.client_path(head.headers, visitor), self.locate(&head, visitor).ok()?);
+        let (client, located) = (self.client_path(head.headers, client_info), self.locate(&head, client_info).ok()?);
         let headers = VisibleHeaders { head: &head, client: &client, host: &located.host };
         let path = &located.path.text;
         let input = RuleInput { path, decoded: &decode_path(path), query: located.query, headers: &headers };

@@ -14,20 +14,20 @@ use super::headers::{OverrideAction, join_in_place, join_lines, remove_unforward
 use super::host::RequestHost;
 use super::policy::apply;
 use super::refusal::RouteRefusal;
-use super::{DirectAnswer, RoutedRequest, Table, Upgrade};
+use super::{DirectResponse, RoutedRequest, Table, Upgrade};
 use crate::cache::restore_etags;
 use crate::message::RawTarget;
 
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// How many headers every request gains on its way.
-const ADDED_FIELDS: usize = 6;
+const ADDED_HEADERS: usize = 6;
 
 impl Table {
     /// Applies a route to its request.
     ///
     /// # Errors
     /// 414 if the rewritten target is too long.
-    pub(crate) fn upstream_request(&self, route: Route<'_>, mut head: Parts) -> Result<Box<RoutedRequest>, Box<DirectAnswer>> {
+    pub(crate) fn upstream_request(&self, route: Route<'_>, mut head: Parts) -> Result<Box<RoutedRequest>, Box<DirectResponse>> {
         let host = RequestHost { name: route.key.host.clone(), port: route.port };
         let authority = authority_of(&head.headers, &host, route.client.is_https);
         let Some(target) = set_target(&route, &mut head, &authority) else {
@@ -44,7 +44,7 @@ impl Table {
             }
         }
         // Growing the map later would copy all of it.
-        headers.reserve(ADDED_FIELDS);
+        headers.reserve(ADDED_HEADERS);
         route.client.write_headers(headers, &host);
         headers.entry(X_FORWARDED_HOST).or_insert_with(|| authority.clone());
         // HTTP/2 sends cookies in several lines, and HTTP/1.1 servers read one.
@@ -126,6 +126,6 @@ fn websocket_key(client: IpAddr, target: &Uri) -> HeaderValue {
 
 /// The host and port of the client's URL. Usually that is `Host` as it came.
 fn authority_of(headers: &HeaderMap, host: &RequestHost, is_https: bool) -> HeaderValue {
-    let written = headers.get(HOST).filter(|value| host.is_written(value.as_bytes(), is_https));
+    let written = headers.get(HOST).filter(|value| host.is_canonical(value.as_bytes(), is_https));
     written.cloned().unwrap_or_else(|| HeaderValue::from_str(&host.authority(is_https)).expect("a host is ASCII"))
 }

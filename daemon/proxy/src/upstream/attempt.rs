@@ -15,7 +15,7 @@ use super::connections::UpstreamConnection;
 use super::error::ExchangeError;
 use super::outgoing::OutgoingRequest;
 use super::response_body::{BodySource, attach_body};
-use super::retry::is_worth_another;
+use super::retry::is_retryable_status;
 use super::server::{ConnectionLease, NoConnection, UpstreamServer};
 use super::url::UpstreamUrl;
 use super::{extended_connect, upgrade};
@@ -76,7 +76,7 @@ pub(super) async fn try_once(
     let now = Instant::now();
     let took = now - began;
     match &result {
-        Ok(response) if transfer.retry_on_5xx && is_worth_another(outgoing.method(), response.status()) => {
+        Ok(response) if transfer.retry_on_5xx && is_retryable_status(outgoing.method(), response.status()) => {
             server.health.fail(&format!("it responded with {}", response.status()));
         }
         Ok(_) => server.succeed(took, now),
@@ -92,8 +92,8 @@ fn record_failure(server: &UpstreamServer, error: &ExchangeError, is_reused: boo
         ExchangeError::NotSent(_) => (&server.meter.unsent, !is_reused),
         ExchangeError::NoResponse(_) => (&server.meter.broken, !is_reused),
         ExchangeError::Reset(_) => (&server.meter.broken, true),
-        ExchangeError::Invalid(_) => (&server.meter.garbage, true),
-        ExchangeError::Timeout => (&server.meter.late, true),
+        ExchangeError::Invalid(_) => (&server.meter.invalid, true),
+        ExchangeError::Timeout => (&server.meter.timed_out, true),
         ExchangeError::Client(_) => return,
     };
     counter.increment(1);

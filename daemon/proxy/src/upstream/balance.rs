@@ -61,8 +61,8 @@ fn draw(candidates: &[UpstreamCandidate], without: Option<usize>, rng: &mut impl
 pub(super) fn by_key(candidates: &[UpstreamCandidate], key: &[u8], seed: impl Fn(usize) -> u64) -> usize {
     let score = |candidate: &UpstreamCandidate| {
         let hash = xxh3_64_with_seed(key, seed(candidate.index)) >> 11;
-        let chance = (hash as f64 + 0.5) / (1_u64 << 53) as f64;
-        candidate.weight / -chance.ln()
+        let uniform = (hash as f64 + 0.5) / (1_u64 << 53) as f64;
+        candidate.weight / -uniform.ln()
     };
     let best = candidates.iter().max_by(|one, other| score(one).total_cmp(&score(other)));
     best.map_or(0, |candidate| candidate.index)
@@ -89,18 +89,18 @@ impl SmoothedLatency {
 
     /// Concurrent calls may lose a sample.
     pub(super) fn record(&self, took: Duration, now: Instant) {
-        let (old, fade) = self.read(now);
+        let (old, decay) = self.read(now);
         let took = took.as_micros().min(u128::from(u32::MAX)) as f64;
-        let share = if old == 0.0 { 1.0 } else { (1.0 - fade).max(0.02) };
+        let share = if old == 0.0 { 1.0 } else { (1.0 - decay).max(0.02) };
         let micros = (old + (took - old) * share).clamp(1.0, f64::from(u32::MAX)) as u64;
         let at = (now - self.began).as_millis() as u64 & u64::from(u32::MAX);
         self.packed.store(micros << 32 | at, Ordering::Relaxed);
     }
 
     /// The average with decay, for balancing.
-    pub(super) fn faded(&self, now: Instant) -> Duration {
-        let (micros, fade) = self.read(now);
-        Duration::from_micros((micros * fade) as u64)
+    pub(super) fn decayed(&self, now: Instant) -> Duration {
+        let (micros, decay) = self.read(now);
+        Duration::from_micros((micros * decay) as u64)
     }
 
     /// The average without decay, for reports.
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn latencies_are_smoothed_and_fade() {
+    async fn latencies_are_smoothed_and_decay() {
         let latency = SmoothedLatency::new(Instant::now());
         latency.record(Duration::from_millis(100), Instant::now());
         assert_eq!(latency.last(), Duration::from_millis(100));
@@ -179,6 +179,6 @@ mod tests {
         }
         assert!((10..25).contains(&latency.last().as_millis()), "{:?}", latency.last());
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert!(latency.faded(Instant::now()) < Duration::from_millis(1));
+        assert!(latency.decayed(Instant::now()) < Duration::from_millis(1));
     }
 }

@@ -57,14 +57,18 @@ impl UpstreamCapacity {
     pub(super) fn queue(&self) -> Result<ConnectionWaiter<'_>, String> {
         let bound = if self.waiting_max > 0 { self.waiting_max } else { usize::MAX };
         let taken = self.waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |waiting| (waiting < bound).then_some(waiting + 1));
-        let full =
-            |_| format!("max_pending = {}: as many requests wait for one of max_connections = {}", self.waiting_max, self.connections_max);
+        let full = |_| {
+            format!(
+                "max_pending = {} reached: too many requests are waiting for one of max_connections = {}",
+                self.waiting_max, self.connections_max
+            )
+        };
         taken.map(|_| ConnectionWaiter(self)).map_err(full)
     }
 
     /// The error for a request that timed out in the queue.
     pub(super) fn exhausted(&self) -> String {
-        format!("max_connections = {}: none of them came free", self.connections_max)
+        format!("max_connections = {} reached: timed out waiting for a free connection", self.connections_max)
     }
 }
 
@@ -99,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_bounded_and_dropping_one_makes_room() {
+    fn connections_are_bounded_and_dropping_one_frees_a_permit() {
         let capacity = UpstreamCapacity::new(2, 0);
         let (first, _second) = (capacity.slot(), capacity.slot());
         assert!(capacity.slot().is_none());

@@ -314,7 +314,7 @@ impl ConnectionFacts {
     /// Whether the upstream's name still resolves to this connection's address.
     fn is_current(&mut self, names: &UpstreamNames) -> bool {
         let epoch = names.epoch();
-        if self.epoch != epoch && names.lead_to(self.address) {
+        if self.epoch != epoch && names.resolves_to(self.address) {
             self.epoch = epoch;
         }
         self.epoch == epoch

@@ -49,19 +49,19 @@ pub(super) async fn dial(net: &dyn Net, addresses: &[SocketAddr]) -> io::Result<
     }
     let mut waiting = addresses.iter();
     let mut attempts = FuturesUnordered::new();
-    let mut fault = io::Error::new(io::ErrorKind::NotFound, "there is no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "there is no address");
     loop {
         if let Some(address) = waiting.next() {
             attempts.push(attempt(net, *address));
         } else if attempts.is_empty() {
-            return Err(fault);
+            return Err(last_error);
         }
         let is_last = waiting.len() == 0;
         tokio::select! {
             biased;
             Some(result) = attempts.next() => match result {
                 Ok(connected) => return Ok(connected),
-                Err(error) => fault = error,
+                Err(error) => last_error = error,
             },
             () = sleep(ATTEMPT_DELAY), if !is_last => {}
         }
@@ -113,7 +113,7 @@ mod tests {
             (reached.map_err(|error| error.to_string()), began.elapsed().as_millis())
         };
         assert_eq!(dial(&["[fd00::1]:1", "10.0.0.1:1"]).await, (Ok("10.0.0.1:1".to_owned()), 250));
-        assert_eq!(dial(&["10.0.0.9:1", "10.0.0.1:1"]).await, (Ok("10.0.0.1:1".to_owned()), 0), "a refusal is no wait");
+        assert_eq!(dial(&["10.0.0.9:1", "10.0.0.1:1"]).await, (Ok("10.0.0.1:1".to_owned()), 0), "a refused connection causes no delay");
         assert_eq!(dial(&["10.0.0.9:1", "10.1.0.9:1"]).await, (Err("10.1.0.9:1: connection refused".to_owned()), 0));
     }
 

@@ -51,11 +51,11 @@ pub(super) async fn upgrade(wire: UpstreamWire, request: Request<()>, protocol: 
 }
 
 /// Adds the headers of a 101.
-fn accept(fields: &mut HeaderMap, protocol: &HeaderValue, key: Option<&HeaderValue>) {
-    fields.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    fields.insert(header::UPGRADE, protocol.clone());
+fn accept(headers: &mut HeaderMap, protocol: &HeaderValue, key: Option<&HeaderValue>) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, protocol.clone());
     if let Some(key) = key {
         let accepted = STANDARD.encode(Sha1::new().chain_update(key.as_bytes()).chain_update(WEBSOCKET_GUID).finalize());
-        fields.insert(header::SEC_WEBSOCKET_ACCEPT, HeaderValue::from_str(&accepted).expect("base64 has no odd characters"));
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, HeaderValue::from_str(&accepted).expect("base64 has no odd characters"));
     }
 }

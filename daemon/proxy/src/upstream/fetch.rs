@@ -8,7 +8,7 @@ use http::request::Parts;
 use http::{HeaderValue, Response};
 
 use crate::body::ResponseBody;
-use crate::visitor::Interim;
+use crate::client_info::Interim;
 
 /// What a fetch needs besides the request.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub struct Sending {
 
 /// A borrowed request without a body or an upgrade. Its headers are not copied.
 #[derive(Clone, Copy)]
-pub(crate) struct LentRequest<'a> {
+pub(crate) struct BorrowedRequest<'a> {
     pub(crate) head: &'a Parts,
     /// Replaces the `Accept-Encoding` of `head`. With `None`, none is sent.
     pub(crate) accept_encoding: Option<&'a HeaderValue>,

@@ -56,7 +56,7 @@ impl HealthRecord {
             return;
         }
         self.out_until = None;
-        self.forget(limits, now);
+        self.drop_old_failures(limits, now);
         self.failures.push_back(now);
         let is_often = self.successes < self.failures.len() * REQUESTS_PER_FAILURE;
         if self.is_on_trial || (is_often && self.failures.len() >= limits.max_fails as usize) {
@@ -69,7 +69,7 @@ impl HealthRecord {
     }
 
     /// Drops failures that are older than `fail_time`.
-    fn forget(&mut self, limits: &HealthLimits, now: Instant) {
+    fn drop_old_failures(&mut self, limits: &HealthLimits, now: Instant) {
         while self.failures.front().is_some_and(|failure| now - *failure > limits.fail_time) {
             self.failures.pop_front();
         }
@@ -79,7 +79,7 @@ impl HealthRecord {
     }
 
     fn succeed(&mut self, limits: &HealthLimits, now: Instant) {
-        self.forget(limits, now);
+        self.drop_old_failures(limits, now);
         if !self.failures.is_empty() {
             self.successes += 1;
         }
@@ -212,7 +212,7 @@ mod tests {
         health.fail("refused");
         pass(11).await;
         health.fail("refused");
-        assert_eq!(health.share(), 1.0, "the first two are long ago");
+        assert_eq!(health.share(), 1.0, "the first two have expired");
         health.fail("refused");
         health.fail("refused");
         assert_eq!((health.share(), health.reason().as_deref()), (0.0, Some("refused")));
@@ -272,7 +272,7 @@ mod tests {
         }
         pass(11).await;
         health.succeed();
-        assert!(health.is_steady.load(Ordering::Relaxed), "what is long ago costs no lock");
+        assert!(health.is_steady.load(Ordering::Relaxed), "expired failures cost no lock");
     }
 
     #[tokio::test(start_paused = true)]

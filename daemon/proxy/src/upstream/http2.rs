@@ -46,7 +46,7 @@ const TINY_FRAMES_BYTES: usize = 8 << 20;
 /// Request bodies share a connection only while together they fit the initial connection window (RFC 9113 section 6.9.2).
 pub(super) const SHARED_UPLOAD_BYTES: u32 = 65_535;
 /// If a request is cancelled after this long and nothing at all has arrived meanwhile, the connection may be dead.
-const SUSPICIOUS_SILENCE: Duration = Duration::from_secs(2);
+const SUSPICIOUS_IDLE_TIME: Duration = Duration::from_secs(2);
 
 /// An open connection. It closes when its last request has ended and the last handle is dropped.
 pub(super) struct Http2Connection {
@@ -147,7 +147,7 @@ impl Http2Exchange<'_> {
 /// Clients often give up before `first_byte_timeout`, which would leave a dead connection in use.
 impl Drop for Http2Exchange<'_> {
     fn drop(&mut self) {
-        if self.connection.reads() == self.reads_at_start && self.started.elapsed() >= SUSPICIOUS_SILENCE {
+        if self.connection.reads() == self.reads_at_start && self.started.elapsed() >= SUSPICIOUS_IDLE_TIME {
             self.connection.retire();
         }
     }

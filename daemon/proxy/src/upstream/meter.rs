@@ -25,8 +25,8 @@ pub(super) struct UpstreamMeter {
     pub(super) refused: Counter,
     pub(super) unsent: Counter,
     pub(super) broken: Counter,
-    pub(super) garbage: Counter,
-    pub(super) late: Counter,
+    pub(super) invalid: Counter,
+    pub(super) timed_out: Counter,
     seconds: Histogram,
 }
 
@@ -43,8 +43,8 @@ impl UpstreamMeter {
             refused: failures("connect"),
             unsent: failures("unsent"),
             broken: failures("broken"),
-            garbage: failures("garbage"),
-            late: failures("late"),
+            invalid: failures("garbage"),
+            timed_out: failures("late"),
             seconds: histogram!("isochrone_upstream_seconds", "origin" => origin.clone()),
         }
     }

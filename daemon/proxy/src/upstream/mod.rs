@@ -42,7 +42,7 @@ mod upstreams;
 mod url;
 mod wire;
 
-pub(crate) use fetch::LentRequest;
+pub(crate) use fetch::BorrowedRequest;
 pub use fetch::{FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHealth};
 pub use memory::MemoryNet;
 pub use meter::describe;

@@ -45,7 +45,7 @@ struct KnownName {
     /// The last successful result, or empty.
     endpoints: Arc<[UpstreamEndpoint]>,
     /// Why the last lookup failed.
-    fault: Option<Arc<str>>,
+    error: Option<Arc<str>>,
     lookups: u64,
     /// When the last lookup ended.
     looked_up: Option<Instant>,
@@ -57,18 +57,18 @@ pub(super) struct UpstreamNames {
     /// Incremented whenever the addresses change.
     epoch: AtomicU64,
     /// Requests an early lookup.
-    asked: Notify,
+    refresh_requested: Notify,
 }
 
 impl UpstreamNames {
     /// Refreshes the name until the task is dropped. An IP address needs no task.
-    pub(super) fn follow(net: &Arc<dyn Net>, url: &UpstreamUrl, background: &Handle) -> (Arc<Self>, Option<BackgroundTask>) {
-        let names = Arc::new(Self { known: watch::Sender::default(), epoch: AtomicU64::new(0), asked: Notify::new() });
+    pub(super) fn start(net: &Arc<dyn Net>, url: &UpstreamUrl, background: &Handle) -> (Arc<Self>, Option<BackgroundTask>) {
+        let names = Arc::new(Self { known: watch::Sender::default(), epoch: AtomicU64::new(0), refresh_requested: Notify::new() });
         if let Ok(ip) = url.host.parse::<IpAddr>() {
-            names.learn(Ok(vec![UpstreamEndpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 }]));
+            names.record(Ok(vec![UpstreamEndpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 }]));
             return (names, None);
         }
-        let task = Arc::clone(&names).keep_up(Arc::clone(net), url.clone());
+        let task = Arc::clone(&names).refresh_loop(Arc::clone(net), url.clone());
         (names, Some(BackgroundTask(background.spawn(task))))
     }
 
@@ -79,8 +79,8 @@ impl UpstreamNames {
     pub(super) async fn endpoints(&self) -> Result<Arc<[UpstreamEndpoint]>, String> {
         let mut known = self.known.subscribe();
         let known = known.wait_for(|known| known.lookups > 0).await.expect("the sender is in self").clone();
-        match known.fault {
-            Some(fault) if known.endpoints.is_empty() => Err(fault.to_string()),
+        match known.error {
+            Some(error) if known.endpoints.is_empty() => Err(error.to_string()),
             _ => Ok(known.endpoints),
         }
     }
@@ -96,7 +96,7 @@ impl UpstreamNames {
             }
             known.lookups
         };
-        self.asked.notify_one();
+        self.refresh_requested.notify_one();
         let known =
             known.wait_for(|known| known.lookups > lookups || known.endpoints != *old).await.expect("the sender is in self").clone();
         (known.endpoints != *old).then_some(known.endpoints)
@@ -108,37 +108,37 @@ impl UpstreamNames {
     }
 
     /// Whether the name still resolves to this address.
-    pub(super) fn lead_to(&self, address: SocketAddr) -> bool {
+    pub(super) fn resolves_to(&self, address: SocketAddr) -> bool {
         self.known.borrow().endpoints.iter().any(|endpoint| endpoint.address == address)
     }
 
-    async fn keep_up(self: Arc<Self>, net: Arc<dyn Net>, url: UpstreamUrl) {
+    async fn refresh_loop(self: Arc<Self>, net: Arc<dyn Net>, url: UpstreamUrl) {
         loop {
-            let answer = timeout(LOOKUP_MAX, look_up(&*net, &url)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-            let ttl = answer.as_ref().map_or(TTL_MIN, |(_, ttl)| (*ttl).clamp(TTL_MIN, TTL_MAX));
-            self.learn(answer.map(|(endpoints, _)| endpoints).map_err(|error| format!("{} has no address: {error}", url.host)));
+            let result = timeout(LOOKUP_MAX, look_up(&*net, &url)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            let ttl = result.as_ref().map_or(TTL_MIN, |(_, ttl)| (*ttl).clamp(TTL_MIN, TTL_MAX));
+            self.record(result.map(|(endpoints, _)| endpoints).map_err(|error| format!("{} has no address: {error}", url.host)));
             let soonest = Instant::now() + TTL_MIN;
             tokio::select! {
                 biased;
-                () = self.asked.notified() => sleep_until(soonest).await,
+                () = self.refresh_requested.notified() => sleep_until(soonest).await,
                 () = sleep(ttl) => {}
             }
         }
     }
 
-    fn learn(&self, answer: Result<Vec<UpstreamEndpoint>, String>) {
+    fn record(&self, result: Result<Vec<UpstreamEndpoint>, String>) {
         self.known.send_modify(|known| {
             known.lookups += 1;
             known.looked_up = Some(Instant::now());
-            match answer {
+            match result {
                 Ok(endpoints) => {
-                    known.fault = None;
+                    known.error = None;
                     if *known.endpoints != *endpoints {
                         known.endpoints = endpoints.into();
                         self.epoch.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                Err(fault) => known.fault = Some(fault.into()),
+                Err(error) => known.error = Some(error.into()),
             }
         });
     }
@@ -156,26 +156,30 @@ async fn look_up(net: &dyn Net, url: &UpstreamUrl) -> io::Result<(Vec<UpstreamEn
     };
     endpoints.sort_by_key(|endpoint| (endpoint.priority, endpoint.address));
     endpoints.dedup_by_key(|endpoint| endpoint.address);
-    if endpoints.is_empty() { Err(io::Error::new(io::ErrorKind::NotFound, "the answer was empty")) } else { Ok((endpoints, ttl)) }
+    if endpoints.is_empty() {
+        Err(io::Error::new(io::ErrorKind::NotFound, "the DNS response has no addresses"))
+    } else {
+        Ok((endpoints, ttl))
+    }
 }
 
 /// Resolves the SRV targets. Those that fail are skipped if at least one succeeds.
 async fn service_endpoints(net: &dyn Net, records: Vec<ServiceRecord>, ttl: Duration) -> io::Result<(Vec<UpstreamEndpoint>, Duration)> {
     let lookups = records.into_iter().take(SERVICES_MAX).map(|record| async move { (net.resolve(&record.target).await, record) });
-    let (mut endpoints, mut ttl, mut fault) = (Vec::new(), ttl, None);
-    for (answer, record) in join_all(lookups).await {
-        match answer {
+    let (mut endpoints, mut ttl, mut last_error) = (Vec::new(), ttl, None);
+    for (result, record) in join_all(lookups).await {
+        match result {
             Ok(resolved) => {
                 ttl = ttl.min(resolved.ttl);
                 let endpoint =
                     |ip| UpstreamEndpoint { address: SocketAddr::new(ip, record.port), priority: record.priority, weight: record.weight };
                 endpoints.extend(resolved.addresses.into_iter().map(endpoint));
             }
-            Err(error) => fault = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    match fault {
-        Some(fault) if endpoints.is_empty() => Err(fault),
+    match last_error {
+        Some(error) if endpoints.is_empty() => Err(error),
         _ => Ok((endpoints, ttl)),
     }
 }

@@ -40,8 +40,8 @@ pub trait Net: Send + Sync + 'static {
 
     /// Resolves the SRV records of a service such as `_http._tcp.shop.example`, with their TTL. The default fails.
     fn services(&self, name: &str) -> BoxFuture<'static, io::Result<(Vec<ServiceRecord>, Duration)>> {
-        let fault = io::Error::new(io::ErrorKind::Unsupported, format!("{name}: this network has no services"));
-        Box::pin(std::future::ready(Err(fault)))
+        let error = io::Error::new(io::ErrorKind::Unsupported, format!("{name}: SRV lookups are not supported"));
+        Box::pin(std::future::ready(Err(error)))
     }
 
     /// Connects over TCP.

@@ -12,7 +12,7 @@ use super::pinned::ConnectionOwner;
 use super::request_body::{ReplayBody, SentBody};
 use super::retry::is_idempotent;
 use super::url::{UpstreamProtocol, UpstreamUrl};
-use super::{LentRequest, Sending};
+use super::{BorrowedRequest, Sending};
 use crate::body::RequestBody;
 use crate::http1::{Framing, HeadWriter, has_token, parse_length};
 
@@ -28,13 +28,13 @@ pub(super) struct OutgoingRequest<'a> {
 #[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation per request")]
 enum OutgoingHead<'a> {
     Owned(Parts),
-    Lent(LentRequest<'a>),
+    Borrowed(BorrowedRequest<'a>),
 }
 
 impl<'a> OutgoingRequest<'a> {
-    pub(super) fn lent(request: LentRequest<'a>, sending: Sending) -> Self {
+    pub(super) fn borrowed(request: BorrowedRequest<'a>, sending: Sending) -> Self {
         let owner = ConnectionOwner::of(request.head, sending.client);
-        Self { head: OutgoingHead::Lent(request), body: ReplayBody::NONE, sending, upgrade: None, owner }
+        Self { head: OutgoingHead::Borrowed(request), body: ReplayBody::NONE, sending, upgrade: None, owner }
     }
 
     pub(super) fn new(request: Request<RequestBody>, sending: Sending) -> Self {
@@ -51,7 +51,7 @@ impl<'a> OutgoingRequest<'a> {
     const fn head(&self) -> &Parts {
         match &self.head {
             OutgoingHead::Owned(head) => head,
-            OutgoingHead::Lent(request) => request.head,
+            OutgoingHead::Borrowed(request) => request.head,
         }
     }
 
@@ -137,13 +137,13 @@ impl<'a> OutgoingRequest<'a> {
             (_, prefix) => prefix,
         };
         let mut writer = HeadWriter::request(&mut out, &head.method, prefix, target, &head.extensions);
-        let lent = if let OutgoingHead::Lent(request) = self.head { Some(request) } else { None };
+        let borrowed = if let OutgoingHead::Borrowed(request) = self.head { Some(request) } else { None };
         let mut has_host = false;
         writer.headers(&head.headers, |name| {
             has_host |= name == "host";
-            !(lent.is_some() && name == "accept-encoding" || self.upgrade.is_some() && name == "connection")
+            !(borrowed.is_some() && name == "accept-encoding" || self.upgrade.is_some() && name == "connection")
         });
-        if let Some(value) = lent.and_then(|request| request.accept_encoding) {
+        if let Some(value) = borrowed.and_then(|request| request.accept_encoding) {
             writer.header("accept-encoding", value.as_bytes());
         }
         if !has_host {
@@ -175,7 +175,7 @@ impl<'a> OutgoingRequest<'a> {
         *request.version_mut() = Version::HTTP_2;
         let headers = request.headers_mut();
         headers.clone_from(&self.head().headers);
-        if let OutgoingHead::Lent(LentRequest { accept_encoding, .. }) = self.head {
+        if let OutgoingHead::Borrowed(BorrowedRequest { accept_encoding, .. }) = self.head {
             headers.remove(header::ACCEPT_ENCODING);
             headers.extend(accept_encoding.map(|value| (header::ACCEPT_ENCODING, value.clone())));
         }

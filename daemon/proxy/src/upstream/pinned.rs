@@ -23,14 +23,14 @@ pub(super) enum ConnectionOwner {
     /// Requests from this client connection and client address. A load balancer sends several clients' requests on one connection.
     Client(Arc<PinnedConnections>, IpAddr),
     /// It is closed, because it was authenticated and the client connection is unknown.
-    Nobody,
+    Unknown,
 }
 
 impl ConnectionOwner {
     pub(super) fn of(head: &Parts, client: IpAddr) -> Self {
         match head.extensions.get::<ConnectionAuth>() {
             Some(ConnectionAuth(pinned)) => Self::Client(Arc::clone(pinned), client),
-            None if starts_connection_auth(&head.headers) => Self::Nobody,
+            None if starts_connection_auth(&head.headers) => Self::Unknown,
             None => Self::Pool,
         }
     }

@@ -17,9 +17,9 @@ use super::error::ExchangeError;
 use super::meter::UpstreamMeter;
 use super::outgoing::OutgoingRequest;
 use super::pinned::ConnectionOwner;
-use super::retry::{UpstreamRetryBudget, deserves_new_connection, is_worth_another};
+use super::retry::{UpstreamRetryBudget, is_retryable_status, may_retry_on_new_connection};
 use super::server::{NoConnection, UpstreamServer};
-use super::{FetchFailure, Fetched, LentRequest, Sending, Try, UpstreamError, UpstreamHealth};
+use super::{BorrowedRequest, FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHealth};
 use crate::body::{RequestBody, ResponseBody};
 use crate::message::PreferredUpstream;
 
@@ -42,7 +42,7 @@ pub struct Pool {
     pub(super) members: Vec<PoolMember>,
     pub(super) transfer: TransferSpec,
     /// Why configured upstreams were left out.
-    pub(super) faults: Vec<String>,
+    pub(super) errors: Vec<String>,
     pub(super) budget: UpstreamRetryBudget,
     /// Seeds each random choice, and is incremented by it.
     pub(super) seed: AtomicU64,
@@ -70,8 +70,8 @@ impl Pool {
     }
 
     /// Like [`Self::send`], without copying the headers.
-    pub(crate) async fn send_lent(&self, request: LentRequest<'_>, sending: Sending) -> Result<Fetched, FetchFailure> {
-        self.fetch(&OutgoingRequest::lent(request, sending)).await
+    pub(crate) async fn send_borrowed(&self, request: BorrowedRequest<'_>, sending: Sending) -> Result<Fetched, FetchFailure> {
+        self.fetch(&OutgoingRequest::borrowed(request, sending)).await
     }
 
     async fn fetch(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
@@ -89,7 +89,7 @@ impl Pool {
             let tried = try_once(&self.members[index].server, &self.transfer, outgoing, opened_after).await;
             match self.decide(tried, index, outgoing, &mut progress) {
                 RetryVerdict::Respond(response) => return Ok(Fetched { response, tries: progress.tries }),
-                RetryVerdict::Again(because) => error = Some(because),
+                RetryVerdict::Retry(cause) => error = Some(cause),
                 RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: progress.tries }),
             }
         }
@@ -104,26 +104,26 @@ impl Pool {
         let may_go_on = progress.tries.len() - progress.renewals < self.transfer.tries as usize && outgoing.can_retry();
         match result {
             Ok(response) => {
-                let is_worth_it = self.transfer.retry_on_5xx && is_worth_another(outgoing.method(), response.status());
+                let is_worth_it = self.transfer.retry_on_5xx && is_retryable_status(outgoing.method(), response.status());
                 if is_worth_it && may_go_on && self.budget.spend() {
                     let has_other = self.members.iter().any(|member| is_untried(member, &progress.tries));
                     progress.again = (!has_other).then_some((index, None));
-                    return RetryVerdict::Again(UpstreamError::Broken(format!("the origin responded with {}", response.status())));
+                    return RetryVerdict::Retry(UpstreamError::Broken(format!("the origin responded with {}", response.status())));
                 }
                 RetryVerdict::Respond(response)
             }
             Err(AttemptError::NoConnection(error)) => {
                 let is_full = matches!(error, NoConnection::Full(_));
                 let error = UpstreamError::from(error);
-                if may_go_on && (is_full || self.budget.spend()) { RetryVerdict::Again(error) } else { RetryVerdict::GiveUp(error) }
+                if may_go_on && (is_full || self.budget.spend()) { RetryVerdict::Retry(error) } else { RetryVerdict::GiveUp(error) }
             }
             Err(AttemptError::Exchange(error)) => {
-                let deserves = deserves_new_connection(&error, is_reused, outgoing.is_idempotent());
-                if deserves && outgoing.can_retry() && progress.renewals < RENEWALS_MAX {
+                let may_retry = may_retry_on_new_connection(&error, is_reused, outgoing.is_idempotent());
+                if may_retry && outgoing.can_retry() && progress.renewals < RENEWALS_MAX {
                     self.budget.owe();
                     progress.renewals += 1;
                     progress.again = Some((index, Some(Instant::now())));
-                    return RetryVerdict::Again(error.into());
+                    return RetryVerdict::Retry(error.into());
                 }
                 RetryVerdict::GiveUp(error.into())
             }
@@ -154,7 +154,7 @@ impl Pool {
                 // If no upstream is healthy, only the weights count.
                 weight: f64::from(member.weight.max(1)) * if share > 0.0 { share } else { 1.0 },
                 in_flight: member.server.in_flight(),
-                latency: member.server.latency.faded(now),
+                latency: member.server.latency.decayed(now),
             };
             wanted.map(candidate).collect()
         };
@@ -199,7 +199,7 @@ impl Pool {
     }
 
     fn without_upstream(&self) -> String {
-        if self.faults.is_empty() { format!("{} has no upstream", self.name) } else { self.faults.join("; ") }
+        if self.errors.is_empty() { format!("{} has no upstream", self.name) } else { self.errors.join("; ") }
     }
 
     /// The health of its upstreams.
@@ -227,7 +227,7 @@ fn is_untried(member: &PoolMember, tries: &[Try]) -> bool {
 /// What happens to a request after an attempt.
 enum RetryVerdict {
     Respond(Response<ResponseBody>),
-    Again(UpstreamError),
+    Retry(UpstreamError),
     GiveUp(UpstreamError),
 }
 

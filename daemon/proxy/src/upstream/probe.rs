@@ -15,7 +15,7 @@ use super::attempt::exchange;
 use super::capacity::UpstreamCapacity;
 use super::outgoing::OutgoingRequest;
 use super::server::UpstreamServer;
-use crate::visitor::NoInterim;
+use crate::client_info::NoInterim;
 
 /// The health check of one upstream.
 #[derive(Debug, Clone)]

@@ -9,7 +9,7 @@ use ppp::{v1, v2};
 ///
 /// The client's port is not known here, and is sent as 0.
 pub(super) fn header(version: u8, client: Option<IpAddr>, upstream: SocketAddr) -> Vec<u8> {
-    let addresses = client.map(|client| alike(client, upstream));
+    let addresses = client.map(|client| same_family(client, upstream));
     match (version, addresses) {
         (1, Some(addresses)) => v1::Addresses::from(addresses).to_string().into_bytes(),
         (1, None) => b"PROXY UNKNOWN\r\n".to_vec(),
@@ -26,11 +26,11 @@ fn binary(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
 }
 
 /// Maps both addresses to one family, as the protocol requires.
-fn alike(client: IpAddr, upstream: SocketAddr) -> (SocketAddr, SocketAddr) {
+fn same_family(client: IpAddr, upstream: SocketAddr) -> (SocketAddr, SocketAddr) {
     let (from, to) = match (client, upstream.ip()) {
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),
         (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), to.to_ipv6_mapped().into()),
-        alike => alike,
+        same_family => same_family,
     };
     (SocketAddr::new(from, 0), SocketAddr::new(to, upstream.port()))
 }

@@ -29,7 +29,7 @@ const CONTINUE_WAIT: Duration = Duration::from_secs(1);
 /// A body that can be sent again until more than [`KEPT_BYTES`] of it were read. An empty body needs no allocation.
 pub(super) struct ReplayBody(Option<Arc<Mutex<UploadSource>>>);
 
-/// Set while an upload waits for its client, and once the client has failed. An upstream that gives up on such a request, or is silent
+/// Set while an upload waits for its client, and once the client has failed. An upstream that gives up on such a request, or sends nothing
 /// meanwhile, is not unhealthy.
 #[derive(Clone, Default)]
 pub(super) struct ClientBlame(Arc<AtomicBool>);

@@ -25,8 +25,8 @@ pub(super) fn is_idempotent(method: &Method) -> bool {
 }
 
 /// Whether the request may be retried on a new connection to the same upstream.
-pub(super) fn deserves_new_connection(fault: &ExchangeError, is_reused: bool, is_idempotent: bool) -> bool {
-    match fault {
+pub(super) fn may_retry_on_new_connection(error: &ExchangeError, is_reused: bool, is_idempotent: bool) -> bool {
+    match error {
         ExchangeError::NotSent(_) => true,
         ExchangeError::NoResponse(_) => is_reused && is_idempotent,
         _ => false,
@@ -34,7 +34,7 @@ pub(super) fn deserves_new_connection(fault: &ExchangeError, is_reused: bool, is
 }
 
 /// Whether another upstream may have a better response.
-pub(super) fn is_worth_another(method: &Method, status: StatusCode) -> bool {
+pub(super) fn is_retryable_status(method: &Method, status: StatusCode) -> bool {
     let is_upstream_trouble = matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT);
     is_upstream_trouble && matches!(*method, Method::GET | Method::HEAD)
 }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_cannot_have_run_or_may_run_twice_is_sent_again() {
+    fn only_unsent_or_idempotent_requests_are_retried() {
         let text = String::new;
         let cases = [
             (ExchangeError::NotSent(text()), [true; 4]),
@@ -87,25 +87,25 @@ mod tests {
             (ExchangeError::Client(text()), [false; 4]),
             (ExchangeError::Timeout, [false; 4]),
         ];
-        for (fault, expected) in cases {
+        for (error, expected) in cases {
             let verdicts = [(true, true), (true, false), (false, true), (false, false)]
-                .map(|(is_reused, is_idempotent)| deserves_new_connection(&fault, is_reused, is_idempotent));
-            assert_eq!(verdicts, expected, "{fault:?}");
+                .map(|(is_reused, is_idempotent)| may_retry_on_new_connection(&error, is_reused, is_idempotent));
+            assert_eq!(verdicts, expected, "{error:?}");
         }
         assert!(!is_idempotent(&Method::POST) && !is_idempotent(&Method::PATCH) && !is_idempotent(&Method::from_bytes(b"PURGE").unwrap()));
-        assert!(is_worth_another(&Method::GET, StatusCode::BAD_GATEWAY) && !is_worth_another(&Method::PUT, StatusCode::BAD_GATEWAY));
-        assert!(!is_worth_another(&Method::GET, StatusCode::INTERNAL_SERVER_ERROR));
+        assert!(is_retryable_status(&Method::GET, StatusCode::BAD_GATEWAY) && !is_retryable_status(&Method::PUT, StatusCode::BAD_GATEWAY));
+        assert!(!is_retryable_status(&Method::GET, StatusCode::INTERNAL_SERVER_ERROR));
     }
 
     #[test]
     fn at_most_a_fifth_of_all_requests_are_retried() {
         let budget = UpstreamRetryBudget::new();
-        let repeated = (0..10_000).filter(|_| {
+        let retried = (0..10_000).filter(|_| {
             budget.earn();
             budget.spend()
         });
-        let repeated = repeated.count();
-        assert!((2000..=2000 + RETRIES_MAX as usize).contains(&repeated), "{repeated}");
+        let retried = retried.count();
+        assert!((2000..=2000 + RETRIES_MAX as usize).contains(&retried), "{retried}");
         budget.owe();
         assert!(budget.is_in_debt());
     }

@@ -106,7 +106,7 @@ impl ConnectionLease {
                 server.capacity.release();
             }
             ConnectionOwner::Client(pinned, client) => pinned.put(&server.url, *client, connection, facts),
-            ConnectionOwner::Nobody => {}
+            ConnectionOwner::Unknown => {}
         }
     }
 }

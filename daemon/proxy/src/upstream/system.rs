@@ -31,7 +31,7 @@ impl SystemNet {
     #[must_use]
     pub fn from_system() -> Self {
         let resolver = TokioResolver::builder_tokio().and_then(|mut builder| {
-            settle(builder.options_mut());
+            configure(builder.options_mut());
             builder.build()
         });
         Self { resolver: resolver.map_err(|error| error.to_string()), hosts: PathBuf::from("/etc/hosts") }
@@ -42,7 +42,7 @@ impl SystemNet {
     }
 
     /// Looks a name up in the hosts file. The file is read each time, because it changes and lookups are rare.
-    fn look_into_hosts(&self, name: &str) -> Vec<IpAddr> {
+    fn look_up_in_hosts(&self, name: &str) -> Vec<IpAddr> {
         let mut hosts = Hosts::default();
         let (Ok(name), Ok(file)) = (Name::from_ascii(name), File::open(&self.hosts)) else { return Vec::new() };
         if hosts.read_hosts_conf(file).is_err() {
@@ -55,7 +55,7 @@ impl SystemNet {
 }
 
 /// The caller tracks TTLs, so the resolver does not cache.
-fn settle(options: &mut ResolverOpts) {
+fn configure(options: &mut ResolverOpts) {
     options.cache_size = 0;
     options.ip_strategy = LookupIpStrategy::Ipv6AndIpv4;
     options.use_hosts_file = ResolveHosts::Never;
@@ -67,7 +67,7 @@ fn ttl(answers: &[Record]) -> Duration {
 
 impl Net for SystemNet {
     fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Resolved>> {
-        let hosts = self.look_into_hosts(name);
+        let hosts = self.look_up_in_hosts(name);
         if !hosts.is_empty() {
             return Box::pin(std::future::ready(Ok(Resolved { addresses: hosts, ttl: Duration::from_secs(MAX_TTL.into()) })));
         }
@@ -158,7 +158,7 @@ mod tests {
         let server = NameServerConfig::new(Ipv4Addr::LOCALHOST.into(), true, vec![connection]);
         let config = ResolverConfig::from_parts(None, vec![Name::from_ascii("shop.internal.").unwrap()], vec![server]);
         let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        settle(builder.options_mut());
+        configure(builder.options_mut());
         let resolver = builder.build().map_err(|error| error.to_string());
         (SystemNet { resolver, hosts: file.path().to_owned() }, file)
     }

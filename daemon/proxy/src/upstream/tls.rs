@@ -52,7 +52,7 @@ impl UpstreamTlsFiles {
         let tls = match (TlsDialer::new(&self.transfer), &old.tls) {
             (Ok(tls), _) => Ok(Arc::new(tls)),
             (Err(fault), Ok(old)) => {
-                tracing::warn!(%fault, "new files for TLS to upstreams cannot be used: the old ones stay in force");
+                tracing::warn!(%fault, "cannot load the changed TLS files for upstreams; keeping the previous ones");
                 Ok(Arc::clone(old))
             }
             (Err(fault), Err(_)) => Err(fault),

@@ -34,7 +34,7 @@ use super::url::{UpstreamProtocol, UpstreamUrl};
 /// How often idle connections and TLS files are checked.
 const SWEEP: Duration = Duration::from_secs(5);
 /// A pool that was unused for this many sweeps (five minutes) is dropped.
-const FORGOTTEN_AFTER: u32 = 60;
+const EXPIRY_SWEEPS: u32 = 60;
 
 /// The settings that a pool is built from.
 #[derive(Debug, Clone, PartialEq)]
@@ -52,7 +52,7 @@ impl PoolBasis {
         Self { upstreams: spec.upstreams.clone(), transfer: spec.transfer.clone(), health: spec.health.clone(), host }
     }
 
-    fn holds_for(&self, spec: &OriginSpec) -> bool {
+    fn matches(&self, spec: &OriginSpec) -> bool {
         self.upstreams == spec.upstreams
             && self.transfer == spec.transfer
             && self.health == spec.health
@@ -60,7 +60,7 @@ impl PoolBasis {
     }
 
     /// Whether an upstream can keep its connections.
-    fn is_alike(&self, other: &Self) -> bool {
+    fn has_same_connection_settings(&self, other: &Self) -> bool {
         self.transfer == other.transfer && self.health == other.health && self.host == other.host
     }
 }
@@ -139,25 +139,25 @@ impl Upstreams {
 
     fn build(&self, spec: &OriginSpec, basis: &PoolBasis, earlier: &[Arc<KeptPool>]) -> Pool {
         let meter = Arc::new(UpstreamMeter::new(&spec.name));
-        let alike: Vec<&PoolMember> =
-            earlier.iter().filter(|kept| kept.basis.is_alike(basis)).flat_map(|kept| &kept.pool.members).collect();
+        let reusable: Vec<&PoolMember> =
+            earlier.iter().filter(|kept| kept.basis.has_same_connection_settings(basis)).flat_map(|kept| &kept.pool.members).collect();
         let tls = OnceLock::new();
-        let (mut members, mut faults) = (Vec::new(), Vec::new());
+        let (mut members, mut errors) = (Vec::new(), Vec::new());
         for upstream in &spec.upstreams {
-            let known = alike.iter().find(|member| *member.server.url == *upstream.url).map(|member| Arc::clone(&member.server));
+            let known = reusable.iter().find(|member| *member.server.url == *upstream.url).map(|member| Arc::clone(&member.server));
             let previous = earlier.iter().flat_map(|kept| &kept.pool.members).find(|member| *member.server.url == *upstream.url);
             let previous_health = previous.map(|member| &member.server.health);
             let server = known.map_or_else(|| self.serve(&upstream.url, basis, &tls, &meter, previous_health), Ok);
             match server {
                 Ok(server) => members.push(PoolMember { server, weight: upstream.weight, is_backup: upstream.backup }),
-                Err(fault) => faults.push(fault),
+                Err(error) => errors.push(error),
             }
         }
         Pool {
             name: spec.name.as_str().into(),
             members,
             transfer: spec.transfer.clone(),
-            faults,
+            errors,
             budget: UpstreamRetryBudget::new(),
             seed: AtomicU64::new(self.next_seed()),
             meter,
@@ -174,7 +174,7 @@ impl Upstreams {
     ) -> Result<Arc<UpstreamServer>, String> {
         let parsed = UpstreamUrl::parse(url)?;
         let transfer = &basis.transfer;
-        let (names, following) = UpstreamNames::follow(&self.net, &parsed, &self.background);
+        let (names, refresh_task) = UpstreamNames::start(&self.net, &parsed, &self.background);
         let tls =
             (parsed.protocol == UpstreamProtocol::Tls).then(|| Arc::clone(tls.get_or_init(|| Arc::new(UpstreamTlsFiles::new(transfer)))));
         let opener = ConnectionOpener {
@@ -201,7 +201,7 @@ impl Upstreams {
             is_http1: AtomicBool::new(false),
             large_windows: Arc::clone(&self.large_windows),
             meter: Arc::clone(meter),
-            _names: following,
+            _names: refresh_task,
             probe: OnceLock::new(),
         });
         if let Some(spec) = &basis.health {
@@ -218,7 +218,7 @@ impl Upstreams {
 }
 
 fn find(pools: &OriginPools, spec: &OriginSpec) -> Option<Arc<Pool>> {
-    let kept = pools.get(&spec.name)?.iter().find(|kept| kept.basis.holds_for(spec))?;
+    let kept = pools.get(&spec.name)?.iter().find(|kept| kept.basis.matches(spec))?;
     if !kept.is_wanted.load(Ordering::Relaxed) {
         kept.is_wanted.store(true, Ordering::Relaxed);
     }
@@ -247,7 +247,7 @@ async fn sweep(shards: Arc<PoolShards>, changing: Arc<Mutex<()>>) {
 fn sweep_shard(pools: &ArcSwap<OriginPools>, changing: &Mutex<()>) {
     let now = Instant::now();
     let current = pools.load_full();
-    let mut is_any_forgotten = false;
+    let mut has_expired = false;
     for kept in current.values().flatten() {
         for member in &kept.pool.members {
             member.server.connections.expire(now);
@@ -255,13 +255,13 @@ fn sweep_shard(pools: &ArcSwap<OriginPools>, changing: &Mutex<()>) {
                 tls.refresh();
             }
         }
-        is_any_forgotten |= kept.grow_old();
+        has_expired |= kept.age();
     }
     drop(current);
-    if is_any_forgotten {
+    if has_expired {
         let _changing = lock(changing);
         let mut left = OriginPools::clone(&pools.load());
-        left.values_mut().for_each(|kept| kept.retain(|kept| !kept.is_forgotten()));
+        left.values_mut().for_each(|kept| kept.retain(|kept| !kept.is_expired()));
         left.retain(|_, kept| !kept.is_empty());
         pools.store(Arc::new(left));
     }
@@ -269,16 +269,16 @@ fn sweep_shard(pools: &ArcSwap<OriginPools>, changing: &Mutex<()>) {
 
 impl KeptPool {
     /// Records whether it was used since the last sweep. Returns whether it should be dropped.
-    fn grow_old(&self) -> bool {
+    fn age(&self) -> bool {
         if self.is_wanted.swap(false, Ordering::Relaxed) || Arc::strong_count(&self.pool) > 1 {
             self.sweeps.store(0, Ordering::Relaxed);
         } else {
             self.sweeps.fetch_add(1, Ordering::Relaxed);
         }
-        self.is_forgotten()
+        self.is_expired()
     }
 
-    fn is_forgotten(&self) -> bool {
-        self.sweeps.load(Ordering::Relaxed) >= FORGOTTEN_AFTER && !self.is_wanted.load(Ordering::Relaxed)
+    fn is_expired(&self) -> bool {
+        self.sweeps.load(Ordering::Relaxed) >= EXPIRY_SWEEPS && !self.is_wanted.load(Ordering::Relaxed)
     }
 }

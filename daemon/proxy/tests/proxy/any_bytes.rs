@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use isochrone_freshness::Stored;
 use isochrone_ident::WallMicros;
 use isochrone_proxy::cache::{AcceptedEncodings, Cache, CacheOptions, Encoding, Object, Purge, PurgeWhat, StoredBody, take_tags};
-use isochrone_proxy::route::PageKey;
+use isochrone_proxy::route::CacheKey;
 use proptest::prelude::*;
 use tokio::runtime::Builder;
 
@@ -52,9 +52,9 @@ fn lines(names: &'static [&'static str]) -> impl Strategy<Value = HeaderMap> {
 }
 
 /// A cache with one entry, tagged according to its headers.
-fn cache_with(host: &str, path: &str, mut headers: HeaderMap) -> (Cache, PageKey) {
+fn cache_with(host: &str, path: &str, mut headers: HeaderMap) -> (Cache, CacheKey) {
     let cache = Cache::new(CacheOptions { memory_bytes: 1 << 20, ..CacheOptions::default() });
-    let key = PageKey::new(host, path, "");
+    let key = CacheKey::new(host, path, "");
     let tags = take_tags(&mut headers);
     let stored = Stored { received: NOW, lifetime: Duration::from_secs(60), ..Stored::default() };
     let (epoch, body) = (cache.epoch(), StoredBody::whole("hello".into()));
@@ -110,7 +110,7 @@ proptest! {
         for word in words.get(which.index(words.len().max(1))).into_iter().chain([&other]) {
             let (cache, key) = cache_with("shop.example", "/a", headers.clone());
             cache.purge(&Purge { what: PurgeWhat::Tag(word.clone()), soft: false }, NOW);
-            prop_assert_eq!(cache.page(&key).is_none(), words.contains(word), "{}", word);
+            prop_assert_eq!(cache.entry(&key).is_none(), words.contains(word), "{}", word);
         }
     }
 
@@ -125,7 +125,7 @@ proptest! {
             let what = match kind { 0 => PurgeWhat::Url(text), 1 => PurgeWhat::Prefix(text), 2 => PurgeWhat::Host(text), _ => PurgeWhat::Tag(text) };
             is_purged |= purge_matches(&what, &format!("shop.example{path}"));
             cache.purge(&Purge { what, soft: false }, NOW);
-            prop_assert_eq!(cache.page(&key).is_none(), is_purged);
+            prop_assert_eq!(cache.entry(&key).is_none(), is_purged);
         }
     }
 

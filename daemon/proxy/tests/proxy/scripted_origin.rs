@@ -94,7 +94,7 @@ pub(crate) struct ScriptedOrigin {
 }
 
 impl ScriptedOrigin {
-    /// An origin that responds with `answers`.
+    /// An origin that responds with `handler`.
     pub(crate) fn new(handler: impl Fn(&OriginRequest) -> Script + Send + Sync + 'static) -> Self {
         Self { handler: Arc::new(Mutex::new(Arc::new(handler))), seen: Arc::default(), is_down: Arc::default() }
     }

@@ -10,7 +10,7 @@ use isochrone_config::{OriginSpec, UpstreamSpec};
 use isochrone_ident::WallMicros;
 use isochrone_proxy::cache::{CacheOptions, Purge, PurgeWhat};
 use isochrone_proxy::route::TableSettings;
-use isochrone_proxy::{BodyError, Interim, NoInterim, Observer, Outcome, Proxy, ProxyParts, RequestBody, ResponseBody, Visitor, body};
+use isochrone_proxy::{BodyError, ClientInfo, Interim, NoInterim, Observer, Outcome, Proxy, ProxyParts, RequestBody, ResponseBody, body};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -68,7 +68,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// A site with default settings whose origin responds with `answers`.
+    /// A site with default settings whose origin responds with `handler`.
     pub(crate) fn new(handler: impl Fn(&OriginRequest) -> Script + Send + Sync + 'static) -> Self {
         Self::with(handler, |_| {})
     }
@@ -105,7 +105,7 @@ impl Site {
 
     /// Like `open`, for a client that receives interim responses.
     pub(crate) async fn open_for(&self, request: Request<RequestBody>, interim: Arc<dyn Interim>) -> Response<ResponseBody> {
-        self.proxy.answer(request, Visitor { interim, ..client_info() }).await
+        self.proxy.handle(request, ClientInfo { interim, ..client_info() }).await
     }
 
     /// Sends a request with these headers, one per line, and reads the response.
@@ -135,9 +135,9 @@ impl Site {
 }
 
 /// The client in these tests.
-pub(crate) fn client_info() -> Visitor {
+pub(crate) fn client_info() -> ClientInfo {
     let client = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
-    Visitor {
+    ClientInfo {
         peer: SocketAddr::new(client, 40_000),
         client,
         is_tls: false,

@@ -67,7 +67,8 @@ fn verdict(report: &Value) -> (String, Option<&'static str>) {
     let reason = reason.or_else(|| report["not_stored"][0]["reason"].as_str().filter(|_| items(&report["variants"]).is_empty()));
     match (next.as_str(), next.rsplit(": ").next().unwrap_or_default(), reason) {
         ("hit", ..) => ("HIT: served from the cache.".to_owned(), None),
-        ("answered here", ..) => (format!("NOT PROXIED: {outcome}."), None),
+        // Release 0.3.0 says "answered here".
+        ("direct response" | "answered here", ..) => (format!("NOT PROXIED: {outcome}."), None),
         _ if next.starts_with("stale") => ("HIT: served stale while it is refreshed in the background.".to_owned(), None),
         (_, "bypass", _) => (
             "BYPASS: this request skips the cache.".to_owned(),
@@ -156,7 +157,7 @@ mod tests {
     fn report(fields: &Value) -> Value {
         let mut report = json!({
             "origin": "shop", "rule": "none", "passed_over": [], "page": "shop/", "key": null, "policy": ["a = 1", "b = 2"], "outcome": "sent",
-            "next": "the origin is asked: uri-miss", "epoch": 0, "isolated": false, "variants": [], "uncacheable": null, "not_stored": [],
+            "next": "forwarded to the origin: uri-miss", "epoch": 0, "isolated": false, "variants": [], "uncacheable": null, "not_stored": [],
         });
         report.as_object_mut().expect("an object").extend(fields.as_object().expect("an object").clone());
         report
@@ -178,11 +179,11 @@ mod tests {
         for (fields, verdict) in [
             (json!({}), "MISS: nothing"),
             (json!({ "next": "hit", "not_stored": earlier }), "HIT: served from"),
-            (json!({ "next": "stale, and refreshed meanwhile" }), "HIT: served stale"),
-            (json!({ "next": "the origin is asked: bypass" }), "BYPASS"),
-            (json!({ "next": "the origin is asked: vary-miss", "variants": [{}], "not_stored": earlier }), "MISS: the cached variants"),
-            (json!({ "next": "the origin is asked whether it still holds: stale" }), "STALE"),
-            (json!({ "next": "answered here", "outcome": "answered here with 403: rule" }), "NOT PROXIED: answered here with 403"),
+            (json!({ "next": "stale, refreshed in the background" }), "HIT: served stale"),
+            (json!({ "next": "forwarded to the origin: bypass" }), "BYPASS"),
+            (json!({ "next": "forwarded to the origin: vary-miss", "variants": [{}], "not_stored": earlier }), "MISS: the cached variants"),
+            (json!({ "next": "revalidated with the origin: stale" }), "STALE"),
+            (json!({ "next": "direct response", "outcome": "the proxy responds with 403: rule" }), "NOT PROXIED: the proxy responds"),
             (json!({ "uncacheable": { "reason": "new-reason" } }), "NOT CACHED: new-reason"),
         ] {
             let text = why_text(&report(&fields));
@@ -198,12 +199,12 @@ mod tests {
 
     #[test]
     fn the_table_of_daemons_has_no_empty_column() {
-        let daemons = [report(&json!({ "region": "us", "node": "1" })), json!({ "region": "eu", "node": "2", "error": "no answer" })];
+        let daemons = [report(&json!({ "region": "us", "node": "1" })), json!({ "region": "eu", "node": "2", "error": "no response" })];
         let text = regions(&daemons);
         assert_eq!(
             text.lines().next().expect("a header").split_whitespace().collect::<Vec<_>>(),
             ["region", "node", "next", "variants", "epoch"]
         );
-        assert!(text.contains("no answer"), "{text}");
+        assert!(text.contains("no response"), "{text}");
     }
 }

@@ -10,9 +10,9 @@ use super::super::{Cache, CacheOptions, Content, DiskOptions, Object, Purge, Pur
 use super::CacheFiles;
 use super::simulated::SimulatedFiles;
 use crate::account::Ledger;
-use crate::route::{PageKey, TableSettings};
+use crate::route::{CacheKey, TableSettings};
 use crate::upstream::SystemNet;
-use crate::{NoInterim, Proxy, ProxyParts, Visitor};
+use crate::{ClientInfo, NoInterim, Proxy, ProxyParts};
 
 /// `/kept`, `/long`, `/purged`, `/old/1` and `/film` of `shop.example`, and the last slice of `/film`.
 const PAGES: &str = "\
@@ -59,8 +59,8 @@ fn cache_on(files: &Arc<SimulatedFiles>) -> Cache {
     Cache::with_files(CacheOptions::default(), files.clone(), 1 << 30).expect("simulated files can be read")
 }
 
-fn key(path: &str, rest: &str) -> PageKey {
-    PageKey::new("shop.example", path, rest)
+fn key(path: &str, rest: &str) -> CacheKey {
+    CacheKey::new("shop.example", path, rest)
 }
 
 async fn take(cache: &Cache, path: &str) -> Option<Object> {
@@ -74,18 +74,18 @@ async fn format_1_entries_are_never_recalled_and_can_be_taken_once() {
     drop(cache_on(&files));
     let cache = cache_on(&files);
     for (path, body) in [("/kept", "page /kept".to_owned()), ("/long", "x".repeat(1030))] {
-        assert!(cache.recall(&key(path, "")).await.is_none(), "{path}");
+        assert!(cache.load_from_disk(&key(path, "")).await.is_none(), "{path}");
         let object = take(&cache, path).await.expect("it was written");
         assert_eq!(object.body.joined().expect("it is in memory"), body);
         assert_eq!(object.fields["cache-control"], "max-age=3600");
-        assert!(cache.page(&key(path, "")).is_none() && take(&cache, path).await.is_none());
+        assert!(cache.entry(&key(path, "")).is_none() && take(&cache, path).await.is_none());
         cache.store(&key(path, "https"), object).expect("no purge matches it");
     }
     drop(cache);
     let cache = cache_on(&files);
     assert!(take(&cache, "/kept").await.is_none());
     assert!(cache.take_legacy(&key("/kept", "https")).await.is_none(), "it is in format 2 now");
-    assert!(cache.recall(&key("/kept", "https")).await.is_some());
+    assert!(cache.load_from_disk(&key("/kept", "https")).await.is_some());
 }
 
 #[tokio::test]
@@ -115,7 +115,7 @@ async fn a_sweep_keeps_format_1_entries_and_their_purges() {
 async fn the_slices_of_a_format_1_entry_stay_readable() {
     let cache = cache_on(&released_files());
     let Content::Slices(set) = take(&cache, "/film").await.expect("it was written").body.content else { panic!("it is sliced") };
-    assert_eq!(cache.recall_slice(&set, 8).await.expect("it was written").joined().expect("it is in memory"), "7777777777");
+    assert_eq!(cache.load_slice_from_disk(&set, 8).await.expect("it was written").joined().expect("it is in memory"), "7777777777");
 }
 
 /// The status of a plain HTTP request that may not go upstream, at a proxy that starts on the released files.
@@ -141,7 +141,7 @@ async fn status_after_upgrade(only_scheme: Option<Scheme>, path: &str) -> u16 {
     }
     let request = http::Request::get(path).header("host", "shop.example").header("cache-control", "only-if-cached");
     let peer = std::net::SocketAddr::from(([192, 0, 2, 7], 40_000));
-    let client = Visitor {
+    let client = ClientInfo {
         peer,
         client: peer.ip(),
         is_tls: false,
@@ -149,7 +149,7 @@ async fn status_after_upgrade(only_scheme: Option<Scheme>, path: &str) -> u16 {
         version: http::Version::HTTP_11,
         interim: Arc::new(NoInterim),
     };
-    proxy.answer(request.body(crate::body::empty()).expect("a request"), client).await.status().as_u16()
+    proxy.handle(request.body(crate::body::empty()).expect("a request"), client).await.status().as_u16()
 }
 
 #[tokio::test]

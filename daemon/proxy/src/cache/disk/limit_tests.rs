@@ -25,7 +25,7 @@ fn cache_of(memory_mib: u64) -> (Cache, Arc<SimulatedFiles>) {
 
 async fn store(cache: &Cache, at: usize, length: usize) {
     cache.store(&page(at), object(cache, text(at, 0, length))).expect("memory or the disk has room");
-    cache.purges_kept().await;
+    cache.sync_purges().await;
 }
 
 async fn hits(cache: &Cache, pages: std::ops::Range<usize>, length: usize) -> usize {
@@ -54,7 +54,7 @@ async fn what_a_full_memory_refuses_goes_to_disk_and_is_a_hit_at_once() {
         store(&cache, at, 30_000).await;
     }
     cache.store(&page(200), object(&cache, text(200, 0, 30_000))).expect("the disk has room");
-    assert!(cache.page(&page(200)).is_none(), "memory has refused it");
+    assert!(cache.entry(&page(200)).is_none(), "memory has refused it");
     assert_eq!(hits(&cache, 200..201, 30_000).await, 1, "it is served from the write queue");
     assert_eq!(hits(&cache, 0..200, 30_000).await, 200);
 }
@@ -82,20 +82,20 @@ async fn variants_that_are_too_large_for_memory_are_all_kept_on_disk() {
         let mut variant = object(&cache, text(1, version, 1 << 20));
         variant.asked_fields.insert(ACCEPT_LANGUAGE, HeaderValue::from_static(language));
         cache.store(&page(1), variant).expect("the disk has room");
-        cache.purges_kept().await;
+        cache.sync_purges().await;
     };
     for (version, language) in ["en", "de", "en"].into_iter().enumerate() {
         store_variant(language, version).await;
     }
-    let found = cache.recall(&page(1)).await.expect("it was written").variants;
+    let found = cache.load_from_disk(&page(1)).await.expect("it was written").variants;
     assert_eq!(found.len(), 2);
     assert!(read(&found[0].body, 0..9).await == Some(text(1, 2, 9)) && read(&found[1].body, 0..9).await == Some(text(1, 1, 9)));
 
-    cache.forget(&page(1));
+    cache.invalidate(&page(1));
     store_variant("fr", 3).await;
-    assert_eq!(cache.recall(&page(1)).await.expect("it was written").variants.len(), 1, "invalidated variants stay away");
+    assert_eq!(cache.load_from_disk(&page(1)).await.expect("it was written").variants.len(), 1, "invalidated variants stay away");
     cache.replace_variants(&page(1), |_| Vec::new());
-    assert!(cache.recall(&page(1)).await.is_none());
+    assert!(cache.load_from_disk(&page(1)).await.is_none());
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn h5_the_write_queue_counts_and_a_full_one_only_skips() {
     let report = cache.report();
     assert!((600_000..800_000).contains(&report.reserved_bytes), "{report:?}");
     let _ = cache.store(&page(0), object(&cache, text(0, 1, 3 << 20)));
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     assert_eq!(recalled(&cache, &page(0)).await, None, "what could not be replaced is removed");
     assert_eq!(cache.report().reserved_bytes, 0);
     store(&cache, 200, 30_000).await;
@@ -123,9 +123,9 @@ async fn h5_slow_clients_of_the_disk_stay_within_the_budget() {
     }
     let mut downloads = Vec::new();
     for at in 0..30 {
-        let found = match cache.page(&page(at)) {
+        let found = match cache.entry(&page(at)) {
             Some(found) => found,
-            None => cache.recall(&page(at)).await.expect("it was written"),
+            None => cache.load_from_disk(&page(at)).await.expect("it was written"),
         };
         downloads.push(found.variants[0].body.clone());
     }
@@ -147,8 +147,8 @@ async fn a_slice_that_does_not_fit_in_memory_is_streamed() {
     let set = SliceSet::new(&page(1), &HeaderValue::from_static("\"1\""), SLICE_BYTES, cache.epoch()).expect("a strong tag");
     let bytes = text(1, 0, SLICE_BYTES as usize);
     cache.store_slice(&set, 0, StoredBody::of_pieces(vec![bytes.clone().into()])).expect("the disk has room");
-    cache.purges_kept().await;
-    let slice = cache.recall_slice(&set, 0).await.expect("it was written");
+    cache.sync_purges().await;
+    let slice = cache.load_slice_from_disk(&set, 0).await.expect("it was written");
     assert!(slice.joined().is_none() && read(&slice, 0..SLICE_BYTES).await == Some(bytes));
 }
 
@@ -156,15 +156,15 @@ async fn a_slice_that_does_not_fit_in_memory_is_streamed() {
 async fn a_damaged_streamed_body_is_an_error_and_then_a_miss() {
     let (cache, files) = cache_of(1);
     store(&cache, 1, 1 << 20).await;
-    let found = cache.recall(&page(1)).await.expect("it was written").variants[0].clone();
+    let found = cache.load_from_disk(&page(1)).await.expect("it was written").variants[0].clone();
     let written = files.written.load(Ordering::Relaxed);
     cache.store(&page(1), Object::clone(&found)).expect("a revalidation");
-    cache.purges_kept().await;
-    assert!(files.written.load(Ordering::Relaxed) - written < 1_000 && cache.page(&page(1)).is_none());
-    assert!(cache.recall(&page(1)).await.is_some());
+    cache.sync_purges().await;
+    assert!(files.written.load(Ordering::Relaxed) - written < 1_000 && cache.entry(&page(1)).is_none());
+    assert!(cache.load_from_disk(&page(1)).await.is_some());
     files.damage("bodies", &mut SmallRng::seed_from_u64(1));
     assert_eq!(read(&found.body, 0..1 << 20).await, None);
-    assert!(cache.recall(&page(1)).await.is_none());
+    assert!(cache.load_from_disk(&page(1)).await.is_none());
 }
 
 #[tokio::test]
@@ -172,16 +172,16 @@ async fn a_download_from_disk_outlasts_the_eviction_of_its_segment() {
     let folder = tempfile::tempdir().expect("a folder");
     let cache = Cache::new(CacheOptions { disk: Some(DiskOptions { folder: folder.path().into(), bytes_max: 4 << 20 }), ..memory_of(1) });
     store(&cache, 0, 1 << 20).await;
-    let found = cache.recall(&page(0)).await.expect("it was written").variants[0].clone();
+    let found = cache.load_from_disk(&page(0)).await.expect("it was written").variants[0].clone();
     for at in 1..6 {
         store(&cache, at, 1 << 20).await;
     }
-    assert!(cache.recall(&page(0)).await.is_none());
+    assert!(cache.load_from_disk(&page(0)).await.is_none());
     assert!(read(&found.body, 0..1 << 20).await == Some(text(0, 0, 1 << 20)));
 
     cache.store(&page(0), Object::clone(&found)).expect("a revalidation writes the body again");
-    cache.purges_kept().await;
-    let again = cache.recall(&page(0)).await.expect("it was written").variants[0].clone();
+    cache.sync_purges().await;
+    let again = cache.load_from_disk(&page(0)).await.expect("it was written").variants[0].clone();
     assert!(read(&again.body, 0..1 << 20).await == Some(text(0, 0, 1 << 20)));
 }
 
@@ -225,7 +225,7 @@ async fn a_scan_of_more_than_the_volume_holds_still_gets_hits() {
         }
     }
     assert!(count > 50, "{count}");
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     assert_eq!(cache.report().disk.expect("it has a disk tier").waiting, 0);
 }
 
@@ -237,7 +237,7 @@ async fn a_body_larger_than_the_volume_does_not_empty_it() {
         store(&cache, at, 200_000).await;
     }
     store(&cache, 40, 12 << 20).await;
-    assert!(!is_suspended(&cache) && cache.recall(&page(40)).await.is_none());
+    assert!(!is_suspended(&cache) && cache.load_from_disk(&page(40)).await.is_none());
     assert_eq!(hits(&cache, 10..40, 200_000).await, 30);
 }
 
@@ -248,16 +248,16 @@ async fn after_an_io_error_writing_resumes_and_nothing_invalidated_returns() {
         store(&cache, at, 2_000).await;
     }
     files.failing_appends.store(u64::MAX, Ordering::Relaxed);
-    cache.forget(&page(0));
-    cache.purges_kept().await;
+    cache.invalidate(&page(0));
+    cache.sync_purges().await;
     assert!(is_suspended(&cache));
     assert_eq!(hits(&Cache::simulated(memory_of(8), files.after_kill()), 0..1, 2_000).await, 0);
     cache.purge(&Purge { what: PurgeWhat::Url("shop.example/1".to_owned()), soft: false }, NOW);
     cache.store(&page(2), object(&cache, text(2, 1, 2_000))).expect("memory has room");
-    cache.purges_kept().await;
+    cache.sync_purges().await;
 
     files.failing_appends.store(0, Ordering::Relaxed);
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     assert!(!is_suspended(&cache));
     store(&cache, 10, 2_000).await;
     let after = Cache::simulated(memory_of(8), files.after_power_loss(&mut SmallRng::seed_from_u64(1)));
@@ -272,7 +272,7 @@ async fn the_writer_thread_retries_by_itself() {
     assert!(is_suspended(&cache));
     files.is_full.store(false, Ordering::Relaxed);
     for _ in 0..100 {
-        cache.purges_kept().await;
+        cache.sync_purges().await;
     }
     assert!(!is_suspended(&cache));
     store(&cache, 1, 2_000).await;

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::super::counted::CountedTable;
 use super::super::packed::ObjectRecord;
 use super::super::purge_log::PurgeLog;
-use super::super::{Content, PIECE_BYTES_MAX, PackedObject, PackedPage, PurgeEpoch, StoredBody};
+use super::super::{Content, PIECE_BYTES_MAX, PackedEntry, PackedObject, PurgeEpoch, StoredBody};
 use super::index::{INDEX_ENTRY_BYTES, RecordPlace};
 use super::page_log::PageLog;
 use super::queue::QueuedChange;
@@ -91,17 +91,17 @@ impl DiskLog {
             None if self.reader.index.place(change.hash).is_none() => return Ok(()),
             None => DiskRecord::Gone(change.hash),
             Some(DiskContent::Slice(body)) => DiskRecord::Slice(change.hash, self.write_body(body, &[])?),
-            Some(DiskContent::Page(page)) => self.entry_record(change.hash, page, change.others)?,
+            Some(DiskContent::Entry(entry)) => self.entry_record(change.hash, entry, change.others)?,
         };
         self.pages.append(&record)
     }
 
     /// Writes the bodies of an entry that are not on disk yet, and returns its record.
-    fn entry_record(&mut self, hash: u128, page: &PackedPage, others: OtherVariants) -> io::Result<DiskRecord> {
+    fn entry_record(&mut self, hash: u128, entry: &PackedEntry, others: OtherVariants) -> io::Result<DiskRecord> {
         let last = self.reader.index.place(hash).and_then(|place| Some((self.reader.record(place).ok()?, place)));
         let written = last.as_ref().map(|(record, _)| record.places()).unwrap_or_default();
         let mut variants = Vec::new();
-        for object in page.variants() {
+        for object in entry.variants() {
             let body = match &object.body().content {
                 Content::Whole(bytes) if bytes.len() <= SHORT_BODY_BYTES_MAX => DiskBody::Here(bytes.clone()),
                 Content::Slices(set) => DiskBody::Slices(**set),
@@ -111,7 +111,7 @@ impl DiskLog {
         }
         if let (Some((DiskRecord::Page(_, objects), place)), OtherVariants::Keep) = (last, others) {
             let is_other =
-                |old: &PackedObject| page.variants().iter().all(|new| new.key_bytes() == old.key_bytes() && !new.is_same_variant(old));
+                |old: &PackedObject| entry.variants().iter().all(|new| new.key_bytes() == old.key_bytes() && !new.is_same_variant(old));
             variants.extend(self.revise(hash, objects, place).0.into_iter().filter(|(old, _)| is_other(old)));
             variants.truncate(self.variants_max);
         }

@@ -155,7 +155,7 @@ impl DiskTier {
     /// Reads a record and its bodies on a reader thread.
     pub(super) async fn read(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, ReadError> {
         let reader = self.reader.clone();
-        self.reader.pool.try_run(move || reader.recall(hash, place)).await.ok_or(ReadError::Unavailable)?
+        self.reader.pool.try_run(move || reader.read(hash, place)).await.ok_or(ReadError::Unavailable)?
     }
 
     /// Waits a moment if the writer is far behind.

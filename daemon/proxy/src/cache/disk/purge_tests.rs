@@ -8,11 +8,11 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::super::{Cache, CacheOptions, Object, OriginId, PagePattern, Purge, PurgeBatch, PurgeEpoch, PurgeWhat};
+use super::super::{Cache, CacheOptions, Object, OriginId, Purge, PurgeBatch, PurgeEpoch, PurgeWhat, UrlPattern};
 use super::CacheFiles;
 use super::simulated::SimulatedFiles;
 use super::tests::{NOW, object, page, recalled, text};
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// Its table holds 2,340 marks and 64 patterns.
 fn options() -> CacheOptions {
@@ -23,7 +23,7 @@ fn cache_on(files: &Arc<SimulatedFiles>) -> Cache {
     Cache::simulated(options(), files.clone())
 }
 
-fn store(cache: &Cache, key: &PageKey, origin: &str) {
+fn store(cache: &Cache, key: &CacheKey, origin: &str) {
     cache.store(key, Object { origin: OriginId::of(origin), ..object(cache, text(0, 0, 100)) }).expect("it fits");
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn purge_and_sweep(cache: &Cache, batch: &PurgeBatch) {
     if cache.wants_sweep() {
         cache.sweep(NOW);
     }
-    cache.purges_kept().await;
+    cache.sync_purges().await;
 }
 
 const KINDS: [&str; 6] = ["urls", "hosts", "tags", "prefixes", "lengths", "patterns"];
@@ -48,7 +48,7 @@ fn unrelated(kind: &str, origin: &str, host: &str, round: usize) -> Vec<PurgeBat
     let targets = |what: &dyn Fn(usize) -> PurgeWhat| {
         vec![PurgeBatch { targets: (round * 400..round * 400 + 400).map(what).collect(), ..batch.clone() }]
     };
-    let pattern = |at| Some(PagePattern { path: format!("x{round}y{at}"), ..PagePattern::default() });
+    let pattern = |at| Some(UrlPattern { path: format!("x{round}y{at}"), ..UrlPattern::default() });
     match kind {
         "urls" => targets(&|at| PurgeWhat::Url(format!("{host}/news/{at}"))),
         "hosts" => targets(&|at| PurgeWhat::Url(format!("{at}.{host}/news"))),
@@ -72,7 +72,7 @@ async fn unrelated_purges_remove_nothing_and_sweeps_lose_no_purge() {
         let mut cache = cache_on(&files);
         (0..3).for_each(|at| store(&cache, &page(at), "shop"));
         for start in [0, 10] {
-            cache.purges_kept().await;
+            cache.sync_purges().await;
             files = files.after_power_loss(&mut SmallRng::seed_from_u64(1));
             cache = cache_on(&files);
             store(&cache, &page(3), "shop");
@@ -82,9 +82,9 @@ async fn unrelated_purges_remove_nothing_and_sweeps_lose_no_purge() {
             }
             purge_unrelated(&cache, kind, start..start + 10).await;
         }
-        assert!(cache.page(&page(3)).is_some(), "{kind}");
+        assert!(cache.entry(&page(3)).is_some(), "{kind}");
         for cache in [cache_on(&files.after_kill()), cache] {
-            let lifetime = async |at| Some(cache.recall(&page(at)).await?.variants[0].stored.lifetime);
+            let lifetime = async |at| Some(cache.load_from_disk(&page(at)).await?.variants[0].stored.lifetime);
             let found = [lifetime(0).await, lifetime(1).await, lifetime(2).await];
             assert_eq!(found, [Some(Duration::from_secs(60)), None, Some(Duration::ZERO)], "{kind}");
         }
@@ -96,7 +96,7 @@ async fn one_sites_purges_leave_other_sites_alone_at_any_pace() {
     for kind in KINDS {
         let files = Arc::new(SimulatedFiles::default());
         let cache = cache_on(&files);
-        let (shop, blog) = (PageKey::new("shop.example.com", "/", ""), PageKey::new("blog.example.com", "/", ""));
+        let (shop, blog) = (CacheKey::new("shop.example.com", "/", ""), CacheKey::new("blog.example.com", "/", ""));
         store(&cache, &shop, "shop");
         store(&cache, &blog, "blog");
         let in_flight = Object { origin: OriginId::of("shop"), ..object(&cache, text(0, 0, 100)) };
@@ -106,13 +106,13 @@ async fn one_sites_purges_leave_other_sites_alone_at_any_pace() {
         for batch in batches {
             cache.purge_numbered(&batch, PurgeEpoch::default(), NOW);
         }
-        cache.purges_kept().await;
+        cache.sync_purges().await;
         assert!(cache.report().note_bytes < 3 << 20, "{kind}");
         let after = Cache::simulated(options(), files.after_kill());
-        assert!(after.recall(&shop).await.is_some() && after.recall(&blog).await.is_none(), "{kind}");
+        assert!(after.load_from_disk(&shop).await.is_some() && after.load_from_disk(&blog).await.is_none(), "{kind}");
         if kind != "patterns" {
             // So many patterns take all of a 1 MiB budget.
-            assert!(cache.page(&shop).is_some() && cache.page(&blog).is_none(), "{kind}");
+            assert!(cache.entry(&shop).is_some() && cache.entry(&blog).is_none(), "{kind}");
         }
         assert!(cache.store(&shop, in_flight).is_ok(), "{kind}");
     }
@@ -123,12 +123,12 @@ async fn a_pattern_removes_only_its_matches_after_a_restart() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     (1..3).for_each(|at| store(&cache, &page(at), "shop"));
-    let pattern = Some(PagePattern { path: "1$".to_owned(), ..PagePattern::default() });
+    let pattern = Some(UrlPattern { path: "1$".to_owned(), ..UrlPattern::default() });
     purge_and_sweep(&cache, &PurgeBatch { pattern, ..PurgeBatch::default() }).await;
     // The second start reads it from the snapshot that the first one wrote.
     let files = files.after_kill();
     for after in [cache_on(&files), cache_on(&files.after_kill())] {
-        assert!(after.recall(&page(1)).await.is_none() && after.recall(&page(2)).await.is_some());
+        assert!(after.load_from_disk(&page(1)).await.is_none() && after.load_from_disk(&page(2)).await.is_some());
     }
 }
 
@@ -147,7 +147,7 @@ async fn a_lost_tombstone_does_not_bring_back_what_a_sweep_removed() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     store(&cache, &page(1), "shop");
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     let cache = cache_on(&files);
     purge_url(&cache, 1, false);
     purge_unrelated(&cache, "urls", 0..3).await;
@@ -157,15 +157,15 @@ async fn a_lost_tombstone_does_not_bring_back_what_a_sweep_removed() {
         if !is_last {
             let cache = cache_on(&files);
             store(&cache, &page(2), "shop");
-            cache.purges_kept().await;
+            cache.sync_purges().await;
         }
         files.remove(&tombstones).expect("the sweep wrote it");
         if is_truncated {
             files.append(&tombstones, &[]).expect("it fits");
         }
         for cache in [cache_on(&files), cache_on(&files.after_kill())] {
-            assert!(cache.recall(&page(1)).await.is_none());
-            assert_eq!(cache.recall(&page(2)).await.is_some(), !is_last);
+            assert!(cache.load_from_disk(&page(1)).await.is_none());
+            assert_eq!(cache.load_from_disk(&page(2)).await.is_some(), !is_last);
         }
     }
 }
@@ -189,15 +189,15 @@ async fn run_at_random(seed: u64, has_faults: bool) {
                 if kind == 4 {
                     purge_url(&cache, at, false)
                 } else {
-                    cache.forget(&page(at))
+                    cache.invalidate(&page(at))
                 }
-                cache.purges_kept().await;
+                cache.sync_purges().await;
                 allowed.remove(&at);
             }
             6 | 7 => purge_unrelated(&cache, "urls", step..step + 1).await,
             8 => {
                 if !has_faults {
-                    cache.purges_kept().await;
+                    cache.sync_purges().await;
                 }
                 files = files.after_power_loss(rng);
                 cache = cache_on(&files);

@@ -9,7 +9,7 @@ use isochrone_ident::lock;
 use tokio::sync::watch;
 
 use super::super::counted::{MemoryCharge, MemoryLedger};
-use super::super::{DiskReport, PackedPage, PurgeEpoch, StoredBody};
+use super::super::{DiskReport, PackedEntry, PurgeEpoch, StoredBody};
 
 /// Fills are slowed down from this many queued bytes on, by at most [`PACE`] per slice: to 20 MiB/s.
 const PACED_FROM_BYTES: u64 = 4 << 20;
@@ -20,14 +20,14 @@ const CHANGE_BYTES: u64 = 256;
 /// What is stored under a hash.
 #[derive(Debug, Clone)]
 pub(in super::super) enum DiskContent {
-    Page(PackedPage),
+    Entry(PackedEntry),
     Slice(Arc<StoredBody>),
 }
 
 impl DiskContent {
     pub(super) fn body_bytes(&self) -> u64 {
         match self {
-            Self::Page(page) => page.body_bytes(),
+            Self::Entry(entry) => entry.body_bytes(),
             Self::Slice(body) => body.length,
         }
     }
@@ -36,7 +36,7 @@ impl DiskContent {
     fn memory(&self) -> (u64, u64) {
         let counted = |body: &StoredBody| body.charges().map(|charge| charge.bytes()).sum::<u64>();
         match self {
-            Self::Page(page) => (page.bytes(), page.variants().iter().map(|object| counted(object.body())).sum()),
+            Self::Entry(entry) => (entry.bytes(), entry.variants().iter().map(|object| counted(object.body())).sum()),
             Self::Slice(body) => (body.bytes_outside(), counted(body)),
         }
     }
@@ -127,10 +127,10 @@ impl WriteQueue {
         true
     }
 
-    /// Queues the removal of a hash, if it is queued or `is_written`.
-    pub(super) fn remove(&self, hash: u128, is_written: impl FnOnce() -> bool) {
+    /// Queues the removal of a hash, if it is queued or `is_canonical`.
+    pub(super) fn remove(&self, hash: u128, is_canonical: impl FnOnce() -> bool) {
         let mut state = self.state();
-        if state.changes.get(&hash).map_or_else(is_written, |change| change.content.is_some()) {
+        if state.changes.get(&hash).map_or_else(is_canonical, |change| change.content.is_some()) {
             self.put(&mut state, hash, None, OtherVariants::Remove);
         }
     }

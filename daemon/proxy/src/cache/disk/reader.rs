@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::super::counted::COUNTED_BYTES_MIN;
 use super::super::memory::CacheMemory;
 use super::super::packed::ObjectRecord;
-use super::super::{PackedObject, PackedPage, PurgeEpoch, StoredBody};
+use super::super::{PackedEntry, PackedObject, PurgeEpoch, StoredBody};
 use super::body::{BodyOnDisk, read_pieces};
 use super::frame::{FramedBytes, unframe};
 use super::index::{DiskIndex, RecordPlace};
@@ -62,7 +62,7 @@ impl DiskReader {
     }
 
     /// Reads a record with its bodies. The result is current only if the index still has `place` afterwards.
-    pub(super) fn recall(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, ReadError> {
+    pub(super) fn read(&self, hash: u128, place: RecordPlace) -> Result<DiskContent, ReadError> {
         let objects = match self.record(place)? {
             record if record.hash() != hash => return Err(ReadError::Lost),
             DiskRecord::Gone(_) => return Err(ReadError::Lost),
@@ -82,7 +82,7 @@ impl DiskReader {
             };
             variants.extend(self.restore(object, body, place).map(Arc::new));
         }
-        PackedPage::new(variants).map(DiskContent::Page).ok_or(ReadError::Lost)
+        PackedEntry::new(variants).map(DiskContent::Entry).ok_or(ReadError::Lost)
     }
 
     pub(super) fn record(&self, place: RecordPlace) -> io::Result<DiskRecord> {

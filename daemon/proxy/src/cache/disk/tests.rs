@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::super::{Cache, CacheOptions, DiskOptions, Object, Purge, PurgeWhat, SLICE_BYTES, SliceSet, StoredBody, Tag};
 use super::simulated::SimulatedFiles;
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 pub(super) const NOW: WallMicros = WallMicros(1_000_000_000);
 
@@ -26,8 +26,8 @@ fn cache_on(files: &Arc<SimulatedFiles>) -> Cache {
     Cache::with_files(options(), files.clone(), 1 << 30).expect("simulated files can be read")
 }
 
-pub(super) fn page(at: usize) -> PageKey {
-    PageKey::new("shop.example", &format!("/{at}"), "")
+pub(super) fn page(at: usize) -> CacheKey {
+    CacheKey::new("shop.example", &format!("/{at}"), "")
 }
 
 /// A body that identifies its page and version.
@@ -51,10 +51,10 @@ pub(super) fn object(cache: &Cache, body: Vec<u8>) -> Object {
     }
 }
 
-pub(super) async fn recalled(cache: &Cache, key: &PageKey) -> Option<Vec<u8>> {
-    let found = match cache.page(key) {
+pub(super) async fn recalled(cache: &Cache, key: &CacheKey) -> Option<Vec<u8>> {
+    let found = match cache.entry(key) {
         Some(page) => page,
-        None => cache.recall(key).await?,
+        None => cache.load_from_disk(key).await?,
     };
     let body = &found.variants[0].body;
     Some(body.read(0..body.length).collect().await.expect("it was verified").to_bytes().to_vec())
@@ -94,7 +94,7 @@ async fn a_thousand_responses_survive_a_restart_and_a_kill() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     fill(&cache);
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     let killed = files.after_kill();
     assert_eq!(found(&cache_on(&killed)).await, 1_000, "a kill after all was written");
     let twice = killed.after_kill();
@@ -116,14 +116,14 @@ async fn purged_and_invalidated_entries_do_not_return() {
         for at in [3, 4] {
             cache.store(&page(at), object(&cache, text(at, 0, 2_000))).expect("it fits");
         }
-        cache.purges_kept().await;
+        cache.sync_purges().await;
         cache.purge(&Purge { what: what.clone(), soft: false }, NOW);
-        cache.forget(&page(4));
-        cache.purges_kept().await;
+        cache.invalidate(&page(4));
+        cache.sync_purges().await;
         let after = cache_on(&files.after_power_loss(&mut SmallRng::seed_from_u64(1)));
         assert_eq!(recalled(&after, &page(3)).await, None, "{what:?}");
         assert_eq!(recalled(&after, &page(4)).await, None, "{what:?}");
-        assert_eq!(after.absence(&page(3)), ForwardReason::Purged);
+        assert_eq!(after.miss_reason(&page(3)), ForwardReason::Purged);
         after.store(&page(3), object(&after, text(3, 1, 2_000))).expect("it was requested after the purge");
         assert_eq!(recalled(&after, &page(3)).await, Some(text(3, 1, 2_000)));
     }
@@ -150,17 +150,17 @@ async fn a_validation_writes_no_body() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     cache.store(&page(1), object(&cache, text(1, 0, 10 << 20))).expect("it fits");
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     let before = files.written.load(Ordering::Relaxed);
     for second in 0..1_000 {
-        let found = cache.page(&page(1)).expect("it is there").variants[0].clone();
+        let found = cache.entry(&page(1)).expect("it is there").variants[0].clone();
         let stored = Stored { received: WallMicros(NOW.0 + second * 1_000_000), ..found.stored.clone() };
         cache.store(&page(1), Object { stored, ..Object::clone(&found) }).expect("it fits");
         if second % 5 == 0 {
-            cache.purges_kept().await;
+            cache.sync_purges().await;
         }
     }
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     let written = files.written.load(Ordering::Relaxed) - before;
     assert!(written < 1 << 20, "{written}");
     let after = cache_on(&files.after_kill());
@@ -182,10 +182,10 @@ async fn a_bad_disk_gives_misses() {
                 match rng.random_range(0..12) {
                     0 => {
                         cache.purge(&Purge { what: PurgeWhat::Url(format!("shop.example/{at}")), soft: false }, NOW);
-                        cache.purges_kept().await;
+                        cache.sync_purges().await;
                         allowed.remove(&at);
                     }
-                    1 => cache.purges_kept().await,
+                    1 => cache.sync_purges().await,
                     _ => {
                         cache.store(&page(at), object(&cache, text(at, version, length_of(version)))).expect("it fits");
                         allowed.entry(at).or_default().push(version);
@@ -218,7 +218,7 @@ async fn an_unreadable_purge_file_discards_all_entries() {
     let cache = cache_on(&files);
     fill(&cache);
     cache.purge(&Purge { what: PurgeWhat::Tag("other".to_owned()), soft: false }, NOW);
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     let killed = files.after_kill();
     killed.damage("purges", &mut SmallRng::seed_from_u64(3));
     assert_eq!(found(&cache_on(&killed)).await, 0);
@@ -233,9 +233,9 @@ async fn a_full_disk_evicts_the_oldest_entries_and_keeps_revalidated_ones() {
     for at in 1..4_000 {
         cache.store(&page(at), object(&cache, text(at, 0, 50_000))).expect("it fits");
         if at % 100 == 0 {
-            let found = cache.page(&page(0)).expect("it is there").variants[0].clone();
+            let found = cache.entry(&page(0)).expect("it is there").variants[0].clone();
             cache.store(&page(0), Object::clone(&found)).expect("it fits");
-            cache.purges_kept().await;
+            cache.sync_purges().await;
             assert!(files.bytes() <= 70 << 20, "{}", files.bytes());
         }
     }
@@ -254,10 +254,10 @@ async fn small_responses_stay_within_the_disk_limit() {
     for at in 0..30_000 {
         cache.store(&page(at), object(&cache, text(at, 0, 500))).expect("it fits");
         if at % 10_000 == 0 {
-            cache.purges_kept().await;
+            cache.sync_purges().await;
         }
     }
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     assert!(files.bytes() <= 10 << 20, "{}", files.bytes());
     drop(cache);
     let after = Cache::with_files(options(), files, 8 << 20).expect("simulated files can be read");
@@ -269,10 +269,10 @@ async fn a_purge_that_cannot_be_written_still_applies_after_a_restart() {
     let files = Arc::new(SimulatedFiles::default());
     let cache = cache_on(&files);
     fill(&cache);
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     files.is_full.store(true, Ordering::Relaxed);
     cache.purge(&Purge { what: PurgeWhat::Tag("front".to_owned()), soft: false }, NOW);
-    cache.purges_kept().await;
+    cache.sync_purges().await;
     cache.store(&page(1), object(&cache, text(1, 1, 10))).expect("memory still accepts it");
     assert_eq!(recalled(&cache, &page(1)).await, Some(text(1, 1, 10)));
     drop(cache);
@@ -289,8 +289,8 @@ async fn slices_outlive_a_restart() {
     cache.store(&page(1), sliced).expect("it fits");
     drop(cache);
     let after = cache_on(&files);
-    let found = after.recall(&page(1)).await.expect("it was written").variants[0].clone();
+    let found = after.load_from_disk(&page(1)).await.expect("it was written").variants[0].clone();
     assert!(found.body.is_same(&StoredBody::sliced(set)));
-    assert_eq!(after.recall_slice(&set, 1).await.expect("it was written").joined(), Some(vec![7; 10].into()));
-    assert!(after.slice(&set, 1).is_some() && after.recall_slice(&set, 0).await.is_none());
+    assert_eq!(after.load_slice_from_disk(&set, 1).await.expect("it was written").joined(), Some(vec![7; 10].into()));
+    assert!(after.slice(&set, 1).is_some() && after.load_slice_from_disk(&set, 0).await.is_none());
 }

@@ -66,7 +66,7 @@ impl CachePeers for DaemonRun {
             daemon_run.travel(to).await;
             let fault = if daemon_run.world.state().daemons[to].has_no_cache { PeerFault::NoCache } else { PeerFault::Unanswered };
             let (other, proxy) = daemon_run.world.running(to).ok_or(fault)?;
-            let response = proxy.answer_call(NodeId(daemon_run.me as u128), &body).await;
+            let response = proxy.handle_peer_call(NodeId(daemon_run.me as u128), &body).await;
             other.travel(daemon_run.me).await;
             response.ok_or(fault)
         };
@@ -78,7 +78,7 @@ impl CachePeers for DaemonRun {
             let (there, back) = (mpsc::channel(16), mpsc::channel(16));
             let near = ChannelEnd { daemon_run: self.clone(), to: other.me, out: there.0, incoming: back.1 };
             let far = ChannelEnd { daemon_run: other, to: self.me, out: back.0, incoming: there.1 };
-            tokio::spawn(async move { proxy.answer_channel(Box::new(far)).await });
+            tokio::spawn(async move { proxy.handle_peer_channel(Box::new(far)).await });
             Box::new(near) as Box<dyn PeerChannel>
         });
         Box::pin(std::future::ready(channel))

@@ -53,18 +53,18 @@ async fn send(world: &World, client: &str, (line, host, rest, _): PluginCase<'_>
     let request = format!("{line} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n{body}");
     if host == API {
         let (head, body) = parsed(&request);
-        let response = crate::compat::answer(&world.proxy(0), &head, body, false).await;
+        let response = crate::compat::handle(&world.proxy(0), &head, body, false).await;
         return (response.status().as_u16(), format!("{:?} {}", response.headers().get("isochrone-purge"), response.body()));
     }
     let got = world.send(0, client, &request).await;
     (got.status, format!("{:?} {}", got.headers.get("isochrone-purge"), got.text()))
 }
 
-/// For each region, the letters of the pages that the origin generated after its first `asked` requests.
-async fn newer_than(world: &World, requests: usize) -> [String; 3] {
+/// For each region, the letters of the pages that the origin generated after its first `count` requests.
+async fn newer_than(world: &World, count: usize) -> [String; 3] {
     let mut newer: [String; 3] = Default::default();
     for (daemon, (letter, page, _)) in (0..3).flat_map(|daemon| PAGES.map(|page| (daemon, page))) {
-        newer[daemon].extend((world.get(daemon, page).await.text().parse::<usize>().unwrap() > requests).then_some(letter));
+        newer[daemon].extend((world.get(daemon, page).await.text().parse::<usize>().unwrap() > count).then_some(letter));
     }
     newer
 }

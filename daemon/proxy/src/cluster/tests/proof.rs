@@ -177,7 +177,7 @@ impl Simulation {
     async fn write_behind(self) {
         while self.pause(2000).await {
             if let Some((_, proxy)) = self.world.running(self.below(self.daemons())) {
-                proxy.cache().purges_kept().await;
+                proxy.cache().sync_purges().await;
             }
         }
     }
@@ -207,7 +207,7 @@ impl Simulation {
             self.read_everything().await;
             let receipt = self.world.proxy(self.below(self.daemons())).purge(&purge).await;
             for proxy in (0..self.daemons()).map(|daemon| self.world.proxy(daemon)) {
-                let is_gone = |page: &usize| proxy.cache().page(&crate::route::PageKey::new("shop.example", &path(*page), "")).is_none();
+                let is_gone = |page: &usize| proxy.cache().entry(&crate::route::CacheKey::new("shop.example", &path(*page), "")).is_none();
                 let gone: Vec<_> = (0..PAGES).filter(is_gone).collect();
                 if gone != scanned || !receipt.is_settled {
                     self.history().violations.push(format!("{purge:?} took {gone:?}, not {scanned:?}: {receipt:?}"));

@@ -7,7 +7,7 @@ use super::ms;
 use super::network::one_way;
 use super::origin::OriginResponse;
 use super::world::{World, numbered};
-use crate::cache::{PagePattern, Purge, PurgeBatch, PurgeWhat};
+use crate::cache::{Purge, PurgeBatch, PurgeWhat, UrlPattern};
 use crate::cluster::{PurgeReceipt, RegionPurged};
 
 fn applied(receipt: &PurgeReceipt) -> (usize, usize, bool) {
@@ -123,7 +123,7 @@ async fn many_patterns_and_prefixes_lose_no_purge_and_spare_what_is_read_meanwhi
     }
     assert!(world.get(0, "/unread").await.has_cache_status("hit"));
     for number in 0..100 {
-        let pattern = Some(PagePattern { path: format!(r"/{number}\.png$"), ..PagePattern::default() });
+        let pattern = Some(UrlPattern { path: format!(r"/{number}\.png$"), ..UrlPattern::default() });
         world.proxy(0).purge_for_plugin(PurgeBatch { pattern, ..PurgeBatch::default() }).await;
         assert!(world.get(0, "/read").await.has_cache_status("hit"));
     }

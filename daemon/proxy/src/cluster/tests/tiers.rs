@@ -144,5 +144,5 @@ async fn warming_fills_every_daemon_with_one_request_and_why_reports_each() {
     world.partition(5);
     let report = world.proxy(0).why_everywhere(&url, &HeaderMap::new()).await;
     let count = |name: &str, value: &str| report.iter().filter(|one| one[name] == value).count();
-    assert_eq!((world.origin_requests(), count("next", "hit"), count("error", "no answer")), (1, 5, 1));
+    assert_eq!((world.origin_requests(), count("next", "hit"), count("error", "no response")), (1, 5, 1));
 }

@@ -23,7 +23,7 @@ use crate::cache::{Cache, CacheOptions, Purge, PurgeWhat, SimulatedFiles};
 use crate::cluster::{ClusterOptions, ClusterParts, PurgeReceipt};
 use crate::route::TableSettings;
 use crate::upstream::MemoryNet;
-use crate::{NoInterim, NoObserver, Proxy, ProxyParts, Visitor, body};
+use crate::{ClientInfo, NoInterim, NoObserver, Proxy, ProxyParts, body};
 
 pub(super) const CLIENT: &str = "203.0.113.1";
 
@@ -209,9 +209,9 @@ impl World {
     pub(super) async fn send(&self, daemon: usize, client: &str, request: &str) -> ClientResponse {
         let (client, interim): (IpAddr, _) = (client.parse().unwrap(), Arc::new(NoInterim));
         let client_info =
-            Visitor { peer: (client, 1).into(), client, is_tls: false, server_name: None, version: Version::HTTP_11, interim };
+            ClientInfo { peer: (client, 1).into(), client, is_tls: false, server_name: None, version: Version::HTTP_11, interim };
         let (head, body) =
-            Box::pin(self.proxy(daemon).answer(Request::from_parts(parsed(request).0, body::empty()), client_info)).await.into_parts();
+            Box::pin(self.proxy(daemon).handle(Request::from_parts(parsed(request).0, body::empty()), client_info)).await.into_parts();
         ClientResponse { status: head.status.as_u16(), headers: head.headers, body: body.collect().await.ok().map(|body| body.to_bytes()) }
     }
 }

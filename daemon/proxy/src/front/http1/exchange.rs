@@ -21,12 +21,12 @@ use super::interim::InterimQueue;
 use super::upload::UploadPump;
 use super::{LoopExit, read_ahead};
 use crate::body::{BodyError, RequestBody, ResponseBody, empty, whole};
+use crate::client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
 use crate::front::refusal::FrontRefusal;
 use crate::front::session::ClientConnection;
 use crate::front::upload::TimedUpload;
 use crate::http1::{BodyEncoder, Framing, HeadWriter, InvalidRequest, RequestHead, has_token, parse_length};
 use crate::upstream::Io;
-use crate::visitor::{Interim, NoInterim, NotUpgraded, UpgradeEnd, Visitor};
 
 /// No more of a response body is read while this much waits for the client. It bounds what a slow client costs.
 const UNSENT_BYTES_MAX: usize = 48 << 10;
@@ -74,12 +74,16 @@ impl Exchange {
         let response = match if needs_check { session.check(&mut request) } else { Ok(()) } {
             Ok(()) => {
                 let interim: Arc<dyn Interim> = if is_http11 { Arc::clone(&interims) as _ } else { Arc::new(NoInterim) };
-                let visitor =
-                    Visitor { version: head.version, interim, server_name: session.visitor.server_name.clone(), ..session.visitor };
-                session.front.answerer.answer_any(request.map(|()| body), visitor)
+                let client_info = ClientInfo {
+                    version: head.version,
+                    interim,
+                    server_name: session.client_info.server_name.clone(),
+                    ..session.client_info
+                };
+                session.front.handler.handle_dyn(request.map(|()| body), client_info)
             }
             Err(refusal) => {
-                refusal.count(session.visitor.client);
+                refusal.count(session.client_info.client);
                 Box::pin(ready(refusal.response()))
             }
         };

@@ -8,7 +8,7 @@ use http::Version;
 use isochrone_edge::serving::{Content, FILE_BYTES_MIN, Files, Outbox, Transport, put_field};
 
 use crate::front::session::ClientConnection;
-use crate::front::{GlanceBody, SimpleRequest};
+use crate::front::{FastPathBody, SimpleRequest};
 use crate::http1::{Framing, KnownHeaders, RequestHead};
 
 /// Writes the response if the request is simple and a hit. Otherwise returns false and leaves the outbox as it was.
@@ -20,7 +20,7 @@ pub(super) fn try_write<T: Transport>(head: &RequestHead<'_>, session: &ClientCo
     let front = &session.front;
     let out = outbox.room();
     let start = out.len();
-    let Some(body) = front.answerer.glance_any(&request, &session.visitor, out) else {
+    let Some(body) = front.handler.try_fast_path_dyn(&request, &session.client_info, out) else {
         out.truncate(start);
         return false;
     };
@@ -48,10 +48,10 @@ fn simple_request<'a>(head: &'a RequestHead<'_>) -> Option<SimpleRequest<'a>> {
     Some(SimpleRequest { is_head, target, host: host?, accept_encoding, cookie, if_none_match, if_modified_since, fields: &head.headers })
 }
 
-fn push_body(outbox: &mut Outbox, body: GlanceBody, files: Option<&Arc<BodyFiles>>) {
+fn push_body(outbox: &mut Outbox, body: FastPathBody, files: Option<&Arc<BodyFiles>>) {
     let pieces = match body {
-        GlanceBody::Whole(bytes) => return outbox.push(bytes),
-        GlanceBody::Pieces(pieces) => pieces,
+        FastPathBody::Whole(bytes) => return outbox.push(bytes),
+        FastPathBody::Pieces(pieces) => pieces,
     };
     let length = pieces.iter().map(Bytes::len).sum();
     let files = files.filter(|_| length >= FILE_BYTES_MIN);

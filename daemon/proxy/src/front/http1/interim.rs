@@ -10,8 +10,8 @@ use http::{Extensions, HeaderMap, StatusCode, Version};
 use isochrone_edge::serving::Outbox;
 use isochrone_ident::lock;
 
+use crate::client_info::Interim;
 use crate::http1::HeadWriter;
-use crate::visitor::Interim;
 
 /// Further interim responses are dropped while this many bytes wait. All of them are optional.
 const QUEUED_BYTES_MAX: usize = 64 << 10;

@@ -56,11 +56,11 @@ pub(super) async fn serve<T: Transport>(mut io: Watched<T>, session: &ClientConn
             return tunnel::hand_over(io, receiver, guard).await;
         }
         End::Done(Ok(LoopExit::Refuse(refusal))) => {
-            refusal.count(session.visitor.client);
+            refusal.count(session.client_info.client);
             refusal
         }
         End::Cut("header_slow") => {
-            FrontRefusal::HeaderTimeout.log(session.visitor.client);
+            FrontRefusal::HeaderTimeout.log(session.client_info.client);
             FrontRefusal::HeaderTimeout
         }
         End::Done(Ok(LoopExit::Abort) | Err(_)) | End::Cut(_) => return,

@@ -11,7 +11,7 @@ use http::header::{CONNECTION, CONTENT_LENGTH, HeaderName, TE, TRANSFER_ENCODING
 use http::{HeaderMap, Response, StatusCode};
 use isochrone_ident::lock;
 
-use crate::visitor::Interim;
+use crate::client_info::Interim;
 
 /// Connection-specific headers, which HTTP/2 forbids (RFC 9113 section 8.2.2).
 const CONNECTION_HEADERS: [HeaderName; 6] =

@@ -28,13 +28,13 @@ use super::reply::{Http2Reply, strip};
 use super::tunnel::Tunnel;
 use super::upload::{DiscardRest, ReceivedBody};
 use crate::body::{RequestBody, ResponseBody, empty};
+use crate::client_info::{ClientInfo, NotUpgraded, UpgradeEnd};
 use crate::front::refusal::FrontRefusal;
 use crate::front::session::ClientConnection;
 use crate::front::upload::{TimedUpload, detect_empty_body};
 use crate::http1::InvalidRequest;
 use crate::message::starts_connection_auth;
 use crate::upstream::Io;
-use crate::visitor::{NotUpgraded, UpgradeEnd, Visitor};
 
 thread_local! {
     /// The `Date` value, cached per second.
@@ -61,17 +61,17 @@ pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvS
     }
     let (response, change) = match converted {
         Ok((request, change)) => {
-            let visitor = Visitor { version: Version::HTTP_2, interim: Arc::clone(&reply) as _, ..session.visitor.clone() };
-            let mut answer = session.front.answerer.answer_any(request, visitor);
-            let made = poll_fn(|cx| match answer.as_mut().poll(cx) {
+            let client_info = ClientInfo { version: Version::HTTP_2, interim: Arc::clone(&reply) as _, ..session.client_info.clone() };
+            let mut pending = session.front.handler.handle_dyn(request, client_info);
+            let finished = poll_fn(|cx| match pending.as_mut().poll(cx) {
                 Poll::Ready(response) => Poll::Ready(Some(response)),
                 Poll::Pending => reply.poll_gone(cx).map(|()| None),
             });
-            let Some(response) = made.await else { return };
+            let Some(response) = finished.await else { return };
             (response, change)
         }
         Err(refusal) => {
-            refusal.count(session.visitor.client);
+            refusal.count(session.client_info.client);
             (refusal.response(), None)
         }
     };
@@ -118,14 +118,14 @@ fn convert_request(
     }
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, protocol);
-    let (to, given) = oneshot::channel();
-    request.extensions_mut().insert(UpgradeEnd::new(async { given.await.map_err(|_| NotUpgraded) }));
+    let (to, upgraded) = oneshot::channel();
+    request.extensions_mut().insert(UpgradeEnd::new(async { upgraded.await.map_err(|_| NotUpgraded) }));
     Ok((request.map(|()| empty()), Some(ProtocolChange { receiver, to })))
 }
 
 /// A `Sec-WebSocket-Key`, which HTTP/1.1 needs and HTTP/2 lacks: 16 bytes that differ each time (RFC 6455 section 4.1).
 fn websocket_key(session: &ClientConnection, receiver: &RecvStream) -> HeaderValue {
-    let name = format!("{} {} {}", session.visitor.peer, receiver.stream_id().as_u32(), (session.front.wall)().0);
+    let name = format!("{} {} {}", session.client_info.peer, receiver.stream_id().as_u32(), (session.front.wall)().0);
     HeaderValue::try_from(STANDARD.encode(xxh3_128(name.as_bytes()).to_be_bytes())).expect("base64 is text")
 }
 

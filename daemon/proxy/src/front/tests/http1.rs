@@ -14,114 +14,117 @@ use crate::front::{FrontLimits, ProxyListenerOptions};
 #[tokio::test]
 async fn hits_and_other_requests_take_turns_on_one_connection() {
     let (listener, site) = start();
-    let mut visitor = Raw::connect(&listener).await;
+    let mut client = Raw::connect(&listener).await;
     for round in 1..=3 {
-        assert_eq!(visitor.get("/hit").await.body, "hit");
-        assert_eq!(visitor.get("/page?a=1").await.body, "GET /page?a=1 by 127.0.0.1");
-        visitor.send("POST /read HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhello").await;
-        assert!(visitor.answer().await.body.starts_with("5 bytes"));
-        visitor.send("POST /read HTTP/1.1\r\nHost: a.example\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n").await;
-        assert!(visitor.answer().await.body.starts_with("5 bytes"));
-        assert_eq!(site.glances(), round, "the connection came back to the short way");
+        assert_eq!(client.get("/hit").await.body, "hit");
+        assert_eq!(client.get("/page?a=1").await.body, "GET /page?a=1 by 127.0.0.1");
+        client.send("POST /read HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhello").await;
+        assert!(client.response().await.body.starts_with("5 bytes"));
+        client.send("POST /read HTTP/1.1\r\nHost: a.example\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n").await;
+        assert!(client.response().await.body.starts_with("5 bytes"));
+        assert_eq!(site.fast_path_hits(), round, "the connection came back to the short way");
     }
 }
 
 #[tokio::test]
 async fn pipelined_requests_get_their_responses_in_order() {
     let (listener, site) = start();
-    let mut visitor = Raw::connect(&listener).await;
+    let mut client = Raw::connect(&listener).await;
     let get = |target: &str| format!("GET {target} HTTP/1.1\r\nHost: a.example\r\n\r\n");
     let post = "POST /echo HTTP/1.1\r\nHost: a.example\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
     let all = [get("/hit"), get("/a"), get("/hints"), post.to_owned(), get("/hit"), get("/b"), get("/hit")].concat();
     // Split into writes of various sizes.
     for size in [1, 7, 64, all.len()] {
         for piece in all.as_bytes().chunks(size) {
-            visitor.io.write_all(piece).await.expect("it reads");
+            client.io.write_all(piece).await.expect("it reads");
             tokio::task::yield_now().await;
         }
         for expected in ["hit", "GET /a by 127.0.0.1", "", "hinted", "ok", "hit", "GET /b by 127.0.0.1", "hit"] {
-            assert_eq!(visitor.answer().await.body, expected, "in pieces of {size}");
+            assert_eq!(client.response().await.body, expected, "in pieces of {size}");
         }
     }
-    assert!(site.glances() >= 4, "the first of each round at least");
+    assert!(site.fast_path_hits() >= 4, "the first of each round at least");
 }
 
 #[tokio::test]
 async fn every_method_gets_a_response() {
     let (listener, _site) = start();
-    let mut visitor = Raw::connect(&listener).await;
+    let mut client = Raw::connect(&listener).await;
     for method in ["OPTIONS", "DELETE", "PATCH", "M-SEARCH", "PROPFIND"] {
-        visitor.send(&format!("{method} /a HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
-        assert_eq!(visitor.answer().await.body, format!("{method} /a by 127.0.0.1"));
+        client.send(&format!("{method} /a HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
+        assert_eq!(client.response().await.body, format!("{method} /a by 127.0.0.1"));
     }
-    visitor.send("OPTIONS * HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
-    assert_eq!(visitor.answer().await.body, "OPTIONS * by 127.0.0.1");
-    visitor.send("HEAD /hit HTTP/1.1\r\nHost: a.example\r\n\r\nHEAD /a HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
-    assert!(visitor.until("\r\n\r\n").await.contains("content-length: 3"));
-    assert!(visitor.until("\r\n\r\n").await.contains("content-length: 20"));
-    assert_eq!(visitor.get("/hit").await.body, "hit", "HEAD has no body");
+    client.send("OPTIONS * HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
+    assert_eq!(client.response().await.body, "OPTIONS * by 127.0.0.1");
+    client.send("HEAD /hit HTTP/1.1\r\nHost: a.example\r\n\r\nHEAD /a HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
+    assert!(client.until("\r\n\r\n").await.contains("content-length: 3"));
+    assert!(client.until("\r\n\r\n").await.contains("content-length: 20"));
+    assert_eq!(client.get("/hit").await.body, "hit", "HEAD has no body");
 }
 
 #[tokio::test]
 async fn an_http10_client_gets_a_response_and_is_disconnected() {
     let (listener, _site) = start();
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send("GET /a HTTP/1.0\r\n\r\n").await;
-    assert!(visitor.end().await.ends_with("GET /a by 127.0.0.1"));
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /a HTTP/1.0\r\n\r\n").await;
+    assert!(client.end().await.ends_with("GET /a by 127.0.0.1"));
 }
 
 #[tokio::test]
 async fn nothing_is_read_after_a_refused_request() {
     let (listener, site) = start();
-    for (fields, status) in [("Content-Length: 5\r\nTransfer-Encoding: chunked", 400), ("Transfer-Encoding: gzip, chunked", 501)] {
-        let mut visitor = Raw::connect(&listener).await;
+    for (headers, status) in [("Content-Length: 5\r\nTransfer-Encoding: chunked", 400), ("Transfer-Encoding: gzip, chunked", 501)] {
+        let mut client = Raw::connect(&listener).await;
         let behind = "0\r\n\r\nGET /hit HTTP/1.1\r\nHost: a.example\r\n\r\n";
-        visitor.send(&format!("POST /a HTTP/1.1\r\nHost: a.example\r\n{fields}\r\n\r\n{behind}")).await;
-        let all = visitor.end().await;
+        client.send(&format!("POST /a HTTP/1.1\r\nHost: a.example\r\n{headers}\r\n\r\n{behind}")).await;
+        let all = client.end().await;
         assert!(all.starts_with(&format!("HTTP/1.1 {status} ")) && all.matches("HTTP/1.1 ").count() == 1, "{all}");
     }
-    assert_eq!(site.glances(), 0);
+    assert_eq!(site.fast_path_hits(), 0);
 }
 
 #[tokio::test]
 async fn headers_are_accepted_up_to_the_limits() {
     let (listener, _site) = start();
-    let ask = async |target: &str, fields: &str| {
-        let mut visitor = Raw::connect(&listener).await;
-        visitor.send(&format!("GET {target} HTTP/1.1\r\nHost: a.example\r\n{fields}\r\n")).await;
-        visitor.answer().await.status()
+    let status_of = async |target: &str, headers: &str| {
+        let mut client = Raw::connect(&listener).await;
+        client.send(&format!("GET {target} HTTP/1.1\r\nHost: a.example\r\n{headers}\r\n")).await;
+        client.response().await.status()
     };
-    let field = |name: &str, bytes: usize| format!("{name}: {}\r\n", "x".repeat(bytes));
+    let header = |name: &str, bytes: usize| format!("{name}: {}\r\n", "x".repeat(bytes));
     let long = |bytes: usize| format!("/{}", "p".repeat(bytes));
-    assert_eq!(ask("/a", &(field("cookie", 30 << 10) + &field("cookie", 30 << 10))).await, 200);
-    assert_eq!(ask("/a", &(field("cookie", 32 << 10) + &field("cookie", 32 << 10))).await, 431);
-    assert_eq!(ask("/a", &field("cookie", 33 << 10)).await, 431, "a line has a bound of its own");
-    assert_eq!((ask(&long(32_000), "").await, ask(&long(33 << 10), "").await, ask(&long(70 << 10), "").await), (200, 414, 414));
-    assert_eq!((ask("/a", &field("x", 1).repeat(199)).await, ask("/a", &field("x", 1).repeat(200)).await), (200, 431));
+    assert_eq!(status_of("/a", &(header("cookie", 30 << 10) + &header("cookie", 30 << 10))).await, 200);
+    assert_eq!(status_of("/a", &(header("cookie", 32 << 10) + &header("cookie", 32 << 10))).await, 431);
+    assert_eq!(status_of("/a", &header("cookie", 33 << 10)).await, 431, "a line has a bound of its own");
+    assert_eq!(
+        (status_of(&long(32_000), "").await, status_of(&long(33 << 10), "").await, status_of(&long(70 << 10), "").await),
+        (200, 414, 414)
+    );
+    assert_eq!((status_of("/a", &header("x", 1).repeat(199)).await, status_of("/a", &header("x", 1).repeat(200)).await), (200, 431));
 }
 
 #[tokio::test]
 async fn a_client_that_half_closes_still_gets_its_response() {
     let (listener, site) = start();
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send("GET /wait HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
-    visitor.io.shutdown().await.expect("open");
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /wait HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
+    client.io.shutdown().await.expect("open");
     site.until_working(1).await;
     site.permit();
-    assert!(visitor.end().await.ends_with("waited"));
+    assert!(client.end().await.ends_with("waited"));
 }
 
 #[tokio::test]
 async fn continue_is_sent_when_the_body_is_read() {
     let (listener, _site) = start();
-    let ask = |target: &str| format!("POST {target} HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n");
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send(&ask("/read")).await;
-    assert_eq!(visitor.answer().await.head, "HTTP/1.1 100 Continue\r\n\r\n");
-    visitor.send("hello").await;
-    assert!(visitor.answer().await.body.starts_with("5 bytes"));
-    visitor.send(&ask("/refuse")).await;
-    let all = visitor.end().await;
+    let post = |target: &str| format!("POST {target} HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n");
+    let mut client = Raw::connect(&listener).await;
+    client.send(&post("/read")).await;
+    assert_eq!(client.response().await.head, "HTTP/1.1 100 Continue\r\n\r\n");
+    client.send("hello").await;
+    assert!(client.response().await.body.starts_with("5 bytes"));
+    client.send(&post("/refuse")).await;
+    let all = client.end().await;
     assert!(all.starts_with("HTTP/1.1 403") && all.contains("connection: close\r\n"), "the body may or may not follow: {all}");
 }
 
@@ -129,54 +132,54 @@ async fn continue_is_sent_when_the_body_is_read() {
 async fn a_stalled_request_body_times_out() {
     let limits = FrontLimits { body_idle: Duration::from_millis(200), ..FrontLimits::default() };
     let (listener, _site) = start_with(ProxyListenerOptions { limits, ..options() });
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send("POST /read HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhe").await;
-    let answer = visitor.answer().await;
-    assert_eq!((answer.status(), answer.body.as_str()), (408, "nothing came for too long"));
-    assert!(answer.head.contains("connection: close"));
+    let mut client = Raw::connect(&listener).await;
+    client.send("POST /read HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhe").await;
+    let reply = client.response().await;
+    assert_eq!((reply.status(), reply.body.as_str()), (408, "timed out reading the body"));
+    assert!(reply.head.contains("connection: close"));
 }
 
 #[tokio::test]
 async fn events_are_sent_one_by_one() {
     let (listener, site) = start();
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send("GET /events HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /events HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
     for count in 0..5 {
         site.permit();
-        visitor.until(&format!("data: {count}\n\n")).await;
+        client.until(&format!("data: {count}\n\n")).await;
     }
 }
 
 #[tokio::test]
 async fn a_truncated_response_does_not_look_complete() {
     let (listener, site) = start();
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send("GET /broken HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
-    visitor.until("begun\r\n").await;
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /broken HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
+    client.until("begun\r\n").await;
     site.permit();
-    assert_eq!(visitor.end().await, "", "there is no last chunk");
+    assert_eq!(client.end().await, "", "there is no last chunk");
 }
 
 #[tokio::test]
 async fn early_hints_come_before_the_response() {
     let (listener, _site) = start();
-    let mut visitor = Raw::connect(&listener).await;
+    let mut client = Raw::connect(&listener).await;
     for _ in 0..3 {
-        let hints = visitor.get("/hints").await;
+        let hints = client.get("/hints").await;
         assert_eq!(hints.head, "HTTP/1.1 103 Early Hints\r\nlink: </a.css>; rel=preload\r\n\r\n");
-        assert_eq!(visitor.answer().await.body, "hinted");
+        assert_eq!(client.response().await.body, "hinted");
     }
-    visitor.send("GET /hints HTTP/1.0\r\nHost: a.example\r\n\r\n").await;
-    assert!(visitor.end().await.starts_with("HTTP/1.0 200"), "an old client knows none");
+    client.send("GET /hints HTTP/1.0\r\nHost: a.example\r\n\r\n").await;
+    assert!(client.end().await.starts_with("HTTP/1.0 200"), "an old client knows none");
 }
 
 #[tokio::test]
 async fn trailers_pass_both_ways() {
     let (listener, _site) = start();
-    let mut visitor = Raw::connect(&listener).await;
+    let mut client = Raw::connect(&listener).await;
     let head = "POST /echo HTTP/1.1\r\nHost: a.example\r\nTE: trailers\r\nTransfer-Encoding: chunked\r\nTrailer: x-sum\r\n\r\n";
-    visitor.send(&format!("{head}2\r\nok\r\n0\r\nx-sum: 7\r\n\r\n")).await;
-    assert_eq!(visitor.answer().await.body, "okx-sum: 7\r\n");
+    client.send(&format!("{head}2\r\nok\r\n0\r\nx-sum: 7\r\n\r\n")).await;
+    assert_eq!(client.response().await.body, "okx-sum: 7\r\n");
 }
 
 #[tokio::test]
@@ -207,10 +210,10 @@ async fn websockets_pass_and_last_until_the_drain_timeout() {
 #[tokio::test]
 async fn a_connection_stays_usable_after_a_declined_upgrade() {
     let (listener, site) = start();
-    let mut visitor = Raw::connect(&listener).await;
-    visitor.send("GET /a HTTP/1.1\r\nHost: a.example\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n").await;
-    assert_eq!(visitor.answer().await.body, "GET /a by 127.0.0.1");
-    assert_eq!((visitor.get("/hit").await.body.as_str(), site.glances()), ("hit", 1));
+    let mut client = Raw::connect(&listener).await;
+    client.send("GET /a HTTP/1.1\r\nHost: a.example\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n").await;
+    assert_eq!(client.response().await.body, "GET /a by 127.0.0.1");
+    assert_eq!((client.get("/hit").await.body.as_str(), site.fast_path_hits()), ("hit", 1));
 }
 
 #[tokio::test]
@@ -234,12 +237,12 @@ async fn a_large_body_is_the_same_from_memory_and_from_its_file() {
     let files = Some(FileOptions { folder: folder.path().into(), bytes_max: 8 << 20 });
     let limits = FrontLimits { files, ..FrontLimits::default() };
     let (listener, _site) = start_with(ProxyListenerOptions { limits, ..options() });
-    let mut visitor = Raw::connect(&listener).await;
-    let first = visitor.get("/large-hit").await;
+    let mut client = Raw::connect(&listener).await;
+    let first = client.get("/large-hit").await;
     assert_eq!(first.body.len(), 1 << 20);
     for _ in 0..20 {
-        assert!(visitor.get("/large-hit").await == first);
-        assert_eq!(visitor.get("/hit").await.body, "hit");
+        assert!(client.get("/large-hit").await == first);
+        assert_eq!(client.get("/hit").await.body, "hit");
         sleep(Duration::from_millis(5)).await;
     }
 }
@@ -247,7 +250,7 @@ async fn a_large_body_is_the_same_from_memory_and_from_its_file() {
 #[tokio::test]
 async fn every_kind_of_response_is_framed_so_that_the_next_one_is_found() {
     let (listener, _site) = start();
-    let mut visitor = Raw::connect(&listener).await;
+    let mut client = Raw::connect(&listener).await;
     for (request, expected) in [
         ("GET /refuse", "403 Forbidden\r\ncontent-length: 2\r\n\r\nno"),
         ("HEAD /refuse", "403 Forbidden\r\ncontent-length: 2\r\n\r\n"),
@@ -259,8 +262,8 @@ async fn every_kind_of_response_is_framed_so_that_the_next_one_is_found() {
         ("GET /pieces?6", "200 OK\r\ncontent-length: 6\r\n\r\nabcdef"),
         ("HEAD /pieces?6", "200 OK\r\ncontent-length: 6\r\n\r\n"),
     ] {
-        visitor.send(&format!("{request} HTTP/1.1\r\nhost: a\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
-        let text = visitor.until("\r\n\r\nhit").await.replacen("date: Sun, 06 Nov 1994 08:49:37 GMT\r\n", "", 1);
+        client.send(&format!("{request} HTTP/1.1\r\nhost: a\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
+        let text = client.until("\r\n\r\nhit").await.replacen("date: Sun, 06 Nov 1994 08:49:37 GMT\r\n", "", 1);
         assert_eq!(text, format!("HTTP/1.1 {expected}HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nhit"), "{request}");
     }
 }
@@ -269,10 +272,10 @@ async fn every_kind_of_response_is_framed_so_that_the_next_one_is_found() {
 async fn a_body_that_does_not_match_its_length_closes_the_connection() {
     let (listener, _site) = start();
     for (said, sent) in [(4, "\r\n\r\nabc"), (9, "\r\n\r\nabcdef")] {
-        let mut visitor = Raw::connect(&listener).await;
-        visitor.send(&format!("GET /pieces?{said} HTTP/1.1\r\nHost: a\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
-        let heard = visitor.end().await;
-        assert!(heard.ends_with(sent), "{heard}");
+        let mut client = Raw::connect(&listener).await;
+        client.send(&format!("GET /pieces?{said} HTTP/1.1\r\nHost: a\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n")).await;
+        let received = client.end().await;
+        assert!(received.ends_with(sent), "{received}");
     }
 }
 
@@ -281,7 +284,7 @@ async fn header_case_and_the_reason_phrase_travel_in_the_extensions() {
     let (listener, _site) = start();
     let mut client = Raw::connect(&listener).await;
     client.send("GET /case?q=<\"> HTTP/1.1\r\nHOST: a\r\nSOAPAction: café\r\n\r\n").await;
-    let head = client.answer().await.head;
+    let head = client.response().await.head;
     assert!(head.starts_with("HTTP/1.1 200 Fine\r\nHOST: a\r\nSOAPAction: café\r\n"), "{head}");
 }
 
@@ -290,7 +293,7 @@ async fn http10_keeps_its_connection_only_if_it_asks_and_the_length_is_known() {
     let (listener, _site) = start();
     let mut client = Raw::connect(&listener).await;
     client.send("GET /a HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\nGET /pieces HTTP/1.0\r\nConnection: keep-alive\r\n\r\n").await;
-    assert!(client.answer().await.head.contains("connection: keep-alive\r\n"));
+    assert!(client.response().await.head.contains("connection: keep-alive\r\n"));
     assert!(client.end().await.ends_with("connection: close\r\n\r\nabcdef"));
     let mut client = Raw::connect(&listener).await;
     client.send("GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\nGET /hit HTTP/1.1\r\nHost: a\r\n\r\n").await;
@@ -306,7 +309,7 @@ async fn an_unread_body_is_skipped_or_ends_the_connection_and_is_never_taken_for
     let chunked = format!("{}{:x}\r\n{hidden}\r\n0\r\n\r\n", post("Transfer-Encoding: chunked"), hidden.len());
     for request in [chunked, post(&format!("Content-Length: {}", hidden.len() * 1000)) + &hidden.repeat(1000)] {
         client.send(&request).await;
-        assert_eq!(client.answer().await.status(), 403);
+        assert_eq!(client.response().await.status(), 403);
         assert_eq!(client.get("/a").await.body, "GET /a by 127.0.0.1");
     }
     for start in [post("Content-Length: 10000000"), post("Transfer-Encoding: chunked") + "0\n\r\n"] {
@@ -314,7 +317,7 @@ async fn an_unread_body_is_skipped_or_ends_the_connection_and_is_never_taken_for
         client.send(&(start + hidden)).await;
         assert!(client.end().await.ends_with("connection: close\r\ncontent-length: 2\r\n\r\nno"));
     }
-    assert_eq!(site.glances(), 0);
+    assert_eq!(site.fast_path_hits(), 0);
 }
 
 #[tokio::test]
@@ -347,9 +350,9 @@ async fn ntlm_marks_all_later_requests_of_its_connection_and_turns_off_the_fast_
     let mut client = Raw::connect(&listener).await;
     for (scheme, expected) in [("Basic", "auth=false empty=true"), ("NTLM", "auth=true empty=true")] {
         client.send(&format!("GET /describe HTTP/1.1\r\nHost: a\r\nAuthorization: {scheme} abc\r\n\r\n")).await;
-        assert_eq!(client.answer().await.body, expected);
+        assert_eq!(client.response().await.body, expected);
         assert_eq!(client.get("/describe").await.body, expected);
     }
-    assert_eq!((client.get("/hit").await.body.as_str(), site.glances()), ("hit", 0));
+    assert_eq!((client.get("/hit").await.body.as_str(), site.fast_path_hits()), ("hit", 0));
     assert_eq!(Raw::connect(&listener).await.get("/describe").await.body, "auth=false empty=true");
 }

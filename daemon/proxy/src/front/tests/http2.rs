@@ -47,8 +47,8 @@ async fn many_requests_are_served_concurrently() {
     let mut client = connect(&listener).await;
     let waiting = get(&mut client, "/wait");
     let all = join_all((0..100).map(|n| whole(get(&mut client, &format!("/{n}"))))).await;
-    for (n, answer) in all.into_iter().enumerate() {
-        assert_eq!(answer, (StatusCode::OK, format!("GET http://a.example/{n} by 127.0.0.1"), None));
+    for (n, reply) in all.into_iter().enumerate() {
+        assert_eq!(reply, (StatusCode::OK, format!("GET http://a.example/{n} by 127.0.0.1"), None));
     }
     site.permit();
     assert_eq!(whole(waiting).await.1, "waited");
@@ -102,8 +102,8 @@ async fn events_are_sent_one_by_one() {
 async fn a_cancelled_request_is_no_longer_processed() {
     let (listener, site) = start();
     let mut client = connect(&listener).await;
-    let ask = request("/wait").body(()).expect("a request");
-    let (response, mut sender) = client.send_request(ask, true).expect("open");
+    let outgoing = request("/wait").body(()).expect("a request");
+    let (response, mut sender) = client.send_request(outgoing, true).expect("open");
     site.until_working(1).await;
     sender.send_reset(Reason::CANCEL);
     drop(response);
@@ -129,9 +129,9 @@ async fn a_websocket_passes_over_a_stream() {
     while !client.is_extended_connect_protocol_enabled() {
         whole(get(&mut client, "/a")).await;
     }
-    let mut ask = Request::builder().method(Method::CONNECT).uri("http://a.example/switch").body(()).expect("a request");
-    ask.extensions_mut().insert(Protocol::from_static("websocket"));
-    let (response, sender) = client.send_request(ask, false).expect("open");
+    let mut outgoing = Request::builder().method(Method::CONNECT).uri("http://a.example/switch").body(()).expect("a request");
+    outgoing.extensions_mut().insert(Protocol::from_static("websocket"));
+    let (response, sender) = client.send_request(outgoing, false).expect("open");
     let (head, receiver) = response.await.expect("a response").into_parts();
     assert_eq!(head.status, StatusCode::OK);
     let tunnel = Tunnel::new(receiver, sender, Activity::begin().work());
@@ -149,15 +149,15 @@ async fn plain_connect_and_oversized_headers_are_refused() {
     let mut client = connect(&listener).await;
     let tunnel = Request::builder().method(Method::CONNECT).uri("b.example:443").body(()).expect("a request");
     assert_eq!(client.send_request(tunnel, true).expect("open").0.await.expect("a response").status(), StatusCode::NOT_IMPLEMENTED);
-    let with = |bytes: usize, fields: usize| {
-        let mut ask = request("/a").header("cookie", "x".repeat(bytes));
-        for n in 0..fields {
-            ask = ask.header(format!("x-{n}"), "1");
+    let with = |bytes: usize, headers: usize| {
+        let mut outgoing = request("/a").header("cookie", "x".repeat(bytes));
+        for n in 0..headers {
+            outgoing = outgoing.header(format!("x-{n}"), "1");
         }
-        ask.body(()).expect("a request")
+        outgoing.body(()).expect("a request")
     };
-    for (ask, status) in [(with(60_000, 0), 200), (with(70_000, 0), 431), (with(1, 190), 200), (with(1, 200), 431)] {
-        assert_eq!(client.send_request(ask, true).expect("open").0.await.expect("a response").status(), status);
+    for (outgoing, status) in [(with(60_000, 0), 200), (with(70_000, 0), 431), (with(1, 190), 200), (with(1, 200), 431)] {
+        assert_eq!(client.send_request(outgoing, true).expect("open").0.await.expect("a response").status(), status);
     }
 }
 
@@ -189,7 +189,7 @@ async fn an_idle_connection_ends_with_goaway() {
     let (mut client, connection) = h2::client::handshake(stream).await.expect("it speaks HTTP/2");
     let connection = tokio::spawn(connection);
     assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
-    connection.await.expect("no panic").expect("nothing broke");
+    connection.await.expect("no panic").expect("no error");
 }
 
 #[tokio::test]

@@ -17,22 +17,22 @@ async fn no_connection_is_refused_while_one_listener_takes_over_from_another() {
         || ProxyListenerOptions { inherited: sockets.iter().map(|one| one.try_clone().expect("open")).collect(), ..options() };
     let (mut listener, _site) = start_with(handed_over());
     let address = listener.address();
-    let (is_over, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let mut visitors = JoinSet::new();
-    for visitor in 0..8 {
-        let (is_over, asked) = (Arc::clone(&is_over), Arc::clone(&asked));
-        visitors.spawn(async move {
+    let (is_over, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let mut clients = JoinSet::new();
+    for client in 0..8 {
+        let (is_over, completed) = (Arc::clone(&is_over), Arc::clone(&completed));
+        clients.spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
                 let mut connection = Raw::over(tokio::net::TcpStream::connect(address).await.expect("no client is refused"));
-                let target = if visitor % 2 == 0 { "/hit" } else { "/a" };
+                let target = if client % 2 == 0 { "/hit" } else { "/a" };
                 assert_eq!(connection.get(target).await.status(), 200);
-                asked.fetch_add(1, Ordering::Relaxed);
+                completed.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
     for _ in 0..10 {
-        let before = asked.load(Ordering::Relaxed);
-        while asked.load(Ordering::Relaxed) < before + 50 {
+        let before = completed.load(Ordering::Relaxed);
+        while completed.load(Ordering::Relaxed) < before + 50 {
             sleep(Duration::from_millis(1)).await;
         }
         // The old listener stops before the new one starts. Connections in between wait in the backlog.
@@ -41,7 +41,7 @@ async fn no_connection_is_refused_while_one_listener_takes_over_from_another() {
         assert_eq!(listener.address(), address);
     }
     is_over.store(true, Ordering::Relaxed);
-    while let Some(visitor) = visitors.join_next().await {
-        visitor.expect("every request got a response");
+    while let Some(client) = clients.join_next().await {
+        client.expect("every request got a response");
     }
 }

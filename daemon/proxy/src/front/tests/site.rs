@@ -23,11 +23,11 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
 use crate::body::{BodyError, RequestBody, ResponseBody, empty, whole};
-use crate::front::{Answerer, FrontLimits, GlanceBody, ProxyListener, ProxyListenerOptions, SimpleRequest};
-use crate::{UpgradeEnd, Visitor};
+use crate::front::{FastPathBody, FrontLimits, ProxyListener, ProxyListenerOptions, RequestHandler, SimpleRequest};
+use crate::{ClientInfo, UpgradeEnd};
 
 /// A timeout far longer than any step here takes, even under load.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A site whose paths name their behaviour.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub(super) struct Site(Arc<State>);
 
 struct State {
     /// Requests served on the fast path.
-    glances: AtomicUsize,
+    fast_path_hits: AtomicUsize,
     /// Requests in flight.
     working: watch::Sender<usize>,
     /// `/wait` needs one permit to respond, and `/events` one per event.
@@ -50,7 +50,7 @@ impl Site {
     pub(super) fn new() -> Self {
         let large = (b'a'..=b'p').map(|byte| Bytes::from(vec![byte; 64 << 10])).collect();
         Self(Arc::new(State {
-            glances: AtomicUsize::new(0),
+            fast_path_hits: AtomicUsize::new(0),
             working: watch::Sender::new(0),
             permits: Semaphore::new(0),
             large,
@@ -58,8 +58,8 @@ impl Site {
         }))
     }
 
-    pub(super) fn glances(&self) -> usize {
-        self.0.glances.load(Ordering::Relaxed)
+    pub(super) fn fast_path_hits(&self) -> usize {
+        self.0.fast_path_hits.load(Ordering::Relaxed)
     }
 
     pub(super) fn produced(&self) -> usize {
@@ -75,10 +75,10 @@ impl Site {
     pub(super) async fn until_working(&self, count: usize) {
         let mut working = self.0.working.subscribe();
         let reached = working.wait_for(|working| *working == count);
-        timeout(PATIENCE, reached).await.expect("in time").expect("the site is there");
+        timeout(TIMEOUT, reached).await.expect("in time").expect("the site is there");
     }
 
-    async fn answer(self, request: Request<RequestBody>, visitor: Visitor) -> Response<ResponseBody> {
+    async fn respond(self, request: Request<RequestBody>, client_info: ClientInfo) -> Response<ResponseBody> {
         let _working = Working::begin(&self);
         match request.uri().path() {
             "/echo" => {
@@ -103,7 +103,7 @@ impl Site {
             "/hit" => text("hit".to_owned()),
             "/hints" => {
                 let link = HeaderMap::from_iter([(http::header::LINK, HeaderValue::from_static("</a.css>; rel=preload"))]);
-                visitor.interim.send(StatusCode::EARLY_HINTS, link).await;
+                client_info.interim.send(StatusCode::EARLY_HINTS, link).await;
                 text("hinted".to_owned())
             }
             "/hold" => {
@@ -129,7 +129,7 @@ impl Site {
                 Response::new(StreamBody::new(stream::repeat_with(piece)).boxed_unsync())
             }
             "/switch" => switch(request),
-            _ => text(format!("{} {} by {}", request.method(), request.uri(), visitor.client)),
+            _ => text(format!("{} {} by {}", request.method(), request.uri(), client_info.client)),
         }
     }
 
@@ -172,24 +172,24 @@ impl Drop for Working {
     }
 }
 
-impl Answerer for Site {
-    fn answer(&self, request: Request<RequestBody>, visitor: Visitor) -> BoxFuture<'static, Response<ResponseBody>> {
-        Box::pin(self.clone().answer(request, visitor))
+impl RequestHandler for Site {
+    fn answer(&self, request: Request<RequestBody>, client_info: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>> {
+        Box::pin(self.clone().respond(request, client_info))
     }
 
-    fn glance(&self, request: &SimpleRequest<'_>, _: &Visitor, head: &mut Vec<u8>) -> Option<GlanceBody> {
+    fn try_fast_path(&self, request: &SimpleRequest<'_>, _: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         head.put_slice(b"HTTP/1.1 200 OK\r\n");
         let body = match request.target {
-            "/hit" => GlanceBody::Whole(Bytes::from_static(b"hit")),
-            "/large-hit" => GlanceBody::Pieces(Arc::clone(&self.0.large)),
+            "/hit" => FastPathBody::Whole(Bytes::from_static(b"hit")),
+            "/large-hit" => FastPathBody::Pieces(Arc::clone(&self.0.large)),
             _ => return None,
         };
         let length = match &body {
-            GlanceBody::Whole(bytes) => bytes.len(),
-            GlanceBody::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            FastPathBody::Whole(bytes) => bytes.len(),
+            FastPathBody::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
         };
         head.put_slice(format!("content-length: {length}\r\n").as_bytes());
-        self.0.glances.fetch_add(1, Ordering::Relaxed);
+        self.0.fast_path_hits.fetch_add(1, Ordering::Relaxed);
         Some(body)
     }
 }
@@ -266,17 +266,17 @@ pub(super) struct Raw<T> {
 
 /// A response as it was received.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct RawResponse {
     pub(super) head: String,
     pub(super) body: String,
 }
 
-impl Answer {
+impl RawResponse {
     pub(super) fn status(&self) -> u16 {
         self.head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status line")
     }
 
-    fn field(&self, name: &str) -> Option<&str> {
+    fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 }
@@ -297,9 +297,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Raw<T> {
     }
 
     /// Sends a GET.
-    pub(super) async fn get(&mut self, target: &str) -> Answer {
+    pub(super) async fn get(&mut self, target: &str) -> RawResponse {
         self.send(&format!("GET {target} HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
-        self.answer().await
+        self.response().await
     }
 
     /// Reads up to and including `end`.
@@ -314,36 +314,36 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Raw<T> {
     }
 
     async fn more(&mut self) -> io::Result<usize> {
-        timeout(PATIENCE, self.io.read_buf(&mut self.rest)).await.expect("in time")
+        timeout(TIMEOUT, self.io.read_buf(&mut self.rest)).await.expect("in time")
     }
 
     /// Reads the next response, interim or final, with its body.
-    pub(super) async fn answer(&mut self) -> Answer {
+    pub(super) async fn response(&mut self) -> RawResponse {
         let head = self.until("\r\n\r\n").await;
-        let mut answer = Answer { head, body: String::new() };
-        let is_chunked = answer.field("transfer-encoding") == Some("chunked");
-        if let Some(length) = answer.field("content-length").and_then(|length| length.parse().ok()) {
+        let mut reply = RawResponse { head, body: String::new() };
+        let is_chunked = reply.header("transfer-encoding") == Some("chunked");
+        if let Some(length) = reply.header("content-length").and_then(|length| length.parse().ok()) {
             while self.rest.len() < length {
-                assert_ne!(self.more().await.expect("a connection"), 0, "a part of {answer:?}");
+                assert_ne!(self.more().await.expect("a connection"), 0, "a part of {reply:?}");
             }
-            answer.body = String::from_utf8(self.rest.drain(..length).collect()).expect("text");
+            reply.body = String::from_utf8(self.rest.drain(..length).collect()).expect("text");
         } else if is_chunked {
             while let Ok(length @ 1..) = usize::from_str_radix(self.until("\r\n").await.trim_end(), 16) {
                 while self.rest.len() < length + 2 {
-                    assert_ne!(self.more().await.expect("a connection"), 0, "a part of {answer:?}");
+                    assert_ne!(self.more().await.expect("a connection"), 0, "a part of {reply:?}");
                 }
                 let chunk: Vec<u8> = self.rest.drain(..length + 2).take(length).collect();
-                answer.body += std::str::from_utf8(&chunk).expect("text");
+                reply.body += std::str::from_utf8(&chunk).expect("text");
             }
             loop {
                 let line = self.until("\r\n").await;
                 if line == "\r\n" {
                     break;
                 }
-                answer.body += &line;
+                reply.body += &line;
             }
         }
-        answer
+        reply
     }
 
     /// Reads until the connection closes.

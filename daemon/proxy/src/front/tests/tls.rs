@@ -67,25 +67,25 @@ fn start(folder: &Folder) -> (ProxyListener, Site, Arc<Certificates>) {
     (listener, site, certificates)
 }
 
-async fn get(visitor: &mut Raw<TlsStream<TcpStream>>, target: &str, host: &str) -> u16 {
-    visitor.send(&format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await;
-    visitor.answer().await.status()
+async fn get(client: &mut Raw<TlsStream<TcpStream>>, target: &str, host: &str) -> u16 {
+    client.send(&format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await;
+    client.response().await.status()
 }
 
 #[tokio::test]
 async fn each_name_gets_its_own_certificate_and_an_unknown_one_none() {
     let folder = Folder::new(&[("a", &["a.example"]), ("b", &["*.b.example", "b.example"]), ("c", &["www.b.example"])]);
     let (listener, _site, _) = start(&folder);
-    let client = folder.client(ALL);
+    let connector = folder.client(ALL);
     let certificate = async |name| {
-        let visitor = connect(&listener, &client, name).await.expect("a certificate that fits");
-        visitor.io.get_ref().1.peer_certificates().expect("one")[0].clone().into_owned()
+        let client = connect(&listener, &connector, name).await.expect("a certificate that fits");
+        client.io.get_ref().1.peer_certificates().expect("one")[0].clone().into_owned()
     };
     for (name, index) in [("a.example", 0), ("b.example", 1), ("x.b.example", 1), ("www.b.example", 2)] {
         assert_eq!(certificate(name).await, folder.roots[index], "{name}");
     }
     for name in ["example", "x.a.example", "x.y.b.example"] {
-        let error = connect(&listener, &client, name).await.err().expect("no certificate");
+        let error = connect(&listener, &connector, name).await.err().expect("no certificate");
         assert!(error.to_string().contains("alert"), "{name}: {error}");
     }
 }
@@ -94,13 +94,13 @@ async fn each_name_gets_its_own_certificate_and_an_unknown_one_none() {
 async fn a_host_that_the_certificate_does_not_cover_is_misdirected() {
     let folder = Folder::new(&[("a", &["a.example", "*.a.example"]), ("b", &["b.example"])]);
     let (listener, site, _) = start(&folder);
-    let mut visitor = connect(&listener, &folder.client(ALL), "a.example").await.expect("connected");
+    let mut client = connect(&listener, &folder.client(ALL), "a.example").await.expect("connected");
     for (host, status) in [("a.example", 200), ("A.Example:443", 200), ("www.a.example", 200), ("b.example", 421), ("a.example.b", 421)] {
         for target in ["/hit", "/a"] {
-            assert_eq!(get(&mut visitor, target, host).await, status, "{host}");
+            assert_eq!(get(&mut client, target, host).await, status, "{host}");
         }
     }
-    assert_eq!(site.glances(), 3);
+    assert_eq!(site.fast_path_hits(), 3);
 }
 
 #[tokio::test]
@@ -108,12 +108,12 @@ async fn both_tls_versions_work_and_sessions_are_resumed() {
     let folder = Folder::new(&[("a", &["a.example"])]);
     let (listener, _site, _) = start(&folder);
     for version in ALL {
-        let client = folder.client(&[version]);
+        let connector = folder.client(&[version]);
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
-            let mut visitor = connect(&listener, &client, "a.example").await.expect("connected");
+            let mut client = connect(&listener, &connector, "a.example").await.expect("connected");
             // TLS 1.3 sends session tickets after the handshake.
-            assert_eq!(get(&mut visitor, "/large-hit", "a.example").await, 200);
-            let tls = visitor.io.get_ref().1;
+            assert_eq!(get(&mut client, "/large-hit", "a.example").await, 200);
+            let tls = client.io.get_ref().1;
             assert_eq!((tls.protocol_version(), tls.handshake_kind()), (Some(version.version), Some(kind)));
         }
     }
@@ -123,16 +123,16 @@ async fn both_tls_versions_work_and_sessions_are_resumed() {
 async fn a_half_replaced_pair_keeps_the_previous_certificate() {
     let mut folder = Folder::new(&[("a", &["a.example"]), ("b", &["b.example"])]);
     let (listener, _site, certificates) = start(&folder);
-    assert!(certificates.follow().is_none());
+    assert!(certificates.reload_if_changed().is_none());
     folder.write("a", &["a.example"], false);
-    let errors = certificates.follow().expect("a file was written");
+    let errors = certificates.reload_if_changed().expect("a file was written");
     assert!(errors.len() == 1 && errors[0].to_string().contains("a.key"), "{errors:?}");
-    assert!(certificates.follow().is_none(), "it is told once");
+    assert!(certificates.reload_if_changed().is_none(), "the error is reported once");
     for name in ["a.example", "b.example"] {
         connect(&listener, &folder.client(ALL), name).await.expect("the pair from before");
     }
     folder.write("a", &["a.example", "new.example"], true);
-    assert_eq!(certificates.follow().map(|errors| errors.len()), Some(0));
+    assert_eq!(certificates.reload_if_changed().map(|errors| errors.len()), Some(0));
     connect(&listener, &folder.client(ALL), "new.example").await.expect("the new pair");
 }
 
@@ -142,14 +142,14 @@ async fn http2_is_chosen_by_alpn() {
     let (listener, _site, _) = start(&folder);
     let mut config = (**folder.client(ALL).config()).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let visitor = connect(&listener, &TlsConnector::from(Arc::new(config)), "a.example").await.expect("connected");
-    let (mut client, connection) = h2::client::handshake(visitor.io).await.expect("it speaks HTTP/2");
+    let client = connect(&listener, &TlsConnector::from(Arc::new(config)), "a.example").await.expect("connected");
+    let (mut client, connection) = h2::client::handshake(client.io).await.expect("it speaks HTTP/2");
     tokio::spawn(connection);
-    let mut ask = async |uri: &str| {
-        let ask = http::Request::get(uri).body(()).expect("a request");
-        client.send_request(ask, true).expect("open").0.await.expect("a response").status().as_u16()
+    let mut status_of = async |uri: &str| {
+        let request = http::Request::get(uri).body(()).expect("a request");
+        client.send_request(request, true).expect("open").0.await.expect("a response").status().as_u16()
     };
-    assert_eq!((ask("https://a.example/a").await, ask("https://b.example/a").await), (200, 421));
+    assert_eq!((status_of("https://a.example/a").await, status_of("https://b.example/a").await), (200, 421));
 }
 
 #[tokio::test]
@@ -159,12 +159,12 @@ async fn only_load_balancers_name_other_clients() {
     let mut balancer = Raw::connect(&trusting).await;
     balancer.send(header).await;
     assert_eq!(balancer.get("/a").await.body, "GET /a by 192.0.2.7");
-    let mut silent = Raw::connect(&trusting).await;
-    silent.send("GET /a HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
-    assert_eq!(silent.end().await, "", "there has to be a header");
+    let mut without_header = Raw::connect(&trusting).await;
+    without_header.send("GET /a HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
+    assert_eq!(without_header.end().await, "", "there has to be a header");
     let (other, site) = start_with(options());
-    let mut stranger = Raw::connect(&other).await;
-    stranger.send(&format!("{header}GET /hit HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
-    assert!(stranger.end().await.starts_with("HTTP/1.1 400"));
-    assert_eq!(site.glances(), 0);
+    let mut untrusted = Raw::connect(&other).await;
+    untrusted.send(&format!("{header}GET /hit HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
+    assert!(untrusted.end().await.starts_with("HTTP/1.1 400"));
+    assert_eq!(site.fast_path_hits(), 0);
 }

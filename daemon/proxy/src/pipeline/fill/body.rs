@@ -1,7 +1,7 @@
 //! The body of a fill: it arrives once, and every client reads it at its own pace.
 //!
 //! ```text
-//!   upstream ──push──> [piece][piece][piece]···   kept: all pieces stay, and nobody waits for anybody
+//!   upstream ──push──> [piece][piece][piece]···   kept: all pieces stay, and no reader waits for another
 //!                        ^ reader      ^ reader   not kept: a piece goes once every reader has it, and upstream waits for the slowest
 //! ```
 //!
@@ -54,7 +54,7 @@ struct BodyState {
     received: u64,
     trailers: Option<HeaderMap>,
     end: Option<Result<(), BodyError>>,
-    is_passing: bool,
+    is_streaming_only: bool,
     readers: BTreeMap<u64, ReaderState>,
     next_reader: u64,
     /// How long readers have waited for slower ones.
@@ -115,9 +115,11 @@ impl FillBody {
         if piece.is_empty() {
             return;
         }
-        while !poll_fn(|cx| self.poll_state(cx, |state| (state.has_room() || state.has_starved_reader()).then(|| state.has_room()))).await {
+        while !poll_fn(|cx| self.poll_state(cx, |state| (state.has_capacity() || state.has_starved_reader()).then(|| state.has_capacity())))
+            .await
+        {
             let (began, left) = (Instant::now(), LAG_WAIT.saturating_sub(self.state().lag_waited));
-            let waited = timeout(left, poll_fn(|cx| self.poll_state(cx, |state| state.has_room().then_some(())))).await;
+            let waited = timeout(left, poll_fn(|cx| self.poll_state(cx, |state| state.has_capacity().then_some(())))).await;
             let mut state = self.state();
             state.lag_waited += began.elapsed();
             if waited.is_err() {
@@ -129,7 +131,9 @@ impl FillBody {
         state.received += piece.len() as u64;
         state.pieces.push_back((offset, piece));
         state.trim();
-        while state.loose_bytes() >= PIECE_BYTES && (!state.is_passing || state.readers.len() > 1) && state.count_piece(&self.cache) {}
+        while state.loose_bytes() >= PIECE_BYTES && (!state.is_streaming_only || state.readers.len() > 1) && state.count_piece(&self.cache)
+        {
+        }
     }
 
     pub(in crate::pipeline) fn wake_readers(&self) {
@@ -153,19 +157,19 @@ impl FillBody {
     /// All bytes so far, for the cache. `None` if they were not kept.
     pub(in crate::pipeline) fn stored_body(&self) -> Option<StoredBody> {
         let mut state = self.state();
-        if !state.is_passing && state.counted.is_empty() {
+        if !state.is_streaming_only && state.counted.is_empty() {
             // A copy, because a slice would keep all of the connection's buffer.
             let mut bytes = Vec::with_capacity(usize::try_from(state.received).ok()?);
             state.pieces.iter().for_each(|(_, piece)| bytes.extend_from_slice(piece));
             return Some(StoredBody::whole(bytes.into_boxed_slice().into()));
         }
-        if !state.is_passing && state.loose_bytes() > 0 {
+        if !state.is_streaming_only && state.loose_bytes() > 0 {
             state.count_piece(&self.cache);
         }
-        (!state.is_passing).then(|| StoredBody::of_counted(state.counted.clone()))
+        (!state.is_streaming_only).then(|| StoredBody::of_counted(state.counted.clone()))
     }
 
-    /// Waits until nobody reads the body and it is not worth completing.
+    /// Waits until the body has no readers and it is not worth completing.
     pub(in crate::pipeline) async fn abandoned(&self, length: Option<u64>) {
         poll_fn(|cx| self.poll_state(cx, |state| (state.readers.is_empty() && !state.is_worth_finishing(length)).then_some(()))).await;
     }
@@ -208,11 +212,11 @@ impl BodyState {
     /// Copies up to one piece's worth of loose bytes into counted memory. If there is none, the body is no longer kept.
     fn count_piece(&mut self, cache: &Cache) -> bool {
         let first = self.pieces.partition_point(|(offset, _)| *offset < self.loose_from);
-        let (mut parts, mut room) = (Vec::new(), PIECE_BYTES_MAX);
+        let (mut parts, mut free) = (Vec::new(), PIECE_BYTES_MAX);
         for (_, piece) in self.pieces.range(first..) {
-            parts.push(piece.slice(..piece.len().min(room)));
-            room -= piece.len().min(room);
-            if room == 0 {
+            parts.push(piece.slice(..piece.len().min(free)));
+            free -= piece.len().min(free);
+            if free == 0 {
                 break;
             }
         }
@@ -228,21 +232,21 @@ impl BodyState {
             let copied = usize::try_from(self.loose_from.saturating_sub(offset)).unwrap_or(usize::MAX);
             self.pieces.extend((copied < piece.len()).then(|| (offset + copied as u64, piece.slice(copied..))));
         }
-        self.counted.extend((!self.is_passing).then_some(counted));
+        self.counted.extend((!self.is_streaming_only).then_some(counted));
         true
     }
 
     fn stop_keeping(&mut self) {
-        (self.is_passing, self.counted) = (true, Vec::new());
+        (self.is_streaming_only, self.counted) = (true, Vec::new());
         self.trim();
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         let lag = self.received.saturating_sub(self.slowest());
         if PlantedBug::FillWaitsForSlowestReader.is_planted() {
             return lag < PIECE_BYTES;
         }
-        !self.is_passing
+        !self.is_streaming_only
             || PlantedBug::NoBackpressure.is_planted()
             || lag < READ_AHEAD_BYTES
             || self.readers.len() > 1 && lag < WINDOW_BYTES && self.loose_bytes() < PIECE_BYTES
@@ -253,7 +257,7 @@ impl BodyState {
     }
 
     fn detach_slowest(&mut self) {
-        if self.has_starved_reader() && !self.has_room() {
+        if self.has_starved_reader() && !self.has_capacity() {
             let slowest = self.slowest();
             self.readers.retain(|_, reader| reader.position > slowest);
             self.trim();
@@ -262,7 +266,7 @@ impl BodyState {
 
     fn is_worth_finishing(&self, length: Option<u64>) -> bool {
         let expected = length.unwrap_or(self.received);
-        !self.is_passing && (expected < FINISHED_BELOW_BYTES || length.is_some_and(|length| self.received >= length / 2))
+        !self.is_streaming_only && (expected < FINISHED_BELOW_BYTES || length.is_some_and(|length| self.received >= length / 2))
     }
 
     fn slowest(&self) -> u64 {
@@ -270,7 +274,7 @@ impl BodyState {
     }
 
     fn trim(&mut self) {
-        if !self.is_passing {
+        if !self.is_streaming_only {
             return;
         }
         let slowest = self.slowest();
@@ -308,7 +312,7 @@ pub(in crate::pipeline) struct FillReader {
 impl FillReader {
     /// Reads along for as long as the body is kept, so that a fill without a client is completed whatever its size.
     pub(in crate::pipeline) async fn drain_while_kept(mut self) {
-        while !self.body.state().is_passing && matches!(self.frame().await, Some(Ok(_))) {}
+        while !self.body.state().is_streaming_only && matches!(self.frame().await, Some(Ok(_))) {}
     }
 
     fn poll_next(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -335,7 +339,7 @@ impl FillReader {
             (None, Some(Ok(()))) if self.end.is_some() => return Poll::Ready(Some(Err(too_short()))),
             (None, Some(Ok(()))) => return Poll::Ready(state.trailers.clone().map(|trailers| Ok(Frame::trailers(trailers)))),
         };
-        if state.is_passing || PlantedBug::FillWaitsForSlowestReader.is_planted() {
+        if state.is_streaming_only || PlantedBug::FillWaitsForSlowestReader.is_planted() {
             state.trim();
             state.wake_writer();
         }
@@ -407,7 +411,7 @@ mod tests {
         body.stop_keeping();
         fill(body, bytes.clone(), 50_000).await;
         assert!(quick.await.expect("no panic") == Ok(bytes) && began.elapsed() <= LAG_WAIT + Duration::from_millis(5));
-        assert!(matches!(read_all(paused).await, Err(BodyError::Visitor(_))), "a part passed for the whole");
+        assert!(matches!(read_all(paused).await, Err(BodyError::Visitor(_))), "a truncated body was reported as complete");
     }
 
     #[tokio::test(start_paused = true)]

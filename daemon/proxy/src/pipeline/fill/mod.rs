@@ -103,7 +103,7 @@ impl MissHandler {
 }
 
 impl Pump {
-    /// Runs until the body ends, or nobody wants it any more.
+    /// Runs until the body ends, or is abandoned.
     async fn run(self, mut upstream: ResponseBody) {
         let Fill { body, length, .. } = &*self.fill;
         let (mut received, mut is_settled) = (0, self.fill.not_stored.is_some());
@@ -160,7 +160,7 @@ impl Pump {
             entry.epoch = storage.cache.epoch();
         }
         if entry.stored.part.is_some() {
-            let cached = storage.cache.page(context.key()).unwrap_or_default();
+            let cached = storage.cache.entry(context.key()).unwrap_or_default();
             entry = cached.variants.iter().find_map(|other| self.join_parts(&entry, other)).unwrap_or(entry);
         }
         match storage.store(context, entry, self.since) {
@@ -178,12 +178,12 @@ impl Pump {
         let joined =
             joined(&Fragment { fields: &cached.fields, range: cached_range }, &Fragment { fields: &new.fields, range: new_range })?;
         let (new_bytes, cached_bytes) = (new.body.joined()?, cached.body.joined()?);
-        let cut = |bytes: &Bytes, range: &Range<u64>| {
+        let copy_range = |bytes: &Bytes, range: &Range<u64>| {
             bytes.get(usize::try_from(range.start).ok()?..usize::try_from(range.end).ok()?).map(<[u8]>::to_vec)
         };
         let pieces = joined.pieces.iter().map(|piece| match piece {
-            Piece::Held(range) => cut(&cached_bytes, range),
-            Piece::Came(range) => cut(&new_bytes, range),
+            Piece::Held(range) => copy_range(&cached_bytes, range),
+            Piece::Came(range) => copy_range(&new_bytes, range),
         });
         let body: StoredBody = count_bytes(&self.handler.storage.cache, pieces.collect::<Option<Vec<_>>>()?.concat().into())?;
         Some(Object { status: joined.status, stored: joined.stored(new.stored.clone()), fields: joined.fields, body, ..new.clone() })

@@ -14,7 +14,7 @@ use crate::cache::{EncodedBody, Encoding, Object, is_compressible};
 use crate::pipeline::context::FetchContext;
 use crate::pipeline::fill::count_bytes;
 use crate::pipeline::storage::Storage;
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// How many copies are made at a time.
 const RUNNING_MAX: usize = 2;
@@ -67,7 +67,7 @@ impl CopyMaker {
         }
     }
 
-    fn enqueue(self: &Arc<Self>, key: &PageKey, entry: &Object, encoding: Encoding) {
+    fn enqueue(self: &Arc<Self>, key: &CacheKey, entry: &Object, encoding: Encoding) {
         let id = (key.hash, encoding, entry.stored.received);
         let mut jobs = lock(&self.jobs);
         let is_paused = jobs.paused_until.get(&id).is_some_and(|until| Instant::now() < *until);
@@ -84,11 +84,11 @@ impl CopyMaker {
     }
 
     /// Compresses an entry, and returns whether the cache has kept the copy.
-    fn make(&self, key: &PageKey, entry: &Object, encoding: Encoding) -> bool {
+    fn make(&self, key: &CacheKey, entry: &Object, encoding: Encoding) -> bool {
         let cache = &self.storage.cache;
         let Some(body) = count_bytes(cache, encoding.compress_pieces(entry.body.pieces())) else { return false };
         self.storage.add_encoded(key, entry, &EncodedBody { encoding, body });
-        cache.packed(key).is_some_and(|page| page.variants().iter().any(|variant| variant.encoded(encoding).is_some()))
+        cache.packed(key).is_some_and(|cached| cached.variants().iter().any(|variant| variant.encoded(encoding).is_some()))
     }
 
     fn finish(&self, id: CopyId, is_stored: bool) {

@@ -12,7 +12,7 @@ use crate::cache::{SLICE_BYTES, SliceSet};
 use crate::pipeline::context::FetchContext;
 use crate::pipeline::delivery::BodyCursor;
 
-/// A load reads past at most so many bytes of the feed. Beyond that it sends its own request.
+/// A load reads past at most this many bytes of the feed. Beyond that it sends its own request.
 const SKIP_BYTES_MAX: u64 = 4 * SLICE_BYTES;
 
 /// An open response with bytes of a large file. Dropping it closes the response.

@@ -47,7 +47,7 @@ impl SliceLoad {
             drop(successor.send(cursor));
             return Ok(());
         }
-        if let Some(stored) = slices.storage.cache.recall_slice(set, self.index).await {
+        if let Some(stored) = slices.storage.cache.load_slice_from_disk(set, self.index).await {
             return self.push_all(&mut BodyCursor::new(stored.read(0..stored.length))).await;
         }
         self.copy(&mut self.fetch().await?).await
@@ -71,7 +71,7 @@ impl SliceLoad {
         if let Some(upstream) = details::upstream(&entry.stored) {
             head.extensions.insert(upstream);
         }
-        let (sending, route) = (context.sending_silently(), HomeRoute { slice: self.index, is_refresh: false });
+        let (sending, route) = (context.sending_without_interim(), HomeRoute { slice: self.index, is_refresh: false });
         let from_home = slices.fetcher.fetch_from_home(context, &head, &sending, route).await.and_then(Result::ok);
         let response = match from_home.filter(|response| self.offset_in(response).is_some()) {
             Some(response) => response,
@@ -99,7 +99,7 @@ impl SliceLoad {
         let (headers, slice) = (&response.head.headers, set.range(self.index));
         let part = ContentRange::of_fields(headers).filter(|_| response.head.status == StatusCode::PARTIAL_CONTENT)?;
         let is_same = headers.get(ETAG) == Some(tag) && headers.get(CONTENT_ENCODING) == entry.fields.get(CONTENT_ENCODING);
-        let is_shareable = context.may_share_part(&response.answered());
+        let is_shareable = context.may_share_part(&response.response_view());
         let has_slice = part.complete == set.length && slice.end <= part.bytes.end;
         slice.start.checked_sub(part.bytes.start).filter(|_| is_same && is_shareable && has_slice)
     }

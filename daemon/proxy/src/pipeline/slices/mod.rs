@@ -4,8 +4,8 @@
 //!   reader ──> slice in memory │ on its way │ on disk │ cut from the feed │ from its home daemon │ from the origin
 //! ```
 //!
-//! The *feed* is the response that showed the file to be large. Whichever reader needs the next slice reads it on, so a paused client holds up
-//! nobody (I5).
+//! The *feed* is the response that showed the file to be large. Whichever reader needs the next slice reads it on, so a paused client blocks
+//! no other (I5).
 //!
 //! All slices come from one upstream, and must have the file's strong ETag, its length and the requested range. The first that does not ends
 //! the slicing of that file, and its readers go on with an unsliced fetch (I4).
@@ -156,7 +156,7 @@ impl SliceReader {
             return;
         }
         let count = if file.slices.fetcher.has_homes(&file.context) { AHEAD_FROM_HOMES } else { 1 };
-        // Other clients need the memory more than a slice that nobody reads yet.
+        // Other clients need the memory more than a slice that has no reader yet.
         while self.ahead.len() < count && is_missing(&self.range) && cache.can_allocate(4 * SLICE_BYTES) {
             let next = self.open_next();
             self.ahead.extend(next);

@@ -16,8 +16,8 @@ fn sent_to(prepared: Prepared) -> (u16, String) {
     (response.status().as_u16(), response.headers()["location"].to_str().expect("text").to_owned())
 }
 
-fn over_tls(client: &str) -> Visitor {
-    Visitor { is_tls: true, ..client_info(client) }
+fn over_tls(client: &str) -> ClientInfo {
+    ClientInfo { is_tls: true, ..client_info(client) }
 }
 
 #[test]

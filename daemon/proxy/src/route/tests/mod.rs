@@ -16,8 +16,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Version};
 use http_body_util::BodyExt;
 use isochrone_config::{OriginSpec, RouteSpec, RuleMatch, RuleSpec, UpstreamSpec};
 
-use super::{DirectAnswer, Prepared, RoutedRequest, Table, TableSettings};
-use crate::visitor::{NoInterim, Visitor};
+use super::{DirectResponse, Prepared, RoutedRequest, Table, TableSettings};
+use crate::client_info::{ClientInfo, NoInterim};
 
 const CLIENT: &str = "203.0.113.7";
 const BALANCER: &str = "10.0.0.1";
@@ -51,9 +51,9 @@ pub(super) fn table(origins: &[OriginSpec]) -> Table {
     Table::compile(origins, TableSettings { trusted, own_name: "edge-1".to_owned(), ..TableSettings::default() }).expect("a valid table")
 }
 
-fn client_info(client: &str) -> Visitor {
+fn client_info(client: &str) -> ClientInfo {
     let client: IpAddr = client.parse().expect("an address");
-    Visitor {
+    ClientInfo {
         peer: (client, 4711).into(),
         client,
         is_tls: false,
@@ -86,7 +86,7 @@ fn routed(prepared: Prepared) -> RoutedRequest {
     }
 }
 
-fn direct(prepared: Prepared) -> DirectAnswer {
+fn direct(prepared: Prepared) -> DirectResponse {
     match prepared {
         Prepared::Errand(request) => panic!("routed to the origin: {:?}", request.head),
         Prepared::Answer(direct) => *direct,
@@ -103,7 +103,7 @@ fn header_map(lines: &[(&'static str, &str)]) -> HeaderMap {
     lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect()
 }
 
-async fn body_of(direct: DirectAnswer) -> String {
+async fn body_of(direct: DirectResponse) -> String {
     let bytes = direct.response.into_body().collect().await.expect("a body of this daemon").to_bytes();
     String::from_utf8(bytes.to_vec()).expect("text")
 }

@@ -7,28 +7,28 @@ use http::header;
 use isochrone_config::{BalanceSpec, HealthSpec};
 use tokio::time::sleep;
 
-use super::origin::{Act, Asked, ok, serve};
+use super::origin::{Act, RequestLog, ok, serve};
 use super::*;
 
 const URLS: [&str; 3] = ["http://10.0.0.1", "http://10.0.0.2", "http://10.0.0.3"];
 
-fn serve_all(net: &MemoryNet) -> Vec<Asked> {
+fn serve_all(net: &MemoryNet) -> Vec<RequestLog> {
     ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"].map(|address| serve(net, address, move |_, _| ok(address))).into()
 }
 
 #[tokio::test(start_paused = true)]
 async fn equal_upstreams_share_requests_and_backups_wait() {
     let net = MemoryNet::default();
-    let asked = serve_all(&net);
+    let seen = serve_all(&net);
     let mut spec = origin_of(&URLS);
     spec.upstreams[2].backup = true;
     let pool = upstreams(&net).pool(&spec);
     for _ in 0..2000 {
-        answer(&pool, get("/")).await;
+        fetch_text(&pool, get("/")).await;
     }
-    let share = asked[0].count() as f64 / 2000.0;
+    let share = seen[0].count() as f64 / 2000.0;
     assert!((share - 0.5).abs() < 0.05, "{share}");
-    assert_eq!(asked[2].count(), 0);
+    assert_eq!(seen[2].count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,7 +40,7 @@ async fn a_backup_is_used_when_no_other_upstream_is_healthy() {
     spec.transfer.tries = 3;
     let pool = upstreams(&net).pool(&spec);
     for _ in 0..20 {
-        assert_eq!(answer(&pool, get("/")).await.1, "backup");
+        assert_eq!(fetch_text(&pool, get("/")).await.1, "backup");
     }
     assert_eq!(backup.count(), 20);
 }
@@ -56,14 +56,14 @@ async fn clients_targets_and_cookies_keep_their_upstream() {
         let pool = upstreams.pool(&spec);
         let mut used = std::collections::HashSet::new();
         for number in 0..30_u8 {
-            let ask = async || {
+            let fetch = async || {
                 let mut request = get(&format!("/{number}"));
                 request.headers_mut().insert(header::COOKIE, format!("a=b; session={number}").parse().unwrap());
                 let sending = Sending { client: IpAddr::from([203, 0, 113, number]), ..sending() };
                 text(pool.send(request, sending).await.unwrap().response.into_body()).await
             };
-            let first = ask().await;
-            assert!([ask().await, ask().await].iter().all(|again| *again == first), "{balance:?}");
+            let first = fetch().await;
+            assert!([fetch().await, fetch().await].iter().all(|again| *again == first), "{balance:?}");
             used.insert(first);
         }
         assert_eq!(used.len(), 3, "{balance:?}");
@@ -74,10 +74,10 @@ async fn clients_targets_and_cookies_keep_their_upstream() {
 async fn health_checks_take_an_upstream_out_and_bring_it_back_slowly() {
     let net = MemoryNet::default();
     let is_well = Arc::new(AtomicBool::new(true));
-    let answers = Arc::clone(&is_well);
+    let replies = Arc::clone(&is_well);
     let first = serve(&net, "10.0.0.1:80", move |_, request| {
-        let is_bad = request.starts_with("GET /health") && !answers.load(Ordering::Relaxed);
-        if is_bad { Act::Say("HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n".to_owned()) } else { ok("") }
+        let is_bad = request.starts_with("GET /health") && !replies.load(Ordering::Relaxed);
+        if is_bad { Act::Send("HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n".to_owned()) } else { ok("") }
     });
     serve(&net, "10.0.0.2:80", |_, _| ok(""));
     let mut spec = origin_of(&URLS[..2]);
@@ -100,7 +100,7 @@ async fn health_checks_take_an_upstream_out_and_bring_it_back_slowly() {
     }
     let before = first.count();
     for _ in 0..200 {
-        answer(&pool, get("/")).await;
+        fetch_text(&pool, get("/")).await;
     }
     let share = first.count() - before;
     assert!((5..50).contains(&share), "it returns with a small share: {share}");
@@ -121,7 +121,7 @@ async fn a_change_of_settings_keeps_connections_and_health_of_upstreams_that_sta
         spec.upstreams[0].weight = 1 + round % 2;
         let pool = upstreams.pool(&spec);
         assert!(Arc::ptr_eq(&pool, &upstreams.pool(&spec)));
-        assert_eq!(answer(&pool, get("/")).await.0, 200);
+        assert_eq!(fetch_text(&pool, get("/")).await.0, 200);
     }
     assert_eq!(opened.load(Ordering::Relaxed), 1);
     assert!(!upstreams.pool(&spec).health()[0].is_up, "what failed stays out");
@@ -130,24 +130,24 @@ async fn a_change_of_settings_keeps_connections_and_health_of_upstreams_that_sta
 #[tokio::test(start_paused = true)]
 async fn unused_pools_are_dropped() {
     let net = MemoryNet::default();
-    let asked = serve_all(&net);
+    let seen = serve_all(&net);
     let upstreams = upstreams(&net);
     let mut spec = origin_of(&URLS[..1]);
     spec.health = Some(HealthSpec { path: "/".to_owned(), every: Duration::from_secs(5), timeout: Duration::from_secs(2), down: 2, up: 2 });
     let _ = upstreams.pool(&spec);
     sleep(Duration::from_secs(1000)).await;
-    let checks = asked[0].count();
+    let checks = seen[0].count();
     assert!((55..=70).contains(&checks), "checked for five minutes: {checks}");
     let held = upstreams.pool(&spec);
     sleep(Duration::from_secs(1000)).await;
-    assert!(asked[0].count() > checks + 190, "not while somebody holds it");
+    assert!(seen[0].count() > checks + 190, "not while the pool is in use");
     drop(held);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_changed_timeout_keeps_the_verdict_of_health_checks_until_they_are_removed() {
     let net = MemoryNet::default();
-    serve(&net, "10.0.0.1:80", |_, _| Act::Say("HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n".to_owned()));
+    serve(&net, "10.0.0.1:80", |_, _| Act::Send("HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n".to_owned()));
     let upstreams = upstreams(&net);
     let mut spec = origin_of(&URLS[..1]);
     let second = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::origin::{ok, serve};
 use super::*;
 use crate::message::ConnectionAuth;
-use crate::upstream::LentRequest;
+use crate::upstream::BorrowedRequest;
 
 fn on(connection: &ConnectionAuth, mut request: Request<RequestBody>) -> Request<RequestBody> {
     request.extensions_mut().insert(connection.clone());
@@ -25,11 +25,11 @@ async fn an_authenticated_connection_stays_with_its_client_and_its_upstream() {
     let pool = upstreams(&net).pool(&origin_of(&["http://10.0.0.1", "http://10.0.0.2"]));
     let alice = ConnectionAuth::default();
     for count in 0..10 {
-        assert_eq!(answer(&pool, on(&alice, post("/", "x"))).await.1, count.to_string());
-        assert_eq!(answer(&pool, on(&ConnectionAuth::default(), get("/"))).await.1, "0");
+        assert_eq!(fetch_text(&pool, on(&alice, post("/", "x"))).await.1, count.to_string());
+        assert_eq!(fetch_text(&pool, on(&ConnectionAuth::default(), get("/"))).await.1, "0");
         sleep(Duration::from_secs(5)).await;
     }
-    assert_eq!(answer(&pool, get("/")).await.1, "0", "the pool has none of them");
+    assert_eq!(fetch_text(&pool, get("/")).await.1, "0", "the pool has none of them");
     let behind_same_balancer = Sending { client: IpAddr::from([203, 0, 113, 8]), ..sending() };
     let body = pool.send(on(&alice, get("/")), behind_same_balancer).await.unwrap().response.into_body();
     assert_ne!(text(body).await, "10");
@@ -43,11 +43,11 @@ async fn without_a_client_connection_it_is_closed_after_the_response() {
     for credentials in ["NTLM abc", "negotiate abc"] {
         let (mut head, body) = get("/").into_parts();
         head.headers.insert(AUTHORIZATION, credentials.parse().unwrap());
-        let lent = pool.send_lent(LentRequest { head: &head, accept_encoding: None }, sending()).await.unwrap();
+        let lent = pool.send_borrowed(BorrowedRequest { head: &head, accept_encoding: None }, sending()).await.unwrap();
         assert_eq!(text(lent.response.into_body()).await, "0");
-        assert_eq!(answer(&pool, Request::from_parts(head, body)).await.1, "0");
+        assert_eq!(fetch_text(&pool, Request::from_parts(head, body)).await.1, "0");
     }
-    assert_eq!(answer(&pool, get("/")).await.1, "0");
+    assert_eq!(fetch_text(&pool, get("/")).await.1, "0");
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,8 +66,8 @@ async fn it_survives_a_challenge_during_an_upload_and_closes_with_the_client_con
     });
     let pool = upstreams(&net).pool(&origin_of(&["http://10.0.0.1"]));
     let alice = ConnectionAuth::default();
-    assert_eq!(answer(&pool, on(&alice, post("/", vec![b'x'; 200_000]))).await.0, 401);
-    assert_eq!(answer(&pool, on(&alice, get("/"))).await.0, 204);
+    assert_eq!(fetch_text(&pool, on(&alice, post("/", vec![b'x'; 200_000]))).await.0, 401);
+    assert_eq!(fetch_text(&pool, on(&alice, get("/"))).await.0, 204);
     alice.0.close();
     tokio::time::timeout(Duration::from_secs(1), origin).await.unwrap().unwrap();
 }

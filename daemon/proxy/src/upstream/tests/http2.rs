@@ -13,10 +13,10 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{Instant, sleep};
 
-use super::origin::Asked;
+use super::origin::RequestLog;
 use super::*;
 use crate::upstream::http2::LARGE_WINDOWS;
-use crate::upstream::{LentRequest, UpstreamError};
+use crate::upstream::{BorrowedRequest, UpstreamError};
 
 const URL: &str = "h2c://10.0.0.1:50051";
 
@@ -24,32 +24,32 @@ const URL: &str = "h2c://10.0.0.1:50051";
 fn serve<F: Future<Output = ()> + Send + 'static>(
     net: &MemoryNet,
     act: impl Fn(http::Request<RecvStream>, SendResponse<Bytes>) -> F + Copy + Send + 'static,
-) -> Asked {
+) -> RequestLog {
     let mut connections = net.listen("10.0.0.1:50051".parse().unwrap());
-    let asked = Asked::default();
-    let seen = asked.clone();
+    let seen = RequestLog::default();
+    let log = seen.clone();
     tokio::spawn(async move {
         while let Some(io) = connections.recv().await {
-            asked.push("open".to_owned());
-            tokio::spawn(converse(io, asked.clone(), act));
+            log.push("open".to_owned());
+            tokio::spawn(serve_connection(io, log.clone(), act));
         }
     });
     seen
 }
 
-async fn converse<F: Future<Output = ()> + Send + 'static>(
+async fn serve_connection<F: Future<Output = ()> + Send + 'static>(
     io: DuplexStream,
-    asked: Asked,
+    seen: RequestLog,
     act: impl Fn(http::Request<RecvStream>, SendResponse<Bytes>) -> F + Copy + Send + 'static,
 ) {
     let mut connection = server::Builder::new().enable_connect_protocol().handshake(io).await.unwrap();
     while let Some(Ok((request, respond))) = connection.accept().await {
-        asked.push(format!("{} {} {:?}", request.method(), request.uri(), request.headers()));
+        seen.push(format!("{} {} {:?}", request.method(), request.uri(), request.headers()));
         tokio::spawn(async move { act(request, respond).await });
     }
 }
 
-fn say(mut respond: SendResponse<Bytes>, body: &'static str) {
+fn respond_with(mut respond: SendResponse<Bytes>, body: &'static str) {
     let mut stream = respond.send_response(Response::new(()), false).unwrap();
     stream.send_data(body.into(), true).unwrap();
 }
@@ -67,33 +67,33 @@ async fn read(mut stream: RecvStream) -> (BytesMut, Option<HeaderMap>) {
 #[tokio::test(start_paused = true)]
 async fn requests_share_one_connection() {
     let net = MemoryNet::default();
-    let asked = serve(&net, async |_, respond| {
+    let seen = serve(&net, async |_, respond| {
         sleep(Duration::from_secs(1)).await;
-        say(respond, "hi");
+        respond_with(respond, "hi");
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let began = Instant::now();
     for path in ["/same", "/same", "/same", "/other"] {
-        assert_eq!(answer(&pool, get(path)).await, (200, "hi".to_owned()));
+        assert_eq!(fetch_text(&pool, get(path)).await, (200, "hi".to_owned()));
     }
-    let answers = futures_util::future::join_all((0..LARGE_WINDOWS).map(|_| answer(&pool, get("/")))).await;
-    assert!(answers.iter().all(|answer| answer.0 == 200));
-    assert_eq!((began.elapsed().as_secs(), asked.all().iter().filter(|line| *line == "open").count()), (5, 1));
-    assert_eq!(asked.all()[1], r#"GET http://shop.example/same {"te": "trailers"}"#);
+    let replies = futures_util::future::join_all((0..LARGE_WINDOWS).map(|_| fetch_text(&pool, get("/")))).await;
+    assert!(replies.iter().all(|reply| reply.0 == 200));
+    assert_eq!((began.elapsed().as_secs(), seen.all().iter().filter(|line| *line == "open").count()), (5, 1));
+    assert_eq!(seen.all()[1], r#"GET http://shop.example/same {"te": "trailers"}"#);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_borrowed_request_is_sent_with_the_overriding_accept_encoding() {
     let net = MemoryNet::default();
-    let asked = serve(&net, async |_, respond| say(respond, "hi"));
+    let seen = serve(&net, async |_, respond| respond_with(respond, "hi"));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let (mut head, _) = get("/").into_parts();
     head.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     for accept_encoding in [Some(&HeaderValue::from_static("br")), None] {
-        pool.send_lent(LentRequest { head: &head, accept_encoding }, sending()).await.unwrap();
+        pool.send_borrowed(BorrowedRequest { head: &head, accept_encoding }, sending()).await.unwrap();
     }
-    let fields = [r#""accept-encoding": "br", "te": "trailers""#, r#""te": "trailers""#];
-    assert_eq!(asked.all()[1..], fields.map(|fields| format!("GET http://shop.example/ {{{fields}}}")));
+    let headers = [r#""accept-encoding": "br", "te": "trailers""#, r#""te": "trailers""#];
+    assert_eq!(seen.all()[1..], headers.map(|headers| format!("GET http://shop.example/ {{{headers}}}")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,23 +122,23 @@ async fn interim_responses_come_over_http2_too() {
         let hint = Response::builder().status(103).header(header::LINK, "</a.css>").body(()).unwrap();
         respond.send_informational(hint).unwrap();
         sleep(Duration::from_secs(1)).await;
-        say(respond, "");
+        respond_with(respond, "");
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
-    let heard = Arc::new(Heard::default());
-    pool.send(get("/"), Sending { client: CLIENT, interim: Arc::clone(&heard) as Arc<dyn Interim> }).await.unwrap();
-    assert_eq!(heard.0.lock().unwrap()[0].0, 103);
+    let received = Arc::new(InterimLog::default());
+    pool.send(get("/"), Sending { client: CLIENT, interim: Arc::clone(&received) as Arc<dyn Interim> }).await.unwrap();
+    assert_eq!(received.0.lock().unwrap()[0].0, 103);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_post_is_retried_only_if_the_upstream_refused_the_stream() {
     let net = MemoryNet::default();
-    let asked = serve(&net, async |request, mut respond| match request.uri().path() {
+    let seen = serve(&net, async |request, mut respond| match request.uri().path() {
         "/refused" if request.version() == Version::HTTP_2 => respond.send_reset(Reason::REFUSED_STREAM),
         _ => respond.send_reset(Reason::INTERNAL_ERROR),
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
-    let count = |path: &str| asked.all().iter().filter(|line| line.contains(path)).count();
+    let count = |path: &str| seen.all().iter().filter(|line| line.contains(path)).count();
     assert!(matches!(send(&pool, post("/refused", "x")).await.unwrap_err().error, UpstreamError::Unreachable(_)));
     assert!(matches!(send(&pool, post("/failed", "x")).await.unwrap_err().error, UpstreamError::Broken(_)));
     assert_eq!((count("/refused"), count("/failed")), (3, 1));
@@ -148,7 +148,7 @@ async fn a_post_is_retried_only_if_the_upstream_refused_the_stream() {
 async fn a_request_is_not_retried_after_an_invalid_response() {
     let net = MemoryNet::default();
     let mut connections = net.listen("10.0.0.1:50051".parse().unwrap());
-    let opened = Asked::default();
+    let opened = RequestLog::default();
     let seen = opened.clone();
     tokio::spawn(async move {
         while let Some(mut io) = connections.recv().await {
@@ -176,7 +176,7 @@ async fn a_request_is_not_retried_after_an_invalid_response() {
 #[tokio::test(start_paused = true)]
 async fn a_websocket_reaches_an_http2_only_upstream() {
     let net = MemoryNet::default();
-    let asked = serve(&net, async |mut request, mut respond| {
+    let seen = serve(&net, async |mut request, mut respond| {
         assert_eq!(request.extensions().get::<Protocol>().map(Protocol::as_str), Some("websocket"));
         let mut stream = respond.send_response(Response::new(()), false).unwrap();
         while let Some(Ok(data)) = request.body_mut().data().await {
@@ -192,15 +192,15 @@ async fn a_websocket_reaches_an_http2_only_upstream() {
     assert_eq!(response.headers()[header::SEC_WEBSOCKET_ACCEPT], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "the example of RFC 6455");
     let mut end = TokioIo::new(response.extensions_mut().remove::<OnUpgrade>().unwrap().await.unwrap());
     end.write_all(b"ping").await.unwrap();
-    let mut heard = [0; 4];
-    end.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"ping");
-    assert!(asked.all()[1].starts_with("CONNECT http://shop.example/chat"), "{:?}", asked.all());
+    let mut received = [0; 4];
+    end.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"ping");
+    assert!(seen.all()[1].starts_with("CONNECT http://shop.example/chat"), "{:?}", seen.all());
     assert_eq!(pool.health()[0].in_flight, 1);
 }
 
-fn connections(asked: &Asked) -> usize {
-    asked.all().iter().filter(|line| *line == "open").count()
+fn connections(seen: &RequestLog) -> usize {
+    seen.all().iter().filter(|line| *line == "open").count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,7 +216,7 @@ async fn paused_downloads_block_no_other_response_and_hold_a_bounded_amount() {
     for count in 1..=LARGE_WINDOWS + 4 {
         paused.push(send(&pool, get("/film")).await.unwrap().response.into_body());
         sleep(Duration::from_millis(1)).await;
-        assert_eq!(answer(&pool, get("/page")).await.1, "hi", "beside {count} paused downloads");
+        assert_eq!(fetch_text(&pool, get("/page")).await.1, "hi", "beside {count} paused downloads");
     }
     // Without yielding, only what has already arrived can be read.
     let buffered = |body: &mut ResponseBody| {
@@ -235,13 +235,13 @@ async fn an_upload_that_the_origin_does_not_read_blocks_no_other_upload() {
             std::future::pending::<()>().await;
         }
         read(request.into_body()).await;
-        say(respond, "read");
+        respond_with(respond, "read");
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let others = async {
         sleep(Duration::from_secs(1)).await;
         for bytes in [10, 200_000] {
-            assert_eq!(answer(&pool, post("/", vec![0; bytes])).await.1, "read");
+            assert_eq!(fetch_text(&pool, post("/", vec![0; bytes])).await.1, "read");
         }
     };
     tokio::select! {
@@ -252,23 +252,23 @@ async fn an_upload_that_the_origin_does_not_read_blocks_no_other_upload() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_is_retired_when_a_request_times_out_or_is_abandoned_on_a_silent_connection() {
+async fn a_connection_is_retired_when_a_request_times_out_or_is_abandoned_on_an_unresponsive_connection() {
     let net = MemoryNet::default();
-    let asked = serve(&net, async |request, respond| {
+    let seen = serve(&net, async |request, respond| {
         if request.uri().path() == "/lost" {
             std::future::pending::<()>().await;
         }
-        say(respond, "hi");
+        respond_with(respond, "hi");
     });
     let mut spec = origin_of(&[URL]);
     spec.transfer.first_byte_timeout = Duration::from_secs(10);
     let pool = upstreams(&net).pool(&spec);
-    answer(&pool, get("/")).await;
+    fetch_text(&pool, get("/")).await;
     for (client_waits_seconds, expected) in [(1, 1), (5, 2), (20, 3)] {
         sleep(Duration::from_millis(1)).await;
         let _ = tokio::time::timeout(Duration::from_secs(client_waits_seconds), send(&pool, get("/lost"))).await;
-        answer(&pool, get("/")).await;
-        assert_eq!(connections(&asked), expected, "after {client_waits_seconds} s");
+        fetch_text(&pool, get("/")).await;
+        assert_eq!(connections(&seen), expected, "after {client_waits_seconds} s");
     }
 }
 
@@ -293,21 +293,21 @@ async fn framing_headers_are_cleaned_as_for_http1() {
 #[tokio::test(start_paused = true)]
 async fn stalled_uploads_and_ntlm_requests_do_not_affect_the_shared_connection() {
     let net = MemoryNet::default();
-    let asked = serve(&net, async |mut request, respond| {
+    let seen = serve(&net, async |mut request, respond| {
         while let Some(data) = request.body_mut().data().await {
             let Ok(_) = data else { return };
         }
-        say(respond, "hi");
+        respond_with(respond, "hi");
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     for count in 1..=2 {
         let mut request = get("/");
         request.headers_mut().insert(header::AUTHORIZATION, HeaderValue::from_static("NTLM abc"));
-        answer(&pool, request).await;
-        assert_eq!(connections(&asked), count);
+        fetch_text(&pool, request).await;
+        assert_eq!(connections(&seen), count);
     }
-    answer(&pool, get("/")).await;
-    assert_eq!(connections(&asked), 3);
+    fetch_text(&pool, get("/")).await;
+    assert_eq!(connections(&seen), 3);
     for result in futures_util::future::join_all((0..5).map(|_| send(&pool, super::uploads::stalled_upload()))).await {
         assert!(matches!(result.unwrap_err().error, UpstreamError::Broken(_)));
     }

@@ -16,11 +16,11 @@ const URL: &str = "http://10.0.0.1";
 #[tokio::test(start_paused = true)]
 async fn an_origin_that_never_responds_times_out() {
     let net = MemoryNet::default();
-    let asked = serve(&net, HOST, |_, _| Act::Hang);
+    let seen = serve(&net, HOST, |_, _| Act::Hang);
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let began = Instant::now();
     assert_eq!(send(&pool, get("/")).await.unwrap_err().error, UpstreamError::Late);
-    assert_eq!((began.elapsed(), asked.count()), (Duration::from_secs(60), 1));
+    assert_eq!((began.elapsed(), seen.count()), (Duration::from_secs(60), 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,7 +41,7 @@ async fn a_stalled_response_times_out_unless_it_is_an_event_stream() {
         }
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
-    assert_eq!(answer(&pool, get("/events")).await.1, "xxx");
+    assert_eq!(fetch_text(&pool, get("/events")).await.1, "xxx");
     let mut body = send(&pool, get("/")).await.unwrap().response.into_body();
     let mut pieces = 0;
     let error = loop {
@@ -102,20 +102,20 @@ async fn connections_are_bounded_where_the_settings_say_so() {
     (spec.transfer.max_connections, spec.transfer.max_pending) = (3, 6);
     let pool = upstreams(&net).pool(&spec);
     let began = Instant::now();
-    let answers = futures_util::future::join_all((0..12).map(|_| send(&pool, get("/")))).await;
-    let refused: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
+    let replies = futures_util::future::join_all((0..12).map(|_| send(&pool, get("/")))).await;
+    let refused: Vec<_> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
     assert_eq!((refused.len(), began.elapsed().as_secs(), open.lock().unwrap().1), (3, 3, 3));
     assert!(matches!(&refused[0].error, UpstreamError::Full(text) if text.contains("max_pending = 6")), "{refused:?}");
     assert!(pool.health()[0].is_up, "a bound of ours is no fault of the upstream");
 
     sleep(Duration::from_secs(3)).await;
-    assert!(send(&pool, post("/", "x")).await.is_ok(), "idle connections make room for the new one that a POST needs");
+    assert!(send(&pool, post("/", "x")).await.is_ok(), "an idle connection is closed for the new one that a POST needs");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_waiting_for_a_connection_names_the_setting() {
     let net = MemoryNet::default();
-    serve(&net, HOST, |_, _| Act::Say("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhalf".to_owned()));
+    serve(&net, HOST, |_, _| Act::Send("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhalf".to_owned()));
     let mut spec = origin_of(&[URL]);
     spec.transfer.max_connections = 1;
     let pool = upstreams(&net).pool(&spec);
@@ -132,6 +132,6 @@ async fn a_timeout_waiting_for_a_connection_names_the_setting() {
         },
         send(&pool, get("/"))
     );
-    assert!(second.is_ok(), "a request that is given up makes room");
+    assert!(second.is_ok(), "a cancelled request frees its connection");
     assert_eq!(began.elapsed().as_secs(), 70);
 }

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 
 use super::{FetchFailure, Fetched, MemoryNet, Pool, Sending, Upstreams};
 use crate::body::{RequestBody, ResponseBody};
-use crate::visitor::{Interim, NoInterim};
+use crate::client_info::{Interim, NoInterim};
 
 pub(super) const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 7));
 
@@ -65,7 +65,7 @@ async fn text(body: ResponseBody) -> String {
 }
 
 /// The status and body of the response. Panics if there is none.
-async fn answer(pool: &Pool, request: Request<RequestBody>) -> (u16, String) {
+async fn fetch_text(pool: &Pool, request: Request<RequestBody>) -> (u16, String) {
     let response = send(pool, request).await.unwrap().response;
     let (head, body) = response.into_parts();
     (head.status.as_u16(), text(body).await)
@@ -73,11 +73,11 @@ async fn answer(pool: &Pool, request: Request<RequestBody>) -> (u16, String) {
 
 /// Records interim responses.
 #[derive(Default)]
-struct Heard(Mutex<Vec<(StatusCode, HeaderMap)>>);
+struct InterimLog(Mutex<Vec<(StatusCode, HeaderMap)>>);
 
-impl Interim for Heard {
-    fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()> {
-        self.0.lock().unwrap().push((status, fields));
+impl Interim for InterimLog {
+    fn send(&self, status: StatusCode, headers: HeaderMap) -> BoxFuture<'_, ()> {
+        self.0.lock().unwrap().push((status, headers));
         Box::pin(std::future::ready(()))
     }
 }

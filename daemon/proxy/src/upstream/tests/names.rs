@@ -27,7 +27,7 @@ async fn addresses_change_without_a_failure_and_idle_connections_with_them() {
     let mut seen = [0, 0];
     for step in 0..600_u32 {
         net.set_name("app", &[if step / 10 % 2 == 0 { FIRST } else { SECOND }], Duration::from_secs(1));
-        let (status, body) = answer(&pool, get("/")).await;
+        let (status, body) = fetch_text(&pool, get("/")).await;
         assert_eq!(status, 200);
         seen[usize::from(body == "second")] += 1;
         sleep(Duration::from_millis(100)).await;
@@ -41,10 +41,10 @@ async fn the_last_good_addresses_stay_when_a_lookup_fails() {
     let net = net();
     net.set_name("app", &[FIRST], Duration::from_secs(5));
     let pool = upstreams(&net).pool(&origin_of(&["http://app"]));
-    answer(&pool, get("/")).await;
+    fetch_text(&pool, get("/")).await;
     net.set_name("app", &[], Duration::ZERO);
     sleep(Duration::from_secs(300)).await;
-    assert_eq!(answer(&pool, get("/")).await.1, "first");
+    assert_eq!(fetch_text(&pool, get("/")).await.1, "first");
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn a_name_is_resolved_again_immediately_when_its_address_is_unreachable() 
     assert!(send(&pool, get("/")).await.is_err());
     sleep(Duration::from_secs(5)).await;
     net.set_name("app", &[SECOND], Duration::from_secs(3600));
-    assert_eq!(answer(&pool, post("/", "x")).await.1, "second", "the container was replaced, its time to live is an hour");
+    assert_eq!(fetch_text(&pool, post("/", "x")).await.1, "second", "the container was replaced, its time to live is an hour");
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +65,7 @@ async fn an_unknown_name_is_reported_and_found_once_it_exists() {
     assert!(send(&pool, get("/")).await.unwrap_err().to_string().contains("app has no address"));
     net.set_name("app", &[FIRST], Duration::from_secs(5));
     sleep(Duration::from_millis(1100)).await;
-    assert_eq!(answer(&pool, get("/")).await.1, "first");
+    assert_eq!(fetch_text(&pool, get("/")).await.1, "first");
 }
 
 #[tokio::test(start_paused = true)]
@@ -81,5 +81,5 @@ async fn srv_records_give_servers_and_ports() {
     net.set_name("third", &["10.0.0.3".parse().unwrap()], Duration::from_secs(60));
     net.set_name("down", &["10.0.0.9".parse().unwrap()], Duration::from_secs(60));
     let pool = upstreams(&net).pool(&origin_of(&["http://_http._tcp.app"]));
-    assert_eq!(answer(&pool, get("/")).await.1, "third");
+    assert_eq!(fetch_text(&pool, get("/")).await.1, "third");
 }

@@ -9,9 +9,9 @@ use super::super::MemoryNet;
 
 /// The requests that an origin received, each as raw text with headers and body.
 #[derive(Clone, Default)]
-pub(super) struct Asked(Arc<Mutex<Vec<String>>>);
+pub(super) struct RequestLog(Arc<Mutex<Vec<String>>>);
 
-impl Asked {
+impl RequestLog {
     pub(super) fn count(&self) -> usize {
         self.0.lock().unwrap().len()
     }
@@ -47,30 +47,34 @@ pub(super) async fn read_request(io: &mut (impl AsyncRead + Unpin)) -> Option<St
 /// What an origin does with a request.
 pub(super) enum Act {
     /// Writes these bytes and keeps reading.
-    Say(String),
+    Send(String),
     /// Writes these bytes, and closes.
-    SayAndClose(String),
+    SendAndClose(String),
     /// Never responds.
     Hang,
 }
 
 /// A 200 response with `Content-Length`.
 pub(super) fn ok(body: &str) -> Act {
-    Act::Say(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()))
+    Act::Send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()))
 }
 
 /// Serves one connection. `act` gets the number of earlier requests on it, and the request.
-pub(super) async fn converse(mut io: impl AsyncRead + AsyncWrite + Unpin, asked: &Asked, act: &(impl Fn(usize, &str) -> Act + Sync)) {
+pub(super) async fn serve_connection(
+    mut io: impl AsyncRead + AsyncWrite + Unpin,
+    seen: &RequestLog,
+    act: &(impl Fn(usize, &str) -> Act + Sync),
+) {
     for number in 0.. {
         let Some(request) = read_request(&mut io).await else { return };
-        asked.push(request.clone());
+        seen.push(request.clone());
         match act(number, &request) {
-            Act::Say(bytes) => {
+            Act::Send(bytes) => {
                 if io.write_all(bytes.as_bytes()).await.is_err() {
                     return;
                 }
             }
-            Act::SayAndClose(bytes) => {
+            Act::SendAndClose(bytes) => {
                 let _ = io.write_all(bytes.as_bytes()).await;
                 return;
             }
@@ -80,14 +84,14 @@ pub(super) async fn converse(mut io: impl AsyncRead + AsyncWrite + Unpin, asked:
 }
 
 /// An in-memory origin that runs until the test ends.
-pub(super) fn serve(net: &MemoryNet, address: &str, act: impl Fn(usize, &str) -> Act + Send + Sync + 'static) -> Asked {
+pub(super) fn serve(net: &MemoryNet, address: &str, act: impl Fn(usize, &str) -> Act + Send + Sync + 'static) -> RequestLog {
     let address: SocketAddr = address.parse().unwrap();
-    let (mut connections, asked, act) = (net.listen(address), Asked::default(), Arc::new(act));
-    let seen = asked.clone();
+    let (mut connections, seen, act) = (net.listen(address), RequestLog::default(), Arc::new(act));
+    let log = seen.clone();
     tokio::spawn(async move {
         while let Some(io) = connections.recv().await {
-            let (asked, act) = (asked.clone(), Arc::clone(&act));
-            tokio::spawn(async move { converse(io, &asked, &*act).await });
+            let (log, act) = (log.clone(), Arc::clone(&act));
+            tokio::spawn(async move { serve_connection(io, &log, &*act).await });
         }
     });
     seen

@@ -27,14 +27,14 @@ fn streamed(mut pieces: mpsc::Receiver<Frame<Bytes>>) -> RequestBody {
 async fn interim_responses_are_forwarded_in_order_before_the_final_one() {
     let net = MemoryNet::default();
     let hints = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\nHTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </b.css>\r\n\r\n";
-    serve(&net, HOST, move |_, _| Act::Say(format!("{hints}HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi")));
+    serve(&net, HOST, move |_, _| Act::Send(format!("{hints}HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi")));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
-    let heard = Arc::new(Heard::default());
-    let sending = Sending { client: CLIENT, interim: Arc::clone(&heard) as Arc<dyn Interim> };
+    let received = Arc::new(InterimLog::default());
+    let sending = Sending { client: CLIENT, interim: Arc::clone(&received) as Arc<dyn Interim> };
     let response = pool.send(get("/"), sending).await.unwrap().response;
-    let heard = heard.0.lock().unwrap().clone();
-    assert_eq!(heard.iter().map(|(status, _)| status.as_u16()).collect::<Vec<_>>(), [103, 102, 103]);
-    assert_eq!(heard[2].1[header::LINK], "</b.css>");
+    let received = received.0.lock().unwrap().clone();
+    assert_eq!(received.iter().map(|(status, _)| status.as_u16()).collect::<Vec<_>>(), [103, 102, 103]);
+    assert_eq!(received[2].1[header::LINK], "</b.css>");
     assert_eq!(text(response.into_body()).await, "hi");
 }
 
@@ -57,7 +57,7 @@ async fn the_body_of_a_request_that_expects_continue_waits_for_it() {
     let mut request = post("/", "body");
     request.headers_mut().insert(header::EXPECT, "100-continue".parse().unwrap());
     let began = Instant::now();
-    assert_eq!(answer(&pool, request).await.0, 204);
+    assert_eq!(fetch_text(&pool, request).await.0, 204);
     assert_eq!((origin.await.unwrap().as_str(), began.elapsed().as_millis()), ("body", 300));
 }
 
@@ -82,9 +82,9 @@ async fn an_upgrade_gives_the_connections_bytes_and_counts_for_as_long_as_they_l
     let mut end = TokioIo::new(end);
     sleep(Duration::from_secs(600)).await;
     end.write_all(b" and back").await.unwrap();
-    let mut heard = [0; 14];
-    end.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"first and back");
+    let mut received = [0; 14];
+    end.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"first and back");
     assert_eq!(pool.health()[0].in_flight, 1);
     drop(end);
     sleep(Duration::from_millis(1)).await;
@@ -94,8 +94,8 @@ async fn an_upgrade_gives_the_connections_bytes_and_counts_for_as_long_as_they_l
 #[tokio::test(start_paused = true)]
 async fn trailers_pass_both_ways() {
     let net = MemoryNet::default();
-    let answer = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-sum\r\n\r\n2\r\nhi\r\n0\r\nX-Sum: 7\r\n\r\n";
-    let asked = serve(&net, HOST, move |_, _| Act::Say(answer.to_owned()));
+    let reply = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-sum\r\n\r\n2\r\nhi\r\n0\r\nX-Sum: 7\r\n\r\n";
+    let seen = serve(&net, HOST, move |_, _| Act::Send(reply.to_owned()));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let (sender, receiver) = mpsc::channel(4);
     let mut request = get("/").map(|_| streamed(receiver));
@@ -106,13 +106,13 @@ async fn trailers_pass_both_ways() {
     drop(sender);
     let collected = send(&pool, request).await.unwrap().response.into_body().collect().await.unwrap();
     assert_eq!(collected.trailers().unwrap()["x-sum"], "7");
-    assert!(asked.all()[0].ends_with("3\r\nabc\r\n0\r\nx-check: 9\r\n\r\n"), "{:?}", asked.all());
+    assert!(seen.all()[0].ends_with("3\r\nabc\r\n0\r\nx-check: 9\r\n\r\n"), "{:?}", seen.all());
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_does_not_time_out_while_it_makes_progress() {
     let net = MemoryNet::default();
-    let asked = serve(&net, HOST, |_, _| ok("got it"));
+    let seen = serve(&net, HOST, |_, _| ok("got it"));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let (sender, receiver) = mpsc::channel(1);
     let request = post("/", "").map(|_| streamed(receiver));
@@ -122,8 +122,8 @@ async fn an_upload_does_not_time_out_while_it_makes_progress() {
             sender.send(Frame::data("x".into())).await.unwrap();
         }
     });
-    assert_eq!(answer(&pool, request).await, (200, "got it".to_owned()));
-    assert_eq!(asked.count(), 1);
+    assert_eq!(fetch_text(&pool, request).await, (200, "got it".to_owned()));
+    assert_eq!(seen.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,10 +131,10 @@ async fn headers_may_be_large_and_invalid_responses_fail_immediately() {
     let net = MemoryNet::default();
     let large = "x".repeat(70 * 1024);
     serve(&net, HOST, move |_, request| {
-        let field = if request.starts_with("GET /large") { large.clone() } else { large.repeat(2) };
-        Act::Say(format!("HTTP/1.1 200 OK\r\nX-Large: {field}\r\nContent-Length: 2\r\n\r\nhi"))
+        let header = if request.starts_with("GET /large") { large.clone() } else { large.repeat(2) };
+        Act::Send(format!("HTTP/1.1 200 OK\r\nX-Large: {header}\r\nContent-Length: 2\r\n\r\nhi"))
     });
-    serve(&net, "10.0.0.2:80", |_, _| Act::Say("SSH-2.0-OpenSSH_9.9\r\n".to_owned()));
+    serve(&net, "10.0.0.2:80", |_, _| Act::Send("SSH-2.0-OpenSSH_9.9\r\n".to_owned()));
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let mut request = get("/large");
     request.headers_mut().insert(header::COOKIE, "c".repeat(40 * 1024).parse().unwrap());
@@ -151,16 +151,16 @@ async fn headers_may_be_large_and_invalid_responses_fail_immediately() {
 #[tokio::test(start_paused = true)]
 async fn a_response_with_the_wrong_length_corrupts_no_other_response() {
     let net = MemoryNet::default();
-    let asked = serve(&net, HOST, |number, request| {
+    let seen = serve(&net, HOST, |number, request| {
         let length = if request.starts_with("GET /long") { 2 } else { 9 };
         let bytes = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\nno.{number}.");
-        if length == 2 { Act::Say(bytes) } else { Act::SayAndClose(bytes) }
+        if length == 2 { Act::Send(bytes) } else { Act::SendAndClose(bytes) }
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     for _ in 0..3 {
-        assert_eq!(answer(&pool, get("/long")).await.1, "no", "each over a new connection");
+        assert_eq!(fetch_text(&pool, get("/long")).await.1, "no", "each over a new connection");
     }
-    assert_eq!(asked.count(), 3);
+    assert_eq!(seen.count(), 3);
     let short = send(&pool, get("/short")).await.unwrap().response;
     assert!(short.into_body().collect().await.is_err());
 }
@@ -168,13 +168,13 @@ async fn a_response_with_the_wrong_length_corrupts_no_other_response() {
 #[tokio::test(start_paused = true)]
 async fn an_upstreams_own_path_comes_before_the_requests() {
     let net = MemoryNet::default();
-    let asked = serve(&net, HOST, |_, _| ok(""));
+    let seen = serve(&net, HOST, |_, _| ok(""));
     let pool = upstreams(&net).pool(&origin_of(&["http://10.0.0.1/shop/"]));
     let mut absolute = get("https://shop.example/a?b");
     *absolute.version_mut() = Version::HTTP_3;
     absolute.headers_mut().remove(header::HOST);
-    answer(&pool, absolute).await;
-    assert_eq!(asked.all()[0], "GET /shop/a?b HTTP/1.1\r\nhost: 10.0.0.1\r\n\r\n");
+    fetch_text(&pool, absolute).await;
+    assert_eq!(seen.all()[0], "GET /shop/a?b HTTP/1.1\r\nhost: 10.0.0.1\r\n\r\n");
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,21 +202,21 @@ async fn a_cancelled_request_closes_the_connection_and_a_fully_read_response_kee
         sleep(Duration::from_secs(5)).await;
         *open.lock().unwrap()
     };
-    let given_up = tokio::time::timeout(Duration::from_millis(500), send(&pool, get("/"))).await;
-    assert!(given_up.is_err() && open().await == 0, "before the response");
+    let cancelled = tokio::time::timeout(Duration::from_millis(500), send(&pool, get("/"))).await;
+    assert!(cancelled.is_err() && open().await == 0, "before the response");
     let mut body = send(&pool, get("/large")).await.unwrap().response.into_body();
     body.frame().await.unwrap().unwrap();
     drop(body);
     assert_eq!(open().await, 0, "during the response");
-    answer(&pool, get("/")).await;
-    answer(&pool, get("/")).await;
+    fetch_text(&pool, get("/")).await;
+    fetch_text(&pool, get("/")).await;
     assert_eq!((open().await, pool.health()[0].in_flight), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_proxy_protocol_names_each_client_on_connections_of_its_own() {
     let net = MemoryNet::default();
-    let asked = serve(&net, HOST, |_, _| ok(""));
+    let seen = serve(&net, HOST, |_, _| ok(""));
     let mut spec = origin_of(&[URL]);
     spec.transfer.send_proxy = 1;
     let pool = upstreams(&net).pool(&spec);
@@ -224,9 +224,9 @@ async fn the_proxy_protocol_names_each_client_on_connections_of_its_own() {
         let sending = Sending { client: IpAddr::from([203, 0, 113, last]), ..sending() };
         pool.send(get("/"), sending).await.unwrap();
     }
-    let asked = asked.all();
+    let seen = seen.all();
     let headers: Vec<_> =
-        asked.iter().filter_map(|request| request.strip_prefix("PROXY ")).map(|rest| rest.lines().next().unwrap()).collect();
+        seen.iter().filter_map(|request| request.strip_prefix("PROXY ")).map(|rest| rest.lines().next().unwrap()).collect();
     assert_eq!(headers, ["TCP4 203.0.113.7 10.0.0.1 0 80", "TCP4 203.0.113.8 10.0.0.1 0 80"]);
-    assert_eq!(asked.len(), 5);
+    assert_eq!(seen.len(), 5);
 }

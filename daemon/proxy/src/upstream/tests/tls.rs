@@ -10,7 +10,7 @@ use rustls::server::WebPkiClientVerifier;
 use tempfile::NamedTempFile;
 use tokio_rustls::TlsAcceptor;
 
-use super::origin::{Asked, converse, ok};
+use super::origin::{RequestLog, ok, serve_connection};
 use super::*;
 use crate::upstream::UpstreamError;
 
@@ -49,7 +49,7 @@ fn path(file: &NamedTempFile) -> String {
 }
 
 /// An HTTP/1.1 origin with TLS. With `clients`, it requires a client certificate from that CA.
-fn serve(net: &MemoryNet, authority: &Authority, name: &str, clients: Option<&Authority>) -> Asked {
+fn serve(net: &MemoryNet, authority: &Authority, name: &str, clients: Option<&Authority>) -> RequestLog {
     let (certificate, key) = authority.sign(name);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions().unwrap();
@@ -64,16 +64,16 @@ fn serve(net: &MemoryNet, authority: &Authority, name: &str, clients: Option<&Au
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut config = builder.with_single_cert(vec![certificate.der().clone()], key).unwrap();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let (acceptor, asked) = (TlsAcceptor::from(Arc::new(config)), Asked::default());
+    let (acceptor, seen) = (TlsAcceptor::from(Arc::new(config)), RequestLog::default());
     let mut connections = net.listen(HOST.parse::<SocketAddr>().unwrap());
-    let seen = asked.clone();
+    let log = seen.clone();
     tokio::spawn(async move {
         while let Some(io) = connections.recv().await {
-            let (acceptor, asked) = (acceptor.clone(), asked.clone());
+            let (acceptor, log) = (acceptor.clone(), log.clone());
             tokio::spawn(async move {
                 if let Ok(stream) = acceptor.accept(io).await {
                     let name = stream.get_ref().1.server_name().unwrap_or_default().to_owned();
-                    converse(stream, &asked, &move |_, _: &str| ok(&name)).await;
+                    serve_connection(stream, &log, &move |_, _: &str| ok(&name)).await;
                 }
             });
         }
@@ -89,7 +89,7 @@ async fn the_host_is_sent_as_sni_and_verified() {
     let mut spec = origin_of(&[URL]);
     spec.transfer.ca = Some(path(&ca));
     let pool = upstreams(&net).pool(&spec);
-    assert_eq!(answer(&pool, get("/")).await, (200, "shop.example".to_owned()));
+    assert_eq!(fetch_text(&pool, get("/")).await, (200, "shop.example".to_owned()));
 
     let mut other = get("/");
     other.headers_mut().insert("host", "bank.example".parse().unwrap());
@@ -100,19 +100,19 @@ async fn the_host_is_sent_as_sni_and_verified() {
 #[tokio::test]
 async fn untrusted_certificates_are_refused_unless_verification_is_off() {
     let (net, authority) = (MemoryNet::default(), Authority::new());
-    let asked = serve(&net, &authority, "shop.example", None);
+    let seen = serve(&net, &authority, "shop.example", None);
     let ca = Authority::new().file();
     let mut spec = origin_of(&[URL]);
     spec.transfer.ca = Some(path(&ca));
     let upstreams = upstreams(&net);
     assert!(send(&upstreams.pool(&spec), get("/")).await.unwrap_err().to_string().contains("invalid peer certificate"));
-    assert_eq!(asked.count(), 0);
+    assert_eq!(seen.count(), 0);
     spec.transfer.insecure = true;
-    assert_eq!(answer(&upstreams.pool(&spec), get("/")).await.0, 200);
+    assert_eq!(fetch_text(&upstreams.pool(&spec), get("/")).await.0, 200);
 }
 
 #[tokio::test]
-async fn an_upstream_may_ask_for_our_certificate() {
+async fn an_upstream_may_require_a_client_certificate() {
     let (net, authority, clients) = (MemoryNet::default(), Authority::new(), Authority::new());
     serve(&net, &authority, "shop.example", Some(&clients));
     let (certificate, key) = clients.sign("daemon");
@@ -122,7 +122,7 @@ async fn an_upstream_may_ask_for_our_certificate() {
     let upstreams = upstreams(&net);
     assert!(send(&upstreams.pool(&spec), get("/")).await.is_err());
     spec.transfer.client_certificate = Some((path(&certificate), path(&key)));
-    assert_eq!(answer(&upstreams.pool(&spec), get("/")).await.0, 200);
+    assert_eq!(fetch_text(&upstreams.pool(&spec), get("/")).await.0, 200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +139,7 @@ async fn changed_files_are_reloaded_and_invalid_ones_change_nothing() {
     for text in [authority.0.pem(), "broken again".to_owned()] {
         std::fs::write(ca.path(), text).unwrap();
         tokio::time::sleep(std::time::Duration::from_secs(30)).await;
-        assert_eq!(answer(&pool, get("/")).await.0, 200);
+        assert_eq!(fetch_text(&pool, get("/")).await.0, 200);
     }
 }
 

@@ -39,7 +39,7 @@ fn count_rest(mut io: DuplexStream) -> BoxFuture<'static, usize> {
 #[tokio::test(start_paused = true)]
 async fn a_refusal_arrives_although_the_origin_closes_during_the_upload() {
     let (pool, _origin) = early_origin("HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno", |_| Box::pin(async {}));
-    assert_eq!(answer(&pool, post("/", vec![0; UPLOAD_BYTES])).await, (413, "no".to_owned()));
+    assert_eq!(fetch_text(&pool, post("/", vec![0; UPLOAD_BYTES])).await, (413, "no".to_owned()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -57,7 +57,7 @@ async fn a_refused_expectation_sends_no_body_and_closes_the_connection() {
     let (pool, origin) = early_origin("HTTP/1.1 412 No\r\nContent-Length: 0\r\n\r\n", count_rest);
     let mut request = post("/", "body");
     request.headers_mut().insert(EXPECT, "100-continue".parse().unwrap());
-    assert_eq!(answer(&pool, request).await.0, 412);
+    assert_eq!(fetch_text(&pool, request).await.0, 412);
     assert_eq!(tokio::time::timeout(Duration::from_secs(5), origin).await.unwrap().unwrap(), 0);
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use isochrone_proxy::AnsweredBy;
-use isochrone_proxy::front::{GlanceBody, SimpleRequest};
+use isochrone_proxy::CacheResult;
+use isochrone_proxy::front::{FastPathBody, SimpleRequest};
 use tokio::time::sleep;
 
 use crate::scripted_origin::respond;
@@ -26,9 +26,9 @@ type FastPathResponse = (BTreeMap<String, String>, Vec<u8>);
 
 fn fast_path(site: &Site, request: &SimpleRequest<'_>) -> Option<FastPathResponse> {
     let mut head = Vec::new();
-    let body = match site.proxy.glance(request, &client_info(), &mut head)? {
-        GlanceBody::Whole(bytes) => bytes.to_vec(),
-        GlanceBody::Pieces(pieces) => pieces.concat(),
+    let body = match site.proxy.try_fast_path(request, &client_info(), &mut head)? {
+        FastPathBody::Whole(bytes) => bytes.to_vec(),
+        FastPathBody::Pieces(pieces) => pieces.concat(),
     };
     let head = String::from_utf8(head).unwrap();
     let lines = head.strip_suffix("\r\n").unwrap().split("\r\n");
@@ -50,7 +50,7 @@ async fn a_fast_path_hit_is_logged_and_equals_a_parsed_hit() {
     assert_eq!(headers, hit.headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect());
     assert_eq!(body, b"hello");
     let last = site.reports().pop().unwrap();
-    assert_eq!((last.answered_by, last.bytes, last.target.to_string().as_str()), (AnsweredBy::Hit, 5, "http://site.example/"));
+    assert_eq!((last.answered_by, last.bytes, last.target.to_string().as_str()), (CacheResult::Hit, 5, "http://site.example/"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_proxy::upstream::Io;
-use isochrone_proxy::{AnsweredBy, BodyEnd, Interim, UpgradeEnd};
+use isochrone_proxy::{BodyEnd, CacheResult, Interim, UpgradeEnd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::time::{Instant, sleep};
 
@@ -128,12 +128,12 @@ async fn every_finished_request_is_reported() {
     assert_eq!(
         words,
         [
-            (AnsweredBy::Miss, Some(ForwardReason::UriMiss), 200, 5),
-            (AnsweredBy::Hit, None, 200, 5),
-            (AnsweredBy::Miss, Some(ForwardReason::UriMiss), 200, 4),
-            (AnsweredBy::Bypass, Some(ForwardReason::Method), 200, 5),
-            (AnsweredBy::Miss, Some(ForwardReason::UriMiss), 200, 0),
-            (AnsweredBy::Daemon, None, 499, 0),
+            (CacheResult::Miss, Some(ForwardReason::UriMiss), 200, 5),
+            (CacheResult::Hit, None, 200, 5),
+            (CacheResult::Miss, Some(ForwardReason::UriMiss), 200, 4),
+            (CacheResult::Bypass, Some(ForwardReason::Method), 200, 5),
+            (CacheResult::Miss, Some(ForwardReason::UriMiss), 200, 0),
+            (CacheResult::Daemon, None, 499, 0),
         ]
     );
     assert_eq!(report[2].not_stored, Some(NotStored::Private));

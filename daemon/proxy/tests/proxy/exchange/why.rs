@@ -12,7 +12,7 @@ use crate::scripted_site::Site;
 async fn why_reports_what_is_stored_and_what_comes_next() {
     let site = Site::new(|_| respond(200, "cache-control: max-age=60, stale-while-revalidate=60\nvary: x-tone", "hello"));
     let why = |path: &str| site.proxy.why(&format!("http://site.example{path}").parse().unwrap(), &HeaderMap::new()).unwrap();
-    assert_eq!(why("/").next, "the origin is asked: uri-miss");
+    assert_eq!(why("/").next, "forwarded to the origin: uri-miss");
     site.get("/").await;
     site.fetch("GET", "/", "x-tone: soft").await;
     sleep(Duration::from_secs(10)).await;
@@ -22,7 +22,7 @@ async fn why_reports_what_is_stored_and_what_comes_next() {
         report.variants.iter().map(|variant| (variant.bytes, variant.age_s, variant.ttl_s, variant.selected_by.clone())).collect();
     assert_eq!(variants, [(5, 10, 50, vec!["x-tone: (digest f5f44552)".to_owned()]), (5, 10, 50, vec![])]);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(why("/").next, "stale, and refreshed meanwhile");
+    assert_eq!(why("/").next, "stale, refreshed in the background");
 }
 
 #[tokio::test(start_paused = true)]

@@ -78,7 +78,7 @@ impl Site {
         client::fetch(self.address, request).await
     }
 
-    /// Sends `visitors` concurrent GETs.
+    /// Sends `clients` concurrent GETs.
     pub(crate) async fn get_concurrently(&self, clients: usize, target: &str) -> Vec<ClientResponse> {
         join_all((0..clients).map(|_| self.get(target))).await
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{Request, Response, Version};
 use http_body_util::BodyExt;
-use isochrone_proxy::{NoInterim, ResponseBody, Visitor, body};
+use isochrone_proxy::{ClientInfo, NoInterim, ResponseBody, body};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -141,11 +141,11 @@ impl Site {
         let address = IpAddr::V4(Ipv4Addr::new(192, 0, 2, planned.client as u8));
         let peer = SocketAddr::new(address, 40_000);
         let client_info =
-            Visitor { peer, client: address, is_tls: false, server_name: None, version: Version::HTTP_11, interim: Arc::new(NoInterim) };
+            ClientInfo { peer, client: address, is_tls: false, server_name: None, version: Version::HTTP_11, interim: Arc::new(NoInterim) };
         if let Some(got) = fast_path(&self.proxy, planned, (host, &path), &client_info) {
             return Some((got, 0));
         }
-        let pending = self.proxy.answer(request.body(body::empty()).expect("a request"), client_info);
+        let pending = self.proxy.handle(request.body(body::empty()).expect("a request"), client_info);
         let response = match reading {
             Reading::GivesUp(millis) => timeout(Duration::from_millis(millis), pending).await.ok()?,
             _ => pending.await,

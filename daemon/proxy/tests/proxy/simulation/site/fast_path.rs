@@ -1,8 +1,8 @@
 //! Tries the fast path first for simple requests, as the listener does.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use isochrone_proxy::front::{GlanceBody, SimpleRequest};
-use isochrone_proxy::{Proxy, Visitor};
+use isochrone_proxy::front::{FastPathBody, SimpleRequest};
+use isochrone_proxy::{ClientInfo, Proxy};
 
 use super::records::{ClientRequest, ClientResponse, End};
 
@@ -10,7 +10,12 @@ use super::records::{ClientRequest, ClientResponse, End};
 const NOT_SIMPLE: [&str; 4] = ["authorization", "cache-control", "range", "if-range"];
 
 /// The fast-path response, if the request is simple and there is one.
-pub(crate) fn fast_path(proxy: &Proxy, planned: &ClientRequest, (host, target): (&str, &str), client: &Visitor) -> Option<ClientResponse> {
+pub(crate) fn fast_path(
+    proxy: &Proxy,
+    planned: &ClientRequest,
+    (host, target): (&str, &str),
+    client: &ClientInfo,
+) -> Option<ClientResponse> {
     if planned.method == "POST" || NOT_SIMPLE.iter().any(|name| planned.header(name).is_some()) {
         return None;
     }
@@ -28,10 +33,10 @@ pub(crate) fn fast_path(proxy: &Proxy, planned: &ClientRequest, (host, target): 
         fields: &headers,
     };
     let mut head = Vec::new();
-    let body = match proxy.glance(&request, client, &mut head)? {
+    let body = match proxy.try_fast_path(&request, client, &mut head)? {
         _ if request.is_head => Vec::new(),
-        GlanceBody::Whole(bytes) => bytes.to_vec(),
-        GlanceBody::Pieces(pieces) => pieces.concat(),
+        FastPathBody::Whole(bytes) => bytes.to_vec(),
+        FastPathBody::Pieces(pieces) => pieces.concat(),
     };
     head.extend_from_slice(b"\r\n");
     let (status, headers) = parse(&head);

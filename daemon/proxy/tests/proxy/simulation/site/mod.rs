@@ -1,7 +1,7 @@
 //! A site behind the proxy, with clients, editors and faults, all driven by one seed in virtual time.
 //!
 //! ```text
-//!   clients ───> Proxy::answer ──> origin in memory: responds correctly, or with a fault
+//!   clients ───> Proxy::handle ──> origin in memory: responds correctly, or with a fault
 //!      │            ^ purges, new settings, outages     │
 //!      └── what they got ──> records <── what it said ──┘
 //! ```

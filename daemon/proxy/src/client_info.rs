@@ -17,7 +17,7 @@ use crate::upstream::Io;
 /// be sent.
 pub trait Interim: Send + Sync {
     /// Sends an interim response. Call it before the final response starts.
-    fn send(&self, status: StatusCode, fields: HeaderMap) -> BoxFuture<'_, ()>;
+    fn send(&self, status: StatusCode, headers: HeaderMap) -> BoxFuture<'_, ()>;
 }
 
 /// Discards interim responses.
@@ -32,7 +32,7 @@ impl Interim for NoInterim {
 
 /// The connection details of a request.
 #[derive(Clone)]
-pub struct Visitor {
+pub struct ClientInfo {
     /// The peer's address: the client, or a proxy in front of this one.
     pub peer: SocketAddr,
     /// The peer's IP address, or the one from the PROXY protocol. Request headers have not been considered yet.
@@ -60,7 +60,7 @@ type PendingEnd = BoxFuture<'static, Result<Box<dyn Io>, NotUpgraded>>;
 
 /// The client disconnected before the upgrade, or the response was not a 101.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the visitor's connection did not change its protocol")]
+#[error("the client's connection was not upgraded")]
 pub struct NotUpgraded;
 
 impl UpgradeEnd {

@@ -16,10 +16,10 @@ use super::memory::{CacheMemory, NotAdmitted};
 use super::purge_log::{PurgeCandidate, PurgeLog};
 use super::stats::{CacheStats, MissReason};
 use super::{
-    CacheReport, CountedBytes, EncodedBody, Marker, Object, OriginId, PackedObject, PackedPage, Purge, PurgeBatch, PurgeEpoch, Purged,
+    CacheReport, CountedBytes, EncodedBody, Marker, Object, OriginId, PackedEntry, PackedObject, Purge, PurgeBatch, PurgeEpoch, Purged,
     Reservation, SliceSet, StoredBody, Tag,
 };
-use crate::route::PageKey;
+use crate::route::CacheKey;
 
 /// Markers of uncacheable responses take a 32nd of the budget.
 const MARKER_SHARE: u64 = 32;
@@ -59,14 +59,14 @@ impl Default for CacheOptions {
 
 /// A cache entry: the responses that are stored under one key. None of them is purged.
 #[derive(Debug, Clone, Default)]
-pub struct Page {
+pub struct CacheEntry {
     /// The responses, newest first.
     pub variants: Vec<Arc<Object>>,
 }
 
-impl Page {
-    pub(super) fn unpack(page: &PackedPage) -> Self {
-        Self { variants: page.variants().iter().map(|object| Arc::new(object.unpack())).collect() }
+impl CacheEntry {
+    pub(super) fn unpack(entry: &PackedEntry) -> Self {
+        Self { variants: entry.variants().iter().map(|object| Arc::new(object.unpack())).collect() }
     }
 }
 
@@ -107,7 +107,7 @@ impl Cache {
         Ok(cache)
     }
 
-    /// A cache whose disk tier has no threads, for virtual time. It writes and sweeps in [`Cache::purges_kept`].
+    /// A cache whose disk tier has no threads, for virtual time. It writes and sweeps in [`Cache::sync_purges`].
     #[cfg(test)]
     pub(crate) fn simulated(options: CacheOptions, files: Arc<dyn CacheFiles>) -> Self {
         let mut cache = Self::in_memory(options);
@@ -137,30 +137,30 @@ impl Cache {
 
     /// The entry in memory for a key. Purged variants are left out, and softly purged ones are stale.
     #[must_use]
-    pub fn page(&self, key: &PageKey) -> Option<Page> {
-        Some(Page::unpack(&self.memory.has_entry(key.hash).then(|| self.packed(key))??))
+    pub fn entry(&self, key: &CacheKey) -> Option<CacheEntry> {
+        Some(CacheEntry::unpack(&self.memory.has_entry(key.hash).then(|| self.packed(key))??))
     }
 
     /// The same in its packed form, for hits. It neither allocates nor locks, except on the first lookup after a purge.
     #[must_use]
-    pub fn packed(&self, key: &PageKey) -> Option<PackedPage> {
-        let page = self.memory.page(key.hash).filter(|page| page.variants()[0].is_of(key))?;
+    pub fn packed(&self, key: &CacheKey) -> Option<PackedEntry> {
+        let entry = self.memory.entry(key.hash).filter(|entry| entry.variants()[0].is_of(key))?;
         let epoch = self.purges.epoch();
-        if page.variants().iter().all(|object| object.checked() >= epoch || self.purges.pass(object)) {
-            return Some(page);
+        if entry.variants().iter().all(|object| object.checked() >= epoch || self.purges.pass(object)) {
+            return Some(entry);
         }
         self.retain(key, |_| true)
     }
 
     /// As [`Cache::packed`], but cheaper for a key that has no entry.
-    pub(crate) fn packed_if_present(&self, key: &PageKey) -> Option<PackedPage> {
+    pub(crate) fn packed_if_present(&self, key: &CacheKey) -> Option<PackedEntry> {
         self.memory.has_entry(key.hash).then(|| self.packed(key))?
     }
 
     /// Why a key has no entry: it was never stored as far as is known, or it was purged, evicted or lost in a restart.
     #[must_use]
-    pub fn absence(&self, key: &PageKey) -> ForwardReason {
-        self.stats.absence(key.hash)
+    pub fn miss_reason(&self, key: &CacheKey) -> ForwardReason {
+        self.stats.miss_reason(key.hash)
     }
 
     /// The epoch of the last purge. A response is stored with the epoch at which its request was sent.
@@ -174,7 +174,7 @@ impl Cache {
     /// # Errors
     /// [`NotStored::Purged`] if a purge overtook it. [`NotStored::MinUses`] if memory is full and the key was not requested before.
     /// [`NotStored::Memory`] if it is too large for the memory that is left.
-    pub fn store(&self, key: &PageKey, mut object: Object) -> Result<Arc<Object>, NotStored> {
+    pub fn store(&self, key: &CacheKey, mut object: Object) -> Result<Arc<Object>, NotStored> {
         self.stats.observe_time(object.stored.received);
         object.body.count_in(&self.memory.ledger);
         let packed = Arc::new(PackedObject::pack(key, &object));
@@ -182,7 +182,7 @@ impl Cache {
         let packed = self.purges.revise(key.hash, packed).ok_or(NotStored::Purged)?;
         let resident = self.resident(key);
         let others = if resident.is_some() { OtherVariants::Remove } else { OtherVariants::Keep };
-        let mut variants = resident.or_else(|| self.queued(key)).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
+        let mut variants = resident.or_else(|| self.queued(key)).map(|entry| self.valid_variants(key, &entry)).unwrap_or_default();
         variants.retain(|other| !other.is_same_variant(&packed));
         variants.insert(0, packed);
         self.put(key, variants, others)?;
@@ -191,7 +191,7 @@ impl Cache {
     }
 
     /// Adds an encoded copy of a stored body, and returns the response with it. The copy is kept only if that body is still in memory.
-    pub fn add_encoded(&self, key: &PageKey, object: &Object, copy: &EncodedBody) -> Object {
+    pub fn add_encoded(&self, key: &CacheKey, object: &Object, copy: &EncodedBody) -> Object {
         let mut copy = copy.clone();
         copy.body.count_in(&self.memory.ledger);
         let add = |variant: Arc<PackedObject>| {
@@ -205,10 +205,10 @@ impl Cache {
             Arc::new(packed)
         };
         let _changing = self.lock(key.hash);
-        let variants = self.resident(key).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
-        if let Some(page) = PackedPage::new(variants.into_iter().map(add).collect()) {
+        let variants = self.resident(key).map(|entry| self.valid_variants(key, &entry)).unwrap_or_default();
+        if let Some(entry) = PackedEntry::new(variants.into_iter().map(add).collect()) {
             // Copies are not written to disk. If there is no room for this one, the entry stays as it was.
-            let _ = self.memory.put_entry(key.hash, page);
+            let _ = self.memory.put_entry(key.hash, entry);
         }
         Object { body: object.body.with_copy(&copy), ..object.clone() }
     }
@@ -216,9 +216,9 @@ impl Cache {
     /// Changes or removes variants of an entry under its lock, in memory and on disk. `change` gets them newest first.
     ///
     /// An entry that is only on disk cannot be read here: `change` gets no variants, and what it returns replaces the entry.
-    pub(crate) fn replace_variants(&self, key: &PageKey, change: impl FnOnce(Vec<Object>) -> Vec<Object>) {
+    pub(crate) fn replace_variants(&self, key: &CacheKey, change: impl FnOnce(Vec<Object>) -> Vec<Object>) {
         let _changing = self.lock(key.hash);
-        let old = self.resident(key).or_else(|| self.queued(key)).map(|page| self.valid_variants(key, &page)).unwrap_or_default();
+        let old = self.resident(key).or_else(|| self.queued(key)).map(|entry| self.valid_variants(key, &entry)).unwrap_or_default();
         let changed = change(old.iter().map(|object| Object { epoch: object.checked(), ..object.unpack() }).collect());
         let pack = |mut object: Object| {
             object.body.count_in(&self.memory.ledger);
@@ -229,22 +229,22 @@ impl Cache {
     }
 
     /// Invalidates an entry, as an unsafe request requires (RFC 9111 section 4.4).
-    pub fn forget(&self, key: &PageKey) {
+    pub fn invalidate(&self, key: &CacheKey) {
         let _changing = self.lock(key.hash);
-        self.stats.purge(self.resident(key).map_or(0, |page| page.variants().len()));
+        self.stats.purge(self.resident(key).map_or(0, |entry| entry.variants().len()));
         self.remove(key.hash);
         self.stats.remember(key.hash, MissReason::Requested);
     }
 
     /// Records that a key is uncacheable.
-    pub fn mark(&self, key: &PageKey, reason: NotStored, now: WallMicros, ttl: Duration) {
+    pub fn mark(&self, key: &CacheKey, reason: NotStored, now: WallMicros, ttl: Duration) {
         self.stats.observe_time(now);
         self.markers.set(key.hash, reason, now, ttl);
     }
 
     /// Whether a key is known to be uncacheable.
     #[must_use]
-    pub fn marker(&self, key: &PageKey, now: WallMicros) -> Option<Marker> {
+    pub fn marker(&self, key: &CacheKey, now: WallMicros) -> Option<Marker> {
         self.markers.get(key.hash, now)
     }
 
@@ -270,7 +270,7 @@ impl Cache {
     }
 
     /// Whether a purge after `checked` matches a response in flight that has these tags.
-    pub(crate) fn is_overtaken(&self, key: &PageKey, origin: OriginId, tags: &[Tag], checked: PurgeEpoch) -> bool {
+    pub(crate) fn is_overtaken(&self, key: &CacheKey, origin: OriginId, tags: &[Tag], checked: PurgeEpoch) -> bool {
         let url = [key.host.as_bytes(), key.path.as_bytes()].concat();
         self.purges.matches_since_check(&PurgeCandidate { url: &url, origin, tags, object: None, checked })
     }
@@ -289,10 +289,10 @@ impl Cache {
         // Changes that were checked against an earlier epoch finish first, so that the sweep sees them.
         self.changing.iter().for_each(|changing| drop(lock(changing)));
         let mut removed = 0;
-        for (hash, page) in self.memory.pages() {
-            if page.variants().iter().any(|object| object.is_useless(now) || !self.purges.pass(object)) {
-                let left = self.retain(&page.variants()[0].key(hash), |object| !object.is_useless(now));
-                removed += page.variants().len().saturating_sub(left.map_or(0, |page| page.variants().len()));
+        for (hash, entry) in self.memory.entries() {
+            if entry.variants().iter().any(|object| object.is_useless(now) || !self.purges.pass(object)) {
+                let left = self.retain(&entry.variants()[0].key(hash), |object| !object.is_useless(now));
+                removed += entry.variants().len().saturating_sub(left.map_or(0, |entry| entry.variants().len()));
             }
         }
         match &self.disk {
@@ -345,7 +345,7 @@ impl Cache {
     }
 
     /// Invalidates all slices of a file, for example when its `ETag` has changed.
-    pub fn forget_slices(&self, set: &SliceSet) {
+    pub fn invalidate_slices(&self, set: &SliceSet) {
         (0..set.count()).for_each(|index| self.remove(set.slot(index)));
     }
 
@@ -377,24 +377,24 @@ impl Cache {
     }
 
     /// The entry in memory, purged variants included.
-    pub(super) fn resident(&self, key: &PageKey) -> Option<PackedPage> {
-        self.memory.has_entry(key.hash).then(|| self.memory.page(key.hash))?.filter(|page| page.variants()[0].is_of(key))
+    pub(super) fn resident(&self, key: &CacheKey) -> Option<PackedEntry> {
+        self.memory.has_entry(key.hash).then(|| self.memory.entry(key.hash))?.filter(|entry| entry.variants()[0].is_of(key))
     }
 
     /// The entry in the disk tier's write queue, purged variants included.
-    fn queued(&self, key: &PageKey) -> Option<PackedPage> {
+    fn queued(&self, key: &CacheKey) -> Option<PackedEntry> {
         entry_of(self.disk.as_ref()?.queued(key.hash)?, key)
     }
 
     /// The variants that the purges leave. The others are counted as purged.
-    pub(super) fn valid_variants(&self, key: &PageKey, page: &PackedPage) -> Vec<Arc<PackedObject>> {
-        let valid: Vec<_> = page.variants().iter().filter_map(|object| self.purges.revise(key.hash, object.clone())).collect();
-        self.stats.purge(page.variants().len() - valid.len());
+    pub(super) fn valid_variants(&self, key: &CacheKey, entry: &PackedEntry) -> Vec<Arc<PackedObject>> {
+        let valid: Vec<_> = entry.variants().iter().filter_map(|object| self.purges.revise(key.hash, object.clone())).collect();
+        self.stats.purge(entry.variants().len() - valid.len());
         valid
     }
 
     /// Applies the purges to the entry in memory, and drops the variants that are not `is_useful`. Returns what is left in memory.
-    fn retain(&self, key: &PageKey, is_useful: impl Fn(&PackedObject) -> bool) -> Option<PackedPage> {
+    fn retain(&self, key: &CacheKey, is_useful: impl Fn(&PackedObject) -> bool) -> Option<PackedEntry> {
         let _changing = self.lock(key.hash);
         let mut variants = self.valid_variants(key, &self.resident(key)?);
         let valid = variants.len();
@@ -408,19 +408,19 @@ impl Cache {
     }
 
     /// Replaces an entry in memory and on disk. The caller holds its lock. Where the new entry is refused, the old one is removed.
-    fn put(&self, key: &PageKey, mut variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
+    fn put(&self, key: &CacheKey, mut variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
         let kept = self.options.variants_max.max(1);
         self.stats.drop_variants(variants.len().saturating_sub(kept));
         variants.truncate(kept);
-        let Some(page) = PackedPage::new(variants) else {
+        let Some(entry) = PackedEntry::new(variants) else {
             self.remove(key.hash);
             return Ok(());
         };
-        let admitted = if has_disk_body(&page) { Err(NotAdmitted::TooLarge) } else { self.memory.put_entry(key.hash, page.clone()) };
+        let admitted = if has_disk_body(&entry) { Err(NotAdmitted::TooLarge) } else { self.memory.put_entry(key.hash, entry.clone()) };
         if admitted.is_err() {
             self.memory.remove(key.hash);
         }
-        self.write_to_disk(key.hash, DiskContent::Page(page), others, admitted)
+        self.write_to_disk(key.hash, DiskContent::Entry(entry), others, admitted)
     }
 
     /// Succeeds if the content was `admitted` to memory or the disk tier accepts it.
