@@ -32,7 +32,7 @@ use super::bearer::BearerSource;
 use super::client::{ApiRequest, DaemonClient, RetryPatience};
 use super::failure::CommandFailure;
 use super::output::{self, tell};
-use super::state_dir;
+use super::{state_dir, wall_now};
 use child::{DaemonRecipe, RunningDaemon, tail};
 use directory::DevDirectory;
 use ports::{RegionPorts, loopback};
@@ -61,7 +61,7 @@ pub(crate) async fn dev(args: &DevArgs, format: OutputFormat) -> Result<(), Comm
     let regions = delays::regions(count);
     let ports = ports::choose(regions, args.port_base, &directory.memory.peer_ports)?;
     remember_peers(&mut directory, &ports)?;
-    settings::ensure_certificates(&directory, regions)?;
+    settings::ensure_certificates(&directory, regions, wall_now())?;
     let one_way_ms = delays::one_way_ms(count, args.delay_scale);
     let demonstration = if args.origin.is_none() { Some(DemoSite::start().await?) } else { None };
     let site = args.origin.clone().or_else(|| demonstration.as_ref().map(DemoSite::url)).unwrap_or_default();

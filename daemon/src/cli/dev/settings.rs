@@ -4,13 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use isochrone_gossip::PeerIdentity;
-use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, LEAF_VALIDITY, create_ca, issue_node};
-use isochrone_ident::{ClusterName, NodeId, Region};
+use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, LEAF_VALIDITY, create_ca, issue_node, validity};
+use isochrone_ident::{ClusterName, NodeId, Region, WallMicros};
 use rand::RngExt;
 use serde::Serialize;
 
 use super::super::failure::CommandFailure;
-use super::super::wall_now;
 use super::delays::{JITTER_MEAN_MS, OneWayMs};
 use super::directory::DevDirectory;
 use super::ports::{RegionPorts, loopback};
@@ -22,30 +21,48 @@ const LOG: &str = "info,openraft=error";
 /// How long a daemon may finish its requests when `dev` stops.
 const DRAIN: &str = "5s";
 
-/// Makes sure that the authority and every region's certificate are there. A restart keeps them: node ids are in them.
+/// Creates the CA and each region's certificate, and renews those that are past half of their lifetime. Node ids are kept.
 ///
 /// # Errors
 /// When a file cannot be read, written or understood.
-pub(super) fn ensure_certificates(directory: &DevDirectory, regions: &[&str]) -> Result<(), CommandFailure> {
+pub(super) fn ensure_certificates(directory: &DevDirectory, regions: &[&str], now: WallMicros) -> Result<(), CommandFailure> {
     let failed = |error: &dyn std::error::Error| CommandFailure::failed("cannot make certificates", error.to_string());
     let cluster = ClusterName::new(CLUSTER).map_err(|error| failed(&error))?;
     let ca_dir = directory.root().join("ca");
-    if !ca_dir.join("ca.crt").exists() {
-        let ca = create_ca(&cluster, wall_now(), CA_VALIDITY).map_err(|error| failed(&error))?;
+    if fresh_since(&ca_dir.join("ca.crt"), now).is_none() {
+        let ca = create_ca(&cluster, now, CA_VALIDITY).map_err(|error| failed(&error))?;
         write(&ca, &ca_dir, "ca")?;
     }
     let ca = CertificatePem { certificate: read(&ca_dir.join("ca.crt"))?, key: read(&ca_dir.join("ca.key"))? };
+    let ca_since = fresh_since(&ca_dir.join("ca.crt"), now);
     for region in regions {
         let dir = directory.region(region);
-        if !dir.join("node.crt").exists() {
+        let file = dir.join("node.crt");
+        // A certificate that is older than the CA was signed by the previous one.
+        if fresh_since(&file, now) < ca_since {
             let name = Region::new(region).map_err(|error| failed(&error))?;
-            let identity = PeerIdentity { cluster: cluster.clone(), region: name, node: NodeId(rand::rng().random()) };
+            let node = if file.exists() { node_of(&file)? } else { NodeId(rand::rng().random()) };
+            let identity = PeerIdentity { cluster: cluster.clone(), region: name, node };
             let names = ["127.0.0.1".to_owned(), "localhost".to_owned()];
-            let node = issue_node(&ca, &identity, &names, wall_now(), LEAF_VALIDITY).map_err(|error| failed(&error))?;
-            write(&node, &dir, "node")?;
+            let issued = issue_node(&ca, &identity, &names, now, LEAF_VALIDITY).map_err(|error| failed(&error))?;
+            write(&issued, &dir, "node")?;
         }
     }
     Ok(())
+}
+
+/// When the certificate became valid, if `now` is in the first half of its lifetime.
+fn fresh_since(file: &Path, now: WallMicros) -> Option<i64> {
+    let (begins, ends) = validity(&fs::read(file).ok()?)?;
+    (begins..begins.midpoint(ends)).contains(&(now.millis() / 1000).cast_signed()).then_some(begins)
+}
+
+fn node_of(file: &Path) -> Result<NodeId, CommandFailure> {
+    let chain = isochrone_pem::certificates(read(file)?.as_bytes()).ok();
+    let identity = chain.and_then(|chain| PeerIdentity::of_certificate(chain.first()?).ok());
+    identity.map(|identity| identity.node).ok_or_else(|| {
+        CommandFailure::failed(format!("{} is damaged", file.display()), "it has no node id").advise("--fresh starts with empty data.")
+    })
 }
 
 fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), CommandFailure> {
@@ -223,13 +240,27 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_kept_over_restarts() {
+    fn certificates_are_kept_over_restarts_and_renewed_under_the_same_id() {
         let dir = tempfile::tempdir().expect("a directory");
         let directory = DevDirectory::take(dir.path(), false).expect("taken");
-        ensure_certificates(&directory, &["us-east"]).expect("made");
-        let first = fs::read(directory.region("us-east").join("node.crt")).expect("read");
-        ensure_certificates(&directory, &["us-east", "eu-west"]).expect("made");
-        assert_eq!(fs::read(directory.region("us-east").join("node.crt")).expect("read"), first);
+        let certificate = directory.region("us-east").join("node.crt");
+        let start_on = |day: u64, regions: &[&str]| {
+            let now = WallMicros((20_000 + day) * 86_400_000_000);
+            ensure_certificates(&directory, regions, now).expect("made");
+            let identity =
+                PeerIdentity::of_certificate(&isochrone_pem::certificates(&fs::read(&certificate).expect("read")).expect("PEM")[0]);
+            let (identity, key) = (identity.expect("an identity"), certificate.with_extension("key"));
+            let files =
+                isochrone_gossip::Credentials::Files { certificate: certificate.clone(), key, authorities: dir.path().join("ca/ca.crt") };
+            files.check(&identity, &(std::sync::Arc::new(move || now) as _)).expect("a daemon can start with it");
+            (identity.node, fs::read(&certificate).expect("read"))
+        };
+        let first = start_on(0, &["us-east"]);
+        assert_eq!(start_on(100, &["us-east", "eu-west"]), first);
         assert!(directory.region("eu-west").join("node.key").exists());
+        // The CA is replaced on day 1,830, when the node's certificate is still fresh. Then the clock goes back.
+        for day in [400, 1800, 1830, 9000, 0] {
+            assert_eq!(start_on(day, &["us-east"]).0, first.0, "day {day}");
+        }
     }
 }

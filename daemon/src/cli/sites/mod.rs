@@ -3,6 +3,7 @@
 mod args;
 mod page_list;
 mod proxy;
+mod sitemap;
 mod warm;
 mod why;
 

@@ -4,12 +4,17 @@ use std::collections::HashMap;
 use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::bufread::MultiGzDecoder;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode, utf8_percent_encode};
 use serde_json::Value;
+
+use super::sitemap::Sitemap;
 
 /// The largest sitemap (sitemaps.org), and the longest line of a log.
 pub(super) const DOCUMENT_BYTES_MAX: u64 = 50 << 20;
 /// So many different pages are counted.
 const PAGES_MAX: usize = 1_000_000;
+/// The ASCII characters that browsers percent-encode in both path and query.
+const NOT_IN_URL: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>');
 
 /// Pages, from any number of sources.
 #[derive(Debug, Default)]
@@ -33,18 +38,18 @@ impl PageList {
             source.consume(3);
         }
         if source.fill_buf()?.trim_ascii_start().starts_with(b"<") {
-            let text = whole_text(source)?;
-            if text.contains("<sitemapindex") {
-                return Ok(locations(&text).collect());
+            let sitemap = Sitemap::parse(&whole_text(source)?);
+            if sitemap.is_index {
+                return Ok(sitemap.urls);
             }
-            locations(&text).for_each(|url| self.add(url));
+            sitemap.urls.iter().for_each(|url| self.add(url));
             return Ok(Vec::new());
         }
         let mut bytes = Vec::new();
         while source.by_ref().take(DOCUMENT_BYTES_MAX).read_until(b'\n', &mut bytes)? > 0 {
             match (page_of(String::from_utf8_lossy(&bytes).trim()), site) {
-                (Some(url), _) if !url.starts_with('/') => self.add(url),
-                (Some(path), Some(site)) => self.add(format!("{}{path}", site.trim_end_matches('/'))),
+                (Some(url), _) if !url.starts_with('/') => self.add(&url),
+                (Some(path), Some(site)) => self.add(&format!("{}{path}", site.trim_end_matches('/'))),
                 (Some(_), None) => return Err(io::Error::other("it names paths without a host: add --site https://shop.example")),
                 (None, _) => {}
             }
@@ -53,7 +58,9 @@ impl PageList {
         Ok(Vec::new())
     }
 
-    fn add(&mut self, url: String) {
+    fn add(&mut self, url: &str) {
+        // Browsers percent-encode what is not ASCII, so that is the URL to cache.
+        let url = utf8_percent_encode(url, NOT_IN_URL).to_string();
         let place = self.pages.len();
         if place < PAGES_MAX || self.pages.contains_key(&url) {
             self.pages.entry(url).or_insert((0, place)).0 += 1;
@@ -78,31 +85,6 @@ fn whole_text(source: impl Read) -> io::Result<String> {
     isochrone_text::decode(&bytes).map_err(io::Error::other)
 }
 
-/// The texts of all `loc` elements.
-fn locations(xml: &str) -> impl Iterator<Item = String> {
-    let texts = xml.split("<loc>").skip(1).filter_map(|rest| Some(rest.split_once("</loc>")?.0.trim()));
-    texts
-        .map(|text| text.strip_prefix("<![CDATA[").and_then(|data| data.strip_suffix("]]>")).map_or_else(|| unescaped(text), str::to_owned))
-}
-
-fn unescaped(text: &str) -> String {
-    let sign = |name: &str| match name.strip_prefix('#') {
-        Some(number) => char::from_u32(number.strip_prefix('x').map_or_else(|| number.parse(), |hex| u32::from_str_radix(hex, 16)).ok()?),
-        None => [("amp", '&'), ("lt", '<'), ("gt", '>'), ("quot", '"'), ("apos", '\'')]
-            .iter()
-            .find(|known| known.0 == name)
-            .map(|known| known.1),
-    };
-    let mut parts = text.split('&');
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (sign, rest) = part.split_once(';').and_then(|(name, rest)| Some((sign(name)?, rest))).unwrap_or(('&', part));
-        plain.push(sign);
-        plain.push_str(rest);
-    }
-    plain
-}
-
 /// The URL or path of a line. Of a log only GETs count that were answered with the page.
 fn page_of(line: &str) -> Option<String> {
     let is_page = |status: u64| matches!(status, 200 | 206 | 304);
@@ -114,9 +96,31 @@ fn page_of(line: &str) -> Option<String> {
     if ["/", "http://", "https://"].iter().any(|start| line.starts_with(start)) {
         return Some(line.to_owned());
     }
-    let (request, rest) = line.split_once("] \"GET ")?.1.split_once("\" ")?;
-    let target = request.split(' ').next()?;
-    is_page(rest.split(' ').next()?.parse().ok()?).then(|| target.to_owned())
+    let (request, rest) = unquoted(line.split_once("] \"GET ")?.1.as_bytes())?;
+    let target = request.split(|&byte| byte == b' ').next()?;
+    let status = std::str::from_utf8(rest).ok()?.split_whitespace().next()?.parse().ok()?;
+    is_page(status).then(|| percent_encode(target, NOT_IN_URL).to_string())
+}
+
+/// Decodes a quoted field of the combined log format, and returns it with what follows the closing quote.
+///
+/// nginx escapes bytes as `\xHH`. Apache does too, but writes `\"`, `\\` and `\t`.
+fn unquoted(mut rest: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let mut field = Vec::new();
+    loop {
+        let (byte, tail) = match rest {
+            [b'"', tail @ ..] => return Some((field, tail)),
+            [b'\\', b'x', high, low, tail @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+                (u8::try_from(digit(high)? * 16 + digit(low)?).ok()?, tail)
+            }
+            [b'\\', b't', tail @ ..] => (b'\t', tail),
+            [b'\\', byte @ (b'"' | b'\\'), tail @ ..] | [byte, tail @ ..] => (*byte, tail),
+            [] => return None,
+        };
+        field.push(byte);
+        rest = tail;
+    }
 }
 
 #[cfg(test)]
@@ -139,6 +143,31 @@ mod tests {
         }
         let index = b"<sitemapindex><sitemap><loc>http://a/1.xml</loc></sitemap></sitemapindex>";
         assert_eq!(PageList::default().read(Box::new(&index[..]), None).expect("it is well-formed"), ["http://a/1.xml"]);
+    }
+
+    #[test]
+    fn only_the_loc_elements_of_a_sitemap_count() {
+        for (xml, expected) in [
+            ("<!-- <sitemapindex> --><urlset><!-- <loc>http://a/old</loc> --><url><loc>http://a/<!-- x -->1</loc></url>", "http://a/1"),
+            ("<s:urlset xmlns:s='x'><s:url><s:loc >http://a/1</s:loc ><i:loc>http://b/</i:loc></s:url>", "http://a/1"),
+            ("<urlset><title><![CDATA[<!-- <loc>http://b/</loc>]]></title><loc/><loc> <![CDATA[http://a/1]]> </loc>", "http://a/1"),
+            ("<?x <loc>http://b/</loc> ?><urlset><loc>http://a/café</loc><loc>http://a/trunc", "http://a/caf%C3%A9"),
+        ] {
+            assert_eq!(urls(xml.as_bytes(), None).expect("it is read"), [expected], "{xml}");
+        }
+    }
+
+    #[test]
+    fn the_escapes_of_nginx_and_apache_are_decoded() {
+        for (logged, expected) in [
+            (r"/caf\xC3\xA9", "/caf%C3%A9"),
+            (r"/caf\xe9?q=%20", "/caf%E9?q=%20"),
+            (r"/?q=\x22a\x5Cb\x22", r"/?q=%22a\b%22"),
+            (r#"/?q=\"a\\x41\""#, r"/?q=%22a\x41%22"),
+        ] {
+            let line = format!("192.0.2.1 - - [01/Jan/2026:00:00:00 +0000] \"GET {logged} HTTP/1.1\" 200 5");
+            assert_eq!(urls(line.as_bytes(), Some("http://a")).expect("it is read"), [format!("http://a{expected}")]);
+        }
     }
 
     #[test]

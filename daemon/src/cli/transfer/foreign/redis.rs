@@ -105,7 +105,12 @@ fn keys_elsewhere(line: &str, database: i64) -> Option<String> {
         return Some("this server holds only its part of a Redis Cluster: import from each primary".to_owned());
     }
     let other: i64 = line.strip_prefix("db")?.split_once(":keys=")?.0.parse().ok()?;
-    (other != database).then(|| format!("database {other} has keys too: a URL that ends in /{other} imports them"))
+    (other != database).then(|| {
+        format!(
+            "database {other} has keys too: a URL that ends in /{other} imports them. Give each database its own --namespace or \
+             --prefix (such as --prefix db{other}/), or keys of the same name overwrite each other"
+        )
+    })
 }
 
 /// What a type of Redis becomes, and the command that reads it.
@@ -170,6 +175,13 @@ mod tests {
         assert!(matches!(left("string", Value::Nil, -1), TransferOutcome::Skipped { .. }));
         assert!(matches!(left("list", Value::Int(1), -1), TransferOutcome::Failed(_)));
         assert!(matches!(left("hash", list(&[b"a", b"\xff"]), -1), TransferOutcome::Failed(_)));
+    }
+
+    #[test]
+    fn the_advice_to_import_another_database_warns_of_overwriting() {
+        let advice = keys_elsewhere("db1:keys=2,expires=0,avg_ttl=0", 0).expect("another database");
+        assert!(advice.contains("--prefix db1/") && advice.contains("overwrite"), "{advice}");
+        assert_eq!(keys_elsewhere("db1:keys=2,expires=0,avg_ttl=0", 1), None);
     }
 
     #[test]
