@@ -110,6 +110,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'isochrone_certificate_renewal_failing{instance="healthy"}', values: 0+0x25 1+0x5 0+0x10}
+      - {series: 'isochrone_certificate_renewal_failing{instance="failing"}', values: 1+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneCertificateRenewalFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'isochrone_upstream_failures_total{instance="healthy", kind="connect"}', values: 0+1x40}
       - {series: 'isochrone_upstream_tries_total{instance="healthy"}', values: 0+100x40}
       - {series: 'isochrone_upstream_failures_total{instance="failing", kind="connect"}', values: 0+20x40}

@@ -93,6 +93,14 @@ groups:
           summary: The peer certificate ends within 14 days.
           description: Renew it with isochrone certs node.
 
+      - alert: IsochroneCertificateRenewalFailing
+        expr: isochrone_certificate_renewal_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Peer certificates are not being renewed. The cluster stops when they expire.
+          description: Run isochrone doctor. Usually no reachable member has seal.key.
+
       - alert: IsochroneOriginFailing
         expr: sum without (kind) (rate(isochrone_upstream_failures_total[5m])) / rate(isochrone_upstream_tries_total[5m]) > 0.1
         for: 5m

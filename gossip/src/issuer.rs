@@ -110,6 +110,15 @@ impl SealedIssuer {
         Ok(certs::certify_node(&opened, identity, &[], &key, now, lifetime)? + &self.certificate)
     }
 
+    /// Whether [`SealedIssuer::sign`] would succeed with this seal key.
+    ///
+    /// # Errors
+    /// [`SignError::EndsTooSoon`] or [`SignError::WrongSeal`].
+    pub fn check(&self, seal: &SealKey, now: WallMicros) -> Result<(), SignError> {
+        self.open(seal)?;
+        life_left(&self.certificate, now, Duration::from_secs(self.lifetime_seconds)).map(drop)
+    }
+
     fn open(&self, seal: &SealKey) -> Result<CertificatePem, SignError> {
         let (nonce, mut bytes) = (Nonce::assume_unique_for_key(self.nonce), self.sealed_key.clone());
         let key = seal.0.open_in_place(nonce, self.covered(), &mut bytes).map_err(|_| SignError::WrongSeal)?;

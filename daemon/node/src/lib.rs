@@ -44,6 +44,7 @@ pub use cluster::emulate::EmulatedNetwork;
 pub use cluster::identity::IdentityError;
 pub use cluster::key_sample::{KeySample, SampledRequest};
 pub use membership::hooks::{Hooks, OriginHook, TakeOrigins, TakeTokens};
+pub use membership::renewal::SigningState;
 pub use membership::start_over;
 pub use membership::start_over::{StartOver, StartsOver};
 pub use meters::describe;

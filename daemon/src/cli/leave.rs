@@ -16,6 +16,7 @@ use super::failure::{CommandFailure, ExitReason};
 use super::node_digits::NodeDigits;
 use super::output::{cell, show, tell};
 use super::recover::ask;
+use super::renewal::warn_if_no_signer_stays;
 use super::units;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -70,6 +71,7 @@ pub(crate) async fn leave(args: &LeaveArgs, format: OutputFormat) -> Result<(), 
     let progress = if args.cancel {
         follower.order(Method::DELETE, node).await?
     } else {
+        warn_if_no_signer_stays(&follower.client, node).await;
         if !args.flags.yes {
             let staying = members(&status).count().saturating_sub(1);
             ask(&format!("{} hands over its data and leaves for good. Members that stay: {staying}.", described(&status, node)))?;
@@ -97,6 +99,7 @@ pub(crate) async fn replace(args: &ReplaceArgs, format: OutputFormat) -> Result<
             CommandFailure::new(ExitReason::Usage, "a daemon cannot replace itself", "").advise("Give the new daemon's --admin-url.")
         );
     }
+    warn_if_no_signer_stays(&follower.client, old).await;
     if !args.flags.yes {
         ask(&format!("{} is removed for good, and {new} in {} stays.", described(&status, old), cell(&status["region"])))?;
     }

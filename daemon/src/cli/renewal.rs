@@ -8,14 +8,17 @@ use clap::{Args, Subcommand};
 use http::Method;
 use isochrone_gossip::certs::write_secret;
 use isochrone_gossip::{SealKey, SealedIssuer};
+use isochrone_ident::NodeId;
 use serde_json::json;
 
 use super::args::{AdminAccess, OutputFormat};
 use super::certs::{date, read_ca};
 use super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use super::failure::{CommandFailure, ExitReason};
-use super::output::show;
+use super::output::{show, tell};
 use super::{units, wall_now};
+use crate::survey::SurveyedDaemon;
+use crate::survey::renewal::MemberSigners;
 
 const PATH: &str = "/v1/admin/renewal";
 /// Each of these requests may be repeated.
@@ -74,6 +77,18 @@ pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Resul
         RenewalCommand::Withdraw(_) => format!("The cluster renews no more. This daemon's certificate ends on {}.", date_of("expires_at")),
     };
     Ok(show(format, &report, |_| text)?)
+}
+
+/// Warns if no member but `leaving` can renew certificates. It stays silent if the daemon cannot tell.
+pub(super) async fn warn_if_no_signer_stays(client: &DaemonClient, leaving: NodeId) {
+    let request = ApiRequest::new(Method::GET, format!("/v1/admin/daemons?since={}", wall_now().millis() / 1000));
+    let Ok(mut response) = client.json(&request).await else { return };
+    let daemons = response.get_mut("daemons").and_then(|list| serde_json::from_value::<Vec<SurveyedDaemon>>(list.take()).ok());
+    let staying = daemons.into_iter().flatten().filter(|daemon| daemon.node != leaving.to_string());
+    let states = staying.map(|daemon| daemon.report.map(|report| report.brief.signing).unwrap_or_default());
+    if let Some(fault) = MemberSigners(states.collect()).fault() {
+        tell(&format!("warning: without {leaving}, {fault}"));
+    }
 }
 
 fn delegation(args: &DelegateArgs) -> Result<ApiRequest, CommandFailure> {

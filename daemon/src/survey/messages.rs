@@ -4,6 +4,7 @@
 //! has its default. Fields are only ever added: `messages.json` pins them.
 
 use bytes::Bytes;
+use isochrone_node::SigningState;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +18,7 @@ pub(crate) enum SurveyQuestion {
     Examine,
 }
 
-/// What clients are told.
+/// What every daemon polls from the others. `/v1/regions` shows all of it but `signing`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct DaemonBrief {
@@ -25,6 +26,7 @@ pub(crate) struct DaemonBrief {
     /// `serving`, `cut_off`, `draining` or `not_ready`.
     pub(crate) state: String,
     pub(crate) requests_per_second: Option<f64>,
+    pub(crate) signing: SigningState,
 }
 
 /// What operators are told.
@@ -45,6 +47,10 @@ pub(crate) struct DaemonReport {
     pub(crate) view: ReportedView,
     pub(crate) links: Vec<ReportedLink>,
     pub(crate) certificates: Vec<CertificateDates>,
+    /// Why automatic certificate renewal does not work for this daemon.
+    pub(crate) renewal_fault: Option<String>,
+    /// Whether its own certificate should have been renewed by now.
+    pub(crate) is_renewal_overdue: bool,
     pub(crate) hour: Vec<TrafficPoint>,
     pub(crate) hot_keys: Vec<HotKeyRate>,
     pub(crate) machine: Option<MachineFacts>,
@@ -182,7 +188,9 @@ mod tests {
 
     #[test]
     fn a_later_release_may_add_fields_and_states() {
-        let brief: DaemonBrief = serde_json::from_str(r#"{"url":"http://a","state":"asleep","weight":3}"#).expect("it is read");
+        let brief: DaemonBrief =
+            serde_json::from_str(r#"{"url":"http://a","state":"asleep","weight":3,"signing":"hsm"}"#).expect("it is read");
+        assert_eq!(brief.signing, SigningState::Unknown);
         assert_eq!((brief.serving_state(), brief.url.as_deref()), (isochrone_edge::ServingState::Unknown, Some("http://a")));
     }
 }

@@ -18,6 +18,7 @@ mod knock;
 mod machine;
 pub(crate) mod messages;
 mod regions;
+pub(crate) mod renewal;
 mod report;
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use isochrone_config::NodeSettings;
 use isochrone_council::Member;
-use isochrone_edge::{ClusterSurvey, RegionList, RenderMetrics, ServingState};
+use isochrone_edge::{ClusterSurvey, HealthLevel, HealthSummary, RegionList, RenderMetrics, ServingState};
 use isochrone_ident::{NodeId, WallClock, lock};
 use isochrone_node::{Node, SurveyError};
 use serde::de::DeserializeOwned;
@@ -77,6 +78,7 @@ pub(crate) struct DaemonSurvey {
     hour: Mutex<hour::LastHour>,
     hot_keys: Mutex<hot_keys::RecentSamples>,
     certificates: Mutex<Vec<messages::CertificateDates>>,
+    renewal: Mutex<renewal::RenewalCheck>,
     /// Held while the disk is measured.
     measuring: Arc<tokio::sync::Mutex<()>>,
 }
@@ -92,6 +94,7 @@ impl DaemonSurvey {
             hour: Mutex::default(),
             hot_keys: Mutex::default(),
             certificates: Mutex::default(),
+            renewal: Mutex::default(),
             measuring: Arc::default(),
         });
         let answering = Arc::downgrade(&survey);
@@ -101,6 +104,7 @@ impl DaemonSurvey {
         }));
         tokio::spawn(Arc::clone(&survey).keep_figures());
         tokio::spawn(Arc::clone(&survey).keep_briefs());
+        tokio::spawn(Arc::clone(&survey).monitor_renewal());
         survey
     }
 
@@ -141,7 +145,9 @@ impl DaemonSurvey {
         let (point, took) = lock(&self.hour).add(totals, now, Instant::now());
         lock(&self.hot_keys).add(node.take_key_sample(), took);
         let certificates = certificates::in_files(settings);
-        node.set_concern(concerns::worst(&point, &sites, &certificates, now));
+        let renewal = self.renewal_fault().map(|fault| HealthSummary { level: HealthLevel::Warn, sentence: fault.to_owned() });
+        node.set_concern(concerns::worst(&point, &sites, &certificates, now).or(renewal));
+        self.record_renewal_metrics();
         *lock(&self.certificates) = certificates;
     }
 

@@ -25,6 +25,7 @@ impl DaemonSurvey {
             url: self.sources.settings.survey.public_url.clone(),
             state: regions::state_word(self.state()).to_owned(),
             requests_per_second: lock(&self.hour).newest().map(|point| point.requests),
+            signing: lock(&self.renewal).signing,
         }
     }
 
@@ -56,6 +57,8 @@ impl DaemonSurvey {
             },
             links: self.links(),
             certificates,
+            renewal_fault: self.renewal_fault().map(str::to_owned),
+            is_renewal_overdue: self.is_renewal_overdue(),
             ..DaemonReport::default()
         })
     }
@@ -84,7 +87,7 @@ impl DaemonSurvey {
             ports.extend(settings.peer.join.iter().map(|seed| (None, seed.clone())));
         }
         let knocks = join_all(ports.into_iter().map(|(node, address)| knock::knock(settings.peer.listen.ip(), node, address, within)));
-        let (knocks, machine) = tokio::join!(knocks, machine::measure(settings, &self.measuring, within));
+        let (knocks, machine, ()) = tokio::join!(knocks, machine::measure(settings, &self.measuring, within), self.check_renewal());
         Some(DaemonReport { machine: Some(machine), knocks, ..self.report()? })
     }
 }

@@ -86,6 +86,14 @@ function showCertificates(all, now) {
     return item(mark, c.name, `until ${c.day} in ${[...new Set(alike(c).map(one => one.region))].join(", ")}`);
   }));
 }
+function renewalItem(all) {
+  const reports = all.map(d => d.report).filter(Boolean), count = state => reports.filter(r => r.brief.signing === state).length;
+  const fault = reports.find(r => r.renewal_fault)?.renewal_fault, signers = count("signer"), isAtRisk = signers === 1 && all.length > 1;
+  const [mark, text] = fault ? [tag("failing", "bad"), fault]
+    : signers ? [tag("automatic", isAtRisk ? "warn" : "good"), `${signers} of ${all.length} members can sign` + (isAtRisk ? "; copy seal.key to a second one" : "")]
+    : count("not_delegated") ? [tag("manual", ""), "not delegated to the cluster"] : [tag("unknown", ""), "not reported by every member"];
+  return item(mark, "Renewal", text);
+}
 function showCluster(answer, since, status) {
   at("main").classList.toggle("alone", !answer);
   if (!answer) return;
@@ -96,4 +104,5 @@ function showCluster(answer, since, status) {
   showHour(all, answer);
   showHotKeys(all);
   showCertificates(all, answer.now);
+  at("certificates").prepend(renewalItem(all));
 }

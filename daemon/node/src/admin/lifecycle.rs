@@ -9,7 +9,7 @@ use isochrone_quorum::Registers;
 
 use crate::membership::ClusterMembership;
 use crate::membership::hooks::Hooks;
-use crate::membership::renewal::RenewalContext;
+use crate::membership::renewal::{RenewalContext, SigningState};
 use crate::rooms::Node;
 
 pub(crate) fn renewal(context: &ClusterMembership) -> RenewalContext<'_, impl Registers> {
@@ -29,6 +29,13 @@ pub(crate) fn spawn(context: &Arc<ClusterMembership>, hooks: &Arc<Hooks>) {
         leaving.departure.run(&leaving.local.parting, &leaving.operations.delivery).await;
         (hooks.leave)();
     });
+}
+
+impl Node {
+    /// Whether this daemon can sign renewed certificates. It costs one strong read.
+    pub async fn signing_state(&self) -> SigningState {
+        renewal(&self.rooms.membership).signing_state().await
+    }
 }
 
 impl LifecycleOperator for Node {

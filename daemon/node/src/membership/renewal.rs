@@ -16,6 +16,7 @@ use isochrone_gossip::certs::{self, IssueError};
 use isochrone_gossip::{AdoptError, Call, CallError, Mesh, PeerIdentity, Refused, RenewalKey, SealKey, SealedIssuer, SignError};
 use isochrone_ident::{Key, Namespace, NodeId};
 use isochrone_quorum::{Act, Change, Content, Expect, KeyName, Outcome, Registers, RequestId, Value, Verdict, Want, Wish};
+use serde::{Deserialize, Serialize};
 
 use crate::wire;
 use crate::wire::NO_SERVICE;
@@ -54,6 +55,29 @@ impl From<RenewalError> for OperatorRefusal {
             _ => Self::Conflict(error.to_string()),
         }
     }
+}
+
+/// Whether a daemon can sign renewed certificates, or why it cannot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SigningState {
+    /// Renewal is not delegated to the cluster.
+    NotDelegated,
+    /// It can sign.
+    Signer,
+    /// It has no readable seal key. This is normal as long as other members have one.
+    NoSealKey,
+    /// Its seal key does not decrypt the issuer.
+    WrongSealKey,
+    /// The issuer expires before a new certificate would.
+    IssuerExpiring,
+    /// The issuer's CA is not in this daemon's `peer.ca`.
+    UntrustedIssuer,
+    /// The issuer could not be read, or the daemon's release does not report this state.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// What renewal uses of a node.
@@ -108,6 +132,24 @@ impl<R: Registers> RenewalContext<'_, R> {
         let issuer_expires_at =
             self.issuer().await?.and_then(|issuer| certs::validity(issuer.certificate.as_bytes())).map(|(_, ends)| ends);
         Ok(RenewalReport { expires_at: self.mesh.certificate_validity().1, issuer_expires_at, has_seal_key: self.seal().is_ok() })
+    }
+
+    /// Checks what signing needs, without signing.
+    pub(crate) async fn signing_state(self) -> SigningState {
+        let issuer = match self.issuer().await {
+            Ok(Some(issuer)) => issuer,
+            Ok(None) => return SigningState::NotDelegated,
+            Err(_) => return SigningState::Unknown,
+        };
+        if !self.mesh.knows_authority_of(&issuer) {
+            return SigningState::UntrustedIssuer;
+        }
+        match self.seal().map(|seal| issuer.check(&seal, self.registers.now())) {
+            Ok(Ok(())) => SigningState::Signer,
+            Ok(Err(SignError::EndsTooSoon)) => SigningState::IssuerExpiring,
+            Ok(Err(_)) => SigningState::WrongSealKey,
+            Err(_) => SigningState::NoSealKey,
+        }
     }
 
     /// Answers a member that asks for its next certificate.

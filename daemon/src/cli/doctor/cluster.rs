@@ -15,6 +15,14 @@ pub(super) fn daemons(cluster: &ExaminedCluster) -> CheckOutcome {
         let (name, unexamined) = (cluster.name(&daemon.node), format!("not examined: {}", daemon.error.as_deref().unwrap_or("no answer")));
         match &daemon.report {
             None if daemon.is_older => outcome.add(Warning, &name, unexamined, "Upgrade it."),
+            None if cluster.is_heard(&daemon.node) => {
+                outcome.add(Problem, &name, unexamined, "It is running. See `mtu` and `routes`, and name its admin URL with --also.");
+            }
+            None if cluster.responds_to_probes(&daemon.node) => {
+                let advice = "It is running, but has no link. Look for a rejected certificate in its log, and for an MTU below 1280 \
+                              on the path from it. Name its admin URL with --also.";
+                outcome.add(Problem, &name, unexamined, advice);
+            }
             None => outcome.add(Problem, &name, unexamined, "Start it. If it runs, name its admin URL with --also."),
             Some(report) if report.level == "good" => {}
             Some(report) => outcome.add(FindingLevel::problem_if(report.level == "bad"), &name, report.sentence.clone(), ""),

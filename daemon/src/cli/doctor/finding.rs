@@ -23,6 +23,17 @@ impl ExaminedCluster {
         self.0.iter().filter_map(|daemon| Some((self.name(&daemon.node), daemon.report.as_ref()?)))
     }
 
+    /// Whether another daemon currently receives this one's heartbeats.
+    pub(super) fn is_heard(&self, node: &str) -> bool {
+        let mut links = self.reports().flat_map(|(_, report)| &report.links);
+        links.any(|link| link.node == node && matches!(link.state.as_str(), "healthy" | "lossy" | "failing"))
+    }
+
+    /// Whether its peer port responded to another daemon's probe.
+    pub(super) fn responds_to_probes(&self, node: &str) -> bool {
+        self.reports().flat_map(|(_, report)| &report.knocks).any(|knock| knock.node.as_deref() == Some(node) && knock.error.is_none())
+    }
+
     pub(super) fn machines(&self) -> impl Iterator<Item = (String, &MachineFacts)> {
         self.reports().filter_map(|(name, report)| Some((name, report.machine.as_ref()?)))
     }

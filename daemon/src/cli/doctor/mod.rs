@@ -4,6 +4,7 @@ mod cluster;
 mod finding;
 mod machines;
 mod network;
+mod renewal;
 #[cfg(test)]
 mod tests;
 
@@ -78,6 +79,7 @@ fn judge(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> {
         cluster::daemons(examined),
         cluster::views(examined),
         cluster::certificates(examined, now),
+        renewal::check(examined),
         network::clocks(examined),
         network::ports(examined),
         network::packet_sizes(examined),

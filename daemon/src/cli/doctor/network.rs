@@ -56,7 +56,9 @@ pub(super) fn ports(cluster: &ExaminedCluster) -> CheckOutcome {
         for (knock, error) in report.knocks.iter().filter_map(|knock| Some((knock, knock.error.as_ref()?))) {
             let (level, advice) = match is_linked(report, knock) {
                 true => {
-                    (Warning, "The link works, but may not come back after a break. Open that UDP port, or correct its peer.advertise.")
+                    let advice = "The link works, but may not come back after a break. Open that UDP port, correct its peer.advertise, \
+                                  or raise the path's MTU to 1280.";
+                    (Warning, advice)
                 }
                 false => (Problem, "Check that the daemon runs at that address, and that firewalls let UDP (not TCP) through to the port."),
             };
@@ -83,6 +85,13 @@ pub(super) fn packet_sizes(cluster: &ExaminedCluster) -> CheckOutcome {
                 "Raise the MTU of the interface or tunnel on that path: 1280 is enough, 1400 or more is better.",
             );
         }
+    }
+    // Probes are large in one direction only. The other direction is tested by the report, which fills a packet.
+    for daemon in cluster.0.iter().filter(|daemon| daemon.report.is_none() && !daemon.is_older && cluster.is_heard(&daemon.node)) {
+        let what = "its heartbeats arrive but its larger report does not: the MTU of the path from it is probably too small".to_owned();
+        let advice =
+            "Test it with `ping -M do -s 1232` from that machine. The path needs an MTU of 1280. If that passes, check the machine's load.";
+        outcome.add(Problem, &cluster.name(&daemon.node), what, advice);
     }
     outcome
 }

@@ -27,7 +27,9 @@ fn findings(changes: &[(&str, Value)]) -> Vec<String> {
 fn each_fault_is_found_once_and_none_in_a_sound_cluster() {
     assert_eq!(findings(&[]), [""; 0]);
     for (place, value, expected) in [
-        ("/b", Value::Null, "Problem daemons b: not examined"),
+        ("/b/brief/signing", json!("wrong_seal_key"), "Warning renewal b: its seal.key"),
+        ("/b/brief/signing", json!("untrusted_issuer"), "Warning renewal b: the issuer's CA"),
+        ("/b/is_renewal_overdue", json!(true), "Problem renewal b"),
         ("/b/level", json!("warn"), "Warning daemons b"),
         ("/a/certificates/0/due", json!(0), "Warning certificates a"),
         ("/a/certificates/0", json!({ "ends": 1 }), "Problem certificates a"),
@@ -71,4 +73,28 @@ fn a_daemon_that_lags_is_told_from_one_of_another_cluster() {
     let lagging = findings(&[("/c/view/revision", json!(0))]);
     assert!(lagging[0].starts_with("Problem views a,b") && lagging[1].contains("are split"), "{lagging:?}");
     assert!(findings(&[("/c/view/members", json!(["z"]))])[0].contains("separate clusters"));
+}
+
+#[test]
+fn a_daemon_behind_a_small_mtu_is_distinguished_from_a_stopped_one() {
+    let heard = findings(&[("/b", Value::Null)]);
+    assert!(heard[0].contains("It is running") && heard[1].starts_with("Problem mtu b"), "{heard:?}");
+    let unlinked = [("/b", Value::Null), ("/a/links/0/state", json!("silent")), ("/c/links/1/state", json!("silent"))];
+    let found = findings(&unlinked);
+    assert!(found[0].contains("has no link") && found[0].contains("MTU"), "{found:?}");
+    let stopped = findings(&[&unlinked[..], &[("/a/knocks/0/error", json!("refused")), ("/c/knocks/0/error", json!("refused"))]].concat());
+    assert!(stopped[0].contains("Start it") && !stopped.concat().contains("Problem mtu"), "{stopped:?}");
+}
+
+#[test]
+fn renewal_is_a_problem_only_if_no_member_can_possibly_sign() {
+    let found = |[a, b, c]: [&str; 3]| {
+        findings(&[("/a/brief/signing", json!(a)), ("/b/brief/signing", json!(b)), ("/c/brief/signing", json!(c))]).concat()
+    };
+    assert!(found(["no_seal_key", "wrong_seal_key", "no_seal_key"]).starts_with("Problem renewal a,b,c: no reachable member"));
+    assert!(found(["no_seal_key", "issuer_expiring", "no_seal_key"]).contains("create a new CA"));
+    assert!(found(["no_seal_key", "signer", "no_seal_key"]).starts_with("Warning renewal b: it is the only member"));
+    for sound in [["not_delegated"; 3], ["no_seal_key", "unknown", "no_seal_key"], ["signer", "signer", "no_seal_key"]] {
+        assert_eq!(found(sound), "", "{sound:?}");
+    }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::dev::{Dev, is_alive, run, send, succeed, until};
 
 impl Dev {
-    fn ask(&self, region: usize, listener: &str, request: &str, body: &str) -> (u16, String) {
+    pub(super) fn ask(&self, region: usize, listener: &str, request: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.region(region, listener).trim_start_matches("http://")).expect("it listens");
         stream.write_all(format!("{request} HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).expect("sent");
         let answer = std::io::read_to_string(stream).expect("answered");
@@ -33,7 +33,7 @@ impl Dev {
         checks.map(|(listener, request)| self.ask(region, listener, request, "").0)
     }
 
-    fn doctor(&self, state: &Path) -> String {
+    pub(super) fn doctor(&self, state: &Path) -> String {
         let words = ["doctor", "--settle", "0s", "--admin-url", &self.region(0, "admin"), "--also", &self.region(2, "admin")];
         String::from_utf8(run(&words, state).stdout).expect("text")
     }
