@@ -74,7 +74,7 @@ pub enum TlsError {
     #[error("certificate and key do not go together: {0}")]
     Key(String),
     /// None of the bundle's authorities vouches for our own certificate now: peers would refuse it as well.
-    #[error("our certificate does not hold against the bundle of authorities: {0}")]
+    #[error("invalid peer certificate: {0}")]
     Chain(String),
 }
 
@@ -142,7 +142,10 @@ impl Credentials {
 
     /// Reads and checks everything; gives it only if all of it is good for `me` at this time.
     pub(crate) fn load(&self, me: &PeerIdentity, wall: &WallClock) -> Result<TlsMaterial, TlsError> {
-        self.read()?.load(me, wall)
+        self.read()?.load(me, wall).map_err(|error| match (error, self) {
+            (TlsError::Chain(reason), Self::Files { certificate, .. }) => TlsError::Chain(format!("{}: {reason}", certificate.display())),
+            (error, _) => error,
+        })
     }
 
     /// Whether a daemon of that identity could start with them now.
@@ -184,10 +187,27 @@ fn check_identity(chain: &[CertificateDer<'_>], me: &PeerIdentity) -> Result<(),
 }
 
 fn check_chain(chain: &[CertificateDer<'_>], roots: &RootCertStore, provider: &CryptoProvider, now: WallMicros) -> Result<(), TlsError> {
-    let refused = |e: rustls::Error| TlsError::Chain(e.to_string());
+    let refused = |error: rustls::Error| {
+        let outdated = chain.iter().find_map(|certificate| validity_fault(certificate, now));
+        TlsError::Chain(outdated.unwrap_or_else(|| format!("it does not verify against the CAs in `peer.ca`: {error}")))
+    };
     let certificate = ParsedCertificate::try_from(&chain[0]).map_err(refused)?;
     let algorithms = provider.signature_verification_algorithms.all;
     verify_server_cert_signed_by_trust_anchor(&certificate, roots, &chain[1..], unix_time(now), algorithms).map_err(refused)
+}
+
+/// Why a certificate is not valid at `now`, with readable dates. The errors of rustls have Unix times.
+fn validity_fault(certificate: &CertificateDer<'_>, now: WallMicros) -> Option<String> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let (begins, ends) = (parsed.validity().not_before, parsed.validity().not_after);
+    let now = x509_parser::time::ASN1Time::from_timestamp(i64::try_from(now.0 / 1_000_000).ok()?).ok()?;
+    if now > ends {
+        return Some(format!(
+            "it expired on {ends}, and the clock says {now}. Issue a new one for the same node with \
+             `isochrone certs node --force` (or `--node ID` in another directory), and keep the data"
+        ));
+    }
+    (now < begins).then(|| format!("it is not valid before {begins}, and the clock says {now}. Check this machine's clock"))
 }
 
 pub(crate) fn validity_of(certificate: &CertificateDer<'_>) -> Result<(i64, i64), TlsError> {

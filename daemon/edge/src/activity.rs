@@ -277,13 +277,25 @@ pub struct Watched<T> {
     activity: Arc<Activity>,
     received: ByteTally,
     sent: ByteTally,
+    /// Whether a request was in a long wait at the last read.
+    is_waiting: bool,
+    /// Called when that changes.
+    on_waiting: fn(&T, bool),
 }
 
 impl<T> Watched<T> {
     /// Counts what this one does.
     pub fn new(inner: T, activity: Arc<Activity>, received: Counter, sent: Counter) -> Self {
         let tally = |counter| ByteTally { pending: 0, counter };
-        Self { inner, ahead: Bytes::new(), activity, received: tally(received), sent: tally(sent) }
+        Self {
+            inner,
+            ahead: Bytes::new(),
+            activity,
+            received: tally(received),
+            sent: tally(sent),
+            is_waiting: false,
+            on_waiting: |_, _| {},
+        }
     }
 
     /// These bytes were read ahead, and are read again, before what is left of those that were given back earlier.
@@ -299,6 +311,12 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
             buffer.put_slice(&self.ahead[..count]);
             self.ahead.advance(count);
             return Poll::Ready(Ok(()));
+        }
+        // The socket is read during a long wait, to notice a client that closes the connection.
+        let is_waiting = self.activity.patience_ms.load(Ordering::Relaxed) > 0;
+        if is_waiting != self.is_waiting {
+            self.is_waiting = is_waiting;
+            (self.on_waiting)(&self.inner, is_waiting);
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, buffer))?;
@@ -325,6 +343,11 @@ impl<T: AsyncWrite + Unpin> Watched<T> {
 }
 
 impl<T: Transport> Watched<T> {
+    /// Reports long waits to [`Transport::set_waiting`].
+    pub(crate) fn reporting_waits(self) -> Self {
+        Self { on_waiting: T::set_waiting, ..self }
+    }
+
     /// As [`Transport::poll_write_ahead`].
     pub(crate) fn poll_write_ahead(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let taken = self.inner.poll_write_ahead(cx, bytes);

@@ -52,6 +52,8 @@ use crate::trace::RequestTracer;
 use crate::upload::RequestBody;
 use crate::{cors, fragment, openapi, path::QueryParameters};
 
+pub(crate) use saga::PAGE as SAGA_PAGE;
+
 /// How a browser says where the page is from that makes it send a request.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -117,7 +119,7 @@ impl Api {
         wall: WallClock,
         tracer: Option<Arc<dyn RequestTracer>>,
     ) -> Self {
-        let openapi = Bytes::from(format!("{}\n", openapi::document(ROUTES)));
+        let openapi = Bytes::from(format!("{}\n", openapi::document(ROUTES, &limits)));
         let bodies = BodyBudget::new(limits.bodies_bytes);
         let lock_bodies = BodyBudget::new((limits.bodies_bytes / 16).max(SMALL_BYTES));
         let outgoing = OutgoingBudget::new(limits.bodies_bytes.saturating_mul(2));

@@ -76,7 +76,7 @@ where
     H: RequestHandler,
 {
     let activity = Activity::begin();
-    let mut io = Watched::new(io, Arc::clone(&activity), shared.meter.received.clone(), shared.meter.sent.clone());
+    let mut io = Watched::new(io, Arc::clone(&activity), shared.meter.received.clone(), shared.meter.sent.clone()).reporting_waits();
     let mut guard = Guard { activity: Arc::clone(&activity), limits: shared.limits.of_connections(), phase };
     let Some(protocol) = tell(protocol, &mut io, &mut guard).await else { return };
     let service = ConnectionAnswerer { handler: shared.handler.clone(), activity, alternative: Arc::clone(&shared.alternative) };

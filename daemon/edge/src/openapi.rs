@@ -4,6 +4,9 @@ use serde_json::{Map, Value, json};
 
 mod schemas;
 
+use crate::api::SAGA_PAGE;
+use crate::command::IdempotencyKey;
+use crate::limits::EdgeLimits;
 use crate::problem::Kind;
 use crate::route::{ApiRoute, RouteId, RouteOperation, RouteTail};
 
@@ -11,7 +14,7 @@ use crate::route::{ApiRoute, RouteId, RouteOperation, RouteTail};
 const COMMON: [u16; 10] = [400, 401, 403, 405, 408, 429, 431, 500, 501, 503];
 
 /// The description of these routes.
-pub(crate) fn document(routes: &[ApiRoute]) -> Value {
+pub(crate) fn document(routes: &[ApiRoute], limits: &EdgeLimits) -> Value {
     let mut paths = Map::new();
     for route in routes {
         let mut path = Map::new();
@@ -19,7 +22,7 @@ pub(crate) fn document(routes: &[ApiRoute]) -> Value {
         for operation in route.operations {
             // OpenAPI 3.1 has no place for other methods but extensions.
             let extension = if matches!(operation.method, "LOCK" | "UNLOCK") { "x-" } else { "" };
-            path.insert(format!("{extension}{}", operation.method.to_ascii_lowercase()), describe(route, operation));
+            path.insert(format!("{extension}{}", operation.method.to_ascii_lowercase()), describe(route, operation, limits));
         }
         paths.insert(route.template(), Value::Object(path));
     }
@@ -55,14 +58,13 @@ fn path_parameters(tail: RouteTail) -> Value {
     }
 }
 
-fn describe(route: &ApiRoute, operation: &RouteOperation) -> Value {
-    let query = operation
-        .query
-        .iter()
-        .map(|name| json!({ "name": name, "in": "query", "schema": { "type": "string" }, "description": about(name) }));
+fn describe(route: &ApiRoute, operation: &RouteOperation, limits: &EdgeLimits) -> Value {
+    let page = if operation.id == "listSagas" { SAGA_PAGE } else { (limits.list_default, limits.list_max) };
+    let parameter = |name: &str, place: &str| json!({ "name": name, "in": place, "required": name == "lease", "schema": parameter_schema(name, page), "description": about(name) });
+    let query = operation.query.iter().map(|name| parameter(name, "query"));
     // OpenAPI 3.1 section 4.8.12.1: a parameter named Content-Type is ignored; it belongs to the body.
     let fields = operation.headers.iter().filter(|name| **name != "Content-Type");
-    let header = fields.map(|name| json!({ "name": name, "in": "header", "schema": { "type": "string" }, "description": about(name) }));
+    let header = fields.map(|name| parameter(name, "header"));
     let mut described = json!({
         "operationId": operation.id,
         "summary": operation.summary,
@@ -119,6 +121,23 @@ fn schemas() -> Value {
     all.insert("Regions".into(), crate::survey::regions_schema());
     all.insert("Problem".into(), problem_schema());
     Value::Object(all)
+}
+
+/// The values that a parameter accepts. `page` is the default and the maximum of `limit`.
+///
+/// Only `limit` states a default. Generated clients send defaults, and that of `consistency` depends on the namespace.
+fn parameter_schema(name: &str, (page_default, page_max): (usize, usize)) -> Value {
+    match name {
+        "limit" => json!({ "type": "integer", "minimum": 1, "maximum": page_max, "default": page_default }),
+        "consistency" | "Isochrone-Consistency" => json!({ "type": "string", "enum": ["local", "quorum", "strong"] }),
+        "allow_cut_off" | "counters" | "values" => json!({ "type": "boolean" }),
+        "for" => json!({ "type": "string", "enum": ["update"] }),
+        "ttl" => json!({ "type": "string", "pattern": "^([0-9]+(ms|s|m|h|d))+$" }),
+        "Idempotency-Key" => json!({ "type": "string", "pattern": "^[!-~]+$", "maxLength": IdempotencyKey::CHARS_MAX }),
+        "Isochrone-Fence" => json!({ "type": "string", "pattern": "^.+=[0-9]+$" }),
+        "lease" => json!({ "type": "string", "minLength": 1 }),
+        _ => json!({ "type": "string" }),
+    }
 }
 
 fn about(name: &str) -> &'static str {

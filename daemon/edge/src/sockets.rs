@@ -10,13 +10,17 @@ use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, TcpKeepalive, Type}
 /// Connections that the kernel holds before they are accepted, a socket each.
 const BACKLOG: i32 = 1024;
 
-/// A client whose machine has died says nothing. It is asked whether it is there after 15 s of silence, and given up half a minute after it went, so that
-/// it does not stand in line for a lock. Set on the listening socket: those that are accepted take it over.
+/// Probes a client after 15 s without traffic. It is set on the listening socket, and accepted sockets inherit it.
+///
+/// `TCP_USER_TIMEOUT`, not the number of probes, decides when the connection is closed (tcp(7)).
 const KEEP_ALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5)).with_retries(3);
 
-/// What a client has not acknowledged for so long ends its connection: where something was sent, the kernel does not ask as above, and would go on for a quarter of an hour.
+/// The usual `TCP_USER_TIMEOUT`. It also closes the connection of a live client that does not read, so it is longer than the idle timeout.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(90);
+
+/// The `TCP_USER_TIMEOUT` while a request waits for a lock or a transaction. A dead client in a lock's queue would delay those behind it.
+const UNACKNOWLEDGED_WHILE_WAITING_MAX: Duration = Duration::from_secs(30);
 
 /// A program for the kernel that keeps no byte of a packet (BPF_RET with 0).
 const NOTHING: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
@@ -125,6 +129,14 @@ impl Sockets {
 pub(crate) fn let_nobody_in(listener: &impl AsFd) {
     if let Err(error) = SockRef::from(listener).attach_filter(&NOTHING) {
         tracing::debug!(%error, "connections may come until the listener is closed");
+    }
+}
+
+/// Sets how soon the kernel closes the connection of a client that stops acknowledging.
+pub(crate) fn set_user_timeout(socket: &impl AsFd, is_waiting: bool) {
+    let timeout = if is_waiting { UNACKNOWLEDGED_WHILE_WAITING_MAX } else { UNACKNOWLEDGED_MAX };
+    if let Err(error) = SockRef::from(socket).set_tcp_user_timeout(Some(timeout)) {
+        tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
 }
 

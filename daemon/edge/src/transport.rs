@@ -9,6 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
+use crate::sockets::set_user_timeout;
+
 /// A client's connection, beneath HTTP.
 pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// Whether the kernel can send from files on it; else nothing is ever asked of the methods below.
@@ -23,9 +25,16 @@ pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     fn poll_send_file(&mut self, _cx: &mut Context<'_>, _file: &File, _at: u64, _count: usize) -> Poll<io::Result<usize>> {
         Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
     }
+
+    /// Called when a request begins or ends a long wait, such as for a lock. A dead client is detected sooner during the wait.
+    fn set_waiting(&self, _is_waiting: bool) {}
 }
 
-impl Transport for TlsStream<TcpStream> {}
+impl Transport for TlsStream<TcpStream> {
+    fn set_waiting(&self, is_waiting: bool) {
+        set_user_timeout(self.get_ref().0, is_waiting);
+    }
+}
 
 #[cfg(not(target_os = "linux"))]
 impl Transport for TcpStream {}
@@ -33,6 +42,10 @@ impl Transport for TcpStream {}
 #[cfg(target_os = "linux")]
 impl Transport for TcpStream {
     const SENDS_FILES: bool = true;
+
+    fn set_waiting(&self, is_waiting: bool) {
+        set_user_timeout(self, is_waiting);
+    }
 
     fn poll_write_ahead(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         use rustix::net::SendFlags;

@@ -26,7 +26,6 @@ use isochrone_node::start_over::Marker;
 use isochrone_node::{EmulatedNetwork, Environment, Hooks, MakeStrong, Node, NodeOptions, NodeParts, StartsOver, SteadyClock, WallClock};
 use isochrone_placement::Capacity;
 use isochrone_store::{Medium, Store, StrongStore};
-use listenfd::ListenFd;
 use rand::RngExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -198,7 +197,7 @@ async fn daemon(
     let listener =
         ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
     let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
-    let visitors = sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &environment.wall, inherited(), spans)).transpose()?;
+    let visitors = sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &environment.wall, spans)).transpose()?;
     // After the clients' listener: who is told that the daemon is ready may come at once.
     let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
     tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");
@@ -251,12 +250,6 @@ async fn conclude(node: &Node, reason: DaemonEnd, data_dir: PathBuf, admin_liste
         (DaemonEnd::Fatal(reason), _) => Err(anyhow!(reason)),
         (DaemonEnd::Asked | DaemonEnd::StartOver, None) => Ok(()),
     }
-}
-
-/// Sockets that the service manager has opened for the daemon, and keeps open while it is restarted.
-fn inherited() -> Vec<std::net::TcpListener> {
-    let mut sockets = ListenFd::from_env();
-    (0..sockets.len()).filter_map(|index| sockets.take_tcp_listener(index).ok().flatten()).collect()
 }
 
 /// Takes up certificates of the listeners that were renewed on the disk. A bad one is said once, and the one in force stays.

@@ -1,6 +1,7 @@
 //! Starts the proxy's listeners from the settings.
 
-use std::net::{SocketAddr, TcpListener};
+use std::io::ErrorKind;
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +11,13 @@ use http::header::ALLOW;
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode};
 use isochrone_config::{NodeSettings, Proxy as ProxySettings, ProxyTls};
-use isochrone_edge::{EdgeLimits, FileOptions};
+use isochrone_edge::{EdgeLimits, FileOptions, ListenError};
 use isochrone_proxy::front::{CertificateSource, Certificates, FrontLimits, Gate, ProxyListener, ProxyListenerOptions, RequestHandler};
 use isochrone_proxy::{ClientInfo, Proxy, RequestBody, ResponseBody};
 
 use super::ProxiedSites;
-use crate::http3::{Http3Listener, Http3Options};
+use super::inherited::InheritedSockets;
+use crate::http3::{Http3Answerer, Http3Listener, Http3Options};
 use crate::node::WallClock;
 use crate::traces::{SpanMaker, TracedProxy};
 
@@ -30,7 +32,7 @@ pub(crate) struct SiteListeners {
 }
 
 impl SiteListeners {
-    /// Opens the listeners. `inherited` are sockets that the service manager opened and keeps open across daemon restarts.
+    /// Opens the listeners. A socket from systemd is used if it has the configured address.
     ///
     /// # Errors
     /// If an address cannot be bound or a certificate cannot be read. Nothing is left open.
@@ -38,23 +40,16 @@ impl SiteListeners {
         sites: &ProxiedSites,
         settings: &NodeSettings,
         wall: &WallClock,
-        inherited: Vec<TcpListener>,
         spans: Option<Arc<SpanMaker>>,
     ) -> anyhow::Result<Self> {
         let proxy = Proxy::clone(&sites.proxy);
         match spans {
-            None => Self::open(&proxy, sites, settings, wall, inherited),
-            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, wall, inherited),
+            None => Self::open(&proxy, sites, settings, wall),
+            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, wall),
         }
     }
 
-    fn open(
-        handler: &impl RequestHandler,
-        sites: &ProxiedSites,
-        settings: &NodeSettings,
-        wall: &WallClock,
-        inherited: Vec<TcpListener>,
-    ) -> anyhow::Result<Self> {
+    fn open(handler: &impl RequestHandler, sites: &ProxiedSites, settings: &NodeSettings, wall: &WallClock) -> anyhow::Result<Self> {
         let proxy = &settings.proxy;
         let tls = proxy.tls.is_on().then(|| certificates(&proxy.tls)).transpose()?;
         if let Some(tls) = &tls {
@@ -68,14 +63,17 @@ impl SiteListeners {
             ("proxy.plain_listen", proxy.plain_listen, None),
             ("proxy.purge_listen", proxy.purge_listen, None),
         ];
-        let mut inherited = InheritedSockets(inherited);
+        let mut inherited = InheritedSockets::from_env();
+        inherited.warn_of_unused(&addresses.iter().filter_map(|(_, address, _)| *address).collect::<Vec<_>>());
         let (mut listeners, mut http3) = (Vec::new(), None);
         for (key, address, tls) in addresses {
             let Some(address) = address else { continue };
+            let sockets = inherited.take_tcp(address);
+            let is_activated = !sockets.is_empty();
             let options = ProxyListenerOptions {
                 address,
                 threads: proxy.threads,
-                inherited: inherited.take(address),
+                inherited: sockets,
                 tls: tls.clone(),
                 proxy_protocol: proxy.proxy_protocol.nets().to_vec(),
                 limits: limits(settings),
@@ -90,9 +88,8 @@ impl SiteListeners {
             if let Some(tls) = tls.filter(|_| proxy.http3) {
                 let gate = Gate::new(handler.clone(), Arc::clone(&tls), limits(settings));
                 let options = Http3Options { address: listener.address(), threads: proxy.threads, tls, limits: http3_limits(proxy) };
-                let over_udp = Http3Listener::start(options, gate);
-                http3 = Some(over_udp.context("proxy.listen over UDP, for HTTP/3 (`proxy.http3 = false` does without)")?);
-                listener.advertise_http3(Some(listener.address().port()));
+                http3 = start_http3(inherited.take_udp(address), is_activated, options, gate)?;
+                listener.advertise_http3(http3.as_ref().map(|http3| http3.address().port()));
             }
             listeners.push(listener);
         }
@@ -134,14 +131,25 @@ impl RequestHandler for PurgesAlone {
     }
 }
 
-/// Sockets from the service manager, looked up by address.
-struct InheritedSockets(Vec<TcpListener>);
-
-impl InheritedSockets {
-    fn take(&mut self, address: SocketAddr) -> Vec<TcpListener> {
-        let (own, others) = std::mem::take(&mut self.0).into_iter().partition(|socket| socket.local_addr().is_ok_and(|at| at == address));
-        self.0 = others;
-        own
+/// Starts HTTP/3 on the inherited socket, or binds one.
+///
+/// A socket unit without `ListenDatagram` leaves the daemon no way to bind a privileged UDP port. The sites are then served over TCP only.
+fn start_http3(
+    socket: Option<UdpSocket>,
+    is_activated: bool,
+    options: Http3Options<Certificates>,
+    gate: impl Http3Answerer,
+) -> anyhow::Result<Option<Http3Listener>> {
+    let started = match socket {
+        Some(socket) => Http3Listener::start_on(socket, options, gate),
+        None => Http3Listener::start(options, gate),
+    };
+    match started {
+        Err(ListenError::Bind { address, reason }) if is_activated && reason.kind() == ErrorKind::PermissionDenied => {
+            tracing::warn!(%reason, "HTTP/3 is off: add ListenDatagram={address} to isochrone.socket, or set `proxy.http3 = false`");
+            Ok(None)
+        }
+        started => started.map(Some).context("proxy.listen over UDP, for HTTP/3 (`proxy.http3 = false` does without)"),
     }
 }
 

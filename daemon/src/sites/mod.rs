@@ -6,6 +6,7 @@
 //!   admin listener ── sites, why, purge, warm, /compat ──> SiteOperator
 //! ```
 
+mod inherited;
 mod listen;
 mod operator;
 mod origin_hook;

@@ -89,6 +89,7 @@ spec:
   ports:
     - {name: tcp, port: 443}
     - {name: quic, port: 443, protocol: UDP}
+    - {name: plain, port: 80}
 ---
 # Source: isochrone/templates/statefulset.yaml
 apiVersion: apps/v1
@@ -147,6 +148,7 @@ spec:
             - --set=http.listen=0.0.0.0:8080
             - --set=survey.public_url=https://api.eu.example.net:8080
             - --set=proxy.listen=0.0.0.0:443
+            - --set=proxy.plain_listen=0.0.0.0:80
             - --set=http.tls.cert=/etc/isochrone/http/tls.crt
             - --set=http.tls.key=/etc/isochrone/http/tls.key
             - --set=proxy.tls.cert=/etc/isochrone/proxy/tls.crt
@@ -167,11 +169,15 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/isochrone}
             - {name: settings, mountPath: /etc/isochrone/settings}
+            - {name: cache, mountPath: /var/cache/isochrone}
+            - {name: logs, mountPath: /var/log/isochrone}
             - {name: http, mountPath: /etc/isochrone/http}
             - {name: peer, mountPath: /etc/isochrone/peer}
             - {name: proxy, mountPath: /etc/isochrone/proxy}
       volumes:
         - {name: settings, configMap: {name: edge}}
+        - {name: cache, emptyDir: {}}
+        - {name: logs, emptyDir: {}}
         - {name: http, secret: {secretName: "api-tls", defaultMode: 0440}}
         - {name: peer, secret: {secretName: "eu-west-peer", defaultMode: 0440}}
         - {name: proxy, secret: {secretName: "site-tls", defaultMode: 0440}}

@@ -33,10 +33,12 @@ http:
   tlsSecret: ""
   service: {type: ClusterIP, annotations: {}}
 
-# The caching proxy, on port 80 of its Service, or on 443 with a tlsSecret.
+# The caching proxy, on port 80 of its Service, and on 443 with a tlsSecret.
 proxy:
   enabled: false
   tlsSecret: ""
+  # With a tlsSecret: false closes port 80. While it is open, sites are served over plain HTTP unless a rule redirects to HTTPS.
+  plainHttp: true
   service: {type: LoadBalancer, annotations: {}}
 
 # Further settings, as the text of a node file. The values above override it.

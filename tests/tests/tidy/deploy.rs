@@ -108,6 +108,36 @@ fn the_unit_says_what_the_daemon_does() {
     assert!(read("deploy/systemd/isochrone.tmpfiles").lines().any(|line| line.starts_with("d /etc/isochrone 0750 root isochrone")));
 }
 
+/// The directories that the example node file suggests for the disk tier and the access log.
+fn example_directories() -> Vec<String> {
+    let example = read("config/isochrone.example.toml");
+    let value = |key: &str| example.lines().find_map(|line| line.strip_prefix(key)?.strip_suffix('"')).expect("an example");
+    vec![value("#disk_dir = \"").to_owned(), value("#file = \"").rsplit_once('/').expect("a directory").0.to_owned()]
+}
+
+#[test]
+fn the_examples_directories_are_writable_in_the_unit_the_image_and_the_chart() {
+    let unit = read(UNIT);
+    let bases = [("CacheDirectory", "/var/cache"), ("LogsDirectory", "/var/log")];
+    let writable = bases.map(|(key, base)| format!("{base}/{}", unit_values(&unit, key).concat()));
+    for directory in example_directories() {
+        assert!(writable.contains(&directory), "{directory} is read-only under ProtectSystem=strict");
+        assert!(read("deploy/container/lay-out").contains(&format!("\"$image{directory}\"")), "{directory} is not in the image");
+        assert!(read("deploy/helm/golden/edge.yaml").contains(&format!("mountPath: {directory}}}")), "{directory} is not mounted");
+    }
+}
+
+#[test]
+fn the_socket_unit_and_the_chart_open_http_https_and_http3() {
+    let unit = read("deploy/systemd/isochrone.socket");
+    assert_eq!(unit_values(&unit, "ListenStream"), ["0.0.0.0:443", "0.0.0.0:80"]);
+    assert_eq!(unit_values(&unit, "ListenDatagram"), ["0.0.0.0:443"]);
+    let render = read("deploy/helm/golden/edge.yaml");
+    for expected in ["port: 80}", "port: 443}", "port: 443, protocol: UDP}", "--set=proxy.plain_listen=0.0.0.0:80"] {
+        assert!(render.contains(expected), "{expected}");
+    }
+}
+
 // --- container -------------------------------------------------------------------------------------------------------
 
 const INSTRUCTIONS: &[&str] =

@@ -31,7 +31,7 @@ const FORM: &str =
     r#"{"steps": [{"do": {"put": {"ns": "strong", "key": "a", "text": "..."}}, "undo": {"delete": {"ns": "strong", "key": "a"}}}]}"#;
 
 /// Sagas on a page when the client names no limit, and at most: each is read by itself.
-const PAGE: (usize, usize) = (100, 1000);
+pub(crate) const PAGE: (usize, usize) = (100, 1000);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use h3::error::Code;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Endpoint, EndpointConfig, IdleTimeout, Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -71,11 +71,22 @@ impl Http3Listener {
     /// # Errors
     /// [`ListenError`] when the address cannot be had over UDP; nothing is left open.
     pub fn start<T: TlsInForce>(options: Http3Options<T>, answerer: impl Http3Answerer) -> Result<Self, ListenError> {
-        let bind = |reason: io::Error| match reason.kind() {
+        let socket = listen(options.address).map_err(|reason| match reason.kind() {
             io::ErrorKind::AddrInUse => ListenError::InUse(options.address),
             _ => ListenError::Bind { address: options.address, reason },
-        };
-        let socket = listen(options.address).map_err(bind)?;
+        })?;
+        Self::start_on(socket, options, answerer)
+    }
+
+    /// Starts to listen on a socket that is bound already, such as one from systemd.
+    ///
+    /// # Errors
+    /// [`ListenError`] if the socket cannot be used.
+    pub fn start_on<T: TlsInForce>(socket: UdpSocket, options: Http3Options<T>, answerer: impl Http3Answerer) -> Result<Self, ListenError> {
+        let bind = |reason: io::Error| ListenError::Bind { address: options.address, reason };
+        let _ = SockRef::from(&socket).set_recv_buffer_size(SOCKET_BYTES);
+        let _ = SockRef::from(&socket).set_send_buffer_size(SOCKET_BYTES);
+        socket.set_nonblocking(true).map_err(bind)?;
         let address = socket.local_addr().map_err(bind)?;
         let transport = transport(&options.limits, answerer.upload_window_bytes());
         let certificate = QuicCertificate::new(options.tls, transport).map_err(|error| bind(io::Error::other(error)))?;
@@ -133,9 +144,6 @@ impl Http3Listener {
 
 fn listen(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
-    let _ = socket.set_send_buffer_size(SOCKET_BYTES);
-    socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     Ok(socket.into())
 }

@@ -1,9 +1,12 @@
 //! What the program tells those who run it: the real one, against daemons that do as they are told, and as a daemon that never finds its cluster.
 
+mod dead_client;
 mod fake_daemon;
 mod faulty_store;
 mod lone_daemon;
+mod openapi;
 mod proxy_limits;
+mod startup;
 mod ways_in;
 
 use std::os::unix::net::UnixDatagram;

@@ -33,5 +33,8 @@ spec:
     {{- if $tls }}
     - {name: quic, port: {{ $port }}, protocol: UDP}
     {{- end }}
+    {{- if and $tls (eq $name "proxy") $.Values.proxy.plainHttp }}
+    - {name: plain, port: 80}
+    {{- end }}
   {{- end }}
 {{- end }}

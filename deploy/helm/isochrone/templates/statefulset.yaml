@@ -70,6 +70,9 @@ spec:
             {{- end }}
             {{- if .Values.proxy.enabled }}
             - --set=proxy.listen=0.0.0.0:{{ hasKey $tls "proxy" | ternary 443 80 }}
+            {{- if and (hasKey $tls "proxy") .Values.proxy.plainHttp }}
+            - --set=proxy.plain_listen=0.0.0.0:80
+            {{- end }}
             {{- end }}
             {{- range $name, $_ := $tls }}
             - --set={{ $name }}.tls.cert=/etc/isochrone/{{ $name }}/tls.crt
@@ -88,11 +91,19 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/isochrone}
             - {name: settings, mountPath: /etc/isochrone/settings}
+            {{- if .Values.proxy.enabled }}
+            - {name: cache, mountPath: /var/cache/isochrone}
+            - {name: logs, mountPath: /var/log/isochrone}
+            {{- end }}
             {{- range $name, $_ := $secrets }}
             - {name: {{ $name }}, mountPath: /etc/isochrone/{{ $name }}}
             {{- end }}
       volumes:
         - {name: settings, configMap: {name: {{ .Release.Name }}}}
+        {{- if .Values.proxy.enabled }}
+        - {name: cache, emptyDir: {}}
+        - {name: logs, emptyDir: {}}
+        {{- end }}
         {{- range $name, $secret := $secrets }}
         - {name: {{ $name }}, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
         {{- end }}
