@@ -3,6 +3,22 @@ rule_files: [alerts.yaml]
 tests:
   - interval: 1m
     input_series:
+      - {series: 'isochrone_backup_last_success_timestamp_seconds{instance="healthy"}', values: 1+60x2900}
+      - {series: 'isochrone_backup_stale_after_seconds{instance="healthy"}', values: 600+0x2900}
+      - {series: 'isochrone_backup_last_success_timestamp_seconds{instance="failing"}', values: 1+0x2900}
+      - {series: 'isochrone_backup_stale_after_seconds{instance="failing"}', values: 600+0x2900}
+      - {series: 'isochrone_backup_last_success_timestamp_seconds{instance="never"}', values: 0+0x2900}
+      - {series: 'isochrone_backup_stale_after_seconds{instance="never"}', values: 0+0x2900}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneBackupStale", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+      - expr: count by (instance) (ALERTS{alertname="IsochroneBackupMissing", alertstate="firing"})
+        eval_time: 2890m
+        exp_samples: [{labels: '{instance="never"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'up{instance="healthy", job="isochrone"}', values: 1+0x40}
       - {series: 'up{instance="failing", job="isochrone"}', values: 0+0x40}
     promql_expr_test:

@@ -79,6 +79,22 @@ groups:
           summary: Writes are refused for lack of room.
           description: Delete keys, or raise the budget that the 507 answers name.
 
+      - alert: IsochroneBackupStale
+        expr: time() - isochrone_backup_last_success_timestamp_seconds > (isochrone_backup_stale_after_seconds > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The last backup is older than its --stale-after.
+          description: Check the job that runs isochrone backup, for example with journalctl -u isochrone-backup.
+
+      - alert: IsochroneBackupMissing
+        expr: isochrone_backup_last_success_timestamp_seconds == 0
+        for: 2d
+        labels: {severity: warning}
+        annotations:
+          summary: This cluster has never been backed up.
+          description: Enable isochrone-backup.timer on one machine. If the cluster needs no backups, remove this rule.
+
       - alert: IsochroneDiskFailing
         expr: increase(isochrone_store_corrupt_total[1h]) > 0 or isochrone_strong_store_failed == 1
         labels: {severity: critical}

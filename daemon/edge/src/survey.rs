@@ -72,6 +72,11 @@ pub trait ClusterSurvey: Send + Sync + 'static {
     /// All regions, from memory.
     fn regions(&self) -> RegionList;
 
+    /// The cluster's id, and the ids of the clusters whose data it has taken over. `None` while they are unknown.
+    fn cluster_ids(&self) -> Option<(String, Vec<String>)> {
+        None
+    }
+
     /// Asks every daemon for its report, with the figures that are newer than `since`, in seconds since 1970.
     fn reports(&self, since: u64) -> BoxFuture<'_, Value>;
 
@@ -89,7 +94,13 @@ impl SurveyRoutes {
     }
 
     pub(crate) fn regions(&self) -> Result<Response<ResponseBody>, ApiProblem> {
-        Ok(uncached(&json!(self.survey()?.regions())))
+        let survey = self.survey()?;
+        let mut document = json!(survey.regions());
+        if let Some((id, predecessors)) = survey.cluster_ids() {
+            document["cluster_id"] = id.into();
+            document["predecessor_ids"] = predecessors.into();
+        }
+        Ok(uncached(&document))
     }
 
     pub(crate) fn health(&self, query: &QueryParameters) -> Result<Response<ResponseBody>, ApiProblem> {
@@ -126,5 +137,6 @@ pub(crate) fn regions_schema() -> Value {
     let list = |properties: Value| json!({ "type": "array", "items": { "type": "object", "properties": properties } });
     let daemons = list(json!({ "url": { "type": ["string", "null"] }, "state": state, "requests_per_second": number }));
     let regions = list(json!({ "name": text, "state": state, "round_trip_ms": number, "daemons": daemons }));
-    json!({ "type": "object", "required": ["here", "regions"], "properties": { "here": text, "regions": regions } })
+    let properties = json!({ "here": text, "regions": regions, "cluster_id": text, "predecessor_ids": { "type": "array", "items": text } });
+    json!({ "type": "object", "required": ["here", "regions"], "properties": properties })
 }

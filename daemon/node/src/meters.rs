@@ -9,6 +9,8 @@ pub fn describe() {
     super::strong::describe();
     super::watch::describe();
     describe_gauge!("isochrone_build_info", "Always 1; the version is a label");
+    describe_gauge!("isochrone_backup_last_success_timestamp_seconds", Unit::Seconds, "Time of the cluster's last backup; 0 for none");
+    describe_gauge!("isochrone_backup_stale_after_seconds", Unit::Seconds, "Age from which the last backup is stale; 0 for never");
     describe_counter!("isochrone_node_refused_total", "Writes refused before anything was done, by reason");
     describe_counter!("isochrone_node_feed_sent_entries_total", "Records sent to replicas");
     describe_counter!("isochrone_node_feed_refused_total", "Batches from peers that were not taken, by reason; the peer keeps them");

@@ -55,6 +55,20 @@ pub(crate) struct DaemonReport {
     pub(crate) hot_keys: Vec<HotKeyRate>,
     pub(crate) machine: Option<MachineFacts>,
     pub(crate) knocks: Vec<PortKnock>,
+    /// `None` from an older release, and before the daemon has joined.
+    pub(crate) backup: Option<LastBackup>,
+}
+
+/// The cluster's last backup.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LastBackup {
+    /// In seconds since 1970. `None` if none is recorded.
+    pub(crate) at: Option<u64>,
+    /// The age in seconds from which it is stale. 0 for never.
+    pub(crate) stale_after: u64,
+    /// Whether it was limited to some namespaces.
+    pub(crate) is_partial: bool,
 }
 
 /// What all daemons of a cluster come to agree on.

@@ -10,6 +10,7 @@
 //!
 //! It lies beside the node because it measures the real machine. No read or write of data depends on it.
 
+mod backups;
 mod certificates;
 mod concerns;
 mod hot_keys;
@@ -105,6 +106,7 @@ impl DaemonSurvey {
         tokio::spawn(Arc::clone(&survey).keep_figures());
         tokio::spawn(Arc::clone(&survey).keep_briefs());
         tokio::spawn(Arc::clone(&survey).monitor_renewal());
+        tokio::spawn(Arc::clone(&survey).keep_history());
         survey
     }
 
@@ -146,9 +148,17 @@ impl DaemonSurvey {
         lock(&self.hot_keys).add(node.take_key_sample(), took);
         let certificates = certificates::in_files(settings);
         let renewal = self.renewal_fault().map(|fault| HealthSummary { level: HealthLevel::Warn, sentence: fault.to_owned() });
-        node.set_concern(concerns::worst(&point, &sites, &certificates, now).or(renewal));
+        node.set_concern(concerns::worst(&point, &sites, &certificates, now).or(renewal).or_else(|| backups::last(node)?.concern(now)));
         self.record_renewal_metrics();
         *lock(&self.certificates) = certificates;
+    }
+
+    /// Brings the cluster's history to members that were absent when it changed.
+    async fn keep_history(self: Arc<Self>) {
+        for round in 0..usize::MAX {
+            self.sources.node.gossip_cluster_history(round).await;
+            sleep(self.sources.settings.survey.interval.duration()).await;
+        }
     }
 
     async fn keep_briefs(self: Arc<Self>) {
@@ -205,6 +215,10 @@ impl ClusterSurvey for DaemonSurvey {
     fn regions(&self) -> RegionList {
         let own = self.brief();
         regions::list(&self.sources.node, &own, &lock(&self.briefs))
+    }
+
+    fn cluster_ids(&self) -> Option<(String, Vec<String>)> {
+        self.sources.node.cluster_history().map(|history| (history.id.to_string(), history.predecessor_ids().into_iter().collect()))
     }
 
     fn reports(&self, since: u64) -> BoxFuture<'_, Value> {

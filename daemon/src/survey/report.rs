@@ -56,6 +56,7 @@ impl DaemonSurvey {
                 epochs: [status.placement.epoch_eventual, status.placement.epoch_strong],
             },
             links: self.links(),
+            backup: super::backups::last(node),
             certificates,
             renewal_fault: self.renewal_fault().map(str::to_owned),
             is_renewal_overdue: self.is_renewal_overdue(),

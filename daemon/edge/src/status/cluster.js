@@ -94,6 +94,12 @@ function renewalItem(all) {
     : count("not_delegated") ? [tag("manual", ""), "not delegated to the cluster"] : [tag("unknown", ""), "not reported by every member"];
   return item(mark, "Renewal", text);
 }
+function showBackup(all, now) {
+  const last = all.map(d => d.report?.backup).filter(b => b?.at).sort((a, b) => b.at - a.at)[0];
+  if (!last) return at("backup").replaceChildren(item(tag("none", ""), "Last backup", "none is recorded"));
+  const age = Math.max(0, now - last.at), isStale = last.stale_after > 0 && age > last.stale_after;
+  at("backup").replaceChildren(item(tag(time(1000 * age) + " ago", isStale ? "warn" : "good"), "Last backup", new Date(1000 * last.at).toLocaleString() + (last.is_partial ? ", some namespaces only" : "")));
+}
 function showCluster(answer, since, status) {
   at("main").classList.toggle("alone", !answer);
   if (!answer) return;
@@ -105,4 +111,5 @@ function showCluster(answer, since, status) {
   showHotKeys(all);
   showCertificates(all, answer.now);
   at("certificates").prepend(renewalItem(all));
+  showBackup(all, answer.now);
 }

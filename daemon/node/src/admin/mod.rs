@@ -1,5 +1,6 @@
 //! The operators' way in: each request goes to the part that answers it.
 
+mod history;
 pub(crate) mod lifecycle;
 mod survey;
 

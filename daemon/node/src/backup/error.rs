@@ -3,7 +3,7 @@
 use isochrone_edge::{OperatorRefusal, Refusal};
 use isochrone_gossip::CallError;
 use isochrone_ident::{Key, Namespace, NodeId, Slot};
-use isochrone_store::ReadError;
+use isochrone_store::{ReadError, WriteError};
 
 use crate::wire::error::ExchangeError;
 
@@ -18,6 +18,8 @@ pub(crate) enum BackupError {
     Peer(NodeId, CallError),
     #[error(transparent)]
     Store(#[from] ReadError),
+    #[error("cannot store the cluster's history: {0}")]
+    History(#[from] WriteError),
     #[error("a record fails its checksum: the daemon's log names it, and `isochrone repair` or a new write mends it")]
     Corrupt,
     #[error("too few replicas of slot {0} answer; `isochrone members` shows who is down, and daemons of the first release take no part")]

@@ -5,6 +5,7 @@
 //!           ──Survey───> moment ══> every member: have all eventual writes arrived?
 //!           ──Read─────> page   ══> scan: a quorum's images, or the nearest eventual replica ──> entries
 //!           ──Write────> write_strong, write_eventual
+//!           ──Record───> history ══> every member: the last backup, and the clusters that were restored here
 //! ```
 //!
 //! # The rules
@@ -20,6 +21,7 @@
 mod changes;
 mod entry;
 mod error;
+mod history;
 mod images;
 mod moment;
 mod page;
@@ -43,6 +45,7 @@ use isochrone_store::Store;
 
 pub use entry::{BackupEntry, EntryPlace, SavedContent, SavedValue};
 use error::BackupError;
+pub use history::{BackupRecord, ClusterHistory, ClusterId, RestoreRecord};
 use peers::BackupAsk;
 pub use steps::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, PageSource, StrongCut};
 
@@ -74,12 +77,15 @@ pub(crate) struct BackupState {
     images: Arc<images::HeldImages>,
     /// Held from reading a counter to committing the difference, so that a repeated step does not add it twice.
     typed_turn: tokio::sync::Mutex<()>,
+    /// Held from reading the history to committing it.
+    history_turn: tokio::sync::Mutex<()>,
 }
 
 /// What backups read of a node.
 struct BackupContext<'a> {
     me: Member,
     cluster: &'a ClusterName,
+    cluster_id: ClusterId,
     options: &'a NodeOptions,
     wall: &'a WallClock,
     mesh: &'a Mesh,
@@ -95,6 +101,7 @@ fn for_reading(context: &BackupService) -> BackupContext<'_> {
     BackupContext {
         me: Member { node: context.local.me.node, store: context.local.me.store },
         cluster: &context.local.cluster,
+        cluster_id: ClusterId(context.local.council.state().council.0),
         options: &context.local.options,
         wall: &context.local.environment.wall,
         mesh: &context.local.mesh,
@@ -112,6 +119,20 @@ pub(crate) async fn answer_peer(context: &BackupService, body: &isochrone_gossip
     for_reading(context).answer(&crate::wire::read(body)?).await
 }
 
+/// This member's copy of the cluster's history.
+pub(crate) fn history(context: &BackupService) -> Result<ClusterHistory, BackupError> {
+    for_reading(context).history()
+}
+
+/// Exchanges the history with one reachable peer. Peers take turns by `round`.
+pub(crate) async fn gossip_history(context: &BackupService, round: usize) -> Result<(), BackupError> {
+    let cx = for_reading(context);
+    let mut peers = cx.reachable();
+    peers.retain(|node| *node != cx.me.node);
+    let peer = round.checked_rem(peers.len()).map(|at| peers[at]);
+    cx.exchange_history(peer.as_slice()).await.map(drop)
+}
+
 /// Takes a command's step.
 pub(crate) async fn take_step(context: &Arc<BackupService>, body: &[u8]) -> Result<Bytes, BackupError> {
     let cx = &for_reading(context);
@@ -123,6 +144,10 @@ pub(crate) async fn take_step(context: &Arc<BackupService>, body: &[u8]) -> Resu
         BackupStep::Release(cut) => drop(cx.ask_each::<()>(&cut.nodes, &BackupAsk::Release(cut.id)).await),
         BackupStep::Write(ns, entries) => write(context, ns, entries).await?,
         BackupStep::Raise(floor) => moment::raise(cx, floor).await?,
+        // A store that cannot be written any more must still be backed up.
+        BackupStep::History => return Ok(encode(&cx.exchange_history(&cx.reachable()).await.or_else(|_| cx.history())?)),
+        BackupStep::RecordBackup(backup) => cx.record(|history| history.add_backup(backup)).await?,
+        BackupStep::RecordRestore(restore) => cx.record(|history| history.restores.extend([restore])).await?,
     }
     Ok(Bytes::new())
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::images::HeldImage;
 use super::scan::{self, SlotScan};
-use super::{BackupContext, BackupError, EntryPlace};
+use super::{BackupContext, BackupError, ClusterHistory, EntryPlace};
 use crate::wire::{self, encode};
 
 /// No command pauses strong writes for longer.
@@ -42,6 +42,8 @@ pub(super) enum BackupAsk {
         floor: u64,
         phases: u64,
     },
+    /// Merges the sender's history, and returns the result. Older releases refuse it.
+    History(ClusterHistory),
 }
 
 impl BackupContext<'_> {
@@ -78,6 +80,7 @@ impl BackupContext<'_> {
             BackupAsk::Image { cut, phases } => return Ok(encode(&self.take_image(cut, phases)?)),
             BackupAsk::Scan(ref asked) => return Ok(encode(&scan::scan(self, asked).await?)),
             BackupAsk::Look(cut, ref ns, ref place) => return Ok(encode(&scan::look(self, cut, ns, place)?)),
+            BackupAsk::History(ref other) => return Ok(encode(&self.update_history(|own| own.merge(other.clone())).await?)),
             BackupAsk::Pause { cut, longest } => {
                 self.strong.pause_for(cut, longest.min(PAUSE_MAX)).then_some(()).ok_or(BackupError::NoCut)?
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use isochrone_ident::{ClusterName, Namespace, NodeId, StoreId, WallMicros};
 use serde::{Deserialize, Serialize};
 
-use super::{BackupEntry, EntryPlace};
+use super::{BackupEntry, BackupRecord, EntryPlace, RestoreRecord};
 
 /// An image that nobody has asked to keep for so long is dropped: its command has died.
 pub const IMAGE_LEASE: Duration = Duration::from_secs(60);
@@ -27,6 +27,12 @@ pub enum BackupStep {
     Write(Namespace, Vec<BackupEntry>),
     /// Has all later revisions and fencing tokens exceed this number (B4).
     Raise(u64),
+    /// Returns the [`ClusterHistory`](super::ClusterHistory), merged from all reachable members.
+    History,
+    /// Records a completed backup in the history.
+    RecordBackup(BackupRecord),
+    /// Records a completed restore in the history.
+    RecordRestore(RestoreRecord),
 }
 
 /// The cluster as a daemon finds it.

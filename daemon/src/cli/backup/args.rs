@@ -33,6 +33,12 @@ pub(crate) struct BackupArgs {
     /// Bytes of keys and values to read a second; 0 for no limit.
     #[arg(long, default_value = "16MiB", value_parser = rate)]
     pub(super) rate: u64,
+    /// Have the cluster warn if no newer backup is made within this time; 0s for never.
+    #[arg(long, default_value = "48h", value_parser = units::duration)]
+    pub(super) stale_after: Duration,
+    /// Let the cluster with this id write to a location that holds another cluster's backups.
+    #[arg(long, value_name = "ID")]
+    pub(super) accept_cluster: Option<String>,
     #[command(flatten)]
     pub(super) bucket: BucketArgs,
     #[command(flatten)]
@@ -49,13 +55,40 @@ pub(super) enum BackupCommand {
     /// Print a backup's cluster file.
     ClusterFile(ChosenBackup),
     /// Delete older backups, and the files that no other one needs.
-    Prune {
-        #[command(flatten)]
-        location: LocationArgs,
-        /// How many of the newest stay.
-        #[arg(long)]
-        keep: NonZeroUsize,
-    },
+    Prune(PruneArgs),
+}
+
+/// `isochrone backup prune`.
+#[derive(Debug, Args)]
+pub(super) struct PruneArgs {
+    #[command(flatten)]
+    pub(super) location: LocationArgs,
+    #[command(flatten)]
+    pub(super) retention: RetentionArgs,
+    /// Show what would be deleted, and delete nothing.
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// In a bucket, a run without a manifest counts as failed once it has written nothing for this long.
+    #[arg(long, default_value = "24h", value_parser = units::duration)]
+    pub(super) abandoned_after: Duration,
+}
+
+/// Which backups stay: all that any of these rules keeps.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(super) struct RetentionArgs {
+    /// Keep the newest N backups.
+    #[arg(long, value_name = "N")]
+    pub(super) keep: Option<NonZeroUsize>,
+    /// Keep the newest backup of each of the last N days (UTC) that have one.
+    #[arg(long, value_name = "N")]
+    pub(super) keep_daily: Option<NonZeroUsize>,
+    /// Keep the newest backup of each of the last N weeks that have one.
+    #[arg(long, value_name = "N")]
+    pub(super) keep_weekly: Option<NonZeroUsize>,
+    /// Keep the newest backup of each of the last N months that have one.
+    #[arg(long, value_name = "N")]
+    pub(super) keep_monthly: Option<NonZeroUsize>,
 }
 
 /// `isochrone restore`.
@@ -72,6 +105,12 @@ pub(crate) struct RestoreArgs {
     /// Overwrite keys that differ from the backup, and delete those that it lacks.
     #[arg(long)]
     pub(super) replace: bool,
+    /// Do not ask before --replace deletes or overwrites keys. Without a terminal it never asks.
+    #[arg(long)]
+    pub(super) yes: bool,
+    /// Restore the intact blocks of a damaged backup, and exit with 7.
+    #[arg(long)]
+    pub(super) skip_damaged: bool,
     /// Write only the keys that the cluster lacks.
     #[arg(long, conflicts_with = "replace")]
     pub(super) missing_only: bool,

@@ -1,18 +1,93 @@
-//! Sets up the client of an S3-compatible store.
+//! The client of an S3-compatible store.
 
+use std::cell::Cell;
+use std::error::Error;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
-use object_store::{ClientConfigKey, RetryConfig};
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
+use object_store::client::{HttpError, HttpErrorKind};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 
 use super::args::BucketArgs;
 use crate::cli::failure::{CommandFailure, ExitReason};
 
-/// How long one request is repeated.
+/// How long the library retries a request that fails.
 const RETRIED_FOR: Duration = Duration::from_secs(30);
+/// How often an operation that times out is tried. The library cannot do that: one timeout uses up its time for retries.
+const TIMEOUT_ATTEMPTS: usize = 4;
+
+/// The objects under one prefix.
+pub(super) struct BackupBucket {
+    /// Sends no checksum, unless `AWS_CHECKSUM_ALGORITHM` names one.
+    store: PrefixStore<AmazonS3>,
+    /// Sends a checksum with each upload. Object Lock requires one, and some S3-compatible servers reject it.
+    checksummed: PrefixStore<AmazonS3>,
+    sends_checksums: Cell<bool>,
+}
+
+impl BackupBucket {
+    pub(super) fn open(builder: AmazonS3Builder, name: &str, prefix: Path, args: &BucketArgs) -> Result<Self, CommandFailure> {
+        let sends_checksums = Cell::new(builder.get_config_value(&Setting::Checksum).is_none());
+        let checksummed = PrefixStore::new(client(builder.clone().with_checksum_algorithm(Checksum::SHA256), name, args)?, prefix.clone());
+        Ok(Self { store: PrefixStore::new(client(builder, name, args)?, prefix), checksummed, sends_checksums })
+    }
+
+    pub(super) async fn read(&self, name: &str) -> object_store::Result<Bytes> {
+        retry_timeouts(|| async { self.store.get(&name.into()).await?.bytes().await }).await
+    }
+
+    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> object_store::Result<()> {
+        let path = Path::from(name);
+        if self.sends_checksums.get() {
+            match retry_timeouts(|| self.checksummed.put(&path, bytes.clone().into())).await {
+                Err(error) if may_reject_checksums(&error) => {}
+                result => return result.map(drop),
+            }
+        }
+        retry_timeouts(|| self.store.put(&path, bytes.clone().into())).await?;
+        self.sends_checksums.set(false);
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, name: &str) -> object_store::Result<()> {
+        let path = Path::from(name);
+        retry_timeouts(|| self.store.delete(&path)).await
+    }
+
+    pub(super) async fn list(&self, folder: &str) -> object_store::Result<Vec<ObjectMeta>> {
+        retry_timeouts(|| self.store.list(Some(&folder.into())).try_collect()).await
+    }
+}
+
+/// The library reports the status only as text.
+fn may_reject_checksums(error: &object_store::Error) -> bool {
+    let text = error.to_string();
+    text.contains("400 Bad Request") || text.contains("501 Not Implemented")
+}
+
+fn is_timeout(error: &(dyn Error + 'static)) -> bool {
+    error.downcast_ref::<HttpError>().is_some_and(|error| error.kind() == HttpErrorKind::Timeout)
+        || error.downcast_ref::<reqwest::Error>().is_some_and(reqwest::Error::is_timeout)
+        || error.source().is_some_and(is_timeout)
+}
+
+/// Every operation is idempotent, because a name is only ever written with one content.
+async fn retry_timeouts<T, F: Future<Output = object_store::Result<T>>>(operation: impl Fn() -> F) -> object_store::Result<T> {
+    for _ in 1..TIMEOUT_ATTEMPTS {
+        match operation().await {
+            Err(error) if is_timeout(&error) => {}
+            result => return result,
+        }
+    }
+    operation().await
+}
 
 /// Sends nothing yet. Left to itself the library would turn to Amazon and to the cloud's metadata service: both have to be asked for.
-pub(super) fn client(mut builder: AmazonS3Builder, name: &str, args: &BucketArgs) -> Result<AmazonS3, CommandFailure> {
+fn client(mut builder: AmazonS3Builder, name: &str, args: &BucketArgs) -> Result<AmazonS3, CommandFailure> {
     let wrong = |detail: String| CommandFailure::new(ExitReason::Usage, format!("cannot use the bucket {name:?}"), detail);
     let set = |key| builder.get_config_value(&key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {

@@ -1,23 +1,26 @@
 //! Makes a backup.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use isochrone_config::Mode;
 use isochrone_ident::Namespace;
-use isochrone_node::backup::{BackupEntry, ClusterSurvey, PageSource};
+use isochrone_node::backup::{BackupEntry, BackupRecord, BackupStep, ClusterSurvey, PageSource};
 use isochrone_quorum::{SagaId, locks_namespace, sagas_namespace};
 
 use super::args::BackupArgs;
+use super::catalog;
 use super::cluster_file::{chosen, modes};
-use super::daemon::{BackupDaemon, eventual_source, lag_cause};
+use super::daemon::{BackupDaemon, KeptCut, eventual_source, lag_cause, outcome};
+use super::identity::{ClusterIdentity, LiveCluster};
 use super::layers::{self, LayerWriter};
+use super::list::summary_text;
 use super::location::BackupLocation;
-use super::manifest::{self, BackupManifest, SavedNamespace};
+use super::manifest::{BackupManifest, ManifestExtension, SavedNamespace};
 use super::pace::KeyPace;
-use super::upkeep::summary_text;
+use super::run_lock::RunLock;
 use crate::cli::args::OutputFormat;
 use crate::cli::failure::{CommandFailure, ExitReason};
-use crate::cli::output::show;
+use crate::cli::output::{show, tell};
 
 /// A backup under way.
 struct BackupRun<'a> {
@@ -34,67 +37,120 @@ struct BackupRun<'a> {
 pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let location = &BackupLocation::open(args.to.as_deref().expect("required without a subcommand"), &args.bucket)?;
     let (daemon, first) = BackupDaemon::connect(&args.daemon).await?;
+    let cluster = daemon.identify(&first).await?;
     let wanted = chosen(modes(&first.cluster_file)?, &args.namespaces, "the cluster")?;
-    let only = args.namespaces.iter().cloned().collect();
-    let base = base(location, &first, &only, args.full).await?;
+    let ids = catalog::ids(location).await?;
+    let base = base(location, &ids, &cluster, args).await?;
     let cut = if wanted.values().any(|mode| *mode == Mode::Strong) { Some(daemon.cut().await?) } else { None };
     let at = cut.as_ref().map_or(first.at, |cut| cut.source().at);
-    let id = manifest::new_id(at);
+    let id = catalog::new_id(at, ids.last().map(String::as_str));
+    let lock = match RunLock::take(location, &id) {
+        Ok(lock) => lock,
+        Err(failure) => {
+            daemon.release(cut).await;
+            return Err(failure);
+        }
+    };
     let mut run =
         BackupRun { args, daemon: &daemon, location, wanted, base, writer: LayerWriter::new(location, &id), saved: BTreeMap::new() };
-    // Strong keys first: their files grow for as long as the images are kept.
-    let sagas = if let Some(cut) = &cut { run.save_cut(cut.source()).await } else { Ok(Vec::new()) };
-    daemon.release(cut).await;
-    let sagas_under_way = sagas?;
-    let survey = if run.wanted.values().any(|mode| *mode == Mode::Eventual) { Some(daemon.survey().await?) } else { None };
-    if let Some(survey) = &survey {
-        run.save_all(Mode::Eventual, eventual_source(survey)).await?;
-    }
+    let (sagas_under_way, survey) = match run.save_keys(cut).await {
+        Ok(saved) => saved,
+        Err(failure) => {
+            run.writer.discard().await;
+            lock.release().await;
+            return Err(failure);
+        }
+    };
     let manifest = BackupManifest {
         id: id.clone(),
         at,
         cluster: first.cluster,
-        stores: first.stores.iter().map(ToString::to_string).collect(),
+        stores: cluster.identity.stores,
         cluster_file: first.cluster_file,
-        only,
+        only: args.namespaces.iter().cloned().collect(),
         lags_since: survey.as_ref().and_then(|survey| survey.lags_since),
         height: daemon.height.get(),
         sagas_under_way,
         namespaces: run.saved,
+        extension: ManifestExtension { cluster_id: cluster.identity.id },
     };
-    let there = location.list("data").await?;
-    if let Some(gone) = manifest.files().find(|file| !there.contains(&file.name)) {
-        return Err(CommandFailure::failed("no backup was made", format!("{} was deleted meanwhile", gone.name)));
-    }
+    // The files stay if this fails: a write that reports an error may still have stored the manifest.
     manifest.write(location).await?;
+    lock.release().await;
     show(format, &manifest.summary(), |summary| summary_text("made", summary))?;
+    let record = BackupRecord { at, stale_after: args.stale_after, is_partial: !manifest.only.is_empty() };
+    if cluster.history.is_some()
+        && let Err(failure) = outcome::<()>(daemon.begin(BackupStep::RecordBackup(record))).await
+    {
+        tell(&format!("warning: the backup is complete, but monitoring will not show it: {failure}"));
+    }
     manifest.lag_text().zip(survey).map_or(Ok(()), |(lag, survey)| {
         Err(CommandFailure::new(ExitReason::Partly, format!("the backup can be restored, but {lag}"), lag_cause(&survey)))
     })
 }
 
-/// What to build on. A location holds one series, so that its newest backup can stand for the others.
+/// What to build on.
 async fn base(
     location: &BackupLocation,
-    survey: &ClusterSurvey,
-    only: &BTreeSet<Namespace>,
-    is_full: bool,
+    ids: &[String],
+    cluster: &LiveCluster,
+    args: &BackupArgs,
 ) -> Result<BTreeMap<Namespace, SavedNamespace>, CommandFailure> {
-    let Some(id) = manifest::ids(location).await?.pop() else { return Ok(BTreeMap::new()) };
-    match BackupManifest::read(location, &id).await {
-        Ok(last) if last.cluster != survey.cluster || last.only != *only => {
-            let names: Vec<_> = last.only.iter().map(Namespace::as_str).collect();
-            let what = if names.is_empty() { "all namespaces".to_owned() } else { names.join(", ") };
-            let title = format!("{} holds other backups", location.root.display());
-            Err(CommandFailure::failed(title, format!("they are of {what} in cluster {}", last.cluster))
-                .advise("Give another directory or prefix."))
-        }
-        _ if is_full => Ok(BTreeMap::new()),
-        last => last.map(|last| last.namespaces).map_err(|failure| failure.advise("`backup --full` does not need it.")),
+    let Some(id) = ids.last() else { return Ok(BTreeMap::new()) };
+    if let Some(last) = catalog::newest_where(location, ids, |_| true).await? {
+        check_series(location, &last, cluster, args)?;
     }
+    if args.full {
+        return Ok(BTreeMap::new());
+    }
+    let last = BackupManifest::read(location, id).await;
+    last.map(|last| last.namespaces).map_err(|failure| failure.advise("`backup --full` does not need it."))
+}
+
+/// A location holds one series, so that its newest backup can stand for the others.
+fn check_series(location: &BackupLocation, last: &BackupManifest, cluster: &LiveCluster, args: &BackupArgs) -> Result<(), CommandFailure> {
+    let (root, own) = (location.root.display(), cluster.identity.id_text());
+    if last.only != args.namespaces.iter().cloned().collect() {
+        let names: Vec<_> = last.only.iter().map(Namespace::as_str).collect();
+        let what = if names.is_empty() { "all namespaces".to_owned() } else { names.join(", ") };
+        return Err(CommandFailure::failed(
+            format!("{root} holds other backups"),
+            format!("they are of {what} in cluster {}", last.cluster),
+        )
+        .advise("Give another directory or prefix."));
+    }
+    if cluster.continues(last) || args.accept_cluster.as_deref().map(str::trim) == Some(own) {
+        return Ok(());
+    }
+    let detail = format!(
+        "they are of {} with id {}, this cluster's id is {own}, and the two share no member",
+        last.cluster,
+        ClusterIdentity::of_backup(last).id_text()
+    );
+    Err(CommandFailure::failed(format!("{root} holds the backups of another cluster"), detail).advise(format!(
+        "If this cluster replaces that one, run `isochrone restore` first. Otherwise give another location, or --accept-cluster {own}."
+    )))
 }
 
 impl BackupRun<'_> {
+    /// Writes all data files. Returns the sagas that were in flight, and the survey if eventual keys were read.
+    async fn save_keys(&mut self, cut: Option<KeptCut>) -> Result<(Vec<String>, Option<ClusterSurvey>), CommandFailure> {
+        // Strong keys first: their files grow for as long as the images are kept.
+        let sagas = if let Some(cut) = &cut { self.save_cut(cut.source()).await } else { Ok(Vec::new()) };
+        self.daemon.release(cut).await;
+        let sagas = sagas?;
+        let survey = if self.wanted.values().any(|mode| *mode == Mode::Eventual) { Some(self.daemon.survey().await?) } else { None };
+        if let Some(survey) = &survey {
+            self.save_all(Mode::Eventual, eventual_source(survey)).await?;
+        }
+        let there = self.location.list("data").await?;
+        if let Some(gone) = self.saved.values().flat_map(|saved| saved.layers.iter().flatten()).find(|file| !there.contains_key(&file.name))
+        {
+            return Err(CommandFailure::failed("no backup was made", format!("{} was deleted meanwhile", gone.name)));
+        }
+        Ok((sagas, survey))
+    }
+
     /// Gives the sagas that were under way.
     async fn save_cut(&mut self, source: PageSource) -> Result<Vec<String>, CommandFailure> {
         self.save_all(Mode::Strong, source.clone()).await?;

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
 
 use super::args::StepArgs;
+use super::identity::LiveCluster;
 use super::runs::EntryRun;
 use crate::cli::args::DaemonAccess;
 use crate::cli::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
@@ -19,6 +20,9 @@ use crate::cli::failure::{CommandFailure, ExitReason};
 
 /// Steps that write are under way side by side.
 pub(super) const STEPS_AT_A_TIME: usize = 4;
+
+/// How a daemon refuses a step that its release does not have.
+const UNKNOWN_STEP: &str = "not a message of this version";
 
 /// The daemon at `--admin-url`.
 pub(super) struct BackupDaemon {
@@ -94,6 +98,14 @@ impl BackupDaemon {
 
     pub(super) fn begin<T: DeserializeOwned + Send + 'static>(&self, step: BackupStep) -> JoinHandle<Result<T, CommandFailure>> {
         tokio::spawn(take(self.client.clone(), step))
+    }
+
+    /// Asks which cluster this is.
+    pub(super) async fn identify(&self, survey: &ClusterSurvey) -> Result<LiveCluster, CommandFailure> {
+        match take(self.client.clone(), BackupStep::History).await {
+            Err(failure) if failure.detail.contains(UNKNOWN_STEP) => Ok(LiveCluster::new(survey, None)),
+            history => Ok(LiveCluster::new(survey, Some(history?))),
+        }
     }
 
     /// Waits for the eventual writes so far.

@@ -1,12 +1,10 @@
-//! The files of a layer: entries in postcard, one after the other, compressed by zstd.
-
-use std::io::{self, Write};
+//! The files of a layer: entries in postcard, one after the other, compressed in [blocks].
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use isochrone_node::backup::BackupEntry;
-use zstd::Encoder;
 
+use super::blocks;
 use super::location::BackupLocation;
 use super::manifest::{LayerFile, sha256};
 use super::runs::EntryRun;
@@ -14,35 +12,36 @@ use crate::cli::failure::CommandFailure;
 
 /// A file ends once its entries take about so much memory. A reader holds one file of each layer.
 const FILE_BYTES: usize = 4 << 20;
-const ZSTD_LEVEL: i32 = 1;
+/// A block ends once its entries take so many bytes before compression.
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// Writes the layers of one backup, one after the other.
 pub(super) struct LayerWriter<'a> {
     location: &'a BackupLocation,
     id: &'a str,
-    last_number: u64,
+    /// How many files have been written, or tried.
+    started: u64,
     files: Vec<LayerFile>,
-    /// The file in the making. It is compressed as it grows, which keeps no processor from clients for long.
-    open: Option<Encoder<'static, Vec<u8>>>,
+    /// The finished blocks of the current file.
+    file: Vec<u8>,
     /// The memory that a reader needs for it.
     read_bytes: usize,
-    encoded: Vec<u8>,
+    /// The entries of the current block.
+    block: Vec<u8>,
 }
 
 impl<'a> LayerWriter<'a> {
     pub(super) const fn new(location: &'a BackupLocation, id: &'a str) -> Self {
-        Self { location, id, last_number: 0, files: Vec::new(), open: None, read_bytes: 0, encoded: Vec::new() }
+        Self { location, id, started: 0, files: Vec::new(), file: Vec::new(), read_bytes: 0, block: Vec::new() }
     }
 
     pub(super) async fn push(&mut self, entry: &BackupEntry) -> Result<(), CommandFailure> {
-        self.encoded.clear();
-        postcard::to_io(entry, &mut self.encoded).expect("plain values always encode");
-        let open = match &mut self.open {
-            Some(open) => open,
-            none => none.insert(Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(|error| uncompressed(&error))?),
-        };
-        open.write_all(&self.encoded).map_err(|error| uncompressed(&error))?;
-        self.read_bytes += self.encoded.len() + size_of::<BackupEntry>();
+        let before = self.block.len();
+        postcard::to_io(entry, &mut self.block).expect("plain values always encode");
+        self.read_bytes += self.block.len() - before + size_of::<BackupEntry>();
+        if self.block.len() >= BLOCK_BYTES {
+            self.end_block()?;
+        }
         if self.read_bytes >= FILE_BYTES { self.end_file().await } else { Ok(()) }
     }
 
@@ -52,18 +51,39 @@ impl<'a> LayerWriter<'a> {
         Ok(Some(std::mem::take(&mut self.files)).filter(|files| !files.is_empty()))
     }
 
+    /// Deletes the files of a run that has failed. It stops at the first error, and leaves the rest to `prune`.
+    pub(super) async fn discard(&self) {
+        for number in 1..=self.started {
+            if self.location.delete(&self.name(number)).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn name(&self, number: u64) -> String {
+        format!("data/{}/{number:06}.zst", self.id)
+    }
+
+    fn end_block(&mut self) -> Result<(), CommandFailure> {
+        if !self.block.is_empty() {
+            let name = self.name(self.started + 1);
+            blocks::append(&mut self.file, &name, &self.block)
+                .map_err(|error| CommandFailure::failed("cannot compress", error.to_string()))?;
+            self.block.clear();
+        }
+        Ok(())
+    }
+
     async fn end_file(&mut self) -> Result<(), CommandFailure> {
-        let Some(open) = self.open.take() else { return Ok(()) };
-        let bytes = open.finish().map_err(|error| uncompressed(&error))?;
-        (self.read_bytes, self.last_number) = (0, self.last_number + 1);
-        let name = format!("data/{}/{:06}.zst", self.id, self.last_number);
-        self.files.push(LayerFile { name: name.clone(), bytes: bytes.len() as u64, sha256: sha256(&bytes) });
+        self.end_block()?;
+        if self.file.is_empty() {
+            return Ok(());
+        }
+        (self.read_bytes, self.started) = (0, self.started + 1);
+        let (name, bytes) = (self.name(self.started), std::mem::take(&mut self.file));
+        self.files.push(LayerFile { name: name.clone(), bytes: bytes.len() as u64, sha256: sha256(&bytes), is_damaged: false });
         self.location.write(&name, bytes).await
     }
-}
-
-fn uncompressed(error: &io::Error) -> CommandFailure {
-    CommandFailure::failed("cannot compress", error.to_string())
 }
 
 /// The keys that these layers leave.
@@ -80,11 +100,27 @@ pub(super) async fn checked(location: &BackupLocation, file: &LayerFile) -> Resu
         Ok(bytes) => location.damaged(&file.name, format!("it fails its checksum, and has {} of {} bytes", bytes.len(), file.bytes)),
         Err(failure) => failure,
     };
-    Err(failure.advise("`backup --full` makes a backup that does not need this file. An older one (--id) may not need it either."))
+    Err(failure.advise(
+        "`backup --full` makes a backup that does not need this file. An older one (--id) may not need it either. \
+         `restore --skip-damaged` restores the intact blocks.",
+    ))
 }
 
 async fn entries(location: &BackupLocation, file: &LayerFile) -> Result<Vec<BackupEntry>, CommandFailure> {
-    let encoded = zstd::decode_all(&checked(location, file).await?[..]).map_err(|error| location.damaged(&file.name, error.to_string()))?;
+    let bytes = checked(location, file).await?;
+    if !file.is_damaged {
+        return decode(location, file, &bytes);
+    }
+    let mut entries = Vec::new();
+    for frame in blocks::intact_frames(&bytes, &file.name, file.bytes).into_iter().flatten() {
+        entries.extend(decode(location, file, frame)?);
+    }
+    Ok(entries)
+}
+
+/// The entries in one or more zstd frames of a file.
+pub(super) fn decode(location: &BackupLocation, file: &LayerFile, frames: &[u8]) -> Result<Vec<BackupEntry>, CommandFailure> {
+    let encoded = zstd::decode_all(frames).map_err(|error| location.damaged(&file.name, error.to_string()))?;
     let (mut rest, mut entries) = (encoded.as_slice(), Vec::new());
     while !rest.is_empty() {
         let (entry, after) = postcard::take_from_bytes(rest).map_err(|error| location.damaged(&file.name, error.to_string()))?;

@@ -1,25 +1,33 @@
 //! Where backups lie: a directory or a bucket. A file appears whole and durably, and is never changed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::aws::AmazonS3Builder;
 
 use super::args::BucketArgs;
+use super::bucket::BackupBucket;
 use crate::cli::failure::{CommandFailure, ExitReason};
+
+/// A file's size, and when it was written.
+pub(super) struct ListedFile {
+    pub(super) bytes: u64,
+    pub(super) modified: SystemTime,
+}
+
+/// Files by name.
+pub(super) type FileListing = BTreeMap<String, ListedFile>;
 
 /// Files by names such as `backups/ID.json`. A directory is read and written on the command's own thread.
 pub(super) struct BackupLocation {
     /// As it was typed.
     pub(super) root: PathBuf,
-    bucket: Option<PrefixStore<AmazonS3>>,
+    bucket: Option<BackupBucket>,
 }
 
 impl BackupLocation {
@@ -29,12 +37,17 @@ impl BackupLocation {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") && rest.starts_with('/') => {
                 let (name, prefix) = rest[1..].split_once('/').unwrap_or((&rest[1..], ""));
                 let prefix = object_store::path::Path::parse(prefix).map_err(|error| wrong(error.to_string()))?;
-                Some(PrefixStore::new(super::bucket::client(AmazonS3Builder::from_env(), name, args)?, prefix))
+                Some(BackupBucket::open(AmazonS3Builder::from_env(), name, prefix, args)?)
             }
             None if args.s3_endpoint.is_none() => None,
             _ => return Err(wrong("a location is a directory's path, or s3://BUCKET/PREFIX with its server in --s3-endpoint".to_owned())),
         };
         Ok(Self { root: root.to_owned(), bucket })
+    }
+
+    /// A file's path, unless the location is a bucket.
+    pub(super) fn local_path(&self, name: &str) -> Option<PathBuf> {
+        self.bucket.is_none().then(|| self.root.join(name))
     }
 
     fn failure(&self, doing: &str, name: &str, error: impl Into<io::Error>) -> CommandFailure {
@@ -47,36 +60,39 @@ impl BackupLocation {
 
     pub(super) async fn read(&self, name: &str) -> Result<Bytes, CommandFailure> {
         match &self.bucket {
-            Some(bucket) => {
-                async { bucket.get(&name.into()).await?.bytes().await }.await.map_err(|error| self.failure("read", name, error))
-            }
+            Some(bucket) => bucket.read(name).await.map_err(|error| self.failure("read", name, error)),
             None => fs::read(self.root.join(name)).map(Bytes::from).map_err(|error| self.failure("read", name, error)),
         }
     }
 
     pub(super) async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), CommandFailure> {
         match &self.bucket {
-            Some(bucket) => bucket.put(&name.into(), bytes.into()).await.map(drop).map_err(|error| self.failure("write", name, error)),
+            Some(bucket) => bucket.write(name, bytes.into()).await.map_err(|error| self.failure("write", name, error)),
             None => write_file(&self.root.join(name), &bytes).map_err(|error| self.failure("write", name, error)),
         }
     }
 
+    /// A file that is already gone is not an error.
     pub(super) async fn delete(&self, name: &str) -> Result<(), CommandFailure> {
         if let Some(bucket) = &self.bucket {
-            return bucket.delete(&name.into()).await.map_err(|error| self.failure("delete", name, error));
+            return bucket.delete(name).await.map_err(|error| self.failure("delete", name, error));
         }
         let path = self.root.join(name);
-        fs::remove_file(&path).map_err(|error| self.failure("delete", name, error))?;
+        unless_absent(fs::remove_file(&path)).map_err(|error| self.failure("delete", name, error))?;
         // It fails while other files are left.
         let _ = path.parent().map(fs::remove_dir);
         Ok(())
     }
 
-    /// The names of all files beneath a folder, which may be absent.
-    pub(super) async fn list(&self, folder: &str) -> Result<BTreeSet<String>, CommandFailure> {
+    /// All files beneath a folder, which may be absent.
+    pub(super) async fn list(&self, folder: &str) -> Result<FileListing, CommandFailure> {
         let Some(bucket) = &self.bucket else { return list_files(&self.root, folder).map_err(|error| self.failure("list", folder, error)) };
-        let names = bucket.list(Some(&folder.into())).map_ok(|file| file.location.to_string());
-        names.try_collect().await.map_err(|error| self.failure("list", folder, error))
+        let objects = bucket.list(folder).await.map_err(|error| self.failure("list", folder, error))?;
+        let files = objects.into_iter().map(|object| {
+            let modified = UNIX_EPOCH + Duration::from_secs(object.last_modified.timestamp().max(0).unsigned_abs());
+            (object.location.to_string(), ListedFile { bytes: object.size, modified })
+        });
+        Ok(files.collect())
     }
 }
 
@@ -93,16 +109,21 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     folder.ancestors().take(new_folders + 1).try_for_each(|folder| File::open(folder)?.sync_all())
 }
 
-fn list_files(root: &Path, folder: &str) -> io::Result<BTreeSet<String>> {
-    let mut names = BTreeSet::new();
-    let entries = match fs::read_dir(root.join(folder)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
-        entries => entries?,
-    };
-    for entry in entries {
+fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+/// Another run may rename or delete files meanwhile.
+fn list_files(root: &Path, folder: &str) -> io::Result<FileListing> {
+    let mut files = FileListing::new();
+    for entry in unless_absent(fs::read_dir(root.join(folder)))?.into_iter().flatten() {
         let entry = entry?;
         let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
-        names.extend(if entry.file_type()?.is_dir() { list_files(root, &name)? } else { [name].into() });
+        if entry.file_type()?.is_dir() {
+            files.extend(list_files(root, &name)?);
+        } else if let Some(metadata) = unless_absent(fs::metadata(entry.path()))? {
+            files.insert(name, ListedFile { bytes: metadata.len(), modified: metadata.modified()? });
+        }
     }
-    Ok(names)
+    Ok(files)
 }

@@ -2,21 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chrono::{DateTime, NaiveDateTime, SecondsFormat, Utc};
+use chrono::{DateTime, SecondsFormat, Utc};
 use isochrone_config::Mode;
 use isochrone_ident::{ClusterName, Namespace, WallMicros};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::args::ChosenBackup;
 use super::location::BackupLocation;
-use crate::cli::failure::{CommandFailure, ExitReason};
+use crate::cli::failure::CommandFailure;
 
 /// Of manifests and of the files that they name.
 const FORMAT: u64 = 1;
-/// How an id begins, so that ids sort by time.
-const ID_TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
 
 /// One backup. Its checksum is of these fields in this order, as compact JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,6 +32,16 @@ pub(super) struct BackupManifest {
     pub(super) height: u64,
     pub(super) sagas_under_way: Vec<String>,
     pub(super) namespaces: BTreeMap<Namespace, SavedNamespace>,
+    #[serde(skip)]
+    pub(super) extension: ManifestExtension,
+}
+
+/// Later additions. They are stored beside the manifest with their own checksum, so that older versions can still check and read it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ManifestExtension {
+    /// `None` if the command or the daemon was too old to know it.
+    pub(super) cluster_id: Option<String>,
 }
 
 /// A namespace in a backup.
@@ -52,13 +59,16 @@ pub(super) struct LayerFile {
     pub(super) name: String,
     pub(super) bytes: u64,
     pub(super) sha256: String,
+    /// Set by `restore --skip-damaged`: only intact blocks are read, and `sha256` is that of the damaged bytes.
+    #[serde(skip)]
+    pub(super) is_damaged: bool,
 }
 
 pub(super) fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn date(at: WallMicros) -> DateTime<Utc> {
+pub(super) fn date(at: WallMicros) -> DateTime<Utc> {
     DateTime::from_timestamp_micros(at.0.cast_signed()).unwrap_or_default()
 }
 
@@ -66,81 +76,55 @@ pub(super) fn time_text(at: WallMicros) -> String {
     date(at).to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
-pub(super) fn new_id(at: WallMicros) -> String {
-    format!("{}-{:04x}", date(at).format(ID_TIME), rand::random::<u16>())
-}
-
-/// `None` for what is no id.
-pub(super) fn time_of(id: &str) -> Option<DateTime<Utc>> {
-    let (time, _) = id.split_once('-').filter(|(_, drawn)| u16::from_str_radix(drawn, 16).is_ok())?;
-    Some(NaiveDateTime::parse_from_str(time, ID_TIME).ok()?.and_utc())
-}
-
 pub(super) fn name_of(id: &str) -> String {
     format!("backups/{id}.json")
 }
 
-/// The backups of a location, oldest first.
-pub(super) async fn ids(location: &BackupLocation) -> Result<Vec<String>, CommandFailure> {
-    let names = location.list("backups").await?;
-    let ids = names.iter().filter_map(|name| name.strip_prefix("backups/")?.strip_suffix(".json"));
-    Ok(ids.filter(|id| time_of(id).is_some()).map(str::to_owned).collect())
-}
-
-/// The same where there has to be one.
-pub(super) async fn some_ids(location: &BackupLocation) -> Result<Vec<String>, CommandFailure> {
-    let none = || {
-        CommandFailure::new(
-            ExitReason::Absent,
-            format!("there is no backup in {}", location.root.display()),
-            "give what `backup --to` was given",
-        )
-    };
-    Some(ids(location).await?).filter(|ids| !ids.is_empty()).ok_or_else(none)
-}
-
-impl ChosenBackup {
-    pub(super) async fn open(&self) -> Result<(BackupLocation, BackupManifest), CommandFailure> {
-        let location = BackupLocation::open(&self.location.from, &self.location.bucket)?;
-        let ids = some_ids(&location).await?;
-        let fits =
-            |id: &&String| self.id.as_ref().is_none_or(|wanted| wanted.trim() == *id) && self.at.is_none_or(|at| time_of(id) <= Some(at));
-        let none = || {
-            CommandFailure::new(
-                ExitReason::Absent,
-                "there is no such backup",
-                format!("the oldest is {}; `isochrone backup list` shows all", ids[0]),
-            )
-        };
-        let manifest = BackupManifest::read(&location, ids.iter().rfind(fits).ok_or_else(none)?).await?;
-        Ok((location, manifest))
-    }
+fn checksum(part: &impl Serialize) -> String {
+    sha256(&serde_json::to_vec(part).expect("plain values under names that are text"))
 }
 
 impl BackupManifest {
     pub(super) async fn read(location: &BackupLocation, id: &str) -> Result<Self, CommandFailure> {
-        let name = name_of(id);
-        let bytes = location.read(&name).await?;
-        let damaged = |detail: &dyn ToString| location.damaged(&name, detail.to_string());
+        Self::fetch(location, id).await?
+    }
+
+    /// The outer error is the location's, and may be transient. The inner one means that the content is damaged or too new.
+    pub(super) async fn fetch(location: &BackupLocation, id: &str) -> Result<Result<Self, CommandFailure>, CommandFailure> {
+        Ok(Self::parse(location, id, &location.read(&name_of(id)).await?))
+    }
+
+    fn parse(location: &BackupLocation, id: &str, bytes: &[u8]) -> Result<Self, CommandFailure> {
+        let damaged = |detail: &dyn ToString| location.damaged(&name_of(id), detail.to_string());
         let file: Value =
-            serde_json::from_str(&isochrone_text::decode(&bytes).map_err(|error| damaged(&error))?).map_err(|error| damaged(&error))?;
+            serde_json::from_str(&isochrone_text::decode(bytes).map_err(|error| damaged(&error))?).map_err(|error| damaged(&error))?;
         if let Some(format) = file["format"].as_u64().filter(|format| *format != FORMAT) {
             return Err(CommandFailure::failed(
                 format!("backup {id} has format {format}"),
                 format!("this version reads format {FORMAT}; use a newer one"),
             ));
         }
-        let manifest = Self::deserialize(&file["backup"]).map_err(|error| damaged(&error))?;
-        if file["sha256"] == manifest.checksum() { Ok(manifest) } else { Err(damaged(&"it fails its checksum")) }
+        let mut manifest = Self::deserialize(&file["backup"]).map_err(|error| damaged(&error))?;
+        let is_extended = !(file["extension"].is_null() && file["extension_sha256"].is_null());
+        if file["sha256"] != checksum(&manifest) || is_extended && file["extension_sha256"] != checksum(&file["extension"]) {
+            return Err(damaged(&"it fails its checksum"));
+        }
+        if is_extended {
+            manifest.extension = ManifestExtension::deserialize(&file["extension"]).map_err(|error| damaged(&error))?;
+        }
+        Ok(manifest)
     }
 
     pub(super) async fn write(&self, location: &BackupLocation) -> Result<(), CommandFailure> {
-        let file = json!({"format": FORMAT, "sha256": self.checksum(), "backup": self});
+        let extension = json!(self.extension);
+        let file = json!({
+            "format": FORMAT, "sha256": checksum(self), "backup": self, "extension_sha256": checksum(&extension), "extension": extension,
+        });
         location.write(&name_of(&self.id), format!("{file:#}\n").into_bytes()).await
     }
 
-    fn checksum(&self) -> String {
-        sha256(&serde_json::to_vec(self).expect("plain values under names that are text"))
+    pub(super) fn keys(&self) -> u64 {
+        self.namespaces.values().map(|saved| saved.keys).sum()
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = &LayerFile> {
@@ -150,8 +134,8 @@ impl BackupManifest {
     /// What commands print of it.
     pub(super) fn summary(&self) -> Value {
         json!({
-            "id": self.id, "time": time_text(self.at), "cluster": self.cluster,
-            "keys": self.namespaces.values().map(|saved| saved.keys).sum::<u64>(),
+            "id": self.id, "time": time_text(self.at), "cluster": self.cluster, "cluster_id": self.extension.cluster_id,
+            "keys": self.keys(),
             "bytes": self.files().map(|file| file.bytes).sum::<u64>(),
             "new_bytes": self.files().filter(|file| file.name.contains(&self.id)).map(|file| file.bytes).sum::<u64>(),
             "lags_since": self.lags_since.map(time_text), "sagas_under_way": self.sagas_under_way,

@@ -9,22 +9,32 @@
 //! ```
 
 mod args;
+mod blocks;
 mod bucket;
+mod catalog;
 mod cluster_file;
 mod create;
 mod daemon;
+mod identity;
 mod layers;
+mod list;
 mod location;
 mod manifest;
 mod order;
+mod outcome;
 mod pace;
+mod prune;
 mod restore;
+mod retention;
+mod run_lock;
 mod runs;
-mod upkeep;
+mod salvage;
+mod verify;
 mod writes;
 
 use args::BackupCommand;
 pub(crate) use args::{BackupArgs, RestoreArgs};
+pub(crate) use identity::UNKNOWN_CLUSTER;
 pub(crate) use restore::restore;
 
 use super::args::OutputFormat;
@@ -37,9 +47,9 @@ use super::failure::CommandFailure;
 pub(crate) async fn backup(args: &BackupArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     match &args.command {
         None => Box::pin(create::create(args, format)).await,
-        Some(BackupCommand::List(location)) => upkeep::list(location, format).await,
-        Some(BackupCommand::Verify(chosen)) => upkeep::verify(chosen, format).await,
-        Some(BackupCommand::ClusterFile(chosen)) => upkeep::show_cluster_file(chosen, format).await,
-        Some(BackupCommand::Prune { location, keep }) => upkeep::prune(location, keep.get(), format).await,
+        Some(BackupCommand::List(location)) => list::list(location, format).await,
+        Some(BackupCommand::Verify(chosen)) => verify::verify(chosen, format).await,
+        Some(BackupCommand::ClusterFile(chosen)) => list::show_cluster_file(chosen, format).await,
+        Some(BackupCommand::Prune(args)) => Box::pin(prune::prune(args, format)).await,
     }
 }

@@ -1,26 +1,30 @@
 //! Restores a backup: checks all that can be checked, then writes what the cluster lacks.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal;
 
 use http::Method;
 use isochrone_config::Mode;
 use isochrone_ident::{Kind, Namespace};
-use isochrone_node::backup::{BackupEntry, BackupStep, ClusterSurvey, PageSource, SavedContent};
+use isochrone_node::backup::{BackupEntry, BackupStep, ClusterSurvey, EntryPlace, PageSource, RestoreRecord, SavedContent};
 use serde_json::json;
 
 use super::args::RestoreArgs;
 use super::cluster_file::{self, chosen, modes};
 use super::daemon::{BackupDaemon, KeptCut, eventual_source, lag_cause, outcome};
-use super::layers;
+use super::identity::{ClusterIdentity, LiveCluster};
 use super::location::BackupLocation;
-use super::manifest::{BackupManifest, SavedNamespace};
+use super::manifest::{BackupManifest, SavedNamespace, time_text};
+use super::outcome::{NamespaceOutcome, RestoreOutcome};
 use super::pace::KeyPace;
 use super::runs::EntryRun;
+use super::salvage::LostKeys;
 use super::writes::RestoreWrites;
+use super::{catalog, layers};
 use crate::cli::args::OutputFormat;
 use crate::cli::client::{ApiRequest, RequestPayload};
 use crate::cli::failure::{CommandFailure, ExitReason};
-use crate::cli::output::{show, table, tell};
+use crate::cli::output::{show, tell};
 
 /// Revisions and tokens that the old cluster may have given out after the backup, even if the clocks say that no time has passed.
 const HEIGHT_MARGIN: u64 = 1 << 24;
@@ -32,13 +36,6 @@ enum KeyStanding {
     Missing,
     Different,
     Extra,
-}
-
-/// Keys by their [`KeyStanding`], and how many were written.
-#[derive(Default)]
-struct RestoreCounts {
-    found: [u64; 4],
-    written: u64,
 }
 
 /// How a key stands, and the write that makes it what the backup says. `None` for a counter that is as deleted as it can be.
@@ -65,35 +62,56 @@ struct RestoreRun<'a> {
     manifest: BackupManifest,
     daemon: BackupDaemon,
     survey: ClusterSurvey,
+    cluster: LiveCluster,
+    /// By namespace. Filled only with `--skip-damaged`, and only for those that have lost keys.
+    lost: BTreeMap<Namespace, LostKeys>,
 }
 
 /// `isochrone restore`.
 ///
 /// # Errors
-/// With [`ExitReason::Partly`] once something may have been written.
+/// With [`ExitReason::Partly`] once something may have been written, and when damaged blocks were skipped.
 pub(crate) async fn restore(args: &RestoreArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let (location, mut manifest) = args.backup.open().await?;
+    if args.backup.id.is_none() {
+        refuse_empty_successor(&location, &manifest).await?;
+    }
+    let namespaces = manifest.namespaces.len();
     manifest.namespaces = chosen(manifest.namespaces, &args.namespaces, "the backup")?;
+    let is_everything = manifest.namespaces.len() == namespaces && args.prefix.is_none();
     let (daemon, survey) = BackupDaemon::connect(&args.daemon).await?;
-    let mut run = RestoreRun { args, location, manifest, daemon, survey };
+    let cluster = daemon.identify(&survey).await?;
+    let mut run = RestoreRun { args, location, manifest, daemon, survey, cluster, lost: BTreeMap::new() };
+    run.check_files().await?;
     run.check().await?;
-    if !args.dry_run {
-        run.prepare().await?;
+    if args.dry_run {
+        return run.report(&run.restore_all(true).await?, format);
     }
-    let broke_off = |failure: CommandFailure| match args.dry_run {
-        true => failure,
-        false => CommandFailure { exit: ExitReason::Partly, ..failure }
-            .advise("The restore is incomplete. Run it again: it writes only what is left."),
+    if args.replace && !args.yes && std::io::stdin().is_terminal() {
+        super::outcome::confirm(&run.heading(), &run.restore_all(true).await?)?;
+        run.survey = run.catch_up().await?;
+    }
+    run.prepare().await?;
+    let incomplete = |failure: CommandFailure| {
+        CommandFailure { exit: ExitReason::Partly, ..failure }
+            .advise("The restore is incomplete. Run it again: it writes only what is left.")
     };
-    let mut counts = BTreeMap::new();
-    for (ns, saved) in &run.manifest.namespaces {
-        counts.insert(ns, run.restore_namespace(ns, saved).await.map_err(broke_off)?);
+    let restored = run.restore_all(false).await.map_err(incomplete)?;
+    // What an interrupted run wrote may still be on its way.
+    run.catch_up().await.map_err(incomplete)?;
+    run.record(is_everything && run.lost.is_empty()).await.map_err(incomplete)?;
+    run.report(&restored, format)
+}
+
+async fn refuse_empty_successor(location: &BackupLocation, chosen: &BackupManifest) -> Result<(), CommandFailure> {
+    match catalog::hidden_by(location, chosen).await? {
+        None => Ok(()),
+        Some(hidden) => Err(CommandFailure::failed(
+            "nothing was restored",
+            format!("backup {} is empty, and of another cluster than backup {} with {} keys", chosen.id, hidden.id, hidden.keys()),
+        )
+        .advise(format!("Choose one with --id, such as --id {}.", hidden.id))),
     }
-    if !args.dry_run {
-        // What an interrupted run wrote may still be on its way.
-        run.catch_up().await.map_err(broke_off)?;
-    }
-    run.report(&counts, format)
 }
 
 impl RestoreRun<'_> {
@@ -114,10 +132,28 @@ impl RestoreRun<'_> {
         Ok(survey)
     }
 
-    async fn check(&mut self) -> Result<(), CommandFailure> {
-        for file in self.manifest.files().filter(|_| !self.args.dry_run) {
-            layers::checked(&self.location, file).await?;
+    async fn check_files(&mut self) -> Result<(), CommandFailure> {
+        if self.args.skip_damaged {
+            for (ns, saved) in &mut self.manifest.namespaces {
+                self.lost.insert(ns.clone(), LostKeys::find(&self.location, saved).await?);
+            }
+            self.lost.retain(|_, lost| !lost.is_empty());
+        } else if !self.args.dry_run {
+            for file in self.manifest.files() {
+                layers::checked(&self.location, file).await?;
+            }
         }
+        Ok(())
+    }
+
+    /// Whether damage leaves it open what the backup said about a key.
+    fn is_uncertain(&self, ns: &Namespace, standing: KeyStanding, place: &EntryPlace) -> bool {
+        self.lost
+            .get(ns)
+            .is_some_and(|lost| if standing == KeyStanding::Extra { lost.may_include(place) } else { lost.may_have_changed(place) })
+    }
+
+    async fn check(&mut self) -> Result<(), CommandFailure> {
         self.survey = self.catch_up().await?;
         let in_force = modes(&self.survey.cluster_file)?;
         for (ns, saved) in &self.manifest.namespaces {
@@ -146,6 +182,7 @@ impl RestoreRun<'_> {
             pace.pass(&entry).await;
             let how = match standing {
                 KeyStanding::Same | KeyStanding::Missing => continue,
+                _ if self.is_uncertain(ns, standing, &entry.place) => continue,
                 KeyStanding::Different => "differs from the backup",
                 KeyStanding::Extra => "is not in the backup",
             };
@@ -161,7 +198,7 @@ impl RestoreRun<'_> {
     /// Raises the floors of another cluster (B4), and applies the cluster file.
     async fn prepare(&self) -> Result<(), CommandFailure> {
         let (saved, in_force) = (&self.manifest.cluster_file, &self.survey.cluster_file);
-        let is_another = !self.survey.stores.iter().any(|store| self.manifest.stores.contains(&store.to_string()));
+        let is_another = !self.cluster.made(&self.manifest);
         if is_another && self.has(Mode::Strong) {
             // Tokens grow by less than one a microsecond. The time itself is above those of clusters that were restored before.
             let since = self.survey.at.0.saturating_sub(self.manifest.at.0).max(HEIGHT_MARGIN);
@@ -198,49 +235,102 @@ impl RestoreRun<'_> {
         (layers::read(&self.location, &saved.layers).only(is_chosen), self.daemon.read(ns, source, self.args.rate).only(is_chosen))
     }
 
-    async fn restore_namespace(&self, ns: &Namespace, saved: &SavedNamespace) -> Result<RestoreCounts, CommandFailure> {
+    async fn restore_all(&self, is_dry_run: bool) -> Result<RestoreOutcome, CommandFailure> {
+        let mut all = RestoreOutcome::new();
+        for (ns, saved) in &self.manifest.namespaces {
+            all.insert(ns.clone(), self.restore_namespace(ns, saved, is_dry_run).await?);
+        }
+        Ok(all)
+    }
+
+    async fn restore_namespace(
+        &self,
+        ns: &Namespace,
+        saved: &SavedNamespace,
+        is_dry_run: bool,
+    ) -> Result<NamespaceOutcome, CommandFailure> {
         let mut cut = self.cut_for(saved).await?;
-        let ((mut wanted, mut held), mut pace) =
-            (self.runs(ns, saved, cut.as_ref()), KeyPace::new(format!("restoring {ns}"), self.args.rate));
+        let title = format!("{} {ns}", if is_dry_run { "comparing" } else { "restoring" });
+        let ((mut wanted, mut held), mut pace) = (self.runs(ns, saved, cut.as_ref()), KeyPace::new(title, self.args.rate));
         let mut writes = RestoreWrites::new(&self.daemon, ns, self.args.sort_memory);
-        let mut counts = RestoreCounts::default();
+        let mut found = NamespaceOutcome::default();
         while let Some((saved, there)) = wanted.beside(&mut held).await? {
             if cut.is_some() && held.peek().await?.is_none() {
                 self.daemon.release(cut.take()).await;
             }
             let Some((standing, entry)) = compare(saved, there) else { continue };
-            counts.found[standing as usize] += 1;
-            let is_written = match standing {
-                KeyStanding::Same => false,
-                KeyStanding::Missing => true,
-                KeyStanding::Different => self.args.replace,
-                KeyStanding::Extra => self.args.replace && entry.place.kind != Kind::Register,
-            };
-            if is_written && !self.args.dry_run {
-                counts.written += 1;
+            if self.decide(ns, standing, &entry.place, &mut found) && !is_dry_run {
+                found.counts.written += 1;
                 writes.push(&entry, &mut pace).await?;
             } else {
                 pace.pass(&entry).await;
             }
         }
         self.daemon.release(cut).await;
-        writes.finish(&mut pace).await.map(|()| counts)
+        writes.finish(&mut pace).await.map(|()| found)
     }
 
-    fn report(&self, counts: &BTreeMap<&Namespace, RestoreCounts>, format: OutputFormat) -> Result<(), CommandFailure> {
-        const COLUMNS: [&str; 6] = ["namespace", "same", "missing", "different", "extra", "written"];
+    /// Counts a key, and returns whether to write it. Damage never causes a key of the cluster to be deleted or overwritten.
+    fn decide(&self, ns: &Namespace, standing: KeyStanding, place: &EntryPlace, found: &mut NamespaceOutcome) -> bool {
+        let is_uncertain = self.is_uncertain(ns, standing, place);
+        if is_uncertain {
+            found.uncertain.add(ns, place);
+        }
+        let replaces = self.args.replace && !is_uncertain;
+        let (count, is_written, destroyed) = match standing {
+            KeyStanding::Same => (&mut found.counts.same, false, None),
+            KeyStanding::Missing => (&mut found.counts.missing, true, None),
+            KeyStanding::Different => (&mut found.counts.different, replaces, Some(&mut found.overwritten)),
+            KeyStanding::Extra => (&mut found.counts.extra, replaces && place.kind != Kind::Register, Some(&mut found.deleted)),
+        };
+        *count += 1;
+        if let Some(destroyed) = destroyed.filter(|_| is_written) {
+            destroyed.add(ns, place);
+        }
+        is_written
+    }
+
+    /// After a complete restore, the cluster may continue the other cluster's backups, and `sync` follows it.
+    async fn record(&self, is_complete: bool) -> Result<(), CommandFailure> {
+        if self.cluster.continues(&self.manifest) {
+            return Ok(());
+        }
+        if !is_complete || self.cluster.history.is_none() {
+            let id = self.cluster.identity.id_text();
+            tell(&format!("note: `backup` to this location, and `sync`, treat this as another cluster until given --accept-cluster {id}"));
+            return Ok(());
+        }
+        let ClusterIdentity { id, stores } = ClusterIdentity::of_backup(&self.manifest);
+        let record = RestoreRecord { at: self.survey.at, cluster_id: id, stores, only: self.manifest.only.clone() };
+        outcome(self.daemon.begin(BackupStep::RecordRestore(record))).await
+    }
+
+    fn heading(&self) -> String {
+        let (backup, target) = (&self.manifest, format!("{} with id {}", self.survey.cluster, self.cluster.identity.id_text()));
+        let source = if self.cluster.made(backup) {
+            "the same cluster".to_owned()
+        } else {
+            format!("ANOTHER cluster: {} with id {}", backup.cluster, ClusterIdentity::of_backup(backup).id_text())
+        };
+        format!("Restoring into {target}.\nBackup {} was made at {}, of {source}.", backup.id, time_text(backup.at))
+    }
+
+    fn report(&self, found: &RestoreOutcome, format: OutputFormat) -> Result<(), CommandFailure> {
         self.manifest.lag_text().iter().for_each(|lag| tell(&format!("warning: {lag}")));
         if !self.manifest.sagas_under_way.is_empty() {
             tell(&format!("warning: these sagas were under way, and are not resumed: {}", self.manifest.sagas_under_way.join(", ")));
         }
-        let (mut rows, mut namespaces) = (Vec::new(), BTreeMap::new());
-        for (ns, counts) in counts {
-            let numbers = counts.found.into_iter().chain([counts.written]);
-            rows.push(std::iter::once(ns.to_string()).chain(numbers.clone().map(|number| number.to_string())).collect());
-            namespaces.insert(ns, COLUMNS[1..].iter().zip(numbers).collect::<BTreeMap<_, _>>());
-        }
-        let told = json!({"backup": self.manifest.summary(), "dry_run": self.args.dry_run, "namespaces": namespaces});
+        let namespaces: BTreeMap<_, _> = found.iter().map(|(ns, one)| (ns, &one.counts)).collect();
+        let damaged: Vec<_> = self.lost.keys().map(Namespace::as_str).collect();
+        let document = json!({
+            "backup": self.manifest.summary(), "dry_run": self.args.dry_run, "namespaces": namespaces, "changes": found, "damaged": damaged,
+        });
         let verb = if self.args.dry_run { "compared with" } else { "restored" };
-        Ok(show(format, &told, |_| format!("{verb} backup {}\n{}", self.manifest.id, table(&COLUMNS, &rows)))?)
+        show(format, &document, |_| format!("{verb} backup {}\n{}", self.manifest.id, super::outcome::text(found, self.args.dry_run)))?;
+        if damaged.is_empty() {
+            return Ok(());
+        }
+        Err(CommandFailure::new(ExitReason::Partly, "damaged blocks were skipped", format!("keys of {} are lost", damaged.join(", ")))
+            .advise("`restore --missing-only --id OLDER` adds them from an older backup that does not need those files."))
     }
 }

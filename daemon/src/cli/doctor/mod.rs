@@ -1,5 +1,6 @@
 //! `isochrone doctor`: every daemon measures its machine and its ways to the others, and this command judges what they tell.
 
+mod backups;
 mod cluster;
 mod finding;
 mod machines;
@@ -87,5 +88,6 @@ fn judge(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> {
         machines::descriptors(examined),
         machines::buffers(examined),
         machines::disks(examined),
+        backups::backups(examined, now),
     ]
 }

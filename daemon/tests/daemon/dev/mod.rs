@@ -1,5 +1,6 @@
 //! `isochrone dev` as a user meets it: real processes, free ports, a directory of its own, everything gone afterwards.
 
+mod last_backup;
 mod renewal;
 mod survey;
 

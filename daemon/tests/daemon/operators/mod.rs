@@ -3,7 +3,7 @@
 mod dead_client;
 mod fake_daemon;
 mod faulty_store;
-mod lone_daemon;
+pub(crate) mod lone_daemon;
 mod openapi;
 mod proxy_limits;
 mod startup;
@@ -24,7 +24,7 @@ use crate::operators::fake_daemon::FakeDaemon;
 const SOON: Duration = Duration::from_secs(30);
 const UNREACHABLE: Option<i32> = Some(4);
 
-fn isochrone() -> Command {
+pub(crate) fn isochrone() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_isochrone"));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ISOCHRONE")) {
         command.env_remove(name);
@@ -41,7 +41,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + SOON;
     while !holds() {
         assert!(Instant::now() < end, "not within {} s: {what}", SOON.as_secs());

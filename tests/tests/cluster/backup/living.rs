@@ -56,7 +56,9 @@ fn a_series_of_backups_bears_interruption_pruning_and_damage() {
         slow.kill().expect("killed");
         assert!(!slow.wait().expect("ended").success());
     };
-    interrupt(&old, "backup --to safe --rate 2MiB", &|| dir.path().join("safe/data").exists());
+    let has_data =
+        || fs::read_dir(dir.path().join("safe/data")).into_iter().flatten().flatten().any(|run| run.path().join("000001.zst").exists());
+    interrupt(&old, "backup --to safe --rate 2MiB", &has_data);
     run(3, "backup list --from safe");
     let first = run(0, "backup --to safe");
     assert_eq!(run(0, "backup --to safe")["new_bytes"], 0);
@@ -69,8 +71,8 @@ fn a_series_of_backups_bears_interruption_pruning_and_damage() {
     let file = dir.path().join("safe/data").join(first["id"].as_str().expect("an id")).join("000002.zst");
     let whole = fs::read(&file).expect("read");
     fs::write(&file, &whole[1..]).expect("written");
-    for words in ["backup verify --from safe", "backup --to safe", "restore --from safe"] {
-        assert!(ends(1, command(dir.path(), &new, words)).to_string().contains("000002.zst is damaged"), "{words}");
+    for (daemon, words) in [(&new, "backup verify --from safe"), (&old, "backup --to safe"), (&new, "restore --from safe")] {
+        assert!(ends(1, command(dir.path(), daemon, words)).to_string().contains("000002.zst is damaged"), "{words}");
     }
     assert_eq!(read(&new, "kv/data/a"), None);
     fs::write(&file, whole).expect("written");

@@ -27,13 +27,16 @@ pub(crate) struct SyncArgs {
     /// Bring the directory up to date, and end.
     #[arg(long)]
     pub(super) once: bool,
+    /// Follow the cluster with this id, although the directory's files came from another. Files whose keys it lacks are removed.
+    #[arg(long, value_name = "ID")]
+    pub(super) accept_cluster: Option<String>,
     /// How long a change waits for others, so that the command runs once for all.
     #[arg(long, default_value = "200ms", value_parser = units::duration)]
     pub(super) settle: Duration,
     /// How long the command may take before it is killed.
     #[arg(long, default_value = "60s", value_parser = units::duration)]
     pub(super) command_timeout: Duration,
-    /// When a command that failed is run again, and the longest pause before daemons are asked again.
+    /// When a command or a file that failed is tried again, and the longest pause before daemons are asked again.
     #[arg(long, default_value = "5s", value_parser = units::duration)]
     pub(super) retry: Duration,
     /// How often all keys are read anew, which also mends files that others have changed.

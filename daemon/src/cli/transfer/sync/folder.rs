@@ -21,6 +21,9 @@ const OWN: &str = ".isochrone-sync";
 struct SyncLedger {
     /// Namespace and prefix.
     source: String,
+    /// The id of the cluster that the files came from. `None` if a daemon or a command of an older release wrote them.
+    #[serde(default)]
+    cluster_id: Option<String>,
     /// The files that keys have named, percent-encoded.
     files: BTreeSet<String>,
     /// Whether files have changed since the command last succeeded.
@@ -49,6 +52,8 @@ pub(super) struct SyncFolder {
     own: File,
     ledger: SyncLedger,
     staged: BTreeMap<String, StagedChange>,
+    /// The staged changes that have failed. They are tried again at each commit, and reported only once.
+    failing: BTreeSet<String>,
     /// Numbers the staged files.
     parts: u64,
 }
@@ -70,12 +75,42 @@ impl SyncFolder {
         if ledger.source != source && !ledger.files.is_empty() {
             return Err(unusable(format!("it holds the keys of {:?}", ledger.source)));
         }
-        Ok(Self { root: root.to_owned(), own, ledger: SyncLedger { source, ..ledger }, staged: BTreeMap::new(), parts: 0 })
+        Ok(Self {
+            root: root.to_owned(),
+            own,
+            ledger: SyncLedger { source, ..ledger },
+            staged: BTreeMap::new(),
+            failing: BTreeSet::new(),
+            parts: 0,
+        })
+    }
+
+    pub(super) fn cluster_id(&self) -> Option<&str> {
+        self.ledger.cluster_id.as_deref()
+    }
+
+    pub(super) fn set_cluster_id(&mut self, id: &str) -> io::Result<()> {
+        if self.cluster_id() == Some(id) {
+            return Ok(());
+        }
+        self.ledger.cluster_id = Some(id.to_owned());
+        self.owe_command(self.ledger.is_command_owed)
+    }
+
+    /// Whether any file came from a key.
+    pub(super) fn has_files(&self) -> bool {
+        !self.ledger.files.is_empty()
+    }
+
+    /// Whether a change has failed and waits for the next commit.
+    pub(super) fn has_failing(&self) -> bool {
+        !self.failing.is_empty()
     }
 
     /// Begins a reading of all keys: every file goes at the next commit, unless it is staged until then.
     pub(super) fn begin_anew(&mut self) -> io::Result<()> {
         self.staged = self.ledger.files.iter().map(|name| (name.clone(), StagedChange::Remove)).collect();
+        self.failing.clear();
         unless_absent(fs::remove_dir_all(self.own_path("staged")))?;
         fs::create_dir(self.own_path("staged"))
     }
@@ -97,16 +132,17 @@ impl SyncFolder {
                 StagedChange::Write(part)
             }
         };
+        self.failing.remove(&name);
         match self.staged.insert(name, change) {
             Some(StagedChange::Write(outdated)) => fs::remove_file(outdated),
             _ => Ok(()),
         }
     }
 
-    /// Puts what is staged in place. A file that fails is told and counted, and keeps no other back.
+    /// Puts what is staged in place. A change that fails holds no other back. It stays staged, because what is in its way may go.
     pub(super) fn commit(&mut self) -> io::Result<SyncTally> {
         let (mut tally, before, was_owed) = (SyncTally::default(), self.ledger.files.clone(), self.ledger.is_command_owed);
-        let mut changes = Vec::from_iter(std::mem::take(&mut self.staged));
+        let (mut changes, reported) = (Vec::from_iter(std::mem::take(&mut self.staged)), std::mem::take(&mut self.failing));
         changes.retain(|(name, change)| match change {
             StagedChange::Keep => !before.contains(name),
             StagedChange::Write(_) => true,
@@ -119,17 +155,20 @@ impl SyncFolder {
         changes.sort_by_key(|(_, change)| !matches!(change, StagedChange::Remove));
         self.ledger.files.extend(changes.iter().filter(|(name, _)| path_of(name).is_ok()).map(|(name, _)| name.clone()));
         self.owe_command(true)?;
-        for (name, change) in &changes {
-            let is_ours = match self.apply(name, change, &mut tally) {
-                Ok(()) => !matches!(change, StagedChange::Remove),
-                Err(error) => {
-                    tell(&format!("failed \"{name}\": {error}"));
-                    tally.failed += 1;
-                    before.contains(name)
-                }
-            };
+        for (name, change) in changes {
+            let result = self.apply(&name, &change, &mut tally);
+            let is_ours = if result.is_ok() { !matches!(change, StagedChange::Remove) } else { before.contains(&name) };
             if !is_ours {
-                self.ledger.files.remove(name);
+                self.ledger.files.remove(&name);
+            }
+            let Err(error) = result else { continue };
+            if !reported.contains(&name) {
+                tell(&format!("failed \"{name}\": {error}"));
+                tally.failed += 1;
+            }
+            if path_of(&name).is_ok() {
+                self.failing.insert(name.clone());
+                self.staged.insert(name, change);
             }
         }
         self.owe_command(was_owed || tally.written + tally.removed > 0)?;

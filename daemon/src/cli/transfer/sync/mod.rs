@@ -6,10 +6,11 @@
 //!        └── a gap, or --recheck
 //! ```
 //!
-//! The watch is opened before the keys are read, so that no change falls between the two.
+//! The watch is opened before the keys are read, so that no change falls between the two. The cluster's id is checked before and after both.
 
 mod args;
 mod folder;
+mod source;
 
 use std::io;
 use std::process::Stdio;
@@ -26,6 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub(crate) use args::SyncArgs;
 use folder::{SyncFolder, SyncTally};
+use source::{ClusterRelation, SourceCluster};
 
 use super::export::{ExportSource, fetch, listing};
 use super::line::one_of;
@@ -84,7 +86,7 @@ fn unwritable(args: &SyncArgs) -> impl Fn(io::Error) -> CommandFailure {
 
 impl SyncRun<'_> {
     async fn ask_daemons(&mut self) -> Result<(), CommandFailure> {
-        let (urls, mut at) = (&self.args.url, 0);
+        let (urls, mut at, mut has_refused) = (&self.args.url, 0, false);
         loop {
             let url = urls[at].trim();
             match if self.args.once { self.once(url).await } else { self.follow(url).await } {
@@ -93,10 +95,16 @@ impl SyncRun<'_> {
                 Err(failure) if failure.kind() == Some("cursor-invalid") => self.cursor = None,
                 Err(failure) => {
                     (at, self.failures) = ((at + 1) % urls.len(), self.failures + 1);
-                    if !is_passing(&failure) || (self.read_at.is_none() && self.failures == urls.len()) {
+                    let is_refusal = source::is_refusal(&failure);
+                    if !(is_refusal || is_passing(&failure)) || (self.read_at.is_none() && self.failures == urls.len()) {
                         return Err(failure);
                     }
-                    if self.failures == urls.len() + 1 {
+                    let is_due = self.failures == urls.len() + 1;
+                    if is_due {
+                        has_refused = false;
+                    }
+                    let is_new_refusal = is_refusal && !std::mem::replace(&mut has_refused, true);
+                    if is_due || is_new_refusal {
                         tell(&format!("{failure}\nStill trying; the files stay as they are."));
                     }
                 }
@@ -106,7 +114,8 @@ impl SyncRun<'_> {
     }
 
     async fn once(&mut self, url: &str) -> Result<(), CommandFailure> {
-        self.read_all(url).await?;
+        let cluster = self.identify(url).await?;
+        self.read_all(url, &cluster).await?;
         let failed = self.commit()?.failed;
         self.run_command().await?;
         if failed == 0 {
@@ -116,15 +125,46 @@ impl SyncRun<'_> {
         }
     }
 
+    fn relation(&self, cluster: &SourceCluster) -> ClusterRelation {
+        if !self.folder.has_files() {
+            return ClusterRelation::Trusted;
+        }
+        cluster.relation_to(self.folder.cluster_id(), self.args.accept_cluster.as_deref())
+    }
+
+    /// Fails if the daemon belongs to a cluster that is unrelated to the files.
+    async fn identify(&self, url: &str) -> Result<SourceCluster, CommandFailure> {
+        let cluster = SourceCluster::of(&DaemonClient::new(url, &self.args.access, RetryPatience::NONE, 1)?).await?;
+        if self.relation(&cluster) == ClusterRelation::Unrelated {
+            Err(cluster.refusal(url, self.folder.cluster_id()))
+        } else {
+            Ok(cluster)
+        }
+    }
+
+    /// Fails if the daemon at that address has been replaced since `before`, or was still joining then.
+    async fn check_unchanged(&self, url: &str, before: &SourceCluster) -> Result<(), CommandFailure> {
+        if self.identify(url).await?.cluster_id == before.cluster_id {
+            return Ok(());
+        }
+        Err(CommandFailure::new(ExitReason::Unreachable, "the daemon's cluster changed meanwhile", url))
+    }
+
     /// Follows one daemon until all keys have to be read again.
     async fn follow(&mut self, url: &str) -> Result<(), CommandFailure> {
         let args = self.args;
-        let client = DaemonClient::following(url, &args.access)?;
+        let (client, cluster) = (DaemonClient::following(url, &args.access)?, self.identify(url).await?);
+        // A cursor is valid only in the cluster that issued it.
+        if cluster.cluster_id.as_deref() != self.folder.cluster_id() {
+            self.cursor = None;
+        }
         let ask = ApiRequest::new(Method::GET, format!("/v1/watch/{}?prefix={}", args.namespace, url_query(args.prefix.as_bytes())));
         let mut answer = client.send(&ask.header("last-event-id", self.cursor.as_deref().unwrap_or_default())?).await?;
         if self.cursor.is_none() {
-            self.read_all(url).await?;
+            self.read_all(url, &cluster).await?;
             self.publish().await?;
+        } else {
+            self.check_unchanged(url, &cluster).await?;
         }
         if std::mem::take(&mut self.failures) > args.url.len() {
             tell(&format!("following {url} again"));
@@ -151,7 +191,7 @@ impl SyncRun<'_> {
         }
     }
 
-    async fn read_all(&mut self, url: &str) -> Result<(), CommandFailure> {
+    async fn read_all(&mut self, url: &str, cluster: &SourceCluster) -> Result<(), CommandFailure> {
         let (args, concurrency) = (self.args, usize::from(self.args.concurrency));
         let client = DaemonClient::new(url, &args.access, RetryPatience::NONE, concurrency)?;
         let source = &Arc::new(ExportSource { client, namespace: args.namespace.clone(), prefix: args.prefix.clone().into_bytes() });
@@ -168,6 +208,14 @@ impl SyncRun<'_> {
         while let Some((key, value)) = values.try_next().await? {
             is_empty = false;
             self.stage(key.as_bytes(), value.as_deref())?;
+        }
+        self.check_unchanged(url, cluster).await?;
+        // Without ids, a cluster that has none of the keys cannot be told from a new one.
+        if is_empty && self.relation(cluster) == ClusterRelation::Unknown {
+            return Err(cluster.refusal(url, self.folder.cluster_id()));
+        }
+        if let Some(id) = &cluster.cluster_id {
+            self.folder.set_cluster_id(id).map_err(unwritable(args))?;
         }
         if self.read_at.replace(Instant::now()).is_none() && is_empty {
             tell(&format!("no key of `{}` starts with {:?} yet", args.namespace, args.prefix));
@@ -192,10 +240,8 @@ impl SyncRun<'_> {
 
     async fn publish(&mut self) -> Result<(), CommandFailure> {
         self.commit()?;
-        self.due = self.run_command().await.err().map(|failure| {
-            tell(&format!("{failure}; it is run again in {:?}", self.args.retry));
-            Instant::now() + self.args.retry.max(PAUSE_FIRST)
-        });
+        let result = self.run_command().await.inspect_err(|failure| tell(&format!("{failure}; it is run again in {:?}", self.args.retry)));
+        self.due = (result.is_err() || self.folder.has_failing()).then(|| Instant::now() + self.args.retry.max(PAUSE_FIRST));
         Ok(())
     }
 
