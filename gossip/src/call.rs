@@ -8,7 +8,7 @@ use isochrone_ident::{NodeId, StoreId};
 use tokio::time::Instant;
 
 use crate::channel::Channel;
-use crate::{PeerBytes, PeerIdentity, ServiceId, Traffic};
+use crate::{PeerBytes, PeerIdentity, Profile, ServiceId, Traffic};
 
 /// One request.
 #[derive(Debug, Clone)]
@@ -169,6 +169,22 @@ pub trait Admission: Send + Sync {
     /// The reason of a refusal, which the peer is told.
     fn admit_store(&self, peer: &PeerIdentity, store: StoreId) -> Result<(), String> {
         let _ = (peer, store);
+        Ok(())
+    }
+
+    /// Bytes to send with the greeting, which the peer's [`Admission::admit_note`] gets. At most 4,000.
+    fn note_for(&self, peer: &PeerIdentity) -> Bytes {
+        let _ = peer;
+        Bytes::new()
+    }
+
+    /// The last check of a handshake that started at `began`. `note` is empty if the peer sent none. A refused peer is told
+    /// [`crate::CloseCode::NodeIdTaken`].
+    ///
+    /// # Errors
+    /// The reason of a refusal, which the peer is told.
+    fn admit_note(&self, peer: &Profile, note: &[u8], began: Instant) -> Result<(), String> {
+        let _ = (peer, note, began);
         Ok(())
     }
 }

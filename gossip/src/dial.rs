@@ -11,7 +11,6 @@ use tracing::{debug, info};
 
 use crate::greet::{self, GreetError};
 use crate::links::PeerLink;
-use crate::peers::Liveness;
 use crate::shared::MeshCore;
 use crate::wire::{CloseCode, Traffic};
 
@@ -63,18 +62,20 @@ pub(crate) async fn dial_name(
 pub(crate) fn keep_all(core: &Arc<MeshCore>) {
     let table = core.table.load();
     let mut dialing = lock(&core.dialing);
-    for (node, peer) in &table.peers {
-        if peer.liveness != Liveness::Left && dialing.kept.insert(*node) {
+    for node in table.peers.keys() {
+        if dialing.kept.insert(*node) {
             tokio::spawn(keep(core.clone(), *node));
         }
     }
 }
 
-/// Keeps a peer connected for as long as it is in the table and has not left. A connection that the peer made counts.
+/// Keeps a peer connected for as long as it is in the table. A connection that the peer made counts.
+///
+/// A peer that has stopped in good order is dialed too: it may come back without its disk, and then knows nobody to dial (M14).
 async fn keep(core: Arc<MeshCore>, node: NodeId) {
     let mut backoff = DialPauses::new(seed_for(&core, &node.0.to_le_bytes()), &core.options.bounds);
     while !core.has_left() {
-        let known = core.table.load().get(node).filter(|peer| peer.liveness != Liveness::Left).map(|peer| peer.address.clone());
+        let known = core.table.load().get(node).map(|peer| peer.address.clone());
         let Some(address) = known else { break };
         if let Some(link) = core.best(node, Traffic::Foreground) {
             link.connection.closed().await;

@@ -11,6 +11,7 @@ use quinn::{
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use ring::hmac;
 
 use crate::congestion::PatientFactory;
 use crate::tls::TlsMaterial;
@@ -106,14 +107,19 @@ pub(crate) fn client_config_of(material: &TlsMaterial, transport: &Arc<Transport
 }
 
 /// A listening endpoint, all of whose randomness that can be seen comes from the seed.
+///
+/// The key for stateless resets (RFC 9000 section 10.3) is derived from the daemon's private key. After a restart, even without its disk, the
+/// daemon can therefore end its peers' old connections at once, and they reconnect without waiting for the idle timeout.
 pub(crate) fn listen(
     sockets: &dyn Sockets,
     listen: std::net::SocketAddr,
     server: ServerConfig,
     ids: &ConnectionIds,
     seed: u64,
+    private_key: &[u8],
 ) -> io::Result<Endpoint> {
-    let mut config = EndpointConfig::default();
+    let reset_key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, private_key), b"isochrone stateless reset");
+    let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key.as_ref())));
     let ids = ids.clone();
     let mut rng = StdRng::seed_from_u64(seed);
     config.rng_seed(Some(rng.random())).cid_generator(move || Box::new(ids.clone()));

@@ -10,17 +10,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use isochrone_ident::{NodeId, lock};
 use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, ConnectionError};
+use quinn::{Connection, ConnectionError, RecvStream};
 use rustls_pki_types::CertificateDer;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use crate::links::{LinkClaim, LinkTaken, PeerLink};
 use crate::membership::identity::Address;
 use crate::shared::MeshCore;
-use crate::wire::{CloseCode, FrameError, GreetingFrame, PeerHello, Traffic, WireVersion, frame_of, read_header};
+use crate::wire::{
+    CloseCode, FrameError, GreetingFrame, HEADER_BYTES_MAX, PeerHello, Traffic, WireVersion, decode, frame_of, read_frame, read_header,
+};
 use crate::{PeerIdentity, metrics, serve};
 
 /// The name sent as SNI. Daemons are known by their SAN URI, so it is the same for all of them.
@@ -96,7 +99,7 @@ fn handshake_word(error: &ConnectionError) -> &'static str {
 
 /// A dialed peer has this long to answer at all, well above the longest round trip on Earth. Then it is dialed anew: QUIC's own pauses double, so that a path that is whole again
 /// would be tried ever later.
-const FIRST_ANSWER: Duration = Duration::from_secs(1);
+pub(crate) const FIRST_ANSWER: Duration = Duration::from_secs(1);
 
 /// Dials an address and greets whoever is there, who must be `expect` if that is given.
 pub(crate) async fn dial(
@@ -105,13 +108,14 @@ pub(crate) async fn dial(
     traffic: Traffic,
     expect: Option<NodeId>,
 ) -> Result<Arc<PeerLink>, GreetError> {
+    let began = Instant::now();
     let config = crate::endpoint::client_config_of(&core.material.load(), &core.transport, &core.connection_ids);
     let mut connecting = core.endpoint.connect_with(config, addr, SERVER_NAME).map_err(|e| GreetError::Address(e.to_string()))?;
     let within = core.options.bounds.handshake_timeout;
     let greeted = timeout(within, async {
         timeout(FIRST_ANSWER, connecting.handshake_data()).await.map_err(|_| GreetError::TimedOut(FIRST_ANSWER))??;
         let connection = connecting.await?;
-        settle(core, &connection, greet_as_dialer(core, &connection, traffic, expect).await)
+        settle(core, &connection, greet_as_dialer(core, &connection, traffic, expect, began).await)
     });
     let outcome = greeted.await.unwrap_or(Err(GreetError::TimedOut(within)));
     if let Err(error @ GreetError::Refused { .. }) = &outcome {
@@ -122,11 +126,11 @@ pub(crate) async fn dial(
 
 /// Greets a peer that dialed us; what it is refused for is counted.
 pub(crate) async fn accept(core: &Arc<MeshCore>, incoming: quinn::Incoming) {
-    let addr = incoming.remote_address();
+    let (addr, began) = (incoming.remote_address(), Instant::now());
     let within = core.options.bounds.handshake_timeout;
     let greeted = timeout(within, async {
         let connection = incoming.accept()?.await?;
-        settle(core, &connection, greet_as_acceptor(core, &connection).await)
+        settle(core, &connection, greet_as_acceptor(core, &connection, began).await)
     });
     if let Err(error) = greeted.await.unwrap_or(Err(GreetError::TimedOut(within))) {
         core.note_refused(error.as_str(), &addr.ip().to_string(), &error.to_string());
@@ -148,6 +152,7 @@ async fn greet_as_dialer(
     connection: &Connection,
     traffic: Traffic,
     expect: Option<NodeId>,
+    began: Instant,
 ) -> Result<PeerLink, GreetError> {
     let (version, identity) = certified(core, connection)?;
     if expect.is_some_and(|node| node != identity.node) {
@@ -156,27 +161,29 @@ async fn greet_as_dialer(
     let serial = core.next_serial();
     let (mut send, mut receive) = connection.open_bi().await?;
     let broken = |error: &dyn std::fmt::Display| closed_or(connection, &error.to_string());
-    send.write_all(&frame_of(&hello(core, version, traffic, serial))).await.map_err(|e| broken(&e))?;
+    send.write_all(&greeting(core, &identity, &hello(core, version, traffic, serial))).await.map_err(|e| broken(&e))?;
     let _ = send.finish();
     let theirs = read_header(&mut receive, "greeting").await.map_err(|e| heeded(core, &identity, unreadable(connection, &e)))?;
     let theirs = check_hello(core, theirs, version, &identity)?;
     if theirs.traffic != traffic || theirs.serial != serial {
         return Err(GreetError::refused(CloseCode::BadGreeting, "the greeting answers another one"));
     }
+    check_note(core, connection, &mut receive, &theirs, began).await?;
     Ok(link_of(core, connection, theirs, core.me.identity.node))
 }
 
-async fn greet_as_acceptor(core: &MeshCore, connection: &Connection) -> Result<PeerLink, GreetError> {
+async fn greet_as_acceptor(core: &MeshCore, connection: &Connection, began: Instant) -> Result<PeerLink, GreetError> {
     let (version, identity) = certified(core, connection)?;
     let (mut send, mut receive) = connection.accept_bi().await?;
     let theirs = read_header(&mut receive, "greeting").await.map_err(|e| unreadable(connection, &e))?;
     let theirs = check_hello(core, theirs, version, &identity)?;
+    check_note(core, connection, &mut receive, &theirs, began).await?;
     let ours = hello(core, version, theirs.traffic, theirs.serial);
     let link = link_of(core, connection, theirs, identity.node);
     if matches!(lock(&core.links).judge(&link), crate::links::LinkStanding::Taken) {
         return Err(taken(&link));
     }
-    send.write_all(&frame_of(&ours)).await.map_err(|e| closed_or(connection, &e.to_string()))?;
+    send.write_all(&greeting(core, &identity, &ours)).await.map_err(|e| closed_or(connection, &e.to_string()))?;
     let _ = send.finish();
     Ok(link)
 }
@@ -227,6 +234,30 @@ fn hello(core: &MeshCore, version: WireVersion, traffic: Traffic, serial: u64) -
     GreetingFrame::Hello(PeerHello { version, profile: core.me.clone(), process: core.process, serial, traffic })
 }
 
+/// The frames of a greeting: the hello, and the note if there is one.
+fn greeting(core: &MeshCore, peer: &PeerIdentity, hello: &GreetingFrame) -> Vec<u8> {
+    let note = core.admission.note_for(peer);
+    let note = (!note.is_empty()).then(|| frame_of(&GreetingFrame::Note(note)));
+    [frame_of(hello), note.unwrap_or_default()].concat()
+}
+
+/// Reads the note that may follow a hello, and has it checked (M12).
+async fn check_note(
+    core: &MeshCore,
+    connection: &Connection,
+    receive: &mut RecvStream,
+    hello: &PeerHello,
+    began: Instant,
+) -> Result<(), GreetError> {
+    let frame = read_frame(receive, HEADER_BYTES_MAX).await.map_err(|error| unreadable(connection, &error))?;
+    // A frame that this release does not know is ignored, so that a later one can send it.
+    let note = match frame.map(|frame| decode(&frame, "note")) {
+        Some(Ok(GreetingFrame::Note(note))) => note,
+        _ => Bytes::new(),
+    };
+    core.admission.admit_note(&hello.profile, &note, began).map_err(|reason| GreetError::refused(CloseCode::NodeIdTaken, reason))
+}
+
 /// A certified peer of this cluster may have said that our store is retired, or that we were removed (M2).
 fn heeded(core: &MeshCore, by: &PeerIdentity, error: GreetError) -> GreetError {
     if let GreetError::ByPeer(code) = error {
@@ -237,7 +268,7 @@ fn heeded(core: &MeshCore, by: &PeerIdentity, error: GreetError) -> GreetError {
 
 /// M2: the greeting must say what the certificate says, and its store may not be a retired one.
 fn check_hello(core: &MeshCore, greeting: GreetingFrame, version: WireVersion, identity: &PeerIdentity) -> Result<PeerHello, GreetError> {
-    let GreetingFrame::Hello(hello) = greeting;
+    let GreetingFrame::Hello(hello) = greeting else { return Err(GreetError::refused(CloseCode::BadGreeting, "the hello is missing")) };
     if hello.version != version {
         let reason = format!("version {} was negotiated and {} is spoken", version.0, hello.version.0);
         return Err(GreetError::refused(CloseCode::WrongVersion, reason));

@@ -196,6 +196,12 @@ impl Mesh {
         self.core.expelled.subscribe()
     }
 
+    /// The longest time from this daemon's start until a peer that knows its address has dialed it, if the peer has the same settings.
+    #[must_use]
+    pub fn redial_time(&self) -> std::time::Duration {
+        self.core.options.bounds.backoff_max + 2 * crate::greet::FIRST_ANSWER
+    }
+
     /// From when until when our own certificate is good, in seconds since 1970.
     #[must_use]
     pub fn certificate_validity(&self) -> (i64, i64) {
@@ -232,7 +238,8 @@ fn build(
     let connection_ids = ConnectionIds::new(rng.random());
     let server = endpoint::server_config_of(&material, &transport, options.bounds.handshakes_max);
     let listen_error = |error| StartError::Listen { listen: options.listen, error };
-    let quic = endpoint::listen(&*sockets, options.listen, server, &connection_ids, rng.random()).map_err(listen_error)?;
+    let key = options.credentials.read()?.key;
+    let quic = endpoint::listen(&*sockets, options.listen, server, &connection_ids, rng.random(), &key).map_err(listen_error)?;
     let bound = quic.local_addr().map_err(listen_error)?;
     let me = Profile {
         identity: options.identity.clone(),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   handshake      TLS 1.3, ALPN "isochrone/<version>": the version is negotiated, never guessed
-//!   first stream   dialer: frame(Greeting)    acceptor: frame(Greeting)    before anything else is decoded
+//!   first stream   each way: frame(Hello) [frame(Note)] FIN      before anything else is decoded
 //!   a call         frame(Opening::Call) body FIN      ->  frame(Answer) body FIN
 //!   a channel      frame(Opening::Channel) frame ...  <-> frame(Answer::Open) frame ...
 //!   a datagram     membership's (see `membership::wire`)
@@ -122,6 +122,8 @@ pub struct ServiceId(pub u8);
 pub(crate) enum GreetingFrame {
     /// The greeting of wire versions 0 and 1.
     Hello(PeerHello),
+    /// May follow the hello: see [`crate::Admission::note_for`]. Release 0.3.0 neither sends nor reads it.
+    Note(Bytes),
 }
 
 /// Who speaks, and over which of the two connections.

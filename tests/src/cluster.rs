@@ -52,6 +52,10 @@ pub fn node_id(shape: &Shape, n: usize, life: usize) -> NodeId {
 pub async fn live(shared: Arc<Shared>, me: usize) -> turmoil::Result {
     if !shared.shape.is_initial(me) {
         wait_to_join(&shared).await;
+    } else if me >= 3 {
+        // Further daemons first start up to 3 s late, when the cluster already exists.
+        let start = Duration::from_millis(shared.seed.wrapping_add(me as u64).wrapping_mul(1237) % 3000);
+        tokio::time::sleep(start.saturating_sub(elapsed())).await;
     }
     match start(&shared, me).await {
         Ok(node) => {
@@ -215,7 +219,8 @@ fn options(shared: &Shared, me: usize) -> NodeOptions {
         join: seeds(shared, me),
         cluster_file: shared.cluster_file.clone(),
         cluster_width: width,
-        sweep: (Duration::from_millis(200), 512),
+        // A sweep takes 1.6 s, and 6.4 or 12.8 s at further daemons, which therefore keep records after the first ones have dropped the tombstones.
+        sweep: (Duration::from_millis(200), if me < 3 { 512 } else { 64 << (me % 2) }),
         mutation: shared.mutation,
         ..NodeOptions::default()
     };

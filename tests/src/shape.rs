@@ -46,11 +46,11 @@ pub struct Place {
 }
 
 impl Shape {
-    /// Three regions of one node, five of one, or three of two, as the seed says; in one of three a further node joins late.
+    /// Three, four or five regions of one node, or three of two, as the seed says; in one of three a further node joins late.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5a_ae);
-        let (regions, each) = [(3, 1), (3, 1), (5, 1), (3, 2)][rng.random_range(0..4)];
+        let (regions, each) = [(3, 1), (4, 1), (5, 1), (3, 2)][rng.random_range(0..4)];
         Self::of(regions, each, rng.random_ratio(1, 3), seed)
     }
 

@@ -58,6 +58,18 @@ pub trait CachePeers: Send + Sync + 'static {
     /// Writes the record that the next start gets as [`ClusterParts::kept`]. Returns whether it is on disk.
     fn keep(&self, kept: Bytes) -> BoxFuture<'static, bool>;
 
+    /// As [`CachePeers::keep`], and appends `segments` to the purge journal in the same commit. The oldest segments beyond
+    /// [`ClusterOptions::journal_bytes`] are dropped. The default keeps no journal.
+    fn keep_with_journal(&self, kept: Bytes, segments: Vec<Bytes>) -> BoxFuture<'static, bool> {
+        drop(segments);
+        self.keep(kept)
+    }
+
+    /// The journal's segments from earlier runs, oldest first. Called once, at the start.
+    fn take_journal(&self) -> Vec<Bytes> {
+        Vec::new()
+    }
+
     /// The members of the set `namespace/key`, or `None` while it cannot be read.
     fn read_set(&self, name: &str) -> BoxFuture<'static, Option<Vec<Bytes>>>;
 }

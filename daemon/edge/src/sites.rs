@@ -32,6 +32,11 @@ pub trait SiteOperator: Send + Sync + 'static {
     /// As [`SiteOperator::why`].
     fn purge(&self, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal>;
 
+    /// False while the daemon starts or stops, or is no member. A purge then gets 503.
+    fn accepts_purges(&self) -> bool {
+        true
+    }
+
     /// Whether these fields have the purge key of an origin.
     fn has_purge_key(&self, fields: &HeaderMap) -> bool;
 

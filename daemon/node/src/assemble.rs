@@ -11,11 +11,9 @@ use isochrone_council::Council;
 use isochrone_council::Member;
 use isochrone_gossip::Mesh;
 use isochrone_ident::Hlc;
-use isochrone_replica::ClusterTag;
 use isochrone_replica::Delivery;
 use isochrone_replica::Horizon;
 use isochrone_replica::Sequence;
-use isochrone_replica::Session;
 use isochrone_store::Store;
 use tokio::sync::watch;
 
@@ -46,6 +44,7 @@ use crate::membership::ClusterMembership;
 use crate::membership::activation::FileActivation;
 use crate::membership::departure::OwnDeparture;
 use crate::membership::hooks::OriginHook;
+use crate::membership::rollback::RollbackDetector;
 use crate::operator::OperatorDesk;
 use crate::operator::survey::SurveyDesk;
 use crate::options::Environment;
@@ -80,6 +79,7 @@ pub(crate) struct StartedParts {
     pub(crate) actors: OwnActors,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) departure: Arc<OwnDeparture>,
+    pub(crate) rollbacks: Arc<RollbackDetector>,
     pub(crate) options: NodeOptions,
     pub(crate) environment: Environment,
     pub(crate) clock: Arc<SteadyClock>,
@@ -91,7 +91,8 @@ pub(crate) fn assemble(
     recalled: &RecalledIdentity,
     origins: Option<Arc<dyn OriginHook>>,
 ) -> Arc<NodeRooms> {
-    let StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure } = shared;
+    let StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure, rollbacks } =
+        shared;
     let state = council.state();
     let view = ClusterView::of(&state, parse_file(&state.file), me.node);
     store.trim_log(recalled.trimmed);
@@ -103,12 +104,12 @@ pub(crate) fn assemble(
     let local = part!(LocalNode; owns view: ArcSwap::from_pointee(view), view_changed: watch::Sender::new(0),
         stamps: WriteStamps::new(me.node, recalled.incarnation, recalled.last, options.clock), stop: watch::Sender::new(false),
         parting: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
-        environment, runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic);
+        is_out: Arc::clone(&rollbacks.is_out), environment, runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic);
     // An earlier run has promised no more than its last time.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
-        stable_through: AtomicU64::new(0), promised: AtomicU64::new(recalled.last.0), heard: watch::Sender::new(()));
-    let sessions = part!(SessionTokens uses local, watermarks; owns
-        empty_token: Session::default().encode(ClusterTag::of(&local.cluster)).into());
+        stable_through: AtomicU64::new(0), promised: AtomicU64::new(recalled.last.0), delivered: AtomicU64::new(recalled.promised.0),
+        heard: watch::Sender::new(()));
+    let sessions = part!(SessionTokens uses local, watermarks);
     let operations = part!(OperationLog uses local, watermarks, store; owns delivery: Mutex::new(delivery),
         head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()));
     let states = part!(StateExchange uses local, watermarks, store);
@@ -127,7 +128,7 @@ pub(crate) fn assemble(
         backups: BackupState::default());
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, store; owns formats,
-        departure);
+        departure, rollbacks);
     let operator = part!(OperatorDesk uses local, watermarks, operations, strong_path, activation, store; owns
         survey: SurveyDesk::default(), validating: Arc::default());
     part!(NodeRooms uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, filler, strong_path,

@@ -47,11 +47,15 @@ impl Backend for Node {
 
     fn glance(&self, ns: &Namespace, key: &[u8], level: Level, session: Option<&str>) -> Glance {
         self.rooms.local.traffic.count_key(ns, key, false);
+        if self.rooms.local.is_out() {
+            return Glance::Ask;
+        }
         self.rooms.reads.glance(ns, key, level, session)
     }
 
     fn read(&self, command: ReadCommand) -> BoxFuture<'_, Result<Served, Refusal>> {
         Box::pin(async move {
+            self.check_is_in_cluster()?;
             let view = self.rooms.local.view.load_full();
             match view.namespace(&command.ns) {
                 None => Err(Refusal::NoSuchNamespace(command.ns)),
@@ -75,6 +79,7 @@ impl Backend for Node {
     fn list(&self, command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
         self.rooms.local.traffic.count();
         Box::pin(async move {
+            self.check_is_in_cluster()?;
             let view = self.rooms.local.view.load_full();
             match view.namespace(&command.ns) {
                 None => Err(Refusal::NoSuchNamespace(command.ns)),
@@ -86,7 +91,10 @@ impl Backend for Node {
 
     fn read_typed(&self, command: TypedRead) -> BoxFuture<'_, Result<TypedServed, Refusal>> {
         self.rooms.local.traffic.count_key(&command.ns, command.key.as_bytes(), false);
-        Box::pin(self.rooms.reads.read_typed(command))
+        Box::pin(async move {
+            self.check_is_in_cluster()?;
+            self.rooms.reads.read_typed(command).await
+        })
     }
 
     fn write_typed(&self, command: TypedWrite) -> BoxFuture<'_, Result<TypedWritten, Refusal>> {
@@ -132,7 +140,10 @@ impl Backend for Node {
 
     fn watch(&self, command: WatchCommand) -> BoxFuture<'_, Result<Watching, Refusal>> {
         self.rooms.local.traffic.count();
-        Box::pin(self.rooms.watching.watch(command))
+        Box::pin(async move {
+            self.check_is_in_cluster()?;
+            self.rooms.watching.watch(command).await
+        })
     }
 
     fn join_sessions(&self, held: &Arc<str>, newer: &Arc<str>) -> Arc<str> {
@@ -141,6 +152,11 @@ impl Backend for Node {
 }
 
 impl Node {
+    /// Refuses reads that would be served from this daemon's own data after it has stopped receiving writes (M13).
+    fn check_is_in_cluster(&self) -> Result<(), Refusal> {
+        if self.rooms.local.is_out() { Err(Refusal::NotReady { detail: "it is no longer a member of its cluster".into() }) } else { Ok(()) }
+    }
+
     fn named<'a, R: NamedRequest + 'a, T: 'a>(
         &'a self,
         request: R,

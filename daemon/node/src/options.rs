@@ -271,10 +271,16 @@ pub enum Mutation {
     NoArbiter,
     /// A watch of a strong namespace is told only what a key holds when it is read.
     TellOnlyNewest,
-    /// M9: another cluster of the same name is ignored.
+    /// M9, M14: another cluster of the same name is ignored.
     IgnoreRivals,
     /// A member is removed without handing over what it took.
     RemoveAtOnce,
+    /// E7: a daemon that is no replica of a key merges its old record into responses.
+    ServeLeftovers,
+    /// E9: the number of removals in a session token is ignored.
+    IgnoreRemovals,
+    /// M12: a daemon whose disk was rolled back is admitted.
+    AdmitRollback,
 }
 
 impl NodeOptions {

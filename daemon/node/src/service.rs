@@ -100,6 +100,7 @@ impl Service for PeerRouter {
                 wire::ARBITER => rooms.strong_path.answer_as_arbiter(from, &body, deadline).await,
                 wire::BACKUP => return crate::backup::answer_peer(&rooms.backup, &body).await.map_err(|error| Refused(error.to_string())),
                 wire::ACTIVATION => rooms.membership.activation.serve(&body).await,
+                wire::PROGRESS => rooms.membership.rollbacks.serve(from, &body),
                 wire::JOURNAL => rooms.strong_path.journal.answer(&body),
                 other => Err(ExchangeError::NoService(other)),
             };

@@ -29,11 +29,13 @@ use crate::eventual::actors::OwnActors;
 use crate::eventual::copies::{self};
 use crate::eventual::fill::{self};
 use crate::eventual::repair::{self};
+use crate::membership::bootstrap;
 use crate::membership::departure::OwnDeparture;
 use crate::membership::doorkeeper::PeerAdmission;
 use crate::membership::hooks::{Hooks, OriginHook};
 use crate::membership::join::{self, MeshObservations};
 use crate::membership::rivals;
+use crate::membership::rollback::{self, RollbackDetector};
 use crate::membership::start_over;
 use crate::membership::start_over::MarkerError;
 use crate::membership::start_over::StartOver;
@@ -134,7 +136,8 @@ impl Node {
         let strong = (parts.strong)(acceptor)?;
         identity::recall_strong(&parts.store, strong.is_new()).await?;
         let router = Arc::new(PeerRouter::new(cache));
-        let doorkeeper = Arc::new(PeerAdmission::default());
+        let rollbacks = RollbackDetector::start(&parts.store, &recalled, &parts.environment, &parts.options).await?;
+        let doorkeeper = Arc::new(PeerAdmission::new(Arc::clone(&rollbacks)));
         let options = (parts.mesh)(recalled.store, recalled.incarnation);
         let mesh = Mesh::start(options, Arc::clone(&parts.sockets), Arc::clone(&router) as _, Arc::clone(&doorkeeper) as _).await?;
         let me = Member {
@@ -166,7 +169,8 @@ impl Node {
         });
         let (store, options, environment) = (parts.store, parts.options, parts.environment);
         let departure = OwnDeparture::recall(&store, &mesh, &council, &options)?;
-        let shared = StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure };
+        let shared =
+            StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure, rollbacks };
         let rooms = assemble(shared, parts.identity.cluster, &recalled, origins);
         let hooks = Arc::new(parts.hooks);
         join::adopt(&rooms.membership, &doorkeeper, &hooks).await;
@@ -188,6 +192,16 @@ impl Node {
         self.rooms.writes.actors.close(&self.rooms.store).await;
         self.rooms.strong_path.strong.close().await;
         self.rooms.store.clone().close().await;
+    }
+
+    /// Waits until this node has joined and the cluster file's origins are active.
+    pub async fn wait_for_origins(&self) {
+        self.rooms.membership.activation.wait_until_caught_up().await;
+    }
+
+    /// If this node has left its cluster, waits briefly until `isochrone leave` has seen that. Call it before [`Self::stop`].
+    pub async fn wait_until_departure_is_reported(&self) {
+        self.rooms.membership.departure.wait_until_reported().await;
     }
 
     /// Ends all watches and takes no more, before its listeners drain: a watch does not end by itself.
@@ -282,6 +296,9 @@ fn spawn_tasks(rooms: &Arc<NodeRooms>, doorkeeper: &Arc<PeerAdmission>, hooks: &
     rooms.local.spawn(Arc::clone(&rooms.membership.formats).follow(rooms.local.mesh.clone(), rooms.local.council.clone()));
     crate::admin::lifecycle::spawn(&rooms.membership, hooks);
     rooms.local.spawn(rivals::watch(Arc::clone(&rooms.local)));
+    rooms.local.spawn(rollback::report_progress(Arc::clone(&rooms.membership)));
+    rooms.local.spawn(rollback::retire_rolled_back(Arc::clone(&rooms.membership)));
+    rooms.local.spawn(bootstrap::warn_without_seeds(Arc::clone(&rooms.local)));
     rooms.local.spawn(upkeep::watermarks(Arc::clone(&rooms.upkeep)));
     rooms.local.spawn(upkeep::sweep(Arc::clone(&rooms.upkeep)));
     rooms.local.spawn(copies::follow_all(Arc::clone(&rooms.reads)));

@@ -80,7 +80,8 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
         let delivery = lock(&context.operations.delivery);
         (delivery.epoch(), delivery.peers().collect())
     };
-    let mut facts = vec![(TRIMMED, Some(wire::encode(&trimmed))), (PROMISED, Some(wire::encode(&stable_through)))];
+    let highest = stable_through.max(context.watermarks.delivered_through());
+    let mut facts = vec![(TRIMMED, Some(wire::encode(&trimmed))), (PROMISED, Some(wire::encode(&highest)))];
     facts.extend(cursors.into_iter().map(|(peer, sequence)| (cursor(peer), Some(wire::encode(&(phase, sequence))))));
     facts.extend(context.anti_entropy.note_lapses());
     let set = WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() };
@@ -165,7 +166,7 @@ fn doomed(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros)
     let is_doomed = |entry: &&Entry| {
         let record = &entry.record;
         let is_spent = record.as_typed().map(|typed| typed.is_spent(now, skew_ms, stable));
-        if !view.needs(context.local.id(), &entry.ns, slot) {
+        if !view.is_fed(context.local.id(), &entry.ns, slot) {
             // A state that holds dots of this node's own is where it reads which comes next (E3).
             let is_needed = is_spent == Some(false) && record.as_typed().is_some_and(|typed| typed.has_dots_of(context.local.id()));
             return record.version.hlc <= own_stable && !is_needed;

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::Proxy;
 use crate::cache::PurgeWhat;
+use crate::pipeline::PURGES_CLOSED;
 use crate::route::{PurgeError, PurgeRights, Table};
 
 #[allow(deprecated)]
@@ -49,6 +50,9 @@ pub async fn handle(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool)
 }
 
 async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is_fastly: bool) -> Result<Response<Value>, ApiError> {
+    let closed = || (StatusCode::SERVICE_UNAVAILABLE, PURGES_CLOSED.to_owned());
+    // Before the key is checked, because a daemon that has not joined knows no keys.
+    proxy.accepts_purges().then_some(()).ok_or_else(closed)?;
     let table = proxy.table();
     let rights = if is_operator { Some(table.all_rights()) } else { table.rights_of_key(&head.headers) };
     let rights = rights.ok_or_else(|| (StatusCode::UNAUTHORIZED, "no origin has this purge key".to_owned()))?;
@@ -68,7 +72,7 @@ async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is
     let batch = rights.and_then(|rights| table.resolve_purge(targets, soft, &rights)).map_err(|error| {
         (if matches!(error, PurgeError::Forbidden(_)) { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST }, error.to_string())
     })?;
-    let receipt = proxy.purge_for_plugin(batch).await;
+    let receipt = proxy.try_purge_for_plugin(batch).await.ok_or_else(closed)?;
     let mut response = Response::new(json!({ "status": "ok", "id": receipt.epoch.0.to_string() }));
     response.headers_mut().extend([receipt.header()]);
     Ok(response)

@@ -39,6 +39,8 @@ pub enum PlantedBug {
     NoBackpressure,
     /// I7: interim responses are lost on the way through a home daemon.
     HomeDropsInterims,
+    /// U8: a restart loses the purge journal.
+    JournalNotKept,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

@@ -23,6 +23,7 @@
 //!
 //! What is stable everywhere needs no mention ([`Session::prune`]), so a token mostly names the one or two daemons that the client wrote
 //! through or read from in the last seconds. A node that starts to serve a slot may do so only once it is filled: a pruned token relies on it.
+//! It also relies on the reader being a member: see [`Session::with_removals`].
 //!
 //! # The token
 //! Base64url without padding, over: format (1 byte), cluster tag (8), floor (variable), in format 2 when strong keys were seen last (variable), then newest first each node's id (16) and time
@@ -56,6 +57,8 @@ const CAUSES_MAX: usize = 8;
 const FORMAT: u8 = 1;
 /// As [`FORMAT`], with the time of [`Session::note_strong`] after the floor.
 const FORMAT_STRONG: u8 = 2;
+/// A token's floor below this is no time, since it lies in the first second of 1970. See [`Session::with_removals`].
+const REMOVALS_LIMIT: u64 = 1 << 24;
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 /// What tells the tokens of one cluster from those of another.
@@ -168,6 +171,27 @@ impl Session {
         self.seen.retain(|_, hlc| *hlc > stable);
         if self.floor <= stable {
             self.floor = Hlc::ZERO;
+        }
+    }
+
+    /// Prepares a pruned session for its token, given how many stores the cluster has removed.
+    ///
+    /// Pruning drops what all *present* members have, so a daemon that was removed without knowing it must not trust a pruned token. The count
+    /// tells it so. It travels in an unused floor, which earlier releases read as a time that is long past. A real floor needs no count,
+    /// because it is later than everything that was pruned.
+    #[must_use]
+    pub fn with_removals(mut self, removals: u64) -> Self {
+        if self.floor == Hlc::ZERO {
+            self.floor = Hlc(removals.min(REMOVALS_LIMIT - 1));
+        }
+        self
+    }
+
+    /// Undoes [`Session::with_removals`] at a daemon that knows of `known` removals. If the token knows of more, this daemon may be one of
+    /// them, and the session then depends on everything up to `now`.
+    pub fn check_removals(&mut self, known: u64, now: impl FnOnce() -> Hlc) {
+        if self.floor.0 < REMOVALS_LIMIT && std::mem::take(&mut self.floor).0 > known {
+            self.raise_floor(now());
         }
     }
 

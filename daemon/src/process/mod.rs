@@ -1,4 +1,11 @@
 //! The daemon in the real world: its process, runtimes, listeners and signals.
+//!
+//! Start and stop have one order (M13):
+//!
+//! ```text
+//!   start: stores, mesh ─> client and proxy listeners (503 until joined) ─> admin listener ─> joined, sites active ─> ready
+//!   stop:  not ready ─> watches end ─> client and proxy listeners drain ─> purges close and are delivered ─> node ─> admin listener
+//! ```
 
 mod first_token;
 mod lifecycle;
@@ -215,6 +222,9 @@ async fn daemon(
     });
     let cut = clients + visitors;
     tracing::info!(cut, "connections are drained");
+    if let Some(sites) = &sites {
+        sites.proxy.close_purges().await;
+    }
     conclude(&node, reason, data_dir, admin_listener).await
 }
 
@@ -243,6 +253,7 @@ async fn conclude(node: &Node, reason: DaemonEnd, data_dir: PathBuf, admin_liste
         let (node, data_dir) = (node.clone(), data_dir);
         tokio::task::spawn_blocking(move || node.keep_unacknowledged(&data_dir)).await.context("listing what was taken last")?;
     }
+    node.wait_until_departure_is_reported().await;
     node.stop().await;
     admin_listener.drain(Duration::from_secs(1)).await;
     match (reason, decided) {
@@ -361,7 +372,7 @@ async fn start_node(
     let cache = live.sites.as_ref().map(|sites| CacheHook::from(&*sites.proxy));
     let node = Box::pin(Node::start_with(parts, cache, Some(Arc::new(ProxyOrigins(live.sites.clone()))))).await?;
     if let Some(sites) = &live.sites {
-        sites.proxy.join(node.cache_parts(crate::sites::cluster_options(&settings.proxy))?);
+        sites.join(&node, &settings.proxy)?;
     }
     Ok((node, marker))
 }

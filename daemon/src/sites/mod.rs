@@ -25,7 +25,7 @@ use isochrone_proxy::upstream::SystemNet;
 use isochrone_proxy::{Proxy, ProxyParts};
 use tokio::runtime::Handle;
 
-use crate::node::Environment;
+use crate::node::{Environment, Node};
 
 pub(crate) use listen::{SiteListeners, certificates};
 pub(crate) use origin_hook::ProxyOrigins;
@@ -33,6 +33,8 @@ pub use origin_hook::check_origins;
 
 /// The name of the site that `proxy.to` defines.
 const OWN_SITE: &str = "site";
+/// How long after the start that site waits for the cluster's sites, whose hosts it would otherwise serve.
+const OWN_SITE_WAIT: Duration = Duration::from_secs(1);
 
 /// How often entries that can no longer be served are removed from the cache.
 const SWEEP_EVERY: Duration = Duration::from_mins(5);
@@ -88,6 +90,22 @@ impl ProxiedSites {
         tokio::spawn(note_the_hour(Arc::clone(&sites)));
         tokio::spawn(sweep(sites.proxy.clone()));
         Ok(Some(sites))
+    }
+
+    /// Connects the cache to the node's cluster, and holds requests until the cluster's sites are active (M13).
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub(crate) fn join(&self, node: &Node, settings: &ProxySettings) -> anyhow::Result<()> {
+        self.proxy.join(node.cache_parts(cluster_options(settings))?);
+        self.proxy.hold_requests();
+        // The site of `proxy.to` needs no cluster.
+        let (node, proxy, wait) = (node.clone(), self.proxy.clone(), if self.own.is_some() { OWN_SITE_WAIT } else { Duration::MAX });
+        tokio::spawn(async move {
+            drop(tokio::time::timeout(wait, node.wait_for_origins()).await);
+            proxy.release_requests();
+        });
+        Ok(())
     }
 
     /// The values of the label `origin` that are in use: the names of the active sites, and the one for requests without a site.
@@ -163,7 +181,7 @@ fn table_settings(settings: &NodeSettings, seed: u64) -> TableSettings {
 }
 
 /// The options for clustering this cache with its peers.
-pub(crate) fn cluster_options(proxy: &ProxySettings) -> ClusterOptions {
+fn cluster_options(proxy: &ProxySettings) -> ClusterOptions {
     ClusterOptions {
         lease: proxy.cluster.lease.duration(),
         heartbeat: proxy.cluster.heartbeat.duration(),

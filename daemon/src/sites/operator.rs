@@ -148,7 +148,8 @@ impl SiteOperator for ProxiedSites {
             PurgeError::UnknownHost(_) => OperatorRefusal::NotFound(fault.to_string()),
             _ => OperatorRefusal::Invalid(fault.to_string()),
         })?;
-        let progress = self.proxy.begin_purge(batch).ok_or_else(|| OperatorRefusal::Conflict("the proxy is starting".to_owned()))?;
+        let progress =
+            self.proxy.begin_purge(batch).ok_or_else(|| OperatorRefusal::Conflict("the proxy is starting or stopping".to_owned()))?;
         Ok(Box::pin(stream::unfold(Some(progress), |progress| async {
             let mut progress = progress?;
             if let Some(region) = progress.next_region().await {
@@ -158,6 +159,10 @@ impl SiteOperator for ProxiedSites {
             let regions: Vec<_> = receipt.regions.iter().map(region_json).collect();
             Some((json!({ "epoch": receipt.epoch.0, "settled": receipt.is_settled, "regions": regions }), None))
         })))
+    }
+
+    fn accepts_purges(&self) -> bool {
+        self.proxy.accepts_purges()
     }
 
     fn has_purge_key(&self, fields: &HeaderMap) -> bool {

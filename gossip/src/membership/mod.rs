@@ -428,9 +428,19 @@ impl SwimMembership {
     fn tell_suspects(&mut self) {
         let suspects: Vec<_> =
             self.pools().flat_map(|pool| pool.suspects().into_iter().map(|suspect| (pool.scope(), suspect)).collect::<Vec<_>>()).collect();
-        for (scope, (identity, swim)) in suspects {
+        // A suspicion in the directory has no timer, and its author may be gone. Only the suspect can end it.
+        let is_suspect = |fact: &&NodeFact| fact.liveness == Liveness::Suspect;
+        let hearsay = self.links.iter().filter_map(|node| self.directory.fact(*node).filter(is_suspect));
+        let hearsay: Vec<_> =
+            hearsay.filter(|fact| !self.is_outdated(fact)).map(|fact| (PoolScope::Local, (fact.identity.clone(), fact.swim))).collect();
+        for (scope, (identity, swim)) in suspects.into_iter().chain(hearsay) {
             self.send([identity.node], &GossipMessage::Suspected { scope, identity, swim });
         }
+    }
+
+    /// Whether the local pool has a later fact about the same node.
+    fn is_outdated(&self, fact: &NodeFact) -> bool {
+        self.local.members().any(|member| member.id().node == fact.identity.node && Self::pool_fact(member).supersedes(fact))
     }
 
     /// Tells those with whom there is a link that they are held for dead: whoever said so may have died since, and nobody else would tell them. They come back under a later

@@ -192,6 +192,8 @@ impl SwimPool {
     pub(crate) fn suspected(&mut self, now: Duration, identity: &PoolIdentity, swim: u16, health: &mut LocalHealth) {
         if identity == self.foca.identity() {
             self.apply(now, Member::new(identity.clone(), swim, State::Suspect), health);
+            // foca has raised its number, but shows that only in what it sends, and a pool without other members sends nothing.
+            self.swim = self.swim.max(swim.saturating_add(1));
         }
     }
 

@@ -361,6 +361,7 @@ async fn greeted(victim: &Victim, raw: &Raw, version: u16) -> quinn::Connection 
     let connection = raw.connect(victim.addr()).await.expect("connects");
     let (mut send, mut receive) = connection.open_bi().await.expect("opens");
     send.write_all(&greeting(version, 2)).await.expect("sent");
+    send.finish().expect("finished");
     receive.read_exact(&mut [0; 4]).await.expect("greeted back");
     connection
 }

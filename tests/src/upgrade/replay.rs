@@ -50,6 +50,10 @@ async fn say(connection: &Connection, stream: &RecordedStream) -> QuicResult<()>
     for frame in &stream.sent {
         write_frame(&mut send, frame).await?;
     }
+    // A recording has only the frames. Every release ends the stream after its greeting.
+    if stream.kind == StreamKind::Greeting {
+        send.finish()?;
+    }
     read_frame(&mut receive).await?;
     if stream.kind != StreamKind::Greeting {
         read_frame(&mut receive).await?;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use tests::process::{Authority, Daemon, Spec, binary, until};
 
@@ -21,6 +22,42 @@ fn a_daemon_that_was_not_told_to_join_at_its_first_start_gives_way_once_it_is() 
     assert!(second.log().contains("two clusters are called `tests`"), "{}", second.log());
     assert_eq!(first.put("/v1/kv/data/k", b"v"), 204);
     assert_eq!(first.members(), 1);
+}
+
+#[test]
+fn m14_a_daemon_without_seeds_that_has_lost_its_disk_bootstraps_no_second_cluster() {
+    for signal in ["KILL", "TERM"] {
+        let authority = Authority::new();
+        let mut first = Daemon::ready(&authority, &Spec::new("us-east", 1));
+        let _second = Daemon::ready(&authority, &Spec::new("eu-west", 2).joining(&first));
+        until("it warns", || first.log().contains("`peer.join` is empty although the cluster has other members"));
+        // Until then its certificate is too new to have been a member's.
+        std::thread::sleep(Duration::from_secs(2));
+        first.signal(signal);
+        assert_eq!(first.wait_end().success(), signal == "TERM");
+        fs::remove_dir_all(first.dir.path().join("data")).expect("removed");
+        first.start_again();
+        until("it ends", || {
+            assert!(matches!(first.put("/v1/kv/strong/k", b"v"), 0 | 404 | 503), "{}", first.log());
+            first.log().contains("the daemon cannot go on")
+        });
+        assert!(!first.wait_end().success() && first.log().contains("isochrone members remove"), "{}", first.log());
+    }
+}
+
+#[test]
+fn m14_a_first_start_waits_only_briefly_and_others_that_want_to_join_do_not_hold_it_up() {
+    let authority = Authority::new();
+    let mut first = Daemon::ready(&authority, &Spec::new("us-east", 1));
+    first.kill();
+    fs::remove_dir_all(first.dir.path().join("data")).expect("removed");
+    let second = Daemon::start(&authority, &Spec::new("eu-west", 2).joining(&first));
+    std::thread::sleep(Duration::from_secs(2));
+    let began = Instant::now();
+    first.start_again();
+    first.wait_ready();
+    assert!(first.log().contains("before bootstrapping") && began.elapsed() < Duration::from_secs(15), "{}", first.log());
+    second.wait_ready();
 }
 
 #[test]

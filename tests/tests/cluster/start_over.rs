@@ -3,9 +3,10 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use tests::process::{Authority, Daemon, Spec, free_udp, until};
+use tests::process::{Authority, Daemon, Spec, free_udp, regions, until};
 
 /// The shortest that the settings allow.
 const AWAY: &str = "[council]\naway_max = \"10s\"\n";
@@ -79,4 +80,32 @@ fn e7_a_daemon_that_was_away_for_too_long_starts_over_and_never_resurrects() {
     until("it takes part again", || second.get("/v1/kv/data/back").is_some() && third.get("/v1/kv/data/back").is_some());
     until("its decision is carried out", || folder.join("start-over.json").exists());
     assert!(folder.join("data.redb").exists() && folder.join("council.redb").exists());
+}
+
+#[test]
+fn m12_a_daemon_that_is_restored_from_a_snapshot_starts_over_and_counters_stay_equal() {
+    let mut daemons = regions(&["us-east", "eu-west", "ap-northeast"], |_, _| 1);
+    until("three vote", || daemons.iter().all(is_settled));
+    let add = |daemon: &Daemon, amount: u32| {
+        let body = format!("{{\"add\": {amount}}}");
+        assert_eq!(daemon.http("POST", "/v1/counters/data/n?consistency=quorum", body.as_bytes()).map(|(status, _)| status), Some(200));
+    };
+    let (data, snapshot) = (daemons[2].dir.path().join("data"), daemons[2].dir.path().join("snapshot"));
+    add(&daemons[2], 1);
+    daemons[2].kill();
+    assert!(Command::new("cp").args(["-a", "--sparse=always"]).args([&data, &snapshot]).status().expect("cp runs").success());
+    daemons[2].start_again();
+    daemons[2].wait_ready();
+    add(&daemons[2], 10);
+    daemons[2].kill();
+    fs::remove_dir_all(&data).and_then(|()| fs::rename(&snapshot, &data)).expect("restored");
+
+    daemons[2].start_again();
+    assert_eq!(daemons[2].wait_end().code(), Some(8), "it is to be run again");
+    daemons[2].start_again();
+    daemons[2].wait_ready();
+    until("it is a replica again", || daemons.iter().all(is_settled));
+    add(&daemons[2], 100);
+    let sum = |daemon: &Daemon| daemon.get("/v1/counters/data/n").map(|body| String::from_utf8_lossy(&body).trim().to_owned());
+    until("all have every addition", || daemons.iter().all(|daemon| sum(daemon).as_deref() == Some("{\"value\":111}")));
 }

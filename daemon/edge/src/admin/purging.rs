@@ -6,6 +6,7 @@ use http::{HeaderValue, Response, request};
 use serde_json::Value;
 
 use super::{Admin, AdminTarget, PURGE, json, progress_line};
+use crate::Refusal;
 use crate::body::ResponseBody;
 use crate::problem::ApiProblem;
 use crate::upload::RequestBody;
@@ -15,7 +16,14 @@ const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 impl Admin {
     /// The receipt; for those who accept lines, each region before it as it confirms.
     pub(super) async fn purge<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
-        let told = self.sites()?.purge(&self.document_within(&PURGE, parts, body).await?.bytes)?;
+        let (sites, purge) = (self.sites()?, self.document_within(&PURGE, parts, body).await?);
+        if !sites.accepts_purges() {
+            return Err(Refusal::NotReady {
+                detail: "it is starting or stopping, or is no member; send the purge to another daemon".into(),
+            }
+            .into());
+        }
+        let told = sites.purge(&purge.bytes)?;
         if parts.headers.get(ACCEPT) != Some(&LINES) {
             return json(&told.fold(Value::Null, |_, last| std::future::ready(last)).await);
         }

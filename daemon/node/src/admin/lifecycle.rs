@@ -27,6 +27,7 @@ pub(crate) fn spawn(context: &Arc<ClusterMembership>, hooks: &Arc<Hooks>) {
     context.local.spawn(async move { renewal(&renewing).keep_renewed().await });
     context.local.spawn(async move {
         leaving.departure.run(&leaving.local.parting, &leaving.operations.delivery).await;
+        leaving.local.set_out();
         (hooks.leave)();
     });
 }

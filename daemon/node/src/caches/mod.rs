@@ -1,8 +1,9 @@
-//! What the node does for the proxy's cache: it names the members, carries messages over the mesh, and keeps a fact in its store.
+//! What the node does for the proxy's cache: it names the members, carries messages over the mesh, and keeps its purges in the store.
 
 mod channel;
+mod journal;
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use futures_util::future::BoxFuture;
 use isochrone_edge::caches::{CacheHook, CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_edge::{Datum, Level, TypedRead};
 use isochrone_gossip::{Call, CallError, Refused, Traffic};
-use isochrone_ident::{Key, Kind, Namespace, NodeId};
+use isochrone_ident::{Key, Kind, Namespace, NodeId, lock};
 use isochrone_store::{Durability, FactKey, ReadError, WriteSet};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -19,6 +20,7 @@ use super::wire::CACHES;
 use super::wire::NO_SERVICE;
 use crate::eventual::read::ReadPath;
 use channel::MeshChannel;
+use journal::StoredJournal;
 
 pub(crate) use channel::serve_channel;
 
@@ -30,12 +32,19 @@ const PURGES: FactKey = FactKey::fixed("purges");
 /// # Errors
 /// When the store cannot be read.
 pub(crate) fn parts(context: &Arc<ReadPath>, options: ClusterOptions) -> Result<ClusterParts, ReadError> {
+    let (journal, segments) = StoredJournal::open(&context.store, options.journal_bytes)?;
     Ok(ClusterParts {
         me: CacheMember { node: context.local.id(), region: context.local.me.region.as_str().into(), round_trip: None },
         store: context.local.me.store,
         incarnation: context.local.me.incarnation,
         kept: context.store.fact(&PURGES)?,
-        peers: Arc::new(MeshPeers { context: Arc::downgrade(context), background: Handle::current(), read_wait: options.lease }),
+        peers: Arc::new(MeshPeers {
+            context: Arc::downgrade(context),
+            background: Handle::current(),
+            read_wait: options.lease,
+            journal: Arc::new(tokio::sync::Mutex::new(journal)),
+            segments: Mutex::new(segments),
+        }),
         options,
     })
 }
@@ -49,6 +58,9 @@ struct MeshPeers {
     context: Weak<ReadPath>,
     background: Handle,
     read_wait: Duration,
+    journal: Arc<tokio::sync::Mutex<StoredJournal>>,
+    /// The journal as it was at the start, until the cache takes it.
+    segments: Mutex<Vec<Bytes>>,
 }
 
 impl MeshPeers {
@@ -64,7 +76,7 @@ impl MeshPeers {
 
 impl CachePeers for MeshPeers {
     fn members(&self) -> Vec<CacheMember> {
-        let Some(context) = self.context.upgrade() else { return Vec::new() };
+        let Some(context) = self.context.upgrade().filter(|context| !context.local.is_out()) else { return Vec::new() };
         let (view, peers) = (context.local.view.load(), context.local.mesh.peers());
         let round_trip = |node| peers.get(node).and_then(|peer| peer.round_trip);
         view.members
@@ -94,6 +106,17 @@ impl CachePeers for MeshPeers {
         let write = WriteSet { facts: vec![(PURGES, Some(kept))], durability: Durability::AtOnce, ..WriteSet::default() };
         let is_kept = self.run(|context| async move { context.store.commit(write).await.is_ok() });
         Box::pin(async { is_kept.await == Some(true) })
+    }
+
+    fn keep_with_journal(&self, kept: Bytes, segments: Vec<Bytes>) -> BoxFuture<'static, bool> {
+        let journal = Arc::clone(&self.journal);
+        let is_kept =
+            self.run(|context| async move { journal.lock().await.append(&context.store, segments, (PURGES, kept)).await.is_ok() });
+        Box::pin(async { is_kept.await == Some(true) })
+    }
+
+    fn take_journal(&self) -> Vec<Bytes> {
+        std::mem::take(&mut lock(&self.segments))
     }
 
     fn read_set(&self, name: &str) -> BoxFuture<'static, Option<Vec<Bytes>>> {

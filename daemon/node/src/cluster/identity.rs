@@ -72,6 +72,8 @@ pub(crate) struct RecalledIdentity {
     pub(crate) incarnation: Incarnation,
     /// No write may be given a time at or below this.
     pub(crate) last: Hlc,
+    /// Every replica has the writes that this node accepted up to this time.
+    pub(crate) promised: Hlc,
     /// Up to where the operation log is delivered.
     pub(crate) trimmed: Sequence,
 }
@@ -98,7 +100,7 @@ pub(crate) async fn recall(store: &Store, node: NodeId, seed: u64) -> Result<Rec
     let written: Hlc = read(store, &HLC_HIGH, "latest time")?.unwrap_or_default();
     let promised: Hlc = read(store, &PROMISED, "promised time")?.unwrap_or_default();
     let trimmed = read(store, &TRIMMED, "trimmed place")?.unwrap_or_default();
-    Ok(RecalledIdentity { store: store_id, incarnation, last: written.max(promised), trimmed })
+    Ok(RecalledIdentity { store: store_id, incarnation, last: written.max(promised), promised, trimmed })
 }
 
 /// Notes that there is a strong store beside this one, which is new if `is_new`; returns once that is on disk.

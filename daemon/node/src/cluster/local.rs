@@ -45,6 +45,8 @@ pub(crate) struct LocalNode {
     pub(crate) parting: AtomicU64,
     /// Whether the council has removed this daemon, or a peer says so.
     pub(crate) is_removed: AtomicBool,
+    /// Set for good once this daemon knows that it is out of its cluster: it has left, was removed or retired, or its disk was rolled back.
+    pub(crate) is_out: Arc<AtomicBool>,
 }
 
 impl LocalNode {
@@ -121,7 +123,17 @@ impl LocalNode {
 impl LocalNode {
     /// Whether this daemon takes no writes since it is about to be removed, or may have to give way to another cluster.
     pub(crate) fn is_parting(&self) -> bool {
-        self.parting.load(Ordering::Acquire) > 0
+        self.parting.load(Ordering::Acquire) > 0 || self.is_out()
+    }
+
+    /// Whether this daemon knows that it is out of its cluster. It serves nothing then, because it no longer receives writes (M13).
+    pub(crate) fn is_out(&self) -> bool {
+        self.is_out.load(Ordering::Acquire)
+    }
+
+    /// Records that this daemon is out of its cluster.
+    pub(crate) fn set_out(&self) {
+        self.is_out.store(true, Ordering::Release);
     }
 }
 

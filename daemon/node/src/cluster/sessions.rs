@@ -21,8 +21,6 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 pub(crate) struct SessionTokens {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
-    /// The token of a session that depends on nothing.
-    pub(crate) empty_token: Arc<str>,
 }
 
 impl SessionTokens {
@@ -37,7 +35,7 @@ impl SessionTokens {
             }
             other => Err(other),
         });
-        session.map_err(|bad| {
+        let mut session = session.map_err(|bad| {
             let reason = match bad {
                 BadToken::Malformed => "malformed",
                 BadToken::OtherCluster => "other_cluster",
@@ -45,7 +43,10 @@ impl SessionTokens {
             };
             metrics::counter!("isochrone_node_session_tokens_refused_total", "reason" => reason).increment(1);
             Refusal::SessionTokenInvalid { detail: Cow::Owned(bad.to_string()) }
-        })
+        })?;
+        let known = if self.local.options.breaks(Mutation::IgnoreRemovals) { u64::MAX } else { self.local.view.load().removals };
+        session.check_removals(known, || Hlc::at(self.local.now()));
+        Ok(session)
     }
 
     /// Which writes that the session has seen are missing here.
@@ -100,8 +101,12 @@ impl SessionTokens {
     /// The token of an answer: what the session has seen now, less what is stable everywhere.
     pub(crate) fn token(&self, mut session: Session) -> Arc<str> {
         session.prune(self.watermarks.stable());
-        let is_empty = session.is_empty() && session.strong() == Hlc::ZERO;
-        if is_empty { Arc::clone(&self.empty_token) } else { session.encode(ClusterTag::of(&self.local.cluster)).into() }
+        // Loaded after the stable time, so that it counts every removal that let that time advance.
+        let view = self.local.view.load();
+        if session.is_empty() && session.strong() == Hlc::ZERO {
+            return Arc::clone(&view.empty_token);
+        }
+        session.with_removals(view.removals).encode(ClusterTag::of(&self.local.cluster)).into()
     }
 
     /// Whether nobody can be behind who has not seen this value, nor what it depends on.
@@ -114,7 +119,7 @@ impl SessionTokens {
     /// The token of an answer that shows a record, or that there is none.
     pub(crate) fn token_of(&self, mut session: Session, record: Option<&Record>) -> Arc<str> {
         if session.is_empty() && session.strong() == Hlc::ZERO && record.is_none_or(|record| self.is_settled(record)) {
-            return Arc::clone(&self.empty_token);
+            return Arc::clone(&self.local.view.load().empty_token);
         }
         match record.map(|record| (record, record.as_typed())) {
             Some((_, Some(typed))) => typed.seen().for_each(|(node, latest)| session.note(node, latest)),

@@ -9,6 +9,7 @@ use isochrone_council::{ClusterFile, ClusterState, Member};
 use isochrone_edge::{Mode, NamespaceView};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
 use isochrone_placement::{Phase, Placement, slot_of};
+use isochrone_replica::{ClusterTag, Session};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The cluster as of one council decision.
@@ -20,6 +21,10 @@ pub(crate) struct ClusterView {
     pub(crate) members: BTreeMap<NodeId, Member>,
     /// The nodes that were removed, or retired, and are no members.
     pub(crate) removed: BTreeSet<NodeId>,
+    /// How many stores were removed or retired. It only grows.
+    pub(crate) removals: u64,
+    /// The token of a session that depends on nothing.
+    pub(crate) empty_token: Arc<str>,
     /// The cluster file.
     pub(crate) file: ClusterFile,
     /// The parsed cluster file, shared by all views with the same text.
@@ -58,7 +63,10 @@ impl ClusterView {
     /// The view of a council state, whose cluster file parses to `spec`.
     pub(crate) fn of(state: &ClusterState, spec: Arc<ClusterSpec>, me: NodeId) -> Self {
         let replica_counts = spec.namespaces().map(|ns| usize::from(ns.replicas)).collect();
+        let removals = state.removed.values().map(|stores| stores.len() as u64).sum();
         Self {
+            removals,
+            empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),
             serves: serves(&state.placement, me),
             replica_counts,
             applied: state.applied,

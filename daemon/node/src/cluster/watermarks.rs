@@ -21,6 +21,8 @@ pub(crate) struct MemberWatermarks {
     pub(crate) stable_through: AtomicU64,
     /// What this node itself has promised to be stable; what others take for stable is at most that.
     pub(crate) promised: AtomicU64,
+    /// The highest promise that this node has made in any run. After a start, `promised` is only an upper bound of it.
+    pub(crate) delivered: AtomicU64,
     /// Changes whenever a member has been heard.
     pub(crate) heard: watch::Sender<()>,
 }
@@ -48,9 +50,16 @@ impl MemberWatermarks {
         change(&mut horizon);
         self.heard_from_all.store(horizon.heard_from_all().0, Ordering::Release);
         self.stable_through.store(horizon.stable_through().0, Ordering::Release);
-        self.promised.fetch_max(horizon.heard(self.local.id()).stable_through.0, Ordering::AcqRel);
+        let own = horizon.heard(self.local.id()).stable_through.0;
+        self.promised.fetch_max(own, Ordering::AcqRel);
+        self.delivered.fetch_max(own, Ordering::AcqRel);
         drop(horizon);
         self.heard.send_replace(());
+    }
+
+    /// Every replica has the writes that this node accepted up to this time. No replica has dropped a later tombstone (E7).
+    pub(crate) fn delivered_through(&self) -> Hlc {
+        Hlc(self.delivered.load(Ordering::Acquire))
     }
 
     /// No write at or before this time can still arrive at any replica. On the path of every read: no lock.

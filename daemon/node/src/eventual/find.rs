@@ -20,6 +20,7 @@ use super::copies::CopiedKey;
 use crate::cluster::sessions::not_caught_up;
 use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
+use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, CopyWish, ReadAnswer, ReadRequest};
 
@@ -84,19 +85,41 @@ impl ReadPath {
             return Ok(self.found_here(copied.record, copied.age_ms));
         }
         self.want_copies(view, wanted.ns, wanted.slot);
-        let own = self.own_record(wanted)?;
-        match self.ask_others(view, wanted, true).await {
-            Ok(answer) => Ok(self.joined(own, answer)),
-            Err(detail) => self.without_replica(wanted, detail.to_string()),
+        loop {
+            let own = self.undelivered_record(wanted)?;
+            match self.ask_others(view, wanted, true).await {
+                // It was delivered during the request, so the replica may have either not received it yet or already dropped its tombstone.
+                Ok(answer) if answer.record.is_none() && own.as_ref().is_some_and(|own| self.is_leftover(own)) => {}
+                Ok(answer) => return Ok(self.joined(own, answer)),
+                Err(detail) => return self.without_replica(wanted, detail.to_string()),
+            }
         }
     }
 
-    /// No replica answered. A copy says how old it may be (E10). Else a write that this node took itself is still here, and an answer with an
-    /// unknown age is better than none, where the namespace allows it and the session asks for no more: what others took of this key is not sent to this node.
+    /// The record of a key that this node is no replica of, if the replicas may not have it yet.
+    pub(crate) fn undelivered_record(&self, wanted: &WantedKey<'_>) -> Result<Option<Record>, Refusal> {
+        Ok(self.own_record(wanted)?.filter(|record| !self.is_leftover(record)))
+    }
+
+    /// Whether a record at a node that is no replica only waits for the sweep. It must not be served, because it may have been deleted since,
+    /// and the replicas may have dropped the tombstone (E7). Typed records are exempt: replicas drop those only when they have expired.
+    fn is_leftover(&self, record: &Record) -> bool {
+        record.as_typed().is_none()
+            && record.version.hlc <= self.watermarks.delivered_through()
+            && !self.local.options.breaks(Mutation::ServeLeftovers)
+    }
+
+    /// This node's part of a response from another replica. The slot may have moved away during the request.
+    fn record_to_merge(&self, wanted: &WantedKey<'_>) -> Result<Option<Record>, Refusal> {
+        if self.local.view.load().reads_here(wanted.spec, wanted.slot) { self.own_record(wanted) } else { self.undelivered_record(wanted) }
+    }
+
+    /// No replica responded. A read copy is served with its age (E10). Otherwise a write that this node accepted and has not delivered yet is
+    /// served with an unknown age, if the namespace allows that and the session has seen no writes of other nodes.
     fn without_replica(&self, wanted: &WantedKey<'_>, detail: String) -> Result<FoundState, Refusal> {
+        // Read again, because it may have changed during the request. Read before the copy, which then covers whatever is left out here.
+        let own = self.undelivered_record(wanted)?;
         let copied = self.copy_in_need(wanted, &detail)?;
-        // Looked at only now: it may have changed while the replicas were waited for.
-        let own = self.own_record(wanted)?;
         if let Some(copied) = copied {
             return Ok(self.found_here(join(own, copied.record), copied.age_ms));
         }
@@ -137,7 +160,7 @@ impl ReadPath {
                 Err(lack) => Err(self.sessions.behind(&lack, "no other replica answered in time")),
             },
             answer = &mut elsewhere => match answer {
-                Ok(answer) => Ok(self.joined(self.own_record(wanted)?, answer)),
+                Ok(answer) => Ok(self.joined(self.record_to_merge(wanted)?, answer)),
                 Err(detail) if !is_fresh => Err(self.too_stale(wanted, self.watermarks.age_ms(), &detail.to_string())),
                 Err(detail) => match here.await {
                     Ok(()) => self.find_caught_up(wanted).await,
@@ -154,7 +177,7 @@ impl ReadPath {
             return Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms()));
         }
         match Box::pin(self.ask_others(&view, wanted, false)).await {
-            Ok(answer) => Ok(self.joined(self.own_record(wanted)?, answer)),
+            Ok(answer) => Ok(self.joined(self.record_to_merge(wanted)?, answer)),
             Err(detail) => Err(not_caught_up("the key has moved away from this node", &detail.to_string())),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_config::NamespaceSpec;
@@ -9,7 +10,7 @@ use isochrone_edge::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot};
 use isochrone_replica::Session;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::read::check_level;
 use super::typed::etag_of;
@@ -20,6 +21,8 @@ use crate::wire::{self, ListAnswer, ListRequest, ListedState};
 
 /// Pages of the store that are read for one page of an answer, at most: keys that are deleted or of other slots fill them, too.
 const LIST_ROUNDS: usize = 16;
+/// How long a listing that failed during a move waits for the end of the move.
+const VIEW_WAIT: Duration = Duration::from_millis(500);
 
 /// Which replica answers for which slots; `None`: this node for all.
 type ListingShares = BTreeMap<NodeId, Vec<Slot>>;
@@ -35,8 +38,24 @@ pub(crate) struct ListingPage {
 }
 
 impl ReadPath {
-    /// Lists keys of a namespace: in a strong one its quorums do.
+    /// Lists keys of an eventual namespace. At the end of a move, a former replica may refuse before this node knows that the move has ended.
     pub(crate) async fn list(&self, view: &ClusterView, spec: &NamespaceSpec, command: ListCommand) -> Result<ListPage, Refusal> {
+        if !view.placement.eventual.is_moving() {
+            return self.list_in(view, spec, command).await;
+        }
+        let listed = Box::pin(self.list_in(view, spec, command.clone())).await;
+        if !matches!(listed, Err(Refusal::NoReplica { .. } | Refusal::NoQuorum { .. })) {
+            return listed;
+        }
+        let mut changed = self.local.view_changed.subscribe();
+        let has_ended = changed.wait_for(|_| self.local.view.load().phase_number() != view.phase_number());
+        if timeout_at(command.deadline.min(Instant::now() + VIEW_WAIT), has_ended).await.is_err() {
+            return listed;
+        }
+        Box::pin(self.list_in(&self.local.view.load_full(), spec, command)).await
+    }
+
+    async fn list_in(&self, view: &ClusterView, spec: &NamespaceSpec, command: ListCommand) -> Result<ListPage, Refusal> {
         check_level(spec, command.level)?;
         let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
         let request = ListRequest {
@@ -154,6 +173,11 @@ impl ReadPath {
     }
 
     fn list_here(&self, request: &ListRequest) -> Result<ListAnswer, ExchangeError> {
+        // Of a slot that is not replicated to this node any more, the store holds only leftovers, which may have been deleted since (E7).
+        let view = self.local.view.load_full();
+        if request.slots.iter().flatten().any(|&slot| !view.is_fed(self.local.id(), &request.ns, slot)) {
+            return Err(ExchangeError::NotReplica);
+        }
         let wanted = request.slots.as_ref().map(|slots| slots.iter().copied().collect::<BTreeSet<Slot>>());
         let want = |key: &Key| wanted.as_ref().is_none_or(|slots| slots.contains(&ClusterView::slot(&request.ns, key.as_bytes())));
         let limit = request.limit as usize;

@@ -97,6 +97,11 @@ impl FileActivation {
         self.active.borrow().as_ref().is_some_and(|active| active.has_caught_up)
     }
 
+    /// Waits until [`Self::has_caught_up`].
+    pub(crate) async fn wait_until_caught_up(&self) {
+        drop(self.active.subscribe().wait_for(|active| active.as_ref().is_some_and(|active| active.has_caught_up)).await);
+    }
+
     /// Serves [`wire::ACTIVATION`]. The request is a revision.
     pub(crate) async fn serve(&self, request: &PeerBytes) -> Result<Bytes, ExchangeError> {
         Ok(wire::encode(&self.poll_here(wire::read(request)?).await))

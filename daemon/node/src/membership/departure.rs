@@ -147,7 +147,7 @@ impl OwnDeparture {
         Ok(())
     }
 
-    /// Follows the intent. Returns when the daemon has left, and whoever follows its progress has had time to see that.
+    /// Follows the intent. Returns when the daemon has left.
     ///
     /// `parting` counts the node's reasons to take no writes; it starts at 1 where [`Self::expects_removal`].
     pub(crate) async fn run(&self, parting: &AtomicU64, delivery: &Mutex<Delivery>) {
@@ -164,7 +164,13 @@ impl OwnDeparture {
         }
         *lock(&self.progress) = DepartureProgress::Left;
         tracing::info!("this daemon has left its cluster; its data directory and certificate are of no more use");
-        let _ = timeout(self.deadline, self.told.notified()).await;
+    }
+
+    /// If the daemon has left, waits until a client that follows its progress has seen that, or for one deadline.
+    pub(crate) async fn wait_until_reported(&self) {
+        if *lock(&self.progress) == DepartureProgress::Left {
+            let _ = timeout(self.deadline, self.told.notified()).await;
+        }
     }
 
     async fn follow_intent(&self, parting: &AtomicU64, delivery: &Mutex<Delivery>) {

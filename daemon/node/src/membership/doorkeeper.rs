@@ -4,17 +4,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use isochrone_council::ClusterState;
 use isochrone_council::Retired;
 use isochrone_gossip::Admission;
 use isochrone_gossip::PeerIdentity;
+use isochrone_gossip::Profile;
 use isochrone_ident::NodeId;
 use isochrone_ident::StoreId;
+use tokio::time::Instant;
+
+use super::rollback::RollbackDetector;
 
 /// Whom the council has removed is kept out (M2): a node that an operator removed, by its id; one that was away for too long, by its store (E7).
 #[derive(Default)]
 pub(crate) struct PeerAdmission {
     gone: ArcSwap<GoneMembers>,
+    rollbacks: Option<Arc<RollbackDetector>>,
 }
 
 #[derive(Default)]
@@ -24,6 +30,10 @@ struct GoneMembers {
 }
 
 impl PeerAdmission {
+    pub(crate) fn new(rollbacks: Arc<RollbackDetector>) -> Self {
+        Self { gone: ArcSwap::default(), rollbacks: Some(rollbacks) }
+    }
+
     /// Takes over what the council has decided.
     pub(crate) fn adopt(&self, state: &ClusterState) {
         let nodes = state.removed.keys().copied().filter(|node| !state.retired.contains_key(node)).collect();
@@ -44,9 +54,17 @@ impl Admission for PeerAdmission {
 
     fn admit_store(&self, peer: &PeerIdentity, store: StoreId) -> Result<(), String> {
         if self.gone.load().retired.get(&peer.node).is_some_and(|stores| stores.contains(&store)) {
-            return Err(format!("node {} was away for too long with store {store}; it starts over with an empty one", peer.node));
+            return Err(format!("store {store} of node {} was retired; the node starts over with an empty one", peer.node));
         }
         Ok(())
+    }
+
+    fn note_for(&self, peer: &PeerIdentity) -> Bytes {
+        self.rollbacks.as_ref().map(|rollbacks| rollbacks.note_for(peer.node)).unwrap_or_default()
+    }
+
+    fn admit_note(&self, peer: &Profile, note: &[u8], began: Instant) -> Result<(), String> {
+        self.rollbacks.as_ref().map_or(Ok(()), |rollbacks| rollbacks.check(peer.identity.node, peer.store, note, began))
     }
 }
 

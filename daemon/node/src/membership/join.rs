@@ -67,6 +67,7 @@ pub(crate) async fn join(context: Arc<ClusterMembership>, hooks: Arc<Hooks>) {
             Err(NotJoined::Refused(Refusal::Retired(..))) => return start_over(&context, &hooks, "the council refuses its store"),
             Err(NotJoined::Refused(_)) if context.departure.expects_removal() => return,
             Err(NotJoined::Refused(refusal)) => return refused(&context, &refusal),
+            Err(NotJoined::LostDisk(member)) => return super::bootstrap::refuse(&context.local, &member),
             Err(NotJoined::NotNow(reason)) => tracing::info!(reason, "not a member yet; trying again"),
         }
         tokio::time::sleep(backoff.next_pause().mul_f64(rng.random_range(0.5..1.0))).await;
@@ -77,6 +78,8 @@ pub(crate) async fn join(context: Arc<ClusterMembership>, hooks: Arc<Hooks>) {
 enum NotJoined {
     /// It will never be one as it is.
     Refused(Refusal),
+    /// It would bootstrap a cluster, but this member of an existing one knows it.
+    LostDisk(String),
     /// It is worth trying again.
     NotNow(String),
 }
@@ -99,6 +102,9 @@ async fn try_join(context: &ClusterMembership, hooks: &Hooks) -> Result<(), NotJ
         };
     }
     if context.local.options.join.is_empty() || context.local.options.found && !has_seed_a_cluster(context).await {
+        if let Some(member) = super::bootstrap::former_member(&context.local).await {
+            return Err(NotJoined::LostDisk(member));
+        }
         let more = (hooks.founding)().map_err(|error| not_now(format!("the first token cannot be written: {error}")))?;
         let text = context.local.options.cluster_file.clone() + &more;
         context.formats.found().await.map_err(|error| not_now(error.to_string()))?;
@@ -136,7 +142,8 @@ fn refused(context: &ClusterMembership, refusal: &Refusal) {
 
 /// This node's store was retired (E7): the process is told, and starts the node over with an empty one.
 fn start_over(context: &ClusterMembership, hooks: &Hooks, how: &str) {
-    tracing::warn!(store = %context.local.me.store, how, "this node was away for too long; it starts over with an empty store");
+    tracing::warn!(store = %context.local.me.store, how, "this node was away for too long or was rolled back; it starts over with an empty store");
+    context.local.set_out();
     (hooks.start_over)(StartOver::of(context));
 }
 
@@ -160,6 +167,7 @@ pub(crate) async fn heed_removal(context: Arc<ClusterMembership>) {
 }
 
 fn removed(context: &ClusterMembership) {
+    context.local.set_out();
     if !context.departure.expects_removal() && !context.local.is_removed.swap(true, Ordering::AcqRel) {
         (context.local.environment.on_fatal)(
             "this node was removed from the cluster; empty its data directory and issue a certificate into an empty directory, which gives it a new id, to let it join anew".to_owned(),

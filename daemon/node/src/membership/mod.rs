@@ -1,6 +1,7 @@
 //! Joining a cluster, following its council, and leaving it.
 
 pub(crate) mod activation;
+pub(crate) mod bootstrap;
 pub(crate) mod departure;
 pub(crate) mod doorkeeper;
 pub(crate) mod hooks;
@@ -16,6 +17,7 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
 use crate::membership::activation::FileActivation;
 use crate::membership::departure::OwnDeparture;
+use crate::membership::rollback::RollbackDetector;
 use crate::strong::path::StrongPath;
 use crate::upgrade::FormatGate;
 use crate::watch::WatchService;
@@ -23,6 +25,7 @@ use crate::watch::WatchService;
 mod pinned;
 pub(crate) mod renewal;
 pub(crate) mod rivals;
+pub(crate) mod rollback;
 pub mod start_over;
 
 /// Hands the council's decisions to the parts that depend on them.
@@ -35,5 +38,6 @@ pub(crate) struct ClusterMembership {
     pub(crate) activation: Arc<FileActivation>,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) departure: Arc<OwnDeparture>,
+    pub(crate) rollbacks: Arc<RollbackDetector>,
     pub(crate) store: Store,
 }

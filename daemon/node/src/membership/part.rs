@@ -144,7 +144,7 @@ impl ClusterMembership {
     }
 
     /// A member that is away takes with it what nobody else has: only an operator can say that it is lost.
-    fn check_is_not_alone(&self, node: NodeId) -> Result<(), OperatorRefusal> {
+    pub(super) fn check_is_not_alone(&self, node: NodeId) -> Result<(), OperatorRefusal> {
         let view = self.local.view.load();
         let is_left = |n: &NodeId| *n != node && view.members.contains_key(n);
         for ns in view.spec.namespaces().filter(|ns| ns.mode == isochrone_config::Mode::Eventual && ns.keeping == Keeping::Durable) {

@@ -121,7 +121,7 @@ pub(crate) async fn state_behind(local: &LocalNode, seed: &str) -> Option<Cluste
 }
 
 fn give_way(local: &LocalNode, who: &str, other: &ClusterState) {
-    local.parting.fetch_add(1, Ordering::AcqRel);
+    local.set_out();
     let (own, theirs) = (local.view.load().members.len(), other.members.len());
     (local.environment.on_fatal)(format!(
         "two clusters are called `{}`: this daemon's has {own} member{}, and {who} is of another one with {theirs}. Move this daemon's data directory away and start it again with \
@@ -140,7 +140,7 @@ fn strangers(local: &LocalNode) -> Vec<NodeId> {
     if view.members.contains_key(&local.id()) { strangers.collect() } else { Vec::new() }
 }
 
-async fn state_of(local: &LocalNode, node: NodeId) -> Option<ClusterState> {
+pub(super) async fn state_of(local: &LocalNode, node: NodeId) -> Option<ClusterState> {
     let mesh = local.mesh.clone();
     let call = move |body: Bytes, deadline: Duration| -> BoxFuture<'static, Result<Bytes, WireError>> {
         Box::pin(async move { mesh.call(node, Call::new(wire::COUNCIL, body, deadline)).await.map_err(wire_error) })

@@ -7,6 +7,7 @@ use isochrone_council::Member;
 use isochrone_edge::{Check, HealthLevel, HealthSummary, Refusal, ServingState};
 use isochrone_ident::{Hlc, Slot, lock};
 
+use crate::membership::bootstrap;
 use crate::operator::OperatorDesk;
 
 const ALL_ANSWER: &str = "all members answer";
@@ -19,6 +20,7 @@ impl OperatorDesk {
         let seconds = |ms: u64| ms as f64 / 1e3;
         let member = view.members.contains_key(&self.local.id());
         let member_text = match (member, self.local.is_parting()) {
+            _ if self.local.is_out() => "it is no longer a member of its cluster (see its log)",
             (false, _) => "not a member yet: asking the seeds",
             (true, true) => crate::cluster::local::WHY,
             (true, false) => "in the cluster",
@@ -54,6 +56,9 @@ impl OperatorDesk {
         ];
         if member && !self.activation.has_caught_up() {
             checks.push(check("origins", false, "the cluster file's origins are being activated".to_owned()));
+        }
+        if bootstrap::lacks_seeds(&self.local) {
+            checks.push(check("seeds", true, bootstrap::NO_SEEDS.to_owned()));
         }
         if self.survey.is_draining.load(Ordering::Relaxed) {
             checks.insert(0, check("draining", false, "it is about to stop, so send its clients elsewhere".to_owned()));

@@ -68,6 +68,8 @@ pub(crate) const RENEW: ServiceId = ServiceId(31);
 pub(crate) const CACHES: ServiceId = ServiceId(40);
 /// Waits for a revision of the cluster file to become active at the receiver. Earlier releases refuse it.
 pub(crate) const ACTIVATION: ServiceId = ServiceId(41);
+/// A daemon reports how far its store has come (M12).
+pub(crate) const PROGRESS: ServiceId = ServiceId(42);
 
 /// On the replication stream, from the daemon that took the writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]

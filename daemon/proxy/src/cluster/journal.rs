@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use isochrone_ident::StoreId;
 use serde::{Deserialize, Serialize};
 
-use super::wire::PurgeEntry;
+use super::wire::{PurgeEntry, decode};
 use crate::cache::PurgeWhat;
 
 /// A heartbeat response ends with the purge that exceeds this size.
 const BATCH_BYTES: usize = 256 << 10;
+/// Bounds one write of the journal to disk.
+const BATCHES_MAX: usize = 16;
 
 /// A version vector: for each accepting daemon, the number up to which its purges are applied. It only grows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +35,7 @@ impl PurgeVector {
     }
 }
 
-/// The most recent purges of all daemons, in memory.
+/// The most recent purges of all daemons.
 pub(super) struct PurgeJournal {
     pub(super) applied: PurgeVector,
     entries: BTreeMap<StoreId, VecDeque<Arc<PurgeEntry>>>,
@@ -43,8 +46,25 @@ pub(super) struct PurgeJournal {
 }
 
 impl PurgeJournal {
-    pub(super) fn new(applied: PurgeVector, bytes_max: usize) -> Self {
-        Self { applied, entries: BTreeMap::new(), sources: VecDeque::new(), bytes: 0, bytes_max }
+    /// The journal of a cache that has applied these purges. Each segment is an encoded batch of [`PurgeJournal::batches_after`].
+    pub(super) fn restore(applied: PurgeVector, segments: &[Bytes], bytes_max: usize) -> Self {
+        let mut journal = Self { applied: PurgeVector::default(), entries: BTreeMap::new(), sources: VecDeque::new(), bytes: 0, bytes_max };
+        for entry in segments.iter().filter_map(|segment| decode::<Vec<Arc<PurgeEntry>>>(segment)).flatten() {
+            if entry.number > journal.applied.of(entry.source) && entry.number <= applied.of(entry.source) {
+                journal.add(entry);
+            }
+        }
+        Self { applied, ..journal }
+    }
+
+    /// The purges that `known` lacks, in at most [`BATCHES_MAX`] batches.
+    pub(super) fn batches_after(&self, mut known: PurgeVector) -> Vec<Vec<Arc<PurgeEntry>>> {
+        let next = || {
+            let (batch, _) = self.after(&known);
+            known.0.extend(batch.iter().map(|entry| (entry.source, entry.number)));
+            (!batch.is_empty()).then_some(batch)
+        };
+        std::iter::from_fn(next).take(BATCHES_MAX).collect()
     }
 
     /// Appends a purge. It must be newer than all others from the same daemon.

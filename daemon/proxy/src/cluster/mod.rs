@@ -21,6 +21,7 @@
 //!   knows that it is isolated.
 //! - **U6** A home daemon responds only when it has every purge that the requesting daemon had. The requester checks later purges itself.
 //! - **U7** A miss only goes to a daemon that ranks higher for the key, so daemons never wait for each other in a cycle.
+//! - **U8** The journal is written in the same commit as the vector, so a restarted daemon can still name the purges that it reports.
 //!
 //! Leases rely on monotonic clocks whose rates differ by less than 5 %. They do not use wall clocks.
 
@@ -88,6 +89,8 @@ pub(crate) struct CacheCluster {
 struct SyncState {
     journal: PurgeJournal,
     is_member: bool,
+    /// The daemon is stopping.
+    is_closed: bool,
     others: BTreeMap<NodeId, PeerCache>,
     /// When each lease that this daemon granted expires.
     granted: BTreeMap<NodeId, Instant>,
@@ -108,6 +111,10 @@ struct PeerCache {
 }
 
 impl SyncState {
+    const fn accepts_purges(&self) -> bool {
+        self.is_member && !self.is_closed
+    }
+
     fn caches(&self) -> impl Iterator<Item = &PeerCache> {
         self.others.values().filter(|other| other.has_cache)
     }
@@ -117,9 +124,11 @@ impl CacheCluster {
     /// Restores the state of the previous run and starts synchronizing purges with the peers.
     pub(crate) fn start(parts: ClusterParts, cache: Arc<Cache>, wall: WallClock, background: Handle) -> Arc<Self> {
         let vector = sync::restore_vector(parts.kept.as_deref(), &cache, wall());
+        let segments = if PlantedBug::JournalNotKept.is_planted() { Vec::new() } else { parts.peers.take_journal() };
         let state = SyncState {
-            journal: PurgeJournal::new(vector.clone(), parts.options.journal_bytes),
+            journal: PurgeJournal::restore(vector.clone(), &segments, parts.options.journal_bytes),
             is_member: false,
+            is_closed: false,
             others: BTreeMap::new(),
             granted: BTreeMap::new(),
             unsent: Vec::new(),

@@ -7,13 +7,15 @@ use std::time::Duration;
 use isochrone_ident::NodeId;
 use metrics::histogram;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::sync::lease_expiry;
 use super::wire::{FlushReport, PurgeEntry};
 use super::{CacheCluster, CacheMember, SyncState};
 use crate::cache::{PurgeBatch, PurgeEpoch};
 use crate::planted::PlantedBug;
+
+const CLOSE_POLL: Duration = Duration::from_millis(10);
 
 /// The progress of a purge in one region.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,17 +71,39 @@ pub struct PurgeProgress {
 }
 
 impl CacheCluster {
-    /// Accepts a purge.
-    pub(crate) fn purge(self: &Arc<Self>, batch: PurgeBatch) -> PurgeProgress {
+    /// Whether this daemon can store a purge and send it to the other caches.
+    pub(crate) fn accepts_purges(self: &Arc<Self>) -> bool {
+        self.adopt_members();
+        self.state().accepts_purges()
+    }
+
+    /// Accepts no more purges, and waits until the last one is on disk. The other caches then get two heartbeat intervals to confirm it.
+    pub(crate) async fn close(&self) {
+        let last = {
+            let mut state = self.state();
+            state.is_closed = true;
+            state.journal.applied.of(self.store)
+        };
+        drop(timeout(self.options.lease, self.flushed.subscribe().wait_for(|(flushed, _)| flushed.of(self.store) >= last)).await);
+        let is_confirmed = |state: &SyncState| state.caches().all(|other| state.confirmed.get(&other.member.node) >= Some(&last));
+        let until = Instant::now() + 2 * self.options.heartbeat;
+        while last >= self.first_number && !is_confirmed(&self.state()) && Instant::now() < until {
+            sleep(CLOSE_POLL).await;
+        }
+    }
+
+    /// Accepts a purge, unless [`CacheCluster::accepts_purges`] is false.
+    pub(crate) fn purge(self: &Arc<Self>, batch: PurgeBatch) -> Option<PurgeProgress> {
         let (accepted_at, (confirm, incoming)) = (Instant::now(), mpsc::unbounded_channel());
         self.adopt_members();
         let mut state = self.state();
+        state.accepts_purges().then_some(())?;
         let previous = state.journal.applied.of(self.store);
         let (number, epoch) = (self.first_number.max(previous + 1), PurgeEpoch(self.cache.epoch().0 + 1));
         self.accept(&mut state, Arc::new(PurgeEntry { source: self.store, number, previous, epoch, batch }));
         state.waiting.insert(number, confirm);
         let caches = state.caches().map(|other| &other.member).chain([&self.me]).cloned().collect();
-        PurgeProgress { cluster: self.clone(), number, epoch, accepted_at, caches, incoming, confirmations: BTreeMap::new() }
+        Some(PurgeProgress { cluster: self.clone(), number, epoch, accepted_at, caches, incoming, confirmations: BTreeMap::new() })
     }
 
     /// Notifies the waiters of the locally accepted purges that `node` has newly confirmed.

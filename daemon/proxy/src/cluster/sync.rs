@@ -194,17 +194,21 @@ impl CacheCluster {
         }
     }
 
-    /// Persists applied purges in batches (U2).
+    /// Persists applied purges in batches (U2, U8).
     pub(super) async fn flush(self: Arc<Self>, mut applied: watch::Receiver<PurgeVector>) {
+        let mut saved = self.flushed.borrow().0.clone();
         while applied.changed().await.is_ok() {
-            let kept = {
+            let (kept, batches) = {
                 let state = self.state();
-                (state.journal.applied.clone(), self.cache.epoch())
+                ((state.journal.applied.clone(), self.cache.epoch()), state.journal.batches_after(saved.clone()))
             };
             if !PlantedBug::DiskTierNotSynced.is_planted() {
                 self.cache.sync_purges().await;
             }
-            let is_kept = self.peers.keep(encode(&kept)).await;
+            let is_kept = self.peers.keep_with_journal(encode(&kept), batches.iter().map(encode).collect()).await;
+            if is_kept {
+                saved.clone_from(&kept.0);
+            }
             self.flushed.send_replace((kept.0, is_kept));
             let mut state = self.state();
             let report = self.report(&mut state);

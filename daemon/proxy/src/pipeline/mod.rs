@@ -33,6 +33,7 @@ mod hit;
 mod home;
 mod invalidations;
 mod legacy;
+mod lifecycle;
 mod log;
 mod lookup;
 mod miss;
@@ -69,12 +70,14 @@ use crate::upstream::{Net, UpstreamHealth, Upstreams};
 use access::AccessControl;
 use fetch::Fetcher;
 use filters::CopyMaker;
+use lifecycle::StartGate;
 use miss::MissHandler;
 use respond::Responder;
 use slices::Slices;
 use storage::Storage;
 
 pub use outcome::{BodyEnd, CacheResult, NoObserver, Observer, Outcome};
+pub(crate) use purge::PURGES_CLOSED;
 pub use why::{Why, WhyNotStored, WhyVariant};
 
 /// What a proxy is built from.
@@ -106,6 +109,7 @@ pub struct Proxy(Arc<Pipeline>);
 struct Pipeline {
     table: ArcSwap<Table>,
     table_settings: TableSettings,
+    start_gate: StartGate,
     access: Arc<AccessControl>,
     storage: Arc<Storage>,
     fetcher: Arc<Fetcher>,
@@ -133,6 +137,7 @@ impl Proxy {
         Self(Arc::new(Pipeline {
             table: ArcSwap::from_pointee(Table::default()),
             table_settings: table,
+            start_gate: StartGate::default(),
             access: Arc::new(AccessControl::new(cluster.clone())),
             misses: Arc::new(MissHandler::new(storage.clone(), fetcher.clone(), slices.clone(), copies.clone())),
             responder: Responder { storage: storage.clone(), fetcher: fetcher.clone(), slices, copies },

@@ -37,6 +37,11 @@ impl Proxy {
     pub async fn handle(&self, request: Request<RequestBody>, client_info: ClientInfo) -> Response<ResponseBody> {
         let pipeline = &self.0;
         let (head, body) = request.into_parts();
+        if pipeline.start_gate.is_closed()
+            && let Some(refusal) = Box::pin(self.wait_for_start(&head, &client_info)).await
+        {
+            return refusal;
+        }
         if let Some(form) = self.purge_form(&head, &client_info)
             && let Some(response) = Box::pin(self.serve_purge(form, &head, &client_info)).await
         {

@@ -1,5 +1,7 @@
 //! Purges, which are applied locally first and then by every other cache.
 
+use std::time::Duration;
+
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, header};
 use metrics::counter;
@@ -11,7 +13,10 @@ use crate::body::{self, ResponseBody};
 use crate::cache::{Purge, PurgeBatch, PurgeEpoch};
 use crate::client_info::ClientInfo;
 use crate::cluster::{PurgeProgress, PurgeReceipt};
-use crate::route::{DirectResponse, Headers, PurgeForm};
+use crate::route::{DirectResponse, Headers, PurgeForm, unavailable};
+
+/// Why a purge is refused with 503.
+pub(crate) const PURGES_CLOSED: &str = "this daemon is starting or stopping, or is no member of its cluster; send the purge to another one";
 
 impl PurgeReceipt {
     /// The header that reports the purge's epoch to a CMS, and how many regions have applied it.
@@ -25,26 +30,39 @@ impl PurgeReceipt {
 }
 
 impl Proxy {
-    /// Applies a purge here and sends it to all other caches. `None` before [`Proxy::join`]; nothing is purged then.
+    /// Applies a purge here and sends it to all other caches. `None` before [`Proxy::join`], or unless [`Proxy::accepts_purges`]; nothing is
+    /// purged then.
     #[must_use]
     pub fn begin_purge(&self, batch: PurgeBatch) -> Option<PurgeProgress> {
-        Some(self.0.cluster.get()?.purge(batch))
+        self.0.cluster.get()?.purge(batch)
     }
 
-    /// Purges all caches and waits until the purge is settled. With a disk tier, the purge is on disk by then.
+    /// Purges all caches and waits until the purge is settled. With a disk tier, the purge is on disk by then. Unless
+    /// [`Proxy::accepts_purges`], nothing is purged and the receipt is not settled.
     pub async fn purge(&self, purge: &Purge) -> PurgeReceipt {
-        let Some(mut progress) = self.begin_purge(purge.clone().into()) else { return self.purge_alone(&purge.clone().into()).await };
-        progress.settle().await;
-        progress.receipt()
+        self.purge_within(purge.clone().into(), Duration::MAX).await.unwrap_or_else(|| self.refused_receipt())
     }
 
-    /// Purges on behalf of a CMS, waiting at most [`crate::cluster::ClusterOptions::plugin_wait`].
+    /// As [`Proxy::purge`] on behalf of a CMS, waiting at most [`crate::cluster::ClusterOptions::plugin_wait`].
     pub async fn purge_for_plugin(&self, batch: PurgeBatch) -> PurgeReceipt {
-        let Some(cluster) = self.0.cluster.get() else { return self.purge_alone(&batch).await };
-        let mut progress = cluster.purge(batch);
+        self.try_purge_for_plugin(batch).await.unwrap_or_else(|| self.refused_receipt())
+    }
+
+    /// `None` if the purge is refused with [`PURGES_CLOSED`].
+    pub(crate) async fn try_purge_for_plugin(&self, batch: PurgeBatch) -> Option<PurgeReceipt> {
+        self.purge_within(batch, self.0.cluster.get().map_or(Duration::MAX, |cluster| cluster.options.plugin_wait)).await
+    }
+
+    async fn purge_within(&self, batch: PurgeBatch, wait: Duration) -> Option<PurgeReceipt> {
+        let Some(cluster) = self.0.cluster.get() else { return Some(self.purge_alone(&batch).await) };
+        let mut progress = cluster.purge(batch)?;
         // On a timeout, the receipt shows the progress so far.
-        let _ = timeout(cluster.options.plugin_wait, progress.settle()).await;
-        progress.receipt()
+        let _ = timeout(wait, progress.settle()).await;
+        Some(progress.receipt())
+    }
+
+    fn refused_receipt(&self) -> PurgeReceipt {
+        PurgeReceipt { epoch: self.0.storage.cache.epoch(), is_settled: false, regions: Vec::new() }
     }
 
     async fn purge_alone(&self, batch: &PurgeBatch) -> PurgeReceipt {
@@ -66,9 +84,17 @@ impl Proxy {
     /// Responds to a purge request, which never goes to an origin. Returns `None` for a refresh, which continues as a GET.
     pub(super) async fn serve_purge(&self, form: PurgeForm, head: &Parts, client_info: &ClientInfo) -> Option<Response<ResponseBody>> {
         let (table, began) = (self.table(), self.0.storage.now());
-        let response = match table.purge_request(head, client_info) {
-            Ok(batch) => {
-                let receipt = self.purge_for_plugin(batch).await;
+        let headers = Headers::Map(&head.headers);
+        let client = table.client_of(headers, client_info);
+        let receipt = match table.purge_request(head, client_info) {
+            Ok(batch) => self
+                .try_purge_for_plugin(batch)
+                .await
+                .ok_or_else(|| Box::new(unavailable("purge", PURGES_CLOSED, client, headers).response)),
+            Err(refusal) => Err(refusal),
+        };
+        let response = match receipt {
+            Ok(receipt) => {
                 let mut response = Response::new(body::whole("purged\n".into()));
                 let headers = [(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")];
                 response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
@@ -82,7 +108,6 @@ impl Proxy {
         };
         let mut log = RequestLog::begin(self.0.observer.clone(), began, head, client_info);
         log.set_host(head.headers.get(header::HOST));
-        let client = table.client_of(Headers::Map(&head.headers), client_info);
         Some(log.finish_direct(DirectResponse { response, reason: "purge", client, origin: None, rule: None }))
     }
 }

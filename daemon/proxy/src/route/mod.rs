@@ -54,6 +54,7 @@ pub use purge::{PurgeError, PurgeRights};
 pub(crate) use purge_request::PurgeForm;
 pub(crate) use ranges::AddressSet;
 pub use refusal::ErrorFormat;
+pub(crate) use refusal::unavailable;
 pub(crate) use routed_request::forbids_browser_ttl;
 pub use routed_request::{RoutedRequest, Upgrade};
 pub use table::{DirectResponse, Prepared, Table, TableError, TableSettings};

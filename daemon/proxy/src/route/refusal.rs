@@ -1,10 +1,13 @@
 //! Responses that need neither cache nor origin: their reasons and formats.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Method, Response, StatusCode};
 use serde_json::json;
 
+use super::DirectResponse;
 use super::head::Headers;
 use super::target::PathError;
 use crate::body::{ResponseBody, empty, whole};
@@ -102,6 +105,12 @@ impl ErrorFormat {
         });
         named.unwrap_or_default()
     }
+}
+
+/// A 503 that concerns the daemon and no site.
+pub(crate) fn unavailable(token: &'static str, detail: &str, client: IpAddr, headers: Headers<'_>) -> DirectResponse {
+    let response = refuse(StatusCode::SERVICE_UNAVAILABLE, token, detail, ErrorFormat::of(headers), None);
+    DirectResponse { response, reason: token, client, origin: None, rule: None }
 }
 
 /// Builds the response for `status` in `form`. `own` is the site's own page for it. Clients see `detail`.

@@ -303,3 +303,22 @@ fn the_same_seed_gives_the_same_datagrams() {
     assert_eq!(run(99), run(99));
     assert_ne!(run(99).0, run(100).0);
 }
+
+#[test]
+fn m5_a_suspicion_from_a_former_member_ends_even_for_a_node_that_is_alone_in_its_region() {
+    use crate::membership::directory::NodeFact;
+    use crate::membership::identity::PoolIdentity;
+    use crate::membership::wire::{GossipMessage, message_datagram};
+
+    let mut net = Net::of(1, &[("us-east", 1), ("eu-west", 3)]);
+    net.whole_within(s(5));
+    let identity = PoolIdentity::of(&profile(1, "us-east", 1)).expect("an address");
+    let rumour = message_datagram(&GossipMessage::Summary(vec![NodeFact { identity, swim: 0, liveness: Liveness::Suspect }]));
+    for node in 2..=4 {
+        let (now, wall) = (net.now, net.wall(NodeId(node)));
+        net.at(NodeId(node)).datagram(now, wall, NodeId(9), &rumour).expect("well formed");
+        net.drain(NodeId(node));
+        assert_eq!(net.sees(node, 1), Some(Liveness::Suspect));
+    }
+    net.whole_within(s(5));
+}

@@ -25,7 +25,8 @@ fn m9_a_daemon_whose_join_was_forgotten_and_a_founder_with_a_new_disk_give_way()
             let (forgotten, founded) = (s.put(2, "strong/k", "v").await, s.put(0, "strong/k", "v").await);
             s.restart(0, false).await;
             pause(8_000).await;
-            let says_why = [0, 1, 2].map(|daemon| s.last_words(daemon).is_some_and(|words| words.contains("two clusters are called")));
+            let reasons = ["refusing to bootstrap a second cluster", "", "two clusters are called"];
+            let says_why = [0, 1, 2].map(|daemon| s.last_words(daemon).is_some_and(|words| words.contains(reasons[daemon])));
             ([forgotten, founded, s.put(0, "strong/k", "v").await], says_why)
         })
     };

@@ -2,6 +2,8 @@
 
 mod accidents;
 mod contention;
+mod former_members;
+mod leftovers;
 mod lifecycle;
 mod membership;
 mod strong_watch;

@@ -136,7 +136,7 @@ impl ReadPath {
     pub(crate) fn keep_copy(&self, wanted: &WantedKey<'_>, from: NodeId, answer: &ReadAnswer) {
         let Some(ticket) = answer.ticket else { return };
         let own_ticket = self.copies.held.own_ticket(wanted.name().hash());
-        let Ok(own) = self.own_record(wanted) else { return };
+        let Ok(own) = self.undelivered_record(wanted) else { return };
         let fill = CopyFill { name: wanted.name(), key: wanted.key, record: join(own, answer.record.clone()), from, ticket };
         let is_checked = !self.local.options.breaks(Mutation::KeepOvertakenCopy);
         lock(&self.copies.holder).keep(&self.copies.held, own_ticket, fill, is_checked);

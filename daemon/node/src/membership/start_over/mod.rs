@@ -40,14 +40,16 @@ const STORES: [&str; 3] = ["data.redb", "strong.redb", "council.redb"];
 const UNACKNOWLEDGED: &str = "unacknowledged";
 /// The file in the folder for those that can't be imported.
 const OTHERS: &str = "unacknowledged-others.ndjson";
+/// A store that was rolled back does not know of its later starts (M12). Its successor skips this many incarnations.
+const LOST_STARTS_MAX: u64 = 1000;
 /// Bytes read from a slot at a time.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// The process ends so that the daemon can start over. Run again, it does.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "this daemon was away for longer than `council.away_max`, so its store was retired; it starts over with an empty one when it is run again, \
-     and what it had is kept in {}",
+    "this daemon was away for longer than `council.away_max` or was restored from a snapshot, so its store was retired; it starts over with an \
+     empty one when it is run again, and what it had is kept in {}",
     folder.display()
 )]
 pub struct StartsOver {
@@ -77,7 +79,7 @@ impl StartOver {
         Self {
             node: context.local.id(),
             store: context.local.me.store,
-            incarnation: context.local.me.incarnation,
+            incarnation: Incarnation(context.local.me.incarnation.0 + LOST_STARTS_MAX),
             last: context.local.stamps.last(),
             seeds: others.map(|member| member.address.clone()).collect(),
         }

@@ -85,12 +85,22 @@ impl CachePeers for DaemonRun {
     }
 
     fn keep(&self, kept: Bytes) -> BoxFuture<'static, bool> {
+        self.keep_with_journal(kept, Vec::new())
+    }
+
+    fn take_journal(&self) -> Vec<Bytes> {
+        self.world.state().daemons[self.me].journal.clone()
+    }
+
+    fn keep_with_journal(&self, kept: Bytes, segments: Vec<Bytes>) -> BoxFuture<'static, bool> {
         let (daemon_run, sync_ms) = (self.clone(), self.world.state().daemons[self.me].sync_ms);
         Box::pin(async move {
             sleep(ms(sync_ms)).await;
             let is_kept = daemon_run.is_running() && !daemon_run.world.state().daemons[daemon_run.me].is_full;
             if is_kept {
-                daemon_run.world.state().daemons[daemon_run.me].kept = Some(kept);
+                let machine = &mut daemon_run.world.state().daemons[daemon_run.me];
+                machine.kept = Some(kept);
+                machine.journal.extend(segments);
             }
             is_kept
         })

@@ -6,9 +6,10 @@ use tokio::time::{Instant, sleep};
 use super::ms;
 use super::network::one_way;
 use super::origin::OriginResponse;
-use super::world::{World, numbered};
+use super::world::{CLIENT, World, numbered};
 use crate::cache::{Purge, PurgeBatch, PurgeWhat, UrlPattern};
 use crate::cluster::{PurgeReceipt, RegionPurged};
+use crate::planted::PlantedBug;
 
 fn applied(receipt: &PurgeReceipt) -> (usize, usize, bool) {
     (receipt.regions.iter().filter(|region| region.is_applied()).count(), receipt.regions.len(), receipt.is_settled)
@@ -59,6 +60,53 @@ async fn u3_a_daemon_that_starts_from_its_disk_catches_up_before_it_serves_and_k
     world.purge_tag(0, "/a").await;
     world.start(2);
     assert_eq!((world.get(2, "/a").await.text(), world.get(2, "/b").await.text()), ("3", "2"));
+}
+
+#[test]
+fn u8_a_purge_that_only_restarted_daemons_know_costs_a_peer_no_other_entry() {
+    let entries_after = || {
+        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(async {
+            let world = World::new(3, "", numbered).await;
+            world.get(2, "/a").await;
+            world.get(2, "/b").await;
+            world.partition(2);
+            world.purge_tag(0, "/a").await;
+            for daemon in [0, 1] {
+                world.crash(daemon);
+                world.start(daemon);
+            }
+            world.heal().await;
+            [world.get(2, "/a").await.has_cache_status("hit"), world.get(2, "/b").await.has_cache_status("hit")]
+        })
+    };
+    assert_eq!(entries_after(), [false, true]);
+    assert_eq!(PlantedBug::JournalNotKept.plant_during(entries_after), [false, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m13_a_stopping_daemon_delivers_the_purges_that_it_accepted_and_refuses_others() {
+    let world = World::new(3, "purge = { clients = \"203.0.113.1\" }", numbered).await;
+    world.get(1, "/a").await;
+    let purge = || PurgeBatch::from(Purge { what: PurgeWhat::Tag("/a".to_owned()), soft: false });
+    drop(world.proxy(0).begin_purge(purge()).expect("it accepts purges"));
+    world.proxy(0).close_purges().await;
+    assert!(!world.proxy(0).accepts_purges() && world.proxy(0).begin_purge(purge()).is_none());
+    assert_eq!(world.send(0, CLIENT, "PURGE /a HTTP/1.1\r\nHost: shop.example\r\n\r\n").await.status, 503);
+    world.crash(0);
+    assert_eq!(world.get(1, "/a").await.text(), "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn m13_a_starting_daemon_holds_requests_and_then_responds_with_503() {
+    let world = World::new(1, "", numbered).await;
+    world.proxy(0).hold_requests();
+    let refused = world.get(0, "unknown.example/").await;
+    assert!(refused.status == 503 && refused.has_cache_status("detail=starting"), "{refused:?}");
+    let release = async {
+        sleep(ms(1000)).await;
+        world.proxy(0).release_requests();
+    };
+    assert_eq!(tokio::join!(world.get(0, "/a"), release).0.status, 200);
 }
 
 #[tokio::test(start_paused = true)]

@@ -50,6 +50,7 @@ pub(super) struct Machine {
     pub(super) has_no_cache: bool,
     /// Its store: the contents, the sync latency, and whether writes fail.
     pub(super) kept: Option<Bytes>,
+    pub(super) journal: Vec<Bytes>,
     pub(super) sync_ms: u64,
     pub(super) is_full: bool,
     /// Its disk tier.

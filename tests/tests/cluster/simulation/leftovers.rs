@@ -1,0 +1,60 @@
+//! E7 with more daemons than replicas: a record that waits for the sweep at a non-replica is never served.
+
+use std::time::Duration;
+
+use http::Method;
+use isochrone_node::{Mutation, NodeOptions};
+use tests::run::Plan;
+use tests::scenario::{Scenario, pause, play};
+use tests::shape::Shape;
+
+use crate::simulation::scripted;
+
+const KEYS: usize = 60;
+const LATE: usize = 3;
+
+/// Four daemons that start at different times, so that their sweeps of 8 s are out of step.
+fn plan(mutation: Option<Mutation>) -> Plan {
+    let tune: fn(&mut NodeOptions) = |options| options.sweep = (Duration::from_millis(125), 64);
+    Plan { shape: Some(Shape::of(4, 1, false, 1)), tune: Some(tune), ..scripted(mutation) }
+}
+
+/// How often any daemon shows a key, in reads and listings over two sweeps.
+async fn sightings(s: &Scenario) -> usize {
+    let mut count = 0;
+    for _ in 0..8 {
+        for (daemon, ns) in (0..4).flat_map(|daemon| [(daemon, "data"), (daemon, "cache")]) {
+            let read = async |key| s.value(daemon, &format!("{ns}/{key}")).await;
+            count += futures_util::future::join_all((0..KEYS).map(read)).await.iter().filter(|value| *value != "404").count();
+            count += usize::from(!s.ask(daemon, Method::GET, &format!("/v1/kv/{ns}"), &[], "").await.body.is_empty());
+        }
+        pause(500).await;
+    }
+    count
+}
+
+#[test]
+fn e7_deleted_and_expired_keys_stay_gone_at_a_daemon_that_accepted_them_and_is_no_replica() {
+    let seen = |mutation| {
+        play(&plan(mutation), async |s| {
+            s.settle(4).await;
+            pause(3_000).await;
+            s.restart(LATE, true).await;
+            pause(500).await;
+            s.settle(4).await;
+            let names = || (0..KEYS).flat_map(|key| ["data", "cache"].map(|ns| (key, format!("{ns}/{key}"))));
+            for (key, name) in names() {
+                assert_eq!(s.put(key % 4, &name, "old").await, 204);
+            }
+            pause(300).await;
+            for (key, name) in names() {
+                let (method, query) = if key % 3 == 0 { (Method::PUT, "?ttl=1s") } else { (Method::DELETE, "") };
+                assert_eq!(s.ask((key + 1) % 4, method, &format!("/v1/kv/{name}{query}"), &[], "").await.status, 204);
+            }
+            pause(2_000).await;
+            sightings(&s).await
+        })
+    };
+    assert_eq!(seen(None), 0);
+    assert!(seen(Some(Mutation::ServeLeftovers)) > 0);
+}
