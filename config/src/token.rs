@@ -7,6 +7,9 @@ use std::str::FromStr;
 use isochrone_ident::{InvalidName, Namespace};
 use serde::{Deserialize, Serialize};
 
+/// The reserved namespace that represents the `monitor` right in a [`Token`], like `isochrone-locks` for locks.
+const MONITOR: &str = "isochrone-monitor";
+
 /// A text that is not 64 hexadecimal digits. It is not repeated here: it may be a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a SHA-256 sum is 64 hexadecimal digits")]
@@ -86,6 +89,10 @@ impl Scope {
             Self::One(one) => one == namespace,
         }
     }
+
+    fn is_monitor(&self) -> bool {
+        matches!(self, Self::One(namespace) if namespace.as_str() == MONITOR)
+    }
 }
 
 impl fmt::Display for Scope {
@@ -123,13 +130,13 @@ pub struct Grant {
 
 /// A bearer token by its hash, and what its holder may do.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "WrittenToken")]
 pub struct Token {
     /// Who holds it; unique in its file.
     pub name: String,
     /// The token's hash; unique in its file.
     pub sha256: TokenHash,
-    /// What it allows, added up.
+    /// What it allows, added up. The `monitor` right appears as [`Right::Read`] on `isochrone-monitor`: see [`Token::is_monitor`].
     pub rights: Vec<Grant>,
 }
 
@@ -144,6 +151,70 @@ impl Token {
     #[must_use]
     pub fn allows_everywhere(&self, right: Right) -> bool {
         self.rights.iter().any(|grant| grant.namespace == Scope::All && grant.allow.contains(&right))
+    }
+
+    /// Whether the token has the `monitor` right. `read` on `*` does not imply it.
+    #[must_use]
+    pub fn is_monitor(&self) -> bool {
+        self.rights.iter().any(|grant| grant.namespace.is_monitor() && grant.allow.contains(&Right::Read))
+    }
+}
+
+/// A token as a file spells it.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenToken {
+    name: String,
+    sha256: TokenHash,
+    rights: Vec<WrittenGrant>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenGrant {
+    namespace: Scope,
+    allow: Vec<WrittenRight>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum WrittenRight {
+    Read,
+    Write,
+    Admin,
+    Monitor,
+}
+
+impl WrittenRight {
+    const fn on_keys(self) -> Option<Right> {
+        match self {
+            Self::Read => Some(Right::Read),
+            Self::Write => Some(Right::Write),
+            Self::Admin => Some(Right::Admin),
+            Self::Monitor => None,
+        }
+    }
+}
+
+impl TryFrom<WrittenToken> for Token {
+    type Error = String;
+
+    fn try_from(WrittenToken { name, sha256, rights: written }: WrittenToken) -> Result<Self, String> {
+        let mut rights = Vec::new();
+        for WrittenGrant { namespace, allow } in written {
+            if allow.contains(&WrittenRight::Monitor) {
+                if namespace != Scope::All {
+                    return Err(format!("token `{name}` has the right \"monitor\" on `{namespace}`: grant it on the namespace \"*\""));
+                }
+                let reserved = Namespace::new(MONITOR).map_err(|error| error.to_string())?;
+                rights.push(Grant { namespace: Scope::One(reserved), allow: BTreeSet::from([Right::Read]) });
+            }
+            // A file that names the reserved namespace gains nothing by it.
+            if !namespace.is_monitor() {
+                rights.push(Grant { namespace, allow: allow.into_iter().filter_map(WrittenRight::on_keys).collect() });
+            }
+        }
+        Ok(Self { name, sha256, rights })
     }
 }
 

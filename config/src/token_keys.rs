@@ -4,7 +4,7 @@ use crate::kind::Kind;
 use crate::schema::KeySpec;
 use crate::shape::Shape;
 
-static RIGHT: Kind = Kind::Choice(&["read", "write", "admin"]);
+static RIGHT: Kind = Kind::Choice(&["read", "write", "admin", "monitor"]);
 
 static GRANT: &[KeySpec] = &[
     KeySpec::new(
@@ -16,8 +16,9 @@ static GRANT: &[KeySpec] = &[
     .example("data"),
     KeySpec::new(
         "allow",
-        Kind::List { item: &RIGHT, max: 3 },
-        "What is allowed there: \"read\", \"write\", \"admin\". \"admin\" on \"*\" opens the admin listener.",
+        Kind::List { item: &RIGHT, max: 4 },
+        "What is allowed there: \"read\", \"write\", \"admin\", \"monitor\". \"admin\" on \"*\" opens the admin listener. \"monitor\" is valid only on \"*\", \
+         and opens the status page and `isochrone doctor` without access to keys.",
     )
     .required()
     .example("read, write"),

@@ -175,6 +175,22 @@ fn a_hash_named_by_a_file_is_filled_in_before_the_council_gets_the_text() {
 }
 
 #[test]
+fn the_monitor_right_is_granted_on_all_namespaces_and_allows_nothing_in_them() {
+    let file = |namespace: &str, allow: &str| {
+        format!("[[token]]\nname = 'ops'\nsha256 = '{}'\nrights = [{{ namespace = '{namespace}', allow = [{allow}] }}]\n", "1".repeat(64))
+    };
+    let token = |namespace, allow| parse(&file(namespace, allow)).tokens.remove(0);
+    let monitor = token("*", "'monitor'");
+    assert!(monitor.is_monitor());
+    assert!([Right::Read, Right::Write, Right::Admin].iter().all(|right| !monitor.allows(&ns("data"), *right)));
+    let all = token("*", "'read', 'write', 'admin', 'monitor'");
+    assert!(all.is_monitor() && all.allows_everywhere(Right::Write));
+    assert!(!token("*", "'read', 'admin'").is_monitor() && !token("isochrone-monitor", "'read'").is_monitor());
+    let refused = complaint(&file("data", "'monitor'"));
+    assert!(refused.contains("token `ops` has the right \"monitor\" on `data`"), "{refused}");
+}
+
+#[test]
 fn a_file_that_was_pasted_and_saved_as_utf_16_is_applied_as_plain_toml() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let pasted = "\u{feff}```toml\r\n[[namespace]]\r\nname\u{a0}= \u{201c}shop\u{201d}\r\nmode = \"strong\"\r\n```";

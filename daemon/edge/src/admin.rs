@@ -1,10 +1,11 @@
 //! The operator's side: metrics, health, the cluster, and a status page.
 //!
 //! `/metrics`, `/livez`, `/readyz`, `/healthz`, `/v1/health` and the page itself are open: they hold no data and change nothing. Everything under
-//! `/v1/admin` needs the right `admin` on `*`, unless no tokens are asked for.
+//! `/v1/admin` needs the right `admin` on `*`, unless tokens are off. The right `monitor` opens a read-only part of it: see `admin/monitor.rs`.
 
 mod backup;
 pub(crate) mod lifecycle;
+mod monitor;
 mod purging;
 
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::api::{WallClock, check_host, check_origin, check_size, forbidden, identify, json_line, whole, without_body};
-use crate::auth::{Auth, Right};
+use crate::api::{WallClock, check_host, check_origin, check_size, identify, json_line, whole, without_body};
+use crate::auth::Auth;
 use crate::body::ResponseBody;
 use crate::budget::BodyBudget;
 use crate::connection::RequestHandler;
@@ -39,6 +40,7 @@ use crate::sites::SiteOperator;
 use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::unread::Lent;
 use crate::upload::{self, RequestBody, WholeUpload};
+use monitor::Access;
 
 /// The size limit of a request body, and the words for a body that exceeds it.
 struct DocumentLimit {
@@ -258,7 +260,7 @@ impl Admin {
         if route.0 == AdminTarget::Compat {
             return self.compat(parts, body).await;
         }
-        self.check(route.0, &parts)?;
+        let access = self.check(route.0, &parts)?;
         if !route.4.contains(&parts.method) {
             let allow: Vec<&str> = route.4.iter().map(Method::as_str).collect();
             return Err(ApiProblem::method_not_allowed(&allow.join(", ")));
@@ -270,20 +272,30 @@ impl Admin {
         if route.0 == AdminTarget::Upgrade && parts.method.is_safe() {
             return json(&self.0.operator.upgrade().await?);
         }
-        if parts.method.is_safe() { self.look(route.0, tail, &query).await } else { self.change(route.0, tail, &query, &parts, body).await }
+        if parts.method.is_safe() {
+            self.look(route.0, tail, &query, access).await
+        } else {
+            self.change(route.0, tail, &query, &parts, body).await
+        }
     }
 
-    fn check(&self, place: AdminTarget, parts: &request::Parts) -> Result<(), ApiProblem> {
+    fn check(&self, place: AdminTarget, parts: &request::Parts) -> Result<Access, ApiProblem> {
         if place.is_open() {
-            return Ok(());
+            return Ok(Access::Redacted);
         }
         let identity = identify(&self.0.auth, &parts.headers)?;
         check_host(parts, &identity, &self.0.limits)?;
         check_origin(parts, &identity, &[])?;
-        if identity.may(Right::Admin, None) { Ok(()) } else { Err(forbidden(&identity, Right::Admin, "*")) }
+        Access::of(&identity, place)
     }
 
-    async fn look(&self, place: AdminTarget, tail: &str, query: &QueryParameters) -> Result<Response<ResponseBody>, ApiProblem> {
+    async fn look(
+        &self,
+        place: AdminTarget,
+        tail: &str,
+        query: &QueryParameters,
+        access: Access,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = &self.0.operator;
         match place {
             AdminTarget::Page => Ok(self.page()),
@@ -291,7 +303,7 @@ impl Admin {
             AdminTarget::Live => Ok(self.live()),
             AdminTarget::Ready => Ok(self.ready(query.switch("verbose")?)),
             AdminTarget::Health => self.0.survey.health(query),
-            AdminTarget::Daemons => self.0.survey.reports(query).await,
+            AdminTarget::Daemons => json(&access.daemons(self.0.survey.reports(query).await?)),
             AdminTarget::Examine => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Problem => {
                 let text = explain(tail).ok_or_else(|| Kind::NoSuchRoute.because("there is no such problem type"))?;
@@ -313,14 +325,14 @@ impl Admin {
             AdminTarget::Emulation => {
                 json(&operator.emulation().ok_or_else(|| Kind::NoSuchThing.because("this daemon emulates no network"))?)
             }
-            AdminTarget::Replication => json(&operator.replication()?.with_concerns()),
+            AdminTarget::Replication => json(&access.replication(operator.replication()?).with_concerns()),
             AdminTarget::Upgrade => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Strong => json(&operator.strong()?.with_concerns()),
             AdminTarget::Backup => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Sites => {
                 // With thousands of sites this takes long enough to fail a health check on the same thread.
                 let admin = self.clone();
-                let report = tokio::task::spawn_blocking(move || json(&admin.sites()?.sites())).await;
+                let report = tokio::task::spawn_blocking(move || json(&access.sites(admin.sites()?.sites()))).await;
                 report.map_err(|error| Kind::Internal.because(error.to_string()))?
             }
             _ => Err(ApiProblem::method_not_allowed("POST")),

@@ -19,6 +19,9 @@ pub const LOCKS: &str = "isochrone-locks";
 /// The same for sagas: `read` to see how far they are, `write` to begin them and to have them turn back. What a step does needs its own right besides.
 pub const SAGAS: &str = "isochrone-sagas";
 
+/// The reserved namespace that represents the `monitor` right: [`Right::Read`] on it opens the admin listener's health reports. `read` on `*` does not.
+pub const MONITOR: &str = "isochrone-monitor";
+
 /// What a token allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {
@@ -167,6 +170,12 @@ impl ClientIdentity {
             Self::Anyone => true,
             Self::Bearer(token) => token.grants.iter().any(|grant| grant.allows(right, place)),
         }
+    }
+
+    /// Whether it has a token with the `monitor` right.
+    pub(crate) fn is_monitor(&self) -> bool {
+        let is_monitor = |grant: &Grant| grant.scope != Scope::All && grant.allows(Right::Read, Some(MONITOR));
+        matches!(self, Self::Bearer(token) if token.grants.iter().any(is_monitor))
     }
 
     /// An `Idempotency-Key` as this sender's alone. A token that gets a new text under its name keeps its keys.

@@ -139,7 +139,7 @@ pub use accept::Drained;
 pub use admin::lifecycle::{DepartureOrder, DepartureProgress, LifecycleOperator, RenewalOrder, RenewalReport};
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
-pub use auth::{Auth, Grant, LOCKS, Right, SAGAS, Scope, Token};
+pub use auth::{Auth, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token};
 pub use body::ResponseBody;
 pub use command::{
     Backend, Fence, Glance, IdempotencyKey, InvalidIdempotencyKey, InvalidLevel, Level, ListCommand, ListPage, Listed, Matcher, Mode,

@@ -41,7 +41,7 @@ kinds! {
     CursorInvalid, "cursor-invalid", 400, false, "The watch's cursor cannot be used", "It is damaged, or belongs to another cluster or namespace. Send the `id` of the last event as it was given, or watch without one and read the keys anew.";
     ContextUnknown, "context-unknown", 400, false, "The register's context is unknown", "A put may carry the `context` of an answer for the same key, which says what it replaces. This one is of another key, of another cluster, or damaged. Read the register again, or leave the context out: the value then stands beside the others.";
     Unauthenticated, "unauthenticated", 401, false, "A token is needed", "Send `Authorization: Bearer <token>` with a token that the cluster file lists.";
-    Forbidden, "forbidden", 403, false, "The token does not allow this", "The token is known, but lacks the right (read, write or admin) for this namespace. Rights stand in the cluster file.";
+    Forbidden, "forbidden", 403, false, "The token does not allow this", "The token is known, but lacks the right (read, write, admin or monitor) for this request. Rights are listed in the cluster file.";
     HostBarred, "host-barred", 403, false, "Sagas may not call this host", "The daemon's operator lists the hosts that steps of sagas may call, each with its port, in `sagas.http_hosts`. Nothing was begun.";
     CrossOrigin, "cross-origin", 403, false, "Web pages of other origins may not do this", "The request carries an `Origin` that is not this daemon's own, and no token is asked for here, so that a page on the web could have sent it in somebody's name.";
     NotFound, "not-found", 404, false, "There is no such key", "The key was never written, was deleted, or has expired.";

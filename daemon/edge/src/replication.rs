@@ -161,7 +161,7 @@ impl ReplicationReport {
         let mut found = Vec::new();
         if self.under_replicated_keys > 0 {
             found.push(format!(
-                "{} keys have fewer replicas than wanted; this mends itself while enough members are alive",
+                "{} keys have fewer replicas than configured; they are repaired automatically while enough members are alive",
                 self.under_replicated_keys
             ));
         }
@@ -184,11 +184,11 @@ impl PeerReplication {
     fn concern(&self) -> Option<String> {
         let who = format!("{} ({})", self.node, self.region);
         if let Some(refusal) = &self.refusal {
-            return Some(format!("{who} refuses what it is sent: {refusal}"));
+            return Some(format!("{who} refuses replicated writes: {refusal}"));
         }
         if self.lapsed_since.is_some() {
             return Some(format!(
-                "writes are no longer kept for {who}: it was away too long, and will be filled by comparison when it is back"
+                "writes are no longer queued for {who}: it was unreachable for too long, and anti-entropy repairs it when it is back"
             ));
         }
         let age = self.oldest_ms.filter(|age| *age >= BACKLOG_OLD_MS)?;

@@ -80,10 +80,11 @@ impl StrongReport {
     /// The report with its concerns put into words.
     #[must_use]
     pub(crate) fn with_concerns(mut self) -> Self {
-        let full = self.is_full.then(|| "the strong store's disk is full: strong writes wait for room, and end as 503".to_owned());
+        let full =
+            self.is_full.then(|| "the strong store's disk is full: strong writes wait for free space, and then fail with 503".to_owned());
         let waits = self.forgetting_waits_for.iter().map(|replica| {
             format!(
-                "deleted strong keys are kept because {} ({}) does not answer: {} wait here; they go once it is back, or removed",
+                "deleted strong keys are kept because {} ({}) does not respond: {} wait here until it is back or removed",
                 replica.node, replica.region, self.dead_keys
             )
         });

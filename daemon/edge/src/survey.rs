@@ -113,10 +113,10 @@ impl SurveyRoutes {
         }
     }
 
-    pub(crate) async fn reports(&self, query: &QueryParameters) -> Result<Response<ResponseBody>, ApiProblem> {
+    pub(crate) async fn reports(&self, query: &QueryParameters) -> Result<Value, ApiProblem> {
         let since =
             query.text("since")?.map_or(Ok(0), str::parse).map_err(|_| ApiProblem::malformed("`since` is in seconds since 1970"))?;
-        Ok(uncached(&self.survey()?.reports(since).await))
+        Ok(self.survey()?.reports(since).await)
     }
 
     pub(crate) async fn examine(&self) -> Result<Response<ResponseBody>, ApiProblem> {

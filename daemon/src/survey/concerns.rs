@@ -18,14 +18,17 @@ pub(super) fn worst(point: &TrafficPoint, sites: &Value, certificates: &[Certifi
     }
     for origin in sites["origins"].as_array().into_iter().flatten().filter(|origin| origin["maintenance"] != true) {
         if origin["upstreams"].as_array().is_some_and(|all| !all.is_empty() && all.iter().all(|one| one["is_up"] == false)) {
-            found.push(bad(format!("no server of the origin {} is up, so only cached pages are served: see to them", origin["name"])));
+            found.push(bad(format!(
+                "every upstream of the site {} is down, so only cached responses are served: check its upstreams",
+                origin["name"]
+            )));
         }
     }
     let ending = certificates.iter().filter_map(|dates| dates.concern(now));
     found.extend(ending.map(|concern| HealthSummary { sentence: format!("{}: renew it", concern.sentence), ..concern }));
     if point.errors >= 1.0 && point.errors > point.requests * ERROR_SHARE_MAX {
         let percent = (100.0 * point.errors / point.requests).min(100.0);
-        found.push(bad(format!("{percent:.0} % of the latest requests failed with 5xx: /metrics tells their routes and origins")));
+        found.push(bad(format!("{percent:.0} % of the latest requests failed with 5xx: /metrics has their routes and origins")));
     }
     found.into_iter().min_by_key(|concern| concern.level != HealthLevel::Bad)
 }

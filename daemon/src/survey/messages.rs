@@ -51,6 +51,8 @@ pub(crate) struct DaemonReport {
     pub(crate) renewal_fault: Option<String>,
     /// Whether its own certificate should have been renewed by now.
     pub(crate) is_renewal_overdue: bool,
+    /// Whether `peer.join` is empty although the cluster has other members. Never set on an emulated network, as in `isochrone dev`.
+    pub(crate) lacks_seeds: bool,
     pub(crate) hour: Vec<TrafficPoint>,
     pub(crate) hot_keys: Vec<HotKeyRate>,
     pub(crate) machine: Option<MachineFacts>,

@@ -60,6 +60,7 @@ impl DaemonSurvey {
             certificates,
             renewal_fault: self.renewal_fault().map(str::to_owned),
             is_renewal_overdue: self.is_renewal_overdue(),
+            lacks_seeds: !self.sources.settings.emulation.enabled && status.checks.iter().any(|check| check.name == "seeds"),
             ..DaemonReport::default()
         })
     }

@@ -1,24 +1,27 @@
-// All daemons, from /v1/admin/daemons: their states, the last hour, hot keys and certificates.
-const HOUR = 3600, colourOf = n => ["#2f7ed8", "#c9741a", "#8e5bd0", "#16978d", "#cf4f93", "#7d8a1c"][n] ?? `hsl(${137.5 * n} 45% 66%)`;
-// By node id. The points of a daemon that stops answering stay.
+// The reports of all daemons, from /v1/admin/daemons: members, traffic, hot keys, certificates and the last backup.
+const HOUR = 3600;
+const colourOf = n => ["#2f7ed8", "#c9741a", "#8e5bd0", "#16978d", "#cf4f93", "#7d8a1c"][n] ?? `hsl(${137.5 * n} 45% 66%)`;
+// By node id. A daemon that stops responding keeps its chart points.
 let daemons = new Map();
-const total = (list, of) => list.reduce((sum, one, i) => sum + (of(one, i) ?? 0), 0);
+const surveyed = node => latest.survey ? daemons.get(node) : undefined;
+const reportOf = node => surveyed(node)?.report;
 const levelOf = d => d.report ? d.report.level : d.is_older ? "" : "bad";
-const stateOf = d => d.report ? d.report.brief.state.replace("_", " ") : d.is_older ? "older release" : "no answer";
-function draw(name, attributes, ...children) {
-  const e = document.createElementNS(at("map").namespaceURI, name);
-  for (const pair of Object.entries(attributes)) e.setAttribute(...pair);
-  e.append(...children);
-  return e;
+function stateOf(d) {
+  if (!d.report) return d.is_older ? "older release" : "unreachable";
+  const state = { cut_off: "partitioned", not_ready: "not ready", draining: "draining" }[d.report.brief.state];
+  return state ?? { good: "healthy", warn: "warning", bad: "degraded" }[d.report.level];
 }
 
-// The time up to which the points of all daemons that answer are here.
+// The time up to which the page has the points of every daemon that responds.
 const knownUntil = () => Math.min(...[...daemons.values()].filter(d => d.report).map(d => d.until), daemons.size ? Number.MAX_SAFE_INTEGER : 0);
-function remember(answer, since) {
-  daemons = new Map(answer.daemons.map(d => {
-    const before = daemons.get(d.node), points = new Map([...before?.points ?? []].filter(([end]) => end > answer.now - HOUR));
+function mergeSurvey(survey, since) {
+  daemons = new Map(survey.daemons.map(d => {
+    const before = daemons.get(d.node), points = new Map([...before?.points ?? []].filter(([end]) => end > survey.now - HOUR));
     let until = before?.until ?? 0;
-    for (const point of d.report?.hour ?? []) { points.set(point.at, point); if (since <= until) until = Math.max(until, point.at); }
+    for (const point of d.report?.hour ?? []) {
+      points.set(point.at, point);
+      if (since <= until) until = Math.max(until, point.at);
+    }
     for (const link of d.report?.links ?? []) {
       const sent = link.sent_bytes - before?.report?.links.find(l => l.node === link.node)?.sent_bytes, took = d.report.uptime_ms - before?.report?.uptime_ms;
       if (sent >= 0 && took > 0) link.rate = 1000 * sent / took;
@@ -26,90 +29,116 @@ function remember(answer, since) {
     return [d.node, { ...d, points, until }];
   }));
 }
-function daemonItem(d, status) {
-  const r = d.report, li = make("li", undefined, "site"), head = make("p");
-  head.append(tag(stateOf(d), levelOf(d)), make("b", d.region), make("code", short(d.node)), make("span", d.node === status.node ? "this daemon" : ""));
-  li.append(head);
-  if (r?.level !== "good" && d.node !== status.node) li.append(make("p", r ? r.sentence : d.error, levelOf(d)));
-  if (r) li.append(make("p", [grouped.format(r.keys) + " keys", size(r.disk_bytes) + " of " + size(r.disk_bytes_max), "backlog " + grouped.format(r.backlog), "up " + time(r.uptime_ms), r.version, r.brief.url].filter(Boolean).join(" · "), "soft"));
-  return li;
+
+// Combines what gossip, the member's own report and replication say about it. The worst one wins.
+function memberState(member) {
+  const d = surveyed(member.node), peer = latest.replication?.peers.find(p => p.node === member.node);
+  const states = [
+    d && { state: stateOf(d), level: levelOf(d), note: levelOf(d) !== "good" && (d.report?.sentence ?? d.error) },
+    { state: member.liveness, level: { alive: "good", suspect: "warn", down: "bad" }[member.liveness] ?? "" },
+    peer?.refusal && { state: "rejecting", level: "bad", note: "rejects replicated writes: " + peer.refusal },
+    peer?.lapsed_since != null && { state: "needs repair", level: "bad", note: "no writes are queued for it since " + new Date(peer.lapsed_since).toLocaleString() },
+    peer?.oldest_ms >= 10000 && { state: "lagging", level: "warn", note: "its oldest unreplicated write is " + time(peer.oldest_ms) + " old" },
+  ];
+  return { ...member, ...states.filter(Boolean).sort((a, b) => severity(a.level) - severity(b.level))[0] };
+}
+function memberRows(m, leader) {
+  const report = reportOf(m.node), detail = text => make("small", text || "");
+  const main = row("members", [
+    [m.region + (m.zone ? " / " + m.zone : ""), Object.assign(detail(shortIds(m.node)), { title: m.node })],
+    tag(m.state, m.level),
+    [m.node === leader ? "leader" : m.voter ? "voter" : "non-voter", detail(m.me && "this daemon")],
+    [m.address, detail(report?.brief.url)],
+    [report?.version ?? "–", detail(report && "up " + time(report.uptime_ms))],
+    m.me || m.liveness !== "alive" || m.round_trip_ms == null ? "–" : ms(m.round_trip_ms) + " ms",
+    [report ? count(report.keys) : "–", detail(report && `${size(report.disk_bytes)} of ${size(report.disk_bytes_max)}`)],
+    m.backlog == null ? "–" : count(m.backlog),
+    String(m.capacity / 100),
+  ]);
+  // The banner already has this daemon's own problem.
+  return m.note && !m.me ? [main, make("tr", Object.assign(make("td", shortIds(m.note)), { colSpan: main.cells.length }), "note " + m.level)] : [main];
+}
+function showMembers(members, status) {
+  const reports = members.map(m => reportOf(m.node)).filter(Boolean), regions = new Set(members.map(m => m.region));
+  const reachable = members.filter(m => m.liveness === "alive" && surveyed(m.node)?.error == null || surveyed(m.node)?.is_older);
+  fill("members", members.flatMap(m => memberRows(m, status.council.leader)));
+  fill("summary", [
+    figure("Members reachable", `${reachable.length} of ${members.length}`, plural(regions.size, "region")),
+    reports.length && figure("Requests/s", rate(total(reports, r => r.brief.requests_per_second)), "all reachable members"),
+    figure("Keys", count(status.store.keys), "on this daemon"),
+    figure("Replication backlog", plural(status.replication.backlog, "write"), "on this daemon"),
+    figure("Uptime", time(status.uptime_ms), plural(status.incarnation, "start")),
+  ]);
 }
 
+const sumOf = field => points => total(points, p => p[field]);
 const worstOf = field => points => points.some(p => p[field] != null) ? Math.max(...points.map(p => p[field] ?? 0)) : null;
-const ratioOf = kind => points => { const hits = total(points, p => p[kind + "_hits"]), all = hits + total(points, p => p[kind + "_misses"]); return all ? 100 * hits / all : null; };
-const latency = n => (n < 1 ? n.toFixed(2) : ms(n)) + " ms", percent = n => Math.round(n) + " %";
-// A title, the value of several daemons' points of one time, its text, and the least top of the scale.
-const CHARTS = [
-  ["Requests a second", points => total(points, p => p.requests), rate, 1],
-  ["API latency, p50", worstOf("p50_ms"), latency, .1],
-  ["Hit ratio of keys", ratioOf("key"), percent, 100],
-  ["Errors (5xx) a second", points => total(points, p => p.errors), rate, 1],
-  ["API latency, p99", worstOf("p99_ms"), latency, .1],
-  ["Hit ratio of pages", ratioOf("page"), percent, 100],
-];
-function chart([title, valueOf, text, topLeast], regions, ends) {
-  const valueAt = (some, end) => { const points = some.map(d => d.points.get(end)).filter(Boolean); return points.length ? valueOf(points) : null; };
-  const lines = regions.map(own => ends.map(end => valueAt(own, end))), top = Math.max(topLeast, ...lines.map(values => Math.max(...values)));
-  const newest = valueAt(regions.flat(), ends.at(-1)), now = newest == null ? "–" : text(newest);
-  const paths = lines.map((values, n) => draw("path", { stroke: colourOf(n), d: values.map((v, i) => v == null ? "" : `${values[i - 1] == null ? "M" : "L"}${i} ${(100 - 100 * v / top).toFixed(1)}h.01`).join("") }));
-  const box = make("figure"), caption = make("figcaption"), axis = make("small");
-  caption.append(make("span", title), make("span", now));
-  axis.append(...[ends[0], ends.at(-1)].map(end => make("span", new Date(1000 * end).toLocaleTimeString([], { timeStyle: "short" }))));
-  box.append(caption, make("small", text(top)), draw("svg", { viewBox: `0 0 ${ends.length - 1} 100`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}, now ${now}` }, ...paths), axis);
-  return box;
+const ratioOf = kind => points => {
+  const hits = total(points, p => p[kind + "_hits"]), all = hits + total(points, p => p[kind + "_misses"]);
+  return all ? 100 * hits / all : null;
+};
+// A chart is a title, a unit, and a function that combines several daemons' points of one time.
+const TRAFFIC_CHARTS = [["Requests/s", UNITS.rate, sumOf("requests")], ["5xx errors/s", UNITS.rate, sumOf("errors")]];
+const PROXY_CHARTS = [["Proxy hit ratio", UNITS.percent, ratioOf("page")]];
+const API_CHARTS = [["Latency, p50", UNITS.latency, worstOf("p50_ms")], ["Latency, p99", UNITS.latency, worstOf("p99_ms")], ["Key hit ratio", UNITS.percent, ratioOf("key")]];
+function showCharts(all, { now, point_seconds: step }, range) {
+  // Every daemon gets a second to finish its newest point.
+  const end = Math.floor((now - 1) / step) * step, times = Array.from({ length: range / step + 1 }, (_, i) => end - range + i * step);
+  const regions = [...new Set(all.map(d => d.region))];
+  const chart = ([title, unit, combine]) => {
+    const valueAt = (group, t) => { const points = group.map(d => d.points.get(t)).filter(Boolean); return points.length ? combine(points) : null; };
+    const groups = regions.map(region => all.filter(d => d.region === region));
+    const lines = groups.map((group, n) => ({ colour: colourOf(n), points: times.map(t => [t, valueAt(group, t)]) }));
+    return lineChart({ title, unit, lines, current: valueAt(all, end) }, end, range);
+  };
+  for (const legend of document.querySelectorAll(".legend")) {
+    legend.replaceChildren(...regions.map((region, n) => { const e = make("span", region); e.style.borderColor = colourOf(n); return e; }));
+  }
+  fill("traffic-charts", [...TRAFFIC_CHARTS, ...latest.sites ? PROXY_CHARTS : []].map(chart));
+  fill("api-charts", API_CHARTS.map(chart));
 }
-function showHour(all, { now, point_seconds: step }) {
-  // A second is left for every daemon to end its point. A young cluster's plots begin at five minutes.
-  const names = [...new Set(all.map(d => d.region))], newest = Math.floor((now - 1) / step) * step;
-  const oldest = Math.max(newest - HOUR, Math.min(newest - 300, ...all.map(d => Math.min(...d.points.keys()))));
-  const ends = Array.from({ length: (newest - oldest) / step + 1 }, (_, i) => oldest + i * step), regions = names.map(name => all.filter(d => d.region === name));
-  at("legend").replaceChildren(...names.map((name, n) => { const e = make("span", name); e.style.borderColor = colourOf(n); return e; }));
-  at("charts").replaceChildren(...CHARTS.map(one => chart(one, regions, ends)));
-}
-function showHotKeys(all) {
-  const told = all.flatMap(d => (d.report?.hot_keys ?? []).map(hot => ({ ...hot, region: d.region })));
-  const keys = [...new Set(told.map(hot => hot.key))].map(key => told.filter(hot => hot.key === key)), heat = same => total(same, hot => hot.reads + hot.writes);
-  at("no-hot").hidden = keys.length > 0;
-  at("hot").replaceChildren(...keys.sort((a, b) => heat(b) - heat(a)).slice(0, 10).map(same => {
-    const row = make("tr"), name = make("td"), key = same[0].key;
-    name.append(make("code", key.length > 120 ? key.slice(0, 120) + "…" : key), " ", make("small", [...new Set(same.map(hot => hot.region))].join(", "), "soft"));
-    name.title = key;
-    row.append(name, ...["reads", "writes"].map(kind => make("td", rate(total(same, hot => hot[kind])), "number")));
-    return row;
+
+const regionsOf = list => [...new Set(list.map(one => one.region))].join(", ");
+function showHotKeys(all, isRedacted) {
+  const samples = all.flatMap(d => (d.report?.hot_keys ?? []).map(hot => ({ ...hot, region: d.region })));
+  const keys = [...new Set(samples.map(hot => hot.key))].map(key => samples.filter(hot => hot.key === key));
+  const requests = same => total(same, hot => hot.reads + hot.writes);
+  at("hot-table").hidden = !keys.length;
+  fill("hot-note", isRedacted ? "Key names are shown only to admin tokens." : !keys.length && "No hot keys.");
+  fill("hot", keys.sort((a, b) => requests(b) - requests(a)).slice(0, 10).map(same => {
+    const key = same[0].key, name = Object.assign(make("code", key.length > 120 ? key.slice(0, 120) + "…" : key), { title: key });
+    return row("hot", [[name, make("small", regionsOf(same))], ...["reads", "writes"].map(kind => rate(total(same, hot => hot[kind])))]);
   }));
 }
-function showCertificates(all, now) {
-  const told = all.flatMap(d => (d.report?.certificates ?? []).map(c => ({ ...c, region: d.region, day: new Date(1000 * c.ends).toISOString().slice(0, 10) }))).sort((a, b) => a.ends - b.ends);
-  const alike = c => told.filter(other => other.name === c.name && other.day === c.day);
-  at("certificates").replaceChildren(...told.filter(c => alike(c)[0] === c).map(c => {
-    const left = c.ends - now, mark = left <= 0 ? tag("ended", "bad") : tag(left > 3 * 86400 ? grouped.format(Math.floor(left / 86400)) + " days" : time(1000 * left), now >= c.due ? "warn" : "good");
-    return item(mark, c.name, `until ${c.day} in ${[...new Set(alike(c).map(one => one.region))].join(", ")}`);
-  }));
+function certificateItems(all, now) {
+  const dated = all.flatMap(d => (d.report?.certificates ?? []).map(c => ({ ...c, region: d.region, day: new Date(1000 * c.ends).toISOString().slice(0, 10) })));
+  dated.sort((a, b) => a.ends - b.ends);
+  const alike = c => dated.filter(other => other.name === c.name && other.day === c.day);
+  return dated.filter(c => alike(c)[0] === c).map(c => {
+    const left = c.ends - now, text = left > 3 * 86400 ? plural(Math.floor(left / 86400), "day") : time(1000 * left);
+    return item(left <= 0 ? tag("expired", "bad") : tag(text, now >= c.due ? "warn" : "good"), c.name, `valid until ${c.day} in ${regionsOf(alike(c))}`);
+  });
 }
 function renewalItem(all) {
-  const reports = all.map(d => d.report).filter(Boolean), count = state => reports.filter(r => r.brief.signing === state).length;
-  const fault = reports.find(r => r.renewal_fault)?.renewal_fault, signers = count("signer"), isAtRisk = signers === 1 && all.length > 1;
-  const [mark, text] = fault ? [tag("failing", "bad"), fault]
+  const reports = all.map(d => d.report).filter(Boolean), inState = state => reports.filter(r => r.brief.signing === state).length;
+  const fault = reports.find(r => r.renewal_fault)?.renewal_fault, signers = inState("signer"), isAtRisk = signers === 1 && all.length > 1;
+  const [badge, text] = fault ? [tag("failing", "bad"), fault]
     : signers ? [tag("automatic", isAtRisk ? "warn" : "good"), `${signers} of ${all.length} members can sign` + (isAtRisk ? "; copy seal.key to a second one" : "")]
-    : count("not_delegated") ? [tag("manual", ""), "not delegated to the cluster"] : [tag("unknown", ""), "not reported by every member"];
-  return item(mark, "Renewal", text);
+    : inState("not_delegated") ? [tag("manual"), "not delegated to the cluster"] : [tag("unknown"), "not reported by every member"];
+  return item(badge, "Renewal", text);
 }
-function showBackup(all, now) {
+function backupItem(all, now) {
   const last = all.map(d => d.report?.backup).filter(b => b?.at).sort((a, b) => b.at - a.at)[0];
-  if (!last) return at("backup").replaceChildren(item(tag("none", ""), "Last backup", "none is recorded"));
+  if (!last) return item(tag("none"), "Last backup", "none is recorded");
   const age = Math.max(0, now - last.at), isStale = last.stale_after > 0 && age > last.stale_after;
-  at("backup").replaceChildren(item(tag(time(1000 * age) + " ago", isStale ? "warn" : "good"), "Last backup", new Date(1000 * last.at).toLocaleString() + (last.is_partial ? ", some namespaces only" : "")));
+  const text = new Date(1000 * last.at).toLocaleString() + (last.is_partial ? ", some namespaces only" : "");
+  return item(tag(time(1000 * age) + " ago", isStale ? "warn" : "good"), "Last backup", text);
 }
-function showCluster(answer, since, status) {
-  at("main").classList.toggle("alone", !answer);
-  if (!answer) return;
-  remember(answer, since);
+function showSurvey(survey, status, range) {
   const all = [...daemons.values()];
-  at("daemons").replaceChildren(...[...all].sort((a, b) => (levelOf(a) === "good") - (levelOf(b) === "good")).map(d => daemonItem(d, status)));
   showMap(all, status);
-  showHour(all, answer);
-  showHotKeys(all);
-  showCertificates(all, answer.now);
-  at("certificates").prepend(renewalItem(all));
-  showBackup(all, answer.now);
+  showCharts(all, survey, range);
+  showHotKeys(all, survey.is_redacted);
+  fill("certificates", [renewalItem(all), ...certificateItems(all, survey.now)]);
+  fill("backup", backupItem(all, survey.now));
 }

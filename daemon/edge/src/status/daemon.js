@@ -1,131 +1,189 @@
 "use strict";
-// What the daemon that serves the page tells of itself.
+// Formatting, and the reports of the daemon that serves the page: status, replication, strong keys and sites.
 const at = id => document.getElementById(id);
-const make = (name, text, className) => { const e = document.createElement(name); if (text !== undefined) e.textContent = text; if (className) e.className = className; return e; };
-const tag = (text, kind) => make("span", text, "tag " + kind);
-const grouped = new Intl.NumberFormat("en");
+// Strings always become text nodes, never markup.
+function make(name, content = [], className = "") {
+  const e = document.createElement(name);
+  e.append(...[content].flat());
+  if (className) e.className = className;
+  return e;
+}
+const fill = (id, content) => at(id).replaceChildren(...[content].flat().filter(Boolean));
+const tag = (text, level = "") => make("span", text, "tag " + level);
+const join = (...parts) => parts.filter(Boolean).join(" · ");
+const total = (list, of = n => n) => list.reduce((sum, one) => sum + (of(one) ?? 0), 0);
+const count = new Intl.NumberFormat("en").format;
+const plural = (n, noun) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
+const rate = n => n >= 10 ? count(Math.round(n)) : n.toFixed(1);
+const percent = n => Math.round(n) + " %";
 const ms = n => n == null ? "–" : n < 10 ? n.toFixed(1) : Math.round(n).toString();
-const size = n => { const units = ["B", "KiB", "MiB", "GiB", "TiB"]; let i = 0; while (n >= 1024 && i < 4) { n /= 1024; i++; } return (i && n < 10 ? n.toFixed(1) : Math.round(n)) + " " + units[i]; };
-const time = n => { const s = Math.floor(n / 1000); return s < 60 ? s + " s" : s < 3600 ? Math.floor(s / 60) + " min" : s < 86400 ? Math.floor(s / 3600) + " h " + Math.floor(s % 3600 / 60) + " min" : Math.floor(s / 86400) + " d " + Math.floor(s % 86400 / 3600) + " h"; };
-const short = text => text.replace(/\b[0-9a-f]{32}\b/g, id => id.slice(0, 12));
+function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10)), n = bytes / 1024 ** power;
+  return (power && n < 10 ? n.toFixed(1) : Math.round(n)) + " " + ["B", "KiB", "MiB", "GiB", "TiB"][power];
+}
+function time(millis) {
+  const s = Math.floor(millis / 1000), min = Math.floor(s / 60), h = Math.floor(min / 60);
+  return !min ? `${s} s` : !h ? `${min} min` : h < 24 ? `${h} h ${min % 60} min` : `${Math.floor(h / 24)} d ${h % 24} h`;
+}
+const shortIds = text => text.replace(/\b[0-9a-f]{32}\b/g, id => id.slice(0, 12));
+const figure = (name, value, note = "") => make("div", [make("dt", name), make("dd", [value, " ", make("small", note)])]);
+function item(badge, name, text) {
+  return Object.assign(make("li", [badge, ...name ? [make("b", name)] : [], make("span", shortIds(text))]), { title: text });
+}
+// A row of the table whose body is `id`. Its cells take their alignment, and their label in a narrow window, from the column headers.
+function row(id, cells) {
+  const headers = at(id).parentElement.tHead.rows[0].cells;
+  return make("tr", cells.map((content, i) => {
+    const cell = make(i ? "td" : "th", content, headers[i].className);
+    if (i) cell.dataset.label = headers[i].textContent; else cell.scope = "row";
+    return cell;
+  }));
+}
+// Units of chart values. `minScale` keeps noise from filling an idle chart.
+const UNITS = {
+  rate: { format: rate, minScale: 1 },
+  percent: { format: percent, minScale: 100 },
+  latency: { format: n => (n < 1 ? n.toFixed(2) : ms(n)) + " ms", minScale: .1 },
+  bytes: { format: size, minScale: 1024, isBytes: true },
+  count: { format: count, minScale: 1, isCount: true },
+};
 
-function figure(name, value, note) {
-  const box = make("div"), dd = make("dd", value);
-  if (note) { dd.append(" "); dd.append(make("small", note)); }
-  box.append(make("dt", name), dd);
-  return box;
+function showStatus(s) {
+  const { council, placement, replication, store } = s;
+  at("where").textContent = join(s.cluster, s.region + (s.zone ? " / " + s.zone : ""), "node " + shortIds(s.node), s.version);
+  fill("store", [
+    figure("Keys", count(store.keys), size(store.bytes)),
+    figure("Disk", size(store.disk_bytes), "of " + size(store.disk_bytes_max)),
+    figure("Replication backlog", plural(replication.backlog, "write"), replication.oldest_ms == null ? "" : "oldest " + time(replication.oldest_ms)),
+    figure("Open watches", count(s.watches ?? 0)),
+  ]);
+  fill("council", [
+    figure("Leader", s.members.find(m => m.node === council.leader)?.region ?? "none", "term " + council.term),
+    figure("This daemon", council.role),
+    figure("Cluster file", "revision " + council.revision),
+    figure("Placement epochs", `${placement.epoch_eventual} / ${placement.epoch_strong}`, "eventual / strong"),
+    figure("Slots moving", count(placement.slots_moving)),
+  ]);
+  // Like `doctor`, the page leaves out the warning about seeds under `isochrone dev`.
+  const checks = s.checks.filter(check => check.name !== "seeds" || reportOf(s.node)?.lacks_seeds !== false);
+  fill("checks", checks.map(check => item(checkBadge(check, s), check.name, check.detail)));
+  showRoundTrips(s.round_trips.round_trip_ms);
 }
-function showFigures(s) {
-  const alive = s.members.filter(m => m.liveness === "alive").length, r = s.replication, c = s.council, p = s.placement;
-  at("figures").replaceChildren(
-    figure("Members alive", alive + " of " + s.members.length),
-    figure("Keys here", grouped.format(s.store.keys), size(s.store.bytes)),
-    figure("On disk", size(s.store.disk_bytes), "of " + size(s.store.disk_bytes_max)),
-    figure("Replication backlog", grouped.format(r.backlog), r.oldest_ms == null ? "" : "oldest " + time(r.oldest_ms)),
-    figure("Watches", grouped.format(s.watches || 0)),
-    figure("Council", c.role, "term " + c.term + ", file " + c.revision),
-    figure("Placement epoch", p.epoch_eventual + " / " + p.epoch_strong, p.slots_moving ? p.slots_moving + " slots moving" : "settled"),
-    figure("Up for", time(s.uptime_ms), "start " + s.incarnation));
+// Some checks never fail readiness, so their `ok` does not mean that all is well.
+function checkBadge(check, s) {
+  if (!check.ok) return tag("failed", "bad");
+  const report = reportOf(s.node), warnings = {
+    council: !s.council.leader,
+    peers: s.members.some(m => m.liveness !== "alive") || (s.health?.level !== "good" && s.health?.sentence.includes(check.detail)),
+    certificate: report?.certificates.some(c => c.name === "peer.cert" && latest.survey.now >= c.due),
+    seeds: true,
+  };
+  return warnings[check.name] ? tag("warning", "warn") : check.name in warnings ? tag("info") : tag("passed", "good");
 }
-function memberRow(m) {
-  const row = make("tr"), region = make("th", m.region + (m.zone ? " / " + m.zone : ""));
-  region.scope = "row";
-  const node = make("td"); node.append(make("code", short(m.node))); node.title = m.node;
-  const state = make("td"); state.append(tag(m.liveness, { alive: "good", suspect: "warn", down: "bad" }[m.liveness] || ""));
-  row.append(region, node, state, make("td", [m.me && "this daemon", m.voter && "voter"].filter(Boolean).join(", ") || "–"), make("td", m.address),
-    make("td", m.me ? "–" : ms(m.round_trip_ms) + " ms", "number"), make("td", m.backlog == null ? "–" : grouped.format(m.backlog), "number"), make("td", String(m.capacity / 100), "number"));
-  return row;
+function showRoundTrips(matrix) {
+  const names = [...new Set([...Object.keys(matrix), ...Object.values(matrix).flatMap(Object.keys)])].sort();
+  const longest = Math.max(1, ...Object.values(matrix).flatMap(Object.values));
+  const header = (name, scope) => Object.assign(make("th", name, scope === "col" ? "number" : ""), { scope });
+  const cell = n => {
+    const e = make("td", ms(n), "number");
+    if (n != null) e.style.background = `rgba(var(--heat), ${.04 + .3 * n / longest})`;
+    return e;
+  };
+  fill("trips-note", !names.length && "None measured yet.");
+  fill("trips", names.length && [
+    make("thead", make("tr", [make("td"), ...names.map(name => header(name, "col"))])),
+    make("tbody", names.map(from => make("tr", [header(from, "row"), ...names.map(to => cell(matrix[from]?.[to]))]))),
+  ]);
 }
-function showTrips(matrix) {
-  const names = [...new Set(Object.keys(matrix).concat(...Object.values(matrix).map(Object.keys)))].sort();
-  at("no-trips").hidden = names.length > 0;
-  const head = make("thead"), top = make("tr"), body = make("tbody");
-  top.append(make("td"));
-  for (const name of names) { const th = make("th", name, "number"); th.scope = "col"; top.append(th); }
-  head.append(top);
-  const most = Math.max(1, ...Object.values(matrix).flatMap(Object.values));
-  for (const from of names) {
-    const row = make("tr"), th = make("th", from); th.scope = "row"; row.append(th);
-    for (const to of names) {
-      const n = matrix[from] && matrix[from][to], cell = make("td", from === to && n == null ? "·" : ms(n));
-      if (n != null) cell.style.background = "rgba(var(--heat)," + (0.04 + 0.3 * n / most) + ")";
-      row.append(cell);
-    }
-    body.append(row);
-  }
-  at("trips").replaceChildren(...(names.length ? [head, body] : []));
-}
-function item(mark, name, text, title) { const li = make("li"); li.append(mark); if (name) li.append(make("b", name)); li.append(make("span", short(text))); if (title) li.title = title; return li; }
-function peerItem(p) {
-  const mark = p.refusal ? tag("refuses", "bad") : p.lapsed_since != null ? tag("lapsed", "bad") : p.oldest_ms >= 10000 ? tag("behind", "warn") : tag("keeps up", "good");
-  const text = [p.node, grouped.format(p.backlog) + " writes wait", p.backlog_bytes != null && size(p.backlog_bytes), p.oldest_ms != null && "oldest " + time(p.oldest_ms),
-    p.lapsed_since != null && "no writes kept since " + new Date(p.lapsed_since).toLocaleString(), p.refusal];
-  return item(mark, p.region, text.filter(Boolean).join(" · "), p.node);
-}
+
+const noReport = () => item(tag("unknown"), "", "The daemon did not return this report.");
+const concernItems = report => report.concerns.map(text => item(tag("warning", "warn"), "", text));
 function showReplication(r) {
-  at("replication").hidden = !r;
-  if (!r) return;
-  const keys = r.divergence.reduce((sum, d) => sum + d.keys, 0), c = r.copies, asked = c.hits + c.misses;
-  const blind = c.streams.some(s => s.age_ms == null), oldest = Math.max(0, ...c.streams.map(s => s.age_ms || 0));
-  const copies = [grouped.format(c.entries) + " of " + size(c.bytes), asked && Math.round(100 * c.hits / asked) + " % of reads hit", c.streams.length && (blind ? "age not known for some" : "at most " + ms(oldest) + " ms old")];
-  at("concerns").replaceChildren(...r.concerns.map(text => item(tag("look", "warn"), "", text, text)));
-  at("replicas").replaceChildren(...r.peers.map(peerItem),
-    item(keys ? tag("differ", "warn") : tag("equal", "good"), "Last comparison", keys ? grouped.format(keys) + " keys in " + r.divergence.length + " slots" : "no keys differ"),
-    item(r.under_replicated_keys ? tag("too few", "warn") : tag("enough", "good"), "Replicas", r.under_replicated_keys ? grouped.format(r.under_replicated_keys) + " keys are under-replicated" : "every key here has all of its own"),
-    item(blind ? tag("partly", "warn") : tag("in use", "good"), "Copies", copies.filter(Boolean).join(" · ")));
+  if (!r) return fill("replication", noReport());
+  const differing = total(r.divergence, slot => slot.keys), missing = r.under_replicated_keys, copies = r.copies, reads = copies.hits + copies.misses;
+  const isAgeUnknown = copies.streams.some(s => s.age_ms == null);
+  const age = isAgeUnknown ? "some are of unknown age" : `at most ${ms(Math.max(...copies.streams.map(s => s.age_ms)))} ms old`;
+  fill("replication", [
+    ...concernItems(r),
+    item(missing ? tag("too few", "warn") : tag("ok", "good"), "Replicas", plural(missing, "under-replicated key")),
+    item(differing ? tag("diverged", "warn") : tag("ok", "good"), "Anti-entropy", plural(differing, "key") + " differed in the last comparison"),
+    item(isAgeUnknown ? tag("degraded", "warn") : tag("ok", "good"), "Read copies",
+      join(plural(copies.entries, "key"), size(copies.bytes), reads && percent(100 * copies.hits / reads) + " hits", copies.streams.length && age)),
+  ]);
 }
 function showStrong(r) {
-  at("strong").hidden = !r;
-  if (!r) return;
-  const o = r.operations, short = o.warm + o.granted, writes = short + o.prepared + o.owner, m = r.moves, waits = r.forgetting_waits_for;
-  const warm = writes ? Math.round(100 * short / writes) + " % in one round trip here" : "", failed = o.nothing_happened + o.outcome_unknown;
-  at("strong-concerns").replaceChildren(...r.concerns.map(text => item(tag("look", "warn"), "", text, text)));
-  at("strong-items").replaceChildren(
-    item(tag("since start", ""), "Operations", [grouped.format(o.read) + " reads", grouped.format(writes) + " writes", warm, o.owner && grouped.format(o.owner) + " at the slot's owner"].filter(Boolean).join(" · ")),
-    item(o.outcome_unknown ? tag("look", "warn") : tag(failed ? "told" : "none", failed ? "" : "good"), "Not answered", grouped.format(o.nothing_happened) + " where nothing happened · " + grouped.format(o.outcome_unknown) + " with an unknown outcome"),
-    item(r.slots_joint ? tag("moving", "warn") : tag("settled", "good"), "Slots", [grouped.format(r.slots_owned) + " owned here", grouped.format(r.slots_joint) + " between two replica sets", m && grouped.format(Math.max(0, m.keys_listed - m.keys_certified)) + " keys to certify"].filter(Boolean).join(" · ")),
-    item(waits.length ? tag("waits", "warn") : tag("goes on", "good"), "Forgetting", [grouped.format(r.dead_keys) + " of " + grouped.format(r.keys) + " keys are dead", waits.length && "waits for " + waits.map(w => w.region + " (" + w.node + ")").join(", ")].filter(Boolean).join(" · ")));
+  if (!r) return fill("strong", noReport());
+  const o = r.operations, fast = o.warm + o.granted, writes = fast + o.prepared + o.owner, blockers = r.forgetting_waits_for;
+  const failed = o.nothing_happened + o.outcome_unknown, uncopied = r.moves && Math.max(0, r.moves.keys_listed - r.moves.keys_certified);
+  fill("strong", [
+    ...concernItems(r),
+    item(tag("since start"), "Operations", join(plural(o.read, "read"), plural(writes, "write"),
+      writes && percent(100 * fast / writes) + " of writes in one round trip", o.owner && count(o.owner) + " forwarded to the slot's owner")),
+    item(tag("since start", o.outcome_unknown ? "warn" : ""), "Failures",
+      failed ? join(count(o.nothing_happened) + " rejected (503)", count(o.outcome_unknown) + " with unknown outcome (504)") : "none"),
+    item(r.slots_joint ? tag("moving", "warn") : tag("stable", "good"), "Slots",
+      join(count(r.slots_owned) + " owned here", count(r.slots_joint) + " moving", uncopied && plural(uncopied, "key") + " left to copy")),
+    item(blockers.length ? tag("blocked", "warn") : tag("ok", "good"), "Cleanup",
+      join(plural(r.dead_keys, "deleted key") + " to remove", blockers.length && "waiting for " + blockers.map(b => `${b.region} (${b.node})`).join(", "))),
+  ]);
 }
-const last = (list, count) => list.slice(-count).reduce((sum, n) => sum + n, 0);
-const rate = n => n >= 100 ? grouped.format(Math.round(n)) : n >= 10 ? n.toFixed(0) : n.toFixed(1);
-function plot(name, now, values, most, kind) {
-  const SVG = document.querySelector("svg").namespaceURI, box = make("figure"), caption = make("figcaption"), svg = document.createElementNS(SVG, "svg"), area = document.createElementNS(SVG, "path");
-  const top = Math.max(most, 1e-9), width = 180, y = v => (47 - 45 * Math.min(v, top) / top).toFixed(1);
-  caption.append(make("span", name), make("span", now));
-  svg.setAttribute("viewBox", "0 0 " + (width - 1) + " 48"); svg.setAttribute("preserveAspectRatio", "none"); svg.setAttribute("role", "img"); svg.setAttribute("aria-label", name + " over the last hour, now " + now);
-  // Spans without a value are gaps; the newest one is at the right edge.
-  let path = "", from = null; const first = width - values.length;
-  values.forEach((v, i) => { if (v == null) { if (from != null) path += "V48H" + from + "Z"; from = null; return; } const x = first + i; path += from == null ? "M" + x + " 48V" + y(v) : "L" + x + " " + y(v); if (from == null) from = x; if (i === values.length - 1) path += "H" + (x + .9) + "V48H" + from + "Z"; });
-  area.setAttribute("d", path); area.setAttribute("fill", "currentColor"); area.setAttribute("fill-opacity", ".28"); area.setAttribute("stroke", "currentColor"); area.setAttribute("vector-effect", "non-scaling-stroke");
-  svg.append(area); box.append(caption, svg); if (kind) box.className = kind;
-  return box;
+
+// A daemon can have thousands of sites. Failing and busy ones are shown first.
+const SITE_ROWS_MAX = 10, SITE_CARDS_MAX = 20;
+// The share of 5xx responses from which a site counts as failing, as in the Prometheus alert.
+const ERROR_SHARE_MAX = .05;
+const severity = level => ["bad", "warn", "", "good"].indexOf(level);
+// Adds each site's state and its figures of the last minute.
+function rankSites(report) {
+  const points = Math.round(60 / report.point_seconds);
+  return report.origins.map(site => {
+    const sum = name => total(site.hour[name].slice(-points)), seconds = site.hour.requests.slice(-points).length * report.point_seconds;
+    const perSecond = name => seconds ? sum(name) / seconds : null, up = site.upstreams.filter(u => u.is_up).length, errors = sum("errors");
+    const [state, level, problem] = site.maintenance ? ["maintenance", "warn"]
+      : site.upstreams.length && !up ? ["down", "bad", "has no upstream that is up"]
+      : errors > ERROR_SHARE_MAX * sum("requests") ? ["errors", "warn", `responded with 5xx to ${percent(100 * errors / sum("requests"))} of the last minute's requests`]
+      : up < site.upstreams.length ? ["degraded", "warn", "has an upstream that is down"]
+      : ["up", "good"];
+    const hitRatio = sum("askable") ? 100 * sum("hits") / sum("askable") : null;
+    return { ...site, state, level, problem, up, errors, hitRatio, perSecond, requests: perSecond("requests") };
+  }).sort((a, b) => severity(a.level) - severity(b.level) || b.requests - a.requests);
 }
-function siteItem(o, seconds) {
-  const li = make("li", undefined, "site"), head = make("p"), plots = make("div", undefined, "plots"), h = o.hour, minute = Math.max(1, Math.min(h.requests.length, Math.round(60 / seconds)));
-  const down = o.upstreams.filter(u => !u.is_up), per = n => n / (minute * seconds), askable = last(h.askable, minute), errors = last(h.errors, minute);
-  head.append(o.maintenance ? tag("maintenance", "warn") : down.length ? tag(down.length === o.upstreams.length ? "down" : "partly down", down.length === o.upstreams.length ? "bad" : "warn") : tag("well", "good"), make("b", o.name), make("span", o.hosts.join(", "), "soft"),
-    make("span", o.upstreams.map(u => u.upstream + (u.is_up ? " " + ms(u.latency_ms) + " ms" : " is down" + (u.reason ? ": " + u.reason : ""))).join(" · "), "soft"));
-  const ratios = h.askable.map((n, i) => n ? h.hits[i] / n : null);
-  plots.append(plot("Hit ratio", askable ? Math.round(100 * last(h.hits, minute) / askable) + " %" : "–", ratios, 1),
-    plot("Requests a second", rate(per(last(h.requests, minute))), h.requests, Math.max(...h.requests, 1)),
-    plot("Traffic", size(per(last(h.bytes, minute))) + "/s", h.bytes, Math.max(...h.bytes, 1)),
-    plot("Errors (5xx)", grouped.format(errors) + " in a minute", h.errors, Math.max(...h.errors, 1), "errors"),
-    plot("Upstreams up", (o.upstreams.length - down.length) + " of " + o.upstreams.length, h.upstreams_up, Math.max(o.upstreams.length, 1)));
-  li.append(head, plots);
-  return li;
+function siteCard(site, step, range) {
+  const hour = site.hour, end = Date.now() / 1000, rates = name => hour[name].map(n => n / step);
+  const chart = (title, unit, values, current, colour = colourOf(0)) => {
+    const points = values.map((value, i) => [end - (values.length - 1 - i) * step, value]);
+    return lineChart({ title, unit, current, lines: [{ colour, points }] }, end, range);
+  };
+  const upstream = u => item(u.is_up ? tag("up", "good") : tag("down", "bad"), u.upstream,
+    u.is_up ? join(ms(u.latency_ms) + " ms", count(u.in_flight) + " in flight") : u.reason ?? "");
+  return make("section", [
+    make("h2", [tag(site.state, site.level), site.name, make("span", site.hosts.map(host => host === "*" ? "any host" : host).join(", "), "soft")]),
+    make("ul", site.upstreams.map(upstream)),
+    make("div", [
+      chart("Requests/s", UNITS.rate, rates("requests"), site.requests),
+      chart("Hit ratio", UNITS.percent, hour.askable.map((n, i) => n ? 100 * hour.hits[i] / n : null), site.hitRatio),
+      chart("5xx errors/s", UNITS.rate, rates("errors"), site.perSecond("errors"), "#d0453f"),
+      chart("Bytes sent/s", UNITS.bytes, rates("bytes"), site.perSecond("bytes")),
+      chart("Upstreams up", UNITS.count, hour.upstreams_up, site.up),
+    ], "charts"),
+  ]);
 }
-function showSites(r) {
-  at("sites").hidden = !r;
-  if (!r) return;
-  const c = r.cache;
-  at("site-items").replaceChildren(item(tag("cache", ""), "", grouped.format(c.objects) + " answers, " + size(c.memory_bytes) + " of " + size(c.memory_bytes_max)), ...r.origins.map(o => siteItem(o, r.point_seconds)));
-}
-function show(s) {
-  at("main").classList.remove("empty");
-  at("where").textContent = s.cluster + " · " + s.region + (s.zone ? " / " + s.zone : "") + " · node " + short(s.node) + " · " + s.version;
-  showFigures(s);
-  at("members").replaceChildren(...s.members.map(memberRow));
-  showTrips(s.round_trips.round_trip_ms);
-  at("checks").replaceChildren(...s.checks.map(c => { const li = make("li"); li.append(tag(c.ok ? "passes" : "fails", c.ok ? "good" : "bad"), make("b", c.name), make("span", short(c.detail))); li.title = c.detail; return li; }));
-  at("seen").textContent = "Last answer " + new Date().toLocaleTimeString() + ".";
+function showSites({ cache, point_seconds: step }, sites, range) {
+  fill("site-rows", sites.slice(0, SITE_ROWS_MAX).map(site => row("site-rows", [
+    site.name, tag(site.state, site.level), `${site.up} of ${site.upstreams.length}`,
+    site.requests == null ? "–" : rate(site.requests), site.hitRatio == null ? "–" : percent(site.hitRatio), count(site.errors),
+  ])));
+  fill("site-rows-note", !sites.length ? "No site is configured." : sites.length > SITE_ROWS_MAX && `${count(sites.length - SITE_ROWS_MAX)} more under Sites.`);
+  fill("cache", [
+    figure("Sites", count(sites.length)),
+    figure("Cached responses", count(cache.objects)),
+    figure("Memory", size(cache.memory_bytes), "of " + size(cache.memory_bytes_max)),
+    cache.disk && figure("Disk", size(cache.disk.bytes), cache.disk.is_given_up ? "writes are failing" : "of " + size(cache.disk.bytes_max)),
+    figure("Evictions", count(cache.evictions.for_room), "for lack of memory"),
+  ]);
+  const filter = at("site-filter").value.trim().toLowerCase();
+  const matches = sites.filter(site => [site.name, ...site.hosts].some(text => text.toLowerCase().includes(filter))), shown = matches.slice(0, SITE_CARDS_MAX);
+  at("site-search").hidden = sites.length < 2 && !filter;
+  fill("site-cards-note", shown.length < sites.length && `Showing ${shown.length} of ${plural(sites.length, "site")}.`);
+  fill("site-cards", shown.map(site => siteCard(site, step, range)));
 }

@@ -1,12 +1,53 @@
-// The map: a ring of regions with this one on top, on which near regions are neighbours.
+// SVG drawings: line charts, and the map of regions.
+function draw(name, attributes, ...children) {
+  const e = document.createElementNS(at("map").namespaceURI, name);
+  for (const pair of Object.entries(attributes)) e.setAttribute(...pair);
+  e.append(...children);
+  return e;
+}
+
+// The end of a y axis: a round number whose half is round too.
+function axisMax(value, isBytes) {
+  if (isBytes) return 2 ** Math.ceil(Math.log2(value));
+  const power = 10 ** Math.floor(Math.log10(value));
+  return power * [1, 2, 4, 6, 8, 10].find(n => n * power >= value);
+}
+// Draws `range` seconds up to `end`. A line is a colour and [seconds since 1970, value] pairs; a null value is a gap.
+function lineChart({ title, unit, lines, current }, end, range) {
+  const visible = lines.map(line => line.points.filter(([t]) => t >= end - range && t <= end));
+  const max = axisMax(Math.max(unit.minScale, ...visible.flat().map(([, value]) => value ?? 0)), unit.isBytes);
+  const x = t => (100 - 100 * (end - t) / range).toFixed(2), y = value => (100 - 100 * value / max).toFixed(2);
+  const now = current == null ? "–" : unit.format(current), plot = make("div", "", "plot");
+  const svg = draw("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title}, now ${now}` });
+  const label = (text, axis, position) => { const e = make("span", text, axis); Object.assign(e.style, position); plot.append(e); };
+  for (const value of unit.isCount && max % 2 ? [0, max] : [0, max / 2, max]) {
+    svg.append(draw("line", { x1: 0, x2: 100, y1: y(value), y2: y(value), class: value ? "" : "axis" }));
+    label(value ? unit.format(value).replace(/\.0+\b/, "") : "0", "y", { top: y(value) + "%" });
+  }
+  const step = range <= 300 ? 60 : range <= 900 ? 300 : 900;
+  for (let t = Math.ceil((end - range) / step) * step; t <= end; t += step) {
+    svg.append(draw("line", { x1: x(t), x2: x(t), y1: 0, y2: 104 }));
+    label(new Date(1000 * t).toLocaleTimeString([], { timeStyle: "short", hourCycle: "h23" }), "x", { left: x(t) + "%" });
+  }
+  svg.append(draw("line", { x1: 0, x2: 0, y1: 0, y2: 100, class: "axis" }));
+  visible.forEach((points, n) => {
+    // The short horizontal stroke makes a lone point visible.
+    const segments = points.map(([t, value], i) => value == null ? "" : `${points[i - 1]?.[1] == null ? "M" : "L"}${x(t)} ${y(value)}h.01`);
+    svg.append(draw("path", { stroke: lines[n].colour, d: segments.join("") }));
+  });
+  plot.append(svg);
+  return make("figure", [make("figcaption", [make("span", title), make("span", "now " + now, "soft")]), plot]);
+}
+
+// The map is a ring with this region on top. Nearby regions are neighbours.
 const MAP = { middle: 200, radius: 132, top: 50, row: 84 };
-// Up to so many regions, the figures of every link stand on it. With more, those from here stand at each region.
+// Up to this many regions, every link has a label. With more, each region shows the figures of its link to this one.
 const LABELLED_REGIONS = 3;
-// With more than this, only this region's links and the broken ones are drawn.
+// With more regions than this, only this region's links and broken links are drawn.
 const FULL_MAP_REGIONS = 5;
 let ring = { key: "", names: [] };
 
-// Regions stay where they are while links are down.
+// Regions keep their positions while links are down.
 function ringOf(names, here, trips) {
   const isMeasured = names.every(a => names.every(b => a === b || trips[a]?.[b] != null));
   if (ring.key === names.join() && (ring.isMeasured || !isMeasured)) return ring.names;
@@ -33,7 +74,7 @@ function showMap(all, status) {
   names.forEach((a, i) => names.slice(0, i).forEach((b, j) => {
     const [x1, y1] = places[i], [x2, y2] = places[j], link = linkBetween(all, a, b), kind = link.level === "bad" ? "bad" : "";
     if (names.length > FULL_MAP_REGIONS && j > 0 && !kind) return;
-    const words = kind ? ["no link"] : link.level === "unknown" ? ["not seen"] : [ms(trips[a]?.[b]) + " ms", link.bytes != null && size(link.bytes) + "/s"].filter(Boolean);
+    const words = kind ? ["link down"] : link.level === "unknown" ? ["unknown"] : [ms(trips[a]?.[b]) + " ms", link.bytes != null && size(link.bytes) + "/s"].filter(Boolean);
     shapes.push(draw("line", { x1, y1, x2, y2, class: link.level, "stroke-width": 1.5 + 1.5 * Math.log10(1 + link.bytes / 1e4) }, draw("title", {}, `${a} – ${b}: ${words.join(", ")}`)));
     if (names.length <= LABELLED_REGIONS) words.forEach((word, n) => label((x1 + x2) / 2, (y1 + y2) / 2 + 15 * n, word, kind));
     else if (j === 0) label(x1, y1 + 58, words.join(", "), kind);

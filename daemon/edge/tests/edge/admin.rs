@@ -343,6 +343,15 @@ async fn a_repair_that_makes_no_sense_does_not_begin() {
     assert_eq!(ask(&admin, "POST", "/v1/admin/repair", &[], "").await.problem(), "not-built");
 }
 
+impl Daemon {
+    /// A daemon whose peer rejects its writes for this reason.
+    pub(crate) fn rejected_with(reason: &str) -> Self {
+        let peers = vec![PeerReplication { refusal: Some(reason.into()), ..PeerReplication::default() }];
+        let replication = Some(ReplicationReport { peers, ..ReplicationReport::default() });
+        Self { replication, strong: Some(StrongReport::default()), ..Self::default() }
+    }
+}
+
 fn troubled() -> ReplicationReport {
     let peer = |node: &str| PeerReplication { node: node.into(), region: "eu-west".into(), ..PeerReplication::default() };
     ReplicationReport {

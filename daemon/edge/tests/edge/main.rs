@@ -10,6 +10,7 @@ mod leases;
 mod listener;
 mod locks;
 mod model;
+mod monitor;
 mod origins;
 mod overload;
 mod plain;

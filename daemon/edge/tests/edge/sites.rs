@@ -15,11 +15,13 @@ use crate::admin::Daemon;
 use crate::model::{Answer, START};
 use crate::rights::token;
 
-struct Shop;
+pub(crate) struct Shop;
 
 impl SiteOperator for Shop {
     fn sites(&self) -> Value {
-        json!({ "origins": [{ "name": "shop" }] })
+        let down = json!({ "upstream": "https://app.internal:8443/secret", "is_up": false, "reason": "GET /health?key=secret: 500" });
+        let up = json!({ "upstream": "h2c://[::1]", "is_up": true, "reason": null });
+        json!({ "origins": [{ "name": "shop", "upstreams": [down, up] }] })
     }
 
     fn why<'a>(&'a self, question: &'a [u8]) -> BoxFuture<'a, Result<Value, OperatorRefusal>> {
@@ -50,7 +52,7 @@ fn admin(sites: Option<Arc<dyn SiteOperator>>) -> Admin {
     Admin::with_sites(daemon, sites, Arc::new(auth), EdgeLimits::default(), Arc::new(String::new), Arc::new(|| WallMicros(START)))
 }
 
-async fn ask(admin: &Admin, method: &str, path: &str, who: &str, body: &'static str) -> Answer {
+pub(crate) async fn ask(admin: &Admin, method: &str, path: &str, who: &str, body: &'static str) -> Answer {
     let request = Request::builder().method(method).uri(path).header("authorization", format!("Bearer {who}"));
     Answer::of(admin.handle(request.body(Full::new(Bytes::from(body))).unwrap()).await).await
 }

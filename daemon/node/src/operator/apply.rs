@@ -83,8 +83,8 @@ impl OperatorDesk {
         match doubtful.collect::<Vec<_>>().join(", ") {
             members if members.is_empty() => Ok(()),
             members => Err(OperatorRefusal::Conflict(format!(
-                "older releases cannot read more than {OLDER_RELEASE_TABLES_MAX} origins, or rules of one origin, or the settings \
-                 `cache.authorization` and `cache.slices`, and {members}: \
+                "older releases cannot read more than {OLDER_RELEASE_TABLES_MAX} origins, or rules of one origin, the settings \
+                 `cache.authorization` and `cache.slices`, or the right `monitor`, and {members}: \
                  upgrade, restart or remove these daemons first"
             ))),
         }
@@ -125,6 +125,7 @@ fn exceeds_older_releases(spec: &ClusterSpec) -> bool {
     let mut routes = spec.origins().iter().flat_map(|origin| origin.rules.iter().map(|rule| &rule.route).chain([&origin.route]));
     rules.chain([spec.origins().len()]).any(|tables| tables > OLDER_RELEASE_TABLES_MAX)
         || routes.any(|route| route.cache_authorized.is_some() || route.slices.is_some())
+        || spec.tokens.iter().any(isochrone_config::Token::is_monitor)
 }
 
 /// What of a cluster file's tokens has no effect, a line each.

@@ -58,6 +58,16 @@ pub(super) fn views(cluster: &ExaminedCluster) -> CheckOutcome {
     outcome
 }
 
+pub(super) fn seeds(cluster: &ExaminedCluster) -> CheckOutcome {
+    let mut outcome = CheckOutcome::new("seeds", (cluster.0.len() > 1).then(|| "no daemon reports missing seeds".to_owned()));
+    for (name, _) in cluster.reports().filter(|(_, report)| report.lacks_seeds) {
+        let advice = "List the other members in its `peer.join`. Otherwise it would bootstrap a second cluster after losing its disk in a \
+                      network partition.";
+        outcome.add(Warning, &name, "`peer.join` is empty although the cluster has other members".to_owned(), advice);
+    }
+    outcome
+}
+
 pub(super) fn certificates(cluster: &ExaminedCluster, now: WallMicros) -> CheckOutcome {
     let first = cluster.reports().flat_map(|(_, report)| &report.certificates).min_by_key(|dates| dates.ends);
     let mut outcome = CheckOutcome::new("certificates", first.map(|dates| format!("the first ends on {}", dates.end_date())));

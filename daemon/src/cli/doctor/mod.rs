@@ -79,6 +79,7 @@ fn judge(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> {
     vec![
         cluster::daemons(examined),
         cluster::views(examined),
+        cluster::seeds(examined),
         cluster::certificates(examined, now),
         renewal::check(examined),
         network::clocks(examined),

@@ -30,6 +30,7 @@ fn each_fault_is_found_once_and_none_in_a_sound_cluster() {
         ("/b/brief/signing", json!("wrong_seal_key"), "Warning renewal b: its seal.key"),
         ("/b/brief/signing", json!("untrusted_issuer"), "Warning renewal b: the issuer's CA"),
         ("/b/is_renewal_overdue", json!(true), "Problem renewal b"),
+        ("/b/lacks_seeds", json!(true), "Warning seeds b: `peer.join` is empty"),
         ("/b/level", json!("warn"), "Warning daemons b"),
         ("/a/certificates/0/due", json!(0), "Warning certificates a"),
         ("/a/certificates/0", json!({ "ends": 1 }), "Problem certificates a"),

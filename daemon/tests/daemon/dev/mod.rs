@@ -1,6 +1,7 @@
 //! `isochrone dev` as a user meets it: real processes, free ports, a directory of its own, everything gone afterwards.
 
 mod last_backup;
+mod monitor;
 mod renewal;
 mod survey;
 
