@@ -104,6 +104,7 @@ groups:
 
       - alert: IsochroneCertificateExpiring
         expr: isochrone_gossip_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m # A daemon that has just joined has a one-day certificate until its first renewal.
         labels: {severity: warning}
         annotations:
           summary: The peer certificate ends within 14 days.

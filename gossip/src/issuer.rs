@@ -104,7 +104,22 @@ impl SealedIssuer {
     /// # Errors
     /// [`SignError`].
     pub fn sign(&self, seal: &SealKey, identity: &PeerIdentity, public_key: &[u8], now: WallMicros) -> Result<String, SignError> {
-        let (opened, lifetime) = (self.open(seal)?, Duration::from_secs(self.lifetime_seconds));
+        self.sign_for(seal, identity, public_key, now, Duration::MAX)
+    }
+
+    /// Like [`SealedIssuer::sign`], for a certificate that lasts at most `lifetime_max`.
+    ///
+    /// # Errors
+    /// [`SignError`].
+    pub fn sign_for(
+        &self,
+        seal: &SealKey,
+        identity: &PeerIdentity,
+        public_key: &[u8],
+        now: WallMicros,
+        lifetime_max: Duration,
+    ) -> Result<String, SignError> {
+        let (opened, lifetime) = (self.open(seal)?, Duration::from_secs(self.lifetime_seconds).min(lifetime_max));
         life_left(&self.certificate, now, lifetime)?;
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| SignError::PublicKey)?;
         Ok(certs::certify_node(&opened, identity, &[], &key, now, lifetime)? + &self.certificate)

@@ -47,6 +47,12 @@ impl RenewalKey {
     pub fn public_der(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
+
+    /// Pairs the private key with the chain that was signed for it.
+    #[must_use]
+    pub fn with_chain(&self, chain: String) -> certs::CertificatePem {
+        certs::CertificatePem { certificate: chain, key: self.0.serialize_pem() }
+    }
 }
 
 /// Why a renewed certificate was not taken. The one in use stays.
@@ -103,10 +109,17 @@ impl Mesh {
         self.core.options.renewal.as_ref()
     }
 
+    /// The CA certificates that this daemon trusts, as DER. Empty if their file cannot be read now.
+    #[must_use]
+    pub fn ca_certificates(&self) -> Vec<Vec<u8>> {
+        let bundle = self.core.options.credentials.read().and_then(|texts| certificates_of(&texts.authorities)).unwrap_or_default();
+        bundle.iter().map(|der| der.to_vec()).collect()
+    }
+
     /// Whether an issuer names one of this daemon's authorities. That catches a mix-up early; signatures are checked on each chain.
     #[must_use]
     pub fn knows_authority_of(&self, issuer: &SealedIssuer) -> bool {
-        let bundle = self.core.options.credentials.read().and_then(|texts| certificates_of(&texts.authorities)).unwrap_or_default();
+        let bundle = self.ca_certificates();
         let chain = certificates_of(issuer.certificate.as_bytes()).unwrap_or_default();
         let Some(Ok((_, issuer))) = chain.first().map(|der| parse_x509_certificate(der)) else { return false };
         bundle.iter().filter_map(|der| parse_x509_certificate(der).ok()).any(|(_, ca)| ca.subject().as_raw() == issuer.issuer().as_raw())

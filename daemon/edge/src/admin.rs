@@ -4,6 +4,7 @@
 //! `/v1/admin` needs the right `admin` on `*`, unless tokens are off. The right `monitor` opens a read-only part of it: see `admin/monitor.rs`.
 
 mod backup;
+pub(crate) mod enrollment;
 pub(crate) mod lifecycle;
 mod monitor;
 mod purging;
@@ -108,6 +109,8 @@ enum AdminTarget {
     Reload,
     Leave,
     Lifecycle,
+    JoinToken,
+    Enroll,
     Emulation,
     Replication,
     Strong,
@@ -150,6 +153,8 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(AdminTarget::Leave, "admin_leave", "/v1/admin/leave", false, POST),
     AdminRoute(AdminTarget::Lifecycle, "admin_departures", "/v1/admin/departures/", true, lifecycle::METHODS),
     AdminRoute(AdminTarget::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
+    AdminRoute(AdminTarget::JoinToken, "admin_join_token", "/v1/admin/join-token", false, &[Method::PUT, Method::DELETE]),
+    AdminRoute(AdminTarget::Enroll, "join", "/v1/join", false, POST),
     AdminRoute(AdminTarget::Replication, "admin_replication", "/v1/admin/replication", false, GET),
     AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
     AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
@@ -176,9 +181,9 @@ fn resolve(path: &str) -> Option<(usize, &'static AdminRoute, &str)> {
 }
 
 impl AdminTarget {
-    /// Whether no right is needed.
+    /// Whether no right is needed. `Enroll` checks the join token in its body instead.
     const fn is_open(self) -> bool {
-        matches!(self, Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Health | Self::Problem)
+        matches!(self, Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Health | Self::Problem | Self::Enroll)
     }
 
     const fn query(self) -> &'static [&'static str] {
@@ -369,6 +374,8 @@ impl Admin {
                 json(&operator.set_emulation(wanted)?)
             }
             AdminTarget::Repair => self.repair(parts, body).await,
+            AdminTarget::JoinToken => self.join_token(parts, body).await,
+            AdminTarget::Enroll => self.enroll(parts, body).await,
             AdminTarget::Why => {
                 let sites = self.sites()?;
                 json(&sites.why(&self.document(parts, body).await?.bytes).await?)

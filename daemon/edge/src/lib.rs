@@ -136,6 +136,7 @@ mod upload;
 mod watch;
 
 pub use accept::Drained;
+pub use admin::enrollment::{EnrollError, EnrollRequest, Enrollment, EnrollmentOperator, JoinTarget, NewJoinToken};
 pub use admin::lifecycle::{DepartureOrder, DepartureProgress, LifecycleOperator, RenewalOrder, RenewalReport};
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};

@@ -58,6 +58,13 @@ pub(crate) const WATCHDOG: &str = "lock-watchdog";
 pub(crate) enum CliCommand {
     /// Run several regions on this machine, with the delays that real ones have between them.
     Dev(DevArgs),
+    /// Set up the first machine of a new cluster, and print the command for the others.
+    Init(super::setup::InitArgs),
+    /// Set up this machine as a new member, with the token that `init` or `join-token create` printed.
+    Join(super::setup::JoinArgs),
+    /// Create or revoke the token with which machines join.
+    #[command(subcommand)]
+    JoinToken(super::setup::JoinTokenCommand),
     /// Run one daemon.
     Serve(ServeArgs),
     /// Put a caching proxy before one site, without any file.
@@ -215,8 +222,8 @@ pub(crate) struct ServeArgs {
     /// Daemons to join through, host:port of their peer listeners. Any one that answers is enough.
     #[arg(long, value_name = "SEED", value_delimiter = ',')]
     pub(crate) join: Vec<String>,
-    /// Found the cluster, unless a daemon to join through already has one. For the first start of one daemon only.
-    #[arg(long)]
+    /// Bootstrap the cluster, unless a daemon to join through already has one. For the first start of one daemon only.
+    #[arg(long, visible_alias = "bootstrap")]
     pub(crate) found: bool,
     /// Setting that overrides file and environment, such as `--set log.filter=debug`.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]

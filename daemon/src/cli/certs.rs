@@ -122,11 +122,7 @@ pub(super) fn read_ca(dir: &Path) -> Result<CertificatePem, CommandFailure> {
             .map_err(|error| CommandFailure::file("read", &path, &error).advise("Make it first: isochrone certs ca --dir DIR"))?;
         let sections =
             der_of(&file).map_err(|fault| CommandFailure::failed(format!("{} cannot be used", path.display()), fault.to_string()))?;
-        let strict = |der: &Vec<u8>| {
-            let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-            format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
-        };
-        Ok::<String, CommandFailure>(sections.iter().map(strict).collect())
+        Ok::<String, CommandFailure>(sections.iter().map(|der| pem_section(label, der)).collect())
     };
     Ok(CertificatePem {
         certificate: read("ca.crt", "CERTIFICATE", |file| Ok(isochrone_pem::certificates(file)?.iter().map(|der| der.to_vec()).collect()))?,
@@ -134,11 +130,17 @@ pub(super) fn read_ca(dir: &Path) -> Result<CertificatePem, CommandFailure> {
     })
 }
 
+/// One section in the strict form of PEM (RFC 7468 section 3).
+pub(super) fn pem_section(label: &str, der: &[u8]) -> String {
+    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+}
+
 fn write(pem: &CertificatePem, dir: &Path, stem: &str) -> Result<(), CommandFailure> {
     pem.write(dir, stem).map_err(|error| CommandFailure::file("write certificates into", dir, &error))
 }
 
-fn not_made(error: &IssueError) -> CommandFailure {
+pub(super) fn not_made(error: &IssueError) -> CommandFailure {
     let exit = if matches!(error, IssueError::Name(_)) { ExitReason::Usage } else { ExitReason::Failed };
     CommandFailure::new(exit, "the certificate was not made", error.to_string())
 }

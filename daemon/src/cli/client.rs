@@ -140,7 +140,8 @@ impl DaemonClient {
         Self::bounded(url, access, RetryPatience::NONE, 1, |builder| builder.read_timeout(access.timeout))
     }
 
-    fn bounded(
+    /// A client whose builder is adjusted by `bound`, which must set a timeout.
+    pub(super) fn bounded(
         url: &str,
         access: &DaemonAccess,
         patience: RetryPatience,

@@ -33,6 +33,12 @@ fn of_tls(base: &str, error: &rustls::Error) -> CommandFailure {
             failure(format!("the certificate of {base} is for other names"))
                 .advise("Use a URL with one of its names, or make one for this name: `isochrone certs node --host NAME`.")
         }
+        rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
+            CommandFailure::failed(format!("the certificate of {base} is not the one that the join token pins"), "the token was not sent")
+                .advise(
+                    "Check the address and the token. If that server has a new HTTPS certificate, run `isochrone join-token create` there.",
+                )
+        }
         rustls::Error::InvalidCertificate(_) => failure(format!("the certificate of {base} is not accepted")),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             let rest = base.strip_prefix("https://").unwrap_or(base);

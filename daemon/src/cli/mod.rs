@@ -3,6 +3,7 @@
 //! ```text
 //! argv -> args -> serve ............ the daemon itself, in this process
 //!              -> proxy ............ the same before one site, without a file
+//!              -> init join ........ the files of a new machine, then its service
 //!              -> dev .............. daemons as processes of their own
 //!              -> get put del incr lock watch, import export  the client API of a daemon (--url)
 //!              -> apply status members repair placement why purge  its admin API (--admin-url)
@@ -36,6 +37,7 @@ mod renewal;
 mod repair;
 mod replication;
 mod serve;
+mod setup;
 mod sites;
 mod strong;
 mod text_file;
@@ -77,6 +79,9 @@ fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFai
             Ok(())
         }
         CliCommand::Serve(args) => serve::serve(args),
+        CliCommand::Init(args) => wait(setup::init(&args, format)),
+        CliCommand::Join(args) => wait(setup::join(&args, format)),
+        CliCommand::JoinToken(command) => wait(setup::join_token(&command, format)),
         CliCommand::Proxy(args) => sites::proxy(&args, format),
         CliCommand::Why(args) => wait(sites::why(&args, format)),
         CliCommand::Warm(args) => wait(sites::warm(&args, format)),

@@ -56,7 +56,7 @@ pub(crate) struct DelegateArgs {
 /// When a file cannot be used, or the daemon refuses or cannot be asked.
 pub(super) async fn run(command: &RenewalCommand, format: OutputFormat) -> Result<(), CommandFailure> {
     let (access, ask) = match command {
-        RenewalCommand::Delegate(args) => (&args.admin, delegation(args)?),
+        RenewalCommand::Delegate(args) => (&args.admin, delegation(&args.ca_dir, args.valid_for)?),
         RenewalCommand::Renew(access) => (access, ApiRequest::new(Method::POST, PATH)),
         RenewalCommand::Withdraw(access) => (access, ApiRequest::new(Method::DELETE, PATH)),
     };
@@ -91,11 +91,12 @@ pub(super) async fn warn_if_no_signer_stays(client: &DaemonClient, leaving: Node
     }
 }
 
-fn delegation(args: &DelegateArgs) -> Result<ApiRequest, CommandFailure> {
-    if args.valid_for < LIFETIME_MIN {
+/// The request that delegates renewal to the cluster, with a new issuer from the CA in `ca_dir`.
+pub(super) fn delegation(ca_dir: &Path, valid_for: Duration) -> Result<ApiRequest, CommandFailure> {
+    if valid_for < LIFETIME_MIN {
         return Err(CommandFailure::new(ExitReason::Usage, "--valid-for is too short", "give 2d or more"));
     }
-    let issuer = SealedIssuer::create(&read_ca(&args.ca_dir)?, &seal_key(&args.ca_dir.join("seal.key"))?, wall_now(), args.valid_for)
+    let issuer = SealedIssuer::create(&read_ca(ca_dir)?, &seal_key(&ca_dir.join("seal.key"))?, wall_now(), valid_for)
         .map_err(|error| CommandFailure::failed("the issuer was not made", error.to_string()))?;
     Ok(ApiRequest::new(Method::POST, PATH)
         .header("content-type", "application/json")?

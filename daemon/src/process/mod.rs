@@ -442,7 +442,7 @@ fn hooks(live: &Arc<LiveSettings>, end: &EndSender) -> Hooks {
 
 /// How others reach a listener on all interfaces, where the settings don't say: by the address of the interface that leads to the first
 /// seed, or to anywhere. No packet is sent for it.
-fn interface_address(listen: SocketAddr, seeds: &[String]) -> Option<String> {
+pub(crate) fn interface_address(listen: SocketAddr, seeds: &[String]) -> Option<String> {
     if !listen.ip().is_unspecified() || listen.port() == 0 {
         return None;
     }

@@ -5,3 +5,4 @@ mod dev;
 mod http3;
 mod lock;
 mod operators;
+mod setup;

@@ -92,6 +92,11 @@ pub trait LifecycleOperator: Send + Sync {
 
     /// Carries out an order, and tells how things stand afterwards.
     fn renewal(&self, order: RenewalOrder) -> BoxFuture<'_, Result<RenewalReport, OperatorRefusal>>;
+
+    /// The part that enrolls new daemons, if there is one.
+    fn enrollment(&self) -> Option<&dyn crate::EnrollmentOperator> {
+        None
+    }
 }
 
 impl Admin {

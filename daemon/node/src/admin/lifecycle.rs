@@ -1,9 +1,12 @@
-//! Ties departure and renewal to the node.
+//! Ties departure, renewal and enrollment to the node.
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use isochrone_edge::{DepartureOrder, DepartureProgress, LifecycleOperator, OperatorRefusal, RenewalOrder, RenewalReport};
+use isochrone_edge::{
+    DepartureOrder, DepartureProgress, EnrollError, EnrollRequest, Enrollment, EnrollmentOperator, JoinTarget, LifecycleOperator,
+    NewJoinToken, OperatorRefusal, RenewalOrder, RenewalReport,
+};
 use isochrone_ident::NodeId;
 use isochrone_quorum::Registers;
 
@@ -46,5 +49,23 @@ impl LifecycleOperator for Node {
 
     fn renewal(&self, order: RenewalOrder) -> BoxFuture<'_, Result<RenewalReport, OperatorRefusal>> {
         Box::pin(renewal(&self.rooms.membership).obey(order))
+    }
+
+    fn enrollment(&self) -> Option<&dyn EnrollmentOperator> {
+        Some(self)
+    }
+}
+
+impl EnrollmentOperator for Node {
+    fn set_join_token(&self, token: NewJoinToken) -> BoxFuture<'_, Result<JoinTarget, OperatorRefusal>> {
+        Box::pin(renewal(&self.rooms.membership).set_join_token(token))
+    }
+
+    fn revoke_join_token(&self) -> BoxFuture<'_, Result<(), OperatorRefusal>> {
+        Box::pin(renewal(&self.rooms.membership).revoke_join_token())
+    }
+
+    fn enroll(&self, request: EnrollRequest) -> BoxFuture<'_, Result<Enrollment, EnrollError>> {
+        Box::pin(renewal(&self.rooms.membership).enroll(request))
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod activation;
 pub(crate) mod bootstrap;
 pub(crate) mod departure;
 pub(crate) mod doorkeeper;
+mod enrollment;
 pub(crate) mod hooks;
 pub(crate) mod join;
 pub(crate) mod part;

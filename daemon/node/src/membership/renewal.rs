@@ -24,13 +24,16 @@ use crate::wire::NO_SERVICE;
 /// How long the write of an issuer may be under way, in milliseconds (Q11).
 const WRITE_WINDOW_MS: u64 = 10_000;
 
+/// The issuer's key in the namespace of secrets.
+const ISSUER: &str = "issuer";
+
 /// Why no certificate was renewed. The one in use stays.
 #[derive(Debug, thiserror::Error)]
-enum RenewalError {
+pub(super) enum RenewalError {
     #[error("the cluster may not renew certificates: allow it with `isochrone certs delegate`")]
     NotDelegated,
-    #[error("the issuer cannot be read, for too few of its replicas answer")]
-    NoQuorum,
+    #[error("the {0} cannot be read, because too few of its replicas respond")]
+    NoQuorum(&'static str),
     #[error("this is no sealed issuer: {0}")]
     Malformed(#[from] serde_json::Error),
     #[error("the seal key {path} cannot be used: {why}")]
@@ -50,7 +53,7 @@ enum RenewalError {
 impl From<RenewalError> for OperatorRefusal {
     fn from(error: RenewalError) -> Self {
         match error {
-            RenewalError::NoQuorum => Self::NoQuorum(error.to_string()),
+            RenewalError::NoQuorum(_) => Self::NoQuorum(error.to_string()),
             RenewalError::Malformed(_) => Self::Invalid(error.to_string()),
             _ => Self::Conflict(error.to_string()),
         }
@@ -89,9 +92,9 @@ pub(crate) struct RenewalContext<'a, R> {
     pub(crate) deadline: Duration,
 }
 
-fn issuer_key() -> KeyName {
+fn secret_key(name: &'static str) -> KeyName {
     let namespace = Namespace::new("isochrone-secrets").expect("a name within the rule");
-    KeyName { namespace, key: Key::new("issuer".to_owned()).expect("a short key") }
+    KeyName { namespace, key: Key::new(name.to_owned()).expect("a short key") }
 }
 
 impl<R: Registers> RenewalContext<'_, R> {
@@ -121,12 +124,12 @@ impl<R: Registers> RenewalContext<'_, R> {
         match order {
             RenewalOrder::Look => {}
             RenewalOrder::RenewNow => self.renew().await?,
-            RenewalOrder::Withdraw => self.write(Act::Delete).await?,
+            RenewalOrder::Withdraw => self.write_secret(ISSUER, None).await?,
             RenewalOrder::Delegate(bytes) => {
                 if !self.mesh.knows_authority_of(&serde_json::from_slice(&bytes).map_err(RenewalError::from)?) {
                     return Err(OperatorRefusal::Invalid("the issuer was made by an authority that is not in `peer.ca`".to_owned()));
                 }
-                self.write(Act::Put(Value { bytes, content_type: None, expires: None, written: self.registers.now() })).await?;
+                self.write_secret(ISSUER, Some(bytes)).await?;
             }
         }
         let issuer_expires_at =
@@ -191,28 +194,35 @@ impl<R: Registers> RenewalContext<'_, R> {
     }
 
     /// Read each time, so that the operator can give and take it while the daemon runs.
-    fn seal(&self) -> Result<SealKey, RenewalError> {
+    pub(super) fn seal(&self) -> Result<SealKey, RenewalError> {
         let path = &self.mesh.renewal().ok_or(AdoptError::NoPlace)?.seal_key;
         let unusable = |why: String| RenewalError::NoSeal { path: path.display().to_string(), why };
         SealKey::from_pem(&std::fs::read(path).map_err(|error| unusable(error.to_string()))?).map_err(|fault| unusable(fault.to_string()))
     }
 
-    async fn issuer(&self) -> Result<Option<SealedIssuer>, RenewalError> {
-        let Ok(Outcome::Read(envelope)) = self.registers.operate(&issuer_key(), Wish::from(Want::Read)).await else {
-            return Err(RenewalError::NoQuorum);
+    pub(super) async fn issuer(&self) -> Result<Option<SealedIssuer>, RenewalError> {
+        Ok(self.read_secret(ISSUER).await?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
+    }
+
+    pub(super) async fn read_secret(&self, name: &'static str) -> Result<Option<Bytes>, RenewalError> {
+        let Ok(Outcome::Read(envelope)) = self.registers.operate(&secret_key(name), Wish::from(Want::Read)).await else {
+            return Err(RenewalError::NoQuorum(name));
         };
         match envelope.as_ref().map(|envelope| &envelope.content) {
-            Some(Content::Live(value)) => Ok(Some(serde_json::from_slice(&value.bytes)?)),
+            Some(Content::Live(value)) => Ok(Some(value.bytes.clone())),
             _ => Ok(None),
         }
     }
 
-    async fn write(&self, act: Act) -> Result<(), OperatorRefusal> {
+    /// `None` deletes the secret.
+    pub(super) async fn write_secret(&self, name: &'static str, bytes: Option<Bytes>) -> Result<(), OperatorRefusal> {
+        let act =
+            bytes.map_or(Act::Delete, |bytes| Act::Put(Value { bytes, content_type: None, expires: None, written: self.registers.now() }));
         let id = RequestId { nonce: self.registers.draw(), print: 0, until: self.registers.now().plus_millis(WRITE_WINDOW_MS) };
         let wish = Wish::from(Want::Change(Change { id, expect: Expect::Anything, fence: None, act }));
-        match self.registers.operate(&issuer_key(), wish).await {
+        match self.registers.operate(&secret_key(name), wish).await {
             Ok(Outcome::Written(Verdict::Applied { .. } | Verdict::NothingThere)) => Ok(()),
-            _ => Err(OperatorRefusal::OutcomeUnknown("too few replicas of the issuer have confirmed it".to_owned())),
+            _ => Err(OperatorRefusal::OutcomeUnknown(format!("too few replicas of the {name} have confirmed it"))),
         }
     }
 }

@@ -1,0 +1,125 @@
+//! `isochrone join`.
+
+use std::io::{BufRead, Read};
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::Method;
+use isochrone_edge::{EnrollRequest, Enrollment};
+use isochrone_gossip::certs::CertificatePem;
+use isochrone_gossip::{Credentials, PeerIdentity, RenewalKey, WallClock};
+use isochrone_ident::Region;
+use serde_json::json;
+
+use super::args::JoinArgs;
+use super::machine::{Machine, REQUEST_TIMEOUT};
+use super::pinned_tls;
+use super::service::Startup;
+use super::token::{JoinToken, decode_ca};
+use crate::cli::args::{DaemonAccess, OutputFormat};
+use crate::cli::bearer::BearerSource;
+use crate::cli::certs::{not_made, pem_section};
+use crate::cli::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
+use crate::cli::failure::{CommandFailure, ExitReason};
+use crate::cli::output::show;
+use crate::cli::wall_now;
+
+/// A retry is harmless: the cluster stores nothing about a certificate that it issues.
+const RETRIES: RetryPatience = RetryPatience::of(7);
+const TOKEN_BYTES_MAX: u64 = 1024;
+
+/// Sets up this machine as a new member.
+///
+/// # Errors
+/// When a file or port is in the way, or the token or the server is not accepted. No file is left, unless only the start of the service failed.
+pub(crate) async fn join(args: &JoinArgs, format: OutputFormat) -> Result<(), CommandFailure> {
+    let token = read_token(&args.token)?;
+    let mut machine = Machine::prepare(&args.machine, Some(&token.server))?;
+    let key = RenewalKey::generate().map_err(|error| not_made(&error))?;
+    let Enrollment { chain, ca, seeds } = enroll(&token, &args.machine.region, &key).await?;
+    let (own, ca) = (key.with_chain(chain), pinned_ca(&token, &ca)?);
+    let identity = verify(&own, &ca)?;
+    let address = machine.peer_address();
+    if seeds.is_empty() {
+        return Err(CommandFailure::failed(format!("{} named no member to join through", token.server), "nothing was written"));
+    }
+    if seeds.iter().all(|seed| *seed == address) {
+        return Err(CommandFailure::failed(format!("{address} is the address of the cluster's only member"), "nothing was written")
+            .advise("Give this machine's own address with --advertise."));
+    }
+    machine.write_files(&identity, &own, &ca, &seeds)?;
+    let files = machine.commit()?;
+    let startup = Startup::attempt(&machine).await;
+
+    let (cluster, node) = (&identity.cluster, identity.node.to_string());
+    let result = json!({"cluster": cluster, "node": node, "advertise": address, "files": files, "started": startup.is_ready()});
+    let deadline = if startup.is_ready() { "" } else { "Its first certificate expires unless the daemon joins within 24 hours.\n" };
+    show(format, &result, |_| {
+        let dir = machine.directory.path().display();
+        format!(
+            "This machine is node {node} of the cluster {cluster}, advertised as {address}.\nThe files are in {dir}. {deadline}{}",
+            startup.text()
+        )
+    })?;
+    startup.into_result()
+}
+
+fn read_token(argument: &str) -> Result<JoinToken, CommandFailure> {
+    if argument != "-" {
+        return JoinToken::decode(argument);
+    }
+    let mut line = String::new();
+    let read = std::io::stdin().lock().take(TOKEN_BYTES_MAX).read_line(&mut line);
+    read.map_err(|error| CommandFailure::failed("cannot read the join token from stdin", error.to_string()))?;
+    JoinToken::decode(&line)
+}
+
+/// Sends the secret and the public key, after the server has proved that it has the pinned certificate.
+async fn enroll(token: &JoinToken, region: &Region, key: &RenewalKey) -> Result<Enrollment, CommandFailure> {
+    let tls =
+        pinned_tls::client_config(token.server_pin).map_err(|error| CommandFailure::failed("cannot set up TLS", error.to_string()))?;
+    let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: REQUEST_TIMEOUT };
+    let url = format!("https://{}", token.server);
+    let client =
+        DaemonClient::bounded(&url, &access, RETRIES, 1, |builder| builder.timeout(REQUEST_TIMEOUT).tls_backend_preconfigured(tls))?;
+    let body = json!(EnrollRequest { secret: token.secret.clone(), region: region.clone(), public_key: STANDARD.encode(key.public_der()) });
+    let request = ApiRequest::new(Method::POST, "/v1/join").payload(RequestPayload::Bytes(body.to_string().into()));
+    let response = client.json(&request).await.map_err(|failure| match failure.exit {
+        _ if failure.kind() == Some("forbidden") => failure.advise("Run `isochrone join-token create` on the first machine for a new one."),
+        ExitReason::Unreachable => failure.advise(
+            "Check that the daemon there is running and that its admin port (TCP) is open. Behind NAT, replace the address after the @ in the token.",
+        ),
+        ExitReason::Absent => failure.advise("The address after the @ in the token must be that of the admin API, not the client API."),
+        ExitReason::OutcomeUnknown => failure.advise("It is safe to run again."),
+        _ => failure,
+    })?;
+    serde_json::from_value(response).map_err(|error| CommandFailure::failed(format!("invalid response from {url}"), error.to_string()))
+}
+
+/// The CA bundle as PEM, if it is the one that the token pins.
+fn pinned_ca(token: &JoinToken, encoded: &[String]) -> Result<String, CommandFailure> {
+    let (bundle, pin) = decode_ca(encoded)?;
+    if pin != token.ca_pin {
+        return Err(CommandFailure::failed(
+            format!("the CA of {} is not the one that the join token pins", token.server),
+            "nothing was written",
+        )
+        .advise("Check the token. If `peer.ca` has changed there, run `isochrone join-token create`."));
+    }
+    Ok(bundle.iter().map(|der| pem_section("CERTIFICATE", der)).collect())
+}
+
+/// Checks the certificate as the daemon will at its start, and returns the identity in it.
+fn verify(own: &CertificatePem, ca: &str) -> Result<PeerIdentity, CommandFailure> {
+    let check = || -> anyhow::Result<PeerIdentity> {
+        let identity = PeerIdentity::of_certificate(&isochrone_pem::certificates(own.certificate.as_bytes())?[0])?;
+        let wall: WallClock = Arc::new(wall_now);
+        Credentials::Memory { own: own.clone(), authorities: ca.to_owned() }.check(&identity, &wall)?;
+        Ok(identity)
+    };
+    check().map_err(|error| {
+        CommandFailure::failed("the certificate that the cluster issued is invalid", format!("{error:#}"))
+            .advise("Check this machine's clock.")
+    })
+}

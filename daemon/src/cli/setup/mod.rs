@@ -1,0 +1,23 @@
+//! `isochrone init`, `join` and `join-token`: one command per machine (rule M15).
+//!
+//! ```text
+//!   init: CA, certificates, node file ─> run the daemon once: bootstrap, delegate renewal, create a join token ─> start the service
+//!   join: new key ─> POST /v1/join to the pinned server ─> check the pinned CA ─> certificates, node file ─> start the service
+//! ```
+
+mod args;
+mod bootstrap;
+mod directory;
+mod endpoint;
+mod init;
+mod join;
+mod join_token;
+mod machine;
+mod pinned_tls;
+mod service;
+mod token;
+
+pub(crate) use args::{InitArgs, JoinArgs, JoinTokenCommand};
+pub(super) use init::init;
+pub(super) use join::join;
+pub(super) use join_token::join_token;
