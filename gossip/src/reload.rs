@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use notify::{RecursiveMode, Watcher};
+use notify::{Config, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -16,6 +16,8 @@ use crate::{endpoint, metrics};
 
 /// Files that belong together are rarely written at the same instant: wait until it has been quiet for this long.
 const QUIET: Duration = Duration::from_millis(300);
+/// How often that wait is repeated. A directory that also holds a busy file, such as a log, is never quiet.
+const QUIET_WAITS_MAX: u32 = 10;
 /// The files are looked at again now and then even when no change was seen, as some file systems tell of none.
 const ANYWAY: Duration = Duration::from_secs(60);
 
@@ -45,10 +47,12 @@ pub(crate) fn reload(core: &MeshCore) -> Result<bool, ReloadError> {
 pub(crate) fn watch(core: &Arc<MeshCore>) -> notify::Result<()> {
     let files = core.options.credentials.files();
     let (changed, changes) = mpsc::channel(1);
-    let mut watcher = notify::recommended_watcher(move |_| {
+    let on_change = move |_| {
         // One waiting change stands for all.
         let _ = changed.try_send(());
-    })?;
+    };
+    // By default, opening a file is an event too, so each reload would cause the next.
+    let mut watcher = RecommendedWatcher::new(on_change, Config::default().with_event_kinds(EventKindMask::CORE))?;
     let directories: BTreeSet<PathBuf> = files.iter().filter_map(|file| Some(file.canonicalize().ok()?.parent()?.to_owned())).collect();
     let beside =
         files.iter().filter_map(|file| file.parent()).map(|d| if d.as_os_str().is_empty() { PathBuf::from(".") } else { d.to_owned() });
@@ -59,7 +63,7 @@ pub(crate) fn watch(core: &Arc<MeshCore>) -> notify::Result<()> {
     Ok(())
 }
 
-async fn follow(core: Arc<MeshCore>, mut changes: mpsc::Receiver<()>, _watcher: notify::RecommendedWatcher) {
+async fn follow(core: Arc<MeshCore>, mut changes: mpsc::Receiver<()>, _watcher: RecommendedWatcher) {
     let mut left = core.left.subscribe();
     // What was refused, so that it is said once and not every minute.
     let mut refused = None;
@@ -69,9 +73,11 @@ async fn follow(core: Arc<MeshCore>, mut changes: mpsc::Receiver<()>, _watcher: 
             _ = left.wait_for(|left| *left) => return,
             _ = timeout(ANYWAY, changes.recv()) => {}
         }
-        sleep(QUIET).await;
-        while changes.try_recv().is_ok() {
+        for _ in 0..QUIET_WAITS_MAX {
             sleep(QUIET).await;
+            if changes.try_recv().is_err() {
+                break;
+            }
         }
         match reload(&core) {
             Ok(true) => info!("certificates reloaded"),

@@ -56,6 +56,24 @@ async fn m4_changed_files_are_seen_without_being_told() {
 }
 
 #[tokio::test]
+async fn m4_changed_files_are_seen_in_a_directory_that_is_never_quiet() {
+    let ca = authority();
+    let directory = tempfile::tempdir().expect("a directory");
+    write(directory.path(), &ca, 1, &[&ca]);
+    let a = start(with_files(&ca, 1, directory.path(), true), Arc::new(RealSockets::default())).await;
+    let before = a.mesh.certificate_validity();
+    certs::issue_node(&ca, &identity(1), &[], NOW, LEAF_VALIDITY / 2).expect("made").write(directory.path(), "node").expect("written");
+    for _ in 0..600 {
+        std::fs::write(directory.path().join("daemon.log"), "a line").expect("written");
+        tokio::time::sleep(SECOND / 20).await;
+        if a.mesh.certificate_validity() != before {
+            return;
+        }
+    }
+    panic!("the new certificate was not loaded within 30 s");
+}
+
+#[tokio::test]
 async fn m4_bad_files_keep_the_old_certificates_and_say_so() {
     let ca = authority();
     let directory = tempfile::tempdir().expect("a directory");
