@@ -68,7 +68,7 @@ async fn get(address: SocketAddr, path: &str) -> (u16, Vec<u8>) {
     let driving = tokio::spawn(async move { driver.wait_idle().await });
     let request = http::Request::get(format!("https://localhost{path}")).body(()).unwrap();
     let mut stream: h3::client::RequestStream<_, Bytes> = requests.send_request(request).await.unwrap();
-    stream.finish().await.unwrap();
+    let _ = stream.finish().await; // the server may have responded and stopped reading (RFC 9114 section 4.1)
     let status = stream.recv_response().await.unwrap().status().as_u16();
     let mut value = Vec::new();
     while let Some(mut data) = stream.recv_data().await.unwrap() {

@@ -56,7 +56,7 @@ async fn a_client_that_takes_nothing_is_cut_off_and_sees_that_it_was() {
     let client = Client::connect(&server).await;
     assert_eq!(client.ask("PUT", "/v1/kv/data/large", &[], vec![7; 6 << 20]).await.status, 204);
     let mut stream = client.begin("GET", "/v1/kv/data/large", &[]).await.unwrap();
-    stream.finish().await.unwrap();
+    let _ = stream.finish().await; // the server may have responded and stopped reading (RFC 9114 section 4.1)
     assert_eq!(stream.recv_response().await.unwrap().status(), 200);
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let rest = async {

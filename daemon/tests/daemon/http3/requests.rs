@@ -126,7 +126,7 @@ async fn a_watch_is_told_of_each_event_at_once_and_ends_with_its_client() {
     let server = Server::start();
     let client = Client::connect(&server).await;
     let mut stream = client.begin("GET", "/v1/watch/data", &[]).await.unwrap();
-    stream.finish().await.unwrap();
+    let _ = stream.finish().await; // the server may have responded and stopped reading (RFC 9114 section 4.1)
     let response = stream.recv_response().await.unwrap();
     assert_eq!((response.status().as_u16(), &response.headers()["content-type"]), (200, &"text/event-stream".parse().unwrap()));
     let sender = server.keys.watches.lock().unwrap().pop().unwrap();

@@ -90,7 +90,7 @@ async fn early_hints_come_before_the_answer() {
     let server = Server::start();
     let (_listener, client) = visit(&server, FrontLimits::default()).await;
     let mut stream = client.begin("GET", "/hinted", &[]).await.unwrap();
-    stream.finish().await.unwrap();
+    let _ = stream.finish().await; // the server may have responded and stopped reading (RFC 9114 section 4.1)
     let hint = stream.recv_response().await.unwrap();
     assert_eq!((hint.status().as_u16(), &hint.headers()["link"]), (103, &"</a.css>".parse().unwrap()));
     assert_eq!(stream.recv_response().await.unwrap().status().as_u16(), 200);
