@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use isochrone_ident::Namespace;
@@ -185,12 +187,14 @@ fn token_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec
 const SHOWN_MAX: usize = 60;
 
 fn origin_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec) {
-    let mut gone: HashMap<&str, usize, FixedState> = origins(old).map(|origin| origin.name.as_str()).zip(0..).collect();
-    let same_names: Vec<Option<usize>> = origins(new).map(|origin| gone.remove(origin.name.as_str())).collect();
+    let (old_range, new_range) = differing(old.shared_sites(), new.shared_sites(), |one, other| Arc::ptr_eq(&one.spec, &other.spec));
+    let old_origin = |index: usize| &old.shared_sites()[index].spec.origin;
+    let new_origins = || new.shared_sites()[new_range.clone()].iter().map(|site| &site.spec.origin);
+    let mut gone: HashMap<&str, usize, FixedState> = old_range.map(|index| (old_origin(index).name.as_str(), index)).collect();
+    let same_names: Vec<Option<usize>> = new_origins().map(|origin| gone.remove(origin.name.as_str())).collect();
     let mut gone: BTreeSet<usize> = gone.into_values().collect();
-    let old_origin = |index: usize| &old.sites()[index].origin;
     let gone_by_host: BTreeMap<&String, usize> = gone.iter().filter_map(|&index| Some((old_origin(index).hosts.first()?, index))).collect();
-    for ((origin, source), same_name) in origins(new).zip(new.sources()).zip(same_names) {
+    for ((origin, source), same_name) in new_origins().zip(&new.sources()[new_range.clone()]).zip(same_names) {
         let keeps_hosts = |index: &usize| old_origin(*index).hosts.iter().all(|host| origin.hosts.contains(host));
         let renamed = || origin.hosts.iter().filter_map(|host| gone_by_host.get(host).copied()).find(keeps_hosts);
         let Some(index) = same_name.or_else(renamed) else {
@@ -214,8 +218,15 @@ fn origin_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpe
     changes.extend(gone.into_iter().map(|index| Change::OriginRemoved(old_origin(index).name.clone())));
 }
 
+/// The parts of two lists between their common prefix and their common suffix.
+pub(crate) fn differing<A, B>(old: &[A], new: &[B], is_same: impl Fn(&A, &B) -> bool) -> (Range<usize>, Range<usize>) {
+    let prefix = old.iter().zip(new).take_while(|(one, other)| is_same(one, other)).count();
+    let suffix = old[prefix..].iter().rev().zip(new[prefix..].iter().rev()).take_while(|(one, other)| is_same(one, other)).count();
+    (prefix..old.len() - suffix, prefix..new.len() - suffix)
+}
+
 fn origins(spec: &ClusterSpec) -> impl Iterator<Item = &OriginSpec> {
-    spec.sites().iter().map(|site| &site.origin)
+    spec.shared_sites().iter().map(|site| &site.spec.origin)
 }
 
 fn describe_with_removals(changes: &[Change], old: &ClusterSpec, new: &ClusterSpec) -> Vec<String> {

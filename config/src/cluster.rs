@@ -21,7 +21,7 @@ use crate::origin::OriginSpec;
 use crate::origin_rules::origin_problems;
 use crate::presets::with_preset;
 use crate::problem::{Fault, Origin, Problem, Problems};
-use crate::site::SiteSpec;
+use crate::site::{SharedSite, SiteSpec};
 use crate::strict::{CLUSTER_FILE_BYTES_MAX, ParsedSource, SecretFiles, read_file, read_text_within};
 use crate::token::Token;
 use crate::units::{ByteSize, Span};
@@ -189,23 +189,27 @@ pub struct ClusterSpec {
     /// Bearer tokens that every daemon accepts.
     pub tokens: Vec<Token>,
     /// The sites behind the caching proxy.
-    sites: Vec<Arc<SiteSpec>>,
+    sites: Vec<SharedSite>,
     /// How each of them was written.
     pub(crate) written_origins: WrittenOrigins,
-    origins: OriginCopies,
+    copies: SiteCopies,
 }
 
-/// The result of [`ClusterSpec::origins`], built on first use. It follows from the sites, so equality ignores it.
+/// The results of [`ClusterSpec::sites`] and [`ClusterSpec::origins`], built on first use. They follow from the shared sites, so equality
+/// ignores them.
 #[derive(Debug, Clone, Default)]
-struct OriginCopies(OnceLock<Vec<OriginSpec>>);
+struct SiteCopies {
+    sites: OnceLock<Vec<Arc<SiteSpec>>>,
+    origins: OnceLock<Vec<OriginSpec>>,
+}
 
-impl PartialEq for OriginCopies {
+impl PartialEq for SiteCopies {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for OriginCopies {}
+impl Eq for SiteCopies {}
 
 /// [`ClusterSpec::read_large`] leaves out files with up to this many origins. They are quick to validate, and may go to a daemon of 0.3.0,
 /// which needs their durations respelled.
@@ -237,7 +241,7 @@ impl Default for ClusterSpec {
             tokens: Vec::new(),
             sites: Vec::new(),
             written_origins: WrittenOrigins::default(),
-            origins: OriginCopies::default(),
+            copies: SiteCopies::default(),
         }
     }
 }
@@ -337,6 +341,12 @@ impl ClusterSpec {
     /// The sites behind the caching proxy, in file order.
     #[must_use]
     pub fn sites(&self) -> &[Arc<SiteSpec>] {
+        self.copies.sites.get_or_init(|| self.sites.iter().map(SharedSite::with_current_lines).collect())
+    }
+
+    /// The same sites. Unlike [`ClusterSpec::sites`], this copies none of them after [`ClusterSpec::parse_next`].
+    #[must_use]
+    pub fn shared_sites(&self) -> &[SharedSite] {
         &self.sites
     }
 
@@ -344,7 +354,7 @@ impl ClusterSpec {
     /// [`ClusterSpec::sites`].
     #[must_use]
     pub fn origins(&self) -> &[OriginSpec] {
-        self.origins.0.get_or_init(|| self.sites.iter().map(|site| site.origin.clone()).collect())
+        self.copies.origins.get_or_init(|| self.sites().iter().map(|site| site.origin.clone()).collect())
     }
 
     /// The origins as tables, with defaults and presets expanded. Their `Display` hides secrets.
@@ -357,7 +367,7 @@ impl ClusterSpec {
         &self.written_origins.sources
     }
 
-    fn with_sites(self, sites: Vec<Arc<SiteSpec>>, sources: Vec<SiteSource>) -> Self {
+    fn with_sites(self, sites: Vec<SharedSite>, sources: Vec<SiteSource>) -> Self {
         Self { sites, written_origins: WrittenOrigins::new(sources), ..self }
     }
 
@@ -420,7 +430,7 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     }));
     Problems::none_of(problems)?;
     let spec = written.map(build_spec).ok_or_else(|| Problems::one(deserialization_failed()))?;
-    let sites = origins.iter().map(|row| Arc::new(site_of(&with_preset(row)))).collect();
+    let sites = origins.iter().map(|row| Arc::new(site_of(&with_preset(row))).into()).collect();
     Ok(spec.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
 }
 

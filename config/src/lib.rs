@@ -100,7 +100,7 @@ pub use settings::{
 };
 pub use shape::Shape;
 pub use show::{Effective, Setting};
-pub use site::{EsiMode, RouteExtensions, SiteSpec};
+pub use site::{EsiMode, RouteExtensions, SharedSite, SiteSpec};
 pub use strict::FILE_BYTES_MAX;
 pub use survey_keys::SurveySettings;
 pub use token::{Grant, InvalidHash, Right, Scope, Token, TokenHash};

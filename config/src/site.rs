@@ -36,6 +36,45 @@ impl From<OriginSpec> for SiteSpec {
     }
 }
 
+/// A site whose settings may be shared with earlier versions of the file. Its rules keep the line numbers that they were parsed with, so
+/// inserting a line does not copy every site below it. Equality ignores line numbers.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct SharedSite {
+    /// The settings.
+    pub spec: Arc<SiteSpec>,
+    /// How many lines the site has moved down since it was parsed.
+    pub line_shift: isize,
+}
+
+impl SharedSite {
+    /// The settings with the current line numbers.
+    pub(crate) fn with_current_lines(&self) -> Arc<SiteSpec> {
+        let mut spec = Arc::clone(&self.spec);
+        // Only the site's own rules have lines, and they come before a preset's.
+        if self.line_shift != 0 && spec.origin.rules.first().is_some_and(|rule| rule.line.is_some()) {
+            for rule in &mut Arc::make_mut(&mut spec).origin.rules {
+                rule.line = rule.line.map(|line| line.saturating_add_signed(self.line_shift));
+            }
+        }
+        spec
+    }
+}
+
+impl From<Arc<SiteSpec>> for SharedSite {
+    fn from(spec: Arc<SiteSpec>) -> Self {
+        Self { spec, line_shift: 0 }
+    }
+}
+
+impl PartialEq for SharedSite {
+    fn eq(&self, other: &Self) -> bool {
+        self.spec == other.spec
+    }
+}
+
+impl Eq for SharedSite {}
+
 /// The settings for request handling that are not in [`crate::RouteSpec`]. In a rule, `None` inherits the origin's setting.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]

@@ -6,6 +6,7 @@
 //! The fast path reports no errors. It returns `None` for any error or unusual layout, and the caller parses the whole file.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,13 +15,14 @@ use foldhash::fast::FixedState;
 use super::file_level::origin_requirement;
 use super::site_source::{SiteSource, SiteText, shift_lines, take_origins};
 use super::{ClusterSpec, finish};
+use crate::changes::differing;
 use crate::cluster_keys::CLUSTER;
 use crate::hidden_origins::push_hidden;
 use crate::kind::Kind;
 use crate::origin_keys::ORIGIN;
 use crate::origin_rules::origin_problems;
 use crate::presets::with_preset;
-use crate::site::SiteSpec;
+use crate::site::SharedSite;
 use crate::strict::{SecretFiles, read_file};
 use crate::written_origin::site_of;
 
@@ -55,6 +57,8 @@ fn split(text: &str) -> Vec<Section<'_>> {
 pub(crate) struct SectionedFile {
     pub(crate) spec: ClusterSpec,
     parts: Vec<FilledPart>,
+    /// The length of the text.
+    bytes: usize,
 }
 
 /// A section with referenced files inlined and durations respelled.
@@ -67,16 +71,17 @@ impl SectionedFile {
     /// Parses `text`, and reuses the sites of `previous`.
     pub(crate) fn parse(text: &str, path: &Path, files: SecretFiles, previous: &ClusterSpec) -> Option<Self> {
         let sections = split(text);
-        let count = sections.iter().filter(|section| section.is_origin).count();
+        let origins: Vec<&str> = sections.iter().filter(|section| section.is_origin).map(|section| section.text).collect();
+        let count = origins.len();
         if count == 0 || count > Kind::tables_max(&ORIGIN) {
             return None;
         }
-        let known = KnownSites::of(previous);
+        let known = KnownSites::of(previous, &origins);
         let (mut sites, mut sources) = (Vec::with_capacity(count), Vec::with_capacity(count));
         let (mut parts, mut others) = (Vec::with_capacity(sections.len()), String::new());
         for section in &sections {
             if section.is_origin {
-                let (site, text) = known.reuse(section).or_else(|| parse_site(section, path, files))?;
+                let (site, text) = known.reuse(sites.len(), section).or_else(|| parse_site(section, path, files))?;
                 sites.push(site);
                 sources.push(SiteSource::Section { text: Arc::clone(&text), lines_before: section.lines_before });
                 parts.push(FilledPart::Origin(text));
@@ -87,10 +92,10 @@ impl SectionedFile {
             }
         }
         let others = read_file(&CLUSTER, &others, path, SecretFiles::Refuse);
-        if others.values.contains_key("origin") || has_duplicates(&sites) {
+        if others.values.contains_key("origin") || !known.has_same_names(&sites) && has_duplicates(&sites) {
             return None;
         }
-        Some(Self { spec: finish(others, path).ok()?.with_sites(sites, sources), parts })
+        Some(Self { spec: finish(others, path).ok()?.with_sites(sites, sources), parts, bytes: text.len() })
     }
 
     /// The text with referenced files inlined and durations respelled.
@@ -104,7 +109,7 @@ impl SectionedFile {
 
     /// The same after [`crate::hide_origins`].
     pub(crate) fn hidden(&self) -> String {
-        let mut hidden = String::new();
+        let mut hidden = String::with_capacity(self.bytes * 3 / 2);
         for part in &self.parts {
             match part {
                 FilledPart::Origin(text) => push_hidden(&mut hidden, &text.filled),
@@ -136,38 +141,49 @@ pub(crate) fn inline_files(text: &str, path: &Path, origins_min: usize) -> Optio
     Some(filled)
 }
 
-/// The sites of an earlier file, by their text.
+/// The sites of an earlier file. Those before and after the edited part are found by their position, and the others by their text.
 struct KnownSites<'a> {
     spec: &'a ClusterSpec,
+    /// The edited part of the earlier file, and of the new one.
+    old: Range<usize>,
+    new: Range<usize>,
     indexes: HashMap<&'a str, usize, FixedState>,
 }
 
+/// The texts that give the same site as `source`.
+fn texts_of(source: &SiteSource) -> impl Iterator<Item = &str> {
+    let text = if let SiteSource::Section { text, .. } = source { Some(text) } else { None };
+    text.into_iter().flat_map(|text| text.written.iter().chain([&text.filled])).map(|text| &**text)
+}
+
 impl<'a> KnownSites<'a> {
-    fn of(spec: &'a ClusterSpec) -> Self {
-        let mut indexes = HashMap::with_capacity_and_hasher(spec.sources().len(), FixedState::default());
-        for (index, source) in spec.sources().iter().enumerate() {
-            if let SiteSource::Section { text, .. } = source {
-                indexes.extend(text.written.iter().chain([&text.filled]).map(|text| (&**text, index)));
-            }
-        }
-        Self { spec, indexes }
+    fn of(spec: &'a ClusterSpec, origins: &[&str]) -> Self {
+        let (old, new) = differing(spec.sources(), origins, |source, text| texts_of(source).any(|known| known == *text));
+        let indexes = old.clone().flat_map(|index| texts_of(&spec.sources()[index]).map(move |text| (text, index))).collect();
+        Self { spec, old, new, indexes }
     }
 
-    fn reuse(&self, section: &Section<'_>) -> Option<(Arc<SiteSpec>, Arc<SiteText>)> {
-        let index = *self.indexes.get(section.text)?;
+    /// The site for the origin at `position` in the new file.
+    fn reuse(&self, position: usize, section: &Section<'_>) -> Option<(SharedSite, Arc<SiteText>)> {
+        let index = match position {
+            _ if position < self.new.start => position,
+            _ if position >= self.new.end => position - self.new.end + self.old.end,
+            _ => *self.indexes.get(section.text)?,
+        };
         let SiteSource::Section { text, lines_before } = &self.spec.sources()[index] else { return None };
-        let mut site = Arc::clone(&self.spec.sites()[index]);
-        // Only the site's own rules have lines, and they come before a preset's.
-        if *lines_before != section.lines_before && site.origin.rules.first().is_some_and(|rule| rule.line.is_some()) {
-            for rule in &mut Arc::make_mut(&mut site).origin.rules {
-                rule.line = rule.line.map(|line| line - lines_before + section.lines_before);
-            }
-        }
+        let mut site = self.spec.shared_sites()[index].clone();
+        site.line_shift += section.lines_before.cast_signed() - lines_before.cast_signed();
         Some((site, Arc::clone(text)))
+    }
+
+    /// Whether each of `sites` has the name and hosts of the earlier site at its position. There are no duplicates then.
+    fn has_same_names(&self, sites: &[SharedSite]) -> bool {
+        let names = |site: &'_ SharedSite| (site.spec.origin.name.clone(), site.spec.origin.hosts.clone());
+        self.spec.shared_sites()[self.old.clone()].iter().map(names).eq(sites[self.new.clone()].iter().map(names))
     }
 }
 
-fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<(Arc<SiteSpec>, Arc<SiteText>)> {
+fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<(SharedSite, Arc<SiteText>)> {
     let mut source = read_file(&CLUSTER, section.text, path, files);
     let rows = take_origins(&mut source);
     if !source.problems.is_empty() || !source.values.is_empty() || !origin_problems(path, &rows).is_empty() {
@@ -182,7 +198,7 @@ fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<
     shift_lines(&mut row, section.lines_before);
     let written = (is_changed && files == SecretFiles::Refuse).then(|| section.text.into());
     let text = SiteText { filled: filled.into(), written, requirement: origin_requirement(&row) };
-    Some((Arc::new(site_of(&with_preset(&row))), Arc::new(text)))
+    Some((Arc::new(site_of(&with_preset(&row))).into(), Arc::new(text)))
 }
 
 fn fill_other(text: &str, path: &Path, files: SecretFiles) -> Option<String> {
@@ -191,10 +207,11 @@ fn fill_other(text: &str, path: &Path, files: SecretFiles) -> Option<String> {
 }
 
 /// Whether two sites have the same name or a common host.
-fn has_duplicates(sites: &[Arc<SiteSpec>]) -> bool {
+fn has_duplicates(sites: &[SharedSite]) -> bool {
     let mut names = HashSet::with_capacity_and_hasher(sites.len(), FixedState::default());
     let mut hosts = HashSet::with_capacity_and_hasher(2 * sites.len(), FixedState::default());
-    !sites.iter().all(|site| names.insert(site.origin.name.as_str()) && site.origin.hosts.iter().all(|host| hosts.insert(host.as_str())))
+    let mut origins = sites.iter().map(|site| &site.spec.origin);
+    !origins.all(|origin| names.insert(origin.name.as_str()) && origin.hosts.iter().all(|host| hosts.insert(host.as_str())))
 }
 
 #[cfg(test)]
@@ -277,10 +294,9 @@ mod tests {
         let first = by_sections(&text, &ClusterSpec::default()).expect("a usual file").spec;
         let shared = |text: &str| -> Vec<bool> {
             let second = by_sections(text, &first).expect("a usual file").spec;
-            first.sites().iter().zip(second.sites()).map(|(before, after)| Arc::ptr_eq(before, after)).collect()
+            first.shared_sites().iter().zip(second.shared_sites()).map(|(before, after)| Arc::ptr_eq(&before.spec, &after.spec)).collect()
         };
         assert_eq!(shared(&text.replace("s1.test", "s2.test")), [false, true, true, true]);
-        // The last two have rules, whose lines move.
-        assert_eq!(shared(&format!("\n{text}")), [true, true, false, false]);
+        assert_eq!(shared(&format!("\n{text}")), [true; 4]);
     }
 }

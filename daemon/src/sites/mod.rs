@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use isochrone_config::{
-    AccessLogFormat, CacheProfile, NodeSettings, OriginSpec, Proxy as ProxySettings, SiteSpec, TransferSpec, UpstreamSpec,
+    AccessLogFormat, CacheProfile, NodeSettings, OriginSpec, Proxy as ProxySettings, SharedSite, SiteSpec, TransferSpec, UpstreamSpec,
 };
 use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, NO_ORIGIN, POINT_EVERY, Samples};
 use isochrone_proxy::cache::{CacheOptions, DiskOptions};
@@ -131,12 +131,12 @@ impl ProxiedSites {
     }
 
     /// Activates the cluster file's origins. Blocks while they are compiled, and holds no lock meanwhile: the node calls it one at a time.
-    fn activate(&self, sites: &[Arc<SiteSpec>]) -> Result<(), String> {
+    fn activate(&self, sites: &[SharedSite]) -> Result<(), String> {
         let mut all = sites.to_vec();
-        let is_taken = all.iter().any(|site| site.origin.hosts.iter().any(|host| host == "*"));
-        all.extend(self.own.clone().filter(|_| !is_taken).map(|own| Arc::new(own.into())));
-        self.proxy.apply_sites(&all).map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-        self.ledger.set_origins(&all.iter().map(|site| site.origin.name.as_str().into()).collect::<Vec<_>>());
+        let is_taken = self.own.is_some() && all.iter().any(|site| site.spec.origin.hosts.iter().any(|host| host == "*"));
+        all.extend(self.own.clone().filter(|_| !is_taken).map(|own| Arc::new(SiteSpec::from(own)).into()));
+        self.proxy.apply_shared(&all).map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
+        self.ledger.set_origins(&self.proxy.table().origins().iter().map(|origin| Arc::clone(&origin.name)).collect::<Vec<_>>());
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use isochrone_config::{ClusterSpec, OriginSpec, SiteSpec};
+use isochrone_config::{ClusterSpec, OriginSpec, SharedSite, SiteSpec};
 use isochrone_node::OriginHook;
 use isochrone_proxy::route::{Table, TableError, TableSettings};
 
@@ -15,7 +15,7 @@ pub(crate) struct ProxyOrigins(pub(crate) Option<Arc<ProxiedSites>>);
 static EMPTY_TABLE: LazyLock<Table> = LazyLock::new(Table::default);
 
 impl ProxyOrigins {
-    fn validate(&self, specs: &[Arc<SiteSpec>]) -> Result<Vec<String>, String> {
+    fn validate(&self, specs: &[SharedSite]) -> Result<Vec<String>, String> {
         let line = |fault: &TableError| match fault.line {
             Some(line) => format!("line {line}: {fault}"),
             None => fault.to_string(),
@@ -23,7 +23,7 @@ impl ProxyOrigins {
         match self
             .0
             .as_ref()
-            .map_or_else(|| EMPTY_TABLE.compile_next(specs, TableSettings::default()), |sites| sites.proxy.compile_sites(specs))
+            .map_or_else(|| EMPTY_TABLE.compile_shared(specs, TableSettings::default()), |sites| sites.proxy.compile_shared(specs))
         {
             Ok(table) => Ok(table.warnings().iter().map(|fault| format!("note: {}", line(fault))).collect()),
             Err(faults) => Err(faults.iter().map(line).collect::<Vec<_>>().join("\n")),
@@ -31,21 +31,25 @@ impl ProxyOrigins {
     }
 }
 
+fn sites_of(origins: &[OriginSpec]) -> Vec<SharedSite> {
+    SiteSpec::of_origins(origins).into_iter().map(SharedSite::from).collect()
+}
+
 impl OriginHook for ProxyOrigins {
     fn check(&self, origins: &[OriginSpec]) -> Result<Vec<String>, String> {
-        self.validate(&SiteSpec::of_origins(origins))
+        self.validate(&sites_of(origins))
     }
 
     fn activate(&self, origins: &[OriginSpec]) -> Result<(), String> {
-        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(&SiteSpec::of_origins(origins)))
+        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(&sites_of(origins)))
     }
 
     fn check_sites(&self, spec: &ClusterSpec) -> Result<Vec<String>, String> {
-        self.validate(spec.sites())
+        self.validate(spec.shared_sites())
     }
 
     fn activate_sites(&self, spec: &ClusterSpec) -> Result<(), String> {
-        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(spec.sites()))
+        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(spec.shared_sites()))
     }
 
     fn needs_origins_callback(&self) -> bool {

@@ -71,7 +71,7 @@ impl Transcoder {
 pub fn decode(bytes: &[u8]) -> Result<String, NotUnicode> {
     let mut transcoder = Transcoder::default();
     let bytes = [&*transcoder.push(bytes), &transcoder.finish()].concat();
-    let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let valid = str::from_utf8(&bytes).unwrap_or_else(|_| bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid()));
     // Zero bytes indicate UTF-32, which is rejected.
     let valid = valid.split('\0').next().unwrap_or_default();
     if valid.len() < bytes.len() {

@@ -23,6 +23,9 @@ fn is_fence(line: &str) -> bool {
 /// Normalises the spaces, quotes and line endings between TOML or JSON values, and removes code fences. A valid document is unchanged.
 #[must_use]
 pub fn plain_syntax(text: &str) -> String {
+    if text.is_ascii() && !b"`\r\x1a".iter().any(|byte| text.as_bytes().contains(byte)) {
+        return text.to_owned();
+    }
     let mut plain = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(character) = rest.chars().next() {

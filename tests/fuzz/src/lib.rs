@@ -29,4 +29,4 @@ pub use http2::{fragment_http2, fragment_path};
 pub use http3::http3_frames;
 pub use proxy::{origin_response, peer_message};
 pub use route::{purge_request, purge_tag_regex, route};
-pub use values::{accept_encoding, cache_tags, percent_encoding, range, session_token, text_encoding};
+pub use values::{accept_encoding, cache_tags, esi_template, percent_encoding, range, session_token, text_encoding};

@@ -33,6 +33,7 @@ targets! {
     api_fast_path: 300,
     api_request: 300,
     cache_tags: 1000,
+    esi_template: 500,
     fragment_http1: 300,
     fragment_http2: 200,
     fragment_path: 200,

@@ -1,4 +1,4 @@
-//! Parsers of single header values, keys and tokens.
+//! Parsers of single header values, keys, tokens and templates.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +10,7 @@ use isochrone_edge::fuzz::{byte_range, percent_decode, percent_encode};
 use isochrone_freshness::{Delivery, RequestView, deliver};
 use isochrone_ident::{ClusterName, Namespace, WallMicros};
 use isochrone_proxy::cache::{AcceptedEncodings, Encoding, Tag, describe, take_tags};
+use isochrone_proxy::front::fuzz::outline_esi_template;
 use isochrone_replica::{ClusterTag, Cursor, Session};
 use isochrone_text::Transcoder;
 use xxhash_rust::xxh3::xxh3_64;
@@ -124,4 +125,16 @@ pub fn text_encoding(input: &[u8]) -> Option<()> {
         assert_eq!(serde_json::from_str::<serde_json::Value>(&tidied).ok(), Some(value));
     }
     Some(())
+}
+
+/// The input is an ESI template. The result does not depend on how it arrives, and text without markup is unchanged.
+pub fn esi_template(input: &[u8]) -> Option<()> {
+    let whole = outline_esi_template(input, usize::MAX);
+    for piece_bytes in [1, 7] {
+        assert_eq!(outline_esi_template(input, piece_bytes), whole, "in pieces of {piece_bytes}");
+    }
+    if !input.windows(3).any(|part| part == b"esi") {
+        assert_eq!(whole.as_deref(), Some(input));
+    }
+    whole.map(drop)
 }

@@ -10,7 +10,7 @@ use crate::membership::hooks::OriginHook;
 /// # Errors
 /// Why the origins cannot be used.
 pub fn check_origins_with(spec: &ClusterSpec, hook: Option<&dyn OriginHook>) -> Result<Vec<String>, String> {
-    let origins = spec.sites().iter().map(|site| &site.origin);
+    let origins = spec.shared_sites().iter().map(|site| &site.spec.origin);
     for (origin, set) in origins.flat_map(|origin| origin.deny_sets.iter().map(move |set| (origin, set))) {
         let name = set.split('/').next().unwrap_or_default();
         if !spec.namespaces().any(|ns| ns.name.as_str() == name && ns.mode == Mode::Eventual) {

@@ -1,9 +1,10 @@
 //! The totals of all origins. Every finished request is counted here and passed to the access log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
+use foldhash::fast::FixedState;
 use isochrone_ident::lock;
 use serde::{Deserialize, Serialize};
 
@@ -58,8 +59,10 @@ impl Ledger {
 
     /// Sets the active origins. New ones start at zero, and the statistics of removed ones are dropped.
     pub fn set_origins(&self, names: &[Arc<str>]) {
-        let names: BTreeSet<&Arc<str>> = names.iter().collect();
-        if self.tallies.load().keys().filter(|name| name.as_ref() != NO_ORIGIN).eq(names.iter().copied()) {
+        let names: HashSet<&Arc<str>, FixedState> = names.iter().collect();
+        let known = self.tallies.load();
+        let known = || known.keys().filter(|name| name.as_ref() != NO_ORIGIN);
+        if known().count() == names.len() && known().all(|name| names.contains(name)) {
             return;
         }
         self.tallies.rcu(|tallies| {

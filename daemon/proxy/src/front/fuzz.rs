@@ -12,3 +12,9 @@ use tokio::io::AsyncRead;
 pub async fn read_proxy_header(connection: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     super::proxy_header::read(connection).await
 }
+
+/// Parses an ESI template in pieces of that size. Returns its text with a marker for each include, or `None` if it is invalid.
+#[must_use]
+pub fn outline_esi_template(template: &[u8], piece_bytes: usize) -> Option<Vec<u8>> {
+    crate::pipeline::outline_template(template, piece_bytes)
+}

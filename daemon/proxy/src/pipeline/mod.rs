@@ -62,7 +62,7 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use http::uri::Scheme;
 use http::{HeaderMap, Uri, Version};
-use isochrone_config::{OriginSpec, SiteSpec};
+use isochrone_config::{OriginSpec, SharedSite, SiteSpec};
 use isochrone_edge::WallClock;
 use tokio::runtime::Handle;
 
@@ -82,7 +82,7 @@ use slices::Slices;
 use storage::Storage;
 use tail::Tap;
 
-pub(crate) use esi::declares_esi;
+pub(crate) use esi::{declares_esi, outline_template};
 pub use outcome::{BodyEnd, CacheResult, NoObserver, Observer, Outcome};
 pub(crate) use purge::PURGES_CLOSED;
 pub use reasons::explain_not_stored;
@@ -163,8 +163,26 @@ impl Proxy {
     /// # Errors
     /// Everything that is wrong with them. The active sites stay.
     pub fn apply_sites(&self, sites: &[Arc<SiteSpec>]) -> Result<(), Vec<TableError>> {
-        self.0.table.store(Arc::new(self.compile_sites(sites)?));
+        self.apply_shared(&crate::route::unmoved(sites))
+    }
+
+    /// [`Proxy::apply_sites`] for the result of [`isochrone_config::ClusterSpec::shared_sites`].
+    ///
+    /// # Errors
+    /// Everything that is wrong with them. The active sites stay.
+    pub fn apply_shared(&self, sites: &[SharedSite]) -> Result<(), Vec<TableError>> {
+        let table = self.compile_shared(sites)?;
+        table.publish_line_numbers();
+        self.0.table.store(Arc::new(table));
         Ok(())
+    }
+
+    /// The table that [`Proxy::apply_shared`] would activate.
+    ///
+    /// # Errors
+    /// Everything that is wrong with them.
+    pub fn compile_shared(&self, sites: &[SharedSite]) -> Result<Table, Vec<TableError>> {
+        self.table().compile_shared(sites, self.0.table_settings.clone())
     }
 
     /// [`Proxy::apply_sites`] for sites without [`isochrone_config::RouteExtensions`].
@@ -180,7 +198,7 @@ impl Proxy {
     /// # Errors
     /// Everything that is wrong with them.
     pub fn compile_sites(&self, sites: &[Arc<SiteSpec>]) -> Result<Table, Vec<TableError>> {
-        self.table().compile_next(sites, self.0.table_settings.clone())
+        self.compile_shared(&crate::route::unmoved(sites))
     }
 
     /// The table that [`Proxy::apply`] would activate.

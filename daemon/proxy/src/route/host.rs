@@ -87,6 +87,10 @@ pub(super) enum HostError {
 }
 
 impl HostIndex {
+    pub(super) fn with_capacity(hosts: usize) -> Self {
+        Self { exact: HashMap::with_capacity_and_hasher(hosts, FixedState::default()), ..Self::default() }
+    }
+
     /// Assigns a host, a wildcard or `*` to an origin.
     pub(super) fn insert(&mut self, host: &str, origin: usize) -> Result<(), HostError> {
         let host = host.to_ascii_lowercase();

@@ -63,6 +63,7 @@ pub use refusal::ErrorFormat;
 pub(crate) use refusal::unavailable;
 pub(crate) use routed_request::{BROWSER_NO_STORE, forbids_browser_ttl};
 pub use routed_request::{RoutedRequest, Upgrade};
+pub(crate) use table::unmoved;
 pub use table::{DirectResponse, Prepared, Table, TableError, TableSettings};
 pub use trace::RouteTrace;
 pub(crate) use trace::shown_value;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicIsize, Ordering};
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
@@ -29,6 +30,8 @@ pub struct Origin {
     pub spec: OriginSpec,
     /// What it was compiled from.
     pub(super) site: Arc<SiteSpec>,
+    /// The [`isochrone_config::SharedSite::line_shift`] in the active file.
+    pub(super) line_shift: Arc<AtomicIsize>,
     /// The id stored with its cached responses.
     pub id: OriginId,
     /// A hash of all its settings. Daemons share responses only if it is equal.
@@ -92,6 +95,7 @@ impl Origin {
             name: spec.name.as_str().into(),
             spec: spec.clone(),
             site: site.clone(),
+            line_shift: Arc::default(),
             id: OriginId::of(&spec.name),
             settings: digest(site, std::iter::once(&base).chain(&routes)),
             denied,
@@ -120,21 +124,26 @@ impl Origin {
         (self.site == *site).then(|| {
             match self.spec.rules.iter().map(|rule| rule.line).eq(site.origin.rules.iter().map(|rule| rule.line)) {
                 true => self.clone(),
-                false => Arc::new(Self { spec: site.origin.clone(), site: site.clone(), ..Self::clone(self) }),
+                false => Arc::new(Self { spec: site.origin.clone(), site: site.clone(), line_shift: Arc::default(), ..Self::clone(self) }),
             }
         })
     }
 
-    /// A warning for each rule that never matches.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = TableError> {
-        self.unreachable.iter().filter_map(|&(index, shadowing)| {
-            let name = |earlier: usize| {
-                self.spec.rules[earlier].line.map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"))
-            };
+    /// The line of a rule in the active file.
+    pub(super) fn rule_line(&self, rule: usize) -> Option<usize> {
+        Some(self.spec.rules[rule].line?.saturating_add_signed(self.line_shift.load(Ordering::Relaxed)))
+    }
+
+    /// A warning for each rule that never matches, for a file in which the site has moved by `line_shift`.
+    pub(super) fn warnings(&self, line_shift: isize) -> impl Iterator<Item = TableError> {
+        self.unreachable.iter().filter_map(move |&(index, shadowing)| {
+            let line = |rule: usize| Some(self.spec.rules[rule].line?.saturating_add_signed(line_shift));
+            let name =
+                |earlier: usize| line(earlier).map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"));
             let shadowed =
                 shadowing.map(|earlier| format!("the rule never matches: {} comes first and matches all of its requests", name(earlier)));
             let reason = self.rules.as_slice()[index].impossible().or(shadowed)?;
-            Some(TableError { is_warning: true, ..TableError::error(&self.name, self.spec.rules[index].line, reason) })
+            Some(TableError { is_warning: true, ..TableError::error(&self.name, line(index), reason) })
         })
     }
 

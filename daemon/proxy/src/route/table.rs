@@ -5,26 +5,23 @@ mod compiler;
 mod tests;
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use http::Response;
 use http::request::Parts;
 use ipnet::IpNet;
-use isochrone_config::{OriginSpec, PurgeSpec, SiteSpec};
+use isochrone_config::{OriginSpec, SharedSite, SiteSpec};
 use isochrone_ident::lock;
 
 use super::Origin;
 use super::client::OwnMark;
 use super::head::RequestHead;
-use super::host::{HostError, HostIndex};
 use super::ranges::{AddressSet, canonical};
 use super::routed_request::RoutedRequest;
 use crate::body::ResponseBody;
 use crate::client_info::ClientInfo;
-use compiler::SiteCompiler;
-
-/// The warning for a private range that may purge while no proxy is trusted.
-const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer every client appears to have a private address: list the balancer in `proxy.trusted`, or any client can purge";
+use compiler::CompiledSites;
 
 /// The daemon's own settings that affect routing.
 #[derive(Debug, Clone, Default)]
@@ -86,16 +83,19 @@ pub enum Prepared {
 /// All origins.
 #[derive(Debug)]
 pub struct Table {
-    origins: Arc<[Arc<Origin>]>,
-    warnings: Vec<TableError>,
-    hosts: HostIndex,
+    sites: Arc<CompiledSites>,
     pub(super) trusted: AddressSet,
     pub(super) uses_forwarded: bool,
     /// Whether any origin accepts purges as GET or POST.
     pub(super) has_plain_purges: bool,
     pub(super) own_mark: Arc<OwnMark>,
-    /// The origins of the last result of [`Table::compile_next`].
-    next_origins: Mutex<Arc<[Arc<Origin>]>>,
+    /// The sites of the last result of [`Table::compile_shared`].
+    next_sites: Mutex<Arc<CompiledSites>>,
+}
+
+/// Sites whose line numbers are current.
+pub(crate) fn unmoved(sites: &[Arc<SiteSpec>]) -> Vec<SharedSite> {
+    sites.iter().cloned().map(SharedSite::from).collect()
 }
 
 impl Default for Table {
@@ -118,7 +118,7 @@ impl Table {
     /// # Errors
     /// All their errors and warnings.
     pub fn compile_sites(sites: &[Arc<SiteSpec>], settings: TableSettings) -> Result<Self, Vec<TableError>> {
-        Self::recompile(sites, settings, [&[], &[]])
+        Self::recompile(&unmoved(sites), settings, [&Arc::default(); 2])
     }
 
     /// The same, but sites that are unchanged from this table, or from the last result of this method, are not compiled again. Those must
@@ -127,71 +127,51 @@ impl Table {
     /// # Errors
     /// All their errors and warnings.
     pub fn compile_next(&self, sites: &[Arc<SiteSpec>], settings: TableSettings) -> Result<Self, Vec<TableError>> {
-        let last = Arc::clone(&lock(&self.next_origins));
-        let table = Self::recompile(sites, settings, [&self.origins, &last])?;
-        *lock(&self.next_origins) = Arc::clone(&table.origins);
+        self.compile_shared(&unmoved(sites), settings)
+    }
+
+    /// [`Table::compile_next`] for the result of [`isochrone_config::ClusterSpec::shared_sites`].
+    ///
+    /// # Errors
+    /// All their errors and warnings.
+    pub fn compile_shared(&self, sites: &[SharedSite], settings: TableSettings) -> Result<Self, Vec<TableError>> {
+        let last = Arc::clone(&lock(&self.next_sites));
+        let table = Self::recompile(sites, settings, [&self.sites, &last])?;
+        *lock(&self.next_sites) = Arc::clone(&table.sites);
         Ok(table)
     }
 
-    fn recompile(sites: &[Arc<SiteSpec>], settings: TableSettings, previous: [&[Arc<Origin>]; 2]) -> Result<Self, Vec<TableError>> {
-        let (mut errors, mut hosts) = (Vec::new(), HostIndex::default());
-        for (index, spec) in sites.iter().map(|site| &site.origin).enumerate() {
-            let mut report = |reason, is_warning| errors.push(TableError { is_warning, ..TableError::error(&spec.name, None, reason) });
-            if spec.hosts.is_empty() {
-                report("it has no hosts, so it receives no requests".to_owned(), true);
-            }
-            for host in &spec.hosts {
-                match hosts.insert(host, index) {
-                    Ok(()) => {}
-                    Err(HostError::Name) => {
-                        report(format!("`{host}` is not a valid host: write `shop.example`, `*.shop.example` or `*`"), false)
-                    }
-                    Err(HostError::Taken(before)) if before == index => report(format!("the host `{host}` is listed twice"), true),
-                    Err(HostError::Taken(before)) => {
-                        report(format!("the host `{host}` already belongs to the origin {}", sites[before].origin.name), false)
-                    }
-                }
-            }
-        }
+    fn recompile(sites: &[SharedSite], settings: TableSettings, previous: [&Arc<CompiledSites>; 2]) -> Result<Self, Vec<TableError>> {
         let TableSettings { trusted, purge_clients, own_name, uses_forwarded } = settings;
         let (trusted, purge_clients): (AddressSet, AddressSet) = (trusted.into_iter().collect(), purge_clients.into_iter().collect());
-        let mut compiler = SiteCompiler::new(previous, &purge_clients);
-        let compile = |site: &Arc<SiteSpec>| {
-            let origin = compiler.compile(site, &mut errors);
-            errors.extend(origin.warnings());
-            origin
-        };
-        let origins: Arc<[Arc<Origin>]> = sites.iter().map(compile).collect();
-        let exposed = origins.iter().filter(|origin| trusted.is_empty() && origin.allows_private_purges);
-        errors.extend(
-            exposed.map(|origin| TableError { is_warning: true, ..TableError::error(&origin.name, None, PURGED_BY_ALL.to_owned()) }),
-        );
-        if errors.iter().any(|fault| !fault.is_warning) {
-            return Err(errors);
-        }
-        let has_plain_purges = origins.iter().any(|origin| origin.spec.purge != PurgeSpec::default());
+        let sites = CompiledSites::new(sites, previous, &purge_clients, !trusted.is_empty())?;
         Ok(Self {
-            has_plain_purges,
-            origins,
-            warnings: errors,
-            hosts,
+            has_plain_purges: sites.has_plain_purges,
+            sites,
             trusted,
             uses_forwarded,
             own_mark: Arc::new(OwnMark::new(&own_name)),
-            next_origins: Mutex::default(),
+            next_sites: Mutex::default(),
         })
+    }
+
+    /// Makes diagnostics use this table's line numbers. Tables share their origins, so call it only for the table that becomes active.
+    pub(crate) fn publish_line_numbers(&self) {
+        for (origin, source) in self.origins().iter().zip(&self.sites.sources) {
+            origin.line_shift.store(source.line_shift, Ordering::Relaxed);
+        }
     }
 
     /// The origins.
     #[must_use]
     pub fn origins(&self) -> &[Arc<Origin>] {
-        &self.origins
+        &self.sites.origins
     }
 
     /// Warnings about settings that have no effect.
     #[must_use]
     pub fn warnings(&self) -> &[TableError] {
-        &self.warnings
+        &self.sites.warnings
     }
 
     /// Whether `client` is a trusted proxy. Its requests are never routed by host and target alone.
@@ -202,17 +182,17 @@ impl Table {
 
     /// The origin that serves a lower-case host name.
     pub(crate) fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
-        self.hosts.find(name).map(|index| &self.origins[index])
+        self.sites.hosts.find(name).map(|index| &self.sites.origins[index])
     }
 
     /// Like `origin_of`, but excludes the catch-all origin.
     pub(super) fn named_origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
-        self.hosts.find(name).filter(|index| Some(*index) != self.hosts.any()).map(|index| &self.origins[index])
+        self.sites.hosts.find(name).filter(|index| Some(*index) != self.sites.hosts.any()).map(|index| &self.sites.origins[index])
     }
 
     /// The catch-all origin, for hosts that no other origin serves.
     pub(super) fn any_origin(&self) -> Option<&Arc<Origin>> {
-        self.hosts.any().map(|index| &self.origins[index])
+        self.sites.hosts.any().map(|index| &self.sites.origins[index])
     }
 
     /// Routes a request and builds the upstream request.

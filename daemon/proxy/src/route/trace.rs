@@ -101,7 +101,7 @@ fn shown_parts(rest: &str) -> String {
 
 fn rule_name(origin: &Origin, rule: Option<usize>) -> String {
     let Some(index) = rule else { return "none: the origin's own settings apply".to_owned() };
-    match origin.spec.rules[index].line {
+    match origin.rule_line(index) {
         Some(line) => format!("rule {} on line {line}", index + 1),
         None => format!("rule {}", index + 1),
     }

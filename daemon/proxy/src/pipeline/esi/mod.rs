@@ -134,6 +134,11 @@ impl Proxy {
     }
 }
 
+/// [`parser::outline`], or `None` for an invalid template.
+pub(crate) fn outline_template(template: &[u8], piece_bytes: usize) -> Option<Vec<u8>> {
+    parser::outline(template, piece_bytes).ok()
+}
+
 /// Turns the template's headers into the page's. Its fragments may be private or short-lived, so no other cache may reuse it.
 fn describe_page(head: &mut response::Parts) {
     head.extensions.remove::<TemplateMark>();

@@ -192,24 +192,28 @@ fn unescape(value: &str) -> String {
     ENTITIES.iter().fold(value.trim_ascii().to_owned(), |text, (entity, sign)| text.replace(entity, sign))
 }
 
+/// Parses a template in pieces of that size, and writes `[src|alt|optional]` for each include. For tests and fuzzing.
+pub(super) fn outline(template: &[u8], piece_bytes: usize) -> Result<Vec<u8>, EsiCause> {
+    let (mut parser, mut output) = (Parser::default(), Vec::new());
+    for (piece, is_last) in template.chunks(piece_bytes).map(|piece| (piece, false)).chain([(&b""[..], true)]) {
+        for segment in parser.feed(Bytes::copy_from_slice(piece), is_last).map_err(|error| error.cause)? {
+            output.extend(match segment {
+                Segment::Text(text) => text.to_vec(),
+                Segment::Include(tag) => format!("[{}|{}|{}]", tag.src, tag.alt.unwrap_or_default(), tag.is_optional).into_bytes(),
+            });
+        }
+    }
+    Ok(output)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
 
-    /// The output with `[src|alt|optional]` for each include, from pieces of that size.
     fn render(template: &str, piece_bytes: usize) -> Result<String, EsiCause> {
-        let (mut parser, mut output) = (Parser::default(), Vec::new());
-        for (piece, is_last) in template.as_bytes().chunks(piece_bytes).map(|piece| (piece, false)).chain([(&b""[..], true)]) {
-            for segment in parser.feed(Bytes::copy_from_slice(piece), is_last).map_err(|error| error.cause)? {
-                output.extend(match segment {
-                    Segment::Text(text) => text.to_vec(),
-                    Segment::Include(tag) => format!("[{}|{}|{}]", tag.src, tag.alt.unwrap_or_default(), tag.is_optional).into_bytes(),
-                });
-            }
-        }
-        Ok(String::from_utf8(output).expect("the template is UTF-8"))
+        outline(template.as_bytes(), piece_bytes).map(|output| String::from_utf8(output).expect("the template is UTF-8"))
     }
 
     #[test]

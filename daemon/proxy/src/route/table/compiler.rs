@@ -1,42 +1,137 @@
 //! Compiles sites, and reuses what earlier tables and similar sites have compiled.
+//!
+//! With thousands of sites, the time goes into cache misses. Unchanged sites are therefore recognised by their address, without reading them.
 
+use std::cell::OnceCell;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use foldhash::fast::FixedState;
-use isochrone_config::SiteSpec;
+use isochrone_config::{PurgeSpec, SharedSite, SiteSpec};
 
 use super::TableError;
+use crate::route::host::{HostError, HostIndex};
 use crate::route::{AddressSet, Origin};
 
 /// How many different sets of routes are remembered for sharing. There are fewer presets.
 const TEMPLATES_MAX: usize = 32;
+/// The warning for a private range that may purge while no proxy is trusted.
+const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer every client appears to have a private address: list the balancer in `proxy.trusted`, or any client can purge";
 
-pub(super) struct SiteCompiler<'a> {
+/// The sites of one cluster file, compiled without errors.
+#[derive(Debug, Default)]
+pub(super) struct CompiledSites {
+    /// What each origin was compiled from.
+    pub(super) sources: Vec<SharedSite>,
+    pub(super) origins: Vec<Arc<Origin>>,
+    pub(super) hosts: Arc<HostIndex>,
+    has_host_warnings: bool,
+    pub(super) warnings: Vec<TableError>,
+    pub(super) has_plain_purges: bool,
+}
+
+impl CompiledSites {
+    /// Compiles the sites that are in neither `active` nor `last`.
+    pub(super) fn new(
+        sites: &[SharedSite],
+        [active, last]: [&Arc<Self>; 2],
+        purge_clients: &AddressSet,
+        has_trusted_proxies: bool,
+    ) -> Result<Arc<Self>, Vec<TableError>> {
+        let is_same = |(one, other): (&SharedSite, &SharedSite)| Arc::ptr_eq(&one.spec, &other.spec) && one.line_shift == other.line_shift;
+        if last.sources.len() == sites.len() && last.sources.iter().zip(sites).all(is_same) {
+            return Ok(Arc::clone(last));
+        }
+        let mut errors = Vec::new();
+        let hosts = if active.has_same_hosts(sites) { Arc::clone(&active.hosts) } else { Arc::new(index_hosts(sites, &mut errors)) };
+        let has_host_warnings = !errors.is_empty();
+        let mut compiler = SiteCompiler::new([active, last], purge_clients);
+        let compile = |(index, site): (usize, &SharedSite)| {
+            let errors_before = errors.len();
+            let origin = compiler.compile(index, &site.spec, &mut errors);
+            for error in &mut errors[errors_before..] {
+                error.line = error.line.map(|line| line.saturating_add_signed(site.line_shift));
+            }
+            errors.extend(origin.warnings(site.line_shift));
+            if origin.allows_private_purges && !has_trusted_proxies {
+                errors.push(TableError { is_warning: true, ..TableError::error(&origin.name, None, PURGED_BY_ALL.to_owned()) });
+            }
+            origin
+        };
+        let origins: Vec<Arc<Origin>> = sites.iter().enumerate().map(compile).collect();
+        if errors.iter().any(|fault| !fault.is_warning) {
+            return Err(errors);
+        }
+        let has_plain_purges = origins.iter().any(|origin| origin.spec.purge != PurgeSpec::default());
+        Ok(Arc::new(Self { sources: sites.to_vec(), origins, hosts, has_host_warnings, warnings: errors, has_plain_purges }))
+    }
+
+    /// Whether [`index_hosts`] would return the same index for `sites`, and no warning.
+    fn has_same_hosts(&self, sites: &[SharedSite]) -> bool {
+        let is_same = |(one, other): (&SharedSite, &SharedSite)| {
+            Arc::ptr_eq(&one.spec, &other.spec) || one.spec.origin.hosts == other.spec.origin.hosts
+        };
+        !self.has_host_warnings && self.sources.len() == sites.len() && self.sources.iter().zip(sites).all(is_same)
+    }
+}
+
+fn index_hosts(sites: &[SharedSite], errors: &mut Vec<TableError>) -> HostIndex {
+    let mut hosts = HostIndex::with_capacity(2 * sites.len());
+    for (index, spec) in sites.iter().map(|site| &site.spec.origin).enumerate() {
+        let mut report = |reason, is_warning| errors.push(TableError { is_warning, ..TableError::error(&spec.name, None, reason) });
+        if spec.hosts.is_empty() {
+            report("it has no hosts, so it receives no requests".to_owned(), true);
+        }
+        for host in &spec.hosts {
+            match hosts.insert(host, index) {
+                Ok(()) => {}
+                Err(HostError::Name) => {
+                    report(format!("`{host}` is not a valid host: write `shop.example`, `*.shop.example` or `*`"), false)
+                }
+                Err(HostError::Taken(before)) if before == index => report(format!("the host `{host}` is listed twice"), true),
+                Err(HostError::Taken(before)) => {
+                    report(format!("the host `{host}` already belongs to the origin {}", sites[before].spec.origin.name), false)
+                }
+            }
+        }
+    }
+    hosts
+}
+
+struct SiteCompiler<'a> {
     purge_clients: &'a AddressSet,
-    /// The origins of earlier tables, by the address of the site that they were compiled from.
-    by_address: HashMap<usize, &'a Arc<Origin>, FixedState>,
-    by_name: HashMap<&'a str, &'a Arc<Origin>, FixedState>,
+    /// Two earlier results. The first takes precedence.
+    previous: [&'a CompiledSites; 2],
+    /// Their origins, by the address of the site that they were compiled from.
+    by_address: OnceCell<HashMap<usize, &'a Arc<Origin>, FixedState>>,
+    by_name: OnceCell<HashMap<&'a str, &'a Arc<Origin>, FixedState>>,
     /// Origins with different routes, most recently used first.
     templates: VecDeque<Arc<Origin>>,
 }
 
 impl<'a> SiteCompiler<'a> {
-    /// `previous` are the origins of two earlier tables. The first takes precedence.
-    pub(super) fn new(previous: [&'a [Arc<Origin>]; 2], purge_clients: &'a AddressSet) -> Self {
-        let [first, second] = previous;
-        Self {
-            purge_clients,
-            by_address: second.iter().chain(first).map(|origin| (Arc::as_ptr(&origin.site).addr(), origin)).collect(),
-            by_name: first.iter().map(|origin| (&*origin.name, origin)).collect(),
-            templates: VecDeque::new(),
-        }
+    fn new(previous: [&'a CompiledSites; 2], purge_clients: &'a AddressSet) -> Self {
+        Self { purge_clients, previous, by_address: OnceCell::new(), by_name: OnceCell::new(), templates: VecDeque::new() }
     }
 
-    pub(super) fn compile(&mut self, site: &Arc<SiteSpec>, errors: &mut Vec<TableError>) -> Arc<Origin> {
-        let identical = self.by_address.get(&Arc::as_ptr(site).addr()).map(|origin| Arc::clone(origin));
-        let reused = identical.or_else(|| self.by_name.get(site.origin.name.as_str())?.reuse(site));
+    fn compile(&mut self, index: usize, site: &Arc<SiteSpec>, errors: &mut Vec<TableError>) -> Arc<Origin> {
+        let reused = self.identical(index, site).cloned().or_else(|| self.namesake(index, &site.origin.name)?.reuse(site));
         reused.unwrap_or_else(|| self.compile_new(site, errors))
+    }
+
+    fn identical(&self, index: usize, site: &Arc<SiteSpec>) -> Option<&'a Arc<Origin>> {
+        let [first, second] = self.previous;
+        if first.sources.get(index).is_some_and(|source| Arc::ptr_eq(&source.spec, site)) {
+            return first.origins.get(index);
+        }
+        let by_address = |sites: &'a CompiledSites| sites.sources.iter().map(|source| Arc::as_ptr(&source.spec).addr()).zip(&sites.origins);
+        self.by_address.get_or_init(|| by_address(second).chain(by_address(first)).collect()).get(&Arc::as_ptr(site).addr()).copied()
+    }
+
+    fn namesake(&self, index: usize, name: &str) -> Option<&'a Arc<Origin>> {
+        let origins = &self.previous[0].origins;
+        let by_name = || self.by_name.get_or_init(|| origins.iter().map(|origin| (&*origin.name, origin)).collect());
+        origins.get(index).filter(|origin| &*origin.name == name).or_else(|| by_name().get(name).copied())
     }
 
     fn compile_new(&mut self, site: &Arc<SiteSpec>, errors: &mut Vec<TableError>) -> Arc<Origin> {

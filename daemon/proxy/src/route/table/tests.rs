@@ -43,3 +43,31 @@ fn a_site_that_was_validated_is_not_compiled_again_when_it_is_activated() {
     assert!(Arc::ptr_eq(&active.origins()[0], &activated.origins()[0]));
     assert!(Arc::ptr_eq(&checked.origins()[1], &activated.origins()[1]) && activated.origins()[1].spec.transfer.tries == 3);
 }
+
+#[test]
+fn a_site_that_moves_is_shared_and_shows_its_new_lines_once_it_is_active() {
+    let text = "[[origin]]\nhosts = 's.test'\nupstreams = 'http://app'\n[[origin.rule]]\ncache = 'off'\n[[origin.rule]]\nrespond = 403\n";
+    let first = ClusterSpec::parse(text, "cluster.toml").expect("a valid file");
+    let active = Table::default().compile_shared(first.shared_sites(), TableSettings::default()).expect("valid sites");
+    let moved = first.parse_next(&format!("\n\n{text}"), "cluster.toml").expect("a valid file");
+    let next = active.compile_shared(moved.shared_sites(), TableSettings::default()).expect("valid sites");
+    assert!(Arc::ptr_eq(&active.origins()[0], &next.origins()[0]));
+    let [warning] = next.warnings() else { panic!("{:?}", next.warnings()) };
+    assert!(warning.line == Some(8) && warning.reason.contains("the rule on line 6"), "{warning:?}");
+    assert_eq!(active.origins()[0].rule_line(0), Some(4), "a dry run changes nothing");
+    next.publish_line_numbers();
+    assert_eq!(next.origins()[0].rule_line(0), Some(6));
+}
+
+#[test]
+fn the_host_index_is_shared_unless_a_host_changes_or_moves() {
+    let (active, text) =
+        (sites(&["", ""]), |hosts: [&str; 2]| hosts.map(|host| format!("[[origin]]\nhosts = '{host}'\nupstreams = 'http://b'\n")));
+    let table = Table::compile_sites(active.sites(), TableSettings::default()).expect("valid sites");
+    for (hosts, is_shared) in [(["s0.test", "s1.test"], true), (["s1.test", "s0.test"], false), (["s0.test", "new.test"], false)] {
+        let next = active.parse_next(&text(hosts).concat(), "cluster.toml").expect("a valid file");
+        let next = table.compile_shared(next.shared_sites(), TableSettings::default()).expect("valid sites");
+        assert_eq!(Arc::ptr_eq(&table.sites.hosts, &next.sites.hosts), is_shared, "{hosts:?}");
+        assert!(hosts.iter().all(|host| next.origin_of(host).is_some_and(|origin| *origin.name == **host)), "{hosts:?}");
+    }
+}
