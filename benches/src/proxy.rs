@@ -11,14 +11,15 @@
 //! rounds, and the difference is the latency that a proxy adds.
 //!
 //! Further cases cover what throughput does not show: a thundering herd on one new URL, many small objects in little memory, and large
-//! files streaming past a hot set. The modules `sites` and `slow_clients` describe the last two cases: CPU with realistic settings, and
-//! memory under slow downloads.
+//! files streaming past a hot set. The modules `sites`, `slow_clients`, `access` and `handshakes` describe the other cases.
 //!
 //! Each ratio is the median of the per-round ratios, because machine speed varies over time. The load generator, origin and proxy share the
 //! CPUs.
 
+mod access;
 mod cases;
 mod crowd;
+mod handshakes;
 mod origin;
 mod passing;
 mod proxies;
@@ -109,6 +110,8 @@ pub fn run(setup: &Setup, args: &ProxyArgs) -> Result<(), Failure> {
             ProxyCase::Small => vec![small::measure(setup, scratch.path(), args.small)?],
             ProxyCase::Sites => sites::measure(setup, args).into(),
             ProxyCase::SlowClients => vec![slow_clients::measure(setup, args)?],
+            ProxyCase::Access => vec![access::measure(setup, scratch.path(), args)?],
+            ProxyCase::Handshakes => vec![handshakes::measure(setup, scratch.path(), args)?],
             _ => vec![passing::measure(setup, scratch.path(), args.passing_gib)?],
         };
         tables.iter().for_each(|table| println!("{table}"));

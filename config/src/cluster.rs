@@ -2,6 +2,7 @@
 
 mod file_level;
 mod sections;
+mod services;
 mod site_source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,8 @@ use crate::units::{ByteSize, Span};
 use crate::value::{Row, Value};
 use crate::written_origin::site_of;
 use sections::{SectionedFile, inline_files};
+pub use services::JwtToken;
+use services::ServiceSettings;
 use site_source::{SiteSource, WrittenOrigins, take_origins};
 
 /// A namespace's consistency mode. It cannot change while the namespace exists.
@@ -193,6 +196,7 @@ pub struct ClusterSpec {
     /// How each of them was written.
     pub(crate) written_origins: WrittenOrigins,
     copies: SiteCopies,
+    services: ServiceSettings,
 }
 
 /// The results of [`ClusterSpec::sites`] and [`ClusterSpec::origins`], built on first use. They follow from the shared sites, so equality
@@ -242,6 +246,7 @@ impl Default for ClusterSpec {
             sites: Vec::new(),
             written_origins: WrittenOrigins::default(),
             copies: SiteCopies::default(),
+            services: ServiceSettings::default(),
         }
     }
 }
@@ -401,7 +406,7 @@ fn stored(hidden: String, path: &Path) -> Result<String, Problems> {
 }
 
 fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems> {
-    let origins = take_origins(&mut source);
+    let (origins, services) = (take_origins(&mut source), ServiceSettings::take(&mut source));
     let mut merged = merge(&CLUSTER, vec![source]);
     merged.complete(&CLUSTER, Some(path));
     let written = merged.deserialize::<RawCluster>();
@@ -411,6 +416,7 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     };
     let mut problems = merged.problems;
     problems.extend(origin_problems(path, &origins));
+    problems.extend(services.problems(path));
     let namespaces = written.as_ref().map_or(&[][..], |written| &written.namespace);
     for (i, (written, row)) in namespaces.iter().zip(rows).enumerate() {
         let blame = |field: &str, rule: String| Problem {
@@ -431,7 +437,7 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     Problems::none_of(problems)?;
     let spec = written.map(build_spec).ok_or_else(|| Problems::one(deserialization_failed()))?;
     let sites = origins.iter().map(|row| Arc::new(site_of(&with_preset(row))).into()).collect();
-    Ok(spec.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
+    Ok(ClusterSpec { services, ..spec }.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
 }
 
 fn built_in(name: &Namespace) -> Option<(Mode, Retention)> {

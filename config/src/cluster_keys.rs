@@ -1,5 +1,7 @@
 //! The schema of the cluster file.
 
+use crate::access_keys::JWT_TOKEN;
+use crate::acme_keys::ACME;
 use crate::kind::Kind;
 use crate::origin_keys::ORIGIN;
 use crate::schema::{KeySpec, Schema, Section};
@@ -36,6 +38,10 @@ const KEYS: &[KeySpec] = &[
          name from this list and declare it again.",
     )
     .example("old-orders"),
+    KeySpec::new("acme", Kind::Table { fields: &ACME, short: None }, "The CA for origins with acme = true. Defaults to Let's Encrypt.")
+        .example("{ email = \"ops@shop.example\" }"),
+    KeySpec::new("audit", Kind::Table { fields: AUDIT, short: None }, "The audit log of administrative changes and purges.")
+        .example("{ retention = \"365d\" }"),
     KeySpec::new("namespace", Kind::Tables(NAMESPACE), "Namespaces in addition to the three built-in ones.").default(""),
     KeySpec::new(
         "token",
@@ -45,6 +51,11 @@ const KEYS: &[KeySpec] = &[
     )
     .default(""),
     KeySpec::new(
+        "jwt_token",
+        Kind::Tables(&JWT_TOKEN),
+        "JWTs that every daemon accepts as bearer tokens. The first table that fits applies.",
+    ),
+    KeySpec::new(
         "origin",
         Kind::Tables(&ORIGIN),
         "Sites behind the caching proxy, served by every daemon that has proxy.listen. Only hosts and upstreams are required. A change is \
@@ -52,6 +63,13 @@ const KEYS: &[KeySpec] = &[
     )
     .default(""),
 ];
+
+static AUDIT: &[KeySpec] = &[KeySpec::new(
+    "retention",
+    Kind::Span { min: Span::secs(1), max: Span::secs(3653 * 86_400) },
+    "How long an event is kept. A change applies to later events.",
+)
+.default("90d")];
 
 static NAMESPACE: &[KeySpec] = &[
     KeySpec::new("name", Kind::Text(Shape::Namespace), "The namespace's name, as in /v1/kv/{name}. It must be unique in the file.")

@@ -53,6 +53,7 @@ fn entry(out: &mut String, key: &KeySpec) {
     comment(out, key.doc);
     let reload = if key.reload == Reload::Live { " Can be changed without a restart." } else { "" };
     comment(out, &format!("Must be {}.{reload}", key.kind.allowed()));
+    comment_fields(out, key.kind.fields(), "");
     let off = if key.default.is_some() || key.required { "" } else { "#" };
     let name = key.path.rsplit('.').next().unwrap_or(key.path);
     let _ = writeln!(out, "{off}{name} = {}", default_or_example(key));

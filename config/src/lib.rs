@@ -37,6 +37,10 @@
 //! # Ok::<(), isochrone_config::Problems>(())
 //! ```
 
+mod access;
+mod access_keys;
+mod acme;
+mod acme_keys;
 mod changes;
 mod cluster;
 mod cluster_keys;
@@ -77,8 +81,11 @@ mod value;
 mod web;
 mod written_origin;
 
+pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, CorsSpec, ForwardSpec, JwtIssuerSpec, JwtSpec};
+pub use acme::{AcmeSpec, CaSpec, ChallengeKind, DnsSpec, SiteAcmeSpec};
+pub use acme_keys::CertificateSettings;
 pub use changes::{Change, diff};
-pub use cluster::{ClusterSpec, Mode, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
+pub use cluster::{ClusterSpec, JwtToken, Mode, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use cluster_keys::CLUSTER;
 #[allow(deprecated)]
 pub use deprecated::Keeping;

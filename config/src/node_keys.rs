@@ -96,6 +96,7 @@ directory.
         Section { name: "transactions", doc: "Transactions over keys of strong namespaces (rules T).", keys: TRANSACTIONS },
         Section { name: "sagas", doc: "Sagas: sequences of steps that are undone in reverse order if one fails (rule T5).", keys: SAGAS },
         crate::lifecycle_keys::LIFECYCLE,
+        crate::acme_keys::CERTIFICATES,
         Section {
             name: "council",
             doc: "The council: the Raft group that orders changes to membership, placement and the cluster file. Reads and writes do not \

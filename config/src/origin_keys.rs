@@ -1,5 +1,7 @@
 //! The keys of an origin in the cluster file.
 
+use crate::access_keys::CLIENT_CERTIFICATES;
+use crate::acme_keys::ACME_OF_SITE;
 use crate::kind::Kind;
 use crate::node_keys::{HOUR, count, span};
 use crate::presets::PRESET_NAMES;
@@ -139,6 +141,18 @@ const OWN: &[KeySpec] = &[
     )
     .required()
     .example("[\"https://app-1.internal:8443\", { url = \"https://spare.internal:8443\", backup = true }]"),
+    KeySpec::new(
+        "acme",
+        Kind::Table { fields: ACME_OF_SITE, short: Some("on") },
+        "Automatic HTTPS. The cluster orders and renews a certificate for each host, from the CA in [acme].",
+    )
+    .example("true"),
+    KeySpec::new(
+        "client_certificates",
+        Kind::Table { fields: CLIENT_CERTIFICATES, short: Some("ca") },
+        "Requires a TLS client certificate for all requests. The site is then not served over HTTP/3.",
+    )
+    .example("\"/etc/isochrone/clients-ca.pem\""),
     KeySpec::new(
         "profile",
         Kind::Choice(&["safe", "rfc9111"]),

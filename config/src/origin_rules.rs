@@ -3,21 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use crate::access::{access_rules, cors_rules, jwt_rules, signed_url_rules, url_rule};
+use crate::acme::{on_demand_rules, site_acme_rules};
 use crate::problem::{Fault, Origin, Problem};
 use crate::value::{Field, Row, Value};
 use crate::written_origin::origin_of;
 
 /// A table and its dotted path.
 #[derive(Clone)]
-struct TablePath<'a> {
-    path: String,
-    row: &'a Row,
+pub(crate) struct TablePath<'a> {
+    pub(crate) path: String,
+    pub(crate) row: &'a Row,
 }
 
 impl<'a> TablePath<'a> {
     /// The table in that field, if there is one.
-    fn below(&self, name: &str) -> Option<Self> {
+    pub(crate) fn below(&self, name: &str) -> Option<Self> {
         Some(Self { path: format!("{}.{name}", self.path), row: self.row.table(name)? })
+    }
+
+    /// The problems that `rules` find in this table.
+    pub(crate) fn check(&self, file: &Path, rules: fn(&Row) -> Vec<BrokenRule>) -> Vec<Problem> {
+        rules(self.row).into_iter().map(|broken| problem(file, self, broken)).collect()
     }
 
     fn field(&self, name: &str) -> Option<&'a Field> {
@@ -26,7 +33,7 @@ impl<'a> TablePath<'a> {
 }
 
 /// A rule violation: the field to report, and the message.
-type BrokenRule = (&'static str, String);
+pub(crate) type BrokenRule = (&'static str, String);
 
 /// Returns every rule violation in these origins.
 pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
@@ -35,16 +42,23 @@ pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
     for (i, row) in rows.iter().enumerate() {
         let origin = TablePath { path: format!("origin[{i}]"), row };
         let mut check = |place: Option<TablePath<'_>>, rules: fn(&Row) -> Vec<BrokenRule>| {
-            let found = place.iter().flat_map(|place| rules(place.row).into_iter().map(|broken| problem(file, place, broken)));
-            problems.extend(found.collect::<Vec<_>>());
+            problems.extend(place.iter().flat_map(|place| place.check(file, rules)));
         };
         check(Some(origin.clone()), upstream_rules);
         check(origin.below("tls"), tls_rules);
+        check(Some(origin.clone()), site_acme_rules);
+        check(origin.below("acme"), on_demand_rules);
         let rules = row.tables("rule").enumerate().map(|(j, row)| TablePath { path: format!("origin[{i}].rule[{j}]"), row });
         for route in std::iter::once(origin.clone()).chain(rules) {
             check(route.below("key").and_then(|key| key.below("query")), query_rules);
             check(route.below("request"), field_rules);
             check(route.below("response"), field_rules);
+            check(route.below("cors"), cors_rules);
+            let method = |name| route.below("access")?.below(name);
+            check(route.below("access"), access_rules);
+            check(method("jwt"), jwt_rules);
+            check(method("signed_url"), signed_url_rules);
+            check(method("forward"), |forward| url_rule(forward, "url").into_iter().collect());
         }
     }
     problems

@@ -1,8 +1,9 @@
 //! The settings for request handling. An origin sets them for all of its requests, and a rule overrides them for some.
 
+use crate::access_keys::ACCESS_OF_ROUTE;
 use crate::kind::Kind;
 use crate::node_keys::{bytes, count, span};
-use crate::schema::KeySpec;
+use crate::schema::{KeySpec, joined};
 use crate::shape::Shape;
 use crate::units::{ByteSize, Span};
 
@@ -275,7 +276,9 @@ const fn table(fields: &'static [KeySpec]) -> Kind {
     Kind::Table { fields, short: None }
 }
 
-pub(crate) const ROUTE: &[KeySpec] = &[
+pub(crate) const ROUTE: &[KeySpec] = &joined::<{ HANDLING.len() + ACCESS_OF_ROUTE.len() }>(HANDLING, ACCESS_OF_ROUTE);
+
+const HANDLING: &[KeySpec] = &[
     KeySpec::new(
         "cache",
         Kind::Table { fields: CACHE, short: Some("mode") },

@@ -153,8 +153,10 @@ fn address_in_use(settings: &NodeSettings, key: &str) -> Option<String> {
 }
 
 fn redundant_plain_listener(settings: &NodeSettings) -> Option<String> {
-    (settings.proxy.plain_listen.is_some() && !settings.proxy.tls.is_on()).then(|| {
-        "without a certificate in [proxy.tls], proxy.listen already serves plain HTTP: remove this setting, or add a certificate".to_owned()
+    (settings.proxy.plain_listen.is_some() && !settings.has_proxy_tls()).then(|| {
+        "without a certificate in [proxy.tls], proxy.listen already serves plain HTTP: remove this setting, add a certificate, \
+         or set certificates.acme = true"
+            .to_owned()
     })
 }
 

@@ -22,6 +22,8 @@ pub struct NodeSettings {
     pub http: Http,
     /// The caching proxy.
     pub proxy: Proxy,
+    /// Certificates from an ACME CA.
+    pub certificates: crate::CertificateSettings,
     /// The admin listener.
     pub admin: Admin,
     /// Status reports between daemons.
@@ -58,6 +60,14 @@ pub struct NodeSettings {
     pub traces: crate::TraceSettings,
     /// Network emulation for development.
     pub emulation: Emulation,
+}
+
+impl NodeSettings {
+    /// Whether `proxy.listen` serves HTTPS.
+    #[must_use]
+    pub fn has_proxy_tls(&self) -> bool {
+        self.proxy.tls.is_on() || self.certificates.acme
+    }
 }
 
 /// `[node]`.

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::access::{AccessSpec, ClientCertificateSpec, CorsSpec};
+use crate::acme::SiteAcmeSpec;
 use crate::origin::OriginSpec;
 
 /// One `[[origin]]` of the cluster file, with its preset expanded.
@@ -19,6 +21,10 @@ pub struct SiteSpec {
     pub route: RouteExtensions,
     /// The further settings of each of `origin.rules`, in the same order. Missing entries set nothing.
     pub rules: Vec<RouteExtensions>,
+    /// `acme`, if it is on.
+    pub acme: Option<SiteAcmeSpec>,
+    /// `client_certificates`.
+    pub client_certificates: Option<ClientCertificateSpec>,
 }
 
 impl SiteSpec {
@@ -101,6 +107,12 @@ pub struct RouteExtensions {
     pub esi: Option<EsiMode>,
     /// `esi.timeout`: how long one include may take.
     pub esi_timeout: Option<Duration>,
+    /// `access`.
+    pub access: Option<Arc<AccessSpec>>,
+    /// `cors`.
+    pub cors: Option<Arc<CorsSpec>>,
+    /// The headers that `security_headers` stands for, with their names in lower case.
+    pub security_headers: Option<Arc<BTreeMap<String, String>>>,
 }
 
 impl RouteExtensions {
@@ -120,6 +132,9 @@ impl RouteExtensions {
             stale_despite_s_maxage: rule.stale_despite_s_maxage.or(base.stale_despite_s_maxage),
             esi: rule.esi.or(base.esi),
             esi_timeout: rule.esi_timeout.or(base.esi_timeout),
+            access: rule.access.or(base.access),
+            cors: rule.cors.or(base.cors),
+            security_headers: rule.security_headers.or(base.security_headers),
         }
     }
 }

@@ -200,22 +200,32 @@ impl TryFrom<RawToken> for Token {
     type Error = String;
 
     fn try_from(RawToken { name, sha256, rights: written }: RawToken) -> Result<Self, String> {
-        let mut rights = Vec::new();
-        for RawGrant { namespace, allow } in written {
-            if allow.contains(&RawRight::Monitor) {
-                if namespace != Scope::All {
-                    return Err(format!("token `{name}` has the right \"monitor\" on `{namespace}`: grant it on the namespace \"*\""));
-                }
-                let reserved = Namespace::new(MONITOR).map_err(|error| error.to_string())?;
-                rights.push(Grant { namespace: Scope::One(reserved), allow: BTreeSet::from([Right::Read]) });
-            }
-            // A file that names the reserved namespace gains nothing by it.
-            if !namespace.is_monitor() {
-                rights.push(Grant { namespace, allow: allow.into_iter().filter_map(RawRight::on_keys).collect() });
-            }
-        }
-        Ok(Self { name, sha256, rights })
+        Ok(Self { rights: grants(&name, written)?, name, sha256 })
     }
+}
+
+/// The grants in the field `rights` of a table.
+pub(crate) fn grants_of(row: &crate::value::Row) -> Result<Vec<Grant>, String> {
+    let written = row.fields.get("rights").map(|field| field.value.to_config().try_deserialize()).transpose();
+    grants(row.text("name").unwrap_or_default(), written.map_err(|error| error.to_string())?.unwrap_or_default())
+}
+
+fn grants(name: &str, written: Vec<RawGrant>) -> Result<Vec<Grant>, String> {
+    let mut rights = Vec::new();
+    for RawGrant { namespace, allow } in written {
+        if allow.contains(&RawRight::Monitor) {
+            if namespace != Scope::All {
+                return Err(format!("token `{name}` has the right \"monitor\" on `{namespace}`: grant it on the namespace \"*\""));
+            }
+            let reserved = Namespace::new(MONITOR).map_err(|error| error.to_string())?;
+            rights.push(Grant { namespace: Scope::One(reserved), allow: BTreeSet::from([Right::Read]) });
+        }
+        // A file that names the reserved namespace gains nothing by it.
+        if !namespace.is_monitor() {
+            rights.push(Grant { namespace, allow: allow.into_iter().filter_map(RawRight::on_keys).collect() });
+        }
+    }
+    Ok(rights)
 }
 
 #[cfg(test)]

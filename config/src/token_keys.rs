@@ -6,7 +6,7 @@ use crate::shape::Shape;
 
 static RIGHT: Kind = Kind::Choice(&["read", "write", "admin", "monitor"]);
 
-static GRANT: &[KeySpec] = &[
+pub(crate) static GRANT: &[KeySpec] = &[
     KeySpec::new(
         "namespace",
         Kind::Text(Shape::Scope),

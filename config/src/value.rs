@@ -38,6 +38,18 @@ impl Eq for Value {}
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
+impl Secret {
+    pub(crate) const fn new(text: String) -> Self {
+        Self(text)
+    }
+
+    /// The text itself.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(HIDDEN)
@@ -128,6 +140,14 @@ impl Row {
 impl Row {
     fn value(&self, name: &str) -> Option<&Value> {
         self.fields.get(name).map(|field| &field.value)
+    }
+
+    pub(crate) fn string(&self, name: &str) -> Option<String> {
+        self.text(name).map(str::to_owned)
+    }
+
+    pub(crate) fn secret(&self, name: &str) -> Option<Secret> {
+        self.string(name).map(Secret)
     }
 
     pub(crate) fn boolean(&self, name: &str) -> Option<bool> {

@@ -1,7 +1,10 @@
 //! Converts an `[[origin]]` table into typed settings. Each value has already been validated against the schema.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use crate::access::{AccessSpec, ClientCertificateSpec, CorsSpec, security_headers_of};
+use crate::acme::SiteAcmeSpec;
 use crate::origin::{
     BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, OriginSpec, PurgeSpec, QueryKeySpec, RateLimitSpec, RouteSpec,
     RuleMatch, RuleSpec, SetCookieSpec, TransferSpec, UpstreamSpec,
@@ -12,7 +15,13 @@ use crate::value::{Row, Value};
 
 /// Builds a site's complete settings.
 pub(crate) fn site_of(row: &Row) -> SiteSpec {
-    SiteSpec { origin: origin_of(row), route: extensions_of(row), rules: row.tables("rule").map(extensions_of).collect() }
+    SiteSpec {
+        origin: origin_of(row),
+        route: extensions_of(row),
+        rules: row.tables("rule").map(extensions_of).collect(),
+        acme: row.table("acme").and_then(SiteAcmeSpec::of),
+        client_certificates: row.table("client_certificates").map(ClientCertificateSpec::of),
+    }
 }
 
 fn extensions_of(row: &Row) -> RouteExtensions {
@@ -35,6 +44,9 @@ fn extensions_of(row: &Row) -> RouteExtensions {
             _ => EsiMode::Off,
         }),
         esi_timeout: esi.time("timeout"),
+        access: row.table("access").map(AccessSpec::of).map(Arc::new),
+        cors: row.table("cors").map(CorsSpec::of).map(Arc::new),
+        security_headers: row.table("security_headers").map(security_headers_of).map(Arc::new),
     }
 }
 

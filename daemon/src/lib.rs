@@ -3,10 +3,13 @@
 //! ```text
 //!   cli ──serve──> process (signals, files, listeners) ──> node
 //!                  sites ──> proxy (the caching reverse proxy)
+//!                  certificates ──> acme;  audit
 //!       ──dev────> one `serve` process per region
 //!       ──get, put, import, status ...──> HTTP to a daemon
 //! ```
 
+mod audit;
+mod certificates;
 pub mod cli;
 mod process;
 mod sites;

@@ -161,3 +161,24 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="IsochroneProxyIsolated", alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_acme_certificate_failing{instance="healthy", on_demand="true"}', values: 1+0x40}
+      - {series: 'isochrone_acme_certificate_failing{instance="failing", on_demand="false"}', values: 1+0x40}
+      - {series: 'isochrone_acme_certificate_renewal_timestamp_seconds{instance="healthy", on_demand="false"}', values: 0+0x40}
+      - {series: 'isochrone_acme_certificate_expiry_timestamp_seconds{instance="healthy", on_demand="false"}', values: 3000+0x40}
+      - {series: 'isochrone_acme_certificate_renewal_timestamp_seconds{instance="failing", on_demand="false"}', values: 0+0x40}
+      - {series: 'isochrone_acme_certificate_expiry_timestamp_seconds{instance="failing", on_demand="false"}', values: 1900+0x40}
+      - {series: 'isochrone_audit_events_dropped_total{instance="healthy"}', values: 0+0x40}
+      - {series: 'isochrone_audit_events_dropped_total{instance="failing"}', values: 0+1x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneAcmeOrderFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+      - expr: count by (instance) (ALERTS{alertname="IsochroneAcmeCertificateExpiring", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+      - expr: count by (instance) (ALERTS{alertname="IsochroneAuditEventsDropped", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]

@@ -133,6 +133,32 @@ groups:
           summary: An HTTPS certificate expires within 14 days.
           description: Replace its files. The daemon reloads them without a restart.
 
+      - alert: IsochroneAcmeOrderFailing
+        expr: isochrone_acme_certificate_failing{on_demand="false"} == 1
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate for {{ $labels.name }} cannot be ordered or renewed.
+          description: Run isochrone acme status, which prints the reason.
+
+      - alert: IsochroneAcmeCertificateExpiring
+        # Three quarters of the time for its renewal have passed, whatever its lifetime.
+        expr: |
+          isochrone_acme_certificate_expiry_timestamp_seconds{on_demand="false"} - time()
+            < (isochrone_acme_certificate_expiry_timestamp_seconds - isochrone_acme_certificate_renewal_timestamp_seconds) / 4
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate for {{ $labels.name }} is about to expire.
+          description: Run isochrone acme status, which prints why it was not renewed.
+
+      - alert: IsochroneAuditEventsDropped
+        expr: increase(isochrone_audit_events_dropped_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The audit log has lost events.
+          description: The daemon has been without a quorum for too long. Run isochrone doctor.
+
       - alert: IsochroneProxyIsolated
         expr: isochrone_proxy_isolated == 1
         for: 1m

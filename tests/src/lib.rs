@@ -28,6 +28,7 @@ pub mod run;
 pub mod scenario;
 pub mod shape;
 pub mod shared;
+pub mod tls_client;
 pub mod trace;
 pub mod upgrade;
 pub mod violation;

@@ -54,7 +54,8 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 /// A CA that issues the certificates of a test cluster.
 pub struct Authority {
     cluster: ClusterName,
-    pub(crate) ca: CertificatePem,
+    /// Its certificate and key.
+    pub ca: CertificatePem,
 }
 
 impl Authority {
@@ -67,7 +68,8 @@ impl Authority {
     }
 
     /// Issues a node certificate that is also valid for `hosts`.
-    pub(crate) fn issue(&self, region: &str, node: NodeId, hosts: &[String]) -> CertificatePem {
+    #[must_use]
+    pub fn issue(&self, region: &str, node: NodeId, hosts: &[String]) -> CertificatePem {
         let identity = PeerIdentity { cluster: self.cluster.clone(), region: Region::new(region).expect("a region's name"), node };
         certs::issue_node(&self.ca, &identity, hosts, now(), LEAF_VALIDITY).expect("issued")
     }
@@ -136,10 +138,18 @@ pub fn links<'a>(to: impl IntoIterator<Item = (&'a str, SocketAddr, u32)>) -> St
 /// Starts one daemon per region with the given one-way delays. Returns once all hold slots and no slot is moving.
 #[must_use]
 pub fn regions(names: &[&str], one_way_ms: impl Fn(usize, usize) -> u32) -> Vec<Daemon> {
+    regions_with(names, one_way_ms, |_| String::new())
+}
+
+/// The same, with further sections for each node file.
+#[must_use]
+pub fn regions_with(names: &[&str], one_way_ms: impl Fn(usize, usize) -> u32, settings: impl Fn(usize) -> String) -> Vec<Daemon> {
     let (authority, addresses) = (Authority::new(), names.iter().map(|_| free_udp()).collect::<Vec<_>>());
     let spec = |at: usize| {
         let others = (0..names.len()).filter(|&other| other != at);
-        Spec::new(names[at], at as u128 + 1).with(&links(others.map(|other| (names[other], addresses[other], one_way_ms(at, other)))))
+        Spec::new(names[at], at as u128 + 1)
+            .with(&settings(at))
+            .with(&links(others.map(|other| (names[other], addresses[other], one_way_ms(at, other)))))
     };
     let mut daemons = vec![Daemon::start_at(&authority, &spec(0), addresses[0])];
     daemons[0].wait_ready();
@@ -181,7 +191,8 @@ pub struct Daemon {
 
 /// Returns a free loopback TCP address. A connection is left in `TIME_WAIT` on it, so that the kernel does not reassign the port for a
 /// minute.
-pub(crate) fn free_tcp() -> SocketAddr {
+#[must_use]
+pub fn free_tcp() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let client = listener.local_addr().and_then(TcpStream::connect).expect("it listens");
     drop(listener.accept());
@@ -204,7 +215,8 @@ impl Daemon {
     }
 
     /// Creates a daemon's directory without starting it.
-    pub(crate) fn prepare(authority: &Authority, spec: &Spec<'_>, peer: SocketAddr) -> Self {
+    #[must_use]
+    pub fn prepare(authority: &Authority, spec: &Spec<'_>, peer: SocketAddr) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let daemon = Self { dir, binary: None, peer, http: free_tcp(), admin: free_tcp(), process: None, disk_mib: spec.disk_mib };
         daemon.write(authority, spec);
@@ -264,14 +276,32 @@ impl Daemon {
         command
     }
 
-    fn pid(&self) -> u32 {
+    /// Its process id.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
         self.process.as_ref().expect("it runs").id()
     }
 
     /// Sends its process a signal, such as `STOP`.
-    pub fn signal(&self, signal: &str) {
-        let sent = Command::new("sh").args(["-c", &format!("kill -{signal} {}", self.pid())]).status();
-        assert!(sent.is_ok_and(|status| status.success()), "{signal} could not be sent");
+    pub fn signal(&self, name: &str) {
+        signal(self.pid(), name);
+    }
+
+    /// A command of the binary that talks to its admin API.
+    #[must_use]
+    pub fn cli(&self, words: &[&str]) -> Command {
+        let mut command = Command::new(binary());
+        command.args(words).args(["--admin-url", &format!("http://{}", self.admin)]).stdin(Stdio::null());
+        command
+    }
+
+    /// Applies a cluster file.
+    ///
+    /// # Panics
+    /// If it is refused.
+    pub fn apply(&self, file: &str) {
+        let (status, body) = self.admin("POST", "/v1/admin/apply", file.as_bytes()).expect("a response");
+        assert_eq!(status, 200, "{}", String::from_utf8_lossy(&body));
     }
 
     /// Fills the daemon's private disk, or frees the space again.
@@ -381,8 +411,15 @@ impl Drop for Daemon {
     }
 }
 
+/// Sends a signal to a process.
+pub fn signal(pid: u32, name: &str) {
+    let sent = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status();
+    assert!(sent.is_ok_and(|status| status.success()), "{name} could not be sent");
+}
+
 /// Sends one HTTP/1.1 request on a new connection. `None` if there is no response.
-fn request(to: SocketAddr, method: &str, path: &str, body: &[u8]) -> Option<(u16, Vec<u8>)> {
+#[must_use]
+pub fn request(to: SocketAddr, method: &str, path: &str, body: &[u8]) -> Option<(u16, Vec<u8>)> {
     match ask(to, method, path, &[], body, Duration::from_secs(10)) {
         Attempt::Answered(response) => Some((response.status.as_u16(), response.body.to_vec())),
         Attempt::NotListening | Attempt::Lost => None,

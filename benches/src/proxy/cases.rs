@@ -53,6 +53,10 @@ pub enum ProxyCase {
     Sites,
     /// Resident memory with many slow downloads, over HTTP/1.1, HTTP/2 and HTTP/3.
     SlowClients,
+    /// CPU per hit with a JWT or a signed URL.
+    Access,
+    /// TLS handshakes per CPU-second, and the start with 10,000 certificates.
+    Handshakes,
 }
 
 /// The cases that measure the latency that a proxy adds.
@@ -91,12 +95,14 @@ impl ProxyCase {
             Self::Passing => "large files pass",
             Self::Sites => "sites",
             Self::SlowClients => "slow clients",
+            Self::Access => "access",
+            Self::Handshakes => "handshakes",
         }
     }
 
     /// Whether this is a throughput case, which measures all proxies in alternating rounds.
     pub(super) const fn is_rate(self) -> bool {
-        !matches!(self, Self::Crowd | Self::Small | Self::Passing | Self::Sites | Self::SlowClients)
+        !matches!(self, Self::Crowd | Self::Small | Self::Passing | Self::Sites | Self::SlowClients | Self::Access | Self::Handshakes)
     }
 
     const fn path(self) -> &'static str {

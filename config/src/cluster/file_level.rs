@@ -7,7 +7,8 @@
 //! |---|---|
 //! | 0 | 0.3.0 and earlier |
 //! | 1 | builds that confirm the activation of a file, but report no level |
-//! | 2 | 0.4.0 |
+//! | 2 | builds of 0.4.0 without ACME and access control |
+//! | 3 | 0.4.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
 //! `value_requirement`.
@@ -24,7 +25,7 @@ use crate::strict::join;
 use crate::token::Token;
 use crate::value::Row;
 
-const FILE_LEVEL: u32 = 2;
+const FILE_LEVEL: u32 = 3;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
@@ -44,9 +45,17 @@ const SETTINGS: NamesByLevel = [
     "cache.authorization cache.slices",
     "cache.browsers cache.statuses cache.store_if cache.store_unless cache.echoed_headers stale.despite_s_maxage key.other_cookies \
      key.drop_cookies key.variant_query esi esi.mode esi.timeout",
+    "acme acme.on acme.redirect acme.ask acme.allow client_certificates client_certificates.ca client_certificates.subject_header access \
+     access.mode access.pass_credentials access.jwt access.jwt.jwks_url access.jwt.ca access.jwt.issuer access.jwt.audience \
+     access.jwt.require access.jwt.cookie access.jwt.headers access.jwt.key_claims access.signed_url access.signed_url.key \
+     access.signed_url.previous_key access.basic access.basic.users access.basic.realm access.basic.user_header access.forward \
+     access.forward.url access.forward.ca access.forward.request_headers access.forward.response_headers access.forward.send_url \
+     access.forward.ttl access.forward.timeout cors cors.origins cors.methods cors.headers cors.expose cors.credentials cors.max_age \
+     security_headers security_headers.on security_headers.hsts security_headers.hsts_subdomains security_headers.frame_options \
+     security_headers.referrer_policy security_headers.content_security_policy",
 ];
 
-const PRESETS: NamesByLevel = ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel"];
+const PRESETS: NamesByLevel = ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", ""];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;
@@ -75,6 +84,7 @@ impl ClusterSpec {
             of_sites.and_then(|(name, needed)| needs(needed.level, || format!("{} (origin {name})", needed.feature))),
             needs(if is_packed(stored_text) { 2 } else { 0 }, || "a cluster file above 1 MiB".to_owned()),
             needs((self.sites.len() > LEVEL_0_TABLES_MAX).into(), || format!("more than {LEVEL_0_TABLES_MAX} origins")),
+            self.services.0.fields.keys().next().and_then(|key| needs(3, || format!("the setting `{key}`"))),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])
         .map(|needed| (needed.level, needed.feature))

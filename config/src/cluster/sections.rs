@@ -1,6 +1,6 @@
 //! The fast path for parsing a cluster file: site by site, reusing the sites whose text has not changed.
 //!
-//! The text is split before every line that looks like `[[origin]]`, `[[namespace]]` or `[[token]]`. If such a line is inside a string or
+//! The text is split before every line that looks like `[[origin]]` or another table at the top level. If such a line is inside a string or
 //! an array, the section before it is not valid TOML. So the split is right if every section is valid on its own.
 //!
 //! The fast path reports no errors. It returns `None` for any error or unusual layout, and the caller parses the whole file.
@@ -41,9 +41,14 @@ fn split(text: &str) -> Vec<Section<'_>> {
     let (mut start, mut end) = (0, 0);
     let mut open = Section { text: "", is_origin: false, lines_before: 0 };
     for (lines_before, line) in text.split_inclusive('\n').enumerate() {
-        let header = line.trim_ascii_start().strip_prefix("[[").and_then(|rest| rest.split_once("]]")).map(|(name, _)| name.trim_ascii());
-        let is_origin = header == Some("origin");
-        if is_origin || open.is_origin && matches!(header, Some("namespace" | "token")) {
+        let header = line.trim_ascii_start().strip_prefix('[');
+        let array = header.and_then(|rest| rest.strip_prefix('[')?.split_once("]]")).map(|(name, _)| name.trim_ascii());
+        let is_origin = array == Some("origin");
+        let is_other = || {
+            matches!(array, Some("namespace" | "token" | "jwt_token"))
+                || header.is_some_and(|rest| rest.starts_with("acme") || rest.starts_with("audit"))
+        };
+        if is_origin || open.is_origin && is_other() {
             sections.push(Section { text: &text[start..end], ..open });
             (open, start) = (Section { text: "", is_origin, lines_before }, end);
         }
@@ -224,7 +229,7 @@ mod tests {
     use crate::hidden_origins::hide_origins;
 
     /// Parts of a file. `@` becomes a small number, so that names sometimes collide.
-    const USUAL: [&str; 7] = [
+    const USUAL: [&str; 8] = [
         "[[origin]]\nhosts = 's@.test'\nupstreams = 'http://app'\n",
         "[[origin]]\nname = 'n@'\nhosts = [\n  'n@.test',\n]\nupstreams = 'http://app'\npreset = 'wordpress'\n\n# a comment\n",
         "  [[ origin ]] # [[token]]\nhosts = 'r@.test'\nupstreams = 'http://app'\npreset = 'shopware'\n[[origin.rule]]\nrespond = 403\n",
@@ -232,6 +237,7 @@ mod tests {
         "[[namespace]]\nname = 'a@'\nmode = 'eventual'\nttl_max = '1h30m'\n",
         "[[namespace]]\nname = 'b@'\nmode = 'strong'\n",
         "\n# a comment\n",
+        "[audit]\nretention = '1@d'\n",
     ];
     const UNUSUAL: [&str; 15] = [
         "[[origin.rule]]\nmatch.path = '/@'\n",

@@ -109,8 +109,10 @@ fn other_value(key: &KeySpec) -> String {
         Kind::Span { max, .. } => format!("\"{max}\""),
         Kind::Code(codes) => codes[0].to_string(),
         _ if key.path == "balance" => "\"client\"".to_owned(),
+        _ if key.example.starts_with("kv:") => format!("{:?}", key.example),
         _ if key.path == "allow" || key.path == "clients" => "\"192.0.2.1\"".to_owned(),
         _ if key.path == "remove" => "\"X-Debug\"".to_owned(),
+        _ if key.example.is_empty() => "\"OTHER\"".to_owned(),
         _ if key.example.starts_with(['{', '[', '"']) => key.example.to_owned(),
         _ => format!("{:?}", key.example.split(',').next().unwrap()),
     }
@@ -153,14 +155,18 @@ fn every_key_of_an_origin_has_an_effect() {
         let with = match *name {
             "cert" => with.replace("cert =", "key = \"/k\", cert ="),
             "key" => with.replace("key = \"", "cert = \"/c\", key = \""),
+            "pass_credentials" => with.replace("pass_credentials", "forward = \"http://a\", pass_credentials"),
+            // Certificates on demand need a host with `*`.
+            "ask" | "allow" if with.contains("acme") => with.replace("hosts = \"", "hosts = \"*.").replace("hosts = [\"", "hosts = [\"*."),
             _ => with.clone(),
         };
         let spec = file(&with).unwrap();
-        // A query table needs at least one field.
-        assert!(file(without).is_ok() || with.contains("query"), "{without}");
+        // A query table and `access` need at least one field.
+        assert!(file(without).is_ok() || with.contains("query") || with.contains("access = "), "{without}");
         let has_effect = file(without).map_or(true, |plain| plain.sites() != spec.sites());
         assert!(has_effect && seen.iter().all(|other| other.sites() != spec.sites()), "{with} changes nothing of its own");
-        seen.push(spec);
+        // Several settings can be turned off, which gives the same site each time.
+        seen.extend((*name != "on").then_some(spec));
     }
     assert!(all.len() > 90, "{}", all.len());
 }

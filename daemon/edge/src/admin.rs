@@ -4,14 +4,16 @@
 //! nothing. Everything under `/v1/admin` needs the right `admin` on `*`, unless tokens are off. The right `monitor` opens a read-only part
 //! of it: see `admin/monitor.rs`.
 
+pub(crate) mod audit;
 mod backup;
+pub(crate) mod certificates;
 pub(crate) mod enrollment;
 pub(crate) mod lifecycle;
 mod monitor;
 mod purging;
 mod tail;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +29,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::api::{WallClock, check_host, check_origin, check_size, identify, json_line, whole, without_body};
-use crate::auth::Auth;
+use crate::auth::{Auth, ClientIdentity};
 use crate::body::ResponseBody;
 use crate::budget::BodyBudget;
 use crate::connection::RequestHandler;
@@ -43,6 +45,8 @@ use crate::sites::SiteOperator;
 use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::unread_body::BorrowedBody;
 use crate::upload::{self, RequestBody, WholeUpload};
+use audit::{AuditLog, PendingAudit};
+use certificates::CertificateOperator;
 use monitor::Access;
 
 /// The size limit of a request body, and the wording of the error for exceeding it.
@@ -90,6 +94,8 @@ struct AdminInner {
     page: Response<()>,
     meter: RequestMeter,
     survey: SurveyRoutes,
+    audit: OnceLock<Arc<dyn AuditLog>>,
+    certificates: OnceLock<Arc<dyn CertificateOperator>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +131,9 @@ enum AdminTarget {
     Purge,
     Warm,
     Tail,
+    Audit,
+    Certificates,
+    Certificate,
     Compat,
     Problem,
 }
@@ -170,6 +179,9 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(AdminTarget::Purge, "admin_purge", "/v1/admin/purge", false, POST),
     AdminRoute(AdminTarget::Warm, "admin_warm", "/v1/admin/warm", false, POST),
     AdminRoute(AdminTarget::Tail, "admin_tail", "/v1/admin/tail", false, POST),
+    AdminRoute(AdminTarget::Audit, "admin_audit", "/v1/admin/audit", false, &[Method::GET]),
+    AdminRoute(AdminTarget::Certificates, "admin_certificates", "/v1/admin/certificates", false, GET),
+    AdminRoute(AdminTarget::Certificate, "admin_certificates", "/v1/admin/certificates/", true, POST),
     AdminRoute(AdminTarget::Compat, "compat", "/compat/", true, &[]),
     // For plugins whose host is configurable but whose path is not.
     AdminRoute(AdminTarget::Compat, "compat", "/client/v4/", true, &[]),
@@ -199,6 +211,7 @@ impl AdminTarget {
             Self::Ready => &["verbose"],
             Self::Health => &["allow_cut_off"],
             Self::Daemons => &["since"],
+            Self::Audit => &["since", "follow"],
             Self::Apply => &["dry_run"],
             Self::Member => &["lost"],
             Self::Placement => &["plan"],
@@ -237,6 +250,8 @@ impl Admin {
             page: page(),
             meter,
             survey: SurveyRoutes::default(),
+            audit: OnceLock::new(),
+            certificates: OnceLock::new(),
         }))
     }
 
@@ -273,33 +288,33 @@ impl Admin {
         if route.0 == AdminTarget::Compat {
             return self.compat(parts, body).await;
         }
-        let access = self.check(route.0, &parts)?;
+        let (identity, access) = self.check(route.0, &parts).await?;
         if !route.4.contains(&parts.method) {
             let allow: Vec<&str> = route.4.iter().map(Method::as_str).collect();
             return Err(ApiProblem::method_not_allowed(&allow.join(", ")));
         }
         let query = QueryParameters::parse(parts.uri.query(), route.0.query())?;
-        if route.0 == AdminTarget::Lifecycle {
-            return self.lifecycle(tail, &parts, body).await;
-        }
-        if route.0 == AdminTarget::Upgrade && parts.method.is_safe() {
-            return json(&self.0.operator.upgrade().await?);
-        }
-        if parts.method.is_safe() {
-            self.handle_read(route.0, tail, &query, access).await
-        } else {
-            self.handle_write(route.0, tail, &query, &parts, body).await
-        }
+        let mut audit = self.pending_audit(route.0, &parts.method, tail, &identity);
+        let result = match route.0 {
+            AdminTarget::Lifecycle => self.lifecycle(tail, &parts, body, &mut audit).await,
+            AdminTarget::Audit => self.audit_events(&query, &identity).await,
+            AdminTarget::Upgrade if parts.method.is_safe() => json(&self.0.operator.upgrade().await?),
+            target if parts.method.is_safe() => self.handle_read(target, tail, &query, access).await,
+            target => self.handle_write((target, tail), &query, &parts, body, &mut audit).await,
+        };
+        let response = result.unwrap_or_else(ApiProblem::into_response);
+        audit.finish(response.status()).await;
+        Ok(response)
     }
 
-    fn check(&self, target: AdminTarget, parts: &request::Parts) -> Result<Access, ApiProblem> {
+    async fn check(&self, target: AdminTarget, parts: &request::Parts) -> Result<(ClientIdentity, Access), ApiProblem> {
         if target.is_open() {
-            return Ok(Access::Redacted);
+            return Ok((ClientIdentity::Anyone, Access::Redacted));
         }
-        let identity = identify(&self.0.auth, &parts.headers)?;
+        let identity = identify(&self.0.auth, &parts.headers).await?;
         check_host(parts, &identity, &self.0.limits)?;
         check_origin(parts, &identity, &[])?;
-        Access::of(&identity, target)
+        Access::of(&identity, target).map(|access| (identity, access))
     }
 
     async fn handle_read(
@@ -342,6 +357,7 @@ impl Admin {
             AdminTarget::Upgrade => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Strong => json(&operator.strong()?.with_concerns()),
             AdminTarget::Backup => Err(ApiProblem::method_not_allowed("POST")),
+            AdminTarget::Certificates => self.certificate_report().await,
             AdminTarget::Sites => {
                 // With thousands of sites this takes long enough to fail a health check on the same thread.
                 let admin = self.clone();
@@ -354,11 +370,11 @@ impl Admin {
 
     async fn handle_write<B: RequestBody>(
         &self,
-        target: AdminTarget,
-        tail: &str,
+        (target, tail): (AdminTarget, &str),
         query: &QueryParameters,
         parts: &request::Parts,
         body: B,
+        audit: &mut PendingAudit,
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = &self.0.operator;
         match target {
@@ -368,9 +384,14 @@ impl Admin {
                 Ok(no_content())
             }
             AdminTarget::Examine => self.0.survey.examine().await,
-            AdminTarget::Apply => self.apply(query, parts, body).await,
+            AdminTarget::Apply => self.apply(query, parts, body, audit).await,
             AdminTarget::Upgrade => json(&operator.finish_upgrade().await?),
-            AdminTarget::Reload => json(&operator.reload().await?),
+            AdminTarget::Reload => {
+                let reloaded = operator.reload().await?;
+                audit.begin("reload", reloaded.changed.clone());
+                json(&reloaded)
+            }
+            AdminTarget::Certificate => self.renew_certificate(tail, audit).await,
             AdminTarget::Leave => {
                 operator.leave().await?;
                 Ok(no_content())
@@ -383,7 +404,7 @@ impl Admin {
             }
             AdminTarget::Repair => self.repair(parts, body).await,
             AdminTarget::JoinToken => self.join_token(parts, body).await,
-            AdminTarget::Enroll => self.enroll(parts, body).await,
+            AdminTarget::Enroll => self.enroll(parts, body, audit).await,
             AdminTarget::Why => {
                 let sites = self.sites()?;
                 json(&sites.why(&self.document(parts, body).await?.bytes).await?)
@@ -393,8 +414,8 @@ impl Admin {
                 json(&sites.warm(&self.document(parts, body).await?.bytes).await?)
             }
             AdminTarget::Tail => self.tail(parts, body).await,
-            AdminTarget::Backup => self.backup(parts, body).await,
-            AdminTarget::Purge => self.purge(parts, body).await,
+            AdminTarget::Backup => self.backup(parts, body, audit).await,
+            AdminTarget::Purge => self.purge(parts, body, audit.actor()).await,
             _ => Err(ApiProblem::method_not_allowed("GET, HEAD")),
         }
     }
@@ -431,12 +452,21 @@ impl Admin {
         query: &QueryParameters,
         parts: &request::Parts,
         body: B,
+        audit: &mut PendingAudit,
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let dry_run = query.boolean("dry_run")?;
         let expected_revision = headers::text(&parts.headers, &IF_MATCH)?.map(revision).transpose()?;
         let WholeUpload { bytes, held: _held } = self.document_within(&CLUSTER_FILE, parts, body).await?;
         let text = String::from_utf8(bytes.into()).map_err(|_| ApiProblem::malformed("the cluster file must be UTF-8"))?;
+        if !dry_run {
+            audit.begin("apply", None);
+        }
         let applied = self.0.operator.apply(ApplyRequest { text, dry_run, expected_revision }).await?;
+        if applied.changed && !dry_run {
+            audit.begin("apply", applied.audit_details());
+        } else {
+            audit.cancel();
+        }
         let mut response = json(&applied)?;
         response.headers_mut().insert(ETAG, revision_etag(applied.revision));
         Ok(response)

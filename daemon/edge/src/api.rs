@@ -34,7 +34,7 @@ pub use isochrone_ident::WallClock;
 use isochrone_ident::{Namespace, WallMicros};
 use tokio::time::{Instant, timeout_at};
 
-use crate::auth::{Auth, ClientIdentity, Right, UnknownClient};
+use crate::auth::{Auth, ClientIdentity, Right, TokenRejection, UnknownClient};
 use crate::body::ResponseBody;
 use crate::budget::{BodyBudget, SMALL_BYTES};
 use crate::command::{Backend, Level, Mode, NamespaceView, Refusal};
@@ -216,7 +216,7 @@ impl Api {
             return Err(no_such_route());
         };
         let tail = tail.to_owned();
-        let identity = self.identify(route, &parts.headers)?;
+        let identity = if route.is_open() { ClientIdentity::Anyone } else { identify(&self.0.auth, &parts.headers).await? };
         if folder::is_folder_request(route.id, &parts) {
             check_host(&parts, &identity, &self.0.limits)?;
             return self.folder(&identity, parts.uri.path(), &tail);
@@ -275,13 +275,6 @@ impl Api {
             None => return Err(no_such_route()),
         };
         Ok(cors::options(&self.0.limits.cors_origins, &parts.headers, &allow))
-    }
-
-    fn identify(&self, route: &ApiRoute, headers: &HeaderMap) -> Result<ClientIdentity, ApiProblem> {
-        if route.is_open() {
-            return Ok(ClientIdentity::Anyone);
-        }
-        identify(&self.0.auth, headers)
     }
 
     /// Authorizes the client, then looks up the namespace. In this order, an unauthorized client cannot learn whether it exists.
@@ -349,15 +342,23 @@ async fn within<T>(deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, t
 }
 
 /// Authenticates a request by its headers, or returns a 401 problem.
-pub(crate) fn identify(auth: &Auth, headers: &HeaderMap) -> Result<ClientIdentity, ApiProblem> {
-    auth.identify(headers).map_err(|unknown| {
-        refused("unauthenticated");
-        let mut problem = ApiProblem::unauthenticated(unknown == UnknownClient::Wrong);
-        if unknown == UnknownClient::Ambient {
+pub(crate) async fn identify(auth: &Auth, headers: &HeaderMap) -> Result<ClientIdentity, ApiProblem> {
+    let unknown = match auth.identify(headers) {
+        Ok(identity) => return Ok(identity),
+        Err(unknown) => unknown,
+    };
+    let mut problem = ApiProblem::unauthenticated(unknown == UnknownClient::Wrong);
+    match Box::pin(auth.verify(headers)).await {
+        Ok(identity) => return Ok(identity),
+        Err(TokenRejection::Unavailable) => return Err(Kind::NotReady.because("the keys of the token's issuer are unavailable")),
+        Err(TokenRejection::Invalid(why)) => problem.detail = why.into(),
+        Err(TokenRejection::Unknown) if unknown == UnknownClient::Ambient => {
             problem.detail = "`Basic` authentication is not accepted from browsers; send `Authorization: Bearer <token>`".into();
         }
-        problem
-    })
+        Err(TokenRejection::Unknown) => {}
+    }
+    refused("unauthenticated");
+    Err(problem)
 }
 
 pub(crate) fn forbidden(identity: &ClientIdentity, right: Right, place: &str) -> ApiProblem {

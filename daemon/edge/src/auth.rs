@@ -1,11 +1,13 @@
 //! Authentication and authorization. Tokens are stored as hashes, and have rights per namespace. A client sends its token as `Bearer`, or
 //! as the password of `Basic`.
 
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, ORIGIN, USER_AGENT};
 use isochrone_ident::Namespace;
@@ -90,11 +92,32 @@ impl std::fmt::Debug for Token {
     }
 }
 
+/// Why a [`TokenVerifier`] does not accept a token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TokenRejection {
+    /// It is not a token of that kind.
+    Unknown,
+    /// It is invalid for this reason, which the client gets.
+    Invalid(String),
+    /// It cannot be checked at the moment.
+    Unavailable,
+}
+
+/// Verifies tokens that are not listed, such as JWTs.
+pub trait TokenVerifier: std::fmt::Debug + Send + Sync + 'static {
+    /// Verifies the token of a new request.
+    fn verify<'a>(&'a self, token: &'a [u8]) -> BoxFuture<'a, Result<Arc<Token>, TokenRejection>>;
+
+    /// The token with this hash, if it was verified earlier and is still valid.
+    fn current(&self, sha256: &[u8; 32]) -> Option<Arc<Token>>;
+}
+
 /// The active tokens. They are replaced at run time when the cluster file changes.
 #[derive(Debug)]
 pub struct Auth {
     /// `None` if authentication is off.
     tokens: Option<ArcSwap<Vec<Arc<Token>>>>,
+    verifier: OnceLock<Arc<dyn TokenVerifier>>,
 }
 
 /// The authenticated sender of a request.
@@ -121,13 +144,18 @@ impl Auth {
     /// `auth.mode = "none"`: every request is allowed everything.
     #[must_use]
     pub const fn none() -> Self {
-        Self { tokens: None }
+        Self { tokens: None, verifier: OnceLock::new() }
     }
 
     /// `auth.mode = "tokens"`: every request under `/v1` must present one of these.
     #[must_use]
     pub fn tokens(tokens: Vec<Token>) -> Self {
-        Self { tokens: Some(ArcSwap::from_pointee(tokens.into_iter().map(Arc::new).collect())) }
+        Self { tokens: Some(ArcSwap::from_pointee(tokens.into_iter().map(Arc::new).collect())), verifier: OnceLock::new() }
+    }
+
+    /// Also accepts what `verifier` accepts. Only the first call has an effect.
+    pub fn set_verifier(&self, verifier: Arc<dyn TokenVerifier>) {
+        let _ = self.verifier.set(verifier);
     }
 
     /// Replaces the tokens immediately, also for requests on open connections. Does nothing if authentication is off.
@@ -147,13 +175,20 @@ impl Auth {
     pub(crate) fn refresh(&self, identity: &ClientIdentity) -> ClientIdentity {
         let (Some(tokens), ClientIdentity::Bearer(presented)) = (&self.tokens, identity) else { return identity.clone() };
         let current = tokens.load().iter().rfind(|token| token.sha256 == presented.sha256).cloned();
+        let current = current.or_else(|| self.verifier.get()?.current(&presented.sha256));
         ClientIdentity::Bearer(current.unwrap_or_else(|| Arc::new(Token { grants: Vec::new(), ..Token::clone(presented) })))
     }
 
-    /// Authenticates a request by its headers.
+    /// Authenticates a request whose token [`Auth::identify`] does not know.
+    pub(crate) async fn verify(&self, headers: &HeaderMap) -> Result<ClientIdentity, TokenRejection> {
+        let (verifier, token) = self.verifier.get().zip(presented_token(headers).ok()).ok_or(TokenRejection::Unknown)?;
+        verifier.verify(&token).await.map(ClientIdentity::Bearer)
+    }
+
+    /// Authenticates a request by a listed token.
     pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<ClientIdentity, UnknownClient> {
         let Some(tokens) = &self.tokens else { return Ok(ClientIdentity::Anyone) };
-        let presented = presented_hash(headers)?;
+        let presented = Sha256::digest(presented_token(headers)?).into();
         let tokens = tokens.load();
         // Compare every token in full, even after a match, so that the timing reveals nothing.
         let mut found = None;
@@ -202,17 +237,16 @@ impl ClientIdentity {
     }
 }
 
-/// The hash of the token in `Authorization` (RFC 6750 section 2.1, RFC 7617). A repeated header or an empty token counts as missing.
-fn presented_hash(headers: &HeaderMap) -> Result<[u8; 32], UnknownClient> {
+/// The token in `Authorization` (RFC 6750 section 2.1, RFC 7617). A repeated header or an empty token counts as missing.
+fn presented_token(headers: &HeaderMap) -> Result<Cow<'_, [u8]>, UnknownClient> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
     let (Some(field), None) = (fields.next(), fields.next()) else { return Err(UnknownClient::Missing) };
     let after = |scheme: &[u8]| {
         let (named, rest) = field.as_bytes().split_at_checked(scheme.len())?;
         named.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii())
     };
-    let hash = |token: &[u8]| if token.is_empty() { Err(UnknownClient::Missing) } else { Ok(Sha256::digest(token).into()) };
     if let Some(token) = after(b"bearer ") {
-        return hash(token);
+        return (!token.is_empty()).then_some(token.into()).ok_or(UnknownClient::Missing);
     }
     let pair = after(b"basic ").and_then(|coded| STANDARD.decode(coded).ok()).ok_or(UnknownClient::Missing)?;
     if is_browser(headers) {
@@ -220,7 +254,7 @@ fn presented_hash(headers: &HeaderMap) -> Result<[u8; 32], UnknownClient> {
     }
     let colon = pair.iter().position(|byte| *byte == b':').ok_or(UnknownClient::Missing)?;
     let (user, password) = (&pair[..colon], pair[colon + 1..].trim_ascii());
-    hash(if password.is_empty() { user } else { password })
+    [password, user].into_iter().find(|token| !token.is_empty()).map(|token| token.to_vec().into()).ok_or(UnknownClient::Missing)
 }
 
 /// Whether the request comes from a browser. Once a browser knows a password, for example from a gateway's challenge, it adds it to

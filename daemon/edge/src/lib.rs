@@ -133,11 +133,13 @@ mod upload;
 mod watch;
 
 pub use accept::Drained;
+pub use admin::audit::{AuditActor, AuditLog, AuditRecord};
+pub use admin::certificates::CertificateOperator;
 pub use admin::enrollment::{EnrollError, EnrollRequest, Enrollment, EnrollmentOperator, JoinTarget, NewJoinToken};
 pub use admin::lifecycle::{DepartureOrder, DepartureProgress, LifecycleOperator, RenewalOrder, RenewalReport};
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
-pub use auth::{Auth, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token};
+pub use auth::{Auth, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token, TokenRejection, TokenVerifier};
 pub use body::ResponseBody;
 pub use command::{
     Backend, FastRead, Fence, IdempotencyKey, InvalidIdempotencyKey, InvalidLevel, Level, ListCommand, ListPage, Listed, Matcher, Mode,

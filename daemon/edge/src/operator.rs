@@ -369,6 +369,11 @@ pub trait Operator: Send + Sync + 'static {
         Box::pin(async { Err(OperatorRefusal::NotBuilt("a repair".to_owned())) })
     }
 
+    /// A line for the audit log, if a step of [`Operator::backup`] restores something.
+    fn describe_backup_step(&self, _step: &[u8]) -> Option<String> {
+        None
+    }
+
     /// Executes a step of `isochrone backup` or `restore`, in the node's own encoding.
     fn backup(&self, _step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
         Box::pin(async { Err(OperatorRefusal::NotBuilt("a backup".to_owned())) })

@@ -65,6 +65,13 @@ impl QueryParameters {
         text.map_err(|_| ApiProblem::malformed(format!("the query parameter `{name}` is not UTF-8")))
     }
 
+    /// A time in seconds since 1970, or 0 if the parameter is absent.
+    pub(crate) fn seconds(&self, name: &str) -> Result<u64, ApiProblem> {
+        self.text(name)?
+            .map_or(Ok(0), str::parse)
+            .map_err(|_| ApiProblem::malformed(format!("`{name}` must be a number of seconds since 1970")))
+    }
+
     /// The parameter as a boolean. It is false if absent, `false` or `0`, and true if empty, `true` or `1`.
     pub(crate) fn boolean(&self, name: &str) -> Result<bool, ApiProblem> {
         match self.text(name)? {

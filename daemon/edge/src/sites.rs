@@ -33,6 +33,14 @@ pub trait SiteOperator: Send + Sync + 'static {
     /// As [`SiteOperator::why`].
     fn purge(&self, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal>;
 
+    /// The same for a caller that the audit log calls `actor`.
+    ///
+    /// # Errors
+    /// As [`SiteOperator::why`].
+    fn purge_as(&self, _actor: &str, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
+        self.purge(purge)
+    }
+
     /// Streams the requests of all daemons that match a filter, as JSON lines.
     ///
     /// # Errors

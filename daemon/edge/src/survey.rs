@@ -116,10 +116,7 @@ impl SurveyRoutes {
     }
 
     pub(crate) async fn reports(&self, query: &QueryParameters) -> Result<Value, ApiProblem> {
-        let since = query
-            .text("since")?
-            .map_or(Ok(0), str::parse)
-            .map_err(|_| ApiProblem::malformed("`since` must be a number of seconds since 1970"))?;
+        let since = query.seconds("since")?;
         Ok(self.survey()?.reports(since).await)
     }
 

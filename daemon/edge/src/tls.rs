@@ -2,52 +2,24 @@
 
 use std::future::Future;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use isochrone_ident::lock;
-use metrics::counter;
+use isochrone_tls::{CertificateSource, CertificateStore, ClusterTls, UnknownName};
+pub use isochrone_tls::{TlsError, Written, read_pair, written_at};
 use rustls::ServerConfig;
-use rustls::crypto::ring;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::timeout;
 
 use crate::meter::{ConnectionMeter, refused};
-
-/// Why a certificate or key cannot be used. The previous ones stay active.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// The file cannot be read, or is not PEM.
-    #[error("{path}: {reason}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        reason: String,
-    },
-    /// The certificate and key do not match, or are of an unsupported type.
-    #[error("{certificate} and {key}: {reason}")]
-    Pair {
-        /// The certificate's file.
-        certificate: PathBuf,
-        /// The key's file.
-        key: PathBuf,
-        /// The cause.
-        reason: rustls::Error,
-    },
-}
 
 /// A listener's certificate, with ALPN for HTTP/2 and HTTP/1.1. New connections use the newest; open ones keep theirs.
 #[derive(Debug)]
 pub struct Tls {
     certificate: PathBuf,
-    key: PathBuf,
+    store: Arc<CertificateStore>,
     config: ArcSwap<ServerConfig>,
-    /// The change stamps of the two files when they were last read.
-    written: Mutex<[Option<Written>; 2]>,
 }
 
 impl Tls {
@@ -56,10 +28,17 @@ impl Tls {
     /// # Errors
     /// [`TlsError`] when they cannot be used.
     pub fn load(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Result<Self, TlsError> {
-        let (certificate, key) = (certificate.into(), key.into());
-        let written = Mutex::new([&certificate, &key].map(|file| written_at(file)));
-        let config = ArcSwap::from_pointee(read(&certificate, &key)?);
-        Ok(Self { certificate, key, config, written })
+        Self::load_in_cluster(certificate.into(), key.into(), None)
+    }
+
+    /// The same with the cluster's session tickets. A client whose SNI name has a certificate from ACME gets that one.
+    ///
+    /// # Errors
+    /// [`TlsError`] when the files cannot be used.
+    pub fn load_in_cluster(certificate: PathBuf, key: PathBuf, cluster: Option<Arc<ClusterTls>>) -> Result<Self, TlsError> {
+        let files = CertificateSource::Pair { certificate: certificate.clone(), key };
+        let (store, mut errors) = CertificateStore::load(vec![files], UnknownName::FirstFile, cluster);
+        errors.pop().map_or_else(|| Ok(Self { certificate, config: ArcSwap::from_pointee(store.config()), store }), Err)
     }
 
     /// Reloads both files.
@@ -67,10 +46,7 @@ impl Tls {
     /// # Errors
     /// [`TlsError`] if they cannot be used. The previous ones stay active.
     pub fn reload(&self) -> Result<(), TlsError> {
-        let result = read(&self.certificate, &self.key);
-        counter!("isochrone_http_tls_reloads_total", "result" => if result.is_ok() { "ok" } else { "refused" }).increment(1);
-        self.config.store(Arc::new(result?));
-        Ok(())
+        self.activate(self.store.reload())
     }
 
     /// Reloads both files if either has changed since the last call. Returns whether it did.
@@ -78,9 +54,13 @@ impl Tls {
     /// # Errors
     /// As [`Tls::reload`], but only once per change.
     pub fn follow(&self) -> Result<bool, TlsError> {
-        let now = [&self.certificate, &self.key].map(|file| written_at(file));
-        let before = std::mem::replace(&mut *lock(&self.written), now);
-        if before == now { Ok(false) } else { self.reload().map(|()| true) }
+        self.store.reload_if_changed().map_or(Ok(false), |errors| self.activate(errors).map(|()| true))
+    }
+
+    fn activate(&self, mut errors: Vec<TlsError>) -> Result<(), TlsError> {
+        errors.pop().map_or(Ok(()), Err)?;
+        self.config.store(Arc::new(self.store.config()));
+        Ok(())
     }
 
     /// The current rustls configuration, without early data. A listener for another protocol can clone it and replace the ALPN list. A
@@ -112,35 +92,4 @@ pub async fn greet<T>(handshake: impl Future<Output = io::Result<T>>, within: Du
         Err(_) => refused("tls_handshake"),
     }
     None
-}
-
-/// A file's change stamp: its ctime in seconds and nanoseconds, and its inode. It is only compared for equality.
-pub type Written = (i64, i64, u64);
-
-/// A file's change stamp, or `None` if it is unavailable, for example while the file is being replaced.
-#[must_use]
-pub fn written_at(file: &Path) -> Option<Written> {
-    std::fs::metadata(file).ok().map(|about| (about.ctime(), about.ctime_nsec(), about.ino()))
-}
-
-/// Reads a non-empty certificate chain and its key, both PEM. It does not check that they match.
-///
-/// # Errors
-/// [`TlsError::File`] for the one that cannot be read.
-pub fn read_pair(certificate: &Path, key: &Path) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
-    let file = |path: &Path, reason: &dyn std::fmt::Display| TlsError::File { path: path.to_owned(), reason: reason.to_string() };
-    let text = |path: &Path| std::fs::read(path).map_err(|error| file(path, &error));
-    let chain = isochrone_pem::certificates(&text(certificate)?).map_err(|fault| file(certificate, &fault))?;
-    let secret = isochrone_pem::private_key(&text(key)?).map_err(|fault| file(key, &fault))?;
-    Ok((chain, secret))
-}
-
-fn read(certificate: &Path, key: &Path) -> Result<ServerConfig, TlsError> {
-    let (chain, secret) = read_pair(certificate, key)?;
-    let pair = |reason| TlsError::Pair { certificate: certificate.to_owned(), key: key.to_owned(), reason };
-    let builder =
-        ServerConfig::builder_with_provider(Arc::new(ring::default_provider())).with_safe_default_protocol_versions().map_err(pair)?;
-    let mut config = builder.with_no_client_auth().with_single_cert(chain, secret).map_err(pair)?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
 }

@@ -138,5 +138,5 @@ pub(crate) fn assemble(
     let operator = part!(AdminService uses local, watermarks, operations, strong_path, activation, eraser, store; owns
         survey: SurveyState::default(), validating: Arc::default());
     part!(NodeComponents uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, slot_fetcher, strong_path,
-        saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, store)
+        saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, store; owns certificate_handler: std::sync::OnceLock::new())
 }

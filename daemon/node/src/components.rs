@@ -1,6 +1,6 @@
 //! A running node and the container of its parts.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use isochrone_store::Store;
 use tokio::time::Instant;
@@ -18,6 +18,7 @@ use crate::eventual::write::WritePath;
 use crate::membership::ClusterMembership;
 use crate::membership::hooks::Hooks;
 use crate::operator::AdminService;
+use crate::operator::survey::SurveyHandler;
 use crate::strong::gc::StrongUpkeep;
 use crate::strong::path::StrongPath;
 use crate::strong::sagas::SagaDriver;
@@ -44,6 +45,8 @@ pub(crate) struct NodeComponents {
     pub(crate) membership: Arc<ClusterMembership>,
     pub(crate) operator: Arc<AdminService>,
     pub(crate) store: Store,
+    /// The process's handler for other members' calls about certificates.
+    pub(crate) certificate_handler: OnceLock<SurveyHandler>,
 }
 
 /// A handle to a running node. Dropping the last clone does not stop the node. Call [`Node::stop`] for that.

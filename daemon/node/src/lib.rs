@@ -41,6 +41,7 @@ mod upkeep;
 mod watch;
 mod wire;
 
+pub use admin::internal::InternalNamespace;
 pub use cluster::clock::SteadyClock;
 pub use cluster::emulate::EmulatedNetwork;
 pub use cluster::identity::IdentityError;

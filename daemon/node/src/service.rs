@@ -85,6 +85,7 @@ impl Service for PeerRouter {
             let components = components?;
             let response = match service {
                 crate::operator::survey::SURVEY => return components.operator.survey.serve(body.bytes).await,
+                wire::CERTIFICATES => return components.serve_certificate_call(from, body.bytes).await,
                 wire::READ => components.reads.serve_read(from, &body, deadline).await,
                 wire::LIST => components.reads.serve_list(&body, deadline).await,
                 wire::FETCH => components.slot_fetcher.serve_fetch(&body),

@@ -63,6 +63,8 @@ async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is
     let table = proxy.table();
     let rights = if is_operator { Some(table.all_rights()) } else { table.rights_of_key(&head.headers) };
     let rights = rights.ok_or_else(|| (StatusCode::UNAUTHORIZED, "no origin has this purge key".to_owned()))?;
+    let key_owner = || format!("the purge key of {}", rights.origins().first().map_or("", |origin| &origin.name));
+    let actor = head.extensions.get::<isochrone_edge::AuditActor>().map_or_else(key_owner, |actor| actor.0.clone());
     let call = if is_fastly { fastly::parse(head, body, &rights)? } else { cloudflare::parse(head, body, &table, &rights)? };
     let (id, targets, listed_keys) = match call {
         ApiCall::Query(value) => return Ok(Response::new(value)),
@@ -79,6 +81,7 @@ async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is
         (if matches!(error, PurgeError::Forbidden(_)) { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST }, error.to_string())
     })?;
     let read_as = table.describe_purge(&batch);
+    proxy.report_purge(actor, &read_as);
     let receipt = proxy.try_purge_for_plugin(batch).await.ok_or_else(closed)?;
     tracing::info!(api = if is_fastly { "fastly" } else { "cloudflare" }, epoch = receipt.epoch.0, read_as, "purged");
     let purge_id = receipt.epoch.0.to_string();

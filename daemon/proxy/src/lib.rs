@@ -10,7 +10,7 @@
 //!
 //! [`front`] reads a request from a connection and passes it to [`Proxy::handle`], which tests and simulations call directly. Every request
 //! then passes the same phases: route, cache key, access, lookup, fetch, store, body filters, respond and log. `docs/proxy-pipeline.md`
-//! follows a hit and a miss through them, and rules I1 to I7 of `docs/rules.md` say what they guarantee.
+//! follows a hit and a miss through them, and rules I1 to I8 of `docs/rules.md` say what they guarantee.
 //!
 //! A proxy works alone until [`Proxy::join`].
 
@@ -25,6 +25,7 @@ mod details;
 pub mod front;
 #[doc(hidden)] // public for the fuzz targets only
 pub mod http1;
+mod jwks;
 mod message;
 mod pipeline;
 #[doc(hidden)] // public for the simulations only
@@ -32,18 +33,23 @@ pub mod planted;
 mod redaction;
 mod rendezvous;
 pub mod route;
+mod service_client;
 pub mod upstream;
 
 #[allow(deprecated)]
 pub use crate::deprecated::{AnsweredBy, Visitor, visitor};
 pub use body::{BodyError, RequestBody, ResponseBody};
 pub use client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
+pub use jwks::{JwksSource, TokenError};
 pub use pipeline::{BodyEnd, CacheResult, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
-pub use pipeline::{TailError, explain_not_stored};
+pub use pipeline::{PurgeListener, TailError, explain_not_stored};
+pub use service_client::ServiceClient;
 
 /// Describes this crate's metrics to the installed recorder.
 pub fn describe() {
     metrics::describe_gauge!("isochrone_proxy_tls_not_after_seconds", "When a site's certificate expires, in seconds since 1970");
+    metrics::describe_counter!("isochrone_proxy_access_refused_total", "Requests that a site's access settings did not admit, by reason");
+    metrics::describe_counter!("isochrone_jwks_fetches_total", "Fetches of JWT issuers' keys, by result: ok or failed");
     upstream::describe();
     account::describe();
     cluster::describe();

@@ -2,7 +2,7 @@
 //!
 //! Only this crate's own tests and builds with the `planted-bugs` feature can plant one. Elsewhere each check is a constant `false`.
 
-/// A bug that breaks a rule of [`crate::cluster`], or one of the invariants I1 to I7.
+/// A bug that breaks a rule of [`crate::cluster`], or one of the invariants I1 to I8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlantedBug {
     /// A fill gets the purge epoch of its end instead of its start.
@@ -41,6 +41,10 @@ pub enum PlantedBug {
     HomeDropsInterims,
     /// U8: a restart loses the purge journal.
     JournalNotKept,
+    /// I8: what the origin gets about a client is left out of the cache key.
+    IdentityNotInKey,
+    /// I8: a credential that one rule has accepted counts for all rules.
+    VerdictSharedByRules,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

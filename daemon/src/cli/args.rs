@@ -86,6 +86,13 @@ pub(crate) enum CliCommand {
     Purge(PurgeArgs),
     /// Prefetch the URLs of a sitemap or access log in all regions.
     Warm(WarmArgs),
+    /// Sign a URL, so that it works for a limited time.
+    Sign(super::sites::SignArgs),
+    /// Show or renew the sites' automatic HTTPS certificates.
+    #[command(subcommand)]
+    Acme(super::acme::AcmeCommand),
+    /// Show who changed the cluster, purged or restored.
+    Audit(super::audit::AuditArgs),
     /// Validate configuration files and show the effective settings.
     #[command(subcommand)]
     Config(ConfigCommand),

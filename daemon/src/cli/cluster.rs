@@ -103,7 +103,9 @@ fn indented(text: &str) -> String {
 pub(crate) async fn status(args: &StatusArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let client = admin(&args.admin)?;
     let mut response = client.json(&ApiRequest::new(Method::GET, "/v1/admin/status")).await?;
-    for (member, path) in [("replication_report", "/v1/admin/replication"), ("strong_report", "/v1/admin/strong")] {
+    for (member, path) in
+        [("replication_report", "/v1/admin/replication"), ("strong_report", "/v1/admin/strong"), ("acme", super::acme::PATH)]
+    {
         if let Some(report) = replication::report(&client, path).await? {
             response[member] = report;
         }
@@ -143,6 +145,9 @@ fn status_text(status: &Value) -> String {
         Value::Null => outline(&status["replication"]),
         report => replication::text(report, wall_now()),
     };
+    if let Some(certificates) = super::acme::text(&status["acme"], 20) {
+        text.push_str(&format!("\ncertificates\n{}", indented(&certificates)));
+    }
     if !status["strong_report"].is_null() {
         text.push_str(&format!("\nstrong keys\n{}", indented(&strong::text(&status["strong_report"]))));
     }

@@ -10,10 +10,10 @@ use super::args::CommandLine;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Run", &["dev", "proxy", "serve"]),
     ("Set up a cluster", &["init", "join", "join-token", "certs", "config", "apply"]),
-    ("HTTP cache", &["why", "tail", "purge", "warm"]),
+    ("HTTP cache", &["why", "tail", "purge", "warm", "sign", "acme"]),
     ("Keys and locks", &["get", "put", "del", "incr", "watch", "lock"]),
     ("Back up and transfer data", &["backup", "restore", "import", "export", "sync"]),
-    ("Inspect and test", &["status", "doctor", "placement", "bench", "verify"]),
+    ("Inspect and test", &["status", "doctor", "audit", "placement", "bench", "verify"]),
     ("Maintain a cluster", &["members", "leave", "replace", "repair", "upgrade", "council"]),
     ("Shell integration", &["completions", "man"]),
 ];

@@ -12,8 +12,10 @@
 //! result -> stdout (text, or JSON with -o json);  failure -> stderr, and an exit code
 //! ```
 
+mod acme;
 mod address;
 mod args;
+mod audit;
 mod backup;
 mod bearer;
 mod certs;
@@ -91,6 +93,9 @@ fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFai
         CliCommand::Tail(args) => wait(sites::tail(&args, format)),
         CliCommand::Warm(args) => wait(sites::warm(&args, format)),
         CliCommand::Purge(args) => wait(sites::purge(&args, format)),
+        CliCommand::Sign(args) => sites::sign(&args, format),
+        CliCommand::Acme(command) => wait(acme::acme(&command, format)),
+        CliCommand::Audit(args) => wait(audit::audit(&args, format)),
         CliCommand::Config(args) => config::config(&args, format),
         CliCommand::Certs(args) => certs::certs(&args, format),
         CliCommand::Completions { shell } => generate::completions(shell),

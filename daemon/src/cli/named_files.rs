@@ -43,7 +43,7 @@ impl CertificateCheck {
             let pairs = proxy.tls.files();
             let mut named: Vec<(&str, &PathBuf)> = proxy.tls.directory.iter().map(|path| ("proxy.tls.directory", path)).collect();
             named.extend(pairs.iter().flat_map(|files| [("proxy.tls.cert", &files.cert), ("proxy.tls.key", &files.key)]));
-            found.check(loaded, &named, || crate::sites::certificates(&proxy.tls).map(drop).map_err(|error| format!("{error:#}")));
+            found.check(loaded, &named, || crate::sites::check_certificates(&proxy.tls).map_err(|error| format!("{error:#}")));
         }
         found
     }

@@ -78,6 +78,27 @@ pub(crate) fn cell(value: &Value) -> String {
     }
 }
 
+/// Whether a field is worth showing.
+pub(crate) fn has_value(value: &Value) -> bool {
+    !matches!(value, Value::Null | Value::Bool(false)) && value != "" && value.as_array().is_none_or(|items| !items.is_empty())
+}
+
+/// A value on one line. Anything but printable ASCII is escaped, because it may quote what clients sent.
+pub(crate) fn printable(value: &Value) -> String {
+    match value {
+        Value::Object(fields) => {
+            let fields = fields.iter().filter(|(_, value)| has_value(value)).map(|(name, value)| format!("{name}={}", printable(value)));
+            fields.collect::<Vec<_>>().join("  ")
+        }
+        _ => cell(value).chars().map(|c| if matches!(c, ' '..='~') { c.to_string() } else { c.escape_unicode().to_string() }).collect(),
+    }
+}
+
+/// Formats seconds since 1970 as in RFC 3339.
+pub(crate) fn utc(seconds: i64) -> String {
+    chrono::DateTime::from_timestamp(seconds, 0).unwrap_or_default().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
+}
+
 /// Formats any JSON value as indented text: objects as `name: value` lines, and arrays of objects as tables. Used for responses whose
 /// fields this version of the CLI may not know.
 #[must_use]

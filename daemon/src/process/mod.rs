@@ -8,10 +8,12 @@
 //! ```
 
 mod first_token;
+mod jwt_tokens;
 mod lifecycle;
 mod origin_series;
 mod peer_gauges;
 mod recorder;
+mod services;
 mod settings;
 
 use std::io::IsTerminal;
@@ -41,7 +43,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::recorder::RecordedMetrics;
-use crate::sites::{ProxiedSites, ProxyOrigins, SiteListeners, StartupFile};
+use self::services::{ClusterFileHook, ClusterServices};
+use crate::sites::{ProxiedSites, SiteListeners, StartupFile};
 use crate::survey::{DaemonSurvey, SurveySources};
 use crate::traces::{RequestSpans, TraceExport};
 
@@ -52,6 +55,8 @@ pub type LoadAgain = Box<dyn Fn() -> Result<Loaded, Problems> + Send + Sync>;
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often stale metrics are removed and the systemd watchdog is notified.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
+
+const COUNCIL_FILE: &str = "council.redb";
 
 type FilterHandle = tracing_subscriber::reload::Handle<EnvFilter, tracing_subscriber::Registry>;
 
@@ -121,6 +126,8 @@ pub(crate) fn describe_metrics() {
     metrics::describe_gauge!(CERTIFICATE_EXPIRY, "When the certificate in a listener's file expires, in seconds since 1970");
     metrics::describe_counter!("isochrone_trace_spans_total", "Spans sent to the collector, by whether it accepted them");
     crate::survey::renewal::describe();
+    crate::certificates::describe();
+    crate::audit::describe();
     isochrone_gossip::describe();
     isochrone_council::describe();
     isochrone_store::describe();
@@ -154,6 +161,7 @@ struct LiveSettings {
     emulation: Option<EmulatedNetwork>,
     tls: Vec<Arc<Tls>>,
     sites: Option<Arc<ProxiedSites>>,
+    file_hook: Arc<ClusterFileHook>,
     clock: Arc<SteadyClock>,
 }
 
@@ -194,11 +202,12 @@ async fn daemon(
     let (end, ended) = watch::channel(None);
     let clock = SteadyClock::new(wall_clock());
     let environment = environment(&end, clock.wall());
-    let (http_tls, admin_tls) = (tls(settings.http.tls.as_ref())?, tls(settings.admin.tls.as_ref())?);
     let (sockets, emulation) = settings::sockets(&settings, environment.seed);
     let open = settings.auth.mode == Some(isochrone_config::AuthMode::None) || settings.auth.mode.is_none();
     let auth = Arc::new(if open { Auth::none() } else { Auth::tokens(settings::tokens(&settings.auth.token)) });
     let sites = ProxiedSites::new(&settings, &environment)?;
+    let file_hook = ClusterFileHook::new(&settings, &environment, sites.clone(), &auth);
+    let (http_tls, admin_tls) = (tls(settings.http.tls.as_ref(), &file_hook)?, tls(settings.admin.tls.as_ref(), &file_hook)?);
     let live = Arc::new(LiveSettings {
         loaded: Mutex::new(loaded),
         load_again,
@@ -208,18 +217,25 @@ async fn daemon(
         emulation: emulation.clone(),
         tls: [&http_tls, &admin_tls].into_iter().flatten().cloned().collect(),
         sites: sites.clone(),
+        file_hook,
         clock,
     });
     tokio::spawn(watch_certificates(live.tls.clone()));
-    let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end, startup).await?;
+    let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end).await?;
+    let services = live.file_hook.start_services(&node, &settings, &environment).await?;
+    if let Some(sites) = &sites {
+        let (end, startup) = (end.clone(), startup.map(|file| (file, services.audit.clone())));
+        sites.join(&node, &settings.proxy, startup, move |error| drop(end.send_replace(Some(ShutdownReason::Fatal(error)))))?;
+    }
     let limits = settings::edge_limits(&settings);
-    let (api, admin, survey) = apis(&node, &live, &metrics, spans.clone());
+    let (api, admin, survey) = apis(&node, &live, &services, &metrics, spans.clone());
     let options = |address, tls, threads| ListenerOptions { address, threads, tls, limits: limits.clone() };
     let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
     let listener =
         ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
     let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
-    let proxy_listeners = sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &environment.wall, spans)).transpose()?;
+    let proxy_listeners =
+        sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &live.file_hook.tls, &environment.wall, spans)).transpose()?;
     // Start this after the client listener, because clients may connect as soon as the admin API reports ready.
     let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
     tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");
@@ -241,23 +257,40 @@ async fn daemon(
         sites.proxy.close_tails();
         sites.proxy.close_purges().await;
     }
+    services.audit.flush().await;
     stop_node(&node, reason, data_dir, admin_listener).await
 }
 
 /// Builds the client API, the admin API and the survey that both use.
-fn apis(node: &Node, live: &LiveSettings, metrics: &RecordedMetrics, spans: Option<Arc<RequestSpans>>) -> (Api, Admin, Arc<DaemonSurvey>) {
+fn apis(
+    node: &Node,
+    live: &LiveSettings,
+    services: &ClusterServices,
+    metrics: &RecordedMetrics,
+    spans: Option<Arc<RequestSpans>>,
+) -> (Api, Admin, Arc<DaemonSurvey>) {
     let settings = lock(&live.loaded).settings.clone();
     let (limits, auth, wall) = (settings::edge_limits(&settings), Arc::clone(&live.auth), live.clock.wall());
     let (backend, tracer) = (Arc::new(node.clone()) as Arc<dyn Backend>, spans.map(|spans| spans as _));
     let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&wall), tracer);
-    let (rendered, sites) = (metrics.clone(), live.sites.clone());
-    let render = Arc::new(move || rendered.render(&sites.as_ref().map(|sites| sites.metric_labels()).unwrap_or_default()));
+    let (rendered, sites, certificates) = (metrics.clone(), live.sites.clone(), services.certificates.clone());
+    let render = Arc::new(move || {
+        rendered.render(&sites.as_ref().map(|sites| sites.metric_labels()).unwrap_or_default()) + &certificates.render_metrics()
+    });
     let for_sites = live.sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
     let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits };
     let (figures, origins) = (render.clone(), live.sites.clone());
-    let sources = SurveySources { node: node.clone(), settings, metrics: figures, sites: origins, wall: wall.clone() };
+    let sources = SurveySources {
+        node: node.clone(),
+        settings,
+        metrics: figures,
+        sites: origins,
+        certificates: services.certificates.clone(),
+        wall: wall.clone(),
+    };
     let survey = DaemonSurvey::start(sources);
     let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
+    let admin = admin.with_audit(services.audit.clone()).with_certificates(services.certificates.clone());
     (api.with_survey(survey.clone()), admin.with_survey(survey.clone()), survey)
 }
 
@@ -346,8 +379,10 @@ fn environment(end: &ShutdownSender, wall: WallClock) -> Environment {
     Environment { wall, seed: rand::rng().random(), on_fatal: Arc::new(on_fatal) }
 }
 
-fn tls(files: Option<&TlsFiles>) -> anyhow::Result<Option<Arc<Tls>>> {
-    files.map(|files| Tls::load(&files.cert, &files.key).map(Arc::new).context("tls")).transpose()
+fn tls(files: Option<&TlsFiles>, hook: &ClusterFileHook) -> anyhow::Result<Option<Arc<Tls>>> {
+    files
+        .map(|files| Tls::load_in_cluster(files.cert.clone(), files.key.clone(), Some(hook.tls.clone())).map(Arc::new).context("tls"))
+        .transpose()
 }
 
 async fn start_node(
@@ -356,7 +391,6 @@ async fn start_node(
     sockets: Arc<dyn Sockets>,
     live: &Arc<LiveSettings>,
     end: &ShutdownSender,
-    startup: Option<StartupFile>,
 ) -> anyhow::Result<(Node, Option<Marker>)> {
     let files = settings.peer.identity().ok_or_else(|| {
         anyhow!("peer.ca, peer.cert and peer.key are not set: create them with `isochrone certs ca` and `isochrone certs node`")
@@ -390,12 +424,7 @@ async fn start_node(
         environment,
     };
     let cache = live.sites.as_ref().map(|sites| CacheHook::from(&*sites.proxy));
-    let node = Box::pin(Node::start_with(parts, cache, Some(Arc::new(ProxyOrigins(live.sites.clone()))))).await?;
-    if let Some(sites) = &live.sites {
-        let end = end.clone();
-        sites.join(&node, &settings.proxy, startup, move |error| drop(end.send_replace(Some(ShutdownReason::Fatal(error)))))?;
-    }
-    Ok((node, marker))
+    Ok((Box::pin(Node::start_with(parts, cache, Some(live.file_hook.clone()))).await?, marker))
 }
 
 /// Adjusts the settings if `marker` says that the daemon is starting over. Its old stores are moved aside, and the peers that they knew
@@ -530,7 +559,7 @@ fn strong_store(settings: &NodeSettings, environment: &Environment) -> MakeStron
 }
 
 fn open_council(data_dir: &Path) -> anyhow::Result<redb::Database> {
-    let path = data_dir.join("council.redb");
+    let path = data_dir.join(COUNCIL_FILE);
     create_atomically(&path)?;
     redb::Database::create(&path).with_context(|| {
         format!("{}: if it is damaged, move it and data.redb away and let the node rejoin with a new certificate", path.display())

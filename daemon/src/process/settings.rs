@@ -145,14 +145,17 @@ pub(crate) fn tokens(configured: &[isochrone_config::Token]) -> Vec<Token> {
 }
 
 fn token(token: &isochrone_config::Token) -> Token {
-    let grants = token.rights.iter().flat_map(|grant| {
+    Token { name: token.name.as_str().into(), sha256: *token.sha256.as_bytes(), grants: grants(&token.rights).collect() }
+}
+
+pub(super) fn grants(rights: &[isochrone_config::Grant]) -> impl Iterator<Item = Grant> {
+    rights.iter().flat_map(|grant| {
         let scope = match &grant.namespace {
             isochrone_config::Scope::All => Scope::All,
             isochrone_config::Scope::One(ns) => Scope::Namespace(ns.clone()),
         };
         grant.allow.iter().map(move |right| Grant { scope: scope.clone(), right: right_of(*right) })
-    });
-    Token { name: token.name.as_str().into(), sha256: *token.sha256.as_bytes(), grants: grants.collect() }
+    })
 }
 
 const fn right_of(right: isochrone_config::Right) -> Right {
@@ -308,11 +311,11 @@ mod tests {
         ("http.http3", "filter(|_| settings.http.http3)"),
         ("http.threads", "options(settings.http.listen, http_tls, settings.http.threads)"),
         ("peer.threads", "background_threads(loaded.settings.peer.threads)"),
-        ("http.tls.cert", "tls(settings.http.tls.as_ref())"),
-        ("http.tls.key", "Tls::load(&files.cert, &files.key)"),
+        ("http.tls.cert", "tls(settings.http.tls.as_ref(), "),
+        ("http.tls.key", "files.key.clone()"),
         ("admin.listen", "options(settings.admin.listen, admin_tls, 1)"),
-        ("admin.tls.cert", "tls(settings.admin.tls.as_ref())"),
-        ("admin.tls.key", "Tls::load(&files.cert, &files.key)"),
+        ("admin.tls.cert", "tls(settings.admin.tls.as_ref(), "),
+        ("admin.tls.key", "files.key.clone()"),
         ("peer.listen", "listen: settings.peer.listen"),
         ("peer.advertise", "advertise: settings.peer.advertise.clone().or_else("),
         ("peer.ca", "authorities: files.ca"),
@@ -365,8 +368,10 @@ mod tests {
         ("proxy.header_bytes", "head_bytes: proxy.header_bytes"),
         ("proxy.header_fields", "fields: proxy.header_fields"),
         ("proxy.http2_streams", "http2_streams: proxy.http2_streams"),
-        ("proxy.tls.cert", "certificates(&proxy.tls)"),
-        ("proxy.tls.key", "certificates(&proxy.tls)"),
+        ("proxy.tls.cert", "sources(&settings.proxy.tls)"),
+        ("proxy.tls.key", "sources(&settings.proxy.tls)"),
+        ("certificates.acme", "settings.has_proxy_tls()"),
+        ("certificates.dns_command", "settings.certificates.dns_command.clone()"),
         ("proxy.tls.directory", "tls.directory.clone()"),
         ("proxy.tls.certificate", "tls.files()"),
         ("proxy.log.format", "match proxy.log.format"),
@@ -432,6 +437,7 @@ mod tests {
             sites[0],
             sites[1],
             include_str!("lifecycle.rs"),
+            include_str!("../certificates/mod.rs"),
             include_str!("../survey/mod.rs"),
             include_str!("../survey/report.rs"),
             include_str!("../traces/export.rs"),

@@ -14,6 +14,7 @@ use isochrone_config::{NodeSettings, Proxy as ProxySettings, ProxyTls};
 use isochrone_edge::{EdgeLimits, FileOptions, ListenError};
 use isochrone_proxy::front::{CertificateSource, Certificates, FrontLimits, Gate, ProxyListener, ProxyListenerOptions, RequestHandler};
 use isochrone_proxy::{ClientInfo, Proxy, RequestBody, ResponseBody};
+use isochrone_tls::{CertificateStore, ClusterTls, UnknownName};
 
 use super::ProxiedSites;
 use super::inherited::InheritedSockets;
@@ -35,23 +36,31 @@ impl SiteListeners {
     /// Opens the listeners. A socket from systemd is used if it has the configured address.
     ///
     /// # Errors
-    /// If an address cannot be bound or a certificate cannot be read. Nothing is left open.
+    /// If an address cannot be bound or no certificate can be used. Nothing is left open.
     pub(crate) fn start(
         sites: &ProxiedSites,
         settings: &NodeSettings,
+        cluster: &Arc<ClusterTls>,
         wall: &WallClock,
         spans: Option<Arc<RequestSpans>>,
     ) -> anyhow::Result<Self> {
         let proxy = Proxy::clone(&sites.proxy);
+        let tls = settings.has_proxy_tls().then(|| load_certificates(sites, settings, cluster)).transpose()?;
+        proxy.use_acme(Arc::clone(cluster), settings.proxy.listen.filter(|_| tls.is_some()).map(|address| address.port()));
         match spans {
-            None => Self::open(&proxy, sites, settings, wall),
-            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, wall),
+            None => Self::open(&proxy, sites, settings, tls, wall),
+            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, tls, wall),
         }
     }
 
-    fn open(handler: &impl RequestHandler, sites: &ProxiedSites, settings: &NodeSettings, wall: &WallClock) -> anyhow::Result<Self> {
+    fn open(
+        handler: &impl RequestHandler,
+        sites: &ProxiedSites,
+        settings: &NodeSettings,
+        tls: Option<Arc<Certificates>>,
+        wall: &WallClock,
+    ) -> anyhow::Result<Self> {
         let proxy = &settings.proxy;
-        let tls = proxy.tls.is_on().then(|| certificates(&proxy.tls)).transpose()?;
         if let Some(tls) = &tls {
             tokio::spawn(watch_certificates(Arc::clone(tls)));
         }
@@ -153,21 +162,39 @@ fn start_http3(
     }
 }
 
-/// Loads the sites' certificates.
+fn sources(tls: &ProxyTls) -> Vec<CertificateSource> {
+    let files = tls.files().into_iter().map(|files| CertificateSource::Pair { certificate: files.cert, key: files.key });
+    files.chain(tls.directory.clone().map(CertificateSource::Folder)).collect()
+}
+
+/// Checks every file of the sites' certificates.
 ///
 /// # Errors
 /// If a certificate cannot be read or has no matching key.
-pub(crate) fn certificates(tls: &ProxyTls) -> anyhow::Result<Arc<Certificates>> {
-    let files = tls.files().into_iter().map(|files| CertificateSource::Pair { certificate: files.cert, key: files.key });
-    let directory = tls.directory.clone().map(CertificateSource::Folder);
-    Certificates::load(files.chain(directory).collect()).map(Arc::new).context("proxy.tls")
+pub(crate) fn check_certificates(tls: &ProxyTls) -> anyhow::Result<()> {
+    Certificates::load(sources(tls)).map(drop).context("proxy.tls")
+}
+
+/// Loads the sites' certificates. A bad file costs only its own names, unless nothing else could be served.
+fn load_certificates(sites: &ProxiedSites, settings: &NodeSettings, cluster: &Arc<ClusterTls>) -> anyhow::Result<Arc<Certificates>> {
+    let (store, errors) = CertificateStore::load(sources(&settings.proxy.tls), UnknownName::Abort, Some(Arc::clone(cluster)));
+    let is_unusable = !settings.certificates.acme && store.in_files().is_empty();
+    for error in errors {
+        if is_unusable {
+            return Err(error).context("proxy.tls");
+        }
+        tracing::warn!(%error, "cannot load a certificate; its names are not served until the file is repaired");
+    }
+    let _ = sites.certificates.set(Arc::clone(&store));
+    Ok(Arc::new(Certificates::of_store(store, Some(Proxy::clone(&sites.proxy)))))
 }
 
 /// Reloads certificates that changed on disk. An invalid one is logged, and the active one stays in use.
 async fn watch_certificates(certificates: Arc<Certificates>) {
     loop {
         tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
-        match certificates.reload_if_changed() {
+        let certificates = Arc::clone(&certificates);
+        match tokio::task::spawn_blocking(move || certificates.reload_if_changed()).await.unwrap_or_default() {
             Some(errors) if errors.is_empty() => tracing::info!("reloaded the sites' certificates"),
             Some(errors) => {
                 errors.iter().for_each(|error| tracing::warn!(%error, "cannot load a new certificate; the old one stays in use"))

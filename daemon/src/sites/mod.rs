@@ -13,7 +13,7 @@ mod origin_hook;
 mod startup_file;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -26,11 +26,13 @@ use isochrone_proxy::cluster::ClusterOptions;
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::SystemNet;
 use isochrone_proxy::{Proxy, ProxyParts};
+use isochrone_tls::CertificateStore;
 use tokio::runtime::Handle;
 
+use crate::audit::ClusterAudit;
 use crate::node::{Environment, Node};
 
-pub(crate) use listen::{SiteListeners, certificates};
+pub(crate) use listen::{SiteListeners, check_certificates};
 pub(crate) use origin_hook::ProxyOrigins;
 pub use origin_hook::check_origins;
 pub(crate) use startup_file::StartupFile;
@@ -56,6 +58,8 @@ pub(crate) struct ProxiedSites {
     header_bytes_max: usize,
     /// The node file's site. It serves every host that no other site claims.
     own: Option<OriginSpec>,
+    /// The HTTPS listener's certificates, once it is open.
+    pub(crate) certificates: OnceLock<Arc<CertificateStore>>,
 }
 
 impl ProxiedSites {
@@ -88,6 +92,7 @@ impl ProxiedSites {
             header_count_max: proxy.header_fields,
             header_bytes_max: proxy.header_bytes.as_usize(),
             own: proxy.to.as_ref().map(|url| own_site(url, proxy.profile)),
+            certificates: OnceLock::new(),
         };
         sites.activate(&[]).map_err(|faults| anyhow::anyhow!("proxy.to: {faults}"))?;
         let sites = Arc::new(sites);
@@ -105,7 +110,7 @@ impl ProxiedSites {
         &self,
         node: &Node,
         settings: &ProxySettings,
-        startup: Option<StartupFile>,
+        startup: Option<(StartupFile, Arc<ClusterAudit>)>,
         on_failure: impl FnOnce(String) + Send + 'static,
     ) -> anyhow::Result<()> {
         self.proxy.join(node.cache_parts(cluster_options(settings))?);
@@ -114,13 +119,13 @@ impl ProxiedSites {
         let (node, proxy, wait) = (node.clone(), self.proxy.clone(), if self.own.is_some() { OWN_SITE_WAIT } else { Duration::MAX });
         tokio::spawn(async move {
             drop(tokio::time::timeout(wait, node.wait_for_origins()).await);
-            if let Some(startup) = &startup
-                && let Err(error) = startup.apply(&node).await
+            if let Some((startup, audit)) = &startup
+                && let Err(error) = startup.apply(&node, audit).await
             {
                 return on_failure(error);
             }
             proxy.release_requests();
-            startup.inspect(|startup| _ = startup.applied.try_send(()));
+            startup.inspect(|(startup, _)| _ = startup.applied.try_send(()));
         });
         Ok(())
     }

@@ -130,7 +130,11 @@ impl SiteOperator for ProxiedSites {
     }
 
     fn purge(&self, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
-        purge::purge(&self.proxy, purge)
+        self.purge_as("anyone", purge)
+    }
+
+    fn purge_as(&self, actor: &str, purge: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
+        purge::purge(&self.proxy, actor, purge)
     }
 
     fn tail(&self, filter: &[u8]) -> Result<BoxStream<'static, Bytes>, OperatorRefusal> {

@@ -3,8 +3,9 @@
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use isochrone_edge::{ApplyRequest, Operator};
+use isochrone_edge::{ApplyRequest, AuditLog, AuditRecord, Operator};
 
+use crate::audit::ClusterAudit;
 use crate::node::Node;
 
 const READY_POLL: Duration = Duration::from_millis(10);
@@ -18,11 +19,15 @@ pub(crate) struct StartupFile {
 
 impl StartupFile {
     /// Waits until the node is ready, and applies the file.
-    pub(super) async fn apply(&self, node: &Node) -> Result<(), String> {
+    pub(super) async fn apply(&self, node: &Node, audit: &ClusterAudit) -> Result<(), String> {
         while !node.is_ready() {
             tokio::time::sleep(READY_POLL).await;
         }
         let request = ApplyRequest { text: self.text.clone(), dry_run: false, expected_revision: None };
-        node.apply(request).await.map(drop).map_err(|refusal| format!("cannot apply the cluster file: {refusal}"))
+        let applied = node.apply(request).await.map_err(|refusal| format!("cannot apply the cluster file: {refusal}"))?;
+        if applied.changed {
+            audit.record(AuditRecord::new("the command line".to_owned(), "apply", applied.audit_details())).await;
+        }
+        Ok(())
     }
 }

@@ -1,16 +1,18 @@
 //! Expiry dates of the certificates in a daemon's settings.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use isochrone_config::NodeSettings;
 use isochrone_edge::{HealthLevel, HealthSummary};
 use isochrone_ident::WallMicros;
+use isochrone_tls::CertificateStore;
 
 use super::messages::CertificateDates;
 
 /// The maximum number of certificates in a report. Those that expire first are kept.
-const REPORTED_MAX: usize = 20;
+pub(super) const REPORTED_MAX: usize = 20;
 const NOTICE_SECONDS_MAX: i64 = 30 * 86_400;
 /// The end of the year 9999, the last date that can be formatted.
 const DATE_MAX: i64 = 253_402_300_799;
@@ -35,19 +37,18 @@ impl CertificateDates {
 }
 
 /// The dates of the first certificate in each file. Unreadable files are skipped, because the code that loads them logs the error.
-pub(super) fn in_files(settings: &NodeSettings) -> Vec<CertificateDates> {
+pub(super) fn in_files(settings: &NodeSettings, proxy: Option<&Arc<CertificateStore>>) -> Vec<CertificateDates> {
     let mut files: Vec<(&str, PathBuf)> = Vec::new();
     files.extend(settings.peer.identity().map(|files| ("peer.ca", files.ca)));
     files.extend(settings.http.tls.clone().map(|files| ("http.tls", files.cert)));
     files.extend(settings.admin.tls.clone().map(|files| ("admin.tls", files.cert)));
-    files.extend(settings.proxy.tls.files().into_iter().map(|files| ("proxy.tls", files.cert)));
-    let listed = settings.proxy.tls.directory.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
-    files.extend(listed.filter(|path| path.extension().is_some_and(|end| end == "pem" || end == "crt")).map(|path| ("proxy.tls", path)));
-    let read = |(setting, path): (&str, PathBuf)| {
-        let validity = isochrone_gossip::certs::validity(&std::fs::read(&path).ok()?)?;
+    let dates_of = |setting: &str, path: &Path, validity| {
         Some(CertificateDates::new(format!("{setting} ({})", path.file_name()?.to_string_lossy().escape_debug()), validity))
     };
-    let mut dates: Vec<CertificateDates> = files.into_iter().filter_map(read).collect();
+    let read = |(setting, path): (&str, PathBuf)| dates_of(setting, &path, isochrone_gossip::certs::validity(&std::fs::read(&path).ok()?)?);
+    let loaded = proxy.into_iter().flat_map(|store| store.in_files());
+    let loaded = loaded.filter_map(|(path, certificate)| dates_of("proxy.tls", &path, (certificate.not_before, certificate.not_after)));
+    let mut dates: Vec<CertificateDates> = files.into_iter().filter_map(read).chain(loaded).collect();
     dates.sort_by_key(|dates| dates.ends);
     dates.truncate(REPORTED_MAX);
     dates

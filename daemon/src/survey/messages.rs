@@ -7,6 +7,8 @@ use bytes::Bytes;
 use isochrone_node::SigningState;
 use serde::{Deserialize, Serialize};
 
+use crate::certificates::CertificateProblem;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub(crate) enum SurveyRequest {
@@ -63,6 +65,9 @@ pub(crate) struct DaemonReport {
     pub(crate) knocks: Vec<PortProbe>,
     /// `None` from an older release, and before the daemon has joined.
     pub(crate) backup: Option<LastBackup>,
+    /// How many names get their certificate from ACME.
+    pub(crate) acme_names: usize,
+    pub(crate) certificate_problems: Vec<CertificateProblem>,
 }
 
 /// The cluster's last backup.

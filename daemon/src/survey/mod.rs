@@ -39,6 +39,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
+use crate::certificates::{CertificateProblem, ManagedCertificates};
 use crate::sites::ProxiedSites;
 use hour::{POINT_SECONDS, RequestTotals};
 use messages::{DaemonReport, DaemonSummary, SurveyRequest};
@@ -54,6 +55,7 @@ pub(crate) struct SurveySources {
     pub(crate) settings: NodeSettings,
     pub(crate) metrics: RenderMetrics,
     pub(crate) sites: Option<Arc<ProxiedSites>>,
+    pub(crate) certificates: Arc<ManagedCertificates>,
     pub(crate) wall: WallClock,
 }
 
@@ -141,16 +143,30 @@ impl DaemonSurvey {
 
     /// Records the traffic point, hot keys, certificate dates and health. Blocks on file reads.
     fn record_figures(&self) {
-        let SurveySources { node, settings, metrics, sites, wall } = &self.sources;
+        let SurveySources { node, settings, metrics, sites, wall, .. } = &self.sources;
+        let certificates = certificates::in_files(settings, sites.as_ref().and_then(|sites| sites.certificates.get()));
         let sites = sites.as_ref().map_or(Value::Null, |sites| sites.health_summary());
         let (totals, now) = (RequestTotals::read(&metrics(), &sites), wall());
         let (point, took) = lock(&self.hour).add(totals, now, Instant::now());
         lock(&self.hot_keys).add(node.take_key_sample(), took);
-        let certificates = certificates::in_files(settings);
+        let failing = self.certificate_problems().1.first().map(CertificateProblem::concern);
         let renewal = self.renewal_fault().map(|fault| HealthSummary { level: HealthLevel::Warn, sentence: fault.to_owned() });
-        node.set_concern(concerns::worst(&point, &sites, &certificates, now).or(renewal).or_else(|| backups::last(node)?.concern(now)));
+        let found = concerns::worst(&point, &sites, &certificates, now).into_iter().chain(failing);
+        node.set_concern(
+            found.min_by_key(|concern| concern.level != HealthLevel::Bad).or(renewal).or_else(|| backups::last(node)?.concern(now)),
+        );
         self.record_renewal_metrics();
         *lock(&self.certificates) = certificates;
+    }
+
+    /// The number of names with ACME, and the problems of their certificates and of the proxy's files.
+    fn certificate_problems(&self) -> (usize, Vec<CertificateProblem>) {
+        let (names, mut problems) = self.sources.certificates.problems();
+        let files = self.sources.sites.iter().filter_map(|sites| sites.certificates.get()).flat_map(|store| store.problems());
+        let unusable =
+            |why: String| CertificateProblem { is_outage: false, description: format!("a file in `proxy.tls` is not used: {why}") };
+        problems.extend(files.take(certificates::REPORTED_MAX).map(unusable));
+        (names, problems)
     }
 
     /// Gossips the cluster's history, for members that were down when it changed.

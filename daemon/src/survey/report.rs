@@ -39,7 +39,10 @@ impl DaemonSurvey {
             HealthLevel::Warn => "warn",
             HealthLevel::Bad => "bad",
         };
+        let (acme_names, certificate_problems) = self.certificate_problems();
         Some(DaemonReport {
+            acme_names,
+            certificate_problems,
             brief: self.summary(),
             level: level.to_owned(),
             sentence: health.sentence,

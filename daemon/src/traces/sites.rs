@@ -40,4 +40,8 @@ impl RequestHandler for TracedProxy {
         let has_parent = request.fields.iter().any(|field| field.name == TRACEPARENT);
         if has_parent { None } else { RequestHandler::try_fast_path(&self.proxy, request, client_info, head) }
     }
+
+    fn accepts_authorization(&self) -> bool {
+        self.proxy.accepts_authorization()
+    }
 }

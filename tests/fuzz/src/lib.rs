@@ -10,6 +10,7 @@
 
 mod api;
 mod codec;
+mod credentials;
 mod freshness;
 mod http1;
 mod http2;
@@ -23,6 +24,7 @@ mod values;
 
 pub use api::api_request;
 pub use codec::{http1_chunked, http1_request, http1_response};
+pub use credentials::{jwks, jwt, signed_url};
 pub use freshness::{freshness, http_date};
 pub use http1::{api_fast_path, fragment_http1, proxy_protocol};
 pub use http2::{fragment_http2, fragment_path};

@@ -43,6 +43,8 @@ targets! {
     http1_response: 400,
     http3_frames: 1000,
     http_date: 1000,
+    jwks: 100,
+    jwt: 300,
     origin_response: 60,
     peer_message: 60,
     percent_encoding: 1000,
@@ -52,6 +54,7 @@ targets! {
     range: 1000,
     route: 400,
     session_token: 1000,
+    signed_url: 500,
     text_encoding: 1000,
 }
 

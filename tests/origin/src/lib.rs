@@ -8,10 +8,12 @@
 //!
 //! Pauses use tokio's clock, so an origin on in-memory streams works with paused time.
 
+mod issuer;
 mod origin;
 mod reply;
 mod request;
 
+pub use issuer::TokenIssuer;
 pub use origin::Origin;
 pub use reply::Reply;
 pub use request::{OriginRequest, read_request};

@@ -15,6 +15,7 @@
 //! The proxy is a black box. The checks use the origin's log, the clients' responses and the manual's description of the settings. A response
 //! may be shared only where the origin or the configuration explicitly allows it.
 
+pub mod access;
 mod checks;
 mod client;
 mod content;

@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_proxy::upstream::Io;
 use quinn::crypto::rustls::QuicClientConfig;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;
@@ -24,6 +25,7 @@ type Route = (Ipv4Addr, SocketAddr);
 
 /// Opens a connection for each HTTP/1.1 request. HTTP/2 and HTTP/3 requests from one address share a connection.
 pub(super) struct Connector {
+    host: &'static str,
     tls: rustls::ClientConfig,
     http2: Mutex<BTreeMap<Route, h2::client::SendRequest<Bytes>>>,
     http3: Mutex<BTreeMap<Route, h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>>>,
@@ -32,11 +34,17 @@ pub(super) struct Connector {
 impl Connector {
     /// Trusts the CA with this PEM certificate.
     pub(super) fn new(ca: &str) -> Self {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(isochrone_pem::certificates(ca.as_bytes()).expect("the CA has a certificate"));
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("ring supports TLS 1.3");
-        Self { tls: builder.with_root_certificates(roots).with_no_client_auth(), http2: Mutex::default(), http3: Mutex::default() }
+        Self { host: HOST, tls: crate::tls_client::trusting(ca), http2: Mutex::default(), http3: Mutex::default() }
+    }
+
+    /// Sends another SNI name, and perhaps a client certificate.
+    pub(super) fn with_host(mut self, host: &'static str, identity: Option<&(rcgen::Certificate, rcgen::KeyPair)>) -> Self {
+        if let Some((certificate, key)) = identity {
+            let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into();
+            let pair = CertifiedKey::from_der(vec![certificate.der().clone()], key, self.tls.crypto_provider()).expect("a pair");
+            self.tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(pair));
+        }
+        Self { host, ..self }
     }
 
     /// Closes the shared connections.
@@ -70,7 +78,7 @@ impl Connector {
         if !request.is_tls {
             return Ok(Box::new(tcp));
         }
-        Ok(Box::new(tokio_rustls::TlsConnector::from(Arc::new(self.tls_for(protocol))).connect(HOST.try_into()?, tcp).await?))
+        Ok(Box::new(tokio_rustls::TlsConnector::from(Arc::new(self.tls_for(protocol))).connect(self.host.try_into()?, tcp).await?))
     }
 
     async fn send_http1(&self, to: SocketAddr, request: &Request) -> Sent {
@@ -134,7 +142,7 @@ impl Connector {
                 transport.keep_alive_interval(Some(std::time::Duration::from_secs(2)));
                 let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(self.tls_for("h3"))?));
                 config.transport_config(Arc::new(transport));
-                let connection = quinn::Endpoint::client((request.peer, 0).into())?.connect_with(config, to, HOST)?.await?;
+                let connection = quinn::Endpoint::client((request.peer, 0).into())?.connect_with(config, to, self.host)?.await?;
                 let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(connection)).await?;
                 tokio::spawn(async move { driver.wait_idle().await });
                 connections.entry((request.peer, to)).or_insert(sender).clone()

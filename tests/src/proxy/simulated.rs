@@ -213,7 +213,7 @@ impl Interim for EarlyHints {
 }
 
 /// Hands a request to the proxy as a listener does. Each request has a connection of its own.
-async fn send(proxy: &Proxy, request: &Request) -> Result<(ResponseHead, BodyStream), String> {
+pub(super) async fn send(proxy: &Proxy, request: &Request) -> Result<(ResponseHead, BodyStream), String> {
     let (parts, ()) = request.to_http().into_parts();
     let hints = Arc::new(EarlyHints::default());
     let client_info = ClientInfo {
@@ -245,7 +245,7 @@ async fn send(proxy: &Proxy, request: &Request) -> Result<(ResponseHead, BodyStr
 /// Offers a request to the fast path if the HTTP/1.1 listener would. Returns the rendered headers and the body.
 fn try_fast_path(proxy: &Proxy, request: &Request, client_info: &ClientInfo) -> Option<(Vec<u8>, Vec<Bytes>)> {
     let headers = &request.head.headers;
-    let is_simple = ["Authorization", "Cache-Control", "Range", "If-Range", "If-Match", "Upgrade"].iter().all(|name| !headers.has(name));
+    let is_simple = ["Cache-Control", "Range", "If-Range", "If-Match", "Upgrade"].iter().all(|name| !headers.has(name));
     if request.protocol != Protocol::Http1 || !request.head.is_read() || !is_simple {
         return None;
     }

@@ -1,6 +1,7 @@
 //! Tests of whole clusters, in the simulator and as real processes.
 
 mod apply;
+mod audit;
 mod backup;
 mod bad_disks;
 mod bad_peers;
@@ -17,6 +18,7 @@ mod sagas;
 mod sessions;
 mod simulation;
 mod start_over;
+mod tls;
 mod upgrade;
 mod watch;
 mod write_paths;

@@ -1,7 +1,7 @@
 //! The short form of the proxy's generated test. `cargo sim --proxy` runs more seeds.
 
 use isochrone_proxy::planted::PlantedBug;
-use tests::proxy::{Form, Invariant, Plan, Report, Topology, run};
+use tests::proxy::{Form, Invariant, Plan, Report, Topology, access, run};
 
 /// Runs a seed, and requires that the cache was in use and that every invariant held.
 fn passes(seed: u64, form: Form) -> Report {
@@ -78,4 +78,24 @@ fn i6_memory_held_for_slow_clients_is_caught() {
 #[test]
 fn i7_an_interim_response_lost_at_a_home_daemon_is_caught() {
     catches(PlantedBug::HomeDropsInterims, Invariant::OneDaemon, 7, 8);
+}
+
+#[test]
+fn i8_no_hit_serves_a_client_that_a_miss_refuses_with_any_credential_on_any_protocol() {
+    let report = access::run(1, Form::Sockets);
+    assert!(
+        report.violations.is_empty(),
+        "{} violations, such as:\n{}",
+        report.violations.len(),
+        report.violations[..report.violations.len().min(9)].join("\n")
+    );
+    assert_eq!(report.hits.len(), 8 * 3 + 2, "client certificates need TCP: {:?}", report.hits);
+}
+
+#[test]
+fn i8_a_key_without_the_identity_and_a_verdict_for_another_rule_are_caught() {
+    assert_eq!(access::run(2, Form::Simulated).violations, [""; 0]);
+    for bug in [PlantedBug::IdentityNotInKey, PlantedBug::VerdictSharedByRules] {
+        assert!(bug.plant_during(|| access::run(2, Form::Simulated)).violations.iter().any(|text| text.starts_with("I8")), "{bug:?}");
+    }
 }

@@ -65,6 +65,21 @@ const MEMBERS: &[Member] = &[
     },
     Member { path: "daemon/linear", package: "isochrone-linear", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
     Member { path: "daemon/text", package: "isochrone-text", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
+    Member {
+        path: "daemon/auth",
+        package: "isochrone-auth",
+        imports: &[],
+        crates: Some(&["base64", "bcrypt", "ring", "serde", "serde_json", "thiserror"]),
+        barred: &[],
+    },
+    Member { path: "daemon/tls", package: "isochrone-tls", imports: &["isochrone-pem"], crates: None, barred: HTTP },
+    Member {
+        path: "daemon/acme",
+        package: "isochrone-acme",
+        imports: &["isochrone-config", "isochrone-pem", "isochrone-tls"],
+        crates: None,
+        barred: QUIC,
+    },
     Member { path: "config", package: "isochrone-config", imports: &["isochrone-text"], crates: None, barred: &["tokio"] },
     Member { path: "gossip", package: "isochrone-gossip", imports: &["isochrone-pem"], crates: None, barred: HTTP },
     Member { path: "daemon/council", package: "isochrone-council", imports: &["isochrone-placement"], crates: None, barred: HTTP },
@@ -78,7 +93,7 @@ const MEMBERS: &[Member] = &[
     Member {
         path: "daemon/edge",
         package: "isochrone-edge",
-        imports: &["isochrone-freshness", "isochrone-pem", "isochrone-text"],
+        imports: &["isochrone-freshness", "isochrone-text", "isochrone-tls"],
         crates: None,
         barred: &["foca", "openraft", "redb"],
     },
@@ -92,7 +107,7 @@ const MEMBERS: &[Member] = &[
     Member {
         path: "daemon/proxy",
         package: "isochrone-proxy",
-        imports: &["isochrone-config", "isochrone-edge", "isochrone-freshness", "isochrone-pem"],
+        imports: &["isochrone-auth", "isochrone-config", "isochrone-edge", "isochrone-freshness", "isochrone-pem", "isochrone-tls"],
         crates: None,
         barred: QUIC,
     },
@@ -123,6 +138,8 @@ const MEMBERS: &[Member] = &[
 
 const ALL_CRATES: &[&str] = &[
     "isochrone",
+    "isochrone-acme",
+    "isochrone-auth",
     "isochrone-config",
     "isochrone-council",
     "isochrone-edge",
@@ -137,7 +154,9 @@ const ALL_CRATES: &[&str] = &[
     "isochrone-quorum",
     "isochrone-replica",
     "isochrone-store",
+    "isochrone-test-origin",
     "isochrone-text",
+    "isochrone-tls",
 ];
 
 /// What the repository root may contain besides dotfiles and Cargo's own `target`.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 
+pub(super) use self::requests::BROWSER_HEADERS;
 use self::scenario::{Scale, Scenario};
 use super::ProxyArgs;
 use super::origin::Origin;
@@ -135,6 +136,16 @@ fn start(setup: &Setup, dir: &Path, server: Server, site: (Scenario, Scale), ori
     };
     let pid = process.pid();
     Ok((process, Endpoint { pid, address }))
+}
+
+/// Stores every URL in the daemon's cache.
+pub(super) fn warm_up_hits(at: Endpoint, requests: &[String]) -> Result<(), Failure> {
+    warm_up(at, requests, Server::Isochrone, Scenario::Bare)
+}
+
+/// Checks that a round had only hits.
+pub(super) fn verify_hits(round: &Sample, origin_requests: u64) -> Result<(), String> {
+    verify(Scenario::Bare, round, origin_requests)
 }
 
 /// Requests every URL. The last pass checks the status of each response, and the daemon's `Cache-Status`.

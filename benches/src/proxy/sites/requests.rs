@@ -4,7 +4,7 @@ use super::config::{host, rule};
 use super::scenario::{Scale, Scenario};
 
 /// What Chrome sends when it follows a link.
-const BROWSER_HEADERS: &str = "Connection: keep-alive\r\n\
+pub(in crate::proxy) const BROWSER_HEADERS: &str = "Connection: keep-alive\r\n\
     sec-ch-ua: \"Chromium\";v=\"140\", \"Not=A?Brand\";v=\"24\", \"Google Chrome\";v=\"140\"\r\n\
     sec-ch-ua-mobile: ?0\r\n\
     sec-ch-ua-platform: \"Windows\"\r\n\

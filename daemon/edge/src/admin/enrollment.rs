@@ -6,6 +6,7 @@ use isochrone_ident::Region;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::audit::PendingAudit;
 use super::{Admin, DOCUMENT, DocumentLimit, json, no_content};
 use crate::body::ResponseBody;
 use crate::meter::refused;
@@ -105,10 +106,20 @@ impl Admin {
     }
 
     /// `/v1/join`.
-    pub(super) async fn enroll<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
-        let request = self.small_json(parts, body).await?;
+    pub(super) async fn enroll<B: RequestBody>(
+        &self,
+        parts: &request::Parts,
+        body: B,
+        audit: &mut PendingAudit,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
+        let request: EnrollRequest = self.small_json(parts, body).await?;
+        let detail = format!("a certificate for a daemon in {}", request.region);
         match self.enrollment()?.enroll(request).await {
-            Ok(enrollment) => json(&enrollment),
+            Ok(enrollment) => {
+                // Not earlier, or anyone could fill the log. A client that has disconnected gets no certificate.
+                audit.begin("member.enroll", Some(detail));
+                json(&enrollment)
+            }
             Err(EnrollError::Refused(refusal)) => Err(refusal.into()),
             Err(error) => {
                 refused("forbidden");

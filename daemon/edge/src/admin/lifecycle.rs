@@ -6,6 +6,7 @@ use http::{Method, Response, request};
 use isochrone_ident::{InvalidId, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::audit::PendingAudit;
 use super::{Admin, json};
 use crate::body::ResponseBody;
 use crate::operator::OperatorRefusal;
@@ -107,6 +108,7 @@ impl Admin {
         node: &str,
         parts: &request::Parts,
         body: B,
+        audit: &mut PendingAudit,
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = self.0.operator.lifecycle().ok_or_else(|| OperatorRefusal::NotBuilt("leaving or renewing".to_owned()))?;
         if node.is_empty() {
@@ -117,6 +119,9 @@ impl Admin {
                 Method::DELETE => RenewalOrder::Withdraw,
                 _ => RenewalOrder::Look,
             };
+            if matches!(order, RenewalOrder::Delegate(_)) {
+                audit.begin("renewal.delegate", None);
+            }
             return json(&operator.renewal(order).await?);
         }
         let node = node.parse().map_err(|error: InvalidId| ApiProblem::malformed(error.to_string()))?;

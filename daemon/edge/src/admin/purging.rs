@@ -5,6 +5,7 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Response, request};
 use serde_json::Value;
 
+use super::audit::{AuditActor, actor_of};
 use super::{Admin, AdminTarget, PURGE, json, progress_line};
 use crate::Refusal;
 use crate::body::ResponseBody;
@@ -15,7 +16,12 @@ const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
 impl Admin {
     /// Responds with the purge's receipt. A client that accepts NDJSON first gets a line per region, as each one confirms.
-    pub(super) async fn purge<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
+    pub(super) async fn purge<B: RequestBody>(
+        &self,
+        parts: &request::Parts,
+        body: B,
+        actor: &str,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let (sites, purge) = (self.sites()?, self.document_within(&PURGE, parts, body).await?);
         if !sites.accepts_purges() {
             return Err(Refusal::NotReady {
@@ -23,7 +29,7 @@ impl Admin {
             }
             .into());
         }
-        let result = sites.purge(&purge.bytes)?;
+        let result = sites.purge_as(actor, &purge.bytes)?;
         if parts.headers.get(ACCEPT) != Some(&LINES) {
             return json(&result.fold(Value::Null, |_, last| std::future::ready(last)).await);
         }
@@ -39,8 +45,9 @@ impl Admin {
             let key = ["fastly-key", "x-auth-key"].iter().find_map(|name| parts.headers.get(*name));
             let bearer = key.and_then(|key| HeaderValue::from_bytes(&[b"Bearer ", key.as_bytes()].concat()).ok());
             parts.headers.extend(bearer.map(|bearer| (AUTHORIZATION, bearer)));
-            if let Err(problem) = self.check(AdminTarget::Compat, &parts) {
-                return Ok(vendor_refusal(problem));
+            match self.check(AdminTarget::Compat, &parts).await {
+                Ok((identity, _)) => drop(parts.extensions.insert(AuditActor(actor_of(&identity)))),
+                Err(problem) => return Ok(vendor_refusal(problem)),
             }
         }
         let (head, result) =

@@ -1,6 +1,7 @@
 //! The entry point for admin requests. Dispatches each one to the part that handles it.
 
 mod history;
+pub(crate) mod internal;
 pub(crate) mod lifecycle;
 mod survey;
 
@@ -126,6 +127,10 @@ impl Operator for Node {
 
     fn backup(&self, step: bytes::Bytes) -> BoxFuture<'_, Result<bytes::Bytes, OperatorRefusal>> {
         Box::pin(async move { Ok(crate::backup::take_step(&self.components.backup, &step).await?) })
+    }
+
+    fn describe_backup_step(&self, step: &[u8]) -> Option<String> {
+        crate::backup::describe_restore_step(step)
     }
 
     fn strong(&self) -> Result<StrongReport, OperatorRefusal> {

@@ -156,6 +156,17 @@ pub(crate) async fn take_step(context: &Arc<BackupService>, body: &[u8]) -> Resu
     Ok(Bytes::new())
 }
 
+/// A line for the audit log, if the step is part of a restore.
+pub(crate) fn describe_restore_step(body: &[u8]) -> Option<String> {
+    match postcard::from_bytes(body).ok()? {
+        BackupStep::Write(ns, _) => Some(format!("writing into the namespace {ns}")),
+        BackupStep::RecordRestore(restore) => {
+            Some(format!("completed, from a backup of the cluster {}", restore.cluster_id.as_deref().unwrap_or("without an id")))
+        }
+        _ => None,
+    }
+}
+
 async fn write(context: &Arc<BackupService>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
     let mode = context.local.view.load().namespace(&ns).map(|spec| spec.mode).ok_or_else(|| BackupError::NoNamespace(ns.clone()))?;
     entries.iter().try_for_each(|entry| check_entry(&ns, entry, context.local.options.value_bytes))?;

@@ -27,6 +27,8 @@ struct ValidatedFile {
     width: u8,
     current_revision: u64,
     changes: Vec<Change>,
+    /// Whether it differs at all. `changes` leaves out `[acme]`, `[audit]` and `[[jwt_token]]`.
+    is_changed: bool,
     /// A line for each change, and then the notes.
     lines: Vec<String>,
     /// The file level that it needs, and what for.
@@ -46,7 +48,7 @@ impl AdminService {
             let file = self.validate_file(Arc::clone(&text), request.expected_revision).await?;
             let plan = self.plan_of_file(&file.changes)?;
             self.check_members(&file).await?;
-            if file.changes.is_empty() || request.dry_run {
+            if !file.is_changed || request.dry_run {
                 return Ok(self.confirm_file(file, request.dry_run, plan).await);
             }
             // The checks above are valid only for the revision that they ran against.
@@ -69,7 +71,7 @@ impl AdminService {
     }
 
     async fn check_members(&self, file: &ValidatedFile) -> Result<(), OperatorRefusal> {
-        if let Some((level, feature)) = file.required_level.as_ref().filter(|_| !file.changes.is_empty()) {
+        if let Some((level, feature)) = file.required_level.as_ref().filter(|_| file.is_changed) {
             self.require_file_level(*level, feature, file.current_level).await?;
         }
         if file.needs_erasure_support {
@@ -79,7 +81,7 @@ impl AdminService {
     }
 
     async fn confirm_file(&self, file: ValidatedFile, dry_run: bool, plan: Option<Value>) -> Applied {
-        let changed = !file.changes.is_empty();
+        let changed = file.is_changed;
         // The proposal can succeed before this daemon's copy of the council's state shows it.
         let revision = (file.current_revision + u64::from(changed && !dry_run)).max(self.local.council.state().file.revision);
         // An unchanged file is confirmed too: repeating `apply` shows whether a slow daemon has caught up.
@@ -128,8 +130,15 @@ fn validate(
     if !refused.is_empty() {
         return Err(OperatorRefusal::Conflict(refused.join("; ")));
     }
-    let lines =
-        [Change::describe(&changes, current, &spec), ineffective_token_notes(&spec, local.options.asks_for_tokens), warnings].concat();
+    let service_changes = current.service_changes(&spec);
+    let is_changed = !changes.is_empty() || !service_changes.is_empty();
+    let lines = [
+        Change::describe(&changes, current, &spec),
+        service_changes,
+        ineffective_token_notes(&spec, local.options.asks_for_tokens),
+        warnings,
+    ]
+    .concat();
     let needs_erasure_support = spec.has_removed_namespaces() && !current.has_removed_namespaces();
     let released = current.removed_namespaces().difference(spec.removed_namespaces()).cloned().collect();
     Ok(ValidatedFile {
@@ -139,6 +148,7 @@ fn validate(
         width: spec.replica_width(),
         current_revision: current_file.revision,
         changes,
+        is_changed,
         lines,
         needs_erasure_support,
         released,
@@ -156,7 +166,8 @@ fn ineffective_token_notes(spec: &ClusterSpec, asks_for_tokens: bool) -> Vec<Str
         }
         _ => None,
     });
-    (!spec.tokens.is_empty() && !asks_for_tokens).then(|| auth_is_off.to_owned()).into_iter().chain(unknown).collect()
+    let has_tokens = !spec.tokens.is_empty() || !spec.jwt_tokens().is_empty();
+    (has_tokens && !asks_for_tokens).then(|| auth_is_off.to_owned()).into_iter().chain(unknown).collect()
 }
 
 /// Returns the reason if a change that leads to `spec` is not allowed.

@@ -17,6 +17,16 @@ pub fn check_origins_with(spec: &ClusterSpec, hook: Option<&dyn OriginHook>) -> 
             return Err(format!("origin {}: `deny` refers to the set {set}, but there is no eventual namespace `{name}`", origin.name));
         }
     }
+    let has_dns = spec.acme().dns.is_some();
+    for (origin, acme) in spec.shared_sites().iter().filter_map(|site| Some((&site.spec.origin, site.spec.acme.as_ref()?))) {
+        if let Some(host) = acme.names(&origin.hosts).find(|host| host.starts_with('*') && !has_dns) {
+            let advice = "set `acme.dns`, or order certificates on demand with `acme.ask` or `acme.allow`";
+            return Err(format!("origin {}: a certificate for {host} needs the dns-01 challenge: {advice}", origin.name));
+        }
+        if let Some((name, _)) = acme.allow.as_ref().filter(|(name, _)| spec.namespace(name).is_none_or(|ns| ns.mode != Mode::Eventual)) {
+            return Err(format!("origin {}: `acme.allow` refers to a set, but there is no eventual namespace `{name}`", origin.name));
+        }
+    }
     hook.map_or_else(|| Ok(Vec::new()), |hook| hook.check_sites(spec))
 }
 

@@ -235,6 +235,21 @@ impl StrongPath {
         Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest })
     }
 
+    /// Reads a key that no transaction writes from a quorum, whether or not the cluster file has its namespace.
+    pub(crate) async fn read_uncached(&self, key: KeyName) -> Result<Option<Object>, Refusal> {
+        if !self.local.is_member() {
+            return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
+        }
+        let began = Instant::now();
+        let deadline = began + self.strong.deadline_for(&key, 0);
+        let finished = self.operate(key, Proposal::from(ProposalKind::Read), deadline).await;
+        let path = self.path(&finished, began);
+        match finished.result.map_err(|failure| refusal_of_read(failure, &path))? {
+            Outcome::Read(envelope) => Ok(self.strong_object(envelope.as_deref().and_then(value_in))),
+            Outcome::Written(_) => Err(Refusal::Internal { detail: "a read returned the result of a write".into() }),
+        }
+    }
+
     /// Extracts the value from the result of a quorum read, and caches it for reads at level `local`.
     pub(super) async fn extract_and_cache(
         &self,

@@ -77,6 +77,8 @@ pub(crate) const ERASURE: ServiceId = ServiceId(43);
 /// The highest level of a cluster file that the receiver reads. The request is empty, and the response is a `u32`. Earlier releases
 /// refuse it.
 pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
+/// ACME challenges, seal keys and session ticket keys. The process encodes the messages.
+pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
 
 /// A message on the replication stream, from the daemon that accepted the writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 /// Writes `"`, `\` and every byte that is not printable ASCII as `\xHH`, as nginx does.
-pub(super) fn escape_text(text: &str) -> String {
+pub(crate) fn escape_text(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

@@ -17,6 +17,7 @@ use metrics::{Unit, describe_counter, describe_histogram};
 
 #[allow(deprecated)]
 pub use crate::deprecated::{OriginFigures, WordFigures};
+pub(crate) use escape::escape_text;
 pub use hour::{HourPoints, POINT_EVERY};
 pub use ledger::{Ledger, NO_ORIGIN, OriginStats, ResultStats};
 pub use line::{LogFormat, line};

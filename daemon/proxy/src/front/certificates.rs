@@ -1,138 +1,38 @@
-//! A listener's certificates: selected by SNI, and reloaded when their files change.
+//! The TLS configurations of a listener, and the choice between them for each handshake.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use arc_swap::ArcSwap;
 use isochrone_edge::TlsError;
-use isochrone_edge::serving::{Written, read_pair, written_at};
 use isochrone_ident::lock;
-use metrics::{counter, gauge};
+use isochrone_tls::{ACME_ALPN, Certificate, CertificateSource, CertificateStore, ClientCa, UnknownName, Written, written_at};
+use metrics::gauge;
 use rustls::ServerConfig;
-use rustls::crypto::ring;
-use rustls::server::{ClientHello, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::FromDer;
+use rustls::server::ClientHello;
 
-/// Where certificates are stored, in PEM format.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CertificateSource {
-    /// A chain and its key.
-    Pair {
-        /// The chain, leaf certificate first.
-        certificate: PathBuf,
-        /// The key.
-        key: PathBuf,
-    },
-    /// Every `*.crt` or `*.pem` chain in a directory that has a `.key` file of the same name.
-    Folder(PathBuf),
+use crate::Proxy;
+
+/// What a handshake is for.
+pub(super) enum HandshakePurpose {
+    Http,
+    /// HTTP for a site that requires a client certificate from the CAs in this file.
+    HttpWithClientCertificate(Arc<str>),
+    /// A CA validates TLS-ALPN-01. The connection ends after the handshake.
+    Challenge,
 }
 
-/// One certificate with its key.
-#[derive(Debug)]
-pub(super) struct SiteCertificate {
-    /// The hosts that it covers, in lower case. `*.` stands for exactly one label.
-    names: Vec<Box<str>>,
-    /// The chain's file, which identifies the certificate.
-    file: PathBuf,
-    key: Arc<CertifiedKey>,
-}
-
-impl SiteCertificate {
-    fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let (chain, secret) = read_pair(certificate, key)?;
-        let unusable = |reason: String| TlsError::File { path: certificate.to_owned(), reason };
-        let (_, own) = X509Certificate::from_der(&chain[0]).map_err(|error| unusable(error.to_string()))?;
-        let names = names_in(&own);
-        if names.is_empty() {
-            return Err(unusable("has no host name or IP address among its subject alternative names".to_owned()));
-        }
-        gauge!("isochrone_proxy_tls_not_after_seconds", "name" => names[0].to_string()).set(own.validity().not_after.timestamp() as f64);
-        let pair = |reason| TlsError::Pair { certificate: certificate.to_owned(), key: key.to_owned(), reason };
-        let key = CertifiedKey::from_der(chain, secret, &ring::default_provider()).map_err(pair)?;
-        Ok(Self { names, file: certificate.to_owned(), key: Arc::new(key) })
-    }
-
-    /// Whether it covers this host: a name, or an IP address as written in a URL.
-    pub(super) fn covers(&self, host: &[u8]) -> bool {
-        let host = host.strip_suffix(b".").unwrap_or(host);
-        let parent = host.iter().position(|byte| *byte == b'.').map_or(&[][..], |dot| &host[dot..]);
-        self.names.iter().any(|name| match name.strip_prefix('*') {
-            Some(suffix) => parent.eq_ignore_ascii_case(suffix.as_bytes()),
-            None => host.eq_ignore_ascii_case(name.as_bytes()),
-        })
-    }
-}
-
-fn names_in(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {
-    let names = certificate.subject_alternative_name().ok().flatten().into_iter().flat_map(|names| &names.value.general_names);
-    let host = |name: &GeneralName<'_>| match name {
-        GeneralName::DNSName(name) => Some(name.to_ascii_lowercase().into()),
-        GeneralName::IPAddress(bytes) => match (<[u8; 4]>::try_from(*bytes), <[u8; 16]>::try_from(*bytes)) {
-            (Ok(bytes), _) => Some(IpAddr::from(bytes).to_string().into()),
-            (_, Ok(bytes)) => Some(format!("[{}]", IpAddr::from(bytes)).into()),
-            _ => None,
-        },
-        _ => None,
-    };
-    names.filter_map(host).collect()
-}
-
-/// The active certificates.
-#[derive(Debug, Default)]
-struct ActiveCertificates {
-    all: Vec<Arc<SiteCertificate>>,
-    /// By name. A host has several if it has keys of several types.
-    by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>>,
-}
-
-impl ActiveCertificates {
-    fn new(all: Vec<Arc<SiteCertificate>>) -> Self {
-        let mut by_name: HashMap<Box<str>, Vec<Arc<SiteCertificate>>> = HashMap::new();
-        for certificate in &all {
-            for name in &certificate.names {
-                by_name.entry(name.clone()).or_default().push(Arc::clone(certificate));
-            }
-        }
-        Self { all, by_name }
-    }
-
-    /// The certificates for a name: exact matches, or else wildcards.
-    fn of(&self, name: &str) -> &[Arc<SiteCertificate>] {
-        let name = name.to_ascii_lowercase();
-        let wildcard = || self.by_name.get(format!("*{}", &name[name.find('.')?..]).as_str());
-        self.by_name.get(name.as_str()).or_else(wildcard).map_or(&[], Vec::as_slice)
-    }
-}
-
-/// The certificate resolver for rustls.
-#[derive(Debug, Default)]
-struct CertificateChooser(ArcSwap<ActiveCertificates>);
-
-impl ResolvesServerCert for CertificateChooser {
-    /// `None` aborts the handshake, so an unknown name never gets another host's certificate. A client without SNI gets the first.
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let active = self.0.load();
-        let candidates = hello.server_name().map_or(&active.all[..], |name| active.of(name));
-        let fits = |certificate: &&Arc<SiteCertificate>| certificate.key.key.choose_scheme(hello.signature_schemes()).is_some();
-        candidates.iter().find(fits).or_else(|| candidates.first()).map(|certificate| Arc::clone(&certificate.key))
-    }
-}
-
-/// The modification time of each file.
-type FileStamps = Vec<(PathBuf, Option<Written>)>;
+/// A configuration for one CA file, and the file's change stamp.
+type ClientCaConfig = (Option<Written>, Option<Arc<ServerConfig>>);
 
 /// The certificates of a listener, with ALPN for HTTP/2 and HTTP/1.1. New connections use the newest; open ones keep theirs.
-#[derive(Debug)]
 pub struct Certificates {
-    sources: Vec<CertificateSource>,
-    chooser: Arc<CertificateChooser>,
+    store: Arc<CertificateStore>,
     config: Arc<ServerConfig>,
-    stamps: Mutex<FileStamps>,
+    /// The sites, some of which may require client certificates.
+    proxy: Option<Proxy>,
+    /// By the path of the CA file.
+    client_configs: Mutex<HashMap<Arc<str>, ClientCaConfig>>,
 }
 
 impl Certificates {
@@ -141,42 +41,36 @@ impl Certificates {
     /// # Errors
     /// [`TlsError`] for the first one that cannot be used.
     pub fn load(sources: Vec<CertificateSource>) -> Result<Self, TlsError> {
-        let pairs = pairs_of(&sources)?;
-        let stamps = Mutex::new(stamps_of(&pairs));
-        let all = pairs.iter().map(|(certificate, key)| SiteCertificate::read(certificate, key).map(Arc::new));
-        let chooser = Arc::new(CertificateChooser(ArcSwap::from_pointee(ActiveCertificates::new(all.collect::<Result<_, _>>()?))));
-        Ok(Self { sources, config: Arc::new(config(Arc::clone(&chooser))), chooser, stamps })
+        let (store, errors) = CertificateStore::load(sources, UnknownName::Abort, None);
+        errors.into_iter().next().map_or_else(|| Ok(Self::of_store(store, None)), Err)
+    }
+
+    /// Serves a store's certificates. With `proxy`, handshakes for its sites with `client_certificates` request one.
+    #[must_use]
+    pub fn of_store(store: Arc<CertificateStore>, proxy: Option<Proxy>) -> Self {
+        let certificates = Self { config: Arc::new(store.config()), store, proxy, client_configs: Mutex::default() };
+        certificates.record_expiry();
+        certificates
+    }
+
+    fn record_expiry(&self) {
+        for (_, certificate) in self.store.in_files() {
+            let name = certificate.names.first().map(ToString::to_string).unwrap_or_default();
+            gauge!("isochrone_proxy_tls_not_after_seconds", "name" => name).set(certificate.not_after as f64);
+        }
     }
 
     /// Reloads all certificates and reports errors. A pair that is unusable keeps its previous version, so its two files can be replaced one
     /// after the other.
     pub fn reload(&self) -> Vec<TlsError> {
-        let pairs = match pairs_of(&self.sources) {
-            Ok(pairs) => pairs,
-            Err(error) => return vec![error],
-        };
-        let before = self.chooser.0.load_full();
-        let mut errors = Vec::new();
-        let mut all = Vec::with_capacity(pairs.len());
-        for (certificate, key) in &pairs {
-            match SiteCertificate::read(certificate, key) {
-                Ok(read) => all.push(Arc::new(read)),
-                Err(error) => {
-                    errors.push(error);
-                    all.extend(before.all.iter().find(|old| old.file == *certificate).cloned());
-                }
-            }
-        }
-        self.chooser.0.store(Arc::new(ActiveCertificates::new(all)));
-        counter!("isochrone_http_tls_reloads_total", "result" => if errors.is_empty() { "ok" } else { "refused" }).increment(1);
+        let errors = self.store.reload();
+        self.record_expiry();
         errors
     }
 
-    /// Reloads all certificates if a file was changed, added or removed. Returns `None` if none was.
+    /// Reloads the certificates whose files were changed, added or removed. Returns `None` if none was.
     pub fn reload_if_changed(&self) -> Option<Vec<TlsError>> {
-        let now = stamps_of(&pairs_of(&self.sources).unwrap_or_default());
-        let before = std::mem::replace(&mut *lock(&self.stamps), now.clone());
-        (before != now).then(|| self.reload())
+        self.store.reload_if_changed().inspect(|_| self.record_expiry())
     }
 
     /// The rustls configuration, without early data. It stays the same across reloads.
@@ -186,42 +80,47 @@ impl Certificates {
     }
 
     /// The certificate that this SNI name selects.
-    pub(super) fn of(&self, name: &str) -> Option<Arc<SiteCertificate>> {
-        self.chooser.0.load().of(name).first().cloned()
+    pub(super) fn of(&self, name: &str) -> Option<Arc<Certificate>> {
+        self.store.find(name)
     }
-}
 
-fn config(chooser: Arc<CertificateChooser>) -> ServerConfig {
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider())).with_safe_default_protocol_versions();
-    let mut config = builder.expect("ring has suites for both versions").with_no_client_auth().with_cert_resolver(chooser);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    match ring::Ticketer::new() {
-        Ok(ticketer) => config.ticketer = ticketer,
-        Err(error) => tracing::warn!(%error, "TLS sessions are kept in memory, without tickets"),
-    }
-    config
-}
-
-/// All chains and keys in configured order. Those of a directory are sorted by name.
-fn pairs_of(sources: &[CertificateSource]) -> Result<Vec<(PathBuf, PathBuf)>, TlsError> {
-    let mut pairs = Vec::new();
-    for source in sources {
-        match source {
-            CertificateSource::Pair { certificate, key } => pairs.push((certificate.clone(), key.clone())),
-            CertificateSource::Folder(folder) => {
-                let entries = std::fs::read_dir(folder).map_err(|e| TlsError::File { path: folder.clone(), reason: e.to_string() })?;
-                let files = entries.filter_map(|entry| entry.ok().map(|entry| entry.path()));
-                let is_chain = |file: &PathBuf| file.extension().is_some_and(|end| end == "crt" || end == "pem");
-                let mut found: Vec<_> = files.filter(is_chain).map(|file| (file.clone(), file.with_extension("key"))).collect();
-                found.retain(|(_, key)| key.is_file());
-                found.sort();
-                pairs.extend(found);
-            }
+    /// Waits for a certificate on demand, if the name has none.
+    pub(super) async fn obtain(&self, name: &str) {
+        if let Some(cluster) = self.store.cluster().filter(|_| self.of(name).is_none()) {
+            cluster.obtain(name).await;
         }
     }
-    Ok(pairs)
+
+    pub(super) fn choose(&self, hello: &ClientHello<'_>) -> (Arc<ServerConfig>, HandshakePurpose) {
+        let name = hello.server_name().unwrap_or_default();
+        if hello.alpn().is_some_and(|mut offered| offered.any(|protocol| protocol == ACME_ALPN)) {
+            // Without a challenge, the usual configuration refuses the protocol.
+            let challenge = self.store.cluster().and_then(|cluster| cluster.alpn_challenge(name));
+            return (challenge.unwrap_or_else(|| self.config()), HandshakePurpose::Challenge);
+        }
+        let ca = self.proxy.as_ref().and_then(|proxy| proxy.client_ca_of(name));
+        match ca.and_then(|ca| Some((self.config_for_clients_of(&ca)?, ca))) {
+            Some((config, ca)) => (config, HandshakePurpose::HttpWithClientCertificate(ca)),
+            None => (self.config(), HandshakePurpose::Http),
+        }
+    }
+
+    /// `None` if the file has never been usable. The site then refuses all requests.
+    fn config_for_clients_of(&self, file: &Arc<str>) -> Option<Arc<ServerConfig>> {
+        let (path, mut configs) = (Path::new(&**file), lock(&self.client_configs));
+        let (stamp, known) = (written_at(path), configs.get(file));
+        if let Some((_, config)) = known.filter(|(read_at, _)| *read_at == stamp) {
+            return config.clone();
+        }
+        let read = ClientCa::read(path).inspect_err(|error| tracing::warn!(%error, "cannot read `client_certificates.ca`"));
+        let config = read.ok().map(|ca| Arc::new(self.store.config_for_clients_of(&ca))).or_else(|| known?.1.clone());
+        configs.insert(Arc::clone(file), (stamp, config.clone()));
+        config
+    }
 }
 
-fn stamps_of(pairs: &[(PathBuf, PathBuf)]) -> FileStamps {
-    pairs.iter().flat_map(|(certificate, key)| [certificate, key]).map(|file| (file.clone(), written_at(file))).collect()
+impl std::fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.store.fmt(f)
+    }
 }

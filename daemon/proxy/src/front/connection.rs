@@ -10,17 +10,22 @@ use http::Version;
 use isochrone_edge::ConnectionMeter;
 use isochrone_edge::refused;
 use isochrone_edge::serving::{Activity, ConnectionServer, Guard, Phase, Protocol, Transport, Watched, greet, tell};
+use isochrone_tls::{Certificate, ClientCertificate};
+use rustls::server::Acceptor;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
 
-use super::certificates::{Certificates, SiteCertificate};
+use super::certificates::{Certificates, HandshakePurpose};
 use super::refusal::FrontRefusal;
 use super::session::ClientConnection;
 use super::{FrontServer, http1, http2, proxy_header};
 use crate::account::log_refused;
 use crate::client_info::{ClientInfo, NoInterim};
+use crate::pipeline::VerifiedConnection;
 
 impl ConnectionServer for FrontServer {
     fn meter(&self) -> &ConnectionMeter {
@@ -50,9 +55,20 @@ impl ConnectionServer for FrontServer {
         // Boxed, so that a plain connection does not pay for the size of the TLS future.
         match self.tls.clone() {
             Some(certificates) => Box::pin(self.serve_tls(&certificates, stream, client_info, phase)).await,
-            None => Box::pin(self.serve_http(stream, Protocol::Unknown, client_info, None, phase)).await,
+            None => Box::pin(self.serve_http(stream, Protocol::Unknown, client_info, (None, None), phase)).await,
         }
     }
+}
+
+/// Reads the ClientHello, and completes the handshake with the configuration for its name.
+async fn handshake(certificates: &Certificates, stream: TcpStream) -> std::io::Result<(TlsStream<TcpStream>, HandshakePurpose)> {
+    let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    let (config, purpose) = certificates.choose(&start.client_hello());
+    let name = start.client_hello().server_name().map(str::to_owned);
+    if let Some(name) = name.filter(|_| !matches!(purpose, HandshakePurpose::Challenge)) {
+        certificates.obtain(&name).await;
+    }
+    Ok((start.into_stream(config).await?, purpose))
 }
 
 impl FrontServer {
@@ -79,17 +95,25 @@ impl FrontServer {
         mut client_info: ClientInfo,
         phase: watch::Receiver<Phase>,
     ) {
-        let handshake = TlsAcceptor::from(certificates.config()).accept(stream).inspect_err(|error| {
+        let handshake = Box::pin(handshake(certificates, stream)).inspect_err(|error| {
             if error.kind() == ErrorKind::InvalidData {
                 log_refused(client_info.client, "tls_handshake", error);
             }
         });
-        let Some(stream) = greet(handshake, self.limits.handshake, &self.meter).await else { return };
+        let Some((mut stream, purpose)) = greet(handshake, self.limits.handshake, &self.meter).await else { return };
         let (_, tls) = stream.get_ref();
+        let verified = match purpose {
+            HandshakePurpose::Challenge => return drop(timeout(self.limits.handshake, stream.shutdown()).await),
+            HandshakePurpose::Http => None,
+            HandshakePurpose::HttpWithClientCertificate(ca) => {
+                let certificate = tls.peer_certificates().and_then(|chain| ClientCertificate::of(chain.first()?)).map(Arc::new);
+                Some(VerifiedConnection { ca, certificate })
+            }
+        };
         let protocol = if tls.alpn_protocol() == Some(b"h2") { Protocol::Http2 } else { Protocol::Http1 };
         client_info.server_name = tls.server_name().map(Arc::from);
         let certificate = client_info.server_name.as_deref().and_then(|name| certificates.of(name));
-        Box::pin(self.serve_http(stream, protocol, client_info, certificate, phase)).await;
+        Box::pin(self.serve_http(stream, protocol, client_info, (certificate, verified), phase)).await;
     }
 
     async fn serve_http<T: Transport>(
@@ -97,14 +121,15 @@ impl FrontServer {
         io: T,
         protocol: Protocol,
         client_info: ClientInfo,
-        certificate: Option<Arc<SiteCertificate>>,
+        (certificate, verified): (Option<Arc<Certificate>>, Option<VerifiedConnection>),
         phase: watch::Receiver<Phase>,
     ) {
         let activity = Activity::begin();
         let mut io = Watched::new(io, Arc::clone(&activity), self.meter.received.clone(), self.meter.sent.clone());
         let mut guard = Guard { activity: Arc::clone(&activity), limits: self.limits.of_connections(), phase };
         let Some(protocol) = tell(protocol, &mut io, &mut guard).await else { return };
-        let session = Arc::new(ClientConnection { front: Arc::clone(self), activity, client_info, certificate, auth: OnceLock::new() });
+        let session =
+            Arc::new(ClientConnection { front: Arc::clone(self), activity, client_info, certificate, verified, auth: OnceLock::new() });
         match protocol {
             Protocol::Http2 => Box::pin(http2::serve(io, session, &mut guard)).await,
             _ => http1::serve(io, &session, &mut guard).await,

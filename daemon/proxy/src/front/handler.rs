@@ -26,6 +26,11 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         self.glance(request, client_info, head)
     }
 
+    /// Whether [`RequestHandler::try_fast_path`] also gets requests with `Authorization`.
+    fn accepts_authorization(&self) -> bool {
+        false
+    }
+
     /// The former name of [`RequestHandler::try_fast_path`], whose default calls this one.
     #[deprecated(note = "renamed to `try_fast_path`")]
     fn glance(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
@@ -39,6 +44,8 @@ pub(super) trait DynHandler: Send + Sync {
     fn handle_dyn(&self, request: Request<RequestBody>, client_info: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>>;
 
     fn try_fast_path_dyn(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody>;
+
+    fn accepts_authorization_dyn(&self) -> bool;
 }
 
 impl<A: RequestHandler> DynHandler for A {
@@ -49,10 +56,15 @@ impl<A: RequestHandler> DynHandler for A {
     fn try_fast_path_dyn(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         self.try_fast_path(request, client_info, head)
     }
+
+    fn accepts_authorization_dyn(&self) -> bool {
+        self.accepts_authorization()
+    }
 }
 
-/// An HTTP/1.1 GET or HEAD without a body. It has none of `Authorization`, `Cache-Control`, `Pragma`, `Range`, `If-Range`, `If-Match`,
-/// `If-Unmodified-Since`, `Upgrade` and `Expect`, and at most one of each header that has a field here.
+/// An HTTP/1.1 GET or HEAD without a body. It has none of `Cache-Control`, `Pragma`, `Range`, `If-Range`, `If-Match`,
+/// `If-Unmodified-Since`, `Upgrade` and `Expect`, and at most one of each header that has a field here. It has `Authorization` only
+/// for a handler that [accepts it](RequestHandler::accepts_authorization).
 #[derive(Debug, Clone, Copy)]
 pub struct SimpleRequest<'a> {
     /// The method is HEAD, so the body is not sent and may be omitted.
@@ -90,6 +102,10 @@ impl RequestHandler for Proxy {
 
     fn try_fast_path(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         Self::try_fast_path(self, request, client_info, head)
+    }
+
+    fn accepts_authorization(&self) -> bool {
+        true
     }
 
     fn glance(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {

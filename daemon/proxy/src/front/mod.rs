@@ -46,12 +46,13 @@ use isochrone_edge::{ConnectionMeter, Drained, ListenError, WallClock};
 
 #[allow(deprecated)]
 pub use crate::deprecated::GlanceBody;
-pub use certificates::{CertificateSource, Certificates};
+pub use certificates::Certificates;
 pub use gate::Gate;
 /// The former name of [`RequestHandler`].
 #[doc(hidden)]
 pub use handler::RequestHandler as Answerer;
 pub use handler::{FastPathBody, RequestHandler, SimpleRequest};
+pub use isochrone_tls::CertificateSource;
 pub use limits::FrontLimits;
 
 /// Options of a client-facing listener.

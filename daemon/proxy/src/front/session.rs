@@ -2,17 +2,19 @@
 
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::Guard;
 use http::header::HOST;
 use http::{Extensions, HeaderValue, Request, Uri, Version};
 use isochrone_edge::serving::Activity;
+use isochrone_tls::Certificate;
 
 use super::FrontServer;
-use super::certificates::SiteCertificate;
 use super::limits::FrontLimits;
 use super::refusal::FrontRefusal;
 use crate::client_info::ClientInfo;
 use crate::http1::InvalidRequest;
 use crate::message::ConnectionAuth;
+use crate::pipeline::VerifiedConnection;
 
 /// One client connection.
 pub(super) struct ClientConnection {
@@ -21,7 +23,9 @@ pub(super) struct ClientConnection {
     /// The client. Its version is HTTP/1.1 and it drops interim responses; each request overrides both.
     pub(super) client_info: ClientInfo,
     /// The certificate that SNI selected.
-    pub(super) certificate: Option<Arc<SiteCertificate>>,
+    pub(super) certificate: Option<Arc<Certificate>>,
+    /// Set if the handshake requested a client certificate.
+    pub(super) verified: Option<VerifiedConnection>,
     /// Set by the first request that uses NTLM or Negotiate.
     pub(super) auth: OnceLock<ConnectionAuth>,
 }
@@ -41,8 +45,14 @@ impl ClientConnection {
         self.auth.get().is_some()
     }
 
-    /// Marks a request that starts connection authentication, and every later request of this connection.
-    pub(super) fn track_connection_auth(&self, starts_auth: bool, extensions: &mut Extensions) {
+    /// The `Alt-Svc` of responses. HTTP/3 cannot request a client certificate for some names only.
+    pub(super) fn alt_svc(&self) -> Guard<Option<Arc<HeaderValue>>> {
+        if self.verified.is_some() { Guard::from_inner(None) } else { self.front.alt_svc.load() }
+    }
+
+    /// Gives a request the connection's client certificate. Also marks one that starts connection authentication, and all later ones.
+    pub(super) fn add_connection_state(&self, starts_auth: bool, extensions: &mut Extensions) {
+        self.verified.iter().for_each(|verified| drop(extensions.insert(verified.clone())));
         if starts_auth || self.has_connection_auth() {
             extensions.insert(self.auth.get_or_init(ConnectionAuth::default).clone());
         }
@@ -57,7 +67,7 @@ impl Drop for ClientConnection {
     }
 }
 
-fn covers(certificate: Option<&SiteCertificate>, host: &[u8]) -> bool {
+fn covers(certificate: Option<&Certificate>, host: &[u8]) -> bool {
     certificate.is_none_or(|certificate| certificate.covers(without_port(host)))
 }
 
@@ -65,7 +75,7 @@ fn covers(certificate: Option<&SiteCertificate>, host: &[u8]) -> bool {
 ///
 /// In HTTP/1.1 an absolute target overrides `Host` (RFC 9112 section 3.2.2). In later versions a `Host` that differs from `:authority` is
 /// left in place, and routing refuses the request (RFC 9113 section 8.3.1).
-pub(super) fn check<B>(request: &mut Request<B>, certificate: Option<&SiteCertificate>, limits: &FrontLimits) -> Result<(), FrontRefusal> {
+pub(super) fn check<B>(request: &mut Request<B>, certificate: Option<&Certificate>, limits: &FrontLimits) -> Result<(), FrontRefusal> {
     if let Some(host) = host_of(request.uri()) {
         let default_port: &[u8] = if request.uri().scheme_str() == Some("http") { b":80" } else { b":443" };
         let agrees = |other: &HeaderValue| is_same_host(other.as_bytes(), host.as_bytes(), default_port);

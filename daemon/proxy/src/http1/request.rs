@@ -100,6 +100,8 @@ pub struct KnownHeaders<'a> {
     pub expects_continue: bool,
     /// `TE: trailers`.
     pub accepts_trailers: bool,
+    /// `Authorization`.
+    pub has_authorization: bool,
     /// `Authorization` with NTLM or Negotiate.
     pub has_connection_auth: bool,
     /// A header that a [`SimpleRequest`](crate::front::SimpleRequest) may not have.
@@ -283,7 +285,8 @@ impl<'a> KnownHeaders<'a> {
             13 if is("cache-control") => self.needs_slow_path = true,
             13 if is("authorization") => {
                 self.has_connection_auth |= is_connection_auth_scheme(value);
-                self.needs_slow_path = true;
+                self.has_authorization = true;
+                self.needs_slow_path |= self.has_connection_auth;
             }
             14 if is("content-length") => {
                 let length = parse_length(value).ok_or(InvalidRequest::Malformed("`Content-Length` is not a number"))?;

@@ -19,7 +19,7 @@ use crate::upstream::{BorrowedRequest, FetchFailure, Fetched, Pool, Sending, Try
 
 /// Sends requests to origins and to home daemons.
 pub(super) struct Fetcher {
-    upstreams: Upstreams,
+    upstreams: Arc<Upstreams>,
     /// URLs whose home daemon may still have an entry that was invalidated here.
     pub(super) changed: ChangedUrls,
     pub(super) wall: WallClock,
@@ -51,7 +51,7 @@ impl UpstreamResponse {
 }
 
 impl Fetcher {
-    pub(super) fn new(upstreams: Upstreams, wall: WallClock, cluster: ClusterCell) -> Self {
+    pub(super) fn new(upstreams: Arc<Upstreams>, wall: WallClock, cluster: ClusterCell) -> Self {
         Self { upstreams, changed: ChangedUrls::default(), wall, cluster }
     }
 

@@ -14,7 +14,7 @@ use crate::body::{self, ResponseBody};
 use crate::cache::{AcceptedEncodings, Content, Encoding, PackedObject, StoredBody, header_lines, header_value};
 use crate::front::FastPathBody;
 use crate::message::HeaderCase;
-use crate::route::{BROWSER_NO_STORE, Policy, RequestHead, Route};
+use crate::route::{BROWSER_NO_STORE, ClientHeaders, HeaderSink, Policy, RequestHead, Route};
 
 /// What a 304 leaves out, as [`isochrone_freshness::keep_for_not_modified`] does.
 const ABOUT_THE_BODY: [&str; 5] = ["content-md5", "content-encoding", "content-range", "content-language", "content-type"];
@@ -29,6 +29,7 @@ pub(super) struct Hit {
     is_not_modified: bool,
     is_browser_no_store: bool,
     age: Duration,
+    client_headers: ClientHeaders,
 }
 
 impl Hit {
@@ -63,6 +64,7 @@ impl Hit {
             is_negotiated,
             is_not_modified,
             is_browser_no_store: route.is_browser_no_store(),
+            client_headers: route.client_headers(head.headers),
         })
     }
 
@@ -145,6 +147,7 @@ impl Hit {
             put_field(out, "cache-control", BROWSER_NO_STORE.as_bytes());
         }
         put_number(out, b"age: ", self.age.as_secs());
+        self.client_headers.apply(&mut HeaderText { text: out, start });
         if !policy.response_fields.is_empty() {
             remove_lines(out, start, |name| {
                 policy.response_fields.iter().any(|(set, _)| name.eq_ignore_ascii_case(set.as_str().as_bytes()))
@@ -178,6 +181,28 @@ impl Hit {
         if let Some(body) = self.body().filter(|_| self.status() != StatusCode::NO_CONTENT) {
             put_number(out, if traits.has_capitals { b"Content-Length: " } else { b"content-length: " }, body.length);
         }
+    }
+}
+
+/// The header lines in `text` from `start` on.
+struct HeaderText<'a> {
+    text: &'a mut Vec<u8>,
+    start: usize,
+}
+
+impl HeaderSink for HeaderText<'_> {
+    fn joined(&self, name: &str) -> Option<Vec<u8>> {
+        let mut lines = header_lines(&self.text[self.start..]).filter(|(own, _)| own.eq_ignore_ascii_case(name.as_bytes()));
+        let first = lines.next()?.1.to_vec();
+        Some(lines.fold(first, |all, (_, line)| [&all, &b", "[..], line].concat()))
+    }
+
+    fn remove_where(&mut self, is_removed: &dyn Fn(&[u8]) -> bool) {
+        remove_lines(self.text, self.start, is_removed);
+    }
+
+    fn add(&mut self, name: &HeaderName, value: &[u8]) {
+        put_field(self.text, name.as_str(), value);
     }
 }
 

@@ -8,7 +8,7 @@
 //! | phase | module | state |
 //! |---|---|---|
 //! | route, cache key | [`crate::route`] | [`Table`] |
-//! | access | [`access`] | [`AccessControl`] |
+//! | access | [`access`], [`auth`] | [`AccessControl`], [`Authenticator`] |
 //! | lookup | [`lookup`], [`hit`] | [`Storage`] |
 //! | fetch | [`miss`], [`pass`], [`fetch`], [`home`], [`slices`] | [`Fetcher`], [`Slices`] |
 //! | store | [`store`], [`fill`] | [`MissHandler`], [`Storage`] |
@@ -20,6 +20,7 @@
 //! [`crate::route::RoutedRequest`], which its fetch shares as a [`context::FetchContext`].
 
 mod access;
+mod auth;
 mod cache_lock;
 mod cache_status;
 mod context;
@@ -64,6 +65,7 @@ use http::uri::Scheme;
 use http::{HeaderMap, Uri, Version};
 use isochrone_config::{OriginSpec, SharedSite, SiteSpec};
 use isochrone_edge::WallClock;
+use isochrone_tls::ClusterTls;
 use tokio::runtime::Handle;
 
 use crate::cache::{Cache, CacheOptions, CacheReport};
@@ -72,6 +74,7 @@ use crate::cluster::CacheCluster;
 use crate::route::{Prepared, RoutedRequest, Table, TableError, TableSettings};
 use crate::upstream::{Net, UpstreamHealth, Upstreams};
 use access::AccessControl;
+use auth::{Authenticator, HttpsListener};
 use fetch::Fetcher;
 use filters::CopyMaker;
 use lifecycle::StartGate;
@@ -82,9 +85,11 @@ use slices::Slices;
 use storage::Storage;
 use tail::Tap;
 
+pub(crate) use auth::VerifiedConnection;
 pub(crate) use esi::{declares_esi, outline_template};
 pub use outcome::{BodyEnd, CacheResult, NoObserver, Observer, Outcome};
 pub(crate) use purge::PURGES_CLOSED;
+pub use purge::PurgeListener;
 pub use reasons::explain_not_stored;
 pub use tail::TailError;
 pub use why::{Why, WhyNotStored, WhyVariant};
@@ -120,6 +125,8 @@ struct Pipeline {
     table_settings: TableSettings,
     start_gate: StartGate,
     access: Arc<AccessControl>,
+    auth: Authenticator,
+    purge_listener: std::sync::OnceLock<PurgeListener>,
     storage: Arc<Storage>,
     fetcher: Arc<Fetcher>,
     misses: Arc<MissHandler>,
@@ -140,7 +147,8 @@ impl Proxy {
         let ProxyParts { wall, net, seed, background, table, observer, .. } = parts;
         let cluster = ClusterCell::default();
         let storage = Arc::new(Storage::new(cache, wall.clone(), cluster.clone()));
-        let fetcher = Arc::new(Fetcher::new(Upstreams::new(net, seed, background.clone()), wall, cluster.clone()));
+        let upstreams = Arc::new(Upstreams::new(net, seed, background.clone()));
+        let fetcher = Arc::new(Fetcher::new(upstreams.clone(), wall, cluster.clone()));
         let slices = Arc::new(Slices::new(storage.clone(), fetcher.clone()));
         let copies = Arc::new(CopyMaker::new(storage.clone(), background.clone()));
         Self(Arc::new(Pipeline {
@@ -148,6 +156,8 @@ impl Proxy {
             table_settings: table,
             start_gate: StartGate::default(),
             access: Arc::new(AccessControl::new(cluster.clone())),
+            purge_listener: std::sync::OnceLock::new(),
+            auth: Authenticator::new(crate::ServiceClient(upstreams)),
             misses: Arc::new(MissHandler::new(storage.clone(), fetcher.clone(), slices.clone(), copies.clone())),
             responder: Responder { storage: storage.clone(), fetcher: fetcher.clone(), slices, copies },
             storage,
@@ -212,6 +222,17 @@ impl Proxy {
     /// Declares that every client uses this scheme. Disk entries of release 0.3.0, whose keys have no scheme, can then be reused.
     pub fn serve_only(&self, scheme: Scheme) {
         self.0.storage.only_scheme.get_or_init(|| scheme);
+    }
+
+    /// Serves the cluster's HTTP-01 challenges. With the port of an HTTPS listener, it also redirects the sites with `acme` there. Only the
+    /// first call has an effect.
+    pub fn use_acme(&self, cluster: Arc<ClusterTls>, https_port: Option<u16>) {
+        let _ = self.0.auth.https.set(HttpsListener { port: https_port, cluster });
+    }
+
+    /// The CA file for the client certificates of the site that an SNI name selects.
+    pub(crate) fn client_ca_of(&self, server_name: &str) -> Option<Arc<str>> {
+        Some(Arc::clone(self.0.table.load().origin_of(&server_name.to_ascii_lowercase())?.client_certificates()?.0))
     }
 
     /// The active sites.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Body;
+use isochrone_ident::WallMicros;
 
 use super::cache_status::CacheStatus;
 use super::context::FetchContext;
@@ -43,7 +44,8 @@ pub(super) enum Unassembled {
 /// How far a request gets without waiting.
 enum Start {
     Hit(Response<ResponseBody>),
-    Routed(Box<RoutedRequest>, RequestLog, Option<Box<EsiRequest>>),
+    /// With the request as the client sent it, if authentication or ESI needs that.
+    Routed(Box<RoutedRequest>, RequestLog, Option<Box<Parts>>),
     Direct(Box<DirectResponse>, RequestLog),
 }
 
@@ -52,6 +54,9 @@ impl Proxy {
     pub async fn handle(&self, request: Request<RequestBody>, client_info: ClientInfo) -> Response<ResponseBody> {
         let pipeline = &self.0;
         let (head, body) = request.into_parts();
+        if let Some(response) = pipeline.auth.challenge_response(&head) {
+            return response;
+        }
         if pipeline.start_gate.is_closed()
             && let Some(refusal) = Box::pin(self.wait_for_start(&head, &client_info)).await
         {
@@ -73,8 +78,8 @@ impl Proxy {
     pub fn try_fast_path(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
         let table = self.0.table.load();
         let request = RequestHead::of_simple(request);
-        let route = table.route(&request, client_info).ok()?;
-        let hit = self.0.fresh_hit(&request, &route, client_info, Requester::Client)?;
+        let mut route = table.route(&request, client_info).ok()?;
+        let hit = self.0.fresh_hit(&request, &mut route, client_info, Requester::Client)?;
         hit.write_head(route.policy(), head);
         Some(hit.fast_path_body())
     }
@@ -83,13 +88,24 @@ impl Proxy {
 impl Pipeline {
     /// All phases, except the assembly of an ESI page.
     pub(super) async fn serve(&self, head: Parts, body: RequestBody, client_info: ClientInfo, requester: Requester) -> Unassembled {
-        let (request, log, esi) = match self.start(head, body.is_end_stream(), &client_info, requester) {
+        let (mut request, mut log, sent) = match self.start(head, body.is_end_stream(), &client_info, requester) {
             Start::Hit(response) => return Unassembled::Response(response),
             Start::Direct(direct, log) => return Unassembled::Response(log.finish_direct(*direct)),
-            Start::Routed(request, log, esi) => (request, log, esi),
+            Start::Routed(request, log, sent) => (request, log, sent),
         };
         let is_cacheable = request.uses_cache && matches!(request.head.method, Method::GET | Method::HEAD) && body.is_end_stream();
-        let served = match self.access.admit(&request, is_cacheable, requester).await {
+        let admitted = self.access.admit(&request, is_cacheable, requester).await;
+        // The rate limit comes first, so that it also limits guessing.
+        if let Some(sent) = sent.as_ref().filter(|_| admitted.is_ok()) {
+            match Box::pin(self.auth.admit(&mut request, sent, &client_info, self.storage.now())).await {
+                Ok(()) => log.routed(&request),
+                Err(denial) => return Unassembled::Response(denial.respond(&request, log)),
+            }
+        }
+        let esi = sent.zip(request.esi()).map(|(sent, settings)| {
+            Box::new(EsiRequest { sent: *sent, routed: request.clone(), client_info: client_info.clone(), settings })
+        });
+        let served = match admitted {
             Err(denial) => denial.respond(&request),
             Ok(_) if !is_cacheable => Box::pin(self.pass(request, body, &client_info)).await,
             Ok(admission) => admission.mark(self.serve_cacheable(&FetchContext::for_client(request, client_info.interim)).await),
@@ -104,8 +120,8 @@ impl Pipeline {
     fn start(&self, parts: Parts, is_bodiless: bool, client_info: &ClientInfo, requester: Requester) -> Start {
         let table = self.table.load();
         let head = RequestHead::of(&parts);
-        let route = table.route(&head, client_info);
-        if let Ok(route) = &route
+        let mut route = table.route(&head, client_info);
+        if let Ok(route) = &mut route
             && is_bodiless
             && let Some(hit) = self.fresh_hit(&head, route, client_info, requester)
         {
@@ -114,14 +130,11 @@ impl Pipeline {
         let mut log = RequestLog::begin(self.observer.clone(), self.storage.now(), &parts, client_info);
         log.set_requester(requester);
         let host = parts.headers.get(http::header::HOST).cloned();
-        let esi = route.as_ref().ok().and_then(Route::esi).map(|settings| (parts.clone(), settings));
+        let sent = route.as_ref().is_ok_and(|route| route.is_guarded() || route.esi().is_some()).then(|| Box::new(parts.clone()));
         match route.and_then(|route| table.upstream_request(route, parts)) {
             Ok(request) => {
                 log.routed(&request);
-                let esi = esi.map(|(sent, settings)| {
-                    Box::new(EsiRequest { sent, routed: request.clone(), client_info: client_info.clone(), settings })
-                });
-                Start::Routed(request, log, esi)
+                Start::Routed(request, log, sent)
             }
             Err(direct) => {
                 log.set_host(host.as_ref());
@@ -132,12 +145,31 @@ impl Pipeline {
 
     /// The access, lookup and log phases on the borrowed request. `None` if any of them has to wait or refuses, or if the response is more
     /// than a fresh entry or its 304. [`Pipeline::serve_cacheable`] then gives the same result for a hit, only slower.
-    fn fresh_hit(&self, head: &RequestHead<'_>, route: &Route<'_>, client_info: &ClientInfo, requester: Requester) -> Option<Hit> {
-        let is_plain = route.uses_cache && head.is_read() && !head.summary.is_complex;
+    fn fresh_hit(&self, head: &RequestHead<'_>, route: &mut Route<'_>, client_info: &ClientInfo, requester: Requester) -> Option<Hit> {
+        let is_plain = route.uses_cache && head.is_read() && !head.summary.is_complex && !route.forwards_authorization(head);
         if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || !self.access.allows_at_once(route) {
             return None;
         }
         let now = self.storage.now();
+        if !route.is_guarded() {
+            return self.admitted_hit(head, route, client_info, requester, now);
+        }
+        let identity = self.auth.admit_at_once(route, head, now)?;
+        // The slow path starts from the key without an identity.
+        let shared_key = identity.map(|identity| route.add_identity(&identity));
+        let hit = self.admitted_hit(head, route, client_info, requester, now);
+        shared_key.into_iter().for_each(|key| route.key = key);
+        hit
+    }
+
+    fn admitted_hit(
+        &self,
+        head: &RequestHead<'_>,
+        route: &Route<'_>,
+        client_info: &ClientInfo,
+        requester: Requester,
+        now: WallMicros,
+    ) -> Option<Hit> {
         let hit = Hit::select(self.storage.fresh_entry(head, route, now)?, head, route, now)?;
         // The rate limit comes last, so that a request is not counted here and again on the slow path.
         self.access.charge_at_once(route, requester).then_some(())?;

@@ -49,7 +49,22 @@ impl PurgeReceipt {
     }
 }
 
+/// Receives who has requested a purge, and how it was read. It must not block.
+pub type PurgeListener = Box<dyn Fn(String, &str) + Send + Sync>;
+
 impl Proxy {
+    /// Installs the listener for the purges that this daemon accepts. Only the first call has an effect.
+    pub fn on_purge(&self, listener: PurgeListener) {
+        let _ = self.0.purge_listener.set(listener);
+    }
+
+    /// Notifies that listener. Call it before waiting for the purge, because the client may disconnect meanwhile.
+    pub fn report_purge(&self, actor: String, read_as: &str) {
+        if let Some(listener) = self.0.purge_listener.get().filter(|_| self.accepts_purges()) {
+            listener(actor, read_as);
+        }
+    }
+
     /// Applies a purge here and sends it to all other caches. `None` before [`Proxy::join`], or unless [`Proxy::accepts_purges`]; nothing is
     /// purged then.
     #[must_use]
@@ -116,6 +131,7 @@ impl Proxy {
         let receipt = match table.purge_request(head, client_info) {
             Ok(batch) => {
                 let read_as = table.describe_purge(&batch);
+                self.report_purge(format!("client {client}"), &read_as);
                 let receipt = self.try_purge_for_plugin(batch).await.map(|receipt| (receipt, read_as));
                 receipt.ok_or_else(|| Box::new(unavailable("purge", PURGES_CLOSED, client, headers).response))
             }

@@ -9,7 +9,9 @@ use isochrone_config::{CacheProfile, EsiMode, RouteExtensions, RouteSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Policy;
+use super::access::AccessRule;
 use super::client::ClientPath;
+use super::client_headers::HeaderRules;
 use super::host::RequestHost;
 use super::pattern::AnyOf;
 use super::policy::header_changes;
@@ -21,7 +23,7 @@ use super::template::{TemplateValues, UrlTemplate};
 use super::visible_headers::cookie_name;
 
 /// The path at which a CA fetches the response to its ACME challenge, over plain HTTP.
-const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
+pub(crate) const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
 
 /// The target of a redirect.
 #[derive(Debug)]
@@ -65,6 +67,8 @@ pub(super) struct CompiledRoute {
     pub(super) is_browser_no_store: bool,
     pub(super) is_stale_despite_s_maxage: bool,
     pub(super) esi: Option<EsiSettings>,
+    pub(super) access: Option<Box<AccessRule>>,
+    pub(super) header_rules: Option<Arc<HeaderRules>>,
     /// A hash of the settings that change the upstream request, or widen what is shared.
     pub(super) fingerprint: u64,
     pub(super) paths: PathChange,
@@ -90,6 +94,11 @@ impl OwnUrl<'_> {
 }
 
 impl CompiledRoute {
+    /// Equal for routes that need the same credentials.
+    pub(super) fn access_id(&self) -> Option<&[u8; 32]> {
+        self.access.as_ref().map(|access| &access.id)
+    }
+
     /// Invalid settings are reported to `report` and left out.
     pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, extensions: &RouteExtensions, report: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
@@ -103,6 +112,8 @@ impl CompiledRoute {
             is_browser_no_store: extensions.browser_no_store == Some(true) && spec.browser_ttl.is_none(),
             is_stale_despite_s_maxage: extensions.stale_despite_s_maxage == Some(true),
             esi: EsiSettings::of(extensions),
+            access: extensions.access.as_ref().and_then(|access| AccessRule::new(access, report)).map(Box::new),
+            header_rules: HeaderRules::new(extensions, report),
             fingerprint: xxh3_64(format!("{shaping:?}{sharing:?}{}", fingerprint_of(&spec.key, extensions)).as_bytes()),
             policy: Arc::new(Policy::of(profile, spec, report)),
             recipe,
@@ -121,10 +132,21 @@ impl CompiledRoute {
         }
     }
 
+    /// Whether `Authorization` is this route's own credential, which the origin does not get.
+    pub(super) fn removes_authorization(&self) -> bool {
+        self.access.as_ref().is_some_and(|access| access.removes_authorization())
+    }
+
+    /// Whether this `name=value` is its own credential.
+    pub(super) fn removes_cookie(&self, cookie: &[u8]) -> bool {
+        self.access.as_ref().is_some_and(|access| access.removes_cookie(cookie))
+    }
+
     /// Whether a request with this `name=value` bypasses the cache.
     pub(super) fn is_bypassed_by(&self, cookie: &[u8]) -> bool {
         let cookies = &self.recipe.cookies;
-        let is_unkeyed = || cookies.forwards(cookie) && cookies.key_part(std::iter::once(cookie)).is_empty();
+        let is_unkeyed =
+            || cookies.forwards(cookie) && !self.removes_cookie(cookie) && cookies.key_part(std::iter::once(cookie)).is_empty();
         self.bypass.matches(cookie_name(cookie)) || self.bypasses_unkeyed && is_unkeyed()
     }
 
@@ -159,7 +181,8 @@ fn fingerprint_of(key: &isochrone_config::CacheKeySpec, spec: &RouteExtensions) 
         return String::new();
     }
     let cookies = (&key.cookies, spec.forward_cookies, &spec.drop_cookies);
-    format!("{:?}", (cookies, spec.esi, &spec.statuses, &spec.store_if, &spec.store_unless, &spec.echoed_headers))
+    let access = spec.access.as_ref().map(|access| format!("{access:?}")).unwrap_or_default();
+    format!("{:?}{access}", (cookies, spec.esi, &spec.statuses, &spec.store_if, &spec.store_unless, &spec.echoed_headers))
 }
 
 /// Whether a URL is the request's own, ignoring the scheme. A URL without a port matches the client's port, which a container or load

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use http::header::{ALLOW, LOCATION};
 use http::{HeaderValue, Method, StatusCode, Uri, Version};
 
+use super::access::{AccessInput, AccessRule, Identity, is_identity_header};
 use super::cache_key::{KeyInput, UpstreamTarget};
 use super::client::ClientPath;
+use super::client_headers::ClientHeaders;
 use super::compiled::{CompiledRoute, EsiSettings, OwnUrl};
 use super::head::{Headers, RequestHead};
 use super::headers::{HeaderKind, wanted_protocol};
@@ -38,7 +40,45 @@ pub(crate) struct Route<'t> {
     pub(super) is_by_target: bool,
 }
 
-impl Route<'_> {
+impl<'t> Route<'t> {
+    pub(crate) fn access(&self) -> Option<&'t AccessRule> {
+        self.settings.access.as_deref()
+    }
+
+    pub(crate) fn access_input<'a>(&'a self, head: &'a RequestHead<'a>) -> AccessInput<'a> {
+        let target = self.target.normalised.as_deref().unwrap_or(head.target);
+        AccessInput { head, host: &self.key.host, port: self.port, target, is_https: self.client.is_https, client: self.client.address }
+    }
+
+    /// Adds an admitted client's identity to the key, and returns the key without it.
+    pub(crate) fn add_identity(&mut self, identity: &Identity) -> CacheKey {
+        let shared = self.key.clone();
+        identity.add_to(&mut self.key);
+        shared
+    }
+
+    pub(crate) const fn is_https(&self) -> bool {
+        self.client.is_https
+    }
+
+    /// Whether the origin would get `Authorization`.
+    pub(crate) fn forwards_authorization(&self, head: &RequestHead<'_>) -> bool {
+        head.summary.has_authorization && !self.settings.removes_authorization()
+    }
+
+    /// Whether the access phase has more to check than the client's address.
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.is_protected() || self.origin.redirects_to_https && !self.client.is_https
+    }
+
+    fn is_protected(&self) -> bool {
+        self.settings.access.is_some() || self.origin.client_certificates().is_some()
+    }
+
+    pub(crate) fn client_headers(&self, request: Headers<'_>) -> ClientHeaders {
+        ClientHeaders::new(self.settings.header_rules.as_ref(), request, self.client.is_https, self.is_protected())
+    }
+
     pub(crate) fn policy(&self) -> &Policy {
         &self.settings.policy
     }
@@ -52,13 +92,15 @@ impl Route<'_> {
     pub(crate) fn public_url(&self, head: &RequestHead<'_>) -> Uri {
         let authority = RequestHost { name: self.key.host.clone(), port: self.port }.authority(self.client.is_https);
         let url = |target: &str| Uri::builder().scheme(self.client.scheme()).authority(authority.as_str()).path_and_query(target).build();
-        url(self.target.normalised.as_deref().unwrap_or(head.target)).or_else(|_| url(&self.key.path)).unwrap_or_default()
+        let sent = if self.access().is_some_and(AccessRule::signs_urls) { head.without_signature().target } else { head.target };
+        url(self.target.normalised.as_deref().unwrap_or(sent)).or_else(|_| url(&self.key.path)).unwrap_or_default()
     }
 
     /// Whether the origin would get cookies, so that the response may be personalised.
     pub(crate) fn forwards_cookies(&self, head: &RequestHead<'_>) -> bool {
         let mut cookies = head.headers.values("cookie").flat_map(|line| line.split(|byte| *byte == b';')).map(<[u8]>::trim_ascii);
-        head.summary.has_cookie && cookies.any(|cookie| self.settings.recipe.cookies.forwards(cookie))
+        head.summary.has_cookie
+            && cookies.any(|cookie| self.settings.recipe.cookies.forwards(cookie) && !self.settings.removes_cookie(cookie))
     }
 
     pub(crate) fn esi(&self) -> Option<EsiSettings> {
@@ -80,7 +122,9 @@ impl Route<'_> {
         let name = str::from_utf8(name).ok()?;
         let is_set_by_route = self.settings.request_headers.iter().any(|(set, _)| set == name);
         let sent = match name {
-            _ if is_set_by_route => return None,
+            _ if is_set_by_route || is_identity_header(&self.origin.identity_headers, name) => return None,
+            "authorization" if self.settings.removes_authorization() => None,
+            "cookie" if self.access().is_some_and(AccessRule::removes_a_cookie) => (!self.forwards_cookies(head)).then_some(None)?,
             // The key has the value, so all variants under it agree.
             _ if self.settings.recipe.replaces(name) => return Some(true),
             "accept-encoding" if self.policy().is_compressed || self.esi().is_some() => Some(&b"identity"[..]),
@@ -133,13 +177,18 @@ impl Table {
         let url = OwnUrl { client: &client, host: &location.host, path: &location.path.text, query: location.query };
         let matched = location.match_rule(&headers, &url).map_err(|refusal| refuse(refusal, Some(origin)))?;
         let (rule, settings) = (matched.found.rule, origin.route(matched.found.rule));
-        if let Some(response) = respond_by_rule(origin, rule, &url, head.headers) {
+        if let Some(response) = respond_by_rule(origin, rule, &url, head) {
             return Err(response);
         }
         if !settings.paths.accepts(url.path) {
             return Err(refuse(RouteRefusal::OutsidePrefix, Some(origin)));
         }
 
+        let unsigned = settings.access.as_ref().filter(|access| access.signs_urls()).map(|_| head.without_signature());
+        let (headers, url) = match &unsigned {
+            Some(head) => (VisibleHeaders { head, ..headers }, OwnUrl { query: head.path_and_query().1, ..url }),
+            None => (headers, url),
+        };
         let upgrade = if head.summary.has_connection_options { wanted_protocol(head.headers) } else { None };
         let uses_cache = upgrade.is_none() && !matched.is_ambiguous && !origin.spec.maintenance && may_use_cache(settings, &headers);
         let is_by_target = uses_cache
@@ -147,7 +196,9 @@ impl Table {
             && matched.found.is_by_target
             && !client.is_proxied
             && settings.recipe.is_by_target()
-            && settings.bypass.is_empty();
+            && settings.bypass.is_empty()
+            && settings.access.is_none()
+            && origin.client_certificates().is_none();
         let input = KeyInput { headers, url, rule_part: origin.rule_key_part(rule), uses_cache, resolves_dots: matched.resolves_dots };
         let (path, rest, target) = input.build(settings);
         let RequestHost { name, port } = location.host;
@@ -251,28 +302,54 @@ impl Location<'_, '_> {
         // `..` would lead out of a path in the upstream's URL. Beside doubled or encoded slashes, servers resolve it differently.
         let is_unsafe = |path: &String| self.origin.inner.has_bases() || ["//", "%2F", "%5C"].iter().any(|slash| path.contains(slash));
         let resolves_dots = self.path.with_dots.as_ref().is_some_and(|path| is_unsafe(path) || find(path).rule != found.rule);
-        let Some(lenient) = &self.path.lenient else { return Ok(MatchedRule { found, is_ambiguous: false, resolves_dots }) };
-        let other = find(&lenient.path);
-        match other.rule == found.rule {
-            true => Ok(MatchedRule { found, is_ambiguous: false, resolves_dots }),
-            false if lenient.has_hidden_slash => Err(RouteRefusal::HiddenSlash),
+        let matched = match self.path.lenient.as_ref().map(|lenient| (lenient, find(&lenient.path))) {
+            Some((lenient, other)) if other.rule != found.rule && lenient.has_hidden_slash => return Err(RouteRefusal::HiddenSlash),
             // Links with a doubled slash are common and have to work. The lenient reading keeps what a rule protects protected.
-            false => Ok(MatchedRule { found: other, is_ambiguous: true, resolves_dots }),
+            Some((_, other)) if other.rule != found.rule => MatchedRule { found: other, is_ambiguous: true, resolves_dots },
+            _ => MatchedRule { found, is_ambiguous: false, resolves_dots },
+        };
+        let is_bypass = self.origin.has_access_rules && self.bypasses_access(matched.found.rule, |path| find(path).rule);
+        if is_bypass { Err(RouteRefusal::OtherAccess) } else { Ok(matched) }
+    }
+
+    /// Whether some origins read the path as one that is protected differently (I8). Servlet containers drop what follows a semicolon in
+    /// each segment. Express and IIS ignore case and a final slash.
+    fn bypasses_access(&self, rule: Option<usize>, find: impl Fn(&str) -> Option<usize>) -> bool {
+        let mut path = Cow::Borrowed(self.path.lenient.as_ref().map_or(&*self.path.text, |lenient| &lenient.path));
+        let access_of = |rule| self.origin.route(rule).access_id();
+        let other_access = |path: &str| access_of(find(path)).filter(|other| Some(*other) != access_of(rule));
+        if path.contains(';') {
+            let names = path.split('/').map(|segment| segment.split_once(';').map_or(segment, |(name, _)| name));
+            path = names.collect::<Vec<_>>().join("/").replace("//", "/").into();
+            if other_access(&path).is_some() {
+                return true;
+            }
         }
+        // A rule that opens `/Public/*` does not match the folded path, so the site's own `access` does not count here.
+        let is_protected = |path: &str| other_access(path).is_some_and(|other| Some(other) != access_of(None));
+        let folded = path.bytes().any(|byte| byte.is_ascii_uppercase()).then(|| path.to_ascii_lowercase());
+        let trimmed = [Some(&*path), folded.as_deref()].into_iter().flatten().filter_map(|path| path.strip_suffix('/'));
+        trimmed.chain(folded.as_deref()).any(|path| !path.is_empty() && is_protected(path))
     }
 }
 
-/// A rule's redirect or fixed status.
-fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, headers: Headers<'_>) -> Option<Box<DirectResponse>> {
-    let settings = origin.route(rule);
+/// A rule's redirect or fixed status, or the response to a CORS preflight, which has no credentials.
+fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, head: &RequestHead<'_>) -> Option<Box<DirectResponse>> {
+    let (settings, headers, mut allowed) = (origin.route(rule), head.headers, None);
     let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
         let mut response = refuse(status, "redirect", &location, ErrorFormat::of(headers), None);
         response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
         (response, "redirect")
+    } else if let Some(preflight) = settings.header_rules.as_ref().and_then(|rules| rules.preflight(head)) {
+        let (status, detail) = preflight.as_ref().map_or_else(|why| (StatusCode::FORBIDDEN, *why), |_| (StatusCode::NO_CONTENT, ""));
+        allowed = preflight.ok();
+        (origin.refuse(status, "cors", detail, ErrorFormat::of(headers)), "cors")
     } else {
         let status = settings.respond?;
         (origin.refuse(status, "rule", "this response is set by a rule of this site", ErrorFormat::of(headers)), "rule")
     };
+    ClientHeaders::new(settings.header_rules.as_ref(), headers, url.client.is_https, false).apply(response.headers_mut());
+    response.headers_mut().extend(allowed.unwrap_or_default());
     settings.policy.apply_response_headers(response.headers_mut());
     Some(Box::new(DirectResponse { response, reason, client: url.client.address, origin: Some(origin.clone()), rule }))
 }
@@ -289,6 +366,7 @@ fn may_use_cache(settings: &CompiledRoute, headers: &VisibleHeaders<'_>) -> bool
     // Other methods go upstream with all their cookies and parameters, so their responses cannot stand for a GET that loses some.
     let is_keyed = head.is_read() || !settings.recipe.leaves_out() && !overrides_method();
     // I1: credentials bypass the cache unless the route opts in.
-    let passes_credentials = head.summary.has_authorization && !settings.caches_authorized || head.summary.has_connection_auth;
+    let passes_credentials = head.summary.has_authorization && !settings.caches_authorized && !settings.removes_authorization()
+        || head.summary.has_connection_auth;
     settings.policy.is_cached && is_keyed && !passes_credentials && !has_bypass_cookie()
 }

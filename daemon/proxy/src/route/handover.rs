@@ -4,7 +4,7 @@ use http::Request;
 use http::header::ACCEPT_ENCODING;
 use http::request::Parts;
 
-use super::{CacheKey, Policy, RoutedRequest, Table, Upgrade};
+use super::{CacheKey, ClientHeaders, Policy, RoutedRequest, Table, Upgrade};
 use crate::cluster::wire::{WireHeaders, WireKey, WireRequest};
 
 impl CacheKey {
@@ -54,6 +54,8 @@ impl Table {
             accept_encoding: head.headers.get(ACCEPT_ENCODING).cloned(),
             head,
             client_etags: None,
+            client_headers: ClientHeaders::default(),
+            client_cookies: Vec::new(),
             settings: route.clone(),
             port: request.port,
             mark: self.own_mark.clone(),

@@ -102,7 +102,7 @@ impl<'a> HeaderSummary<'a> {
             "if-none-match" => self.is_complex |= self.if_none_match.replace(value).is_some(),
             "if-modified-since" => self.is_complex |= self.if_modified_since.replace(value).is_some(),
             "cookie" => self.has_cookie = true,
-            "authorization" => (self.has_authorization, self.is_complex) = (true, true),
+            "authorization" => self.has_authorization = true,
             "via" | "cdn-loop" => self.has_via = true,
             "connection" if !value.eq_ignore_ascii_case(b"keep-alive") && !value.eq_ignore_ascii_case(b"close") => {
                 (self.has_connection_options, self.is_complex) = (true, true);
@@ -162,6 +162,12 @@ impl<'a> RequestHead<'a> {
             headers,
             summary,
         }
+    }
+
+    /// The same request without the parameters of a signed URL.
+    pub(super) fn without_signature(&self) -> Self {
+        let target = isochrone_auth::signed_url::unsigned(self.target);
+        Self { target, raw_target: target.as_bytes(), ..*self }
     }
 
     /// GET or HEAD.

@@ -56,6 +56,12 @@ impl CacheKey {
         Self::of_parts(host.into(), path.into(), rest.into())
     }
 
+    /// Appends a part whose value needs no escapes.
+    pub(super) fn add_part(&mut self, name: &str, value: &str) {
+        self.rest = [&*self.rest, if self.rest.is_empty() { "" } else { "\n" }, name, "=", value].concat().into();
+        self.hash = hash(&self.host, &self.path, &self.rest);
+    }
+
     /// The hash of host and path alone, which all keys of a URL share.
     pub(crate) fn url_hash(&self) -> u128 {
         if self.rest.is_empty() { self.hash } else { hash(&self.host, &self.path, "") }

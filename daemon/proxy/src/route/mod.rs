@@ -10,8 +10,10 @@
 //!
 //! Whatever the origin sees of a cacheable request is in the cache key, or the origin names it in `Vary` (I2).
 
+mod access;
 mod cache_key;
 mod client;
+mod client_headers;
 mod compiled;
 mod cookies;
 mod decision;
@@ -50,7 +52,9 @@ mod visible_headers;
 
 #[allow(deprecated)]
 pub use crate::deprecated::{DirectAnswer, Errand, PageKey, PurgeFault, RefusalForm, TableFault};
-pub(crate) use compiled::EsiSettings;
+pub(crate) use access::{AccessInput, AccessRule, BasicUsers, CompiledMethod, Identity, PartsDigest};
+pub(crate) use client_headers::{ClientHeaders, HeaderSink};
+pub(crate) use compiled::{ACME_CHALLENGE, EsiSettings};
 pub(crate) use decision::Route;
 pub(crate) use head::{Headers, RequestHead};
 pub use key::CacheKey;

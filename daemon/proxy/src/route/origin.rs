@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode};
-use isochrone_config::{OriginSpec, RouteExtensions, SiteSpec};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+use isochrone_config::{OriginSpec, RouteExtensions, SiteAcmeSpec, SiteSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::compiled::{CompiledRoute, OwnUrl};
@@ -51,6 +51,13 @@ pub struct Origin {
     pub(crate) has_keyed_rule: bool,
     /// Rules that never match, each with the earlier rule that takes all its requests, if that is why.
     unreachable: Vec<(usize, Option<usize>)>,
+    /// The headers that tell the origin who a client is, on any of its routes. No client may send them.
+    pub(super) identity_headers: Vec<HeaderName>,
+    /// The CA file for client certificates, and the header for their subject.
+    client_certificates: Option<(Arc<str>, Option<HeaderName>)>,
+    pub(crate) redirects_to_https: bool,
+    /// Whether a rule's `access` differs from the site's.
+    pub(super) has_access_rules: bool,
     pub(super) inner: InnerAddresses,
     /// The `Host` that upstreams get instead of the client's.
     pub(super) upstream_host: Option<HeaderValue>,
@@ -82,15 +89,26 @@ impl Origin {
         let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut report);
         let purge_clients = purge_clients.joined(&AddressSet::parse(&spec.purge_clients, &mut report));
         let denied = AddressSet::parse(&spec.deny, &mut report);
+        let client_certificates = (site.client_certificates.as_ref())
+            .map(|spec| (spec.ca.as_str().into(), super::pattern::header_names(spec.subject_header.iter(), &mut report).pop()));
         let (rules, routes) = twin.map_or_else(|| compile_rules(site, &general, errors), |twin| (twin.rules.clone(), twin.routes.clone()));
         errors.extend(general.into_iter().map(|reason| TableError::error(&spec.name, None, reason)));
         let cached = || std::iter::once(&base).chain(&routes).filter(|route| route.policy.is_cached);
         let has_differing_routes = cached().zip(cached().skip(1)).any(|(one, next)| one.fingerprint != next.fingerprint);
         let has_keyed_rule = has_differing_routes && rules.as_slice().iter().any(CompiledConditions::is_conditional);
+        let access = || std::iter::once(&base).chain(&routes).filter_map(|route| route.access.as_ref());
+        let subject_header = client_certificates.as_ref().and_then(|(_, header)| header.clone());
+        let has_identities = subject_header.is_some() || access().any(|access| access.has_identities());
+        let mut identity_headers: Vec<_> = access().flat_map(|access| &access.headers).cloned().chain(subject_header).collect();
+        identity_headers.dedup();
         Self {
+            identity_headers,
+            has_access_rules: routes.iter().any(|route| route.access_id() != base.access_id()),
+            client_certificates,
+            redirects_to_https: site.acme.as_ref().is_some_and(|acme| acme.redirect),
             has_differing_routes,
             has_keyed_rule,
-            has_key_parts: has_keyed_rule || cached().any(|route| route.recipe.adds_parts()),
+            has_key_parts: has_keyed_rule || has_identities || cached().any(|route| route.recipe.adds_parts()),
             unreachable: twin.map_or_else(|| unreachable_rules(&rules, &routes), |twin| twin.unreachable.clone()),
             name: spec.name.as_str().into(),
             spec: spec.clone(),
@@ -151,6 +169,17 @@ impl Origin {
     pub(super) fn rule_key_part(&self, rule: Option<usize>) -> Option<u64> {
         let rule = rule.filter(|rule| self.has_differing_routes && self.rules.as_slice()[*rule].is_conditional())?;
         Some(self.routes[rule].fingerprint)
+    }
+
+    /// The file with the CAs whose client certificates it requires, and the upstream header for their subject.
+    pub(crate) fn client_certificates(&self) -> Option<(&Arc<str>, Option<&HeaderName>)> {
+        self.client_certificates.as_ref().map(|(ca, header)| (ca, header.as_ref()))
+    }
+
+    /// Its `acme` settings.
+    #[must_use]
+    pub fn acme(&self) -> Option<&SiteAcmeSpec> {
+        self.site.acme.as_ref()
     }
 
     /// Whether `client` may purge its entries. It is the address that trusted proxies report, never a proxy's own.

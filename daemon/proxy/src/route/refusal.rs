@@ -38,6 +38,8 @@ pub(super) enum RouteRefusal {
     Path(#[from] PathError),
     #[error("the path is ambiguous: it has an encoded slash or a backslash that some servers treat as a slash")]
     HiddenSlash,
+    #[error("the path is ambiguous: some servers read it as one that needs other credentials")]
+    OtherAccess,
     #[error("the request's target is neither a path nor a URL")]
     Target,
     #[error("the request's target is too long")]
@@ -61,7 +63,7 @@ impl RouteRefusal {
             Self::Host => "bad-host",
             Self::HostConflict => "host-conflict",
             Self::UnknownHost => "unknown-host",
-            Self::Path(_) | Self::HiddenSlash | Self::Target | Self::TooLong => "bad-target",
+            Self::Path(_) | Self::HiddenSlash | Self::OtherAccess | Self::Target | Self::TooLong => "bad-target",
             Self::OutsidePrefix => "outside-prefix",
             Self::Loop => "loop",
             Self::Method => "method",
@@ -72,7 +74,9 @@ impl RouteRefusal {
 
     pub(super) const fn status(self) -> StatusCode {
         match self {
-            Self::Host | Self::HostConflict | Self::Path(_) | Self::HiddenSlash | Self::Target => StatusCode::BAD_REQUEST,
+            Self::Host | Self::HostConflict | Self::Path(_) | Self::HiddenSlash | Self::OtherAccess | Self::Target => {
+                StatusCode::BAD_REQUEST
+            }
             Self::TooLong => StatusCode::URI_TOO_LONG,
             Self::UnknownHost => StatusCode::MISDIRECTED_REQUEST,
             Self::OutsidePrefix => StatusCode::NOT_FOUND,

@@ -19,7 +19,7 @@ use super::headers::set_upgrade;
 use super::host::RequestHost;
 use super::query::decoded_name;
 use super::target::TargetPath;
-use super::{CacheKey, ErrorFormat, Origin, Policy};
+use super::{AccessInput, AccessRule, CacheKey, ClientHeaders, ErrorFormat, Identity, Origin, Policy, RequestHead};
 use crate::body::ResponseBody;
 use crate::cache::AcceptedEncodings;
 
@@ -80,6 +80,9 @@ pub struct RoutedRequest {
     pub head: Parts,
     /// `If-None-Match` as the client sent it, if the ETags of compressed copies in it were changed back for the origin.
     pub(crate) client_etags: Option<HeaderValue>,
+    pub(super) client_headers: ClientHeaders,
+    /// `Set-Cookie` lines from the access phase, for this client alone.
+    pub(crate) client_cookies: Vec<HeaderValue>,
     pub(super) settings: Arc<CompiledRoute>,
     /// The port that the client specified.
     pub(super) port: Option<u16>,
@@ -87,6 +90,22 @@ pub struct RoutedRequest {
 }
 
 impl RoutedRequest {
+    pub(crate) fn access(&self) -> Option<&AccessRule> {
+        self.settings.access.as_deref()
+    }
+
+    pub(crate) fn access_input<'a>(&'a self, head: &'a RequestHead<'a>) -> AccessInput<'a> {
+        let (target, is_https) =
+            (self.target.path_and_query().map_or("/", |target| target.as_str()), self.target.scheme_str() == Some("https"));
+        AccessInput { head, host: &self.key.host, port: self.port, target, is_https, client: self.client }
+    }
+
+    /// Adds an admitted client's identity to the key and to the upstream request.
+    pub(crate) fn add_identity(&mut self, identity: &Identity) {
+        identity.add_to(&mut self.key);
+        self.head.headers.extend(identity.headers.iter().cloned());
+    }
+
     /// Whether large files are fetched and stored in slices.
     pub(crate) fn uses_slices(&self) -> bool {
         self.settings.uses_slices
@@ -209,6 +228,10 @@ impl RoutedRequest {
         self.apply_browser_ttl(response);
         self.apply_browser_no_store(&mut response.headers);
         self.restore_parameters(response);
+        self.client_headers.apply(&mut response.headers);
+        for cookie in &self.client_cookies {
+            response.headers.append(SET_COOKIE, cookie.clone());
+        }
         self.policy.apply_response_headers(&mut response.headers);
     }
 
@@ -271,6 +294,7 @@ impl RoutedRequest {
     #[must_use]
     pub fn fail(&self, status: StatusCode, detail: &str) -> Response<ResponseBody> {
         let mut response = self.origin.fail(status, detail, ErrorFormat::of(Headers::Map(&self.head.headers)));
+        self.client_headers.apply(response.headers_mut());
         self.policy.apply_response_headers(response.headers_mut());
         // An error is never cacheable, whatever headers the route sets.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -181,7 +181,8 @@ impl Table {
     }
 
     /// The origin that serves a lower-case host name.
-    pub(crate) fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
+    #[must_use]
+    pub fn origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
         self.sites.hosts.find(name).map(|index| &self.sites.origins[index])
     }
 

@@ -8,6 +8,7 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::access::{AccessRule, remove_identity_headers};
 use super::decision::{Route, max_forwards, refused};
 use super::head::Headers;
 use super::headers::{OverrideAction, join_in_place, join_lines, remove_unforwarded, set_upgrade};
@@ -31,6 +32,7 @@ impl Table {
     pub(crate) fn upstream_request(&self, route: Route<'_>, mut head: Parts) -> Result<Box<RoutedRequest>, Box<DirectResponse>> {
         let host = RequestHost { name: route.key.host.clone(), port: route.port };
         let authority = authority_of(&head.headers, &host, route.client.is_https);
+        let client_headers = route.client_headers(Headers::Map(&head.headers));
         let Some(target) = set_target(&route, &mut head, &authority) else {
             return Err(refused(RouteRefusal::TooLong, Some(route.origin), route.client(), Headers::Map(&head.headers)));
         };
@@ -50,6 +52,10 @@ impl Table {
         headers.entry(X_FORWARDED_HOST).or_insert_with(|| authority.clone());
         // HTTP/2 sends cookies in several lines, and HTTP/1.1 servers read one.
         join_in_place(headers, &COOKIE, b"; ");
+        if !route.origin.identity_headers.is_empty() {
+            remove_identity_headers(&route.origin.identity_headers, headers);
+        }
+        route.access().inspect(|access| access.remove_credentials(headers));
         if is_reduced {
             route.settings.recipe.reduce(headers);
         }
@@ -73,6 +79,8 @@ impl Table {
             accept_encoding,
             head,
             client_etags,
+            client_headers,
+            client_cookies: Vec::new(),
             settings: route.settings.clone(),
             port: route.port,
             mark: self.own_mark.clone(),
@@ -82,10 +90,14 @@ impl Table {
 
 /// Sets the upstream target, and returns the public one as an absolute URI. `None` if either is too long.
 fn set_target(route: &Route<'_>, head: &mut Parts, authority: &HeaderValue) -> Option<Uri> {
-    let sent = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let mut sent = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let is_signed = route.access().is_some_and(AccessRule::signs_urls);
+    if is_signed {
+        sent = isochrone_auth::signed_url::unsigned(sent.as_str()).try_into().ok()?;
+    }
     let parse = |text: &Option<String>| text.as_deref().map_or_else(|| Some(sent.clone()), |text| PathAndQuery::try_from(text).ok());
     let (public, upstream) = (parse(&route.target.normalised)?, parse(&route.target.rewritten)?);
-    if route.target.rewritten.is_some() {
+    if route.target.rewritten.is_some() || is_signed {
         head.extensions.remove::<RawTarget>();
     }
     head.uri = Uri::from(upstream);

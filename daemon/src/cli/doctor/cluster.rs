@@ -83,3 +83,15 @@ pub(super) fn certificates(cluster: &ExaminedCluster, now: WallMicros) -> CheckO
     }
     outcome
 }
+
+pub(super) fn site_certificates(cluster: &ExaminedCluster) -> CheckOutcome {
+    let names = cluster.reports().map(|(_, report)| report.acme_names).max().filter(|names| *names > 0);
+    let mut outcome = CheckOutcome::new("https", names.map(|names| format!("names with a certificate from ACME: {names}")));
+    for (name, report) in cluster.reports() {
+        for problem in &report.certificate_problems {
+            let advice = "Remove the cause. The daemons try again by themselves, and at once after `isochrone acme renew NAME`.";
+            outcome.add(FindingLevel::problem_if(problem.is_outage), &name, problem.description.clone(), advice);
+        }
+    }
+    outcome
+}

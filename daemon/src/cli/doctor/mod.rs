@@ -81,6 +81,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
         cluster::views(examined),
         cluster::seeds(examined),
         cluster::certificates(examined, now),
+        cluster::site_certificates(examined),
         renewal::check(examined),
         network::clocks(examined),
         network::ports(examined),

@@ -4,6 +4,7 @@ mod args;
 mod page_list;
 mod proxy;
 mod purge;
+mod sign;
 mod sitemap;
 mod tail;
 mod warm;
@@ -19,8 +20,9 @@ use super::failure::CommandFailure;
 use super::output::show;
 
 pub(crate) use args::{PurgeArgs, WarmArgs, WhyArgs};
-pub(crate) use proxy::{ProxyArgs, proxy};
+pub(crate) use proxy::{ProxyArgs, domain_name, proxy};
 pub(crate) use purge::purge;
+pub(crate) use sign::{SignArgs, sign};
 pub(crate) use tail::{TailArgs, tail};
 pub(crate) use warm::warm;
 pub(crate) use why::why;

@@ -4,11 +4,11 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::json_post;
-use super::why::{attempt_text, items, printable};
+use super::why::{attempt_text, items};
 use crate::cli::args::{AdminAccess, OutputFormat};
 use crate::cli::client::DaemonClient;
 use crate::cli::failure::{CommandFailure, ExitReason};
-use crate::cli::output::{show_streamed, tell};
+use crate::cli::output::{printable, show_streamed, tell};
 use crate::cli::repair::ProgressLines;
 
 /// `isochrone tail`.

@@ -7,7 +7,7 @@ use super::{WhyArgs, absolute_url, json_post};
 use crate::cli::args::OutputFormat;
 use crate::cli::cluster::admin;
 use crate::cli::failure::{CommandFailure, ExitReason};
-use crate::cli::output::{cell, show, table};
+use crate::cli::output::{cell, has_value, printable, show, table};
 
 /// `isochrone why`.
 ///
@@ -148,21 +148,6 @@ fn regions(daemons: &[Value]) -> String {
 
 pub(super) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn has_value(value: &Value) -> bool {
-    !matches!(value, Value::Null | Value::Bool(false)) && value != "" && value.as_array().is_none_or(|items| !items.is_empty())
-}
-
-/// A value on one line. Anything but printable ASCII is escaped, because variants quote headers that clients sent.
-pub(super) fn printable(value: &Value) -> String {
-    match value {
-        Value::Object(fields) => {
-            let fields = fields.iter().filter(|(_, value)| has_value(value)).map(|(name, value)| format!("{name}={}", printable(value)));
-            fields.collect::<Vec<_>>().join("  ")
-        }
-        _ => cell(value).chars().map(|c| if matches!(c, ' '..='~') { c.to_string() } else { c.escape_unicode().to_string() }).collect(),
-    }
 }
 
 #[cfg(test)]

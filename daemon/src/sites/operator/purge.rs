@@ -16,7 +16,7 @@ use super::millis;
 const LISTED_URLS_MAX: usize = 1000;
 
 /// Yields each region as it confirms, and then the receipt. A dry run yields only its report.
-pub(super) fn purge(proxy: &Arc<Proxy>, request: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
+pub(super) fn purge(proxy: &Arc<Proxy>, actor: &str, request: &[u8]) -> Result<BoxStream<'static, Value>, OperatorRefusal> {
     let (purge, is_dry_run) = parse(request).map_err(|error| {
         let fields = r#""url", "tag", "prefix", "host" and "all", and optionally "soft" and "dry_run""#;
         OperatorRefusal::Invalid(format!("a purge needs exactly one of {fields}: {error}"))
@@ -31,6 +31,7 @@ pub(super) fn purge(proxy: &Arc<Proxy>, request: &[u8]) -> Result<BoxStream<'sta
         return Ok(Box::pin(stream::once(dry_run(proxy.clone(), batch, read_as))));
     }
     let progress = proxy.begin_purge(batch).ok_or_else(|| OperatorRefusal::Conflict("the proxy is starting or stopping".to_owned()))?;
+    proxy.report_purge(actor.to_owned(), &read_as);
     tracing::info!(api = "admin", epoch = progress.receipt().epoch.0, read_as, "purged");
     Ok(Box::pin(stream::unfold(Some((progress, read_as)), |state| async {
         let (mut progress, read_as) = state?;

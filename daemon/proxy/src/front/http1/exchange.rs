@@ -62,7 +62,7 @@ impl Exchange {
         let mut request = head.to_request()?;
         let is_http11 = head.version == Version::HTTP_11;
         let (body, upload, body_bytes) = request_body(head, &input[head.bytes.len()..], session);
-        session.track_connection_auth(head.known.has_connection_auth, request.extensions_mut());
+        session.add_connection_state(head.known.has_connection_auth, request.extensions_mut());
         let protocol = head.known.upgrade.filter(|_| is_http11).and_then(|protocol| HeaderValue::from_bytes(protocol).ok());
         let upgrade = protocol.map(|protocol| {
             let (receiver, connection) = oneshot::channel();
@@ -175,7 +175,7 @@ impl Exchange {
     /// Writes the status line and headers, decides whether the connection is kept, and returns the framing of the body.
     fn write_head(&mut self, response: &Response<ResponseBody>, session: &ClientConnection, out: &mut Vec<u8>) -> Framing {
         let (announced, framing) = self.framing(response);
-        let alt_svc = session.front.alt_svc.load();
+        let alt_svc = session.alt_svc();
         let mut writer = HeadWriter::response(out, self.version, response.status(), response.extensions());
         let (mut has_date, mut has_connection, mut has_upgrade) = (false, false, false);
         writer.headers(response.headers(), |name| {

@@ -14,7 +14,10 @@ use crate::http1::{Framing, KnownHeaders, RequestHead};
 /// Writes the response if the request is simple and a hit. Otherwise returns false and leaves the outbox as it was.
 #[inline]
 pub(super) fn try_write<T: Transport>(head: &RequestHead<'_>, session: &ClientConnection, is_last: bool, outbox: &mut Outbox) -> bool {
-    let Some(request) = simple_request(head).filter(|request| !session.has_connection_auth() && session.covers(request.host)) else {
+    let accepts_authorization = || session.front.handler.accepts_authorization_dyn();
+    let Some(request) =
+        simple_request(head, accepts_authorization).filter(|request| !session.has_connection_auth() && session.covers(request.host))
+    else {
         return false;
     };
     let front = &session.front;
@@ -24,7 +27,7 @@ pub(super) fn try_write<T: Transport>(head: &RequestHead<'_>, session: &ClientCo
         out.truncate(start);
         return false;
     };
-    if let Some(alt_svc) = front.alt_svc.load().as_deref() {
+    if let Some(alt_svc) = session.alt_svc().as_deref() {
         put_field(out, "alt-svc", alt_svc.as_bytes());
     }
     if is_last {
@@ -37,10 +40,11 @@ pub(super) fn try_write<T: Transport>(head: &RequestHead<'_>, session: &ClientCo
     true
 }
 
-fn simple_request<'a>(head: &'a RequestHead<'_>) -> Option<SimpleRequest<'a>> {
-    let KnownHeaders { host, accept_encoding, cookie, if_none_match, if_modified_since, needs_slow_path, .. } = head.known;
+fn simple_request<'a>(head: &'a RequestHead<'_>, accepts_authorization: impl Fn() -> bool) -> Option<SimpleRequest<'a>> {
+    let KnownHeaders { host, accept_encoding, cookie, if_none_match, if_modified_since, needs_slow_path, has_authorization, .. } =
+        head.known;
     let is_read = matches!(head.method, "GET" | "HEAD") && head.framing() == Framing::Length(0);
-    if !is_read || needs_slow_path || head.version != Version::HTTP_11 {
+    if !is_read || needs_slow_path || head.version != Version::HTTP_11 || has_authorization && !accepts_authorization() {
         return None;
     }
     let target = head.target_text.filter(|target| target.starts_with('/'))?;
@@ -103,7 +107,7 @@ mod tests {
     fn is_simple(text: &str) -> bool {
         let mut slots = header_slots();
         let head = parse_request(text.as_bytes(), &mut slots, &FrontLimits::default().of_requests());
-        simple_request(&head.expect("valid").expect("complete")).is_some()
+        simple_request(&head.expect("valid").expect("complete"), || false).is_some()
     }
 
     #[test]

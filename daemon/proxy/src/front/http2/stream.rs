@@ -97,7 +97,7 @@ fn convert_request(
         drop(DiscardRest::of(ReceivedBody::new(receiver, request.headers(), reply)));
         return Err(refusal);
     }
-    session.track_connection_auth(starts_connection_auth(request.headers()), request.extensions_mut());
+    session.add_connection_state(starts_connection_auth(request.headers()), request.extensions_mut());
     let protocol = request.extensions_mut().remove::<Protocol>();
     if *request.method() != Method::CONNECT {
         let upload = if receiver.is_end_stream() {
@@ -164,7 +164,7 @@ async fn send(session: &ClientConnection, reply: &Http2Reply, response: Response
 fn complete(session: &ClientConnection, head: &mut response::Parts) {
     strip(&mut head.headers);
     head.headers.entry(DATE).or_insert_with(|| date((session.front.wall)()));
-    if let Some(alt_svc) = session.front.alt_svc.load().as_deref() {
+    if let Some(alt_svc) = session.alt_svc().as_deref() {
         head.headers.insert(ALT_SVC, alt_svc.clone());
     }
 }

@@ -20,9 +20,9 @@ use crate::body::{self, ResponseBody};
 use crate::cache::Reservation;
 use crate::client_info::{ClientInfo, NoInterim};
 use crate::message::HeaderCase;
-use crate::pipeline::Proxy;
 use crate::pipeline::context::is_condition_or_range;
 use crate::pipeline::phases::{Requester, Unassembled};
+use crate::pipeline::{Proxy, VerifiedConnection};
 
 /// How deeply includes may be nested. Varnish has the same default.
 pub(super) const DEPTH_MAX: usize = 5;
@@ -139,6 +139,7 @@ impl Includer {
         let authority = if is_same_host { base.authority() } else { url.authority() }.ok_or(EsiCause::Url)?;
         head.headers.insert(HOST, HeaderValue::from_str(authority.as_str()).map_err(|_| EsiCause::Url)?);
         sent.extensions.get::<HeaderCase>().inspect(|case| drop(head.extensions.insert((*case).clone())));
+        sent.extensions.get::<VerifiedConnection>().inspect(|connection| drop(head.extensions.insert((*connection).clone())));
         Ok((url, head))
     }
 }

@@ -36,6 +36,9 @@ impl RoutedRequest {
         let routes = || of_rule.into_iter().chain([&self.origin.spec.route]);
         let key_cookies = routes().find_map(|route| route.key.cookies.clone());
         let settings = [
+            ("access", self.access().map(|access| format!("{}, which this explanation does not check", access.name()))),
+            ("client_certificates", word(self.origin.client_certificates().is_some(), "required")),
+            ("cors.origins", list(&spec.cors.as_ref().map(|cors| cors.origins.clone()))),
             ("bypass.cookies", list(&routes().find_map(|route| route.bypass_cookies.clone()))),
             ("key.cookies", list(&key_cookies).or_else(|| word(key_cookies.is_some(), "none"))),
             ("key.other_cookies", word(spec.forward_cookies == Some(true), "forward")),

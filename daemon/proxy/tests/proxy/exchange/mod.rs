@@ -1,5 +1,6 @@
 //! Tests of the whole pipeline between clients and a scripted origin, in memory with paused time.
 
+mod access;
 mod cached;
 mod collapse;
 mod encodings;

@@ -8,6 +8,10 @@ use clap::{ArgGroup, Args, ValueEnum};
 use isochrone_config::{CLUSTER, Kind};
 use serde::{Deserialize, Serialize};
 
+use super::https::{HttpsFlags, all_interfaces};
+
+const PLAIN_LISTEN: &str = "proxy.plain_listen";
+
 /// `isochrone proxy`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("site").args(["to", "file", "config", "data_dir"]).required(true).multiple(true))]
@@ -40,9 +44,12 @@ pub(crate) struct DaemonFlags {
     /// The upstream for all hosts: http://host:port, https://host, h2c://host:port or unix:/path.
     #[arg(long, value_name = "URL")]
     pub(crate) to: Option<String>,
-    /// Address to listen on for clients. The default is 127.0.0.1:8180.
+    /// Address to listen on for clients. The default is 127.0.0.1:8180, or port 443 of all interfaces with --domain.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<SocketAddr>,
+    #[command(flatten)]
+    #[serde(default)]
+    pub(super) https: HttpsFlags,
     /// The caching profile for --to, which sets the defaults for what is cached. The default is safe.
     #[arg(long, value_enum, requires = "to")]
     pub(crate) profile: Option<ProfileFlag>,
@@ -55,8 +62,21 @@ pub(crate) struct DaemonFlags {
 }
 
 impl DaemonFlags {
-    pub(super) fn listen(&self) -> SocketAddr {
-        self.listen.unwrap_or(([127, 0, 0, 1], 8180).into())
+    pub(super) fn listen(&self, uses_acme: bool) -> SocketAddr {
+        self.listen.unwrap_or_else(|| if uses_acme { (all_interfaces(), 443).into() } else { ([127, 0, 0, 1], 8180).into() })
+    }
+
+    /// False after `--set proxy.plain_listen=` without a value.
+    pub(super) fn has_plain_listener(&self) -> bool {
+        !self.settings.iter().any(|(key, value)| key == PLAIN_LISTEN && value.is_empty())
+    }
+
+    /// The settings for HTTPS, and then those of `--set`.
+    pub(super) fn overrides(&self, uses_acme: bool) -> impl Iterator<Item = (String, String)> {
+        let plain = SocketAddr::new(self.listen(uses_acme).ip(), 80).to_string();
+        let https = [("certificates.acme", "true".to_owned()), (PLAIN_LISTEN, plain)].map(|(key, value)| (key.to_owned(), value));
+        let all = https.into_iter().filter(move |_| uses_acme).chain(self.settings.iter().cloned());
+        all.filter(|(key, _)| key != PLAIN_LISTEN || self.has_plain_listener())
     }
 
     pub(super) fn admin_listen(&self) -> SocketAddr {
@@ -74,6 +94,7 @@ impl DaemonFlags {
         Self {
             settings: kept.chain(self.settings.iter().cloned()).collect(),
             to: self.to.or(earlier.to),
+            https: earlier.https,
             listen: self.listen.or(earlier.listen),
             profile: self.profile.or(earlier.profile),
             admin_listen: self.admin_listen.or(earlier.admin_listen),

@@ -30,6 +30,9 @@ pub(super) struct SavedRun {
     pub(super) flags: DaemonFlags,
     /// Whether the active cluster file came from the command line.
     pub(super) has_file: bool,
+    /// The first host of a site in it with `acme`.
+    #[serde(default)]
+    pub(super) acme_host: Option<String>,
 }
 
 /// The directory while this process owns it.
@@ -60,7 +63,7 @@ impl ProxyDirectory {
                     return Err(refused(why).advise("Choose another directory with --data-dir."));
                 }
                 let node = format!("{:032x}", rand::rng().random::<u128>());
-                SavedRun { format: FORMAT, node, flags: DaemonFlags::default(), has_file: false }
+                SavedRun { format: FORMAT, node, flags: DaemonFlags::default(), has_file: false, acme_host: None }
             }
         };
         if saved.format != FORMAT {
@@ -73,6 +76,11 @@ impl ProxyDirectory {
             directory.make_certificates().map_err(|error| CommandFailure::failed("cannot create certificates", error.to_string()))?;
         }
         Ok(directory)
+    }
+
+    /// Whether the sites are served over HTTPS with certificates from ACME.
+    pub(super) const fn uses_acme(&self) -> bool {
+        self.saved.acme_host.is_some()
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -1,0 +1,160 @@
+//! The cluster file's settings for the daemons' own services: `[acme]`, `[audit]` and `[[jwt_token]]`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use super::ClusterSpec;
+use crate::access::{JwtIssuerSpec, jwt_rules};
+use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
+use crate::origin_rules::TablePath;
+use crate::problem::Problem;
+use crate::strict::ParsedSource;
+use crate::token::{Grant, grants_of};
+use crate::value::{Field, Row};
+
+/// Their keys at the top of the file.
+const SERVICE_KEYS: [&str; 3] = ["acme", "audit", "jwt_token"];
+const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
+
+/// `[[jwt_token]]`: JWTs that the API accepts as bearer tokens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JwtToken {
+    /// The name in logs.
+    pub name: String,
+    /// What makes a token valid.
+    pub issuer: JwtIssuerSpec,
+    /// What each valid token allows, as in [`crate::Token::rights`].
+    pub rights: Vec<Grant>,
+}
+
+/// Those of [`SERVICE_KEYS`] that the file has.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct ServiceSettings(pub(super) Row);
+
+impl ServiceSettings {
+    /// Removes them from a parsed source.
+    pub(super) fn take(source: &mut ParsedSource) -> Self {
+        let take = |key: &str| Some((key.to_owned(), Field { value: source.values.remove(key)?.value, line: None }));
+        Self(Row { line: None, fields: SERVICE_KEYS.into_iter().filter_map(take).collect() })
+    }
+
+    pub(super) fn problems(&self, file: &Path) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if let Some(acme) = self.0.table("acme").map(|row| TablePath { path: "acme".to_owned(), row }) {
+            problems.extend(acme.check(file, acme_rules));
+            problems.extend(acme.below("fallback").iter().flat_map(|fallback| fallback.check(file, ca_rules)));
+            problems.extend(acme.below("dns").iter().flat_map(|dns| dns.check(file, dns_rules)));
+        }
+        for (index, row) in self.0.tables("jwt_token").enumerate() {
+            let table = TablePath { path: format!("jwt_token[{index}]"), row };
+            problems.extend(table.check(file, jwt_rules));
+            problems.extend(table.check(file, |row| grants_of(row).err().map(|rule| ("rights", rule)).into_iter().collect()));
+        }
+        problems
+    }
+
+    /// Each setting or token by its name in messages.
+    fn named(&self) -> BTreeMap<String, Row> {
+        let mut named = BTreeMap::new();
+        for key in ["acme", "audit"] {
+            named.extend(self.0.table(key).map(|row| (key.to_owned(), row.clone())));
+        }
+        named.extend(self.0.tables("jwt_token").map(|row| (format!("jwt_token {}", row.text("name").unwrap_or_default()), row.clone())));
+        named
+    }
+}
+
+impl ClusterSpec {
+    /// `[acme]`, or its defaults.
+    #[must_use]
+    pub fn acme(&self) -> AcmeSpec {
+        self.services.0.table("acme").map(AcmeSpec::of).unwrap_or_default()
+    }
+
+    /// How long the audit log keeps an event.
+    #[must_use]
+    pub fn audit_retention(&self) -> Duration {
+        self.services.0.table("audit").and_then(|audit| audit.time("retention")).unwrap_or(AUDIT_RETENTION)
+    }
+
+    /// The JWTs that the API accepts.
+    #[must_use]
+    pub fn jwt_tokens(&self) -> Vec<JwtToken> {
+        let token = |row: &Row| JwtToken {
+            name: row.string("name").unwrap_or_default(),
+            issuer: JwtIssuerSpec::of(row),
+            rights: grants_of(row).unwrap_or_default(),
+        };
+        self.services.0.tables("jwt_token").map(token).collect()
+    }
+
+    /// A line for each change of `[acme]`, `[audit]` and `[[jwt_token]]` from this file to `new`. [`crate::diff`] has all other changes.
+    #[must_use]
+    pub fn service_changes(&self, new: &Self) -> Vec<String> {
+        let (mut old, mut lines) = (self.services.named(), Vec::new());
+        for (name, row) in new.services.named() {
+            let Some(before) = old.remove(&name) else {
+                lines.push(format!("+ {name}"));
+                continue;
+            };
+            let added = row.fields.keys().filter(|field| !before.fields.contains_key(*field));
+            let changed = before.fields.keys().filter(|field| before.fields.get(*field) != row.fields.get(*field));
+            lines.extend(changed.chain(added).map(|field| format!("~ {name}: {field}")));
+        }
+        lines.extend(old.into_keys().map(|name| format!("- {name}")));
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ChallengeKind;
+
+    const SITE: &str = "[[origin]]\nhosts = 'a.test'\nupstreams = 'http://app'\n";
+    const TOKEN: &str = "[[jwt_token]]\nname = 'ci'\njwks_url = 'https://id.test/keys?p=1'\nissuer = 'id'\naudience = 'api'\n\
+                         rights = [{ namespace = '*', allow = ['monitor'] }]\n";
+
+    fn parse(text: &str) -> Result<ClusterSpec, String> {
+        ClusterSpec::parse(text, "cluster.toml").map_err(|problems| problems.to_string())
+    }
+
+    #[test]
+    fn the_tables_are_read_before_and_after_origins_and_their_changes_are_listed() {
+        let acme = "[acme]\nchallenges = 'tls-alpn-01'\neab = { key_id = 'k', hmac_key = 'hush' }\nfallback = 'https://b.test/dir'\n";
+        let spec = parse(&format!("{acme}{SITE}[audit]\nretention = '1d'\n{TOKEN}")).expect("a valid file");
+        assert_eq!(parse(&format!("{SITE}{acme}{TOKEN}[audit]\nretention = '1d'\n")).as_ref(), Ok(&spec));
+        assert_eq!((spec.acme().cas.len(), spec.acme().challenges), (2, vec![ChallengeKind::TlsAlpn01]));
+        assert_eq!((spec.audit_retention().as_secs(), spec.jwt_tokens()[0].rights.len()), (86_400, 2));
+        assert_eq!(spec.required_level("").map(|(level, _)| level), Some(3));
+        assert!(!format!("{spec:?}").contains("hush"));
+        assert_eq!(ClusterSpec::default().service_changes(&spec), ["+ acme", "+ audit", "+ jwt_token ci"]);
+        let next = parse(&acme.replace("hush", "other")).expect("a valid file");
+        assert_eq!(spec.service_changes(&next), ["~ acme: eab", "- audit", "- jwt_token ci"]);
+        assert_eq!(parse("[acme]").expect("a valid file").acme(), AcmeSpec::default());
+    }
+
+    #[test]
+    fn contradictions_are_refused_with_their_cause() {
+        let site = |settings: &str| format!("{SITE}{settings}");
+        for (text, expected) in [
+            ("[acme]\ndirectory = 'http://ca.test/dir'".to_owned(), "must be an https:// URL"),
+            ("[acme]\nchallenges = 'dns-01'".to_owned(), "dns-01 needs acme.dns"),
+            ("[acme]\nnames = '*.a.test'".to_owned(), "a wildcard needs acme.dns"),
+            ("[acme.dns]\ntsig_name = 'k'".to_owned(), "needs tsig_secret as well"),
+            (TOKEN.replace("'*'", "'data'"), "grant it on the namespace"),
+            (TOKEN.replace("https://", ""), "must be an http:// or https:// URL"),
+            (site("acme = true").replace("a.test", "*"), "no certificate covers"),
+            (site("acme.allow = 'data/names'"), "must be a set"),
+            (site("access = {}"), "set one of"),
+            (site("access = { mode = 'off', forward = 'http://a' }"), "not both"),
+            (site("[[origin.rule]]\naccess.signed_url.key = 'hush'"), "at least 32 characters"),
+            (site("cors = { origins = '*', credentials = true }"), "any website"),
+        ] {
+            let problems = parse(&text).expect_err(&text);
+            assert!(problems.contains(expected) && !problems.contains("hush"), "{text}: {problems}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! `[[jwt_token]]`: JWTs as bearer tokens of the client and admin APIs.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::BoxFuture;
+use isochrone_auth::{JwtError, KeySet};
+use isochrone_config::JwtToken;
+use isochrone_edge::{Token, TokenRejection, TokenVerifier};
+use isochrone_ident::{WallClock, lock};
+use isochrone_proxy::{JwksSource, ServiceClient, TokenError};
+use moka::sync::Cache;
+use sha2::{Digest, Sha256};
+
+use super::settings::grants;
+
+const VERIFIED_MAX: u64 = 100_000;
+const SUBJECT_CHARS_MAX: usize = 200;
+
+/// The cluster file's JWT issuers.
+pub(super) struct JwtTokens {
+    client: ServiceClient,
+    wall: WallClock,
+    active: Mutex<Option<Arc<ActiveIssuers>>>,
+}
+
+/// It is replaced, with its cache, when the settings change.
+struct ActiveIssuers {
+    issuers: Vec<(JwtToken, Arc<JwksSource>)>,
+    /// By the token's hash.
+    verified: Cache<[u8; 32], Arc<VerifiedToken>>,
+}
+
+struct VerifiedToken {
+    token: Arc<Token>,
+    /// In seconds since 1970.
+    expires: u64,
+    /// The keys that verified it.
+    keys: Vec<(Arc<JwksSource>, Arc<KeySet>)>,
+}
+
+impl JwtTokens {
+    pub(super) const fn new(client: ServiceClient, wall: WallClock) -> Self {
+        Self { client, wall, active: Mutex::new(None) }
+    }
+
+    /// Activates a cluster file's issuers. Keys that were fetched before are kept.
+    pub(super) fn configure(&self, specs: Vec<JwtToken>) {
+        let mut active = lock(&self.active);
+        let old = active.as_ref().map_or(&[][..], |active| &active.issuers);
+        if old.iter().map(|(spec, _)| spec).eq(&specs) {
+            return;
+        }
+        let mut issuers: Vec<(JwtToken, Arc<JwksSource>)> = Vec::new();
+        for spec in specs {
+            let is_same = |other: &JwtToken| other.issuer.jwks_url == spec.issuer.jwks_url && other.issuer.ca == spec.issuer.ca;
+            let known = old.iter().chain(&issuers).find(|(other, _)| is_same(other)).map(|(_, source)| Arc::clone(source));
+            let source = known.unwrap_or_else(|| JwksSource::new(self.client.clone(), &spec.issuer));
+            issuers.push((spec, source));
+        }
+        let verified = Cache::builder().max_capacity(VERIFIED_MAX).eviction_policy(moka::policy::EvictionPolicy::lru()).build();
+        *active = (!issuers.is_empty()).then(|| Arc::new(ActiveIssuers { issuers, verified }));
+    }
+
+    fn now(&self) -> u64 {
+        (self.wall)().millis() / 1000
+    }
+}
+
+impl ActiveIssuers {
+    fn cached(&self, sha256: &[u8; 32], now: u64) -> Option<Arc<VerifiedToken>> {
+        self.verified
+            .get(sha256)
+            .filter(|verified| now < verified.expires && verified.keys.iter().all(|(source, keys)| source.is_current(keys)))
+    }
+
+    /// A token has the rights of all entries that accept it, and the first one's name with its own subject.
+    async fn verify(&self, text: &[u8], sha256: [u8; 32], now: u64) -> Result<VerifiedToken, TokenError> {
+        let (mut accepted, mut keys, mut error) = (None, Vec::new(), TokenError::Invalid(JwtError::Issuer));
+        for (spec, source) in &self.issuers {
+            match source.verify(text, &spec.issuer, now).await {
+                Ok((claims, set)) => {
+                    let subject: String = claims.text("sub").unwrap_or_default().escape_debug().take(SUBJECT_CHARS_MAX).collect();
+                    let first = || (Token { name: format!("{}:{subject}", spec.name).into(), sha256, grants: Vec::new() }, claims.expires);
+                    accepted.get_or_insert_with(first).0.grants.extend(grants(&spec.rights));
+                    keys.push((Arc::clone(source), set));
+                }
+                Err(TokenError::Invalid(JwtError::Issuer)) => {}
+                Err(other) => error = other,
+            }
+        }
+        accepted.map(|(token, expires)| VerifiedToken { token: Arc::new(token), expires, keys }).ok_or(error)
+    }
+}
+
+impl TokenVerifier for JwtTokens {
+    fn verify<'a>(&'a self, token: &'a [u8]) -> BoxFuture<'a, Result<Arc<Token>, TokenRejection>> {
+        Box::pin(async move {
+            let active = lock(&self.active).clone().ok_or(TokenRejection::Unknown)?;
+            let (sha256, now) = (Sha256::digest(token).into(), self.now());
+            if let Some(known) = active.cached(&sha256, now).filter(|known| !known.keys.iter().any(|(source, _)| source.is_due(now))) {
+                return Ok(Arc::clone(&known.token));
+            }
+            let verified = Arc::new(active.verify(token, sha256, now).await.map_err(|error| match error {
+                TokenError::NoKeys => TokenRejection::Unavailable,
+                TokenError::Invalid(JwtError::Malformed) => TokenRejection::Unknown,
+                TokenError::Invalid(why) => TokenRejection::Invalid(why.to_string()),
+            })?);
+            active.verified.insert(sha256, Arc::clone(&verified));
+            Ok(Arc::clone(&verified.token))
+        })
+    }
+
+    fn current(&self, sha256: &[u8; 32]) -> Option<Arc<Token>> {
+        let (active, now) = (lock(&self.active).clone()?, self.now());
+        let verified = active.cached(sha256, now)?;
+        verified.keys.iter().filter(|(source, _)| source.is_due(now)).for_each(|(source, _)| source.refresh_in_background(now));
+        Some(Arc::clone(&verified.token))
+    }
+}
+
+impl std::fmt::Debug for JwtTokens {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("JwtTokens")
+    }
+}
