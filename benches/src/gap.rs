@@ -1,10 +1,10 @@
 //! `gap`: how long strong writes pause in the surviving regions when a daemon is killed and restarted, and when its region is partitioned
 //! and healed.
 //!
-//! Closed-loop clients in every other region write continuously. Every second write uses a new key, and the others reuse a few keys. A
-//! region's gap is the longest time between one event and the next in which none of its clients had a successful write. The target is one
-//! round trip to the nearest surviving majority, plus 250 ms. Failed and slow requests are reported too, and none may take longer than the
-//! default deadline.
+//! Closed-loop clients in every other region write continuously. One of them writes a single key of its own. For the others, every second
+//! write uses a new key, and the rest reuse a few keys. A client's gap is the longest time between one event and the next in which it had no
+//! successful write, and the table shows the worst client of each kind. The target is two round trips to the nearest surviving majority,
+//! plus 250 ms. Failed and slow requests are reported too, and none may take longer than the default deadline.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -87,8 +87,8 @@ pub fn run(setup: &Setup, args: &GapArgs) -> Result<(), Failure> {
             Ok(daemon)
         };
         let happened = events();
-        let joined = clients.into_iter().map(|clients| clients.into_iter().flat_map(|client| client.join().unwrap_or_default()).collect());
-        let requests: Vec<Vec<RequestRecord>> = joined.collect();
+        let joined = clients.into_iter().map(|clients| clients.into_iter().map(|client| client.join().unwrap_or_default()).collect());
+        let requests: Vec<Vec<Vec<RequestRecord>>> = joined.collect();
         happened.map(|daemon| (requests, daemon))
     })?;
     let events = ["nothing", "killed", "restarted", "partitioned", "healed"];
@@ -97,10 +97,14 @@ pub fn run(setup: &Setup, args: &GapArgs) -> Result<(), Failure> {
         "Strong writes elsewhere while {} of {} regions fails, {CLIENTS} clients in each, {} s an event",
         victim.name, args.regions, args.seconds
     );
-    let mut table = Table::new(title, &["region", "event", "writes", "longest gap", "at most", "slowest request", "refused", "met"]);
+    let mut table = Table::new(title, &["client", "event", "writes", "longest gap", "at most", "slowest request", "refused", "met"]);
     for period in periods {
-        for (region, requests) in living.iter().zip(&requests) {
-            table.row(cells(&period, &region.name, requests, floor_without(&cluster, &region.name, &victim.name)));
+        for (region, clients) in living.iter().zip(&requests) {
+            let floor = floor_without(&cluster, &region.name, &victim.name);
+            for (kind, clients) in [("one key", &clients[..1]), ("many keys", &clients[1..])] {
+                let worst = clients.iter().max_by_key(|requests| gap_in(&period, requests)).map_or(&[][..], Vec::as_slice);
+                table.row(cells(&period, &format!("{}, {kind}", region.name), worst, floor));
+            }
         }
     }
     println!("{table}");
@@ -126,23 +130,31 @@ fn longest_gap(successes: &mut [Instant], from: Instant, to: Instant) -> Duratio
     longest.max(to - last)
 }
 
-fn cells(period: &Period, region: &str, requests: &[RequestRecord], floor: Duration) -> Vec<String> {
-    let during = |request: &&RequestRecord| request.ended >= period.from && request.since < period.to;
+fn gap_in(period: &Period, requests: &[RequestRecord]) -> Duration {
     let mut successes: Vec<Instant> = requests.iter().filter(|request| request.succeeded).map(|request| request.ended).collect();
-    let gap = longest_gap(&mut successes, period.from, period.to);
+    longest_gap(&mut successes, period.from, period.to)
+}
+
+fn cells(period: &Period, client: &str, requests: &[RequestRecord], floor: Duration) -> Vec<String> {
+    let during = |request: &&RequestRecord| request.ended >= period.from && request.since < period.to;
+    let (gap, target) = (gap_in(period, requests), 2 * floor + GAP_MARGIN);
     let slowest = requests.iter().filter(during).map(|request| request.ended - request.since).max().unwrap_or_default();
     let refused = requests.iter().filter(during).filter(|request| !request.succeeded).count();
     let writes = requests.iter().filter(during).count() - refused;
-    let (target, is_met) = (floor + GAP_MARGIN, gap <= floor + GAP_MARGIN && slowest <= DEADLINE);
+    let is_met = gap <= target && slowest <= DEADLINE;
     let counts = [writes.to_string(), time(gap), time(target), time(slowest), refused.to_string()];
-    [region.to_owned(), period.event.to_owned()].into_iter().chain(counts).chain([verdict(is_met).to_owned()]).collect()
+    [client.to_owned(), period.event.to_owned()].into_iter().chain(counts).chain([verdict(is_met).to_owned()]).collect()
 }
 
 /// Runs one client until `end`.
 fn write(region: &Region, client: u32, end: Instant) -> Vec<RequestRecord> {
     let (mut conn, mut requests) = (None, Vec::new());
     for number in 0_u32.. {
-        let key = if number % 2 == 0 { format!("new/{number}") } else { format!("again/{}", number / 2 % KEYS) };
+        let key = match (client, number % 2) {
+            (0, _) => "own".to_owned(),
+            (_, 0) => format!("new/{number}"),
+            _ => format!("again/{}", number / 2 % KEYS),
+        };
         let request = http_client::put(&format!("/v1/kv/strong/gap/{}/{client}/{key}", region.name), &VALUE);
         let since = Instant::now();
         if since >= end {

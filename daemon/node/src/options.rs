@@ -283,6 +283,8 @@ pub enum Mutation {
     IgnoreRemovals,
     /// M12: a daemon whose disk was rolled back is admitted.
     AdmitRollback,
+    /// Q19: requests that a broken channel has lost wait for their timeout.
+    NoResend,
 }
 
 impl NodeOptions {

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::Method;
 use isochrone_edge::Operator;
+use isochrone_gossip::{Call, CallError, ServiceId};
 use isochrone_ident::{Key, Namespace};
+use isochrone_node::{Mutation, Node};
 use tests::run::Plan;
 use tests::scenario::{Scenario, after_settling, pause, play};
 use tests::shape::Shape;
@@ -81,4 +84,42 @@ fn q12_a_key_last_written_by_another_region_is_not_estimated_at_one_round_trip()
         };
         assert!(paths.iter().all(matches_estimate), "{paths:#?}");
     });
+}
+
+/// The longest time between two writes of each survivor's own key, after the daemon that is nearest to both is killed.
+fn longest_pause(seed: u64, mutation: Option<Mutation>) -> Duration {
+    play(&Plan { mutation, ..Plan::new(seed, Duration::from_secs(60)) }, async |s| {
+        for (pair, one_way_ms) in [([0, 1], 38), ([0, 2], 82), ([1, 2], 116)] {
+            s.set_delay(pair, Duration::from_millis(one_way_ms));
+        }
+        after_settling(0).await;
+        // A second spelling of a peer's address gives a second connection, as a simultaneous dial does.
+        let name = s.shared.shape.nodes[2].name.clone();
+        let dial = async move |node: Node, _| {
+            let address = format!("{}:{}", turmoil::lookup(name), node.mesh().local_addr().expect("bound").port());
+            let result = node.mesh().call_addr(&address, Call::new(ServiceId(99), Bytes::new(), Duration::from_secs(2))).await;
+            assert!(matches!(result, Err(CallError::Refused(_))), "there is no such service, but a connection: {result:?}");
+        };
+        let client = async |daemon: usize, seconds| {
+            let (end, mut longest) = (tokio::time::Instant::now() + Duration::from_secs(seconds), Duration::ZERO);
+            while tokio::time::Instant::now() < end {
+                let began = tokio::time::Instant::now();
+                write_path(&s, daemon, &format!("own{daemon}")).await;
+                longest = longest.max(began.elapsed());
+            }
+            longest
+        };
+        tokio::join!(client(1, 3), client(2, 3));
+        s.kill(0);
+        let (one, other, ()) = tokio::join!(client(1, 6), client(2, 6), s.at(1, dial));
+        one.max(other)
+    })
+}
+
+/// Two daemons that dial each other at once have two connections, and close one of them after `peer.idle_timeout`, with the channels on it.
+#[test]
+fn q19_a_sole_writer_loses_only_the_distance_when_its_nearest_peer_dies_and_a_channel_breaks() {
+    let limit = Duration::from_millis(2 * 232 + 250);
+    let [pauses, planted] = [None, Some(Mutation::NoResend)].map(|mutation| [1, 2].map(|seed| longest_pause(seed, mutation)));
+    assert!(pauses.iter().all(|pause| *pause <= limit) && planted.iter().all(|pause| *pause > limit), "{pauses:?}, planted: {planted:?}");
 }

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerBytes, PeerIdentity, Traffic};
 use isochrone_ident::Backoff;
 use isochrone_ident::{NodeId, lock};
-use isochrone_quorum::{Answer, Configuration, Request, nearest_quorum_micros};
+use isochrone_quorum::{Answer, Configuration, Output, Request, nearest_quorum_micros};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -20,6 +20,7 @@ use super::forwarding::{ForwardedProposal, ForwardedResult, PendingForwards};
 use super::outbox::LinkOutbox;
 use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::cluster::peers::wait_for_peer;
+use crate::options::Mutation;
 use crate::strong::path::StrongPath;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -105,6 +106,7 @@ pub(crate) async fn maintain_link(context: Arc<StrongPath>, peer: NodeId, class:
 async fn run_channel(context: &StrongPath, peer: NodeId, class: Traffic, channel: Channel) {
     let (out, mut answers) = channel.split();
     let link = context.strong.link(peer, class);
+    context.strong.resend_to(peer, class);
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
             let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult>>(frame) else {
@@ -179,6 +181,23 @@ impl QuorumEngine {
         let place = if class == Traffic::Bulk { bulk } else { small };
         *place = Some(Arc::clone(&link));
         link
+    }
+
+    /// Repeats on a new channel what the proposer sent on the previous one, or could not send (Q19). While another replica is down, each
+    /// such request would otherwise cost its operation a step timeout.
+    fn resend_to(&self, peer: NodeId, class: Traffic) {
+        if self.mutation == Some(Mutation::NoResend) {
+            return;
+        }
+        let outputs = lock(&self.proposer).resend_to(peer);
+        let Some(link) = self.link_for(peer, class == Traffic::Bulk) else { return };
+        for output in outputs {
+            let Output::Send { request, .. } = output else { continue };
+            let message = wire::encode(&LinkMessage::<_, ()>::Round(&request));
+            if (message.len() > BULK_BYTES) == (class == Traffic::Bulk) {
+                self.meters.sent(link.outbox.push(message));
+            }
+        }
     }
 
     fn unlink(&self, peer: NodeId, class: Traffic) {

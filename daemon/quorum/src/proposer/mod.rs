@@ -403,6 +403,21 @@ impl Proposer {
         out
     }
 
+    /// Repeats the requests that a node has not responded to, because the channel that carried them has broken (Q19). To its acceptor they
+    /// are duplicates or late messages. Steps and timers stay as they are.
+    #[must_use]
+    pub fn resend_to(&self, node: NodeId) -> Vec<Output> {
+        let mut out = Vec::new();
+        for round in self.rounds.values() {
+            let Some(configuration) = self.configuration(round.slot) else { continue };
+            let votes = configuration.members().filter(|member| member.node == node).map(|member| configuration.vote_of(member));
+            for (vote, request) in votes.filter(|vote| !round.has_answered(*vote) && !round.refused.has(*vote)).zip(round.request()) {
+                Self::send(&configuration, round, vote, &request, &mut out);
+            }
+        }
+        out
+    }
+
     /// Whether a response with this tag is still needed. If not, a delayed request need not be sent.
     #[must_use]
     pub fn awaits(&self, tag: Tag) -> bool {

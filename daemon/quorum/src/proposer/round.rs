@@ -6,7 +6,9 @@ use std::sync::Arc;
 use isochrone_ident::Slot;
 
 use super::{AcceptSent, Began, Failure, OperationId, OperationStats, Outcome, Proposal, ProposalKind};
-use crate::{Accepted, AcceptorResponse, Ballot, Configuration, Envelope, KeyName, KeyState, RoundId, Tag, Votes, accepted_ballot};
+use crate::{
+    Accepted, AcceptorRequest, AcceptorResponse, Ballot, Configuration, Envelope, KeyName, KeyState, RoundId, Tag, Votes, accepted_ballot,
+};
 
 /// An operation that is queued or in flight.
 #[derive(Debug, Clone)]
@@ -138,6 +140,18 @@ impl ProposerRound {
     pub(super) fn mark_accept_sent(&mut self) {
         let changes = self.running.iter_mut().filter(|running| matches!(running.proposal.want, ProposalKind::Change(_)));
         changes.for_each(|running| running.proposal.left = AcceptSent::SOMEWHERE);
+    }
+
+    /// The request of the current step, or `None` if the round waits for no acceptor.
+    pub(super) fn request(&self) -> Option<AcceptorRequest> {
+        let key = self.key.clone();
+        match &self.stage {
+            RoundStage::Waiting => None,
+            RoundStage::Preparing { ballot, .. } => Some(AcceptorRequest::Prepare { key, ballot: *ballot }),
+            RoundStage::Accepting { record, next, .. } => Some(AcceptorRequest::Accept { key, record: record.clone(), next: Some(*next) }),
+            RoundStage::Reading { .. } => Some(AcceptorRequest::Read { key, known: accepted_ballot(self.own.as_ref()) }),
+            RoundStage::WritingBack { record, .. } => Some(AcceptorRequest::Accept { key, record: record.clone(), next: None }),
+        }
     }
 
     /// Whether an acceptor has already responded positively in this step. If so, its rejection is a response to a duplicate message.
