@@ -6,8 +6,8 @@
 //!   order     new order ──> challenge: publish at every daemon, or in DNS ──> validate ──> finalize ──> certificate
 //! ```
 //!
-//! Each name has one [`record`] in the cluster's strong store, with its certificate, its order in progress and its last failure. Any daemon
-//! can therefore continue where another one stopped. Private keys are [sealed](seal) before they are written.
+//! Each name has one record in the cluster's strong store, with its certificate, its order in progress and its last failure. Any daemon
+//! can therefore continue where another one stopped. Private keys are sealed before they are written.
 //!
 //! The clock, the store, the disk and the network come from [`AcmeParts`], so a cluster and its CA can run in virtual time.
 
