@@ -14,9 +14,8 @@ pub(crate) const REPLICATION: &[KeySpec] = &[
     KeySpec::new(
         "replication.window",
         count(1, 4096),
-        "The maximum amount of unacknowledged data in flight to one replica, in units of replication.batch_bytes. Size it for the link's \
-         bandwidth-delay product: 64 batches of 1MiB fill 2Gbit/s at 250ms. Small batches are sent at most once per millisecond, with at \
-         most 512 in flight.",
+        "The maximum amount of unacknowledged data for one replica, in units of replication.batch_bytes. Regardless of this, at most \
+         16MiB is on the network at once. Small batches are sent at most once per millisecond, with at most 512 in flight.",
     )
     .default("64"),
     KeySpec::new(

@@ -12,6 +12,8 @@
 //! the window by about a third for each reordered packet, and grows it only while the window is full. After a minute of idling, a
 //! connection would be down to a few packets per round trip, and would need half a minute to fill an intercontinental link again. The 2 %
 //! threshold is BBR's (draft-ietf-ccwg-bbr, `BBR.LossThresh`), which also shares links with other traffic at this loss rate.
+//!
+//! The window grows by at most [`GROWTH_BYTES_MAX`] in a round trip, like limited slow start (RFC 3742).
 
 use std::any::Any;
 use std::sync::Arc;
@@ -24,6 +26,10 @@ use quinn_proto::RttEstimator;
 const TOLERATED_SHARE: u64 = 50;
 /// This many lost packets per round trip are tolerated regardless of their share, up to half of the window.
 const TOLERATED_PACKETS: u64 = 8;
+
+/// The most that the window grows in one round trip. A bottleneck drops up to this much when the window outgrows it, and quinn closes a
+/// connection on which a stream has more than 1,024 gaps.
+const GROWTH_BYTES_MAX: u64 = 1 << 20;
 
 /// Creates a [`LossTolerantCubic`] for each connection.
 #[derive(Debug)]
@@ -41,7 +47,13 @@ impl LossTolerantFactory {
 impl ControllerFactory for LossTolerantFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let cubic = Cubic::new(Arc::clone(&self.0), now, mtu);
-        Box::new(LossTolerantCubic { config: Arc::clone(&self.0), cubic, losses: RoundLosses::new(now), mtu })
+        Box::new(LossTolerantCubic {
+            config: Arc::clone(&self.0),
+            window_max: cubic.window() + GROWTH_BYTES_MAX,
+            cubic,
+            losses: RoundLosses::new(now),
+            mtu,
+        })
     }
 }
 
@@ -80,13 +92,20 @@ struct LossTolerantCubic {
     config: Arc<CubicConfig>,
     cubic: Cubic,
     losses: RoundLosses,
+    /// The window stops growing here until the round trip ends.
+    window_max: u64,
     mtu: u16,
 }
 
 impl Controller for LossTolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        if sent >= self.losses.since {
+            self.window_max = self.window() + GROWTH_BYTES_MAX;
+        }
         self.losses.on_ack(now, sent, !app_limited);
-        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        if self.window() < self.window_max {
+            self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        }
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {

@@ -115,9 +115,9 @@ pub struct Bounds {
     /// The size of a connection's datagram send queue. Further datagrams are dropped, because datagrams have priority over streams (M7).
     /// Default 64 KiB.
     pub datagram_bytes_max: usize,
-    /// The flow control window of one stream. Default 4 MiB.
+    /// The flow control window of one stream. Default 16 MiB, which is 100 MB/s at 165 ms.
     pub stream_window_bytes: u32,
-    /// The flow control window of one connection. Default 16 MiB.
+    /// The flow control window of one connection. Default 64 MiB.
     pub connection_window_bytes: u32,
     /// The percentage of calls that may be retried (M8). Default 10.
     pub retry_percent: u32,
@@ -148,8 +148,8 @@ impl Default for Bounds {
             frame_bytes_max: 17 << 20,
             deadline_max: Duration::from_secs(60),
             datagram_bytes_max: 64 << 10,
-            stream_window_bytes: 4 << 20,
-            connection_window_bytes: 16 << 20,
+            stream_window_bytes: 16 << 20,
+            connection_window_bytes: 64 << 20,
             retry_percent: 10,
             retry_burst: 10,
             gateways: 2,

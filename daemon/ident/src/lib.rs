@@ -12,6 +12,7 @@
 //! Deserialization uses the same checks, so bytes from a peer are validated too.
 
 mod backoff;
+mod key;
 mod kind;
 mod mutex;
 mod names;
@@ -19,8 +20,9 @@ mod node;
 mod time;
 
 pub use backoff::Backoff;
+pub use key::Key;
 pub use kind::{InvalidKind, Kind};
 pub use mutex::lock;
-pub use names::{ClusterName, InvalidName, Key, Namespace, Region, Zone};
+pub use names::{ClusterName, InvalidName, Namespace, Region, Zone};
 pub use node::{Epoch, Incarnation, InvalidId, InvalidSlot, NodeId, SLOTS, Slot, StoreId};
 pub use time::{Hlc, InvalidVersion, Version, WallClock, WallMicros};

@@ -1,12 +1,12 @@
-//! Validated names of clusters, regions, zones, namespaces and keys.
+//! Validated names of clusters, regions, zones and namespaces.
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::de::{self, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smol_str::SmolStr;
 
 /// A name or key failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +21,7 @@ pub enum InvalidName {
         /// The rule, as a regular expression.
         rule: &'static str,
     },
-    /// The key is empty or longer than [`Key::BYTES_MAX`].
+    /// The key is empty or longer than [`Key::BYTES_MAX`](crate::Key::BYTES_MAX).
     #[error("a key must have 1 to 1024 bytes, not {0}")]
     KeyBytes(usize),
 }
@@ -34,12 +34,38 @@ fn is_name(text: &str, length_max: usize, underscore: bool) -> bool {
         && bytes.iter().all(|&b| allowed(b) || b == b'-' || (underscore && b == b'_'))
 }
 
+/// Decodes a name without a temporary `String`.
+struct NameVisitor<T>(fn(&str) -> Result<T, InvalidName>);
+
+impl<T> Visitor<'_> for NameVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
+        (self.0)(text).map_err(E::custom)
+    }
+}
+
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $kind:literal, $max:literal, $underscore:literal, $rule:literal) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $name(Arc<str>);
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(SmolStr);
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                deserializer.deserialize_str(NameVisitor(Self::new))
+            }
+        }
 
         impl $name {
             /// Validates `text` and creates the name.
@@ -56,6 +82,7 @@ macro_rules! name {
 
             /// The name as text.
             #[must_use]
+            #[inline]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -79,7 +106,7 @@ macro_rules! name {
 
         impl From<$name> for String {
             fn from(name: $name) -> Self {
-                name.0.as_ref().to_owned()
+                name.0.into()
             }
         }
 
@@ -126,63 +153,6 @@ name! {
     Namespace, "namespace", 63, true, "[a-z0-9][a-z0-9_-]{0,62}"
 }
 
-/// A key of 1 to 1,024 arbitrary bytes. Clones share the bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Bytes", into = "Bytes")]
-pub struct Key(Bytes);
-
-impl Key {
-    /// The maximum length of a key, in bytes.
-    pub const BYTES_MAX: usize = 1024;
-
-    /// Creates a key.
-    ///
-    /// # Errors
-    /// [`InvalidName::KeyBytes`] if it is empty or longer than [`Key::BYTES_MAX`].
-    pub fn new(bytes: impl Into<Bytes>) -> Result<Self, InvalidName> {
-        let bytes = bytes.into();
-        if (1..=Self::BYTES_MAX).contains(&bytes.len()) { Ok(Self(bytes)) } else { Err(InvalidName::KeyBytes(bytes.len())) }
-    }
-
-    /// The key's bytes.
-    #[must_use]
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl TryFrom<Bytes> for Key {
-    type Error = InvalidName;
-
-    fn try_from(bytes: Bytes) -> Result<Self, InvalidName> {
-        Self::new(bytes)
-    }
-}
-
-impl From<Key> for Bytes {
-    fn from(key: Key) -> Self {
-        key.0
-    }
-}
-
-impl Borrow<[u8]> for Key {
-    fn borrow(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0.escape_ascii())
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({self})")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,17 +169,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_one_to_1024_bytes() {
-        assert!(Key::new("").is_err());
-        assert!(Key::new(vec![0; 1024]).is_ok());
-        assert_eq!(Key::new(vec![0; 1025]), Err(InvalidName::KeyBytes(1025)));
-    }
-
-    #[test]
     fn a_bad_name_from_the_wire_does_not_decode() {
         let bytes = postcard::to_allocvec("Not A Region").expect("encodes");
         assert!(postcard::from_bytes::<Region>(&bytes).is_err());
-        let bytes = postcard::to_allocvec(&Bytes::new()).expect("encodes");
-        assert!(postcard::from_bytes::<Key>(&bytes).is_err());
     }
 }

@@ -285,6 +285,8 @@ pub enum Mutation {
     AdmitRollback,
     /// Q19: requests that a broken channel has lost wait for their timeout.
     NoResend,
+    /// T7: a transaction waits until those before it have finished reading and have resolved their intents.
+    NoPipelining,
 }
 
 impl NodeOptions {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::*;
 use bytes::Bytes;
 use isochrone_gossip::simnet::{SimNet, one_way};
-use isochrone_gossip::{Call, LinkShape};
+use isochrone_gossip::{Call, LinkShape, Traffic};
 use isochrone_ident::{Incarnation, NodeId};
 
 async fn node(net: &SimNet, ca: &isochrone_gossip::certs::CertificatePem, id: u128, incarnation: u64) -> Node {
@@ -212,5 +212,24 @@ fn m7_a_connection_that_idled_on_a_lossy_path_still_sends_a_burst_quickly() {
         }
         let took = ask(8 << 20).await;
         assert!(took < SECOND * 6, "{took:?}");
+    });
+}
+
+/// A window that doubled would overshoot a bottleneck by more packets than quinn keeps track of.
+#[test]
+fn m7_one_stream_speeds_up_gradually_to_over_ten_mebibytes_in_a_round_trip() {
+    run(async {
+        let net = SimNet::new(5, one_way(80));
+        let [a, b, _c] = three(&net).await;
+        let (mut out, mut echoes) = a.mesh.open(b.id(), ECHO, Traffic::Foreground).await.expect("opens").split();
+        tokio::spawn(async move { while out.send(Bytes::from_static(&[7; 64 << 10])).await.is_ok() {} });
+        tokio::spawn(async move { while let Ok(Some(_)) = echoes.recv().await {} });
+        let mut sent = vec![0];
+        while sent.len() < 30 && sent[sent.len() - 1] < 10 << 20 {
+            let before = a.mesh.sent_bytes(b.id());
+            tokio::time::sleep(Duration::from_millis(160)).await;
+            sent.push(a.mesh.sent_bytes(b.id()) - before);
+        }
+        assert!((10..30).contains(&sent.len()), "{sent:?}");
     });
 }

@@ -86,6 +86,22 @@ fn q12_a_key_last_written_by_another_region_is_not_estimated_at_one_round_trip()
     });
 }
 
+#[test]
+fn q10_operations_at_a_stopped_daemon_fail_without_waiting_for_a_timer() {
+    in_four_regions(async |s| {
+        s.cut(0, true);
+        let began = tokio::time::Instant::now();
+        let stop = async {
+            pause(10).await;
+            s.at(0, async |node, _| node.stop().await).await;
+            s.value(0, "strong/later").await
+        };
+        let (in_flight, later) = tokio::join!(s.value(0, "strong/in-flight"), stop);
+        assert_eq!([in_flight, later], ["503", "503"]);
+        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    });
+}
+
 /// The longest time between two writes of each survivor's own key, after the daemon that is nearest to both is killed.
 fn longest_pause(seed: u64, mutation: Option<Mutation>) -> Duration {
     play(&Plan { mutation, ..Plan::new(seed, Duration::from_secs(60)) }, async |s| {

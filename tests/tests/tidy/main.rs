@@ -34,7 +34,13 @@ const QUIC: &[&str] = &["foca", "openraft", "quinn", "redb"];
 
 /// The allowed dependencies. `isochrone-ident` is not listed, because every crate may import it.
 const MEMBERS: &[Member] = &[
-    Member { path: "daemon/ident", package: "isochrone-ident", imports: &[], crates: Some(&["bytes", "serde", "thiserror"]), barred: &[] },
+    Member {
+        path: "daemon/ident",
+        package: "isochrone-ident",
+        imports: &[],
+        crates: Some(&["bytes", "serde", "smol_str", "thiserror"]),
+        barred: &[],
+    },
     Member {
         path: "daemon/pem",
         package: "isochrone-pem",
@@ -60,7 +66,7 @@ const MEMBERS: &[Member] = &[
         path: "daemon/quorum",
         package: "isochrone-quorum",
         imports: &[],
-        crates: Some(&["bytes", "futures-util", "serde", "thiserror"]),
+        crates: Some(&["bytes", "foldhash", "futures-util", "hashbrown", "serde", "thiserror"]),
         barred: &[],
     },
     Member { path: "daemon/linear", package: "isochrone-linear", imports: &[], crates: Some(&["thiserror"]), barred: &[] },

@@ -80,7 +80,7 @@ impl Api {
             Some(token) => Some(SessionToken::new(session_text(token)?).ok()?),
             None => None,
         };
-        Some(ResolvedKey { ns, view, key: Key::new(Bytes::copy_from_slice(key.as_bytes())).ok()?, session })
+        Some(ResolvedKey { ns, view, key: Key::from_slice(key.as_bytes()).ok()?, session })
     }
 
     fn to_read(&self, read_request: &SimpleRead<'_>) -> Option<CallCommand> {

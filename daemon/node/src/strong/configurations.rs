@@ -14,6 +14,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) struct SlotConfigurations {
     /// Indexed by slot. Empty before the cluster is bootstrapped.
     slots: Vec<Arc<Configuration>>,
+    /// Those of `slots` that are moving.
+    joint: Vec<Arc<Configuration>>,
     digest: u64,
 }
 
@@ -47,7 +49,8 @@ impl SlotConfigurations {
         };
         let slots: Vec<_> = Slot::all().map(|slot| shared(configuration(state, slot, &digests))).collect();
         let scopes: Vec<u8> = slots.iter().flat_map(|slot| [slot.phase.0, slot.table.0]).flat_map(u64::to_le_bytes).collect();
-        Self { slots, digest: xxh3_64(&scopes) }
+        let joint = slots.iter().filter(|configuration| configuration.phase.is_joint()).cloned().collect();
+        Self { slots, joint, digest: xxh3_64(&scopes) }
     }
 
     /// A digest of the phases and tables of all slots. It is equal on daemons that have the same configurations.
@@ -76,7 +79,7 @@ impl SlotConfigurations {
 
     /// The configurations of the slots that are moving between two replica sets.
     pub(crate) fn joint(&self) -> impl Iterator<Item = &Arc<Configuration>> {
-        self.slots.iter().filter(|configuration| configuration.phase.is_joint())
+        self.joint.iter()
     }
 }
 

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use isochrone_ident::{NodeId, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Failure, FailureReason, KeyName, OperationStats, Outcome, Proposal, ProposalKind};
@@ -17,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::QuorumEngine;
+use super::in_flight::Waiter;
 use super::links::{BULK_BYTES, LinkMessage, QuorumLink};
 use super::operate::{FinishedOperation, ProposalOutcome, StrongRequest};
 use super::outbox::LinkOutbox;
@@ -59,33 +59,55 @@ pub(crate) struct ForwardedResult {
 }
 
 impl ForwardedResult {
-    /// The response when too many proposals from one peer are in flight. Nothing was done.
-    pub(super) fn refused(forwarded: &ForwardedProposal) -> Self {
-        Self {
-            number: forwarded.number,
-            result: Err(Failure::NothingHappened(FailureReason::Busy)),
-            course: OperationStats::default(),
-            habit: None,
-            counter: 0,
-        }
+    /// The response to a proposal that was not started.
+    fn refused(number: u64, reason: FailureReason) -> Self {
+        Self { number, result: Err(Failure::NothingHappened(reason)), course: OperationStats::default(), habit: None, counter: 0 }
     }
+}
+
+/// A channel on which a peer forwards proposals to this daemon.
+#[derive(Debug)]
+pub(super) struct ForwardingChannel {
+    pub(super) from: NodeId,
+    pub(super) outbox: Arc<LinkOutbox>,
+}
+
+/// The peer that waits for a proposal that it forwarded.
+#[derive(Debug)]
+pub(super) struct RemoteWaiter {
+    channel: Arc<ForwardingChannel>,
+    number: u64,
+    pattern: Option<WritePattern>,
 }
 
 /// The tasks that wait for proposals forwarded on one channel.
 #[derive(Debug, Default)]
-pub(crate) struct PendingForwards(Mutex<BTreeMap<u64, oneshot::Sender<ForwardedResult>>>);
+pub(crate) struct PendingForwards {
+    waiting: Mutex<BTreeMap<u64, oneshot::Sender<ForwardedResult>>>,
+    /// When the peer last responded to any request on the channel.
+    responded_at: Mutex<Option<Instant>>,
+}
 
 impl PendingForwards {
+    /// Records that the peer is alive.
+    pub(crate) fn record_response(&self) {
+        *lock(&self.responded_at) = Some(Instant::now());
+    }
+
+    fn has_recent_response(&self) -> bool {
+        lock(&self.responded_at).is_some_and(|at| at.elapsed() < PROBE_DELAY)
+    }
+
     /// Delivers a response. The waiting task may be gone.
     pub(crate) fn end(&self, back: ForwardedResult) {
-        if let Some(waiting) = lock(&self.0).remove(&back.number) {
+        if let Some(waiting) = lock(&self.waiting).remove(&back.number) {
             let _ = waiting.send(back);
         }
     }
 
     /// Fails all waiting tasks, because the channel has closed.
     pub(crate) fn close(&self) {
-        lock(&self.0).clear();
+        lock(&self.waiting).clear();
     }
 }
 
@@ -106,9 +128,9 @@ impl PendingForward {
     }
 
     /// Sends the proposal. Returns `None` if it cannot be queued.
-    fn new(link: Arc<QuorumLink>, number: u64, message: Bytes) -> Option<Self> {
+    fn new(link: Arc<QuorumLink>, number: u64, message: &[u8]) -> Option<Self> {
         let (sender, back) = oneshot::channel();
-        lock(&link.pending_forwards.0).insert(number, sender);
+        lock(&link.pending_forwards.waiting).insert(number, sender);
         let pending = Self { link, number, back };
         pending.link.outbox.push(message).then_some(pending)
     }
@@ -116,7 +138,7 @@ impl PendingForward {
 
 impl Drop for PendingForward {
     fn drop(&mut self) {
-        lock(&self.link.pending_forwards.0).remove(&self.number);
+        lock(&self.link.pending_forwards.waiting).remove(&self.number);
     }
 }
 
@@ -138,10 +160,14 @@ impl StrongPath {
         let Some(mut pending) = self.strong.send_proposal(to, key, &proposal, until) else {
             return self.count_returned(ForwardOutcome::Returned(proposal));
         };
-        let back = tokio::select! {
-            biased;
-            back = timeout_at(until, &mut pending.back) => back.ok().and_then(Result::ok),
-            () = self.wait_until_unresponsive(to, key, proposal.bytes()) => None,
+        let sent_at = Instant::now();
+        let back = match timeout_at(until.min(sent_at + PROBE_DELAY), &mut pending.back).await {
+            Ok(back) => back.ok(),
+            Err(_) => tokio::select! {
+                biased;
+                back = timeout_at(until, &mut pending.back) => back.ok().and_then(Result::ok),
+                () = Box::pin(self.wait_until_unresponsive(to, &pending.link, sent_at, key, proposal.bytes())) => None,
+            },
         };
         if let Some(back) = &back {
             lock(&self.strong.proposer).exceed_counter(back.counter);
@@ -166,19 +192,24 @@ impl StrongPath {
     ///
     /// A fixed timeout would not work. A proposal on a contended key can take long, but if the daemon has died, the proposal should
     /// continue locally soon after it would normally have finished.
-    async fn wait_until_unresponsive(&self, of: NodeId, key: &KeyName, bytes: usize) {
+    async fn wait_until_unresponsive(&self, of: NodeId, link: &QuorumLink, sent_at: Instant, key: &KeyName, bytes: usize) {
         let late = |micros: u64| Duration::from_micros(micros + micros / 4);
         let configuration = self.strong.configuration(slot_of(&key.namespace, key.key.as_bytes()));
         let quorum_micros = configuration.and_then(|configuration| self.majority_micros_of(&configuration, of)).unwrap_or(0);
-        let mut pause = late(quorum_micros).max(PROBE_DELAY);
+        let mut probe_at = sent_at + late(quorum_micros);
         while let Some(trip) = self.strong.round_trip_micros(of) {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep_until(probe_at).await;
+            // Under load every proposal is slow, and a probe for each would add to that load.
+            if link.pending_forwards.has_recent_response() {
+                probe_at = Instant::now() + PROBE_DELAY;
+                continue;
+            }
             // The probe may be queued behind the value.
             let timeout = late(trip) + GRACE + self.strong.transfer_time_of(key, bytes);
             if self.call_strong(of, &StrongRequest::Sign, Instant::now() + timeout).await.is_err() {
                 return;
             }
-            pause = PROBE_INTERVAL;
+            probe_at = Instant::now() + PROBE_INTERVAL;
         }
     }
 
@@ -187,55 +218,62 @@ impl StrongPath {
         outcome
     }
 
-    /// Runs a proposal that a peer forwarded, and sends back the result.
-    pub(super) async fn run_forwarded(self: Arc<Self>, from: NodeId, forwarded: ForwardedProposal, outbox: Arc<LinkOutbox>) {
-        let ForwardedProposal { number, key, wish: proposal, patience_ms } = forwarded;
-        let timeout = Duration::from_millis(patience_ms).min(self.strong.deadline_for(&key, proposal.bytes()));
-        let (result, course, habit) = self.operate_for(from, key, proposal, Instant::now() + timeout).await;
-        let counter = lock(&self.strong.proposer).counter();
-        self.strong.send_forwarded_result(&outbox, ForwardedResult { number, result, course, habit, counter });
-    }
-
-    async fn operate_for(
-        &self,
-        from: NodeId,
-        key: KeyName,
-        mut proposal: Proposal,
-        deadline: Instant,
-    ) -> (Result<Outcome, Failure>, OperationStats, Option<WritePattern>) {
-        let slot = slot_of(&key.namespace, key.key.as_bytes());
+    /// Starts a proposal that a peer forwarded. Whichever thread ends it sends the result back.
+    pub(super) fn start_forwarded(&self, channel: &Arc<ForwardingChannel>, forwarded: ForwardedProposal) {
+        let ForwardedProposal { number, key, wish: mut proposal, patience_ms } = forwarded;
+        let refuse = |reason| self.strong.send_forwarded_result(&channel.outbox, ForwardedResult::refused(number, reason));
+        // Each proposal in flight holds a reference.
+        if Arc::strong_count(channel) > self.local.options.strong.channel_queue {
+            return refuse(FailureReason::Busy);
+        }
         self.strong.meters.forwarded.increment(1);
         if self.local.check_clock().is_err() {
             // Expiry and retry windows depend on the clock.
-            return (Err(Failure::NothingHappened(FailureReason::NoQuorum)), OperationStats::default(), None);
+            return refuse(FailureReason::NoQuorum);
         }
-        let mut habit = None;
+        let slot = slot_of(&key.namespace, key.key.as_bytes());
+        let mut pattern = None;
         if let (ProposalKind::Change(_), Some(configuration)) = (&proposal.want, self.strong.configuration(slot)) {
-            habit = Some(self.strong.record_writer(&key, from));
+            pattern = Some(self.strong.record_writer(&key, channel.from));
             if self.strong.owner(&configuration) == self.local.id() {
                 self.strong.acquire(slot);
             }
         }
         proposal.handed_over = true;
-        match self.strong.propose(slot, key, proposal, deadline).await {
-            ProposalOutcome::Done { result, course } => (result, course, habit),
-            // A proposal is forwarded at most once.
-            ProposalOutcome::Forward { proposal, .. } => {
-                (Err(proposal.left.failure(FailureReason::NoQuorum)), OperationStats::default(), None)
-            }
-        }
+        let timeout = Duration::from_millis(patience_ms).min(self.strong.deadline_for(&key, proposal.bytes()));
+        let waiter = Waiter::Peer(RemoteWaiter { channel: Arc::clone(channel), number, pattern });
+        self.strong.start(waiter, slot, key, proposal, Instant::now() + timeout);
     }
 }
 
 impl QuorumEngine {
+    /// Sends the result of a forwarded proposal back.
+    pub(super) fn end_forwarded(&self, waiter: &RemoteWaiter, ended: ProposalOutcome) {
+        let (result, course, habit) = match ended {
+            ProposalOutcome::Done { result, course } => (result, course, waiter.pattern),
+            // A proposal is forwarded at most once.
+            ProposalOutcome::Forward { proposal, .. } => {
+                (Err(proposal.left.failure(FailureReason::NoQuorum)), OperationStats::default(), None)
+            }
+        };
+        let counter = lock(&self.proposer).counter();
+        self.send_forwarded_result(&waiter.channel.outbox, ForwardedResult { number: waiter.number, result, course, habit, counter });
+    }
+
+    /// Cancels the proposals that were forwarded on a channel that has broken.
+    pub(super) fn cancel_forwarded(&self, outbox: &Arc<LinkOutbox>) {
+        self.cancel_where(|waiter| matches!(waiter, Waiter::Peer(remote) if Arc::ptr_eq(&remote.channel.outbox, outbox)));
+    }
+
     /// Sends a proposal to another daemon. Returns `None` if it could not be sent, in which case nothing has happened.
     fn send_proposal(&self, to: NodeId, key: &KeyName, proposal: &Proposal, until: Instant) -> Option<PendingForward> {
         let number = self.last_operation.fetch_add(1, Ordering::Relaxed);
         let timeout = until.saturating_duration_since(Instant::now());
         let patience_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let message =
-            wire::encode(&LinkMessage::<(), _>::Wish(ForwardedProposal { number, key: key.clone(), wish: proposal.clone(), patience_ms }));
-        let pending = self.link_for(to, message.len() > BULK_BYTES).and_then(|link| PendingForward::new(link, number, message));
+        let message = LinkMessage::<(), _>::Wish(ForwardedProposal { number, key: key.clone(), wish: proposal.clone(), patience_ms });
+        let pending = wire::with_encoded(&message, |message| {
+            self.link_for(to, message.len() > BULK_BYTES).and_then(|link| PendingForward::new(link, number, message))
+        });
         self.meters.sent(pending.is_some());
         pending
     }
@@ -250,7 +288,7 @@ mod tests {
     }
 
     fn pending(link: &Arc<QuorumLink>, number: u64) -> Option<PendingForward> {
-        PendingForward::new(Arc::clone(link), number, Bytes::from_static(b"a proposal"))
+        PendingForward::new(Arc::clone(link), number, b"a proposal")
     }
 
     fn back(number: u64) -> ForwardedResult {
@@ -268,14 +306,14 @@ mod tests {
         link.pending_forwards.close();
         assert!((&mut first.back).await.is_err());
         assert!(pending(&link, 4).is_none(), "it is closed");
-        assert!(lock(&link.pending_forwards.0).is_empty());
+        assert!(lock(&link.pending_forwards.waiting).is_empty());
     }
 
     #[test]
     fn a_dropped_forward_is_removed_and_its_result_is_ignored() {
         let link = link(2);
         drop(pending(&link, 1));
-        assert!(lock(&link.pending_forwards.0).is_empty());
+        assert!(lock(&link.pending_forwards.waiting).is_empty());
         link.pending_forwards.end(back(1));
     }
 }

@@ -1,7 +1,8 @@
 //! A bounded map of the most recently written keys.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
+use foldhash::fast::RandomState;
 use isochrone_quorum::KeyName;
 
 /// The maximum number of entries. At least the most recent half of that number is always kept.
@@ -10,13 +11,13 @@ const KEYS_MAX: usize = 4096;
 /// The latest value of each key, in two generations. When the young generation is full, it replaces the old one.
 #[derive(Debug)]
 pub(super) struct LatestByKey<T> {
-    young: BTreeMap<KeyName, T>,
-    old: BTreeMap<KeyName, T>,
+    young: HashMap<KeyName, T, RandomState>,
+    old: HashMap<KeyName, T, RandomState>,
 }
 
 impl<T> Default for LatestByKey<T> {
     fn default() -> Self {
-        Self { young: BTreeMap::new(), old: BTreeMap::new() }
+        Self { young: HashMap::default(), old: HashMap::default() }
     }
 }
 
@@ -27,7 +28,8 @@ impl<T> LatestByKey<T> {
 
     pub(super) fn put(&mut self, key: &KeyName, value: T) {
         if self.young.len() >= KEYS_MAX / 2 {
-            self.old = std::mem::take(&mut self.young);
+            std::mem::swap(&mut self.old, &mut self.young);
+            self.young.clear();
         }
         self.young.insert(key.clone(), value);
     }

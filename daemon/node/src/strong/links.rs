@@ -7,17 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerBytes, PeerIdentity, Traffic};
 use isochrone_ident::Backoff;
 use isochrone_ident::{NodeId, lock};
 use isochrone_quorum::{Answer, Configuration, Output, Request, nearest_quorum_micros};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
-use super::forwarding::{ForwardedProposal, ForwardedResult, PendingForwards};
-use super::outbox::LinkOutbox;
+use super::forwarding::{ForwardedProposal, ForwardedResult, ForwardingChannel, PendingForwards};
+use super::outbox::{LinkOutbox, split_message};
 use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::cluster::peers::wait_for_peer;
 use crate::options::Mutation;
@@ -27,8 +25,6 @@ use crate::wire::error::ExchangeError;
 
 /// Larger messages, and those of slot moves, use the bulk connection so that they do not delay other traffic (M7).
 pub(crate) const BULK_BYTES: usize = 64 << 10;
-/// Messages are batched into frames of up to this size.
-const FRAME_BYTES: usize = 64 << 10;
 /// The initial delay before a broken channel is reopened. It grows to replication's maximum back-off, and ends early if the peer
 /// reconnects.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -52,38 +48,24 @@ pub(crate) struct QuorumLink {
 /// The channels to one peer: foreground and bulk.
 pub(crate) type QuorumLinks = (Option<Arc<QuorumLink>>, Option<Arc<QuorumLink>>);
 
-/// Appends a message to a frame, with a four-byte length prefix.
-fn append(frame: &mut BytesMut, message: &Bytes) {
-    frame.extend_from_slice(&u32::try_from(message.len()).unwrap_or(u32::MAX).to_le_bytes());
-    frame.extend_from_slice(message);
-}
-
 /// Decodes the messages of a frame.
 ///
 /// # Errors
 /// The frame is truncated, or a message cannot be decoded.
-pub(crate) fn messages<T: DeserializeOwned>(mut frame: PeerBytes) -> Result<Vec<T>, ExchangeError> {
-    let mut decoded = Vec::new();
-    while !frame.is_empty() {
-        let length = frame
-            .get(..4)
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(u32::from_le_bytes)
-            .ok_or(ExchangeError::Protocol("frame truncated in a length prefix"))?;
-        let end = 4 + length as usize;
-        let message = frame.get(4..end).ok_or(ExchangeError::Protocol("frame truncated in a message"))?;
-        decoded.push(wire::read(&frame.with(frame.bytes.slice_ref(message)))?);
-        bytes::Buf::advance(&mut frame.bytes, end);
+pub(crate) fn messages<T: DeserializeOwned>(frame: &PeerBytes) -> Result<Vec<T>, ExchangeError> {
+    let (mut decoded, mut rest) = (Vec::new(), &frame[..]);
+    while !rest.is_empty() {
+        let (message, later) = split_message(rest).ok_or(ExchangeError::Protocol("truncated frame"))?;
+        decoded.push(wire::read_in(frame.version, message)?);
+        rest = later;
     }
     Ok(decoded)
 }
 
 /// Sends queued messages until the channel breaks or the outbox is closed.
 async fn pump(outbox: &LinkOutbox, mut out: ChannelSender) {
-    while let Some(messages) = outbox.take(FRAME_BYTES).await {
-        let mut frame = BytesMut::with_capacity(messages.iter().map(|message| message.len() + 4).sum());
-        messages.iter().for_each(|message| append(&mut frame, message));
-        if out.send(frame.freeze()).await.is_err() {
+    while let Some(frame) = outbox.take().await {
+        if out.send(frame).await.is_err() {
             return;
         }
     }
@@ -109,10 +91,11 @@ async fn run_channel(context: &StrongPath, peer: NodeId, class: Traffic, channel
     context.strong.resend_to(peer, class);
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
-            let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult>>(frame) else {
+            let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult>>(&frame) else {
                 tracing::warn!(%peer, "cannot decode a quorum response; closing the channel");
                 return;
             };
+            link.pending_forwards.record_response();
             context.strong.run(responses.into_iter().filter_map(|responses| match responses {
                 // Ignore responses that claim to come from another node.
                 LinkMessage::Round(response) => (response.from.node == peer).then_some(QuorumWork::Response(response)),
@@ -142,28 +125,23 @@ impl StrongPath {
             () = self.receive_requests(&from, incoming, &outbox) => {}
         }
         outbox.close();
+        self.strong.cancel_forwarded(&outbox);
     }
 
-    async fn receive_requests(self: &Arc<Self>, from: &PeerIdentity, mut incoming: ChannelReceiver, outbox: &Arc<LinkOutbox>) {
-        // Dropping the set aborts the remaining proposals when the channel breaks.
-        let mut pending_forwards = JoinSet::new();
+    async fn receive_requests(&self, from: &PeerIdentity, mut incoming: ChannelReceiver, outbox: &Arc<LinkOutbox>) {
+        let channel = Arc::new(ForwardingChannel { from: from.node, outbox: Arc::clone(outbox) });
         while let Ok(Some(frame)) = incoming.message().await {
-            let requests = match messages::<LinkMessage<Request, ForwardedProposal>>(frame) {
+            let requests = match messages::<LinkMessage<Request, ForwardedProposal>>(&frame) {
                 Ok(requests) => requests,
                 Err(reason) => {
                     tracing::warn!(peer = %from.node, %reason, "cannot decode a quorum request; closing the channel");
                     return;
                 }
             };
-            while pending_forwards.try_join_next().is_some() {}
             self.strong.run(requests.into_iter().filter_map(|requests| match requests {
                 LinkMessage::Round(request) => Some(QuorumWork::Request { to: ReplyTo::Peer(Arc::clone(outbox)), request }),
-                LinkMessage::Wish(handover) => {
-                    if pending_forwards.len() < self.local.options.strong.channel_queue {
-                        pending_forwards.spawn(Arc::clone(self).run_forwarded(from.node, handover, Arc::clone(outbox)));
-                    } else {
-                        self.strong.send_forwarded_result(outbox, ForwardedResult::refused(&handover));
-                    }
+                LinkMessage::Wish(forwarded) => {
+                    self.start_forwarded(&channel, forwarded);
                     None
                 }
             }));
@@ -195,7 +173,7 @@ impl QuorumEngine {
             let Output::Send { request, .. } = output else { continue };
             let message = wire::encode(&LinkMessage::<_, ()>::Round(&request));
             if (message.len() > BULK_BYTES) == (class == Traffic::Bulk) {
-                self.meters.sent(link.outbox.push(message));
+                self.meters.sent(link.outbox.push(&message));
             }
         }
     }
@@ -234,18 +212,18 @@ impl QuorumEngine {
 
     /// Sends a request to a peer. If it cannot be queued, it is dropped, and the sender's timer retries it.
     pub(crate) fn send(&self, to: NodeId, request: &Request, is_bulk: bool) {
-        let message = wire::encode(&LinkMessage::<_, ()>::Round(request));
-        let link = self.link_for(to, is_bulk || message.len() > BULK_BYTES);
-        self.meters.sent(link.is_some_and(|link| link.outbox.push(message)));
+        self.meters.sent(wire::with_encoded(&LinkMessage::<_, ()>::Round(request), |message| {
+            self.link_for(to, is_bulk || message.len() > BULK_BYTES).is_some_and(|link| link.outbox.push(message))
+        }));
     }
 
     /// Sends an acceptor's response to a peer.
     pub(crate) fn reply(&self, outbox: &LinkOutbox, response: &Answer) {
-        self.meters.sent(outbox.push(wire::encode(&LinkMessage::<_, ()>::Round(response))));
+        self.meters.sent(wire::with_encoded(&LinkMessage::<_, ()>::Round(response), |message| outbox.push(message)));
     }
 
     /// Sends a peer the result of a proposal that it forwarded.
     pub(crate) fn send_forwarded_result(&self, outbox: &LinkOutbox, back: ForwardedResult) {
-        self.meters.sent(outbox.push(wire::encode(&LinkMessage::<(), _>::Wish(back))));
+        self.meters.sent(wire::with_encoded(&LinkMessage::<(), _>::Wish(back), |message| outbox.push(message)));
     }
 }

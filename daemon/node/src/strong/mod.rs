@@ -25,6 +25,7 @@ mod fences;
 mod forwarding;
 pub(crate) mod gc;
 mod hints;
+mod in_flight;
 pub(crate) mod journal;
 mod latest;
 mod links;
@@ -64,13 +65,13 @@ use isochrone_council::ClusterState;
 use isochrone_gossip::Mesh;
 use isochrone_ident::{Incarnation, NodeId, Slot, WallMicros, lock};
 use isochrone_quorum::{
-    Acceptor, AcceptorOptions, AcceptorRequest, Answer, Bounds, Configuration, Content, Effects, KeyName, Member, OperationId, Output,
-    Proposer, ProposerId, ProposerOptions, Request, Requester, Revision, RoundId,
+    Acceptor, AcceptorOptions, AcceptorRequest, Answer, Bounds, Configuration, Content, Effects, KeyName, Member, Output, Proposer,
+    ProposerId, ProposerOptions, Request, Requester, Revision, RoundId,
 };
 use isochrone_store::StrongStore;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::options::{Environment, Mutation, NodeOptions, StrongOptions, WallClock};
@@ -78,6 +79,7 @@ use configurations::SlotConfigurations;
 use gc::GcBlockers;
 pub(crate) use gc::collect_garbage;
 use hints::AcceptHints;
+use in_flight::OperationsInFlight;
 use links::QuorumLinks;
 pub(crate) use links::maintain_link;
 use locks::WatchedSessions;
@@ -135,7 +137,7 @@ pub(crate) struct QuorumEngine {
     acceptor: Mutex<Acceptor<ReplyTo>>,
     configurations: ArcSwap<SlotConfigurations>,
     links: Mutex<BTreeMap<NodeId, QuorumLinks>>,
-    waiting: Mutex<BTreeMap<OperationId, oneshot::Sender<ProposalOutcome>>>,
+    in_flight: OperationsInFlight,
     /// The response channels of movers and collectors, by round.
     response_channels: Mutex<BTreeMap<RoundId, mpsc::UnboundedSender<Answer>>>,
     parked: Mutex<VecDeque<ParkedRequest>>,
@@ -206,7 +208,7 @@ impl QuorumEngine {
             acceptor: Mutex::new(Acceptor::new(me, for_acceptor)),
             configurations: ArcSwap::default(),
             links: Mutex::default(),
-            waiting: Mutex::default(),
+            in_flight: OperationsInFlight::default(),
             response_channels: Mutex::default(),
             parked: Mutex::default(),
             pause: backup_pause::AcceptorPause::default(),
@@ -437,7 +439,7 @@ impl QuorumEngine {
         self.run(fresh.map(|ParkedRequest { to, request, .. }| QuorumWork::Request { to, request }));
     }
 
-    /// Fires the proposer's timers and sends hedged reads. Never returns.
+    /// Fires the proposer's timers, sends hedged reads and enforces deadlines. Never returns.
     pub(crate) async fn tick(self: Arc<Self>) {
         loop {
             for due in self.timers.due().await {
@@ -452,13 +454,21 @@ impl QuorumEngine {
                             self.send(to.node, &request, false);
                         }
                     }
+                    DueWork::Deadline(operation) => self.expire(operation),
                 }
             }
+            // Nearly every step ends before its timeout. Without this, each would still cost a wake-up.
+            self.timers.drop_obsolete(|work| match work {
+                DueWork::Timer(timer) => !lock(&self.proposer).needs(*timer),
+                DueWork::Hedge { request, .. } => !lock(&self.proposer).awaits(request.tag),
+                DueWork::Deadline(_) => false,
+            });
         }
     }
 
     /// Closes the store. Either all submitted writes are durable afterwards, or the process exits with an error.
     pub(crate) async fn close(&self) {
+        self.expire_all();
         self.store.clone().close().await;
     }
 }

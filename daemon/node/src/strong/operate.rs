@@ -1,24 +1,22 @@
 //! Runs a proposal to completion, locally or at the slot's owner. It goes to the owner if that is estimated to be faster (Q12, Q18), or
 //! after it has lost to a competing proposer (Q13).
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isochrone_gossip::PeerBytes;
 use isochrone_ident::{NodeId, Slot, WallMicros, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
-    Act, Expect, Failure, KeyName, KeyState, OperationId, OperationStats, Outcome, Proposal, ProposalKind, Refusal, Standing,
-    TransactionRecord, Verdict, WriteRoute,
+    Act, Expect, Failure, KeyName, KeyState, OperationStats, Outcome, Proposal, ProposalKind, Refusal, Standing, TransactionRecord,
+    Verdict, WriteRoute,
 };
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::QuorumEngine;
 use super::forwarding::{ForwardOutcome, PendingForward};
 use super::list::{StrongKeys, StrongList};
 use super::write_patterns::WritePattern;
-use super::{QuorumEngine, QuorumWork};
 use crate::strong::path::StrongPath;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -82,60 +80,7 @@ pub(crate) enum StrongReply {
     Noted,
 }
 
-/// Cancels an operation if its future is dropped.
-struct OperationGuard<'a> {
-    strong: &'a QuorumEngine,
-    operation: OperationId,
-}
-
-impl Drop for OperationGuard<'_> {
-    fn drop(&mut self) {
-        if lock(&self.strong.waiting).remove(&self.operation).is_some() {
-            self.strong.give_up(self.operation);
-        }
-    }
-}
-
 impl QuorumEngine {
-    pub(crate) fn end(&self, operation: OperationId, ended: ProposalOutcome) {
-        let waiting = lock(&self.waiting).remove(&operation);
-        if let Some(waiting) = waiting {
-            // The caller may be gone.
-            let _ = waiting.send(ended);
-        }
-    }
-
-    /// Cancels an operation and returns how it failed (Q10), or `None` if it had already ended.
-    fn give_up(&self, operation: OperationId) -> Option<Failure> {
-        let (failure, outputs) = lock(&self.proposer).give_up(self.now(), operation);
-        self.run(outputs.into_iter().map(QuorumWork::Output));
-        failure
-    }
-
-    /// Runs a proposal on the local proposer.
-    pub(crate) async fn propose(&self, slot: Slot, key: KeyName, proposal: Proposal, deadline: Instant) -> ProposalOutcome {
-        let operation = OperationId(self.last_operation.fetch_add(1, Ordering::Relaxed) + 1);
-        let (sender, ended) = oneshot::channel();
-        lock(&self.waiting).insert(operation, sender);
-        let guard = OperationGuard { strong: self, operation };
-        let outputs = self.submit(operation, slot, key, proposal);
-        self.run(outputs.into_iter().map(QuorumWork::Output));
-        let mut ended = ended;
-        if let Ok(Ok(ended)) = tokio::time::timeout_at(deadline, &mut ended).await {
-            return ended;
-        }
-        lock(&self.waiting).remove(&operation);
-        let failed = self.give_up(operation);
-        drop(guard);
-        // The operation may have finished between the timeout and the cancellation.
-        let failure = match (failed, ended.try_recv()) {
-            (_, Ok(ended)) => return ended,
-            (Some(failure), _) => failure,
-            (None, Err(_)) => Failure::OutcomeUnknown,
-        };
-        ProposalOutcome::Done { result: Err(failure), course: OperationStats::default() }
-    }
-
     /// The local acceptor's state of a key, if this daemon is a replica. Its promise may belong to another daemon's last write.
     pub(super) fn own(&self, slot: Slot, key: &KeyName) -> Option<KeyState> {
         self.configuration(slot)?.joined(self.me)?;
@@ -158,23 +103,6 @@ impl QuorumEngine {
             proposer.exceed(slot, key, own.promised);
         }
         proposer.is_warm(slot, key)
-    }
-
-    fn submit(&self, operation: OperationId, slot: Slot, key: KeyName, proposal: Proposal) -> Vec<isochrone_quorum::Output> {
-        let (now, configuration) = (self.now(), self.configuration(slot));
-        let own = self.own(slot, &key);
-        let mut proposer = lock(&self.proposer);
-        if let Some(own) = own.as_ref().filter(|_| proposal.want != ProposalKind::Read) {
-            proposer.exceed(slot, &key, own.promised);
-        }
-        let mut outputs = Vec::new();
-        if proposer.phase(slot).is_none()
-            && let Some(configuration) = configuration
-        {
-            outputs.extend(proposer.configure(now, configuration));
-        }
-        outputs.extend(proposer.submit_beside(now, operation, slot, key, proposal, own.and_then(|own| own.accepted)));
-        outputs
     }
 }
 

@@ -1,4 +1,4 @@
-//! The bounded send queue of one channel, which batches messages into frames.
+//! The bounded send queue of one channel. Messages are appended to the frame that will carry them, each with a four-byte length prefix.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -6,6 +6,12 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use isochrone_ident::lock;
 use tokio::sync::Notify;
+
+/// A frame takes no message that would make it larger than this. A larger message gets its own frame.
+const FRAME_BYTES: usize = 64 << 10;
+/// A frame's initial capacity. Most frames fit in a packet.
+const FRAME_CAPACITY_BYTES: usize = 2 << 10;
+const PREFIX_BYTES: usize = 4;
 
 /// A channel's send queue. A message that does not fit is dropped: its sender retries, or another replica responds.
 #[derive(Debug)]
@@ -18,7 +24,9 @@ pub(crate) struct LinkOutbox {
 
 #[derive(Debug, Default)]
 struct OutboxQueue {
-    messages: VecDeque<Bytes>,
+    /// Each frame with its number of messages.
+    frames: VecDeque<(Vec<u8>, usize)>,
+    messages: usize,
     bytes: usize,
     is_closed: bool,
 }
@@ -30,15 +38,21 @@ impl LinkOutbox {
     }
 
     /// Queues an encoded message. Returns `false` if it was dropped because the queue is full or closed.
-    pub(crate) fn push(&self, message: Bytes) -> bool {
+    pub(crate) fn push(&self, message: &[u8]) -> bool {
+        let bytes = PREFIX_BYTES + message.len();
         let mut queue = lock(&self.queue);
-        let fits = queue.messages.len() < self.messages_max && (queue.bytes + message.len() <= self.bytes_max || queue.messages.is_empty());
+        let is_first = queue.messages == 0;
+        let fits = queue.messages < self.messages_max && (queue.bytes + bytes <= self.bytes_max || is_first);
         if queue.is_closed || !fits {
             return false;
         }
-        queue.bytes += message.len();
-        queue.messages.push_back(message);
-        let is_first = queue.messages.len() == 1;
+        let last = queue.frames.pop_back_if(|(frame, _)| frame.len() + bytes <= FRAME_BYTES);
+        let (mut frame, messages) = last.unwrap_or_else(|| (Vec::with_capacity(bytes.max(FRAME_CAPACITY_BYTES)), 0));
+        frame.extend_from_slice(&u32::try_from(message.len()).unwrap_or(u32::MAX).to_le_bytes());
+        frame.extend_from_slice(message);
+        queue.frames.push_back((frame, messages + 1));
+        queue.messages += 1;
+        queue.bytes += bytes;
         drop(queue);
         if is_first {
             self.not_empty.notify_one();
@@ -46,16 +60,18 @@ impl LinkOutbox {
         true
     }
 
-    /// Waits for messages, and takes as many as fit in `frame_bytes`, but at least one. Returns `None` once the queue is closed.
-    pub(crate) async fn take(&self, frame_bytes: usize) -> Option<Vec<Bytes>> {
+    /// Waits for a message, and takes the oldest frame. Returns `None` once the queue is closed.
+    pub(crate) async fn take(&self) -> Option<Bytes> {
         loop {
             {
                 let mut queue = lock(&self.queue);
+                if let Some((frame, messages)) = queue.frames.pop_front() {
+                    queue.messages -= messages;
+                    queue.bytes -= frame.len();
+                    return Some(frame.into());
+                }
                 if queue.is_closed {
                     return None;
-                }
-                if !queue.messages.is_empty() {
-                    return Some(queue.take(frame_bytes));
                 }
             }
             self.not_empty.notified().await;
@@ -69,57 +85,39 @@ impl LinkOutbox {
         drop(queue);
         self.not_empty.notify_one();
     }
-
-    /// The number of queued messages.
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        lock(&self.queue).messages.len()
-    }
 }
 
-impl OutboxQueue {
-    fn take(&mut self, frame_bytes: usize) -> Vec<Bytes> {
-        let mut taken = Vec::new();
-        let mut bytes = 0;
-        while let Some(message) = self.messages.front() {
-            bytes += message.len();
-            if bytes > frame_bytes && !taken.is_empty() {
-                break;
-            }
-            self.bytes -= message.len();
-            taken.extend(self.messages.pop_front());
-        }
-        taken
-    }
+/// Splits the first message off a frame. Returns `None` if the frame is truncated.
+pub(crate) fn split_message(frame: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (prefix, rest) = frame.split_first_chunk::<PREFIX_BYTES>()?;
+    rest.split_at_checked(usize::try_from(u32::from_le_bytes(*prefix)).ok()?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn message(bytes: usize) -> Bytes {
-        Bytes::from(vec![7; bytes])
-    }
-
     #[tokio::test]
-    async fn messages_are_taken_in_order_up_to_the_frame_size() {
-        let outbox = LinkOutbox::new(10, 100);
-        for bytes in [10, 20, 30] {
-            assert!(outbox.push(message(bytes)));
+    async fn messages_share_frames_in_order_up_to_the_frame_size() {
+        let outbox = LinkOutbox::new(10, usize::MAX);
+        for bytes in [10, 20, FRAME_BYTES, 30] {
+            assert!(outbox.push(&vec![7; bytes]));
         }
-        let sizes = |taken: Option<Vec<Bytes>>| taken.expect("it is open").iter().map(Bytes::len).collect::<Vec<_>>();
-        assert_eq!(sizes(outbox.take(30).await), [10, 20]);
-        assert_eq!(sizes(outbox.take(5).await), [30], "at least one");
+        let frames = [outbox.take().await, outbox.take().await, outbox.take().await].map(|frame| frame.expect("it is open"));
+        assert_eq!(frames.each_ref().map(Bytes::len), [38, FRAME_BYTES + 4, 34]);
+        let (first, rest) = split_message(&frames[0]).expect("a message");
+        assert_eq!((first, split_message(rest)), (&[7; 10][..], Some((&[7; 20][..], &[][..]))));
+        assert_eq!([split_message(&rest[..3]), split_message(&rest[..23])], [None, None]);
     }
 
     #[tokio::test]
     async fn a_full_or_closed_outbox_drops_messages() {
         let outbox = LinkOutbox::new(2, 100);
-        assert!(outbox.push(message(500)), "one message may be larger than the bound");
-        assert!(!outbox.push(message(1)));
-        outbox.take(1).await;
-        assert!(outbox.push(message(1)) && outbox.push(message(1)) && !outbox.push(message(1)));
+        assert!(outbox.push(&[7; 500]), "one message may be larger than the bound");
+        assert!(!outbox.push(&[7]));
+        assert!(outbox.take().await.is_some());
+        assert!(outbox.push(&[7]) && outbox.push(&[7]) && !outbox.push(&[7]));
         outbox.close();
-        assert_eq!((outbox.push(message(1)), outbox.len(), outbox.take(1).await), (false, 0, None));
+        assert_eq!((outbox.push(&[7]), outbox.take().await), (false, None));
     }
 }

@@ -7,10 +7,11 @@
 //! more than twice as often as the owner's own clients, in two consecutive windows in which no other daemon does, the owner tells it to
 //! take over. It then acquires the promise and announces that to all members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use foldhash::fast::RandomState;
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{NodeId, SLOTS, Slot, lock};
 use isochrone_placement::slot_of;
@@ -47,9 +48,9 @@ pub(crate) struct SlotOwners {
 #[derive(Debug, Default)]
 struct OwnersState {
     /// The ballot counter and sender of each slot's latest ownership announcement.
-    known: BTreeMap<Slot, (u64, NodeId)>,
+    known: HashMap<Slot, (u64, NodeId), RandomState>,
     /// Writes by this daemon's clients in the current window.
-    wrote: BTreeMap<Slot, u32>,
+    wrote: HashMap<Slot, u32, RandomState>,
     /// Writes by this daemon's clients in the previous window.
     previous_writes: BTreeMap<Slot, u32>,
     /// For slots that this daemon owns: the main writer, and for how many consecutive windows.
@@ -72,7 +73,10 @@ impl SlotOwners {
 
     /// The slots that `node` is known to own, with their ballot counters.
     pub(super) fn owned_by(&self, node: NodeId) -> Vec<(Slot, u64)> {
-        lock(&self.state).known.iter().filter(|(_, (_, owner))| *owner == node).map(|(slot, (counter, _))| (*slot, *counter)).collect()
+        let state = lock(&self.state);
+        Slot::all()
+            .filter_map(|slot| state.known.get(&slot).filter(|(_, owner)| *owner == node).map(|(counter, _)| (slot, *counter)))
+            .collect()
     }
 }
 
@@ -210,7 +214,7 @@ impl QuorumEngine {
     fn end_window(&self) -> BTreeMap<NodeId, Vec<(Slot, u32)>> {
         let wrote = {
             let mut state = lock(&self.owners.state);
-            state.previous_writes = std::mem::take(&mut state.wrote);
+            state.previous_writes = state.wrote.drain().collect();
             state.previous_writes.clone()
         };
         let mut by_owner: BTreeMap<NodeId, Vec<(Slot, u32)>> = BTreeMap::new();

@@ -5,18 +5,17 @@
 //! age is counted from that start. A copy is served while both `strong.local_age_max` and the namespace's `max_staleness` allow it. If no
 //! quorum is reachable, only `max_staleness` applies.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use isochrone_config::NamespaceSpec;
 use isochrone_edge::{Level, Refusal, Served, Source};
-use isochrone_ident::{Hlc, Namespace, WallMicros};
+use isochrone_ident::{Hlc, Namespace, WallMicros, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Envelope, KeyName, Revision, Value};
 use isochrone_replica::Session;
-use moka::ops::compute::Op;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use tokio::time::Instant;
@@ -78,9 +77,14 @@ pub(crate) enum CopyLookup {
 /// The overhead of a copy beyond its key and value: the struct, the cache entry and the allocator's rounding.
 const COPY_BYTES: usize = 350;
 
+/// The number of locks over which the keys are spread.
+const UPDATE_LOCKS: usize = 16;
+
 /// The cache of read copies, bounded by `strong.copies_bytes`.
 pub(crate) struct ReadCopyCache {
     copies: Cache<KeyName, Arc<CachedCopy>, RandomState>,
+    /// These serialize the updates of a key. moka's own `and_compute_with` would allocate a lock for each update.
+    updates: [Mutex<()>; UPDATE_LOCKS],
     bytes_max: usize,
     began: Instant,
 }
@@ -97,6 +101,7 @@ impl ReadCopyCache {
                 .eviction_policy(policy)
                 .weigher(weigh)
                 .build_with_hasher(RandomState::default()),
+            updates: Default::default(),
             bytes_max,
             began: Instant::now(),
         }
@@ -109,29 +114,23 @@ impl ReadCopyCache {
     /// return the cached revision. They only reset its age, which is much cheaper than an insert.
     pub(crate) fn insert(&self, key: KeyName, revision: Revision, value: Option<Value>, since: Option<ReadStart>) {
         let (at, wall) = since.map_or((0, WallMicros(0)), |since| (self.micros(since.at), since.wall));
-        if let Some(held) = self.copies.get(&key).filter(|held| held.revision == revision) {
-            return held.renew(at, wall);
+        let _updating = lock(&self.updates[slot_of(&key.namespace, key.key.as_bytes()).index() % UPDATE_LOCKS]);
+        let held = self.copies.get(&key);
+        match &held {
+            None if since.is_none() => return,
+            Some(held) if held.revision == revision => return held.renew(at, wall),
+            // The key was collected, or did not exist yet when this read began. The next read finds out which.
+            Some(held) if revision == Revision(0) && held.at() < at => return self.copies.invalidate(&key),
+            // An absence without a revision may be more recent than this value, so its age cannot be used for the value.
+            Some(held) if held.revision == Revision(0) && since.is_none() => return self.copies.invalidate(&key),
+            Some(held) if held.revision > revision => return held.renew(at, wall),
+            _ => {}
         }
-        self.copies.entry(key).and_compute_with(|held| {
-            let held = held.map(moka::Entry::into_value);
-            match &held {
-                None if since.is_none() => return Op::Nop,
-                // The key was collected, or did not exist yet when this read began. The next read finds out which.
-                Some(held) if revision == Revision(0) && held.at() < at => return Op::Remove,
-                // An absence without a revision may be more recent than this value, so its age cannot be used for the value.
-                Some(held) if held.revision == Revision(0) && since.is_none() => return Op::Remove,
-                Some(held) if held.revision >= revision => {
-                    held.renew(at, wall);
-                    return Op::Nop;
-                }
-                _ => {}
-            }
-            let copy = CachedCopy { revision, value, at: AtomicU64::new(at), wall: AtomicU64::new(wall.0) };
-            if let Some(held) = held.filter(|held| held.revision > Revision(0)) {
-                copy.renew(held.at(), held.wall());
-            }
-            Op::Put(Arc::new(copy))
-        });
+        let copy = CachedCopy { revision, value, at: AtomicU64::new(at), wall: AtomicU64::new(wall.0) };
+        if let Some(held) = held.filter(|held| held.revision > Revision(0)) {
+            copy.renew(held.at(), held.wall());
+        }
+        self.copies.insert(key, Arc::new(copy));
     }
 
     /// Whether to prefetch a key whose local replica holds `held`. True if its copy is behind, will soon be too old to serve, or is missing

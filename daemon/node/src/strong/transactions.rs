@@ -1,11 +1,15 @@
 //! The transaction API (T1 to T3).
 //!
-//! Each transaction runs in its own task, so a client that disconnects neither interrupts it nor leaves intents behind. A daemon that dies
-//! does leave intents. They remain until another operation meets one and finds that the record's heartbeat has stopped.
+//! A transaction that may write runs in its own task, so a client that disconnects neither interrupts it nor leaves intents behind. A
+//! daemon that dies does leave intents. They remain until another operation meets one and finds that the record's heartbeat has stopped.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::poll_immediate;
+use futures_util::stream::FuturesUnordered;
 use isochrone_edge::{
     KeyRequirement, Level, Object, Refusal, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult,
 };
@@ -15,18 +19,25 @@ use isochrone_quorum::{
     TransactionFailure, TransactionId, TransactionOptions, TransactionRequest, Value, is_outdated, retire, transact,
 };
 use tokio::sync::oneshot;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::fences::CheckedFence;
 use super::turns::{QueueEntry, QueueGuard};
 use super::values::{revision_of, version_of};
 use crate::cluster::clock::millis;
+use crate::options::Mutation;
 use crate::strong::path::StrongPath;
 
 /// The retry window of a request without an idempotency key is its deadline plus this.
 const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
 /// How long the coordinator tries to settle intents after a commit. Any that remain are settled by the next operation that meets them.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a transaction waits for those ahead of it without a place in the queues. With a place, it would hold up its other keys in the
+/// meantime, although its conditions usually fail when it gets its turn. It then takes a place, so that it cannot starve.
+const UNQUEUED_WAITS: usize = 2;
+/// Behind more entries than this, it takes a place at once, or is refused at once if a queue is full.
+const UNQUEUED_AHEAD_MAX: usize = 8;
 
 impl StrongPath {
     /// Runs a transaction.
@@ -37,7 +48,7 @@ impl StrongPath {
         let deadline = command.deadline;
         let shown = self.check_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
         let request = self.transaction_request(command, shown.as_ref().map(CheckedFence::fence), deadline);
-        if request.may_write() || request.name.is_some() {
+        if places_intents(&request) {
             // The record and the intents need space, even if the transaction only deletes.
             self.check_strong_room()?;
         }
@@ -74,14 +85,16 @@ impl StrongPath {
         deadline: Instant,
         yields: bool,
     ) -> Result<Committed, TransactionFailure> {
-        let (keys, marks) = (request.keys(), request.may_write() || request.name.is_some());
+        let keys = request.keys();
         keys.iter().filter(|_| request.may_write()).for_each(|key| self.strong.contended_keys.record_requester(key, requester));
-        let busy = || TransactionFailure::NothingHappened(FailureReason::Busy);
-        let (turn, ahead) = self.strong.turns.join(keys, marks, self.local.options.strong.queue).ok_or_else(busy)?;
-        // A transaction that started just before its deadline would end with an unknown outcome.
-        let last_start = deadline.checked_sub(self.strong.step()).unwrap_or(deadline);
-        timeout_at(last_start, self.wait_for_turn(&request, marks, ahead)).await.map_err(|_| busy())?;
-        let turn = Some(turn).filter(|_| !is_outdated(&**self, &request));
+        let is_cached_read = !places_intents(&request) && keys.iter().all(|key| self.strong.recall(key).is_some());
+        if is_cached_read && !self.local.options.has_planted_bug(Mutation::NoPipelining) {
+            match self.read_ahead_of_writers(&request, deadline).await {
+                Err(TransactionFailure::NothingHappened(FailureReason::Busy)) if !yields => {}
+                ended => return ended,
+            }
+        }
+        let turn = self.take_turn(&request, deadline).await?;
         let options = TransactionOptions { yields, ..self.transaction_options() };
         let (context, (sender, ended)) = (Arc::clone(self), oneshot::channel());
         self.local.spawn(async move {
@@ -90,22 +103,56 @@ impl StrongPath {
             turn.iter().for_each(QueueGuard::decide);
             // The client may have disconnected.
             let _ = sender.send(ended);
-            rest.settle(&*context, context.elapsed_at(Instant::now() + RESOLVE_TIMEOUT)).await;
+            let until = context.elapsed_at(Instant::now() + RESOLVE_TIMEOUT);
+            let settling = rest.record(&*context, until).await.settle(&*context, until);
+            if context.local.options.has_planted_bug(Mutation::NoPipelining) {
+                settling.await
+            } else {
+                release_once_started(turn, settling).await
+            }
         });
         ended.await.unwrap_or(Err(TransactionFailure::OutcomeUnknown))
     }
 
-    /// Waits until the transactions in `ahead` are decided. If this one writes intents (`marks`), also waits until theirs are settled.
-    /// Returns early if the request is certain to be rejected, or if one of them is stuck.
-    async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, mut ahead: Vec<QueueEntry>) {
+    /// Runs a read-only transaction that needs one round trip, without making later writers wait for it (T7). It fails as busy if its keys
+    /// keep changing.
+    async fn read_ahead_of_writers(&self, request: &TransactionRequest, deadline: Instant) -> Result<Committed, TransactionFailure> {
+        let turn = self.take_turn(request, deadline).await?;
+        let options = TransactionOptions { yields: true, ..self.transaction_options() };
+        release_once_started(turn, Box::pin(transact(self, &options, request, self.elapsed_at(deadline)))).await
+    }
+
+    /// Joins the queues of the request's keys, and waits for its turn. Returns `None` if the request is certain to be rejected.
+    async fn take_turn(&self, request: &TransactionRequest, deadline: Instant) -> Result<Option<QueueGuard>, TransactionFailure> {
+        let (marks, busy) = (places_intents(request), || TransactionFailure::NothingHappened(FailureReason::Busy));
+        // A transaction that started just before its deadline would end with an unknown outcome.
+        let last_start = deadline.checked_sub(self.strong.step()).unwrap_or(deadline);
+        let (keys, turns, mut is_stuck) = (request.keys(), &self.strong.turns, false);
+        for _ in 0..UNQUEUED_WAITS {
+            let ahead = turns.ahead(&keys, marks);
+            if is_stuck || ahead.len() > UNQUEUED_AHEAD_MAX {
+                break;
+            }
+            is_stuck = timeout_at(last_start, self.wait_for_turn(request, marks, ahead)).await.map_err(|_| busy())?.is_err();
+        }
+        let (turn, ahead) = turns.join(keys, marks, self.local.options.strong.queue).ok_or_else(busy)?;
+        if !is_stuck {
+            // It passes a stuck transaction, and resolves their conflict like any other.
+            let _ = timeout_at(last_start, self.wait_for_turn(request, marks, ahead)).await.map_err(|_| busy())?;
+        }
+        Ok(Some(turn).filter(|_| !is_outdated(self, request)))
+    }
+
+    /// Waits until the transactions in `ahead` are decided. If this one writes intents (`marks`), also waits until their commits are
+    /// recorded. Returns early if the request is certain to be rejected. Fails if one of them is stuck.
+    async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, ahead: Vec<QueueEntry>) -> Result<(), Elapsed> {
         for until_gone in [false, marks] {
-            for ticket in &mut ahead {
-                let passed = ticket.is_decided.wait_for(|is_decided| *is_decided && !until_gone);
-                if is_outdated(self, request) || timeout(self.strong.deadline(), passed).await.is_err() {
-                    return;
-                }
+            let mut waiting: FuturesUnordered<_> = ahead.iter().map(|entry| entry.clone().passed(until_gone)).collect();
+            while !waiting.is_empty() && !is_outdated(self, request) {
+                timeout(self.strong.deadline(), waiting.next()).await?;
             }
         }
+        Ok(())
     }
 
     /// Reads a contended key through the arbiter, which knows the state of the transactions on it. Returns `None` if that fails.
@@ -197,6 +244,23 @@ impl StrongPath {
             Ok(false) => {}
             Err(failure) => tracing::debug!(%failure, "cannot delete a transaction record until its keys are reachable"),
         }
+    }
+}
+
+/// Whether a transaction may place intents. One with an idempotency key always does.
+fn places_intents(request: &TransactionRequest) -> bool {
+    request.may_write() || request.name.is_some()
+}
+
+/// Runs `work`, and lets the next transaction start as soon as its first operations are at the proposer (T7). That transaction's operations
+/// then follow them to each replica, or share their rounds.
+async fn release_once_started<T>(turn: Option<QueueGuard>, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    let early = poll_immediate(&mut work).await;
+    drop(turn);
+    match early {
+        Some(output) => output,
+        None => work.await,
     }
 }
 

@@ -13,8 +13,16 @@ use tokio::sync::watch;
 /// A transaction's entry in a key's queue. Its channel reports whether the transaction is decided, and closes when it releases its keys.
 #[derive(Debug, Clone)]
 pub(super) struct QueueEntry {
-    pub(super) writes: bool,
-    pub(super) is_decided: watch::Receiver<bool>,
+    writes: bool,
+    is_decided: watch::Receiver<bool>,
+}
+
+impl QueueEntry {
+    /// Waits until the transaction is decided, or with `until_released` until it has released its keys.
+    pub(super) async fn passed(mut self, until_released: bool) {
+        // An error means that it has released them.
+        let _ = self.is_decided.wait_for(|is_decided| *is_decided && !until_released).await;
+    }
 }
 
 /// The queues of all keys.
@@ -37,18 +45,30 @@ impl TransactionQueues {
         if keys.iter().any(|key| lines.get(key).is_some_and(|line| line.len() >= line_max)) {
             return None;
         }
-        let (is_decided, mut ahead) = (watch::Sender::new(false), Vec::new());
+        let (is_decided, ahead) = (watch::Sender::new(false), conflicts(&lines, &keys, writes));
         for key in &keys {
-            let line = lines.entry(key.clone()).or_default();
-            ahead.extend(line.iter().filter(|other| writes || other.writes).cloned());
-            line.push_back(QueueEntry { writes, is_decided: is_decided.subscribe() });
+            lines.entry(key.clone()).or_default().push_back(QueueEntry { writes, is_decided: is_decided.subscribe() });
         }
         Some((QueueGuard { turns: Arc::clone(self), keys, is_decided }, ahead))
     }
+
+    /// The entries that a transaction would wait for if it joined now.
+    pub(super) fn ahead(&self, keys: &[KeyName], writes: bool) -> Vec<QueueEntry> {
+        conflicts(&lock(&self.0), keys, writes)
+    }
+
+    /// Whether a transaction in the key's queue is decided, and so is about to resolve its intents.
+    pub(super) fn is_decided(&self, key: &KeyName) -> bool {
+        lock(&self.0).get(key).is_some_and(|line| line.iter().any(|entry| entry.writes && *entry.is_decided.borrow()))
+    }
+}
+
+fn conflicts(lines: &BTreeMap<KeyName, VecDeque<QueueEntry>>, keys: &[KeyName], writes: bool) -> Vec<QueueEntry> {
+    keys.iter().filter_map(|key| lines.get(key)).flatten().filter(|other| writes || other.writes).cloned().collect()
 }
 
 impl QueueGuard {
-    /// Marks the transaction as decided. Readers may proceed, but writers wait until its intents are settled.
+    /// Marks the transaction as decided. Readers may proceed, but writers wait until the guard is dropped.
     pub(super) fn decide(&self) {
         self.is_decided.send_replace(true);
     }

@@ -436,9 +436,7 @@ thread_local! {
 
 /// Encodes a message.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
-    let mut scratch = SCRATCH.take();
-    scratch.clear();
-    let encoded = postcard::to_extend(message, scratch).expect("messages are plain values, which always encode");
+    let encoded = encode_in_scratch(message);
     if encoded.capacity() > SCRATCH_BYTES_MAX {
         return Bytes::from(encoded);
     }
@@ -447,9 +445,30 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
     bytes
 }
 
+/// Encodes a message into this thread's buffer, and lends the bytes to `take`.
+pub(crate) fn with_encoded<T: Serialize, R>(message: &T, take: impl FnOnce(&[u8]) -> R) -> R {
+    let encoded = encode_in_scratch(message);
+    let result = take(&encoded);
+    if encoded.capacity() <= SCRATCH_BYTES_MAX {
+        SCRATCH.set(encoded);
+    }
+    result
+}
+
+fn encode_in_scratch<T: Serialize>(message: &T) -> Vec<u8> {
+    let mut scratch = SCRATCH.take();
+    scratch.clear();
+    postcard::to_extend(message, scratch).expect("messages are plain values, which always encode")
+}
+
 /// Decodes a peer's message in the negotiated wire version (M3).
 pub(crate) fn read<T: DeserializeOwned>(message: &PeerBytes) -> Result<T, ExchangeError> {
-    match message.version {
+    read_in(message.version, message)
+}
+
+/// Like [`read`], for a part of a frame.
+pub(crate) fn read_in<T: DeserializeOwned>(version: WireVersion, message: &[u8]) -> Result<T, ExchangeError> {
+    match version {
         WireVersion(0 | 1) => decode(message),
         WireVersion(other) => Err(ExchangeError::UnknownVersion(other)),
     }

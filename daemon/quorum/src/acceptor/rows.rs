@@ -1,5 +1,6 @@
 //! An acceptor's on-disk state (Q3), and the overlay of rows that are written but not yet synced.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
@@ -90,11 +91,15 @@ enum RowSubject {
     Wiped(Slot),
 }
 
+/// A key's state, or `None` if it was erased, with its write.
+type StagedKey = (Option<KeyState>, WriteSequence);
+
 /// Rows that are written but not synced, as an overlay on the durable state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StagedRows {
     slots: BTreeMap<Slot, (SlotState, WriteSequence)>,
-    keys: BTreeMap<Slot, BTreeMap<KeyName, (Option<KeyState>, WriteSequence)>>,
+    /// One tree for all slots, because a tree for each would allocate a node for almost every row. `None` is only a range's lower bound.
+    keys: BTreeMap<(Slot, Option<KeyName>), StagedKey>,
     wiped: BTreeMap<Slot, WriteSequence>,
     /// The staged rows in order, so that a sync visits only the rows that it covers.
     order: VecDeque<(WriteSequence, RowSubject)>,
@@ -110,7 +115,10 @@ impl StagedRows {
             Row::Key(slot, key, state) => self.stage_key(*slot, key, Some(state.clone()), sequence),
             Row::Erase(slot, key) => self.stage_key(*slot, key, None, sequence),
             Row::Wipe(slot) => {
-                self.keys.remove(slot);
+                let wiped: Vec<KeyName> = self.keys_after(*slot, None).map(|(key, _)| key.clone()).collect();
+                for key in wiped {
+                    self.keys.remove(&(*slot, Some(key)));
+                }
                 self.wiped.insert(*slot, sequence);
                 RowSubject::Wiped(*slot)
             }
@@ -121,7 +129,7 @@ impl StagedRows {
     }
 
     fn stage_key(&mut self, slot: Slot, key: &KeyName, state: Option<KeyState>, sequence: WriteSequence) -> RowSubject {
-        self.keys.entry(slot).or_default().insert(key.clone(), (state, sequence));
+        self.keys.insert((slot, Some(key.clone())), (state, sequence));
         RowSubject::Key(slot, key.clone())
     }
 
@@ -142,16 +150,24 @@ impl StagedRows {
             }
             RowSubject::Wiped(slot) if self.wiped.get(slot).is_some_and(|sequence| *sequence <= through) => drop(self.wiped.remove(slot)),
             RowSubject::Key(slot, key) => {
-                let Some(keys) = self.keys.get_mut(slot) else { return };
-                if keys.get(key).is_some_and(|(_, sequence)| *sequence <= through) {
-                    keys.remove(key);
-                }
-                if keys.is_empty() {
-                    self.keys.remove(slot);
+                if let Entry::Occupied(staged) = self.keys.entry((*slot, Some(key.clone())))
+                    && staged.get().1 <= through
+                {
+                    staged.remove();
                 }
             }
             RowSubject::Slot(_) | RowSubject::Wiped(_) => {}
         }
+    }
+
+    fn staged_key(&self, slot: Slot, key: &KeyName) -> Option<&StagedKey> {
+        self.keys.get(&(slot, Some(key.clone())))
+    }
+
+    /// The staged keys of a slot after `after`, in order.
+    fn keys_after(&self, slot: Slot, after: Option<&KeyName>) -> impl Iterator<Item = (&KeyName, &StagedKey)> {
+        let later = self.keys.range((Bound::Excluded((slot, after.cloned())), Bound::Unbounded));
+        later.map_while(move |((of, key), staged)| Some((key.as_ref().filter(|_| *of == slot)?, staged)))
     }
 
     pub(crate) fn slot(&self, view: &impl View, slot: Slot) -> Option<SlotState> {
@@ -159,7 +175,7 @@ impl StagedRows {
     }
 
     pub(crate) fn key(&self, view: &impl View, slot: Slot, key: &KeyName) -> Option<KeyState> {
-        match self.keys.get(&slot).and_then(|keys| keys.get(key)) {
+        match self.staged_key(slot, key) {
             Some((state, _)) => state.clone(),
             None if self.wiped.contains_key(&slot) => None,
             None => view.key(slot, key),
@@ -169,9 +185,7 @@ impl StagedRows {
     /// A page of the keys after `after`.
     pub(crate) fn page(&self, view: &impl View, slot: Slot, after: Option<&KeyName>, bounds: PageBounds) -> KeyPage {
         let mut page = KeyPage::default();
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let staged = self.keys.get(&slot).into_iter().flat_map(|keys| keys.range::<KeyName, _>((from, Bound::Unbounded)));
-        let mut staged = staged.map(|(key, (state, _))| (key, state)).peekable();
+        let mut staged = self.keys_after(slot, after).map(|(key, (state, _))| (key, state)).peekable();
         let add = |page: &mut KeyPage, key: &KeyName, state: &Option<KeyState>| match state {
             Some(state) => page.add(key.clone(), state.clone(), bounds),
             None => true,
@@ -197,11 +211,11 @@ impl StagedRows {
     pub(crate) fn unsynced(&self, slot: Slot, key: Option<&KeyName>) -> Option<WriteSequence> {
         let in_slot = self.slots.get(&slot).map(|(_, sequence)| *sequence);
         let wiped = self.wiped.get(&slot).copied();
-        let keys = self.keys.get(&slot);
         let in_keys = match key {
-            Some(key) => keys.and_then(|keys| keys.get(key)).map(|(_, sequence)| *sequence),
-            None => keys
-                .and_then(|keys| keys.values().map(|(_, sequence)| *sequence).filter(|sequence| *sequence != WriteSequence::NEVER).max()),
+            Some(key) => self.staged_key(slot, key).map(|(_, sequence)| *sequence),
+            None => {
+                self.keys_after(slot, None).map(|(_, (_, sequence))| *sequence).filter(|sequence| *sequence != WriteSequence::NEVER).max()
+            }
         };
         [in_slot, wiped, in_keys].into_iter().flatten().filter(|sequence| *sequence != WriteSequence::NEVER).max()
     }

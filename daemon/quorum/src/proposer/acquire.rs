@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use foldhash::fast::FixedState;
 use isochrone_ident::Slot;
 
 use super::grant::{GrantBounds, GrantedKey, SlotGrant, bytes_of};
-use super::memory::WarmPromise;
+use super::memory::{LookupMap, WarmPromise};
 use super::{Output, Proposer, Timer};
 use crate::{
     AcceptorRequest, AcceptorResponse, Ballot, Configuration, KeyName, KeyState, Member, Mutation, Nack, Phase, Request, Tag, Votes,
@@ -119,7 +120,7 @@ impl Proposer {
             return true;
         }
         let (slot, floor) = (acquiring.slot, known.floor);
-        self.grants.insert(slot, acquiring.grant(configuration.phase));
+        self.grants.insert(slot, acquiring.grant(configuration.phase, self.hasher.clone()));
         self.grants.end_at_floor(slot, floor);
         end(acquiring, self.holds(slot), out)
     }
@@ -184,9 +185,10 @@ impl AcquiringSlot {
         }
     }
 
-    fn grant(&mut self, phase: Phase) -> SlotGrant {
+    fn grant(&mut self, phase: Phase, hasher: FixedState) -> SlotGrant {
         let granted = |state: Option<KeyState>| state.map_or(GrantedKey::Closed, |state| GrantedKey::Open(state.accepted));
-        let keys = std::mem::take(&mut self.listed).into_iter().map(|(key, state)| (key, granted(state))).collect();
+        let mut keys = LookupMap::with_capacity_and_hasher(self.listed.len(), hasher);
+        keys.extend(std::mem::take(&mut self.listed).into_iter().map(|(key, state)| (key, granted(state))));
         SlotGrant { phase, ballot: self.ballot, keys }
     }
 }

@@ -1,10 +1,8 @@
 //! The per-key grants that slot promises provide (Q18d, Q18e).
 
-use std::collections::BTreeMap;
-
 use isochrone_ident::Slot;
 
-use super::memory::WarmPromise;
+use super::memory::{LookupMap, WarmPromise};
 use crate::{Accepted, Ballot, KeyName, Phase};
 
 /// The grants of one slot promise. They are kept only in memory and are valid for one phase (Q18e).
@@ -13,7 +11,7 @@ pub(super) struct SlotGrant {
     pub(super) phase: Phase,
     pub(super) ballot: Ballot,
     /// The listed keys, and keys whose grant has been used since. Any other key was absent at a quorum, and is granted.
-    pub(super) keys: BTreeMap<KeyName, GrantedKey>,
+    pub(super) keys: LookupMap<KeyName, GrantedKey>,
 }
 
 #[derive(Debug, Clone)]
@@ -44,7 +42,7 @@ impl GrantedKey {
 /// The grants of all slots, with their total size.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SlotGrants {
-    slots: BTreeMap<Slot, SlotGrant>,
+    slots: LookupMap<Slot, SlotGrant>,
     bytes: usize,
 }
 
@@ -151,7 +149,7 @@ mod tests {
         let ballot = Ballot::of_slot(10, me);
         let phase = Phase(2);
         let mut grants = SlotGrants::default();
-        grants.insert(slot, SlotGrant { phase, ballot, keys: BTreeMap::from([(listed.clone(), GrantedKey::Open(None))]) });
+        grants.insert(slot, SlotGrant { phase, ballot, keys: LookupMap::from_iter([(listed.clone(), GrantedKey::Open(None))]) });
         let bounds = GrantBounds { keys: 2, bytes: usize::MAX };
         grants.revoke_if_outbid(slot, &other, Ballot::of_key(5, me), bounds);
         let is_open = |grants: &SlotGrants| [&listed, &absent, &other].map(|key| grants.is_open(slot, key, phase));

@@ -1,9 +1,15 @@
 //! The state that a proposer keeps between rounds: configurations, promises for the next write, and the random generator for back-offs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use foldhash::fast::FixedState;
+
 use crate::{Accepted, Ballot, Configuration, KeyName, Phase};
+
+/// A map that is too large for a B-tree, whose every level would be a cache miss. Its order comes from the proposer's seed, and must not
+/// influence any output.
+pub(super) type LookupMap<K, V> = hashbrown::HashMap<K, V, FixedState>;
 
 /// The proposer's knowledge of a slot.
 #[derive(Debug, Clone)]
@@ -36,7 +42,7 @@ impl WarmPromise {
     }
 }
 
-/// The approximate memory overhead of an entry in both collections, excluding its key name and record: tree nodes, ballots and counters.
+/// The approximate memory overhead of an entry in both collections, excluding its key name and record: table slots, ballots and counters.
 const KEY_BYTES: usize = 256;
 
 /// An entry of [`WarmKeys`]. Its promise is `None` while a write is using it.
@@ -54,14 +60,14 @@ pub(super) struct WarmKeys {
     keys_max: usize,
     bytes_max: usize,
     bytes: usize,
-    keys: BTreeMap<KeyName, WarmKey>,
+    keys: LookupMap<KeyName, WarmKey>,
     /// Each key of `keys` once.
     order: VecDeque<KeyName>,
 }
 
 impl WarmKeys {
-    pub(super) fn new(keys_max: usize, bytes_max: usize) -> Self {
-        Self { keys_max, bytes_max, bytes: 0, keys: BTreeMap::new(), order: VecDeque::new() }
+    pub(super) fn new(keys_max: usize, bytes_max: usize, hasher: FixedState) -> Self {
+        Self { keys_max, bytes_max, bytes: 0, keys: LookupMap::with_hasher(hasher), order: VecDeque::new() }
     }
 
     pub(super) fn insert(&mut self, key: KeyName, warm: WarmPromise) {
@@ -149,7 +155,7 @@ mod tests {
 
     #[test]
     fn q8_frequently_written_keys_stay_warm() {
-        let mut keys = WarmKeys::new(16, 1 << 20);
+        let mut keys = WarmKeys::new(16, 1 << 20, FixedState::default());
         for number in 0..1_000 {
             let hot = key(number % 4);
             assert_eq!(keys.take(&hot).is_some(), number >= 4, "write {number}");
@@ -161,7 +167,7 @@ mod tests {
 
     #[test]
     fn q8_warm_keys_stay_within_their_memory_limit() {
-        let mut keys = WarmKeys::new(1_000, 100_000);
+        let mut keys = WarmKeys::new(1_000, 100_000, FixedState::default());
         for number in 0..500 {
             keys.insert(key(number % 200), warm(usize::try_from(number * 37 % 5_000).expect("small")));
             let counted: usize = keys.keys.values().map(|entry| KEY_BYTES + 8 + entry.warm.as_ref().map_or(0, WarmPromise::bytes)).sum();

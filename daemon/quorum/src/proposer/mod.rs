@@ -20,12 +20,13 @@ mod write;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use foldhash::fast::FixedState;
 use isochrone_ident::{NodeId, Slot, WallMicros};
 use serde::{Deserialize, Serialize};
 
 use acquire::AcquiringSlot;
 use grant::SlotGrants;
-use memory::{KnownSlot, SplitMix, WarmKeys};
+use memory::{KnownSlot, LookupMap, SplitMix, WarmKeys};
 pub use operation::{AcceptSent, Failure, FailureReason, Proposal, ProposalKind};
 use round::{PendingOperation, ProposerRound};
 
@@ -206,12 +207,14 @@ pub struct Proposer {
     me: ProposerId,
     options: ProposerOptions,
     random: SplitMix,
+    /// Hashes the keys that clients choose.
+    hasher: FixedState,
     /// The highest counter, floor or revision seen or used (Q2).
     seen: u64,
-    slots: BTreeMap<Slot, KnownSlot>,
+    slots: LookupMap<Slot, KnownSlot>,
     warm: WarmKeys,
     grants: SlotGrants,
-    writing: BTreeMap<KeyName, RoundId>,
+    writing: LookupMap<KeyName, RoundId>,
     rounds: BTreeMap<RoundId, Box<ProposerRound>>,
     acquiring: BTreeMap<RoundId, AcquiringSlot>,
     operations: BTreeMap<OperationId, RoundId>,
@@ -219,18 +222,20 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates a proposer. `seed` randomises its back-offs.
+    /// Creates a proposer. `seed` randomises its back-offs and its hash tables.
     #[must_use]
     pub fn new(me: ProposerId, options: ProposerOptions, seed: u64) -> Self {
+        let hasher = FixedState::with_seed(seed);
         Self {
             me,
             options,
             random: SplitMix(seed),
             seen: 0,
-            slots: BTreeMap::new(),
-            warm: WarmKeys::new(options.warm_keys, options.warm_bytes),
+            slots: LookupMap::default(),
+            warm: WarmKeys::new(options.warm_keys, options.warm_bytes, hasher.clone()),
             grants: SlotGrants::default(),
-            writing: BTreeMap::new(),
+            writing: LookupMap::with_hasher(hasher.clone()),
+            hasher,
             rounds: BTreeMap::new(),
             acquiring: BTreeMap::new(),
             operations: BTreeMap::new(),
@@ -335,12 +340,34 @@ impl Proposer {
         let is_among_writes = running.proposal.handed_over && self.writing.contains_key(&key);
         match running.proposal.want {
             ProposalKind::Read if !is_among_writes => {
+                // A write may follow this read. A deferred write that starts now is done by then, and cannot delay it (T7).
+                if let Some(&id) = self.writing.get(&key) {
+                    self.with_round(id, |this, round| round.has_work() || this.start_next_batch(now, round, &mut out));
+                }
                 let id = self.fresh_round();
                 self.operations.insert(operation, id);
                 self.rounds.insert(id, Box::new(ProposerRound::read(id, slot, key, running, own)));
                 self.with_round(id, |this, round| this.begin(now, round, &mut out));
             }
             ProposalKind::Read | ProposalKind::ReadForUpdate | ProposalKind::Change(_) => self.enqueue(now, slot, key, running, &mut out),
+        }
+        out
+    }
+
+    /// Like [`Proposer::submit`] for a write that no client waits for. It shares the round of the key's next write, or starts its own with the
+    /// key's next read or after `micros_max` (T7).
+    pub fn submit_deferred(
+        &mut self,
+        operation: OperationId,
+        slot: Slot,
+        key: KeyName,
+        proposal: Proposal,
+        micros_max: u64,
+    ) -> Vec<Output> {
+        let mut out = Vec::new();
+        let running = PendingOperation { operation, bytes: proposal.bytes(), proposal, before: OperationStats::default() };
+        if let Some(idle) = self.queue(slot, key, running, &mut out) {
+            out.push(Output::After { micros: micros_max, timer: Timer::Step(idle) });
         }
         out
     }
@@ -422,6 +449,13 @@ impl Proposer {
     #[must_use]
     pub fn awaits(&self, tag: Tag) -> bool {
         self.rounds.get(&tag.round).is_some_and(|round| round.step == tag.step)
+    }
+
+    /// Whether a timer can still have an effect. If not, it need not be fired.
+    #[must_use]
+    pub fn needs(&self, timer: Timer) -> bool {
+        let Timer::Step(tag) = timer;
+        self.awaits(tag) || self.acquiring.contains_key(&tag.round)
     }
 
     /// Returns the number of unfinished operations.
@@ -507,6 +541,24 @@ mod tests {
             .1
         };
         assert_eq!([100, 16 << 10, (1 << 20) + (16 << 10)].map(step), [500_000, 500_000, 4_500_000]);
+    }
+
+    #[test]
+    fn t7_a_deferred_write_starts_with_the_next_operation_or_at_its_timer() {
+        let (mut proposer, ..) = begun(ProposalKind::Read);
+        let (slot, key) =
+            (Slot::of_hash(1), KeyName { namespace: Namespace::new("n").expect("a name"), key: Key::new("k").expect("a key") });
+        let write = |nonce| Proposal::rewrite(RequestId { nonce, print: 0, until: NOW });
+        let batch = |proposer: &Proposer| proposer.rounds[&proposer.writing[&key]].running.len();
+        let outputs = proposer.submit_deferred(OperationId(2), slot, key.clone(), write(2), 70);
+        let [Output::After { micros: 70, timer }] = outputs[..] else { panic!("{outputs:?}") };
+        let mut timed_out = proposer.clone();
+        assert!(timed_out.needs(timer) && timed_out.timer(NOW, timer).len() == 4 && batch(&timed_out) == 1);
+        let mut read = proposer.clone();
+        read.submit(NOW, OperationId(3), slot, key.clone(), ProposalKind::Read.into());
+        assert_eq!(batch(&read), 1);
+        proposer.submit(NOW, OperationId(3), slot, key.clone(), write(3));
+        assert!(batch(&proposer) == 2 && !proposer.needs(timer));
     }
 
     #[test]

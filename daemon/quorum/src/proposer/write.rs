@@ -9,7 +9,7 @@ use super::round::{AcceptorViews, OperationResult, PendingOperation, ProposerRou
 use super::{AcceptSent, Began, FailureReason, OperationStats, Outcome, Output, ProposalKind, Proposer, Timer};
 use crate::change::{DecisionContext, decide, empty_register};
 use crate::{
-    Accepted, AcceptorRequest, AcceptorResponse, Ballot, Configuration, Envelope, KeyName, Member, Mutation, Nack, Refusal, Revision,
+    Accepted, AcceptorRequest, AcceptorResponse, Ballot, Configuration, Envelope, KeyName, Member, Mutation, Nack, Refusal, Revision, Tag,
     Verdict, Votes,
 };
 
@@ -31,26 +31,32 @@ struct WriteBase {
 impl Proposer {
     /// Queues an operation with the writes of its key. When a round ends, all queued operations run in the next one as a batch (Q13).
     pub(super) fn enqueue(&mut self, now: WallMicros, slot: Slot, key: KeyName, running: PendingOperation, out: &mut Vec<Output>) {
+        if let Some(idle) = self.queue(slot, key, running, out) {
+            self.with_round(idle.round, |this, round| this.start_next_batch(now, round, out));
+        }
+    }
+
+    /// Adds an operation to its key's queue. Returns the round's tag if no batch is running, in which case the caller must start one.
+    pub(super) fn queue(&mut self, slot: Slot, key: KeyName, running: PendingOperation, out: &mut Vec<Output>) -> Option<Tag> {
         let id = self.writing.get(&key).copied().unwrap_or_else(|| self.fresh_round());
         let limit = self.options.queue.max(1);
         let round = self.rounds.entry(id).or_insert_with(|| Box::new(ProposerRound::write(id, slot, key.clone())));
         if round.queue.len() >= limit {
             let result = Err(running.proposal.left.failure(FailureReason::Busy));
             out.push(Output::Done { operation: running.operation, result, course: running.before });
-            return;
+            return None;
         }
         self.operations.insert(running.operation, id);
+        // Most keys have one writer at a time, and an operation is large.
+        round.queue.reserve_exact(usize::from(round.queue.is_empty()));
         round.queue.push_back(running);
-        let is_idle = !round.has_work();
         self.writing.insert(key, id);
-        if is_idle {
-            self.with_round(id, |this, round| this.start_next_batch(now, round, out));
-        }
+        (!round.has_work()).then(|| round.tag())
     }
 
     /// Starts the queued operations after the current batch has ended. Returns false if there are none.
     pub(super) fn start_next_batch(&mut self, now: WallMicros, round: &mut ProposerRound, out: &mut Vec<Output>) -> bool {
-        round.running = round.queue.drain(..).collect();
+        round.running = std::mem::take(&mut round.queue).into();
         round.lost_attempts = 0;
         round.stats = OperationStats::default();
         round.has_work() && self.begin(now, round, out)
@@ -58,6 +64,9 @@ impl Proposer {
 
     /// Starts a round, or restarts it after a timeout, a back-off or a phase change.
     pub(super) fn begin(&mut self, now: WallMicros, round: &mut ProposerRound, out: &mut Vec<Output>) -> bool {
+        if !round.has_work() {
+            return self.start_next_batch(now, round, out);
+        }
         let Some(configuration) = self.configuration(round.slot) else {
             round.enter(RoundStage::Waiting);
             out.push(Output::Learn(round.slot));

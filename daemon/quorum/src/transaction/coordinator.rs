@@ -110,16 +110,18 @@ impl PendingCleanup {
     /// Records the commit if the transaction was staged (T4), and applies the intents. After a failure, the next operation that finds an
     /// intent resolves it.
     pub async fn settle(self, registers: &impl Registers, until_micros: u64) {
-        let Some(UnsettledIntents { by, keys, staged }) = self.0 else { return };
-        if let Some(seen) = staged {
-            let change = record_decision(registers, &by, seen, &keys, Standing::Committed);
-            let written = write_with_retry(registers, &by.transaction.record(), change, until_micros).await;
-            if !matches!(written, Ok(Verdict::Applied { .. })) && !is_commit_recorded(registers, &by, until_micros).await {
-                return;
-            }
-        }
+        let Some(UnsettledIntents { by, keys, .. }) = self.record(registers, until_micros).await.0 else { return };
         let each = keys.iter().map(|key| settle(registers, key, &by, CommitDecision::Committed, until_micros));
         join_all(each).await;
+    }
+
+    /// Runs only the first step of [`PendingCleanup::settle`], and returns the rest.
+    pub async fn record(self, registers: &impl Registers, until_micros: u64) -> Self {
+        let Some(UnsettledIntents { by, keys, staged: Some(seen) }) = self.0 else { return self };
+        let change = record_decision(registers, &by, seen, &keys, Standing::Committed);
+        let written = write_with_retry(registers, &by.transaction.record(), change, until_micros).await;
+        let is_recorded = matches!(written, Ok(Verdict::Applied { .. })) || is_commit_recorded(registers, &by, until_micros).await;
+        Self(is_recorded.then_some(UnsettledIntents { by, keys, staged: None }))
     }
 }
 

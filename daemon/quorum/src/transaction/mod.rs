@@ -31,7 +31,7 @@
 //! - **T2b** A write that finds an intent resolves it first, or waits. Its precondition fails immediately only if it fails both with and
 //!   without the intent. *Checking only one of the two is not enough*: a client that learned of a commit and makes a write conditional on
 //!   it would be rejected because of the previous value.
-//! - **T2d** A record is deleted after its request's window has passed and every key has been resolved once more ([`retire`]).
+//! - **T2d** A record is deleted after its request's window has passed and a read of each key has found no intent of it ([`retire`]).
 //! - **T4** A transaction without an idempotency key creates its record as *staged*. It is committed as soon as the record and all intents
 //!   exist, which saves the commit's round trip. Its coordinator responds at that point, and records the commit afterwards. Every other
 //!   daemon decides only by the record. To end the transaction, it prevents the missing intents from being placed ([`crate::Act::Bar`]) and
@@ -44,6 +44,9 @@
 //! - **T6** A coordinator may start from [cached states](crate::Registers::recall). Placing an intent checks the revision anyway, and a
 //!   snapshot's first read needs only a lower bound. A condition on a past revision has failed permanently ([`is_outdated`]), regardless of
 //!   transactions in flight.
+//! - **T7** A daemon starts the next transaction on a key once the previous one's [commit is recorded](PendingCleanup::record). It may
+//!   [defer](crate::Proposer::submit_deferred) resolving the previous intent, so that it shares a round with placing the next. Writers
+//!   do not wait for a snapshot whose only read is already sent.
 //! - A request with an idempotency key maps to the same records in every region. Its attempts are numbered, and each starts only when the
 //!   previous one is known to be aborted, so at most one commits. It always writes a record, even if it is read-only, because another
 //!   attempt may be in flight.

@@ -3,11 +3,11 @@
 use futures_util::future::try_join_all;
 
 use super::resolve::{CommitDecision, abort, recover, settle};
-use super::{Age, Attempt, Standing, TransactionId, TransactionOptions};
-use crate::registers::{fresh_request, write_with_retry};
-use crate::{Act, Change, Envelope, Expect, Failure, Mutation, Registers, Verdict};
+use super::{Age, Attempt, Intent, Standing, TransactionId, TransactionOptions};
+use crate::registers::{fresh_request, read, write_with_retry};
+use crate::{Act, Change, Envelope, Expect, Failure, KeyName, Mutation, ProposalKind, Registers, Verdict};
 
-/// Deletes a transaction's record after its window, once every key has been resolved again. A record that is still pending by then has lost
+/// Deletes a transaction's record after its window, once none of its keys has its intent. A record that is still pending by then has lost
 /// its coordinator, and is aborted first. Returns whether the record was deleted.
 ///
 /// # Errors
@@ -37,9 +37,23 @@ pub async fn retire(
     }
     let ended = if record.standing == Standing::Committed { CommitDecision::Committed } else { CommitDecision::Aborted };
     if !options.has_planted_bug(Mutation::RetireUnsettled) {
-        try_join_all(record.keys.iter().map(|key| settle(registers, key, &by, ended, until_micros))).await?;
+        try_join_all(record.keys.iter().map(|key| settle_if_present(registers, key, &by, ended, until_micros))).await?;
     }
     let change = Change { id: fresh_request(registers), expect: Expect::Revision(held.revision), fence: None, act: Act::Delete };
     let verdict = write_with_retry(registers, &name, change, until_micros).await?;
     Ok(matches!(verdict, Verdict::Applied { .. }))
+}
+
+/// Resolves an attempt's intent if a read finds it, which is rare. Writing every key would take the promises of busy keys from the daemon
+/// that writes them (Q8).
+async fn settle_if_present(
+    registers: &impl Registers,
+    key: &KeyName,
+    by: &Attempt,
+    decision: CommitDecision,
+    until_micros: u64,
+) -> Result<(), Failure> {
+    let held = read(registers, key, ProposalKind::Read).await?;
+    let is_present = held.iter().filter_map(|held| held.intent.as_ref()).flat_map(Intent::attempts).any(|there| there.is(by));
+    if is_present { settle(registers, key, by, decision, until_micros).await } else { Ok(()) }
 }

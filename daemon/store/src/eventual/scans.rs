@@ -186,7 +186,7 @@ fn parse_operation(sequence: u64, sealed: &[u8]) -> Option<Logged> {
         slot: stored.slot,
         ns: Namespace::new(stored.ns).ok()?,
         kind: stored.kind,
-        key: Key::new(Bytes::copy_from_slice(stored.key)).ok()?,
+        key: Key::from_slice(stored.key).ok()?,
         version: stored.version,
         delta: stored.delta.and_then(|bytes| postcard::from_bytes(bytes).ok()),
         request: stored.request.and_then(|key| RequestKey::new(Bytes::copy_from_slice(key)).ok()),

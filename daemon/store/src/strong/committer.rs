@@ -38,6 +38,8 @@ pub(super) struct StrongCommitter {
     /// The time of the first row in the current segment.
     segment_started: Option<Instant>,
     gauges_updated_at: Instant,
+    /// Whether the last group had more than one row.
+    has_concurrent_writers: bool,
 }
 
 /// Whether the committer continues.
@@ -65,7 +67,7 @@ impl StrongCommitter {
     pub(super) fn new(engine: StrongEngine, wal: WriteAheadLog, shared: Arc<StrongShared>) -> Self {
         let needs_cleanup = engine.sums().ledger.stale_keys > 0;
         let checkpoints = CheckpointRunner::new(StrongCheckpointer { engine, shared: Arc::clone(&shared) }, needs_cleanup);
-        Self { shared, wal, checkpoints, segment_started: None, gauges_updated_at: Instant::now() }
+        Self { shared, wal, checkpoints, segment_started: None, gauges_updated_at: Instant::now(), has_concurrent_writers: false }
     }
 
     /// Commits until the queue is closed or the disk fails.
@@ -89,8 +91,10 @@ impl StrongCommitter {
             return Err(CommitterStop::Failed("the store has already failed".to_owned()));
         }
         self.checkpoints.poll().await?;
+        self.gather();
         let options = &self.shared.options;
         if let Some(group) = self.shared.queue.take(options.group_rows_max, options.group_bytes_max) {
+            self.has_concurrent_writers = group.rows.len() > 1;
             self.commit(group).await?;
             return Ok(CommitterFlow::Continue);
         }
@@ -99,6 +103,14 @@ impl StrongCommitter {
         }
         self.wait().await?;
         Ok(CommitterFlow::Continue)
+    }
+
+    /// Lets the group grow while the processor is busy. The first row's wake-up preempts the thread that was about to queue more, so that
+    /// thread gets its core back first. On an idle core this returns at once, and a lone writer skips it.
+    fn gather(&self) {
+        if self.has_concurrent_writers && self.shared.options.driver == Driver::Thread && self.shared.queue.rows() > 0 {
+            std::thread::yield_now();
+        }
     }
 
     /// Waits while the queue is empty, and starts a checkpoint when one is due.

@@ -52,6 +52,8 @@ struct StateShard {
     changes: u64,
     fresh: StateLayer,
     checkpointing: StateLayer,
+    /// The last key that the tables did not have. The first write of a key looks it up several times in a row.
+    absent: Option<KeyName>,
     young: KeyStates,
     young_bytes: usize,
     old: KeyStates,
@@ -73,6 +75,7 @@ impl StateMemory {
             changes: 0,
             fresh: StateLayer::default(),
             checkpointing: StateLayer::default(),
+            absent: None,
             young: KeyStates::with_hasher(hasher.clone()),
             young_bytes: 0,
             old: KeyStates::with_hasher(hasher.clone()),
@@ -104,6 +107,9 @@ impl StateMemory {
         if let Some(layered) = shard.layered(slot, name) {
             return Ok(layered);
         }
+        if shard.absent.as_ref() == Some(name) {
+            return Ok(None);
+        }
         if let Some(kept) = shard.young.get(name) {
             return Ok(Some(kept.state.clone()));
         }
@@ -118,6 +124,14 @@ impl StateMemory {
         let mut shard = self.lock(slot);
         if shard.changes == ticket.0 {
             shard.keep(name.clone(), CachedState::of(slot, name, state), self.shard_bytes_max);
+        }
+    }
+
+    /// Remembers that the tables did not have a key under `ticket`, unless the shard has changed since.
+    pub(super) fn fill_absent(&self, ticket: StateTicket, slot: Slot, name: &KeyName) {
+        let mut shard = self.lock(slot);
+        if shard.changes == ticket.0 {
+            shard.absent = Some(name.clone());
         }
     }
 
@@ -183,6 +197,7 @@ impl StateMemory {
         for shard in &self.shards {
             let mut shard = lock(shard);
             shard.changes += 1;
+            shard.absent = None;
             for (slot, layer) in mem::take(&mut shard.checkpointing).into_slots() {
                 if layer.is_wiped {
                     shard.forget_slot(slot);
@@ -335,6 +350,22 @@ mod tests {
             assert!(memory.bytes() <= SHARD_BYTES as u64, "{number}: {}", memory.bytes());
         }
         assert!((1000..1060).all(|number| memory.key(slot, &key(number)).is_ok()), "states that await a checkpoint are never evicted");
+    }
+
+    #[test]
+    fn a_key_is_remembered_as_absent_only_until_it_is_written() {
+        let slot = Slot::new(5).expect("a slot");
+        // Without memory, a checkpoint leaves nothing in the cache.
+        let memory = StateMemory::new(0, 1, vec![None; usize::from(isochrone_ident::SLOTS)]);
+        let ticket = memory.key(slot, &key(7)).expect_err("the tables must be read");
+        memory.fill_absent(ticket, slot, &key(7));
+        assert_eq!(memory.key(slot, &key(7)), Ok(None));
+        memory.commit(&[Row::Key(slot, key(7), state())]);
+        assert_eq!(memory.key(slot, &key(7)), Ok(Some(state())));
+        memory.begin_checkpoint();
+        memory.finish_checkpoint();
+        memory.fill_absent(ticket, slot, &key(7));
+        assert!(memory.key(slot, &key(7)).is_err(), "the tables have it now, and the ticket is stale");
     }
 
     #[test]

@@ -210,8 +210,9 @@ impl View for StrongStore {
             self.fail_to_read(&error);
             None
         });
-        if let Some(state) = &found {
-            self.shared.memory.fill(ticket, slot, key, state);
+        match &found {
+            Some(state) => self.shared.memory.fill(ticket, slot, key, state),
+            None => self.shared.memory.fill_absent(ticket, slot, key),
         }
         found
     }

@@ -69,11 +69,13 @@ fn bank(mutation: Option<Mutation>, time: Duration) -> (usize, usize, Vec<u128>)
 }
 
 #[test]
-fn t6_six_clients_on_six_accounts_keep_committing_and_are_refused_quickly() {
+fn t6_t7_six_clients_on_six_accounts_keep_committing_and_are_refused_quickly() {
     let (commits, errors, refusals) = bank(None, Duration::from_secs(45));
     let [median, p90, longest] = [50, 90, 100].map(|percent| refusals[(refusals.len() - 1) * percent / 100]);
     println!("{commits} commits, {errors} errors; refusals take {median}, {p90} and at most {longest} % of a floor");
-    assert!(commits >= 280 && errors == 0 && median <= 200);
+    assert!(commits >= 375 && errors == 0 && median <= 200);
+    let without_t7 = bank(Some(Mutation::NoPipelining), Duration::from_secs(45)).0;
+    assert!(without_t7 < 375, "{without_t7}");
     assert!(bank(Some(Mutation::NoArbiter), Duration::from_secs(15)).0 < commits / 4);
 }
 

@@ -104,6 +104,9 @@ impl AntiEntropy {
             !view.members.contains_key(&node) || (node != self.local.id() && !is_seen())
         };
         let gone: BTreeMap<NodeId, bool> = replicas(&view).map(|node| (node, is_gone(node))).collect();
+        if !gone.values().any(|is_gone| *is_gone) {
+            return 0;
+        }
         let keys = |slot: Slot| {
             let mut replicas = view.placement.eventual.read_set(slot);
             let is_short = replicas.any(|node| gone.get(&node).copied().unwrap_or(true));
@@ -148,7 +151,8 @@ impl AntiEntropy {
 }
 
 fn replicas(view: &ClusterView) -> impl Iterator<Item = NodeId> + '_ {
-    Slot::all().flat_map(|slot| view.placement.eventual.read_set(slot))
+    let class = &view.placement.eventual;
+    std::iter::once(class.current()).chain(class.next()).flat_map(|table| table.members().iter().copied())
 }
 
 fn trim_separator(reason: &str) -> String {

@@ -435,7 +435,11 @@ impl World {
         let now = self.wall(node);
         let node_now = &mut self.nodes[node];
         let own = View::key(&node_now.disk, slot(), &key).and_then(|state| state.accepted);
-        let out = node_now.proposer.submit_beside(now, operation, slot(), key, wish, own);
+        let out = if operation.0 % 7 == 3 && matches!(wish.want, ProposalKind::Change(_)) {
+            node_now.proposer.submit_deferred(operation, slot(), key, wish, 15)
+        } else {
+            node_now.proposer.submit_beside(now, operation, slot(), key, wish, own)
+        };
         self.outputs(node, out);
     }
 

@@ -2,7 +2,6 @@
 
 use std::hash::{Hash, Hasher};
 
-use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -37,7 +36,7 @@ impl<'a> BorrowedName<'a> {
     /// Converts to owned parts. Returns `None` if any part is invalid.
     pub(crate) fn parse(self) -> Option<(Namespace, Kind, Key)> {
         let ns = Namespace::new(std::str::from_utf8(self.ns).ok()?).ok()?;
-        Some((ns, Kind::of_number(self.kind)?, Key::new(Bytes::copy_from_slice(self.key)).ok()?))
+        Some((ns, Kind::of_number(self.kind)?, Key::from_slice(self.key).ok()?))
     }
 
     /// Returns a short hash of the key, for fast comparisons.

@@ -230,7 +230,7 @@ impl WriteBack {
                     break;
                 };
                 if Some(key) != after
-                    && let Ok(key) = Key::new(Bytes::copy_from_slice(key))
+                    && let Ok(key) = Key::from_slice(key)
                 {
                     first.push((key, slot));
                 }
