@@ -1,15 +1,17 @@
-//! A local three-member etcd cluster, driven over gRPC as its own clients would.
+//! A local etcd cluster, with or without the delays between regions.
 
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::Failure;
 use crate::debian;
+use crate::delay_proxy::DelayProxy;
 use crate::flood::Request;
 use crate::grpc::bytes_field;
 use crate::http_client::{self, HttpConnection};
@@ -22,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 const MEMBERS: usize = 3;
 
-/// Three members with a leader. They are stopped on drop.
+/// Members with a leader. They are stopped on drop.
 #[derive(Debug)]
 pub struct Etcd {
     members: Vec<Member>,
@@ -37,20 +39,57 @@ struct Member {
 }
 
 impl Etcd {
-    /// Starts etcd on free ports with its data in `dir`. It uses etcd's defaults, so every entry is synced before it is committed. If etcd
+    /// Starts three members on free ports with its data in `dir`. It uses etcd's defaults, so every entry is synced before it is committed. If etcd
     /// is missing, prints a notice and installs the Debian package.
     ///
     /// # Errors
     /// Fails if etcd cannot be installed, or has no leader within a minute.
     pub fn start(dir: &Path) -> Result<Self, Failure> {
+        let peers = (0..MEMBERS).map(|_| free_tcp()).collect::<Result<Vec<_>, _>>()?;
+        Self::start_members(dir, &peers, &peers)
+    }
+
+    /// Like [`Etcd::start`], with a member for each row of `one_way`, which holds its delays to all members.
+    ///
+    /// # Errors
+    /// The same as for [`Etcd::start`].
+    pub fn start_apart(dir: &Path, one_way: &[Vec<Duration>]) -> Result<Self, Failure> {
+        let peers = one_way.iter().map(|_| free_tcp()).collect::<Result<Vec<_>, _>>()?;
+        let proxies = one_way.iter().map(|_| DelayProxy::bind()).collect::<Result<Vec<_>, _>>()?;
+        let advertised: Vec<SocketAddr> = proxies.iter().map(|proxy| proxy.address).collect();
+        for ((proxy, peer), delays) in proxies.into_iter().zip(&peers).zip(one_way) {
+            // Raft's requests name their sender's advertised URL in a header.
+            let senders: Vec<_> = advertised.iter().map(|from| format!("x-peerurls: http://{from}\r\n")).zip(delays.clone()).collect();
+            let delay = move |request: &[u8]| {
+                let request = String::from_utf8_lossy(request).to_ascii_lowercase();
+                senders.iter().find(|(header, _)| request.contains(header)).map_or(Duration::ZERO, |(_, delay)| *delay)
+            };
+            proxy.forward(*peer, Arc::new(delay));
+        }
+        Self::start_members(dir, &peers, &advertised)
+    }
+
+    /// Makes the member at `index` the leader.
+    ///
+    /// # Errors
+    /// Fails if the current leader refuses.
+    pub fn move_leader(&self, index: usize) -> Result<(), Failure> {
+        let (leader, target) = (self.leader().ok_or("etcd has lost its leader")?, self.members[index].client);
+        let request = json!({"targetID": status(target)?["header"]["member_id"]}).to_string();
+        let mut conn = HttpConnection::connect(leader, TIMEOUT)?;
+        let response = conn.round_trip(&http_client::with_body("POST", "/v3/maintenance/transfer-leadership", "", request.as_bytes()))?;
+        if response.is_ok() { Ok(()) } else { Err(format!("etcd kept its leader: {}", String::from_utf8_lossy(response.body)).into()) }
+    }
+
+    fn start_members(dir: &Path, peers: &[SocketAddr], advertised: &[SocketAddr]) -> Result<Self, Failure> {
         let version = debian::ensure("etcd-server", installed)?;
-        let ports = (0..MEMBERS).map(|_| Ok((free_tcp()?, free_tcp()?))).collect::<Result<Vec<_>, Failure>>()?;
-        let named = ports.iter().enumerate().map(|(index, (_, peer))| format!("m{index}=http://{peer}"));
+        let named = advertised.iter().enumerate().map(|(index, peer)| format!("m{index}=http://{peer}"));
         let everybody = named.collect::<Vec<_>>().join(",");
-        let start = |(index, (client, peer)): (usize, &(SocketAddr, SocketAddr))| {
-            Ok(Member { process: member(dir, index, [*client, *peer], &everybody)?, client: *client })
+        let start = |index: usize| {
+            let client = free_tcp()?;
+            Ok(Member { process: member(dir, index, [client, peers[index], advertised[index]], &everybody)?, client })
         };
-        let members = ports.iter().enumerate().map(start).collect::<Result<Vec<_>, Failure>>()?;
+        let members = (0..peers.len()).map(start).collect::<Result<Vec<_>, Failure>>()?;
         let mut etcd = Self { members, version };
         etcd.wait()?;
         Ok(etcd)
@@ -90,13 +129,13 @@ impl Etcd {
     }
 }
 
-fn member(dir: &Path, index: usize, [client, peer]: [SocketAddr; 2], everybody: &str) -> Result<Process, Failure> {
-    let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
+fn member(dir: &Path, index: usize, addresses: [SocketAddr; 3], everybody: &str) -> Result<Process, Failure> {
+    let [client, peer, advertised] = addresses.map(|address| format!("http://{address}"));
     let name = format!("m{index}");
     let mut command = Command::new("etcd");
     command.arg("--data-dir").arg(dir.join(&name)).args(["--name", &name, "--logger", "zap", "--log-level", "error"]);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer, "--initial-cluster", everybody]);
+    command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised, "--initial-cluster", everybody]);
     let mut process = Process::start(&mut command, &dir.join(format!("{name}.log")))?;
     if let Some(mut stdout) = process.stdout() {
         std::thread::spawn(move || io::copy(&mut stdout, &mut io::sink()));

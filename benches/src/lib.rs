@@ -15,8 +15,8 @@
 //!
 //! Each module's documentation says what it measures and how it is timed: [`ready`], [`import`], [`visible`], [`read`], [`kill`], [`heal`],
 //! [`diverge`], [`copies`], [`sessions`], [`durable`], [`memory`], [`million`], [`wan`], [`locks`], [`strong`], [`gap`], [`contend`],
-//! [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`]. All have options for counts and durations,
-//! so short runs are possible (`--help`).
+//! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`]. All have
+//! options for counts and durations, so short runs are possible (`--help`).
 //!
 //! The exit code is 0 whatever the results are, because benchmarks report and only tests fail. Processes are stopped and files are removed
 //! even after an error, a panic, Ctrl-C or SIGTERM. After SIGKILL the processes are stopped, but the directories remain.
@@ -36,6 +36,7 @@ pub mod cluster;
 pub mod contend;
 pub mod copies;
 pub mod debian;
+pub mod delay_proxy;
 pub mod diverge;
 pub mod durable;
 pub mod etcd;
@@ -62,6 +63,7 @@ pub mod proxy;
 pub mod rates;
 pub mod read;
 pub mod ready;
+pub mod replicate;
 pub mod resp;
 pub mod servers;
 pub mod sessions;
@@ -69,6 +71,7 @@ pub mod setup;
 pub mod single;
 pub mod strong;
 pub mod table;
+pub mod transfers;
 pub mod tree;
 pub mod visible;
 pub mod wan;

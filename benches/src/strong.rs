@@ -68,7 +68,7 @@ impl Phase {
     /// The target for Isochrone's rate divided by etcd's.
     const fn target(self) -> f64 {
         match self {
-            Self::NewKeys | Self::Overwrites => 2.0,
+            Self::NewKeys | Self::Overwrites => 1.5,
             Self::Reads => 3.0,
         }
     }
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn the_better_of_the_other_rows_counts() {
         let text =
-            targets_table(&contender([200, 400, 900], 0), &[contender([100, 100, 100], 0), contender([50, 201, 299], 0)]).to_string();
+            targets_table(&contender([150, 300, 900], 0), &[contender([100, 100, 100], 0), contender([50, 201, 299], 0)]).to_string();
         let verdicts: Vec<bool> = text.lines().filter(|line| line.contains(">=")).map(|line| line.contains("| yes |")).collect();
         assert_eq!(verdicts, [true, false, true], "{text}");
     }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use benches::setup::Setup;
 use benches::{
     Failure, bare, contend, copies, diverge, durable, forget, gap, heal, import, kill, locks, memory, million, mix, moving, overload, pace,
-    process, proxy, read, ready, servers, sessions, strong, visible, wan, watch,
+    process, proxy, read, ready, replicate, servers, sessions, strong, transfers, visible, wan, watch,
 };
 use clap::{Parser, Subcommand};
 
@@ -65,6 +65,10 @@ enum Benchmark {
     Gap(gap::GapArgs),
     /// Ten clients contending for one strong key.
     Contend(contend::ContendArgs),
+    /// Transactions on a few shared accounts from all regions, compared with etcd.
+    Transfers(transfers::TransfersArgs),
+    /// The rate at which large values reach distant regions.
+    Replicate(replicate::ReplicateArgs),
     /// Latency of strong operations while their slots move to other replicas.
     Move(moving::MoveArgs),
     /// Garbage collection of deleted strong keys.
@@ -101,7 +105,7 @@ enum Benchmark {
 }
 
 /// The command lines of `all --short`. A full run uses each benchmark's defaults instead, except for those in [`LONG`].
-const SHORT: [&[&str]; 28] = [
+const SHORT: [&[&str]; 30] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -118,6 +122,8 @@ const SHORT: [&[&str]; 28] = [
     &["locks", "--count", "10", "--kills", "2"],
     &["gap", "--seconds", "3"],
     &["contend", "--seconds", "5"],
+    &["transfers", "--seconds", "3"],
+    &["replicate", "--values", "200"],
     &["move", "--keys", "1000", "--rate", "100", "--seconds", "3"],
     &["forget", "--keys", "1000", "--away", "100"],
     &["strong", "--rounds", "1", "--seconds", "2"],
@@ -163,6 +169,8 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Locks(args) => locks::run(setup, *args),
         Benchmark::Gap(args) => gap::run(setup, args),
         Benchmark::Contend(args) => contend::run(setup, *args),
+        Benchmark::Transfers(args) => transfers::run(setup, *args),
+        Benchmark::Replicate(args) => replicate::run(setup, *args),
         Benchmark::Move(args) => moving::run(setup, args),
         Benchmark::Forget(args) => forget::run(setup, *args),
         Benchmark::Strong(args) => strong::run(setup, args),
