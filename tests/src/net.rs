@@ -31,6 +31,7 @@ pub struct NetFaults {
     lost_ppm: Vec<u32>,
     /// The largest packet that each directed link carries, in bytes.
     bytes_max: Vec<usize>,
+    packets: u64,
 }
 
 impl NetFaults {
@@ -39,7 +40,13 @@ impl NetFaults {
     pub fn new(nodes: usize, seed: u64) -> Self {
         let links = nodes * nodes;
         let rng = StdRng::seed_from_u64(seed ^ 0x10_55);
-        Self { rng, nodes, cut: vec![0; links], lost_ppm: vec![0; links], bytes_max: vec![usize::MAX; links] }
+        Self { rng, nodes, cut: vec![0; links], lost_ppm: vec![0; links], bytes_max: vec![usize::MAX; links], packets: 0 }
+    }
+
+    /// The number of packets sent, including lost ones.
+    #[must_use]
+    pub const fn packets(&self) -> u64 {
+        self.packets
     }
 
     /// Adds or removes one partition of a directed link.
@@ -66,6 +73,7 @@ impl NetFaults {
     }
 
     fn passes(&mut self, from: usize, to: usize, bytes: usize) -> bool {
+        self.packets += 1;
         let link = from * self.nodes + to;
         let lost = self.rng.random_range(0..1_000_000) < self.lost_ppm[link];
         self.cut[link] == 0 && bytes <= self.bytes_max[link] && !lost
