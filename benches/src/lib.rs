@@ -15,8 +15,8 @@
 //!
 //! Each module's documentation says what it measures and how it is timed: [`ready`], [`import`], [`visible`], [`read`], [`kill`], [`heal`],
 //! [`diverge`], [`copies`], [`sessions`], [`durable`], [`memory`], [`million`], [`wan`], [`locks`], [`strong`], [`gap`], [`contend`],
-//! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`]. All have
-//! options for counts and durations, so short runs are possible (`--help`).
+//! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`], [`idle`].
+//! All have options for counts and durations, so short runs are possible (`--help`).
 //!
 //! The exit code is 0 whatever the results are, because benchmarks report and only tests fail. Processes are stopped and files are removed
 //! even after an error, a panic, Ctrl-C or SIGTERM. After SIGKILL the processes are stopped, but the directories remain.
@@ -46,6 +46,7 @@ pub mod gap;
 pub mod grpc;
 pub mod heal;
 pub mod http_client;
+pub mod idle;
 pub mod import;
 pub mod kill;
 pub mod latency;

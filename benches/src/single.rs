@@ -54,9 +54,8 @@ impl DaemonSpec {
     /// Fails if the files cannot be created.
     pub fn with(setup: &Setup, dir: &Path, tables: &str) -> Result<Self, Failure> {
         let own = |name: &str| dir.join(name);
-        certificate(setup, Command::new(&setup.binary).args(["certs", "ca", "--cluster", "bench", "--dir"]).arg(own("ca")))?;
-        let node = ["certs", "node", "--cluster", "bench", "--region", "us-east", "--ca-dir"];
-        certificate(setup, Command::new(&setup.binary).args(node).arg(own("ca")).arg("--dir").arg(own("node")))?;
+        create_authority(setup, &own("ca"))?;
+        issue_certificate(setup, &own("ca"), "us-east", &own("node"))?;
         let (http, admin, peer) = (free_tcp()?, free_tcp()?, free_udp()?);
         let config = own("node.toml");
         fs::write(&config, node_file(http, admin, peer) + tables)?;
@@ -95,6 +94,17 @@ pub fn serve(binary: &Path, config: &Path, log: &Path) -> Result<Process, Failur
     Ok(daemon)
 }
 
+/// Creates the CA of a cluster called `bench`.
+pub(crate) fn create_authority(setup: &Setup, dir: &Path) -> Result<(), Failure> {
+    certificate(setup, Command::new(&setup.binary).args(["certs", "ca", "--cluster", "bench", "--dir"]).arg(dir))
+}
+
+/// Issues a daemon's certificate into `dir`.
+pub(crate) fn issue_certificate(setup: &Setup, authority: &Path, region: &str, dir: &Path) -> Result<(), Failure> {
+    let node = ["certs", "node", "--cluster", "bench", "--region", region, "--ca-dir"];
+    certificate(setup, Command::new(&setup.binary).args(node).arg(authority).arg("--dir").arg(dir))
+}
+
 fn certificate(setup: &Setup, command: &mut Command) -> Result<(), Failure> {
     let output = command.output().map_err(|error| format!("cannot start {}: {error}", setup.binary.display()))?;
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned().into()) }
@@ -111,7 +121,7 @@ pub fn free_tcp() -> Result<SocketAddr, Failure> {
     Ok(listener.local_addr()?)
 }
 
-fn free_udp() -> Result<SocketAddr, Failure> {
+pub(crate) fn free_udp() -> Result<SocketAddr, Failure> {
     Ok(UdpSocket::bind("127.0.0.1:0")?.local_addr()?)
 }
 

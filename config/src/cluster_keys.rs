@@ -42,6 +42,8 @@ const KEYS: &[KeySpec] = &[
         .example("{ email = \"ops@shop.example\" }"),
     KeySpec::new("audit", Kind::Table { fields: AUDIT, short: None }, "The audit log of administrative changes and purges.")
         .example("{ retention = \"365d\" }"),
+    KeySpec::new("mesh", Kind::Table { fields: MESH, short: Some("topology") }, "How the daemons are connected to each other.")
+        .example("sparse"),
     KeySpec::new("namespace", Kind::Tables(NAMESPACE), "Namespaces in addition to the three built-in ones.").default(""),
     KeySpec::new(
         "token",
@@ -63,6 +65,15 @@ const KEYS: &[KeySpec] = &[
     )
     .default(""),
 ];
+
+static MESH: &[KeySpec] = &[KeySpec::new(
+    "topology",
+    Kind::Choice(&["full", "sparse"]),
+    "\"full\": every daemon keeps a connection to every other, so background traffic grows with the cluster. \"sparse\": connections \
+     between regions are opened on demand, and background traffic does not grow. The first request to a daemon then waits for a \
+     handshake, and the reported age of a read is a few seconds (rule M16). Use it above about 16 daemons.",
+)
+.default("full")];
 
 static AUDIT: &[KeySpec] = &[KeySpec::new(
     "retention",

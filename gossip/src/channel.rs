@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::activity::LinkUse;
 use crate::wire::{FrameError, PeerBytes, ResponseFrame, WireVersion, frame_of, length_of, read_frame, read_header};
 
 /// A bidirectional stream of frames. Dropping it closes it: cleanly if [`ChannelSender::finish`] was called, otherwise with a reset.
@@ -20,7 +21,7 @@ pub struct ChannelSender {
     stream: quinn::SendStream,
     frame_bytes_max: usize,
     finished: bool,
-    _permit: Option<Arc<OwnedSemaphorePermit>>,
+    _hold: Arc<ChannelHold>,
 }
 
 /// The receiving half of a [`Channel`].
@@ -31,7 +32,15 @@ pub struct ChannelReceiver {
     frame_bytes_max: usize,
     /// Whether the peer's response to the opening frame has yet to be read.
     awaiting_response: bool,
-    _permit: Option<Arc<OwnedSemaphorePermit>>,
+    _hold: Arc<ChannelHold>,
+}
+
+/// What a channel holds until both of its halves are dropped.
+#[derive(Debug)]
+pub(crate) struct ChannelHold {
+    pub(crate) _link: LinkUse,
+    /// Its place among the inbound channels, if the peer opened it.
+    pub(crate) _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Why a channel failed. It is unknown whether the last frames arrived.
@@ -50,8 +59,14 @@ pub enum ChannelError {
 
 impl Channel {
     /// Wraps a stream that this node opened. The peer's response header precedes its first frame.
-    pub(crate) fn opened(send: quinn::SendStream, receive: quinn::RecvStream, version: WireVersion, frame_bytes_max: usize) -> Self {
-        Self::new(send, receive, version, frame_bytes_max, true, None)
+    pub(crate) fn opened(
+        send: quinn::SendStream,
+        receive: quinn::RecvStream,
+        version: WireVersion,
+        frame_bytes_max: usize,
+        hold: ChannelHold,
+    ) -> Self {
+        Self::new(send, receive, version, frame_bytes_max, true, Arc::new(hold))
     }
 
     /// Accepts a stream that a peer opened, and confirms that to the peer.
@@ -60,10 +75,10 @@ impl Channel {
         receive: quinn::RecvStream,
         version: WireVersion,
         frame_bytes_max: usize,
-        permit: OwnedSemaphorePermit,
+        hold: ChannelHold,
     ) -> Result<Self, FrameError> {
         send.write_all(&frame_of(&ResponseFrame::Open)).await.map_err(|e| FrameError::Broken(e.to_string()))?;
-        Ok(Self::new(send, receive, version, frame_bytes_max, false, Some(Arc::new(permit))))
+        Ok(Self::new(send, receive, version, frame_bytes_max, false, Arc::new(hold)))
     }
 
     fn new(
@@ -72,11 +87,11 @@ impl Channel {
         version: WireVersion,
         frame_bytes_max: usize,
         awaiting_response: bool,
-        permit: Option<Arc<OwnedSemaphorePermit>>,
+        hold: Arc<ChannelHold>,
     ) -> Self {
         Self {
-            sender: ChannelSender { stream: send, frame_bytes_max, finished: false, _permit: permit.clone() },
-            receiver: ChannelReceiver { stream: receive, version, frame_bytes_max, awaiting_response, _permit: permit },
+            sender: ChannelSender { stream: send, frame_bytes_max, finished: false, _hold: hold.clone() },
+            receiver: ChannelReceiver { stream: receive, version, frame_bytes_max, awaiting_response, _hold: hold },
         }
     }
 

@@ -1,4 +1,6 @@
-//! Maintains the full mesh: keeps a connection to every known peer, and dials the seeds until they are reached.
+//! Keeps a connection to every neighbor, dials other connections on demand, and dials the seeds until they are reached.
+//!
+//! In a full mesh every known peer is a neighbor. In a sparse one, only some are (M16).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,13 +8,20 @@ use std::time::Duration;
 use isochrone_ident::{NodeId, lock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 
 use crate::handshake::{self, HandshakeError};
 use crate::links::PeerLink;
+use crate::peers::Liveness;
 use crate::shared::MeshCore;
 use crate::wire::{CloseCode, Traffic};
+
+/// In a sparse mesh, the additional pause before a dead neighbor is dialed again, by all members of its region except the gateways. A daemon
+/// that restarts dials its neighbors itself.
+const DEAD_NEIGHBOR_PAUSE: Duration = Duration::from_secs(10);
+/// In a sparse mesh, the additional pause before a seed is dialed again, while other peers are connected.
+const SPARE_SEED_PAUSE: Duration = Duration::from_secs(30);
 
 /// Exponential backoff with jitter between dial attempts.
 struct DialBackoff {
@@ -58,25 +67,27 @@ pub(crate) async fn dial_name(
     outcome
 }
 
-/// Spawns a [`maintain_connection`] task for every peer in the table that has none.
+/// Spawns a [`maintain_connection`] task for every neighbor that has none.
 pub(crate) fn maintain_connections(core: &Arc<MeshCore>) {
     let table = core.table.load();
     let mut dialing = lock(&core.dialing);
-    for node in table.peers.keys() {
+    for node in
+        table.peers.iter().filter(|(_, peer)| table.is_neighbor(peer, &core.me.identity.region, core.is_sparse())).map(|(node, _)| node)
+    {
         if dialing.maintained.insert(*node) {
             tokio::spawn(maintain_connection(core.clone(), *node));
         }
     }
 }
 
-/// Keeps a peer connected for as long as it is in the table. An inbound connection from the peer counts too.
+/// Keeps a peer connected for as long as it is a neighbor. An inbound connection from the peer counts too.
 ///
 /// A peer that shut down gracefully is still dialed. It may return with an empty disk, and then has no peer addresses to dial (M14).
 async fn maintain_connection(core: Arc<MeshCore>, node: NodeId) {
     let mut backoff = DialBackoff::new(seed_for(&core, &node.0.to_le_bytes()), &core.options.bounds);
     while !core.has_left() {
         let known = core.table.load().get(node).map(|peer| peer.address.clone());
-        let Some(address) = known else { break };
+        let Some(address) = known.filter(|_| core.is_neighbor(node)) else { break };
         if let Some(link) = core.best(node, Traffic::Foreground) {
             link.connection.closed().await;
             backoff.reset();
@@ -89,12 +100,26 @@ async fn maintain_connection(core: Arc<MeshCore>, node: NodeId) {
             Err(error) => {
                 record_failure(&core, node, &error);
                 sleep(backoff.wait()).await;
+                pause_if_dead(&core, node).await;
             }
         }
     }
     let mut dialing = lock(&core.dialing);
     dialing.maintained.remove(&node);
     dialing.failures.remove(&node);
+    drop(dialing);
+    // A call that waits for this task has to dial on demand now.
+    core.notify_link_change();
+}
+
+/// Waits for up to [`DEAD_NEIGHBOR_PAUSE`], while it applies.
+async fn pause_if_dead(core: &MeshCore, node: NodeId) {
+    let mut changed = core.changed.subscribe();
+    let applies = || {
+        let table = core.table.load();
+        core.is_sparse() && !table.gateway && table.get(node).is_some_and(|peer| matches!(peer.liveness, Liveness::Down | Liveness::Left))
+    };
+    drop(timeout(DEAD_NEIGHBOR_PAUSE, async { while applies() && changed.changed().await.is_ok() {} }).await);
 }
 
 fn record_failure(core: &MeshCore, node: NodeId, error: &HandshakeError) {
@@ -107,24 +132,47 @@ fn record_failure(core: &MeshCore, node: NodeId, error: &HandshakeError) {
     }
     if core.best(node, Traffic::Foreground).is_none() {
         lock(&core.dialing).failures.insert(node, error.to_string());
+        if core.is_sparse() {
+            core.with_peers(|peers, now| peers.unreachable(now, node));
+        }
         core.notify_link_change();
     }
 }
 
-/// Starts dialing the bulk connection to a peer, unless an attempt is already in progress.
-pub(crate) fn dial_bulk(core: &Arc<MeshCore>, node: NodeId) {
+/// Starts dialing a connection that is needed now, unless an attempt is already in progress or a task maintains it.
+pub(crate) fn dial_once(core: &Arc<MeshCore>, node: NodeId, traffic: Traffic) {
+    let is_maintained = traffic == Traffic::Foreground && (!core.is_sparse() || lock(&core.dialing).maintained.contains(&node));
+    if !is_maintained {
+        spawn_dial(core, node, traffic);
+    }
+}
+
+/// Starts dialing a connection, which supersedes the existing one if there is any.
+pub(crate) fn spawn_dial(core: &Arc<MeshCore>, node: NodeId, traffic: Traffic) {
     let Some(address) = core.table.load().get(node).map(|peer| peer.address.clone()) else { return };
-    if !lock(&core.dialing).bulk.insert(node) {
+    if !lock(&core.dialing).on_demand.insert((node, traffic)) {
         return;
     }
     let core = core.clone();
     tokio::spawn(async move {
-        let outcome = dial_name(&core, &address, Traffic::Bulk, Some(node)).await;
-        lock(&core.dialing).bulk.remove(&node);
-        if let Err(error) = outcome {
-            debug!(peer = %node, %error, "no bulk connection");
-            sleep(core.options.bounds.backoff_min).await;
-            core.notify_link_change();
+        match (dial_name(&core, &address, traffic, Some(node)).await, traffic) {
+            (Ok(_), _) => drop(lock(&core.dialing).on_demand.remove(&(node, traffic))),
+            (Err(error), Traffic::Bulk) => {
+                debug!(peer = %node, %error, "no bulk connection");
+                lock(&core.dialing).on_demand.remove(&(node, traffic));
+                sleep(core.options.bounds.backoff_min).await;
+                core.notify_link_change();
+            }
+            // Calls fail at once during the pause. The next call after it dials again.
+            (Err(error), Traffic::Foreground) => {
+                record_failure(&core, node, &error);
+                sleep(core.options.bounds.backoff_max).await;
+                let mut dialing = lock(&core.dialing);
+                dialing.on_demand.remove(&(node, traffic));
+                if !dialing.maintained.contains(&node) {
+                    dialing.failures.remove(&node);
+                }
+            }
         }
     });
 }
@@ -139,6 +187,7 @@ pub(crate) async fn seed(core: Arc<MeshCore>, name: String) {
     let mut logged = false;
     // The same list of seeds is often given to all daemons.
     let is_own_address = name == core.me.address;
+    let is_spare = || core.is_sparse() && lock(&core.links).all().next().is_some();
     while !is_own_address && !core.has_left() {
         match dial_name(&core, &name, Traffic::Foreground, None).await {
             Ok(link) => {
@@ -150,13 +199,17 @@ pub(crate) async fn seed(core: Arc<MeshCore>, name: String) {
                     link.connection.closed().await;
                     sleep(redial_delay).await;
                 }
+                // Every daemon has the same seeds, which must not end up with a connection from each.
+                while is_spare() && !core.has_left() {
+                    sleep(redial_delay).await;
+                }
             }
             Err(HandshakeError::Refused { code: CloseCode::OwnNodeId, .. }) => sleep(core.options.bounds.deadline_max).await,
             Err(error) => {
                 if !std::mem::replace(&mut logged, true) {
                     info!(seed = name, %error, "cannot reach the seed; retrying until it responds");
                 }
-                sleep(backoff.wait()).await;
+                sleep(backoff.wait() + if is_spare() { SPARE_SEED_PAUSE } else { Duration::ZERO }).await;
             }
         }
     }

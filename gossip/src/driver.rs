@@ -6,17 +6,23 @@ use std::time::Duration;
 use isochrone_ident::lock;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use crate::activity::FrameCounts;
 use crate::health::PathSample;
 use crate::links::PeerLink;
 use crate::peers::Liveness;
 use crate::shared::MeshCore;
-use crate::wire::Traffic;
+use crate::wire::{CloseCode, Traffic};
 use crate::{dial, handshake, metrics};
 
 /// How often path statistics are sampled (M6). An unhealthy link must be detected within a second.
 const PATHS_EVERY: Duration = Duration::from_millis(200);
 /// How often admission is rechecked and gauges are updated, in multiples of [`PATHS_EVERY`].
 const SLOW_EVERY: u64 = 5;
+/// That interval grows by itself for each this many peers.
+const SLOW_PEERS: u64 = 100;
+
+/// In a sparse mesh, a connection to a peer that is no neighbor is closed after this long without a call or a channel (M16).
+const IDLE_CLOSE: Duration = Duration::from_secs(30);
 
 /// How long to wait for membership's last datagrams to be sent before closing the connections.
 const LEAVE_FLUSH_DELAY: Duration = Duration::from_millis(20);
@@ -42,7 +48,7 @@ pub(crate) async fn run(core: Arc<MeshCore>) {
     let mut left = core.left.subscribe();
     let mut rounds = interval(PATHS_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut round = 0;
+    let (mut round, mut dialed_for) = (0, None);
     loop {
         let due = core.started + lock(&core.peers).next_timeout();
         tokio::select! {
@@ -53,36 +59,66 @@ pub(crate) async fn run(core: Arc<MeshCore>) {
                 round += 1;
                 sample_links(&core);
                 if round % SLOW_EVERY == 0 {
+                    renew_links(&core);
+                }
+                // These take time for each member.
+                if round % (SLOW_EVERY * (1 + core.table.load().peers.len() as u64 / SLOW_PEERS)) == 0 {
                     recheck_admission(&core);
                     update_gauges(&core);
+                    dialed_for = None;
                 }
             }
             () = core.timer_moved.notified() => {}
         }
-        dial::maintain_connections(&core);
+        let version = Some(*core.changed.borrow());
+        if std::mem::replace(&mut dialed_for, version) != version {
+            dial::maintain_connections(&core);
+        }
     }
 }
 
-fn fire_timers(core: &MeshCore) {
+fn fire_timers(core: &Arc<MeshCore>) {
     let wall = (core.options.wall)();
-    core.with_peers(|peers, now| peers.timeout(now, wall));
+    let dials: Vec<_> = core.with_peers(|peers, now| {
+        peers.timeout(now, wall);
+        std::iter::from_fn(|| peers.poll_dial()).collect()
+    });
+    dials.into_iter().for_each(|node| dial::dial_once(core, node, Traffic::Foreground));
 }
 
 /// Passes each link's QUIC statistics and call outcomes to membership (M6).
 fn sample_links(core: &MeshCore) {
-    // Count all links, because a superseded one may still carry a lot of traffic.
-    lock(&core.links).all().for_each(|link| count(link));
-    let links = lock(&core.links).in_use();
-    let samples: Vec<_> = links.iter().map(|link| (link.clone(), sample(link))).collect();
+    let (now, is_sparse) = (core.now(), core.is_sparse());
+    // Superseded links are sampled too, because they may still carry a lot of traffic.
+    let links: Vec<_> = lock(&core.links).all().filter(|link| !is_sparse || link.activity.is_worth_sampling(now)).cloned().collect();
+    let mut samples: Vec<_> = links.iter().map(|link| (link, sample(core, link))).collect();
+    samples.retain(|(link, _)| link.traffic == Traffic::Foreground && lock(&core.links).is_active(link));
     let call_outcomes = std::mem::take(&mut *lock(&core.call_outcomes));
     core.with_peers(|peers, now| {
-        for (link, sample) in samples.iter().filter(|(link, _)| link.traffic == Traffic::Foreground) {
+        for (link, sample) in &samples {
             peers.path(now, link.node(), *sample);
         }
         for (node, tally) in &call_outcomes {
             tally.outcomes.iter().for_each(|outcome| peers.call_ended(now, *node, *outcome));
         }
     });
+}
+
+/// Closes the idle connections that were dialed on demand, and replaces those whose settings are for the other kind of mesh (M16).
+fn renew_links(core: &Arc<MeshCore>) {
+    let (now, is_sparse) = (core.now(), core.is_sparse());
+    let links: Vec<_> = lock(&core.links).all().cloned().collect();
+    for link in links {
+        let is_needed = || link.traffic == Traffic::Foreground && core.is_neighbor(link.node());
+        // The other end waits a little longer, in case the dialer's close was lost.
+        let idle_max = if link.claim.dialer == core.me.identity.node { IDLE_CLOSE } else { IDLE_CLOSE + IDLE_CLOSE / 6 };
+        if is_sparse && link.activity.idle_time(now) >= idle_max && !is_needed() {
+            link.activity.close_as_idle();
+            link.close(CloseCode::Superseded, "idle");
+        } else if link.is_quiet != is_sparse && (!is_sparse || is_needed()) && lock(&core.links).is_active(&link) {
+            dial::spawn_dial(core, link.node(), link.traffic);
+        }
+    }
 }
 
 /// Updates the membership and per-peer gauges.
@@ -93,7 +129,7 @@ fn update_gauges(core: &MeshCore) {
         let count = table.peers.values().filter(|peer| peer.liveness == liveness).count();
         metrics::members(liveness, count);
     }
-    for (node, peer) in &table.peers {
+    for (node, peer) in table.peers.iter().filter(|(node, _)| !core.is_sparse() || core.is_linked(**node)) {
         let name = node.to_string();
         if let Some(offset_ms) = peer.clock_offset_ms {
             metrics::clock_offset(&name, offset_ms);
@@ -107,14 +143,18 @@ fn update_gauges(core: &MeshCore) {
     }
 }
 
-fn count(link: &PeerLink) {
-    let [sent, received, lost] = link.take_counts(&link.connection.stats());
+/// Samples a link's statistics and counts its traffic. Closes the link if it has no keep-alives and its peer has stopped responding.
+fn sample(core: &MeshCore, link: &PeerLink) -> PathSample {
+    let stats = link.connection.stats();
+    let [sent, received, lost] = link.take_counts(&stats);
     metrics::bytes([sent, received]);
     metrics::lost(lost);
-}
-
-fn sample(link: &PeerLink) -> PathSample {
-    let stats = link.connection.stats();
+    let counts =
+        FrameCounts { eliciting: stats.frame_tx.stream + stats.frame_tx.datagram + stats.frame_tx.ping, acks: stats.frame_rx.acks };
+    // QUIC's own idle timeout is at least three probe timeouts (RFC 9000 section 10.1).
+    if link.is_quiet && link.activity.unacknowledged_time(core.now(), counts) >= core.options.bounds.idle_timeout.max(4 * stats.path.rtt) {
+        link.close(CloseCode::Malformed, "timed out waiting for an acknowledgement");
+    }
     PathSample { rtt: stats.path.rtt, sent_packets: stats.path.sent_packets, lost_packets: stats.path.lost_packets, link: link.number }
 }
 

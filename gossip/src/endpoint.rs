@@ -36,6 +36,11 @@ const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(200);
 /// a returning daemon would take that long to catch up.
 const INITIAL_WINDOW_BYTES: u64 = 256 << 10;
 
+/// The keep-alive interval and idle timeout of a sparse mesh's connections (M16). The interval is below the 180 s for which firewalls
+/// commonly track an established UDP flow.
+const QUIET_KEEP_ALIVE: Duration = Duration::from_secs(50);
+const QUIET_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
+
 /// Generates connection ids from a seed. Clones share the sequence.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionIds(Arc<Mutex<StdRng>>);
@@ -65,14 +70,16 @@ impl ConnectionIdGenerator for ConnectionIds {
 }
 
 /// Transport settings for both sides of every connection.
-pub(crate) fn transport_of(bounds: &Bounds) -> Arc<TransportConfig> {
+pub(crate) fn transport_of(bounds: &Bounds, is_sparse: bool) -> Arc<TransportConfig> {
+    let (keep_alive, idle_timeout) =
+        if is_sparse { (QUIET_KEEP_ALIVE, QUIET_IDLE_TIMEOUT) } else { (bounds.keep_alive, bounds.idle_timeout) };
     let mut transport = TransportConfig::default();
     let mut acknowledging = AckFrequencyConfig::default();
     acknowledging.ack_eliciting_threshold(UNACKNOWLEDGED_MAX.into()).reordering_threshold((PACKET_THRESHOLD - 1).into());
-    let idle = VarInt::from_u32(u32::try_from(bounds.idle_timeout.as_millis()).unwrap_or(u32::MAX));
+    let idle = VarInt::from_u32(u32::try_from(idle_timeout.as_millis()).unwrap_or(u32::MAX));
     transport
         .max_idle_timeout(Some(IdleTimeout::from(idle)))
-        .keep_alive_interval(Some(bounds.keep_alive))
+        .keep_alive_interval(Some(keep_alive))
         .initial_rtt(INITIAL_ROUND_TRIP)
         .max_concurrent_bidi_streams(bounds.streams_max.into())
         .max_concurrent_uni_streams(VarInt::from_u32(0))

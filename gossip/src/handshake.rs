@@ -18,6 +18,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
+use crate::activity::LinkActivity;
 use crate::links::{AddOutcome, LinkClaim, PeerLink};
 use crate::membership::identity::Address;
 use crate::shared::MeshCore;
@@ -108,8 +109,8 @@ pub(crate) async fn dial(
     traffic: Traffic,
     expect: Option<NodeId>,
 ) -> Result<Arc<PeerLink>, HandshakeError> {
-    let began = Instant::now();
-    let config = crate::endpoint::client_config_of(&core.material.load(), &core.transport, &core.connection_ids);
+    let (began, is_quiet) = (Instant::now(), core.is_sparse());
+    let config = crate::endpoint::client_config_of(&core.material.load(), core.transport(is_quiet), &core.connection_ids);
     let mut connecting = core.endpoint.connect_with(config, addr, SERVER_NAME).map_err(|e| HandshakeError::Address(e.to_string()))?;
     let within = core.options.bounds.handshake_timeout;
     let greeted = timeout(within, async {
@@ -117,7 +118,7 @@ pub(crate) async fn dial(
             .await
             .map_err(|_| HandshakeError::TimedOut(FIRST_RESPONSE_TIMEOUT))??;
         let connection = connecting.await?;
-        register_or_close(core, &connection, greet_as_dialer(core, &connection, traffic, expect, began).await)
+        register_or_close(core, &connection, is_quiet, greet_as_dialer(core, &connection, traffic, expect, began).await)
     });
     let outcome = greeted.await.unwrap_or(Err(HandshakeError::TimedOut(within)));
     if let Err(error @ HandshakeError::Refused { .. }) = &outcome {
@@ -128,11 +129,12 @@ pub(crate) async fn dial(
 
 /// Performs the handshake on an inbound connection, and counts a failure in the metrics.
 pub(crate) async fn accept(core: &Arc<MeshCore>, incoming: quinn::Incoming) {
-    let (addr, began) = (incoming.remote_address(), Instant::now());
+    let (addr, began, is_quiet) = (incoming.remote_address(), Instant::now(), core.is_sparse());
     let within = core.options.bounds.handshake_timeout;
     let greeted = timeout(within, async {
-        let connection = incoming.accept()?.await?;
-        register_or_close(core, &connection, greet_as_acceptor(core, &connection, began).await)
+        let config = crate::endpoint::server_config_of(&core.material.load(), core.transport(is_quiet), core.options.bounds.handshakes_max);
+        let connection = if is_quiet { incoming.accept_with(Arc::new(config)) } else { incoming.accept() }?.await?;
+        register_or_close(core, &connection, is_quiet, greet_as_acceptor(core, &connection, began).await)
     });
     if let Err(error) = greeted.await.unwrap_or(Err(HandshakeError::TimedOut(within))) {
         core.record_refusal(error.as_str(), &addr.ip().to_string(), &error.to_string());
@@ -143,9 +145,10 @@ pub(crate) async fn accept(core: &Arc<MeshCore>, incoming: quinn::Incoming) {
 fn register_or_close(
     core: &Arc<MeshCore>,
     connection: &Connection,
+    is_quiet: bool,
     greeted: Result<PeerLink, HandshakeError>,
 ) -> Result<Arc<PeerLink>, HandshakeError> {
-    let outcome = greeted.and_then(|link| register(core, link));
+    let outcome = greeted.and_then(|link| register(core, PeerLink { is_quiet, ..link }));
     if let Err(error) = &outcome {
         let code = if let HandshakeError::Refused { code, .. } = error { *code } else { CloseCode::BadGreeting };
         connection.close(code.code(), crate::wire::truncated_reason(&error.to_string()).as_bytes());
@@ -310,6 +313,8 @@ fn link_of(core: &MeshCore, connection: &Connection, hello: PeerHello, dialer: N
         traffic: hello.traffic,
         version: hello.version,
         counted: Default::default(),
+        is_quiet: false,
+        activity: LinkActivity::new(core.now()),
     }
 }
 

@@ -10,6 +10,8 @@
 //!       no             ?          Silent: a one-way partition towards us, or a dead peer
 //! ```
 //!
+//! In a sparse mesh (M16), heartbeats only carry the clock. A link that does not work is closed instead (see `activity`).
+//!
 //! Call failures expire, so an avoided link is occasionally tried again.
 
 pub(crate) mod clock;
@@ -217,8 +219,29 @@ struct LinkMonitor {
 }
 
 impl LinkMonitor {
+    fn recent_failures(&self, now: Duration) -> u32 {
+        if now.saturating_sub(self.failed_at) < FAILURES_AGE { self.failures } else { 0 }
+    }
+
+    /// The health of a link in a sparse mesh. Loss is not considered, because an avoided link sends too little to show that it has ended.
+    fn evaluate_without_heartbeats(&self, now: Duration) -> LinkHealth {
+        let (failures, loss_permille) = (self.recent_failures(now), self.path_loss_permille);
+        let state = match (self.connected, failures) {
+            (None, _) => LinkState::Disconnected,
+            (_, FAILURES_MAX..) => LinkState::Failing,
+            _ => LinkState::Healthy,
+        };
+        LinkHealth { state, score: score(state, loss_permille, failures), loss_permille, failures }
+    }
+
+    fn next_heartbeat(&mut self, now: Duration, wall: WallMicros, every: Duration) -> Heartbeat {
+        self.heartbeats_sent = self.heartbeats_sent.wrapping_add(1);
+        let every_ms = u16::try_from(every.as_millis()).unwrap_or(u16::MAX);
+        Heartbeat { sequence: self.heartbeats_sent, every_ms, wall, heard: self.inbound.report(now) }
+    }
+
     fn evaluate(&self, now: Duration, round_trip: Option<Duration>, every: Duration) -> LinkHealth {
-        let failures = if now.saturating_sub(self.failed_at) < FAILURES_AGE { self.failures } else { 0 };
+        let failures = self.recent_failures(now);
         let reported_loss =
             self.peer_report.and_then(|(_, heard)| heard).map_or(0, |heard| loss_permille(heard.received.into(), heard.expected.into()));
         let loss_permille = self.inbound.loss_permille().max(reported_loss).max(self.path_loss_permille);
@@ -282,7 +305,11 @@ fn score(state: LinkState, loss_permille: u16, failures: u32) -> u8 {
 #[derive(Debug, Default)]
 pub(crate) struct LinkMonitors {
     links: BTreeMap<NodeId, LinkMonitor>,
+    /// When each link's next heartbeat is due. Empty in a sparse mesh.
     due: BTreeSet<(Duration, NodeId)>,
+    is_sparse: bool,
+    /// The links that have recent call failures.
+    failing: BTreeSet<NodeId>,
     changed: bool,
 }
 
@@ -293,6 +320,28 @@ impl LinkMonitors {
         (HEARTBEAT_INTERVAL * peers / PEERS_AT_FULL_RATE).clamp(HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL_MAX)
     }
 
+    /// Switches between a full and a sparse mesh. Every link starts again as if it were new.
+    pub(crate) fn set_sparse(&mut self, now: Duration, is_sparse: bool) {
+        self.is_sparse = is_sparse;
+        self.due.clear();
+        let connected: Vec<NodeId> = self.links.iter_mut().filter_map(|(node, link)| link.connected.take().map(|_| *node)).collect();
+        connected.into_iter().for_each(|node| self.connected(now, node));
+    }
+
+    /// Returns a heartbeat for each of `nodes` in a sparse mesh, and lets old call failures expire.
+    pub(crate) fn heartbeats_to(
+        &mut self,
+        now: Duration,
+        wall: WallMicros,
+        nodes: Vec<NodeId>,
+        every: Duration,
+    ) -> Vec<(NodeId, Heartbeat)> {
+        for node in std::mem::take(&mut self.failing) {
+            self.evaluate(now, node, None);
+        }
+        nodes.into_iter().filter_map(|node| Some((node, self.links.get_mut(&node)?.next_heartbeat(now, wall, every)))).collect()
+    }
+
     /// Records a new or replacement connection.
     pub(crate) fn connected(&mut self, now: Duration, node: NodeId) {
         let link = self.links.entry(node).or_default();
@@ -300,7 +349,7 @@ impl LinkMonitors {
         link.connected = Some(now);
         link.inbound = HeartbeatWindow::default();
         link.peer_report = None;
-        if is_new {
+        if is_new && !self.is_sparse {
             self.due.insert((now, node));
         }
         self.evaluate(now, node, None);
@@ -316,6 +365,7 @@ impl LinkMonitors {
 
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.links.remove(&node);
+        self.failing.remove(&node);
         self.due.retain(|(_, due)| *due != node);
         self.changed = true;
     }
@@ -337,10 +387,7 @@ impl LinkMonitors {
             self.due.pop_first();
             self.due.insert((now + every, node));
             self.evaluate(now, node, round_trip(node));
-            let Some(link) = self.links.get_mut(&node) else { continue };
-            link.heartbeats_sent = link.heartbeats_sent.wrapping_add(1);
-            let every_ms = u16::try_from(every.as_millis()).unwrap_or(u16::MAX);
-            beats.push((node, Heartbeat { sequence: link.heartbeats_sent, every_ms, wall, heard: link.inbound.report(now) }));
+            beats.extend(self.links.get_mut(&node).map(|link| (node, link.next_heartbeat(now, wall, every))));
         }
         beats
     }
@@ -350,7 +397,7 @@ impl LinkMonitors {
         let Some(link) = self.links.get_mut(&from).filter(|link| link.connected.is_some()) else { return };
         link.inbound.take(now, beat);
         link.peer_report = Some((now, beat.heard));
-        link.offsets.push(beat.wall, wall, round_trip.unwrap_or_default());
+        link.offsets.push(now, beat.wall, wall, round_trip.unwrap_or_default());
         self.evaluate(now, from, round_trip);
     }
 
@@ -394,7 +441,10 @@ impl LinkMonitors {
     fn evaluate(&mut self, now: Duration, node: NodeId, round_trip: Option<Duration>) {
         let every = self.every();
         if let Some(link) = self.links.get_mut(&node) {
-            let health = link.evaluate(now, round_trip, every);
+            let health = if self.is_sparse { link.evaluate_without_heartbeats(now) } else { link.evaluate(now, round_trip, every) };
+            if self.is_sparse && health.failures > 0 {
+                self.failing.insert(node);
+            }
             self.changed |= health.state != link.health.state;
             link.health = health;
         }
@@ -416,14 +466,15 @@ impl LinkMonitors {
     }
 
     /// How far that node's clock is ahead of ours, in milliseconds.
-    pub(crate) fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
-        self.links.get(&node)?.offsets.offset_ms()
+    pub(crate) fn clock_offset_ms(&self, now: Duration, node: NodeId) -> Option<i64> {
+        let offsets = &self.links.get(&node)?.offsets;
+        if self.is_sparse { offsets.recent_offset_ms(now) } else { offsets.offset_ms() }
     }
 
     /// Compares this node's clock with those of the connected peers.
-    pub(crate) fn clock(&self) -> ClockVerdict {
-        let connected = self.links.values().filter(|link| link.connected.is_some());
-        ClockVerdict::of(connected.filter_map(|link| link.offsets.offset_ms()).collect())
+    pub(crate) fn clock(&self, now: Duration) -> ClockVerdict {
+        let connected = self.links.iter().filter(|(_, link)| link.connected.is_some());
+        ClockVerdict::of(connected.filter_map(|(node, _)| self.clock_offset_ms(now, *node)).collect())
     }
 }
 

@@ -37,7 +37,10 @@
 //! - **M8** Every call carries a deadline, and expired calls are dropped. Reads are hedged after the 95th percentile. Retries have a
 //!   budget.
 //! - **M10** A renewed certificate names only the identity that its daemon has proved, and is on disk before it is presented to a peer.
+//! - **M16** In a sparse mesh, a daemon keeps connections only within its region and from gateway to gateway. Others are dialed on demand,
+//!   and closed when they are idle.
 
+mod activity;
 mod budget;
 mod call;
 pub mod certs;

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use isochrone_ident::{Incarnation, NodeId};
 
+use crate::activity::LinkActivity;
 use crate::wire::{CloseCode, Profile, Traffic, WireVersion};
 
 /// A connection to a peer that has completed the handshake and the greeting.
@@ -31,6 +32,9 @@ pub(crate) struct PeerLink {
     pub(crate) claim: LinkClaim,
     /// The totals last reported to the metrics: bytes sent, bytes received, packets lost.
     pub(crate) counted: [AtomicU64; 3],
+    /// Whether this end has the transport settings of a sparse mesh.
+    pub(crate) is_quiet: bool,
+    pub(crate) activity: LinkActivity,
 }
 
 impl PeerLink {
@@ -166,6 +170,16 @@ impl PeerLinks {
     /// this does not take any connection's lock.
     pub(crate) fn has(&self, node: NodeId, traffic: Traffic) -> bool {
         self.by_peer.contains_key(&(node, traffic))
+    }
+
+    /// Whether a channel to or from the peer is open.
+    pub(crate) fn has_channels(&self, node: NodeId) -> bool {
+        self.of(node).any(|link| link.activity.has_channels())
+    }
+
+    /// Whether the link is the active one of its peer and traffic class.
+    pub(crate) fn is_active(&self, link: &PeerLink) -> bool {
+        self.best(link.node(), link.traffic).is_some_and(|best| best.number == link.number)
     }
 
     /// The open foreground connection to the peer that advertises `address`.

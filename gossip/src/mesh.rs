@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_ident::{NodeId, Region};
+use isochrone_ident::{Incarnation, NodeId, Region, lock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
@@ -153,10 +153,76 @@ impl Mesh {
         self.core.table.load().rank(nodes)
     }
 
-    /// Whether there is a connection to the peer now.
+    /// Whether there is a connection to the peer now. In a sparse mesh, a peer also counts if it is alive and the next call would dial it.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {
+        self.core.is_linked(node) || self.core.is_sparse() && self.core.table.load().get(node).is_some_and(|peer| peer.link.is_healthy())
+    }
+
+    /// The peer's incarnation, if it [is connected](Mesh::is_connected).
+    #[must_use]
+    pub fn reachable_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        let table = self.core.table.load();
+        table
+            .get(node)
+            .filter(|peer| self.core.is_sparse() && peer.link.is_healthy() || self.core.is_linked(node))
+            .map(|peer| peer.incarnation)
+    }
+
+    /// Whether there is a connection to the peer now, so that a call needs no handshake.
+    #[must_use]
+    pub fn has_open_connection(&self, node: NodeId) -> bool {
         self.core.is_linked(node)
+    }
+
+    /// Whether this daemon keeps a connection to the peer while it has nothing to send. In a full mesh, that is every peer.
+    #[must_use]
+    pub fn is_neighbor(&self, node: NodeId) -> bool {
+        self.core.is_neighbor(node)
+    }
+
+    /// Whether a channel to or from the peer is open.
+    #[must_use]
+    pub fn has_open_channel(&self, node: NodeId) -> bool {
+        lock(&self.core.links).has_channels(node)
+    }
+
+    /// The number of open connections.
+    #[must_use]
+    pub fn connection_count(&self) -> usize {
+        lock(&self.core.links).all().count()
+    }
+
+    /// Chooses between a full mesh and a sparse one (M16). All daemons of a cluster must make the same choice. Until the first call, the
+    /// mesh is full, unless a peer says that it is sparse.
+    pub fn set_sparse(&self, is_sparse: bool) {
+        self.core.with_peers(|peers, now| peers.set_sparse(now, is_sparse));
+    }
+
+    /// Whether the mesh is sparse (M16).
+    #[must_use]
+    pub fn is_sparse(&self) -> bool {
+        self.core.is_sparse()
+    }
+
+    /// How many daemons of each region gossip with other regions.
+    #[must_use]
+    pub fn gateways_per_region(&self) -> usize {
+        self.core.options.bounds.gateways.max(1)
+    }
+
+    /// How far the clock of each connected gateway is ahead of this daemon's, in milliseconds.
+    #[must_use]
+    pub fn gateway_clock_offsets_ms(&self) -> Vec<(NodeId, i64)> {
+        lock(&self.core.peers).gateway_clock_offsets_ms(self.core.now())
+    }
+
+    /// Dials the peer if there is no connection to it, and counts that connection as in use for now.
+    pub fn connect(&self, node: NodeId) {
+        match self.core.best(node, Traffic::Foreground) {
+            Some(link) => drop(link.activity.begin_call(self.core.now())),
+            None => dial::dial_once(&self.core, node, Traffic::Foreground),
+        }
     }
 
     /// The bytes that were sent to the peer over the connections that are in use.
@@ -174,7 +240,12 @@ impl Mesh {
 
     /// Records a member's address as given by the council, and starts connecting to it.
     pub fn learn(&self, node: NodeId, region: Region, address: &str) {
-        self.core.learn(node, region, address);
+        self.learn_all([(node, region, address)]);
+    }
+
+    /// Like [`Mesh::learn`] for each member, but updates the peer table only once.
+    pub fn learn_all<'a>(&self, members: impl IntoIterator<Item = (NodeId, Region, &'a str)>) {
+        self.core.learn(members);
     }
 
     /// Closes the connections to a member that the council has removed, and drops its state. [`Admission`] must refuse its reconnection.
@@ -234,7 +305,7 @@ fn build(
     let material = options.load_material()?;
     metrics::certificate(material.expires_at);
     let mut rng = StdRng::seed_from_u64(start_seed(&options));
-    let transport = endpoint::transport_of(&options.bounds);
+    let transport = endpoint::transport_of(&options.bounds, false);
     let connection_ids = ConnectionIds::new(rng.random());
     let server = endpoint::server_config_of(&material, &transport, options.bounds.handshakes_max);
     let listen_error = |error| StartError::Listen { listen: options.listen, error };

@@ -10,34 +10,49 @@
 //! This module is pure. `now` is the monotonic time since the mesh started, and `wall` is the wall clock at that moment.
 
 pub(crate) mod notice;
+mod sparse;
 mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_ident::{NodeId, Region, WallMicros};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 
 use self::notice::PeerNotice;
+use self::sparse::UnreachableMembers;
 pub use self::table::{Liveness, Peer, PeerTable};
 use crate::PeerIdentity;
 use crate::health::{CallOutcome, LinkMonitors, PathSample};
-use crate::membership::directory::MemberRecord;
 use crate::membership::identity::{Address, InvalidAddress, PoolIdentity};
+use crate::membership::view::MemberView;
 use crate::membership::wire::{GossipMessage, MalformedDatagram, ParsedDatagram, RoundTripRow, message_datagram, pages};
 use crate::membership::{MembershipOptions, SwimMembership};
-use crate::round_trips::{MeasuredRoundTrips, RegionMatrix, differs};
+use crate::round_trips::{MeasuredRoundTrips, RegionMatrix, differs_by};
 use crate::wire::Profile;
 
 /// How often a row of the RTT matrix is published if it is unchanged, and the minimum interval if it has changed.
 const ROW_EVERY: Duration = Duration::from_secs(5);
 const ROW_EVERY_MIN: Duration = Duration::from_secs(1);
 
+/// The same in a sparse mesh. A row with a new region is published at once.
+const SPARSE_ROW_EVERY: Duration = Duration::from_secs(300);
+const SPARSE_ROW_EVERY_MIN: Duration = Duration::from_secs(60);
+/// In a sparse mesh, a row is not published early for a change as small as this.
+const SPARSE_ROW_NOISE_MICROS: u32 = 10_000;
+
 /// How often the measurements in the table are refreshed if nothing else changes.
 const MEASUREMENTS_EVERY: Duration = Duration::from_millis(250);
+
+/// Building the table takes time for each member, so a table with more than this many is built less often.
+const SMALL_TABLE_MAX: u32 = 32;
+/// For each multiple of that size, a change may wait this long for others.
+const REBUILD_PAUSE: Duration = Duration::from_millis(8);
 
 /// The most notices that are queued. Further ones are dropped until the caller polls.
 const NOTICES_MAX: usize = 4096;
@@ -72,12 +87,21 @@ pub(crate) struct PeerTracker {
     row_at: Duration,
     row_due: Duration,
     last_row: Vec<(Region, u32)>,
-    measurements_due: Duration,
+    built_at: Option<Duration>,
+    tick_due: Duration,
+    /// Whether the cluster file has said if the mesh is sparse.
+    is_mesh_configured: bool,
+    /// Whether that has changed since the last table.
+    has_switched: bool,
+    unreachable: UnreachableMembers,
+    dials: Vec<NodeId>,
+    rng: StdRng,
     dirty: bool,
     rejoined: u64,
     notices: VecDeque<PeerNotice>,
     sends: VecDeque<(NodeId, Bytes)>,
     table: Arc<PeerTable>,
+    previous_table: Option<Arc<PeerTable>>,
     matrix: Arc<RegionMatrix>,
 }
 
@@ -97,12 +121,19 @@ impl PeerTracker {
             row_at: now,
             row_due: now,
             last_row: Vec::new(),
-            measurements_due: now,
+            built_at: None,
+            tick_due: now,
+            is_mesh_configured: false,
+            has_switched: false,
+            unreachable: UnreachableMembers::new(),
+            dials: Vec::new(),
+            rng: StdRng::seed_from_u64(!seed),
             dirty: true,
             rejoined: 0,
             notices: VecDeque::new(),
             sends: VecDeque::new(),
             table: Arc::new(PeerTable::empty(node)),
+            previous_table: None,
             matrix: Arc::default(),
             options,
         })
@@ -130,7 +161,11 @@ impl PeerTracker {
 
     /// When to call [`PeerTracker::timeout`] next.
     pub(crate) fn next_timeout(&self) -> Duration {
-        self.links.next_timeout().into_iter().fold(self.membership.next_timeout(), Duration::min)
+        self.links
+            .next_timeout()
+            .into_iter()
+            .chain(self.is_sparse().then_some(self.tick_due))
+            .fold(self.membership.next_timeout(), Duration::min)
     }
 
     // ---- Events from the connections and the council.
@@ -150,8 +185,14 @@ impl PeerTracker {
     /// If the peer's advertised address is invalid. Nothing is changed.
     pub(crate) fn connected(&mut self, now: Duration, peer: &Profile) -> Result<(), InvalidAddress> {
         let identity = PoolIdentity::of(peer)?;
-        self.links.connected(now, identity.node);
+        let node = identity.node;
+        self.links.connected(now, node);
+        self.unreachable.remove(&node);
         self.membership.connected(now, identity);
+        if self.is_sparse() {
+            self.greet_sparse(node);
+            self.tick_due = self.tick_due.min(now + sparse::TICK / 4);
+        }
         Ok(())
     }
 
@@ -217,6 +258,9 @@ impl PeerTracker {
             GossipMessage::Beat(beat) => self.links.on_heartbeat(now, wall, from, &beat, self.round_trips.min(from)),
             GossipMessage::Ask => self.membership.send_member_list(now, from),
             GossipMessage::Suspected { scope, identity, swim } => self.membership.suspected(now, scope, &identity, swim),
+            GossipMessage::Sparse => self.peer_is_sparse(now),
+            GossipMessage::Digest(digest) => self.membership.digest(now, from, digest),
+            GossipMessage::Repair(known) => self.membership.repair(from, known),
             GossipMessage::Leave(record) => self.membership.leave_message(now, from, record)?,
         }
         Ok(())
@@ -238,6 +282,10 @@ impl PeerTracker {
         for (node, beat) in self.links.due_heartbeats(now, wall, |node| round_trips.min(node)) {
             self.sends.push_back((node, message_datagram(&GossipMessage::Beat(beat))));
         }
+        if self.is_sparse() && self.tick_due <= now {
+            self.tick_due = now + sparse::TICK;
+            self.tick_sparse(now, wall);
+        }
         if self.row_at <= now {
             self.row_at = now + ROW_EVERY_MIN;
             self.round_trips.expire(now);
@@ -258,10 +306,13 @@ impl PeerTracker {
         }
         let table = &self.table;
         let cells = self.round_trips.own_cells(|node| table.get(node).map(|peer| peer.identity.region.clone()));
-        if cells.is_empty() || (now < self.row_due && !differs(&self.last_row, &cells)) {
+        let is_too_soon =
+            self.is_sparse() && now + SPARSE_ROW_EVERY < self.row_due + SPARSE_ROW_EVERY_MIN && cells.len() == self.last_row.len();
+        let noise_micros = if self.is_sparse() { SPARSE_ROW_NOISE_MICROS } else { 0 };
+        if cells.is_empty() || is_too_soon || (now < self.row_due && !differs_by(&self.last_row, &cells, noise_micros)) {
             return;
         }
-        self.row_due = now + ROW_EVERY;
+        self.row_due = now + if self.is_sparse() { SPARSE_ROW_EVERY } else { ROW_EVERY };
         self.last_row.clone_from(&cells);
         let by = self.membership.next_stamp();
         let recipients = self.membership.recipients();
@@ -271,6 +322,12 @@ impl PeerTracker {
             self.sends.extend(recipients.iter().map(|node| (*node, datagram.clone())));
             self.round_trips.take(now, row);
         }
+    }
+
+    /// How far the clock of each connected gateway is ahead of ours, in milliseconds. A large table's offsets are too old to confirm a jump.
+    pub(crate) fn gateway_clock_offsets_ms(&self, now: Duration) -> Vec<(NodeId, i64)> {
+        let gateways = self.membership.links().iter().filter(|node| self.table.get(**node).is_some_and(|peer| peer.gateway));
+        gateways.filter_map(|node| Some((*node, self.links.clock_offset_ms(now, *node)?))).collect()
     }
 
     // ---- The table.
@@ -283,58 +340,80 @@ impl PeerTracker {
         if let Some(matrix) = matrix {
             self.matrix = matrix;
         }
-        if !self.dirty && now < self.measurements_due {
+        let scale = u32::try_from(self.table.peers.len()).unwrap_or(u32::MAX) / SMALL_TABLE_MAX;
+        let pause = if self.dirty { REBUILD_PAUSE * scale } else { MEASUREMENTS_EVERY * scale.max(1) };
+        if !self.has_switched && self.built_at.is_some_and(|at| now < at + pause) {
             return matrix_changed;
         }
-        self.dirty = false;
-        self.measurements_due = now + MEASUREMENTS_EVERY;
-        let table = self.build();
-        let changed = table.differs(&self.table);
+        (self.dirty, self.built_at) = (false, Some(now));
+        let previous = self.previous_table.take().and_then(Arc::into_inner);
+        let table = self.build(now, previous);
+        let changed = table.differs(&self.table) | std::mem::take(&mut self.has_switched);
         if changed {
             self.queue_notices(&table);
         }
-        self.table = Arc::new(table);
+        self.previous_table = Some(std::mem::replace(&mut self.table, Arc::new(table)));
         changed || matrix_changed
     }
 
-    fn build(&self) -> PeerTable {
-        let view = self.membership.view();
-        let gateways = self.membership.all_gateways(&view);
-        let peer = |(node, record): (NodeId, MemberRecord)| (node, self.peer(record, gateways.contains(&node)));
+    /// Builds the table. If the one before the current table has the same members and no readers, it is overwritten in place.
+    fn build(&self, now: Duration, previous: Option<PeerTable>) -> PeerTable {
+        let (view, mut peers) = (self.membership.view(), previous.map(|table| table.peers).unwrap_or_default());
+        let mut estimates = BTreeMap::new();
+        let mut peer = |member: &MemberView<'_>, address| {
+            let estimate = |region: &Region| *estimates.entry(region.clone()).or_insert_with(|| self.estimated_round_trip(region));
+            self.peer(now, member, address, estimate)
+        };
+        if peers.keys().eq(view.iter().map(|member| &member.identity.node)) {
+            peers.values_mut().zip(&view).for_each(|(old, member)| *old = peer(member, std::mem::take(&mut old.address)));
+        } else {
+            peers = view.iter().map(|member| (member.identity.node, peer(member, String::new()))).collect();
+        }
         PeerTable {
             me: self.options.me.identity.node,
-            peers: view.into_iter().map(peer).collect(),
-            clock: self.links.clock(),
+            peers,
+            clock: self.links.clock(now),
             doubt: self.membership.local_health_score(),
             gateway: self.membership.is_gateway(),
         }
     }
 
-    fn peer(&self, record: MemberRecord, gateway: bool) -> Peer {
-        let PoolIdentity { node, region, zone, store, incarnation, address, .. } = record.identity;
-        let round_trip = self.round_trips.min(node);
+    /// A member's entry. `address` is a buffer to reuse.
+    fn peer(
+        &self,
+        now: Duration,
+        member: &MemberView<'_>,
+        mut address: String,
+        estimate: impl FnOnce(&Region) -> Option<Duration>,
+    ) -> Peer {
+        let PoolIdentity { node, region, zone, store, incarnation, .. } = member.identity;
+        let round_trip = self.round_trips.min(*node).or_else(|| estimate(region));
+        address.clear();
+        address.push_str(member.identity.address.as_str());
         Peer {
-            identity: PeerIdentity { cluster: self.options.me.identity.cluster.clone(), region, node },
-            address: address.into(),
-            zone,
-            store,
-            incarnation,
-            liveness: record.liveness,
-            gateway,
+            identity: PeerIdentity { cluster: self.options.me.identity.cluster.clone(), region: region.clone(), node: *node },
+            address,
+            zone: zone.clone(),
+            store: *store,
+            incarnation: *incarnation,
+            liveness: member.liveness,
+            gateway: member.is_gateway,
             round_trip,
-            round_trip_now: self.round_trips.latest(node),
-            link: self.links.health(node),
-            clock_offset_ms: self.links.clock_offset_ms(node),
-            hedge_after: self.links.hedge_after(node, round_trip),
+            round_trip_now: self.round_trips.latest(*node),
+            link: self.link_health(member),
+            clock_offset_ms: self.links.clock_offset_ms(now, *node),
+            hedge_after: self.links.hedge_after(*node, round_trip),
         }
     }
 
     fn queue_notices(&mut self, after: &PeerTable) {
         let before = Arc::clone(&self.table);
+        let mut known = before.peers.iter().peekable();
         for (node, peer) in &after.peers {
-            match before.peers.get(node) {
+            while known.next_if(|(other, _)| *other < node).is_some() {}
+            match known.next_if(|(other, _)| *other == node) {
                 None => self.notice(PeerNotice::Joined(*node, peer.liveness)),
-                Some(known) => self.queue_peer_notices(*node, known, peer),
+                Some((_, known)) => self.queue_peer_notices(*node, known, peer),
             }
         }
         if before.gateway != after.gateway {

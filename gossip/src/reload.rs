@@ -32,7 +32,7 @@ pub(crate) fn reload(core: &MeshCore) -> Result<bool, ReloadError> {
     if material.fingerprint == core.material.load().fingerprint {
         return Ok(false);
     }
-    let server = endpoint::server_config_of(&material, &core.transport, core.options.bounds.handshakes_max);
+    let server = endpoint::server_config_of(&material, core.transport(false), core.options.bounds.handshakes_max);
     core.endpoint.set_server_config(Some(server));
     metrics::certificate(material.expires_at);
     core.material.store(Arc::new(material));

@@ -12,7 +12,7 @@ use serde::ser::SerializeSeq;
 use serde::{Serialize, Serializer};
 
 use crate::health::clock::median;
-use crate::membership::wire::{MessageVersion, RoundTripRow};
+use crate::membership::wire::{MessageStamp, MessageVersion, RoundTripRow};
 
 /// A peer's minimum RTT is taken over [`BUCKETS`] buckets of this length, one minute in total.
 const BUCKET: Duration = Duration::from_secs(5);
@@ -20,6 +20,9 @@ const BUCKETS: usize = 12;
 
 /// A row expires if it is not refreshed for this long, which is six times the publishing interval.
 const ROW_EXPIRES: Duration = Duration::from_secs(30);
+
+/// The same in a sparse mesh, where it is three times the publishing interval.
+const SPARSE_ROW_EXPIRES: Duration = Duration::from_secs(900);
 
 /// Longer RTT samples are clamped to this.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(60);
@@ -70,12 +73,30 @@ pub(crate) struct MeasuredRoundTrips {
     windows: BTreeMap<NodeId, RoundTripWindow>,
     rows: BTreeMap<(NodeId, u8), ReceivedRow>,
     rows_max: usize,
+    row_expires: Duration,
     changed: bool,
 }
 
 impl MeasuredRoundTrips {
     pub(crate) fn new(rows_max: usize) -> Self {
-        Self { windows: BTreeMap::new(), rows: BTreeMap::new(), rows_max, changed: true }
+        Self { windows: BTreeMap::new(), rows: BTreeMap::new(), rows_max, row_expires: ROW_EXPIRES, changed: true }
+    }
+
+    pub(crate) fn set_sparse(&mut self, is_sparse: bool) {
+        self.row_expires = if is_sparse { SPARSE_ROW_EXPIRES } else { ROW_EXPIRES };
+    }
+
+    /// The newest row of each region, as it was received.
+    pub(crate) fn rows(&self) -> impl Iterator<Item = RoundTripRow> {
+        let mut rows: Vec<_> = self.rows.iter().collect();
+        rows.sort_by_key(|((_, part), row)| (&row.region, *part, std::cmp::Reverse(row.at)));
+        rows.dedup_by_key(|((_, part), row)| (row.region.clone(), *part));
+        rows.into_iter().map(|(&(author, part), row)| RoundTripRow {
+            by: MessageStamp { author, edition: row.edition },
+            region: row.region.clone(),
+            part,
+            cells: row.cells.clone(),
+        })
     }
 
     /// Records an RTT sample. Zero means that nothing was measured, and is ignored.
@@ -133,7 +154,7 @@ impl MeasuredRoundTrips {
 
     pub(crate) fn expire(&mut self, now: Duration) {
         let before = self.rows.len();
-        self.rows.retain(|_, row| now.saturating_sub(row.at) < ROW_EXPIRES);
+        self.rows.retain(|_, row| now.saturating_sub(row.at) < self.row_expires);
         self.changed |= self.rows.len() != before;
     }
 
@@ -155,7 +176,12 @@ impl MeasuredRoundTrips {
 
 /// Whether two rows differ by more than 5 % in some cell, or in what cells they have.
 pub(crate) fn differs(before: &[(Region, u32)], after: &[(Region, u32)]) -> bool {
-    let close = |a: u32, b: u32| u64::from(a.abs_diff(b)) * 20 <= u64::from(a.max(b));
+    differs_by(before, after, 0)
+}
+
+/// Like [`differs`], but a difference of up to `noise_micros` does not count either.
+pub(crate) fn differs_by(before: &[(Region, u32)], after: &[(Region, u32)], noise_micros: u32) -> bool {
+    let close = |a: u32, b: u32| a.abs_diff(b) <= noise_micros || u64::from(a.abs_diff(b)) * 20 <= u64::from(a.max(b));
     before.len() != after.len() || before.iter().zip(after).any(|((to, a), (other, b))| to != other || !close(*a, *b))
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use isochrone_ident::{NodeId, lock};
 use tokio::time::{Instant, timeout_at};
 
-use crate::channel::Channel;
+use crate::channel::{Channel, ChannelHold};
 use crate::health::CallOutcome;
 use crate::links::PeerLink;
 use crate::peers::Liveness;
@@ -96,12 +96,13 @@ pub(crate) async fn call_addr(core: &Arc<MeshCore>, addr: &str, call: &Call) -> 
 /// Opens a channel. If the peer rejects it, the first receive fails.
 pub(crate) async fn open(core: &Arc<MeshCore>, to: NodeId, service: ServiceId, class: Traffic) -> Result<Channel, CallError> {
     check_body(core, &Bytes::new())?;
-    let deadline = Instant::now() + core.options.bounds.connect_wait;
+    let deadline = Instant::now() + core.connect_wait();
     let link = link_to(core, to, class, deadline).await?;
+    let hold = ChannelHold { _link: link.activity.begin_channel(core.now()), _permit: None };
     let (mut send, receive) = open_stream(&link, deadline).await?;
     let opening = frame_of(&OpeningFrame::Channel { service });
     send.write_all(&opening).await.map_err(|e| CallError::Broken { to, reason: e.to_string() })?;
-    Ok(Channel::opened(send, receive, link.version, core.options.bounds.frame_bytes_max))
+    Ok(Channel::opened(send, receive, link.version, core.options.bounds.frame_bytes_max, hold))
 }
 
 /// Returns the connection to use, waiting up to `connect_wait` for one to be established.
@@ -112,7 +113,7 @@ async fn link_to(core: &Arc<MeshCore>, to: NodeId, class: Traffic, deadline: Ins
     if core.table.load().get(to).is_none_or(|peer| peer.liveness == Liveness::Left) {
         return Err(CallError::NoSuchPeer(to));
     }
-    let until = deadline.min(Instant::now() + core.options.bounds.connect_wait);
+    let until = deadline.min(Instant::now() + core.connect_wait());
     // Subscribe before checking the links again, so that no change is missed.
     let mut changes = core.link_changes.subscribe();
     loop {
@@ -123,9 +124,7 @@ async fn link_to(core: &Arc<MeshCore>, to: NodeId, class: Traffic, deadline: Ins
         if let Some(reason) = lock(&core.dialing).failures.get(&to).cloned() {
             return Err(CallError::Unreachable { to: to.to_string(), reason });
         }
-        if class == Traffic::Bulk {
-            dial::dial_bulk(core, to);
-        }
+        dial::dial_once(core, to, class);
         if timeout_at(until, changes.changed()).await.is_err() {
             return Err(CallError::Unreachable { to: to.to_string(), reason: "still connecting".to_owned() });
         }
@@ -142,7 +141,7 @@ async fn open_stream(link: &PeerLink, deadline: Instant) -> Result<(quinn::SendS
 
 /// Sends one request and reads its response, on a new stream of `link`.
 async fn call_over(core: &MeshCore, link: &PeerLink, call: &Call, deadline: Instant) -> Result<PeerBytes, CallError> {
-    let started = Instant::now();
+    let (started, _in_use) = (Instant::now(), link.activity.begin_call(core.now()));
     let (send, receive) = open_stream(link, deadline).await?;
     let outcome = match timeout_at(deadline, exchange(core, link, call, deadline, send, receive)).await {
         Ok(outcome) => outcome,

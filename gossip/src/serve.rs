@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, info};
 
-use crate::channel::Channel;
+use crate::channel::{Channel, ChannelHold};
 use crate::links::PeerLink;
 use crate::metrics::served;
 use crate::shared::{InboundLimits, MeshCore};
@@ -52,10 +52,16 @@ fn ended(core: &MeshCore, link: &PeerLink, end: &ConnectionError) {
             core.with_peers(|peers, now| peers.left(now, node));
         }
         // Until the peer reconnects, calls to it fail immediately instead of waiting.
-        if core.table.load().get(node).is_some() {
+        let was_idle = core.is_sparse() && (code == Some(CloseCode::Superseded) || link.activity.was_closed_as_idle());
+        if !was_idle && core.is_neighbor(node) && (!core.is_sparse() || lock(&core.dialing).maintained.contains(&node)) {
             lock(&core.dialing).failures.insert(node, format!("the connection ended: {end}"));
         }
-        core.with_peers(|peers, now| peers.disconnected(now, node));
+        core.with_peers(|peers, now| {
+            peers.disconnected(now, node);
+            if !was_idle {
+                peers.unreachable(now, node);
+            }
+        });
     }
     core.notify_link_change();
 }
@@ -70,7 +76,7 @@ fn handle_datagram(core: &MeshCore, link: &PeerLink, bytes: &Bytes) {
 
 /// Serves one inbound stream, which is either a call or a channel.
 async fn serve_stream(core: Arc<MeshCore>, link: Arc<PeerLink>, send: SendStream, mut receive: RecvStream) {
-    let arrived = Instant::now();
+    let (arrived, _in_use) = (Instant::now(), link.activity.begin_call(core.now()));
     let opening = timeout(core.options.bounds.handshake_timeout, read_header(&mut receive, "opening")).await;
     let stream = ServedStream { core: &core, link: &link, arrived, send, receive };
     let outcome = match opening {
@@ -159,7 +165,8 @@ impl ServedStream<'_> {
             return self.respond_without_body(&ResponseFrame::Busy, "busy").await;
         };
         let bytes_max = self.core.options.bounds.frame_bytes_max;
-        match Channel::accept(self.send, self.receive, self.link.version, bytes_max, permit).await {
+        let hold = ChannelHold { _link: self.link.activity.begin_channel(self.core.now()), _permit: Some(permit) };
+        match Channel::accept(self.send, self.receive, self.link.version, bytes_max, hold).await {
             Ok(channel) => {
                 self.core.service.stream(self.link.profile.identity.clone(), service, channel);
                 "channel"

@@ -1,7 +1,7 @@
 //! The state that all tasks of a mesh share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,7 +33,10 @@ pub(crate) struct MeshCore {
     /// A random id of this process, generated at each start.
     pub(crate) process: u64,
     pub(crate) endpoint: Endpoint,
-    pub(crate) transport: Arc<quinn::TransportConfig>,
+    /// The transport settings of a full mesh, and of a sparse one.
+    transports: [Arc<quinn::TransportConfig>; 2],
+    /// A copy of [`PeerTracker::is_sparse`].
+    is_sparse: AtomicBool,
     pub(crate) sockets: Arc<dyn Sockets>,
     pub(crate) service: Arc<dyn Service>,
     pub(crate) admission: Arc<dyn Admission>,
@@ -68,8 +71,8 @@ pub(crate) struct MeshCore {
 pub(crate) struct DialingState {
     /// Peers that have a task that keeps them connected.
     pub(crate) maintained: BTreeSet<NodeId>,
-    /// Peers whose bulk connection is being dialed.
-    pub(crate) bulk: BTreeSet<NodeId>,
+    /// The connections that are being dialed on demand.
+    pub(crate) on_demand: BTreeSet<(NodeId, Traffic)>,
     /// Why the latest attempt failed, until one succeeds.
     pub(crate) failures: BTreeMap<NodeId, String>,
 }
@@ -149,11 +152,12 @@ impl MeshCore {
             matrix: ArcSwap::new(parts.peers.round_trips().clone()),
             material: ArcSwap::from_pointee(parts.material),
             peers: Mutex::new(parts.peers),
+            transports: [parts.transport, crate::endpoint::transport_of(bounds, true)],
+            is_sparse: AtomicBool::new(false),
             options: parts.options,
             me: parts.me,
             process: parts.process,
             endpoint: parts.endpoint,
-            transport: parts.transport,
             sockets: parts.sockets,
             service: parts.service,
             admission: parts.admission,
@@ -182,6 +186,27 @@ impl MeshCore {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Whether the mesh is sparse (M16).
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.is_sparse.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn transport(&self, is_sparse: bool) -> &Arc<quinn::TransportConfig> {
+        &self.transports[usize::from(is_sparse)]
+    }
+
+    /// Whether this daemon keeps a connection to `node` while it has nothing to send.
+    pub(crate) fn is_neighbor(&self, node: NodeId) -> bool {
+        let table = self.table.load();
+        table.get(node).is_some_and(|peer| table.is_neighbor(peer, &self.me.identity.region, self.is_sparse()))
+    }
+
+    /// How long a call waits for a connection. In a sparse mesh, that may be a whole handshake.
+    pub(crate) fn connect_wait(&self) -> Duration {
+        let bounds = &self.options.bounds;
+        if self.is_sparse() { bounds.connect_wait.max(bounds.handshake_timeout) } else { bounds.connect_wait }
+    }
+
     pub(crate) fn has_left(&self) -> bool {
         *self.left.borrow()
     }
@@ -195,10 +220,11 @@ impl MeshCore {
         let sends: Vec<_> = std::iter::from_fn(|| peers.poll_send()).collect();
         let changed = peers.refresh(now);
         let notices: Vec<_> = std::iter::from_fn(|| peers.poll_notice()).collect();
+        self.is_sparse.store(peers.is_sparse(), Ordering::Relaxed);
         self.publish_snapshots(&peers);
         let moved = peers.next_timeout() != timer;
         drop(peers);
-        sends.into_iter().for_each(|(to, bytes)| self.send_datagram(to, bytes));
+        sends.into_iter().for_each(|(to, bytes)| self.send_datagram(now, to, bytes));
         notices.iter().for_each(PeerNotice::log);
         if changed {
             self.changed.send_modify(|version| *version += 1);
@@ -220,13 +246,14 @@ impl MeshCore {
     }
 
     /// Sends a datagram, or drops it if the send buffer is full. Datagrams have priority over streams, so they must not pile up (M7).
-    fn send_datagram(&self, to: NodeId, bytes: bytes::Bytes) {
+    fn send_datagram(&self, now: Duration, to: NodeId, bytes: bytes::Bytes) {
         let Some(link) = self.best(to, Traffic::Foreground) else {
             return metrics::datagram("unconnected");
         };
         if link.connection.datagram_send_buffer_space() < bytes.len() {
             return metrics::datagram("no-room");
         }
+        link.activity.sent_datagram(now);
         match link.connection.send_datagram(bytes) {
             Ok(()) => metrics::datagram("sent"),
             Err(error) => {
@@ -293,12 +320,15 @@ impl MeshCore {
         self.with_peers(|peers, now| peers.forget(now, node));
     }
 
-    /// Records a member's address as given by the council.
-    pub(crate) fn learn(&self, node: NodeId, region: Region, address: &str) {
-        if node == self.me.identity.node {
-            return;
-        }
-        if let Err(error) = self.with_peers(|peers, _| peers.learn(node, region, address)) {
+    /// Records the members' addresses as given by the council.
+    pub(crate) fn learn<'a>(&self, members: impl IntoIterator<Item = (NodeId, Region, &'a str)>) {
+        let invalid: Vec<_> = self.with_peers(|peers, now| {
+            let others = members.into_iter().filter(|(node, ..)| *node != self.me.identity.node);
+            let invalid = others.filter_map(|(node, region, address)| Some((node, peers.learn(node, region, address).err()?))).collect();
+            peers.reconsider_role(now);
+            invalid
+        });
+        for (node, error) in invalid {
             self.record_refusal("bad-address", &node.to_string(), &error.to_string());
         }
     }

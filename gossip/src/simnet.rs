@@ -29,7 +29,11 @@ const INBOX_MAX: usize = 65_536;
 #[derive(Clone)]
 pub struct SimNet(Arc<Mutex<NetState>>);
 
+/// Returns the shape for one packet, from its source, destination and length.
+type PacketShaper = Box<dyn FnMut(IpAddr, IpAddr, usize) -> LinkShape + Send>;
+
 struct NetState {
+    shaper: Option<PacketShaper>,
     rng: StdRng,
     default_shape: LinkShape,
     shapes: BTreeMap<(IpAddr, IpAddr), LinkShape>,
@@ -58,6 +62,7 @@ impl SimNet {
     pub fn new(seed: u64, default_shape: LinkShape) -> Self {
         Self(Arc::new(Mutex::new(NetState {
             rng: StdRng::seed_from_u64(seed),
+            shaper: None,
             default_shape,
             shapes: BTreeMap::new(),
             partitions: BTreeSet::new(),
@@ -78,6 +83,11 @@ impl SimNet {
     /// Shapes one direction between two hosts.
     pub fn set(&self, from: IpAddr, to: IpAddr, shape: LinkShape) {
         lock(&self.0).shapes.insert((from, to), shape);
+    }
+
+    /// Lets a function shape every packet, from its source, destination and length. It replaces all other shapes.
+    pub fn shape_each_packet(&self, shaper: impl FnMut(IpAddr, IpAddr, usize) -> LinkShape + Send + 'static) {
+        lock(&self.0).shaper = Some(Box::new(shaper));
     }
 
     /// Drops all packets in one direction between two hosts, until [`SimNet::heal`] is called.
@@ -110,7 +120,10 @@ impl NetState {
         self.sent += 1;
         self.record_trace(now, from, to, bytes.len());
         let way = (from.ip(), to.ip());
-        let shape = self.shapes.get(&way).copied().unwrap_or(self.default_shape);
+        let shape = match &mut self.shaper {
+            Some(shaper) => shaper(way.0, way.1, bytes.len()),
+            None => self.shapes.get(&way).copied().unwrap_or(self.default_shape),
+        };
         let Some(delay) = shape.draw(&mut self.rng) else { return };
         let Some(inbox) = self.inboxes.get(&to).filter(|_| !self.partitions.contains(&way)) else { return };
         let mut inbox = lock(inbox);

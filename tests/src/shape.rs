@@ -55,6 +55,14 @@ impl Shape {
         Self::of(regions, each, rng.random_ratio(1, 3) || regions * each == 3, seed)
     }
 
+    /// Like [`Self::generate`], but most shapes have daemons that are no gateways.
+    #[must_use]
+    pub fn generate_large(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed ^ 0x5a_ae);
+        let (regions, each) = [(3, 3), (3, 3), (3, 4), (5, 1)][rng.random_range(0..4)];
+        Self::of(regions, each, rng.random_ratio(1, 3), seed)
+    }
+
     /// Builds `regions` regions of `each` nodes, plus one node in the last region if `joins_late`.
     #[must_use]
     pub fn of(regions: usize, each: usize, joins_late: bool, seed: u64) -> Self {

@@ -223,7 +223,12 @@ impl Shared {
         let authority = create_ca(&shape.cluster, EPOCH, CA_VALIDITY).expect("the system has randomness");
         Self {
             seed,
-            cluster_file: [plan.cluster_file, if plan.has_proxies { ORIGIN_TABLE } else { "" }].concat(),
+            cluster_file: [
+                if plan.has_sparse_mesh { "mesh = \"sparse\"\n" } else { "" },
+                plan.cluster_file,
+                if plan.has_proxies { ORIGIN_TABLE } else { "" },
+            ]
+            .concat(),
             has_proxies: plan.has_proxies,
             site: Mutex::default(),
             delivered_since: Mutex::default(),

@@ -87,6 +87,8 @@ enum Benchmark {
     Mix(mix::MixArgs),
     /// CPU time of the daemon and the CLI for changing one of 10,000 sites.
     Apply(benches::apply::ApplyArgs),
+    /// Background traffic, connections and CPU time of thirty idle daemons.
+    Idle(benches::idle::IdleArgs),
     /// Send a fixed response to every request. This is the baseline server of `servers` and `durable`.
     #[command(hide = true)]
     Bare {
@@ -105,7 +107,7 @@ enum Benchmark {
 }
 
 /// The command lines of `all --short`. A full run uses each benchmark's defaults instead, except for those in [`LONG`].
-const SHORT: [&[&str]; 30] = [
+const SHORT: [&[&str]; 31] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -136,6 +138,7 @@ const SHORT: [&[&str]; 30] = [
     &["mix", "--seconds", "1"],
     &["apply", "--sites", "1100", "--changes", "2"],
     &["million", "--keys", "20000"],
+    &["idle", "--daemons", "6", "--pause", "1", "--seconds", "2"],
 ];
 
 /// Command lines for a full run that need more than the benchmark's name, by index in [`SHORT`].
@@ -180,6 +183,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Watch(args) => watch::run(setup, *args),
         Benchmark::Overload(args) => overload::run(setup, *args),
         Benchmark::Apply(args) => benches::apply::run(setup, *args),
+        Benchmark::Idle(args) => benches::idle::run(setup, *args),
         Benchmark::Mix(args) => mix::run(setup, *args),
         Benchmark::All { short } => {
             all(*short)?.iter().for_each(|benchmark| run_and_report(setup, benchmark));

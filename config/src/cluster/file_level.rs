@@ -8,7 +8,8 @@
 //! | 0 | 0.3.0 and earlier |
 //! | 1 | builds that confirm the activation of a file, but report no level |
 //! | 2 | builds of 0.4.0 without ACME and access control |
-//! | 3 | 0.4.0 |
+//! | 3 | builds of 0.4.0 without `mesh` |
+//! | 4 | 0.4.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
 //! `value_requirement`.
@@ -25,7 +26,7 @@ use crate::strict::join;
 use crate::token::Token;
 use crate::value::Row;
 
-const FILE_LEVEL: u32 = 3;
+const FILE_LEVEL: u32 = 4;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
@@ -53,9 +54,10 @@ const SETTINGS: NamesByLevel = [
      access.forward.ttl access.forward.timeout cors cors.origins cors.methods cors.headers cors.expose cors.credentials cors.max_age \
      security_headers security_headers.on security_headers.hsts security_headers.hsts_subdomains security_headers.frame_options \
      security_headers.referrer_policy security_headers.content_security_policy",
+    "",
 ];
 
-const PRESETS: NamesByLevel = ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", ""];
+const PRESETS: NamesByLevel = ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", ""];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;
@@ -84,7 +86,7 @@ impl ClusterSpec {
             of_sites.and_then(|(name, needed)| needs(needed.level, || format!("{} (origin {name})", needed.feature))),
             needs(if is_packed(stored_text) { 2 } else { 0 }, || "a cluster file above 1 MiB".to_owned()),
             needs((self.sites.len() > LEVEL_0_TABLES_MAX).into(), || format!("more than {LEVEL_0_TABLES_MAX} origins")),
-            self.services.0.fields.keys().next().and_then(|key| needs(3, || format!("the setting `{key}`"))),
+            highest(self.services.0.fields.keys().map(|key| needs(if key == "mesh" { 4 } else { 3 }, || format!("the setting `{key}`")))),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])
         .map(|needed| (needed.level, needed.feature))

@@ -1,4 +1,4 @@
-//! The cluster file's settings for the daemons' own services: `[acme]`, `[audit]` and `[[jwt_token]]`.
+//! The cluster file's settings for the daemons' own services: `[acme]`, `[audit]`, `[mesh]` and `[[jwt_token]]`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::token::{Grant, grants_of};
 use crate::value::{Field, Row};
 
 /// Their keys at the top of the file.
-const SERVICE_KEYS: [&str; 3] = ["acme", "audit", "jwt_token"];
+const SERVICE_KEYS: [&str; 4] = ["acme", "audit", "jwt_token", "mesh"];
 const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
 
 /// `[[jwt_token]]`: JWTs that the API accepts as bearer tokens.
@@ -58,7 +58,7 @@ impl ServiceSettings {
     /// Each setting or token by its name in messages.
     fn named(&self) -> BTreeMap<String, Row> {
         let mut named = BTreeMap::new();
-        for key in ["acme", "audit"] {
+        for key in ["acme", "audit", "mesh"] {
             named.extend(self.0.table(key).map(|row| (key.to_owned(), row.clone())));
         }
         named.extend(self.0.tables("jwt_token").map(|row| (format!("jwt_token {}", row.text("name").unwrap_or_default()), row.clone())));
@@ -79,6 +79,12 @@ impl ClusterSpec {
         self.services.0.table("audit").and_then(|audit| audit.time("retention")).unwrap_or(AUDIT_RETENTION)
     }
 
+    /// Whether connections between regions are opened on demand, instead of all being kept open.
+    #[must_use]
+    pub fn has_sparse_mesh(&self) -> bool {
+        self.services.0.table("mesh").and_then(|mesh| mesh.text("topology")) == Some("sparse")
+    }
+
     /// The JWTs that the API accepts.
     #[must_use]
     pub fn jwt_tokens(&self) -> Vec<JwtToken> {
@@ -90,7 +96,7 @@ impl ClusterSpec {
         self.services.0.tables("jwt_token").map(token).collect()
     }
 
-    /// A line for each change of `[acme]`, `[audit]` and `[[jwt_token]]` from this file to `new`. [`crate::diff`] has all other changes.
+    /// A line for each change of `[acme]`, `[audit]`, `[mesh]` and `[[jwt_token]]` from this file to `new`. [`crate::diff`] has all other changes.
     #[must_use]
     pub fn service_changes(&self, new: &Self) -> Vec<String> {
         let (mut old, mut lines) = (self.services.named(), Vec::new());

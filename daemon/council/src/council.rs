@@ -167,7 +167,8 @@ impl Council {
         let journal = RaftJournal::open(storage, options.on_fatal.clone(), meters.clone())?;
         let first = ClusterState::new(options.cluster.clone());
         let (machine, published) = CouncilMachine::open(&journal, meters.clone(), first)?;
-        let sender = CouncilSender { wire, store: options.me.store, published: published.clone() };
+        let sender =
+            CouncilSender { wire, store: options.me.store, published: published.clone(), observations: Arc::clone(&options.observations) };
         let config = Arc::new(engine_config(&options)?);
         let start = CouncilRaft::new(options.me.node, config, sender.clone(), LogStore::new(journal), machine);
         let raft = Box::pin(start).await.map_err(|e| StartError::Engine(e.to_string()))?;

@@ -8,9 +8,11 @@ use futures_util::future::BoxFuture;
 use isochrone_ident::{NodeId, StoreId};
 use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError};
 use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::{LogId, Vote};
 use tokio::time::Instant;
 
 use crate::message::{CouncilHeader, CouncilRequest, CouncilResponse, decode_response, encode_request};
+use crate::options::Observations;
 use crate::raft::{AppendRequest, AppendResponse, InstallRequest, InstallResponse, RaftNode, RaftTypes, VoteRequest, VoteResponse};
 use crate::storage::PublishedState;
 
@@ -52,6 +54,7 @@ pub(crate) struct CouncilSender {
     /// The store of this node.
     pub(crate) store: StoreId,
     pub(crate) published: PublishedState,
+    pub(crate) observations: Arc<dyn Observations>,
 }
 
 impl CouncilSender {
@@ -83,7 +86,7 @@ impl RaftNetworkFactory<RaftTypes> for CouncilSender {
     type Network = RaftPeer;
 
     async fn new_client(&mut self, target: NodeId, target_node: &RaftNode) -> RaftPeer {
-        RaftPeer { sender: self.clone(), target, target_node: *target_node }
+        RaftPeer { sender: self.clone(), target, target_node: *target_node, acknowledged: None }
     }
 }
 
@@ -92,7 +95,12 @@ pub(crate) struct RaftPeer {
     sender: CouncilSender,
     target: NodeId,
     target_node: RaftNode,
+    /// What the member had after the last append that it accepted.
+    acknowledged: Option<AppendPosition>,
 }
+
+/// The leader's vote, the last entry that was sent, and the last one that was known to be committed.
+type AppendPosition = (Vote<NodeId>, Option<LogId<NodeId>>, Option<LogId<NodeId>>);
 
 type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
 
@@ -122,7 +130,15 @@ impl RaftPeer {
 impl RaftNetwork<RaftTypes> for RaftPeer {
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendResponse, RpcError> {
         let pick = |response| if let CouncilResponse::Append(response) = response { Some(response) } else { None };
-        self.call(CouncilRequest::Append(rpc), &option, pick).await
+        let position = (rpc.vote, rpc.entries.last().map_or(rpc.prev_log_id, |entry| Some(entry.log_id)), rpc.leader_commit);
+        // A learner starts no election, so it needs no heartbeats. In a sparse mesh, each would keep a connection open (M16).
+        let is_idle_learner = || self.sender.observations.has_sparse_mesh() && !self.sender.published.state().voters.contains(&self.target);
+        if self.acknowledged == Some(position) && is_idle_learner() {
+            return Ok(AppendResponse::Success);
+        }
+        let response = self.call(CouncilRequest::Append(rpc), &option, pick).await;
+        self.acknowledged = matches!(response, Ok(AppendResponse::Success)).then_some(position);
+        response
     }
 
     async fn install_snapshot(

@@ -29,6 +29,11 @@ pub trait Observations: Send + Sync {
         let _ = file;
         BTreeSet::from([usize::MAX])
     }
+
+    /// Whether connections are opened on demand (M16). The leader then sends learners no heartbeats, only what is new to them.
+    fn has_sparse_mesh(&self) -> bool {
+        false
+    }
 }
 
 /// A stub that reports no round trips, no traffic, and every node as alive.

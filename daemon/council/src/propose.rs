@@ -184,14 +184,18 @@ impl CommandProposer {
         Applied { index }
     }
 
-    /// Returns the current leader: this node if it still has its quorum, or another node that was heard from recently.
+    /// Returns the current leader: this node if it still has its quorum, or another node that was heard from recently. A
+    /// learner in a sparse mesh relies on gossip instead.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let metrics = self.raft.metrics().borrow().clone();
         let lease = self.options.timers.lease;
         if metrics.state == ServerState::Leader {
             return is_active_leader(&metrics, lease).then_some(self.options.me.node);
         }
-        metrics.current_leader.filter(|&leader| leader != self.options.me.node && self.leader_contact.leader_within(2 * lease))
+        let observations = &self.options.observations;
+        let gets_no_heartbeats = metrics.state == ServerState::Learner && observations.has_sparse_mesh();
+        let is_live = |leader| self.leader_contact.leader_within(2 * lease) || gets_no_heartbeats && observations.alive(leader);
+        metrics.current_leader.filter(|&leader| leader != self.options.me.node && is_live(leader))
     }
 
     /// Waits up to `max_wait` for this node to become the leader, and returns whether it did.

@@ -49,6 +49,18 @@ pub trait CachePeers: Send + Sync + 'static {
     /// All members, including this daemon once it has joined.
     fn members(&self) -> Vec<CacheMember>;
 
+    /// `None` in a full mesh. In a sparse one, where a call may have to open a connection, a number that changes whenever the members or
+    /// [`CachePeers::reachable_incarnation`] do.
+    fn sparse_version(&self) -> Option<u64> {
+        None
+    }
+
+    /// In a sparse mesh, the incarnation of a member that seems reachable.
+    fn reachable_incarnation(&self, member: NodeId) -> Option<Incarnation> {
+        let _ = member;
+        None
+    }
+
     /// Calls [`CacheService::call`] on another daemon. A bulk call may be slow, and does not delay other calls.
     fn call(&self, to: NodeId, body: Bytes, deadline: Duration, is_bulk: bool) -> BoxFuture<'static, Result<Bytes, PeerFault>>;
 

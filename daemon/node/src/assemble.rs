@@ -30,7 +30,9 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::components::NodeComponents;
 use crate::erasure::NamespaceEraser;
 use crate::eventual::actors::OwnActors;
+use crate::eventual::cluster_watermarks::WatermarkExchange;
 use crate::eventual::copies::ReadCopies;
+use crate::eventual::idle_streams::IdleStreams;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
@@ -111,10 +113,12 @@ pub(crate) fn assemble(
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
         stable_through: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
-        heard: watch::Sender::new(()));
+        heard: watch::Sender::new(()), requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
     let operations = part!(OperationLog uses local, watermarks, store; owns delivery: Mutex::new(delivery),
-        head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()));
+        head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()),
+        idle: IdleStreams::default());
+    let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
     let states = part!(StateExchange uses local, watermarks, store);
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
@@ -138,5 +142,6 @@ pub(crate) fn assemble(
     let operator = part!(AdminService uses local, watermarks, operations, strong_path, activation, eraser, store; owns
         survey: SurveyState::default(), validating: Arc::default());
     part!(NodeComponents uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, slot_fetcher, strong_path,
-        saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, store; owns certificate_handler: std::sync::OnceLock::new())
+        saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, watermark_exchange, store; owns
+        certificate_handler: std::sync::OnceLock::new())
 }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::backup::BackupService;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
+use crate::eventual::cluster_watermarks::WatermarkExchange;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
@@ -35,6 +36,7 @@ pub(crate) struct NodeComponents {
     pub(crate) writes: Arc<WritePath>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) receiver: Arc<ReplicationReceiver>,
+    pub(crate) watermark_exchange: Arc<WatermarkExchange>,
     pub(crate) slot_fetcher: Arc<SlotFetcher>,
     pub(crate) strong_path: Arc<StrongPath>,
     pub(crate) saga_driver: Arc<SagaDriver>,

@@ -287,6 +287,8 @@ pub enum Mutation {
     NoResend,
     /// T7: a transaction waits until those before it have finished reading and have resolved their intents.
     NoPipelining,
+    /// E14: in a sparse mesh, reports writes as delivered before the replicas have acknowledged them.
+    ReportUndelivered,
 }
 
 impl NodeOptions {

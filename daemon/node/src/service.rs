@@ -105,6 +105,7 @@ impl Service for PeerRouter {
                 wire::ACTIVATION => components.membership.activation.serve(&body).await,
                 wire::FILE_LEVEL => Ok(crate::operator::file_level::serve()),
                 wire::PROGRESS => components.membership.rollbacks.serve(from, &body),
+                wire::WATERMARKS => components.watermark_exchange.serve(from, &body),
                 wire::ERASURE => components.operator.eraser.serve(&body).await,
                 wire::JOURNAL => components.strong_path.journal.serve(&body),
                 other => Err(ExchangeError::NoService(other)),

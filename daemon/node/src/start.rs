@@ -302,6 +302,8 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(rollback::retire_rolled_back(Arc::clone(&components.membership)));
     components.local.spawn(bootstrap::warn_without_seeds(Arc::clone(&components.local)));
     components.local.spawn(upkeep::watermarks(Arc::clone(&components.upkeep)));
+    components.local.spawn(Arc::clone(&components.watermark_exchange).run());
+    components.local.spawn(crate::eventual::idle_streams::dispatch(Arc::clone(&components.operations)));
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());
     components.local.spawn(copies::follow_all(Arc::clone(&components.reads)));

@@ -45,6 +45,12 @@ pub enum PlantedBug {
     IdentityNotInKey,
     /// I8: a credential that one rule has accepted counts for all rules.
     VerdictSharedByRules,
+    /// U9: a relay grants leases that outlast its own.
+    RelayExtendsLease,
+    /// U10: a purge settles without a majority of the voters.
+    VotersNotAwaited,
+    /// U9: a cache does not fetch the purges of those that get their lease from it.
+    NoReverseSync,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

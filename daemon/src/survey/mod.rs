@@ -22,7 +22,7 @@ mod regions;
 pub(crate) mod renewal;
 mod report;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -48,6 +48,8 @@ use messages::{DaemonReport, DaemonSummary, SurveyRequest};
 const STATE_AGE_MAX: Duration = Duration::from_millis(250);
 /// A member that has not reported ready yet is polled this many times more often.
 const STARTUP_POLL_FACTOR: u32 = 8;
+/// In a sparse mesh, members that are serving are polled only for this long after a request for the list of regions.
+const SPARSE_POLL_FOR: Duration = Duration::from_secs(60);
 
 /// What the survey reads.
 pub(crate) struct SurveySources {
@@ -78,6 +80,8 @@ pub(crate) struct DaemonSurvey {
     background: Handle,
     state: Mutex<Option<(Instant, ServingState)>>,
     summaries: Mutex<BTreeMap<NodeId, DaemonSummary>>,
+    /// When the list of regions was last requested.
+    regions_requested: Mutex<Option<Instant>>,
     hour: Mutex<hour::LastHour>,
     hot_keys: Mutex<hot_keys::RecentSamples>,
     certificates: Mutex<Vec<messages::CertificateDates>>,
@@ -94,6 +98,7 @@ impl DaemonSurvey {
             background: Handle::current(),
             state: Mutex::default(),
             summaries: Mutex::default(),
+            regions_requested: Mutex::default(),
             hour: Mutex::default(),
             hot_keys: Mutex::default(),
             certificates: Mutex::default(),
@@ -181,10 +186,15 @@ impl DaemonSurvey {
         let node = &self.sources.node;
         for round in (0..STARTUP_POLL_FACTOR).cycle() {
             let members = node.surveyed_members();
-            lock(&self.summaries).retain(|known, _| members.iter().any(|member| member.node == *known));
+            let ids: BTreeSet<NodeId> = members.iter().map(|member| member.node).collect();
+            lock(&self.summaries).retain(|known, _| ids.contains(known));
             let is_new =
                 |member| lock(&self.summaries).get(&member).is_none_or(|summary| summary.serving_state() == ServingState::NotReady);
-            let due = members.iter().map(|member| member.node).filter(|&member| round == 0 || is_new(member));
+            let is_wanted = !node.mesh().is_sparse() || lock(&self.regions_requested).is_some_and(|at| at.elapsed() < SPARSE_POLL_FOR);
+            let is_serving =
+                |member| lock(&self.summaries).get(&member).is_some_and(|summary| summary.serving_state() == ServingState::Serving);
+            let is_due = |member| is_wanted || !is_serving(member);
+            let due = members.iter().map(|member| member.node).filter(|&member| round == 0 && is_due(member) || is_new(member));
             join_all(due.map(|member| self.fetch_summary(member))).await;
             sleep(self.sources.settings.survey.interval.duration() / STARTUP_POLL_FACTOR).await;
         }
@@ -231,6 +241,7 @@ impl ClusterSurvey for DaemonSurvey {
 
     fn regions(&self) -> RegionList {
         let own = self.summary();
+        *lock(&self.regions_requested) = Some(Instant::now());
         regions::list(&self.sources.node, &own, &lock(&self.summaries))
     }
 

@@ -8,6 +8,9 @@ use serde::Serialize;
 /// The number of samples kept per peer.
 const SAMPLES: usize = 6;
 
+/// In a sparse mesh heartbeats are rare, so older samples are ignored. They could be from before a jump, and seem to confirm it.
+const SPARSE_SAMPLE_AGE_MAX: Duration = Duration::from_millis(2500);
+
 /// The offset, in milliseconds, at which a clock is reported as wrong: the alarm threshold of rule E4.
 pub const CLOCK_ALARM_MS: i64 = 100;
 
@@ -16,13 +19,15 @@ pub const CLOCK_ALARM_MS: i64 = 100;
 pub(crate) struct ClockOffsets {
     micros: Vec<i64>,
     next: usize,
+    /// When each sample arrived.
+    arrivals: [Duration; SAMPLES],
     /// The current queueing delay: how far the RTT exceeds its minimum, in microseconds.
     queued_micros: i64,
 }
 
 impl ClockOffsets {
     /// Records a heartbeat that was sent at `theirs` by the peer's clock and received at `ours` by this node's.
-    pub(crate) fn push(&mut self, theirs: WallMicros, ours: WallMicros, round_trip: Duration) {
+    pub(crate) fn push(&mut self, now: Duration, theirs: WallMicros, ours: WallMicros, round_trip: Duration) {
         let travelled = i128::try_from(round_trip.as_micros() / 2).unwrap_or(0);
         let offset = i128::from(theirs.0) + travelled - i128::from(ours.0);
         let offset = offset.clamp(i128::from(i64::MIN), i128::from(i64::MAX));
@@ -31,6 +36,7 @@ impl ClockOffsets {
             Some(slot) => *slot = offset,
             None => self.micros.push(offset),
         }
+        self.arrivals[self.next] = now;
         self.next = (self.next + 1) % SAMPLES;
     }
 
@@ -46,8 +52,17 @@ impl ClockOffsets {
     pub(crate) fn offset_ms(&self) -> Option<i64> {
         let mut micros = self.micros.clone();
         micros.sort_unstable_by(|one, other| other.cmp(one));
-        let seen = *micros.get(1).or(micros.first())?;
-        Some(if seen < 0 { (seen + self.queued_micros).min(0) } else { seen } / 1000)
+        micros.get(1).or(micros.first()).map(|seen| self.without_queueing_ms(*seen))
+    }
+
+    /// Like [`Self::offset_ms`], from the largest of the recent samples.
+    pub(crate) fn recent_offset_ms(&self, now: Duration) -> Option<i64> {
+        let recent = self.micros.iter().zip(self.arrivals).filter(|(_, at)| now.saturating_sub(*at) < SPARSE_SAMPLE_AGE_MAX);
+        recent.map(|(micros, _)| *micros).max().map(|seen| self.without_queueing_ms(seen))
+    }
+
+    fn without_queueing_ms(&self, micros: i64) -> i64 {
+        (if micros < 0 { (micros + self.queued_micros).min(0) } else { micros }) / 1000
     }
 }
 
@@ -105,7 +120,7 @@ mod tests {
     #[test]
     fn the_offset_is_corrected_by_half_the_round_trip() {
         let mut offsets = ClockOffsets::default();
-        offsets.push(WallMicros(1_000_000), WallMicros(1_050_000), Duration::from_millis(100));
+        offsets.push(Duration::ZERO, WallMicros(1_000_000), WallMicros(1_050_000), Duration::from_millis(100));
         assert_eq!(offsets.offset_ms(), Some(0));
     }
 
@@ -113,7 +128,7 @@ mod tests {
     fn queueing_delay_neither_causes_nor_hides_a_clock_offset() {
         let offset = |theirs| {
             let mut offsets = ClockOffsets::default();
-            offsets.push(WallMicros(theirs), WallMicros(10_700_000), Duration::from_millis(100));
+            offsets.push(Duration::ZERO, WallMicros(theirs), WallMicros(10_700_000), Duration::from_millis(100));
             offsets.set_queued(Duration::from_millis(1300));
             offsets.offset_ms()
         };
@@ -124,13 +139,13 @@ mod tests {
     fn delayed_heartbeats_do_not_cause_a_clock_offset() {
         let mut offsets = ClockOffsets::default();
         // The process stalled for six seconds, and then read the heartbeats that had queued up.
-        (1..=6).for_each(|sent| offsets.push(WallMicros(sent * 1_000_000), WallMicros(7_000_000), Duration::ZERO));
+        (1..=6).for_each(|sent| offsets.push(Duration::ZERO, WallMicros(sent * 1_000_000), WallMicros(7_000_000), Duration::ZERO));
         assert_eq!(offsets.offset_ms(), Some(-2000));
-        (7..=8).for_each(|sent| offsets.push(WallMicros(sent * 1_000_000), WallMicros(sent * 1_000_000), Duration::ZERO));
+        (7..=8).for_each(|sent| offsets.push(Duration::ZERO, WallMicros(sent * 1_000_000), WallMicros(sent * 1_000_000), Duration::ZERO));
         assert_eq!(offsets.offset_ms(), Some(0), "two timely heartbeats are enough");
         // If our clock stays ahead, that is detected after five heartbeats.
         let found = (9..).find(|&at| {
-            offsets.push(WallMicros(at * 1_000_000), WallMicros(at * 1_000_000 + 60_000_000), Duration::ZERO);
+            offsets.push(Duration::ZERO, WallMicros(at * 1_000_000), WallMicros(at * 1_000_000 + 60_000_000), Duration::ZERO);
             offsets.offset_ms() == Some(-60_000)
         });
         assert_eq!(found, Some(13));
@@ -139,8 +154,8 @@ mod tests {
     #[test]
     fn one_outlier_does_not_move_the_offset_and_extremes_do_not_overflow() {
         let mut offsets = ClockOffsets::default();
-        (0..4).for_each(|_| offsets.push(WallMicros(5_000), WallMicros(0), Duration::ZERO));
-        offsets.push(WallMicros(u64::MAX), WallMicros(0), Duration::MAX);
+        (0..4).for_each(|_| offsets.push(Duration::ZERO, WallMicros(5_000), WallMicros(0), Duration::ZERO));
+        offsets.push(Duration::ZERO, WallMicros(u64::MAX), WallMicros(0), Duration::MAX);
         assert_eq!(offsets.offset_ms(), Some(5));
     }
 

@@ -141,9 +141,9 @@ fn a_peers_clock_offset_is_measured_through_heartbeats() {
     let mut pair = Pair::new();
     pair.skew_ms = 750;
     pair.run(ms(3000));
-    assert_eq!(pair.ends[0].clock_offset_ms(THEM), Some(750));
-    assert_eq!(pair.ends[1].clock_offset_ms(THEM), Some(-750));
-    assert_eq!(pair.ends[0].clock(), ClockVerdict::Disputed { ms: 750 });
+    assert_eq!(pair.ends[0].clock_offset_ms(pair.now, THEM), Some(750));
+    assert_eq!(pair.ends[1].clock_offset_ms(pair.now, THEM), Some(-750));
+    assert_eq!(pair.ends[0].clock(pair.now), ClockVerdict::Disputed { ms: 750 });
 }
 
 #[test]

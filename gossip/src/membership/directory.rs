@@ -5,11 +5,12 @@
 //! win, and at the same number suspect wins over alive. Stale gossip therefore never resurrects a node, whatever its route or order. Only
 //! the node itself can come back, by restarting or rejoining.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use isochrone_ident::{Incarnation, NodeId, Region};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::identity::PoolIdentity;
 use super::pool::REMEMBER_DOWN;
@@ -40,6 +41,13 @@ impl MemberRecord {
     pub(crate) fn is_active(&self) -> bool {
         matches!(self.liveness, Liveness::Alive | Liveness::Suspect)
     }
+
+    /// This record's part in its region's digest. It is 0 unless the node is active, because daemons forget dead nodes at different times.
+    pub(crate) fn digest(&self) -> u32 {
+        let (incarnation, rejoins) = self.identity.version();
+        let version = incarnation.0.rotate_left(33) ^ u64::from(rejoins) << 1 ^ u64::from(self.liveness == Liveness::Suspect);
+        if self.is_active() { xxh3_64_with_seed(&self.identity.node.0.to_le_bytes(), version) as u32 } else { 0 }
+    }
 }
 
 #[derive(Debug)]
@@ -52,12 +60,16 @@ struct DirectoryEntry {
 #[derive(Debug)]
 pub(crate) struct NodeDirectory {
     entries: BTreeMap<NodeId, DirectoryEntry>,
+    /// For each region with a record, the exclusive or of the records' digests.
+    digests: BTreeMap<Region, u32>,
+    /// The nodes that are suspect or down.
+    doubted: BTreeSet<NodeId>,
     members_max: usize,
 }
 
 impl NodeDirectory {
     pub(crate) fn new(members_max: usize) -> Self {
-        Self { entries: BTreeMap::new(), members_max }
+        Self { entries: BTreeMap::new(), digests: BTreeMap::new(), doubted: BTreeSet::new(), members_max }
     }
 
     /// Merges a record, and returns whether the directory changed. A new node is ignored if there are already `members_max`.
@@ -68,6 +80,11 @@ impl NodeDirectory {
             None => self.entries.len() < self.members_max,
         };
         if changed {
+            self.remove(node);
+            *self.digests.entry(record.identity.region.clone()).or_default() ^= record.digest();
+            if matches!(record.liveness, Liveness::Suspect | Liveness::Down) {
+                self.doubted.insert(node);
+            }
             self.entries.insert(node, DirectoryEntry { record, since: now });
         }
         changed
@@ -80,6 +97,20 @@ impl NodeDirectory {
     /// All records, ordered by node id.
     pub(crate) fn records(&self) -> impl Iterator<Item = &MemberRecord> {
         self.entries.values().map(|entry| &entry.record)
+    }
+
+    /// The records of the nodes that are suspect or down.
+    pub(crate) fn doubted(&self) -> impl Iterator<Item = &MemberRecord> {
+        self.doubted.iter().filter_map(|node| self.record(*node))
+    }
+
+    /// Each region that has a record, with the digest of its active members.
+    pub(crate) fn digests(&self) -> impl Iterator<Item = (&Region, u32)> {
+        self.digests.iter().map(|(region, digest)| (region, *digest))
+    }
+
+    pub(crate) fn digest(&self, region: &Region) -> u32 {
+        self.digests.get(region).copied().unwrap_or(0)
     }
 
     /// The gateways of every region except `own_region`: the `count` lowest active node ids of each.
@@ -97,14 +128,27 @@ impl NodeDirectory {
     }
 
     pub(crate) fn forget(&mut self, node: NodeId) {
-        self.entries.remove(&node);
+        self.remove(node);
+        self.drop_empty_regions();
+    }
+
+    fn remove(&mut self, node: NodeId) {
+        let Some(DirectoryEntry { record, .. }) = self.entries.remove(&node) else { return };
+        self.doubted.remove(&node);
+        self.digests.entry(record.identity.region.clone()).and_modify(|digest| *digest ^= record.digest());
+    }
+
+    fn drop_empty_regions(&mut self) {
+        self.digests.retain(|region, _| self.entries.values().any(|entry| entry.record.identity.region == *region));
     }
 
     /// Removes nodes that have been down or left for a day. Returns whether there were any.
     pub(crate) fn expire(&mut self, now: Duration) -> bool {
-        let before = self.entries.len();
-        self.entries.retain(|_, entry| entry.record.is_active() || now.saturating_sub(entry.since) < REMEMBER_DOWN);
-        self.entries.len() != before
+        let expired =
+            self.entries.iter().filter(|(_, entry)| !entry.record.is_active() && now.saturating_sub(entry.since) >= REMEMBER_DOWN);
+        let expired: Vec<NodeId> = expired.map(|(node, _)| *node).collect();
+        expired.iter().for_each(|node| self.forget(*node));
+        !expired.is_empty()
     }
 }
 

@@ -25,8 +25,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// A region with no gateway in the wide pool counts as unreachable after this long without a link to it.
 const UNLINKED_MAX: Duration = Duration::from_secs(10);
 
-/// The most regions in one report. This many names of maximum length fit in a datagram.
-const REPORT_REGIONS_MAX: usize = 14;
+/// A report that has changed is sent again after this long, in case it was lost.
+const REPORT_AGAIN: Duration = Duration::from_secs(1);
 
 impl SwimMembership {
     /// The gateways of this region: the lowest active node ids in the local pool, which may include this node.
@@ -38,41 +38,32 @@ impl SwimMembership {
         nodes.into_iter().collect()
     }
 
-    /// The gateways of all regions: this region's according to the local pool, and the others' according to `view`.
-    pub(crate) fn all_gateways(&self, view: &BTreeMap<NodeId, MemberRecord>) -> BTreeSet<NodeId> {
-        let mut gateways = self.gateways();
-        let mut taken: BTreeMap<&Region, usize> = BTreeMap::new();
-        for record in view.values().filter(|record| record.is_active() && record.identity.region != *self.own_region()) {
-            let taken = taken.entry(&record.identity.region).or_default();
-            *taken += 1;
-            if *taken <= self.options.gateways {
-                gateways.insert(record.identity.node);
-            }
-        }
-        gateways
-    }
-
-    /// Joins or leaves the wide pool, depending on whether this node should be a gateway. Returns whether its role changed.
+    /// Decides whether this node is a gateway, and joins or leaves the wide pool accordingly. Returns whether its role changed.
     pub(super) fn elect(&mut self, now: Duration) -> bool {
-        let should = !self.has_left && self.gateways().contains(&self.me());
-        match (should, self.wide.take()) {
-            (true, None) => self.enter_wide(now),
-            (false, Some(wide)) => self.exit_wide(now, wide),
-            (_, wide) => {
-                self.wide = wide;
-                return false;
-            }
+        let lower = self.local.members().filter(|member| is_active(member)).map(|member| member.id().node);
+        let lower = lower.filter(|node| *node < self.me() && !self.forgotten.contains(node)).take(self.options.gateways.max(1)).count();
+        let is_gateway = !self.has_left && lower < self.options.gateways.max(1) && !self.expects_other_gateways(now);
+        let is_in_wide_pool = is_gateway && !self.is_sparse;
+        if (is_gateway, is_in_wide_pool) == (self.is_gateway, self.wide.is_some()) {
+            return false;
         }
-        self.changed = true;
+        match self.wide.take() {
+            Some(wide) => self.exit_wide(now, wide),
+            None if is_in_wide_pool => self.enter_wide(),
+            None => {}
+        }
+        if is_gateway {
+            self.published.clear();
+            self.due.refresh = now;
+            self.due.maintenance = self.due.maintenance.min(now);
+        }
+        (self.is_gateway, self.changed) = (is_gateway, true);
         true
     }
 
-    fn enter_wide(&mut self, now: Duration) {
+    fn enter_wide(&mut self) {
         let me = PoolIdentity { rejoins: self.wide_rejoins, ..self.options.me.clone() };
         self.wide = Some(SwimPool::new(PoolScope::Wide, me, self.options.datagram_bytes_max.saturating_sub(1), self.rng.random()));
-        self.published.clear();
-        self.due.refresh = now;
-        self.due.maintenance = self.due.maintenance.min(now);
     }
 
     fn exit_wide(&mut self, now: Duration, mut wide: SwimPool) {
@@ -86,22 +77,28 @@ impl SwimMembership {
     /// Tracks regions that have no gateway in the wide pool and no link to this node. There is no member to probe, so their reachability is
     /// derived from the time without a link.
     pub(super) fn watch_unlinked(&mut self, now: Duration) {
-        let linked: BTreeSet<&Region> =
-            self.links.iter().filter_map(|node| self.contacts.get(node)).map(|contact| &contact.region).collect();
+        if self.is_sparse && !self.is_gateway {
+            return self.unlinked.clear();
+        }
+        let linked = self.linked_regions();
         let known = self.wide.iter().flat_map(SwimPool::members).map(|member| &member.id().region);
         let watched: BTreeSet<&Region> = known.chain(linked).chain([self.own_region()]).collect();
-        let alone = self.directory.records().map(|record| &record.identity.region).filter(|region| !watched.contains(region));
+        let alone = self.directory.digests().map(|(region, _)| region).filter(|region| !watched.contains(region));
         let mut unlinked = BTreeMap::new();
         for region in alone {
             let (since, _) = self.unlinked.get(region).copied().unwrap_or((now, RegionReachability::Doubtful));
-            let reach = if now.saturating_sub(since) < UNLINKED_MAX { RegionReachability::Doubtful } else { RegionReachability::Silent };
+            let reach = match now.saturating_sub(since) {
+                unlinked if self.is_sparse => Self::reachability_without_link(unlinked),
+                unlinked if unlinked < UNLINKED_MAX => RegionReachability::Doubtful,
+                _ => RegionReachability::Silent,
+            };
             unlinked.insert(region.clone(), (since, reach));
         }
         self.changed |= unlinked != self.unlinked;
         self.unlinked = unlinked;
     }
 
-    fn local_actives(&self) -> Vec<NodeId> {
+    pub(super) fn local_actives(&self) -> Vec<NodeId> {
         let active = self.local.members().filter(|member| is_active(member));
         sorted(active.map(|member| member.id().node))
     }
@@ -114,29 +111,36 @@ impl SwimMembership {
 
     /// The recipients of this gateway's updates: the other regions' gateways, and all active members of this region.
     pub(crate) fn recipients(&self) -> Vec<NodeId> {
-        let mut nodes = self.wide_actives_elsewhere();
+        let mut nodes = if self.is_sparse { self.linked_gateways() } else { self.wide_actives_elsewhere() };
         nodes.extend(self.local_actives());
         nodes
     }
 
     /// The records of this region's members, including this node, as published to other regions.
     fn local_records(&self) -> BTreeMap<NodeId, MemberRecord> {
-        let mut records = self.records();
-        records.retain(|_, record| record.identity.region == *self.own_region());
+        let mut records = self.records_where(|record| record.identity.region == *self.own_region());
         records.insert(self.me(), self.own_record(Liveness::Alive));
+        // Most suspicions are refuted. If every daemon heard of each, its traffic would grow with the number of slow daemons anywhere.
+        for record in records.values_mut().filter(|record| self.is_sparse && record.liveness == Liveness::Suspect) {
+            record.liveness = Liveness::Alive;
+        }
         records
     }
 
     /// Publishes this region's records. Changes go to all recipients, and the full set goes periodically to the other regions.
     pub(super) fn publish(&mut self, now: Duration) {
-        if self.wide.is_none() {
+        if !self.is_gateway {
             return;
         }
         let records = self.local_records();
-        let changed: Vec<MemberRecord> =
-            records.iter().filter(|(node, record)| self.published.get(node) != Some(record)).map(|(_, record)| record.clone()).collect();
-        let recipients = self.recipients();
-        self.send_records(&recipients, changed);
+        let is_same = |old: &MemberRecord, new: &MemberRecord| {
+            (&old.identity, old.liveness) == (&new.identity, new.liveness) && (self.is_sparse || old.swim == new.swim)
+        };
+        let is_changed = |record: &&MemberRecord| self.published.get(&record.identity.node).is_none_or(|old| !is_same(old, record));
+        let changed: Vec<MemberRecord> = records.values().filter(is_changed).cloned().collect();
+        if !changed.is_empty() {
+            self.send_records(&self.recipients(), changed);
+        }
         if self.due.refresh <= now {
             self.due.refresh = now + REFRESH_EVERY;
             let remote = self.wide_actives_elsewhere();
@@ -157,7 +161,7 @@ impl SwimMembership {
     /// If this node is a gateway, forwards a datagram from another region unchanged to its own region's members.
     pub(crate) fn relay(&mut self, from: NodeId, datagram: &[u8]) {
         let from_own_region = self.contacts.get(&from).is_none_or(|contact| contact.region == *self.own_region());
-        if self.wide.is_none() || from_own_region {
+        if !self.is_gateway || from_own_region {
             return;
         }
         let datagram = Bytes::copy_from_slice(datagram);
@@ -167,7 +171,7 @@ impl SwimMembership {
 
     /// Reports to this region which other regions are reachable: immediately after a change, and periodically otherwise.
     pub(super) fn report(&mut self, now: Duration) {
-        if self.wide.is_none() {
+        if !self.is_gateway {
             return;
         }
         let regions: Vec<_> = self.reachabilities().into_iter().collect();
@@ -175,12 +179,12 @@ impl SwimMembership {
             return;
         }
         self.changed |= regions != self.reported;
-        self.due.report = now + REPORT_EVERY;
+        self.due.report = now + if regions == self.reported { REPORT_EVERY } else { REPORT_AGAIN };
         let actives = self.local_actives();
         // Sort the least reachable first. If the report is truncated, it omits the reachable regions, which is harmless.
         let mut worst_first = regions.clone();
         worst_first.sort_by_key(|(_, reach)| *reach);
-        worst_first.truncate(REPORT_REGIONS_MAX);
+        let worst_first = pages(worst_first, self.options.datagram_bytes_max).into_iter().next().unwrap_or_default();
         let report = ReachReport { by: self.next_stamp(), regions: worst_first };
         self.send(actives, &GossipMessage::Reach(report));
         self.reported = regions;

@@ -20,6 +20,9 @@ const ANNOUNCE_MAX: usize = 4;
 /// How often a node that knows other members requests a member list. This repairs missed updates.
 const LIST_REQUEST_EVERY: Duration = Duration::from_secs(30);
 
+/// The same in a sparse mesh, where digests repair missed updates.
+const LIST_REQUEST_WHEN_SPARSE_EVERY: Duration = Duration::from_secs(3600);
+
 /// How often a node that knows no other member requests a member list.
 const LIST_REQUEST_WHEN_ALONE_EVERY: Duration = Duration::from_secs(1);
 
@@ -59,12 +62,13 @@ impl SwimMembership {
     }
 
     fn connected_contacts(&self) -> impl Iterator<Item = &PoolIdentity> {
-        self.contacts.values().filter(|contact| self.links.contains(&contact.node) && !self.is_left(contact.node))
+        self.links.iter().filter_map(|node| self.contacts.get(node)).filter(|contact| !self.is_left(contact.node))
     }
 
     fn missing_locals(&self) -> Vec<PoolIdentity> {
-        let local = self.connected_contacts().filter(|contact| contact.region == *self.own_region());
-        local.filter(|contact| !self.local.is_active(contact.node)).cloned().collect()
+        let actives = self.local_actives();
+        let missing = self.links.iter().filter(|node| actives.binary_search(node).is_err()).filter_map(|node| self.contacts.get(node));
+        missing.filter(|contact| contact.region == *self.own_region() && !self.is_left(contact.node)).cloned().collect()
     }
 
     /// The connected gateways that are missing from the wide pool, plus one random node from the regions that have no gateway in it. A node
@@ -89,7 +93,12 @@ impl SwimMembership {
         }
         let Some(peer) = self.pick_member_list_source() else { return };
         let alone = self.local.active_count() == 0 && self.directory.records().count() <= 1;
-        let every = if alone { LIST_REQUEST_WHEN_ALONE_EVERY } else { LIST_REQUEST_EVERY };
+        let every = match (alone, self.is_sparse) {
+            (true, _) => LIST_REQUEST_WHEN_ALONE_EVERY,
+            // A new member may know no other member of its region yet, and then gets digests from no gateway.
+            (false, true) if self.local.active_count() > 0 || self.linked_regions().len() > 1 => LIST_REQUEST_WHEN_SPARSE_EVERY,
+            (false, _) => LIST_REQUEST_EVERY,
+        };
         self.due.request_members = now + every.mul_f64(self.rng.random_range(0.8..1.2));
         self.send([peer], &GossipMessage::Ask);
     }
@@ -97,23 +106,26 @@ impl SwimMembership {
     /// A gateway picks a node in another region, and other nodes pick a gateway. The fallback is any connected peer.
     fn pick_member_list_source(&mut self) -> Option<NodeId> {
         let gateways = self.gateways();
-        let suits = |contact: &PoolIdentity| match &self.wide {
-            Some(_) => contact.region != *self.own_region(),
-            None => gateways.contains(&contact.node),
+        let suits = |contact: &PoolIdentity| match self.is_gateway {
+            true => contact.region != *self.own_region(),
+            false => gateways.contains(&contact.node),
         };
         let connected: Vec<(NodeId, bool)> = self.connected_contacts().map(|contact| (contact.node, suits(contact))).collect();
         let suitable = connected.iter().filter(|(_, suits)| *suits).choose(&mut self.rng).copied();
         suitable.or_else(|| connected.iter().choose(&mut self.rng).copied()).map(|(node, _)| node)
     }
 
-    /// Sends a peer the records of all active members. Each peer gets at most one list per second.
+    /// Sends a peer the records of all active members, and in a sparse mesh of the dead ones too. Each peer gets at most one list per second.
     pub(crate) fn send_member_list(&mut self, now: Duration, to: NodeId) {
         let early = |at: &Duration| now.saturating_sub(*at) < LIST_INTERVAL_MIN;
         if self.has_left || !self.links.contains(&to) || self.list_sent_at.get(&to).is_some_and(early) {
             return;
         }
         self.list_sent_at.insert(to, now);
-        let mut records: Vec<MemberRecord> = self.records().into_values().filter(MemberRecord::is_active).collect();
+        if self.is_sparse {
+            self.send([to], &GossipMessage::Sparse);
+        }
+        let mut records: Vec<MemberRecord> = self.records().into_values().filter(|record| record.is_active() || self.is_sparse).collect();
         records.push(self.own_record(Liveness::Alive));
         let pages = super::wire::pages(records, self.options.datagram_bytes_max);
         for page in pages.into_iter().take(LIST_PAGES_MAX) {

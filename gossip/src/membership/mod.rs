@@ -17,6 +17,7 @@
 //! - Members of other regions are kept in a [`directory`] of versioned records. Merging is commutative, associative and idempotent. If no
 //!   gateway of a region responds, the wide pool marks the region as unreachable ([`reachability`]).
 //! - Timeouts follow the measured RTTs ([`timing`]), and a node checks its own health before it suspects others ([`local_health`]).
+//! - A sparse mesh has no wide pool, and repairs the directory by digests ([`sparse`]).
 //! - Announcements to a new peer are repeated until it responds, because the first datagram on a new connection may be lost.
 //!
 //! This module is pure. The time is an argument of every call, randomness comes from a seed, and datagrams are returned as values. The same
@@ -29,9 +30,11 @@ mod join;
 pub(crate) mod local_health;
 pub(crate) mod pool;
 pub(crate) mod reachability;
+mod sparse;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timing;
+pub(crate) mod view;
 pub(crate) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -48,12 +51,16 @@ use self::identity::{Address, PoolIdentity};
 use self::local_health::{LAG_ALLOWED, LocalHealth};
 use self::pool::{PoolEvent, SwimPool};
 use self::reachability::{GatewayReports, RegionReachability};
+use self::sparse::DigestRepair;
 use self::timing::{PoolScope, p99};
 use self::wire::{GossipMessage, MalformedDatagram, MessageStamp, MessageVersion, ReachReport, message_datagram, pool_datagram};
 use crate::peers::Liveness;
 
 /// How often the periodic tasks run: gateway selection, publishing, announcements and member list requests.
 const MAINTENANCE_EVERY: Duration = Duration::from_millis(250);
+
+/// How often the directory drops the records of nodes that died long ago.
+const EXPIRE_EVERY: Duration = Duration::from_secs(60);
 
 /// The parameters of [`SwimMembership`].
 #[derive(Debug, Clone)]
@@ -69,6 +76,7 @@ pub(crate) struct MembershipOptions {
 #[derive(Debug, Default)]
 struct TaskSchedule {
     maintenance: Duration,
+    expire: Duration,
     refresh: Duration,
     report: Duration,
     request_members: Duration,
@@ -79,7 +87,11 @@ pub(crate) struct SwimMembership {
     options: MembershipOptions,
     rng: StdRng,
     health: LocalHealth,
+    started: Duration,
+    is_sparse: bool,
+    is_gateway: bool,
     local: SwimPool,
+    /// Exists while this node is a gateway in a full mesh.
     wide: Option<SwimPool>,
     /// The `rejoins` of this node's next identity in the wide pool. It must supersede the identity that last left the pool.
     wide_rejoins: u32,
@@ -92,6 +104,7 @@ pub(crate) struct SwimMembership {
     published: BTreeMap<NodeId, MemberRecord>,
     reported: Vec<(Region, RegionReachability)>,
     unlinked: BTreeMap<Region, (Duration, RegionReachability)>,
+    repairs: BTreeMap<NodeId, DigestRepair>,
     message_sequence: u64,
     due: TaskSchedule,
     sends: VecDeque<(NodeId, Bytes)>,
@@ -105,11 +118,14 @@ impl SwimMembership {
         let mut rng = StdRng::seed_from_u64(options.seed);
         let local = SwimPool::new(PoolScope::Local, options.me.clone(), options.datagram_bytes_max.saturating_sub(1), rng.random());
         let directory = NodeDirectory::new(options.members_max);
-        let due = TaskSchedule { maintenance: now, refresh: now, report: now, request_members: now };
+        let due = TaskSchedule { maintenance: now, expire: now, refresh: now, report: now, request_members: now };
         let mut membership = Self {
             options,
             rng,
             health: LocalHealth::default(),
+            started: now,
+            is_sparse: false,
+            is_gateway: false,
             local,
             wide: None,
             wide_rejoins: 0,
@@ -122,6 +138,7 @@ impl SwimMembership {
             published: BTreeMap::new(),
             reported: Vec::new(),
             unlinked: BTreeMap::new(),
+            repairs: BTreeMap::new(),
             message_sequence: 0,
             due,
             sends: VecDeque::new(),
@@ -153,7 +170,11 @@ impl SwimMembership {
 
     /// Whether this node is one of its region's gateways.
     pub(crate) fn is_gateway(&self) -> bool {
-        self.wide.is_some()
+        self.is_gateway
+    }
+
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.is_sparse
     }
 
     /// Whether something visible changed since the last call.
@@ -200,7 +221,10 @@ impl SwimMembership {
     }
 
     fn maintenance(&mut self, now: Duration) {
-        self.changed |= self.directory.expire(now);
+        if self.due.expire <= now {
+            self.due.expire = now + EXPIRE_EVERY;
+            self.changed |= self.directory.expire(now);
+        }
         self.expire_reports(now);
         self.watch_unlinked(now);
         self.announce(now);
@@ -220,7 +244,7 @@ impl SwimMembership {
     }
 
     /// Collects the pools' datagrams and events, and re-evaluates whether this node is a gateway.
-    fn process_pool_output(&mut self, now: Duration) {
+    pub(crate) fn process_pool_output(&mut self, now: Duration) {
         let mut events = Vec::new();
         self.drain_pools(&mut events);
         for event in events {
@@ -301,6 +325,7 @@ impl SwimMembership {
     /// Records that the last connection to `node` has closed. Its liveness is left to the pools.
     pub(crate) fn disconnected(&mut self, node: NodeId) {
         self.links.remove(&node);
+        self.repairs.remove(&node);
     }
 
     /// Removes a node that the council has removed from the table and the pools. Gossip cannot bring it back.
@@ -313,6 +338,7 @@ impl SwimMembership {
         self.links.remove(&node);
         self.published.remove(&node);
         self.list_sent_at.remove(&node);
+        self.repairs.remove(&node);
         self.directory.forget(node);
         self.changed = true;
         self.process_pool_output(now);
@@ -436,15 +462,19 @@ impl SwimMembership {
         let suspects: Vec<_> =
             self.pools().flat_map(|pool| pool.suspects().into_iter().map(|suspect| (pool.scope(), suspect)).collect::<Vec<_>>()).collect();
         // A suspicion in the directory has no timer, and its author may be gone. Only the suspect can clear it.
-        let is_suspect = |record: &&MemberRecord| record.liveness == Liveness::Suspect;
-        let gossiped = self.links.iter().filter_map(|node| self.directory.record(*node).filter(is_suspect));
-        let gossiped: Vec<_> = gossiped
+        let gossiped: Vec<_> = self
+            .linked_records(Liveness::Suspect)
             .filter(|record| !self.is_outdated(record))
             .map(|record| (PoolScope::Local, (record.identity.clone(), record.swim)))
             .collect();
         for (scope, (identity, swim)) in suspects.into_iter().chain(gossiped) {
             self.send([identity.node], &GossipMessage::Suspected { scope, identity, swim });
         }
+    }
+
+    /// The directory's records of connected peers that it lists as suspect, or as down.
+    fn linked_records(&self, liveness: Liveness) -> impl Iterator<Item = &MemberRecord> {
+        self.directory.doubted().filter(move |record| record.liveness == liveness && self.links.contains(&record.identity.node))
     }
 
     /// Whether the local pool has a newer record of the same node.
@@ -455,8 +485,7 @@ impl SwimMembership {
     /// Notifies connected peers that are recorded as down, so that they rejoin with a newer identity. The node that declared them down may
     /// have died since, and no other node would notify them.
     fn notify_down_members(&mut self) {
-        let is_dead = |node: &NodeId| self.directory.record(*node).filter(|record| record.liveness == Liveness::Down).cloned();
-        let dead: Vec<MemberRecord> = self.links.iter().filter_map(is_dead).collect();
+        let dead: Vec<MemberRecord> = self.linked_records(Liveness::Down).cloned().collect();
         for record in dead {
             self.send_records(&[record.identity.node], vec![record]);
         }
@@ -486,21 +515,23 @@ impl SwimMembership {
 
     /// Converts a pool member to a record.
     fn pool_record(member: &Member<PoolIdentity>) -> MemberRecord {
-        let liveness = match member.state() {
-            foca::State::Down => Liveness::Down,
-            foca::State::Suspect => Liveness::Suspect,
-            foca::State::Alive => Liveness::Alive,
-        };
-        MemberRecord { identity: member.id().clone(), swim: member.incarnation(), liveness }
+        MemberRecord { identity: member.id().clone(), swim: member.incarnation(), liveness: pool::liveness_of(member) }
     }
 
     fn record(&self, node: NodeId) -> Option<MemberRecord> {
-        self.view().remove(&node)
+        let member = self.view().into_iter().find(|member| member.identity.node == node)?;
+        Some(MemberRecord { identity: member.identity.clone(), swim: member.swim, liveness: member.liveness })
     }
 
     /// All gossiped records, before region reachability is applied: the newer of the directory's and the local pool's for each node.
     fn records(&self) -> BTreeMap<NodeId, MemberRecord> {
-        let mut records: BTreeMap<_, _> = self.directory.records().map(|record| (record.identity.node, record.clone())).collect();
+        self.records_where(|_| true)
+    }
+
+    /// Like [`Self::records`], with only those of the directory's records that are `wanted`.
+    fn records_where(&self, wanted: impl Fn(&&MemberRecord) -> bool) -> BTreeMap<NodeId, MemberRecord> {
+        let mut records: BTreeMap<_, _> =
+            self.directory.records().filter(wanted).map(|record| (record.identity.node, record.clone())).collect();
         for record in self.local.members().map(Self::pool_record) {
             let node = record.identity.node;
             if records.get(&node).is_none_or(|known| record.supersedes(known)) {
@@ -513,29 +544,20 @@ impl SwimMembership {
 
     /// The reachability of each other region.
     fn reachabilities(&self) -> BTreeMap<Region, RegionReachability> {
-        let Some(wide) = &self.wide else { return self.reports.regions() };
+        if !self.is_gateway {
+            return self.reports.regions();
+        }
         let mut regions: BTreeMap<Region, RegionReachability> =
             self.unlinked.iter().map(|(region, (_, reach))| (region.clone(), *reach)).collect();
-        for member in wide.members().filter(|member| member.id().region != *self.own_region()) {
+        if self.is_sparse {
+            let linked = self.linked_regions().into_iter().filter(|region| *region != self.own_region());
+            regions.extend(linked.map(|region| (region.clone(), RegionReachability::Reachable)));
+        }
+        for member in self.wide.iter().flat_map(SwimPool::members).filter(|member| member.id().region != *self.own_region()) {
             let reach = RegionReachability::of(Self::pool_record(member).liveness);
             let known = regions.entry(member.id().region.clone()).or_insert(reach);
             *known = (*known).max(reach);
         }
         regions
-    }
-
-    /// This node's current view of every other member.
-    pub(crate) fn view(&self) -> BTreeMap<NodeId, MemberRecord> {
-        let mut view = self.records();
-        let regions = self.reachabilities();
-        for record in view.values_mut() {
-            if let Some(reach) = regions.get(&record.identity.region).filter(|_| record.identity.region != *self.own_region()) {
-                record.liveness = reach.effective_liveness(record.liveness);
-            }
-        }
-        for (node, contact) in &self.contacts {
-            view.entry(*node).or_insert_with(|| MemberRecord { identity: contact.clone(), swim: 0, liveness: Liveness::Suspect });
-        }
-        view
     }
 }

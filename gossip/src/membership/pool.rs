@@ -22,6 +22,7 @@ use super::identity::PoolIdentity;
 use super::local_health::{DEFERRALS_MAX, IGNORED_FAILURES_MAX, LocalHealth};
 use super::timing::{PoolScope, PoolTiming, transmissions};
 use super::wire::MalformedDatagram;
+use crate::peers::Liveness;
 
 /// How long a dead member is remembered. This is long enough that no gossip about it being alive is still circulating.
 pub(crate) const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3600);
@@ -402,4 +403,12 @@ fn foca_config(datagram_bytes_max: usize) -> foca::Config {
 /// Whether a member is alive or suspect.
 pub(crate) fn is_active(member: &Member<PoolIdentity>) -> bool {
     member.state() != State::Down
+}
+
+pub(crate) fn liveness_of(member: &Member<PoolIdentity>) -> Liveness {
+    match member.state() {
+        State::Down => Liveness::Down,
+        State::Suspect => Liveness::Suspect,
+        State::Alive => Liveness::Alive,
+    }
 }

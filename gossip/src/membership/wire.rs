@@ -84,6 +84,12 @@ pub(crate) enum GossipMessage {
     Leave(MemberRecord),
     /// The receiver is suspected in a pool, at this identity and SWIM incarnation number.
     Suspected { scope: PoolScope, identity: PoolIdentity, swim: u16 },
+    /// The sender's mesh is sparse. This and the later messages are sent only in such a mesh (M16).
+    Sparse,
+    /// A gateway's digest of the active members: of its region if the receiver is in another one, and otherwise of all other regions.
+    Digest(u32),
+    /// The response to a digest that differs: a hash of each region's name, with the sender's digest of that region.
+    Repair(Vec<(u32, u32)>),
 }
 
 /// A decoded datagram.

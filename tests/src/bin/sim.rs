@@ -22,6 +22,7 @@ Usage: cargo sim [OPTIONS]
   --minutes M       how long faults are injected, in virtual time [default: 0.25]
   --restarts N      instead of --minutes: restart N daemons in turn, in each seed
   --replacements N  instead of --minutes: replace N machines, in each seed
+  --sparse          use a sparse mesh, with up to thirteen daemons
   --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
   --proxy           run the generated test of the caching proxy instead; it takes --seed, --seeds, --trace and these:
@@ -45,6 +46,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, O
             "--minutes" => plan.time = Duration::try_from_secs_f64(number::<f64>(&value()?)? * 60.0).map_err(|error| error.to_string())?,
             "--restarts" => plan.turnover.get_or_insert_default().restarts = number(&value()?)?,
             "--replacements" => plan.turnover.get_or_insert_default().replacements = number(&value()?)?,
+            "--sparse" => plan.has_sparse_mesh = true,
             "--trace" => (plan.shown, proxy.is_traced) = (true, true),
             "--proxy" => is_proxy = true,
             "--sockets" => proxy.form = Form::Sockets,

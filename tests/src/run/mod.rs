@@ -41,11 +41,12 @@ pub const EXACT: bool = cfg!(tokio_unstable);
 /// The command that replays a run.
 #[must_use]
 pub fn again(plan: &Plan) -> String {
+    let mesh = if plan.has_sparse_mesh { " --sparse" } else { "" };
     match plan.turnover {
         Some(TurnoverPlan { restarts, replacements }) => {
-            format!("cargo sim --seed {} --restarts {restarts} --replacements {replacements}", plan.seed)
+            format!("cargo sim --seed {} --restarts {restarts} --replacements {replacements}{mesh}", plan.seed)
         }
-        None => format!("cargo sim --seed {} --minutes {}", plan.seed, plan.time.as_secs_f64() / 60.0),
+        None => format!("cargo sim --seed {} --minutes {}{mesh}", plan.seed, plan.time.as_secs_f64() / 60.0),
     }
 }
 
@@ -68,6 +69,8 @@ pub struct Plan {
     pub only_strong: bool,
     /// Whether every daemon also runs a proxy.
     pub has_proxies: bool,
+    /// Whether the mesh is sparse (M16). A generated shape then has more daemons in each region.
+    pub has_sparse_mesh: bool,
     /// Adjusts every daemon's options, so that a directed run reaches the case that it tests.
     pub tune: Option<fn(&mut NodeOptions)>,
     /// Restarts and replacements, with faults of their own, in place of `time` and `faults`.
@@ -91,6 +94,7 @@ impl Plan {
             lines: None,
             only_strong: false,
             has_proxies: false,
+            has_sparse_mesh: false,
             tune: None,
             turnover: None,
             cluster_file: cluster::CLUSTER_FILE,
@@ -160,7 +164,8 @@ fn watch_panics() {
 pub fn run(plan: &Plan) -> Outcome {
     watch_panics();
     PANIC.take();
-    let shape = plan.shape.clone().unwrap_or_else(|| Shape::generate(plan.seed));
+    let generate = if plan.has_sparse_mesh { Shape::generate_large } else { Shape::generate };
+    let shape = plan.shape.clone().unwrap_or_else(|| generate(plan.seed));
     let shared = Arc::new(Shared::new(plan, shape));
     let mut run = Run::new(plan, Arc::clone(&shared));
     let ended = run.boot().and_then(|()| run.work(plan.turnover)).and_then(|()| run.heal()).and_then(|()| run.verify());

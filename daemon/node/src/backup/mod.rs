@@ -33,6 +33,7 @@ mod peers;
 mod register;
 mod scan;
 mod steps;
+mod throttle;
 mod write_eventual;
 mod write_strong;
 
@@ -55,6 +56,7 @@ pub use steps::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, P
 
 use crate::cluster::local::LocalNode;
 use crate::cluster::stamp::WriteStamps;
+use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
@@ -96,6 +98,7 @@ struct BackupContext<'a> {
     view: &'a ArcSwap<ClusterView>,
     store: &'a Store,
     stamps: &'a WriteStamps,
+    traffic: &'a RegionTraffic,
     complete_through: Box<dyn Fn() -> Hlc + Send + Sync + 'a>,
     strong: &'a Arc<QuorumEngine>,
     state: &'a BackupState,
@@ -112,6 +115,7 @@ fn for_reading(context: &BackupService) -> BackupContext<'_> {
         view: &context.local.view,
         store: &context.store,
         stamps: &context.local.stamps,
+        traffic: &context.local.traffic,
         complete_through: Box::new(|| context.watermarks.complete_through()),
         strong: &context.strong_path.strong,
         state: &context.backups,
@@ -128,12 +132,17 @@ pub(crate) fn history(context: &BackupService) -> Result<ClusterHistory, BackupE
     for_reading(context).history()
 }
 
+/// In a sparse mesh, only one in this many rounds exchanges the history.
+const SPARSE_HISTORY_ROUNDS: usize = 5;
+
 /// Exchanges the history with one reachable peer. Peers take turns by `round`.
 pub(crate) async fn gossip_history(context: &BackupService, round: usize) -> Result<(), BackupError> {
     let cx = for_reading(context);
     let mut peers = cx.reachable();
-    peers.retain(|node| *node != cx.me.node);
-    let peer = round.checked_rem(peers.len()).map(|at| peers[at]);
+    // In a sparse mesh, less often and over the connections that stay open anyway (M16).
+    let (mesh, every) = (&context.local.mesh, if context.local.mesh.is_sparse() { SPARSE_HISTORY_ROUNDS } else { 1 });
+    peers.retain(|node| *node != cx.me.node && round.is_multiple_of(every) && mesh.is_neighbor(*node));
+    let peer = (round / every).checked_rem(peers.len()).map(|at| peers[at]);
     cx.exchange_history(peer.as_slice()).await.map(drop)
 }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::images::LeasedImage;
 use super::register::ImagedRegister;
+use super::throttle::ScanThrottle;
 use super::{BackupContext, BackupError, EntryPlace};
 
 /// Bytes that are read in one step. This bounds how long commits and other tasks wait.
@@ -74,7 +75,7 @@ pub(super) async fn scan(cx: &BackupContext<'_>, asked: &SlotScan) -> Result<Sca
     let mut found =
         ScannedRows { remaining_bytes: (pages * cx.options.page_bytes).min(cx.options.frame_bytes / 2), ..ScannedRows::default() };
     let image = asked.cut.map(|cut| cx.state.images.renew(cut)).transpose()?;
-    let corrupt = cx.store.stats().corrupt;
+    let (corrupt, mut throttle) = (cx.store.stats().corrupt, ScanThrottle::new(cx.traffic, 2 * cx.options.read_deadline));
     for &slot in &asked.slots {
         let after = asked.after.as_ref().filter(|after| after.slot == slot);
         if let Some(image) = &image {
@@ -82,7 +83,7 @@ pub(super) async fn scan(cx: &BackupContext<'_>, asked: &SlotScan) -> Result<Sca
             tokio::task::coop::consume_budget().await;
         } else {
             check_replica(cx, &asked.ns, slot)?;
-            scan_store(cx.store, &asked.ns, slot, after, &mut found).await?;
+            scan_store(cx.store, &asked.ns, slot, after, &mut found, &mut throttle).await?;
             // If the slot has moved away during the scan, its keys may have been swept.
             check_replica(cx, &asked.ns, slot)?;
         }
@@ -118,6 +119,7 @@ async fn scan_store(
     slot: Slot,
     after: Option<&EntryPlace>,
     found: &mut ScannedRows,
+    throttle: &mut ScanThrottle<'_>,
 ) -> Result<(), BackupError> {
     if store.slot_totals(slot).keys == 0 {
         return Ok(());
@@ -140,9 +142,7 @@ async fn scan_store(
             }
         }
         (next, step_bytes) = (page.next, STEP_BYTES);
-        // Threads that serve clients may also be waiting for this CPU.
-        std::thread::yield_now();
-        tokio::task::yield_now().await;
+        throttle.end_step().await;
     }
     Ok(())
 }

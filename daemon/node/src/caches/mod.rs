@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use isochrone_edge::caches::{CacheHook, CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_edge::{Datum, Level, TypedRead};
 use isochrone_gossip::{Call, CallError, Refused, Traffic};
-use isochrone_ident::{Key, Kind, Namespace, NodeId, lock};
+use isochrone_ident::{Incarnation, Key, Kind, Namespace, NodeId, lock};
 use isochrone_store::{Durability, FactKey, ReadError, WriteSet};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -84,6 +84,16 @@ impl CachePeers for MeshPeers {
             .values()
             .map(|member| CacheMember { node: member.node, region: member.region.as_str().into(), round_trip: round_trip(member.node) })
             .collect()
+    }
+
+    fn sparse_version(&self) -> Option<u64> {
+        let local = &self.context.upgrade().filter(|context| context.local.mesh.is_sparse())?.local;
+        let mesh_version = *local.mesh.changed().borrow();
+        Some(local.view.load().applied + mesh_version + u64::from(local.is_out_of_cluster()))
+    }
+
+    fn reachable_incarnation(&self, member: NodeId) -> Option<Incarnation> {
+        self.context.upgrade()?.local.mesh.reachable_incarnation(member)
     }
 
     fn call(&self, to: NodeId, body: Bytes, deadline: Duration, is_bulk: bool) -> BoxFuture<'static, Result<Bytes, PeerFault>> {

@@ -21,6 +21,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a member must have been reachable before it can confirm a jump. Until then, its offset may predate the jump.
 const REACHABLE_TIME_MIN: Duration = Duration::from_secs(3);
 
+/// In a sparse mesh, how long after its start a daemon compares its clock with the gateways of all regions.
+const STARTUP_COMPARISON: Duration = Duration::from_secs(5);
+
 /// A wall clock that advances with monotonic time. The node that owns it adjusts it to the system clock.
 pub struct SteadyClock {
     system: WallClock,
@@ -61,17 +64,13 @@ pub(crate) async fn run_clock_sync(local: Arc<LocalNode>) {
     let (mut judge, began, mut was_following) = (ClockJudge::new(local.options.clock.ahead_ms_max), Instant::now(), true);
     let mut heard_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
-        let (jump, peers) = (clock.jump_micros(), local.mesh.peers());
-        let others = local.others();
-        let heard = others
-            .iter()
-            .filter_map(|&node| peers.get(node))
-            .filter(|peer| !matches!(peer.link.state, LinkState::Disconnected | LinkState::Silent));
-        heard_since =
-            heard.map(|peer| (peer.identity.node, heard_since.get(&peer.identity.node).copied().unwrap_or_else(Instant::now))).collect();
-        let witnesses = heard_since.iter().filter(|(_, since)| was_following || since.elapsed() >= REACHABLE_TIME_MIN);
-        let offsets_ms: Vec<i64> = witnesses.filter_map(|(&node, _)| peers.get(node)?.clock_offset_ms).collect();
-        let members = if local.is_member() { others.len() + 1 } else { 0 };
+        let jump = clock.jump_micros();
+        let is_in_doubt = !was_following || judge.standing() != ClockStanding::Right || began.elapsed() < STARTUP_COMPARISON;
+        let (heard, others) = if local.mesh.is_sparse() { gateway_clocks(&local, is_in_doubt) } else { member_clocks(&local) };
+        heard_since = heard.iter().map(|(node, _)| (*node, heard_since.get(node).copied().unwrap_or_else(Instant::now))).collect();
+        let is_witness = |node| was_following || heard_since.get(node).is_some_and(|since| since.elapsed() >= REACHABLE_TIME_MIN);
+        let offsets_ms: Vec<i64> = heard.iter().filter(|(node, _)| is_witness(node)).filter_map(|(_, offset_ms)| *offset_ms).collect();
+        let members = if local.is_member() { others + 1 } else { 0 };
         let follows =
             judge.look(ClockSample { elapsed_ms: millis(began.elapsed()), jump_ms: jump / 1000, offsets_ms: &offsets_ms, members });
         if follows || local.options.has_planted_bug(Mutation::TrustSystemClock) {
@@ -88,6 +87,28 @@ pub(crate) async fn run_clock_sync(local: Arc<LocalNode>) {
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// The reachable members with their clocks' offsets in milliseconds, and the number of other members whose clocks count.
+type PeerClocks = (Vec<(NodeId, Option<i64>)>, usize);
+
+fn member_clocks(local: &LocalNode) -> PeerClocks {
+    let (peers, others) = (local.mesh.peers(), local.others());
+    let heard = others.iter().filter_map(|&node| peers.get(node));
+    let heard = heard.filter(|peer| !matches!(peer.link.state, LinkState::Disconnected | LinkState::Silent));
+    (heard.map(|peer| (peer.identity.node, peer.clock_offset_ms)).collect(), others.len())
+}
+
+/// In a sparse mesh, the gateways stand for the members (M16). Those of the same region may share a wrong time source, so a daemon in doubt
+/// connects to all of them. The count is of the gateways that the members should have, so that a partitioned region is no majority.
+fn gateway_clocks(local: &LocalNode, is_in_doubt: bool) -> PeerClocks {
+    let (peers, view) = (local.mesh.peers(), local.view.load());
+    if is_in_doubt {
+        peers.peers.values().filter(|peer| peer.gateway).for_each(|gateway| local.mesh.connect(gateway.identity.node));
+    }
+    let heard = local.mesh.gateway_clock_offsets_ms().into_iter().filter(|(node, _)| view.members.contains_key(node));
+    let others = view.gateway_count(local.mesh.gateways_per_region()).saturating_sub(peers.gateway.into());
+    (heard.map(|(node, offset_ms)| (node, Some(offset_ms))).collect(), others.max(usize::from(view.members.len() > 1)))
 }
 
 impl LocalNode {

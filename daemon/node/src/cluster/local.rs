@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use isochrone_config::ClusterSpec;
@@ -27,6 +28,9 @@ use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::{ClusterView, parse_file};
 use crate::options::Environment;
 use crate::options::NodeOptions;
+
+/// The shortest interval between the heartbeats of an idle stream in a sparse mesh, whose watermarks advance no faster (E14).
+const SPARSE_HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// A cluster file that was submitted to this node, parsed.
 #[derive(Clone)]
@@ -89,6 +93,11 @@ impl LocalNode {
     /// The members other than this node.
     pub(crate) fn others(&self) -> Vec<NodeId> {
         self.view.load().members.keys().copied().filter(|&n| n != self.me.node).collect()
+    }
+
+    /// The interval between the heartbeats of an idle replication or invalidation stream.
+    pub(crate) fn stream_heartbeat(&self) -> Duration {
+        if self.mesh.is_sparse() { self.options.heartbeat.max(SPARSE_HEARTBEAT) } else { self.options.heartbeat }
     }
 
     /// A receiver that changes when the node is told to stop.

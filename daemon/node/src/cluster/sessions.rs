@@ -19,7 +19,7 @@ use crate::options::Mutation;
 /// The retry delay suggested to a client after waiting for its session timed out.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// Decodes and encodes session tokens, and waits for the writes that a session has seen. Modifies no state.
+/// Decodes and encodes session tokens, and waits for the writes that a session has seen.
 pub(crate) struct SessionTokens {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
@@ -51,12 +51,14 @@ impl SessionTokens {
         Ok(session)
     }
 
-    /// Returns what this node is missing of the writes that the session has seen.
+    /// Returns what this node is missing of the writes that the session has seen, and makes sure that it will hear about them.
     pub(crate) fn lacks(&self, session: &Session) -> Option<MissingWrites> {
         if session.is_empty() || self.local.options.has_planted_bug(Mutation::NoSessionWait) {
             return None;
         }
-        session.lacks(&lock(&self.watermarks.horizon), self.local.id())
+        let lack = session.lacks(&lock(&self.watermarks.horizon), self.local.id())?;
+        self.watermarks.request_heartbeats(lack.node);
+        Some(lack)
     }
 
     /// Waits until this node has every write that the session has seen, for at most `limits.session_wait`.

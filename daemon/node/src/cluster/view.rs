@@ -33,6 +33,9 @@ pub(crate) struct ClusterView {
     pub(crate) placement: Arc<Placement>,
     replica_counts: BTreeSet<usize>,
     served_fingerprint: u64,
+    members_fingerprint: u64,
+    /// The number of members in each region.
+    region_sizes: Vec<usize>,
     me: NodeId,
 }
 
@@ -64,10 +67,14 @@ impl ClusterView {
     pub(crate) fn of(state: &ClusterState, spec: Arc<ClusterSpec>, me: NodeId) -> Self {
         let replica_counts = spec.namespaces().map(|ns| usize::from(ns.replicas)).collect();
         let removals = state.removed.values().map(|stores| stores.len() as u64).sum();
+        let mut region_sizes = BTreeMap::new();
+        state.members.values().for_each(|member| *region_sizes.entry(&member.region).or_default() += 1);
         Self {
             removals,
             empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),
             served_fingerprint: served_fingerprint(&state.placement, me),
+            members_fingerprint: xxh3_64(&state.members.values().flat_map(|member| member.store.0.to_le_bytes()).collect::<Vec<u8>>()),
+            region_sizes: region_sizes.into_values().collect(),
             replica_counts,
             applied: state.applied,
             members: state.members.clone(),
@@ -117,6 +124,16 @@ impl ClusterView {
         Epoch(self.epoch().0 * 2 + u64::from(self.placement.eventual.is_moving()))
     }
 
+    /// Identifies the members and the placement phase.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        self.members_fingerprint ^ self.phase_number().0
+    }
+
+    /// The number of gateways if all members are alive.
+    pub(crate) fn gateway_count(&self, per_region: usize) -> usize {
+        self.region_sizes.iter().map(|size| per_region.min(*size)).sum()
+    }
+
     /// The replicas of a namespace's keys in a slot.
     pub(crate) fn replicas(&self, ns: &Namespace, slot: Slot) -> KeyReplicas {
         let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
@@ -149,9 +166,14 @@ impl ClusterView {
     /// A former replica keeps receiving them until all slots have moved. It may not know of the move yet, and it treats a heartbeat of its
     /// own phase as proof that it has every write for the slots that it serves (E9).
     pub(crate) fn receives_writes(&self, node: NodeId, ns: &Namespace, slot: Slot) -> bool {
+        self.write_receivers(ns, slot).any(|receiver| receiver == node)
+    }
+
+    /// The nodes that [receive](Self::receives_writes) the writes to `ns` in `slot`. A node may appear twice.
+    pub(crate) fn write_receivers(&self, ns: &Namespace, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
         let class = &self.placement.eventual;
-        std::iter::once(class.current()).chain(class.next()).any(|table| table.replicas(slot).take(count).any(|n| n == node))
+        std::iter::once(class.current()).chain(class.next()).flat_map(move |table| table.replicas(slot).take(count))
     }
 
     /// Whether `node` has complete data for `ns` in `slot`: it is a replica, and not one that is still joining.

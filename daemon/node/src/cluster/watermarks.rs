@@ -1,17 +1,26 @@
 //! Replication watermarks: up to which time all members' writes have arrived here, and up to which time they are stable (E7).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use isochrone_gossip::Call;
 use isochrone_ident::Hlc;
+use isochrone_ident::NodeId;
 use isochrone_ident::WallMicros;
 use isochrone_ident::lock;
 use isochrone_replica::Horizon;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::cluster::local::LocalNode;
+use crate::wire::{self, WatermarkRequest};
+
+/// The shortest interval between two requests for a member's heartbeats, and the timeout of one.
+const REQUEST_EVERY: Duration = Duration::from_secs(2);
 
 /// The watermarks that the members have reported in their heartbeats.
 pub(crate) struct MemberWatermarks {
@@ -25,6 +34,8 @@ pub(crate) struct MemberWatermarks {
     pub(crate) delivered: AtomicU64,
     /// Notified whenever a member's watermarks are updated.
     pub(crate) heard: watch::Sender<()>,
+    /// When the heartbeats of each member were last requested.
+    pub(crate) requested: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl MemberWatermarks {
@@ -55,6 +66,22 @@ impl MemberWatermarks {
         self.delivered.fetch_max(own, Ordering::AcqRel);
         drop(horizon);
         self.heard.send_replace(());
+    }
+
+    /// In a sparse mesh, asks a member to open its replication stream. Its watermark would otherwise take seconds to arrive (E14).
+    pub(crate) fn request_heartbeats(&self, member: NodeId) {
+        if !self.local.mesh.is_sparse() || !self.local.view.load().members.contains_key(&member) {
+            return;
+        }
+        let mut requested = lock(&self.requested);
+        if requested.get(&member).is_none_or(|at| at.elapsed() >= REQUEST_EVERY) {
+            requested.retain(|_, at| at.elapsed() < REQUEST_EVERY);
+            requested.insert(member, Instant::now());
+            let (mesh, call) =
+                (self.local.mesh.clone(), Call::new(wire::WATERMARKS, wire::encode(&WatermarkRequest::Heartbeats), REQUEST_EVERY));
+            // A connection that the call opens must live on the mesh's runtime.
+            self.local.runtime.spawn(async move { mesh.call(member, call).await });
+        }
     }
 
     /// Every replica has the writes that this node accepted up to this time. No replica has dropped a later tombstone (E7).

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::cluster::local::LocalNode;
 use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::idle_streams::IdleStreams;
 
 /// Sends the writes that this node accepted to their replicas.
 pub(crate) struct OperationLog {
@@ -25,6 +26,7 @@ pub(crate) struct OperationLog {
     /// Changes whenever a peer has acknowledged more of the log.
     pub(crate) acknowledged: watch::Sender<()>,
     pub(crate) refusals_of_peers: Mutex<BTreeMap<NodeId, String>>,
+    pub(crate) idle: IdleStreams,
     pub(crate) store: Store,
 }
 

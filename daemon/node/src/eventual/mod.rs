@@ -1,8 +1,10 @@
 //! Eventual namespaces: writes, replication, reads and repair.
 
 pub(crate) mod actors;
+pub(crate) mod cluster_watermarks;
 pub(crate) mod copies;
 pub(crate) mod find;
+pub(crate) mod idle_streams;
 pub(crate) mod list;
 pub(crate) mod list_majority;
 pub(crate) mod log;

@@ -14,6 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::idle_streams::IDLE_CLOSE;
 use super::pull::RecordName;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::log::OperationLog;
@@ -41,6 +42,8 @@ enum StreamCloseReason {
     Gone,
     /// The stream must restart, to send operations that it skipped.
     NewPass,
+    /// The mesh is sparse, and the peer has needed nothing for a while.
+    Idle,
     /// The stream failed, or the peer rejected a batch.
     Broken(String),
 }
@@ -74,10 +77,13 @@ pub(crate) async fn replicate(context: Arc<OperationLog>, peer: NodeId) {
     let mut rng = StdRng::seed_from_u64(context.local.environment.seed ^ (peer.0 as u64) ^ 0xfeed);
     let mut backoff = context.local.options.resend_pauses();
     loop {
+        if context.local.mesh.is_sparse() {
+            context.idle.until_needed(peer).await;
+        }
         let started = Instant::now();
         match run_stream(&context, peer).await {
             StreamCloseReason::Gone => return,
-            StreamCloseReason::NewPass => backoff.reset(),
+            StreamCloseReason::NewPass | StreamCloseReason::Idle => backoff.reset(),
             StreamCloseReason::Broken(reason) => {
                 let pause = backoff.after_stream(started.elapsed());
                 log_failure(&context, peer, &reason);
@@ -154,6 +160,8 @@ impl ReplicationStream<'_> {
                 _ = view.changed() => if let Some(ended) = self.check_view() { return ended },
                 _ = beat.tick() => {
                     if let Some(ended) = self.check_view() { return ended }
+                    if self.is_idle() { return StreamCloseReason::Idle }
+                    if self.context.local.mesh.is_sparse() { beat.reset_after(self.context.local.stream_heartbeat()) }
                     if let Err(reason) = self.heartbeat().await { return StreamCloseReason::Broken(reason.to_string()) }
                 }
                 () = tokio::time::sleep_until(heartbeat_at), if self.sent > self.last_heartbeat.0 => {
@@ -163,6 +171,15 @@ impl ReplicationStream<'_> {
                 _ = head.changed(), if !gathers && self.has_window_space() => {}
             }
         }
+    }
+
+    /// Whether the stream can be closed until the peer needs it again (M16).
+    fn is_idle(&self) -> bool {
+        self.context.local.mesh.is_sparse()
+            && self.outstanding.is_empty()
+            && self.sent_at.elapsed() >= IDLE_CLOSE
+            && !self.context.idle.is_requested(self.peer)
+            && lock(&self.context.delivery).lapsed(self.peer).is_none()
     }
 
     /// Checks whether a placement change or a lapse requires the stream to end or restart.

@@ -25,6 +25,9 @@ use crate::strong;
 use crate::wire;
 use crate::wire::wire_error;
 
+/// Above this many members, the log advises a sparse mesh.
+const FULL_MESH_ADVISED_MAX: usize = 16;
+
 /// The council driver's view of the cluster: the mesh's measurements and the members' request counts.
 pub(crate) struct MeshObservations {
     pub(crate) mesh: Mesh,
@@ -41,8 +44,13 @@ impl Observations for MeshObservations {
         round_trips
     }
 
+    /// The counts arrive with replication heartbeats. In a sparse mesh most are missing, so none are used.
     fn traffic(&self) -> BTreeMap<Region, u64> {
-        self.traffic.by_region()
+        if self.mesh.is_sparse() { BTreeMap::new() } else { self.traffic.by_region() }
+    }
+
+    fn has_sparse_mesh(&self) -> bool {
+        self.mesh.is_sparse()
     }
 
     fn alive(&self, node: NodeId) -> bool {
@@ -228,8 +236,16 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
         removed(context);
     }
     admission.adopt(&state);
-    for member in new.members.values().filter(|m| m.node != context.local.id()) {
-        context.local.mesh.learn(member.node, member.region.clone(), &member.address);
+    // Before the mesh learns of the members, which it would otherwise all dial.
+    if state.is_founded() {
+        context.local.mesh.set_sparse(new.spec.has_sparse_mesh());
+    }
+    context.local.mesh.learn_all(new.members.values().map(|member| (member.node, member.region.clone(), member.address.as_str())));
+    if new.members.len() > old.members.len().max(FULL_MESH_ADVISED_MAX) && !new.spec.has_sparse_mesh() {
+        tracing::warn!(
+            members = new.members.len(),
+            "background traffic grows with each member; set `mesh = \"sparse\"` in the cluster file"
+        );
     }
     for &node in new.removed.difference(&old.removed) {
         context.local.mesh.forget(node);

@@ -31,6 +31,8 @@ const RUNS_MAX: usize = 64;
 /// The time between ticks while the daemon accepts writes, and otherwise. A shorter rollback may go unnoticed.
 const BUSY_TICK: Duration = Duration::from_millis(500);
 const IDLE_TICK: Duration = Duration::from_secs(2);
+/// The idle time between ticks in a sparse mesh.
+const SPARSE_IDLE_TICK: Duration = Duration::from_secs(10);
 /// How many members each tick is reported to. In a larger cluster they take turns.
 const REPORT_FANOUT: usize = 16;
 /// Long, because a call that times out counts against the health of its link.
@@ -185,8 +187,15 @@ pub(crate) async fn report_progress(context: Arc<ClusterMembership>) {
         let began = Instant::now();
         head.borrow_and_update();
         let mut peers = local.others();
-        lock(&detector.heard).retain(|node, _| peers.binary_search(node).is_ok() || local.mesh.is_connected(*node));
-        peers.retain(|node| local.mesh.is_connected(*node));
+        lock(&detector.heard).retain(|node, _| peers.binary_search(node).is_ok() || local.mesh.has_open_connection(*node));
+        peers.retain(|node| local.mesh.has_open_connection(*node));
+        if local.mesh.is_sparse() {
+            // A report would keep an idle connection open. It goes to those that may rely on this daemon's disk, and to its gateways.
+            let (table, council) = (local.mesh.peers(), local.council.status());
+            let is_own_gateway = |node: NodeId| table.get(node).is_some_and(|peer| peer.gateway && local.mesh.is_neighbor(node));
+            let is_fellow_voter = |node: NodeId| council.voters.contains(&node) && council.voters.contains(&local.id());
+            peers.retain(|node| local.mesh.has_open_channel(*node) || is_own_gateway(*node) || is_fellow_voter(*node));
+        }
         if !peers.is_empty()
             && let Some(progress) = detector.tick().await
         {
@@ -199,7 +208,8 @@ pub(crate) async fn report_progress(context: Arc<ClusterMembership>) {
             }
         }
         sleep(BUSY_TICK).await;
-        while began.elapsed() < IDLE_TICK && head.has_changed().is_ok_and(|has_changed| !has_changed) {
+        let idle_tick = if local.mesh.is_sparse() { SPARSE_IDLE_TICK } else { IDLE_TICK };
+        while began.elapsed() < idle_tick && head.has_changed().is_ok_and(|has_changed| !has_changed) {
             sleep(BUSY_TICK).await;
         }
     }

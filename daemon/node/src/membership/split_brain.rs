@@ -138,7 +138,7 @@ fn unknown_peers(local: &LocalNode) -> Vec<NodeId> {
     let view = local.view.load();
     let is_known = |node: &NodeId| view.members.contains_key(node) || view.removed.contains(node);
     let peers = local.mesh.peers();
-    let unknown_peers = peers.peers.keys().copied().filter(|node| !is_known(node) && local.mesh.is_connected(*node));
+    let unknown_peers = peers.peers.keys().copied().filter(|node| !is_known(node) && local.mesh.has_open_connection(*node));
     if view.members.contains_key(&local.id()) { unknown_peers.collect() } else { Vec::new() }
 }
 

@@ -105,6 +105,10 @@ impl PendingForwards {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.waiting).is_empty()
+    }
+
     /// Fails all waiting tasks, because the channel has closed.
     pub(crate) fn close(&self) {
         lock(&self.waiting).clear();
@@ -199,8 +203,8 @@ impl StrongPath {
         let mut probe_at = sent_at + late(quorum_micros);
         while let Some(trip) = self.strong.round_trip_micros(of) {
             tokio::time::sleep_until(probe_at).await;
-            // Under load every proposal is slow, and a probe for each would add to that load.
-            if link.pending_forwards.has_recent_response() {
+            // Under load every proposal is slow, and a probe for each would add to that load. Or the peer is still being dialed.
+            if link.pending_forwards.has_recent_response() || !self.local.mesh.has_open_connection(of) {
                 probe_at = Instant::now() + PROBE_DELAY;
                 continue;
             }
@@ -284,7 +288,7 @@ mod tests {
     use super::*;
 
     fn link(messages_max: usize) -> Arc<QuorumLink> {
-        Arc::new(QuorumLink { outbox: LinkOutbox::new(messages_max, 1000), pending_forwards: PendingForwards::default() })
+        QuorumLink::new(LinkOutbox::new(messages_max, 1000))
     }
 
     fn pending(link: &Arc<QuorumLink>, number: u64) -> Option<PendingForward> {

@@ -4,7 +4,7 @@
 //! survives a restart of either process.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender, PeerBytes, PeerIdentity, Traffic};
@@ -13,6 +13,7 @@ use isochrone_ident::{NodeId, lock};
 use isochrone_quorum::{Answer, Configuration, Output, Request, nearest_quorum_micros};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use super::forwarding::{ForwardedProposal, ForwardedResult, ForwardingChannel, PendingForwards};
 use super::outbox::{LinkOutbox, split_message};
@@ -28,6 +29,8 @@ pub(crate) const BULK_BYTES: usize = 64 << 10;
 /// The initial delay before a broken channel is reopened. It grows to replication's maximum back-off, and ends early if the peer
 /// reconnects.
 const PAUSE: Duration = Duration::from_millis(20);
+/// In a sparse mesh, a channel is closed once it has not been used for between one and two of these (M16).
+const IDLE_CHECK: Duration = Duration::from_secs(15);
 
 /// A message on a channel: a protocol message ([`Request`] or [`Answer`]), or a forwarded proposal or its result.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,10 +46,30 @@ pub(crate) enum LinkMessage<R, W> {
 pub(crate) struct QuorumLink {
     pub(crate) outbox: LinkOutbox,
     pub(crate) pending_forwards: PendingForwards,
+    /// Whether it was used since the last check.
+    is_used: AtomicBool,
+}
+
+impl QuorumLink {
+    pub(super) fn new(outbox: LinkOutbox) -> Arc<Self> {
+        Arc::new(Self { outbox, pending_forwards: PendingForwards::default(), is_used: AtomicBool::new(true) })
+    }
+}
+
+/// The place of one channel to a peer.
+#[derive(Debug, Default)]
+pub(crate) struct LinkSlot {
+    /// In a sparse mesh, it is set by the first message, which waits in its outbox until the channel is open.
+    link: Option<Arc<QuorumLink>>,
+    is_needed: Arc<Notify>,
 }
 
 /// The channels to one peer: foreground and bulk.
-pub(crate) type QuorumLinks = (Option<Arc<QuorumLink>>, Option<Arc<QuorumLink>>);
+pub(crate) type QuorumLinks = [LinkSlot; 2];
+
+fn slot_of(links: &mut QuorumLinks, class: Traffic) -> &mut LinkSlot {
+    &mut links[usize::from(class == Traffic::Bulk)]
+}
 
 /// Decodes the messages of a frame.
 ///
@@ -71,24 +94,54 @@ async fn pump(outbox: &LinkOutbox, mut out: ChannelSender) {
     }
 }
 
-/// Keeps a channel to `peer` open while it is a member.
+/// Keeps a channel to `peer` open while it is a member. In a sparse mesh, it is open only while it is used.
 pub(crate) async fn maintain_link(context: Arc<StrongPath>, peer: NodeId, class: Traffic) {
-    let mut backoff = Backoff::new(PAUSE, context.local.options.backoff.1);
+    let (mut backoff, mut has_broken) = (Backoff::new(PAUSE, context.local.options.backoff.1), false);
     while context.local.view.load().members.contains_key(&peer) {
+        // What a broken channel has lost is sent again at once (Q19).
+        let is_on_demand = context.local.mesh.is_sparse() && !std::mem::take(&mut has_broken);
+        if is_on_demand && !is_needed(&context, peer, class).await {
+            continue;
+        }
         if let Ok(channel) = context.local.mesh.open(peer, wire::QUORUM, class).await {
             backoff.reset();
-            run_channel(&context, peer, class, channel).await;
+            let link = context.strong.link(peer, class);
+            if !is_on_demand {
+                context.strong.resend_to(peer, class);
+            }
+            tokio::select! {
+                biased;
+                () = run_channel(&context, peer, &link, channel) => has_broken = true,
+                () = context.strong.unlink_when_idle(peer, class, &link) => continue,
+            }
         }
+        context.strong.unlink(peer, class);
         wait_for_peer(&context.local, peer, backoff.next_pause()).await;
     }
     context.strong.unlink(peer, class);
 }
 
+/// Waits for a message to `peer`. Returns `false` if the view changes first.
+async fn is_needed(context: &StrongPath, peer: NodeId, class: Traffic) -> bool {
+    let mut view = context.local.view_changed.subscribe();
+    let notify = {
+        let mut links = lock(&context.strong.links);
+        let slot = slot_of(links.entry(peer).or_default(), class);
+        if slot.link.is_some() || !context.local.mesh.is_sparse() {
+            return true;
+        }
+        Arc::clone(&slot.is_needed)
+    };
+    tokio::select! {
+        biased;
+        () = notify.notified() => true,
+        _ = view.changed() => false,
+    }
+}
+
 /// Sends requests and receives responses until the channel breaks.
-async fn run_channel(context: &StrongPath, peer: NodeId, class: Traffic, channel: Channel) {
+async fn run_channel(context: &StrongPath, peer: NodeId, link: &QuorumLink, channel: Channel) {
     let (out, mut answers) = channel.split();
-    let link = context.strong.link(peer, class);
-    context.strong.resend_to(peer, class);
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
             let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult>>(&frame) else {
@@ -111,7 +164,6 @@ async fn run_channel(context: &StrongPath, peer: NodeId, class: Traffic, channel
         () = pump(&link.outbox, out) => {}
         () = hear => {}
     }
-    context.strong.unlink(peer, class);
 }
 
 impl StrongPath {
@@ -150,15 +202,26 @@ impl StrongPath {
 }
 
 impl QuorumEngine {
+    fn new_link(&self) -> Arc<QuorumLink> {
+        QuorumLink::new(LinkOutbox::new(self.options.channel_queue, self.options.channel_queue_bytes))
+    }
+
     /// Registers a new channel to a peer. Messages queued for an earlier one are lost.
     fn link(&self, peer: NodeId, class: Traffic) -> Arc<QuorumLink> {
-        let outbox = LinkOutbox::new(self.options.channel_queue, self.options.channel_queue_bytes);
-        let link = Arc::new(QuorumLink { outbox, pending_forwards: PendingForwards::default() });
-        let mut links = lock(&self.links);
-        let (small, bulk) = links.entry(peer).or_default();
-        let place = if class == Traffic::Bulk { bulk } else { small };
-        *place = Some(Arc::clone(&link));
-        link
+        Arc::clone(slot_of(lock(&self.links).entry(peer).or_default(), class).link.get_or_insert_with(|| self.new_link()))
+    }
+
+    /// Returns once the mesh is sparse and the link has been removed for lack of use.
+    async fn unlink_when_idle(&self, peer: NodeId, class: Traffic, link: &QuorumLink) {
+        loop {
+            tokio::time::sleep(IDLE_CHECK).await;
+            // Under the lock, so that the next message gets a new link.
+            let mut links = lock(&self.links);
+            if self.mesh.is_sparse() && !link.is_used.swap(false, Ordering::Relaxed) && link.pending_forwards.is_empty() {
+                slot_of(links.entry(peer).or_default(), class).link = None;
+                return;
+            }
+        }
     }
 
     /// Repeats on a new channel what the proposer sent on the previous one, or could not send (Q19). While another replica is down, each
@@ -179,10 +242,7 @@ impl QuorumEngine {
     }
 
     fn unlink(&self, peer: NodeId, class: Traffic) {
-        let mut links = lock(&self.links);
-        let Some((small, bulk)) = links.get_mut(&peer) else { return };
-        let gone = if class == Traffic::Bulk { bulk.take() } else { small.take() };
-        drop(links);
+        let gone = lock(&self.links).get_mut(&peer).and_then(|links| slot_of(links, class).link.take());
         if let Some(link) = gone {
             link.outbox.close();
             link.pending_forwards.close();
@@ -192,7 +252,7 @@ impl QuorumEngine {
     /// Whether a quorum of every slot has been reachable since startup. It also becomes true after one operation deadline, so that a
     /// partitioned daemon does not wait forever.
     pub(crate) fn has_reached_quorums(&self) -> bool {
-        let is_linked = |node| node == self.me.node || self.link_for(node, false).is_some();
+        let is_linked = |node| node == self.me.node || self.mesh.is_sparse() || self.link_for(node, false).is_some();
         let is_in_reach = |set: &Arc<Configuration>| {
             nearest_quorum_micros(set, |member| self.round_trip_micros(member.node).filter(|_| is_linked(member.node))).is_some()
         };
@@ -203,11 +263,15 @@ impl QuorumEngine {
         self.has_reached_quorums.fetch_or(has_met, Ordering::Relaxed) || has_met
     }
 
-    /// The open channel to `peer` for this traffic class, if any.
+    /// The open channel to `peer` for this traffic class, if any. In a sparse mesh, one is opened if the peer is reachable.
     pub(crate) fn link_for(&self, peer: NodeId, is_bulk: bool) -> Option<Arc<QuorumLink>> {
-        let links = lock(&self.links);
-        let (small, bulk) = links.get(&peer)?;
-        if is_bulk { bulk.clone() } else { small.clone() }
+        let mut links = lock(&self.links);
+        let slot = &mut links.get_mut(&peer)?[usize::from(is_bulk)];
+        if slot.link.is_none() && self.mesh.is_sparse() && self.mesh.is_connected(peer) {
+            slot.link = Some(self.new_link());
+            slot.is_needed.notify_one();
+        }
+        slot.link.clone().inspect(|link| link.is_used.store(true, Ordering::Relaxed))
     }
 
     /// Sends a request to a peer. If it cannot be queued, it is dropped, and the sender's timer retries it.

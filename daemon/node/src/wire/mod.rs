@@ -79,6 +79,27 @@ pub(crate) const ERASURE: ServiceId = ServiceId(43);
 pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 /// ACME challenges, seal keys and session ticket keys. The process encodes the messages.
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
+/// Watermarks in a sparse mesh (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
+pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
+
+/// Watermarks that hold for every receiver: of one member, or the minimum of several.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WatermarkReport {
+    /// The fingerprint of the members and the placement phase for which they hold.
+    pub(crate) view: u64,
+    pub(crate) watermarks: ReportedWatermarks,
+}
+
+/// A request of [`WATERMARKS`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum WatermarkRequest {
+    /// The sender's own, for a gateway of its region. The response is the cluster's.
+    Member(WatermarkReport),
+    /// Those of the sender's region, for a gateway of another. The response is that region's.
+    Region(Option<WatermarkReport>),
+    /// Asks the receiver to keep its replication stream to the sender open for a while.
+    Heartbeats,
+}
 
 /// A message on the replication stream, from the daemon that accepted the writes.
 #[derive(Debug, Clone, Serialize, Deserialize)]

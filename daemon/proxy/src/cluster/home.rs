@@ -1,40 +1,47 @@
 //! Chooses the home daemon that a miss goes to before the origin, by rendezvous hashing over the responsive caches (U7).
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CacheCluster, CacheMember, PeerCache};
+use super::{CacheCluster, CacheMember, PeerCache, SyncState};
 use crate::rendezvous::score;
 
 impl CacheCluster {
     /// The home daemon of a cache key, or of one of its later slices: the highest-ranked daemon in this region. That daemon in turn uses
     /// the highest-ranked one in the cluster, if the round trip to it is below `reach`. `None` means that this daemon fetches from the
     /// origin.
-    pub(crate) fn home(&self, key_hash: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
+    pub(crate) fn home(self: &Arc<Self>, key_hash: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
         // Positive floats are ordered like their bits.
         let rank = |member: &&CacheMember| score(&(key_hash ^ member.node.0).to_le_bytes(), slice, 1.0).to_bits();
-        let state = self.state();
+        let mut state = self.state();
         let higher = || {
             state
                 .caches()
-                .filter(|other| self.is_responsive(other))
+                .filter(|other| self.is_responsive(&state, other))
                 .map(|other| &other.member)
                 .filter(|other| rank(other) > rank(&&self.me))
         };
         let in_region = higher().filter(|other| other.region == self.me.region).max_by_key(rank);
-        in_region.or_else(|| higher().max_by_key(rank).filter(|home| self.is_within(home, reach))).cloned()
+        let home = in_region.or_else(|| higher().max_by_key(rank).filter(|home| self.is_within(home, reach))).cloned()?;
+        self.check_has_cache(&mut state, home.node);
+        Some(home)
     }
 
     /// Whether any key could have a home other than this daemon.
     pub(crate) fn has_homes(&self, reach: Duration) -> bool {
-        self.state().caches().any(|other| self.is_responsive(other) && self.is_within(&other.member, reach))
+        let state = self.state();
+        state.caches().any(|other| self.is_responsive(&state, other) && self.is_within(&other.member, reach))
     }
 
     fn is_within(&self, other: &CacheMember, reach: Duration) -> bool {
         other.region == self.me.region || other.round_trip.unwrap_or(self.options.lease) < reach
     }
 
-    /// Whether the peer has missed at most a heartbeat or two.
-    fn is_responsive(&self, other: &PeerCache) -> bool {
+    /// Whether the peer has missed at most a heartbeat or two. In a sparse mesh most peers get none, so gossip decides.
+    fn is_responsive(&self, state: &SyncState, other: &PeerCache) -> bool {
+        if state.topology.is_some() {
+            return other.is_reachable;
+        }
         let max_age = 3 * self.options.heartbeat + 2 * other.member.round_trip.unwrap_or_default();
         other.synced_at.is_some_and(|at| at.elapsed() < max_age)
     }

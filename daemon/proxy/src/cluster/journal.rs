@@ -28,16 +28,34 @@ impl PurgeVector {
         other.0.iter().all(|(source, number)| self.of(*source) >= *number)
     }
 
-    pub(super) fn join(&mut self, other: &Self) {
-        for (source, number) in &other.0 {
-            self.0.insert(*source, self.of(*source).max(*number));
-        }
+    /// The part of this vector for one daemon.
+    pub(super) fn only(&self, source: StoreId) -> Self {
+        Self(BTreeMap::from([(source, self.of(source))]))
     }
+
+    /// The part of this vector for the daemons of which `other` has later purges.
+    pub(super) fn behind(&self, other: &Self) -> Self {
+        Self(
+            other.0.iter().filter(|(source, number)| self.of(**source) < **number).map(|(source, _)| (*source, self.of(*source))).collect(),
+        )
+    }
+}
+
+/// A point in the history of one cache's vector, so that a heartbeat can carry only what has changed since.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JournalCursor {
+    /// Identifies the process. It is never 0.
+    run: u32,
+    /// The number of changes to the vector in that run.
+    changes: u64,
 }
 
 /// The most recent purges of all daemons.
 pub(super) struct PurgeJournal {
     pub(super) applied: PurgeVector,
+    pub(super) cursor: JournalCursor,
+    /// For each daemon in `applied`, the count of changes when its number last changed. Absent if that was before this run.
+    changed_at: BTreeMap<StoreId, u64>,
     entries: BTreeMap<StoreId, VecDeque<Arc<PurgeEntry>>>,
     /// The accepting daemon of each entry, in eviction order.
     sources: VecDeque<StoreId>,
@@ -47,8 +65,17 @@ pub(super) struct PurgeJournal {
 
 impl PurgeJournal {
     /// The journal of a cache that has applied these purges. Each segment is an encoded batch of [`PurgeJournal::batches_after`].
-    pub(super) fn restore(applied: PurgeVector, segments: &[Bytes], bytes_max: usize) -> Self {
-        let mut journal = Self { applied: PurgeVector::default(), entries: BTreeMap::new(), sources: VecDeque::new(), bytes: 0, bytes_max };
+    pub(super) fn restore(applied: PurgeVector, segments: &[Bytes], bytes_max: usize, run: u32) -> Self {
+        let (cursor, changed_at) = (JournalCursor { run: run.max(1), changes: 0 }, BTreeMap::new());
+        let mut journal = Self {
+            applied: PurgeVector::default(),
+            cursor,
+            changed_at,
+            entries: BTreeMap::new(),
+            sources: VecDeque::new(),
+            bytes: 0,
+            bytes_max,
+        };
         for entry in segments.iter().filter_map(|segment| decode::<Vec<Arc<PurgeEntry>>>(segment)).flatten() {
             if entry.number > journal.applied.of(entry.source) && entry.number <= applied.of(entry.source) {
                 journal.add(entry);
@@ -67,9 +94,29 @@ impl PurgeJournal {
         std::iter::from_fn(next).take(BATCHES_MAX).collect()
     }
 
+    fn advance(&mut self, source: StoreId, number: u64) {
+        self.applied.0.insert(source, number);
+        self.cursor.changes += 1;
+        self.changed_at.insert(source, self.cursor.changes);
+    }
+
+    /// Counts all purges up to `reach` as applied.
+    pub(super) fn skip_to(&mut self, reach: &PurgeVector) {
+        self.applied.behind(reach).0.into_keys().for_each(|source| self.advance(source, reach.of(source)));
+    }
+
+    /// The part of the vector that has changed since `cursor`.
+    pub(super) fn changes_since(&self, cursor: JournalCursor) -> PurgeVector {
+        if cursor.run != self.cursor.run {
+            return self.applied.clone();
+        }
+        let changed = self.changed_at.iter().take_while(|_| cursor != self.cursor).filter(|(_, at)| **at > cursor.changes);
+        PurgeVector(changed.map(|(source, _)| (*source, self.applied.of(*source))).collect())
+    }
+
     /// Appends a purge. It must be newer than all others from the same daemon.
     pub(super) fn add(&mut self, entry: Arc<PurgeEntry>) {
-        self.applied.0.insert(entry.source, entry.number);
+        self.advance(entry.source, entry.number);
         self.bytes += weight(&entry);
         self.sources.push_back(entry.source);
         self.entries.entry(entry.source).or_default().push_back(entry);
@@ -82,8 +129,17 @@ impl PurgeJournal {
 
     /// Returns one batch of the purges that `known` lacks, and whether the batch holds all of them.
     pub(super) fn after(&self, known: &PurgeVector) -> (Vec<Arc<PurgeEntry>>, bool) {
+        self.after_of(known, self.entries.keys())
+    }
+
+    /// Like [`PurgeJournal::after`], for only the daemons that `known` lists.
+    pub(super) fn after_listed(&self, known: &PurgeVector) -> (Vec<Arc<PurgeEntry>>, bool) {
+        self.after_of(known, known.0.keys())
+    }
+
+    fn after_of<'a>(&self, known: &PurgeVector, sources: impl Iterator<Item = &'a StoreId>) -> (Vec<Arc<PurgeEntry>>, bool) {
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for (source, entries) in &self.entries {
+        for (source, entries) in sources.filter_map(|source| self.entries.get_key_value(source)) {
             for entry in entries.range(entries.partition_point(|entry| entry.number <= known.of(*source))..) {
                 if bytes > BATCH_BYTES {
                     return (batch, false);

@@ -23,6 +23,11 @@
 //! - **U7** A miss only goes to a daemon that ranks higher for the key, so daemons never wait for each other in a cycle.
 //! - **U8** The journal is written in the same commit as the vector, so a restarted daemon can still name the purges that it reports.
 //!
+//! In a sparse mesh, heartbeats and pushes go through two *relays* in each region, and at most twelve *voters* stand for all caches:
+//!
+//! - **U9** A relay gets its lease from a majority of the voters. Any other cache gets it from a relay, for no longer than that relay's own.
+//! - **U10** A purge is settled only when a majority of the voters also have it on disk.
+//!
 //! Leases rely on monotonic clocks whose rates differ by less than 5 %. They do not use wall clocks.
 
 mod home;
@@ -31,9 +36,12 @@ mod peers;
 #[cfg(test)]
 mod pinned;
 mod receipt;
+mod relay;
+mod sparse_sync;
 mod sync;
 #[cfg(test)]
 mod tests;
+mod topology;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -44,16 +52,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_edge::WallClock;
-use isochrone_ident::{NodeId, StoreId, lock};
+use isochrone_ident::{Incarnation, NodeId, StoreId, lock};
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout_at};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cache::Cache;
 use crate::planted::PlantedBug;
-use journal::{PurgeJournal, PurgeVector};
-use receipt::PurgeConfirmation;
+use journal::{JournalCursor, PurgeJournal, PurgeVector};
+use receipt::PurgeEvent;
+use topology::CacheTopology;
 use wire::{CacheCall, PurgeEntry};
 
 pub use peers::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
@@ -92,13 +102,19 @@ struct SyncState {
     /// The daemon is stopping.
     is_closed: bool,
     others: BTreeMap<NodeId, PeerCache>,
+    /// Set in a sparse mesh.
+    topology: Option<CacheTopology>,
+    /// The [`CachePeers::sparse_version`] that `others` is from.
+    members_version: Option<u64>,
+    /// Until when a relay has leased to this cache (U9).
+    relayed_lease: Option<Instant>,
     /// When each lease that this daemon granted expires.
     granted: BTreeMap<NodeId, Instant>,
     unsent: Vec<Arc<PurgeEntry>>,
     /// For each cache, the highest locally accepted purge that it has confirmed.
     confirmed: BTreeMap<NodeId, u64>,
     /// The waiter for each purge's confirmations, by purge number. Each cache confirms once.
-    waiting: BTreeMap<u64, mpsc::UnboundedSender<PurgeConfirmation>>,
+    waiting: BTreeMap<u64, mpsc::UnboundedSender<PurgeEvent>>,
 }
 
 /// The state of a peer.
@@ -108,6 +124,20 @@ struct PeerCache {
     has_cache: bool,
     /// The send time of the last heartbeat that returned all missing purges.
     synced_at: Option<Instant>,
+    /// Whether a task sends it heartbeats or fetches its purges.
+    has_task: bool,
+    /// In a sparse mesh: whether it seems reachable, and its incarnation when it last did.
+    is_reachable: bool,
+    incarnation: Incarnation,
+    /// In a sparse mesh: up to where this cache has the purges of its journal.
+    cursor: JournalCursor,
+}
+
+impl PeerCache {
+    fn new(member: CacheMember) -> Self {
+        let (incarnation, cursor) = Default::default();
+        Self { member, has_cache: true, synced_at: None, has_task: false, is_reachable: false, incarnation, cursor }
+    }
 }
 
 impl SyncState {
@@ -125,11 +155,15 @@ impl CacheCluster {
     pub(crate) fn start(parts: ClusterParts, cache: Arc<Cache>, wall: WallClock, background: Handle) -> Arc<Self> {
         let vector = sync::restore_vector(parts.kept.as_deref(), &cache, wall());
         let segments = if PlantedBug::JournalNotKept.is_planted() { Vec::new() } else { parts.peers.take_journal() };
+        let run = xxh3_64_with_seed(&parts.store.0.to_le_bytes(), parts.incarnation.0) as u32;
         let state = SyncState {
-            journal: PurgeJournal::restore(vector.clone(), &segments, parts.options.journal_bytes),
+            journal: PurgeJournal::restore(vector.clone(), &segments, parts.options.journal_bytes, run),
             is_member: false,
             is_closed: false,
             others: BTreeMap::new(),
+            topology: None,
+            members_version: None,
+            relayed_lease: None,
             granted: BTreeMap::new(),
             unsent: Vec::new(),
             confirmed: BTreeMap::new(),

@@ -2,7 +2,7 @@
 
 use isochrone_pins::MessagePins;
 
-use super::wire::{CacheCall, CatchUp, FlushReport, HomeEvent, HomeHead, HomeRequest};
+use super::wire::{CacheCall, CatchUp, FlushReport, HomeEvent, HomeHead, HomeRequest, SyncResponse};
 
 #[test]
 fn m3_messages_between_caches_keep_their_bytes() {
@@ -10,6 +10,7 @@ fn m3_messages_between_caches_keep_their_bytes() {
         .message::<CacheCall>("call", [])
         .message::<FlushReport>("push-answer", [])
         .message::<CatchUp>("heartbeat-answer", [])
+        .message::<SyncResponse>("sync-response", [])
         .message::<HomeRequest>("home-ask", [])
         .message::<HomeHead>("home-answer", [])
         .message::<HomeEvent>("home-event", [])

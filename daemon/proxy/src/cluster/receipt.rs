@@ -1,6 +1,6 @@
 //! Tracks a purge from acceptance until it is settled (U5), and reports its progress.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::sync::lease_expiry;
+use super::topology::voters;
 use super::wire::{FlushReport, PurgeEntry};
-use super::{CacheCluster, CacheMember, SyncState};
+use super::{CacheCluster, SyncState};
 use crate::cache::{PurgeBatch, PurgeEpoch};
 use crate::planted::PlantedBug;
 
@@ -49,6 +50,14 @@ pub struct PurgeReceipt {
     pub regions: Vec<RegionPurged>,
 }
 
+/// What the waiter for a purge is notified of.
+#[derive(Debug, Clone)]
+pub(super) enum PurgeEvent {
+    Confirmed(PurgeConfirmation),
+    /// In a sparse mesh, a member that was assumed to have a cache has none.
+    NoCache(NodeId),
+}
+
 /// One cache's confirmation that it has applied a purge.
 #[derive(Debug, Clone)]
 pub(super) struct PurgeConfirmation {
@@ -65,9 +74,18 @@ pub struct PurgeProgress {
     number: u64,
     epoch: PurgeEpoch,
     accepted_at: Instant,
-    caches: Vec<CacheMember>,
-    incoming: mpsc::UnboundedReceiver<PurgeConfirmation>,
-    confirmations: BTreeMap<NodeId, PurgeConfirmation>,
+    /// The region of each cache.
+    caches: BTreeMap<NodeId, Arc<str>>,
+    /// Set in a sparse mesh (U10).
+    voters: Option<BTreeSet<NodeId>>,
+    incoming: mpsc::UnboundedReceiver<PurgeEvent>,
+    /// The daemons that have confirmed, and those of the caches that have it on disk.
+    confirmed: BTreeSet<NodeId>,
+    kept: BTreeSet<NodeId>,
+    /// The progress of each region. `took` is the time until its latest confirmation.
+    regions: BTreeMap<Arc<str>, RegionPurged>,
+    /// The leases that those daemons had granted to caches that have not confirmed, with their expiry.
+    open_leases: BTreeMap<NodeId, Instant>,
 }
 
 impl CacheCluster {
@@ -102,8 +120,28 @@ impl CacheCluster {
         let (number, epoch) = (self.first_number.max(previous + 1), PurgeEpoch(self.cache.epoch().0 + 1));
         self.accept(&mut state, Arc::new(PurgeEntry { source: self.store, number, previous, epoch, batch }));
         state.waiting.insert(number, confirm);
-        let caches = state.caches().map(|other| &other.member).chain([&self.me]).cloned().collect();
-        Some(PurgeProgress { cluster: self.clone(), number, epoch, accepted_at, caches, incoming, confirmations: BTreeMap::new() })
+        let caches = state.caches().map(|other| &other.member).chain([&self.me]);
+        let caches: BTreeMap<_, _> = caches.map(|cache| (cache.node, cache.region.clone())).collect();
+        let mut regions = BTreeMap::new();
+        for region in caches.values() {
+            let unconfirmed = || RegionPurged { region: region.clone(), daemons: 0, confirmed: 0, took: Duration::ZERO };
+            regions.entry(region.clone()).or_insert_with(unconfirmed).daemons += 1;
+        }
+        let (voters, (confirmed, kept, open_leases)) =
+            (state.topology.as_ref().map(|topology| topology.voters.clone()), Default::default());
+        Some(PurgeProgress {
+            cluster: self.clone(),
+            number,
+            epoch,
+            accepted_at,
+            caches,
+            voters,
+            incoming,
+            confirmed,
+            kept,
+            regions,
+            open_leases,
+        })
     }
 
     /// Notifies the waiters of the locally accepted purges that `node` has newly confirmed.
@@ -116,7 +154,7 @@ impl CacheCluster {
         let confirmation = PurgeConfirmation { node, at: Instant::now(), is_kept: report.is_kept, leases };
         for (_, waiter) in state.waiting.range(std::mem::replace(before, through) + 1..=through) {
             // A waiter unregisters itself before it is dropped.
-            drop(waiter.send(confirmation.clone()));
+            drop(waiter.send(PurgeEvent::Confirmed(confirmation.clone())));
         }
     }
 }
@@ -127,21 +165,49 @@ impl PurgeProgress {
     pub async fn next_region(&mut self) -> Option<RegionPurged> {
         let lease = self.cluster.options.lease;
         loop {
-            let has_all = self.caches.iter().all(|cache| self.confirmations.contains_key(&cache.node));
+            let has_all = self.regions.values().all(RegionPurged::is_applied);
             let unsettled = if has_all { self.accepted_at } else { self.accepted_at + lease };
             let until = self.settles_at().map_or(unsettled, |at| at.min(self.accepted_at + 2 * lease));
-            let confirmation = match until <= Instant::now() {
+            let event = match until <= Instant::now() {
                 true => self.incoming.try_recv().ok()?,
                 false => timeout_at(until, self.incoming.recv()).await.ok()??,
             };
-            let node = confirmation.node;
-            self.confirmations.insert(node, confirmation);
-            let region = self.caches.iter().find(|cache| cache.node == node).map(|cache| self.region(&cache.region));
+            let region = match event {
+                PurgeEvent::Confirmed(confirmation) => self.record(&confirmation),
+                PurgeEvent::NoCache(node) => self.leave_out(node),
+            };
             if let Some(region) = region.filter(RegionPurged::is_applied) {
                 histogram!("isochrone_proxy_purge_seconds", "region" => region.region.clone()).record(region.took);
                 return Some(region);
             }
         }
+    }
+
+    /// Records a confirmation. Returns the progress of its region.
+    fn record(&mut self, confirmation: &PurgeConfirmation) -> Option<RegionPurged> {
+        let node = confirmation.node;
+        self.confirmed.insert(node).then_some(())?;
+        self.open_leases.remove(&node);
+        for (holder, until) in confirmation.leases.iter().filter(|(holder, _)| !self.confirmed.contains(holder)) {
+            self.open_leases.entry(*holder).and_modify(|latest| *latest = *until.max(latest)).or_insert(*until);
+        }
+        let region = self.regions.get_mut(self.caches.get(&node)?)?;
+        self.kept.extend(confirmation.is_kept.then_some(node));
+        (region.confirmed, region.took) = (region.confirmed + 1, region.took.max(confirmation.at - self.accepted_at));
+        Some(region.clone())
+    }
+
+    /// Stops waiting for a daemon without a cache. Returns the progress of its region.
+    fn leave_out(&mut self, node: NodeId) -> Option<RegionPurged> {
+        (!self.confirmed.contains(&node)).then_some(())?;
+        // A lease that it seems to hold is still awaited, because it may have restarted with a cache.
+        let name = self.caches.remove(&node)?;
+        if self.voters.as_ref().is_some_and(|voters| voters.contains(&node)) {
+            self.voters = Some(voters(self.caches.iter().map(|(node, region)| (*node, region))));
+        }
+        self.regions.get_mut(&name)?.daemons -= 1;
+        self.regions.retain(|_, region| region.daemons > 0);
+        self.regions.get(&name).cloned()
     }
 
     /// Waits for all regions.
@@ -152,32 +218,20 @@ impl PurgeProgress {
     /// The current state of the purge.
     #[must_use]
     pub fn receipt(&self) -> PurgeReceipt {
-        let regions: BTreeMap<_, _> = self.caches.iter().map(|cache| (&cache.region, self.region(&cache.region))).collect();
-        let mut regions: Vec<_> = regions.into_values().collect();
+        let mut regions: Vec<_> = self.regions.values().cloned().collect();
+        regions.iter_mut().filter(|region| !region.is_applied()).for_each(|region| region.took = self.accepted_at.elapsed());
         regions.sort_by_key(|region| (!region.is_applied(), region.took));
         let is_settled = self.settles_at().is_some_and(|at| at <= Instant::now()) && self.cluster.state().is_member;
         PurgeReceipt { epoch: self.epoch, is_settled, regions }
     }
 
-    /// When the purge settles (U5). `None` until this daemon and a majority have it on disk.
+    /// When the purge settles (U5, U10). `None` until this daemon and a majority have it on disk.
     fn settles_at(&self) -> Option<Instant> {
-        let has_kept = |node| self.confirmations.get(&node).is_some_and(|confirmation| confirmation.is_kept);
-        let has_majority = self.caches.iter().filter(|cache| has_kept(cache.node)).count() > self.caches.len() / 2;
-        let leases = self.confirmations.values().flat_map(|confirmation| confirmation.leases.iter());
-        let open = leases.filter(|(holder, _)| !self.confirmations.contains_key(holder) && !PlantedBug::LeasesNotAwaited.is_planted());
-        (has_majority && has_kept(self.cluster.me.node)).then(|| open.map(|(_, until)| *until).max().unwrap_or(self.accepted_at))
-    }
-
-    fn region(&self, name: &Arc<str>) -> RegionPurged {
-        let daemons = self.caches.iter().filter(|cache| cache.region == *name);
-        let times: Vec<_> = daemons.map(|cache| self.confirmations.get(&cache.node).map(|confirmation| confirmation.at)).collect();
-        let last = times.iter().map(|at| at.unwrap_or_else(Instant::now)).max().unwrap_or(self.accepted_at);
-        RegionPurged {
-            region: name.clone(),
-            daemons: times.len(),
-            confirmed: times.iter().flatten().count(),
-            took: last - self.accepted_at,
-        }
+        let has_voters = |voters: &BTreeSet<NodeId>| voters.intersection(&self.kept).count() > voters.len() / 2;
+        let has_voters = self.voters.as_ref().is_none_or(has_voters) || PlantedBug::VotersNotAwaited.is_planted();
+        let has_majority = has_voters && self.kept.len() > self.caches.len() / 2 && self.kept.contains(&self.cluster.me.node);
+        let open = self.open_leases.values().filter(|_| !PlantedBug::LeasesNotAwaited.is_planted());
+        has_majority.then(|| open.copied().max().unwrap_or(self.accepted_at))
     }
 }
 

@@ -1,16 +1,20 @@
 //! Purge replication: the accepting daemon pushes purges, heartbeats fetch missed ones, and each cache persists them (U1 to U4).
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use isochrone_ident::{NodeId, WallMicros};
 use metrics::{counter, gauge};
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::journal::PurgeVector;
+use super::topology::CacheTopology;
 use super::wire::{CacheCall, CatchUp, FlushReport, PurgeEntry, decode, encode};
 use super::{CacheCluster, PeerCache, PeerFault, SyncState};
 use crate::cache::{Cache, Purge, PurgeEpoch, PurgeWhat};
@@ -18,6 +22,8 @@ use crate::planted::PlantedBug;
 
 /// Purges that arrive within this time after a push are batched into the next one.
 const PUSH_PAUSE: Duration = Duration::from_millis(3);
+/// The same in a sparse mesh, where each push is many calls for the relays.
+const SPARSE_PUSH_PAUSE: Duration = Duration::from_millis(20);
 /// The longest lease that a daemon requests.
 const LEASE_MAX: Duration = Duration::from_secs(60);
 
@@ -41,34 +47,62 @@ pub(super) fn lease_expiry(lease: Duration) -> Instant {
 impl CacheCluster {
     /// Updates the peers from the council's member list.
     pub(crate) fn adopt_members(self: &Arc<Self>) {
-        let mut guard = self.state();
-        let (state, members) = (&mut *guard, self.peers.members());
-        state.is_member = members.iter().any(|member| member.node == self.me.node);
-        state.others.retain(|node, _| members.iter().any(|member| member.node == *node));
-        for member in members.into_iter().filter(|member| member.node != self.me.node) {
-            match state.others.entry(member.node) {
-                Entry::Occupied(known) => known.into_mut().member = member,
+        let (mut guard, version) = (self.state(), self.peers.sparse_version());
+        let state = &mut *guard;
+        if version.is_some() && version == state.members_version {
+            return;
+        }
+        let mut members: BTreeMap<_, _> = self.peers.members().into_iter().map(|member| (member.node, member)).collect();
+        (state.is_member, state.members_version) = (members.remove(&self.me.node).is_some(), version);
+        state.others.retain(|node, _| members.contains_key(node));
+        for (node, member) in members {
+            let other = match state.others.entry(node) {
+                Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(place) => {
                     // The peer may hold a lease granted before this daemon restarted.
-                    state.granted.entry(member.node).or_insert_with(|| lease_expiry(self.options.lease));
-                    self.background.spawn(self.clone().send_heartbeats(member.node));
-                    place.insert(PeerCache { member, has_cache: true, synced_at: None });
+                    state.granted.entry(node).or_insert_with(|| lease_expiry(self.options.lease));
+                    place.insert(PeerCache::new(member.clone()))
                 }
+            };
+            other.member = member;
+            if version.is_some() {
+                other.set_reachable(self.peers.reachable_incarnation(node));
+            }
+        }
+        self.start_heartbeats(state);
+    }
+
+    /// Decides which peers get heartbeats, and starts a task for each that has none.
+    pub(super) fn start_heartbeats(self: &Arc<Self>, state: &mut SyncState) {
+        let caches = || state.caches().map(|other| (&other.member, other.is_reachable));
+        state.topology = state.members_version.map(|_| CacheTopology::of(&self.me, caches()));
+        for (node, other) in &mut state.others {
+            if state.topology.as_ref().is_none_or(|topology| topology.gets_heartbeats(*node))
+                && !std::mem::replace(&mut other.has_task, true)
+            {
+                self.background.spawn(self.clone().send_heartbeats(*node));
             }
         }
         self.renew_lease(state);
     }
 
-    /// Recomputes the lease from the latest heartbeats (U4).
-    fn renew_lease(&self, state: &SyncState) {
-        let mut synced: Vec<_> = state.caches().map(|other| other.synced_at).collect();
+    /// Recomputes the lease from the latest heartbeats (U4, U9).
+    pub(super) fn renew_lease(&self, state: &SyncState) {
+        let (mut synced, is_voter): (Vec<_>, _) = match &state.topology {
+            None => (state.caches().map(|other| other.synced_at).collect(), true),
+            Some(topology) => {
+                let others = topology.voters.iter().filter_map(|voter| state.others.get(voter));
+                (others.map(|other| other.synced_at).collect(), topology.voters.contains(&self.me.node))
+            }
+        };
         synced.sort_unstable();
-        let end = |from: Instant| (from + self.options.lease - self.started).as_micros() as u64;
+        let micros = |at: Instant| (at - self.started).as_micros() as u64;
+        let end = |from: Instant| micros(from + self.options.lease);
         let held = self.lease_micros.load(Ordering::Acquire).min(end(Instant::now()));
-        let lease = match synced.get(synced.len() / 2) {
+        let lease = match synced.get(synced.len().saturating_sub(usize::from(!is_voter)) / 2) {
             _ if !state.is_member => held,
             None => u64::MAX,
-            Some(majority) => majority.map_or(0, end).max(held),
+            Some(majority) => majority.map_or(0, end).max(state.relayed_lease.map_or(0, micros)).max(held),
         };
         self.lease_micros.store(lease, Ordering::Release);
         self.has_caught_up.send_if_modified(|has| lease > 0 && !std::mem::replace(has, true));
@@ -86,16 +120,33 @@ impl CacheCluster {
         is_isolated
     }
 
-    /// Sends heartbeats to a daemon for as long as it is a member (U3).
-    async fn send_heartbeats(self: Arc<Self>, node: NodeId) {
+    /// Sends heartbeats to a daemon for as long as it is a member that needs them (U3).
+    pub(super) async fn send_heartbeats(self: Arc<Self>, node: NodeId) {
         loop {
             let (sent, lease) = (Instant::now(), self.options.lease);
-            let call = encode(&CacheCall::Heartbeat { applied: self.applied(), lease });
-            let response =
-                self.peers.call(node, call, lease / 2, false).await.and_then(|bytes| decode(&bytes).ok_or(PeerFault::Unanswered));
-            let Some(pause) = self.handle_catch_up(node, sent, response) else { return };
+            let is_sparse = {
+                let state = &mut *self.state();
+                let Some(other) = state.others.get_mut(&node) else { return };
+                other.has_task = state.topology.as_ref().is_none_or(|topology| topology.gets_heartbeats(node));
+                if !other.has_task {
+                    return;
+                }
+                state.topology.is_some()
+            };
+            let pause = if is_sparse {
+                Some(self.sparse_heartbeat(node).await)
+            } else {
+                let call = encode(&CacheCall::Heartbeat { applied: self.applied(), lease });
+                self.handle_catch_up(node, sent, self.call(node, call, lease / 2).await)
+            };
+            let Some(pause) = pause else { return };
             sleep_until(sent + pause).await;
         }
+    }
+
+    /// Calls a peer and decodes its response.
+    pub(super) async fn call<T: DeserializeOwned>(&self, node: NodeId, call: Bytes, deadline: Duration) -> Result<T, PeerFault> {
+        self.peers.call(node, call, deadline, false).await.and_then(|bytes| decode(&bytes).ok_or(PeerFault::Unanswered))
     }
 
     /// Handles a heartbeat response. Returns the delay until the next heartbeat, or `None` if the peer is no longer a member.
@@ -122,8 +173,8 @@ impl CacheCluster {
     }
 
     /// Applies the new purges. If any are missing before them, or up to `reach`, everything is purged (U3).
-    fn apply(&self, state: &mut SyncState, entries: Vec<Arc<PurgeEntry>>, reach: Option<&PurgeVector>) {
-        let (now, mut has_gap) = ((self.wall)(), false);
+    pub(super) fn apply(&self, state: &mut SyncState, entries: Vec<Arc<PurgeEntry>>, reach: Option<&PurgeVector>) {
+        let (now, before, mut has_gap) = ((self.wall)(), state.journal.cursor, false);
         for entry in entries {
             let known = state.journal.applied.of(entry.source);
             if entry.number > known {
@@ -135,7 +186,7 @@ impl CacheCluster {
         }
         if let Some(reach) = reach {
             has_gap |= !state.journal.applied.covers(reach);
-            state.journal.applied.join(reach);
+            state.journal.skip_to(reach);
         }
         if has_gap && !PlantedBug::GapIgnored.is_planted() {
             tracing::warn!(
@@ -144,7 +195,7 @@ impl CacheCluster {
             counter!("isochrone_proxy_purge_gaps_total").increment(1);
             self.cache.purge(&EVERYTHING, now);
         }
-        if *self.applied.borrow() != state.journal.applied {
+        if state.journal.cursor != before {
             self.applied.send_replace(state.journal.applied.clone());
         }
     }
@@ -173,7 +224,7 @@ impl CacheCluster {
         loop {
             self.has_unsent.notified().await;
             self.push_unsent();
-            sleep(PUSH_PAUSE).await;
+            sleep(if self.peers.sparse_version().is_some() { SPARSE_PUSH_PAUSE } else { PUSH_PAUSE }).await;
         }
     }
 
@@ -182,12 +233,15 @@ impl CacheCluster {
         if state.unsent.is_empty() {
             return;
         }
-        let body = encode(&CacheCall::Push(std::mem::take(&mut state.unsent)));
+        let unsent = std::mem::take(&mut state.unsent);
+        if state.topology.is_some() {
+            return self.push_through_relays(&state, unsent);
+        }
+        let body = encode(&CacheCall::Push(unsent));
         for node in state.caches().map(|other| other.member.node) {
             let (cluster, body) = (self.clone(), body.clone());
             self.background.spawn(async move {
-                let response = cluster.peers.call(node, body, cluster.options.lease / 2, false).await;
-                if let Some(report) = response.ok().and_then(|bytes| decode(&bytes)) {
+                if let Ok(report) = cluster.call(node, body, cluster.options.lease / 2).await {
                     cluster.confirm(&mut cluster.state(), node, &report);
                 }
             });

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use isochrone_ident::{NodeId, StoreId};
+use isochrone_ident::{Incarnation, NodeId, StoreId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::journal::PurgeVector;
+use super::journal::{JournalCursor, PurgeVector};
 use crate::cache::{PurgeBatch, PurgeEpoch, Tag};
 
 /// A purge with its sequence number on the daemon that accepted it.
@@ -48,7 +48,47 @@ pub(crate) enum CacheCall {
     Tail { watcher: u64, filter: String },
     /// Ends that subscription.
     TailEnd { watcher: u64 },
+    /// The heartbeat of a sparse mesh. The response is a [`SyncResponse`]. This and the later calls are sent only in such a mesh (U9).
+    Sync {
+        /// Zero if the caller only wants the purges.
+        lease: Duration,
+        /// Where the caller's journal is.
+        own: JournalCursor,
+        /// Up to where it has the purges of the receiver's journal.
+        since: JournalCursor,
+    },
+    /// Requests the later purges of the listed daemons. The response is a batch of them, and whether it holds all.
+    Fetch(PurgeVector),
+    /// Like `Push`, but the report's vector has only the daemon that accepted the purges.
+    RelayedPush(Vec<Arc<PurgeEntry>>),
+    /// Passes a call on to the caches of a region. The response is a list of [`RelayedResponse`]s.
+    Relay(RelayRequest),
 }
+
+/// The response to [`CacheCall::Sync`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SyncResponse {
+    pub(crate) cursor: JournalCursor,
+    /// The part of the responder's vector that has changed since the caller's cursor.
+    pub(crate) news: PurgeVector,
+    /// For how long the responder's own lease still lasts, in milliseconds.
+    pub(crate) lease_left_ms: u32,
+}
+
+/// A call on its way to the caches of one region.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RelayRequest {
+    /// The daemon that made the call, which does not get it back.
+    pub(crate) caller: NodeId,
+    pub(crate) region: Arc<str>,
+    /// Which of each region's relays it goes through.
+    pub(crate) lane: u8,
+    /// The encoded [`CacheCall`].
+    pub(crate) body: Bytes,
+}
+
+/// One daemon's response to a relayed call, or the incarnation in which it has no cache. A daemon that did not respond is left out.
+pub(crate) type RelayedResponse = (NodeId, Result<Bytes, Incarnation>);
 
 /// A cache's progress in persisting purges.
 #[derive(Debug, Serialize, Deserialize)]

@@ -83,6 +83,10 @@ impl Proxy {
         Some(match decode(body)? {
             CacheCall::Push(entries) => encode(&cluster.handle_push(entries).await?),
             CacheCall::Heartbeat { applied, lease } => encode(&cluster.handle_heartbeat(from, &applied, lease)),
+            CacheCall::Sync { lease, own, since } => encode(&cluster.handle_sync(from, lease, own, since)),
+            CacheCall::Fetch(known) => encode(&cluster.handle_fetch(&known)),
+            CacheCall::RelayedPush(entries) => encode(&cluster.handle_relayed_push(entries).await?),
+            CacheCall::Relay(request) => encode(&cluster.handle_relay(request).await),
             CacheCall::Hints { changed, spent } => {
                 for key in changed.into_iter().map(CacheKey::from_wire) {
                     pipeline.fetcher.changed.insert(&key, false);
@@ -159,8 +163,7 @@ impl Pipeline {
             is_isolated = cluster.report_isolation(is_isolated);
             let (changed, spent) = (self.fetcher.changed.take_unsent(lease), self.access.take_spent());
             if !changed.is_empty() || !spent.is_empty() {
-                let cluster = cluster.clone();
-                tokio::spawn(async move { cluster.call_all(&CacheCall::Hints { changed, spent }, lease / 2).await });
+                cluster.notify_all(&CacheCall::Hints { changed, spent });
             }
         }
     }

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::membership::directory::MemberRecord;
 
 /// Returns a node of a converged cluster, and valid datagrams of every kind that its peers sent to it.
 fn victim() -> (PeerTracker, Duration, Vec<(NodeId, Bytes)>) {

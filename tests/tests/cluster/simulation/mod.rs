@@ -8,6 +8,7 @@ mod lifecycle;
 mod membership;
 mod namespaces;
 mod proxies;
+mod sparse_mesh;
 mod strong_watch;
 
 use std::thread;

@@ -186,7 +186,7 @@ struct AnnouncingStream<'a> {
 impl AnnouncingStream<'_> {
     async fn run(&mut self, mut requests: FrameQueue, mut items: mpsc::Receiver<QueuedMessage>) {
         let (mut view, mut stopping) = (self.context.local.view_changed.subscribe(), self.context.local.stopping());
-        let mut heartbeat_timer = interval(self.context.local.options.heartbeat);
+        let mut heartbeat_timer = interval(self.context.local.stream_heartbeat());
         heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(FRAME_MAX);
         loop {

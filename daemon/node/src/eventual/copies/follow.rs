@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, NodeId, Slot, Version, lock};
@@ -23,6 +24,8 @@ use crate::wire::{self, CopyRequest, CopyStreamRequest, CopyStreamResponse};
 
 /// A stream is considered broken after this many heartbeat intervals without a message.
 const TIMEOUT_HEARTBEATS: u32 = 20;
+/// In a sparse mesh, the subscriptions end after this long without a read of a key that this daemon is no replica of (M16).
+const UNUSED_MAX: Duration = Duration::from_secs(60);
 /// After a replica rejects a stream, the retry delay is this multiple of the maximum backoff.
 const REFUSED_BACKOFF_FACTOR: u32 = 30;
 /// The low bits of an `Opening`, which count the streams of one run. The incarnation is in the high bits, so openings increase across
@@ -147,7 +150,7 @@ impl CopyHolder {
 
 /// Why a stream ended.
 enum FollowEnd {
-    /// The replica is not a member any more.
+    /// The replica is not a member any more, or the copies are not used.
     Gone,
     /// The replica has too many subscribers. Do not retry soon.
     Refused(String),
@@ -226,9 +229,16 @@ impl FollowedStream<'_> {
         {
             return FollowEnd::Broken(reason.to_string());
         }
-        let idle_timeout = self.context.local.options.heartbeat * TIMEOUT_HEARTBEATS;
+        let idle_timeout = self.context.local.stream_heartbeat() * TIMEOUT_HEARTBEATS;
         let mut heard = Instant::now();
+        let mut used = (self.context.copies.meters.lookups(), heard);
         loop {
+            let lookups = self.context.copies.meters.lookups();
+            if lookups != used.0 {
+                used = (lookups, heard);
+            } else if self.context.local.mesh.is_sparse() && heard >= used.1 + UNUSED_MAX {
+                return FollowEnd::Gone;
+            }
             tokio::select! {
                 biased;
                 frame = messages.next() => match frame {

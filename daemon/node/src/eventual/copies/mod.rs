@@ -64,6 +64,10 @@ impl CopyMeters {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
+    fn lookups(&self) -> u64 {
+        self.hits.load(Ordering::Relaxed) + self.misses.load(Ordering::Relaxed)
+    }
+
     fn publish(&self) {
         metrics::counter!("isochrone_copies_hits_total").absolute(self.hits.load(Ordering::Relaxed));
         metrics::counter!("isochrone_copies_misses_total").absolute(self.misses.load(Ordering::Relaxed));

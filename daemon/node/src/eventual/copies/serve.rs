@@ -106,7 +106,9 @@ impl ReadPath {
     pub(crate) fn want_copies(&self, view: &ClusterView, ns: &Namespace, slot: Slot) {
         CopyMeters::add(&self.copies.meters.misses);
         if self.copies.is_on {
-            let others = view.members.keys().copied().filter(|&node| node != self.local.id());
+            // Their invalidations only arrive sooner than the replicas'. In a sparse mesh, that is not worth a stream from each.
+            let is_full_mesh = !self.local.mesh.is_sparse();
+            let others = view.members.keys().copied().take_while(|_| is_full_mesh).filter(|&node| node != self.local.id());
             let replicas: Vec<NodeId> = view.replicas(ns, slot).read.into_iter().filter(|&node| node != self.local.id()).collect();
             let is_new = lock(&self.copies.holder).subscribe(&replicas, others, slot);
             if is_new {

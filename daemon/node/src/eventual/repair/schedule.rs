@@ -17,6 +17,8 @@ use crate::wire::error::ExchangeError;
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// A peer whose writes lag by more than this is still delivering its log, so a comparison would be premature.
 const DELIVERY_LAG_MAX: Duration = Duration::from_secs(2);
+/// The same in a sparse mesh, where watermarks take seconds to arrive (E14).
+const SPARSE_DELIVERY_LAG_MAX: Duration = Duration::from_secs(10);
 
 /// The time of each peer's next comparison.
 struct RepairSchedule {
@@ -114,8 +116,12 @@ pub(crate) async fn rounds(context: Arc<AntiEntropy>) {
                 if is_delivering(&context, peer) && now < latest {
                     turns.postpone(peer, RECHECK_DELAY);
                 } else {
-                    round(&context, peer).await;
+                    let has_compared = round(&context, peer).await;
                     turns.done(Instant::now(), peer);
+                    // The replicas take turns, so that the traffic does not grow with their number (M16).
+                    if has_compared && context.local.mesh.is_sparse() {
+                        tokio::time::sleep(turns.pause()).await;
+                    }
                 }
             }
             next => {
@@ -135,16 +141,17 @@ pub(crate) async fn rounds(context: Arc<AntiEntropy>) {
 fn is_delivering(context: &AntiEntropy, peer: NodeId) -> bool {
     let sent_through = super::lock(&context.watermarks.horizon).heard(peer).sent_through;
     let behind_ms = context.local.now().millis().saturating_sub(sent_through.wall().millis());
-    context.local.mesh.is_connected(peer) && u128::from(behind_ms) > DELIVERY_LAG_MAX.as_millis()
+    let lag_max = if context.local.mesh.is_sparse() { SPARSE_DELIVERY_LAG_MAX } else { DELIVERY_LAG_MAX };
+    context.local.mesh.is_connected(peer) && u128::from(behind_ms) > lag_max.as_millis()
 }
 
-/// One comparison with one peer.
-async fn round(context: &AntiEntropy, peer: NodeId) {
+/// One comparison with one peer. Returns whether there was anything to compare.
+async fn round(context: &AntiEntropy, peer: NodeId) -> bool {
     let outcome = try_round(context, peer).await;
     let how = match &outcome {
         Ok(Some(tally)) if tally.keys_differing > 0 => "different",
         Ok(Some(_)) => "equal",
-        Ok(None) => return,
+        Ok(None) => return false,
         Err(_) => "failed",
     };
     metrics::counter!("isochrone_repair_rounds_total", "outcome" => how).increment(1);
@@ -155,6 +162,7 @@ async fn round(context: &AntiEntropy, peer: NodeId) {
         Err(reason) => tracing::debug!(%peer, %reason, "cannot compare with a replica"),
         Ok(_) => {}
     }
+    true
 }
 
 async fn try_round(context: &AntiEntropy, peer: NodeId) -> Result<Option<RepairTally>, ExchangeError> {

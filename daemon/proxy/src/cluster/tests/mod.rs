@@ -8,6 +8,7 @@ mod plugins;
 mod proof;
 mod purge_readings;
 mod purges;
+mod sparse;
 mod tail;
 mod tiers;
 mod world;

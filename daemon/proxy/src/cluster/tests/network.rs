@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isochrone_ident::NodeId;
+use isochrone_ident::{Incarnation, NodeId};
 use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -42,7 +42,7 @@ impl DaemonRun {
     /// The latency of a message, or `None` if it is lost.
     fn delay(&self, to: usize) -> Option<Duration> {
         let (is_running, state) = (self.is_running(), &mut *self.world.state());
-        let is_lost = !is_running || state.partitions.contains(&(self.me, to)) || state.rng.random_bool(state.loss);
+        let is_lost = !is_running || to != self.me && (state.partitions.contains(&(self.me, to)) || state.rng.random_bool(state.loss));
         (!is_lost).then(|| one_way(self.me, to) + ms(state.rng.random_range(0..=state.jitter_ms)))
     }
 
@@ -58,6 +58,18 @@ impl CachePeers for DaemonRun {
     fn members(&self) -> Vec<CacheMember> {
         let count = if self.is_running() { self.world.state().daemons.len() } else { 0 };
         (0..count).map(|daemon| member(self.me, daemon)).collect()
+    }
+
+    /// Gossip takes up to a second.
+    fn sparse_version(&self) -> Option<u64> {
+        let is_running = self.is_running();
+        self.world.state().is_sparse.then(|| if is_running { self.world.began.elapsed().as_secs() } else { u64::MAX })
+    }
+
+    fn reachable_incarnation(&self, member: NodeId) -> Option<Incarnation> {
+        let (state, to) = (self.world.state(), member.0 as usize);
+        let is_up = state.daemons[to].proxy.is_some() || state.daemons[to].has_no_cache;
+        (is_up && !state.partitions.contains(&(self.me, to))).then_some(Incarnation(state.daemons[to].starts))
     }
 
     fn call(&self, to: NodeId, body: Bytes, deadline: Duration, _: bool) -> BoxFuture<'static, Result<Bytes, PeerFault>> {

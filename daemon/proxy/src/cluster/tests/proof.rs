@@ -145,6 +145,7 @@ impl Simulation {
         while self.pause(5000).await {
             let (world, daemon, other) = (&self.world, self.below(self.daemons()), self.below(self.daemons()));
             match self.below(14) {
+                0..2 if world.state().is_sparse => world.split(&Vec::from_iter((0..self.daemons()).filter(|_| self.below(2) == 0))),
                 0..3 => world.partition(daemon),
                 3 => drop(world.state().partitions.insert((daemon, other))),
                 4 => world.state().loss = 0.2,
@@ -152,7 +153,7 @@ impl Simulation {
                 6 => world.state().daemons[daemon].sync_ms = 600,
                 7 => world.state().daemons[0].is_full = true,
                 8 => drop(world.state().daemons[daemon].clock_ahead_ms.fetch_add(4000, Ordering::Relaxed)),
-                9 if self.daemons() < 7 => {
+                9 if self.daemons() < 7 || (12..16).contains(&self.daemons()) => {
                     world.state().daemons.push(Machine::default());
                     world.start(self.daemons() - 1);
                 }
@@ -218,14 +219,16 @@ impl Simulation {
 
 /// Returns the violations of a run, and how many responses were checked against a purge.
 #[tokio::main(flavor = "current_thread", start_paused = true)]
-async fn run(seed: u64) -> (Vec<String>, u64) {
+async fn run(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let (daemons, refuses) = (*[2, 3, 3, 3, 5, 6].choose(&mut rng).unwrap(), rng.random());
+    let sizes = if is_sparse { [2, 7, 9, 12, 13, 15] } else { [2, 3, 3, 3, 5, 6] };
+    let (daemons, refuses) = (*sizes.choose(&mut rng).unwrap(), rng.random());
     let options = ClusterOptions { journal_bytes: if rng.random() { 400 } else { 1 << 20 }, refreshes: 64, ..OPTIONS };
     let settings = format!("shield = {}\nisolation = {:?}", rng.random::<bool>(), if refuses { "refuse" } else { "serve" });
     let history = Arc::new(Mutex::new(History { rng, pages: Default::default(), is_fast: false, checked: 0, violations: Vec::new() }));
     let at_origin = history.clone();
     let world = World::with(options, daemons, &settings, move |request| respond(&mut at_origin.lock().unwrap(), request)).await;
+    world.state().is_sparse = is_sparse;
     let (simulation, mut tasks) = (Simulation { world, history, refuses, until: Instant::now() + ms(40_000) }, JoinSet::new());
     for _ in 0..2 {
         (0..4).for_each(|_| drop(tasks.spawn(simulation.clone().read_pages())));
@@ -247,13 +250,13 @@ async fn run(seed: u64) -> (Vec<String>, u64) {
 
 #[test]
 fn no_fault_makes_a_daemon_silently_serve_a_purged_entry() {
-    let (seeds, mut checked) = (std::env::var("SEEDS").map_or(10, |seeds| seeds.parse().unwrap()), 0);
-    for seed in 0..seeds {
-        let (violations, more) = run(seed);
-        assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
+    let (seeds, mut checked) = (std::env::var("SEEDS").map_or(10_u64, |seeds| seeds.parse().unwrap()), 0);
+    for (seed, is_sparse) in (0..seeds).map(|seed| (seed, false)).chain((0..seeds.div_ceil(4)).map(|seed| (seed, true))) {
+        let (violations, more) = run(seed, is_sparse);
+        assert!(violations.is_empty(), "seed {seed}, sparse {is_sparse}: {violations:#?}");
         checked += more;
     }
-    println!("{checked} responses in {seeds} runs were checked against a purge");
+    println!("{checked} responses in {seeds} runs, and a quarter as many with a sparse mesh, were checked against a purge");
     assert!(checked > 200 * seeds);
 }
 
@@ -263,7 +266,7 @@ fn every_planted_bug_is_caught() {
     let races = [FillDatedAtItsEnd, JoinsOvertakenFill, RevalidationDatedAtItsEnd, NewerTagsIgnored, HomeLagsBehind];
     for bug in races.into_iter().chain([LeaseNeverEnds, LeasesNotAwaited, GapIgnored, DiskTierNotSynced, VectorNotKept]) {
         PLANTED.set(Some(bug));
-        let caught = (0..500).find(|seed| !run(*seed).0.is_empty());
+        let caught = (0..500).find(|seed| !run(*seed, false).0.is_empty());
         PLANTED.set(None);
         println!("{bug:?}: seed {}", caught.unwrap_or_else(|| panic!("{bug:?} is not caught")));
     }

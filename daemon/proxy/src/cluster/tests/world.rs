@@ -65,6 +65,7 @@ pub(super) struct WorldState {
     pub(super) partitions: BTreeSet<(usize, usize)>,
     pub(super) loss: f64,
     pub(super) jitter_ms: u64,
+    pub(super) is_sparse: bool,
     /// The members of every set.
     pub(super) denied: Option<Vec<Bytes>>,
 }
@@ -75,7 +76,7 @@ pub(super) struct World {
     spec: ClusterSpec,
     net: MemoryNet,
     origin: Origin,
-    began: Instant,
+    pub(super) began: Instant,
 }
 
 /// The response that a client received.
@@ -123,7 +124,15 @@ impl World {
         let (machines, rng) = ((0..daemons).map(|_| Machine::default()).collect(), SmallRng::seed_from_u64(1));
         let net = MemoryNet::default();
         let world = Arc::new(Self {
-            state: Mutex::new(WorldState { daemons: machines, rng, partitions: BTreeSet::new(), loss: 0.0, jitter_ms: 0, denied: None }),
+            state: Mutex::new(WorldState {
+                daemons: machines,
+                rng,
+                partitions: BTreeSet::new(),
+                loss: 0.0,
+                jitter_ms: 0,
+                is_sparse: false,
+                denied: None,
+            }),
             options,
             spec: ClusterSpec::parse(&origin("shop.example", more), "cluster.toml").unwrap(),
             origin: Origin::listen(net.listen(([192, 0, 2, 80], 80).into()), handler),
@@ -174,8 +183,14 @@ impl World {
     }
 
     pub(super) fn partition(&self, daemon: usize) {
+        self.split(&[daemon]);
+    }
+
+    /// Partitions these daemons from all others.
+    pub(super) fn split(&self, side: &[usize]) {
         let state = &mut *self.state();
-        state.partitions.extend((0..state.daemons.len()).flat_map(|other| [(daemon, other), (other, daemon)]));
+        let others: Vec<usize> = (0..state.daemons.len()).filter(|other| !side.contains(other)).collect();
+        state.partitions.extend(side.iter().flat_map(|one| others.iter().flat_map(|other| [(*one, *other), (*other, *one)])));
     }
 
     pub(super) async fn heal(&self) {

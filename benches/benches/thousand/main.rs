@@ -1,0 +1,60 @@
+//! A large cluster in virtual time: `cargo bench -p benches --bench thousand -- --help`.
+//!
+//! Each simulated daemon runs the real mesh, with QUIC, TLS and membership, and the real proxy's purge replication. It has no store, no
+//! council and no keys, and the member list is fixed. `bench idle` checks whole daemons at a smaller size.
+//!
+//! Every path loses 2 % of its packets, and one daemon in fifty stalls again and again. The cluster first idles, which gives its background
+//! traffic. Then daemons restart in turn and crash, regions are partitioned, and purges are sent.
+//!
+//! `cargo test` runs a short form, which fails if a target is missed. Virtual time makes that independent of the machine's speed.
+
+mod daemon;
+mod network;
+mod report;
+mod scenario;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+/// The daemon's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Simulates the membership and purge layers of a large cluster.
+#[derive(Debug, Clone, Copy, Parser)]
+struct SimulationArgs {
+    /// The number of daemons.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(6..=10_000))]
+    daemons: u16,
+    /// The number of regions.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(3..=100))]
+    regions: u16,
+    /// How long faults are injected, in virtual time.
+    #[arg(long, default_value_t = 60)]
+    minutes: u64,
+    /// Connect every daemon to every other.
+    #[arg(long)]
+    full_mesh: bool,
+    /// The seed of all randomness.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Passed by `cargo bench`.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+const SHORT: SimulationArgs = SimulationArgs { daemons: 18, regions: 3, minutes: 1, full_mesh: false, seed: 1, bench: false };
+
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn main() -> ExitCode {
+    // `cargo test` passes on its filters and flags, which select nothing here.
+    let args = match std::env::args().skip(1).collect::<Vec<_>>() {
+        words if words.iter().any(|word| word == "--bench") => SimulationArgs::parse(),
+        words if words.is_empty() => SHORT,
+        _ => return ExitCode::SUCCESS,
+    };
+    let are_met = report::print(&args, &scenario::run(args).await);
+    // Dropping the runtime would close every connection in turn.
+    std::process::exit(i32::from(!are_met && !args.bench))
+}
