@@ -137,8 +137,8 @@ const SHORT: [&[&str]; 31] = [
     &["backup", "--keys", "5000", "--seconds", "1"],
     &["mix", "--seconds", "1"],
     &["apply", "--sites", "1100", "--changes", "2"],
-    &["million", "--keys", "20000"],
     &["idle", "--daemons", "6", "--pause", "1", "--seconds", "2"],
+    &["million", "--keys", "20000"],
 ];
 
 /// Command lines for a full run that need more than the benchmark's name, by index in [`SHORT`].
