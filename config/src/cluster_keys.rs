@@ -43,7 +43,7 @@ const KEYS: &[KeySpec] = &[
     KeySpec::new("audit", Kind::Table { fields: AUDIT, short: None }, "The audit log of administrative changes and purges.")
         .example("{ retention = \"365d\" }"),
     KeySpec::new("mesh", Kind::Table { fields: MESH, short: Some("topology") }, "How the daemons are connected to each other.")
-        .example("sparse"),
+        .example("\"sparse\""),
     KeySpec::new("namespace", Kind::Tables(NAMESPACE), "Namespaces in addition to the three built-in ones.").default(""),
     KeySpec::new(
         "token",

@@ -6,7 +6,7 @@
 //! Every path loses 2 % of its packets, and one daemon in fifty stalls again and again. The cluster first idles, which gives its background
 //! traffic. Then daemons restart in turn and crash, regions are partitioned, and purges are sent.
 //!
-//! `cargo test` runs a short form, which fails if a target is missed. Virtual time makes that independent of the machine's speed.
+//! `cargo test` runs a short form, which fails if a result is out of bounds. Virtual time makes that independent of the machine's speed.
 
 mod daemon;
 mod network;
