@@ -30,7 +30,7 @@ const PARTITION: Duration = secs(40);
 const CRASHES_PER_PARTITION: usize = 15;
 /// A crashed daemon is restarted after this long.
 const CRASH: Duration = secs(20);
-/// At this pace, a thousand daemons restart in an hour.
+/// The shortest time between two restarts. One takes longer if the previous run is slow to release its port.
 const RESTART_EVERY: Duration = Duration::from_millis(3600);
 const PURGE_EVERY: Duration = secs(5);
 /// One daemon in this many is slow: it stalls for up to `STALL_MAX`, with pauses of up to `STALL_PAUSE_MAX`.
