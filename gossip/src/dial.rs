@@ -75,7 +75,15 @@ pub(crate) fn maintain_connections(core: &Arc<MeshCore>) {
         table.peers.iter().filter(|(_, peer)| table.is_neighbor(peer, &core.me.identity.region, core.is_sparse())).map(|(node, _)| node)
     {
         if dialing.maintained.insert(*node) {
-            tokio::spawn(maintain_connection(core.clone(), *node));
+            let (mut left, maintained) = (core.left.subscribe(), maintain_connection(core.clone(), *node));
+            // The task holds the socket, so it must not finish a pause after this daemon has left.
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = left.wait_for(|left| *left) => {}
+                    () = maintained => {}
+                }
+            });
         }
     }
 }

@@ -217,7 +217,7 @@ impl Mesh {
         lock(&self.core.peers).gateway_clock_offsets_ms(self.core.now())
     }
 
-    /// Dials the peer if there is no connection to it, and counts that connection as in use for now.
+    /// Dials the peer if there is no connection to it. If there is one, restarts its idle timer.
     pub fn connect(&self, node: NodeId) {
         match self.core.best(node, Traffic::Foreground) {
             Some(link) => drop(link.activity.begin_call(self.core.now())),

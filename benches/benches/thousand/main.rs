@@ -44,7 +44,8 @@ struct SimulationArgs {
     bench: bool,
 }
 
-const SHORT: SimulationArgs = SimulationArgs { daemons: 18, regions: 3, minutes: 1, full_mesh: false, seed: 1, bench: false };
+/// With six regions, all twelve voters are gateways, as in a large cluster.
+const SHORT: SimulationArgs = SimulationArgs { daemons: 30, regions: 6, minutes: 1, full_mesh: false, seed: 1, bench: false };
 
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() -> ExitCode {

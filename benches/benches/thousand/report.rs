@@ -11,8 +11,6 @@ use crate::scenario::{Findings, IDLE};
 const DETECTION_MAX: Duration = Duration::from_secs(10);
 /// Bytes per second that an idle daemon should send at most, with IP and UDP headers.
 const IDLE_BYTES_TARGET: u64 = 2000;
-/// The target is not met yet. Above this, the short form fails.
-const IDLE_BYTES_MAX: u64 = 2500;
 
 /// The value at a quantile, by nearest rank.
 fn quantile<T: Ord + Copy + Default>(values: impl IntoIterator<Item = T>, share: f64) -> T {
@@ -26,7 +24,7 @@ fn of_role(values: &[(u64, bool)], is_gateway: bool) -> [u64; 2] {
     [0.5, 1.0].map(|share| quantile(values.iter().filter(|(_, role)| *role == is_gateway).map(|(value, _)| *value), share))
 }
 
-/// Prints the table. Returns whether the results are within the bounds that the short form guards.
+/// Prints the table. Returns whether all targets are met.
 pub(crate) fn print(args: &SimulationArgs, findings: &Findings) -> bool {
     let SimulationArgs { daemons, regions, minutes, seed, .. } = args;
     let mesh = if args.full_mesh { "full" } else { "sparse" };
@@ -41,8 +39,7 @@ pub(crate) fn print(args: &SimulationArgs, findings: &Findings) -> bool {
     let ([median, most], [of_gateway, most_of_gateway]) = (of_role(&rates, false), of_role(&rates, true));
     let (label, target) =
         ("idle bytes per second of a daemon that is no gateway: median, most".to_owned(), format!("<= {IDLE_BYTES_TARGET}"));
-    table.add_verdict(label, target, format!("{median}, {most}"), median <= IDLE_BYTES_TARGET);
-    let is_quiet = median <= IDLE_BYTES_MAX;
+    judge(&mut table, label, target, format!("{median}, {most}"), median <= IDLE_BYTES_TARGET);
     table.note("the same of a gateway", format!("{of_gateway}, {most_of_gateway}"));
     table.note("the mean of all daemons", (rates.iter().map(|(rate, _)| rate).sum::<u64>() / rates.len().max(1) as u64).to_string());
     let [others, gateways] = [false, true].map(|role| of_role(&findings.idle_connections, role)[1]);
@@ -77,5 +74,5 @@ pub(crate) fn print(args: &SimulationArgs, findings: &Findings) -> bool {
     );
     table.note("seconds for which a healthy daemon was isolated, summed", findings.isolations.to_string());
     println!("{table}");
-    are_met && is_quiet
+    are_met
 }

@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_gossip::{Liveness, Mesh};
-use isochrone_ident::{NodeId, lock};
+use isochrone_ident::{Incarnation, NodeId, lock};
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::SimulationArgs;
@@ -127,15 +128,20 @@ impl Simulation {
     async fn start(self: &Arc<Self>, n: usize) {
         let daemon = SimulatedDaemon::start(&self.plan, n).await;
         lock(&self.network).interfaces[n].is_down = false;
-        tokio::spawn(self.clone().watch_verdicts(n, daemon.mesh.clone()));
+        tokio::spawn(self.clone().watch_verdicts(n, daemon.mesh.me().incarnation, daemon.mesh.changed()));
         lock(&self.daemons)[n] = Some((daemon, Instant::now()));
     }
 
     /// Records the live daemons that daemon `n` declares dead, until it stops.
-    async fn watch_verdicts(self: Arc<Self>, n: usize, mesh: Mesh) {
-        let (mut changed, incarnation) = (mesh.changed(), mesh.me().incarnation);
-        while lock(&self.daemons)[n].as_ref().is_some_and(|(daemon, _)| daemon.mesh.me().incarnation == incarnation) {
-            for peer in mesh.peers().peers.values().filter(|peer| peer.liveness == Liveness::Down && !self.is_disturbed()) {
+    async fn watch_verdicts(self: Arc<Self>, n: usize, incarnation: Incarnation, mut changed: watch::Receiver<u64>) {
+        // Holding the mesh between changes would keep its port in use after the daemon has stopped.
+        let table = || {
+            let daemons = lock(&self.daemons);
+            daemons[n].as_ref().filter(|(run, _)| run.mesh.me().incarnation == incarnation).map(|(run, _)| run.mesh.peers())
+        };
+        while changed.changed().await.is_ok() {
+            let Some(table) = table() else { break };
+            for peer in table.peers.values().filter(|peer| peer.liveness == Liveness::Down && !self.is_disturbed()) {
                 let is_this_run = |(run, _): &(SimulatedDaemon, _)| {
                     (run.mesh.me().identity.node, run.mesh.me().incarnation) == (peer.identity.node, peer.incarnation)
                 };
@@ -143,7 +149,6 @@ impl Simulation {
                     lock(&self.findings).false_deaths.insert((peer.identity.node, peer.incarnation.0));
                 }
             }
-            drop(changed.changed().await);
         }
     }
 
