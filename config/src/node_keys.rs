@@ -438,7 +438,7 @@ const STORE: &[KeySpec] = &[
         "store.write_back_percent",
         count(0, 90),
         "The percentage of the store's memory cache that may hold values of evictable namespaces that are not yet on disk. A value is \
-         written back once it has been unchanged for a second or two (at about 2,000 values per second), or when this share is full. A \
+         written back once it has been unchanged for a second or two (at up to 2,000 values per second), or when this share is full. A \
          crash loses these values, as if they had been evicted. A clean shutdown writes them first. 0 writes every value to disk \
          immediately.",
     )

@@ -48,6 +48,10 @@ const REGISTER_DELAY: Duration = Duration::from_millis(1);
 /// which costs 5 % of a core.
 const WRITE_BACK_PERIOD: Duration = Duration::from_millis(50);
 const WRITE_BACK_BATCH: usize = 100;
+/// With more writes than this in a period, the flushes cannot keep up anyway, and most flushed values are soon written again. Fewer are
+/// flushed until the load falls.
+const BUSY_WRITES: usize = 5 * WRITE_BACK_BATCH;
+const BUSY_WRITE_BACK_BATCH: usize = WRITE_BACK_BATCH / 5;
 const SLOTS_AT_ONCE: usize = SLOTS as usize / 20;
 
 /// The work of one group commit.
@@ -123,6 +127,8 @@ pub(crate) struct EventualCommitter {
     register_at: Option<Instant>,
     /// When to flush the next dirty values.
     write_back_at: Option<Instant>,
+    /// The writes to the write-back cache since the last flush.
+    recent_writes: usize,
     is_closing: bool,
 }
 
@@ -156,6 +162,7 @@ impl EventualCommitter {
             needs_cleanup: false,
             register_at: None,
             write_back_at: None,
+            recent_writes: 0,
             is_closing: false,
         }
     }
@@ -267,6 +274,7 @@ impl EventualCommitter {
             return;
         }
         let (claimed, facts) = self.shared.write_back.claim_pending();
+        self.recent_writes += claimed.len();
         let batch = CommitBatch { jobs, claimed, facts, to_flush: self.due_for_flush() };
         match self.try_commit(&batch, sync).await {
             Ok((results, registrations)) => {
@@ -295,7 +303,8 @@ impl EventualCommitter {
             return Vec::new();
         }
         self.write_back_at = Some(next);
-        write_back.due(WRITE_BACK_BATCH, SLOTS_AT_ONCE)
+        let is_busy = std::mem::take(&mut self.recent_writes) > BUSY_WRITES;
+        write_back.due(if is_busy { BUSY_WRITE_BACK_BATCH } else { WRITE_BACK_BATCH }, SLOTS_AT_ONCE)
     }
 
     /// Updates the write-back cache for the values that a commit registered or flushed, and notifies their listeners.
@@ -319,7 +328,9 @@ impl EventualCommitter {
                 (Some(Registration::Outdated), Some(value)) => {
                     write_back.remove(pending.slot, pending.name(), value.version);
                 }
-                (Some(Registration::Taken(_)), Some(value)) => write_back.mark_authoritative(&pending, value.version),
+                (Some(Registration::Taken(_)), Some(value)) if !value.is_authoritative => {
+                    write_back.mark_authoritative(&pending, value.version);
+                }
                 _ => {}
             }
             if pending.ended.notify(&committed) {

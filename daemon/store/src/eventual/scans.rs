@@ -168,12 +168,14 @@ impl Store {
 
 /// Merges a page from the tables with dirty values, up to the last key that both scans cover. If both have a key, the newer record wins.
 fn joined(page: Page, unwritten: Vec<Entry>, is_all: bool) -> Page {
-    let place = |entry: &Entry| (entry.ns.clone(), entry.kind, entry.key.clone());
-    let ends = [page.next, unwritten.last().filter(|_| !is_all).map(place)];
-    let next = ends.into_iter().flatten().min();
+    fn place(entry: &Entry) -> (&Namespace, Kind, &Key) {
+        (&entry.ns, entry.kind, &entry.key)
+    }
+    let last_unwritten = unwritten.last().filter(|_| !is_all).map(|last| (last.ns.clone(), last.kind, last.key.clone()));
+    let next = [page.next, last_unwritten].into_iter().flatten().min();
     let mut entries = page.entries;
     entries.extend(unwritten);
-    entries.retain(|entry| next.as_ref().is_none_or(|next| place(entry) <= *next));
+    entries.retain(|entry| next.as_ref().is_none_or(|(ns, kind, key)| place(entry) <= (ns, *kind, key)));
     entries.sort_by(|one, other| place(one).cmp(&place(other)).then(other.record.version.cmp(&one.record.version)));
     entries.dedup_by(|one, other| place(one) == place(other));
     Page { entries, next }

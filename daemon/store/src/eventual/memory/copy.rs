@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 use isochrone_replica::{Causes, Live, Record, State};
 use serde::{Deserialize, Serialize};
@@ -82,11 +82,19 @@ struct RareFields<'a> {
 ///     1           1             2           │      1         8                      (only if there is a record)
 /// ```
 ///
-/// Returns `None` for a typed state, if the key is too long, or if the dictionary is full.
-fn pack(name: BorrowedName<'_>, record: Option<&Record>, dictionary: &mut CopyDictionary) -> Option<Box<[u8]>> {
+/// Passes the parts to `join`. Returns `None` for a large record or a typed state, if the key is too long, or if the dictionary is full.
+fn pack<T>(
+    name: BorrowedName<'_>,
+    record: Option<&Record>,
+    dictionary: &mut CopyDictionary,
+    join: impl FnOnce(&[&[u8]]) -> T,
+) -> Option<T> {
+    if record.is_some_and(|record| record.bytes() > PACKED_BYTES_MAX) {
+        return None;
+    }
     let (ns, [high, low]) = (dictionary.namespace(name.ns)?, u16::try_from(name.key.len()).ok()?.to_be_bytes());
     let head = |flags| [name.kind | flags, ns, high, low];
-    let Some(record) = record else { return Some([head(0).as_slice(), name.key].concat().into()) };
+    let Some(record) = record else { return Some(join(&[&head(0), name.key])) };
     let causes = record.causes.as_deref().map(Cow::Borrowed);
     let (flags, value, more) = match &record.state {
         State::Live(Live { value, content_type, expires_at }) => {
@@ -98,8 +106,7 @@ fn pack(name: BorrowedName<'_>, record: Option<&Record>, dictionary: &mut CopyDi
     let (flags, more) =
         if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
     let (writer, time) = (dictionary.writer(record.version)?, record.version.hlc.0.to_le_bytes());
-    // `concat` allocates exactly the size needed.
-    Some([head(flags).as_slice(), name.key, &[writer], &time, &more, value].concat().into())
+    Some(join(&[&head(flags), name.key, &[writer], &time, &more, value]))
 }
 
 /// The parts of a packed copy.
@@ -143,9 +150,25 @@ impl<'a> CopyParts<'a> {
 impl MemoryCopy {
     /// Returns `None` if the key is too long.
     pub(crate) fn of(name: BorrowedName<'_>, record: Option<&Record>, dictionary: &mut CopyDictionary) -> Option<Self> {
-        let is_small = record.is_none_or(|record| record.bytes() <= PACKED_BYTES_MAX);
-        let packed = if is_small { pack(name, record, dictionary) } else { None };
-        packed.map(Self::Packed).or_else(|| Some(Self::Whole(Box::new(WholeCopy { name: name.write()?, record: record?.clone() }))))
+        // `concat` allocates exactly the size needed.
+        let packed = pack(name, record, dictionary, |parts| Self::Packed(parts.concat().into()));
+        packed.or_else(|| Some(Self::Whole(Box::new(WholeCopy { name: name.write()?, record: record?.clone() }))))
+    }
+
+    /// Replaces the record. If the packed size stays the same, the allocation is reused: it is in the CPU's cache, and a new one is not.
+    pub(crate) fn replace(&mut self, name: BorrowedName<'_>, record: &Record, dictionary: &mut CopyDictionary) {
+        let overwrite = |parts: &[&[u8]]| match self {
+            Self::Packed(bytes) if bytes.len() == parts.iter().map(|part| part.len()).sum::<usize>() => {
+                let mut rest = &mut bytes[..];
+                parts.iter().for_each(|part| rest.put_slice(part));
+            }
+            _ => *self = Self::Packed(parts.concat().into()),
+        };
+        if pack(name, Some(record), dictionary, overwrite).is_none()
+            && let Some(whole) = Self::of(name, Some(record), dictionary)
+        {
+            *self = whole;
+        }
     }
 
     pub(crate) fn name<'a>(&'a self, dictionary: &'a CopyDictionary) -> BorrowedName<'a> {
@@ -219,6 +242,21 @@ mod tests {
             assert_eq!(causes(&decoded), causes(record));
         }
         assert!(MemoryCopy::of(BorrowedName::new(&ns, Kind::Value, &[0; 1 << 16]), None, &mut dictionary).is_none(), "longer than any key");
+    }
+
+    #[test]
+    fn a_replaced_copy_equals_a_new_one_whatever_it_held() {
+        let ns = Namespace::new("data").expect("a name");
+        let (name, mut dictionary) = (BorrowedName::new(&ns, Kind::Value, b"key"), CopyDictionary::default());
+        let later = |record: Record| Record { version: Version { hlc: Hlc(1 << 61), node: NodeId(2), ..record.version }, ..record };
+        // Several of these have the same packed size.
+        let records = [record(5, None, None), record(1, None, Some(5)), record(0, Some("a"), None), record(1 << 20, None, None)];
+        for (old, new) in records.iter().flat_map(|old| records.iter().map(move |new| (old, later(new.clone())))) {
+            let mut copy = MemoryCopy::of(name, Some(old), &mut dictionary).expect("a short name");
+            copy.replace(name, &new, &mut dictionary);
+            let fresh = MemoryCopy::of(name, Some(&new), &mut dictionary).expect("a short name");
+            assert_eq!((copy.name(&dictionary), copy.record(&dictionary), copy.bytes()), (name, Some(Some(new)), fresh.bytes()));
+        }
     }
 
     #[test]

@@ -90,16 +90,19 @@ impl SlotValues {
 
     /// Inserts a value, or replaces the one at `held`, which must have the same name. Does nothing if the name is too long.
     pub(super) fn put(&mut self, held: Option<usize>, name: BorrowedName<'_>, record: &Record, is_unlogged: bool) {
-        let Some(copy) = MemoryCopy::of(name, Some(record), &mut self.dictionary) else { return };
-        self.bytes += copy.bytes() as u64;
         if let Some(position) = held {
             let flags = &mut self.flags[position];
             flags.set(ValueFlags::NEW, true);
             flags.set(ValueFlags::UNLOGGED, is_unlogged || flags.has(ValueFlags::UNLOGGED));
             flags.set(ValueFlags::PASSED, false);
-            self.bytes -= std::mem::replace(&mut self.copies[position], copy).bytes() as u64;
+            let copy = &mut self.copies[position];
+            self.bytes -= copy.bytes() as u64;
+            copy.replace(name, record, &mut self.dictionary);
+            self.bytes += copy.bytes() as u64;
             return;
         }
+        let Some(copy) = MemoryCopy::of(name, Some(record), &mut self.dictionary) else { return };
+        self.bytes += copy.bytes() as u64;
         if self.copies.len() == self.copies.capacity() {
             // Grow by an eighth instead of doubling.
             let more = self.copies.len() / 8 + 4;
