@@ -53,6 +53,7 @@ impl SwimMembership {
             None => {}
         }
         if is_gateway {
+            self.elected_at = now;
             self.published.clear();
             self.due.refresh = now;
             self.due.maintenance = self.due.maintenance.min(now);
@@ -84,11 +85,13 @@ impl SwimMembership {
         let known = self.wide.iter().flat_map(SwimPool::members).map(|member| &member.id().region);
         let watched: BTreeSet<&Region> = known.chain(linked).chain([self.own_region()]).collect();
         let alone = self.directory.digests().map(|(region, _)| region).filter(|region| !watched.contains(region));
-        let mut unlinked = BTreeMap::new();
+        let (mut unlinked, inherited) = (BTreeMap::new(), self.inherited_verdicts(now));
         for region in alone {
-            let (since, _) = self.unlinked.get(region).copied().unwrap_or((now, RegionReachability::Doubtful));
+            let (since, before) = self.unlinked.get(region).copied().unwrap_or((now, RegionReachability::Reachable));
             let reach = match now.saturating_sub(since) {
-                unlinked if self.is_sparse => Self::reachability_without_link(unlinked),
+                unlinked if self.is_sparse => {
+                    Self::reachability_without_link(unlinked).min(inherited.get(region).map_or(before, |reach| before.min(*reach)))
+                }
                 unlinked if unlinked < UNLINKED_MAX => RegionReachability::Doubtful,
                 _ => RegionReachability::Silent,
             };
@@ -175,6 +178,12 @@ impl SwimMembership {
             return;
         }
         let regions: Vec<_> = self.reachabilities().into_iter().collect();
+        // A new member would otherwise take an unreachable region for alive until the next report, and may report so as a gateway.
+        let members = self.local.active_count();
+        let has_grown = std::mem::replace(&mut self.reported_members, members) < members;
+        if self.is_sparse && has_grown && regions.iter().any(|(_, reach)| *reach != RegionReachability::Reachable) {
+            self.reported.clear();
+        }
         if regions == self.reported && now < self.due.report {
             return;
         }

@@ -90,6 +90,8 @@ pub(crate) struct SwimMembership {
     started: Duration,
     is_sparse: bool,
     is_gateway: bool,
+    /// When this node last became a gateway.
+    elected_at: Duration,
     local: SwimPool,
     /// Exists while this node is a gateway in a full mesh.
     wide: Option<SwimPool>,
@@ -103,6 +105,8 @@ pub(crate) struct SwimMembership {
     list_sent_at: BTreeMap<NodeId, Duration>,
     published: BTreeMap<NodeId, MemberRecord>,
     reported: Vec<(Region, RegionReachability)>,
+    /// The size of the local pool when the report was last considered.
+    reported_members: usize,
     unlinked: BTreeMap<Region, (Duration, RegionReachability)>,
     repairs: BTreeMap<NodeId, DigestRepair>,
     message_sequence: u64,
@@ -126,6 +130,7 @@ impl SwimMembership {
             started: now,
             is_sparse: false,
             is_gateway: false,
+            elected_at: now,
             local,
             wide: None,
             wide_rejoins: 0,
@@ -137,6 +142,7 @@ impl SwimMembership {
             list_sent_at: BTreeMap::new(),
             published: BTreeMap::new(),
             reported: Vec::new(),
+            reported_members: 0,
             unlinked: BTreeMap::new(),
             repairs: BTreeMap::new(),
             message_sequence: 0,

@@ -21,6 +21,10 @@ const UNLINKED_DOUBTFUL: Duration = Duration::from_secs(2);
 /// A region is silent after this long without a link to it.
 const UNLINKED_SILENT: Duration = Duration::from_secs(4);
 
+/// For this long, a new gateway adopts the other gateways' verdicts on the regions to which it has no link. Its own clock for them has only
+/// just started, and a region appears reachable if any gateway says so.
+const INHERIT_FOR: Duration = Duration::from_secs(8);
+
 /// How often the same two digests are repaired at once, and the interval after that. A repair that changes nothing must not become a load.
 const QUICK_REPAIRS: u32 = 3;
 const SLOW_REPAIR_EVERY: Duration = Duration::from_secs(30);
@@ -75,6 +79,11 @@ impl SwimMembership {
             _ if unlinked >= UNLINKED_DOUBTFUL => RegionReachability::Doubtful,
             _ => RegionReachability::Reachable,
         }
+    }
+
+    /// The verdicts that a new gateway adopts.
+    pub(super) fn inherited_verdicts(&self, now: Duration) -> BTreeMap<Region, RegionReachability> {
+        if now < self.elected_at + INHERIT_FOR { self.reports.regions() } else { BTreeMap::new() }
     }
 
     /// The other regions' gateways to which there is a link.

@@ -129,3 +129,45 @@ fn m5_a_node_that_is_declared_down_rejoins_with_a_newer_identity() {
     member.summary(ms(20), NodeId(1), said(Liveness::Down, &identity(9)), &[]);
     assert_eq!(member.rejoined(), 1, "a stale record of an old identity is ignored");
 }
+
+/// A sparse node 9 with members in its own region, and with member 50 in us-east, to which it has no link.
+fn sparse_member(neighbors: &[u128]) -> SwimMembership {
+    let mut member = membership(9, 2);
+    member.set_sparse(Duration::ZERO, true);
+    neighbors.iter().for_each(|node| member.connected(Duration::ZERO, identity(*node)));
+    let remote = PoolIdentity { region: Region::new("us-east").expect("a name"), ..identity(50) };
+    member.summary(Duration::ZERO, NodeId(neighbors[0]), vec![MemberRecord { identity: remote, swim: 0, liveness: Liveness::Alive }], &[]);
+    member
+}
+
+#[test]
+fn m16_a_partitioned_region_stays_down_while_another_member_takes_over_as_gateway() {
+    let (mut member, mut gateway) = (sparse_member(&[1, 2]), membership(2, 2));
+    let remote = |member: &SwimMembership| member.view().iter().find(|seen| seen.identity.node == NodeId(50)).map(|seen| seen.liveness);
+    let regions = vec![(Region::new("us-east").expect("a name"), RegionReachability::Silent)];
+    member.reach_report(ms(60_000), NodeId(2), ReachReport { by: gateway.next_stamp(), regions }).expect("from its author");
+    assert_eq!((member.is_gateway(), remote(&member)), (false, Some(Liveness::Down)));
+    member.forget(ms(60_000), NodeId(1));
+    for now in [60_000, 61_000, 63_000, 70_000] {
+        member.maintenance(ms(now));
+        assert_eq!((member.is_gateway(), remote(&member)), (true, Some(Liveness::Down)), "at {now} ms");
+    }
+    member.connected(ms(71_000), PoolIdentity { region: Region::new("us-east").expect("a name"), ..identity(50) });
+    member.maintenance(ms(71_000));
+    assert_eq!(remote(&member), Some(Liveness::Alive), "a link ends the verdict");
+}
+
+#[test]
+fn m16_a_new_member_is_told_of_a_partitioned_region_at_once() {
+    let mut gateway = sparse_member(&[20]);
+    let mut reports_at = |now, joining: Option<u128>| {
+        joining.into_iter().for_each(|node| gateway.connected(ms(now), identity(node)));
+        gateway.maintenance(ms(now));
+        let is_report = |bytes: &[u8]| matches!(ParsedDatagram::decode(bytes), Ok(ParsedDatagram::Message(GossipMessage::Reach(_))));
+        std::iter::from_fn(|| gateway.poll_send()).filter(|(_, bytes)| is_report(bytes)).map(|(to, _)| to.0).collect::<Vec<_>>()
+    };
+    for now in [10_000, 15_000, 16_000] {
+        reports_at(now, None);
+    }
+    assert_eq!([reports_at(17_000, None), reports_at(17_100, Some(21))], [vec![], vec![20, 21]]);
+}
