@@ -16,6 +16,7 @@ mod scenario;
 use std::process::ExitCode;
 
 use clap::Parser;
+use tokio::runtime::{Builder, Runtime};
 
 /// The daemon's allocator.
 #[global_allocator]
@@ -47,15 +48,24 @@ struct SimulationArgs {
 /// With six regions, all twelve voters are gateways, as in a large cluster.
 const SHORT: SimulationArgs = SimulationArgs { daemons: 30, regions: 6, minutes: 1, full_mesh: false, seed: 1, bench: false };
 
-#[tokio::main(flavor = "current_thread", start_paused = true)]
-async fn main() -> ExitCode {
+/// A runtime in virtual time. Tasks wake in the order that the seed gives, if `.cargo/config.toml` has enabled that.
+#[allow(unexpected_cfgs, unused_variables, reason = "tokio_unstable is tokio's own")]
+fn runtime(seed: u64) -> Runtime {
+    let mut builder = Builder::new_current_thread();
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    builder.enable_all().start_paused(true).build().expect("a runtime")
+}
+
+fn main() -> ExitCode {
     // `cargo test` passes on its filters and flags, which select nothing here.
     let args = match std::env::args().skip(1).collect::<Vec<_>>() {
         words if words.iter().any(|word| word == "--bench") => SimulationArgs::parse(),
         words if words.is_empty() => SHORT,
         _ => return ExitCode::SUCCESS,
     };
-    let are_met = report::print(&args, &scenario::run(args).await);
+    let runtime = runtime(args.seed);
+    let are_met = report::print(&args, &runtime.block_on(scenario::run(args)));
     // Dropping the runtime would close every connection in turn.
     std::process::exit(i32::from(!are_met && !args.bench))
 }

@@ -31,8 +31,9 @@ const PARTITION: Duration = secs(40);
 const CRASHES_PER_PARTITION: usize = 15;
 /// A crashed daemon is restarted after this long.
 const CRASH: Duration = secs(20);
-/// The shortest time between two restarts. One takes longer if the previous run is slow to release its port.
+/// The time between two restarts, which rolls a thousand daemons in an hour. A small cluster is rolled in `ROLL_MIN`.
 const RESTART_EVERY: Duration = Duration::from_millis(3600);
+const ROLL_MIN: Duration = secs(300);
 const PURGE_EVERY: Duration = secs(5);
 /// One daemon in this many is slow: it stalls for up to `STALL_MAX`, with pauses of up to `STALL_PAUSE_MAX`.
 const SLOW_ONE_IN: usize = 50;
@@ -197,8 +198,9 @@ impl Simulation {
     }
 
     async fn restart_in_turn(self: Arc<Self>) {
+        let every = RESTART_EVERY.max(ROLL_MIN / self.plan.members.len() as u32);
         for n in (0..self.plan.members.len()).cycle() {
-            let (next, running) = (Instant::now() + RESTART_EVERY, lock(&self.daemons)[n].take());
+            let (next, running) = (Instant::now() + every, lock(&self.daemons)[n].take());
             if let Some((daemon, _)) = running {
                 daemon.stop().await;
                 sleep(secs(1)).await;
