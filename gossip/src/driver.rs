@@ -153,9 +153,23 @@ fn sample(core: &MeshCore, link: &PeerLink) -> PathSample {
         FrameCounts { eliciting: stats.frame_tx.stream + stats.frame_tx.datagram + stats.frame_tx.ping, acks: stats.frame_rx.acks };
     // QUIC's own idle timeout is at least three probe timeouts (RFC 9000 section 10.1).
     if link.is_quiet && link.activity.unacknowledged_time(core.now(), counts) >= core.options.bounds.idle_timeout.max(4 * stats.path.rtt) {
-        link.close(CloseCode::Malformed, "timed out waiting for an acknowledgement");
+        close_unresponsive(core, link);
     }
     PathSample { rtt: stats.path.rtt, sent_packets: stats.path.sent_packets, lost_packets: stats.path.lost_packets, link: link.number }
+}
+
+/// Closes a link whose peer has stopped responding. The peer's unused links go with its active one, because each would otherwise take over
+/// and need a timeout of its own.
+fn close_unresponsive(core: &MeshCore, link: &PeerLink) {
+    let unused: Vec<_> = {
+        let links = lock(&core.links);
+        let is_unused =
+            |other: &&Arc<PeerLink>| other.node() == link.node() && other.is_quiet && !other.activity.is_worth_sampling(core.now());
+        links.all().filter(is_unused).filter(|_| link.traffic == Traffic::Foreground && links.is_active(link)).cloned().collect()
+    };
+    for link in unused.iter().map(Arc::as_ref).chain([link]) {
+        link.close(CloseCode::Malformed, "timed out waiting for an acknowledgement");
+    }
 }
 
 /// Drops peers that the council has removed since they connected, and closes their connections (M2).
