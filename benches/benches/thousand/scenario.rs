@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use isochrone_gossip::{Liveness, Mesh};
+use isochrone_gossip::{Liveness, Mesh, Peer};
 use isochrone_ident::{Incarnation, NodeId, lock};
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 use rand::rngs::StdRng;
@@ -143,12 +143,24 @@ impl Simulation {
         while changed.changed().await.is_ok() {
             let Some(table) = table() else { break };
             for peer in table.peers.values().filter(|peer| peer.liveness == Liveness::Down && !self.is_disturbed()) {
-                let is_this_run = |(run, _): &(SimulatedDaemon, _)| {
-                    (run.mesh.me().identity.node, run.mesh.me().incarnation) == (peer.identity.node, peer.incarnation)
-                };
-                if lock(&self.daemons).iter().flatten().any(is_this_run) {
-                    lock(&self.findings).false_deaths.insert((peer.identity.node, peer.incarnation.0));
-                }
+                self.check_verdict(n, peer);
+            }
+        }
+    }
+
+    /// Records and describes it if `peer`, which daemon `judge` lists as dead, is running.
+    fn check_verdict(&self, judge: usize, peer: &Peer) {
+        let is_this_run =
+            |run: &SimulatedDaemon| (run.mesh.me().identity.node, run.mesh.me().incarnation) == (peer.identity.node, peer.incarnation);
+        for (n, slot) in lock(&self.daemons).iter().enumerate() {
+            if let Some((_, started)) = slot.as_ref().filter(|(run, _)| is_this_run(run))
+                && lock(&self.findings).false_deaths.insert((peer.identity.node, peer.incarnation.0))
+            {
+                let (uptime, calm) = (started.elapsed(), lock(&self.disturbed_until).elapsed());
+                let kind = if is_slow(n) { "slow" } else { "healthy" };
+                eprintln!(
+                    "daemon {judge} declared the {kind} daemon {n} dead, {uptime:.1?} after its start and {calm:.1?} after the last recovery"
+                );
             }
         }
     }
