@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_ident::{NodeId, Region, WallMicros};
+use isochrone_ident::{Incarnation, NodeId, Region, WallMicros};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -209,9 +209,9 @@ impl PeerTracker {
         self.membership.forget(now, node);
     }
 
-    /// Records that `node` closed its connection because it is leaving.
-    pub(crate) fn left(&mut self, now: Duration, node: NodeId) {
-        self.membership.left(now, node);
+    /// Records that this incarnation of `node` closed its connection because it is leaving.
+    pub(crate) fn left(&mut self, now: Duration, node: NodeId, incarnation: Incarnation) {
+        self.membership.left(now, node, incarnation);
     }
 
     /// Records a sample of the statistics of the connection to `node`.
@@ -257,7 +257,7 @@ impl PeerTracker {
             GossipMessage::Row(row) => self.row(now, from, row, bytes),
             GossipMessage::Beat(beat) => self.links.on_heartbeat(now, wall, from, &beat, self.round_trips.min(from)),
             GossipMessage::Ask => self.membership.send_member_list(now, from),
-            GossipMessage::Suspected { scope, identity, swim } => self.membership.suspected(now, scope, &identity, swim),
+            GossipMessage::Suspected { scope, identity, swim } => self.membership.suspected(now, from, scope, &identity, swim),
             GossipMessage::Sparse => self.peer_is_sparse(now),
             GossipMessage::Digest(digest) => self.membership.digest(now, from, digest),
             GossipMessage::Repair(known) => self.membership.repair(from, known),

@@ -49,7 +49,7 @@ fn ended(core: &MeshCore, link: &PeerLink, end: &ConnectionError) {
         let node = link.node();
         if code == Some(CloseCode::Leaving) {
             info!(peer = %link.profile.identity, "the peer has left");
-            core.with_peers(|peers, now| peers.left(now, node));
+            core.with_peers(|peers, now| peers.left(now, node, link.profile.incarnation));
         }
         // Until the peer reconnects, calls to it fail immediately instead of waiting.
         let was_idle = core.is_sparse() && (code == Some(CloseCode::Superseded) || link.activity.was_closed_as_idle());

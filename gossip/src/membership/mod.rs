@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foca::Member;
-use isochrone_ident::{NodeId, Region};
+use isochrone_ident::{Incarnation, NodeId, Region};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -350,9 +350,9 @@ impl SwimMembership {
         self.process_pool_output(now);
     }
 
-    /// Records that `node` has left gracefully.
-    pub(crate) fn left(&mut self, now: Duration, node: NodeId) {
-        if let Some(record) = self.record(node) {
+    /// Records that this incarnation of `node` has left gracefully. The news can arrive after that of its restart.
+    pub(crate) fn left(&mut self, now: Duration, node: NodeId, incarnation: Incarnation) {
+        if let Some(record) = self.record(node).filter(|record| record.identity.incarnation <= incarnation) {
             self.merge_record(now, MemberRecord { liveness: Liveness::Left, ..record });
             self.process_pool_output(now);
         }
@@ -498,14 +498,14 @@ impl SwimMembership {
     }
 
     /// Handles a notification that this node is suspected in the pool `scope`.
-    pub(crate) fn suspected(&mut self, now: Duration, scope: PoolScope, identity: &PoolIdentity, swim: u16) {
+    pub(crate) fn suspected(&mut self, now: Duration, from: NodeId, scope: PoolScope, identity: &PoolIdentity, swim: u16) {
         let Self { local, wide, health, .. } = self;
         let pool = match scope {
             PoolScope::Local => Some(local),
             PoolScope::Wide => wide.as_mut(),
         };
         if let Some(pool) = pool.filter(|_| !self.has_left) {
-            pool.suspected(now, identity, swim, health);
+            pool.suspected(now, from, identity, swim, health);
         }
         self.process_pool_output(now);
     }

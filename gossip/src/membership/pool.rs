@@ -129,7 +129,8 @@ impl SwimPool {
 
     /// All members that the pool remembers, including dead ones and excluding this node, in no particular order.
     pub(crate) fn members(&self) -> impl Iterator<Item = &Member<PoolIdentity>> {
-        self.foca.iter_membership_state()
+        // foca lists this node's earlier identities as dead members.
+        self.foca.iter_membership_state().filter(|member| member.id().node != self.foca.identity().node)
     }
 
     pub(crate) fn is_active(&self, node: NodeId) -> bool {
@@ -189,12 +190,24 @@ impl SwimPool {
         self.members().filter(|member| member.state() == State::Suspect).map(|member| (member.id().clone(), member.incarnation())).collect()
     }
 
-    /// Refutes a suspicion of this node, if it concerns the current identity.
-    pub(crate) fn suspected(&mut self, now: Duration, identity: &PoolIdentity, swim: u16, health: &mut LocalHealth) {
+    /// Refutes a suspicion of this node that `from` holds, if it concerns the current identity.
+    pub(crate) fn suspected(&mut self, now: Duration, from: NodeId, identity: &PoolIdentity, swim: u16, health: &mut LocalHealth) {
         if identity == self.foca.identity() {
             self.apply(now, Member::new(identity.clone(), swim, State::Suspect), health);
             // foca has incremented its number, but exposes it only in outgoing messages, and a pool with no other members sends none.
             self.swim = self.swim.max(swim.saturating_add(1));
+            self.send_own_number(from);
+        }
+    }
+
+    /// Sends a member this node's SWIM incarnation number. Gossip spreads only a new number, so a member that has missed an earlier one
+    /// would keep its suspicion and declare this node down.
+    fn send_own_number(&mut self, to: NodeId) {
+        let Some(dst) = self.foca.iter_members().map(Member::id).find(|id| id.node == to).cloned() else { return };
+        let header = Header { src: self.foca.identity().clone(), src_incarnation: self.swim, dst, message: Message::Gossip };
+        let mut data = Vec::new();
+        if PostcardCodec.encode_header(&header, &mut data).is_ok() {
+            self.sends.push_back((to, data.into()));
         }
     }
 

@@ -1,7 +1,6 @@
 //! Targeted tests for rules that the scenario tests do not exercise. Each fails if its rule is removed.
 
 use foca::{Codec, Header, Message as SwimMessage, PostcardCodec, State};
-use isochrone_ident::Incarnation;
 
 use super::local_health::{DEFERRALS_MAX, IGNORED_FAILURES_MAX};
 use super::timing::PoolTiming;
@@ -143,7 +142,7 @@ fn sparse_member(neighbors: &[u128]) -> SwimMembership {
 #[test]
 fn m16_a_partitioned_region_stays_down_while_another_member_takes_over_as_gateway() {
     let (mut member, mut gateway) = (sparse_member(&[1, 2]), membership(2, 2));
-    let remote = |member: &SwimMembership| member.view().iter().find(|seen| seen.identity.node == NodeId(50)).map(|seen| seen.liveness);
+    let remote = |member: &SwimMembership| liveness(member, 50);
     let regions = vec![(Region::new("us-east").expect("a name"), RegionReachability::Silent)];
     member.reach_report(ms(60_000), NodeId(2), ReachReport { by: gateway.next_stamp(), regions }).expect("from its author");
     assert_eq!((member.is_gateway(), remote(&member)), (false, Some(Liveness::Down)));
@@ -170,4 +169,44 @@ fn m16_a_new_member_is_told_of_a_partitioned_region_at_once() {
         reports_at(now, None);
     }
     assert_eq!([reports_at(17_000, None), reports_at(17_100, Some(21))], [vec![], vec![20, 21]]);
+}
+
+fn liveness(member: &SwimMembership, node: u128) -> Option<Liveness> {
+    member.record(NodeId(node)).map(|record| record.liveness)
+}
+
+#[test]
+fn m5_the_late_close_of_a_previous_run_does_not_mark_a_restarted_member_as_left() {
+    let mut member = membership(9, 2);
+    member.connected(Duration::ZERO, PoolIdentity { incarnation: Incarnation(2), ..identity(1) });
+    member.left(ms(10), NodeId(1), Incarnation(1));
+    assert_eq!(liveness(&member, 1), Some(Liveness::Alive));
+    member.left(ms(20), NodeId(1), Incarnation(2));
+    assert_eq!(liveness(&member, 1), Some(Liveness::Left));
+}
+
+#[test]
+fn m5_a_node_does_not_list_its_own_earlier_identity_as_a_peer() {
+    let mut member = membership(9, 2);
+    member.connected(Duration::ZERO, identity(1));
+    member.local.saw_down(ms(10), PoolIdentity { incarnation: Incarnation(0), ..identity(9) }, &mut member.health);
+    assert_eq!([liveness(&member, 1), liveness(&member, 9)], [Some(Liveness::Alive), None]);
+}
+
+#[test]
+fn m5_a_member_that_missed_an_earlier_refutation_gets_it_directly() {
+    let mut health = LocalHealth::default();
+    let mut suspect = unresponsive_pool(90, &mut health);
+    suspect.suspected(ms(10), NodeId(2), &identity(100), 0, &mut health);
+    while suspect.poll_send().is_some() {}
+    // Member 1 has restarted since, and knows the suspect with its first number.
+    let (mut prober, mut health) = (SwimPool::new(PoolScope::Local, identity(1), 1000, 1), LocalHealth::default());
+    prober.saw_alive(Duration::ZERO, identity(100), &mut health);
+    run(&mut prober, PoolTiming::of(PoolScope::Local, None).probe_period * 2, &mut health);
+    assert_eq!(prober.suspects(), [(identity(100), 0)]);
+    suspect.suspected(ms(2000), NodeId(1), &identity(100), 0, &mut health);
+    for (_, data) in std::iter::from_fn(|| suspect.poll_send()).filter(|(to, _)| *to == NodeId(1)) {
+        prober.datagram(ms(2001), NodeId(100), &identity(100).region, &data, &mut health).expect("valid");
+    }
+    assert_eq!(prober.suspects(), []);
 }
