@@ -36,7 +36,7 @@ use isochrone_node::{EmulatedNetwork, Environment, Hooks, MakeStrong, Node, Node
 use isochrone_placement::Capacity;
 use isochrone_store::{Medium, Store, StrongStore};
 use rand::RngExt;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -198,7 +198,8 @@ async fn daemon(
     spans: Option<Arc<RequestSpans>>,
     startup: Option<StartupFile>,
 ) -> anyhow::Result<()> {
-    let settings = loaded.settings.clone();
+    // Without a handler, a reload during startup would end the process.
+    let (settings, hangup) = (loaded.settings.clone(), handle_signal(SignalKind::hangup())?);
     let (end, ended) = watch::channel(None);
     let clock = SteadyClock::new(wall_clock());
     let environment = environment(&end, clock.wall());
@@ -231,6 +232,8 @@ async fn daemon(
     let (api, admin, survey) = apis(&node, &live, &services, &metrics, spans.clone());
     let options = |address, tls, threads| ListenerOptions { address, threads, tls, limits: limits.clone() };
     let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
+    // From the first connection on, a stop has to drain.
+    let signals = [handle_signal(SignalKind::terminate())?, handle_signal(SignalKind::interrupt())?, hangup];
     let listener =
         ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
     let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
@@ -240,7 +243,7 @@ async fn daemon(
     let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
     tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");
     let data_dir = settings.node.data_dir.clone();
-    let reason = run_until_shutdown(&node, &settings, ended, &metrics, || finish(&data_dir, marker.as_ref())).await;
+    let reason = run_until_shutdown(&node, &settings, ended, signals, &metrics, || finish(&data_dir, marker.as_ref())).await;
     let drain = settings::drain_timeout(&settings);
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     survey.announce_drain(matches!(reason, ShutdownReason::Requested)).await;
@@ -587,20 +590,20 @@ fn create_atomically(path: &Path) -> anyhow::Result<()> {
     made().with_context(|| format!("creating {}", path.display()))
 }
 
+fn handle_signal(kind: SignalKind) -> anyhow::Result<Signal> {
+    signal(kind).context("cannot install signal handlers")
+}
+
 /// Runs until a signal, an operator's request or a fatal error stops the daemon, and returns the reason. Calls `on_ready` once when the
 /// node is ready.
 async fn run_until_shutdown(
     node: &Node,
     settings: &NodeSettings,
     mut ended: watch::Receiver<Option<ShutdownReason>>,
+    [mut terminate, mut interrupt, mut hangup]: [Signal; 3],
     metrics: &RecordedMetrics,
     on_ready: impl Fn(),
 ) -> ShutdownReason {
-    let (Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)) =
-        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()), signal(SignalKind::hangup()))
-    else {
-        return ShutdownReason::Fatal("cannot install signal handlers".to_owned());
-    };
     let mut housekeeping = tokio::time::interval(HOUSEKEEPING_INTERVAL);
     let mut ready = tokio::time::interval(Duration::from_millis(20));
     let mut announced = false;
