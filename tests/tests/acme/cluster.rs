@@ -1,6 +1,6 @@
 //! Certificates for a cluster.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -64,6 +64,14 @@ impl HttpsCluster {
         served.remove(0).expect("served")
     }
 
+    /// What all daemons have logged about certificates, in order of time.
+    fn acme_log(&self) -> String {
+        let logs: Vec<String> = self.daemons.iter().map(Daemon::log).collect();
+        let mut lines: Vec<&str> = logs.iter().flat_map(|log| log.lines()).filter(|line| line.contains(" isochrone_acme::")).collect();
+        lines.sort_unstable();
+        lines.join("\n")
+    }
+
     fn output(&self, daemon: usize, words: &[&str]) -> String {
         let output = self.daemons[daemon].cli(words).output().expect("started");
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
@@ -118,13 +126,14 @@ fn a1_another_daemon_finishes_the_order_of_one_that_is_killed_at_any_step() {
     for (step, name) in steps {
         let (killed, http, pids) =
             (Arc::new(Mutex::new(None)), cluster.daemons[0].http, Vec::from_iter(cluster.daemons.iter().map(Daemon::pid)));
-        let victim = killed.clone();
+        let (victim, addresses) = (killed.clone(), cluster.addresses.clone());
         let kill_the_holder = move || {
             let (_, body) =
                 tests::process::request(http, "GET", &format!("/v1/locks/isochrone-acme%2Fname%2F{name}"), b"").expect("a response");
             let owner = serde_json::from_slice::<Value>(&body).expect("JSON")["owner"].as_str().expect("it is held").to_owned();
             let index = usize::from_str_radix(owner.trim_start_matches("node "), 16).expect("an id") - 1;
             tests::process::signal(pids[index], "KILL");
+            until("its listeners are closed", || addresses[index].iter().all(|address| TcpStream::connect(address).is_err()));
             *lock(&victim) = Some(index);
         };
         *lock(&cluster.internet.state.interruption) = Some((step, Box::new(kill_the_holder)));
@@ -139,7 +148,8 @@ fn a1_another_daemon_finishes_the_order_of_one_that_is_killed_at_any_step() {
         cluster.wait_for_one_certificate(&[0, 1, 2], name);
     }
     // The account and the order whose responses were lost are made again. No certificate is issued twice.
-    assert_eq!(["/sign-me-up", "/order-plz", "/finalize-order/"].map(|path| cluster.internet.accepted(path)), [2, 7, 6]);
+    let accepted = ["/sign-me-up", "/order-plz", "/finalize-order/"].map(|path| cluster.internet.accepted(path));
+    assert_eq!(accepted, [2, 7, 6], "{}\n{}", cluster.internet.history(), cluster.acme_log());
 }
 
 #[test]

@@ -43,6 +43,9 @@ pub(crate) struct RelayState {
     accepted: Mutex<Vec<String>>,
     pub(crate) is_refusing: AtomicBool,
     pub(crate) interruption: Mutex<Option<Interruption>>,
+    /// Held from the request that is interrupted until the interruption ends. Validation waits for it, because a daemon that is killed in
+    /// the middle of a validation request makes the order invalid.
+    validation_gate: tokio::sync::Mutex<()>,
     /// The plain and the TLS listener of each daemon that the CA reaches.
     pub(crate) daemons: Mutex<Vec<[SocketAddr; 2]>>,
 }
@@ -113,6 +116,11 @@ impl Internet {
         lock(&self.state.accepted).iter().filter(|path| path.starts_with(prefix)).count()
     }
 
+    /// The paths of all accepted requests, in order.
+    pub(crate) fn history(&self) -> String {
+        lock(&self.state.accepted).join("\n")
+    }
+
     /// The start of a cluster file.
     pub(crate) fn acme_table(&self) -> String {
         format!("[acme]\ndirectory = '{}'\nca = '{}'\n", self.directory, self.ca_file.display())
@@ -128,6 +136,7 @@ async fn round_robin(listener: TcpListener, kind: usize, state: Arc<RelayState>)
     let listener = asynchronous(listener);
     for turn in 0.. {
         let (Ok((mut client, _)), daemons) = (listener.accept().await, lock(&state.daemons).clone()) else { return };
+        drop(state.validation_gate.lock().await);
         tokio::spawn(async move {
             for addresses in daemons.iter().cycle().skip(turn).take(daemons.len()) {
                 if let Ok(mut daemon) = tokio::net::TcpStream::connect(addresses[kind]).await {
@@ -162,6 +171,8 @@ fn relay(request: &OriginRequest, (client, pebble): &(TlsClient, SocketAddr), st
     let mut bytes = Vec::new();
     write!(bytes, "{} {} HTTP/1.1\r\nconnection: close\r\n", request.method, request.target)?;
     request.headers.iter().try_for_each(|(name, value)| write!(bytes, "{name}: {}\r\n", value.to_str().expect("text")))?;
+    let is_interrupted = lock(&state.interruption).as_ref().is_some_and(|(prefix, _)| request.target.starts_with(prefix));
+    let _gate = is_interrupted.then(|| state.validation_gate.blocking_lock());
     let response = client.send(*pebble, "127.0.0.1", &[&bytes, &b"\r\n"[..], &request.body].concat())?.text;
     if response.starts_with("HTTP/1.1 2") {
         lock(&state.accepted).push(request.target.clone());
