@@ -187,6 +187,12 @@ impl Mesh {
         lock(&self.core.links).has_channels(node)
     }
 
+    /// How often peers have declared this daemon dead since it started, and it has rejoined.
+    #[must_use]
+    pub fn rejoin_count(&self) -> u64 {
+        lock(&self.core.peers).rejoin_count()
+    }
+
     /// The number of open connections.
     #[must_use]
     pub fn connection_count(&self) -> usize {

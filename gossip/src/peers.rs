@@ -356,6 +356,10 @@ impl PeerTracker {
         changed || matrix_changed
     }
 
+    pub(crate) fn rejoin_count(&self) -> u64 {
+        self.membership.rejoined()
+    }
+
     /// Builds the table. If the one before the current table has the same members and no readers, it is overwritten in place.
     fn build(&self, now: Duration, previous: Option<PeerTable>) -> PeerTable {
         let (view, mut peers) = (self.membership.view(), previous.map(|table| table.peers).unwrap_or_default());

@@ -53,7 +53,7 @@ pub(crate) struct Findings {
     pub(crate) detections: Vec<Duration>,
     /// The same for each partition, at the daemons outside the region.
     pub(crate) partition_detections: Vec<Duration>,
-    /// Each incarnation of a live daemon that a healthy one declared dead.
+    /// Each incarnation of a live daemon that another one listed as dead, or that was told so.
     pub(crate) false_deaths: BTreeSet<(NodeId, u64)>,
     /// For each purge outside a partition, the time until every healthy daemon that is not slow had applied it.
     pub(crate) purges: Vec<Duration>,
@@ -187,7 +187,7 @@ impl Simulation {
         }
     }
 
-    /// Looks at the connections and the leases of the daemons.
+    /// Looks at the connections, the leases and the rejoins of the daemons.
     async fn sample(self: Arc<Self>) {
         loop {
             sleep(secs(1)).await;
@@ -196,6 +196,12 @@ impl Simulation {
                 healthy.iter().map(|(_, daemon)| daemon.mesh.connection_count()).fold(findings.connections_max, usize::max);
             let isolated = healthy.iter().filter(|(n, daemon)| !is_slow(*n) && daemon.proxy.is_isolated() && !self.is_disturbed());
             findings.isolations += isolated.count() as u64;
+            // A verdict that is refuted at once may never appear in a table.
+            for (n, daemon) in healthy.iter().filter(|(_, daemon)| daemon.mesh.rejoin_count() > 0) {
+                if findings.false_deaths.insert((daemon.mesh.me().identity.node, daemon.mesh.me().incarnation.0)) {
+                    eprintln!("daemon {n} was told that it is dead, and rejoined");
+                }
+            }
         }
     }
 

@@ -25,8 +25,10 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// A region with no gateway in the wide pool counts as unreachable after this long without a link to it.
 const UNLINKED_MAX: Duration = Duration::from_secs(10);
 
-/// A report that has changed is sent again after this long, in case it was lost.
-const REPORT_AGAIN: Duration = Duration::from_secs(1);
+/// A report that has changed is repeated at this interval, in case it was lost. With 2 % loss and a single repetition, some daemon among a
+/// thousand usually misses both.
+const REPORT_AGAIN: Duration = Duration::from_millis(500);
+const REPORT_REPETITIONS: u8 = 3;
 
 impl SwimMembership {
     /// The gateways of this region: the lowest active node ids in the local pool, which may include this node.
@@ -188,7 +190,8 @@ impl SwimMembership {
             return;
         }
         self.changed |= regions != self.reported;
-        self.due.report = now + if regions == self.reported { REPORT_EVERY } else { REPORT_AGAIN };
+        self.report_repetitions = if regions == self.reported { self.report_repetitions.saturating_sub(1) } else { REPORT_REPETITIONS };
+        self.due.report = now + if self.report_repetitions == 0 { REPORT_EVERY } else { REPORT_AGAIN };
         let actives = self.local_actives();
         // Sort the least reachable first. If the report is truncated, it omits the reachable regions, which is harmless.
         let mut worst_first = regions.clone();

@@ -107,6 +107,8 @@ pub(crate) struct SwimMembership {
     reported: Vec<(Region, RegionReachability)>,
     /// The size of the local pool when the report was last considered.
     reported_members: usize,
+    /// How often the last change to the report is still to be repeated.
+    report_repetitions: u8,
     unlinked: BTreeMap<Region, (Duration, RegionReachability)>,
     repairs: BTreeMap<NodeId, DigestRepair>,
     message_sequence: u64,
@@ -143,6 +145,7 @@ impl SwimMembership {
             published: BTreeMap::new(),
             reported: Vec::new(),
             reported_members: 0,
+            report_repetitions: 0,
             unlinked: BTreeMap::new(),
             repairs: BTreeMap::new(),
             message_sequence: 0,
@@ -243,9 +246,10 @@ impl SwimMembership {
 
     /// Adapts the pools' timeouts to the measured RTTs (M6). `round_trip` returns a node's RTT, if it is known.
     pub(crate) fn tune(&mut self, round_trip: impl Fn(NodeId) -> Option<Duration>) {
+        let is_sparse = self.is_sparse;
         self.pools().for_each(|pool| {
             let measured = pool.members().filter_map(|member| round_trip(member.id().node)).collect();
-            pool.tune(p99(measured));
+            pool.tune(p99(measured), is_sparse);
         });
     }
 
@@ -451,12 +455,9 @@ impl SwimMembership {
         if record.liveness == Liveness::Left {
             self.pools_saw_down(now, &record.identity);
         }
-        if record.is_active()
-            && record.identity.region == *self.own_region()
-            && !self.local.members().any(|member| member.id().node == node)
-        {
-            // The local pool does not know this node. Add it, so that it is probed and its failure would be detected.
-            self.local.saw_alive(now, record.identity.clone(), &mut self.health);
+        if record.is_active() && record.identity.region == *self.own_region() {
+            // The local pool may not know this node. Or it knows it only from a connection, which does not show rejoins and refutations.
+            self.local.heard_alive(now, record.identity.clone(), record.swim, &mut self.health);
         }
         let changed = self.directory.merge(now, record);
         self.changed |= changed;

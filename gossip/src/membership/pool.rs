@@ -142,9 +142,10 @@ impl SwimPool {
     }
 
     /// Adapts to the measured RTTs and the pool's size (M5). Timers that are already set are not changed.
-    pub(crate) fn tune(&mut self, round_trip_p99: Option<Duration>) {
-        self.timing = PoolTiming::of(self.scope, round_trip_p99);
-        let wanted = NonZeroU8::new(transmissions(self.active_count() + 1)).unwrap_or(NonZeroU8::MIN);
+    pub(crate) fn tune(&mut self, round_trip_p99: Option<Duration>, is_sparse: bool) {
+        let timing = PoolTiming::of(self.scope, round_trip_p99);
+        self.timing = if is_sparse { timing.sparse() } else { timing };
+        let wanted = NonZeroU8::new(transmissions(self.active_count() + 1, is_sparse)).unwrap_or(NonZeroU8::MIN);
         if self.config.max_transmissions != wanted {
             self.config.max_transmissions = wanted;
             // This fails only if the periods change, and they never do.
@@ -180,6 +181,11 @@ impl SwimPool {
         self.apply(now, Member::alive(identity), health);
     }
 
+    /// Records that another node knows `identity` as active, with this SWIM incarnation number. Older news changes nothing.
+    pub(crate) fn heard_alive(&mut self, now: Duration, identity: PoolIdentity, swim: u16, health: &mut LocalHealth) {
+        self.apply(now, Member::new(identity, swim, State::Alive), health);
+    }
+
     /// Records direct evidence that `identity` is down.
     pub(crate) fn saw_down(&mut self, now: Duration, identity: PoolIdentity, health: &mut LocalHealth) {
         self.apply(now, Member::down(identity), health);
@@ -190,14 +196,14 @@ impl SwimPool {
         self.members().filter(|member| member.state() == State::Suspect).map(|member| (member.id().clone(), member.incarnation())).collect()
     }
 
-    /// Refutes a suspicion of this node that `from` holds, if it concerns the current identity.
+    /// Refutes a suspicion of this node that `from` holds. If it concerns an earlier identity, `from` learns the current one.
     pub(crate) fn suspected(&mut self, now: Duration, from: NodeId, identity: &PoolIdentity, swim: u16, health: &mut LocalHealth) {
         if identity == self.foca.identity() {
             self.apply(now, Member::new(identity.clone(), swim, State::Suspect), health);
             // foca has incremented its number, but exposes it only in outgoing messages, and a pool with no other members sends none.
             self.swim = self.swim.max(swim.saturating_add(1));
-            self.send_own_number(from);
         }
+        self.send_own_number(from);
     }
 
     /// Sends a member this node's SWIM incarnation number. Gossip spreads only a new number, so a member that has missed an earlier one
@@ -279,7 +285,7 @@ impl SwimPool {
     pub(crate) fn timeout(&mut self, now: Duration, health: &mut LocalHealth) {
         while let Some(entry) = self.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             let timer = entry.remove();
-            if self.defer_down(now, &timer, health) {
+            if self.is_refuted(&timer) || self.defer_down(now, &timer, health) {
                 continue;
             }
             if matches!(timer, Timer::ProbeRandomMember(token) if Some(token) == self.probe_token) {
@@ -288,6 +294,17 @@ impl SwimPool {
             let result = self.foca.handle_timer(timer, &mut self.actions);
             self.process_actions(now, result, health);
         }
+    }
+
+    /// Whether this is the timer of a suspicion that no longer holds. foca 2.0.0 would still tell the member that it is down, and the member
+    /// would rejoin with a new identity.
+    fn is_refuted(&mut self, timer: &Timer<PoolIdentity>) -> bool {
+        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
+        let is_refuted = !self.members().any(|member| member.id() == member_id && member.incarnation() == *incarnation);
+        if is_refuted {
+            self.deferrals.remove(&member_id.node);
+        }
+        is_refuted
     }
 
     /// Defers declaring a suspect down while this node is degraded. Returns whether the timer was rescheduled.

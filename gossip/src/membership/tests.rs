@@ -157,7 +157,7 @@ fn m16_a_partitioned_region_stays_down_while_another_member_takes_over_as_gatewa
 }
 
 #[test]
-fn m16_a_new_member_is_told_of_a_partitioned_region_at_once() {
+fn m16_a_partition_is_reported_four_times_and_to_a_new_member_at_once() {
     let mut gateway = sparse_member(&[20]);
     let mut reports_at = |now, joining: Option<u128>| {
         joining.into_iter().for_each(|node| gateway.connected(ms(now), identity(node)));
@@ -165,9 +165,8 @@ fn m16_a_new_member_is_told_of_a_partitioned_region_at_once() {
         let is_report = |bytes: &[u8]| matches!(ParsedDatagram::decode(bytes), Ok(ParsedDatagram::Message(GossipMessage::Reach(_))));
         std::iter::from_fn(|| gateway.poll_send()).filter(|(_, bytes)| is_report(bytes)).map(|(to, _)| to.0).collect::<Vec<_>>()
     };
-    for now in [10_000, 15_000, 16_000] {
-        reports_at(now, None);
-    }
+    reports_at(10_000, None);
+    assert_eq!([15_000, 15_500, 16_000, 16_500].map(|now| reports_at(now, None)), [[20]; 4]);
     assert_eq!([reports_at(17_000, None), reports_at(17_100, Some(21))], [vec![], vec![20, 21]]);
 }
 
@@ -209,4 +208,38 @@ fn m5_a_member_that_missed_an_earlier_refutation_gets_it_directly() {
         prober.datagram(ms(2001), NodeId(100), &identity(100).region, &data, &mut health).expect("valid");
     }
     assert_eq!(prober.suspects(), []);
+}
+
+#[test]
+fn m5_a_member_that_has_refuted_a_suspicion_is_not_told_that_it_is_down() {
+    let (timing, mut health) = (PoolTiming::of(PoolScope::Local, None), LocalHealth::default());
+    let mut pool = unresponsive_pool(1, &mut health);
+    run(&mut pool, timing.probe_period * 2, &mut health);
+    assert_eq!(pool.suspects(), [(identity(1), 0)]);
+    pool.heard_alive(timing.probe_period * 2, identity(1), 1, &mut health);
+    run(&mut pool, timing.probe_period * 2 + timing.suspicion(2), &mut health);
+    for (_, data) in std::iter::from_fn(|| pool.poll_send()) {
+        let header: Header<PoolIdentity> = PostcardCodec.decode_header(&data[..]).expect("our own");
+        assert_ne!(header.message, SwimMessage::TurnUndead);
+    }
+}
+
+#[test]
+fn m5_a_new_member_learns_from_the_member_list_that_a_peer_has_rejoined() {
+    let (mut member, rejoined) = (membership(9, 2), PoolIdentity { rejoins: 2, ..identity(1) });
+    member.connected(Duration::ZERO, identity(1));
+    member.summary(ms(10), NodeId(1), vec![MemberRecord { identity: rejoined.clone(), swim: 3, liveness: Liveness::Alive }], &[]);
+    assert_eq!(Vec::from_iter(member.local.members()), [&Member::new(rejoined, 3, State::Alive)]);
+}
+
+#[test]
+fn m5_a_member_that_suspects_an_earlier_identity_is_sent_the_current_one() {
+    let mut health = LocalHealth::default();
+    let mut suspect = unresponsive_pool(1, &mut health);
+    suspect.rejoin(ms(10), &mut health);
+    while suspect.poll_send().is_some() {}
+    suspect.suspected(ms(20), NodeId(1), &identity(100), 0, &mut health);
+    let (to, data) = suspect.poll_send().expect("a response");
+    let header: Header<PoolIdentity> = PostcardCodec.decode_header(&data[..]).expect("our own");
+    assert_eq!((to, header.src.rejoins), (NodeId(1), 1));
 }

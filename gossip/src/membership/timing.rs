@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   probe_rtt     = 3 x p99 of the pool's round trips, within bounds     until the indirect probes start
-//!   probe_period  = 3 x probe_rtt, at least 500 ms                       until the probe has failed
+//!   probe_period  = 3 x probe_rtt, at least 500 ms (600 if sparse)       until the probe has failed
 //!   suspicion     = probe_period x (2 + log2 members)                    until a suspect is declared down
 //! ```
 //!
@@ -32,6 +32,8 @@ impl PoolScope {
 }
 
 const PERIOD_MIN: Duration = Duration::from_millis(500);
+/// Probes are most of an idle daemon's traffic in a sparse mesh.
+const SPARSE_PERIOD_MIN: Duration = Duration::from_millis(600);
 const GOSSIP_MIN: Duration = Duration::from_millis(100);
 const GOSSIP_MAX: Duration = Duration::from_millis(500);
 
@@ -55,6 +57,11 @@ impl PoolTiming {
         Self { probe_rtt, probe_period, gossip: (probe_period / 4).clamp(GOSSIP_MIN, GOSSIP_MAX) }
     }
 
+    /// The same timeouts for a sparse mesh.
+    pub(crate) fn sparse(self) -> Self {
+        Self { probe_period: self.probe_period.max(SPARSE_PERIOD_MIN), ..self }
+    }
+
     /// How long a suspect has to refute. `members` is the size of the pool, including this node.
     pub(crate) fn suspicion(&self, members: usize) -> Duration {
         self.probe_period * (2 + members.max(1).ilog2())
@@ -69,9 +76,12 @@ pub(crate) fn p99(mut round_trips: Vec<Duration>) -> Option<Duration> {
 }
 
 /// How many times an update is piggybacked before it is dropped. It grows with the logarithm of the pool size (SWIM, section 4.1).
-pub(crate) fn transmissions(members: usize) -> u8 {
+///
+/// A sparse mesh saves traffic with fewer repetitions. A member then misses an update with a probability of about e^-9 in a pool of 50,
+/// which is harmless: suspects refute directly, and gateways send verdicts to every member.
+pub(crate) fn transmissions(members: usize, is_sparse: bool) -> u8 {
     let log2 = members.max(1).ilog2().min(30);
-    u8::try_from(6 + 3 * log2).unwrap_or(u8::MAX)
+    u8::try_from(if is_sparse { 4 + log2 } else { 6 + 3 * log2 }).unwrap_or(u8::MAX)
 }
 
 #[cfg(test)]
