@@ -10,10 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, ORIGIN, USER_AGENT};
+use isochrone_command::IdempotencyKey;
 use isochrone_ident::Namespace;
 use sha2::{Digest, Sha256};
-
-use crate::command::IdempotencyKey;
 
 /// The reserved namespace that represents rights on locks: `read` to see a lock's holder, `write` for everything else. No real namespace
 /// can have this name, because the prefix `isochrone-` is reserved.
@@ -219,13 +218,13 @@ impl ClientIdentity {
     /// Scopes an `Idempotency-Key` to this client's token name, so that keys survive a rotation of the secret.
     pub(crate) fn scope_key(&self, key: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
         let Self::Bearer(token) = self else { return key };
-        Some(key?.of(token.name.as_bytes()))
+        Some(key?.scoped_to(token.name.as_bytes()))
     }
 
     /// Scopes an `Idempotency-Key` to the token's hash, so that no other client can derive it. A lock's lease is derived from the result.
     pub(crate) fn scope_key_to_secret(&self, key: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
         let Self::Bearer(token) = self else { return key };
-        Some(key?.of(&token.sha256))
+        Some(key?.scoped_to(&token.sha256))
     }
 
     /// The client's name in logs.

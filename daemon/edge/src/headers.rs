@@ -8,12 +8,11 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 use http::header::{CACHE_CONTROL, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use isochrone_command::{Fence, IdempotencyKey, Level, Matcher, NamespaceView, Preconditions, Receipt, Refusal, SessionToken};
 use isochrone_ident::{Key, Version};
 
-use crate::command::{Fence, IdempotencyKey, Level, Matcher, NamespaceView, Preconditions, Receipt, Refusal};
 use crate::path::{decode, encode};
 use crate::problem::ApiProblem;
-use crate::session::SessionToken;
 
 pub(crate) const ISOCHRONE_CONSISTENCY: HeaderName = HeaderName::from_static("isochrone-consistency");
 pub(crate) const ISOCHRONE_REGION: HeaderName = HeaderName::from_static("isochrone-region");
@@ -161,7 +160,7 @@ pub(crate) fn session(headers: &HeaderMap) -> Result<Option<SessionToken>, ApiPr
 /// The requested consistency level. The query parameter takes precedence over the header.
 pub(crate) fn level(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Level>, ApiProblem> {
     let Some(text) = query.map_or_else(|| text(headers, &ISOCHRONE_CONSISTENCY), |text| Ok(Some(text)))? else { return Ok(None) };
-    text.trim().parse().map(Some).map_err(|e: crate::command::InvalidLevel| ApiProblem::malformed(e.to_string()))
+    text.trim().parse().map(Some).map_err(|e: isochrone_command::InvalidLevel| ApiProblem::malformed(e.to_string()))
 }
 
 /// Parses `If-Match` or `If-None-Match`, or returns `None` if the header is absent. Tags that this API did not issue match nothing. Its
@@ -328,7 +327,7 @@ pub(crate) fn effective_ttl(requested: Option<Duration>, view: &NamespaceView) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Mode;
+    use isochrone_command::Mode;
     use isochrone_ident::{Hlc, Incarnation, NodeId};
     use proptest::prelude::*;
 

@@ -17,6 +17,8 @@
 //! - Output: a value with its receipt, or a problem (RFC 9457) with a stable type (`problem`). A 503 guarantees that nothing was applied.
 //!   After a 504 the outcome is unknown.
 //!
+//! [`Backend`], its commands and their results are defined in [`isochrone_command`], and re-exported here.
+//!
 //! [`Api::handle`] and [`Admin::handle`] use no socket and only the clocks that are passed in, so the simulator can call them directly.
 //!
 //! The [`http3`] module serves HTTP/3 over QUIC. The daemon starts an [`http3::Http3Listener`] beside the TCP listener, which passes
@@ -84,7 +86,6 @@ mod auth;
 mod body;
 mod budget;
 pub mod caches;
-mod command;
 mod connection;
 mod cors;
 mod deprecated;
@@ -100,7 +101,6 @@ mod hyper_io;
 mod json;
 mod limits;
 mod listener;
-mod lock;
 mod meter;
 mod openapi;
 mod operator;
@@ -110,27 +110,22 @@ mod plain;
 mod problem;
 mod protocol;
 mod range;
-mod refusal;
 mod replication;
 mod route;
-mod saga;
 mod sendfile;
-mod session;
 mod sites;
 mod sockets;
+mod sse;
 mod strong;
 mod survey;
 mod system_clock;
 mod thread_load;
 mod tls;
 mod trace;
-mod transaction;
 mod transport;
-mod typed;
 mod unread_body;
 mod upgrade;
 mod upload;
-mod watch;
 
 pub use accept::Drained;
 pub use admin::audit::{AuditActor, AuditLog, AuditRecord};
@@ -141,16 +136,20 @@ pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
 pub use auth::{Auth, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token, TokenRejection, TokenVerifier};
 pub use body::ResponseBody;
-pub use command::{
-    Backend, FastRead, Fence, IdempotencyKey, InvalidIdempotencyKey, InvalidLevel, Level, ListCommand, ListPage, Listed, Matcher, Mode,
-    NamespaceView, Object, Preconditions, ReadCommand, Receipt, Refusal, Served, Source, WriteCommand, WriteOp, Written, revision_version,
-};
 #[allow(deprecated)]
 pub use deprecated::{Demand, Glance, Happened, SagaAsk, SagaTold, Told, WatchNews};
+pub use isochrone_command::{
+    Backend, ChangeKind, Condition, Datum, FastRead, Fence, FieldDatum, HttpCall, IdempotencyKey, InvalidIdempotencyKey, InvalidLevel,
+    InvalidLockName, InvalidSessionToken, KeyRequirement, Level, ListCommand, ListPage, Listed, LockAcquire, LockHeld, LockName, LockRead,
+    LockRelease, LockRenew, LockState, LockView, Matcher, Mode, NamespaceView, Object, Preconditions, QueueOutcome, ReadCommand, Receipt,
+    Refusal, RegisterDatum, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaPage, SagaResponse, SagaState, SagaStep, SagaView,
+    Served, SessionToken, Source, StepResult, StepState, StepView, TransactionAct, TransactionCommand, TransactionDone, TransactionOp,
+    TransactionResult, TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten, WatchBounds, WatchCommand, WatchEvent, WatchNotification,
+    WatchReceiver, WatchSender, Watching, WriteCommand, WriteOp, Written, revision_version, watch_queue,
+};
 pub use json::object as json_object;
 pub use limits::EdgeLimits;
 pub use listener::{AdminListener, ClientListener, ListenerOptions};
-pub use lock::{InvalidLockName, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView};
 pub use meter::{ConnectionMeter, describe, refused};
 pub use operator::{
     Applied, ApplyRequest, Check, CouncilView, HealthLevel, HealthSummary, KeyPlacement, MemberView, Operator, OperatorRefusal,
@@ -159,25 +158,15 @@ pub use operator::{
 pub use replication::{
     Away, CopiesView, CopyStream, Divergence, PeerReplication, RepairFailure, RepairProgress, RepairRequest, ReplicationReport,
 };
-pub use saga::{
-    HttpCall, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaPage, SagaResponse, SagaState, SagaStep, SagaView, StepResult,
-    StepState, StepView,
-};
 pub use sendfile::FileOptions;
-pub use session::{InvalidSessionToken, SessionToken};
 pub use sites::SiteOperator;
 pub use sockets::ListenError;
 pub use strong::{StrongMoves, StrongOperations, StrongPlacement, StrongReport};
 pub use survey::{ClusterSurvey, PublicDaemon, PublicRegion, RegionList, ServingState};
 pub use tls::{Tls, TlsError};
 pub use trace::{RequestSpan, RequestTracer, TRACEPARENT};
-pub use transaction::{Condition, KeyRequirement, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult};
-pub use typed::{Datum, FieldDatum, RegisterDatum, TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten};
 pub use upgrade::{MemberRelease, UpgradeReport, UpgradeState};
 pub use upload::RequestBody;
-pub use watch::{
-    ChangeKind, QueueOutcome, WatchBounds, WatchCommand, WatchEvent, WatchNotification, WatchReceiver, WatchSender, Watching, watch_queue,
-};
 
 /// Building blocks of listeners, for crates that serve something other than the API. They accept connections, spread them over threads,
 /// enforce limits and drain them, whatever the handler is.

@@ -1,11 +1,11 @@
 //! `/openapi.json` (OpenAPI 3.1), generated from the route table.
 
+use isochrone_command::IdempotencyKey;
 use serde_json::{Map, Value, json};
 
 mod schemas;
 
 use crate::api::SAGA_PAGE;
-use crate::command::IdempotencyKey;
 use crate::limits::EdgeLimits;
 use crate::problem::Kind;
 use crate::route::{ApiRoute, RouteId, RouteOperation, RouteTail};

@@ -9,10 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
+use isochrone_command::{Receipt, Refusal};
 use serde_json::{Value, json};
 
 use crate::body::ResponseBody;
-use crate::command::{Receipt, Refusal};
 use crate::headers::{self, ISOCHRONE_FENCE};
 use crate::operator::OperatorRefusal;
 

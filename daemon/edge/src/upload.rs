@@ -7,10 +7,10 @@ use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderValue};
 use http_body_util::BodyExt;
 use hyper::body::Body;
+use isochrone_command::Refusal;
 use tokio::time::{Instant, timeout_at};
 
 use crate::budget::{BodyBudget, HeldBytes};
-use crate::command::Refusal;
 use crate::limits::EdgeLimits;
 use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};

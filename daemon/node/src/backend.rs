@@ -3,38 +3,12 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use isochrone_command::{
+    Backend, FastRead, Level, ListCommand, ListPage, LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState, NamespaceView,
+    ReadCommand, Receipt, Refusal, SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse, Served, TransactionCommand, TransactionDone,
+    TypedRead, TypedServed, TypedWrite, TypedWritten, WatchCommand, Watching, WriteCommand, Written,
+};
 use isochrone_config::Mode;
-use isochrone_edge::Backend;
-use isochrone_edge::FastRead;
-use isochrone_edge::Level;
-use isochrone_edge::ListCommand;
-use isochrone_edge::ListPage;
-use isochrone_edge::LockAcquire;
-use isochrone_edge::LockHeld;
-use isochrone_edge::LockRead;
-use isochrone_edge::LockRelease;
-use isochrone_edge::LockRenew;
-use isochrone_edge::LockState;
-use isochrone_edge::NamespaceView;
-use isochrone_edge::ReadCommand;
-use isochrone_edge::Receipt;
-use isochrone_edge::Refusal;
-use isochrone_edge::SagaBegin;
-use isochrone_edge::SagaList;
-use isochrone_edge::SagaLookup;
-use isochrone_edge::SagaPage;
-use isochrone_edge::SagaResponse;
-use isochrone_edge::Served;
-use isochrone_edge::TransactionCommand;
-use isochrone_edge::TransactionDone;
-use isochrone_edge::TypedRead;
-use isochrone_edge::TypedServed;
-use isochrone_edge::TypedWrite;
-use isochrone_edge::TypedWritten;
-use isochrone_edge::WatchCommand;
-use isochrone_edge::Watching;
-use isochrone_edge::WriteCommand;
-use isochrone_edge::Written;
 use isochrone_ident::Namespace;
 
 use crate::components::Node;

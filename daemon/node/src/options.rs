@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_edge::WatchBounds;
+use isochrone_command::WatchBounds;
 use isochrone_ident::Backoff;
 pub use isochrone_ident::WallClock;
 use isochrone_replica::ClockLimits;

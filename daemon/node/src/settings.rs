@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use isochrone_command::WatchBounds;
 use isochrone_config::{AuthMode, ClusterSpec, NodeSettings};
-use isochrone_edge::WatchBounds;
 use isochrone_replica::ClockLimits;
 
 use crate::options::{CopyOptions, Hints, NodeOptions, RepairOptions, SagaOptions, StrongOptions, TypedBounds, WatchOptions};

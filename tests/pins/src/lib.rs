@@ -54,10 +54,11 @@ impl MessagePins {
             .message::<B>(&format!("{label}-answer"), streams().flat_map(RecordedStream::answers))
     }
 
-    /// Compares the layouts with the file of that name, and checks that no type of the HTTP API is in them.
+    /// Compares the layouts with the file of that name, and checks that no type of the command layer or the HTTP API is in them.
     pub fn check(self, name: &str) {
-        let of_clients: Vec<_> = self.0.types.take().into_iter().filter(|name| name.contains("isochrone_edge::")).collect();
-        assert!(of_clients.is_empty(), "HTTP API types change with the API and must not be sent between daemons: {of_clients:?}");
+        let is_api_type = |name: &&str| name.contains("isochrone_command::") || name.contains("isochrone_edge::");
+        let of_clients: Vec<_> = self.0.types.take().into_iter().filter(is_api_type).collect();
+        assert!(of_clients.is_empty(), "API types change with the API and must not be sent between daemons: {of_clients:?}");
         let (path, text) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("layouts/{name}.txt")), self.0.text.trim_start());
         if std::env::var_os(REWRITE).is_some() {
             std::fs::write(&path, text).expect("the layout can be written");

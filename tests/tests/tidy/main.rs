@@ -8,6 +8,7 @@
 //! Each check is also run on a planted violation, because a check that has never failed proves nothing.
 
 mod deploy;
+mod members;
 mod node_parts;
 mod wording;
 
@@ -18,152 +19,7 @@ use std::path::{Path, PathBuf};
 
 use isochrone_config::NODE;
 
-/// A workspace member: its path, which workspace crates it may import, and whether it is pure.
-struct Member {
-    path: &'static str,
-    package: &'static str,
-    imports: &'static [&'static str],
-    /// For a pure crate, the only third-party crates that it may use. `None` for other crates.
-    crates: Option<&'static [&'static str]>,
-    /// Third-party crates that it must not use, because they belong to another layer.
-    barred: &'static [&'static str],
-}
-
-const HTTP: &[&str] = &["axum", "http", "http-body-util", "hyper", "hyper-util", "reqwest"];
-const QUIC: &[&str] = &["foca", "openraft", "quinn", "redb"];
-
-/// The allowed dependencies. `isochrone-ident` is not listed, because every crate may import it.
-const MEMBERS: &[Member] = &[
-    Member {
-        path: "daemon/ident",
-        package: "isochrone-ident",
-        imports: &[],
-        crates: Some(&["bytes", "serde", "smol_str", "thiserror"]),
-        barred: &[],
-    },
-    Member {
-        path: "daemon/pem",
-        package: "isochrone-pem",
-        imports: &[],
-        crates: Some(&["base64", "rustls-pki-types", "thiserror"]),
-        barred: &[],
-    },
-    Member {
-        path: "daemon/placement",
-        package: "isochrone-placement",
-        imports: &[],
-        crates: Some(&["rendezvous_hash", "serde", "thiserror", "xxhash-rust"]),
-        barred: &[],
-    },
-    Member {
-        path: "daemon/replica",
-        package: "isochrone-replica",
-        imports: &[],
-        crates: Some(&["base64", "bytes", "crdts", "serde", "thiserror", "xxhash-rust"]),
-        barred: &[],
-    },
-    Member {
-        path: "daemon/quorum",
-        package: "isochrone-quorum",
-        imports: &[],
-        crates: Some(&["bytes", "foldhash", "futures-util", "hashbrown", "serde", "thiserror"]),
-        barred: &[],
-    },
-    Member { path: "daemon/linear", package: "isochrone-linear", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
-    Member { path: "daemon/text", package: "isochrone-text", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
-    Member {
-        path: "daemon/auth",
-        package: "isochrone-auth",
-        imports: &[],
-        crates: Some(&["base64", "bcrypt", "ring", "serde", "serde_json", "thiserror"]),
-        barred: &[],
-    },
-    Member { path: "daemon/tls", package: "isochrone-tls", imports: &["isochrone-pem"], crates: None, barred: HTTP },
-    Member {
-        path: "daemon/acme",
-        package: "isochrone-acme",
-        imports: &["isochrone-config", "isochrone-pem", "isochrone-tls"],
-        crates: None,
-        barred: QUIC,
-    },
-    Member { path: "config", package: "isochrone-config", imports: &["isochrone-text"], crates: None, barred: &["tokio"] },
-    Member { path: "gossip", package: "isochrone-gossip", imports: &["isochrone-pem"], crates: None, barred: HTTP },
-    Member { path: "daemon/council", package: "isochrone-council", imports: &["isochrone-placement"], crates: None, barred: HTTP },
-    Member {
-        path: "daemon/store",
-        package: "isochrone-store",
-        imports: &["isochrone-quorum", "isochrone-replica"],
-        crates: None,
-        barred: HTTP,
-    },
-    Member {
-        path: "daemon/edge",
-        package: "isochrone-edge",
-        imports: &["isochrone-freshness", "isochrone-text", "isochrone-tls"],
-        crates: None,
-        barred: &["foca", "openraft", "redb"],
-    },
-    Member {
-        path: "daemon/freshness",
-        package: "isochrone-freshness",
-        imports: &[],
-        crates: Some(&["http", "sfv", "thiserror"]),
-        barred: &[],
-    },
-    Member {
-        path: "daemon/proxy",
-        package: "isochrone-proxy",
-        imports: &["isochrone-auth", "isochrone-config", "isochrone-edge", "isochrone-freshness", "isochrone-pem", "isochrone-tls"],
-        crates: None,
-        barred: QUIC,
-    },
-    Member {
-        path: "daemon/node",
-        package: "isochrone-node",
-        // Not the proxy: the two meet through `isochrone_edge::caches`, and compile in parallel.
-        imports: &[
-            "isochrone-config",
-            "isochrone-council",
-            "isochrone-edge",
-            "isochrone-gossip",
-            "isochrone-placement",
-            "isochrone-quorum",
-            "isochrone-replica",
-            "isochrone-store",
-        ],
-        crates: None,
-        barred: &["anyhow", "clap", "indicatif"],
-    },
-    Member { path: "daemon", package: "isochrone", imports: ALL_CRATES, crates: None, barred: &[] },
-    Member { path: "tests", package: "tests", imports: ALL_CRATES, crates: None, barred: &[] },
-    Member { path: "tests/fuzz", package: "isochrone-fuzz", imports: ALL_CRATES, crates: None, barred: &[] },
-    Member { path: "tests/origin", package: "isochrone-test-origin", imports: &[], crates: None, barred: &[] },
-    Member { path: "tests/pins", package: "isochrone-pins", imports: &[], crates: None, barred: &[] },
-    Member { path: "benches", package: "benches", imports: ALL_CRATES, crates: None, barred: &[] },
-];
-
-const ALL_CRATES: &[&str] = &[
-    "isochrone",
-    "isochrone-acme",
-    "isochrone-auth",
-    "isochrone-config",
-    "isochrone-council",
-    "isochrone-edge",
-    "isochrone-freshness",
-    "isochrone-gossip",
-    "isochrone-linear",
-    "isochrone-node",
-    "isochrone-pem",
-    "isochrone-pins",
-    "isochrone-placement",
-    "isochrone-proxy",
-    "isochrone-quorum",
-    "isochrone-replica",
-    "isochrone-store",
-    "isochrone-test-origin",
-    "isochrone-text",
-    "isochrone-tls",
-];
+use members::{MEMBERS, Member};
 
 /// What the repository root may contain besides dotfiles and Cargo's own `target`.
 const ROOT_ENTRIES: &[&str] = &[
@@ -190,7 +46,15 @@ const IMPURE_PATHS: &[&str] =
 const IMPURE_NAMES: &[&str] = &["Instant", "SystemTime", "OsRng", "ThreadRng", "thread_rng"];
 
 /// Directories whose code the simulator runs in virtual time from one seed. `SEEDED_EXEMPT` lists the files that may use the real clock.
-const SEEDED: &[&str] = &["gossip/src", "daemon/council/src", "daemon/store/src", "daemon/edge/src", "daemon/proxy/src", "daemon/node/src"];
+const SEEDED: &[&str] = &[
+    "gossip/src",
+    "daemon/council/src",
+    "daemon/store/src",
+    "daemon/command/src",
+    "daemon/edge/src",
+    "daemon/proxy/src",
+    "daemon/node/src",
+];
 const SEEDED_EXEMPT: &[&str] = &[
     "daemon/edge/src/system_clock.rs",           // for callers that supply no clock
     "daemon/proxy/src/upstream/dns/exchange.rs", // query IDs must be unpredictable; simulations supply their own resolver
@@ -663,6 +527,8 @@ fn a_forbidden_dependency_is_detected() {
         ("daemon/placement", "isochrone-replica.workspace = true"),
         ("daemon/replica", "tokio.workspace = true"),
         ("daemon/ident", "[target.'cfg(unix)'.dependencies]\nrand.workspace = true"),
+        ("daemon/command", "isochrone-edge.workspace = true"),
+        ("daemon/command", "hyper.workspace = true"),
         ("daemon/edge", "isochrone-gossip.workspace = true"),
         ("daemon/proxy", "quinn.workspace = true"),
         ("daemon/node", "isochrone-proxy.workspace = true"),

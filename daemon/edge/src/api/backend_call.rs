@@ -4,6 +4,7 @@
 use bytes::{BufMut, Bytes};
 use http::header::{CONNECTION, ETAG};
 use http::{HeaderValue, Method, StatusCode};
+use isochrone_command::{NamespaceView, Preconditions, ReadCommand, Refusal, Served, SessionToken, WriteCommand, WriteOp, Written};
 use isochrone_ident::{Key, Namespace};
 use tokio::time::Instant;
 
@@ -12,12 +13,10 @@ use super::read::{KV, session_text};
 use super::write::content_type_of;
 use super::{Api, cached_namespace};
 use crate::budget::HeldBytes;
-use crate::command::{NamespaceView, Preconditions, ReadCommand, Refusal, Served, WriteCommand, WriteOp, Written};
 use crate::headers::{self, HeaderSink};
 use crate::meter::RequestInFlight;
 use crate::plain::{SimpleCommand, SimpleRead, SimpleWrite, begin, end_with_length, put_field};
 use crate::problem::ApiProblem;
-use crate::session::SessionToken;
 
 /// A backend call for a fast-path request.
 pub(crate) struct BackendCall {

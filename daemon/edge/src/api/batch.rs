@@ -32,6 +32,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
+use isochrone_command::{IdempotencyKey, SessionToken};
 use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
@@ -45,12 +46,10 @@ use self::time_budget::TimeBudget;
 use super::typed::check_no_content_encoding;
 use super::{Api, RoutedRequest};
 use crate::body::ResponseBody;
-use crate::command::IdempotencyKey;
 use crate::headers;
 use crate::limits::EdgeLimits;
 use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
-use crate::session::SessionToken;
 use crate::upload::{self, RequestBody};
 
 /// The accepted content types. The last is the default of `curl -d`.

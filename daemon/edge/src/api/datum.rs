@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use isochrone_command::{Datum, FieldDatum, RegisterDatum};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::problem::{ApiProblem, Kind};
-use crate::typed::{Datum, FieldDatum, RegisterDatum};
 
 #[derive(Serialize)]
 struct CounterJson {

@@ -1,8 +1,7 @@
 //! Request fingerprints, which distinguish a retry from a different request with the same `Idempotency-Key`.
 
+use isochrone_command::{Fence, IdempotencyKey};
 use xxhash_rust::xxh3::Xxh3;
-
-use crate::command::{Fence, IdempotencyKey};
 
 /// xxh3-128 over everything that defines the operation. Each part is length-prefixed, so that the boundaries are unambiguous.
 pub(super) struct RequestFingerprint(Xxh3);

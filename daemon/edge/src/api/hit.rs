@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use bytes::{BufMut, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, StatusCode};
+use isochrone_command::{Object, Served};
 use isochrone_ident::{Key, WallMicros};
 use tokio::time::Instant;
 
@@ -12,7 +13,6 @@ use super::Api;
 use super::read::{ABSENT, KV, PREFIX, put_kind, put_source, put_validity, session_text};
 use crate::auth::ClientIdentity;
 use crate::budget::SMALL_BYTES;
-use crate::command::{Object, Served};
 use crate::cors;
 use crate::headers::{self, HeaderSink};
 use crate::plain::{Content, SimpleRead, begin, end_with_length, put_field};

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::header::LINK;
 use http::{HeaderValue, Response};
+use isochrone_command::{ListCommand, ListPage, Listed, Refusal};
 use isochrone_ident::{Key, Kind, Namespace, WallMicros};
 use serde_json::{Map, Value};
 
@@ -10,7 +11,6 @@ use super::typed::check_mode;
 use super::{Api, RoutedRequest, cache_namespace, effective_level, whole};
 use crate::auth::Right;
 use crate::body::ResponseBody;
-use crate::command::{ListCommand, ListPage, Listed, Refusal};
 use crate::headers;
 use crate::path::encode;
 use crate::problem::ApiProblem;

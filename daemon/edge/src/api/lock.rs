@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::{HeaderMap, Method, Response, StatusCode};
+use isochrone_command::{LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, Receipt, Refusal};
 use isochrone_ident::Key;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -14,10 +15,8 @@ use super::typed::check_json;
 use super::{Api, RoutedRequest, empty, forbidden, json_line, within};
 use crate::auth::{ClientIdentity, LOCKS, Right};
 use crate::body::ResponseBody;
-use crate::command::{Receipt, Refusal};
 use crate::headers;
 use crate::json;
-use crate::lock::{LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState};
 use crate::path::decode;
 use crate::problem::{ApiProblem, Kind};
 use crate::route::{RouteId, broken_escape, resolve};

@@ -8,6 +8,9 @@ use http::header::{
     IF_MATCH, IF_NONE_MATCH, IF_RANGE, ORIGIN, RANGE, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use isochrone_command::{
+    FastRead, Level, Matcher, Mode, NamespaceView, Object, ReadCommand, Receipt, Refusal, Served, SessionToken, Source,
+};
 use isochrone_ident::{Key, Namespace, WallMicros};
 use tokio::time::Instant;
 
@@ -17,12 +20,10 @@ use super::{
 };
 use crate::auth::Right;
 use crate::body::ResponseBody;
-use crate::command::{FastRead, Level, Matcher, Mode, NamespaceView, Object, ReadCommand, Receipt, Refusal, Served, Source};
 use crate::headers::{self, CACHE_STATUS, HeaderSink, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION};
 use crate::problem::{ApiProblem, Kind, PROBLEM_JSON};
 use crate::range::{RangeSelection, select_range};
 use crate::route::namespace_and_key;
-use crate::session::SessionToken;
 use crate::trace::TRACEPARENT;
 
 /// The index of the kv route in the route table.
@@ -164,7 +165,7 @@ fn fast_path_session(headers: &HeaderMap) -> Option<Option<&str>> {
 
 /// Returns the token as text, if its syntax is valid.
 pub(super) fn session_text(token: &[u8]) -> Option<&str> {
-    std::str::from_utf8(token).ok().filter(|text| SessionToken::fits(text.as_bytes()))
+    std::str::from_utf8(token).ok().filter(|text| SessionToken::is_well_formed(text.as_bytes()))
 }
 
 /// Builds the response to a read. `headers` must be empty, and becomes the response's header map.

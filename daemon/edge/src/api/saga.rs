@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use http::header::{LINK, LOCATION};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use isochrone_command::{
+    HttpCall, Refusal, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaResponse, SagaState, SagaView, StepResult, StepView,
+};
 use isochrone_ident::WallMicros;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -19,12 +22,10 @@ use super::write::written_headers;
 use super::{Api, RoutedRequest, forbidden, json_line, whole};
 use crate::auth::{ClientIdentity, Right, SAGAS};
 use crate::body::ResponseBody;
-use crate::command::Refusal;
 use crate::headers;
 use crate::json;
 use crate::problem::{ApiProblem, Kind};
 use crate::route::RouteId;
-use crate::saga::{HttpCall, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaResponse, SagaState, SagaView, StepResult, StepView};
 use crate::upload::{self, RequestBody, WholeUpload};
 
 const EXPECTED_BODY: &str =

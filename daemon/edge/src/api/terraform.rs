@@ -5,6 +5,9 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
+use isochrone_command::{
+    Condition, KeyRequirement, Level, Mode, Object, TransactionAct, TransactionCommand, TransactionOp, TransactionResult,
+};
 use isochrone_ident::{Key, Namespace};
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -14,11 +17,9 @@ use super::write::timed_out;
 use super::{Api, RoutedRequest, empty, whole, wrong_mode};
 use crate::auth::Right;
 use crate::body::ResponseBody;
-use crate::command::{Level, Mode, Object};
 use crate::json;
 use crate::problem::{ApiProblem, Kind};
 use crate::route::namespace_and_key;
-use crate::transaction::{Condition, KeyRequirement, TransactionAct, TransactionCommand, TransactionOp, TransactionResult};
 use crate::upload::{self, RequestBody};
 
 const LOCK_SUFFIX: &[u8] = b".tflock";

@@ -11,6 +11,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::Response;
 use http::header::{IF_MATCH, IF_NONE_MATCH};
+use isochrone_command::{
+    Condition, KeyRequirement, Mode, NamespaceView, Refusal, TransactionAct, TransactionCommand, TransactionDone, TransactionOp,
+    TransactionResult, revision_version,
+};
 use isochrone_ident::{Key, Namespace, Version};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,13 +27,9 @@ use super::write::{content_type_of, written_headers};
 use super::{Api, RoutedRequest, json_line, wrong_mode};
 use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
-use crate::command::{Mode, NamespaceView, Refusal, revision_version};
 use crate::headers;
 use crate::json;
 use crate::problem::{ApiProblem, Kind};
-use crate::transaction::{
-    Condition, KeyRequirement, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult,
-};
 use crate::upload::{self, RequestBody, WholeUpload};
 
 const EXPECTED_BODY: &str = r#"{"if": [{"ns": "strong", "key": "a", "etag": "\"...\""}], "then": [{"put": {"ns": "strong", "key": "a", "text": "..."}}], "else": []}"#;

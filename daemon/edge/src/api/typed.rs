@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use http::header::{ACCEPT_ENCODING, AGE, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use isochrone_command::{
+    IdempotencyKey, Level, Mode, NamespaceView, Refusal, SessionToken, TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten,
+    describe_kind,
+};
 use isochrone_ident::{Key, Kind as KeyKind, Namespace, WallMicros};
 use serde_json::value::RawValue;
 
@@ -13,12 +17,9 @@ use super::write::{preconditions_in, written_headers};
 use super::{Api, RoutedRequest, cache_namespace, datum, effective_level, update};
 use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
-use crate::command::{IdempotencyKey, Level, Mode, NamespaceView, Refusal};
 use crate::headers::{self, CACHE_STATUS};
 use crate::problem::{ApiProblem, Kind};
 use crate::route::namespace_and_key;
-use crate::session::SessionToken;
-use crate::typed::{TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten, a_kind};
 use crate::upload::{self, RequestBody, WholeUpload};
 
 /// A parsed update that has no deadline yet.
@@ -55,7 +56,7 @@ impl Api {
         let may_read = request.identity.may(Right::Read, Some(ns.as_str()));
         preconditions_in(&ns, &view, headers::preconditions(headers)?)?;
         let idempotency_key = request.identity.scope_key(headers::idempotency_key(headers)?);
-        check_json(headers, a_kind(kind), update::form(kind))?;
+        check_json(headers, describe_kind(kind), update::form(kind))?;
         let ttl = headers::effective_ttl(headers::requested_ttl(headers, request.query.text("ttl")?)?, &view)?;
         let bytes_max = self.0.limits.batch_line_bytes as u64;
         let WholeUpload { bytes, held } =
@@ -128,7 +129,7 @@ pub(super) fn check_mode(ns: &Namespace, view: &NamespaceView, kind: KeyKind) ->
     if kind == KeyKind::Value || view.mode == Mode::Eventual {
         return Ok(());
     }
-    Err(Refusal::WrongMode { ns: ns.clone(), asked: a_kind(kind).into(), allowed_by: "mode = \"eventual\"".into() }.into())
+    Err(Refusal::WrongMode { ns: ns.clone(), asked: describe_kind(kind).into(), allowed_by: "mode = \"eventual\"".into() }.into())
 }
 
 /// Returns a 415 if a body that the daemon must parse has a `Content-Encoding`.
@@ -168,7 +169,7 @@ fn render(
     let ttl_seconds = served.expires_at.map(|at| at.0.saturating_sub(now.0) / 1_000_000);
     headers.insert(CACHE_STATUS, cache_status(served.source, ttl_seconds));
     let Some(datum) = &served.datum else {
-        return Ok(not_found_response(method, headers, format!("{} with this key was never written, or has expired", a_kind(kind))));
+        return Ok(not_found_response(method, headers, format!("{} with this key was never written, or has expired", describe_kind(kind))));
     };
     headers.insert(ETAG, headers::value(|out| headers::put_state_etag(out, served.etag)));
     if headers::state_matcher(request_headers, &IF_MATCH).is_some_and(|matcher| !matcher.matches(Some(&served.etag))) {

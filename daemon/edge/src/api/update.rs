@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use isochrone_command::{Refusal, TypedOp};
 use isochrone_ident::Kind as KeyKind;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
@@ -14,10 +15,8 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 
 use super::write::content_type_of;
-use crate::command::Refusal;
 use crate::json;
 use crate::problem::ApiProblem;
-use crate::typed::TypedOp;
 
 /// The maximum nesting depth of a field's value. It is well below the limits of common JSON parsers.
 const DEPTH_MAX: usize = 64;

@@ -9,15 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use isochrone_command::{Refusal, WatchCommand};
 
 use super::{Api, RoutedRequest, cache_namespace};
 use crate::auth::Right;
 use crate::body::ResponseBody;
-use crate::command::Refusal;
 use crate::headers;
 use crate::problem::ApiProblem;
 use crate::route::namespace;
-use crate::watch::WatchCommand;
+use crate::sse;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// The request mode, a header that only browsers send.
@@ -48,7 +48,7 @@ impl Api {
         let may_read = move || auth.refresh(&identity).may(Right::Read, Some(watched.as_str()));
         let command = WatchCommand { ns, prefix, from, session: request.session.clone(), deadline };
         let watching = self.run_limited(deadline, self.0.backend.watch(command), Refusal::DeadlineBefore).await?;
-        let mut response = stream(ResponseBody::stream(watching.news.into_frames(has_values, may_read)));
+        let mut response = stream(ResponseBody::stream(sse::frames(watching.news, has_values, may_read)));
         headers::put_receipt(response.headers_mut(), &watching.receipt);
         Ok(response)
     }

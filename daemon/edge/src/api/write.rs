@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use http::header::{CONTENT_RANGE, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use isochrone_command::{
+    IdempotencyKey, Level, Matcher, Mode, NamespaceView, Preconditions, Receipt, Refusal, SessionToken, WriteCommand, WriteOp, Written,
+    revision_version,
+};
 use isochrone_ident::{Key, Namespace};
 
 use super::fingerprint::RequestFingerprint;
 use super::{Api, RoutedRequest, cache_namespace, coding, effective_level, empty, wrong_mode};
 use crate::auth::Right;
 use crate::body::ResponseBody;
-use crate::command::{
-    IdempotencyKey, Level, Matcher, Mode, NamespaceView, Preconditions, Receipt, Refusal, WriteCommand, WriteOp, Written, revision_version,
-};
 use crate::headers::{self, IDEMPOTENT_REPLAYED};
 use crate::problem::ApiProblem;
 use crate::route::namespace_and_key;
-use crate::session::SessionToken;
 use crate::upload::{self, RequestBody, WholeUpload};
 
 /// The longest `Content-Type` that is stored, in bytes.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::{Level, ListCommand, ListPage, Object, Preconditions, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_config::ClusterSpec;
-use isochrone_edge::{Level, ListCommand, ListPage, Object, Preconditions, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_gossip::{Call, CallError, Refused};
 use isochrone_ident::{Key, Kind, Namespace, NodeId};
 use isochrone_quorum::KeyName;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use isochrone_edge::Level;
+use isochrone_command::Level;
 use isochrone_ident::{Kind, Namespace, NodeId, Version, lock};
 use isochrone_replica::{Actor, Live, Record, Sequence, Stamp, TypedLimits};
 use isochrone_store::{Placed, Write, WriteSet};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use isochrone_edge::Refusal;
+use isochrone_command::Refusal;
 use isochrone_gossip::LinkState;
 use isochrone_ident::{Hlc, NodeId, WallMicros};
 use isochrone_replica::{ClockJudge, ClockSample, ClockStanding};

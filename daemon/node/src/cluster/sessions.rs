@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_edge::Refusal;
+use isochrone_command::Refusal;
 use isochrone_ident::{Hlc, lock};
 use isochrone_replica::{BadToken, Causes, ClusterTag, MissingWrites, Record, Session};
 use tokio::time::Instant;

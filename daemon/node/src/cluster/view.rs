@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use isochrone_command::{Mode, NamespaceView};
 use isochrone_config::Mode as NamespaceMode;
 use isochrone_config::{ByteSize, ClusterSpec, NamespaceSpec, Retention};
 use isochrone_council::{ClusterFile, ClusterState, Member};
-use isochrone_edge::{Mode, NamespaceView};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
 use isochrone_placement::{Phase, Placement, slot_of};
 use isochrone_replica::{ClusterTag, Session};

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_config::NamespaceSpec;
-use isochrone_edge::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot};
 use isochrone_replica::Session;
@@ -57,7 +57,7 @@ impl ReadPath {
 
     async fn list_in(&self, view: &ClusterView, spec: &NamespaceSpec, command: ListCommand) -> Result<ListPage, Refusal> {
         check_level(spec, command.level)?;
-        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let request = ListRequest {
             ns: command.ns.clone(),
             kind: command.kind,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isochrone_edge::{Level, ListPage, Listed, Refusal};
+use isochrone_command::{Level, ListPage, Listed, Refusal};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, SLOTS, Slot};
 use isochrone_replica::{Record, Session, State};
 use tokio::time::Instant;

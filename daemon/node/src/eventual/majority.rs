@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isochrone_edge::{Level, Refusal, Source};
+use isochrone_command::{Level, Refusal, Source};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Namespace, NodeId, Slot, lock};
 use isochrone_replica::{Entry, Record, Sequence};

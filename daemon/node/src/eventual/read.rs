@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
+use isochrone_command::{
+    Datum, FastRead, Level, Object, ReadCommand, Receipt, Refusal, Served, SessionToken, Source, TypedRead, TypedServed,
+};
 use isochrone_config::{Mode as NamespaceMode, NamespaceSpec};
-use isochrone_edge::Datum;
-use isochrone_edge::SessionToken;
-use isochrone_edge::TypedRead;
-use isochrone_edge::TypedServed;
-use isochrone_edge::{FastRead, Level, Object, ReadCommand, Receipt, Refusal, Served, Source};
 use isochrone_ident::{Kind, Namespace, WallMicros};
 use isochrone_replica::{Record, Session};
 use isochrone_store::Store;
@@ -85,7 +83,7 @@ impl ReadPath {
     /// Reads a key in an eventual namespace.
     pub(crate) async fn read(&self, view: &ClusterView, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
         check_level(spec, command.level)?;
-        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let wanted = KeyLookup {
             spec,
             slot: ClusterView::slot(&command.ns, command.key.as_bytes()),

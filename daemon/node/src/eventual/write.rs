@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
-use isochrone_edge::{IdempotencyKey, Level, Receipt, Refusal, WriteCommand, WriteOp, Written};
+use isochrone_command::{IdempotencyKey, Level, Receipt, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_ident::{Key, Kind, Namespace, Version, lock};
 use isochrone_replica::{Live, Record, Sequence, Session};
 use isochrone_store::Store;
@@ -87,7 +87,7 @@ impl WritePath {
     }
 
     async fn commit_locally(self: &Arc<Self>, view: &ClusterView, command: WriteCommand) -> Result<AcceptedWrite, Refusal> {
-        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let evictable = self.check_write(view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
         let (fingerprint, deadline) = (command.fingerprint, self.write_deadline(command.deadline));

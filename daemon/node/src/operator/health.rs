@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use isochrone_command::Refusal;
 use isochrone_council::Member;
-use isochrone_edge::{Check, HealthLevel, HealthSummary, Refusal, ServingState};
+use isochrone_edge::{Check, HealthLevel, HealthSummary, ServingState};
 use isochrone_ident::{Hlc, Slot, lock};
 
 use crate::membership::bootstrap;

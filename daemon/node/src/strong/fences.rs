@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use isochrone_edge::Refusal;
+use isochrone_command::Refusal;
 use isochrone_quorum::{Fence, Guard, Token};
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ const INVALID_TOKEN: Token = Token(0);
 /// A request's fence, together with the lock's current token.
 #[derive(Debug)]
 pub(super) struct CheckedFence {
-    fence: isochrone_edge::Fence,
+    fence: isochrone_command::Fence,
     /// The holder's token, or `None` if the lock is free.
     holder: Option<Token>,
 }
@@ -49,7 +49,7 @@ impl StrongPath {
     /// request cannot have been applied yet.
     pub(super) async fn check_fence(
         &self,
-        fence: Option<isochrone_edge::Fence>,
+        fence: Option<isochrone_command::Fence>,
         may_repeat: bool,
         deadline: Instant,
     ) -> Result<Option<CheckedFence>, Refusal> {
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn l5_only_the_holders_token_is_passed_to_a_register() {
         let shown = |token, holder: Option<u64>| CheckedFence {
-            fence: isochrone_edge::Fence { lock: "door".into(), token },
+            fence: isochrone_command::Fence { lock: "door".into(), token },
             holder: holder.map(Token),
         };
         let held = shown(7, Some(7));

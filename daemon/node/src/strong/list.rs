@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isochrone_edge::{Level, ListCommand, ListPage, Listed, Refusal, revision_version};
+use isochrone_command::{Level, ListCommand, ListPage, Listed, Refusal, revision_version};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Ballot, Configuration, KeyName, Member, Outcome, Proposal, ProposalKind, Revision, Votes};
@@ -100,7 +100,7 @@ struct BallotsDiffer;
 impl StrongPath {
     /// Lists keys of a strong namespace.
     pub(crate) async fn list_strong(&self, command: ListCommand) -> Result<ListPage, Refusal> {
-        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let deadline = command.deadline.min(Instant::now() + self.strong.deadline());
         if command.kind != Kind::Value {
             return Err(super::values::only_values(&command.ns, command.kind));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use isochrone_edge::{Level, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView, Receipt, Refusal};
+use isochrone_command::{Level, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView, Receipt, Refusal};
 use isochrone_ident::{Key, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
+use isochrone_command::{Level, Refusal, Served, Source};
 use isochrone_config::NamespaceSpec;
-use isochrone_edge::{Level, Refusal, Served, Source};
 use isochrone_ident::{Hlc, Namespace, WallMicros, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Envelope, KeyName, Revision, Value};

@@ -1,6 +1,6 @@
 //! Derives request ids from an `Idempotency-Key`. Every release must compute the same ids.
 
-use isochrone_edge::{IdempotencyKey, LockName};
+use isochrone_command::{IdempotencyKey, LockName};
 use isochrone_quorum::{SagaId, SessionId};
 use xxhash_rust::xxh3::xxh3_128;
 

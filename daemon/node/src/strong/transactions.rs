@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::poll_immediate;
 use futures_util::stream::FuturesUnordered;
-use isochrone_edge::{
+use isochrone_command::{
     KeyRequirement, Level, Object, Refusal, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult,
 };
 use isochrone_ident::{Hlc, Key, Namespace, NodeId};
@@ -43,7 +43,7 @@ impl StrongPath {
     /// Runs a transaction.
     pub(crate) async fn transact(self: &Arc<Self>, command: TransactionCommand) -> Result<TransactionDone, Refusal> {
         self.check_strong_write()?;
-        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let began = Instant::now();
         let deadline = command.deadline;
         let shown = self.check_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
@@ -178,7 +178,7 @@ impl StrongPath {
             None => deadline.saturating_duration_since(Instant::now()) + ANONYMOUS_MARGIN,
         };
         let operations = |ops: Vec<TransactionOp>| ops.into_iter().map(|op| self.operation(op)).collect();
-        let condition = |condition: isochrone_edge::Condition| Condition {
+        let condition = |condition: isochrone_command::Condition| Condition {
             key: name_of(condition.ns, condition.key),
             expect: match condition.demand {
                 KeyRequirement::Absent => Expect::Absent,

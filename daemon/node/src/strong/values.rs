@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_config::NamespaceSpec;
-use isochrone_edge::{
+use isochrone_command::{
     Level, Matcher, Object, Preconditions, ReadCommand, Receipt, Refusal, Served, Source, WriteCommand, WriteOp, Written, revision_version,
 };
+use isochrone_config::NamespaceSpec;
 use isochrone_ident::{Hlc, Kind, Namespace, Version, lock};
 use isochrone_quorum::{
     Act, Began, Change, Content, Effect, Envelope, Expect, Failure, FailureReason, Fence, Intent, KeyName, Outcome, Proposal, ProposalKind,
@@ -111,7 +111,7 @@ impl StrongPath {
         if matches!(command.op, WriteOp::Put { .. }) {
             self.check_strong_room()?;
         }
-        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let (began, since) = (Instant::now(), self.local.now());
         let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
         let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
@@ -197,7 +197,7 @@ impl StrongPath {
 
     /// Reads a key in a strong namespace.
     pub(crate) async fn read_strong(self: &Arc<Self>, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
-        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let key = KeyName { namespace: command.ns, key: command.key };
         let (began, since) = (Instant::now(), self.local.now());
         let mut deadline = command.deadline.min(began + self.strong.deadline_for(&key, 0));

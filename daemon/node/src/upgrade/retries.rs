@@ -5,8 +5,8 @@
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
+use isochrone_command::{IdempotencyKey, LockAcquire, LockName, Refusal, SagaBegin, TransactionCommand, TypedWrite, WriteCommand};
 use isochrone_config::Mode;
-use isochrone_edge::{IdempotencyKey, LockAcquire, LockName, Refusal, SagaBegin, TransactionCommand, TypedWrite, WriteCommand};
 use isochrone_quorum::{KeyName, Outcome, Proposal, ProposalKind, Registers, TransactionId};
 
 use super::FormatGate;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use isochrone_edge::WatchSender;
+use isochrone_command::WatchSender;
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId, Version, WallMicros, lock};
 use isochrone_replica::{ChangeRecord, Coverage, Cursor, Missed, MissingWrites, Session, Since};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_edge::{Level, Receipt, Refusal, WatchCommand, Watching};
+use isochrone_command::{Level, Receipt, Refusal, WatchCommand, Watching};
 use isochrone_ident::{Namespace, lock};
 use isochrone_replica::{ClusterTag, Cursor};
 use tokio::sync::{mpsc, oneshot};
@@ -23,7 +23,7 @@ impl WatchService {
         self.check_watch(&ns)?;
         let full = || Refusal::Overloaded { queue: "`watch.watchers_max`".into(), retry_after: Duration::from_secs(1) };
         let _beginning = self.watches.begin(self.local.options.watch.watchers_max).ok_or_else(full)?;
-        let session = self.sessions.session_of(session.as_ref().map(isochrone_edge::SessionToken::as_str))?;
+        let session = self.sessions.session_of(session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         self.sessions
             .catch_up(&session, deadline)
             .await

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use isochrone_edge::ChangeKind;
+use isochrone_command::ChangeKind;
 use isochrone_ident::{Key, Version};
 
 use super::key_state::ObservedState;
@@ -72,7 +72,7 @@ impl DeliveredVersions {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use isochrone_edge::revision_version;
+    use isochrone_command::revision_version;
 
     use super::*;
 

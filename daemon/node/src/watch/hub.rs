@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use isochrone_edge::{ChangeKind, Refusal, WatchEvent, WatchReceiver, watch_queue};
+use isochrone_command::{ChangeKind, Refusal, WatchEvent, WatchReceiver, watch_queue};
 use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId};
 use isochrone_replica::{ChangePosition, ChangeRecord, ClusterTag, Coverage, Cursor, Session, Since, UnreplicatedWrites};
 use tokio::sync::{mpsc, oneshot};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use isochrone_command::{ChangeKind, Refusal, revision_version};
 use isochrone_config::{Mode, Retention};
-use isochrone_edge::{ChangeKind, Refusal, revision_version};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
 use isochrone_quorum::{Content, Effect, Envelope, KeyName, Outcome, Proposal, ProposalKind, Revision};
 use isochrone_replica::{ChangeRecord, Record, Session, State};

@@ -46,7 +46,7 @@ impl ChangeLog {
     /// Appends a local accept of a strong key. The timestamp is taken under the lock, so a reader that samples the clock first then sees
     /// every entry up to that time.
     pub(super) fn note_accepted(&self, key: &KeyName, revision: Revision, wall: &WallClock) {
-        let version = isochrone_edge::revision_version(revision.0);
+        let version = isochrone_command::revision_version(revision.0);
         let mut recent = lock(&self.recent);
         let noted = ChangeRecord { key: key.key.clone(), version, at: Hlc::at(wall()), is_expiry: false };
         let head = recent.note(&key.namespace, noted);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use isochrone_edge::{ChangeKind, WatchEvent, WatchSender, revision_version};
+use isochrone_command::{ChangeKind, WatchEvent, WatchSender, revision_version};
 use isochrone_ident::{Hlc, Key, Version, WallMicros};
 use isochrone_replica::Cursor;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use isochrone_edge::{QueueOutcome, WatchEvent, WatchSender};
+use isochrone_command::{QueueOutcome, WatchEvent, WatchSender};
 use isochrone_ident::Hlc;
 use isochrone_replica::Cursor;
 
@@ -207,7 +207,7 @@ impl HubWatchers {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use isochrone_edge::{ChangeKind, WatchBounds, WatchNotification, WatchReceiver, watch_queue};
+    use isochrone_command::{ChangeKind, WatchBounds, WatchNotification, WatchReceiver, watch_queue};
     use isochrone_ident::{Incarnation, Key, NodeId, Version};
     use isochrone_replica::{ChangePosition, Coverage, Session, Since, UnreplicatedWrites};
 

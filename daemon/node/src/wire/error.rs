@@ -1,6 +1,6 @@
 //! Errors in exchanges with peers.
 
-use isochrone_edge::Refusal;
+use isochrone_command::Refusal;
 use isochrone_gossip::{CallError, ChannelError};
 use isochrone_ident::{Epoch, Namespace, NodeId};
 use isochrone_replica::{ClockAhead, MissingWrites};

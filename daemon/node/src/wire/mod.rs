@@ -365,7 +365,7 @@ pub(crate) struct KeySummary {
     pub(crate) expires_at: Option<WallMicros>,
 }
 
-impl From<KeySummary> for isochrone_edge::Listed {
+impl From<KeySummary> for isochrone_command::Listed {
     fn from(KeySummary { key, version, etag, bytes, expires_at }: KeySummary) -> Self {
         Self { key, version, etag, bytes, expires_at }
     }

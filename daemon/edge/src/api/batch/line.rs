@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use isochrone_command::{IdempotencyKey, Level, Matcher, Preconditions, Receipt, Refusal, SessionToken, WriteOp, describe_kind};
 use isochrone_ident::{Key, Kind as KeyKind, Namespace};
 use metrics::counter;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -21,12 +22,9 @@ use crate::api::typed::ParsedChange;
 use crate::api::write::{ParsedWrite, preconditions_in};
 use crate::api::{Api, cache_namespace, datum, effective_level, update};
 use crate::auth::{ClientIdentity, Right};
-use crate::command::{IdempotencyKey, Level, Matcher, Preconditions, Receipt, Refusal, WriteOp};
 use crate::headers;
 use crate::json;
 use crate::problem::{ApiProblem, Kind};
-use crate::session::SessionToken;
-use crate::typed::a_kind;
 
 /// Identifies the key of a line, so that lines for one key run in order. An invalid key is represented by empty bytes.
 pub(super) type LineKey = (KeyKind, String, Vec<u8>);
@@ -137,7 +135,7 @@ impl LineRequest {
         let fits = if is_value { self.op != LineOp::Update } else { matches!(self.op, LineOp::Get | LineOp::Update) };
         if !fits {
             let ops = if is_value { "get, put or delete" } else { "get or update" };
-            return Err(ApiProblem::malformed(format!("the op of {} must be {ops}, not {}", a_kind(self.kind.0), self.op.as_str())));
+            return Err(ApiProblem::malformed(format!("the op of {} must be {ops}, not {}", describe_kind(self.kind.0), self.op.as_str())));
         }
         if self.op != LineOp::Put && (self.text.is_some() || self.base64.is_some()) {
             return Err(ApiProblem::malformed("`text` and `base64` are only valid in a put"));
@@ -332,7 +330,7 @@ impl LineWorker {
 }
 
 fn no_body(kind: KeyKind) -> ApiProblem {
-    ApiProblem::malformed(format!("an update of {} needs a `body`: {}", a_kind(kind), update::form(kind)))
+    ApiProblem::malformed(format!("an update of {} needs a `body`: {}", describe_kind(kind), update::form(kind)))
 }
 
 fn state_etag(etag: u128) -> String {

@@ -6,18 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method};
+use isochrone_command::{HttpCall, KeyRequirement, LockName, Mode, NamespaceView, Refusal, SagaAct, SagaStep};
 use serde::{Deserialize, Deserializer};
 
 use super::super::transaction::{decode, key_of, parse_requirement, value_of};
 use super::super::write::content_type_of;
 use super::super::{Api, forbidden, wrong_mode};
 use crate::auth::{ClientIdentity, LOCKS, Right};
-use crate::command::{Mode, NamespaceView, Refusal};
 use crate::headers;
-use crate::lock::LockName;
 use crate::problem::{ApiProblem, Kind};
-use crate::saga::{HttpCall, SagaAct, SagaStep};
-use crate::transaction::KeyRequirement;
 use crate::upload;
 
 /// Headers that the daemon sets or controls in an HTTP step.

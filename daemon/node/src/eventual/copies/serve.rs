@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use isochrone_command::Refusal;
 use isochrone_config::NamespaceSpec;
-use isochrone_edge::Refusal;
 use isochrone_ident::{Hlc, Kind, Namespace, NodeId, Slot, Version, lock};
 use isochrone_replica::{Record, Session, copy_age_ms, may_serve};
 use tokio::time::{Instant, timeout_at};

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_edge::{Datum, FieldDatum, IdempotencyKey, Refusal, RegisterDatum, TypedOp};
+use isochrone_command::{Datum, FieldDatum, IdempotencyKey, Refusal, RegisterDatum, TypedOp};
 use isochrone_ident::{Kind, Namespace, Version};
 use isochrone_replica::{Change, ChangeRefused, ClaimId, FieldView, RegisterContext, View};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_edge::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedWrite, TypedWritten};
+use isochrone_command::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedWrite, TypedWritten};
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Causes, Change, ChangeRefused, Record, Session, Stamp, TypedLimits};
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};

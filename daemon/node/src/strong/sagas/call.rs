@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::RETRY_AFTER;
-use isochrone_edge::{HttpCall, StepResult};
+use isochrone_command::{HttpCall, StepResult};
 use isochrone_quorum::StepOutcome;
 use reqwest::{Client, Method, Response, Url};
 

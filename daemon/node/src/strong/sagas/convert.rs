@@ -1,9 +1,9 @@
 //! Converts between the API's saga types and those of the saga's record.
 
-use isochrone_config::Mode;
-use isochrone_edge::{
+use isochrone_command::{
     KeyRequirement, Refusal, SagaAct as ApiAction, SagaId as ApiSagaId, SagaState, SagaStep as ApiStep, SagaView, StepState, StepView,
 };
+use isochrone_config::Mode;
 use isochrone_ident::Namespace;
 use isochrone_quorum::{Expect, KeyName, Saga, SagaAct, SagaId, SagaStanding, SagaStep, StepStanding};
 

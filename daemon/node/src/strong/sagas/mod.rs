@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use isochrone_edge::{Level, Refusal, SagaBegin, SagaId as ApiSagaId, SagaList, SagaLookup, SagaPage, SagaResponse};
+use isochrone_command::{Level, Refusal, SagaBegin, SagaId as ApiSagaId, SagaList, SagaLookup, SagaPage, SagaResponse};
 use isochrone_ident::{Key, lock};
 use isochrone_quorum::{
     Act, Change, DriveOutcome, Envelope, Expect, Failure, FailureReason, KeyName, Proposal, ProposalKind, Registers, RequestId, Saga,

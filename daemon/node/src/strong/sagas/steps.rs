@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use isochrone_edge::{
+use isochrone_command::{
     HttpCall, IdempotencyKey, Level, LockName, Preconditions, Refusal, SagaAct as ApiAction, StepResult, TypedOp, TypedWrite, WriteCommand,
     WriteOp,
 };
@@ -87,7 +87,7 @@ impl<'a> StepRunner<'a> {
         self.context.writes.write_typed(command).await.map_or_else(
             |refusal| outcome_of(&refusal),
             |written| match written.datum {
-                isochrone_edge::Datum::Counter(value) => done(&StepResult::Counter(value)),
+                isochrone_command::Datum::Counter(value) => done(&StepResult::Counter(value)),
                 _ => done(&StepResult::Nothing),
             },
         )

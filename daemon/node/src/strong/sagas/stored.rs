@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_edge::{HttpCall, KeyRequirement, LockName, SagaAct, StepResult};
+use isochrone_command::{HttpCall, KeyRequirement, LockName, SagaAct, StepResult};
 use isochrone_ident::{Key, Namespace, Version};
 use serde::{Deserialize, Serialize};
 

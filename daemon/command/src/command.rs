@@ -19,11 +19,11 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use crate::lock::{LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState};
-pub use crate::refusal::Refusal;
+use crate::refusal::Refusal;
 use crate::saga::{SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse};
 use crate::session::SessionToken;
 use crate::transaction::{TransactionCommand, TransactionDone};
-use crate::typed::{TypedRead, TypedServed, TypedWrite, TypedWritten, a_kind};
+use crate::typed::{TypedRead, TypedServed, TypedWrite, TypedWritten, describe_kind};
 use crate::watch::{WatchCommand, Watching};
 
 /// A consistency level, weakest first. A receipt reports the level that was provided, never a higher one.
@@ -279,8 +279,10 @@ impl IdempotencyKey {
         if fits { Ok(Self { text: bare.into(), sent: None }) } else { Err(InvalidIdempotencyKey) }
     }
 
-    /// Derives a key that is unique to this key and `owner`.
-    pub(crate) fn of(&self, owner: &[u8]) -> Self {
+    /// Derives a key that is unique to this key and `owner`, which identifies the client. Front ends use it so that the keys of different
+    /// clients never collide. [`Self::as_sent`] returns the original key.
+    #[must_use]
+    pub fn scoped_to(&self, owner: &[u8]) -> Self {
         let sum = Sha256::new().chain_update(self.as_str()).chain_update([0]).chain_update(owner).finalize();
         Self { text: STANDARD.encode(&sum[..24]).into(), sent: Some(Arc::clone(&self.text)) }
     }
@@ -507,7 +509,7 @@ pub trait Backend: Send + Sync + 'static {
 }
 
 fn not_built(kind: Kind) -> Refusal {
-    Refusal::NotBuilt { what: a_kind(kind).into(), instead: "use a value under `/v1/kv`".into() }
+    Refusal::NotBuilt { what: describe_kind(kind).into(), instead: "use a value under `/v1/kv`".into() }
 }
 
 fn no_sagas() -> Refusal {

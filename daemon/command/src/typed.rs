@@ -176,8 +176,9 @@ pub struct TypedWritten {
     pub repeated: bool,
 }
 
-/// A key type's name with its article, for messages.
-pub(crate) const fn a_kind(kind: Kind) -> &'static str {
+/// A key type's name with its article, for error messages: `a counter`.
+#[must_use]
+pub const fn describe_kind(kind: Kind) -> &'static str {
     match kind {
         Kind::Value => "a value",
         Kind::Counter => "a counter",

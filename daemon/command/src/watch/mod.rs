@@ -1,8 +1,8 @@
-//! Watches: how the backend's change events reach a client as server-sent events.
+//! Watches: how the backend's change events reach a front end.
 //!
 //! ```text
-//!   backend: a key has changed ─> WatchEvent ─┬─> WatchSender ═ bounded ═ WatchReceiver ─> text/event-stream
-//!            encoded once, shared by all      ├─> WatchSender ═══════════ WatchReceiver ─> ...
+//!   backend: a key has changed ─> WatchEvent ─┬─> WatchSender ═ bounded ═ WatchReceiver ─> front end
+//!            shared by all watchers           ├─> WatchSender ═══════════ WatchReceiver ─> ...
 //! ```
 //!
 //! An idle watch costs only its connection and an empty queue. A watcher that reads too slowly gets a `gap` and continues with later

@@ -22,11 +22,12 @@ impl SessionToken {
     /// [`InvalidSessionToken`] if it is empty, longer than [`Self::BYTES_MAX`], or not visible ASCII.
     pub fn new(text: impl Into<Arc<str>>) -> Result<Self, InvalidSessionToken> {
         let text = text.into();
-        if Self::fits(text.as_bytes()) { Ok(Self(text)) } else { Err(InvalidSessionToken) }
+        if Self::is_well_formed(text.as_bytes()) { Ok(Self(text)) } else { Err(InvalidSessionToken) }
     }
 
-    /// Whether the syntax is valid. Any further check needs the cluster.
-    pub(crate) fn fits(text: &[u8]) -> bool {
+    /// Whether [`Self::new`] would accept `text`. This does not allocate, and checks only the syntax: any further check needs the cluster.
+    #[must_use]
+    pub fn is_well_formed(text: &[u8]) -> bool {
         (1..=Self::BYTES_MAX).contains(&text.len()) && text.iter().all(u8::is_ascii_graphic)
     }
 

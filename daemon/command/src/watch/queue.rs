@@ -4,14 +4,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use isochrone_ident::lock;
-use serde_json::json;
 use tokio::sync::Notify;
 
-use super::event::{WatchEvent, id_line};
+use super::event::WatchEvent;
 
 /// The reason in the `gap` for a slow watcher.
 const TOO_SLOW: &str = "this watcher reads too slowly, and its buffer overflowed; read the keys again";
@@ -103,19 +100,6 @@ impl WatchShared {
 impl WatchNotification {
     fn bytes(&self) -> usize {
         if let Self::Event { event, .. } = self { event.bytes() } else { 0 }
-    }
-
-    /// The lines of the event stream.
-    fn frame(&self, has_values: bool) -> Bytes {
-        match self {
-            Self::Event { event, is_resumable } => event.frame(has_values, *is_resumable),
-            Self::Gap { reason, cursor } => {
-                Bytes::from(format!("{}event: gap\ndata: {}\n\n", id_line(cursor), json!({ "reason": **reason })))
-            }
-            // A line that starts with a colon is a comment. The client records an id without data, but raises no event.
-            Self::Beat(cursor) => Bytes::from(format!(": beat\n{}\n", cursor.as_deref().map_or_else(String::new, id_line))),
-            Self::End(reason) => Bytes::from(format!(": {}\n\n", reason.replace(['\r', '\n'], " "))),
-        }
     }
 }
 
@@ -213,20 +197,6 @@ impl WatchReceiver {
         drop(queue);
         Poll::Ready(Some(news))
     }
-
-    /// Converts the messages into an event stream, with or without values. `may_read` is checked before each message, and ends the stream
-    /// if it is false.
-    pub(crate) fn into_frames(self, has_values: bool, may_read: impl Fn() -> bool) -> impl Stream<Item = Bytes> {
-        let mut receiver = Some(self);
-        futures_util::stream::poll_fn(move |cx| {
-            let Some(open) = &mut receiver else { return Poll::Ready(None) };
-            let mut news = std::task::ready!(open.poll_notification(cx));
-            if !may_read() {
-                (receiver, news) = (None, Some(WatchNotification::End("the token may no longer read this namespace".into())));
-            }
-            Poll::Ready(news.map(|news| news.frame(has_values)))
-        })
-    }
 }
 
 impl Drop for WatchReceiver {
@@ -240,6 +210,7 @@ impl Drop for WatchReceiver {
 mod tests {
     use std::time::Duration;
 
+    use bytes::Bytes;
     use isochrone_ident::{Key, Version};
     use tokio::time::timeout;
 
@@ -255,9 +226,8 @@ mod tests {
         watch_queue(WatchBounds { events, bytes: 10_000 })
     }
 
-    async fn line(receiver: &mut WatchReceiver) -> String {
-        let news = timeout(Duration::from_secs(1), receiver.next()).await.expect("in time").expect("not the end");
-        String::from_utf8(news.frame(false).to_vec()).expect("text")
+    async fn receive(receiver: &mut WatchReceiver) -> WatchNotification {
+        timeout(Duration::from_secs(1), receiver.next()).await.expect("in time").expect("not the end")
     }
 
     #[tokio::test(start_paused = true)]
@@ -265,8 +235,8 @@ mod tests {
         let (sender, mut receiver) = queue(2);
         let outcomes: Vec<QueueOutcome> = ["1", "2", "3", "4"].iter().map(|cursor| sender.tell(&event(1, cursor), true)).collect();
         assert_eq!(outcomes, [QueueOutcome::Queued, QueueOutcome::Queued, QueueOutcome::Overflowed, QueueOutcome::Queued]);
-        assert!(line(&mut receiver).await.starts_with("id: 3\nevent: gap\ndata: {\"reason\""));
-        assert!(line(&mut receiver).await.starts_with("id: 4\nevent: put"));
+        assert!(matches!(receive(&mut receiver).await, WatchNotification::Gap { cursor, .. } if &*cursor == "3"));
+        assert!(matches!(receive(&mut receiver).await, WatchNotification::Event { event, is_resumable: true } if &**event.cursor() == "4"));
     }
 
     #[tokio::test(start_paused = true)]
@@ -285,8 +255,8 @@ mod tests {
             sender.beat(Some(cursor.into()));
         }
         sender.end("it\nstops".into());
-        assert_eq!(line(&mut receiver).await, ": beat\nid: 2\n\n");
-        assert_eq!(line(&mut receiver).await, ": it stops\n\n");
+        assert!(matches!(receive(&mut receiver).await, WatchNotification::Beat(Some(cursor)) if &*cursor == "2"));
+        assert!(matches!(receive(&mut receiver).await, WatchNotification::End(reason) if &*reason == "it\nstops"));
         assert!(receiver.next().await.is_none());
         assert_eq!(sender.tell(&event(1, "3"), true), QueueOutcome::Gone);
     }
@@ -296,8 +266,8 @@ mod tests {
         let (sender, mut receiver) = queue(4);
         assert!((0..4).all(|_| sender.owe(&event(1, "1")) == QueueOutcome::Queued));
         assert!(timeout(Duration::from_secs(1), sender.room()).await.is_err());
-        line(&mut receiver).await;
-        line(&mut receiver).await;
+        receive(&mut receiver).await;
+        receive(&mut receiver).await;
         sender.room().await;
         assert!((0..4).all(|_| sender.owe(&event(1, "1")) == QueueOutcome::Queued));
         drop(receiver);
