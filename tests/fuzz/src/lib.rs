@@ -17,6 +17,7 @@ mod http2;
 mod http3;
 mod input;
 mod proxy;
+mod redis;
 mod route;
 #[cfg(test)]
 mod seeded;
@@ -30,5 +31,6 @@ pub use http1::{api_fast_path, fragment_http1, proxy_protocol};
 pub use http2::{fragment_http2, fragment_path};
 pub use http3::http3_frames;
 pub use proxy::{origin_response, peer_message};
+pub use redis::redis_request;
 pub use route::{purge_request, purge_tag_regex, route};
 pub use values::{accept_encoding, cache_tags, esi_template, percent_encoding, range, session_token, text_encoding};

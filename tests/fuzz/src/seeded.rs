@@ -52,6 +52,7 @@ targets! {
     purge_request: 300,
     purge_tag_regex: 200,
     range: 1000,
+    redis_request: 300,
     route: 400,
     session_token: 1000,
     signed_url: 500,

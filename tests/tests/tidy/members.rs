@@ -51,6 +51,13 @@ pub(crate) const MEMBERS: &[Member] = &[
         crates: Some(&["bytes", "foldhash", "futures-util", "hashbrown", "serde", "thiserror"]),
         barred: &[],
     },
+    Member {
+        path: "daemon/redis",
+        package: "isochrone-redis",
+        imports: &[],
+        crates: Some(&["bytes", "itoa", "mlua", "rustc_apfloat", "serde", "serde_json", "sha1", "thiserror", "xxhash-rust"]),
+        barred: &[],
+    },
     Member { path: "daemon/linear", package: "isochrone-linear", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
     Member { path: "daemon/text", package: "isochrone-text", imports: &[], crates: Some(&["thiserror"]), barred: &[] },
     Member {
@@ -150,6 +157,7 @@ const ALL_CRATES: &[&str] = &[
     "isochrone-placement",
     "isochrone-proxy",
     "isochrone-quorum",
+    "isochrone-redis",
     "isochrone-replica",
     "isochrone-store",
     "isochrone-test-origin",

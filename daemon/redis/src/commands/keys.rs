@@ -1,0 +1,90 @@
+//! Commands on keys of any type.
+
+use super::Arguments;
+use super::arguments::{Options, integer, is};
+use super::collection::{ScanOptions, parse_cursor, scan_reply};
+use crate::batch::Batch;
+use crate::effect::Effect;
+use crate::failure::{Result, SYNTAX, error};
+use crate::glob;
+use crate::reply::Reply;
+
+pub(super) fn del(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    arguments[1..].iter().map(|key| batch.delete(key).map(i64::from)).sum::<Result<_>>().map(Reply::Integer)
+}
+
+pub(super) fn exists(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    arguments[1..].iter().map(|key| batch.exists(key).map(i64::from)).sum::<Result<_>>().map(Reply::Integer)
+}
+
+pub(super) fn type_of(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(Reply::status(batch.get(arguments[1])?.map_or("none", |entry| entry.value.value_type().name())))
+}
+
+pub(super) fn rename(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    move_key(batch, arguments[1], arguments[2], true).map(|_| Reply::OK)
+}
+
+pub(super) fn renamenx(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    move_key(batch, arguments[1], arguments[2], false).map(Reply::flag)
+}
+
+fn move_key(batch: &mut Batch<'_>, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {
+    if !batch.exists(source)? {
+        return Err(error("ERR no such key"));
+    }
+    Ok(source != destination && copy_key(batch, source, destination, replace)? && batch.delete(source)?)
+}
+
+pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (mut options, mut replace) = (Options(&arguments[3..]), false);
+    while !options.is_empty() {
+        if options.flag("replace") {
+            replace = true;
+        } else {
+            integer(options.value("db").ok_or(SYNTAX)?)?;
+            return Err(error("ERR the DB option of COPY is not supported"));
+        }
+    }
+    if arguments[1] == arguments[2] {
+        return Err(error("ERR source and destination objects are the same"));
+    }
+    copy_key(batch, arguments[1], arguments[2], replace).map(Reply::flag)
+}
+
+fn copy_key(batch: &mut Batch<'_>, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {
+    match batch.get(source)?.cloned() {
+        Some(entry) if replace || !batch.exists(destination)? => batch.write(destination, Effect::Replace(entry)).map(|()| true),
+        _ => Ok(false),
+    }
+}
+
+pub(super) fn dbsize(batch: &mut Batch<'_>, _: Arguments<'_>) -> Result<Reply> {
+    Ok(Reply::Integer(batch.keyspace.key_count(batch.now_ms)?.cast_signed()))
+}
+
+pub(super) fn randomkey(batch: &mut Batch<'_>, _: Arguments<'_>) -> Result<Reply> {
+    let random = batch.random();
+    Ok(batch.keyspace.random_key(random, batch.now_ms)?.map_or(Reply::Nil, Reply::Bulk))
+}
+
+pub(super) fn keys(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    match list(batch, 0, &ScanOptions { pattern: glob::checked(arguments[1])?, count: usize::MAX, type_name: None })? {
+        (0, keys) => Ok(Reply::Array(keys)),
+        _ => Err(format!("ERR KEYS would examine more than {} keys; use SCAN", batch.limits.listed_keys).into()),
+    }
+}
+
+pub(super) fn scan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (cursor, keys) = list(batch, parse_cursor(arguments[1])?, &ScanOptions::parse(&arguments[2..], true)?)?;
+    Ok(scan_reply(cursor, keys))
+}
+
+fn list(batch: &mut Batch<'_>, cursor: u64, options: &ScanOptions<'_>) -> Result<(u64, Vec<Reply>)> {
+    let count = options.count.min(batch.limits.listed_keys);
+    let mut page = batch.keyspace.scan(glob::literal_prefix(options.pattern), cursor, count, batch.now_ms)?;
+    page.keys.retain(|(key, value_type)| {
+        options.type_name.is_none_or(|name| is(name, value_type.name())) && glob::matches(options.pattern, key)
+    });
+    Ok((page.cursor, page.keys.into_iter().map(|(key, _)| Reply::Bulk(key)).collect()))
+}

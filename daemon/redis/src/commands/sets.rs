@@ -1,0 +1,145 @@
+//! Sets.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Arguments;
+use super::arguments::{Options, cardinality_limit, key_count, owned, pop_count};
+use super::collection::{Sample, parse_cursor, remove_all, remove_named, scan, select};
+use crate::batch::Batch;
+use crate::effect::Effect;
+use crate::failure::{Result, SYNTAX, WRONG_TYPE, error};
+use crate::reply::Reply;
+use crate::value::{Set, Value};
+
+fn members_reply(set: &Set) -> Reply {
+    Reply::Set(set.listed().into_iter().map(Reply::bulk).collect())
+}
+
+pub(super) fn sadd(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let before = batch.set(arguments[1])?.len();
+    arguments[2..].iter().try_for_each(|member| batch.write(arguments[1], Effect::AddMember(owned(member))))?;
+    Ok(Reply::count(batch.set(arguments[1])?.len() - before))
+}
+
+pub(super) fn srem(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    remove_named(batch, arguments, |batch, member| Ok(batch.set(arguments[1])?.contains(member)))
+}
+
+pub(super) fn scard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(Reply::count(batch.set(arguments[1])?.len()))
+}
+
+pub(super) fn smembers(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    batch.set(arguments[1]).map(members_reply)
+}
+
+pub(super) fn sismember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(Reply::flag(batch.set(arguments[1])?.contains(arguments[2])))
+}
+
+pub(super) fn smismember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let set = batch.set(arguments[1])?;
+    Ok(Reply::Array(arguments[2..].iter().map(|member| Reply::flag(set.contains(member))).collect()))
+}
+
+pub(super) fn smove(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (source, destination, member) = (arguments[1], arguments[2], arguments[3]);
+    if !batch.exists(source)? {
+        return Ok(Reply::flag(false));
+    }
+    batch.set(destination)?;
+    let found = batch.set(source)?.contains(member);
+    if found && source != destination {
+        batch.write(source, Effect::Remove(owned(member)))?;
+        batch.write(destination, Effect::AddMember(owned(member)))?;
+    }
+    Ok(Reply::flag(found))
+}
+
+pub(super) fn spop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    if arguments.len() > 3 {
+        return Err(SYNTAX);
+    }
+    let count = arguments.get(2).map(|count| pop_count(count)).transpose()?;
+    let seed = batch.random();
+    let selected = select(batch.set(arguments[1])?.table(), count.unwrap_or(1) as i64, seed);
+    let members: Vec<Bytes> = selected.into_iter().map(|(member, ())| member.clone()).collect();
+    remove_all(batch, arguments[1], &members)?;
+    Ok(if count.is_some() { Reply::Set(members.into_iter().map(Reply::Bulk).collect()) } else { Reply::bulk_or_nil(members.first()) })
+}
+
+pub(super) fn srandmember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    if arguments.len() > 3 {
+        return Err(SYNTAX);
+    }
+    let sample = Sample::parse(batch, &arguments[2..], "")?;
+    Ok(sample.reply(batch.set(arguments[1])?.table(), |()| Reply::Nil))
+}
+
+pub(super) fn sscan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (cursor, set) = (parse_cursor(arguments[2])?, batch.set(arguments[1])?);
+    scan(set.table(), cursor, &arguments[3..], || set.listed(), |()| None)
+}
+
+pub(super) fn sinter(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(members_reply(&intersection(&sources(batch, &arguments[1..])?).cloned().collect()))
+}
+
+pub(super) fn sunion(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(members_reply(&union(&sources(batch, &arguments[1..])?)))
+}
+
+pub(super) fn sdiff(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(members_reply(&difference(&sources(batch, &arguments[1..])?)))
+}
+
+pub(super) fn sinterstore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    store(batch, arguments, |sets| intersection(sets).cloned().collect())
+}
+
+pub(super) fn sunionstore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    store(batch, arguments, union)
+}
+
+pub(super) fn sdiffstore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    store(batch, arguments, difference)
+}
+
+pub(super) fn sintercard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let split = arguments[2..].split_at_checked(key_count(arguments[1])?);
+    let (keys, options) = split.ok_or(error("ERR Number of keys can't be greater than number of args"))?;
+    let (mut options, mut limit) = (Options(options), usize::MAX);
+    while !options.is_empty() {
+        limit = cardinality_limit(options.value("limit").ok_or(SYNTAX)?)?;
+    }
+    Ok(Reply::count(intersection(&sources(batch, keys)?).take(limit).count()))
+}
+
+fn store(batch: &mut Batch<'_>, arguments: Arguments<'_>, combine: fn(&[Arc<Set>]) -> Set) -> Result<Reply> {
+    let result = combine(&sources(batch, &arguments[2..])?);
+    batch.store(arguments[1], Value::Set(Arc::new(result))).map(Reply::count)
+}
+
+fn sources(batch: &mut Batch<'_>, keys: Arguments<'_>) -> Result<Vec<Arc<Set>>> {
+    let sets = keys.iter().map(|key| match batch.get(key)?.map(|entry| &entry.value) {
+        None => Ok(Arc::new(Set::empty().clone())),
+        Some(Value::Set(set)) => Ok(Arc::clone(set)),
+        Some(_) => Err(WRONG_TYPE),
+    });
+    sets.collect()
+}
+
+fn intersection(sets: &[Arc<Set>]) -> impl Iterator<Item = &Bytes> {
+    let smallest = sets.iter().min_by_key(|set| set.len());
+    smallest.into_iter().flat_map(|set| set.iter()).filter(|member| sets.iter().all(|set| set.contains(member)))
+}
+
+fn union(sets: &[Arc<Set>]) -> Set {
+    sets.iter().flat_map(|set| set.iter()).cloned().collect()
+}
+
+fn difference(sets: &[Arc<Set>]) -> Set {
+    sets[0].iter().filter(|member| !sets[1..].iter().any(|set| set.contains(member))).cloned().collect()
+}

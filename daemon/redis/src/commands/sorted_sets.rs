@@ -1,0 +1,166 @@
+//! Sorted sets: commands on single members, and popping.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Arguments;
+use super::arguments::{Options, at_least, key_count, owned, pop_count};
+use super::collection::{Sample, parse_cursor, remove_all, remove_named, scan};
+use crate::batch::Batch;
+use crate::effect::Effect;
+use crate::failure::{NOT_FLOAT, Result, SYNTAX, error};
+use crate::number::{format_score, parse_score};
+use crate::reply::Reply;
+use crate::value::SortedSet;
+
+pub(super) type Scored = Vec<(Bytes, f64)>;
+
+pub(super) fn members_at(set: &SortedSet, ranks: Range<usize>, descending: bool) -> Scored {
+    let mut members: Scored = set.range(ranks).map(|(member, score)| (member.clone(), score)).collect();
+    if descending {
+        members.reverse();
+    }
+    members
+}
+
+pub(super) fn members_reply(members: Scored, with_scores: bool) -> Reply {
+    if with_scores {
+        Reply::Pairs(members.into_iter().map(|(member, score)| (Reply::Bulk(member), Reply::Double(score))).collect())
+    } else {
+        Reply::Array(members.into_iter().map(|(member, _)| Reply::Bulk(member)).collect())
+    }
+}
+
+pub(super) fn zadd(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    add(batch, arguments, false)
+}
+
+pub(super) fn zincrby(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    add(batch, arguments, true)
+}
+
+fn add(batch: &mut Batch<'_>, arguments: Arguments<'_>, always_increment: bool) -> Result<Reply> {
+    let mut options = Options(&arguments[2..]);
+    let [nx, xx, gt, lt, count_changed, increment] = options.flags(["nx", "xx", "gt", "lt", "ch", "incr"]);
+    let increment = increment || always_increment;
+    let (pairs @ [_, ..], []) = options.0.as_chunks() else { return Err(SYNTAX) };
+    if nx && xx {
+        return Err(error("ERR XX and NX options at the same time are not compatible"));
+    } else if (gt && lt) || (nx && (gt || lt)) {
+        return Err(error("ERR GT, LT, and/or NX options at the same time are not compatible"));
+    } else if increment && pairs.len() > 1 {
+        return Err(error("ERR INCR option supports a single increment-element pair"));
+    }
+    let operands = pairs.iter().map(|[score, _]| parse_score(score)).collect::<Option<Vec<_>>>().ok_or(NOT_FLOAT)?;
+    let (mut counted, mut last_score) = (0, None);
+    for (operand, [_, member]) in operands.into_iter().zip(pairs) {
+        let current = batch.sorted_set(arguments[1])?.score(member);
+        if if current.is_some() { nx } else { xx } {
+            continue;
+        }
+        let score = current.filter(|_| increment).map_or(operand, |current| current + operand);
+        if score.is_nan() {
+            return Err(error("ERR resulting score is not a number (NaN)"));
+        } else if current.is_some_and(|current| (gt && score <= current) || (lt && score >= current)) {
+            continue;
+        }
+        let member = owned(member);
+        let effect =
+            if increment { Effect::IncrementScore { member, by: operand, result: score } } else { Effect::SetScore { member, score } };
+        batch.write(arguments[1], effect)?;
+        counted += i64::from(current.is_none_or(|current| count_changed && current != score));
+        last_score = Some(score);
+    }
+    Ok(if increment { score_reply(last_score) } else { Reply::Integer(counted) })
+}
+
+fn score_reply(score: Option<f64>) -> Reply {
+    score.map_or(Reply::Nil, Reply::Double)
+}
+
+pub(super) fn zrem(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    remove_named(batch, arguments, |batch, member| Ok(batch.sorted_set(arguments[1])?.score(member).is_some()))
+}
+
+pub(super) fn zcard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(Reply::count(batch.sorted_set(arguments[1])?.len()))
+}
+
+pub(super) fn zscore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(score_reply(batch.sorted_set(arguments[1])?.score(arguments[2])))
+}
+
+pub(super) fn zmscore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let set = batch.sorted_set(arguments[1])?;
+    Ok(Reply::Array(arguments[2..].iter().map(|member| score_reply(set.score(member))).collect()))
+}
+
+pub(super) fn zrank(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    Ok(batch.sorted_set(arguments[1])?.rank(arguments[2]).map_or(Reply::Nil, Reply::count))
+}
+
+pub(super) fn zrevrank(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let set = batch.sorted_set(arguments[1])?;
+    Ok(set.rank(arguments[2]).map_or(Reply::Nil, |rank| Reply::count(set.len() - 1 - rank)))
+}
+
+pub(super) fn zpopmin(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    pop_from_one(batch, arguments, false)
+}
+
+pub(super) fn zpopmax(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    pop_from_one(batch, arguments, true)
+}
+
+fn pop_from_one(batch: &mut Batch<'_>, arguments: Arguments<'_>, highest: bool) -> Result<Reply> {
+    match arguments {
+        [_, key] => Ok(Reply::Array(pop(batch, key, 1, highest)?.into_iter().flat_map(member_and_score).collect())),
+        [_, key, count] => Ok(members_reply(pop(batch, key, pop_count(count)?, highest)?, true)),
+        _ => Err(SYNTAX),
+    }
+}
+
+pub(super) fn zmpop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (keys, options) = arguments[2..].split_at_checked(key_count(arguments[1])?).ok_or(SYNTAX)?;
+    let mut options = Options(options);
+    let highest = options.flag("max");
+    if !highest && !options.flag("min") {
+        return Err(SYNTAX);
+    }
+    let count = options.value("count").map_or(Ok(1), |count| at_least(count, 1, error("ERR count should be greater than 0")))?;
+    options.finish()?;
+    for key in keys {
+        let popped = pop(batch, key, count, highest)?;
+        if !popped.is_empty() {
+            let pairs = popped.into_iter().map(|scored| Reply::Array(member_and_score(scored).into())).collect();
+            return Ok(Reply::Array(vec![Reply::Bulk(owned(key)), Reply::Array(pairs)]));
+        }
+    }
+    Ok(Reply::NilArray)
+}
+
+fn member_and_score((member, score): (Bytes, f64)) -> [Reply; 2] {
+    [Reply::Bulk(member), Reply::Double(score)]
+}
+
+fn pop(batch: &mut Batch<'_>, key: &[u8], count: usize, highest: bool) -> Result<Scored> {
+    let set = batch.sorted_set(key)?;
+    let count = count.min(set.len());
+    let members = members_at(set, if highest { set.len() - count..set.len() } else { 0..count }, highest);
+    remove_all(batch, key, members.iter().map(|(member, _)| member)).map(|()| members)
+}
+
+pub(super) fn zrandmember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let sample = Sample::parse(batch, &arguments[2..], "withscores")?;
+    Ok(sample.reply(batch.sorted_set(arguments[1])?.table(), |score| Reply::Double(*score)))
+}
+
+pub(super) fn zscan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (cursor, set) = (parse_cursor(arguments[2])?, batch.sorted_set(arguments[1])?);
+    let listed = || set.iter().map(|(member, _)| member).collect();
+    // Redis stores a whole score as an integer, and only this command prints it as one.
+    let format =
+        |score: f64| if score.fract() == 0.0 && score.abs() <= 2f64.powi(62) { (score as i64).to_string() } else { format_score(score) };
+    scan(set.table(), cursor, &arguments[3..], listed, |score| Some(format(*score).into()))
+}

@@ -1,0 +1,39 @@
+//! What commands need from the caller.
+
+use bytes::Bytes;
+
+use crate::value::{Entry, ValueType};
+
+/// The keyspace does not have the requested data in memory. It remembers what was requested, so that the caller can load it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the command needs data that is not loaded")]
+pub struct NotLoaded;
+
+/// A part of a listing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanPage {
+    /// Keys that exist and have not expired.
+    pub keys: Vec<(Bytes, ValueType)>,
+    /// Where the listing continues, or 0 at its end.
+    pub cursor: u64,
+}
+
+/// One database, to which a [`Batch`](crate::Batch) has exclusive access. No method may block.
+///
+/// A batch changes entries in place, so listings must reflect those changes.
+pub trait Keyspace {
+    /// The entry of `key`, expired or not. Once this has succeeded for a key, it must succeed until the batch ends.
+    fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded>;
+
+    /// Up to `count` keys that start with `prefix`, from `cursor` on. A listing starts at cursor 0.
+    fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize, now_ms: i64) -> Result<ScanPage, NotLoaded>;
+
+    /// The number of keys.
+    fn key_count(&mut self, now_ms: i64) -> Result<u64, NotLoaded>;
+
+    /// A key that `random` selects, or `None` if there is no key.
+    fn random_key(&mut self, random: u64, now_ms: i64) -> Result<Option<Bytes>, NotLoaded>;
+
+    /// The number of subscriptions that `PUBLISH` reports for `channel`.
+    fn subscriber_count(&self, channel: &[u8]) -> usize;
+}

@@ -1,0 +1,34 @@
+//! Redis commands as pure functions, and the RESP wire format. Replies and error messages are those of Redis 7.0.
+//!
+//! ```text
+//!   bytes ──> RequestParser ──> arguments ──> Command::resolve ──> Batch::run ──> Reply ──> Reply::encode
+//!                                                                   │      │
+//!                                 Keyspace: the caller's entries <──┘      └──> Batch::commit ──> effects to store and replicate
+//! ```
+//!
+//! A [`Batch`] runs commands against a [`Keyspace`] and records what they did. A single command, the body of `MULTI` and a Lua script
+//! are all batches. If a command needs a key that the caller has not loaded, the caller drops the batch, which undoes it, loads the
+//! key and starts again. Commands that concern the connection or the server, such as `HELLO` and `SELECT`, are the caller's job.
+
+mod batch;
+mod commands;
+mod effect;
+mod failure;
+mod glob;
+mod keyspace;
+mod limits;
+mod number;
+mod reply;
+mod request;
+mod script;
+mod value;
+
+pub use batch::{Batch, Outcome};
+pub use commands::Command;
+pub use effect::{Amount, Effect};
+pub use keyspace::{Keyspace, NotLoaded, ScanPage};
+pub use limits::Limits;
+pub use reply::{Protocol, Reply};
+pub use request::{ProtocolError, Request, RequestParser};
+pub use script::{Interpreter, InterpreterError, ScriptCache};
+pub use value::{Entry, Hash, Set, SortedSet, Value, ValueType};

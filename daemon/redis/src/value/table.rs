@@ -1,0 +1,89 @@
+//! Elements of a collection by name.
+
+use bytes::Bytes;
+
+use super::ranked_list::{Position, RankedList};
+
+/// Elements ordered by a hash of their name. The order does not depend on the collection's history or on the daemon, so the hash can
+/// serve as a scan cursor. Colliding names are ordered by their bytes, so chosen collisions do not slow down lookups.
+#[derive(Clone, Debug)]
+pub(crate) struct Table<V> {
+    elements: RankedList<Element<V>>,
+    name_bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Element<V> {
+    hash: u64,
+    name: Bytes,
+    value: V,
+}
+
+/// Never 0, which ends a scan, and at most 2^52, so that a cursor survives conversion to a Lua or JavaScript number.
+fn hash_of(name: &[u8]) -> u64 {
+    (xxhash_rust::xxh3::xxh3_64(name) >> 12) + 1
+}
+
+impl<V> Table<V> {
+    pub(crate) const fn new() -> Self {
+        Self { elements: RankedList::new(), name_bytes: 0 }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.elements.len()
+    }
+
+    pub(crate) fn name_bytes(&self) -> usize {
+        self.name_bytes
+    }
+
+    fn search(&self, hash: u64, name: &[u8]) -> Position {
+        self.elements.search(|element| (element.hash, &element.name[..]) < (hash, name))
+    }
+
+    pub(crate) fn get(&self, name: &[u8]) -> Option<&V> {
+        self.elements.get(self.search(hash_of(name), name)).filter(|element| element.name == name).map(|element| &element.value)
+    }
+
+    pub(crate) fn insert(&mut self, name: Bytes, value: V) -> Option<V> {
+        let hash = hash_of(&name);
+        let position = self.search(hash, &name);
+        if let Some(element) = self.elements.get_mut(position).filter(|element| element.name == name) {
+            return Some(std::mem::replace(&mut element.value, value));
+        }
+        self.name_bytes += name.len();
+        self.elements.insert(position, Element { hash, name, value });
+        None
+    }
+
+    pub(crate) fn remove(&mut self, name: &[u8]) -> Option<V> {
+        let position = self.search(hash_of(name), name);
+        self.elements.get(position).filter(|element| element.name == name)?;
+        self.name_bytes -= name.len();
+        Some(self.elements.remove(position).value)
+    }
+
+    pub(crate) fn iter_from(&self, rank: usize) -> impl Iterator<Item = (&Bytes, &V)> {
+        self.elements.iter_from(rank).map(|element| (&element.name, &element.value))
+    }
+
+    /// About `count` elements from `cursor` on, and the next cursor, which is 0 at the end.
+    pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<(&Bytes, &V)>, u64) {
+        let mut page = Vec::new();
+        let mut last_hash = 0;
+        for element in self.elements.iter_from(self.elements.rank(|element| element.hash < cursor)) {
+            if page.len() >= count && element.hash != last_hash {
+                return (page, element.hash);
+            }
+            last_hash = element.hash;
+            page.push((&element.name, &element.value));
+        }
+        (page, 0)
+    }
+}
+
+impl<V: PartialEq> PartialEq for Table<V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter_from(0).eq(other.iter_from(0))
+    }
+}

@@ -1,0 +1,148 @@
+//! Compares this crate with a real Redis 7.0. `run` installs it and starts these tests.
+
+mod generator;
+mod pair;
+mod redis;
+mod scripts;
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use isochrone_redis::{Command, Limits, Protocol, Reply, RequestParser, Value};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::generator::{KEYS, concatenation, generate, mutate, templates};
+use crate::pair::{Pair, name_of};
+use crate::redis::{Frame, Redis};
+use crate::support::{Words, eval, words};
+
+#[expect(clippy::disallowed_methods, reason = "selects a longer run")]
+fn seeds() -> Range<u64> {
+    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().expect("a number"));
+    let first = setting("ORACLE_FIRST_SEED", 0);
+    first..first + setting("ORACLE_SEEDS", 2)
+}
+
+/// Whether the two are meant to differ on `command`.
+fn is_known_difference(pair: &Pair, command: &Words) -> bool {
+    let name = name_of(command);
+    let has = |word: &str| command.iter().any(|other| other.eq_ignore_ascii_case(word.as_bytes()));
+    let has_different_scores = |key: &Vec<u8>| match pair.database.replica.get(&key[..]).map(|entry| &entry.value) {
+        Some(Value::SortedSet(set)) => set.iter().map(|(_, score)| score.to_bits()).collect::<BTreeSet<_>>().len() > 1,
+        _ => false,
+    };
+    // Ranges by name are defined only if all scores are equal.
+    ((name.contains("lex") || has("bylex")) && command.iter().any(has_different_scores))
+        // The limit on values is lower, and its message names it.
+        || (name == "setrange" && has("9223372036854775807"))
+        // Pages and cursors are opaque.
+        || (["scan", "sscan"].contains(&name.as_str()) && !(command.ends_with(&words("count 1000")) && has("0")))
+}
+
+#[test]
+fn generated_commands_get_the_same_replies_alone_in_transactions_and_in_scripts() {
+    let templates = templates();
+    let mut succeeded = BTreeSet::new();
+    for seed in seeds() {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut pair = Pair::new([Protocol::Resp2, Protocol::Resp3][seed as usize % 2]);
+        for step in 0..30_000 {
+            pair.context = format!("seed {seed}, step {step}:");
+            let next = |random: &mut StdRng| generate(templates.choose(random).expect("a template"), random);
+            let mut commands = vec![next(&mut random)];
+            match random.random_range(0..10) {
+                0 | 1 => mutate(&mut commands[0], &mut random),
+                2 => commands[0] = eval("return redis.call(unpack(ARGV))", &commands[0]),
+                3 => commands[0] = eval("redis.setresp(3) return redis.pcall(unpack(ARGV))", &commands[0]),
+                4 => commands.extend((0..4).map(|_| next(&mut random)).filter(|command| name_of(command) != "spop")),
+                _ => {}
+            }
+            if commands.len() > 1 && name_of(&commands[0]) == "spop" {
+                commands.rotate_left(1);
+            }
+            commands.retain(|command| !is_known_difference(&pair, command));
+            let Some(last) = commands.last() else { continue };
+            if pair.compare(&commands) {
+                succeeded.insert(name_of(last));
+            }
+            if name_of(last) == "spop" {
+                // The two have removed different members.
+                last.iter().for_each(|key| pair.delete(key));
+            }
+            pair.delete_expiring_keys();
+            let written: BTreeSet<_> = KEYS.into_iter().filter(|key| commands.iter().flatten().any(|word| word == key)).collect();
+            written.into_iter().for_each(|key| pair.compare_contents(key));
+        }
+    }
+    let untested = Command::all().iter().map(Command::name).filter(|name| !succeeded.contains(*name));
+    assert_eq!(untested.collect::<Vec<_>>(), ["eval", "eval_ro", "evalsha", "evalsha_ro", "script"], "scripts.rs tests these");
+}
+
+#[test]
+fn a_sorted_set_of_thousands_has_the_same_ranks_and_ranges() {
+    let mut random = StdRng::seed_from_u64(seeds().start);
+    let mut pair = Pair::new(Protocol::Resp3);
+    for _ in 0..400 {
+        let mut number = |max: i32| random.random_range(0..max);
+        let members: String = (0..20).map(|_| format!(" {} m{}", number(500), number(5000))).collect();
+        let (rank, score, member) = (number(3000), number(500), number(5000));
+        for command in [
+            format!("zadd z{members}"),
+            format!("zrevrank z m{member}"),
+            format!("zrange z {rank} {} rev withscores", rank + 300),
+            format!("zrange z ({score} +inf byscore limit {} 5", number(600)),
+            format!("zremrangebyscore z {score} {score}"),
+        ] {
+            assert!(pair.compare(&[words(&command)]));
+        }
+    }
+    assert!(matches!(pair.database.run(&[words("zcard z")])[..], [Reply::Integer(2000..)]));
+    pair.compare_contents(b"z");
+}
+
+#[test]
+fn arities_key_positions_and_write_flags_are_those_of_redis() {
+    let mut redis = Redis::start(Protocol::Resp2);
+    for command in Command::all() {
+        let info = redis.call(&words(&format!("command info {}", command.name()))).2.remove(0).2;
+        assert_eq!(info[1].1, command.arity().to_string().as_bytes(), "{}", command.name());
+        let writes = info[2].2.iter().any(|flag| flag.1 == b"write") || ["eval", "evalsha", "publish"].contains(&command.name());
+        assert_eq!(command.may_write(), writes, "{}", command.name());
+    }
+    let mut random = StdRng::seed_from_u64(0);
+    for template in templates().into_iter().chain(["eval V 2 K K V", "evalsha_ro V 1 K V"]) {
+        let call = generate(template, &mut random);
+        let arguments: Vec<_> = call.iter().map(Vec::as_slice).collect();
+        let expected = redis.call(&[words("command getkeys"), call.clone()].concat()).2;
+        let keys: Vec<_> = Command::resolve(&arguments).expect("a command").keys(&arguments).collect();
+        assert_eq!(keys, expected.iter().map(|key| &key.1[..]).collect::<Vec<_>>(), "{template}");
+    }
+}
+
+#[test]
+fn inline_commands_and_malformed_frames_are_parsed_alike() {
+    let mut random = StdRng::seed_from_u64(seeds().start);
+    let mut redis = Redis::start(Protocol::Resp2);
+    // The error for an unknown command quotes its arguments.
+    let lines = (0..3000).map(|_| {
+        let text = concatenation("_ _ \t a b \" \" ' \\ \\n \\x41 \\x4 \\\" \\'", 8, &mut random);
+        format!("unknown {}\r\n", String::from_utf8_lossy(&text).replace('_', " "))
+    });
+    let frames =
+        ["*x\r\n", "*01\r\n", "*99999999999\r\n", "*1\r\n+a\r\n", "*1\r\n$-1\r\n", "*1\r\n$x\r\n", "*1\r\n$9999999999\r\n", " x\n"];
+    for request in lines.chain(frames.map(String::from)) {
+        let expected = redis.send(request.as_bytes());
+        let reply = match RequestParser::default().parse(request.as_bytes(), &Limits::default()) {
+            Ok(request) => Command::resolve(&request.expect("a whole request").arguments).expect_err("an unknown command"),
+            Err(error) => {
+                redis.reconnect();
+                Reply::error(&format!("ERR {error}"))
+            }
+        };
+        assert_eq!(Frame::of(&reply, Protocol::Resp2), expected, "{request:?}");
+    }
+}
