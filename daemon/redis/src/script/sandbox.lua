@@ -281,8 +281,13 @@ local tables = {
     getn = function(list) return #list end,
     remove = function(list, ...) return remove(bounded(list), ...) end,
     sort = function(list, compare)
-        -- The wrapper executes instructions even if `compare` is a C function.
-        sort(bounded(list), compare and function(first, second) return compare(first, second) end)
+        -- Every comparison must execute Lua instructions, so that it counts against the script's limits.
+        sort(bounded(list), function(first, second)
+            if compare then
+                return compare(first, second)
+            end
+            return first < second
+        end)
     end,
     insert = function(list, ...)
         if select("#", ...) == 2 then

@@ -43,6 +43,7 @@ fn a_script_that_loops_or_allocates_without_end_is_stopped_and_none_of_its_write
         ("string.rep('a', 40):find(string.rep('a*', 40) .. 'b')", "instructions"),
         ("string.rep('a', 100000):gsub('.-b', '')", "instructions"),
         ("string.rep('(', 100000):match('%b()')", "instructions"),
+        ("local list = {} for i = 1, 60000 do list[i] = 'same' end table.sort(list)", "instructions"),
         ("error(setmetatable({}, {__tostring = function() while true do end end}))", ""),
         ("local text = 'x' while true do text = text .. text end", "4194304 bytes of memory"),
         ("local list = {} while true do list = {list, 1, 2, 3} end", "memory"),
