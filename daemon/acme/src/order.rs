@@ -107,7 +107,8 @@ impl Renewal<'_> {
         };
         let pending = PendingOrder { directory: ca.directory.clone(), url: order.url().to_owned(), key: sealed };
         record.value.order = Some(pending.clone());
-        self.save(record).await?;
+        let warn = |error: &_| tracing::warn!(name = self.name, %error, "cannot store a new order; the next attempt may place another");
+        self.save(record).await.inspect_err(warn)?;
         tracing::info!(name = self.name, directory = ca.directory, "ordered a certificate");
         Ok((order, pending, key))
     }
