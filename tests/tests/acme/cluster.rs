@@ -147,13 +147,9 @@ fn a1_another_daemon_finishes_the_order_of_one_that_is_killed_at_any_step() {
         cluster.daemons[dead].wait_ready();
         cluster.wait_for_one_certificate(&[0, 1, 2], name);
     }
-    // The account and the order whose responses were lost are made again, and so is an order that the cluster failed to store.
-    // No certificate is issued twice.
-    let (log, history) = (cluster.acme_log(), cluster.internet.history());
-    let unstored = log.matches("cannot store a new order").count();
+    // The account and the order whose responses were lost are made again. No certificate is issued twice.
     let accepted = ["/sign-me-up", "/order-plz", "/finalize-order/"].map(|path| cluster.internet.accepted(path));
-    assert!(matches!(accepted, [2, orders, 6] if (7..=7 + unstored.min(2)).contains(&orders)), "{accepted:?}\n{history}\n{log}");
-    eprintln!("{log}");
+    assert_eq!(accepted, [2, 7, 6], "{}\n{}", cluster.internet.history(), cluster.acme_log());
 }
 
 #[test]
