@@ -19,6 +19,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const FENCED_WRITE_ATTEMPTS_MAX: usize = 4;
+/// Raising a token also renews the lease. This must last until the holder's next regular renewal.
+const RAISED_LEASE_TTL: Duration = Duration::from_secs(15);
 /// How long a set of allowed names is reused. Any client can make the daemon check a name.
 const SET_AGE_MAX: Duration = Duration::from_secs(2);
 
@@ -74,6 +77,13 @@ impl NodeCluster {
         self.node.call_certificate_service(member, [&[topic as u8], message].concat().into(), TIMEOUT).await.ok()
     }
 
+    /// Returns the lease's current fencing token, which is greater than `above`.
+    async fn renew(&self, lease: &Lease, ttl: Duration, above: Option<u64>) -> Result<u64, StoreError> {
+        let command =
+            LockRenew { name: lock_name(&lease.name)?, lease: lease.secret.clone(), ttl, above, deadline: Instant::now() + TIMEOUT };
+        Ok(self.node.renew_lock(command).await.map_err(store_error)?.token)
+    }
+
     fn on_demand_site(&self, name: &str) -> Option<SiteAcmeSpec> {
         self.proxy.as_ref()?.table().origin_of(name)?.acme().filter(|acme| acme.is_on_demand()).cloned()
     }
@@ -112,13 +122,25 @@ impl Cluster for NodeCluster {
         expected: Option<u64>,
         fence: Option<&'a Lease>,
     ) -> BoxFuture<'a, Result<u64, StoreError>> {
-        let preconditions = Preconditions {
-            if_match: expected.map(|revision| Matcher::Versions(vec![revision_version(revision)])),
-            if_none_match: expected.is_none().then_some(Matcher::Any),
-            fence: fence.map(|lease| Fence { lock: lease.name.as_str().into(), token: lease.token }),
-        };
         Box::pin(async move {
-            Ok(self.node.write_internal(InternalNamespace::Acme, key, value, preconditions).await.map_err(store_error)?.version.hlc.0)
+            let (mut token, mut attempts) = (fence.map(|lease| lease.token), 0);
+            loop {
+                let preconditions = Preconditions {
+                    if_match: expected.map(|revision| Matcher::Versions(vec![revision_version(revision)])),
+                    if_none_match: expected.is_none().then_some(Matcher::Any),
+                    fence: fence.zip(token).map(|(lease, token)| Fence { lock: lease.name.as_str().into(), token }),
+                };
+                attempts += 1;
+                let written = self.node.write_internal(InternalNamespace::Acme, key, value.clone(), preconditions).await;
+                // A token at or below a new key's floor must be raised (rule L5). That makes the lease's own token stale for later
+                // writes. Only the holder can renew the lock, so a daemon that has lost it gets no new token.
+                let (lease, above) = match (written, fence.filter(|_| attempts < FENCED_WRITE_ATTEMPTS_MAX)) {
+                    (Err(Refusal::FenceBelowFloor { floor, .. }), Some(lease)) => (lease, Some(floor)),
+                    (Err(Refusal::FenceStale { .. }), Some(lease)) => (lease, None),
+                    (written, _) => return written.map(|written| written.version.hlc.0).map_err(store_error),
+                };
+                token = Some(self.renew(lease, RAISED_LEASE_TTL, above).await?);
+            }
         })
     }
 
@@ -133,16 +155,7 @@ impl Cluster for NodeCluster {
     }
 
     fn extend<'a>(&'a self, lease: &'a Lease, ttl: Duration) -> BoxFuture<'a, Result<(), StoreError>> {
-        Box::pin(async move {
-            let command = LockRenew {
-                name: lock_name(&lease.name)?,
-                lease: lease.secret.clone(),
-                ttl,
-                above: None,
-                deadline: Instant::now() + TIMEOUT,
-            };
-            self.node.renew_lock(command).await.map(drop).map_err(store_error)
-        })
+        Box::pin(async move { self.renew(lease, ttl, None).await.map(drop) })
     }
 
     fn release<'a>(&'a self, lease: &'a Lease) -> BoxFuture<'a, ()> {
