@@ -4,9 +4,11 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Once;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -144,7 +146,7 @@ pub fn regions(names: &[&str], one_way_ms: impl Fn(usize, usize) -> u32) -> Vec<
 /// The same, with further sections for each node file.
 #[must_use]
 pub fn regions_with(names: &[&str], one_way_ms: impl Fn(usize, usize) -> u32, settings: impl Fn(usize) -> String) -> Vec<Daemon> {
-    let (authority, addresses) = (Authority::new(), names.iter().map(|_| free_udp()).collect::<Vec<_>>());
+    let (authority, addresses) = (Authority::new(), names.iter().map(|_| free_address()).collect::<Vec<_>>());
     let spec = |at: usize| {
         let others = (0..names.len()).filter(|&other| other != at);
         Spec::new(names[at], at as u128 + 1)
@@ -189,20 +191,17 @@ pub struct Daemon {
     disk_mib: Option<u32>,
 }
 
-/// Returns a free loopback TCP address. A connection is left in `TIME_WAIT` on it, so that the kernel does not reassign the port for a
-/// minute.
+/// Returns a loopback address that is free for both TCP and UDP, because a proxy listens on both.
+///
+/// The port is below Linux's ephemeral range, so the kernel does not assign it to another socket before a daemon binds it, or during a
+/// restart. Each test process starts at another port.
 #[must_use]
-pub fn free_tcp() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let client = listener.local_addr().and_then(TcpStream::connect).expect("it listens");
-    drop(listener.accept());
-    client.peer_addr().expect("it is connected")
-}
-
-/// Returns a free loopback UDP address. Another process could take it before it is used.
-#[must_use]
-pub fn free_udp() -> SocketAddr {
-    UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port")
+pub fn free_address() -> SocketAddr {
+    const PORTS: Range<u32> = 12_000..32_000;
+    static USED: AtomicU32 = AtomicU32::new(0);
+    let offset = || std::process::id().wrapping_mul(7919).wrapping_add(USED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
+    let mut addresses = PORTS.map(|_| SocketAddr::from(([127, 0, 0, 1], (PORTS.start + offset()) as u16)));
+    addresses.find(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()).expect("a free port")
 }
 
 impl Daemon {
@@ -218,7 +217,7 @@ impl Daemon {
     #[must_use]
     pub fn prepare(authority: &Authority, spec: &Spec<'_>, peer: SocketAddr) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let daemon = Self { dir, binary: None, peer, http: free_tcp(), admin: free_tcp(), process: None, disk_mib: spec.disk_mib };
+        let daemon = Self { dir, binary: None, peer, http: free_address(), admin: free_address(), process: None, disk_mib: spec.disk_mib };
         daemon.write(authority, spec);
         daemon
     }
@@ -226,7 +225,7 @@ impl Daemon {
     /// Starts a daemon on a free port.
     #[must_use]
     pub fn start(authority: &Authority, spec: &Spec<'_>) -> Self {
-        Self::start_at(authority, spec, free_udp())
+        Self::start_at(authority, spec, free_address())
     }
 
     /// Starts a daemon and waits until it is ready.

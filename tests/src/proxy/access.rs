@@ -25,7 +25,7 @@ use super::client::BodyStream;
 use super::message::{Headers, Protocol, Request, RequestHead, ResponseHead, Upload};
 use super::protocols::Connector;
 use super::setup::{HOST, SHOP_HOST};
-use crate::process::{Authority, Daemon, Spec, free_tcp, free_udp, now};
+use crate::process::{Authority, Daemon, Spec, free_address, now};
 
 /// The protected parts of the site. The last one is a site of its own.
 const AREAS: [&str; 9] = ["jwt", "tenant", "premium", "signed", "basic", "staff", "forward", "per-url", "certificate"];
@@ -154,10 +154,10 @@ impl Daemons {
     }
 
     fn process(origin: &str) -> Self {
-        let (authority, address) = (Authority::new(), free_tcp());
+        let (authority, address) = (Authority::new(), free_address());
         let spec =
             Spec::new("us-east", 1).with(&format!("[proxy]\nlisten = '{address}'\ntls = {{ cert = 'site.crt', key = 'site.key' }}\n"));
-        let mut daemon = Daemon::prepare(&authority, &spec, free_udp());
+        let mut daemon = Daemon::prepare(&authority, &spec, free_address());
         authority.issue("us-east", NodeId(9), &[HOST.to_owned(), SHOP_HOST.to_owned()]).write(daemon.dir.path(), "site").expect("written");
         let [(ca, own), (_, foreign)] = [(); 2].map(|()| client_ca());
         let ca_file = daemon.dir.path().join("clients.pem");

@@ -19,7 +19,7 @@ use super::protocols::Connector;
 use super::setup::{HOST, LOAD_BALANCER, SHOP_HOST, Setup, Topology};
 use super::workload::Workload;
 use crate::clients::request_queue::Attempt;
-use crate::process::{Authority, Daemon, SOON, Spec, ask, binary, free_tcp, free_udp, now, until};
+use crate::process::{Authority, Daemon, SOON, Spec, ask, binary, free_address, now, until};
 
 pub(super) fn run(workload: &Workload) -> History {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -67,10 +67,10 @@ impl Processes {
         let (mut daemons, mut addresses) = (Vec::<Daemon>::new(), Vec::new());
         for index in 0..setup.daemons() {
             let region = ["us-east", "eu-west", "ap-northeast"][if setup.topology == Topology::Shield { index } else { 0 }];
-            let (tls, plain) = (free_tcp(), free_tcp());
+            let (tls, plain) = (free_address(), free_address());
             let mut spec = Spec::new(region, index as u128 + 1).with(&proxy_settings(setup, tls, plain));
             spec.join.extend(daemons.first().map(|first| first.peer));
-            let mut daemon = Daemon::prepare(&authority, &spec, free_udp());
+            let mut daemon = Daemon::prepare(&authority, &spec, free_address());
             certificate.write(daemon.dir.path(), "site").expect("the directory is writable");
             daemon.start_again();
             daemon.wait_ready();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use super::client::look;
-use crate::process::{Authority, Daemon, Spec, free_udp, until};
+use crate::process::{Authority, Daemon, Spec, free_address, until};
 
 /// The region of node 1, 2, 3 and 4.
 pub(super) const REGIONS: [&str; 4] = ["us-east", "eu-west", "ap-northeast", "sa-east"];
@@ -27,7 +27,7 @@ election_timeout = "3s"
 #[must_use]
 pub fn prepare(authority: &Authority, node: usize, seed: Option<SocketAddr>, more: &str) -> Daemon {
     let spec = Spec { join: seed.into_iter().collect(), ..Spec::new(REGIONS[node - 1], node as u128) };
-    Daemon::prepare(authority, &spec.with(SETTINGS).with(more), free_udp())
+    Daemon::prepare(authority, &spec.with(SETTINGS).with(more), free_address())
 }
 
 /// Starts a daemon with that binary, and waits until it is ready.

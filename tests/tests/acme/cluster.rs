@@ -9,7 +9,7 @@ use std::time::Duration;
 use isochrone_ident::lock;
 use isochrone_test_origin::{Origin, Reply};
 use serde_json::{Value, json};
-use tests::process::{Daemon, free_tcp, regions_with, until};
+use tests::process::{Daemon, free_address, regions_with, until};
 use tests::tls_client::TlsClient;
 
 use crate::internet::{EAB_KEY, Internet, TSIG_SECRET};
@@ -24,7 +24,8 @@ struct HttpsCluster {
 
 impl HttpsCluster {
     fn start(count: usize, requires_binding: bool) -> Self {
-        let (internet, addresses) = (Internet::start(requires_binding), Vec::from_iter((0..count).map(|_| [free_tcp(), free_tcp()])));
+        let (internet, addresses) =
+            (Internet::start(requires_binding), Vec::from_iter((0..count).map(|_| [free_address(), free_address()])));
         let command = internet.dir.path().join("dns-command").display().to_string();
         let settings = |at: usize| {
             let [plain, tls] = addresses[at];

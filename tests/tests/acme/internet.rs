@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use isochrone_ident::{NodeId, lock};
 use isochrone_test_origin::{OriginRequest, read_request};
 use serde_json::json;
-use tests::process::{Authority, free_tcp, until};
+use tests::process::{Authority, free_address, until};
 use tests::tls_client::TlsClient;
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::runtime::Runtime;
@@ -77,7 +77,7 @@ impl Internet {
         own.write(dir.path(), "pebble").expect("written");
         authority.write(dir.path());
         let ([dns, pebble, management], listeners) =
-            ([(); 3].map(|()| free_tcp()), [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port")));
+            ([(); 3].map(|()| free_address()), [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port")));
         let [plain_port, tls_port, relay_port] = listeners.each_ref().map(|listener| listener.local_addr().expect("bound").port());
         write("zone", ZONE);
         let options = format!(

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use isochrone_ident::lock;
 use isochrone_test_origin::{Origin, Reply};
-use tests::process::{binary, free_tcp, until};
+use tests::process::{binary, free_address, until};
 use tests::tls_client::TlsClient;
 
 use crate::internet::{Internet, Running};
@@ -30,7 +30,7 @@ fn trust(home: &Path, root: &str) {
 
 #[test]
 fn one_command_gives_chromium_a_site_over_http_2_and_3_and_a_restart_needs_no_ca() {
-    let (internet, [plain, tls, admin]) = (Internet::start(false), [(); 3].map(|()| free_tcp()));
+    let (internet, [plain, tls, admin]) = (Internet::start(false), [(); 3].map(|()| free_address()));
     let (home, origin) =
         (internet.dir.path(), internet.runtime.block_on(Origin::start(|_| Reply::fresh(PAGE).header("Content-Type", "text/html"))));
     lock(&internet.state.daemons).push([plain, tls]);

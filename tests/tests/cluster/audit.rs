@@ -7,7 +7,7 @@ use std::time::Duration;
 use isochrone_test_origin::{Origin, Reply, TokenIssuer};
 use serde_json::{Value, json};
 use tests::clients::request_queue::Attempt;
-use tests::process::{Authority, Daemon, SOON, Spec, ask, free_tcp, regions, until};
+use tests::process::{Authority, Daemon, SOON, Spec, ask, free_address, regions, until};
 
 /// Each event as `region action by actor: details`. `None` without a quorum.
 fn events(daemon: &Daemon, flags: &[&str]) -> Option<Vec<String>> {
@@ -48,7 +48,7 @@ fn a_change_during_a_partition_is_listed_everywhere_even_after_a_crash() {
 
 #[test]
 fn jwts_get_their_rights_and_the_log_names_who_applied_purged_and_restored() {
-    let (runtime, issuer, proxy) = (tokio::runtime::Runtime::new().expect("a runtime"), TokenIssuer::new(1), free_tcp());
+    let (runtime, issuer, proxy) = (tokio::runtime::Runtime::new().expect("a runtime"), TokenIssuer::new(1), free_address());
     let keys = runtime.block_on(Origin::start(|_| Reply::page(TokenIssuer::new(1).jwks().to_string())));
     // The hash of `root`.
     let root = "[[auth.token]]\nname = 'root'\nsha256 = '4813494d137e1631bba301d5acab6e7bb7aa74ce1185d456565ef51d737677b2'\n\

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tests::clients::real::ProcessClients;
 use tests::linear::Demand;
 use tests::model::strong::{StrongOp, StrongResult};
-use tests::process::{Authority, Daemon, Spec, free_udp, links, mount_namespace_command, until};
+use tests::process::{Authority, Daemon, Spec, free_address, links, mount_namespace_command, until};
 use tests::shared::lock;
 
 const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-northeast"];
@@ -100,7 +100,7 @@ fn fail(daemons: &mut [Daemon; 3], clients: &ProcessClients) {
 #[test]
 fn strong_keys_are_linearizable_while_processes_disks_and_links_fail() {
     let disk_mib = mount_namespace_command().map(|_| 256);
-    let mut daemons = start(&Authority::new(), [(); 3].map(|()| free_udp()), disk_mib);
+    let mut daemons = start(&Authority::new(), [(); 3].map(|()| free_address()), disk_mib);
     let clients = ProcessClients::new(daemons.iter().map(|daemon| daemon.http).collect());
     thread::scope(|scope| {
         let end = StopClients(&clients);

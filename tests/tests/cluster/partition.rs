@@ -1,11 +1,11 @@
 //! Partitions on the emulated network that `dev` uses. A partitioned daemon accepts writes and delivers them after healing.
 
-use tests::process::{Authority, Daemon, Spec, free_udp, links, until};
+use tests::process::{Authority, Daemon, Spec, free_address, links, until};
 
 /// Starts two regions with one daemon each. The second can be partitioned, and has `settings` in its node file.
 fn both(settings: &str) -> [Daemon; 2] {
     let authority = Authority::new();
-    let far = free_udp();
+    let far = free_address();
     let first = Daemon::ready(&authority, &Spec::new("us-east", 1).with(&links([("eu-west", far, 5)])));
     let second = Daemon::start_at(&authority, &Spec::new("eu-west", 2).joining(&first).with(settings), far);
     second.wait_ready();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::process::{Authority, Daemon, Spec, free_udp, until};
+use tests::process::{Authority, Daemon, Spec, free_address, until};
 
 /// Longer than a connection's idle timeout.
 const CONNECTION_LOST: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ fn cut(daemon: &Daemon, region: &str, what: &str) {
 #[test]
 fn e5_e6_e7_anti_entropy_repairs_writes_and_deletes_after_a_partition_that_outlasts_the_hints() {
     let authority = Authority::new();
-    let far = free_udp();
+    let far = free_address();
     let first = Daemon::ready(&authority, &Spec::new("us-east", 1).with(&settings("eu-west", far)));
     let kept = "[replication]\nhint_age_max = \"1s\"\nrepair_interval_min = \"1s\"\nrepair_interval_max = \"2s\"\n";
     let second = Daemon::start_at(&authority, &Spec::new("eu-west", 2).joining(&first).with(kept), far);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use tests::process::{Authority, Daemon, Spec, free_udp, regions, until};
+use tests::process::{Authority, Daemon, Spec, free_address, regions, until};
 
 /// The minimum that the setting allows.
 const AWAY: &str = "[council]\naway_max = \"10s\"\n";
@@ -43,7 +43,7 @@ fn kept(data_dir: &Path) -> Option<PathBuf> {
 #[test]
 fn e7_a_daemon_that_was_away_for_too_long_starts_over_and_never_resurrects() {
     let authority = Authority::new();
-    let (eu, ap) = (free_udp(), free_udp());
+    let (eu, ap) = (free_address(), free_address());
     let links = emulated(&[("eu-west", eu), ("ap-northeast", ap)]);
     let mut first = Daemon::ready(&authority, &Spec::new("us-east", 1).with(&links));
     let second = Daemon::start_at(&authority, &Spec::new("eu-west", 2).joining(&first).with(AWAY), eu);

@@ -2,17 +2,17 @@
 
 use isochrone_ident::NodeId;
 use rustls::HandshakeKind;
-use tests::process::{Authority, Daemon, Spec, free_tcp, free_udp, until};
+use tests::process::{Authority, Daemon, Spec, free_address, until};
 use tests::tls_client::TlsClient;
 
 #[test]
 fn a_session_resumes_at_another_daemon_and_a_bad_file_costs_only_its_own_name() {
-    let (authority, addresses, mut daemons) = (Authority::new(), [free_tcp(), free_tcp()], Vec::<Daemon>::new());
+    let (authority, addresses, mut daemons) = (Authority::new(), [free_address(), free_address()], Vec::<Daemon>::new());
     for (index, address) in addresses.iter().enumerate() {
         let mut spec =
             Spec::new(["a", "b"][index], index as u128 + 1).with(&format!("[proxy]\nlisten = '{address}'\ntls.directory = 'sites'\n"));
         spec.join.extend(daemons.first().map(|first| first.peer));
-        let mut daemon = Daemon::prepare(&authority, &spec, free_udp());
+        let mut daemon = Daemon::prepare(&authority, &spec, free_address());
         let sites = daemon.dir.path().join("sites");
         std::fs::create_dir(&sites).expect("created");
         for name in ["good.test", "bad.test"] {
