@@ -436,6 +436,7 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     }));
     Problems::none_of(problems)?;
     let spec = written.map(build_spec).ok_or_else(|| Problems::one(deserialization_failed()))?;
+    Problems::none_of(services.redis_problems(path, &spec))?;
     let sites = origins.iter().map(|row| Arc::new(site_of(&with_preset(row))).into()).collect();
     Ok(ClusterSpec { services, ..spec }.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
 }

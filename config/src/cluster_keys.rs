@@ -58,6 +58,11 @@ const KEYS: &[KeySpec] = &[
         "JWTs that every daemon accepts as bearer tokens. The first table that fits applies.",
     ),
     KeySpec::new(
+        "redis_database",
+        Kind::Tables(crate::redis_keys::REDIS_DATABASE),
+        "The databases of the Redis listener. Without any, only database 0 exists, and is the namespace cache.",
+    ),
+    KeySpec::new(
         "origin",
         Kind::Tables(&ORIGIN),
         "Sites behind the caching proxy, served by every daemon that has proxy.listen. Only hosts and upstreams are required. A change is \

@@ -61,6 +61,7 @@ mod presets;
 mod problem;
 mod proxy_keys;
 mod ranges;
+mod redis_keys;
 mod replication_keys;
 mod route_keys;
 mod rules;
@@ -100,6 +101,7 @@ pub use origin::{
 };
 pub use problem::{Fault, Origin, Problem, Problems};
 pub use ranges::{AddressRanges, PRIVATE_RANGES};
+pub use redis_keys::{RedisDatabaseSpec, RedisSettings};
 pub use schema::{KeySpec, Reload, Schema, Section};
 pub use settings::{
     AccessLog, AccessLogFormat, Admin, Auth, AuthMode, Council, Emulation, FRAME_EXTRA, Http, IdentityFiles, Limits, Link, Log, LogFormat,

@@ -95,6 +95,7 @@ directory.
         Section { name: "locks", doc: "Distributed locks (rules L).", keys: LOCKS },
         Section { name: "transactions", doc: "Transactions over keys of strong namespaces (rules T).", keys: TRANSACTIONS },
         Section { name: "sagas", doc: "Sagas: sequences of steps that are undone in reverse order if one fails (rule T5).", keys: SAGAS },
+        crate::redis_keys::REDIS,
         crate::lifecycle_keys::LIFECYCLE,
         crate::acme_keys::CERTIFICATES,
         Section {

@@ -64,7 +64,7 @@ pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
     problems
 }
 
-fn problem(file: &Path, place: &TablePath<'_>, (name, rule): BrokenRule) -> Problem {
+pub(crate) fn problem(file: &Path, place: &TablePath<'_>, (name, rule): BrokenRule) -> Problem {
     let field = place.field(name);
     let line = field.and_then(|field| field.line).or(place.row.line);
     let origin = Origin::File { path: file.to_owned(), line };

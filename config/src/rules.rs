@@ -14,6 +14,12 @@ pub(crate) struct CrossKeyRule {
 pub(crate) const RULES: &[CrossKeyRule] = &[
     CrossKeyRule { keys: &["http.listen", "auth.mode"], violation: |s| open_listener(s, s.http.listen) },
     CrossKeyRule { keys: &["admin.listen", "auth.mode"], violation: |s| open_listener(s, s.admin.listen) },
+    CrossKeyRule { keys: &["redis.listen", "auth.mode"], violation: |s| open_listener(s, s.redis.listen?) },
+    CrossKeyRule { keys: &["redis.listen"], violation: |s| address_in_use(s, "redis.listen") },
+    CrossKeyRule {
+        keys: &["redis.tls"],
+        violation: |s| (s.redis.tls && s.http.tls.is_none()).then(|| "needs a certificate: set http.tls.cert and http.tls.key".to_owned()),
+    },
     CrossKeyRule { keys: &["auth.token", "auth.mode"], violation: |s| tokens_without_mode(s) },
     CrossKeyRule { keys: &["http.cors_origins", "auth.mode"], violation: |s| wildcard_cors_without_tokens(s) },
     CrossKeyRule { keys: &["admin.listen", "http.listen"], violation: |s| address_in_use(s, "admin.listen") },
@@ -127,13 +133,14 @@ fn tokens_without_mode(settings: &NodeSettings) -> Option<String> {
 }
 
 /// The TCP listeners. If two share an address, the error names the earlier one as its owner.
-fn listeners(settings: &NodeSettings) -> [(&'static str, Option<SocketAddr>); 5] {
+fn listeners(settings: &NodeSettings) -> [(&'static str, Option<SocketAddr>); 6] {
     [
         ("http.listen", Some(settings.http.listen)),
         ("admin.listen", Some(settings.admin.listen)),
         ("proxy.listen", settings.proxy.listen),
         ("proxy.plain_listen", settings.proxy.plain_listen),
         ("proxy.purge_listen", settings.proxy.purge_listen),
+        ("redis.listen", settings.redis.listen),
     ]
 }
 

@@ -50,6 +50,8 @@ pub struct NodeSettings {
     pub transactions: Transactions,
     /// Sagas.
     pub sagas: Sagas,
+    /// The Redis listener.
+    pub redis: crate::RedisSettings,
     /// Leaving the cluster and renewing certificates.
     pub lifecycle: crate::LifecycleSettings,
     /// The Raft group.

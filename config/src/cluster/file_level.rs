@@ -9,7 +9,8 @@
 //! | 1 | builds that confirm the activation of a file, but report no level |
 //! | 2 | builds of 0.4.0 without ACME and access control |
 //! | 3 | builds of 0.4.0 without `mesh` |
-//! | 4 | 0.4.0 |
+//! | 4 | builds of 0.4.0 without `redis_database` |
+//! | 5 | 0.4.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
 //! `value_requirement`.
@@ -26,7 +27,7 @@ use crate::strict::join;
 use crate::token::Token;
 use crate::value::Row;
 
-const FILE_LEVEL: u32 = 4;
+const FILE_LEVEL: u32 = 5;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
@@ -55,9 +56,11 @@ const SETTINGS: NamesByLevel = [
      security_headers security_headers.on security_headers.hsts security_headers.hsts_subdomains security_headers.frame_options \
      security_headers.referrer_policy security_headers.content_security_policy",
     "",
+    "",
 ];
 
-const PRESETS: NamesByLevel = ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", ""];
+const PRESETS: NamesByLevel =
+    ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", "", ""];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;
@@ -86,10 +89,18 @@ impl ClusterSpec {
             of_sites.and_then(|(name, needed)| needs(needed.level, || format!("{} (origin {name})", needed.feature))),
             needs(if is_packed(stored_text) { 2 } else { 0 }, || "a cluster file above 1 MiB".to_owned()),
             needs((self.sites.len() > LEVEL_0_TABLES_MAX).into(), || format!("more than {LEVEL_0_TABLES_MAX} origins")),
-            highest(self.services.0.fields.keys().map(|key| needs(if key == "mesh" { 4 } else { 3 }, || format!("the setting `{key}`")))),
+            highest(self.services.0.fields.keys().map(|key| needs(service_level(key), || format!("the setting `{key}`")))),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])
         .map(|needed| (needed.level, needed.feature))
+    }
+}
+
+fn service_level(key: &str) -> u32 {
+    match key {
+        "redis_database" => 5,
+        "mesh" => 4,
+        _ => 3,
     }
 }
 

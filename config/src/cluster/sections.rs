@@ -45,7 +45,7 @@ fn split(text: &str) -> Vec<Section<'_>> {
         let array = header.and_then(|rest| rest.strip_prefix('[')?.split_once("]]")).map(|(name, _)| name.trim_ascii());
         let is_origin = array == Some("origin");
         let is_other = || {
-            matches!(array, Some("namespace" | "token" | "jwt_token"))
+            matches!(array, Some("namespace" | "token" | "jwt_token" | "redis_database"))
                 || header.is_some_and(|rest| rest.starts_with("acme") || rest.starts_with("audit"))
         };
         if is_origin || open.is_origin && is_other() {

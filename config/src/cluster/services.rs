@@ -1,20 +1,21 @@
-//! The cluster file's settings for the daemons' own services: `[acme]`, `[audit]`, `[mesh]` and `[[jwt_token]]`.
+//! The cluster file's settings for the daemons' own services: `[acme]`, `[audit]`, `[mesh]`, `[[jwt_token]]` and `[[redis_database]]`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::ClusterSpec;
+use super::{ClusterSpec, Mode};
+use crate::RedisDatabaseSpec;
 use crate::access::{JwtIssuerSpec, jwt_rules};
 use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
-use crate::origin_rules::TablePath;
+use crate::origin_rules::{TablePath, problem};
 use crate::problem::Problem;
 use crate::strict::ParsedSource;
 use crate::token::{Grant, grants_of};
 use crate::value::{Field, Row};
 
 /// Their keys at the top of the file.
-const SERVICE_KEYS: [&str; 4] = ["acme", "audit", "jwt_token", "mesh"];
+const SERVICE_KEYS: [&str; 5] = ["acme", "audit", "jwt_token", "mesh", "redis_database"];
 const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
 
 /// `[[jwt_token]]`: JWTs that the API accepts as bearer tokens.
@@ -55,6 +56,23 @@ impl ServiceSettings {
         problems
     }
 
+    /// Checks that each Redis database names namespaces of `spec` that have the right mode.
+    pub(super) fn redis_problems(&self, file: &Path, spec: &ClusterSpec) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (index, row) in self.0.tables("redis_database").enumerate() {
+            let Some(database) = RedisDatabaseSpec::of(row) else { continue };
+            let mode_of = |name| spec.namespace(name).map(|namespace| namespace.mode);
+            let broken = match (mode_of(&database.namespace), database.strong_keys.as_ref().map(|(name, _)| mode_of(name))) {
+                (None, _) => ("namespace", "there is no such namespace: declare it in a [[namespace]] table"),
+                (Some(Mode::Strong), Some(_)) => ("strong_keys", "all keys of this database are strong already: remove this setting"),
+                (_, Some(None | Some(Mode::Eventual))) => ("strong_namespace", "must be a namespace with mode \"strong\""),
+                _ => continue,
+            };
+            problems.push(problem(file, &TablePath { path: format!("redis_database[{index}]"), row }, (broken.0, broken.1.to_owned())));
+        }
+        problems
+    }
+
     /// Each setting or token by its name in messages.
     fn named(&self) -> BTreeMap<String, Row> {
         let mut named = BTreeMap::new();
@@ -62,6 +80,8 @@ impl ServiceSettings {
             named.extend(self.0.table(key).map(|row| (key.to_owned(), row.clone())));
         }
         named.extend(self.0.tables("jwt_token").map(|row| (format!("jwt_token {}", row.text("name").unwrap_or_default()), row.clone())));
+        let database = |row: &Row| (format!("redis_database {}", row.count::<u32>("number").unwrap_or_default()), row.clone());
+        named.extend(self.0.tables("redis_database").map(database));
         named
     }
 }
@@ -85,6 +105,12 @@ impl ClusterSpec {
         self.services.0.table("mesh").and_then(|mesh| mesh.text("topology")) == Some("sparse")
     }
 
+    /// The databases of the Redis listener, if the file has any.
+    #[must_use]
+    pub fn redis_databases(&self) -> Vec<RedisDatabaseSpec> {
+        self.services.0.tables("redis_database").filter_map(RedisDatabaseSpec::of).collect()
+    }
+
     /// The JWTs that the API accepts.
     #[must_use]
     pub fn jwt_tokens(&self) -> Vec<JwtToken> {
@@ -96,7 +122,8 @@ impl ClusterSpec {
         self.services.0.tables("jwt_token").map(token).collect()
     }
 
-    /// A line for each change of `[acme]`, `[audit]`, `[mesh]` and `[[jwt_token]]` from this file to `new`. [`crate::diff`] has all other changes.
+    /// A line for each change of `[acme]`, `[audit]`, `[mesh]`, `[[jwt_token]]` and `[[redis_database]]` from this file to `new`.
+    /// [`crate::diff`] has all other changes.
     #[must_use]
     pub fn service_changes(&self, new: &Self) -> Vec<String> {
         let (mut old, mut lines) = (self.services.named(), Vec::new());
@@ -152,6 +179,13 @@ mod tests {
             ("[acme.dns]\ntsig_name = 'k'".to_owned(), "needs tsig_secret as well"),
             (TOKEN.replace("'*'", "'data'"), "grant it on the namespace"),
             (TOKEN.replace("https://", ""), "must be an http:// or https:// URL"),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'nope'".to_owned(), "no such namespace"),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'strong'\nstrong_keys = 'a*'".to_owned(), "strong already"),
+            (
+                "[[redis_database]]\nnumber = 0\nnamespace = 'data'\nstrong_keys = 'a*'\nstrong_namespace = 'cache'".to_owned(),
+                "mode \"strong\"",
+            ),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'data'\n".repeat(2), "redis_database[1].number"),
             (site("acme = true").replace("a.test", "*"), "no certificate covers"),
             (site("acme.allow = 'data/names'"), "must be a set"),
             (site("access = {}"), "set one of"),

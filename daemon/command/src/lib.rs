@@ -3,6 +3,9 @@
 //! ```text
 //!   client --> front end -- ReadCommand WriteCommand TypedWrite LockAcquire WatchCommand ... --> Backend (the node)
 //!              (HTTP)    <-- Served Written TypedWritten LockHeld Watching ..., or a Refusal ----+
+//!
+//!   client --> front end -- RedisBatch --> RedisBackend (the node)
+//!              (RESP)    <-- Reply ..., or a Refusal --+
 //! ```
 //!
 //! A front end parses a request, authorizes it, validates it against its [`NamespaceView`], and passes a command to the [`Backend`]. It
@@ -13,6 +16,7 @@
 
 mod command;
 mod lock;
+mod redis;
 mod refusal;
 mod saga;
 mod session;
@@ -25,6 +29,7 @@ pub use command::{
     NamespaceView, Object, Preconditions, ReadCommand, Receipt, Served, Source, WriteCommand, WriteOp, Written, revision_version,
 };
 pub use lock::{InvalidLockName, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView};
+pub use redis::{ChannelMessage, Channels, KeyVersion, Mailbox, RedisBackend, RedisBatch, RedisDatabase, SubscriptionKind};
 pub use refusal::Refusal;
 pub use saga::{
     HttpCall, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaPage, SagaResponse, SagaState, SagaStep, SagaView, StepResult,

@@ -187,16 +187,54 @@ impl Auth {
     /// Authenticates a request by a listed token.
     pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<ClientIdentity, UnknownClient> {
         let Some(tokens) = &self.tokens else { return Ok(ClientIdentity::Anyone) };
-        let presented = Sha256::digest(presented_token(headers)?).into();
-        let tokens = tokens.load();
-        // Compare every token in full, even after a match, so that the timing reveals nothing.
-        let mut found = None;
-        for token in tokens.iter() {
-            if is_same(&token.sha256, &presented) {
-                found = Some(token);
-            }
+        find_listed(&tokens.load(), &presented_token(headers)?).ok_or(UnknownClient::Wrong)
+    }
+
+    /// The credential of a client that has sent no token. `None` unless authentication is off.
+    #[must_use]
+    pub fn anonymous(&self) -> Option<Credential> {
+        self.is_none().then_some(Credential(ClientIdentity::Anyone))
+    }
+
+    /// Authenticates a connection of a protocol in which the client sends its token once.
+    ///
+    /// # Errors
+    /// [`TokenRejection`] if the token is neither listed nor accepted by the verifier.
+    pub async fn authenticate(&self, token: &[u8]) -> Result<Credential, TokenRejection> {
+        let listed = self.tokens.as_ref().map_or(Some(ClientIdentity::Anyone), |tokens| find_listed(&tokens.load(), token));
+        Ok(Credential(match listed {
+            Some(identity) => identity,
+            None => ClientIdentity::Bearer(self.verifier.get().ok_or(TokenRejection::Unknown)?.verify(token).await?),
+        }))
+    }
+
+    /// Gives a credential its token's current rights. A token that was removed or has expired has none.
+    pub fn refresh_credential(&self, credential: &mut Credential) {
+        credential.0 = self.refresh(&credential.0);
+    }
+}
+
+fn find_listed(tokens: &[Arc<Token>], presented: &[u8]) -> Option<ClientIdentity> {
+    let presented = Sha256::digest(presented).into();
+    // Compare every token in full, even after a match, so that the timing reveals nothing.
+    let mut found = None;
+    for token in tokens {
+        if is_same(&token.sha256, &presented) {
+            found = Some(token);
         }
-        found.cloned().map(ClientIdentity::Bearer).ok_or(UnknownClient::Wrong)
+    }
+    found.cloned().map(ClientIdentity::Bearer)
+}
+
+/// The rights of an authenticated connection.
+#[derive(Debug, Clone)]
+pub struct Credential(ClientIdentity);
+
+impl Credential {
+    /// Whether the client has `right` in the namespace.
+    #[must_use]
+    pub fn allows(&self, right: Right, namespace: &Namespace) -> bool {
+        self.0.may(right, Some(namespace.as_str()))
     }
 }
 

@@ -134,7 +134,7 @@ pub use admin::enrollment::{EnrollError, EnrollRequest, Enrollment, EnrollmentOp
 pub use admin::lifecycle::{DepartureOrder, DepartureProgress, LifecycleOperator, RenewalOrder, RenewalReport};
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
-pub use auth::{Auth, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token, TokenRejection, TokenVerifier};
+pub use auth::{Auth, Credential, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token, TokenRejection, TokenVerifier};
 pub use body::ResponseBody;
 #[allow(deprecated)]
 pub use deprecated::{Demand, Glance, Happened, SagaAsk, SagaTold, Told, WatchNews};

@@ -53,6 +53,7 @@ use crate::operator::AdminService;
 use crate::operator::survey::SurveyState;
 use crate::options::Environment;
 use crate::options::NodeOptions;
+use crate::redis::{RedisPath, RedisState};
 use crate::strong::QuorumEngine;
 use crate::strong::gc::StrongUpkeep;
 use crate::strong::journal::WriteJournal;
@@ -80,6 +81,7 @@ pub(crate) struct StartedParts {
     pub(crate) store: Store,
     pub(crate) strong: Arc<QuorumEngine>,
     pub(crate) actors: OwnActors,
+    pub(crate) flushes: crate::cluster::flushes::NamespaceFlushes,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) departure: Arc<OwnDeparture>,
     pub(crate) rollbacks: Arc<RollbackDetector>,
@@ -94,8 +96,22 @@ pub(crate) fn assemble(
     stored: &StoredIdentity,
     origins: Option<Arc<dyn OriginHook>>,
 ) -> Arc<NodeComponents> {
-    let StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure, rollbacks } =
-        shared;
+    let StartedParts {
+        me,
+        traffic,
+        mesh,
+        council,
+        store,
+        strong,
+        actors,
+        options,
+        environment,
+        clock,
+        formats,
+        flushes,
+        departure,
+        rollbacks,
+    } = shared;
     let state = council.state();
     let view = ClusterView::of(&state, parse_file(&state.file, &isochrone_config::ClusterSpec::default()), me.node);
     store.trim_log(stored.trimmed);
@@ -109,10 +125,10 @@ pub(crate) fn assemble(
         stamps: WriteStamps::new(me.node, stored.incarnation, stored.last, options.clock), stop: watch::Sender::new(false),
         leaving: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
         is_out_of_cluster: Arc::clone(&rollbacks.is_out_of_cluster), environment,
-        runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic);
+        runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
-        stable_through: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
+        stable_through: AtomicU64::new(0), settled: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
         heard: watch::Sender::new(()), requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
     let operations = part!(OperationLog uses local, watermarks, store; owns delivery: Mutex::new(delivery),
@@ -136,12 +152,14 @@ pub(crate) fn assemble(
     let eraser = part!(NamespaceEraser uses local, reads, strong_path, watching, store; owns drains: Mutex::default());
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
+    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, formats, store;
+        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40)));
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns
         formats, departure, rollbacks);
     let operator = part!(AdminService uses local, watermarks, operations, strong_path, activation, eraser, store; owns
         survey: SurveyState::default(), validating: Arc::default());
     part!(NodeComponents uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, slot_fetcher, strong_path,
-        saga_driver, strong_upkeep, watching, upkeep, backup, membership, operator, watermark_exchange, store; owns
+        saga_driver, strong_upkeep, watching, redis, upkeep, backup, membership, operator, watermark_exchange, store; owns
         certificate_handler: std::sync::OnceLock::new())
 }

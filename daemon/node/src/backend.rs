@@ -8,8 +8,10 @@ use isochrone_command::{
     ReadCommand, Receipt, Refusal, SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse, Served, TransactionCommand, TransactionDone,
     TypedRead, TypedServed, TypedWrite, TypedWritten, WatchCommand, Watching, WriteCommand, Written,
 };
+use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase};
 use isochrone_config::Mode;
-use isochrone_ident::Namespace;
+use isochrone_ident::{Key, Namespace};
+use isochrone_redis::{Command, Reply};
 
 use crate::components::Node;
 use crate::upgrade::IdempotentRequest;
@@ -122,6 +124,36 @@ impl Backend for Node {
 
     fn join_sessions(&self, held: &Arc<str>, newer: &Arc<str>) -> Arc<str> {
         self.components.sessions.join_tokens(held, newer)
+    }
+}
+
+impl isochrone_command::RedisBackend for Node {
+    fn databases(&self) -> Arc<[Arc<RedisDatabase>]> {
+        Arc::clone(&self.components.local.view.load().redis_databases)
+    }
+
+    fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
+        self.components.redis.try_run(database, command, arguments)
+    }
+
+    fn run(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
+        Box::pin(self.components.redis.run(batch))
+    }
+
+    fn key_version<'a>(&'a self, database: &'a RedisDatabase, key: &'a Key) -> BoxFuture<'a, Result<KeyVersion, Refusal>> {
+        Box::pin(self.components.redis.key_version(database, key))
+    }
+
+    fn flush<'a>(&'a self, database: &'a RedisDatabase) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(self.components.redis.flush(database))
+    }
+
+    fn wait_for_replicas<'a>(&'a self, database: &'a RedisDatabase, count: usize, timeout: std::time::Duration) -> BoxFuture<'a, usize> {
+        Box::pin(self.components.redis.wait_for_replicas(database, count, timeout))
+    }
+
+    fn channels(&self) -> &Channels {
+        &self.components.redis.state.channels
     }
 }
 

@@ -42,6 +42,7 @@ pub(crate) struct NodeComponents {
     pub(crate) saga_driver: Arc<SagaDriver>,
     pub(crate) strong_upkeep: Arc<StrongUpkeep>,
     pub(crate) watching: Arc<WatchService>,
+    pub(crate) redis: Arc<crate::redis::RedisPath>,
     pub(crate) upkeep: Arc<StoreUpkeep>,
     pub(crate) backup: Arc<BackupService>,
     pub(crate) membership: Arc<ClusterMembership>,

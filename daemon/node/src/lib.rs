@@ -5,6 +5,7 @@
 //!   backend, admin, service    entry points for clients, operators and peers
 //!   operator                   reports, plans, the cluster file
 //!   membership                 joining, following the council, leaving
+//!   redis                      Redis commands on eventual and strong keys
 //!   backup, upgrade            backup and restore; which formats may be written
 //!   upkeep                     trims the operation log, collects tombstones
 //!   watch                      change notifications
@@ -32,6 +33,7 @@ mod membership;
 mod meters;
 mod operator;
 mod options;
+mod redis;
 mod service;
 mod settings;
 mod start;

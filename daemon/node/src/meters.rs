@@ -9,6 +9,10 @@ pub fn describe() {
     super::strong::describe();
     super::watch::describe();
     describe_gauge!("isochrone_build_info", "Always 1, with the labels `version` and `commit`");
+    describe_counter!(
+        "isochrone_redis_messages_dropped_total",
+        "Published messages that were not sent to a peer: it was unreachable or too slow"
+    );
     describe_counter!("isochrone_locks_total", "Lock requests, by operation (`op`) and by whether they were granted (`how`)");
     describe_counter!("isochrone_locks_expired_total", "Lock sessions that this daemon ended because they were not renewed");
     describe_histogram!("isochrone_locks_wait_seconds", "Time until a request for a lock was granted or refused");

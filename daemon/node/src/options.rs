@@ -289,6 +289,12 @@ pub enum Mutation {
     NoPipelining,
     /// E14: in a sparse mesh, reports writes as delivered before the replicas have acknowledged them.
     ReportUndelivered,
+    /// R4: sends a forwarded Redis write twice.
+    ResendForwarded,
+    /// R5: sends no flush time to other members.
+    KeepFlushLocal,
+    /// R6: writes a strong key without checking that it is unchanged since it was read.
+    CommitWithoutCondition,
 }
 
 impl NodeOptions {

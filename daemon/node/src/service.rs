@@ -107,6 +107,7 @@ impl Service for PeerRouter {
                 wire::PROGRESS => components.membership.rollbacks.serve(from, &body),
                 wire::WATERMARKS => components.watermark_exchange.serve(from, &body),
                 wire::ERASURE => components.operator.eraser.serve(&body).await,
+                wire::REDIS => Box::pin(components.redis.serve(&body, deadline)).await,
                 wire::JOURNAL => components.strong_path.journal.serve(&body),
                 other => Err(ExchangeError::NoService(other)),
             };
@@ -127,6 +128,9 @@ impl Service for PeerRouter {
             }
             Ok(components) if service == wire::WATCH => {
                 tokio::spawn(Arc::clone(&components.watching).serve_change_stream(from, channel));
+            }
+            Ok(components) if service == wire::REDIS => {
+                tokio::spawn(Arc::clone(&components.redis).receive_published(channel));
             }
             Ok(components) if service == wire::PIECES => {
                 tokio::spawn(components.serve_in_pieces(from.node, channel));

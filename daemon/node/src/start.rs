@@ -131,6 +131,7 @@ impl Node {
         let formats = FormatGate::load(&parts.store, &parts.environment.wall, &parts.options)?;
         let stored = identity::load(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors = OwnActors::load(&parts.store, parts.identity.node, parts.environment.seed, stored.incarnation, &parts.options).await?;
+        let flushes = crate::cluster::flushes::NamespaceFlushes::load(&parts.store)?;
         let acceptor = isochrone_quorum::Member { node: parts.identity.node, store: stored.store };
         let strong = (parts.strong)(acceptor)?;
         identity::check_strong_store(&parts.store, strong.is_new()).await?;
@@ -168,8 +169,22 @@ impl Node {
         });
         let (store, options, environment) = (parts.store, parts.options, parts.environment);
         let departure = OwnDeparture::load(&store, &mesh, &council, &options)?;
-        let shared =
-            StartedParts { me, traffic, mesh, council, store, strong, actors, options, environment, clock, formats, departure, rollbacks };
+        let shared = StartedParts {
+            me,
+            traffic,
+            mesh,
+            council,
+            store,
+            strong,
+            actors,
+            options,
+            environment,
+            clock,
+            formats,
+            flushes,
+            departure,
+            rollbacks,
+        };
         let components = assemble(shared, parts.identity.cluster, &stored, origins);
         let hooks = Arc::new(parts.hooks);
         join::adopt(&components.membership, &admission, &hooks).await;
@@ -304,6 +319,7 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(upkeep::watermarks(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.watermark_exchange).run());
     components.local.spawn(crate::eventual::idle_streams::dispatch(Arc::clone(&components.operations)));
+    components.local.spawn(crate::redis::spread_flushes(Arc::clone(&components.redis)));
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());
     components.local.spawn(copies::follow_all(Arc::clone(&components.reads)));
@@ -319,8 +335,9 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     }
 }
 
-/// Subscribes read copies and watches to the store's commits.
+/// Subscribes the write path, read copies and watches to the store's commits.
 fn observe_commits(components: &Arc<NodeComponents>) {
+    components.store.set_registrar(Box::new(crate::eventual::write::WriteRegistrar(Arc::downgrade(&components.writes))));
     let weak = Arc::downgrade(components);
     components.store.observe(Arc::new(move |changed| {
         if let Some(components) = weak.upgrade() {

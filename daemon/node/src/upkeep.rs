@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::{Hlc, SLOTS, Slot, WallMicros, lock};
-use isochrone_replica::{Entry, Frontier, ReportedWatermarks, Sequence, State, Upkeep};
+use isochrone_ident::{Hlc, Kind, SLOTS, Slot, WallMicros, lock};
+use isochrone_replica::{Entry, Frontier, ReportedWatermarks, Sequence, SettledTime, State, Upkeep};
 use isochrone_store::Store;
 use isochrone_store::{Durability, Placed, Write, WriteSet};
 use tokio::time::{MissedTickBehavior, interval};
@@ -44,7 +44,7 @@ pub(crate) struct StoreUpkeep {
 
 /// Trims the log and advances the watermarks. Runs forever.
 pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
-    let mut frontier = Frontier::new(CHECKPOINTS);
+    let (mut frontier, mut settled) = (Frontier::new(CHECKPOINTS), SettledTime::default());
     let mut beat = interval(context.local.options.heartbeat);
     beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let beats_per_promise = (STABLE_PERIOD.as_millis() / context.local.options.heartbeat.as_millis().max(1)).max(1);
@@ -56,6 +56,10 @@ pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
         context.watermarks.with_horizon(|horizon| {
             horizon.hear(context.local.id(), ReportedWatermarks { sent_through: floor, stable_through: Hlc::ZERO })
         });
+        // Another member's clock may be ahead by the allowed skew, and its timestamps by that again.
+        let stable = context.watermarks.stable();
+        let issued_max = Hlc::at(context.local.now().plus_millis(2 * context.local.options.clock.ahead_ms_max));
+        context.watermarks.settled.store(settled.advance(stable, issued_max).0, std::sync::atomic::Ordering::Release);
         if number.is_multiple_of(beats_per_promise) {
             promise(&context, &mut frontier, head).await;
         }
@@ -167,7 +171,7 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
     let view = context.local.view.load();
     let horizon = lock(&context.watermarks.horizon).clone();
     let (stable, own_stable) = (horizon.stable_through(), horizon.heard(context.local.id()).stable_through);
-    let skew_ms = context.local.options.clock.ahead_ms_max;
+    let (skew_ms, settled) = (context.local.options.clock.ahead_ms_max, context.watermarks.settled().min(stable));
     let should_drop = |entry: &&Entry| {
         let record = &entry.record;
         let is_spent = record.as_typed().map(|typed| typed.is_spent(now, skew_ms, stable));
@@ -176,8 +180,14 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
             let is_needed = is_spent == Some(false) && record.as_typed().is_some_and(|typed| typed.has_dots_of(context.local.id()));
             return record.version.hlc <= own_stable && !is_needed;
         }
-        let gone = is_spent.unwrap_or_else(|| matches!(record.state, State::Tombstone) || !record.is_visible(now, skew_ms));
-        gone && (horizon.may_forget(record.version) || context.local.options.has_planted_bug(Mutation::ForgetUnstable))
+        let (gone, is_final) = match is_spent.filter(|_| entry.kind != Kind::Value) {
+            Some(is_spent) => (is_spent, horizon.may_forget(record.version)),
+            None => {
+                let left = context.local.flushes.apply(&entry.ns, record.clone());
+                (matches!(left.state, State::Tombstone) || !left.is_visible(now, skew_ms), left.version.hlc <= settled)
+            }
+        };
+        gone && (is_final || context.local.options.has_planted_bug(Mutation::ForgetUnstable))
     };
     let forget = |e: &Entry| (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version);
     entries.iter().filter(should_drop).map(forget).collect()
@@ -206,7 +216,7 @@ async fn prune(context: &StoreUpkeep, slot: Slot, entries: &[Entry]) -> Result<(
 
 /// Returns the write that prunes an entry, if one is needed, and whether it changes this node's own part.
 fn pruning(context: &StoreUpkeep, slot: Slot, entry: &Entry) -> Option<(Placed, bool)> {
-    let typed = entry.record.as_typed()?;
+    let typed = entry.record.as_typed().filter(|_| entry.kind != Kind::Value)?;
     let evictable = context.local.view.load().namespace(&entry.ns)?.keeping == isochrone_config::Retention::Evictable;
     let upkeep = Upkeep {
         skew_ms: context.local.options.clock.ahead_ms_max,

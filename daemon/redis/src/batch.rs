@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::commands::Command;
 use crate::effect::{Effect, Undo};
-use crate::failure::{Failure, Result, WRONG_TYPE};
+use crate::failure::{Failure, Result, WRONG_TYPE, error};
 use crate::keyspace::{Keyspace, NotLoaded};
 use crate::limits::Limits;
 use crate::reply::Reply;
@@ -57,7 +57,15 @@ impl<'a> Batch<'a> {
     /// A command that fails has no effect, and the batch can continue. As in Redis, a script that raises an error keeps its earlier
     /// writes. A script that exceeds a limit keeps none.
     pub fn run(&mut self, arguments: &[&[u8]]) -> std::result::Result<Reply, NotLoaded> {
-        match Command::resolve(arguments).map_or_else(Ok, |command| self.run_command(command, arguments)) {
+        Command::resolve(arguments).map_or_else(Ok, |command| self.run_resolved(command, arguments))
+    }
+
+    /// Like [`run`](Self::run), if the caller has [resolved](Command::resolve) the command.
+    pub fn run_resolved(&mut self, command: &Command, arguments: &[&[u8]]) -> std::result::Result<Reply, NotLoaded> {
+        if !command.accepts(arguments.len()) {
+            return Ok(Reply::error(&crate::failure::wrong_arity(command.name())));
+        }
+        match self.run_command(command, arguments) {
             Ok(reply) => Ok(reply),
             Err(Failure::Error(message)) => Ok(Reply::error(&message)),
             Err(Failure::OverBudget(message)) => Ok(Reply::error(&message)),
@@ -91,6 +99,8 @@ impl<'a> Batch<'a> {
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<&Entry>> {
         if key.len() > self.limits.key_bytes {
             return Err(format!("ERR key of {} bytes exceeds the limit of {} bytes", key.len(), self.limits.key_bytes).into());
+        } else if key.is_empty() && !self.limits.allows_empty_key {
+            return Err(error("ERR a key must not be empty"));
         }
         if self.keyspace.entry(key)?.as_ref().is_some_and(|entry| entry.has_expired(self.now_ms)) {
             self.record(key, Effect::Expired)?;

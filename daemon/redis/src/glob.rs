@@ -13,7 +13,7 @@ pub(crate) fn checked(pattern: &[u8]) -> Result<&[u8]> {
 }
 
 /// Whether `text` matches `pattern`, which can use `*`, `?`, `[a-z]`, `[^a]` and `\`. Takes at most the product of their lengths in steps.
-pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+pub fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     // Redis matches an empty name only with these two patterns.
     if text.is_empty() {
         return pattern.is_empty() || pattern == b"*";

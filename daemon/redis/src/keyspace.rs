@@ -28,6 +28,11 @@ pub trait Keyspace {
     /// Up to `count` keys that start with `prefix`, from `cursor` on. A listing starts at cursor 0.
     fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize, now_ms: i64) -> Result<ScanPage, NotLoaded>;
 
+    /// Like [`scan`](Self::scan), for a caller that ignores the types. They may be wrong, if that saves reading each key.
+    fn scan_names(&mut self, prefix: &[u8], cursor: u64, count: usize, now_ms: i64) -> Result<ScanPage, NotLoaded> {
+        self.scan(prefix, cursor, count, now_ms)
+    }
+
     /// The number of keys.
     fn key_count(&mut self, now_ms: i64) -> Result<u64, NotLoaded>;
 

@@ -10,6 +10,8 @@ pub struct Limits {
     pub request_bytes: usize,
     /// The length of a key.
     pub key_bytes: usize,
+    /// Whether a key may be empty, as in Redis.
+    pub allows_empty_key: bool,
     /// The length of a string, or of all fields, values and members of a collection.
     pub value_bytes: usize,
     /// The fields or members of a collection, and the count that `HRANDFIELD` and its relatives may request with repetition.
@@ -33,6 +35,7 @@ impl Default for Limits {
         Self {
             request_bytes: 64 << 20,
             key_bytes: 1024,
+            allows_empty_key: true,
             value_bytes: 16 << 20,
             members: 1_000_000,
             listed_keys: 1_000_000,

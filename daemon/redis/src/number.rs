@@ -6,8 +6,8 @@ use rustc_apfloat::{Float, FloatConvert, Round, Status};
 /// Redis refuses longer floats.
 const FLOAT_BYTES_MAX: usize = 5 * 1024 - 1;
 
-/// Accepts only the canonical form: no `+`, no leading zeros, no `-0` and no spaces.
-pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
+/// Parses an integer as Redis does. Accepts only the canonical form: no `+`, no leading zeros, no `-0` and no spaces.
+pub fn parse_integer(text: &[u8]) -> Option<i64> {
     match text {
         b"0" => Some(0),
         [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if text.len() <= 20 => std::str::from_utf8(text).ok()?.parse().ok(),

@@ -42,6 +42,10 @@ pub enum Reply {
     Map(Vec<(Reply, Reply)>),
     /// A flat array in RESP2, and an array of pairs in RESP3.
     Pairs(Vec<(Reply, Reply)>),
+    /// A message that is not the reply to a command. An array in RESP2.
+    Push(Vec<Reply>),
+    /// A reply that is already encoded in the connection's protocol.
+    Encoded(Bytes),
 }
 
 impl Reply {
@@ -75,6 +79,20 @@ impl Reply {
         bytes.map_or(Self::Nil, Self::bulk)
     }
 
+    /// An upper bound on its encoded size in either protocol.
+    pub fn encoded_bytes_max(&self) -> usize {
+        const HEADER_BYTES_MAX: usize = 32;
+        HEADER_BYTES_MAX
+            + match self {
+                Self::Status(bytes) | Self::Error(bytes) | Self::Bulk(bytes) | Self::Encoded(bytes) => bytes.len(),
+                Self::Array(items) | Self::Set(items) | Self::Push(items) => items.iter().map(Self::encoded_bytes_max).sum(),
+                Self::Map(pairs) | Self::Pairs(pairs) => {
+                    pairs.iter().map(|pair| pair.0.encoded_bytes_max() + pair.1.encoded_bytes_max()).sum()
+                }
+                Self::Nil | Self::NilArray | Self::Integer(_) | Self::Double(_) | Self::Boolean(_) => 0,
+            }
+    }
+
     /// Appends the reply to `output`. Line breaks in a status or an error become spaces, so a client's text cannot forge a reply.
     pub fn encode(&self, protocol: Protocol, output: &mut impl BufMut) {
         let resp3 = protocol == Protocol::Resp3;
@@ -90,8 +108,14 @@ impl Reply {
             Self::Boolean(flag) if resp3 => output.put_slice(if *flag { b"#t\r\n" } else { b"#f\r\n" }),
             Self::Boolean(flag) => put_number(output, b':', u8::from(*flag)),
             Self::Bulk(bytes) => put_bulk(output, bytes),
-            Self::Array(items) | Self::Set(items) => {
-                put_number(output, if resp3 && matches!(self, Self::Set(_)) { b'~' } else { b'*' }, items.len());
+            Self::Encoded(bytes) => output.put_slice(bytes),
+            Self::Array(items) | Self::Set(items) | Self::Push(items) => {
+                let marker = match self {
+                    Self::Set(_) if resp3 => b'~',
+                    Self::Push(_) if resp3 => b'>',
+                    _ => b'*',
+                };
+                put_number(output, marker, items.len());
                 items.iter().for_each(|item| item.encode(protocol, output));
             }
             Self::Map(pairs) | Self::Pairs(pairs) => {

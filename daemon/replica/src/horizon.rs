@@ -14,6 +14,27 @@ pub struct ReportedWatermarks {
     pub stable_through: Hlc,
 }
 
+/// Derives the *settled* time from the stable time (R2): no state that lacks a write up to it can still arrive.
+///
+/// The stable time is not enough for Redis objects. A replica that has not received a delete yet can make a later edit, and send it
+/// together with the deleted contents. The delete is settled once all edits from before it became stable are stable too.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SettledTime {
+    settled: Hlc,
+    /// A stable time, and a time later than every write that had been made when it was observed.
+    next: (Hlc, Hlc),
+}
+
+impl SettledTime {
+    /// Returns the settled time. No member has issued a timestamp above `issued_max`.
+    pub fn advance(&mut self, stable: Hlc, issued_max: Hlc) -> Hlc {
+        if stable >= self.next.1 {
+            (self.settled, self.next) = (self.next.0, (stable, issued_max));
+        }
+        self.settled.min(stable)
+    }
+}
+
 /// The latest watermarks of each cluster member.
 #[derive(Debug, Clone, Default)]
 pub struct Horizon {

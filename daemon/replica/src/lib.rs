@@ -29,6 +29,7 @@
 //! - **E9** A session gets read-your-writes and monotonic reads at any daemon: [`Session`], [`Causes`].
 //! - **E10** A read copy is never older than its reported age: [`Streams`].
 //! - **E12** The size limits of a typed key apply when a daemon accepts a write, never to a merge: [`TypedLimits`].
+//! - **R1, R2** A key that Redis commands modify is a [`RedisObject`]. What it removes is dropped once that is settled: [`SettledTime`].
 //!
 //! The clock does not use `uhlc`, because that crate reads wall time through a function pointer and this crate takes time as an argument.
 
@@ -42,6 +43,7 @@ mod digest;
 mod double_write;
 mod frontier;
 mod horizon;
+mod object;
 mod record;
 mod session;
 mod typed;
@@ -59,7 +61,8 @@ pub use digest::{
 };
 pub use double_write::{DoubleWrite, is_put_back};
 pub use frontier::Frontier;
-pub use horizon::{Horizon, ReportedWatermarks};
+pub use horizon::{Horizon, ReportedWatermarks, SettledTime};
+pub use object::{Addend, CollectionKind, Edit, EditStamp, RedisObject, is_object_version, supersedes};
 pub use record::{Conflict, Entry, Live, Record, State};
 pub use session::{BadToken, Causes, ClusterTag, MissingWrites, Session};
 pub use typed::{

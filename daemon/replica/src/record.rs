@@ -7,7 +7,7 @@ use crdts::{CmRDT, LWWReg};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
 use serde::{Deserialize, Serialize};
 
-use crate::{Causes, Typed};
+use crate::{Causes, RedisObject, Typed, supersedes};
 
 /// A value as a client wrote it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub enum State {
     Live(Live),
     /// A delete, kept while some replica or writer may not know of it (E7).
     Tombstone,
-    /// The state of a counter, set, map or register. It is shared, and copied on write.
+    /// The state of a counter, set, map or register, or of a value that Redis commands have edited. It is shared, and copied on write.
     Typed(Arc<Typed>),
 }
 
@@ -77,6 +77,25 @@ impl Record {
     #[must_use]
     pub fn typed(version: Version, typed: Typed) -> Self {
         Self { version, state: State::Typed(Arc::new(typed)), causes: None }
+    }
+
+    /// The record of an object.
+    #[must_use]
+    pub fn of_object(object: RedisObject) -> Self {
+        Self::typed(object.version(), Typed::of_object(object))
+    }
+
+    /// The object, if this is a value that Redis commands have edited.
+    #[must_use]
+    pub fn as_object(&self) -> Option<&RedisObject> {
+        self.as_typed()?.as_object()
+    }
+
+    /// What is left of a value's record after its namespace was flushed at `flush` (R5).
+    #[must_use]
+    pub fn after_flush(self, flush: Version) -> Self {
+        let is_affected = self.as_object().map_or(self.version < flush, |object| object.begins_before(flush));
+        if is_affected && self.kind() == Kind::Value { self.clone().merge(Self::tombstone(flush)).unwrap_or(self) } else { self }
     }
 
     /// Returns the record with its causal dependencies replaced.
@@ -135,6 +154,9 @@ impl Record {
     /// # Errors
     /// [`Conflict`] if one version has two values, typed states contradict each other, or the kinds differ. Nothing was merged (E2).
     pub fn merge(self, other: Self) -> Result<Self, Conflict> {
+        if self.as_object().or(other.as_object()).is_some() {
+            return self.merge_objects(other);
+        }
         match (&self.state, &other.state) {
             (State::Typed(_), State::Typed(_)) => {}
             (State::Typed(_), _) | (_, State::Typed(_)) => return Err(Conflict(other.version)),
@@ -143,6 +165,20 @@ impl Record {
         let (State::Typed(ours), State::Typed(theirs)) = (self.state, other.state) else { return Err(Conflict(other.version)) };
         let state = State::Typed(joined(ours, &theirs)?);
         Ok(Self { version: self.version.max(other.version), state, causes: joined_causes(self.causes, other.causes) })
+    }
+
+    /// R1. At least one of the two is an object.
+    fn merge_objects(self, other: Self) -> Result<Self, Conflict> {
+        let (older, newer) = if self.version <= other.version { (self, other) } else { (other, self) };
+        if newer.as_typed().is_none() && older.kind() == Kind::Value && supersedes(newer.version, older.version) {
+            return Ok(newer);
+        }
+        let (Some(ours), Some(theirs)) = (RedisObject::of_record(&newer), RedisObject::of_record(&older)) else {
+            return Err(Conflict(newer.version));
+        };
+        let mut object = ours.into_owned();
+        object.join(&theirs);
+        Ok(Self::of_object(object).caused_by(joined_causes(newer.causes, older.causes.clone())))
     }
 
     fn later(self, other: Self) -> Result<Self, Conflict> {
@@ -162,6 +198,9 @@ impl Record {
     /// Whether merging `other` would change this record. `false` if they cannot be merged.
     #[must_use]
     pub fn is_older_than(&self, other: &Self) -> bool {
+        if self.as_object().or(other.as_object()).is_some() {
+            return self.clone().merge(other.clone()).is_ok_and(|merged| merged != *self);
+        }
         match (&self.state, &other.state) {
             (State::Typed(ours), State::Typed(theirs)) => {
                 let known = Arc::ptr_eq(ours, theirs);
@@ -202,7 +241,7 @@ impl Record {
         }
     }
 
-    /// The value, if it is visible, without copying it.
+    /// The value, if it is visible. A plain value is not copied. A Redis collection is [encoded](crate::CollectionKind::encode).
     #[must_use]
     pub fn into_visible(self, now: WallMicros, skew_ms: u64) -> Option<Live> {
         if !self.is_visible(now, skew_ms) {
@@ -210,7 +249,8 @@ impl Record {
         }
         match self.state {
             State::Live(live) => Some(live),
-            State::Tombstone | State::Typed(_) => None,
+            State::Tombstone => None,
+            State::Typed(typed) => typed.as_object()?.to_live(),
         }
     }
 

@@ -215,6 +215,11 @@ impl Session {
         self.seen.values().copied().max().unwrap_or_default().max(self.floor)
     }
 
+    /// The nodes whose writes it has seen.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.seen.keys().copied()
+    }
+
     /// Whether the session has no dependencies.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -13,6 +13,7 @@ mod lifecycle;
 mod origin_series;
 mod peer_gauges;
 mod recorder;
+mod redis;
 mod services;
 mod settings;
 
@@ -101,7 +102,7 @@ pub(crate) fn run_with(loaded: Loaded, load_again: LoadAgain, startup: Option<St
     outcome
 }
 
-/// The number of threads for peer traffic and background work: as configured, or one per two cores.
+/// The number of threads for peer traffic and background work, or for Redis clients: as configured, or one per two cores.
 fn background_threads(configured: usize) -> usize {
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
     if configured > 0 { configured } else { (cores() / 2).max(1) }
@@ -134,6 +135,7 @@ pub(crate) fn describe_metrics() {
     isochrone_edge::describe();
     isochrone_node::describe();
     isochrone_proxy::describe();
+    isochrone_resp::describe();
 }
 
 fn start_metrics() -> anyhow::Result<RecordedMetrics> {
@@ -234,6 +236,7 @@ async fn daemon(
     let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
     // From the first connection on, a stop has to drain.
     let signals = [handle_signal(SignalKind::terminate())?, handle_signal(SignalKind::interrupt())?, hangup];
+    let redis = redis::start(&settings, &node, &live.auth, http_tls.as_ref())?;
     let listener =
         ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
     let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
@@ -248,13 +251,13 @@ async fn daemon(
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     survey.announce_drain(matches!(reason, ShutdownReason::Requested)).await;
     node.end_watches();
-    let (clients, proxy_listeners) = tokio::join!(drain_clients(listener, http3, drain), async {
+    let (clients, redis, proxy_listeners) = tokio::join!(drain_clients(listener, http3, drain), redis::drain(redis, drain), async {
         match proxy_listeners {
             Some(proxy_listeners) => proxy_listeners.drain(drain).await,
             None => 0,
         }
     });
-    let cut = clients + proxy_listeners;
+    let cut = clients + redis + proxy_listeners;
     tracing::info!(cut, "connections drained");
     if let Some(sites) = &sites {
         sites.proxy.close_tails();

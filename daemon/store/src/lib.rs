@@ -94,6 +94,7 @@ mod strong;
 pub use disk::Medium;
 pub use errors::{OpenError, ReadError, WriteError};
 pub use eventual::anti_entropy::{BucketPage, InvalidItemName, item_name, parse_item_name};
+pub use eventual::cached_write::{CachedWrite, Registrar};
 pub use eventual::listing::{Listed, Listing, LogPage, Logged, Page};
 pub use eventual::meters::describe;
 pub use eventual::scans::LIST_EXAMINED_MAX;

@@ -52,6 +52,7 @@ const SEEDED: &[&str] = &[
     "daemon/store/src",
     "daemon/command/src",
     "daemon/edge/src",
+    "daemon/resp/src",
     "daemon/proxy/src",
     "daemon/node/src",
 ];

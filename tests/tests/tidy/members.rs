@@ -41,7 +41,7 @@ pub(crate) const MEMBERS: &[Member] = &[
         path: "daemon/replica",
         package: "isochrone-replica",
         imports: &[],
-        crates: Some(&["base64", "bytes", "crdts", "serde", "thiserror", "xxhash-rust"]),
+        crates: Some(&["base64", "bytes", "crdts", "itoa", "serde", "thiserror", "xxhash-rust"]),
         barred: &[],
     },
     Member {
@@ -88,7 +88,7 @@ pub(crate) const MEMBERS: &[Member] = &[
     Member {
         path: "daemon/command",
         package: "isochrone-command",
-        imports: &[],
+        imports: &["isochrone-redis"],
         crates: None,
         // Transports belong to the front ends. `http` is allowed, because it parses the URL of a saga's call.
         barred: &["axum", "h2", "h3", "http-body-util", "hyper", "hyper-util", "quinn", "reqwest", "rustls", "tokio-rustls"],
@@ -99,6 +99,13 @@ pub(crate) const MEMBERS: &[Member] = &[
         imports: &["isochrone-command", "isochrone-freshness", "isochrone-text", "isochrone-tls"],
         crates: None,
         barred: &["foca", "openraft", "redb"],
+    },
+    Member {
+        path: "daemon/resp",
+        package: "isochrone-resp",
+        imports: &["isochrone-command", "isochrone-edge", "isochrone-redis"],
+        crates: None,
+        barred: QUIC,
     },
     Member {
         path: "daemon/freshness",
@@ -126,6 +133,7 @@ pub(crate) const MEMBERS: &[Member] = &[
             "isochrone-gossip",
             "isochrone-placement",
             "isochrone-quorum",
+            "isochrone-redis",
             "isochrone-replica",
             "isochrone-store",
         ],
@@ -159,6 +167,7 @@ const ALL_CRATES: &[&str] = &[
     "isochrone-quorum",
     "isochrone-redis",
     "isochrone-replica",
+    "isochrone-resp",
     "isochrone-store",
     "isochrone-test-origin",
     "isochrone-text",

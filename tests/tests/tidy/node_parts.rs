@@ -16,6 +16,7 @@ const LADDER: &[&str] = &[
     "erasure",
     "backup",
     "upgrade",
+    "redis",
     "membership",
     "operator",
     "components",

@@ -80,7 +80,7 @@ impl BackupEntry {
 
     pub(super) fn of_record(place: EntryPlace, record: Record, at: WallMicros) -> Self {
         let expires = record.expires_at();
-        let content = match record.as_typed() {
+        let content = match record.as_typed().filter(|_| place.kind != Kind::Value) {
             Some(typed) => typed.view(at, 0).and_then(SavedContent::of_view),
             None => record
                 .into_visible(at, 0)

@@ -32,7 +32,9 @@ impl PageReader<'_> {
         let (mut entries, mut registers) = (Vec::new(), Vec::new());
         for (place, row) in rows {
             match row {
-                ReplicaRow::Eventual(record) => entries.push(BackupEntry::of_record(place, record, self.source.at)),
+                ReplicaRow::Eventual(record) => {
+                    entries.push(BackupEntry::of_record(place, self.cx.flushes.apply(&self.ns, record), self.source.at))
+                }
                 ReplicaRow::Strong(register) => registers.push((place, *register)),
             }
         }

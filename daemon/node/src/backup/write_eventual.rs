@@ -90,9 +90,7 @@ struct RestoredBatch<'a> {
 
 impl RestoredBatch<'_> {
     fn version(&self) -> Version {
-        let version = self.cx.stamps.issue((self.cx.wall)());
-        self.cx.stamps.settle(version);
-        version
+        self.cx.stamps.issue_untracked((self.cx.wall)())
     }
 
     fn push(&mut self, EntryPlace { slot, kind, key }: EntryPlace, write: Write) {

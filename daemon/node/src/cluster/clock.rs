@@ -143,9 +143,9 @@ impl LocalNode {
 
     /// Like `check_clock`, but also fails if this daemon has issued timestamps that are still in the future. Other members would reject any
     /// later ones.
-    pub(crate) fn check_stamps(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_stamps(&self, now: WallMicros) -> Result<(), Refusal> {
         self.check_clock()?;
-        let ahead_ms = self.stamps.ahead_ms(self.now());
+        let ahead_ms = self.stamps.ahead_ms(now);
         if ahead_ms <= self.options.clock.ahead_ms_max || self.view.load().members.len() == 1 {
             return Ok(());
         }

@@ -57,6 +57,7 @@ pub(crate) struct LocalNode {
     pub(crate) prepared_file: Mutex<Option<PreparedFile>>,
     pub(crate) clock: Arc<SteadyClock>,
     pub(crate) stamps: WriteStamps,
+    pub(crate) flushes: super::flushes::NamespaceFlushes,
     pub(crate) traffic: RegionTraffic,
     pub(crate) stop: watch::Sender<bool>,
     /// The number of reasons why this daemon may have to leave: pending removals that it was notified of, and another cluster with the same

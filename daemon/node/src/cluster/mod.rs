@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 pub(crate) mod clock;
 pub(crate) mod emulate;
+pub(crate) mod flushes;
 pub(crate) mod identity;
 pub(crate) mod key_sample;
 pub(crate) mod local;

@@ -1,6 +1,6 @@
 //! Issues timestamps for this daemon's writes, and tracks those that have not reached the operation log yet.
 
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros, lock};
@@ -8,7 +8,8 @@ use isochrone_replica::{Clock, ClockAhead, ClockLimits, Observed};
 
 struct StampsInner {
     clock: Clock,
-    in_flight: BTreeSet<Hlc>,
+    /// In ascending order, each with whether it has settled. The first has not.
+    in_flight: VecDeque<(Hlc, bool)>,
 }
 
 /// Assigns every write its version (E3, E4), and tracks it until the write is in the operation log.
@@ -21,7 +22,7 @@ pub(crate) struct WriteStamps {
 impl WriteStamps {
     /// Continues after `last`, the highest timestamp that an earlier run persisted.
     pub(crate) fn new(node: NodeId, incarnation: Incarnation, last: Hlc, limits: ClockLimits) -> Self {
-        Self { node, incarnation, inner: Mutex::new(StampsInner { clock: Clock::new(last, limits), in_flight: BTreeSet::new() }) }
+        Self { node, incarnation, inner: Mutex::new(StampsInner { clock: Clock::new(last, limits), in_flight: VecDeque::new() }) }
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, StampsInner> {
@@ -32,20 +33,38 @@ impl WriteStamps {
     pub(crate) fn issue(&self, now: WallMicros) -> Version {
         let mut inner = self.lock();
         let hlc = inner.clock.tick(now);
-        inner.in_flight.insert(hlc);
+        inner.in_flight.push_back((hlc, false));
         Version { hlc, node: self.node, incarnation: self.incarnation }
+    }
+
+    /// Issues a version that needs no [`Self::settle`]: its write is not logged, or is committed together with an earlier one.
+    pub(crate) fn issue_untracked(&self, now: WallMicros) -> Version {
+        Version { hlc: self.lock().clock.tick(now), node: self.node, incarnation: self.incarnation }
     }
 
     /// Records that the write with `version` is in the log, or never will be.
     pub(crate) fn settle(&self, version: Version) {
-        self.lock().in_flight.remove(&version.hlc);
+        self.settle_all([version.hlc]);
+    }
+
+    /// The same for the writes with these timestamps.
+    pub(crate) fn settle_all(&self, timestamps: impl IntoIterator<Item = Hlc>) {
+        let in_flight = &mut self.lock().in_flight;
+        for hlc in timestamps {
+            // Writes usually settle in order.
+            if in_flight.pop_front_if(|(oldest, _)| *oldest == hlc).is_some() {
+                while in_flight.pop_front_if(|(_, has_settled)| *has_settled).is_some() {}
+            } else if let Ok(index) = in_flight.binary_search_by_key(&hlc, |(issued, _)| *issued) {
+                in_flight[index].1 = true;
+            }
+        }
     }
 
     /// A timestamp such that every local write at or below it is already in the log, and no new write will be at or below it.
     pub(crate) fn floor(&self, now: WallMicros) -> Hlc {
         let mut inner = self.lock();
-        match inner.in_flight.first() {
-            Some(oldest) => oldest.previous(),
+        match inner.in_flight.front() {
+            Some((oldest, _)) => oldest.previous(),
             None => inner.clock.tick(now),
         }
     }

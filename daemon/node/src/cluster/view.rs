@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isochrone_command::{Mode, NamespaceView};
+use isochrone_command::{Mode, NamespaceView, RedisDatabase};
 use isochrone_config::Mode as NamespaceMode;
 use isochrone_config::{ByteSize, ClusterSpec, NamespaceSpec, Retention};
 use isochrone_council::{ClusterFile, ClusterState, Member};
@@ -29,6 +29,8 @@ pub(crate) struct ClusterView {
     pub(crate) file: ClusterFile,
     /// The parsed cluster file, shared by all views with the same text.
     pub(crate) spec: Arc<ClusterSpec>,
+    /// The Redis databases in the cluster file.
+    pub(crate) redis_databases: Arc<[Arc<RedisDatabase>]>,
     /// Where every key lives.
     pub(crate) placement: Arc<Placement>,
     replica_counts: BTreeSet<usize>,
@@ -54,6 +56,12 @@ fn served_fingerprint(placement: &Placement, me: NodeId) -> u64 {
     xxh3_64(&Slot::all().map(place).collect::<Vec<u8>>())
 }
 
+fn redis_database(spec: isochrone_config::RedisDatabaseSpec) -> Arc<RedisDatabase> {
+    let mut database = RedisDatabase::new(spec.number, spec.namespace);
+    database.strong_keys = spec.strong_keys.map(|(ns, patterns)| (ns, patterns.into_iter().map(Into::into).collect()));
+    Arc::new(database)
+}
+
 /// Parses the council's cluster file, which was validated before it was proposed. Unchanged sites are shared with `previous`.
 pub(crate) fn parse_file(file: &ClusterFile, previous: &ClusterSpec) -> Arc<ClusterSpec> {
     Arc::new(previous.parse_next(&file.text, "the active cluster file").unwrap_or_else(|problems| {
@@ -71,6 +79,7 @@ impl ClusterView {
         state.members.values().for_each(|member| *region_sizes.entry(&member.region).or_default() += 1);
         Self {
             removals,
+            redis_databases: spec.redis_databases().into_iter().map(redis_database).collect(),
             empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),
             served_fingerprint: served_fingerprint(&state.placement, me),
             members_fingerprint: xxh3_64(&state.members.values().flat_map(|member| member.store.0.to_le_bytes()).collect::<Vec<u8>>()),

@@ -28,6 +28,8 @@ pub(crate) struct MemberWatermarks {
     pub(crate) horizon: Mutex<Horizon>,
     pub(crate) heard_from_all: AtomicU64,
     pub(crate) stable_through: AtomicU64,
+    /// The settled time (R2).
+    pub(crate) settled: AtomicU64,
     /// The stable time that this node has promised. No other node's stable time exceeds it.
     pub(crate) promised: AtomicU64,
     /// The highest promise that this node has made in any run. After a start, `promised` is only an upper bound of it.
@@ -87,6 +89,11 @@ impl MemberWatermarks {
     /// Every replica has the writes that this node accepted up to this time. No replica has dropped a later tombstone (E7).
     pub(crate) fn delivered_through(&self) -> Hlc {
         Hlc(self.delivered.load(Ordering::Acquire))
+    }
+
+    /// The settled time: no state that lacks a write up to it can still arrive (R2).
+    pub(crate) fn settled(&self) -> Hlc {
+        Hlc(self.settled.load(Ordering::Acquire))
     }
 
     /// The stable time: no write at or before it can still arrive at any replica. Lock-free, because every read calls it.

@@ -104,9 +104,9 @@ impl ReadPath {
     }
 
     /// Whether a record on a non-replica is only waiting to be swept. It must not be served, because it may have been deleted since, and
-    /// the replicas may have dropped the tombstone (E7). Typed records are exempt: replicas drop those only when they have expired.
+    /// the replicas may have dropped the tombstone (E7). Other kinds are exempt: replicas drop those only when they have expired.
     fn is_leftover(&self, record: &Record) -> bool {
-        record.as_typed().is_none()
+        record.kind() == Kind::Value
             && record.version.hlc <= self.watermarks.delivered_through()
             && !self.local.options.has_planted_bug(Mutation::ServeLeftovers)
     }

@@ -186,6 +186,7 @@ impl ReadPath {
             let after = next.as_ref().map(Key::as_bytes);
             let page = self.store.list(&request.ns, request.kind, &request.prefix, after, limit - entries.len(), &want)?;
             for item in page.items {
+                let item = self.after_flush(request, item)?;
                 let (version, bytes, expires_at) = (item.version, item.bytes, item.expires_at);
                 let mut state =
                     ListedState { listed: wire::KeySummary { key: item.key, version, etag: None, bytes, expires_at }, live: item.live };
@@ -202,6 +203,19 @@ impl ReadPath {
             }
         }
         Ok(ListResponse { entries, next, age_ms: self.watermarks.age_ms(), gone })
+    }
+
+    /// What the namespace's flush has left of a listed value (R5). Only an object that was edited since can have lost a part.
+    fn after_flush(&self, request: &ListRequest, item: isochrone_store::Listed) -> Result<isochrone_store::Listed, ExchangeError> {
+        let Some(flush) = self.local.flushes.of(&request.ns).filter(|_| request.kind == Kind::Value) else { return Ok(item) };
+        if item.version < flush {
+            return Ok(isochrone_store::Listed { version: flush, bytes: 0, expires_at: None, live: false, ..item });
+        } else if !isochrone_replica::is_object_version(item.version) {
+            return Ok(item);
+        }
+        let record = self.store.get(ClusterView::slot(&request.ns, item.key.as_bytes()), &request.ns, Kind::Value, item.key.as_bytes())?;
+        let Some(record) = record.map(|record| record.after_flush(flush)) else { return Ok(item) };
+        Ok(isochrone_store::Listed { version: record.version, expires_at: record.expires_at(), ..item })
     }
 
     /// The `ETag` of a typed key. `None` for a plain value.

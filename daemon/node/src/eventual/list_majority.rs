@@ -129,7 +129,7 @@ impl ReadPath {
         let (ns, kind) = (&request.ns, request.kind);
         let wanted = KeyLookup { spec, slot, ns, kind, key, session: &Session::default(), deadline };
         let found = self.find_at_majority(majority.view, &wanted).await?;
-        Ok(found.record.and_then(|record| self.listed(kind, key, &record)))
+        Ok(found.record.and_then(|record| self.listed(kind, key, &self.local.flushes.apply(ns, record))))
     }
 
     /// Converts a record to a listing entry. `None` if it is not visible.

@@ -60,7 +60,7 @@ impl ReadPath {
         let Ok(session) = self.sessions.session_of(session) else { return FastRead::Ask };
         if !view.reads_here(spec, slot) {
             let copied = self.fresh_copy(spec, ns, Kind::Value, key, &session);
-            return copied.map_or(FastRead::Ask, |copied| self.fast_read_of(copied.record, copied.age_ms, session, self.local.now()));
+            return copied.map_or(FastRead::Ask, |copied| self.fast_read_of(ns, copied.record, copied.age_ms, session, self.local.now()));
         }
         let now = self.local.now();
         let age_ms = self.watermarks.age_ms_at(now);
@@ -69,15 +69,15 @@ impl ReadPath {
             return FastRead::Ask;
         }
         match self.store.get(slot, ns, Kind::Value, key) {
-            Ok(record) => self.fast_read_of(record, age_ms, session, now),
+            Ok(record) => self.fast_read_of(ns, record, age_ms, session, now),
             Err(_) => FastRead::Ask,
         }
     }
 
-    fn fast_read_of(&self, record: Option<Record>, age_ms: Option<u64>, session: Session, now: WallMicros) -> FastRead {
+    fn fast_read_of(&self, ns: &Namespace, record: Option<Record>, age_ms: Option<u64>, session: Session, now: WallMicros) -> FastRead {
         let token = self.sessions.token_of(session, record.as_ref());
         let receipt = Receipt { consistency: Level::Local, region: self.local.me.region.clone(), age_ms, session: Some(token), path: None };
-        FastRead::Answer(Served { object: self.object(record, now), receipt, source: Source::Hit })
+        FastRead::Answer(Served { object: self.object(ns, record, now), receipt, source: Source::Hit })
     }
 
     /// Reads a key in an eventual namespace.
@@ -95,7 +95,7 @@ impl ReadPath {
         };
         let found = self.find_at(command.level, view, &wanted).await?;
         let (receipt, source) = (self.receipt(&found, session), found.source);
-        Ok(Served { object: self.object(found.record, self.local.now()), receipt, source })
+        Ok(Served { object: self.object(&command.ns, found.record, self.local.now()), receipt, source })
     }
 
     /// Looks up a key's state at `level`.
@@ -112,8 +112,8 @@ impl ReadPath {
         Receipt { consistency: found.level, region: found.region.clone(), age_ms: found.age_ms, session: Some(token), path: None }
     }
 
-    fn object(&self, record: Option<Record>, now: WallMicros) -> Option<Object> {
-        let record = record?;
+    fn object(&self, ns: &Namespace, record: Option<Record>, now: WallMicros) -> Option<Object> {
+        let record = self.local.flushes.apply(ns, record?);
         let version = record.version;
         let live = record.into_visible(now, self.local.options.clock.ahead_ms_max)?;
         Some(Object { value: live.value, content_type: live.content_type, version, expires_at: live.expires_at })

@@ -91,7 +91,8 @@ impl WritePath {
         }
         let restore = |item: &ReplicationItem| {
             let (ItemBody::State(sent), Kind::Value) = (&item.what, item.kind) else { return None };
-            let record = self.retries.restored(item, [sent, &held(item)?])?;
+            // A version from here would not describe an object's state.
+            let record = self.retries.restored(item, [sent, &held(item)?]).filter(|record| record.as_object().is_none())?;
             Some(Entry { ns: item.ns.clone(), kind: item.kind, key: item.key.clone(), record })
         };
         let restored: Vec<Entry> = items.iter().filter_map(restore).collect();

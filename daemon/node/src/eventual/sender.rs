@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
-use isochrone_ident::{Epoch, Kind, NodeId, Version, lock};
-use isochrone_replica::{Frontier, Pass, ReportedWatermarks, Sequence};
+use isochrone_ident::{Epoch, Hlc, Kind, NodeId, Version, lock};
+use isochrone_replica::{Frontier, Pass, Record, ReportedWatermarks, Sequence};
 use isochrone_store::{Logged, RequestKey};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -35,6 +35,9 @@ const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const BATCH_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The maximum number of batches in flight to one peer. That is half a second's worth, however small they are.
 const OUTSTANDING_MAX: usize = 512;
+
+/// The number of large Redis objects for which a stream remembers what it has sent.
+const SENT_OBJECTS_MAX: usize = 1024;
 
 /// Why a stream ended.
 enum StreamCloseReason {
@@ -69,6 +72,8 @@ struct ReplicationStream<'a> {
     frontier: Frontier,
     /// The log position and time of the last heartbeat.
     last_heartbeat: (Sequence, Instant),
+    /// The last write of this node that was sent for each large Redis object.
+    sent_objects: BTreeMap<RecordName, Hlc>,
     out: ChannelSender,
 }
 
@@ -124,6 +129,7 @@ async fn run_stream(context: &OperationLog, peer: NodeId) -> StreamCloseReason {
         outstanding_bytes: 0,
         frontier: Frontier::new(CHECKPOINTS),
         last_heartbeat: (from, Instant::now()),
+        sent_objects: BTreeMap::new(),
         out,
     };
     stream.run(FrameQueue::of(answers)).await
@@ -232,7 +238,7 @@ impl ReplicationStream<'_> {
 
     /// Builds the peer's next batch, in log order. A value or counter appears once, with its current state. A set, map or register appears
     /// once per write, because replicas apply those in order (E2).
-    fn gather(&self) -> Result<GatheredBatch, ExchangeError> {
+    fn gather(&mut self) -> Result<GatheredBatch, ExchangeError> {
         let page = self.context.store.log_after(self.sent, LOG_PAGE)?;
         // After the page, so that the view is no older than any write in it (N2).
         let view = self.context.local.view.load_full();
@@ -266,17 +272,29 @@ impl ReplicationStream<'_> {
 
     /// The item for a logged write: its delta if the log has one, and otherwise the key's current state, which comes from that write or a
     /// later one. A read error ends the stream, so the write is not skipped.
-    fn item(&self, logged: Logged, version: Version) -> Result<Option<ReplicationItem>, ExchangeError> {
+    fn item(&mut self, logged: Logged, version: Version) -> Result<Option<ReplicationItem>, ExchangeError> {
         let Logged { slot, ns, kind, key, delta, .. } = logged;
         if let Some(delta) = delta {
             let causes = self.context.store.causes(slot, &ns, kind, key.as_bytes())?;
             return Ok(Some(ReplicationItem { ns, kind, key, what: ItemBody::Delta { version: logged.version, delta, causes } }));
         }
         let Some(record) = self.context.store.get(slot, &ns, kind, key.as_bytes())? else { return Ok(None) };
+        let record = self.unsent_part((ns.clone(), kind, key.clone()), record);
         let causes = record.causes.clone();
         let part = record.as_typed().and_then(|typed| typed.part_of(self.context.local.id()));
         let what = part.map_or(ItemBody::State(record), |delta| ItemBody::Delta { version, delta, causes });
         Ok(Some(ReplicationItem { ns, kind, key, what }))
+    }
+
+    /// Reduces a large Redis object to what has changed since this stream last sent it, or since the peer certainly had it (R1).
+    fn unsent_part(&mut self, name: RecordName, record: Record) -> Record {
+        let Some(object) = record.as_object().filter(|object| !object.is_small()) else { return record };
+        let (me, delivered) = (self.context.local.id(), self.context.watermarks.delivered_through());
+        if self.sent_objects.len() >= SENT_OBJECTS_MAX {
+            self.sent_objects.clear();
+        }
+        let sent = self.sent_objects.insert(name, object.latest_of(me).unwrap_or_default()).unwrap_or_default();
+        Record::of_object(object.changes_since(me, sent.max(delivered))).caused_by(record.causes.clone())
     }
 
     fn stored_response(&self, request: &RequestKey) -> Result<Option<AnsweredRequest>, ExchangeError> {

@@ -275,7 +275,8 @@ fn stale_local_records(
     let there: BTreeSet<(&Namespace, Kind, &Key)> = page.entries.iter().map(|e| (&e.ns, e.kind, &e.key)).collect();
     let in_range = |e: &Entry| page.next.as_ref().is_none_or(|(ns, kind, key)| (&e.ns, e.kind, &e.key) <= (ns, *kind, key));
     let (now, skew_ms) = (context.local.now(), context.local.options.clock.ahead_ms_max);
-    let counts = |e: &Entry| e.record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable_through));
+    let counts =
+        |e: &Entry| e.kind != Kind::Value && e.record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable_through));
     let is_dead = |e: &Entry| e.record.version.hlc <= stable_through && !there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e);
     let mut to_drop = Vec::new();
     let mut place = after.clone();

@@ -168,24 +168,30 @@ impl WritePath {
     pub(crate) fn check_write(&self, view: &ClusterView, ns: &Namespace, key: &Key, level: Level) -> Result<bool, Refusal> {
         let Some(spec) = view.namespace(ns) else { return Err(Refusal::NoSuchNamespace(ns.clone())) };
         super::read::check_level(spec, level)?;
+        self.check_writable(view, self.local.now())?;
+        if level == Level::Quorum {
+            self.reads.check_majority(view, ns, ClusterView::slot(ns, key.as_bytes()))?;
+        }
+        Ok(spec.keeping == isochrone_config::Retention::Evictable)
+    }
+
+    /// Checks that this daemon accepts eventual writes at all.
+    pub(crate) fn check_writable(&self, view: &ClusterView, now: isochrone_ident::WallMicros) -> Result<(), Refusal> {
         if *self.local.stop.borrow() {
             return Err(Refusal::NotReady { detail: "it is stopping".into() });
         }
-        if !self.local.is_member() {
+        if !view.members.contains_key(&self.local.id()) {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
         if self.local.is_leaving() || self.local.is_removed.load(Ordering::Acquire) {
             return Err(Refusal::NotReady { detail: crate::cluster::local::LEAVING_REASON.into() });
         }
-        self.local.check_stamps().inspect_err(crate::cluster::clock::count_refusal)?;
+        self.local.check_stamps(now).inspect_err(crate::cluster::clock::count_refusal)?;
         if self.store.log_bytes() >= self.local.options.log_bytes_max {
             metrics::counter!("isochrone_node_refused_total", "reason" => "log").increment(1);
             return Err(Refusal::StoreFull { detail: Cow::Owned(self.log_full()) });
         }
-        if level == Level::Quorum {
-            self.reads.check_majority(view, ns, ClusterView::slot(ns, key.as_bytes()))?;
-        }
-        Ok(spec.keeping == isochrone_config::Retention::Evictable)
+        Ok(())
     }
 
     /// The error text for a full operation log. It names the members that are behind.
@@ -233,7 +239,7 @@ impl WritePath {
     }
 
     /// The callback to run when a local write's commit ends.
-    fn commit_callback(self: &Arc<Self>, version: Version) -> OnEnded {
+    pub(crate) fn commit_callback(self: &Arc<Self>, version: Version) -> OnEnded {
         let context = Arc::clone(self);
         Box::new(move |committed| context.on_commit_finished(version, committed))
     }
@@ -244,6 +250,27 @@ impl WritePath {
             committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.operations.logged(sequence));
         }
         self.local.stamps.settle(version);
+    }
+}
+
+/// Finishes the writes that the write-back cache has registered.
+pub(crate) struct WriteRegistrar(pub(crate) std::sync::Weak<WritePath>);
+
+impl isochrone_store::Registrar for WriteRegistrar {
+    /// The only member has no peer to send them to. One that joins later fetches them with its slots.
+    fn needs_log(&self) -> bool {
+        self.0.upgrade().is_none_or(|writes| writes.local.view.load().members.len() > 1)
+    }
+
+    fn facts(&self) -> Vec<(isochrone_store::FactKey, Option<bytes::Bytes>)> {
+        self.0.upgrade().map(|writes| (HLC_HIGH, Some(crate::wire::encode(&writes.local.stamps.last())))).into_iter().collect()
+    }
+
+    fn registered(&self, last: Option<Sequence>, issued: &mut dyn Iterator<Item = isochrone_ident::Hlc>) {
+        if let Some(writes) = self.0.upgrade() {
+            last.into_iter().for_each(|sequence| writes.operations.logged(sequence));
+            writes.local.stamps.settle_all(issued);
+        }
     }
 }
 

@@ -28,7 +28,7 @@ impl AdminService {
         };
         let placed = !view.placement.eventual.read_set(Slot::of_hash(0)).is_empty();
         let is_linked = member && self.strong_path.strong.has_reached_quorums();
-        let clock = self.local.check_stamps();
+        let clock = self.local.check_stamps(self.local.now());
         let clock_text = match &clock {
             Ok(()) => "agrees with the members".to_owned(),
             Err(Refusal::ClockSkew { off_ms, .. }) => format!(

@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use isochrone_command::{
     KeyRequirement, Level, Object, Refusal, TransactionAct, TransactionCommand, TransactionDone, TransactionOp, TransactionResult,
 };
-use isochrone_ident::{Hlc, Key, Namespace, NodeId};
+use isochrone_ident::{Hlc, Key, Namespace, NodeId, WallMicros};
 use isochrone_quorum::{
     ActionResult, Committed, Condition, Envelope, Expect, FailureReason, Fence, KeyName, Operation, Revision, TransactionAction,
     TransactionFailure, TransactionId, TransactionOptions, TransactionRequest, Value, is_outdated, retire, transact,
@@ -42,12 +42,21 @@ const UNQUEUED_AHEAD_MAX: usize = 8;
 impl StrongPath {
     /// Runs a transaction.
     pub(crate) async fn transact(self: &Arc<Self>, command: TransactionCommand) -> Result<TransactionDone, Refusal> {
+        self.transact_from(command, None).await
+    }
+
+    /// The same, with TTLs that count from `ttl_origin` instead of from now.
+    pub(crate) async fn transact_from(
+        self: &Arc<Self>,
+        command: TransactionCommand,
+        ttl_origin: Option<WallMicros>,
+    ) -> Result<TransactionDone, Refusal> {
         self.check_strong_write()?;
         let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let began = Instant::now();
         let deadline = command.deadline;
         let shown = self.check_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
-        let request = self.transaction_request(command, shown.as_ref().map(CheckedFence::fence), deadline);
+        let request = self.transaction_request(command, shown.as_ref().map(CheckedFence::fence), ttl_origin, deadline);
         if places_intents(&request) {
             // The record and the intents need space, even if the transaction only deletes.
             self.check_strong_room()?;
@@ -170,14 +179,20 @@ impl StrongPath {
         if let Some(ActionResult::Got(value)) = read.answer.given.first() { Some(value.clone()) } else { None }
     }
 
-    fn transaction_request(&self, command: TransactionCommand, fence: Option<Fence>, deadline: Instant) -> TransactionRequest {
+    fn transaction_request(
+        &self,
+        command: TransactionCommand,
+        fence: Option<Fence>,
+        ttl_origin: Option<WallMicros>,
+        deadline: Instant,
+    ) -> TransactionRequest {
         let now = self.local.now();
         let name = command.idempotency_key.as_ref().map(super::request_names::of_transaction);
         let window = match name {
             Some(_) => self.local.options.idempotency_ttl,
             None => deadline.saturating_duration_since(Instant::now()) + ANONYMOUS_MARGIN,
         };
-        let operations = |ops: Vec<TransactionOp>| ops.into_iter().map(|op| self.operation(op)).collect();
+        let operations = |ops: Vec<TransactionOp>| ops.into_iter().map(|op| self.operation(op, ttl_origin)).collect();
         let condition = |condition: isochrone_command::Condition| Condition {
             key: name_of(condition.ns, condition.key),
             expect: match condition.demand {
@@ -199,7 +214,7 @@ impl StrongPath {
         }
     }
 
-    fn operation(&self, op: TransactionOp) -> Operation {
+    fn operation(&self, op: TransactionOp, ttl_origin: Option<WallMicros>) -> Operation {
         let now = self.local.now();
         let deed = match op.act {
             TransactionAct::Get => TransactionAction::Get,
@@ -207,7 +222,7 @@ impl StrongPath {
             TransactionAct::Put { value, content_type, ttl } => TransactionAction::Put(Value {
                 bytes: value,
                 content_type,
-                expires: ttl.map(|ttl| now.plus_millis(millis(ttl))),
+                expires: ttl.map(|ttl| ttl_origin.unwrap_or(now).plus_millis(millis(ttl))),
                 written: now,
             }),
         };

@@ -9,7 +9,7 @@ use isochrone_command::{
     Level, Matcher, Object, Preconditions, ReadCommand, Receipt, Refusal, Served, Source, WriteCommand, WriteOp, Written, revision_version,
 };
 use isochrone_config::NamespaceSpec;
-use isochrone_ident::{Hlc, Kind, Namespace, Version, lock};
+use isochrone_ident::{Hlc, Kind, Namespace, Version, WallMicros, lock};
 use isochrone_quorum::{
     Act, Began, Change, Content, Effect, Envelope, Expect, Failure, FailureReason, Fence, Intent, KeyName, Outcome, Proposal, ProposalKind,
     RequestId, Revision, Value, Verdict, view,
@@ -91,14 +91,14 @@ impl StrongPath {
         }
     }
 
-    fn change(&self, command: &WriteCommand, fence: Option<Fence>, deadline: Instant) -> Change {
+    fn change(&self, command: &WriteCommand, fence: Option<Fence>, ttl_origin: Option<WallMicros>, deadline: Instant) -> Change {
         let now = self.local.now();
         let act = match &command.op {
             WriteOp::Delete => Act::Delete,
             WriteOp::Put { value, content_type, ttl } => Act::Put(Value {
                 bytes: value.clone(),
                 content_type: content_type.clone(),
-                expires: ttl.map(|ttl| now.plus_millis(millis(ttl))),
+                expires: ttl.map(|ttl| ttl_origin.unwrap_or(now).plus_millis(millis(ttl))),
                 written: now,
             }),
         };
@@ -107,6 +107,11 @@ impl StrongPath {
 
     /// Writes a key in a strong namespace.
     pub(crate) async fn write_strong(&self, command: WriteCommand) -> Result<Written, Refusal> {
+        self.write_strong_from(command, None).await
+    }
+
+    /// The same, with a TTL that counts from `ttl_origin` instead of from now.
+    pub(crate) async fn write_strong_from(&self, command: WriteCommand, ttl_origin: Option<WallMicros>) -> Result<Written, Refusal> {
         self.check_strong_write()?;
         if matches!(command.op, WriteOp::Put { .. }) {
             self.check_strong_room()?;
@@ -117,7 +122,7 @@ impl StrongPath {
         let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
         let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
         let shown = self.check_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
-        let change = self.change(&command, shown.as_ref().map(CheckedFence::fence), deadline);
+        let change = self.change(&command, shown.as_ref().map(CheckedFence::fence), ttl_origin, deadline);
         let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
         let proposal = Proposal { is_repeat, ..Proposal::from(ProposalKind::Change(change)) };
         let finished = self.operate_clearing_intents(key.clone(), proposal, deadline).await;

@@ -3,6 +3,7 @@
 //! ```text
 //!   bootstrap, `upgrade finish`, another member --> stage (a fact in the store) --> patches in the write-ahead log
 //!                                                                               --> idempotency key scope (`retries`)
+//!                                                                               --> Redis commands
 //! ```
 //!
 //! The stage is not in the council's log, because an older daemon could not apply a command that it does not know.
@@ -12,6 +13,7 @@ mod retries;
 mod stage;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,7 +26,7 @@ use isochrone_store::{Durability, FactKey, Store, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::retries::IdempotentRequest;
-use self::stage::{FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, UpgradeStage};
+use self::stage::{FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, REDIS_OBJECTS, UpgradeStage};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::NodeOptions;
 use crate::wire::{self, NO_SERVICE};
@@ -73,6 +75,8 @@ pub(crate) struct FormatGate {
     started: WallMicros,
     /// Updated only after the stage is on disk.
     stage: std::sync::Mutex<UpgradeStage>,
+    /// Follows `stage`, for the fast path.
+    allows_redis: AtomicBool,
     /// Held while the stage is written to disk.
     raising: tokio::sync::Mutex<()>,
     deadline: Duration,
@@ -93,6 +97,7 @@ impl FormatGate {
             store: store.clone(),
             wall: Arc::clone(wall),
             started: wall(),
+            allows_redis: AtomicBool::new(stage.format >= REDIS_OBJECTS),
             stage: stage.into(),
             raising: tokio::sync::Mutex::default(),
             deadline: options.propose_deadline,
@@ -105,6 +110,11 @@ impl FormatGate {
         *lock(&self.stage)
     }
 
+    /// Whether every member can read what Redis commands write.
+    pub(crate) fn allows_redis(&self) -> bool {
+        self.allows_redis.load(Ordering::Acquire)
+    }
+
     /// Merges a stage into this daemon's; it takes effect once it is on disk.
     async fn raise(&self, heard: UpgradeStage) -> Result<(), WriteError> {
         let _raising = self.raising.lock().await;
@@ -114,6 +124,7 @@ impl FormatGate {
             self.store.commit(WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() }).await?;
             activate_stage(&self.store, stage);
             *lock(&self.stage) = stage;
+            self.allows_redis.store(stage.format >= REDIS_OBJECTS, Ordering::Release);
         }
         Ok(())
     }

@@ -5,8 +5,10 @@ use serde::{Deserialize, Serialize};
 
 /// The first cluster format in which the write-ahead log holds patches and an `Idempotency-Key` is scoped to its token.
 pub(super) const PATCHES_AND_SCOPED_KEYS: u32 = 2;
+/// The first cluster format with Redis objects and flush times.
+pub(super) const REDIS_OBJECTS: u32 = 3;
 /// The highest cluster format that this build can write.
-pub(super) const FORMAT_MAX: u32 = 2;
+pub(super) const FORMAT_MAX: u32 = 3;
 
 /// The upgrade state, which is stored and sent to the other members. Each field only grows, so members converge in any message order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use isochrone_command::{ChangeKind, Refusal, revision_version};
 use isochrone_config::{Mode, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
 use isochrone_quorum::{Content, Effect, Envelope, KeyName, Outcome, Proposal, ProposalKind, Revision};
-use isochrone_replica::{ChangeRecord, Record, Session, State};
+use isochrone_replica::{ChangeRecord, Record, Session};
 use tokio::time::Instant;
 
 use super::history::{EarlierWrite, UndeliveredWrites};
@@ -45,17 +45,15 @@ impl ObservedState {
         self.version == revision_version(self.version.hlc.0)
     }
 
-    /// The state of an eventual record, or `None` for a typed record such as a counter.
-    pub(super) fn of_record(record: &Record, now: WallMicros, skew_ms: u64) -> Option<Self> {
-        match &record.state {
-            State::Live(live) if record.is_visible(now, skew_ms) => {
-                let happened = ChangeKind::Put(live.value.clone());
-                Some(Self { expires: live.expires_at, ..Self::new(record.version, happened) })
-            }
-            State::Live(_) => Some(Self::new(record.version, ChangeKind::Expire)),
-            State::Tombstone => Some(Self::new(record.version, ChangeKind::Delete)),
-            State::Typed(_) => None,
-        }
+    /// The state of an eventual record, or `None` for a counter, set, map or register.
+    fn of_record(record: Record, now: WallMicros, skew_ms: u64) -> Option<Self> {
+        let (version, expires) = (Some(record.version).filter(|_| record.kind() == Kind::Value)?, record.expires_at());
+        Some(match record.into_visible(now, skew_ms) {
+            Some(live) => Self { expires, ..Self::new(version, ChangeKind::Put(live.value)) },
+            // An object whose last element was removed expires at time zero.
+            None if expires.is_some_and(|at| at.0 > 0) => Self::new(version, ChangeKind::Expire),
+            None => Self::new(version, ChangeKind::Delete),
+        })
     }
 
     /// The state of a strong register's value, ignoring its other contents. `None` if it was never written.
@@ -81,12 +79,16 @@ fn includes_change(shown: Option<&ObservedState>, noted: &ChangeRecord) -> bool 
 }
 
 impl WatchService {
+    fn observed(&self, ns: &Namespace, record: Record) -> Option<ObservedState> {
+        ObservedState::of_record(self.local.flushes.apply(ns, record), self.local.now(), self.local.options.clock.ahead_ms_max)
+    }
+
     /// Reads a key from the local replica. If the record has been collected, the state is derived from the logged change.
     pub(super) fn read_local_state(&self, ns: &Namespace, noted: &ChangeRecord) -> Result<Option<ObservedState>, ExchangeError> {
         let slot = ClusterView::slot(ns, noted.key.as_bytes());
         let record = self.store.get(slot, ns, Kind::Value, noted.key.as_bytes())?;
         Ok(match record {
-            Some(record) => ObservedState::of_record(&record, self.local.now(), self.local.options.clock.ahead_ms_max),
+            Some(record) => self.observed(ns, record),
             None => self.collected_state(ns, noted, true),
         })
     }
@@ -153,7 +155,7 @@ impl WatchService {
             .await
         {
             Ok(found) => match found.record {
-                Some(record) => ObservedState::of_record(&record, self.local.now(), self.local.options.clock.ahead_ms_max),
+                Some(record) => self.observed(ns, record),
                 None => Some(shown).filter(|shown| !matches!(shown.happened, ChangeKind::Put(_))),
             },
             Err(_) => Some(ObservedState { is_doubtful: true, ..shown }),
@@ -179,7 +181,7 @@ impl WatchService {
         let wanted = KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: &Session::default(), deadline };
         let found = self.reads.find(&view, &wanted).await?;
         Ok(match found.record {
-            Some(record) => ObservedState::of_record(&record, self.local.now(), self.local.options.clock.ahead_ms_max),
+            Some(record) => self.observed(ns, record),
             // Every replica has had this write, so the record must have been collected.
             None if noted.is_expiry || noted.version.hlc <= self.watermarks.stable() => self.collected_state(ns, noted, false),
             None => None,

@@ -171,13 +171,14 @@ impl WatchService {
         self.watches.eventual.note(changed.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
     }
 
-    /// Logs the expired records among those that the sweep has reached. They will soon be collected, so this is the last chance to notify
+    /// Logs the expired and flushed values among those that the sweep has reached. They will soon be collected, so this is the last chance to notify
     /// watchers.
     pub(crate) fn note_expired(&self, slot: Slot, entries: &[Entry], now: WallMicros) {
         let (view, skew_ms) = (self.local.view.load(), self.local.options.clock.ahead_ms_max);
         let is_expired = |entry: &&Entry| {
-            matches!(entry.record.state, State::Live(_))
-                && !entry.record.is_visible(now, skew_ms)
+            entry.kind == Kind::Value
+                && entry.record.state != State::Tombstone
+                && !self.local.flushes.apply(&entry.ns, entry.record.clone()).is_visible(now, skew_ms)
                 && view.namespace(&entry.ns).is_some_and(|spec| view.reads_here(spec, slot))
         };
         let noted =

@@ -81,6 +81,8 @@ pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
 /// Watermarks in a sparse mesh (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
 pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
+/// Calls for Redis commands, and the stream of published messages. Used only in cluster format 3.
+pub(crate) const REDIS: ServiceId = ServiceId(50);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

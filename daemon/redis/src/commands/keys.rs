@@ -7,6 +7,7 @@ use crate::batch::Batch;
 use crate::effect::Effect;
 use crate::failure::{Result, SYNTAX, error};
 use crate::glob;
+use crate::keyspace::Keyspace;
 use crate::reply::Reply;
 
 pub(super) fn del(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -82,7 +83,8 @@ pub(super) fn scan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
 
 fn list(batch: &mut Batch<'_>, cursor: u64, options: &ScanOptions<'_>) -> Result<(u64, Vec<Reply>)> {
     let count = options.count.min(batch.limits.listed_keys);
-    let mut page = batch.keyspace.scan(glob::literal_prefix(options.pattern), cursor, count, batch.now_ms)?;
+    let scan = if options.type_name.is_some() { Keyspace::scan } else { Keyspace::scan_names };
+    let mut page = scan(batch.keyspace, glob::literal_prefix(options.pattern), cursor, count, batch.now_ms)?;
     page.keys.retain(|(key, value_type)| {
         options.type_name.is_none_or(|name| is(name, value_type.name())) && glob::matches(options.pattern, key)
     });

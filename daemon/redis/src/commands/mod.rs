@@ -91,6 +91,38 @@ impl Command {
         matches!(self.access, Access::Write | Access::Publish | Access::Script { writes: true })
     }
 
+    /// Its position in [`all`](Self::all).
+    pub fn index(&self) -> usize {
+        (std::ptr::from_ref(self).addr() - table::COMMANDS.as_ptr().addr()) / size_of::<Self>()
+    }
+
+    /// Whether it runs or manages scripts.
+    pub fn is_script(&self) -> bool {
+        matches!(self.access, Access::Script { .. })
+    }
+
+    /// Whether this call sets its keys without looking at them, so that its reply and effects do not depend on what they hold.
+    pub fn overwrites(&self, arguments: &[&[u8]]) -> bool {
+        let reads_key = |option: &&[u8]| ["nx", "xx", "get", "keepttl"].iter().any(|keyword| arguments::is(option, keyword));
+        matches!(self.name, "setex" | "psetex" | "mset") || (self.name == "set" && !arguments.iter().skip(3).any(reads_key))
+    }
+
+    /// Whether it deletes its keys whatever they hold.
+    pub fn deletes(&self) -> bool {
+        matches!(self.name, "del" | "unlink")
+    }
+
+    /// The first key, the last key and the step between keys, as `COMMAND` reports them. Keys after a count are not included.
+    pub fn key_positions(&self) -> [i64; 3] {
+        match self.keys {
+            Keys::None | Keys::Counted(_) => [0, 0, 0],
+            Keys::First | Keys::FirstAndCounted => [1, 1, 1],
+            Keys::FirstTwo => [1, 2, 1],
+            Keys::All => [1, -1, 1],
+            Keys::Alternating => [1, -1, 2],
+        }
+    }
+
     /// The keys that `arguments` names. A script can use others as well.
     pub fn keys<'a>(&self, arguments: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
         let count_at = |index: usize| arguments.get(index).and_then(|count| usize::try_from(parse_integer(count)?).ok()).unwrap_or(0);
@@ -107,18 +139,16 @@ impl Command {
         destination.into_iter().chain(arguments.iter().skip(start).step_by(step).take(count)).copied()
     }
 
-    pub(crate) fn named(name: &[u8]) -> Option<&'static Self> {
+    /// The command with this name, in any case.
+    pub fn named(name: &[u8]) -> Option<&'static Self> {
         let index = table::COMMANDS.binary_search_by(|command| command.name.bytes().cmp(name.iter().map(u8::to_ascii_lowercase)));
         index.ok().map(|index| &table::COMMANDS[index])
     }
 
-    pub(crate) fn accepts(&self, argument_count: usize) -> bool {
+    /// Whether it takes this many arguments, including its name.
+    pub fn accepts(&self, argument_count: usize) -> bool {
         let arity = usize::from(self.arity.unsigned_abs());
         argument_count == arity || (self.arity < 0 && argument_count > arity)
-    }
-
-    pub(crate) fn is_allowed_in_scripts(&self) -> bool {
-        !matches!(self.access, Access::Script { .. })
     }
 
     pub(crate) fn run(&self, batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {

@@ -59,6 +59,28 @@ impl ScriptCache {
         scripts.sources.entry(digest.to_owned()).or_insert(Bytes::copy_from_slice(source)).clone()
     }
 
+    /// Prepares a command to run with another cache: `EVALSHA` becomes `EVAL` if its script is here. A source that the command carries
+    /// is added to this cache, because the client expects it here afterwards.
+    pub fn with_source(&self, command: &[Bytes]) -> Vec<Bytes> {
+        let is = |argument: &Bytes, name: &str| argument.eq_ignore_ascii_case(name.as_bytes());
+        let mut command = command.to_vec();
+        let carried = match &mut command[..] {
+            [name, digest, ..] if is(name, "evalsha") || is(name, "evalsha_ro") => {
+                if let Some(source) = self.get(&String::from_utf8_lossy(digest).to_lowercase()) {
+                    (*name, *digest) = (Bytes::from(if is(name, "evalsha") { "eval" } else { "eval_ro" }), source);
+                }
+                None
+            }
+            [name, source, ..] if is(name, "eval") || is(name, "eval_ro") => Some(source),
+            [name, subcommand, source] if is(name, "script") && is(subcommand, "load") => Some(source),
+            _ => None,
+        };
+        if let Some(source) = carried.filter(|source| source.len() <= crate::Limits::default().script_bytes) {
+            self.insert(&digest_of(source), source);
+        }
+        command
+    }
+
     pub(super) fn clear(&self) {
         *self.lock() = Scripts::default();
     }

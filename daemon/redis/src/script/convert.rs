@@ -40,6 +40,8 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::Resu
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
     let tagged = |tag: &str, value: Value| lua.create_table_from([(tag, value)]).map(Value::Table);
     match reply {
+        // No command that a script can call returns these.
+        Reply::Push(_) | Reply::Encoded(_) => Ok(Value::Nil),
         Reply::Nil | Reply::NilArray => Ok(if resp3 { Value::Nil } else { Value::Boolean(false) }),
         Reply::Status(line) => tagged("ok", string(line)?),
         Reply::Error(line) => tagged("err", string(line)?),

@@ -121,7 +121,7 @@ fn run_for_script(batch: &mut Batch<'_>, arguments: Arguments<'_>, read_only: bo
     let command = Command::named(name).ok_or(error("ERR Unknown Redis command called from script"))?;
     if !command.accepts(arguments.len()) {
         Err(error("ERR Wrong number of args calling Redis command from script"))
-    } else if !command.is_allowed_in_scripts() {
+    } else if command.is_script() {
         Err(error("ERR This Redis command is not allowed from script"))
     } else if read_only && command.may_write() {
         Err(error("ERR Write commands are not allowed from read-only scripts."))

@@ -36,7 +36,7 @@ use std::collections::BTreeMap;
 
 use isochrone_ident::{Hlc, Kind, NodeId, Version, WallMicros};
 
-use crate::Conflict;
+use crate::{Conflict, RedisObject};
 
 mod change;
 mod counter;
@@ -71,14 +71,28 @@ pub struct Typed {
     /// No write goes into a life that started at or before this time. It never decreases.
     floor: Hlc,
     lives: BTreeMap<Version, KeyLife>,
+    /// The whole state if the kind is [`Kind::Value`], which has no lives.
+    object: Option<RedisObject>,
 }
 
 impl Typed {
     const fn empty(kind: Kind) -> Self {
-        Self { kind, floor: Hlc::ZERO, lives: BTreeMap::new() }
+        Self { kind, floor: Hlc::ZERO, lives: BTreeMap::new(), object: None }
     }
 
-    /// The key's data type. Never [`Kind::Value`].
+    pub(crate) fn of_object(object: RedisObject) -> Self {
+        Self { object: Some(object), ..Self::empty(Kind::Value) }
+    }
+
+    pub(crate) const fn as_object(&self) -> Option<&RedisObject> {
+        self.object.as_ref()
+    }
+
+    pub(crate) fn object_mut(&mut self) -> &mut RedisObject {
+        self.object.get_or_insert_default()
+    }
+
+    /// The key's data type. [`Kind::Value`] only for a [`RedisObject`].
     #[must_use]
     pub const fn kind(&self) -> Kind {
         self.kind
@@ -91,6 +105,11 @@ impl Typed {
     pub fn join(&mut self, other: &Self) -> Result<bool, Conflict> {
         if self.kind != other.kind {
             return Err(other.conflict());
+        }
+        if let (Some(ours), Some(theirs)) = (&mut self.object, &other.object) {
+            let before = ours.clone();
+            ours.join(theirs);
+            return Ok(*ours != before);
         }
         let mut joined = Vec::new();
         for (id, theirs) in &other.lives {
@@ -271,12 +290,18 @@ impl Typed {
     /// When the last life expires, excluding the skew bound. `None` if it never does.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMicros> {
+        if let Some(object) = &self.object {
+            return object.expires_at();
+        }
         self.lives.values().try_fold(WallMicros(0), |latest, life| life.expires_at.map(|at| at.max(latest)))
     }
 
     /// Whether all lives have expired and no write to them can still arrive, so that the record may be dropped (E7, E8).
     #[must_use]
     pub fn is_spent(&self, now: WallMicros, skew_ms: u64, stable: Hlc) -> bool {
+        if let Some(object) = &self.object {
+            return !self.is_visible(now, skew_ms) && object.version().hlc <= stable;
+        }
         self.lives.values().all(|life| !life.is_open(now, skew_ms) && life.is_spent(skew_ms, stable))
     }
 
@@ -336,7 +361,7 @@ impl Typed {
     /// The approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.lives.values().map(KeyLife::bytes).sum()
+        self.object.as_ref().map_or_else(|| self.lives.values().map(KeyLife::bytes).sum(), RedisObject::bytes)
     }
 }
 

@@ -62,12 +62,15 @@ impl Typed {
     /// Whether a reader sees anything.
     #[must_use]
     pub fn is_visible(&self, now: WallMicros, skew_ms: u64) -> bool {
-        self.open(now, skew_ms).next().is_some()
+        match &self.object {
+            Some(object) => object.expires_at().is_none_or(|at| at.0 > 0 && now < at.plus_millis(skew_ms)),
+            None => self.open(now, skew_ms).next().is_some(),
+        }
     }
 
     /// The time of each daemon's latest write in this state, for sessions (E9).
     pub fn seen(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
-        let mut seen: BTreeMap<NodeId, Hlc> = BTreeMap::new();
+        let mut seen: BTreeMap<NodeId, Hlc> = self.object.iter().flat_map(crate::RedisObject::writers).collect();
         for (actor, latest) in self.lives.values().flat_map(KeyLife::latest) {
             let mark = seen.entry(actor.node).or_default();
             *mark = latest.max(*mark);

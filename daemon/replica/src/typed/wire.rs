@@ -7,6 +7,7 @@
 //!       set       heads per actor: index, dots, latest; members in order, each with its dots: actor index, number
 //!       map       as a set, of elements; then per counter: name, parts, bases
 //!       register  as a set, of values
+//!       object    the bytes of `RedisObject::encode`. It is the only life of the kind `Value`, and the other fields are zero
 //! ```
 //!
 //! Everything is in ascending order. A node's id is written once, however many dots it issued. Within a life, times are encoded as offsets
@@ -28,6 +29,7 @@ use super::lives::{KeyLife, LifeContent};
 use super::map::{CounterField, MapElement, MapFields};
 use super::register::RegisterSibling;
 use super::shared_map::SharedMap;
+use crate::RedisObject;
 
 #[derive(Serialize, Deserialize)]
 struct WireState {
@@ -53,6 +55,8 @@ enum WireContent {
     Set(WireDots<Bytes>),
     Map(WireDots<MapElement>, Vec<WireField>),
     Register(WireDots<RegisterSibling>),
+    /// Since cluster format 3.
+    Object(Bytes),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -170,6 +174,12 @@ impl<'de> Deserialize<'de> for Typed {
 }
 
 fn flatten(typed: &Typed) -> WireState {
+    if let Some(object) = &typed.object {
+        let mut bytes = Vec::with_capacity(object.bytes());
+        object.encode(&mut bytes);
+        let life = WireLife { hlc: 0, node: 0, incarnation: 0, expires_at: None, content: WireContent::Object(bytes.into()) };
+        return WireState { kind: Kind::Value, floor: 0, nodes: Vec::new(), actors: Vec::new(), lives: vec![life] };
+    }
     let mut table = ActorTable::of(typed);
     let mut lives = Vec::with_capacity(typed.lives.len());
     for (id, life) in &typed.lives {
@@ -219,6 +229,9 @@ fn flat_field(name: &Bytes, field: &CounterField, table: &ActorTable) -> WireFie
 }
 
 fn build(whole: WireState) -> Result<Typed, StateConflict> {
+    if let (Kind::Value, [WireLife { content: WireContent::Object(bytes), .. }]) = (whole.kind, &whole.lives[..]) {
+        return RedisObject::decode(bytes).map(Typed::of_object).ok_or(StateConflict);
+    }
     let nodes: Vec<NodeId> = whole.nodes.into_iter().map(|bytes| NodeId(u128::from_be_bytes(bytes))).collect();
     let mut table = ActorTable { nodes, actors: Vec::new(), origin: Hlc::ZERO };
     for (node, life) in whole.actors {
@@ -234,7 +247,11 @@ fn build(whole: WireState) -> Result<Typed, StateConflict> {
             return Err(StateConflict);
         }
     }
-    if whole.kind == Kind::Value { Err(StateConflict) } else { Ok(Typed { kind: whole.kind, floor: Hlc(whole.floor), lives }) }
+    if whole.kind == Kind::Value {
+        Err(StateConflict)
+    } else {
+        Ok(Typed { kind: whole.kind, floor: Hlc(whole.floor), lives, object: None })
+    }
 }
 
 fn build_content(plain: WireContent, table: &ActorTable) -> Result<LifeContent, StateConflict> {
@@ -250,6 +267,7 @@ fn build_content(plain: WireContent, table: &ActorTable) -> Result<LifeContent, 
             LifeContent::Map(MapFields { elements: build_dots(elements, table)?, counters })
         }
         WireContent::Register(values) => LifeContent::Register(build_dots(values, table)?),
+        WireContent::Object(_) => return Err(StateConflict),
     })
 }
 

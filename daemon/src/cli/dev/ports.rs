@@ -17,6 +17,8 @@ pub(super) struct RegionPorts {
     pub(super) peer: u16,
     /// The caching proxy, TCP.
     pub(super) proxy: u16,
+    /// Redis clients, TCP.
+    pub(super) redis: u16,
 }
 
 /// What a port is for.
@@ -26,10 +28,11 @@ enum PortPurpose {
     Admin,
     Peer,
     Proxy,
+    Redis,
 }
 
 impl PortPurpose {
-    const ALL: [Self; 4] = [Self::Http, Self::Admin, Self::Peer, Self::Proxy];
+    const ALL: [Self; 5] = [Self::Http, Self::Admin, Self::Peer, Self::Proxy, Self::Redis];
 
     const fn name(self) -> &'static str {
         match self {
@@ -37,6 +40,7 @@ impl PortPurpose {
             Self::Admin => "admin",
             Self::Peer => "peer (UDP)",
             Self::Proxy => "proxy",
+            Self::Redis => "redis",
         }
     }
 
@@ -47,6 +51,7 @@ impl PortPurpose {
             Self::Admin => (9090, 10),
             Self::Peer => (7946, 20),
             Self::Proxy => (8180, 30),
+            Self::Redis => (6380, 40),
         };
         match base {
             None => default,
@@ -98,7 +103,7 @@ pub(super) fn choose(regions: &[&str], base: Option<u16>, peers: &[u16]) -> Resu
     let mut taken = Vec::new();
     let mut chosen = Vec::new();
     for (index, region) in regions.iter().enumerate() {
-        let mut ports = [0; 4];
+        let mut ports = [0; 5];
         for (purpose, port) in PortPurpose::ALL.into_iter().zip(&mut ports) {
             let wanted = preferred_port(purpose, base, peers, index);
             match purpose.bind(wanted).and_then(|bound| Ok((bound.port()?, bound))) {
@@ -109,7 +114,7 @@ pub(super) fn choose(regions: &[&str], base: Option<u16>, peers: &[u16]) -> Resu
                 Err(error) => taken.push(describe_conflict(purpose, region, wanted, &error)),
             }
         }
-        chosen.push(RegionPorts { http: ports[0], admin: ports[1], peer: ports[2], proxy: ports[3] });
+        chosen.push(RegionPorts { http: ports[0], admin: ports[1], peer: ports[2], proxy: ports[3], redis: ports[4] });
     }
     if taken.is_empty() {
         return Ok(chosen);

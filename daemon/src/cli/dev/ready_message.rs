@@ -20,6 +20,7 @@ pub(super) struct ReadyRegion {
     http: String,
     admin: String,
     proxy: String,
+    redis: String,
     pid: u32,
     data: String,
 }
@@ -36,7 +37,8 @@ impl ReadyRegion {
     pub(super) fn new(spec: &LaunchSpec, ports: RegionPorts, pid: u32, directory: &DevDirectory) -> Self {
         let url = |port| format!("http://{}", loopback(port));
         let data = display_path(&directory.region(spec.region));
-        Self { region: spec.region, http: url(ports.http), admin: url(ports.admin), proxy: url(ports.proxy), pid, data }
+        let redis = format!("redis://{}", loopback(ports.redis));
+        Self { region: spec.region, http: url(ports.http), admin: url(ports.admin), proxy: url(ports.proxy), redis, pid, data }
     }
 }
 
@@ -47,9 +49,10 @@ pub(super) fn json_line(regions: &[ReadyRegion], one_way_ms: &OneWayMs) -> Strin
 
 /// The text form: the regions' addresses, the delays between them, and commands to try.
 pub(super) fn text(regions: &[ReadyRegion], one_way_ms: &OneWayMs) -> String {
-    let row =
-        |r: &ReadyRegion| vec![r.region.to_owned(), r.http.clone(), r.admin.clone(), r.proxy.clone(), r.pid.to_string(), r.data.clone()];
-    let listed = table(&["region", "http", "admin", "proxy", "pid", "data"], &regions.iter().map(row).collect::<Vec<_>>());
+    let row = |r: &ReadyRegion| {
+        vec![r.region.to_owned(), r.http.clone(), r.admin.clone(), r.proxy.clone(), r.redis.clone(), r.pid.to_string(), r.data.clone()]
+    };
+    let listed = table(&["region", "http", "admin", "proxy", "redis", "pid", "data"], &regions.iter().map(row).collect::<Vec<_>>());
     let delays = matrix_text(&json!(one_way_ms));
     format!(
         "{} regions are ready.\n\n{listed}\none-way delays, ms\n{delays}\ntry\n{}\nCtrl-C stops all daemons. Data is kept; \

@@ -83,6 +83,7 @@ struct NodeFile<'a> {
     survey: SurveySection,
     peer: PeerSection,
     proxy: ProxySection<'a>,
+    redis: RedisSection,
     auth: AuthSection,
     log: LogSection,
     emulation: EmulationSection<'a>,
@@ -131,6 +132,12 @@ struct ProxySection<'a> {
 #[derive(Serialize)]
 struct ProxyLogSection {
     format: &'static str,
+}
+
+#[derive(Serialize)]
+struct RedisSection {
+    listen: String,
+    builtin_databases: bool,
 }
 
 #[derive(Serialize)]
@@ -200,6 +207,7 @@ pub(super) fn node_file(
             key: "node.key",
         },
         proxy: ProxySection { listen: loopback(own.proxy).to_string(), to: environment.site, log: ProxyLogSection { format: "off" } },
+        redis: RedisSection { listen: loopback(own.redis).to_string(), builtin_databases: true },
         auth: AuthSection { mode: "none" },
         log: LogSection { filter: LOG },
         emulation: EmulationSection { enabled: true, links: links.collect() },

@@ -273,7 +273,13 @@ impl EventualCommitter {
             jobs.into_iter().for_each(|job| job.refuse(error.clone()));
             return;
         }
-        let (claimed, facts) = self.shared.write_back.claim_pending();
+        let (mut claimed, mut facts) = self.shared.write_back.claim_pending();
+        if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
+            facts.extend(registrar.facts());
+            if !registrar.needs_log() {
+                claimed.iter_mut().filter_map(|claimed| claimed.value.as_mut()).for_each(|value| value.is_unlogged = false);
+            }
+        }
         self.recent_writes += claimed.len();
         let batch = CommitBatch { jobs, claimed, facts, to_flush: self.due_for_flush() };
         match self.try_commit(&batch, sync).await {
@@ -318,8 +324,11 @@ impl EventualCommitter {
         self.shared.memory.lend(write_back.totals().bytes);
         let last = registrations
             .iter()
-            .filter_map(|registration| if let Some(Registration::Taken(logged)) = registration { *logged } else { None })
+            .filter_map(|registration| if let Some(Registration::Taken(logged, _)) = registration { *logged } else { None })
             .max();
+        if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
+            registrar.registered(last, &mut claimed.iter().filter_map(|claimed| claimed.pending.issued));
+        }
         // The first listener gets the highest new sequence number, so that the end of the log is known before any write counts as logged.
         let mut committed: Result<Committed, WriteError> =
             Ok(Committed { outcomes: last.map(Outcome::logged).into_iter().collect(), earlier: None });
@@ -328,8 +337,8 @@ impl EventualCommitter {
                 (Some(Registration::Outdated), Some(value)) => {
                     write_back.remove(pending.slot, pending.name(), value.version);
                 }
-                (Some(Registration::Taken(_)), Some(value)) if !value.is_authoritative => {
-                    write_back.mark_authoritative(&pending, value.version);
+                (Some(Registration::Taken(_, version)), Some(value)) if !value.is_authoritative => {
+                    write_back.mark_authoritative(&pending, *version);
                 }
                 _ => {}
             }

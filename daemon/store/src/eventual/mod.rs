@@ -2,7 +2,8 @@
 
 pub(crate) mod anti_entropy;
 mod bulk_write;
-pub(crate) mod committer;
+pub(crate) mod cached_write;
+mod committer;
 pub(crate) mod digests;
 pub(crate) mod engine;
 pub(crate) mod frames;

@@ -4,11 +4,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot};
-use isochrone_replica::{Entry, Sequence};
+use isochrone_replica::{Entry, Record, Sequence};
 
 use super::listing::{Listed, Listing, LogPage, Logged, Page};
 use super::memory::BorrowedName;
 use super::tables::{RowTable, number_of};
+use super::write_back::merged;
 use super::write_set::RequestKey;
 use crate::codec::{StoredOperation, StoredRecord, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
 use crate::{ReadError, Store};
@@ -92,13 +93,15 @@ impl Store {
         };
         self.shared.read(|layers| {
             let unwritten = self.shared.write_back.get(slot, BorrowedName::new(ns, kind, key.as_bytes()));
-            let unwritten = unwritten.map(|record| listed(&StoredRecord::of(&record, None)));
-            let Some(found) = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))? else { return Ok(unwritten) };
+            let of_record = |record: Record| listed(&StoredRecord::of(&record, None));
+            let Some(found) = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))? else {
+                return Ok(unwritten.map(of_record));
+            };
             let Ok(stored) = StoredRecord::unseal(&row, found.value()) else {
                 self.corrupt_record(ns, kind, key.as_bytes());
-                return Ok(unwritten);
+                return Ok(unwritten.map(of_record));
             };
-            Ok(unwritten.filter(|unwritten| unwritten.version > stored.version).or_else(|| Some(listed(&stored))))
+            Ok(Some(unwritten.map_or_else(|| listed(&stored), |unwritten| of_record(merged(stored.to_record().ok(), unwritten)))))
         })
     }
 
@@ -166,7 +169,7 @@ impl Store {
     }
 }
 
-/// Merges a page from the tables with dirty values, up to the last key that both scans cover. If both have a key, the newer record wins.
+/// Merges a page from the tables with dirty values, up to the last key that both scans cover. If both have a key, its records are merged.
 fn joined(page: Page, unwritten: Vec<Entry>, is_all: bool) -> Page {
     fn place(entry: &Entry) -> (&Namespace, Kind, &Key) {
         (&entry.ns, entry.kind, &entry.key)
@@ -177,7 +180,13 @@ fn joined(page: Page, unwritten: Vec<Entry>, is_all: bool) -> Page {
     entries.extend(unwritten);
     entries.retain(|entry| next.as_ref().is_none_or(|(ns, kind, key)| place(entry) <= (ns, *kind, key)));
     entries.sort_by(|one, other| place(one).cmp(&place(other)).then(other.record.version.cmp(&one.record.version)));
-    entries.dedup_by(|one, other| place(one) == place(other));
+    entries.dedup_by(|older, kept| {
+        let is_same_key = place(older) == place(kept);
+        if is_same_key {
+            kept.record = merged(Some(older.record.clone()), kept.record.clone());
+        }
+        is_same_key
+    });
     Page { entries, next }
 }
 

@@ -13,7 +13,7 @@ use super::stats::{SlotTotals, Stats};
 use super::tables::EventualLedger;
 use super::write_back::WriteBack;
 use super::write_set::Changed;
-use crate::{Medium, Observer, ReadError, WallClock};
+use crate::{Medium, Observer, ReadError, Registrar, WallClock};
 
 pub(crate) struct EventualShared {
     /// The state after the last commit.
@@ -25,6 +25,7 @@ pub(crate) struct EventualShared {
     pub(crate) digests: StoreDigests,
     /// Called with every change, once it is set.
     pub(crate) observer: OnceLock<Observer>,
+    pub(crate) registrar: OnceLock<Box<dyn Registrar>>,
     pub(crate) meters: EventualMeters,
     pub(crate) wall: WallClock,
     pub(crate) medium: Medium,
@@ -50,6 +51,7 @@ impl EventualShared {
             write_back,
             digests: StoreDigests::new(),
             observer: OnceLock::new(),
+            registrar: OnceLock::new(),
             meters: EventualMeters::new(),
             wall,
             medium,

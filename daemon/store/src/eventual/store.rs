@@ -18,7 +18,7 @@ use super::shared::EventualShared;
 use super::stats::{SlotTotals, Stats};
 use super::tables::RowTable;
 use super::work::{CLEANUP_ROWS_MAX, CommitterState};
-use super::write_back::{PendingWrite, WriteBack};
+use super::write_back::{PendingWrite, WriteBack, merged};
 use super::write_set::{Committed, FactKey, Placed, RequestKey, Write, WriteSet};
 use crate::codec::{StoredFact, StoredRecord, StoredResponse, record_row, unseal};
 use crate::{Driver, Medium, Observer, OnEnded, OpenError, ReadError, StoreOptions, WriteError};
@@ -109,10 +109,10 @@ impl Store {
         let mut ended = Some(ended);
         let pending = entries.into_iter().enumerate().map(|(at, Placed { slot, ns, kind, key, write, .. })| {
             if let Write::Merge(record) = write {
-                write_back.put(slot, BorrowedName::new(&ns, kind, key.as_bytes()), &record, log, &self.shared.memory);
+                write_back.put(slot, BorrowedName::new(&ns, kind, key.as_bytes()), (&record, None), log, &self.shared.memory);
             }
             let ended = ended.take_if(|_| at == last).map_or_else(CommitListener::none, |ended| CommitListener::of(ended()));
-            PendingWrite { slot, ns, key, ended }
+            PendingWrite { slot, ns, key, ended, issued: None }
         });
         let pending: Vec<PendingWrite> = pending.collect();
         write_back.enqueue(pending, facts);
@@ -218,7 +218,7 @@ impl Store {
         })
     }
 
-    /// Returns the newer of a key's durable record and its dirty value, and whether the result came from the durable tier.
+    /// Merges a key's durable record with its dirty value. Also returns whether the result came from the durable tier alone.
     fn get_newest(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<(Option<Record>, bool), ReadError> {
         let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
         record_row(slot, ns, kind, key, &mut row);
@@ -228,9 +228,10 @@ impl Store {
             let found = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))?;
             let durable = found.map(|found| StoredRecord::unseal(&row, found.value()).and_then(|stored| stored.to_record())).transpose();
             let durable = durable.map_err(|_| self.corrupt_record(ns, kind, key))?;
-            let unwritten = unwritten.filter(|record| durable.as_ref().is_none_or(|durable| durable.version <= record.version));
-            let is_durable = unwritten.is_none();
-            Ok((unwritten.or(durable), is_durable))
+            Ok(match unwritten {
+                Some(unwritten) => (Some(merged(durable, unwritten)), false),
+                None => (durable, true),
+            })
         })
     }
 

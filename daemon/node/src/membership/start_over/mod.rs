@@ -303,7 +303,8 @@ impl ExportFiles {
 
     fn add(&mut self, now: WallMicros, entry: &Entry) -> io::Result<()> {
         let mut line = key_of(entry);
-        if let State::Live(live) = &entry.record.state {
+        let edited = entry.record.as_object().and_then(|_| entry.record.clone().into_visible(now, 0));
+        if let Some(live) = if let State::Live(live) = &entry.record.state { Some(live) } else { edited.as_ref() } {
             line["op"] = json!("put");
             line["base64"] = json!(BASE64.encode(&live.value));
             if let Some(content_type) = &live.content_type {

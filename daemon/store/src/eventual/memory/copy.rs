@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
-use isochrone_replica::{Causes, Live, Record, State};
+use isochrone_replica::{Causes, Live, Record, RedisObject, State};
 use serde::{Deserialize, Serialize};
 
 use super::name::BorrowedName;
 
-/// Records up to this size are packed. Typed states never are, because each read would have to rebuild them.
+/// Records up to this size are packed. Of typed states only small Redis objects are, because each read has to rebuild them.
 pub(crate) const PACKED_BYTES_MAX: usize = 2 << 10;
 /// A copy's overhead beyond its allocation: its ring entry, its index entry, and spare capacity in both.
 const PLACE_BYTES: usize = 32;
@@ -63,6 +63,8 @@ pub(crate) struct WholeCopy {
 /// Flags in a packed copy's first byte, above the kind. If neither of these two is set, there is no record.
 const IS_LIVE: u8 = 1 << 3;
 const IS_TOMBSTONE: u8 = 1 << 4;
+/// A Redis object has both flags.
+const IS_OBJECT: u8 = IS_LIVE | IS_TOMBSTONE;
 /// Set if [`RareFields`] precede the value.
 const HAS_MORE: u8 = 1 << 5;
 const KIND: u8 = IS_LIVE - 1;
@@ -82,7 +84,9 @@ struct RareFields<'a> {
 ///     1           1             2           │      1         8                      (only if there is a record)
 /// ```
 ///
-/// Passes the parts to `join`. Returns `None` for a large record or a typed state, if the key is too long, or if the dictionary is full.
+/// The version of an object has an incarnation of its own, which follows the time.
+///
+/// Passes the parts to `join`. Returns `None` for a large record or another typed state, if the key is too long, or if the dictionary is full.
 fn pack<T>(
     name: BorrowedName<'_>,
     record: Option<&Record>,
@@ -96,17 +100,25 @@ fn pack<T>(
     let head = |flags| [name.kind | flags, ns, high, low];
     let Some(record) = record else { return Some(join(&[&head(0), name.key])) };
     let causes = record.causes.as_deref().map(Cow::Borrowed);
+    let (mut object, mut version, incarnation) = (Vec::new(), record.version, record.version.incarnation.0.to_le_bytes());
     let (flags, value, more) = match &record.state {
         State::Live(Live { value, content_type, expires_at }) => {
             (IS_LIVE, value.as_ref(), RareFields { expires_at: *expires_at, content_type: content_type.as_deref(), causes })
         }
         State::Tombstone => (IS_TOMBSTONE, [].as_slice(), RareFields { causes, ..RareFields::default() }),
-        State::Typed(_) => return None,
+        State::Typed(_) => {
+            let small = record.as_object().filter(|object| object.is_small())?;
+            object.reserve(small.bytes());
+            small.encode(&mut object);
+            version.incarnation = Incarnation(0);
+            (IS_OBJECT, object.as_slice(), RareFields { causes, ..RareFields::default() })
+        }
     };
     let (flags, more) =
         if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
-    let (writer, time) = (dictionary.writer(record.version)?, record.version.hlc.0.to_le_bytes());
-    Some(join(&[&head(flags), name.key, &[writer], &time, &more, value]))
+    let (writer, time) = (dictionary.writer(version)?, version.hlc.0.to_le_bytes());
+    let incarnation = if flags & IS_OBJECT == IS_OBJECT { &incarnation[..] } else { &[] };
+    Some(join(&[&head(flags), name.key, &[writer], &time, incarnation, &more, value]))
 }
 
 /// The parts of a packed copy.
@@ -130,7 +142,12 @@ impl<'a> CopyParts<'a> {
         let (writer, rest) = self.payload.split_first()?;
         let (time, rest) = rest.split_first_chunk()?;
         let &(node, incarnation) = dictionary.writers.get(usize::from(*writer))?;
-        Some((Version { hlc: Hlc(u64::from_le_bytes(*time)), node, incarnation }, rest))
+        let version = Version { hlc: Hlc(u64::from_le_bytes(*time)), node, incarnation };
+        if self.flags & IS_OBJECT != IS_OBJECT {
+            return Some((version, rest));
+        }
+        let (incarnation, rest) = rest.split_first_chunk()?;
+        Some((Version { incarnation: Incarnation(u64::from_le_bytes(*incarnation)), ..version }, rest))
     }
 
     fn record(&self, dictionary: &CopyDictionary) -> Option<Record> {
@@ -140,6 +157,8 @@ impl<'a> CopyParts<'a> {
         let record = if self.flags & IS_TOMBSTONE == 0 {
             let (value, content_type) = (Bytes::copy_from_slice(value), more.content_type.map(Arc::from));
             Record::live(version, Live { value, content_type, expires_at: more.expires_at })
+        } else if self.flags & IS_LIVE != 0 {
+            Record::of_object(RedisObject::decode(value)?)
         } else {
             Record::tombstone(version)
         };
@@ -206,7 +225,10 @@ impl MemoryCopy {
             + match self {
                 // The allocator has four to eight sizes between one power of two and the next.
                 Self::Packed(bytes) => bytes.len() + bytes.len() / 12,
-                Self::Whole(whole) => WHOLE_OVERHEAD_BYTES + whole.name.len() + whole.record.bytes(),
+                Self::Whole(whole) => {
+                    let record = whole.record.as_object().map_or_else(|| whole.record.bytes(), RedisObject::memory_bytes);
+                    WHOLE_OVERHEAD_BYTES + whole.name.len() + record
+                }
             }
     }
 }

@@ -1,13 +1,13 @@
 //! A commit's work on dirty values (see [`crate::eventual::write_back`]).
 
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
-use isochrone_replica::Sequence;
+use isochrone_replica::{Record, Sequence, supersedes};
 
 use super::CommitWork;
 use super::rows::HeldRecord;
 use crate::codec::{StoredOperation, record_row};
 use crate::eventual::memory::BorrowedName;
-use crate::eventual::write_back::{ClaimedValue, PendingWrite};
+use crate::eventual::write_back::{ClaimedValue, PendingWrite, merged};
 use crate::eventual::write_set::{Changed, Placed, Write};
 
 /// The result of registering a dirty value.
@@ -15,8 +15,8 @@ use crate::eventual::write_set::{Changed, Placed, Write};
 pub(crate) enum Registration {
     /// The tables have a newer record.
     Outdated,
-    /// The value was accepted. Holds its position in the operation log, if it was logged.
-    Taken(Option<Sequence>),
+    /// The value was accepted. Holds its position in the operation log, if it was logged, and its version after merging.
+    Taken(Option<Sequence>, Version),
 }
 
 impl CommitWork<'_> {
@@ -26,18 +26,24 @@ impl CommitWork<'_> {
         let PendingWrite { slot, ns, key, .. } = pending;
         record_row(*slot, ns, Kind::Value, key.as_bytes(), &mut self.row);
         let held = if value.is_authoritative { None } else { self.held()? };
+        let mut version = value.version;
         if let Some(held) = held {
-            if held.version().is_some_and(|version| version > value.version) {
-                return Ok(Registration::Outdated);
+            match held.version() {
+                Some(stored) if supersedes(version, stored) => {}
+                Some(stored) if supersedes(stored, version) => return Ok(Registration::Outdated),
+                _ => {
+                    version =
+                        self.stored_record()?.and_then(|stored| self.write_back.absorb(*slot, pending.name(), stored)).unwrap_or(version)
+                }
             }
             if held.before.is_none_or(|before| before.live) {
                 self.remove(*slot, ns, &held);
             }
         }
-        let (version, kind) = (value.version, Kind::Value);
+        let kind = Kind::Value;
         self.dirty_changes.push(Changed { slot: *slot, ns: ns.clone(), kind, key: key.clone(), version, live: true, removed: false });
         let operation = StoredOperation { slot: *slot, ns: ns.as_str(), key: key.as_bytes(), version, kind, delta: None, request: None };
-        Ok(Registration::Taken(value.is_unlogged.then(|| self.append(&operation))))
+        Ok(Registration::Taken(value.is_unlogged.then(|| self.append(&operation)), version))
     }
 
     /// Flushes a dirty value to the tables, unless they have a newer record.
@@ -45,18 +51,27 @@ impl CommitWork<'_> {
         let Write::Merge(record) = &placed.write else { return Ok(()) };
         self.set_row(placed);
         let held = self.held()?;
-        if held.as_ref().and_then(HeldRecord::version).is_none_or(|version| version < record.version) {
-            self.put_row(placed, record, held.as_ref());
-            self.meters.written_back.increment(1);
+        match held.as_ref().and_then(HeldRecord::version) {
+            Some(stored) if supersedes(stored, record.version) => return Ok(()),
+            Some(stored) if !supersedes(record.version, stored) => {
+                self.put(placed, &merged(self.stored_record()?, record.clone()), held.as_ref())
+            }
+            _ => drop(self.put_row(placed, record, held.as_ref())),
         }
+        self.meters.written_back.increment(1);
         Ok(())
     }
 
-    /// Whether the write-back cache has a value at least as new as the record to merge.
+    /// The record at `self.row`, unless it is corrupt.
+    fn stored_record(&self) -> Result<Option<Record>, redb::Error> {
+        Ok(self.inspect_row(|stored| stored?.to_record().ok())?.and_then(|(_, record)| record))
+    }
+
+    /// Whether the write-back cache has a value that supersedes the record to merge.
     pub(super) fn is_covered_in_memory(&self, placed: &Placed) -> bool {
         let Write::Merge(record) = &placed.write else { return false };
         let held = || self.write_back.version_of(placed.slot, BorrowedName::new(&placed.ns, placed.kind, placed.key.as_bytes()));
-        placed.evictable && placed.kind == Kind::Value && held().is_some_and(|held| held >= record.version)
+        placed.evictable && placed.kind == Kind::Value && held().is_some_and(|held| supersedes(held, record.version))
     }
 
     /// Whether the write-back cache has exactly this version. The cache drops it once the key is marked as removed.

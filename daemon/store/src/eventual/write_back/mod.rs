@@ -11,6 +11,8 @@
 //! value is either here or in the tables, and briefly in both. The newer version always wins, so no order of these steps can bring back an
 //! older one.
 //!
+//! The exception is a Redis object, which may lack older writes (R1). Wherever neither of two records supersedes the other, they are merged.
+//!
 //! A crash loses dirty values as if they had been evicted. The removal of the key's older value is synced by then, except for writes within
 //! the last `sync_interval`.
 //!
@@ -28,7 +30,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, Version, lock};
-use isochrone_replica::{Entry, Live, Record, State};
+use isochrone_replica::{Entry, Live, Record, State, supersedes};
 
 use super::memory::{BorrowedName, CacheMiss, MemoryTier, PACKED_BYTES_MAX};
 use super::stats::SlotTotals;
@@ -43,6 +45,9 @@ const PENDING_MAX: usize = 1 << 16;
 const PENDING_PER_COMMIT: usize = 4096;
 /// The approximate maximum number of bytes flushed at a time.
 const DUE_BYTES_MAX: usize = 4 << 20;
+
+/// A value, and a version that it includes.
+pub(crate) type MergedValue<'a> = (&'a Record, Option<Version>);
 
 pub(crate) struct WriteBack {
     slots: Box<[Mutex<SlotValues>]>,
@@ -106,9 +111,7 @@ impl WriteBack {
     /// Whether the cache accepts a set: it may be lost, contains only whole values, and fits.
     pub(crate) fn accepts(&self, set: &WriteSet) -> bool {
         let is_value = |placed: &Placed| {
-            placed.evictable
-                && placed.kind == Kind::Value
-                && matches!(&placed.write, Write::Merge(record) if matches!(record.state, State::Live(_)))
+            placed.evictable && placed.kind == Kind::Value && matches!(&placed.write, Write::Merge(record) if is_cacheable(record))
         };
         let bytes = set.bytes();
         set.durability == Durability::Relaxed
@@ -116,33 +119,64 @@ impl WriteBack {
             && set.learned.is_empty()
             && !set.entries.is_empty()
             && set.entries.iter().all(is_value)
-            && bytes <= self.set_bytes_max
+            && self.has_room_for(bytes)
+    }
+
+    /// Whether the cache accepts that many more bytes.
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        bytes <= self.set_bytes_max
             && self.totals().bytes + bytes <= self.bytes_max
             && self.is_open.load(Ordering::Relaxed)
             && self.queue.len() < PENDING_MAX
     }
 
-    /// Inserts a value, unless the cached one is at least as new. It is readable immediately.
-    pub(crate) fn put(&self, slot: Slot, name: BorrowedName<'_>, record: &Record, is_unlogged: bool, memory: &MemoryTier) {
+    /// Merges a value into the cached one. It is readable immediately. `includes` is a version that the value is known to include.
+    pub(crate) fn put(
+        &self,
+        slot: Slot,
+        name: BorrowedName<'_>,
+        (record, includes): MergedValue<'_>,
+        is_unlogged: bool,
+        memory: &MemoryTier,
+    ) {
         if !self.has_held(name.ns()) {
             self.namespaces.write().unwrap_or_else(PoisonError::into_inner).insert(name.ns().to_vec());
         }
-        self.keys.fetch_add(1, Ordering::AcqRel);
         let mut values = self.lock(slot);
         let held = values.position_of(name);
-        if held.and_then(|position| values.version_at(position)).is_some_and(|held| held >= record.version) {
-            self.keys.fetch_sub(1, Ordering::AcqRel);
-            return;
+        let record = match held.and_then(|position| Some((position, values.version_at(position)?))) {
+            Some((_, held)) if supersedes(held, record.version) => return,
+            Some((position, held)) if includes != Some(held) && !supersedes(record.version, held) => {
+                Cow::Owned(merged(values.record_at(position), record.clone()))
+            }
+            _ => with_own_bytes(record),
+        };
+        // A new key is counted before the memory tier lets readers look here.
+        if held.is_none() {
+            self.keys.fetch_add(1, Ordering::AcqRel);
         }
         memory.invalidate(name);
         let before = (values.len(), values.bytes());
-        values.put(held, name, &with_own_bytes(record), is_unlogged);
-        // The new value was counted above.
-        self.keys.fetch_sub(before.0 + 1 - values.len(), Ordering::AcqRel);
-        self.bytes.fetch_add(values.bytes(), Ordering::Relaxed);
-        self.bytes.fetch_sub(before.1, Ordering::Relaxed);
-        drop(values);
-        memory.lend(self.totals().bytes);
+        values.put(held, name, &record, is_unlogged);
+        if held.is_none() && values.len() == before.0 {
+            self.keys.fetch_sub(1, Ordering::AcqRel);
+        }
+        if values.bytes() != before.1 {
+            self.bytes.fetch_add(values.bytes().wrapping_sub(before.1), Ordering::Relaxed);
+            drop(values);
+            memory.lend(self.totals().bytes);
+        }
+    }
+
+    /// Merges the tables' record of a key into its dirty value, and returns the new version. Readers see no change, because they merge
+    /// the two until the value is authoritative.
+    pub(crate) fn absorb(&self, slot: Slot, name: BorrowedName<'_>, stored: Record) -> Option<Version> {
+        let mut values = self.lock(slot);
+        let (position, before) = (values.position_of(name)?, values.bytes());
+        let record = merged(values.record_at(position), stored);
+        values.replace(position, name, &record);
+        self.bytes.fetch_add(values.bytes().wrapping_sub(before), Ordering::Relaxed);
+        Some(record.version)
     }
 
     fn has_held(&self, ns: &[u8]) -> bool {
@@ -337,7 +371,7 @@ impl WriteBack {
         }
     }
 
-    /// Handles a record of `version` reaching the tables. Removes the dirty value unless it is newer, in which case it stops being
+    /// Handles a record of `version` reaching the tables. Removes the dirty value if that record supersedes it. Otherwise it stops being
     /// authoritative.
     pub(crate) fn remove(&self, slot: Slot, name: BorrowedName<'_>, version: Version) {
         if !self.is_empty() {
@@ -348,13 +382,26 @@ impl WriteBack {
     fn remove_from(&self, values: &mut SlotValues, name: BorrowedName<'_>, version: Version) {
         let before = values.bytes();
         let Some(position) = values.position_of(name) else { return };
-        if values.version_at(position).is_some_and(|held| held > version) {
+        if values.version_at(position).is_some_and(|held| !supersedes(version, held)) {
             values.flags_at(position).set(ValueFlags::AUTHORITATIVE, false);
         } else {
             values.remove(position);
             self.bytes.fetch_sub(before - values.bytes(), Ordering::Relaxed);
             self.keys.fetch_sub(1, Ordering::AcqRel);
         }
+    }
+}
+
+/// Whether the record is a value, and not a tombstone or a counter, set, map or register.
+pub(crate) fn is_cacheable(record: &Record) -> bool {
+    matches!(record.state, State::Live(_)) || record.as_object().is_some()
+}
+
+/// Merges two records of a value.
+pub(crate) fn merged(held: Option<Record>, record: Record) -> Record {
+    match held {
+        Some(held) if !supersedes(record.version, held.version) => held.merge(record.clone()).unwrap_or(record),
+        _ => record,
     }
 }
 

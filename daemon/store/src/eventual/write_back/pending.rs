@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
-use isochrone_ident::{Key, Kind, Namespace, Slot, Version, lock};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, lock};
 use tokio::sync::Notify;
 
 use crate::eventual::job::CommitListener;
@@ -18,6 +18,8 @@ pub(crate) struct PendingWrite {
     pub(crate) key: Key,
     /// Notified once a commit has registered the write.
     pub(crate) ended: CommitListener,
+    /// Reported to the [`Registrar`](crate::Registrar) at the same time.
+    pub(crate) issued: Option<Hlc>,
 }
 
 impl PendingWrite {

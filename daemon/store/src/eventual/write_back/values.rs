@@ -95,11 +95,7 @@ impl SlotValues {
             flags.set(ValueFlags::NEW, true);
             flags.set(ValueFlags::UNLOGGED, is_unlogged || flags.has(ValueFlags::UNLOGGED));
             flags.set(ValueFlags::PASSED, false);
-            let copy = &mut self.copies[position];
-            self.bytes -= copy.bytes() as u64;
-            copy.replace(name, record, &mut self.dictionary);
-            self.bytes += copy.bytes() as u64;
-            return;
+            return self.replace(position, name, record);
         }
         let Some(copy) = MemoryCopy::of(name, Some(record), &mut self.dictionary) else { return };
         self.bytes += copy.bytes() as u64;
@@ -116,6 +112,14 @@ impl SlotValues {
         let mut flags = ValueFlags::NEW;
         flags.set(ValueFlags::UNLOGGED, is_unlogged);
         self.flags.insert(position, flags);
+    }
+
+    /// Replaces the value at an index from [`SlotValues::position_of`], and keeps its flags.
+    pub(super) fn replace(&mut self, position: usize, name: BorrowedName<'_>, record: &Record) {
+        let copy = &mut self.copies[position];
+        self.bytes -= copy.bytes() as u64;
+        copy.replace(name, record, &mut self.dictionary);
+        self.bytes += copy.bytes() as u64;
     }
 
     /// Removes the value at an index from [`SlotValues::position_of`].

@@ -1,0 +1,123 @@
+//! Redis commands. A front end parses and authorizes them, and the [`RedisBackend`] runs them against a [`RedisDatabase`].
+
+mod channels;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use isochrone_ident::{Key, Namespace};
+use isochrone_redis::{Command, Protocol, Reply, glob_matches};
+
+pub use channels::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
+
+use crate::Refusal;
+
+/// What a database number stands for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RedisDatabase {
+    /// The number that `SELECT` takes.
+    pub number: u32,
+    /// The namespace of its keys and channels.
+    pub namespace: Namespace,
+    /// A strong namespace for the keys that match one of these glob patterns.
+    pub strong_keys: Option<(Namespace, Vec<Bytes>)>,
+}
+
+impl RedisDatabase {
+    /// A database with all keys in one namespace.
+    #[must_use]
+    pub const fn new(number: u32, namespace: Namespace) -> Self {
+        Self { number, namespace, strong_keys: None }
+    }
+
+    /// The namespace that holds `key`.
+    #[must_use]
+    pub fn namespace_of(&self, key: &[u8]) -> &Namespace {
+        match &self.strong_keys {
+            Some((strong, patterns)) if patterns.iter().any(|pattern| glob_matches(pattern, key)) => strong,
+            _ => &self.namespace,
+        }
+    }
+
+    /// The one or two namespaces that hold its keys.
+    pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
+        std::iter::once(&self.namespace).chain(self.strong_keys.iter().map(|(strong, _)| strong))
+    }
+}
+
+/// Identifies the state of a key, for `WATCH`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyVersion(pub u128);
+
+/// Commands that run in order: one command, a part of a pipeline, or a transaction.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct RedisBatch {
+    /// Where they run.
+    pub database: Arc<RedisDatabase>,
+    /// Each command's name and arguments.
+    pub commands: Vec<Vec<Bytes>>,
+    /// Whether the commands come from `MULTI`, and must take effect together.
+    pub is_transaction: bool,
+    /// Nothing runs unless these keys still have these versions.
+    pub watched: Vec<(Key, KeyVersion)>,
+    /// Replies from other daemons are [already encoded](Reply::Encoded) in this protocol.
+    pub protocol: Protocol,
+}
+
+impl RedisBatch {
+    /// Commands that are not a transaction.
+    #[must_use]
+    pub const fn new(database: Arc<RedisDatabase>, commands: Vec<Vec<Bytes>>, protocol: Protocol) -> Self {
+        Self { database, commands, is_transaction: false, watched: Vec::new(), protocol }
+    }
+}
+
+/// Runs Redis commands. It is called from many threads at once, and bounds the duration of every call.
+pub trait RedisBackend: Send + Sync + 'static {
+    /// The databases in the cluster file. This is called for every read from a socket, so it must not lock or allocate.
+    fn databases(&self) -> Arc<[Arc<RedisDatabase>]>;
+
+    /// Runs one command if that needs no wait for a lock, a sync or another daemon. With `None`, nothing has happened.
+    fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply>;
+
+    /// Returns a reply for each command, or `None` if a watched key has changed.
+    fn run(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>>;
+
+    /// The current version of a key.
+    fn key_version<'a>(&'a self, database: &'a RedisDatabase, key: &'a Key) -> BoxFuture<'a, Result<KeyVersion, Refusal>>;
+
+    /// Deletes all keys of the database.
+    fn flush<'a>(&'a self, database: &'a RedisDatabase) -> BoxFuture<'a, Result<(), Refusal>>;
+
+    /// Waits until `count` further replicas have the writes that this daemon's clients have made so far. Returns how many do.
+    fn wait_for_replicas<'a>(&'a self, database: &'a RedisDatabase, count: usize, timeout: Duration) -> BoxFuture<'a, usize>;
+
+    /// The subscriptions of this daemon's clients.
+    fn channels(&self) -> &Channels;
+}
+
+impl Refusal {
+    /// The error as a Redis reply. Only the prefix `UNKNOWN` means that the command may have been applied.
+    #[must_use]
+    pub fn to_redis_reply(&self) -> Reply {
+        let prefix = match self {
+            Self::OutcomeUnknown { detail } => {
+                return Reply::error(&format!("UNKNOWN the write may or may not have been applied: {detail}"));
+            }
+            Self::TransactionTooLarge { what, max, .. } => {
+                return Reply::error(&format!("ERR a command, transaction or script may have at most {max} {what}; nothing was applied"));
+            }
+            Self::CursorInvalid { detail } => return Reply::error(&format!("ERR invalid cursor: {detail}")),
+            Self::NoQuorum { .. } | Self::NoReplica { .. } | Self::NothingToObserve { .. } | Self::TooStale { .. } => "CLUSTERDOWN",
+            Self::NotReady { .. } | Self::ClockSkew { .. } => "LOADING",
+            Self::Overloaded { .. } | Self::DeadlineBefore | Self::TransactionConflict { .. } | Self::RingFull { .. } => "TRYAGAIN",
+            Self::StoreFull { .. } => "OOM",
+            _ => "ERR",
+        };
+        Reply::error(&format!("{prefix} {self}"))
+    }
+}

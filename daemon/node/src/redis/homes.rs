@@ -1,0 +1,67 @@
+//! Which daemon runs the commands on an eventual key (R3).
+
+use std::sync::Mutex;
+
+use isochrone_config::NamespaceSpec;
+use isochrone_ident::{Hlc, NodeId, SLOTS, Slot, lock};
+use isochrone_replica::Session;
+
+use super::RedisPath;
+use crate::cluster::view::ClusterView;
+
+/// For each slot, the daemon to which a write was last forwarded, and its clock afterwards.
+pub(super) struct RecentWrites(Box<[Mutex<Option<(NodeId, Hlc)>>]>);
+
+impl Default for RecentWrites {
+    fn default() -> Self {
+        Self((0..SLOTS).map(|_| Mutex::default()).collect())
+    }
+}
+
+impl RecentWrites {
+    pub(super) fn record(&self, slot: Slot, home: NodeId, clock: Hlc) {
+        let mut last = lock(&self.0[slot.index()]);
+        if last.is_none_or(|(_, at)| at < clock) {
+            *last = Some((home, clock));
+        }
+    }
+
+    fn last(&self, slot: Slot) -> Option<(NodeId, Hlc)> {
+        *lock(&self.0[slot.index()])
+    }
+}
+
+impl RedisPath {
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.local.id() || (self.local.mesh.is_connected(node) && self.local.mesh.peers().get(node).is_some_and(is_responsive))
+    }
+
+    pub(super) fn is_in_region(&self, view: &ClusterView, node: NodeId) -> bool {
+        node == self.local.id() || view.members.get(&node).is_some_and(|member| member.region == self.local.me.region)
+    }
+
+    /// The first reachable replica in this region, on which all of the region's daemons agree. If there is none, the replica that got
+    /// the last write, or else the nearest. `None` if no replica is reachable.
+    pub(super) fn home_of(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> Option<NodeId> {
+        let replicas = || view.placement.eventual.read_set(slot).take(spec.replicas.into());
+        replicas().find(|node| self.is_in_region(view, *node) && self.is_reachable(*node)).or_else(|| {
+            let reachable: Vec<NodeId> = replicas().filter(|node| self.is_reachable(*node)).collect();
+            let last = self.state.recent_writes.last(slot).map(|(home, _)| home).filter(|home| reachable.contains(home));
+            last.or_else(|| self.local.mesh.rank(&reachable).first().copied())
+        })
+    }
+
+    /// The session with which a read copy or another replica shows what this daemon has written to the slot.
+    pub(super) fn session_for(&self, slot: Slot) -> Session {
+        let mut session = Session::default();
+        if let Some((home, clock)) = self.state.recent_writes.last(slot).filter(|(home, _)| self.is_reachable(*home)) {
+            session.note(home, clock);
+            session.prune(self.watermarks.stable());
+        }
+        session
+    }
+}
+
+fn is_responsive(peer: &isochrone_gossip::Peer) -> bool {
+    peer.link.state != isochrone_gossip::LinkState::Silent
+}

@@ -1,0 +1,35 @@
+//! The Lua interpreters. One cannot move between threads, so each thread has its own.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use isochrone_command::Refusal;
+use isochrone_redis::{Interpreter, ScriptCache};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Instant;
+
+thread_local! {
+    /// The interpreter, and the cache of the node that used it last. In a simulation, several nodes share a thread.
+    static INTERPRETER: RefCell<Option<(Arc<ScriptCache>, Rc<Interpreter>)>> = const { RefCell::new(None) };
+}
+
+/// This thread's interpreter for the scripts in `cache`.
+pub(super) fn interpreter_for(cache: &Arc<ScriptCache>) -> Result<Rc<Interpreter>, Refusal> {
+    INTERPRETER.with_borrow_mut(|held| {
+        if let Some((_, interpreter)) = held.as_ref().filter(|(held, _)| Arc::ptr_eq(held, cache)) {
+            return Ok(Rc::clone(interpreter));
+        }
+        let started = Instant::now();
+        let interpreter = Interpreter::new(Arc::clone(cache), move || started.elapsed());
+        let interpreter = Rc::new(interpreter.map_err(|error| Refusal::Internal { detail: error.to_string().into() })?);
+        *held = Some((Arc::clone(cache), Rc::clone(&interpreter)));
+        Ok(interpreter)
+    })
+}
+
+/// Runs work that may take up to a script's time limit. On the mesh's runtime, other tasks move to another thread in the meantime, so
+/// that heartbeats continue.
+pub(super) fn run_long<T>(work: impl FnOnce() -> T) -> T {
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread { tokio::task::block_in_place(work) } else { work() }
+}

@@ -1,0 +1,244 @@
+//! Eventual keys whose home is this daemon: loading them, recording effects, and the fast path for a command on one of them.
+
+use std::sync::Arc;
+
+use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
+use isochrone_config::{Mode, NamespaceSpec, Retention};
+use isochrone_ident::{Hlc, Key, Kind, SLOTS, Slot, Version, WallMicros};
+use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
+use isochrone_replica::{EditStamp, Record, RedisObject};
+use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
+
+use super::interpreters::interpreter_for;
+use super::{RedisPath, records};
+use crate::cluster::identity::HLC_HIGH;
+use crate::cluster::view::ClusterView;
+use crate::eventual::write::refusal_of;
+use crate::options::Mutation;
+use crate::wire;
+
+pub(super) type SlotGuard = OwnedMutexGuard<()>;
+
+/// A lock for each slot. Take several only in ascending order, or without waiting.
+pub(super) struct SlotLocks(Box<[Arc<Mutex<()>>]>);
+
+impl Default for SlotLocks {
+    fn default() -> Self {
+        Self((0..SLOTS).map(|_| Arc::default()).collect())
+    }
+}
+
+impl SlotLocks {
+    pub(super) fn try_lock(&self, slot: Slot) -> Option<SlotGuard> {
+        Arc::clone(&self.0[slot.index()]).try_lock_owned().ok()
+    }
+
+    pub(super) async fn lock(&self, slot: Slot, deadline: Instant) -> Result<SlotGuard, Refusal> {
+        if let Some(guard) = self.try_lock(slot) {
+            return Ok(guard);
+        }
+        tokio::time::timeout_at(deadline, Arc::clone(&self.0[slot.index()]).lock_owned()).await.map_err(|_| Refusal::DeadlineBefore)
+    }
+}
+
+/// A key as a batch sees it.
+pub(super) struct LoadedKey<'a> {
+    pub(super) spec: &'a NamespaceSpec,
+    pub(super) slot: Slot,
+    pub(super) key: Key,
+    /// The version in the store.
+    pub(super) stored: Option<Version>,
+    /// The record, without what a flush has removed.
+    pub(super) record: Option<Record>,
+    pub(super) entry: Option<Entry>,
+}
+
+impl<'a> LoadedKey<'a> {
+    pub(super) fn missing(spec: &'a NamespaceSpec, key: Key) -> Self {
+        Self { spec, slot: ClusterView::slot(&spec.name, key.as_bytes()), key, stored: None, record: None, entry: None }
+    }
+
+    /// Changes with every write of the key, and when it expires.
+    pub(super) fn version(&self, now_ms: i64) -> KeyVersion {
+        let exists = self.entry.as_ref().is_some_and(|entry| !entry.has_expired(now_ms));
+        KeyVersion(wire::with_encoded(&(self.stored, exists), xxhash_rust::xxh3::xxh3_128))
+    }
+}
+
+/// The keyspace of a command with at most one key.
+struct SingleKey<'a>(Option<(&'a [u8], &'a mut Option<Entry>)>);
+
+impl Keyspace for SingleKey<'_> {
+    fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
+        self.0.as_mut().filter(|(loaded, _)| *loaded == key).map(|(_, entry)| &mut **entry).ok_or(NotLoaded)
+    }
+
+    fn scan(&mut self, _: &[u8], _: u64, _: usize, _: i64) -> Result<ScanPage, NotLoaded> {
+        Err(NotLoaded)
+    }
+
+    fn key_count(&mut self, _: i64) -> Result<u64, NotLoaded> {
+        Err(NotLoaded)
+    }
+
+    fn random_key(&mut self, _: u64, _: i64) -> Result<Option<bytes::Bytes>, NotLoaded> {
+        Err(NotLoaded)
+    }
+
+    /// `PUBLISH` does not take the fast path.
+    fn subscriber_count(&self, _: &[u8]) -> usize {
+        0
+    }
+}
+
+impl RedisPath {
+    /// The fast path: runs a command on one local key, if it only reads or the key is evictable. It gives up wherever the slow path
+    /// would wait or fail.
+    pub(crate) fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
+        let mut keys = command.keys(arguments);
+        let (key, view) = (keys.next(), self.local.view.load());
+        if keys.next().is_some() || command.is_script() || !self.formats.allows_redis() || self.local.is_out_of_cluster() {
+            return None;
+        }
+        let spec = view.namespace(key.map_or(&database.namespace, |key| database.namespace_of(key)))?;
+        let (interpreter, limits) = (interpreter_for(&self.state.scripts).ok()?, self.limits(spec));
+        let run = |keyspace: &mut SingleKey<'_>, now_ms| {
+            let mut batch = Batch::new(keyspace, &interpreter, &limits, now_ms, self.state.seed());
+            let reply = batch.run_resolved(command, arguments).ok()?;
+            Some((reply, batch.commit().effects))
+        };
+        let Some(key) = key else {
+            return (!command.may_write()).then(|| run(&mut SingleKey(None), self.now_ms()))?.map(|(reply, _)| reply);
+        };
+        let mut loaded = LoadedKey::missing(spec, Key::from_slice(key).ok()?);
+        let needs_sync = command.may_write() && spec.keeping == Retention::Durable;
+        if spec.mode == Mode::Strong || needs_sync || self.home_of(&view, spec, loaded.slot) != Some(self.local.id()) {
+            return None;
+        }
+        let _guard = self.state.locks.0[loaded.slot.index()].try_lock().ok()?;
+        if !command.overwrites(arguments) {
+            self.load_local(&mut loaded).ok()?;
+        }
+        let now = self.local.now();
+        let now_ms = now.millis().cast_signed();
+        let (reply, effects) = run(&mut SingleKey(Some((key, &mut loaded.entry))), now_ms)?;
+        if effects.iter().any(|(_, effect)| *effect != Effect::Expired) {
+            self.writes.check_writable(&view, now).ok()?;
+            let first = self.local.stamps.issue(now);
+            let effects = effects.into_iter().map(|(_, effect)| effect);
+            if !(self.record_effects(&mut loaded, effects, &mut Some(first), now_ms).is_ok() && self.put_in_memory(&loaded, first)) {
+                self.local.stamps.settle(first);
+                return None;
+            }
+        }
+        self.local.traffic.count_key(&spec.name, key, command.may_write());
+        self.unload(loaded);
+        Some(reply)
+    }
+
+    /// Reads a key from the local store. The caller holds the lock of its slot.
+    pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
+        if let Some(max_ms) = loaded.spec.max_staleness.map(isochrone_config::Span::as_millis) {
+            let age_ms = self.watermarks.age_ms().unwrap_or(u64::MAX);
+            if age_ms > max_ms {
+                return Err(Refusal::TooStale { age_ms, max_ms });
+            }
+        }
+        let record = self.store.get(loaded.slot, &loaded.spec.name, Kind::Value, loaded.key.as_bytes());
+        self.load_record(loaded, record.map_err(|error| Refusal::Internal { detail: error.to_string().into() })?);
+        Ok(())
+    }
+
+    pub(super) fn load_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {
+        loaded.stored = record.as_ref().map(|record| record.version);
+        loaded.record = match self.local.flushes.of(&loaded.spec.name).filter(|_| loaded.spec.mode == Mode::Eventual) {
+            Some(flush) => Some(record.map_or_else(|| Record::tombstone(flush), |record| record.after_flush(flush))),
+            None => record,
+        };
+        loaded.entry = loaded.record.as_ref().and_then(|record| self.state.views.take(loaded.slot, &loaded.spec.name, &loaded.key, record));
+    }
+
+    /// Returns a key's entry to the cache of views. The entry must match the record.
+    pub(super) fn unload(&self, loaded: LoadedKey<'_>) {
+        self.state.views.keep(loaded.slot, &loaded.spec.name, &loaded.key, loaded.record, loaded.entry);
+    }
+
+    /// Applies to the key's record the effects that its entry already has. The first effect uses up `version`, which is in flight and
+    /// so holds back the watermarks for the later ones too.
+    pub(super) fn record_effects(
+        &self,
+        loaded: &mut LoadedKey<'_>,
+        effects: impl Iterator<Item = Effect>,
+        version: &mut Option<Version>,
+        now_ms: i64,
+    ) -> Result<(), Refusal> {
+        let cap = records::expiry_cap(loaded.spec, loaded.entry.as_ref(), now_ms).inspect(|cap| cap.apply_to(&mut loaded.entry));
+        let now = WallMicros(0).plus_millis(now_ms.cast_unsigned());
+        let (stable, settled) = (self.watermarks.stable(), self.watermarks.settled());
+        let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);
+        for effect in effects.chain(cap).filter(|effect| *effect != Effect::Expired) {
+            let version = version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now));
+            loaded.record = records::apply(loaded.record.take(), effect, &EditStamp { version, now, stable, settled });
+        }
+        // Removed elements stay until they are settled, which a partition delays.
+        let bytes = loaded.record.as_ref().and_then(Record::as_object).map_or(0, RedisObject::bytes);
+        if bytes > bytes_before && bytes > self.local.options.typed.bytes.max(self.limits(loaded.spec).value_bytes) + (1 << 10) {
+            let what = "bytes, including removed elements that have not reached every replica".into();
+            return Err(Refusal::TooMany { what, max: self.local.options.typed.bytes as u64 });
+        }
+        Ok(())
+    }
+
+    /// Stores an evictable key's record without waiting, if the write-back cache accepts it. That settles `issued`.
+    fn put_in_memory(&self, loaded: &LoadedKey<'_>, issued: Version) -> bool {
+        let LoadedKey { spec, slot, key, stored, record: Some(record), .. } = loaded else { return false };
+        let write = CachedWrite { slot: *slot, ns: &spec.name, key, record, includes: *stored, issued: issued.hlc };
+        spec.keeping == Retention::Evictable && self.store.put_in_memory(write)
+    }
+
+    /// Records the effects on keys of one eventual namespace, and stores them in one commit. The locks are released once the records are
+    /// readable, even if the caller stops waiting.
+    pub(super) async fn commit_local(
+        &self,
+        view: &ClusterView,
+        mut written: Vec<(&mut LoadedKey<'_>, Vec<Effect>)>,
+        guards: Vec<SlotGuard>,
+        now_ms: i64,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let Some((first, _)) = written.first() else { return Ok(()) };
+        let evictable = self.writes.check_write(view, &first.spec.name, &first.key, Level::Local)?;
+        let issued = self.local.stamps.issue(self.local.now());
+        let mut unused = Some(issued);
+        for (loaded, effects) in &mut written {
+            self.record_effects(loaded, effects.drain(..), &mut unused, now_ms).inspect_err(|_| self.local.stamps.settle(issued))?;
+        }
+        let placed = |(loaded, _): &(&mut LoadedKey<'_>, _)| {
+            let (ns, key, write) = (loaded.spec.name.clone(), loaded.key.clone(), Write::Merge(loaded.record.clone()?));
+            Some(Placed { slot: loaded.slot, ns, kind: Kind::Value, key, write, evictable })
+        };
+        let is_unsynced = evictable || self.local.options.has_planted_bug(Mutation::AcknowledgeUnsynced);
+        let set = WriteSet {
+            entries: written.iter().filter_map(placed).collect(),
+            log: true,
+            facts: vec![(HLC_HIGH, Some(wire::encode::<Hlc>(&self.local.stamps.last())))],
+            durability: if is_unsynced { Durability::Relaxed } else { Durability::AtOnce },
+            ..WriteSet::default()
+        };
+        let Err(set) = self.store.commit_in_memory(set, || self.writes.commit_callback(issued)) else { return Ok(()) };
+        let callback = self.writes.commit_callback(issued);
+        let committed = self.store.commit_then(
+            set,
+            Box::new(move |result| {
+                callback(result);
+                drop(guards);
+            }),
+        );
+        match tokio::time::timeout_at(deadline, committed).await {
+            Ok(committed) => committed.map(drop).map_err(|error| refusal_of(&error)),
+            Err(_) => Err(Refusal::OutcomeUnknown { detail: "the disk write timed out".into() }),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Runs Redis commands (the R rules).
+//!
+//! ```text
+//!   try_run: one key, in memory ─────────────────────────────┐
+//!   run ──> dispatch ──> all keys have one other home? ──> forward ══QUIC══> the home's execution
+//!              │                                             │
+//!              └──> execution: load keys ──> Batch::run ──> commit: strong keys on condition,
+//!                      ^  a script needs another key  │             local keys under their locks,
+//!                      └──────────────────────────────┘             other keys as commands for their homes
+//! ```
+//!
+//! The *home* of an eventual key is the replica that runs all of a region's commands on it, one at a time (R3).
+
+mod dispatch;
+mod execution;
+mod flush;
+mod homes;
+mod interpreters;
+mod keyspace;
+mod listing;
+mod local;
+mod messages;
+#[cfg(test)]
+mod pinned;
+mod publish;
+mod records;
+mod strong;
+mod views;
+mod wait;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_command::{Channels, RedisDatabase, Refusal};
+use isochrone_config::{ByteSize, NamespaceSpec};
+use isochrone_gossip::{Call, CallError, PeerBytes};
+use isochrone_ident::{Key, Namespace, NodeId};
+use isochrone_redis::{Limits, ScriptCache};
+use isochrone_replica::Session;
+use isochrone_store::Store;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+pub(crate) use self::flush::spread_flushes;
+use self::homes::RecentWrites;
+use self::listing::ScanCursors;
+use self::local::SlotLocks;
+use self::messages::RedisRequest;
+use self::publish::PeerQueues;
+use self::views::CollectionViews;
+use crate::cluster::local::LocalNode;
+use crate::cluster::view::ClusterView;
+use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::log::OperationLog;
+use crate::eventual::read::ReadPath;
+use crate::eventual::write::WritePath;
+use crate::strong::path::StrongPath;
+use crate::upgrade::FormatGate;
+use crate::wire;
+use crate::wire::error::ExchangeError;
+
+/// The time that a batch may take, including its retries.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
+const FORMAT_WAIT: Duration = Duration::from_secs(1);
+const SCRIPT_CACHE_BYTES: usize = 16 << 20;
+/// A collection is stored, repaired and backed up as one record.
+const ELEMENTS_MAX: usize = 100_000;
+
+/// Executes Redis commands on eventual and strong keys.
+pub(crate) struct RedisPath {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) reads: Arc<ReadPath>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) formats: Arc<FormatGate>,
+    pub(crate) store: Store,
+    pub(crate) state: RedisState,
+}
+
+/// What a daemon keeps in memory for Redis commands.
+pub(crate) struct RedisState {
+    pub(crate) channels: Channels,
+    scripts: Arc<ScriptCache>,
+    /// Held from reading an eventual key until its new record is readable.
+    locks: SlotLocks,
+    /// Keeps this daemon's writes of a strong key from failing each other's conditions.
+    strong_locks: SlotLocks,
+    views: CollectionViews,
+    recent_writes: RecentWrites,
+    /// The writes that this daemon has forwarded, for listings and `WAIT`.
+    forwarded: Mutex<Session>,
+    cursors: Mutex<ScanCursors>,
+    peer_queues: PeerQueues,
+    /// Held while flush times are written to disk.
+    flushing: tokio::sync::Mutex<()>,
+    flushed: tokio::sync::Notify,
+    next_seed: AtomicU64,
+}
+
+impl RedisState {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            channels: Channels::default(),
+            scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
+            locks: SlotLocks::default(),
+            strong_locks: SlotLocks::default(),
+            views: CollectionViews::default(),
+            recent_writes: RecentWrites::default(),
+            forwarded: Mutex::default(),
+            cursors: Mutex::default(),
+            peer_queues: PeerQueues::default(),
+            flushing: tokio::sync::Mutex::default(),
+            flushed: tokio::sync::Notify::new(),
+            next_seed: AtomicU64::new(seed),
+        }
+    }
+
+    /// A different number on each call. It seeds `SPOP` and its relatives.
+    fn seed(&self) -> u64 {
+        self.next_seed.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+fn spec_of<'a>(view: &'a ClusterView, ns: &Namespace) -> Result<&'a NamespaceSpec, Refusal> {
+    view.namespace(ns).ok_or_else(|| Refusal::NoSuchNamespace(ns.clone()))
+}
+
+impl RedisPath {
+    fn limits(&self, spec: &NamespaceSpec) -> Limits {
+        let mut limits = Limits::default();
+        (limits.key_bytes, limits.allows_empty_key, limits.members) = (Key::BYTES_MAX, false, ELEMENTS_MAX);
+        limits.value_bytes = spec.value_bytes_max(ByteSize::bytes(self.local.options.value_bytes)).as_usize();
+        limits
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.local.now().millis().cast_signed()
+    }
+
+    /// Fails unless this daemon may serve the database.
+    async fn check_ready(&self, database: &RedisDatabase) -> Result<(), Refusal> {
+        if self.local.is_out_of_cluster() || !self.local.is_member() {
+            return Err(Refusal::NotReady { detail: "it is not a member of a cluster".into() });
+        }
+        if !self.formats.allows_redis() {
+            // A daemon that has just joined learns the format from the others.
+            let _ = tokio::time::timeout(FORMAT_WAIT, Box::pin(self.formats.survey(&self.local.mesh, &self.local.council))).await;
+        }
+        if !self.formats.allows_redis() {
+            let detail = "Redis commands need cluster format 3: upgrade all daemons, and run `isochrone upgrade finish`";
+            return Err(Refusal::NotReady { detail: detail.into() });
+        }
+        let view = self.local.view.load();
+        database.namespaces().try_for_each(|ns| spec_of(&view, ns).map(drop))
+    }
+
+    /// Calls a peer once. A request that may write is never sent again (R4).
+    async fn call<T: DeserializeOwned>(&self, peer: NodeId, request: &RedisRequest, deadline: Instant) -> Result<T, CallError> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let call = Call { retries: false, ..Call::new(wire::REDIS, wire::encode(request), timeout) };
+        wire::read(&self.local.mesh.ask(peer, call).await?).map_err(|error| CallError::Refused(error.to_string()))
+    }
+
+    /// Serves [`wire::REDIS`].
+    pub(crate) async fn serve(self: &Arc<Self>, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
+        Ok(match wire::read(body)? {
+            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(batch, deadline).await),
+            RedisRequest::Flushes(flushes) => wire::encode(&self.record_flushes(&flushes).await?),
+            RedisRequest::Cursor(cursor) => wire::encode(&isochrone_ident::lock(&self.state.cursors).position(cursor)),
+            RedisRequest::Wait { ns, count, timeout_ms } => {
+                let until = deadline.min(Instant::now() + Duration::from_millis(timeout_ms.into()));
+                wire::encode(&self.wait_for_own_writes(&ns, count, until).await)
+            }
+        })
+    }
+}

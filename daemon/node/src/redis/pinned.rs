@@ -1,0 +1,17 @@
+//! Pins the encoding of the Redis path's messages (M3).
+
+use isochrone_ident::Key;
+use isochrone_pins::MessagePins;
+
+use super::messages::{FlushTimes, ForwardedOutcome, PublishedMessage, RedisRequest};
+
+#[test]
+fn m3_messages_keep_their_bytes() {
+    MessagePins::default()
+        .message::<RedisRequest>("request", [])
+        .message::<ForwardedOutcome>("forwarded-outcome", [])
+        .message::<FlushTimes>("flush-times", [])
+        .message::<Option<Key>>("cursor-position", [])
+        .message::<PublishedMessage>("published-message", [])
+        .check("redis");
+}

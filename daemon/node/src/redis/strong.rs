@@ -1,0 +1,156 @@
+//! Strong keys: read from a quorum, and written on condition that they have not changed (R6).
+//!
+//! A key that has expired by this daemon's clock is deleted before a reply says so. Otherwise a daemon with a slower clock could show
+//! it again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_command::{
+    Condition, KeyRequirement, Level, Matcher, Preconditions, ReadCommand, Refusal, TransactionAct, TransactionCommand, TransactionOp,
+    WriteCommand, WriteOp,
+};
+use isochrone_ident::{Key, Namespace, WallMicros};
+use isochrone_redis::{Effect, Value};
+use isochrone_replica::{Live, Record, State};
+use tokio::time::Instant;
+
+use super::local::LoadedKey;
+use super::{RedisPath, records};
+
+/// The most strong keys in one batch.
+const KEYS_MAX: usize = 256;
+/// The TTLs that this module passes on count from here, so that deadlines are exact.
+const TTL_ORIGIN: WallMicros = WallMicros(0);
+
+pub(super) fn check_key_count(count: usize) -> Result<(), Refusal> {
+    if count > KEYS_MAX {
+        return Err(Refusal::TransactionTooLarge { what: "strong keys".into(), max: KEYS_MAX as u64, setting: "fixed".into() });
+    }
+    Ok(())
+}
+
+impl RedisPath {
+    pub(super) async fn load_strong(&self, loaded: &mut LoadedKey<'_>, deadline: Instant) -> Result<(), Refusal> {
+        let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
+        let command = ReadCommand { ns, key, level: Level::Strong, for_update: false, session: None, deadline };
+        if let Some(object) = Box::pin(self.strong_path.read_strong(loaded.spec, command)).await?.object {
+            let live = Live { value: object.value, content_type: object.content_type, expires_at: object.expires_at };
+            self.load_record(loaded, Some(Record::live(object.version, live)));
+        }
+        Ok(())
+    }
+
+    /// The write that stores a key's entry, unless nothing has changed.
+    fn strong_write(
+        &self,
+        loaded: &mut LoadedKey<'_>,
+        effects: &[Effect],
+        is_conditional: bool,
+        now_ms: i64,
+    ) -> Result<Option<WriteOp>, Refusal> {
+        if effects.is_empty() || (is_conditional && loaded.stored.is_none() && loaded.entry.is_none()) {
+            return Ok(None);
+        }
+        records::expiry_cap(loaded.spec, loaded.entry.as_ref(), now_ms).inspect(|cap| cap.apply_to(&mut loaded.entry));
+        let Some(entry) = &loaded.entry else { return Ok(Some(WriteOp::Delete)) };
+        let Live { value, mut content_type, expires_at } = records::live_of(entry);
+        let is_same_string = matches!(entry.value, Value::String(_))
+            && effects.iter().all(|effect| matches!(effect, Effect::SetExpiry(_) | Effect::Increment { .. }));
+        if let Some(Record { state: State::Live(before), .. }) = loaded.record.take().filter(|_| is_same_string) {
+            content_type = before.content_type;
+        }
+        let bytes_max = self.limits(loaded.spec).value_bytes;
+        if value.len() > bytes_max {
+            return Err(Refusal::ValueTooLarge { bytes_max: bytes_max as u64 });
+        }
+        Ok(Some(WriteOp::Put { value, content_type, ttl: expires_at.map(|at| Duration::from_micros(at.0 - TTL_ORIGIN.0)) }))
+    }
+
+    /// Stores the entries of the keys that have effects. Returns `false` if any of the keys has changed since it was loaded.
+    pub(super) async fn commit_strong(
+        self: &Arc<Self>,
+        mut keys: Vec<(&mut LoadedKey<'_>, Vec<Effect>)>,
+        is_conditional: bool,
+        now_ms: i64,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        let (mut conditions, mut writes) = (Vec::new(), Vec::new());
+        for (loaded, effects) in &mut keys {
+            let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
+            writes.extend(self.strong_write(loaded, effects, is_conditional, now_ms)?.map(|op| (ns.clone(), key.clone(), op)));
+            let demand = loaded.stored.map_or(KeyRequirement::Absent, |version| KeyRequirement::Version(Some(version)));
+            conditions.extend(is_conditional.then_some(Condition { ns, key, demand }));
+        }
+        if keys.len() > 1 {
+            return self.transact(conditions, writes, deadline).await;
+        }
+        // One read is linearizable by itself.
+        let Some((ns, key, op)) = writes.pop() else { return Ok(true) };
+        let preconditions = match conditions.pop().map(|condition| condition.demand) {
+            Some(KeyRequirement::Version(Some(version))) => {
+                Preconditions { if_match: Some(Matcher::Versions(vec![version])), ..Preconditions::default() }
+            }
+            Some(_) => Preconditions { if_none_match: Some(Matcher::Any), ..Preconditions::default() },
+            None => Preconditions::default(),
+        };
+        match self.write_strong(ns, key, op, preconditions, deadline).await {
+            Err(Refusal::PreconditionFailed { .. }) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    pub(super) async fn write_strong(
+        &self,
+        ns: Namespace,
+        key: Key,
+        op: WriteOp,
+        preconditions: Preconditions,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let command = WriteCommand {
+            ns,
+            key,
+            op,
+            preconditions,
+            idempotency_key: None,
+            fingerprint: 0,
+            level: Level::Strong,
+            session: None,
+            deadline,
+        };
+        Box::pin(self.strong_path.write_strong_from(command, Some(TTL_ORIGIN))).await.map(drop)
+    }
+
+    async fn transact(
+        &self,
+        conditions: Vec<Condition>,
+        writes: Vec<(Namespace, Key, WriteOp)>,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        let bytes = writes.iter().map(|(_, _, op)| if let WriteOp::Put { value, .. } = op { value.len() as u64 } else { 0 });
+        let max = self.local.options.transaction_bytes;
+        if bytes.sum::<u64>() > max {
+            return Err(Refusal::TransactionTooLarge {
+                what: "bytes of strong values".into(),
+                max,
+                setting: "transactions.bytes_max".into(),
+            });
+        }
+        let operation = |(ns, key, op)| {
+            let act = match op {
+                WriteOp::Put { value, content_type, ttl } => TransactionAct::Put { value, content_type, ttl },
+                WriteOp::Delete => TransactionAct::Delete,
+            };
+            TransactionOp { ns, key, act }
+        };
+        let (then, or_else) = (writes.into_iter().map(operation).collect(), Vec::new());
+        let command =
+            TransactionCommand { conditions, then, or_else, fence: None, idempotency_key: None, fingerprint: 0, session: None, deadline };
+        match Box::pin(self.strong_path.transact_from(command, Some(TTL_ORIGIN))).await {
+            Ok(done) => Ok(done.committed),
+            Err(Refusal::TransactionConflict { .. }) => Ok(false),
+            Err(refusal) => Err(refusal),
+        }
+    }
+}

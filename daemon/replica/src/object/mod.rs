@@ -1,0 +1,304 @@
+//! The replicated state of a key that Redis commands have modified (R1).
+//!
+//! ```text
+//!   SET, DEL, an HTTP write ──> a plain Record ──────────┐
+//!   INCR, HSET, EXPIRE, ... ──> Record::edited ──> RedisObject ──Record::merge──> what replicas store
+//!                                                        └─ changes_since ──> a smaller object, for replication
+//! ```
+//!
+//! An object is a plain write, its *base*, plus the edits made after it. Every part carries the time and node of its write, and a merge
+//! keeps the later of two corresponding parts. So any subset of an object is also an object, and updates can arrive in any order.
+//! Everything before the base is discarded, which is how a `SET` or `DEL` resets a key without knowing its contents.
+
+mod codec;
+mod collection;
+mod edit;
+mod element;
+mod elements;
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
+
+pub use collection::CollectionKind;
+pub use edit::{Edit, EditStamp};
+pub use element::Addend;
+
+use self::element::{Dot, Element, FieldWrite};
+use self::elements::Elements;
+use crate::{Live, Record, State};
+
+/// The incarnation bit that marks the version of an object. No daemon restarts often enough to set it.
+const OBJECT_BIT: u64 = 1 << 62;
+/// An object's version reflects the latest write of up to this many nodes, if it is within this window of about two years.
+const VERSIONED_WRITERS: u64 = 128;
+const VERSIONED_WINDOW: u64 = 1 << 54;
+/// An object with more elements is large: it is replicated as changes, and kept decoded in memory.
+const SMALL_ELEMENTS_MAX: usize = 16;
+const SMALL_BYTES_MAX: usize = 2 << 10;
+/// The approximate memory that an element takes beyond its encoded size.
+const ELEMENT_MEMORY_BYTES: usize = 256;
+
+/// Whether a record of version `one` includes everything in a record of version `other`. A plain write replaces all that is older. An
+/// object may lack an older write from another region, and has to be merged with it.
+#[must_use]
+pub fn supersedes(one: Version, other: Version) -> bool {
+    one == other || (one > other && !is_object_version(one))
+}
+
+/// Whether `version` is that of a [`RedisObject`].
+#[must_use]
+pub const fn is_object_version(version: Version) -> bool {
+    version.incarnation.0 >> 62 == 1
+}
+
+/// The last change of a key's expiry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Expiry {
+    set: Dot,
+    deadline: Option<WallMicros>,
+}
+
+/// A string with increments, a hash, a set or a sorted set, with an expiry. Cloning it is cheap.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RedisObject {
+    /// The latest plain write, flush or expiry. Nothing older is kept.
+    base: Version,
+    /// The string that the base wrote, without its expiry.
+    string: Option<Live>,
+    expiry: Option<Expiry>,
+    /// The latest time at which an edit found the key missing.
+    created: Hlc,
+    /// The increments of the string.
+    counter: Element,
+    elements: Elements,
+    /// The time of each node's latest write, in the order of nodes.
+    writers: Vec<(NodeId, Hlc)>,
+    /// Elements that were removed by this time have been dropped (R2).
+    settled: Hlc,
+}
+
+impl RedisObject {
+    /// The object that is equivalent to a plain record. Every replica computes the same one.
+    fn of_plain(version: Version, live: Option<&Live>) -> Self {
+        let dot = Dot::of(version);
+        let mut object = Self { base: version, writers: vec![(dot.node, dot.at)], ..Self::default() };
+        let Some(live) = live else { return object };
+        object.expiry = live.expires_at.map(|deadline| Expiry { set: dot, deadline: Some(deadline) });
+        match CollectionKind::decode(live) {
+            None => object.string = Some(Live { expires_at: None, ..live.clone() }),
+            Some((kind, elements)) => {
+                for (position, (name, value)) in (0..).zip(elements) {
+                    let writes = vec![FieldWrite::new(dot, Hlc(position), value)];
+                    object.elements.insert(kind, name, Element { writes, runs: Vec::new() });
+                }
+            }
+        }
+        object
+    }
+
+    /// The object of a value's record, or `None` for a counter, set, map or register.
+    pub(crate) fn of_record(record: &Record) -> Option<Cow<'_, Self>> {
+        match &record.state {
+            State::Live(live) => Some(Cow::Owned(Self::of_plain(record.version, Some(live)))),
+            State::Tombstone => Some(Cow::Owned(Self::of_plain(record.version, None))),
+            State::Typed(typed) => typed.as_object().map(Cow::Borrowed),
+        }
+    }
+
+    /// The version of its record. It is that of the latest write, but its incarnation grows with every write that is merged, even an
+    /// older one. So an `ETag`, a watch and `WATCH` notice every change.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        let latest = self.writers.iter().map(|&(node, at)| Dot { at, node }).fold(Dot::of(self.base), Dot::max);
+        let closeness = |at: Hlc| VERSIONED_WINDOW.saturating_sub(latest.at.0.saturating_sub(at.0));
+        let others = VERSIONED_WRITERS.saturating_sub(self.writers.len() as u64) * closeness(self.base.hlc);
+        let progress = self.writers.iter().fold(others, |sum, (_, at)| sum.saturating_add(closeness(*at)));
+        Version { hlc: latest.at, node: latest.node, incarnation: Incarnation(OBJECT_BIT | progress.min(OBJECT_BIT - 1)) }
+    }
+
+    /// The time of each node's latest write.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
+        self.writers.iter().copied()
+    }
+
+    /// The time of the latest write by `node`.
+    #[must_use]
+    pub fn latest_of(&self, node: NodeId) -> Option<Hlc> {
+        self.writers().find(|(writer, _)| *writer == node).map(|(_, at)| at)
+    }
+
+    fn note_write(&mut self, node: NodeId, at: Hlc) {
+        match self.writers.binary_search_by_key(&node, |(writer, _)| *writer) {
+            Ok(index) => self.writers[index].1 = self.writers[index].1.max(at),
+            Err(index) => self.writers.insert(index, (node, at)),
+        }
+    }
+
+    /// Whether it may have parts that are older than `version`.
+    pub(crate) fn begins_before(&self, version: Version) -> bool {
+        self.base < version
+    }
+
+    /// Discards everything before `base`, if that is later than the current base.
+    fn reset_to(&mut self, base: Version) {
+        if base <= self.base {
+            return;
+        }
+        let cut = Dot::of(base);
+        self.base = base;
+        self.string = None;
+        self.expiry = self.expiry.filter(|expiry| expiry.set >= cut);
+        self.created = if self.created > cut.at { self.created } else { Hlc::ZERO };
+        self.settled = if self.settled > cut.at { self.settled } else { Hlc::ZERO };
+        self.counter = self.counter.since(cut);
+        self.writers.retain(|&(node, at)| Dot { at, node } >= cut);
+        self.elements = self.elements.since(cut);
+        self.elements.prune(self.settled);
+    }
+
+    /// Merges another state of the key. The merge is commutative, associative and idempotent.
+    pub(crate) fn join(&mut self, other: &Self) {
+        let mut other = Cow::Borrowed(other);
+        if other.base < self.base {
+            other.to_mut().reset_to(self.base);
+        }
+        self.reset_to(other.base);
+        if self.string.is_none() {
+            self.string.clone_from(&other.string);
+        }
+        self.expiry = self.expiry.max(other.expiry);
+        self.created = self.created.max(other.created);
+        self.counter = self.counter.join(&other.counter);
+        other.writers().for_each(|(node, at)| self.note_write(node, at));
+        let settled = self.settled.max(other.settled);
+        let is_own_pruned = self.settled == settled;
+        self.elements.join(&other.elements, settled, [is_own_pruned, other.settled == settled]);
+        self.settled = settled;
+    }
+
+    /// The object as readers see it. If a node created the key again after its deadline, that deadline ended only what came before.
+    /// This cannot be decided in a merge, because an extension of the deadline may still arrive.
+    #[must_use]
+    pub fn effective(&self) -> Cow<'_, Self> {
+        match self.expiry {
+            Some(Expiry { set, deadline: Some(deadline) }) if self.created.wall() > deadline && self.created > set.at => {
+                let mut object = self.clone();
+                object.reset_to(after(set.at.max(Hlc::at(deadline))));
+                Cow::Owned(object)
+            }
+            _ => Cow::Borrowed(self),
+        }
+    }
+
+    /// The key's deadline, whether or not it has passed. Call this and the other readers on the [effective](Self::effective) object.
+    #[must_use]
+    pub fn deadline(&self) -> Option<WallMicros> {
+        self.expiry?.deadline
+    }
+
+    fn is_string(&self) -> bool {
+        self.string.is_some() || self.counter.is_live()
+    }
+
+    /// The key's value, if it is a string.
+    #[must_use]
+    pub fn string(&self) -> Option<Bytes> {
+        self.counter.value_on(self.string.as_ref().map(|live| &live.value))
+    }
+
+    /// The key's type, if it is a collection. Of types that were created concurrently, a string wins, then a hash, then a set.
+    #[must_use]
+    pub fn collection_kind(&self) -> Option<CollectionKind> {
+        CollectionKind::ALL.into_iter().find(|kind| !self.is_string() && self.elements.live_count(*kind) > 0)
+    }
+
+    fn exists(&self) -> bool {
+        self.is_string() || self.collection_kind().is_some()
+    }
+
+    /// The names and values of a collection, in the order of insertion. A member of a set has an empty value.
+    #[must_use]
+    pub fn elements(&self, kind: CollectionKind) -> Vec<(Bytes, Bytes)> {
+        let mut all = Vec::with_capacity(self.elements.live_count(kind));
+        self.elements.for_each(&mut |item| {
+            if item.kind == kind {
+                all.extend(item.element.value().map(|value| (item.element.position(), item.name.clone(), value)));
+            }
+        });
+        all.sort_unstable();
+        all.into_iter().map(|(_, name, value)| (name, value)).collect()
+    }
+
+    /// Reports each element whose value may differ from that in `earlier`, with its new value or `None` if it was removed. If the two
+    /// objects share their history in memory, the cost depends only on the number of changes.
+    pub fn differences_from(&self, earlier: &Self, kind: CollectionKind, report: &mut dyn FnMut(&Bytes, Option<Bytes>)) {
+        self.elements.for_each_different(&earlier.elements, &mut |item| {
+            if item.kind == kind {
+                report(&item.name, item.element.value());
+            }
+        });
+        earlier.elements.for_each_different(&self.elements, &mut |item| {
+            if item.kind == kind && self.elements.get(kind, &item.name).is_none() {
+                report(&item.name, None);
+            }
+        });
+    }
+
+    /// The key as a plain value, in which a collection is [encoded](CollectionKind::encode). `None` if it does not exist.
+    pub(crate) fn to_live(&self) -> Option<Live> {
+        let object = self.effective();
+        let expires_at = object.deadline();
+        if let Some(kind) = object.collection_kind() {
+            return Some(kind.encode(object.elements(kind).into_iter(), expires_at));
+        }
+        let content_type = object.string.as_ref().and_then(|live| live.content_type.clone());
+        Some(Live { value: object.string()?, content_type, expires_at })
+    }
+
+    /// When the key ceases to exist. That is time zero if it has no contents.
+    pub(crate) fn expires_at(&self) -> Option<WallMicros> {
+        let object = self.effective();
+        if object.exists() { object.deadline() } else { Some(WallMicros(0)) }
+    }
+
+    /// The part of the object that a replica needs if it has the writes of `node` up to `since`.
+    #[must_use]
+    pub fn changes_since(&self, node: NodeId, since: Hlc) -> Self {
+        let Some(latest) = self.latest_of(node) else { return self.clone() };
+        Self {
+            string: self.string.clone().filter(|_| self.base.hlc > since),
+            counter: self.counter.clone(),
+            elements: self.elements.changed_since(since),
+            writers: vec![(node, latest)],
+            ..*self
+        }
+    }
+
+    /// Whether it is cheap to send, encode and decode as a whole.
+    #[must_use]
+    pub fn is_small(&self) -> bool {
+        self.elements.len() <= SMALL_ELEMENTS_MAX && self.bytes() <= SMALL_BYTES_MAX
+    }
+
+    /// The approximate encoded size in bytes, including removed elements.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        const FIXED_BYTES: usize = 32;
+        const WRITER_BYTES: usize = 26;
+        let string = self.string.as_ref().map_or(0, |live| live.value.len());
+        FIXED_BYTES + WRITER_BYTES * self.writers.len() + string + self.counter.bytes() + self.elements.bytes()
+    }
+
+    /// The approximate memory usage in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes() + ELEMENT_MEMORY_BYTES * self.elements.len()
+    }
+}
+
+/// The base that discards everything up to and including `time`.
+const fn after(time: Hlc) -> Version {
+    Version { hlc: time.next(), node: NodeId(0), incarnation: Incarnation(0) }
+}

@@ -1,0 +1,203 @@
+//! The commands that the listener runs itself, and those of Redis that are not supported.
+
+use std::fmt::Write;
+
+use isochrone_redis::{Command, Reply};
+
+use crate::meters::count_unsupported;
+
+/// A command that concerns the connection or the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ServerVerb {
+    Auth,
+    Client,
+    Command,
+    Config,
+    Discard,
+    Exec,
+    FlushAll,
+    FlushDb,
+    Hello,
+    Info,
+    Multi,
+    PatternSubscribe,
+    PubSub,
+    PatternUnsubscribe,
+    Quit,
+    Reset,
+    Select,
+    Subscribe,
+    Unsubscribe,
+    Unwatch,
+    Wait,
+    Watch,
+}
+
+#[derive(Debug)]
+pub(crate) struct ServerCommand {
+    pub(crate) name: &'static str,
+    /// The number of arguments, including the name. Negative for a minimum.
+    pub(crate) arity: i64,
+    pub(crate) verb: ServerVerb,
+}
+
+const fn server(name: &'static str, arity: i64, verb: ServerVerb) -> ServerCommand {
+    ServerCommand { name, arity, verb }
+}
+
+pub(crate) static SERVER_COMMANDS: &[ServerCommand] = &[
+    server("auth", -2, ServerVerb::Auth),
+    server("client", -2, ServerVerb::Client),
+    server("command", -1, ServerVerb::Command),
+    server("config", -2, ServerVerb::Config),
+    server("discard", 1, ServerVerb::Discard),
+    server("exec", 1, ServerVerb::Exec),
+    server("flushall", -1, ServerVerb::FlushAll),
+    server("flushdb", -1, ServerVerb::FlushDb),
+    server("hello", -1, ServerVerb::Hello),
+    server("info", -1, ServerVerb::Info),
+    server("multi", 1, ServerVerb::Multi),
+    server("psubscribe", -2, ServerVerb::PatternSubscribe),
+    server("pubsub", -2, ServerVerb::PubSub),
+    server("punsubscribe", -1, ServerVerb::PatternUnsubscribe),
+    server("quit", -1, ServerVerb::Quit),
+    server("reset", 1, ServerVerb::Reset),
+    server("select", 2, ServerVerb::Select),
+    server("subscribe", -2, ServerVerb::Subscribe),
+    server("unsubscribe", -1, ServerVerb::Unsubscribe),
+    server("unwatch", 1, ServerVerb::Unwatch),
+    server("wait", 3, ServerVerb::Wait),
+    server("watch", -2, ServerVerb::Watch),
+];
+
+/// The other commands of Redis 7.0, by family.
+const UNSUPPORTED: &[(&str, &str)] = &[
+    ("lists", "lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx sort sort_ro"),
+    ("blocking commands", "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin"),
+    ("streams", "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"),
+    ("bit operations and LCS", "bitcount bitfield bitfield_ro bitop bitpos getbit lcs setbit"),
+    (
+        "geospatial indexes",
+        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
+    ),
+    ("HyperLogLogs", "pfadd pfcount pfdebug pfmerge pfselftest"),
+    ("functions", "fcall fcall_ro function"),
+    ("Redis Cluster and replication", "asking cluster failover psync readonly readwrite replconf replicaof role slaveof sync"),
+    ("sharded channels", "spublish ssubscribe sunsubscribe"),
+    ("moving and inspecting keys", "dump migrate move object restore swapdb"),
+    ("server administration", "acl bgrewriteaof bgsave debug lastsave latency lolwut memory module monitor save shutdown slowlog"),
+];
+
+/// How supported commands differ from Redis, beyond what the manual says of all commands.
+const NOTES: &[(&str, &str)] = &[
+    ("auth", "the password is a token; the user name is ignored"),
+    ("client", "`ID`, `GETNAME`, `SETNAME`, `SETINFO` and `INFO`"),
+    ("command", "also `COUNT`, `INFO`, `LIST` and `GETKEYS`; `DOCS` is empty"),
+    ("config", "only `GET`"),
+    ("copy", "without `DB`"),
+    ("dbsize", "visits every key"),
+    ("flushall", "flushes every mapped database"),
+    ("info", "no memory or keyspace statistics"),
+    ("publish", "counts the subscribers of one daemon"),
+    ("pubsub", "`CHANNELS`, `NUMSUB` and `NUMPAT`, for this daemon"),
+    ("randomkey", "selects among the first 1,000 keys"),
+    ("scan", "a cursor is valid while the daemon that issued it runs"),
+    ("script", "`LOAD`, `EXISTS`, `FLUSH` and `KILL`, for this daemon"),
+    ("wait", "waits at most 10 s; covers the writes of all clients of this daemon"),
+];
+
+/// A command that can run.
+#[derive(Clone, Copy)]
+pub(crate) enum Resolved {
+    Data(&'static Command),
+    Server(&'static ServerCommand),
+}
+
+impl Resolved {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Data(command) => command.name(),
+            Self::Server(command) => command.name,
+        }
+    }
+
+    /// Its position among all commands.
+    pub(crate) fn index(self) -> usize {
+        match self {
+            Self::Data(command) => command.index(),
+            Self::Server(command) => Command::all().len() + command.verb as usize,
+        }
+    }
+
+    pub(crate) fn all() -> Vec<Self> {
+        let mut all: Vec<_> = Command::all().iter().map(Self::Data).chain(SERVER_COMMANDS.iter().map(Self::Server)).collect();
+        all.sort_by_key(|command| command.name());
+        all
+    }
+}
+
+pub(crate) fn wrong_arity(name: &str) -> Reply {
+    Reply::error(&format!("ERR wrong number of arguments for '{name}' command"))
+}
+
+/// The command that `arguments` calls, or the error for an unknown name or a wrong number of arguments.
+pub(crate) fn resolve(arguments: &[&[u8]]) -> Result<Resolved, Reply> {
+    let is_named = |name: &str| arguments[0].eq_ignore_ascii_case(name.as_bytes());
+    if let Some(command) = Command::named(arguments[0]) {
+        return if command.accepts(arguments.len()) { Ok(Resolved::Data(command)) } else { Err(wrong_arity(command.name())) };
+    }
+    if let Some(command) = SERVER_COMMANDS.iter().find(|command| is_named(command.name)) {
+        let (count, arity) = (arguments.len() as i64, command.arity);
+        return if count == arity || (arity < 0 && count >= -arity) {
+            Ok(Resolved::Server(command))
+        } else {
+            Err(wrong_arity(command.name))
+        };
+    }
+    let unsupported = UNSUPPORTED.iter().find_map(|(family, names)| Some((family, names.split(' ').find(|name| is_named(name))?)));
+    count_unsupported(unsupported.map_or("unknown", |(_, name)| name));
+    match unsupported {
+        Some((family, name)) => Err(Reply::error(&format!("ERR unsupported command '{name}': Isochrone does not offer {family}"))),
+        None => Command::resolve(arguments).map(Resolved::Data),
+    }
+}
+
+/// The manual's tables of commands, in Markdown.
+#[must_use]
+pub fn command_reference() -> String {
+    let mut text = String::from("## Supported\n\n| command | kind | differences from Redis 7.0 |\n|---|---|---|\n");
+    for command in Resolved::all() {
+        let kind = match command {
+            Resolved::Server(_) => "connection or server",
+            Resolved::Data(command) if command.is_script() => "script",
+            Resolved::Data(command) if command.may_write() => "write",
+            Resolved::Data(_) => "read",
+        };
+        let note = NOTES.iter().find(|(name, _)| *name == command.name()).map_or("", |(_, note)| note);
+        let _ = writeln!(text, "| `{}` | {kind} | {note} |", command.name().to_uppercase());
+    }
+    text += "\n## Not supported\n\nThese fail with `ERR unsupported command`, and are counted by name in `isochrone_redis_unsupported_total`.\n\n";
+    text += "| family | commands |\n|---|---|\n";
+    for (family, names) in UNSUPPORTED {
+        let _ = writeln!(text, "| {family} | `{}` |", names.to_uppercase().replace(' ', "`, `"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_and_index_belongs_to_one_command() {
+        let all = Resolved::all();
+        let mut indexes: Vec<usize> = all.iter().map(|command| command.index()).collect();
+        indexes.sort_unstable();
+        assert!(indexes.into_iter().eq(0..all.len()));
+        let mut names: Vec<&str> = all.iter().map(|command| command.name()).collect();
+        assert!(NOTES.iter().all(|(name, _)| names.contains(name)));
+        names.extend(UNSUPPORTED.iter().flat_map(|(_, names)| names.split(' ')));
+        names.sort_unstable();
+        assert_eq!(names.windows(2).find(|pair| pair[0] == pair[1]), None);
+    }
+}

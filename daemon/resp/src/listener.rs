@@ -1,0 +1,85 @@
+//! The listening port.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_edge::serving::{ConnectionServer, Listener, Phase, Sockets, greet};
+use isochrone_edge::{ConnectionMeter, Drained, ListenError, Tls};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+
+use crate::connection;
+use crate::service::RedisService;
+use crate::session::Session;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Accepts Redis clients. Dropping it closes all connections.
+pub struct RedisListener(Listener);
+
+impl RedisListener {
+    /// Binds `address`, and starts `threads` threads.
+    ///
+    /// # Errors
+    /// [`ListenError`]. Nothing is left open.
+    pub fn start(address: SocketAddr, threads: usize, tls: Option<Arc<Tls>>, service: Arc<RedisService>) -> Result<Self, ListenError> {
+        let server = RespServer { service, tls, meter: ConnectionMeter::of("redis") };
+        Listener::start("redis", Sockets::bind(address, threads)?, server).map(Self)
+    }
+
+    /// The address, with the port that was chosen.
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.0.address()
+    }
+
+    /// Stops accepting, and completes the commands and transactions that have begun. Connections that are open after `within` are closed.
+    pub async fn drain(self, within: Duration) -> Drained {
+        self.0.drain(within).await
+    }
+}
+
+struct RespServer {
+    service: Arc<RedisService>,
+    tls: Option<Arc<Tls>>,
+    meter: ConnectionMeter,
+}
+
+impl RespServer {
+    async fn serve_client(&self, stream: TcpStream, phase: watch::Receiver<Phase>) {
+        let session = || Session::new(Arc::clone(&self.service));
+        let Some(tls) = &self.tls else { return connection::serve(stream, session(), &self.meter, phase).await };
+        let mut config = rustls::ServerConfig::clone(&tls.config());
+        config.alpn_protocols.clear();
+        let handshake = Box::pin(TlsAcceptor::from(Arc::new(config)).accept(stream));
+        if let Some(stream) = greet(handshake, HANDSHAKE_TIMEOUT, &self.meter).await {
+            Box::pin(connection::serve(stream, session(), &self.meter, phase)).await;
+        }
+    }
+}
+
+impl ConnectionServer for RespServer {
+    fn meter(&self) -> &ConnectionMeter {
+        &self.meter
+    }
+
+    fn connections_max(&self) -> usize {
+        self.service.options.connections_max
+    }
+
+    fn turned_away(&self) -> Option<Bytes> {
+        self.tls.is_none().then(|| Bytes::from_static(b"-ERR max number of clients reached\r\n"))
+    }
+
+    async fn serve(self: Arc<Self>, stream: TcpStream, _: SocketAddr, phase: watch::Receiver<Phase>) {
+        let mut aborted = phase.clone();
+        tokio::select! {
+            biased;
+            () = self.serve_client(stream, phase) => {}
+            _ = aborted.wait_for(|phase| *phase == Phase::Aborted) => {}
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The commands that concern the connection or the server.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use isochrone_command::SubscriptionKind::{Channel, Pattern};
+use isochrone_edge::{Right, TokenRejection};
+use isochrone_redis::{Protocol, Reply, parse_integer};
+
+use crate::catalog::{ServerVerb, wrong_arity};
+use crate::introspection::{self, REDIS_VERSION};
+use crate::session::{Client, counted, refused, unmapped};
+use crate::transaction::Transaction;
+
+const NAME_BYTES_MAX: usize = 1024;
+
+pub(crate) fn text(text: impl Into<String>) -> Reply {
+    Reply::Bulk(text.into().into())
+}
+
+/// The start of an argument, in lower case.
+pub(crate) fn keyword(argument: &[u8]) -> String {
+    String::from_utf8_lossy(&argument[..argument.len().min(128)]).to_lowercase()
+}
+
+/// The error for a subcommand that is not one of `known`, or has the wrong number of arguments.
+pub(crate) fn bad_subcommand(command: &str, subcommand: &[u8], known: &[&str]) -> Reply {
+    let name = keyword(subcommand);
+    if known.contains(&name.as_str()) {
+        return wrong_arity(&format!("{command}|{name}"));
+    }
+    let (command, known) = (command.to_uppercase(), known.join(", ").to_uppercase());
+    Reply::error(&format!("ERR unknown subcommand '{name}'. Isochrone supports {command} {known}."))
+}
+
+fn syntax_error() -> Reply {
+    Reply::error("ERR syntax error")
+}
+
+fn integer(argument: &[u8]) -> Result<i64, Reply> {
+    parse_integer(argument).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
+}
+
+fn checked_name(name: &[u8]) -> Result<Bytes, Reply> {
+    if name.len() > NAME_BYTES_MAX || !name.iter().all(u8::is_ascii_graphic) {
+        return Err(Reply::error("ERR Client names cannot contain spaces, newlines or special characters."));
+    }
+    Ok(Bytes::copy_from_slice(name))
+}
+
+impl Client {
+    pub(crate) async fn run_server_command(&mut self, verb: ServerVerb, arguments: &[&[u8]], output: &mut Vec<u8>) {
+        let rest = &arguments[1..];
+        let result = match verb {
+            ServerVerb::Auth => self.auth(rest).await,
+            ServerVerb::Client => self.client(rest),
+            ServerVerb::Command => introspection::command(rest),
+            ServerVerb::Config => introspection::config(self, rest),
+            ServerVerb::Discard if self.transaction.is_none() => Err(Reply::error("ERR DISCARD without MULTI")),
+            ServerVerb::Discard | ServerVerb::Unwatch => {
+                self.discard();
+                Ok(Reply::OK)
+            }
+            ServerVerb::Exec => self.exec().await,
+            ServerVerb::FlushAll | ServerVerb::FlushDb => self.flush(verb == ServerVerb::FlushAll, rest).await,
+            ServerVerb::Hello => self.hello(rest).await,
+            ServerVerb::Info => Ok(introspection::info(self, rest)),
+            ServerVerb::Multi if self.transaction.is_some() => Err(Reply::error("ERR MULTI calls can not be nested")),
+            ServerVerb::Multi => {
+                self.transaction = Some(Transaction::default());
+                Ok(Reply::OK)
+            }
+            ServerVerb::Subscribe => return self.subscribe(Channel, rest, output),
+            ServerVerb::PatternSubscribe => return self.subscribe(Pattern, rest, output),
+            ServerVerb::Unsubscribe => return self.unsubscribe(Channel, rest, output),
+            ServerVerb::PatternUnsubscribe => return self.unsubscribe(Pattern, rest, output),
+            ServerVerb::PubSub => self.pubsub(rest),
+            ServerVerb::Quit => {
+                self.must_close = true;
+                Ok(Reply::OK)
+            }
+            ServerVerb::Reset => Ok(self.reset()),
+            ServerVerb::Select => self.select(rest[0]),
+            ServerVerb::Wait => self.wait(rest).await,
+            ServerVerb::Watch => self.watch(rest).await,
+        };
+        let (Ok(reply) | Err(reply)) = result;
+        self.reply(&reply, output);
+    }
+
+    /// The user name is ignored, because a token identifies its owner.
+    async fn auth(&mut self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
+        let ([token] | [_, token]) = arguments else { return Err(syntax_error()) };
+        if self.service.auth.is_none() && arguments.len() == 1 {
+            return Err(Reply::error(
+                "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
+            ));
+        }
+        let credential = self.service.auth.authenticate(token).await.map_err(|rejection| {
+            counted(Reply::error(&match rejection {
+                TokenRejection::Unknown => "WRONGPASS invalid username-password pair or user is disabled.".to_owned(),
+                TokenRejection::Invalid(reason) => format!("WRONGPASS invalid token: {reason}"),
+                TokenRejection::Unavailable => "TRYAGAIN the token cannot be verified at the moment".to_owned(),
+            }))
+        })?;
+        self.credential = Some(credential);
+        Ok(Reply::OK)
+    }
+
+    async fn hello(&mut self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
+        let protocol = match arguments.first().map(|version| parse_integer(version)) {
+            None => self.protocol,
+            Some(Some(2)) => Protocol::Resp2,
+            Some(Some(3)) => Protocol::Resp3,
+            Some(Some(_)) => return Err(Reply::error("NOPROTO unsupported protocol version")),
+            Some(None) => return Err(Reply::error("ERR Protocol version is not an integer or out of range")),
+        };
+        let (mut options, mut name) = (arguments.get(1..).unwrap_or_default(), self.name.clone());
+        while let [option, rest @ ..] = options {
+            options = match (keyword(option).as_str(), rest) {
+                ("auth", [_, _, after @ ..]) => self.auth(&rest[..2]).await.map(|_| after)?,
+                ("setname", [new, after @ ..]) => {
+                    name = checked_name(new)?;
+                    after
+                }
+                (other, _) => return Err(Reply::error(&format!("ERR Syntax error in HELLO option '{other}'"))),
+            };
+        }
+        if self.credential.is_none() {
+            return Err(counted(Reply::error(
+                "NOAUTH HELLO must be called with the client already authenticated, or with the AUTH option",
+            )));
+        }
+        (self.protocol, self.name) = (protocol, name);
+        // Some clients refuse a server with another name.
+        let fields = [
+            ("server", text("redis")),
+            ("version", text(REDIS_VERSION)),
+            ("proto", Reply::Integer(self.protocol_number())),
+            ("id", Reply::Integer(self.id.cast_signed())),
+            ("mode", text("standalone")),
+            ("role", text("master")),
+            ("modules", Reply::Array(Vec::new())),
+        ];
+        Ok(Reply::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect()))
+    }
+
+    fn protocol_number(&self) -> i64 {
+        if self.protocol == Protocol::Resp3 { 3 } else { 2 }
+    }
+
+    fn client(&mut self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
+        match (keyword(arguments[0]).as_str(), &arguments[1..]) {
+            ("id", []) => Ok(Reply::Integer(self.id.cast_signed())),
+            ("getname", []) => Ok(if self.name.is_empty() { Reply::Nil } else { Reply::Bulk(self.name.clone()) }),
+            ("setname", [name]) => {
+                self.name = checked_name(name)?;
+                Ok(Reply::OK)
+            }
+            ("setinfo", [attribute, _]) if matches!(keyword(attribute).as_str(), "lib-name" | "lib-ver") => Ok(Reply::OK),
+            ("setinfo", [attribute, _]) => Err(Reply::error(&format!("ERR Unrecognized option '{}'", keyword(attribute)))),
+            ("info", []) => {
+                let name = String::from_utf8_lossy(&self.name);
+                Ok(text(format!("id={} name={name} db={} resp={}\n", self.id, self.selected, self.protocol_number())))
+            }
+            _ => Err(bad_subcommand("client", arguments[0], &["id", "getname", "setname", "setinfo", "info"])),
+        }
+    }
+
+    fn reset(&mut self) -> Reply {
+        self.discard();
+        self.subscriber.clear(self.service.backend.channels());
+        (self.selected, self.protocol, self.name, self.credential) = (0, Protocol::Resp2, Bytes::new(), self.service.auth.anonymous());
+        self.refresh();
+        Reply::status("RESET")
+    }
+
+    fn select(&mut self, number: &[u8]) -> Result<Reply, Reply> {
+        let number = integer(number)?;
+        let database = u32::try_from(number).ok().and_then(|number| self.service.database(number)).ok_or_else(|| unmapped(number))?;
+        (self.selected, self.database) = (database.number, Some(database));
+        Ok(Reply::OK)
+    }
+
+    async fn flush(&self, is_all: bool, options: &[&[u8]]) -> Result<Reply, Reply> {
+        if options.len() > 1 || options.iter().any(|option| !matches!(keyword(option).as_str(), "sync" | "async")) {
+            return Err(syntax_error());
+        }
+        let databases = if is_all { self.service.databases().to_vec() } else { vec![self.selected_database()?.clone()] };
+        databases.iter().flat_map(|database| database.namespaces()).try_for_each(|ns| self.require(Right::Write, ns))?;
+        for database in &databases {
+            self.service.backend.flush(database).await.map_err(|refusal| refused(&refusal))?;
+        }
+        Ok(Reply::OK)
+    }
+
+    async fn wait(&self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
+        let count = usize::try_from(integer(arguments[0])?).unwrap_or(0);
+        let timeout = match parse_integer(arguments[1]).ok_or_else(|| Reply::error("ERR timeout is not an integer or out of range"))? {
+            ..0 => return Err(Reply::error("ERR timeout is negative")),
+            0 => Duration::MAX,
+            ms => Duration::from_millis(ms.cast_unsigned()),
+        };
+        Ok(Reply::Integer(self.service.backend.wait_for_replicas(self.selected_database()?, count, timeout).await as i64))
+    }
+}

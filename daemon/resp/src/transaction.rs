@@ -1,0 +1,144 @@
+//! `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use isochrone_command::RedisBatch;
+use isochrone_edge::Right;
+use isochrone_ident::Key;
+use isochrone_redis::{Limits, Reply};
+
+use crate::catalog::{Resolved, ServerVerb};
+use crate::session::{Client, owned, refused};
+
+const WATCHED_KEYS_MAX: usize = 10_000;
+/// What a queued argument costs besides its bytes.
+const ARGUMENT_OVERHEAD_BYTES: usize = 64;
+
+/// The commands between `MULTI` and `EXEC`.
+#[derive(Default)]
+pub(crate) struct Transaction {
+    commands: Vec<(Resolved, Vec<Bytes>)>,
+    bytes: usize,
+    /// Whether a command was rejected, so that `EXEC` fails.
+    is_doomed: bool,
+    /// Whether it contains `SELECT`. Later commands are then authorized when they run.
+    pub(crate) selects: bool,
+}
+
+impl Transaction {
+    /// Whether the command runs at once instead of being queued.
+    pub(crate) fn is_control(command: Resolved) -> bool {
+        use ServerVerb::{Discard, Exec, Multi, Quit, Reset, Watch};
+        matches!(command, Resolved::Server(command) if matches!(command.verb, Discard | Exec | Multi | Quit | Reset | Watch))
+    }
+}
+
+fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
+    arguments.iter().map(AsRef::as_ref).collect()
+}
+
+impl Client {
+    /// Replies to a command that cannot run. That fails the transaction, if one is open.
+    pub(crate) fn reject(&mut self, error: &Reply, name: &[u8], output: &mut Vec<u8>) {
+        if let (Reply::Error(message), true) = (error, name.eq_ignore_ascii_case(b"exec") && self.transaction.is_some()) {
+            self.discard();
+            let cause = String::from_utf8_lossy(message.strip_prefix(b"ERR ").unwrap_or(message));
+            return self.reply(&Reply::error(&format!("EXECABORT Transaction discarded because of: {cause}")), output);
+        }
+        self.transaction.iter_mut().for_each(|transaction| *transaction = Transaction { is_doomed: true, ..Transaction::default() });
+        self.reply(error, output);
+    }
+
+    pub(crate) fn queue(&mut self, command: Resolved, arguments: &[&[u8]], output: &mut Vec<u8>) {
+        use ServerVerb::{Auth, Hello, PatternSubscribe, PatternUnsubscribe, Select, Subscribe, Unsubscribe};
+        let Some(transaction) = &mut self.transaction else { return };
+        let verb = if let Resolved::Server(command) = command { Some(command.verb) } else { None };
+        if matches!(verb, Some(Auth | Hello | Subscribe | Unsubscribe | PatternSubscribe | PatternUnsubscribe)) {
+            return self.reject(&Reply::error("ERR Command not allowed inside a transaction"), arguments[0], output);
+        }
+        transaction.bytes += arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum::<usize>();
+        let bytes_max = Limits::default().batch_bytes;
+        if transaction.bytes > bytes_max {
+            return self.reject(&Reply::error(&format!("ERR a transaction may have at most {bytes_max} bytes")), arguments[0], output);
+        }
+        transaction.selects |= verb == Some(Select);
+        if !transaction.is_doomed {
+            transaction.commands.push((command, owned(arguments)));
+        }
+        self.reply(&Reply::status("QUEUED"), output);
+    }
+
+    pub(crate) fn discard(&mut self) -> Option<Transaction> {
+        self.watched.clear();
+        self.transaction.take()
+    }
+
+    pub(crate) async fn watch(&mut self, keys: &[&[u8]]) -> Result<Reply, Reply> {
+        if self.transaction.is_some() {
+            return Err(Reply::error("ERR WATCH inside MULTI is not allowed"));
+        } else if self.watched.len() + keys.len() > WATCHED_KEYS_MAX {
+            return Err(Reply::error(&format!("ERR a connection may watch at most {WATCHED_KEYS_MAX} keys")));
+        }
+        let database = Arc::clone(self.selected_database()?);
+        for key in keys {
+            self.require(Right::Read, database.namespace_of(key))?;
+            let key = Key::from_slice(key).map_err(|error| Reply::error(&format!("ERR {error}")))?;
+            let version = self.service.backend.key_version(&database, &key).await.map_err(|refusal| refused(&refusal))?;
+            self.watched.push((Arc::clone(&database), key, version));
+        }
+        Ok(Reply::OK)
+    }
+
+    /// Consecutive data commands run as one batch. A server command, such as `SELECT` or `FLUSHDB`, runs between two batches.
+    pub(crate) async fn exec(&mut self) -> Result<Reply, Reply> {
+        let transaction = self.transaction.take().ok_or_else(|| Reply::error("ERR EXEC without MULTI"))?;
+        let watched = std::mem::take(&mut self.watched);
+        if transaction.is_doomed {
+            return Err(Reply::error("EXECABORT Transaction discarded because of previous errors."));
+        }
+        let (here, elsewhere): (Vec<_>, Vec<_>) = watched.into_iter().partition(|(database, ..)| Some(database) == self.database.as_ref());
+        for (database, key, version) in elsewhere {
+            if self.service.backend.key_version(&database, &key).await.map_err(|refusal| refused(&refusal))? != version {
+                return Ok(Reply::NilArray);
+            }
+        }
+        let mut watched: Vec<_> = here.into_iter().map(|(_, key, version)| (key, version)).collect();
+        let (mut queued, mut replies) = (transaction.commands.into_iter().peekable(), Vec::new());
+        while queued.peek().is_some() || !watched.is_empty() {
+            let commands: Vec<_> = std::iter::from_fn(|| queued.next_if(|(command, _)| matches!(command, Resolved::Data(_)))).collect();
+            let count = commands.len();
+            if count > 0 || !watched.is_empty() {
+                match self.run_atomically(commands, std::mem::take(&mut watched)).await {
+                    Ok(Some(ran)) => replies.extend(ran),
+                    Ok(None) => return Ok(Reply::NilArray),
+                    Err(error) if replies.is_empty() => return Err(error),
+                    Err(error) => replies.extend(std::iter::repeat_n(error, count)),
+                }
+            }
+            if let Some((Resolved::Server(command), arguments)) = queued.next() {
+                let mut encoded = Vec::new();
+                Box::pin(self.run_server_command(command.verb, &borrowed(&arguments), &mut encoded)).await;
+                replies.push(Reply::Encoded(encoded.into()));
+            }
+        }
+        Ok(Reply::Array(replies))
+    }
+
+    async fn run_atomically(
+        &self,
+        commands: Vec<(Resolved, Vec<Bytes>)>,
+        watched: Vec<(Key, isochrone_command::KeyVersion)>,
+    ) -> Result<Option<Vec<Reply>>, Reply> {
+        // The token's rights may have changed since the commands were queued.
+        for (command, arguments) in &commands {
+            if let Resolved::Data(command) = command {
+                self.authorize(command, &borrowed(arguments))?;
+            }
+        }
+        let commands = commands.into_iter().map(|(_, arguments)| arguments).collect();
+        let mut batch = RedisBatch::new(Arc::clone(self.selected_database()?), commands, self.protocol);
+        (batch.is_transaction, batch.watched) = (true, watched);
+        self.service.backend.run(batch).await.map_err(|refusal| refused(&refusal))
+    }
+}
