@@ -1,4 +1,4 @@
-# A daemon that joins other regions, with tokens, HTTPS and the proxy.
+# A daemon that joins other regions, with tokens, HTTPS, the proxy and the Redis listener.
 image: registry.example/isochrone:0.1.0
 region: eu-west
 zone: a
@@ -11,6 +11,7 @@ peer:
 auth: {adminTokenSha256: "0000000000000000000000000000000000000000000000000000000000000000"}
 http: {publicUrl: "https://api.eu.example.net:8080", tlsSecret: api-tls}
 proxy: {enabled: true, tlsSecret: site-tls}
+redis: {enabled: true}
 settings: |
   [store]
   disk_bytes = "80GiB"

@@ -91,6 +91,22 @@ spec:
     - {name: quic, port: 443, protocol: UDP}
     - {name: plain, port: 80}
 ---
+# Source: isochrone/templates/services.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: edge-redis
+  labels:
+    app.kubernetes.io/name: isochrone
+    app.kubernetes.io/instance: "edge"
+spec:
+  type: ClusterIP
+  selector:
+    app.kubernetes.io/name: isochrone
+    app.kubernetes.io/instance: "edge"
+  ports:
+    - {name: redis, port: 6379}
+---
 # Source: isochrone/templates/statefulset.yaml
 apiVersion: apps/v1
 kind: StatefulSet
@@ -149,6 +165,8 @@ spec:
             - --set=survey.public_url=https://api.eu.example.net:8080
             - --set=proxy.listen=0.0.0.0:443
             - --set=proxy.plain_listen=0.0.0.0:80
+            - --set=redis.listen=0.0.0.0:6379
+            - --set=redis.tls=true
             - --set=http.tls.cert=/etc/isochrone/http/tls.crt
             - --set=http.tls.key=/etc/isochrone/http/tls.key
             - --set=proxy.tls.cert=/etc/isochrone/proxy/tls.crt

@@ -41,6 +41,13 @@ proxy:
   plainHttp: true
   service: {type: LoadBalancer, annotations: {}}
 
+# The Redis listener, on port 6379 of its Service. It requires auth.mode "tokens".
+redis:
+  enabled: false
+  # With http.tlsSecret: whether this port serves TLS too, with that certificate. Without TLS, tokens travel in clear text.
+  tls: true
+  service: {type: ClusterIP, annotations: {}}
+
 # Further settings, as the text of a node file. The values above override it.
 settings: ""
 

@@ -1,5 +1,6 @@
 {{- $services := dict "admin" (dict "type" "ClusterIP") "peer" .Values.peer.service "http" .Values.http.service }}
 {{- if .Values.proxy.enabled }}{{ $_ := set $services "proxy" .Values.proxy.service }}{{ end }}
+{{- if .Values.redis.enabled }}{{ $_ := set $services "redis" .Values.redis.service }}{{ end }}
 {{- range $name, $service := $services }}
 ---
 apiVersion: v1
@@ -25,6 +26,9 @@ spec:
   publishNotReadyAddresses: true # a daemon is ready only after its peers have reached it
   ports:
     - {name: peer, port: 7946, protocol: UDP}
+  {{- else if eq $name "redis" }}
+  ports:
+    - {name: redis, port: 6379}
   {{- else }}
   {{- $tls := (index $.Values $name).tlsSecret }}
   {{- $port := eq $name "http" | ternary 8080 (empty $tls | ternary 80 443) }}

@@ -1,5 +1,6 @@
 {{- $peer := .Values.peer }}
 {{- if not (or $peer.join $peer.found) }}{{ fail "peer.join is required, or peer.found for the first daemon of a new cluster" }}{{ end }}
+{{- if and .Values.redis.enabled (ne .Values.auth.mode "tokens") }}{{ fail "redis.enabled requires auth.mode=tokens" }}{{ end }}
 {{- $inside := eq $peer.service.type "ClusterIP" | ternary (printf "%s-peer.%s.svc:7946" .Release.Name .Release.Namespace) "" }}
 {{- $tls := dict }}
 {{- with .Values.http.tlsSecret }}{{ $_ := set $tls "http" . }}{{ end }}
@@ -73,6 +74,10 @@ spec:
             {{- if and (hasKey $tls "proxy") .Values.proxy.plainHttp }}
             - --set=proxy.plain_listen=0.0.0.0:80
             {{- end }}
+            {{- end }}
+            {{- if .Values.redis.enabled }}
+            - --set=redis.listen=0.0.0.0:6379
+            - --set=redis.tls={{ and .Values.redis.tls (hasKey $tls "http") }}
             {{- end }}
             {{- range $name, $_ := $tls }}
             - --set={{ $name }}.tls.cert=/etc/isochrone/{{ $name }}/tls.crt
