@@ -1,13 +1,15 @@
 //! The encoding of an object, in cluster format 3. Equal objects have equal bytes, so that replicas can compare their hashes (E6).
 //!
 //! ```text
-//!   object   latest time, base, string, expiry, created, settled, writers, counter, number of elements, each: kind, name, element
-//!   element  number of writes, each: dot, removed at, position, value
-//!            number of runs, each: start, total, removed total, removed at, result
+//!   object   time and node of the latest write, body
+//!   body     mask of parts, created, [base], [string], [expiry], [settled], [writers], [counter], [number of elements, each: kind, name, element]
+//!   element  twice the number of writes, plus 1 if it has runs
+//!            each write: dot, [removed at], [position], value
+//!            [number of runs, each: start, total, [removed total, removed at], [result]]
 //! ```
 //!
-//! Numbers are LEB128. A time is 0, or one more than its distance below the latest time. A node is an index into the nodes that came
-//! before it, followed by its 16 bytes if it is new.
+//! Numbers are LEB128. A time is 0, or one more than its distance below the latest time. A dot is a time and a number: two flags for the
+//! optional parts that follow, below an index into the nodes so far, which start with the latest. A new node is followed by its 16 bytes.
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
@@ -17,9 +19,12 @@ use super::element::{Dot, Element, FieldWrite, Run, Total};
 use super::{Expiry, RedisObject};
 use crate::Live;
 
+const NO_FLAGS: [bool; 2] = [false; 2];
+
 struct Encoder<'a> {
     output: &'a mut Vec<u8>,
-    latest: Hlc,
+    latest: Dot,
+    /// The other nodes so far.
     nodes: Vec<NodeId>,
 }
 
@@ -38,7 +43,7 @@ impl Encoder<'_> {
     }
 
     fn time(&mut self, time: Hlc) {
-        self.number(if time == Hlc::ZERO { 0 } else { u128::from(self.latest.0.wrapping_sub(time.0)) + 1 });
+        self.number(if time == Hlc::ZERO { 0 } else { u128::from(self.latest.at.0.wrapping_sub(time.0)) + 1 });
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
@@ -53,11 +58,11 @@ impl Encoder<'_> {
         }
     }
 
-    fn dot(&mut self, Dot { at, node }: Dot) {
+    fn dot(&mut self, Dot { at, node }: Dot, flags: [bool; 2]) {
         self.time(at);
-        let index = self.nodes.iter().position(|known| *known == node).unwrap_or(self.nodes.len());
-        self.count(index);
-        if index == self.nodes.len() {
+        let other = (node != self.latest.node).then(|| self.nodes.iter().position(|known| *known == node).unwrap_or(self.nodes.len()));
+        self.count(other.map_or(0, |index| index + 1) << 2 | usize::from(flags[1]) << 1 | usize::from(flags[0]));
+        if other == Some(self.nodes.len()) {
             self.nodes.push(node);
             self.output.extend_from_slice(&node.0.to_be_bytes());
         }
@@ -70,30 +75,36 @@ impl Encoder<'_> {
     }
 
     fn element(&mut self, element: &Element) {
-        self.count(element.writes.len());
+        self.count(element.writes.len() << 1 | usize::from(!element.runs.is_empty()));
         for write in &element.writes {
-            self.dot(write.dot);
-            self.time(write.removed_at);
-            self.time(write.position);
+            let flags = [write.removed_at != Hlc::ZERO, write.position != write.dot.at];
+            self.dot(write.dot, flags);
+            [write.removed_at, write.position].into_iter().zip(flags).filter(|(_, is_set)| *is_set).for_each(|(time, _)| self.time(time));
             self.bytes(&write.value);
         }
-        self.count(element.runs.len());
+        if !element.runs.is_empty() {
+            self.count(element.runs.len());
+        }
         for run in &element.runs {
-            self.dot(run.start);
+            let was_removed = (run.removed, run.removed_at) != Default::default();
+            self.dot(run.start, [was_removed, run.result.is_some()]);
             self.total(run.total);
-            self.total(run.removed);
-            self.time(run.removed_at);
-            self.optional(run.result.as_ref(), |encoder, (bits, text)| {
-                encoder.number(*bits);
-                encoder.bytes(text);
-            });
+            if was_removed {
+                self.total(run.removed);
+                self.time(run.removed_at);
+            }
+            if let Some((bits, text)) = &run.result {
+                self.number(*bits);
+                self.bytes(text);
+            }
         }
     }
 }
 
 struct Decoder<'a> {
     input: &'a [u8],
-    latest: Hlc,
+    latest: Dot,
+    /// The other nodes so far.
     nodes: Vec<NodeId>,
 }
 
@@ -112,7 +123,7 @@ impl<'a> Decoder<'a> {
 
     fn time(&mut self) -> Option<Hlc> {
         let Some(distance) = self.number::<u128>()?.checked_sub(1) else { return Some(Hlc::ZERO) };
-        Some(Hlc(self.latest.0.wrapping_sub(u64::try_from(distance).ok()?)))
+        Some(Hlc(self.latest.at.0.wrapping_sub(u64::try_from(distance).ok()?)))
     }
 
     fn slice(&mut self) -> Option<&'a [u8]> {
@@ -128,9 +139,13 @@ impl<'a> Decoder<'a> {
         if self.number::<u8>()? == 0 { Some(None) } else { decode(self).map(Some) }
     }
 
+    /// Decodes an optional part, or returns its default.
+    fn part<T: Default>(&mut self, is_present: bool, decode: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
+        if is_present { decode(self) } else { Some(T::default()) }
+    }
+
     /// Every item takes at least a byte, so a false count cannot cause a large allocation.
-    fn list<T>(&mut self, mut decode: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        let count: usize = self.number()?;
+    fn list<T>(&mut self, count: usize, mut decode: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let mut items = Vec::with_capacity(count.min(16));
         for _ in 0..count {
             items.push(decode(self)?);
@@ -138,12 +153,18 @@ impl<'a> Decoder<'a> {
         Some(items)
     }
 
-    fn dot(&mut self) -> Option<Dot> {
-        let (at, index) = (self.time()?, self.number::<usize>()?);
-        if index == self.nodes.len() {
-            self.nodes.push(NodeId(u128::from_be_bytes(self.input.split_off(..16)?.try_into().ok()?)));
-        }
-        Some(Dot { at, node: *self.nodes.get(index)? })
+    fn node(&mut self) -> Option<NodeId> {
+        Some(NodeId(u128::from_be_bytes(self.input.split_off(..16)?.try_into().ok()?)))
+    }
+
+    fn dot(&mut self) -> Option<(Dot, [bool; 2])> {
+        let (at, number) = (self.time()?, self.number::<usize>()?);
+        let node = match (number >> 2).checked_sub(1) {
+            None => self.latest.node,
+            Some(index) if index == self.nodes.len() => self.node().inspect(|node| self.nodes.push(*node))?,
+            Some(index) => *self.nodes.get(index)?,
+        };
+        Some((Dot { at, node }, [number & 1 != 0, number & 2 != 0]))
     }
 
     fn total(&mut self) -> Option<Total> {
@@ -153,19 +174,34 @@ impl<'a> Decoder<'a> {
     }
 
     fn run(&mut self) -> Option<Run> {
-        let (start, total, removed, removed_at) = (self.dot()?, self.total()?, self.total()?, self.time()?);
-        let result = self.optional(|decoder| Some((decoder.number()?, decoder.bytes()?)))?;
+        let ((start, [was_removed, has_result]), total) = (self.dot()?, self.total()?);
+        let (removed, removed_at) = self.part(was_removed, |decoder| decoder.total().zip(decoder.time()))?;
+        let result = self.part(has_result, |decoder| Some(Some((decoder.number()?, decoder.bytes()?))))?;
         Some(Run { start, total, result, removed, removed_at })
     }
 
     fn write(&mut self) -> Option<FieldWrite> {
-        Some(FieldWrite { dot: self.dot()?, removed_at: self.time()?, position: self.time()?, value: self.bytes()? })
+        let (dot, [was_removed, has_position]) = self.dot()?;
+        let (removed_at, position) = (self.part(was_removed, Self::time)?, if has_position { self.time()? } else { dot.at });
+        Some(FieldWrite { dot, removed_at, position, value: self.bytes()? })
     }
 
     fn element(&mut self) -> Option<Element> {
-        let mut element = Element { writes: self.list(Self::write)?, runs: self.list(Self::run)? };
+        let counts: usize = self.number()?;
+        let (writes, runs) = (self.list(counts >> 1, Self::write)?, self.part(counts & 1 != 0, Self::number)?);
+        let mut element = Element { writes, runs: self.list(runs, Self::run)? };
         element.normalize();
         Some(element)
+    }
+
+    fn base(&mut self) -> Option<Version> {
+        let (Dot { at: hlc, node }, _) = self.dot()?;
+        Some(Version { hlc, node, incarnation: Incarnation(self.number()?) })
+    }
+
+    fn writers(&mut self) -> Option<Vec<(NodeId, Hlc)>> {
+        let count = self.number()?;
+        self.list(count, |decoder| decoder.dot().map(|(dot, _)| (dot.node, dot.at)))
     }
 
     fn string(&mut self) -> Option<Live> {
@@ -175,32 +211,59 @@ impl<'a> Decoder<'a> {
     }
 
     fn expiry(&mut self) -> Option<Expiry> {
-        Some(Expiry { set: self.dot()?, deadline: self.optional(|decoder| decoder.number().map(WallMicros))? })
+        let (set, [has_deadline, _]) = self.dot()?;
+        Some(Expiry { set, deadline: self.part(has_deadline, |decoder| Some(Some(WallMicros(decoder.number()?))))? })
     }
 }
 
 impl RedisObject {
     /// Appends the object's encoding to `output`.
     pub fn encode(&self, output: &mut Vec<u8>) {
-        let latest = self.writers().map(|(_, at)| at).fold(self.base.hlc, Hlc::max);
-        let mut encoder = Encoder { output, latest, nodes: vec![NodeId(0)] };
-        encoder.number(latest.0);
-        encoder.dot(Dot::of(self.base));
-        encoder.number(self.base.incarnation.0);
-        encoder.optional(self.string.as_ref(), |encoder, live| {
+        let version = self.version();
+        output.extend_from_slice(&version.hlc.0.to_be_bytes());
+        output.extend_from_slice(&version.node.0.to_be_bytes());
+        self.encode_body(version, output);
+    }
+
+    /// Like [`encode`](Self::encode), for a caller that keeps the object's version itself.
+    pub fn encode_body(&self, version: Version, output: &mut Vec<u8>) {
+        let mut encoder = Encoder { output, latest: Dot::of(version), nodes: Vec::new() };
+        let parts @ [has_base, _, _, has_settled, has_writers, has_counter, has_elements] = [
+            self.base != Version::default(),
+            self.string.is_some(),
+            self.expiry.is_some(),
+            self.settled != Hlc::ZERO,
+            self.writers != [(version.node, version.hlc)],
+            !self.counter.is_empty(),
+            self.elements.len() > 0,
+        ];
+        encoder.number(parts.into_iter().rfold(0_u8, |mask, is_present| mask << 1 | u8::from(is_present)));
+        encoder.time(self.created);
+        if has_base {
+            encoder.dot(Dot::of(self.base), NO_FLAGS);
+            encoder.number(self.base.incarnation.0);
+        }
+        if let Some(live) = &self.string {
             encoder.bytes(&live.value);
             encoder.optional(live.content_type.as_ref(), |encoder, content_type| encoder.bytes(content_type.as_bytes()));
-        });
-        encoder.optional(self.expiry, |encoder, expiry| {
-            encoder.dot(expiry.set);
-            encoder.optional(expiry.deadline, |encoder, deadline| encoder.number(deadline.0));
-        });
-        encoder.time(self.created);
-        encoder.time(self.settled);
-        encoder.count(self.writers.len());
-        self.writers().for_each(|(node, at)| encoder.dot(Dot { at, node }));
-        encoder.element(&self.counter);
-        encoder.count(self.elements.len());
+        }
+        if let Some(Expiry { set, deadline }) = self.expiry {
+            encoder.dot(set, [deadline.is_some(), false]);
+            deadline.into_iter().for_each(|deadline| encoder.number(deadline.0));
+        }
+        if has_settled {
+            encoder.time(self.settled);
+        }
+        if has_writers {
+            encoder.count(self.writers.len());
+            self.writers().for_each(|(node, at)| encoder.dot(Dot { at, node }, NO_FLAGS));
+        }
+        if has_counter {
+            encoder.element(&self.counter);
+        }
+        if has_elements {
+            encoder.count(self.elements.len());
+        }
         self.elements.for_each(&mut |item| {
             encoder.number(item.kind as u8);
             encoder.bytes(&item.name);
@@ -211,20 +274,32 @@ impl RedisObject {
     /// Decodes what [`encode`](Self::encode) wrote. Returns `None` for anything else.
     #[must_use]
     pub fn decode(input: &[u8]) -> Option<Self> {
-        let mut decoder = Decoder { input, latest: Hlc::ZERO, nodes: vec![NodeId(0)] };
-        decoder.latest = Hlc(decoder.number()?);
-        let (Dot { at: hlc, node }, incarnation) = (decoder.dot()?, Incarnation(decoder.number()?));
+        let (time, rest) = input.split_first_chunk()?;
+        let (node, body) = rest.split_first_chunk()?;
+        Self::decode_body(
+            Version { hlc: Hlc(u64::from_be_bytes(*time)), node: NodeId(u128::from_be_bytes(*node)), ..Version::default() },
+            body,
+        )
+    }
+
+    /// Decodes what [`encode_body`](Self::encode_body) wrote with the same version.
+    #[must_use]
+    pub fn decode_body(version: Version, input: &[u8]) -> Option<Self> {
+        let mut decoder = Decoder { input, latest: Dot::of(version), nodes: Vec::new() };
+        let mask = decoder.number::<u8>().filter(|mask| *mask < 1 << 7)?;
+        let [has_base, has_string, has_expiry, has_settled, has_writers, has_counter, has_elements] =
+            std::array::from_fn(|bit| mask >> bit & 1 != 0);
         let mut object = Self {
-            base: Version { hlc, node, incarnation },
-            string: decoder.optional(Decoder::string)?,
-            expiry: decoder.optional(Decoder::expiry)?,
             created: decoder.time()?,
-            settled: decoder.time()?,
-            writers: decoder.list(|decoder| decoder.dot().map(|dot| (dot.node, dot.at)))?,
-            counter: decoder.element()?,
+            base: decoder.part(has_base, Decoder::base)?,
+            string: decoder.part(has_string, |decoder| decoder.string().map(Some))?,
+            expiry: decoder.part(has_expiry, |decoder| decoder.expiry().map(Some))?,
+            settled: decoder.part(has_settled, Decoder::time)?,
+            writers: if has_writers { decoder.writers()? } else { vec![(version.node, version.hlc)] },
+            counter: decoder.part(has_counter, Decoder::element)?,
             ..Self::default()
         };
-        for _ in 0..decoder.number::<usize>()? {
+        for _ in 0..decoder.part(has_elements, Decoder::number::<usize>)? {
             let kind = *CollectionKind::ALL.get(decoder.number::<usize>()?)?;
             object.elements.insert(kind, decoder.bytes()?, decoder.element()?);
         }

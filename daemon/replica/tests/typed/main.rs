@@ -9,4 +9,5 @@ mod histories;
 mod hostile;
 mod lives;
 mod model;
+mod objects;
 mod world;

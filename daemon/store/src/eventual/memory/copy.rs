@@ -9,6 +9,7 @@ use isochrone_replica::{Causes, Live, Record, RedisObject, State};
 use serde::{Deserialize, Serialize};
 
 use super::name::BorrowedName;
+use crate::eventual::cached_read::touch;
 
 /// Records up to this size are packed. Of typed states only small Redis objects are, because each read has to rebuild them.
 pub(crate) const PACKED_BYTES_MAX: usize = 2 << 10;
@@ -67,6 +68,8 @@ const IS_TOMBSTONE: u8 = 1 << 4;
 const IS_OBJECT: u8 = IS_LIVE | IS_TOMBSTONE;
 /// Set if [`RareFields`] precede the value.
 const HAS_MORE: u8 = 1 << 5;
+/// Set if the incarnation is not that of the writer index.
+const HAS_INCARNATION: u8 = 1 << 6;
 const KIND: u8 = IS_LIVE - 1;
 
 /// Fields that few records have.
@@ -84,7 +87,8 @@ struct RareFields<'a> {
 ///     1           1             2           │      1         8                      (only if there is a record)
 /// ```
 ///
-/// The version of an object has an incarnation of its own, which follows the time.
+/// The incarnation of an object can change with every edit, and then follows the time. With one writer and no base it is a round number
+/// that stays the same, and belongs in the dictionary.
 ///
 /// Passes the parts to `join`. Returns `None` for a large record or another typed state, if the key is too long, or if the dictionary is full.
 fn pack<T>(
@@ -109,15 +113,20 @@ fn pack<T>(
         State::Typed(_) => {
             let small = record.as_object().filter(|object| object.is_small())?;
             object.reserve(small.bytes());
-            small.encode(&mut object);
-            version.incarnation = Incarnation(0);
-            (IS_OBJECT, object.as_slice(), RareFields { causes, ..RareFields::default() })
+            small.encode_body(version, &mut object);
+            let is_round = version.incarnation.0.trailing_zeros() >= u32::BITS;
+            version.incarnation = if is_round { version.incarnation } else { Incarnation(0) };
+            (
+                if is_round { IS_OBJECT } else { IS_OBJECT | HAS_INCARNATION },
+                object.as_slice(),
+                RareFields { causes, ..RareFields::default() },
+            )
         }
     };
     let (flags, more) =
         if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
     let (writer, time) = (dictionary.writer(version)?, version.hlc.0.to_le_bytes());
-    let incarnation = if flags & IS_OBJECT == IS_OBJECT { &incarnation[..] } else { &[] };
+    let incarnation = if flags & HAS_INCARNATION != 0 { &incarnation[..] } else { &[] };
     Some(join(&[&head(flags), name.key, &[writer], &time, incarnation, &more, value]))
 }
 
@@ -143,7 +152,7 @@ impl<'a> CopyParts<'a> {
         let (time, rest) = rest.split_first_chunk()?;
         let &(node, incarnation) = dictionary.writers.get(usize::from(*writer))?;
         let version = Version { hlc: Hlc(u64::from_le_bytes(*time)), node, incarnation };
-        if self.flags & IS_OBJECT != IS_OBJECT {
+        if self.flags & HAS_INCARNATION == 0 {
             return Some((version, rest));
         }
         let (incarnation, rest) = rest.split_first_chunk()?;
@@ -158,7 +167,7 @@ impl<'a> CopyParts<'a> {
             let (value, content_type) = (Bytes::copy_from_slice(value), more.content_type.map(Arc::from));
             Record::live(version, Live { value, content_type, expires_at: more.expires_at })
         } else if self.flags & IS_LIVE != 0 {
-            Record::of_object(RedisObject::decode(value)?)
+            Record::of_object(RedisObject::decode_body(version, value)?)
         } else {
             Record::tombstone(version)
         };
@@ -216,6 +225,24 @@ impl MemoryCopy {
         match self {
             Self::Whole(whole) => Some(whole.record.version),
             Self::Packed(bytes) => Some(CopyParts::of(bytes)?.version(dictionary)?.0),
+        }
+    }
+
+    /// Loads the copies and their dictionaries into the processor's cache.
+    pub(crate) fn prefetch(copies: &[(&Self, &CopyDictionary)]) {
+        const LINE_BYTES: usize = 64;
+        const LINES_MAX: usize = 4;
+        for (copy, dictionary) in copies {
+            touch([(
+                matches!(copy, Self::Packed(_)),
+                dictionary.namespaces.first().map(|ns| ns.len()),
+                dictionary.writers.first().copied(),
+            )]);
+        }
+        for (copy, dictionary) in copies {
+            let Self::Packed(bytes) = copy else { continue };
+            touch(bytes.iter().step_by(LINE_BYTES).take(LINES_MAX).chain(bytes.last()).copied());
+            touch(dictionary.namespaces.first().and_then(|ns| ns.first()).copied());
         }
     }
 
