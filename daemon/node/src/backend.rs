@@ -136,6 +136,10 @@ impl isochrone_command::RedisBackend for Node {
         self.components.redis.try_run(database, command, arguments)
     }
 
+    fn prefetch(&self, database: &RedisDatabase, keys: &[&[u8]]) {
+        self.components.redis.prefetch(&database.namespace, keys);
+    }
+
     fn run(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
         Box::pin(self.components.redis.run(batch))
     }

@@ -31,6 +31,6 @@ pub use keyspace::{Keyspace, NotLoaded, ScanPage};
 pub use limits::Limits;
 pub use number::parse_integer;
 pub use reply::{Protocol, Reply};
-pub use request::{ProtocolError, Request, RequestParser};
+pub use request::{ProtocolError, Request, RequestParser, peek_keys};
 pub use script::{Interpreter, InterpreterError, ScriptCache};
 pub use value::{Entry, Hash, Set, SortedSet, Value, ValueType};

@@ -117,6 +117,31 @@ impl RequestParser {
     }
 }
 
+/// The first argument after the command's name, which is usually a key, of up to `count_max` of the complete requests at the start of
+/// `buffer`. Also returns the length of those requests. It stops at an inline command or a malformed frame.
+#[must_use]
+pub fn peek_keys(buffer: &[u8], count_max: usize) -> (Vec<&[u8]>, usize) {
+    fn number(marker: u8, bytes: &[u8]) -> Option<(usize, &[u8])> {
+        let (number, length) = parse_header(bytes.starts_with(&[marker]).then_some(bytes)?, ProtocolError::BulkLength).ok()??;
+        Some((usize::try_from(number).ok()?, &bytes[length..]))
+    }
+    fn request(bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+        let ((count, mut rest), mut key) = (number(b'*', bytes)?, None);
+        for index in 0..count {
+            let (argument, after) = number(b'$', rest).and_then(|(length, after)| after.split_at_checked(length))?;
+            (key, rest) = (if index == 1 { Some(argument) } else { key }, after.get(2..)?);
+        }
+        Some((key, rest))
+    }
+    let (mut keys, mut rest) = (Vec::with_capacity(count_max), buffer);
+    for _ in 0..count_max {
+        let Some((key, after)) = request(rest) else { break };
+        keys.extend(key);
+        rest = after;
+    }
+    (keys, buffer.len() - rest.len())
+}
+
 /// The number after the marker, and the length of its line.
 fn parse_header(buffer: &[u8], invalid: ProtocolError) -> Result<Option<(i64, usize)>, ProtocolError> {
     let Some(end) = buffer.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n') else {

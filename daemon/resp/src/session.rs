@@ -7,7 +7,7 @@ use bytes::Bytes;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_edge::{Credential, Right};
 use isochrone_ident::{Key, Namespace};
-use isochrone_redis::{Command, Limits, Protocol, Reply, RequestParser};
+use isochrone_redis::{Command, Limits, Protocol, Reply, RequestParser, peek_keys};
 
 use crate::catalog::{Resolved, ServerVerb, resolve};
 use crate::meters::{count_disconnect, count_refusal};
@@ -22,6 +22,9 @@ const PIPELINE_BYTES_MAX: usize = 1 << 20;
 const UNAUTHENTICATED_REQUEST_BYTES: usize = 16 << 10;
 /// [`Session::process`] returns once it has this much output, so that the client can start to read.
 const OUTPUT_STEP_BYTES: usize = 64 << 10;
+/// The keys of this many pipelined commands are prefetched together, if the commands fit into this much input.
+const PREFETCH_COMMANDS: usize = 16;
+const PREFETCH_BYTES: usize = 32 << 10;
 
 /// How far [`Session::process`] got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,12 +106,16 @@ impl Session {
     pub async fn process(&mut self, input: &[u8], output: &mut Vec<u8>) -> Progress {
         let (client, mut limits, output_max) = (&mut self.client, Limits::default(), output.len() + OUTPUT_STEP_BYTES);
         let (mut consumed, mut needs_input, request_bytes) = (0, false, limits.request_bytes);
+        let mut prefetched = 0;
         client.refresh();
         while !client.must_close && !needs_input && output.len() < output_max {
             limits.request_bytes = if client.credential.is_some() { request_bytes } else { UNAUTHENTICATED_REQUEST_BYTES };
             match self.parser.parse(&input[consumed..], &limits) {
                 Ok(None) => needs_input = true,
                 Ok(Some(request)) => {
+                    if consumed >= prefetched && consumed + request.length < input.len() {
+                        prefetched = consumed + client.prefetch(&input[consumed..]);
+                    }
                     consumed += request.length;
                     if let Some(deferred) = client.try_execute(&request.arguments, output) {
                         Box::pin(client.execute(deferred, &request.arguments, output)).await;
@@ -144,6 +151,15 @@ impl Client {
     pub(crate) fn disconnect(&mut self, reason: &'static str) {
         count_disconnect(reason);
         self.must_close = true;
+    }
+
+    /// Prefetches the keys of the requests at the start of `input`, and returns the length of those requests.
+    fn prefetch(&self, input: &[u8]) -> usize {
+        let (keys, length) = peek_keys(&input[..input.len().min(PREFETCH_BYTES)], PREFETCH_COMMANDS);
+        if let Some(database) = self.database.as_ref().filter(|_| keys.len() > 1 && self.credential.is_some()) {
+            self.service.backend.prefetch(database, &keys);
+        }
+        length
     }
 
     /// Runs or queues a data command if that needs no wait. Otherwise returns what is left for [`Self::execute`].

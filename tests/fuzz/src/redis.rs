@@ -18,6 +18,10 @@ pub fn redis_request(input: &[u8]) -> Option<()> {
     (limits.script_instructions, limits.script_memory_bytes) = (20_000, 1 << 20);
     let (requests, error) = parse(input, input.len(), &limits);
     assert_eq!(parse(input, 1, &limits), (requests.clone(), error));
+    let (keys, length) = isochrone_redis::peek_keys(input, 4);
+    if let (peeked, None) = parse(&input[..length], length, &limits) {
+        assert!(keys.into_iter().eq(peeked.iter().filter_map(|request| request.get(1))));
+    }
 
     let interpreter = Interpreter::new(Arc::new(ScriptCache::new(10_000)), || Duration::ZERO).expect("an interpreter");
     let mut memory = Memory::default();

@@ -84,6 +84,9 @@ pub trait RedisBackend: Send + Sync + 'static {
     /// Runs one command if that needs no wait for a lock, a sync or another daemon. With `None`, nothing has happened.
     fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply>;
 
+    /// A hint that commands on these keys are about to run.
+    fn prefetch(&self, database: &RedisDatabase, keys: &[&[u8]]);
+
     /// Returns a reply for each command, or `None` if a watched key has changed.
     fn run(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>>;
 

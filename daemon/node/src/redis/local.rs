@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
-use isochrone_ident::{Hlc, Key, Kind, SLOTS, Slot, Version, WallMicros};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, SLOTS, Slot, Version, WallMicros};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
@@ -138,6 +138,13 @@ impl RedisPath {
         Some(reply)
     }
 
+    /// Loads the keys and their locks into the processor's cache.
+    pub(crate) fn prefetch(&self, ns: &Namespace, keys: &[&[u8]]) {
+        let keys: Vec<_> = keys.iter().map(|key| (ClusterView::slot(ns, key), *key)).collect();
+        std::hint::black_box(keys.iter().map(|(slot, _)| Arc::strong_count(&self.state.locks.0[slot.index()])).sum::<usize>());
+        self.store.prefetch(ns, &keys);
+    }
+
     /// Reads a key from the local store. The caller holds the lock of its slot.
     pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
         if let Some(max_ms) = loaded.spec.max_staleness.map(isochrone_config::Span::as_millis) {
@@ -146,7 +153,7 @@ impl RedisPath {
                 return Err(Refusal::TooStale { age_ms, max_ms });
             }
         }
-        let record = self.store.get(loaded.slot, &loaded.spec.name, Kind::Value, loaded.key.as_bytes());
+        let record = self.store.get_uncontended(loaded.slot, &loaded.spec.name, loaded.key.as_bytes());
         self.load_record(loaded, record.map_err(|error| Refusal::Internal { detail: error.to_string().into() })?);
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod anti_entropy;
 mod bulk_write;
+pub(crate) mod cached_read;
 pub(crate) mod cached_write;
 mod committer;
 pub(crate) mod digests;

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::support::{World, key, live, ns, placed, read, slot_of, version};
-use isochrone_ident::{Kind, NodeId, Version, WallMicros};
-use isochrone_replica::{Record, Sequence, State};
-use isochrone_store::{Durability, Medium, Store, StoreOptions, WriteSet};
+use isochrone_ident::{Hlc, Kind, NodeId, Version, WallMicros};
+use isochrone_replica::{CollectionKind, Edit, EditStamp, Record, Sequence, State};
+use isochrone_store::{CachedWrite, Durability, Medium, Store, StoreOptions, WriteSet};
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
@@ -355,5 +356,44 @@ fn with_many_threads_no_read_is_older_than_what_was_acknowledged_before_it() {
     for (at, least) in acknowledged.iter().enumerate() {
         let seen = read(&store, "cache", &name(at)).expect("a clean stop keeps it").version.hlc.0;
         assert_eq!(seen, least.load(Ordering::SeqCst));
+    }
+}
+
+/// Each edit starts from the store's record or from nothing, as an edit in another region does. Some are old, and some are repeated.
+#[test]
+fn r1_the_edits_of_a_redis_object_are_merged_whether_it_is_dirty_or_on_disk() {
+    for seed in 0..20 {
+        run(async {
+            let mut case = Case { world: World::default(), random: StdRng::seed_from_u64(seed), hlc: 0, model: Model::new(), in_memory: 0 };
+            let (store, mut sent) = (case.world.open_with(case.options()), BTreeMap::<String, Vec<Record>>::new());
+            for _ in 0..400 {
+                let (text, plain) = (format!("k{:02}", case.random.random_range(0..3)), case.record());
+                // An object's version adds up the times of its writes, which would collide if they were small numbers.
+                let hlc = Hlc(plain.version.hlc.0 << 32 | u64::from(case.random.random::<u32>()));
+                let plain = Record { version: Version { hlc, ..plain.version }, ..plain };
+                let held = read(&store, "cache", &text).filter(|held| held.version < plain.version && case.random.random());
+                let edit = Edit::Set(CollectionKind::Set, case.hlc.to_string().into(), bytes::Bytes::new());
+                let stamp = EditStamp { version: plain.version, now: WallMicros(0), stable: Hlc::ZERO, settled: Hlc::ZERO };
+                let (includes, record) = match case.random.random_range(0..30) {
+                    0 => (None, plain),
+                    1..6 => (None, sent.get(&text).and_then(|records| records.choose(&mut case.random)).cloned().unwrap_or(plain)),
+                    _ => (held.as_ref().map(|held| held.version), Record::edited(held, edit, &stamp)),
+                };
+                sent.entry(text.clone()).or_default().push(record.clone());
+                let (slot, ns, key) = (slot_of(text.as_bytes()), &ns("cache"), &key(&text));
+                let write = CachedWrite { slot, ns, key, record: &record, includes, issued: stamp.version.hlc };
+                if case.random.random_ratio(3, 4) && store.put_in_memory(write) {
+                    case.in_memory += 1;
+                } else {
+                    store.commit(relaxed(&text, record.clone())).await.expect("commits");
+                }
+                let merged = case.model.remove(&text).map_or(Ok(record.clone()), |held| held.merge(record)).expect("merges");
+                case.model.insert(text.clone(), merged);
+                assert_eq!(read(&store, "cache", &text).as_ref(), case.model.get(&text), "seed {seed}");
+                sleep(Duration::from_micros([0, 0, 0, 500, 3000, 4_000_000][case.random.random_range(0..6)])).await;
+                case.model.iter().for_each(|(text, record)| assert_eq!(read(&store, "cache", text).as_ref(), Some(record), "seed {seed}"));
+            }
+            assert!(case.in_memory > 200);
+        });
     }
 }

@@ -34,6 +34,7 @@ use foldhash::quality::SeedableRandomState;
 use isochrone_ident::lock;
 use isochrone_replica::Record;
 
+use super::cached_read::touch;
 use super::write_set::Changed;
 pub(crate) use copy::{CopyDictionary, MemoryCopy, PACKED_BYTES_MAX};
 use hot_copies::{HotCopies, HotLookup, HotPosition};
@@ -103,6 +104,20 @@ impl MemoryTier {
                 Ok(record)
             }
         }
+    }
+
+    /// Like [`Self::lookup`], without the hot copies. `None` is a miss.
+    pub(crate) fn lookup_in_stripe(&self, name: BorrowedName<'_>) -> Option<Option<Record>> {
+        let hash = self.hasher.hash_one(name);
+        self.lock(stripe_of(hash)).copies.find(name, hash)
+    }
+
+    /// See [`Store::prefetch`](crate::Store::prefetch).
+    pub(crate) fn prefetch<'a>(&self, names: impl Iterator<Item = BorrowedName<'a>>) {
+        let wanted: Vec<_> = names.map(|name| self.hasher.hash_one(name)).map(|hash| (&self.stripes[stripe_of(hash)], hash)).collect();
+        touch(wanted.iter().map(|(stripe, _)| stripe.is_poisoned()));
+        let locked: Vec<_> = wanted.iter().filter_map(|(stripe, hash)| Some((stripe.try_lock().ok()?, *hash))).collect();
+        MemoryCopy::prefetch(&locked.iter().filter_map(|(stripe, hash)| stripe.copies.likely_copy(*hash)).collect::<Vec<_>>());
     }
 
     /// Promotes a record that was found elsewhere in memory after the miss `missed`. The caller must keep it from changing during the call.
@@ -180,7 +195,9 @@ impl MemoryTier {
 
     fn remove_copy(&self, stripe: &mut MemoryStripe, name: BorrowedName<'_>, hash: u64) {
         let removed = stripe.copies.remove(name, hash, &self.hasher);
-        self.bytes.fetch_sub(removed as u64, Ordering::Relaxed);
+        if removed > 0 {
+            self.bytes.fetch_sub(removed as u64, Ordering::Relaxed);
+        }
     }
 
     fn lock(&self, stripe: usize) -> MutexGuard<'_, MemoryStripe> {

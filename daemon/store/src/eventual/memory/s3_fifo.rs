@@ -150,6 +150,14 @@ impl StripeCopies {
         ring.copies[at.place()].record(dictionary)
     }
 
+    /// The copy that a lookup would compare first.
+    pub(super) fn likely_copy(&self, hash: u64) -> Option<(&MemoryCopy, &CopyDictionary)> {
+        let at = *self.index.find(hash, |_| true)?;
+        let ring = &self.rings.by_kind[at.kind() as usize];
+        std::hint::black_box(ring.credits[at.place()]);
+        Some((&ring.copies[at.place()], &self.rings.dictionary))
+    }
+
     fn position_of(&self, name: BorrowedName<'_>, hash: u64) -> Option<CopyPosition> {
         self.index.find(hash, |&at| self.rings.name_at(at) == name).copied()
     }

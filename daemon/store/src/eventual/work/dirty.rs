@@ -32,8 +32,8 @@ impl CommitWork<'_> {
                 Some(stored) if supersedes(version, stored) => {}
                 Some(stored) if supersedes(stored, version) => return Ok(Registration::Outdated),
                 _ => {
-                    version =
-                        self.stored_record()?.and_then(|stored| self.write_back.absorb(*slot, pending.name(), stored)).unwrap_or(version)
+                    let absorbed = self.stored_record()?.and_then(|stored| self.write_back.absorb(*slot, pending.name(), stored));
+                    version = absorbed.unwrap_or(version);
                 }
             }
             if held.before.is_none_or(|before| before.live) {

@@ -32,7 +32,8 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, Version, lock};
 use isochrone_replica::{Entry, Live, Record, State, supersedes};
 
-use super::memory::{BorrowedName, CacheMiss, MemoryTier, PACKED_BYTES_MAX};
+use super::cached_read::{PREFETCH_KEYS, touch};
+use super::memory::{BorrowedName, CacheMiss, MemoryCopy, MemoryTier, PACKED_BYTES_MAX};
 use super::stats::SlotTotals;
 use super::write_set::{Changed, Durability, Placed, Write, WriteSet};
 use pending::PendingQueue;
@@ -210,6 +211,20 @@ impl WriteBack {
         Some(record)
     }
 
+    /// See [`Store::prefetch`](crate::Store::prefetch).
+    pub(crate) fn prefetch(&self, names: &[(Slot, BorrowedName<'_>)]) {
+        if self.is_empty() {
+            return;
+        }
+        touch(names.iter().map(|(slot, _)| self.slots[slot.index()].is_poisoned()));
+        let mut locked = Vec::with_capacity(names.len());
+        locked.extend(names.iter().filter_map(|(slot, name)| Some((self.slots[slot.index()].try_lock().ok()?, *name))));
+        locked.iter().for_each(|(values, _)| values.prefetch_tags());
+        let mut copies = Vec::with_capacity(names.len());
+        copies.extend(locked.iter().filter_map(|(values, name)| values.likely_copy(*name)));
+        MemoryCopy::prefetch(&copies);
+    }
+
     /// Returns a key's dirty value. The tables may have a newer record.
     pub(crate) fn get(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Record> {
         if self.is_empty() {
@@ -287,6 +302,7 @@ impl WriteBack {
                 .filter(|(_, flags)| flags.has(ValueFlags::NEW));
             let value = value.map(|(version, flags)| {
                 flags.set(ValueFlags::NEW, false);
+                flags.set(ValueFlags::OVERLAID, false);
                 ClaimedValue {
                     version,
                     is_unlogged: flags.set(ValueFlags::UNLOGGED, false),
@@ -296,7 +312,12 @@ impl WriteBack {
             drop(values);
             ClaimedWrite { pending, value }
         };
-        (pending.into_iter().map(claimed).collect(), facts)
+        let (mut all, mut pending) = (Vec::with_capacity(pending.len()), pending.into_iter());
+        while !pending.as_slice().is_empty() {
+            self.prefetch(&pending.as_slice().iter().take(PREFETCH_KEYS).map(|next| (next.slot, next.name())).collect::<Vec<_>>());
+            all.extend(pending.by_ref().take(PREFETCH_KEYS).map(claimed));
+        }
+        (all, facts)
     }
 
     /// Requeues the pending writes of a failed commit for the next one.
@@ -317,7 +338,8 @@ impl WriteBack {
     pub(crate) fn mark_authoritative(&self, pending: &PendingWrite, version: Version) {
         let mut values = self.lock(pending.slot);
         if let Some(position) = values.position_of(pending.name()).filter(|position| values.version_at(*position) == Some(version)) {
-            values.flags_at(position).set(ValueFlags::AUTHORITATIVE, true);
+            let flags = values.flags_at(position);
+            flags.set(ValueFlags::AUTHORITATIVE, !flags.has(ValueFlags::OVERLAID));
         }
     }
 
@@ -362,7 +384,13 @@ impl WriteBack {
 
     /// Drops the values that a commit has superseded. Call this after the commit has become visible.
     pub(crate) fn end(&self, changed: &[Changed]) {
-        self.of_values(changed, |values, change| self.remove_from(values, BorrowedName::of(change), change.version));
+        self.of_values(changed, |values, change| {
+            self.remove_from(values, BorrowedName::of(change), change.version);
+            let lacks_it = |position: &usize| values.version_at(*position).is_some_and(|held| !supersedes(held, change.version));
+            if let Some(position) = values.position_of(BorrowedName::of(change)).filter(|position| !change.removed && lacks_it(position)) {
+                values.flags_at(position).set(ValueFlags::OVERLAID, true);
+            }
+        });
     }
 
     fn of_values(&self, changed: &[Changed], with: impl Fn(&mut SlotValues, &Changed)) {

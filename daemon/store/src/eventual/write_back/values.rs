@@ -3,6 +3,7 @@
 use isochrone_ident::Version;
 use isochrone_replica::Record;
 
+use crate::eventual::cached_read::touch;
 use crate::eventual::memory::{BorrowedName, CopyDictionary, MemoryCopy};
 
 /// The number of tags compared at a time.
@@ -21,6 +22,8 @@ impl ValueFlags {
     pub(super) const AUTHORITATIVE: Self = Self(1 << 2);
     /// The clock hand has passed the value since it was written.
     pub(super) const PASSED: Self = Self(1 << 3);
+    /// Since the value was claimed, the tables have received a record that must be merged with it.
+    pub(super) const OVERLAID: Self = Self(1 << 4);
 
     pub(super) const fn has(self, mark: Self) -> bool {
         self.0 & mark.0 != 0
@@ -57,12 +60,30 @@ impl SlotValues {
 
     /// Returns the index of a key's value. Indices change whenever a value is inserted or removed.
     pub(super) fn position_of(&self, name: BorrowedName<'_>) -> Option<usize> {
-        let tag = name.tag();
-        // Compare a whole group without exiting early, so that the loop vectorizes.
-        let has_it = |tags: &[u16]| tags.iter().fold(false, |has_it, held| has_it | (*held == tag));
-        let groups = self.tags.chunks(TAGS_AT_ONCE).enumerate().filter(|(_, tags)| has_it(tags));
-        let alike = groups.flat_map(|(group, tags)| (group * TAGS_AT_ONCE..).zip(tags)).filter(|(_, held)| **held == tag);
-        alike.map(|(position, _)| position).find(|position| self.copies[*position].name(&self.dictionary) == name)
+        self.find_by_tag(name.tag(), |position| self.copies[position].name(&self.dictionary) == name)
+    }
+
+    fn find_by_tag(&self, tag: u16, is_it: impl Fn(usize) -> bool) -> Option<usize> {
+        for (group, tags) in self.tags.chunks(TAGS_AT_ONCE).enumerate() {
+            // Compare a whole group without exiting early, so that the loop vectorizes.
+            if tags.iter().fold(false, |has_it, held| has_it | (*held == tag))
+                && let Some((position, _)) = (group * TAGS_AT_ONCE..).zip(tags).find(|(position, held)| **held == tag && is_it(*position))
+            {
+                return Some(position);
+            }
+        }
+        None
+    }
+
+    pub(super) fn prefetch_tags(&self) {
+        touch(self.tags.iter().step_by(TAGS_AT_ONCE).chain(self.tags.last()).copied());
+    }
+
+    /// The copy that a lookup would compare first.
+    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<(&MemoryCopy, &CopyDictionary)> {
+        let position = self.find_by_tag(name.tag(), |_| true)?;
+        touch([self.flags[position]]);
+        Some((&self.copies[position], &self.dictionary))
     }
 
     /// Returns the first index whose name is not less than `name`.

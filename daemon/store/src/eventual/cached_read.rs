@@ -1,0 +1,41 @@
+//! Reads for a caller that runs pipelines of commands, and holds a lock on each key while it does.
+//!
+//! With many keys, a lookup is a chain of CPU cache misses. [`Store::prefetch`] follows the chains of several keys together, one link at a
+//! time, so that the processor overlaps the misses.
+
+use isochrone_ident::{Kind, Namespace, Slot};
+use isochrone_replica::Record;
+
+use super::memory::{BorrowedName, CacheMiss};
+use crate::{ReadError, Store};
+
+/// About as many misses as a processor can have outstanding.
+pub(crate) const PREFETCH_KEYS: usize = 16;
+
+/// Makes the processor load the values.
+pub(crate) fn touch<T>(values: impl IntoIterator<Item = T>) {
+    for value in values {
+        std::hint::black_box(value);
+    }
+}
+
+impl Store {
+    /// Like [`Store::get`] for a value. It skips the hot copies, which only help threads that read one key at the same time.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn get_uncontended(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Result<Option<Record>, ReadError> {
+        let (name, memory) = (BorrowedName::new(ns, Kind::Value, key), &self.shared.memory);
+        let dirty = self.shared.write_back.find(slot, name, &CacheMiss::default(), memory);
+        let Some(record) = dirty.map(Some).or_else(|| memory.lookup_in_stripe(name)) else { return self.get(slot, ns, Kind::Value, key) };
+        self.shared.meters.hits.increment(1);
+        Ok(record)
+    }
+
+    /// Loads what is in memory of up to 16 values into the processor's cache. It never waits, and changes nothing.
+    pub fn prefetch(&self, ns: &Namespace, keys: &[(Slot, &[u8])]) {
+        let names: Vec<_> = keys.iter().take(PREFETCH_KEYS).map(|(slot, key)| (*slot, BorrowedName::new(ns, Kind::Value, key))).collect();
+        self.shared.write_back.prefetch(&names);
+        self.shared.memory.prefetch(names.iter().map(|(_, name)| *name));
+    }
+}
