@@ -24,6 +24,8 @@ use crate::options::Mutation;
 const CONCURRENT_LOADS: usize = 64;
 /// The longest pause before a batch that lost a conflict runs again.
 const CONFLICT_PAUSE_MAX_MS: u64 = 50;
+/// A script that still needs further keys this close to its deadline is refused.
+const COMMIT_RESERVE: Duration = Duration::from_secs(2);
 
 /// How an execution ended.
 pub(super) enum Executed {
@@ -154,7 +156,7 @@ impl<'a> KeyRouter<'a> {
 
 impl<'a> Execution<'a> {
     async fn run(mut self) -> Result<Executed, Refusal> {
-        let seed = self.path.state.seed();
+        let (seed, declared) = (self.path.state.seed(), self.shape.keys.len());
         loop {
             if !self.load().await? {
                 return Ok(Executed::Declined);
@@ -165,6 +167,11 @@ impl<'a> Execution<'a> {
                 Attempt::Lacks(Missing::Failed(refusal)) => return Err(refusal),
                 Attempt::Lacks(Missing::Key(key)) => {
                     self.keys.release_local();
+                    let max = (self.shape.keys.len() - declared) as u64;
+                    if max > 1 && Instant::now() + COMMIT_RESERVE >= self.deadline {
+                        let what = "keys that are not in KEYS, because each costs a round trip".into();
+                        return Err(Refusal::TransactionTooLarge { what, max, setting: "fixed".into() });
+                    }
                     self.shape.keys.insert(key);
                 }
                 Attempt::Lacks(Missing::Listing(request)) => {

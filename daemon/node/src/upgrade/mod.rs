@@ -190,6 +190,8 @@ impl FormatGate {
     /// triggers the next poll.
     pub(crate) async fn follow(self: Arc<Self>, mesh: Mesh, council: Council) {
         let mut changed = council.changed();
+        // A joining daemon asks as soon as it knows whom to ask, so that it has the format by the time it is ready.
+        while council.state().members.is_empty() && changed.changed().await.is_ok() {}
         while self.stage().format < FORMAT_MAX {
             changed.mark_unchanged();
             let all_responded = self.survey(&mesh, &council).await.members.iter().all(|member| member.release.is_some());
