@@ -25,6 +25,9 @@ pub(crate) struct ForeignArgs {
     /// With --redis: import only keys that match this SCAN pattern.
     #[arg(long = "match", value_name = "PATTERN", conflicts_with_all = ["dir", "ndjson", "consul", "etcd"])]
     pattern: Option<String>,
+    /// With --redis: import hashes, sets and sorted sets as Redis clients see them, instead of as maps and sets of the HTTP API.
+    #[arg(long, conflicts_with_all = ["dir", "ndjson", "consul", "etcd"])]
+    redis_types: bool,
     /// The output of `consul kv export`; `-` reads stdin.
     #[arg(long, value_name = "FILE", group = "source")]
     consul: Option<PathBuf>,
@@ -50,8 +53,8 @@ impl ForeignArgs {
 /// Opens the store that the flags select, if any.
 pub(super) fn keys_of(args: &ImportArgs) -> Result<Option<ForeignKeys>, CommandFailure> {
     Ok(Some(match &args.foreign {
-        ForeignArgs { redis: Some(url), pattern, .. } => {
-            Box::new(RedisScan::begin(url, pattern.as_deref().unwrap_or("*"), args.data.access.timeout)?.flatten())
+        ForeignArgs { redis: Some(url), pattern, redis_types, .. } => {
+            Box::new(RedisScan::begin(url, pattern.as_deref().unwrap_or("*"), *redis_types, args.data.access.timeout)?.flatten())
         }
         ForeignArgs { consul: Some(path), .. } => dumps::from_consul(path)?,
         ForeignArgs { etcd: Some(path), .. } => dumps::from_etcd(path, args.ttl.is_some())?,

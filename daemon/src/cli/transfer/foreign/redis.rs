@@ -1,9 +1,12 @@
 //! Reads the keys of a running Redis using only SCAN and read commands. Strings become values, sets become sets, and hashes become maps.
+//! With `--redis-types`, collections become the values that the Redis listener serves.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use isochrone_ident::Kind;
+use isochrone_replica::CollectionKind;
 use redis::{Client, Connection, ConnectionInfo, IntoConnectionInfo, RedisResult, Value, cmd, from_redis_value, pipe};
 use serde_json::json;
 
@@ -21,6 +24,7 @@ const NO_EXPIRY: i64 = -1;
 pub(super) struct RedisScan {
     connection: Connection,
     pattern: String,
+    keeps_redis_types: bool,
     /// `None` after the last page.
     cursor: Option<u64>,
 }
@@ -45,7 +49,7 @@ fn server(url: &str) -> Result<ConnectionInfo, CommandFailure> {
 
 impl RedisScan {
     /// Connects. `timeout` bounds every wait for the server.
-    pub(super) fn begin(url: &str, pattern: &str, timeout: Duration) -> Result<Self, CommandFailure> {
+    pub(super) fn begin(url: &str, pattern: &str, keeps_redis_types: bool, timeout: Duration) -> Result<Self, CommandFailure> {
         let (server, name) = (server(url)?, server_name(url)?);
         let database = server.redis_settings().db();
         let mut connection = connect(server, timeout).map_err(|error| {
@@ -55,7 +59,7 @@ impl RedisScan {
         // Hosted servers may refuse INFO.
         let info: String = cmd("INFO").query(&mut connection).unwrap_or_default();
         info.lines().filter_map(|line| unscanned_keys_warning(line, database)).for_each(|note| tell(&note));
-        Ok(Self { connection, pattern: pattern.to_owned(), cursor: Some(0) })
+        Ok(Self { connection, pattern: pattern.to_owned(), keeps_redis_types, cursor: Some(0) })
     }
 
     fn page(&mut self, cursor: u64) -> RedisResult<Vec<ForeignKey>> {
@@ -73,12 +77,24 @@ impl RedisScan {
         }
         let types: Vec<String> = types.query(&mut self.connection)?;
         for (key, name) in keys.iter().zip(&types) {
-            reads.cmd(kind_and_command(name).map_or("EXISTS", |(_, read)| read)).arg(key).cmd("PTTL").arg(key);
+            match Target::of(name, self.keeps_redis_types) {
+                Some(Target::Collection(CollectionKind::SortedSet)) => reads.cmd("ZRANGE").arg(key).arg(&["0", "-1", "WITHSCORES"]),
+                Some(Target::Collection(CollectionKind::Hash) | Target::Http(Kind::Map)) => reads.cmd("HGETALL").arg(key),
+                Some(Target::Collection(CollectionKind::Set) | Target::Http(Kind::Set)) => reads.cmd("SMEMBERS").arg(key),
+                Some(Target::Http(_)) => reads.cmd("GET").arg(key),
+                None => reads.cmd("EXISTS").arg(key),
+            };
+            reads.cmd("PTTL").arg(key);
         }
         // If a key has changed type since TYPE, only that key fails.
         let mut responses = reads.ignore_errors().query::<Vec<Value>>(&mut self.connection)?.into_iter();
         let pairs = std::iter::from_fn(|| responses.next().zip(responses.next()));
-        Ok(keys.iter().zip(&types).zip(pairs).map(|((key, name), (current, ttl))| converted(key, name, current, ttl)).collect())
+        Ok(keys
+            .iter()
+            .zip(&types)
+            .zip(pairs)
+            .map(|((key, name), (current, ttl))| converted(key, name, self.keeps_redis_types, current, ttl))
+            .collect())
     }
 }
 
@@ -113,17 +129,28 @@ fn unscanned_keys_warning(line: &str, database: i64) -> Option<String> {
     })
 }
 
-/// Maps a Redis type to its kind here, and to the command that reads it.
-fn kind_and_command(name: &str) -> Option<(Kind, &'static str)> {
-    match name {
-        "string" => Some((Kind::Value, "GET")),
-        "set" => Some((Kind::Set, "SMEMBERS")),
-        "hash" => Some((Kind::Map, "HGETALL")),
-        _ => None,
+/// What a Redis key becomes.
+#[derive(Clone, Copy)]
+enum Target {
+    Http(Kind),
+    Collection(CollectionKind),
+}
+
+impl Target {
+    fn of(type_name: &str, keeps_redis_types: bool) -> Option<Self> {
+        Some(match (type_name, keeps_redis_types) {
+            ("string", _) => Self::Http(Kind::Value),
+            ("set", false) => Self::Http(Kind::Set),
+            ("hash", false) => Self::Http(Kind::Map),
+            ("set", true) => Self::Collection(CollectionKind::Set),
+            ("hash", true) => Self::Collection(CollectionKind::Hash),
+            ("zset", true) => Self::Collection(CollectionKind::SortedSet),
+            _ => return None,
+        })
     }
 }
 
-fn converted(key: &[u8], name: &str, current: Value, ttl: Value) -> ForeignKey {
+fn converted(key: &[u8], name: &str, keeps_redis_types: bool, current: Value, ttl: Value) -> ForeignKey {
     let unread = |error: redis::RedisError| refused(key, &error.to_string());
     let (current, ttl) = (current.extract_error().map_err(unread)?, ttl.extract_error().map_err(unread)?);
     let ttl = match ttl {
@@ -132,9 +159,33 @@ fn converted(key: &[u8], name: &str, current: Value, ttl: Value) -> ForeignKey {
         Value::Int(millis @ 1..) => Some(Duration::from_millis(millis.unsigned_abs())),
         _ => return Err(skipped(key, None)),
     };
-    let (kind, _) = kind_and_command(name).ok_or_else(|| refused(key, &format!("a {} has no counterpart here", name.escape_debug())))?;
+    let kind = match Target::of(name, keeps_redis_types) {
+        Some(Target::Http(kind)) => kind,
+        Some(Target::Collection(kind)) => return collection(key, kind, current, ttl),
+        None if name == "zset" => return Err(refused(key, "a sorted set needs --redis-types")),
+        None => return Err(refused(key, &format!("a {} has no counterpart here", name.escape_debug()))),
+    };
     let value = body(kind, current).ok_or_else(|| refused(key, "it contains bytes that are not UTF-8, which a map cannot store"))?;
     entry(kind, key, value, ttl)
+}
+
+fn collection(key: &[u8], kind: CollectionKind, current: Value, ttl: Option<Duration>) -> ForeignKey {
+    let elements = match kind {
+        CollectionKind::Set => {
+            from_redis_value::<Vec<Vec<u8>>>(current).map(|all| all.into_iter().map(|name| (name, Vec::new())).collect())
+        }
+        _ => from_redis_value::<Vec<(Vec<u8>, Vec<u8>)>>(current),
+    };
+    let mut elements = elements.map_err(|error| refused(key, &error.to_string()))?;
+    if elements.is_empty() {
+        return Err(skipped(key, None));
+    }
+    // Sorted, because the journal identifies a value by its hash.
+    elements.sort();
+    let encoded = kind.encode(elements.into_iter().map(|(name, value)| (Bytes::from(name), Bytes::from(value))), None);
+    let mut entry = entry(Kind::Value, key, encoded.value.into(), ttl)?;
+    entry.content_type = Some(kind.content_type().to_owned());
+    Ok(entry)
 }
 
 fn body(kind: Kind, current: Value) -> Option<Vec<u8>> {
@@ -162,15 +213,25 @@ mod tests {
 
     #[test]
     fn sets_and_hashes_become_updates_and_keep_their_ttl() {
-        let set = converted(b"k", "set", list(&[b"\xff", b"a"]), Value::Int(1500)).expect("a set");
+        let set = converted(b"k", "set", false, list(&[b"\xff", b"a"]), Value::Int(1500)).expect("a set");
         assert_eq!((&set.value[..], set.ttl), (&br#"{"add":[{"text":"a"},{"base64":"/w=="}]}"#[..], Some(Duration::from_millis(1500))));
-        let map = converted(b"k", "hash", list(&[b"zip", b"007"]), Value::Int(-1)).expect("a map");
+        let map = converted(b"k", "hash", false, list(&[b"zip", b"007"]), Value::Int(-1)).expect("a map");
         assert_eq!((&map.value[..], map.ttl), (&br#"{"set":{"zip":"007"}}"#[..], None));
     }
 
     #[test]
+    fn redis_types_become_values_that_the_listener_decodes() {
+        let imported = |name, current| converted(b"k", name, true, current, Value::Int(-1));
+        let scores = imported("zset", list(&[b"b", b"-inf", b"\xff", b"1.5"])).expect("a sorted set");
+        assert_eq!(&scores.value[..], b"*4\r\n$1\r\nb\r\n$4\r\n-inf\r\n$1\r\n\xff\r\n$3\r\n1.5\r\n");
+        assert_eq!((scores.kind, scores.content_type.as_deref()), (Kind::Value, Some("application/vnd.isochrone.zset")));
+        assert_eq!(&imported("set", list(&[b"a"])).expect("a set").value[..], b"*1\r\n$1\r\na\r\n");
+        assert!(matches!(imported("hash", list(&[])).expect_err("deleted meanwhile").1, TransferOutcome::Skipped { .. }));
+    }
+
+    #[test]
     fn expired_keys_are_skipped_and_unsupported_types_fail() {
-        let left = |name, current, ttl| converted(b"k", name, current, Value::Int(ttl)).expect_err("not imported").1;
+        let left = |name, current, ttl| converted(b"k", name, false, current, Value::Int(ttl)).expect_err("not imported").1;
         assert!(matches!(left("string", Value::BulkString(vec![1]), -2), TransferOutcome::Skipped { .. }));
         assert!(matches!(left("string", Value::Nil, -1), TransferOutcome::Skipped { .. }));
         assert!(matches!(left("list", Value::Int(1), -1), TransferOutcome::Failed(_)));
