@@ -24,7 +24,7 @@
 //! The load generator and the daemons share the machine, so the results apply to both together. The generator is cheap: requests are
 //! prebuilt, and each takes one write and usually one read, with no task and no allocation. It also reports its own scheduling delay.
 //!
-//! [`durable`] and [`memory`] compare the daemon with `redis-server`, [`strong`] with `etcd`, and [`servers`] with other web servers and
+//! [`durable`], [`memory`] and [`redis`] compare the daemon with `redis-server`, [`strong`] with `etcd`, and [`servers`] with other web servers and
 //! caches. Missing ones are installed from Debian packages. `--bin store` measures the store alone.
 
 pub mod admin;
@@ -64,6 +64,7 @@ pub mod proxy;
 pub mod rates;
 pub mod read;
 pub mod ready;
+pub mod redis;
 pub mod replicate;
 pub mod resp;
 pub mod servers;

@@ -23,7 +23,7 @@ const VALUE_BYTES: usize = 100;
 /// The number of members per set. Each has 12 bytes.
 const MEMBERS: u32 = 10;
 /// The placeholder for the ten digits of the key number; see [`Request`].
-const NUMBER: &str = "##########";
+pub(crate) const NUMBER: &str = "##########";
 const JSON: &str = "Content-Type: application/json\r\n";
 
 /// The benchmark's options.
@@ -109,7 +109,7 @@ fn redis(dir: &Path, kind: &Kind, keys: u64) -> Result<(String, Usage), Failure>
 }
 
 /// Loads the keys. Returns the resident memory before and after.
-fn load(address: SocketAddr, process: &Process, request: &Request, keys: u64) -> Result<(u64, u64), Failure> {
+pub(crate) fn load(address: SocketAddr, process: &Process, request: &Request, keys: u64) -> Result<(u64, u64), Failure> {
     let empty = resident_bytes(process.pid())?;
     let flood_result = flood::run(address, CONNECTIONS, request, Work::Each { keys })?;
     if flood_result.failed > 0 {

@@ -55,6 +55,8 @@ enum Benchmark {
     Memory(memory::MemoryArgs),
     /// Durable write throughput of one daemon, compared with Redis.
     Durable(durable::DurableArgs),
+    /// The Redis listener under `redis-benchmark`, and its memory per key, compared with Redis.
+    Redis(benches::redis::RedisArgs),
     /// Latency of strong operations with real inter-region delays.
     Wan(wan::WanArgs),
     /// Latency of locks and transactions with real inter-region delays, and recovery after a coordinator is killed.
@@ -107,7 +109,7 @@ enum Benchmark {
 }
 
 /// The command lines of `all --short`. A full run uses each benchmark's defaults instead, except for those in [`LONG`].
-const SHORT: [&[&str]; 31] = [
+const SHORT: [&[&str]; 32] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -120,6 +122,7 @@ const SHORT: [&[&str]; 31] = [
     &["sessions", "--writes", "10", "--rounds", "5"],
     &["durable", "--rounds", "1", "--seconds", "2"],
     &["memory", "--keys", "5000"],
+    &["redis", "--rounds", "1", "--requests", "5000", "--keys", "5000"],
     &["wan", "--count", "20"],
     &["locks", "--count", "10", "--kills", "2"],
     &["gap", "--seconds", "3"],
@@ -167,6 +170,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Sessions(args) => sessions::run(setup, *args),
         Benchmark::Memory(args) => memory::run(setup, *args),
         Benchmark::Durable(args) => durable::run(setup, args),
+        Benchmark::Redis(args) => benches::redis::run(setup, args),
         Benchmark::Wan(args) => wan::run(setup, *args),
         Benchmark::Bare { address, log } => bare::serve(*address, log.as_deref()),
         Benchmark::Locks(args) => locks::run(setup, *args),

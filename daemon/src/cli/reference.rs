@@ -42,6 +42,13 @@ fn the_settings_page_is_current() {
     );
 }
 
+#[test]
+fn the_redis_commands_page_is_current() {
+    let intro =
+        "Every command of Redis 7.0, and whether Isochrone supports it. [The Redis protocol](redis.md) says what holds for all of them.";
+    assert_current("redis-commands.md", &format!("# Redis commands\n\n{intro}\n\n{}", isochrone_resp::command_reference()));
+}
+
 fn describe_argument(argument: &Arg) -> String {
     let takes_value = argument.get_action().takes_values();
     let value = argument.get_value_names().and_then(<[_]>::first).filter(|_| takes_value).map(ToString::to_string);

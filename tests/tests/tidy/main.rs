@@ -77,7 +77,16 @@ const UNFINISHED_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 /// File extensions. A dotted name that ends in one is a file, not a setting.
 const EXTENSIONS: &[&str] = &["1", "crt", "json", "key", "md", "pem", "redb", "rs", "toml", "ts"];
 /// Settings of other programs.
-const FOREIGN_SETTINGS: &[&str] = &["proxy.config", "http.request.method", "http.response.status_code", "http.route"];
+const FOREIGN_SETTINGS: &[&str] = &[
+    "proxy.config",
+    "http.request.method",
+    "http.response.status_code",
+    "http.route",
+    "redis.call",
+    "redis.io",
+    "redis.log",
+    "redis.setresp",
+];
 /// Directories that are specific to one machine or user.
 const LOCAL_DIRECTORIES: &[&str] = &["home", "Users", "root", "work", "tmp/target", "tmp/iso"];
 

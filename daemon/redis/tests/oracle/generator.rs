@@ -113,7 +113,7 @@ fn expand(token: &str, random: &mut StdRng) -> Vec<u8> {
         "GLOB" => concatenation("* * * ? a b s 1 z [ ] ^ - \\ [a-s] [^h] [z-a]", 4, random),
         // Times are in the past, or so far apart that the difference between the two clocks decides nothing.
         "TTL" | "AT" | "MSAT" if random.random_ratio(1, 8) => one_of("0 -1 9223372036854775807 -9223372036854775808", random),
-        "TTL" => number(random.random_range(1 << 30..1 << 46)),
+        "TTL" => number(random.random_range(1 << 30..1 << 43)),
         "AT" => number(random.random_range(0..3) + 5_000_000_000),
         "MSAT" => number(random.random_range(0..3) * 500 + 5_000_000_000_000),
         literal => literal.as_bytes().to_vec(),

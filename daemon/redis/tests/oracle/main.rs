@@ -1,5 +1,6 @@
-//! Compares this crate with a real Redis 7.0. `run` installs it and starts these tests.
+//! Compares this crate, and the daemon that serves it, with a real Redis 7.0. `run` installs it and starts these tests.
 
+mod daemon;
 mod generator;
 mod pair;
 mod redis;
@@ -20,6 +21,8 @@ use crate::pair::{Pair, name_of};
 use crate::redis::{Frame, Redis};
 use crate::support::{Words, eval, words};
 
+const PROTOCOLS: [Protocol; 2] = [Protocol::Resp2, Protocol::Resp3];
+
 #[expect(clippy::disallowed_methods, reason = "selects a longer run")]
 fn seeds() -> Range<u64> {
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().expect("a number"));
@@ -35,49 +38,57 @@ fn is_known_difference(pair: &Pair, command: &Words) -> bool {
         Some(Value::SortedSet(set)) => set.iter().map(|(_, score)| score.to_bits()).collect::<BTreeSet<_>>().len() > 1,
         _ => false,
     };
+    let arguments: Vec<_> = command[if command[0] == b"eval" { 3 } else { 0 }..].iter().map(Vec::as_slice).collect();
+    let has_unsupported_key = Command::resolve(&arguments).is_ok_and(|call| call.keys(&arguments).any(|key| !pair.supports(key)));
     // Ranges by name are defined only if all scores are equal.
     ((name.contains("lex") || has("bylex")) && command.iter().any(has_different_scores))
         // The limit on values is lower, and its message names it.
         || (name == "setrange" && has("9223372036854775807"))
+        || has_unsupported_key
+        // A daemon stores deadlines in microseconds, which ends in the year 586,524.
+        || (pair.daemon.is_some() && (name == "pexpireat" || has("pxat")) && has("9223372036854775807"))
         // Pages and cursors are opaque.
         || (["scan", "sscan"].contains(&name.as_str()) && !(command.ends_with(&words("count 1000")) && has("0")))
 }
 
+/// Compares generated commands: alone, malformed, in transactions and in scripts. Returns the names of those that succeeded.
+fn compare_generated(pair: &mut Pair, seed: u64, steps: usize) -> BTreeSet<String> {
+    let (templates, mut random, mut succeeded) = (templates(), StdRng::seed_from_u64(seed), BTreeSet::new());
+    for step in 0..steps {
+        pair.context = format!("seed {seed}, step {step}:");
+        let next = |random: &mut StdRng| generate(templates.choose(random).expect("a template"), random);
+        let mut commands = vec![next(&mut random)];
+        match random.random_range(0..10) {
+            0 | 1 => mutate(&mut commands[0], &mut random),
+            2 => commands[0] = eval("return redis.call(unpack(ARGV))", &commands[0]),
+            3 => commands[0] = eval("redis.setresp(3) return redis.pcall(unpack(ARGV))", &commands[0]),
+            4 => commands.extend((0..4).map(|_| next(&mut random)).filter(|command| name_of(command) != "spop")),
+            _ => {}
+        }
+        if commands.len() > 1 && name_of(&commands[0]) == "spop" {
+            commands.rotate_left(1);
+        }
+        commands.retain(|command| !is_known_difference(pair, command));
+        let Some(last) = commands.last() else { continue };
+        if pair.compare(&commands) {
+            succeeded.insert(name_of(last));
+        }
+        if name_of(last) == "spop" {
+            // The two have removed different members.
+            last.iter().for_each(|key| pair.delete(key));
+        }
+        pair.delete_expiring_keys();
+        let is_written = |key: &&[u8]| pair.supports(key) && commands.iter().flatten().any(|word| word == key);
+        let written: Vec<_> = KEYS.into_iter().filter(is_written).collect();
+        written.into_iter().for_each(|key| pair.compare_contents(key));
+    }
+    succeeded
+}
+
 #[test]
 fn generated_commands_get_the_same_replies_alone_in_transactions_and_in_scripts() {
-    let templates = templates();
-    let mut succeeded = BTreeSet::new();
-    for seed in seeds() {
-        let mut random = StdRng::seed_from_u64(seed);
-        let mut pair = Pair::new([Protocol::Resp2, Protocol::Resp3][seed as usize % 2]);
-        for step in 0..30_000 {
-            pair.context = format!("seed {seed}, step {step}:");
-            let next = |random: &mut StdRng| generate(templates.choose(random).expect("a template"), random);
-            let mut commands = vec![next(&mut random)];
-            match random.random_range(0..10) {
-                0 | 1 => mutate(&mut commands[0], &mut random),
-                2 => commands[0] = eval("return redis.call(unpack(ARGV))", &commands[0]),
-                3 => commands[0] = eval("redis.setresp(3) return redis.pcall(unpack(ARGV))", &commands[0]),
-                4 => commands.extend((0..4).map(|_| next(&mut random)).filter(|command| name_of(command) != "spop")),
-                _ => {}
-            }
-            if commands.len() > 1 && name_of(&commands[0]) == "spop" {
-                commands.rotate_left(1);
-            }
-            commands.retain(|command| !is_known_difference(&pair, command));
-            let Some(last) = commands.last() else { continue };
-            if pair.compare(&commands) {
-                succeeded.insert(name_of(last));
-            }
-            if name_of(last) == "spop" {
-                // The two have removed different members.
-                last.iter().for_each(|key| pair.delete(key));
-            }
-            pair.delete_expiring_keys();
-            let written: BTreeSet<_> = KEYS.into_iter().filter(|key| commands.iter().flatten().any(|word| word == key)).collect();
-            written.into_iter().for_each(|key| pair.compare_contents(key));
-        }
-    }
+    let compare = |seed| compare_generated(&mut Pair::new(PROTOCOLS[seed as usize % 2]), seed, 30_000);
+    let succeeded: BTreeSet<String> = seeds().flat_map(compare).collect();
     let untested = Command::all().iter().map(Command::name).filter(|name| !succeeded.contains(*name));
     assert_eq!(untested.collect::<Vec<_>>(), ["eval", "eval_ro", "evalsha", "evalsha_ro", "script"], "scripts.rs tests these");
 }
@@ -106,7 +117,8 @@ fn a_sorted_set_of_thousands_has_the_same_ranks_and_ranges() {
 
 #[test]
 fn arities_key_positions_and_write_flags_are_those_of_redis() {
-    let mut redis = Redis::start(Protocol::Resp2);
+    let server = Redis::start();
+    let mut redis = server.connect(Protocol::Resp2);
     for command in Command::all() {
         let info = redis.call(&words(&format!("command info {}", command.name()))).2.remove(0).2;
         assert_eq!(info[1].1, command.arity().to_string().as_bytes(), "{}", command.name());
@@ -126,7 +138,8 @@ fn arities_key_positions_and_write_flags_are_those_of_redis() {
 #[test]
 fn inline_commands_and_malformed_frames_are_parsed_alike() {
     let mut random = StdRng::seed_from_u64(seeds().start);
-    let mut redis = Redis::start(Protocol::Resp2);
+    let server = Redis::start();
+    let mut redis = server.connect(Protocol::Resp2);
     // The error for an unknown command quotes its arguments.
     let lines = (0..3000).map(|_| {
         let text = concatenation("_ _ \t a b \" \" ' \\ \\n \\x41 \\x4 \\\" \\'", 8, &mut random);
@@ -139,7 +152,7 @@ fn inline_commands_and_malformed_frames_are_parsed_alike() {
         let reply = match RequestParser::default().parse(request.as_bytes(), &Limits::default()) {
             Ok(request) => Command::resolve(&request.expect("a whole request").arguments).expect_err("an unknown command"),
             Err(error) => {
-                redis.reconnect();
+                redis = server.connect(Protocol::Resp2);
                 Reply::error(&format!("ERR {error}"))
             }
         };

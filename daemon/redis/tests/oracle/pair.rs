@@ -1,10 +1,10 @@
-//! Sends the same commands to Redis and to this crate, and compares the replies.
+//! Sends the same commands to Redis, to this crate and optionally to a daemon, and compares the replies.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use isochrone_redis::{Protocol, Value};
 
-use crate::redis::{Frame, Redis};
+use crate::redis::{Connection, Frame, Redis};
 use crate::support::{Database, Words, words};
 
 /// How far the clocks may be apart when the two run the same command on a busy machine.
@@ -12,7 +12,10 @@ const CLOCK_TOLERANCE_MS: i64 = 60_000;
 
 pub(crate) struct Pair {
     pub(crate) database: Database,
-    redis: Redis,
+    /// A daemon that must give the same replies as well.
+    pub(crate) daemon: Option<Connection>,
+    redis: Connection,
+    _server: Redis,
     protocol: Protocol,
     /// Printed with a difference.
     pub(crate) context: String,
@@ -20,36 +23,26 @@ pub(crate) struct Pair {
 
 impl Pair {
     pub(crate) fn new(protocol: Protocol) -> Self {
-        Self { database: Database::new(), redis: Redis::start(protocol), protocol, context: String::new() }
+        let server = Redis::start();
+        Self { database: Database::new(), daemon: None, redis: server.connect(protocol), _server: server, protocol, context: String::new() }
     }
 
     /// Runs one command, or several in `MULTI`. Returns whether the last one succeeded.
     #[expect(clippy::disallowed_methods, reason = "Redis uses the real clock")]
     pub(crate) fn compare(&mut self, commands: &[Words]) -> bool {
-        let expected = if let [command] = commands {
-            vec![self.redis.call(command)]
-        } else {
-            self.redis.call(&words("multi"));
-            commands.iter().for_each(|command| assert_eq!(self.redis.call(command).1, b"QUEUED"));
-            self.redis.call(&words("exec")).2
-        };
+        let expected = self.redis.run(commands);
         self.database.now_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_millis() as i64;
-        let replies = self.database.run(commands);
-        assert_eq!(replies.len(), expected.len());
-        let mut succeeded = false;
-        for ((command, reply), mut expected) in commands.iter().zip(replies).zip(expected) {
-            let mut actual = Frame::of(&reply, self.protocol);
-            succeeded = actual.0 != b'-';
-            [&mut actual, &mut expected].into_iter().for_each(|frame| normalize(command, frame));
-            let shown: Vec<_> = command.iter().map(|word| word.escape_ascii().to_string()).collect();
-            assert!(
-                actual == expected || are_close_times(command, &actual, &expected),
-                "{} {:?} {shown:?}\n   ours: {actual:?}\n  Redis: {expected:?}",
-                self.context,
-                self.protocol,
-            );
+        let replies = self.database.run(commands).iter().map(|reply| Frame::of(reply, self.protocol)).collect();
+        assert_same(&format!("{} {:?}, crate:", self.context, self.protocol), commands, replies, &expected);
+        if let Some(daemon) = &mut self.daemon {
+            assert_same(&format!("{} {:?}, daemon:", self.context, self.protocol), commands, daemon.run(commands), &expected);
         }
-        succeeded
+        expected.last().is_some_and(|reply| reply.0 != b'-')
+    }
+
+    /// A daemon has no empty key.
+    pub(crate) fn supports(&self, key: &[u8]) -> bool {
+        self.daemon.is_none() || !key.is_empty()
     }
 
     pub(crate) fn compare_contents(&mut self, key: &[u8]) {
@@ -75,7 +68,22 @@ impl Pair {
     pub(crate) fn delete(&mut self, key: &[u8]) {
         let command = vec![b"del".to_vec(), key.to_vec()];
         self.redis.call(&command);
+        self.daemon.iter_mut().for_each(|daemon| _ = daemon.call(&command));
         self.database.run(&[command]);
+    }
+}
+
+pub(crate) fn assert_same(context: &str, commands: &[Words], replies: Vec<Frame>, expected: &[Frame]) {
+    assert_eq!(replies.len(), expected.len());
+    for ((command, mut actual), mut expected) in commands.iter().zip(replies).zip(expected.iter().cloned()) {
+        [&mut actual, &mut expected].into_iter().for_each(|frame| normalize(command, frame));
+        let shown = |command: &Words| command.join(&b' ').escape_ascii().to_string();
+        assert!(
+            actual == expected || are_close_times(command, &actual, &expected),
+            "{context} {:?} in {:?}\n   ours: {actual:?}\n  Redis: {expected:?}",
+            shown(command),
+            commands.iter().map(shown).collect::<Vec<_>>(),
+        );
     }
 }
 

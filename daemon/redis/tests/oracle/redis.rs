@@ -1,7 +1,7 @@
-//! A real Redis on a private socket, and replies as they appear on the wire.
+//! A real Redis on a private socket, a client, and replies as they appear on the wire.
 
 use std::fmt;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -9,6 +9,8 @@ use std::time::Duration;
 use isochrone_redis::{Protocol, Reply};
 
 use crate::support::{Words, words};
+
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The type marker, the line or string, and the items of an aggregate.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +37,7 @@ impl Frame {
                 assert_eq!(string.split_off(length), b"\r\n");
                 Self(b'=', string, Vec::new())
             }
-            (b'*' | b'~', Ok(count)) => Self(*marker, Vec::new(), (0..count).map(|_| Self::read(input)).collect()),
+            (b'*' | b'~' | b'>', Ok(count)) => Self(*marker, Vec::new(), (0..count).map(|_| Self::read(input)).collect()),
             (b'%', Ok(count)) => {
                 Self(b'%', Vec::new(), (0..count).map(|_| Self(b'p', Vec::new(), vec![Self::read(input), Self::read(input)])).collect())
             }
@@ -56,55 +58,86 @@ impl fmt::Debug for Frame {
     }
 }
 
+trait Stream: Read + Write {}
+
+impl<S: Read + Write> Stream for S {}
+
+/// A client's connection.
+pub(crate) struct Connection(BufReader<Box<dyn Stream>>);
+
+impl Connection {
+    pub(crate) fn new(stream: impl Read + Write + 'static, protocol: Protocol) -> Self {
+        let mut connection = Self(BufReader::new(Box::new(stream)));
+        if protocol == Protocol::Resp3 {
+            assert_eq!(connection.call(&words("hello 3")).0, b'%');
+        }
+        connection
+    }
+
+    pub(crate) fn call(&mut self, command: &Words) -> Frame {
+        self.pipeline(std::slice::from_ref(command)).remove(0)
+    }
+
+    /// Sends all commands before it reads a reply.
+    pub(crate) fn pipeline(&mut self, commands: &[Words]) -> Vec<Frame> {
+        let mut request = Vec::new();
+        for command in commands {
+            Reply::Array(command.iter().map(|word| Reply::Bulk(word.clone().into())).collect()).encode(Protocol::Resp2, &mut request);
+        }
+        self.0.get_mut().write_all(&request).expect("a connection");
+        commands.iter().map(|_| self.receive()).collect()
+    }
+
+    /// Runs one command, or several in `MULTI`.
+    pub(crate) fn run(&mut self, commands: &[Words]) -> Vec<Frame> {
+        if commands.len() == 1 {
+            return self.pipeline(commands);
+        }
+        let mut replies = self.pipeline(&[&[words("multi")], commands, &[words("exec")]].concat());
+        let executed = replies.pop().expect("a reply");
+        assert!(replies[1..].iter().all(|reply| reply.1 == b"QUEUED") && executed.2.len() == commands.len(), "{replies:?} {executed:?}");
+        executed.2
+    }
+
+    pub(crate) fn send(&mut self, request: &[u8]) -> Frame {
+        self.0.get_mut().write_all(request).expect("a connection");
+        self.receive()
+    }
+
+    pub(crate) fn receive(&mut self) -> Frame {
+        Frame::read(&mut self.0)
+    }
+}
+
 pub(crate) struct Redis {
     process: Child,
     directory: tempfile::TempDir,
-    connection: BufReader<UnixStream>,
 }
 
 impl Redis {
-    pub(crate) fn start(protocol: Protocol) -> Self {
+    pub(crate) fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let mut command = Command::new("redis-server");
         command.args(["--port", "0", "--save", "", "--unixsocket", "socket"]).current_dir(&directory).stdout(Stdio::null());
         // Otherwise a long value makes Redis list a hash's fields in an unspecified order.
         command.args(["--hash-max-listpack-value", "100000"]);
-        let process = command.spawn().expect("redis-server on the PATH; tests/oracle/run installs it");
-        let mut redis = Self { process, connection: connect(&directory), directory };
-        let info = redis.call(&words("info server"));
+        let redis = Self { process: command.spawn().expect("redis-server on the PATH; tests/oracle/run installs it"), directory };
+        let info = redis.connect(Protocol::Resp2).call(&words("info server"));
         assert!(String::from_utf8_lossy(&info.1).contains("redis_version:7.0."), "the oracle must be Redis 7.0: {info:?}");
-        if protocol == Protocol::Resp3 {
-            assert_eq!(redis.call(&words("hello 3")).0, b'%');
-        }
         redis
     }
 
-    pub(crate) fn reconnect(&mut self) {
-        self.connection = connect(&self.directory);
-    }
-
-    pub(crate) fn call(&mut self, command: &Words) -> Frame {
-        let mut request = Vec::new();
-        Reply::Array(command.iter().map(|word| Reply::Bulk(word.clone().into())).collect()).encode(Protocol::Resp2, &mut request);
-        self.send(&request)
-    }
-
-    pub(crate) fn send(&mut self, request: &[u8]) -> Frame {
-        self.connection.get_mut().write_all(request).expect("a connection");
-        Frame::read(&mut self.connection)
-    }
-}
-
-#[expect(clippy::disallowed_methods, reason = "waits for a real process")]
-fn connect(directory: &tempfile::TempDir) -> BufReader<UnixStream> {
-    for _ in 0..3000 {
-        if let Ok(stream) = UnixStream::connect(directory.path().join("socket")) {
-            stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
-            return BufReader::new(stream);
+    #[expect(clippy::disallowed_methods, reason = "waits for a real process")]
+    pub(crate) fn connect(&self, protocol: Protocol) -> Connection {
+        for _ in 0..3000 {
+            if let Ok(stream) = UnixStream::connect(self.directory.path().join("socket")) {
+                stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a timeout");
+                return Connection::new(stream, protocol);
+            }
+            std::thread::sleep(Duration::from_millis(10));
         }
-        std::thread::sleep(Duration::from_millis(10));
+        panic!("redis-server did not start")
     }
-    panic!("redis-server did not start")
 }
 
 impl Drop for Redis {
