@@ -369,3 +369,27 @@ fn r2_a_time_is_settled_once_everything_written_before_it_became_stable_is_stabl
     assert_eq!([(10, 25), (20, 35), (25, 40), (39, 50)].map(|(stable, issued)| time.advance(Hlc(stable), Hlc(issued)).0), [0, 0, 10, 10]);
     assert_eq!(time.advance(Hlc(40), Hlc(60)), Hlc(25));
 }
+
+/// The object uses the optional parts of the encoding.
+#[test]
+fn m3_an_object_keeps_its_bytes_in_cluster_format_3() {
+    const PINNED: &str = "\
+        assertion `left == right` failed
+80d089020380c08599feffffff5f0200000000010000000004bf01000000000042680000000000000000000\
+        0000000000000037f81f02e81b0ea0104000000000000000000000000000000010101350081e0da010590943d81e05d038190cb010481c03e0800000\
+        000000000000000000000000002010001018190cb01068190cb0100bfc003808080808080808b4004352e35300401066d656d6265720281c03e08000\
+        0056669656c640281a01f0281f02e01310005636f756e74010181d00f0181d00f050081d00f0500010101330281d08c010b81904e000000";
+    let mut replicas = Replicas::new();
+    replicas.set(0, 5);
+    replicas.expire(0, Some(1000));
+    replicas.edit(0, Edit::Increment(Addend::Float(0.5), text("5.50")));
+    (0..4).for_each(|member| replicas.add(1, member));
+    (0..4).for_each(|member| replicas.edit(1, Edit::Remove(text(member))));
+    replicas.settled = version(replicas.now_ms - 1, 0).hlc;
+    replicas.add(1, "member");
+    (0..2).for_each(|value| replicas.edit(2, Edit::Set(Hash, text("field"), text(value))));
+    replicas.increment_element(2, Hash, text("count"), -3);
+    replicas.edit(2, Edit::Remove(text("count")));
+    replicas.converge();
+    assert_eq!(encoded(&replicas.records[0]).iter().map(|byte| format!("{byte:02x}")).collect::<String>(), PINNED);
+}
