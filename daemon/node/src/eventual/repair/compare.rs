@@ -260,6 +260,11 @@ impl AntiEntropy {
         for one in found {
             let Some(name) = one.theirs.or(one.mine).and_then(|item| parse_item_name(&item.name).ok()) else { continue };
             let kind: Kind = name.1;
+            // The replicas sweep a flushed row at different times, which is not a difference (R5).
+            let flush = self.local.flushes.of(&name.0).filter(|_| kind == Kind::Value);
+            if flush.is_some_and(|flush| one.mine.into_iter().chain(one.theirs).all(|item| item.version < flush)) {
+                continue;
+            }
             match basis.judge(one, kind, |version| arrived.has(version)) {
                 Verdict::Pull => {
                     wanted.push(KeyToPull { slot, name });

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use isochrone_gossip::Traffic;
-use isochrone_ident::Slot;
+use isochrone_ident::{Kind, Slot};
 use isochrone_replica::Entry;
 
 use super::compare::{PeerComparison, RepairTally};
+use crate::cluster::view::ClusterView;
 use crate::eventual::pull::{PulledPage, RecordName};
 use crate::eventual::repair::AntiEntropy;
 use crate::options::Mutation;
@@ -108,6 +109,7 @@ impl AntiEntropy {
                     && !self.local.options.has_planted_bug(Mutation::PullSettled)
             };
             page.entries.retain(|entry| asked.contains(&(entry.ns.clone(), entry.kind, entry.key.clone())) && !is_dead(entry));
+            page.entries.retain(|entry| !self.was_swept_after_flush(entry));
             tally.keys_pulled += self.merge_pulled(std::mem::take(&mut page.entries)).await?;
             page
         };
@@ -116,6 +118,16 @@ impl AntiEntropy {
         }
         self.count_and_throttle(page.sent, page.received, tally).await;
         Ok(page.looked_at)
+    }
+
+    /// Whether this replica lacks a record only because a flush has left nothing of it (R5). Replicas that pulled such a record back from
+    /// each other would never be rid of it. A comparison cannot tell if the record was edited after the flush, as by a late `EXPIRE`.
+    fn was_swept_after_flush(&self, entry: &Entry) -> bool {
+        let Some(flush) = self.local.flushes.of(&entry.ns).filter(|_| entry.kind == Kind::Value) else { return false };
+        let (left, key) = (entry.record.clone().after_flush(flush), entry.key.as_bytes());
+        left.version.hlc <= self.watermarks.stable()
+            && !left.is_visible(self.local.now(), self.local.options.clock.ahead_ms_max)
+            && matches!(self.store.get(ClusterView::slot(&entry.ns, key), &entry.ns, entry.kind, key), Ok(None))
     }
 
     /// Merges states. Returns how many keys changed.
