@@ -24,6 +24,7 @@ use crate::clocks::EPOCH;
 use crate::model::typed::TypedKey;
 use crate::net::{PORT, TurmoilSockets};
 use crate::proxy::site::{self, SiteClient};
+use crate::redis;
 use crate::shape::Shape;
 use crate::shared::{HostCommand, Report, Shared, Stage, StoredRecord, elapsed, lock};
 
@@ -89,7 +90,9 @@ pub async fn run(shared: Arc<Shared>, me: usize) -> turmoil::Result {
             site.iter().for_each(|site| site.spawn(&node, incarnation));
             request_queue::open(&shared, me, api.clone());
             tokio::spawn(watching::receive(Arc::clone(&shared), node.clone(), me, incarnation));
-            if shared.has_turnover {
+            if shared.has_redis {
+                tokio::spawn(redis::client::run(Arc::clone(&shared), node.clone(), me, incarnation));
+            } else if shared.has_turnover {
                 tokio::spawn(unique_keys::client(Arc::clone(&shared), api.clone(), me));
             }
             tokio::select! {
@@ -328,6 +331,8 @@ async fn observe(shared: &Arc<Shared>, me: usize, node: &Node, api: &Api, site: 
         lock(&shared.reports)[me] = report;
         match shared.stage() {
             Stage::Boot | Stage::Work => {}
+            // The final write comes after those of the Redis clients, so that its delivery implies theirs.
+            Stage::Heal if lock(&shared.redis).is_busy(me) => {}
             Stage::Heal => {
                 if !lock(&shared.reports)[me].wrote && local::write_once(shared, api, me).await && strong::write_once(shared, api, me).await
                 {
@@ -340,6 +345,7 @@ async fn observe(shared: &Arc<Shared>, me: usize, node: &Node, api: &Api, site: 
                         && local::read_all_typed(shared, api, me).await
                         && strong::read_all(shared, api, me).await
                         && bank::final_read(shared, api).await
+                        && redis::verify::read_all(shared, node, me).await
                         && OptionFuture::from(site.map(SiteClient::verify)).await != Some(false);
                     lock(&shared.reports)[me].verified = read;
                 }

@@ -24,6 +24,7 @@ pub mod net;
 pub mod oracle;
 pub mod process;
 pub mod proxy;
+pub mod redis;
 pub mod run;
 pub mod scenario;
 pub mod shape;

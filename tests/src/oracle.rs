@@ -23,7 +23,9 @@ pub fn unconverged(shared: &Shared) -> Option<RunViolation> {
     }
     match reports.iter().enumerate().find_map(|(n, report)| unconverged_node(n, report, reports.len())) {
         Some(why) => Some(ViolationKind::NoProgress.because(why)),
-        None => differing(shared, &reports).map(|why| ViolationKind::Divergence.because(why)),
+        None => differing(shared, &reports)
+            .map(|why| ViolationKind::Divergence.because(why))
+            .or_else(|| crate::redis::verify::uncollected(shared, &reports)),
     }
 }
 
@@ -75,7 +77,7 @@ fn unconverged_replication(n: usize, replication: &ReplicationReport) -> Option<
     Some(format!("daemon {n} keeps no hints for {}, which has lapsed", lapsed.node))
 }
 
-fn differing(shared: &Shared, reports: &[Report]) -> Option<String> {
+pub(crate) fn differing(shared: &Shared, reports: &[Report]) -> Option<String> {
     if let Some(n) = reports.iter().position(|r| r.holds.is_none()) {
         return Some(format!("daemon {n}'s store can't be read"));
     }
@@ -86,7 +88,10 @@ fn differing(shared: &Shared, reports: &[Report]) -> Option<String> {
         if are_equal(shared, &holders, wanted) {
             return None;
         }
-        let text = |(n, held): (&usize, &StoredRecord)| format!("daemon {n} {} {:032x}", held.version, held.canonical);
+        let text = |(n, held): (&usize, &StoredRecord)| match held.record.as_object() {
+            Some(object) => format!("daemon {n} {} {object:?}", held.version),
+            None => format!("daemon {n} {} {:032x}", held.version, held.canonical),
+        };
         Some(format!("{place} should be equal at {wanted} replicas: {}", holders.iter().map(text).collect::<Vec<_>>().join(", ")))
     })
 }
@@ -124,6 +129,7 @@ pub fn check_end(shared: &Shared) -> BTreeMap<Name, Option<Version>> {
     let places = all_names(&reports);
     contradictions(&reports, &places).into_iter().for_each(|text| history.violate(ViolationKind::Contradiction, text));
     names.extend(places.into_iter().filter(|p| p.kind == Kind::Value && crate::cluster::is_durable(&p.name.0)).map(|place| place.name));
+    names.retain(|name| !lock(&shared.redis).has_key(name));
     let mut end = BTreeMap::new();
     for name in names {
         let held = holders(&reports, &TypedKey { kind: Kind::Value, name: name.clone() }).into_values().next();

@@ -24,6 +24,7 @@ use crate::model::strong::StrongHistory;
 use crate::model::typed::{TypedHistory, TypedKey, View};
 use crate::net::NetFaults;
 use crate::proxy::site::{ORIGIN_TABLE, Site};
+use crate::redis::RedisHistory;
 use crate::run::Plan;
 use crate::shape::Shape;
 use crate::trace::Trace;
@@ -140,6 +141,10 @@ pub struct Shared {
     pub only_strong: bool,
     /// Whether every daemon runs a proxy for [`Self::site`].
     pub has_proxies: bool,
+    /// Whether every daemon has Redis clients.
+    pub has_redis: bool,
+    /// The history of the Redis clients.
+    pub redis: Mutex<RedisHistory>,
     /// The site behind the proxies.
     pub site: Mutex<Site>,
     /// Since when every write has been at all of its replicas, during the healing.
@@ -230,6 +235,8 @@ impl Shared {
             ]
             .concat(),
             has_proxies: plan.has_proxies,
+            has_redis: plan.has_redis,
+            redis: Mutex::default(),
             site: Mutex::default(),
             delivered_since: Mutex::default(),
             started_ahead: Mutex::default(),

@@ -23,6 +23,7 @@ Usage: cargo sim [OPTIONS]
   --restarts N      instead of --minutes: restart N daemons in turn, in each seed
   --replacements N  instead of --minutes: replace N machines, in each seed
   --sparse          use a sparse mesh, with up to thirteen daemons
+  --redis           send Redis commands instead of HTTP requests
   --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
   --proxy           run the generated test of the caching proxy instead; it takes --seed, --seeds, --trace and these:
@@ -47,6 +48,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, O
             "--restarts" => plan.turnover.get_or_insert_default().restarts = number(&value()?)?,
             "--replacements" => plan.turnover.get_or_insert_default().replacements = number(&value()?)?,
             "--sparse" => plan.has_sparse_mesh = true,
+            "--redis" => plan = plan.for_redis(),
             "--trace" => (plan.shown, proxy.is_traced) = (true, true),
             "--proxy" => is_proxy = true,
             "--sockets" => proxy.form = Form::Sockets,

@@ -41,12 +41,12 @@ pub const EXACT: bool = cfg!(tokio_unstable);
 /// The command that replays a run.
 #[must_use]
 pub fn again(plan: &Plan) -> String {
-    let mesh = if plan.has_sparse_mesh { " --sparse" } else { "" };
+    let flags = [if plan.has_sparse_mesh { " --sparse" } else { "" }, if plan.has_redis { " --redis" } else { "" }].concat();
     match plan.turnover {
         Some(TurnoverPlan { restarts, replacements }) => {
-            format!("cargo sim --seed {} --restarts {restarts} --replacements {replacements}{mesh}", plan.seed)
+            format!("cargo sim --seed {} --restarts {restarts} --replacements {replacements}{flags}", plan.seed)
         }
-        None => format!("cargo sim --seed {} --minutes {}{mesh}", plan.seed, plan.time.as_secs_f64() / 60.0),
+        None => format!("cargo sim --seed {} --minutes {}{flags}", plan.seed, plan.time.as_secs_f64() / 60.0),
     }
 }
 
@@ -69,6 +69,8 @@ pub struct Plan {
     pub only_strong: bool,
     /// Whether every daemon also runs a proxy.
     pub has_proxies: bool,
+    /// Whether every daemon has Redis clients.
+    pub has_redis: bool,
     /// Whether the mesh is sparse (M16). A generated shape then has more daemons in each region.
     pub has_sparse_mesh: bool,
     /// Adjusts every daemon's options, so that a directed run reaches the case that it tests.
@@ -94,6 +96,7 @@ impl Plan {
             lines: None,
             only_strong: false,
             has_proxies: false,
+            has_redis: false,
             has_sparse_mesh: false,
             tune: None,
             turnover: None,
@@ -106,6 +109,12 @@ impl Plan {
     #[must_use]
     pub fn with_proxies(seed: u64, time: Duration) -> Self {
         Self { has_proxies: true, ..Self::new(seed, time) }
+    }
+
+    /// This plan with Redis clients in place of the HTTP clients and the proxies.
+    #[must_use]
+    pub fn for_redis(self) -> Self {
+        Self { has_redis: true, has_proxies: false, lines: Some(Vec::new()), cluster_file: crate::redis::CLUSTER_FILE, ..self }
     }
 }
 
@@ -179,12 +188,14 @@ pub fn run(plan: &Plan) -> Outcome {
     violations.extend(ended.err().filter(|last| !history.violations().contains(last)));
     let unexplained = strong.check();
     violations.extend((!unexplained.is_empty()).then(|| ViolationKind::NotLinearizable.because(unexplained.join("\n    "))));
+    let redis = lock(&shared.redis);
+    violations.extend(redis.check_strong());
     Outcome {
         violations,
         trace,
         events,
         responses: history.responses,
-        acknowledged: history.acknowledged + lock(&shared.typed).acknowledged + strong.acknowledged,
+        acknowledged: history.acknowledged + lock(&shared.typed).acknowledged + strong.acknowledged + redis.acknowledged(),
         purges_and_hits: (site.purges, site.hits),
         limit,
         elapsed,
@@ -236,6 +247,7 @@ impl Run {
     /// Advances the simulation by one tick.
     fn step(&mut self) -> Result<(), RunViolation> {
         self.act();
+        lock(&self.shared.redis).record_clocks(&lock(&self.shared.clocks));
         self.sim.step().map_err(|e| ViolationKind::Crash.because(format!("a host failed: {e}")))?;
         if let Some(panic) = PANIC.take() {
             return Err(ViolationKind::Crash.because(panic));
@@ -320,7 +332,10 @@ impl Run {
             self.limit = Some("a daemon started an hour ahead and could not compare clocks");
             return Ok(());
         }
-        Err(unconverged.kind.because(format!("{CONVERGENCE_MAX:?} after healing, {}: {}", unconverged.detail, self.states())))
+        let differing =
+            oracle::differing(&self.shared, &lock(&self.shared.reports)).filter(|_| unconverged.kind == ViolationKind::NoProgress);
+        let detail = [Some(unconverged.detail), differing].into_iter().flatten().collect::<Vec<_>>().join("; ");
+        Err(unconverged.kind.because(format!("{CONVERGENCE_MAX:?} after healing, {detail}: {}", self.states())))
     }
 
     fn heal_disks(&mut self, n: usize) {
@@ -466,6 +481,7 @@ impl Run {
             return;
         }
         let seed = self.rng.random();
+        lock(&self.shared.redis).allow_cache_loss();
         {
             let mut disks = lock(&self.shared.disks);
             disks[n].store.crash(seed);
@@ -495,6 +511,7 @@ impl Run {
         let clean = lock(&shared.clean)[n];
         lock(&shared.history).lose_disk(n, clean);
         lock(&shared.typed).lose_disk(n, clean);
+        lock(&shared.redis).lose_disk(n, clean);
         lock(&shared.trace).note(self.sim.elapsed(), format_args!("loses its disk {n}"));
     }
 

@@ -8,6 +8,8 @@ mod lifecycle;
 mod membership;
 mod namespaces;
 mod proxies;
+mod redis_scenarios;
+mod redis_workload;
 mod sparse_mesh;
 mod strong_watch;
 
