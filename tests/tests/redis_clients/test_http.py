@@ -158,3 +158,12 @@ def test_an_import_keeps_every_type_and_ttl(saved, tmp_path):
         for namespace in NAMESPACES.values():
             run([BINARY, "import", "--namespace", namespace, "--ndjson", saved / f"{namespace}.ndjson", "--url", daemon.http])
         check_sample_and_change_it(daemon)
+
+
+def test_an_import_from_a_redis_server_keeps_every_type_and_ttl(tmp_path):
+    with single_daemon(tmp_path) as daemon:
+        daemon.apply(DATABASES)
+        write_sample(daemon.client(CACHE))
+        for namespace in ("data", "strong"):
+            run([BINARY, "import", "--namespace", namespace, "--redis", daemon.url(CACHE), "--redis-types", "--url", daemon.http])
+        check_sample_and_change_it(daemon)
