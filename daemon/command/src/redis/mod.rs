@@ -117,7 +117,11 @@ impl Refusal {
             Self::CursorInvalid { detail } => return Reply::error(&format!("ERR invalid cursor: {detail}")),
             Self::NoQuorum { .. } | Self::NoReplica { .. } | Self::NothingToObserve { .. } | Self::TooStale { .. } => "CLUSTERDOWN",
             Self::NotReady { .. } | Self::ClockSkew { .. } => "LOADING",
-            Self::Overloaded { .. } | Self::DeadlineBefore | Self::TransactionConflict { .. } | Self::RingFull { .. } => "TRYAGAIN",
+            Self::Overloaded { .. }
+            | Self::DeadlineBefore
+            | Self::TransactionConflict { .. }
+            | Self::RingFull { .. }
+            | Self::SessionNotCaughtUp { .. } => "TRYAGAIN",
             Self::StoreFull { .. } => "OOM",
             _ => "ERR",
         };
