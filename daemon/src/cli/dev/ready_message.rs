@@ -99,6 +99,7 @@ mod tests {
             http: format!("http://127.0.0.1:808{index}"),
             admin: format!("http://127.0.0.1:909{index}"),
             proxy: format!("http://127.0.0.1:818{index}"),
+            redis: format!("redis://127.0.0.1:638{index}"),
             pid: 4711,
             data: format!("/data/{region}"),
         };
@@ -111,7 +112,7 @@ mod tests {
         assert!(!line.contains('\n'));
         assert!(
             line.starts_with(
-                r#"{"ready":true,"regions":[{"region":"us-east","http":"http://127.0.0.1:8080","admin":"http://127.0.0.1:9090","proxy":"http://127.0.0.1:8180","pid":4711,"data":"/data/us-east"},"#
+                r#"{"ready":true,"regions":[{"region":"us-east","http":"http://127.0.0.1:8080","admin":"http://127.0.0.1:9090","proxy":"http://127.0.0.1:8180","redis":"redis://127.0.0.1:6380","pid":4711,"data":"/data/us-east"},"#
             ),
             "{line}"
         );

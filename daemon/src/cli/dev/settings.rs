@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     fn ports(count: u16) -> Vec<RegionPorts> {
-        (0..count).map(|i| RegionPorts { http: 8080 + i, admin: 9090 + i, peer: 7946 + i, proxy: 8180 + i }).collect()
+        (0..count).map(|i| RegionPorts { http: 8080 + i, admin: 9090 + i, peer: 7946 + i, proxy: 8180 + i, redis: 6380 + i }).collect()
     }
 
     #[test]
