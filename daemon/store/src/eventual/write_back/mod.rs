@@ -469,8 +469,8 @@ mod tests {
     fn fixture() -> (MemoryTier, WriteBack, PendingWrite) {
         let (memory, write_back) = (MemoryTier::new(1 << 20, 1), WriteBack::new(1 << 20, 1 << 20));
         let (ns, key) = (Namespace::new("cache").expect("a name"), Key::new("k").expect("a key"));
-        let pending = PendingWrite { slot: Slot::of_hash(1), ns, key, ended: CommitListener::none() };
-        write_back.put(pending.slot, pending.name(), &record(1), false, &memory);
+        let pending = PendingWrite { slot: Slot::of_hash(1), ns, key, ended: CommitListener::none(), issued: None };
+        write_back.put(pending.slot, pending.name(), (&record(1), None), false, &memory);
         assert_eq!(find(&memory, &write_back, &pending), None, "not authoritative before the tables are checked");
         write_back.mark_authoritative(&pending, version(1));
         assert_eq!(find(&memory, &write_back, &pending), Some(record(1)));
@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn a_value_written_while_an_older_one_is_flushed_is_not_authoritative() {
         let (memory, write_back, pending) = fixture();
-        write_back.put(pending.slot, pending.name(), &record(2), false, &memory);
+        write_back.put(pending.slot, pending.name(), (&record(2), None), false, &memory);
         assert_eq!(find(&memory, &write_back, &pending), Some(record(2)));
         write_back.remove(pending.slot, pending.name(), version(1));
         assert_eq!((find(&memory, &write_back, &pending), write_back.get(pending.slot, pending.name())), (None, Some(record(2))));
