@@ -302,6 +302,12 @@ mod tests {
 
     /// Keys that are used directly, each with the source text that uses it.
     const USED_DIRECTLY: &[(&str, &str)] = &[
+        ("redis.listen", "redis.listen else"),
+        ("redis.tls", "redis.tls)"),
+        ("redis.threads", "redis.threads)"),
+        ("redis.connections_max", "redis.connections_max"),
+        ("redis.output_bytes", "redis.output_bytes"),
+        ("redis.builtin_databases", "redis.builtin_databases"),
         ("node.cluster", "node.cluster != identity.cluster"),
         ("node.region", "node.region != identity.region"),
         ("node.zone", "zone: settings.node.zone.clone()"),
@@ -437,6 +443,7 @@ mod tests {
             sites[0],
             sites[1],
             include_str!("lifecycle.rs"),
+            include_str!("redis.rs"),
             include_str!("../certificates/mod.rs"),
             include_str!("../survey/mod.rs"),
             include_str!("../survey/report.rs"),
