@@ -180,9 +180,9 @@ mod tests {
             (TOKEN.replace("'*'", "'data'"), "grant it on the namespace"),
             (TOKEN.replace("https://", ""), "must be an http:// or https:// URL"),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'nope'".to_owned(), "no such namespace"),
-            ("[[redis_database]]\nnumber = 0\nnamespace = 'strong'\nstrong_keys = 'a*'".to_owned(), "strong already"),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'strong'\nstrong_keys = ['a*']".to_owned(), "strong already"),
             (
-                "[[redis_database]]\nnumber = 0\nnamespace = 'data'\nstrong_keys = 'a*'\nstrong_namespace = 'cache'".to_owned(),
+                "[[redis_database]]\nnumber = 0\nnamespace = 'data'\nstrong_keys = ['a*']\nstrong_namespace = 'cache'".to_owned(),
                 "mode \"strong\"",
             ),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'data'\n".repeat(2), "redis_database[1].number"),

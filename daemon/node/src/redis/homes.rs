@@ -9,8 +9,11 @@ use isochrone_replica::Session;
 use super::RedisPath;
 use crate::cluster::view::ClusterView;
 
-/// For each slot, the daemon to which a write was last forwarded, and its clock afterwards.
-pub(super) struct RecentWrites(Box<[Mutex<Option<(NodeId, Hlc)>>]>);
+/// The daemon to which a write was forwarded, and its clock afterwards.
+type ForwardedWrite = (NodeId, Hlc);
+
+/// The last forwarded write of each slot.
+pub(super) struct RecentWrites(Box<[Mutex<Option<ForwardedWrite>>]>);
 
 impl Default for RecentWrites {
     fn default() -> Self {
@@ -26,7 +29,7 @@ impl RecentWrites {
         }
     }
 
-    fn last(&self, slot: Slot) -> Option<(NodeId, Hlc)> {
+    fn last(&self, slot: Slot) -> Option<ForwardedWrite> {
         *lock(&self.0[slot.index()])
     }
 }

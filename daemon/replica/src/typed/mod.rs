@@ -72,7 +72,7 @@ pub struct Typed {
     floor: Hlc,
     lives: BTreeMap<Version, KeyLife>,
     /// The whole state if the kind is [`Kind::Value`], which has no lives.
-    object: Option<RedisObject>,
+    object: Option<Box<RedisObject>>,
 }
 
 impl Typed {
@@ -81,11 +81,11 @@ impl Typed {
     }
 
     pub(crate) fn of_object(object: RedisObject) -> Self {
-        Self { object: Some(object), ..Self::empty(Kind::Value) }
+        Self { object: Some(Box::new(object)), ..Self::empty(Kind::Value) }
     }
 
-    pub(crate) const fn as_object(&self) -> Option<&RedisObject> {
-        self.object.as_ref()
+    pub(crate) fn as_object(&self) -> Option<&RedisObject> {
+        self.object.as_deref()
     }
 
     pub(crate) fn object_mut(&mut self) -> &mut RedisObject {
@@ -361,7 +361,7 @@ impl Typed {
     /// The approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.object.as_ref().map_or_else(|| self.lives.values().map(KeyLife::bytes).sum(), RedisObject::bytes)
+        self.as_object().map_or_else(|| self.lives.values().map(KeyLife::bytes).sum(), RedisObject::bytes)
     }
 }
 

@@ -70,7 +70,7 @@ impl Typed {
 
     /// The time of each daemon's latest write in this state, for sessions (E9).
     pub fn seen(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
-        let mut seen: BTreeMap<NodeId, Hlc> = self.object.iter().flat_map(crate::RedisObject::writers).collect();
+        let mut seen: BTreeMap<NodeId, Hlc> = self.as_object().into_iter().flat_map(crate::RedisObject::writers).collect();
         for (actor, latest) in self.lives.values().flat_map(KeyLife::latest) {
             let mark = seen.entry(actor.node).or_default();
             *mark = latest.max(*mark);

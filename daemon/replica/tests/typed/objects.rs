@@ -1,6 +1,7 @@
 //! R1, R2, R5: the merge laws of Redis objects, and what concurrent edits mean.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Version, WallMicros};
@@ -12,8 +13,8 @@ use crate::fixtures::version;
 
 const NODES: usize = 3;
 
-fn text(text: impl ToString) -> Bytes {
-    text.to_string().into()
+fn text(text: impl Display) -> Bytes {
+    format!("{text}").into()
 }
 
 fn merge(one: &Record, other: &Record) -> Record {
@@ -61,7 +62,7 @@ impl Replicas {
         self.collection(node).into_iter().flat_map(|(_, elements)| elements.into_keys()).collect()
     }
 
-    fn set(&mut self, node: usize, value: impl ToString) {
+    fn set(&mut self, node: usize, value: impl Display) {
         self.records[node] = Record::live(self.issue(node), Live { value: text(value), content_type: None, expires_at: None });
     }
 
@@ -78,7 +79,7 @@ impl Replicas {
         self.edit(node, Edit::Expire(in_ms.map(|ms| self.now().plus_millis(ms))));
     }
 
-    fn add(&mut self, node: usize, member: impl ToString) {
+    fn add(&mut self, node: usize, member: impl Display) {
         self.edit(node, Edit::Set(Set, text(member), Bytes::new()));
     }
 
@@ -374,11 +375,10 @@ fn r2_a_time_is_settled_once_everything_written_before_it_became_stable_is_stabl
 #[test]
 fn m3_an_object_keeps_its_bytes_in_cluster_format_3() {
     const PINNED: &str = "\
-        assertion `left == right` failed
-80d089020380c08599feffffff5f0200000000010000000004bf01000000000042680000000000000000000\
-        0000000000000037f81f02e81b0ea0104000000000000000000000000000000010101350081e0da010590943d81e05d038190cb010481c03e0800000\
-        000000000000000000000000002010001018190cb01068190cb0100bfc003808080808080808b4004352e35300401066d656d6265720281c03e08000\
-        0056669656c640281a01f0281f02e01310005636f756e74010181d00f0181d00f050081d00f0500010101330281d08c010b81904e000000";
+        80d089020380c08599feffffff5f0200000000010000000004bf010000000000426800000000000000000000000000000000037f81f02e81b0ea0104\
+        000000000000000000000000000000010101350081e0da010590943d81e05d038190cb010481c03e0800000000000000000000000000000002010001\
+        018190cb01068190cb0100bfc003808080808080808b4004352e35300401066d656d6265720281c03e080000056669656c640281a01f0281f02e0131\
+        0005636f756e74010181d00f0181d00f050081d00f0500010101330281d08c010b81904e000000";
     let mut replicas = Replicas::new();
     replicas.set(0, 5);
     replicas.expire(0, Some(1000));
