@@ -143,13 +143,14 @@ impl StrictReader<'_> {
         for field in fields.iter().filter(|field| field.unique) {
             let mut seen = BTreeMap::new();
             for (i, row) in rows.iter().enumerate() {
-                let Some(text) = row.text(field.path) else { continue };
-                let Some(first) = seen.insert(text, i) else { continue };
+                let number = || row.count::<u64>(field.path).map(|number| number.to_string());
+                let Some(shown) = row.text(field.path).map(|text| format!("{text:?}")).or_else(number) else { continue };
+                let Some(first) = seen.insert(shown.clone(), i) else { continue };
                 let origin = match &self.origin {
                     Origin::File { path, .. } => Origin::File { path: path.clone(), line: row.fields.get(field.path).and_then(|f| f.line) },
                     other => other.clone(),
                 };
-                let value = if field.secret { HIDDEN.to_owned() } else { snippet(&format!("{text:?}")) };
+                let value = if field.secret { HIDDEN.to_owned() } else { snippet(&shown) };
                 let fault = Fault::Rule(format!("{path}[{first}].{} has that value already", field.path));
                 self.out.problems.push(Problem { origin, key: format!("{path}[{i}].{}", field.path), value: Some(value), fault });
             }
