@@ -74,3 +74,11 @@ def test_phpredis(daemon, database, key):
 
 def test_ruby(daemon, database, key):
     assert run(["ruby", PROGRAMS / "ruby_client.rb", daemon.url(database), key]) == "passed\n"
+
+
+def test_rails_cache_store(daemon, database, key):
+    assert run(["ruby", PROGRAMS / "rails_cache.rb", daemon.url(database), key]) == "passed\n"
+
+
+def test_laravel_cache_tags_locks_limiters_and_sessions(daemon, database, key):
+    assert run(["php", PROGRAMS / "laravel_cache.php", daemon.url(database), key]) == "passed\n"

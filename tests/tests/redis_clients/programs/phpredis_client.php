@@ -1,11 +1,6 @@
 <?php
 // Usage: php phpredis_client.php URL PREFIX
-function check(mixed $actual, mixed $expected): void
-{
-    if ($actual !== $expected) {
-        throw new Exception('expected ' . var_export($expected, true) . ', got ' . var_export($actual, true));
-    }
-}
+require __DIR__ . '/check.php';
 
 $url = parse_url($argv[1]);
 $prefix = "$argv[2]:";

@@ -1,9 +1,6 @@
 # Usage: ruby ruby_client.rb URL PREFIX
 require "redis"
-
-def check(actual, expected)
-  raise "expected #{expected.inspect}, got #{actual.inspect}" unless actual == expected
-end
+require_relative "check"
 
 url, prefix = ARGV
 redis, other = Array.new(2) { Redis.new(url: url, id: "shop", reconnect_attempts: 0, timeout: 30) }
