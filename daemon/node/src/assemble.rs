@@ -153,7 +153,7 @@ pub(crate) fn assemble(
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
     let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, formats, store;
-        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40)));
+        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store));
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns
         formats, departure, rollbacks);

@@ -164,12 +164,12 @@ impl RedisPath {
             Some(flush) => Some(record.map_or_else(|| Record::tombstone(flush), |record| record.after_flush(flush))),
             None => record,
         };
-        loaded.entry = loaded.record.as_ref().and_then(|record| self.state.views.take(loaded.slot, &loaded.spec.name, &loaded.key, record));
+        loaded.entry = loaded.record.as_ref().and_then(|record| self.state.views.take(&loaded.spec.name, &loaded.key, record));
     }
 
     /// Returns a key's entry to the cache of views. The entry must match the record.
     pub(super) fn unload(&self, loaded: LoadedKey<'_>) {
-        self.state.views.keep(loaded.slot, &loaded.spec.name, &loaded.key, loaded.record, loaded.entry);
+        self.state.views.keep(&loaded.spec.name, &loaded.key, loaded.record, loaded.entry);
     }
 
     /// Applies to the key's record the effects that its entry already has. The first effect uses up `version`, which is in flight and

@@ -103,13 +103,13 @@ pub(crate) struct RedisState {
 }
 
 impl RedisState {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, store: &Store) -> Self {
         Self {
             channels: Channels::default(),
             scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
             locks: SlotLocks::default(),
             strong_locks: SlotLocks::default(),
-            views: CollectionViews::default(),
+            views: CollectionViews::new(usize::try_from(store.memory_bytes_max() / 2).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
             forwarded: Mutex::default(),
             cursors: Mutex::default(),

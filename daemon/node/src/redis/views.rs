@@ -5,15 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use isochrone_ident::{Key, Namespace, Slot, lock};
+use isochrone_ident::{Key, Namespace, lock};
 use isochrone_redis::{Entry, Value};
 use isochrone_replica::{Record, RedisObject, State};
 
 use super::records::{entry_of, updated_entry};
 
-const STRIPES: usize = 16;
-/// The budget of each stripe. A stripe keeps its newest view even if that is larger.
-const STRIPE_BYTES_MAX: usize = 4 << 20;
 /// A collection in a smaller plain value is parsed for each command.
 const PLAIN_BYTES_MIN: usize = 1 << 10;
 /// The approximate memory of a view, as a multiple of its plain value.
@@ -28,14 +25,14 @@ struct View {
 }
 
 #[derive(Default)]
-struct Stripe {
+struct ViewsByUse {
     views: BTreeMap<ViewName, View>,
     by_use: BTreeMap<u64, ViewName>,
     uses: u64,
     bytes: usize,
 }
 
-impl Stripe {
+impl ViewsByUse {
     fn remove(&mut self, name: &ViewName) -> Option<View> {
         let view = self.views.remove(name)?;
         self.by_use.remove(&view.used);
@@ -55,14 +52,22 @@ fn may_have_view(record: &Record) -> bool {
     }
 }
 
-/// Views by key, with the least recently used evicted first.
-#[derive(Default)]
-pub(super) struct CollectionViews([Mutex<Stripe>; STRIPES]);
+/// Views by key, with the least recently used evicted first. Its lock is never held while a view is built or dropped.
+pub(super) struct CollectionViews {
+    cached: Mutex<ViewsByUse>,
+    /// The newest view is kept even if it is larger.
+    bytes_max: usize,
+}
 
 impl CollectionViews {
+    /// `bytes_max` counts the memory of the views' records. They usually share it with the store's cache.
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { cached: Mutex::default(), bytes_max }
+    }
+
     /// The entry of `record`. A cached one leaves the cache, so that a command can change it in place.
-    pub(super) fn take(&self, slot: Slot, ns: &Namespace, key: &Key, record: &Record) -> Option<Entry> {
-        let view = may_have_view(record).then(|| lock(&self.0[slot.index() % STRIPES]).remove(&(key.clone(), ns.clone())));
+    pub(super) fn take(&self, ns: &Namespace, key: &Key, record: &Record) -> Option<Entry> {
+        let view = may_have_view(record).then(|| lock(&self.cached).remove(&(key.clone(), ns.clone())));
         match view.flatten() {
             Some(view) => updated_entry(&view.record, view.entry, record),
             None => entry_of(record),
@@ -70,22 +75,43 @@ impl CollectionViews {
     }
 
     /// Caches the entry of `record`, if it is a large collection.
-    pub(super) fn keep(&self, slot: Slot, ns: &Namespace, key: &Key, record: Option<Record>, entry: Option<Entry>) {
+    pub(super) fn keep(&self, ns: &Namespace, key: &Key, record: Option<Record>, entry: Option<Entry>) {
         let (Some(record), Some(entry)) = (record, entry) else { return };
         if matches!(entry.value, Value::String(_)) || !may_have_view(&record) {
             return;
         }
-        let (mut stripe, name) = (lock(&self.0[slot.index() % STRIPES]), (key.clone(), ns.clone()));
-        stripe.remove(&name);
-        let bytes = memory_bytes(&record);
-        while stripe.bytes + bytes > STRIPE_BYTES_MAX
-            && let Some(oldest) = stripe.by_use.values().next().cloned()
+        let (mut cached, name, bytes) = (lock(&self.cached), (key.clone(), ns.clone()), memory_bytes(&record));
+        let mut evicted = Vec::from_iter(cached.remove(&name));
+        while cached.bytes + bytes > self.bytes_max
+            && let Some(oldest) = cached.by_use.values().next().cloned()
         {
-            stripe.remove(&oldest);
+            evicted.extend(cached.remove(&oldest));
         }
-        let used = stripe.uses + 1;
-        (stripe.uses, stripe.bytes) = (used, stripe.bytes + bytes);
-        stripe.by_use.insert(used, name.clone());
-        stripe.views.insert(name, View { record, entry, used });
+        let used = cached.uses + 1;
+        (cached.uses, cached.bytes) = (used, cached.bytes + bytes);
+        cached.by_use.insert(used, name.clone());
+        cached.views.insert(name, View { record, entry, used });
+        drop(cached);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use isochrone_ident::Version;
+    use isochrone_replica::CollectionKind;
+
+    use super::*;
+
+    #[test]
+    fn any_views_that_fit_the_budget_are_kept_and_the_least_recently_used_is_evicted() {
+        let members = (0..1000).map(|number: u32| (number.to_string().into(), Bytes::new()));
+        let record = Record::live(Version::default(), CollectionKind::Set.encode(members, None));
+        let (views, ns) = (CollectionViews::new(3 * memory_bytes(&record)), Namespace::new("cache").expect("a name"));
+        let key = |name: &'static str| Key::new(name).expect("a key");
+        for key in ["a", "b", "c", "a", "d"].map(key) {
+            views.keep(&ns, &key, Some(record.clone()), views.take(&ns, &key, &record));
+        }
+        assert_eq!(lock(&views.cached).views.keys().map(|(key, _)| key.clone()).collect::<Vec<_>>(), ["a", "c", "d"].map(key));
     }
 }

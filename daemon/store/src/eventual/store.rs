@@ -29,6 +29,7 @@ pub struct Store {
     pub(crate) shared: Arc<EventualShared>,
     queue: mpsc::Sender<CommitJob>,
     queue_bytes_max: u64,
+    memory_bytes_max: u64,
     pub(crate) digest_key: Option<DigestKey>,
 }
 
@@ -51,7 +52,8 @@ impl Store {
             .map_err(|error| refused(error.to_string()))?
             .map_err(|_| medium.corrupt("the stored totals fail their checksum"))?;
         let write_back = WriteBack::new(options.write_back_bytes_max(), options.evictable_bytes_max / 2);
-        let memory = (MemoryTier::new(options.tier_bytes_max(), options.seed), write_back);
+        let memory_bytes_max = options.tier_bytes_max();
+        let memory = (MemoryTier::new(memory_bytes_max, options.seed), write_back);
         let shared = Arc::new(EventualShared::new(medium, layers, memory, Arc::clone(&options.wall)));
         shared.publish(&state.ledger, engine.health().syncs(), Slot::all().map(|slot| (slot, state.slots.totals(slot))));
         let (queue, jobs) = mpsc::channel(options.queue_max);
@@ -61,7 +63,7 @@ impl Store {
             Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
             Driver::Task { .. } => drop(tokio::spawn(committer.run())),
         }
-        Ok(Self { shared, queue, queue_bytes_max, digest_key })
+        Ok(Self { shared, queue, queue_bytes_max, memory_bytes_max, digest_key })
     }
 
     /// Writes a set as part of the next group commit. Returns when it is durable or, with [`crate::Durability::Relaxed`], when it is
@@ -296,6 +298,12 @@ impl Store {
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.shared.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The budget for [`Stats::memory_bytes`].
+    #[must_use]
+    pub const fn memory_bytes_max(&self) -> u64 {
+        self.memory_bytes_max
     }
 
     /// Returns the store's usage statistics.
