@@ -29,7 +29,9 @@ pub use command::{
     NamespaceView, Object, Preconditions, ReadCommand, Receipt, Served, Source, WriteCommand, WriteOp, Written, revision_version,
 };
 pub use lock::{InvalidLockName, LockAcquire, LockHeld, LockName, LockRead, LockRelease, LockRenew, LockState, LockView};
-pub use redis::{ChannelMessage, Channels, KeyVersion, Mailbox, RedisBackend, RedisBatch, RedisDatabase, SubscriptionKind};
+pub use redis::{
+    ChannelMessage, Channels, KeyVersion, Mailbox, MemoryUsage, RedisBackend, RedisBatch, RedisDatabase, ReplyBudget, SubscriptionKind,
+};
 pub use refusal::Refusal;
 pub use saga::{
     HttpCall, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaPage, SagaResponse, SagaState, SagaStep, SagaView, StepResult,

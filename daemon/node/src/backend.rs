@@ -156,6 +156,16 @@ impl isochrone_command::RedisBackend for Node {
         Box::pin(self.components.redis.wait_for_replicas(database, count, timeout))
     }
 
+    fn memory_usage(&self) -> isochrone_command::MemoryUsage {
+        let store = &self.components.store;
+        isochrone_command::MemoryUsage { used_bytes: store.stats().memory_bytes, bytes_max: store.memory_bytes_max() }
+    }
+
+    fn is_evictable(&self, database: &RedisDatabase) -> bool {
+        let view = self.components.local.view.load();
+        view.namespace(&database.namespace).is_some_and(|spec| spec.keeping == isochrone_config::Retention::Evictable)
+    }
+
     fn channels(&self) -> &Channels {
         &self.components.redis.state.channels
     }

@@ -37,6 +37,7 @@ pub struct Batch<'a> {
     /// One for each effect.
     undo: Vec<Undo>,
     recorded_bytes: usize,
+    reply_bytes: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -49,7 +50,8 @@ struct Savepoint {
 impl<'a> Batch<'a> {
     /// `now_ms` is the time since the Unix epoch. `seed` determines what `SPOP`, `math.random` and their relatives select.
     pub fn new(keyspace: &'a mut dyn Keyspace, interpreter: &'a Interpreter, limits: &'a Limits, now_ms: i64, seed: u64) -> Self {
-        Self { keyspace, interpreter, limits, now_ms, seed, draws: 0, outcome: Outcome::default(), undo: Vec::new(), recorded_bytes: 0 }
+        let (outcome, undo) = Default::default();
+        Self { keyspace, interpreter, limits, now_ms, seed, draws: 0, outcome, undo, recorded_bytes: 0, reply_bytes: 0 }
     }
 
     /// Runs one command. `arguments` starts with its name.
@@ -65,12 +67,17 @@ impl<'a> Batch<'a> {
         if !command.accepts(arguments.len()) {
             return Ok(Reply::error(&crate::failure::wrong_arity(command.name())));
         }
-        match self.run_command(command, arguments) {
+        match self.undo_on_failure(|batch| command.run(batch, arguments).and_then(|reply| batch.charge_reply(reply))) {
             Ok(reply) => Ok(reply),
             Err(Failure::Error(message)) => Ok(Reply::error(&message)),
             Err(Failure::OverBudget(message)) => Ok(Reply::error(&message)),
             Err(Failure::NotLoaded) => Err(NotLoaded),
         }
+    }
+
+    /// An upper bound on the encoded size of the successful commands' replies.
+    pub fn reply_bytes(&self) -> usize {
+        self.reply_bytes
     }
 
     /// Keeps the changes, and returns them.
@@ -80,8 +87,12 @@ impl<'a> Batch<'a> {
     }
 
     pub(crate) fn run_command(&mut self, command: &Command, arguments: &[&[u8]]) -> Result<Reply> {
+        self.undo_on_failure(|batch| command.run(batch, arguments))
+    }
+
+    fn undo_on_failure(&mut self, run: impl FnOnce(&mut Self) -> Result<Reply>) -> Result<Reply> {
         let savepoint = Savepoint { effects: self.undo.len(), messages: self.outcome.messages.len(), recorded_bytes: self.recorded_bytes };
-        command.run(self, arguments).inspect_err(|_| self.roll_back(savepoint))
+        run(self).inspect_err(|_| self.roll_back(savepoint))
     }
 
     fn roll_back(&mut self, to: Savepoint) {
@@ -170,6 +181,10 @@ impl<'a> Batch<'a> {
     }
 
     pub(crate) fn publish(&mut self, channel: &[u8], message: &[u8]) -> Result<()> {
+        // Every daemon matches the channel against every subscribed pattern.
+        if channel.len() > self.limits.key_bytes {
+            return Err(format!("ERR a channel may have at most {} bytes", self.limits.key_bytes).into());
+        }
         self.charge(channel.len() + message.len())?;
         self.outcome.messages.push((Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message)));
         Ok(())
@@ -192,6 +207,15 @@ impl<'a> Batch<'a> {
         self.undo.push(effect.apply(self.keyspace.entry(key)?));
         self.outcome.effects.push((Bytes::copy_from_slice(key), effect));
         Ok(())
+    }
+
+    fn charge_reply(&mut self, reply: Reply) -> Result<Reply> {
+        let bytes = self.reply_bytes + reply.encoded_bytes_max();
+        if bytes > self.limits.reply_bytes {
+            return Err(format!("ERR the replies of a command or transaction may have at most {} bytes", self.limits.reply_bytes).into());
+        }
+        self.reply_bytes = bytes;
+        Ok(reply)
     }
 
     fn charge(&mut self, bytes: usize) -> Result<()> {

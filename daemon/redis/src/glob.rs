@@ -3,6 +3,7 @@
 use crate::failure::Result;
 
 const PATTERN_BYTES_MAX: usize = 2048;
+const STEPS_MAX: usize = 1 << 30;
 
 /// Refuses a pattern that is so long that matching could take a long time.
 pub(crate) fn checked(pattern: &[u8]) -> Result<&[u8]> {
@@ -10,6 +11,15 @@ pub(crate) fn checked(pattern: &[u8]) -> Result<&[u8]> {
         return Err(format!("ERR pattern exceeds the limit of {PATTERN_BYTES_MAX} bytes").into());
     }
     Ok(pattern)
+}
+
+/// Refuses to match so much text that backtracking could take more than a few seconds.
+pub(crate) fn check_cost(pattern: &[u8], text_bytes: usize) -> Result<()> {
+    let repeated_bytes = pattern.iter().skip_while(|byte| **byte != b'*').count();
+    if repeated_bytes.saturating_mul(text_bytes) > STEPS_MAX {
+        return Err(format!("ERR pattern is too long to match against {text_bytes} bytes; shorten it, or lower COUNT").into());
+    }
+    Ok(())
 }
 
 /// Whether `text` matches `pattern`, which can use `*`, `?`, `[a-z]`, `[^a]` and `\`. Takes at most the product of their lengths in steps.

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub struct Limits {
     /// The size of a request on the wire.
     pub request_bytes: usize,
-    /// The length of a key.
+    /// The length of a key or a channel.
     pub key_bytes: usize,
     /// Whether a key may be empty, as in Redis.
     pub allows_empty_key: bool,
@@ -20,6 +20,8 @@ pub struct Limits {
     pub listed_keys: usize,
     /// All that one batch writes and publishes.
     pub batch_bytes: usize,
+    /// All replies of one batch. A short request can select a large value many times.
+    pub reply_bytes: usize,
     /// The length of a script's source.
     pub script_bytes: usize,
     /// The Lua instructions of one script. A step of pattern matching counts as one.
@@ -40,6 +42,7 @@ impl Default for Limits {
             members: 1_000_000,
             listed_keys: 1_000_000,
             batch_bytes: 64 << 20,
+            reply_bytes: 512 << 20,
             script_bytes: 1 << 20,
             script_instructions: 50_000_000,
             script_time: Duration::from_secs(1),

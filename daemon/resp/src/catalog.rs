@@ -97,7 +97,7 @@ const NOTES: &[(&str, &str)] = &[
     ("copy", "without `DB`"),
     ("dbsize", "visits every key"),
     ("flushall", "flushes every mapped database"),
-    ("info", "no memory or keyspace statistics"),
+    ("info", "no keyspace statistics; `maxmemory_policy` is that of the selected database"),
     ("publish", "counts the subscribers of one daemon"),
     ("pubsub", "`CHANNELS`, `NUMSUB` and `NUMPAT`, for this daemon"),
     ("randomkey", "selects among the first 1,000 keys"),

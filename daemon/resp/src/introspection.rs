@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use isochrone_command::MemoryUsage;
 use isochrone_redis::{Command, Limits, Reply, glob_matches};
 
 use crate::catalog::Resolved;
@@ -17,9 +18,11 @@ pub(crate) fn info(client: &Client, arguments: &[&[u8]]) -> Reply {
     let (closed, opened) = (service.closed.load(Ordering::Relaxed), service.opened.load(Ordering::Relaxed));
     let (uptime, version) = (service.started.elapsed().as_secs(), env!("CARGO_PKG_VERSION"));
     let server = format!("redis_version:{REDIS_VERSION} isochrone_version:{version} redis_mode:standalone uptime_in_seconds:{uptime}");
+    let MemoryUsage { used_bytes, bytes_max } = service.backend.memory_usage();
     let sections = [
         ("Server", server),
         ("Clients", format!("connected_clients:{} maxclients:{} blocked_clients:0", opened - closed, service.options.connections_max)),
+        ("Memory", format!("used_memory:{used_bytes} maxmemory:{bytes_max} maxmemory_policy:{}", eviction_policy(client))),
         ("Persistence", "loading:0".to_owned()),
         ("Stats", format!("total_connections_received:{opened}")),
         ("Replication", "role:master connected_slaves:0".to_owned()),
@@ -31,6 +34,15 @@ pub(crate) fn info(client: &Client, arguments: &[&[u8]]) -> Reply {
     text(sections.map(|(name, fields)| format!("# {name}\r\n{}\r\n", fields.replace(' ', "\r\n"))).collect::<Vec<_>>().join("\r\n"))
 }
 
+/// The nearest of Redis' policies. Libraries check it before they store what must not be evicted, such as the keys of a cache tag.
+fn eviction_policy(client: &Client) -> &'static str {
+    if client.database.as_ref().is_some_and(|database| client.service.backend.is_evictable(database)) {
+        "allkeys-lru"
+    } else {
+        "noeviction"
+    }
+}
+
 pub(crate) fn config(client: &Client, arguments: &[&[u8]]) -> Result<Reply, Reply> {
     let ("get", patterns @ [_, ..]) = (keyword(arguments[0]).as_str(), &arguments[1..]) else {
         return Err(bad_subcommand("config", arguments[0], &["get"]));
@@ -40,6 +52,8 @@ pub(crate) fn config(client: &Client, arguments: &[&[u8]]) -> Result<Reply, Repl
         ("appendonly", "no".to_owned()),
         ("databases", databases.to_string()),
         ("maxclients", client.service.options.connections_max.to_string()),
+        ("maxmemory", client.service.backend.memory_usage().bytes_max.to_string()),
+        ("maxmemory-policy", eviction_policy(client).to_owned()),
         ("notify-keyspace-events", String::new()),
         ("proto-max-bulk-len", Limits::default().request_bytes.to_string()),
         ("save", String::new()),

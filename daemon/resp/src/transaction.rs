@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use isochrone_command::RedisBatch;
+use isochrone_command::{RedisBatch, ReplyBudget};
 use isochrone_edge::Right;
 use isochrone_ident::Key;
 use isochrone_redis::{Limits, Reply};
@@ -105,9 +105,14 @@ impl Client {
         }
         let mut watched: Vec<_> = here.into_iter().map(|(_, key, version)| (key, version)).collect();
         let (mut queued, mut replies) = (transaction.commands.into_iter().peekable(), Vec::new());
+        let mut budget = ReplyBudget::default();
         while queued.peek().is_some() || !watched.is_empty() {
+            if let Some(error) = budget.exceeded() {
+                replies.extend(queued.map(|_| error.clone()));
+                break;
+            }
             let commands: Vec<_> = std::iter::from_fn(|| queued.next_if(|(command, _)| matches!(command, Resolved::Data(_)))).collect();
-            let count = commands.len();
+            let (first, count) = (replies.len(), commands.len());
             if count > 0 || !watched.is_empty() {
                 match self.run_atomically(commands, std::mem::take(&mut watched)).await {
                     Ok(Some(ran)) => replies.extend(ran),
@@ -121,6 +126,7 @@ impl Client {
                 Box::pin(self.run_server_command(command.verb, &borrowed(&arguments), &mut encoded)).await;
                 replies.push(Reply::Encoded(encoded.into()));
             }
+            budget.charge(&replies[first..]);
         }
         Ok(Reply::Array(replies))
     }

@@ -59,6 +59,21 @@ def test_a_key_or_value_past_its_limit_is_rejected(daemon, database, key):
         assert connection.call("GET", key) == b"kept"
 
 
+def test_a_short_request_cannot_demand_a_reply_larger_than_memory(daemon, database, key):
+    with connect(daemon.port, database) as connection:
+        assert connection.call("SET", key, bytes(MIB // 2), "EX", 60) == "+OK"
+        assert connection.call("MGET", *[key] * 2000).startswith("-ERR the replies of a command or transaction may have at most")
+        assert connection.call("DEL", key) == 1
+
+
+def test_a_transaction_of_runaway_scripts_ends_at_its_deadline(tmp_path):
+    commands = [("MULTI",), ("SET", "key", 1), *[("EVAL", "while true do end", 0)] * 2000]
+    with single_daemon(tmp_path) as daemon, connect(daemon.port) as connection:
+        assert {connection.call(*command) for command in commands} == {"+OK", "+QUEUED"}
+        assert connection.call("EXEC").startswith("-TRYAGAIN")
+        assert connection.call("GET", "key") is None
+
+
 def test_a_request_may_arrive_byte_by_byte(daemon, key):
     with connect(daemon.port) as connection:
         for byte in encode("SET", key, "slow") + f"GET {key}\r\n".encode():

@@ -25,6 +25,12 @@ def test_the_server_describes_itself(client):
     assert int(client.config_get("databases")["databases"]) >= 3
 
 
+def test_info_says_whether_the_selected_database_evicts_keys(client, database):
+    memory, policy = client.info("memory"), "allkeys-lru" if database == CACHE else "noeviction"
+    assert memory["used_memory"] < memory["maxmemory"]
+    assert memory["maxmemory_policy"] == client.config_get("maxmemory-policy")["maxmemory-policy"] == policy
+
+
 def test_keys_and_values_are_binary_safe(client, key):
     binary = bytes(range(256))
     name = key.encode() + binary

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_ident::{Key, Namespace};
-use isochrone_redis::{Command, Protocol, Reply, glob_matches};
+use isochrone_redis::{Command, Limits, Protocol, Reply, glob_matches};
 
 pub use channels::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
 
@@ -76,6 +76,35 @@ impl RedisBatch {
     }
 }
 
+/// Bounds the replies of commands that run as several batches, each of which has its own [`Limits::reply_bytes`].
+#[derive(Debug, Default)]
+pub struct ReplyBudget {
+    used_bytes: usize,
+}
+
+impl ReplyBudget {
+    /// Counts the replies of a batch.
+    pub fn charge(&mut self, replies: &[Reply]) {
+        self.used_bytes += replies.iter().map(Reply::encoded_bytes_max).sum::<usize>();
+    }
+
+    /// The error for each further command, once the budget is used up.
+    #[must_use]
+    pub fn exceeded(&self) -> Option<Reply> {
+        let max = Limits::default().reply_bytes;
+        (self.used_bytes > max).then(|| Reply::error(&format!("ERR not run, because the replies before it exceed {max} bytes")))
+    }
+}
+
+/// The memory that caches the keys of all databases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// What is in use.
+    pub used_bytes: u64,
+    /// The budget.
+    pub bytes_max: u64,
+}
+
 /// Runs Redis commands. It is called from many threads at once, and bounds the duration of every call.
 pub trait RedisBackend: Send + Sync + 'static {
     /// The databases in the cluster file. This is called for every read from a socket, so it must not lock or allocate.
@@ -98,6 +127,12 @@ pub trait RedisBackend: Send + Sync + 'static {
 
     /// Waits until `count` further replicas have the writes that this daemon's clients have made so far. Returns how many do.
     fn wait_for_replicas<'a>(&'a self, database: &'a RedisDatabase, count: usize, timeout: Duration) -> BoxFuture<'a, usize>;
+
+    /// This daemon's memory usage.
+    fn memory_usage(&self) -> MemoryUsage;
+
+    /// Whether keys of the database can be evicted.
+    fn is_evictable(&self, database: &RedisDatabase) -> bool;
 
     /// The subscriptions of this daemon's clients.
     fn channels(&self) -> &Channels;

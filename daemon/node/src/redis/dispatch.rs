@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
+use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal, ReplyBudget};
 use isochrone_gossip::CallError;
 use isochrone_ident::{NodeId, lock};
 use isochrone_redis::{Protocol, Reply};
@@ -141,7 +141,12 @@ impl RedisPath {
         let is_barrier = |index: &usize| routes[*index] == Route::Several || spans_keys(&batch.commands[*index]);
         let (indexes, mut replies): (Vec<_>, _) = ((0..routes.len()).collect(), vec![Reply::Nil; routes.len()]);
         let groups: Vec<&[usize]> = indexes.chunk_by(|one, next| !is_barrier(one) && !is_barrier(next)).collect();
+        let mut budget = ReplyBudget::default();
         for group in groups {
+            if let Some(error) = budget.exceeded() {
+                replies[group[0]..].fill(error);
+                break;
+            }
             let mut by_route = BTreeMap::<_, Vec<usize>>::new();
             group.iter().for_each(|index| by_route.entry(routes[*index]).or_default().push(*index));
             let parts = by_route.iter().map(|(route, indexes)| {
@@ -150,6 +155,7 @@ impl RedisPath {
             });
             for (indexes, ran) in by_route.values().zip(join_all(parts.collect::<Vec<_>>()).await) {
                 let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply(); indexes.len()], Option::unwrap_or_default);
+                budget.charge(&ran);
                 indexes.iter().zip(ran).for_each(|(index, reply)| replies[*index] = reply);
             }
         }
@@ -166,15 +172,21 @@ impl RedisPath {
                 replies => return replies,
             }
         }
-        let mut replies = Vec::new();
+        let (mut replies, mut budget) = (Vec::new(), ReplyBudget::default());
         for command in &batch.commands {
+            if let Some(error) = budget.exceeded() {
+                replies.resize(batch.commands.len(), error);
+                break;
+            }
             let part = part_of(&batch, vec![command.clone()]);
             let ran = match self.route(&part.database, &BatchShape::of(&part.commands, &[])) {
                 Ok(Route::Strong) => self.run_contended(part).await,
                 Ok(route) => self.run_at(route, part, Instant::now() + BATCH_TIMEOUT).await,
                 Err(refusal) => Err(refusal),
             };
-            replies.extend(ran.map_or_else(|refusal| vec![refusal.to_redis_reply()], Option::unwrap_or_default));
+            let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply()], Option::unwrap_or_default);
+            budget.charge(&ran);
+            replies.extend(ran);
         }
         Ok(Some(replies))
     }

@@ -236,7 +236,7 @@ impl<'a> Execution<'a> {
             if !self.shape.overwrites {
                 self.path.load_local(&mut loaded)?;
             }
-            self.keys.insert(KeyPlace::Local, loaded);
+            self.keys.insert(KeyPlace::Local, loaded)?;
         }
         Ok(true)
     }
@@ -261,8 +261,10 @@ impl<'a> Execution<'a> {
             }
         };
         let reads: Vec<_> = keys.into_iter().map(read).collect();
-        let loaded: Vec<_> = stream::iter(reads).buffer_unordered(CONCURRENT_LOADS).try_collect().await?;
-        loaded.into_iter().for_each(|(place, loaded)| self.keys.insert(place, loaded));
+        let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_LOADS);
+        while let Some((place, loaded)) = reads.try_next().await? {
+            self.keys.insert(place, loaded)?;
+        }
         Ok(())
     }
 
@@ -277,7 +279,7 @@ impl<'a> Execution<'a> {
         let limits = self.path.limits(spec_of(self.keys.router.view, &self.batch.database.namespace)?);
         let interpreter = interpreter_for(&self.path.state.scripts)?;
         let is_divisible = self.role == Role::Home && !self.batch.is_transaction;
-        let (mut replies, mut reply_bytes) = (Vec::with_capacity(self.batch.commands.len()), 0);
+        let mut replies = Vec::with_capacity(self.batch.commands.len());
         let mut batch = Batch::new(&mut self.keys, &interpreter, &limits, now_ms, seed);
         for arguments in &self.batch.commands {
             let Ok(reply) = batch.run(&borrowed(arguments)) else {
@@ -285,9 +287,10 @@ impl<'a> Execution<'a> {
                 let unknown = || Missing::Failed(Refusal::Internal { detail: "a command did not say what it lacks".into() });
                 return Ok(Attempt::Lacks(self.keys.missing.take().unwrap_or_else(unknown)));
             };
-            reply_bytes += if is_divisible { reply.encoded_bytes_max() } else { 0 };
             replies.push(reply);
-            if reply_bytes > self.path.local.options.batch_bytes {
+            if Instant::now() >= self.deadline {
+                return Err(Refusal::DeadlineBefore);
+            } else if is_divisible && batch.reply_bytes() > self.path.local.options.batch_bytes {
                 break;
             }
         }

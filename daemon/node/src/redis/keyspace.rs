@@ -7,11 +7,15 @@ use isochrone_command::{RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec};
 use isochrone_ident::{Key, NodeId, Slot};
 use isochrone_redis::{Entry, Keyspace, NotLoaded, ScanPage, ValueType};
+use isochrone_replica::Record;
 
 use super::listing::{Listing, ListingRequest};
 use super::local::{LoadedKey, SlotGuard};
 use super::{RedisPath, spec_of};
 use crate::cluster::view::ClusterView;
+
+/// The most that one batch holds in memory. The keys that it names can be much larger than that on disk.
+const LOADED_BYTES_MAX: usize = 1 << 30;
 
 /// Where a key is read and written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +73,7 @@ pub(super) struct BatchKey<'a> {
     pub(super) initial_type: Option<ValueType>,
     /// Whether it existed when the batch began.
     pub(super) existed: bool,
+    bytes: usize,
 }
 
 /// The keys that are loaded, and the locks on the local ones. A local key that a script did not declare is loaded on demand.
@@ -79,22 +84,39 @@ pub(super) struct BatchKeys<'a> {
     pub(super) listings: BTreeMap<ListingRequest, Listing>,
     pub(super) missing: Option<Missing>,
     pub(super) now_ms: i64,
+    loaded_bytes: usize,
 }
 
 impl<'a> BatchKeys<'a> {
     pub(super) const fn new(router: KeyRouter<'a>) -> Self {
-        Self { router, keys: BTreeMap::new(), guards: BTreeMap::new(), listings: BTreeMap::new(), missing: None, now_ms: 0 }
+        Self {
+            router,
+            keys: BTreeMap::new(),
+            guards: BTreeMap::new(),
+            listings: BTreeMap::new(),
+            missing: None,
+            now_ms: 0,
+            loaded_bytes: 0,
+        }
     }
 
-    pub(super) fn insert(&mut self, place: KeyPlace, loaded: LoadedKey<'a>) {
+    pub(super) fn insert(&mut self, place: KeyPlace, loaded: LoadedKey<'a>) -> Result<(), Refusal> {
+        let bytes = loaded.record.as_ref().map_or(0, Record::bytes);
+        self.loaded_bytes += bytes;
+        if self.loaded_bytes > LOADED_BYTES_MAX {
+            let what = "bytes in its keys".into();
+            return Err(Refusal::TransactionTooLarge { what, max: LOADED_BYTES_MAX as u64, setting: "fixed".into() });
+        }
         let initial_type = loaded.entry.as_ref().map(|entry| entry.value.value_type());
         let existed = loaded.entry.as_ref().is_some_and(|entry| !entry.has_expired(self.router.path.now_ms()));
-        self.keys.insert(loaded.key.clone(), BatchKey { place, loaded, initial_type, existed });
+        self.keys.insert(loaded.key.clone(), BatchKey { place, loaded, initial_type, existed, bytes });
+        Ok(())
     }
 
     /// Unloads the local keys and releases their locks. Their entries must match their records.
     pub(super) fn release_local(&mut self) {
         for (_, key) in self.keys.extract_if(.., |_, key| key.place == KeyPlace::Local) {
+            self.loaded_bytes -= key.bytes;
             self.router.path.unload(key.loaded);
         }
         self.guards.clear();
@@ -112,8 +134,7 @@ impl<'a> BatchKeys<'a> {
         }
         let mut loaded = LoadedKey::missing(spec, key);
         self.router.path.load_local(&mut loaded).map_err(Missing::Failed)?;
-        self.insert(place, loaded);
-        Ok(())
+        self.insert(place, loaded).map_err(Missing::Failed)
     }
 
     fn listing(&mut self, request: ListingRequest) -> Result<Listing, NotLoaded> {

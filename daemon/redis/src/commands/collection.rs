@@ -85,6 +85,7 @@ pub(super) fn scan<'a, V>(
     } else {
         table.scan(cursor, options.count)
     };
+    glob::check_cost(options.pattern, page.iter().map(|(name, _)| name.len()).sum())?;
     let mut items = Vec::new();
     for (name, value) in page {
         if glob::matches(options.pattern, name) {

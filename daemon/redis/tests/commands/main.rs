@@ -107,6 +107,7 @@ fn a_command_that_exceeds_a_limit_names_it_and_changes_nothing() {
         ("sunionstore text set more", "limit of 3 elements"),
         ("srandmember set -9223372036854775808", "at least -3"),
         (&format!("keys {}", "?".repeat(2049)), "pattern exceeds the limit of 2048 bytes"),
+        ("publish longer a", "a channel may have at most 4 bytes"),
         ("keys *", "more than 2 keys; use SCAN"),
     ] {
         let reply = database.call(line);
@@ -149,4 +150,24 @@ fn random_members_are_distinct_or_repeated_as_requested_and_evenly_spread() {
     let mut all = [database.strings("spop set 2"), database.strings("spop set"), database.strings("smembers set")].concat();
     all.sort();
     assert_eq!(all, ["a", "b", "c", "d", "e"]);
+}
+
+#[test]
+fn the_replies_of_a_batch_are_limited_and_a_write_whose_reply_does_not_fit_is_undone() {
+    let mut database = Database::new();
+    database.run(&[words("setrange text 999 x"), words(&format!("sadd set {}", "m".repeat(1000)))]);
+    database.limits.reply_bytes = 2500;
+    for line in ["mget text text text", "srandmember set -3"] {
+        assert!(database.call(line).contains("at most 2500 bytes"), "{line}");
+    }
+    let replies = database.run(&["get text", "get text", "getdel text", "strlen text"].map(words));
+    assert!(matches!(replies[..], [Reply::Bulk(_), Reply::Bulk(_), Reply::Error(_), Reply::Integer(1000)]));
+}
+
+#[test]
+fn a_long_pattern_is_not_matched_against_a_huge_member() {
+    let mut database = Database::new();
+    database.call(&format!("sadd set {}", "m".repeat(1 << 20)));
+    assert!(database.call(&format!("sscan set 0 match *{}", "x".repeat(2000))).contains("pattern is too long"));
+    assert_eq!(database.strings("sscan set 0 match *x"), ["0"]);
 }
