@@ -95,8 +95,7 @@ def three_regions(directory: Path) -> Iterator[list[Daemon]]:
             Daemon(each["region"], int(each["redis"].rpartition(":")[2]), each["http"], each["admin"], Path(each["data"]), each["pid"])
             for each in regions
         ]
-        # `dev` is ready while the first region is still the only replica.
-        eventually(lambda: all(daemon.is_balanced(len(daemons)) for daemon in daemons), True)
+        assert all(daemon.is_balanced(len(daemons)) for daemon in daemons), "`dev` was ready before its first rebalance"
         yield daemons
 
 

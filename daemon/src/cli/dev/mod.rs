@@ -4,7 +4,7 @@
 //! directory  create and lock it; certificates and node ids survive restarts
 //! ports      choose them, or report which process holds them
 //! site       the origin that all regions proxy: --origin, or the built-in demo site
-//! children   start them; wait until each is ready and sees all others; report exits; stop them together
+//! children   start them; wait until each is ready, sees all others and has its slots; report exits; stop them together
 //! ```
 
 mod child;
@@ -48,6 +48,8 @@ const POLL: Duration = Duration::from_millis(50);
 const PROGRESS_AFTER: Duration = Duration::from_secs(10);
 /// The startup timeout.
 const READY_MAX: Duration = Duration::from_secs(60);
+/// The longest wait for the first rebalance. With some settings, a region never gets slots.
+const REBALANCE_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Runs until Ctrl-C or SIGTERM.
 ///
@@ -167,14 +169,16 @@ fn specs(
     Ok(specs)
 }
 
-/// Waits until every daemon is ready and sees all others alive.
+/// Waits until every daemon is ready, sees all others alive and has its slots. Before the first rebalance, the first region is the only
+/// replica of every key, and stopping it would take them all down.
 async fn all_ready(specs: &[LaunchSpec], ports: &[RegionPorts]) -> Result<(), CommandFailure> {
     let begin = Instant::now();
     let mut is_reported = false;
     let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: Duration::from_secs(2) };
-    for (spec, own) in specs.iter().zip(ports) {
-        let client = DaemonClient::new(&format!("http://{}", loopback(own.admin)), &access, RetryPatience::NONE, 1)?;
-        while let Err(waits_for) = ready(&client, specs.len()).await {
+    let connect = |own: &RegionPorts| DaemonClient::new(&format!("http://{}", loopback(own.admin)), &access, RetryPatience::NONE, 1);
+    let clients = ports.iter().map(connect).collect::<Result<Vec<_>, _>>()?;
+    for (spec, client) in specs.iter().zip(&clients) {
+        while let Err(waits_for) = ready(client, specs.len()).await {
             if begin.elapsed() > READY_MAX {
                 return Err(never_ready(spec, &waits_for));
             }
@@ -185,7 +189,26 @@ async fn all_ready(specs: &[LaunchSpec], ports: &[RegionPorts]) -> Result<(), Co
             sleep(POLL).await;
         }
     }
+    if tokio::time::timeout(REBALANCE_WAIT_MAX, wait_for_rebalance(&clients)).await.is_err() {
+        tell("not every region has its slots yet; see `isochrone placement`");
+    }
     Ok(())
+}
+
+async fn wait_for_rebalance(clients: &[DaemonClient]) {
+    let holders = |class: &Value| class["slots_by_node"].as_object().map_or(0, serde_json::Map::len);
+    let is_balanced = |placement: &Value| {
+        let is_strong_replicated = clients.len() < REGIONS || holders(&placement["strong"]) >= REGIONS;
+        holders(placement) >= clients.len() && is_strong_replicated && placement["slots_moving"] == 0
+    };
+    for client in clients {
+        while match client.json(&ApiRequest::new(Method::GET, "/v1/admin/placement")).await {
+            Ok(placement) => !is_balanced(&placement),
+            Err(failure) => failure.kind() != Some("unauthenticated"),
+        } {
+            sleep(POLL).await;
+        }
+    }
 }
 
 /// Checks one daemon. The error says what it is still waiting for.
