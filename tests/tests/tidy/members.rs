@@ -41,7 +41,7 @@ pub(crate) const MEMBERS: &[Member] = &[
         path: "daemon/replica",
         package: "isochrone-replica",
         imports: &[],
-        crates: Some(&["base64", "bytes", "crdts", "itoa", "serde", "thiserror", "xxhash-rust"]),
+        crates: Some(&["base64", "bytes", "crdts", "itoa", "serde", "smallvec", "thiserror", "xxhash-rust"]),
         barred: &[],
     },
     Member {
@@ -55,7 +55,7 @@ pub(crate) const MEMBERS: &[Member] = &[
         path: "daemon/redis",
         package: "isochrone-redis",
         imports: &[],
-        crates: Some(&["bytes", "itoa", "mlua", "rustc_apfloat", "serde", "serde_json", "sha1", "thiserror", "xxhash-rust"]),
+        crates: Some(&["bytes", "itoa", "mlua", "rustc_apfloat", "serde", "serde_json", "sha1", "smallvec", "thiserror", "xxhash-rust"]),
         barred: &[],
     },
     Member { path: "daemon/linear", package: "isochrone-linear", imports: &[], crates: Some(&["thiserror"]), barred: &[] },

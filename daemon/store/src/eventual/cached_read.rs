@@ -12,6 +12,8 @@ use crate::{ReadError, Store};
 /// About as many misses as a processor can have outstanding.
 pub(crate) const PREFETCH_KEYS: usize = 16;
 
+pub(crate) type PrefetchList<T> = smallvec::SmallVec<[T; PREFETCH_KEYS]>;
+
 /// Makes the processor load the values.
 pub(crate) fn touch<T>(values: impl IntoIterator<Item = T>) {
     for value in values {
@@ -34,8 +36,8 @@ impl Store {
 
     /// Loads what is in memory of up to 16 values into the processor's cache. It never waits, and changes nothing.
     pub fn prefetch(&self, ns: &Namespace, keys: &[(Slot, &[u8])]) {
-        let names: Vec<_> = keys.iter().take(PREFETCH_KEYS).map(|(slot, key)| (*slot, BorrowedName::new(ns, Kind::Value, key))).collect();
-        self.shared.write_back.prefetch(&names);
-        self.shared.memory.prefetch(names.iter().map(|(_, name)| *name));
+        let names: PrefetchList<_> =
+            keys.iter().take(PREFETCH_KEYS).map(|(slot, key)| (*slot, BorrowedName::new(ns, Kind::Value, key))).collect();
+        self.shared.memory.prefetch(self.shared.write_back.prefetch(&names).into_iter());
     }
 }

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 use isochrone_replica::{Causes, Live, Record, RedisObject, State};
 use serde::{Deserialize, Serialize};
+use smallvec::{Array, SmallVec};
 
 use super::name::BorrowedName;
 use crate::eventual::cached_read::touch;
@@ -18,15 +19,16 @@ const PLACE_BYTES: usize = 32;
 /// An unpacked record's overhead: the struct, reference counts and allocator rounding.
 const WHOLE_OVERHEAD_BYTES: usize = 256;
 
-/// Interns the namespaces and writers that many copies share. Stored in each copy, they would be most of its overhead.
+/// Interns the namespaces and writers that many copies share. Stored in each copy, they would be most of its overhead. The usual number of
+/// them is inline, because each pointer to follow is a CPU cache miss.
 #[derive(Default)]
 pub(crate) struct CopyDictionary {
-    namespaces: Vec<Box<[u8]>>,
-    writers: Vec<(NodeId, Incarnation)>,
+    namespaces: SmallVec<[SmallVec<[u8; 16]>; 1]>,
+    writers: SmallVec<[(NodeId, Incarnation); 2]>,
 }
 
 /// Returns the index of an item in `list`, appending the item if it is missing. Returns `None` if the index does not fit in a byte.
-fn number_in<T>(list: &mut Vec<T>, is_it: impl Fn(&T) -> bool, new: impl FnOnce() -> T) -> Option<u8> {
+fn number_in<T>(list: &mut SmallVec<impl Array<Item = T>>, is_it: impl Fn(&T) -> bool, new: impl FnOnce() -> T) -> Option<u8> {
     let number = list.iter().position(is_it).unwrap_or(list.len());
     let byte = u8::try_from(number).ok()?;
     if number == list.len() {
@@ -36,6 +38,10 @@ fn number_in<T>(list: &mut Vec<T>, is_it: impl Fn(&T) -> bool, new: impl FnOnce(
 }
 
 impl CopyDictionary {
+    pub(crate) fn prefetch(&self) {
+        touch([(self.namespaces.len(), self.writers.len(), self.writers.last().copied())]);
+    }
+
     fn namespace(&mut self, ns: &[u8]) -> Option<u8> {
         number_in(&mut self.namespaces, |held| **held == *ns, || ns.into())
     }
@@ -228,22 +234,13 @@ impl MemoryCopy {
         }
     }
 
-    /// Loads the copies and their dictionaries into the processor's cache.
-    pub(crate) fn prefetch(copies: &[(&Self, &CopyDictionary)]) {
+    /// Loads the copies into the processor's cache.
+    pub(crate) fn prefetch(copies: &[&Self]) {
         const LINE_BYTES: usize = 64;
-        const LINES_MAX: usize = 4;
-        for (copy, dictionary) in copies {
-            touch([(
-                matches!(copy, Self::Packed(_)),
-                dictionary.namespaces.first().map(|ns| ns.len()),
-                dictionary.writers.first().copied(),
-            )]);
-        }
-        for (copy, dictionary) in copies {
-            let Self::Packed(bytes) = copy else { continue };
-            touch(bytes.iter().step_by(LINE_BYTES).take(LINES_MAX).chain(bytes.last()).copied());
-            touch(dictionary.namespaces.first().and_then(|ns| ns.first()).copied());
-        }
+        // No branch depends on the length, because a misprediction would discard the loads that follow it.
+        let lines = |bytes: &[u8]| [0, 1, 2, 3].map(|line| bytes.get((line * LINE_BYTES).min(bytes.len().saturating_sub(1))).copied());
+        touch(copies.iter().map(|copy| matches!(copy, Self::Packed(_))));
+        touch(copies.iter().map(|copy| if let Self::Packed(bytes) = copy { lines(bytes) } else { Default::default() }));
     }
 
     /// The approximate memory usage in bytes.

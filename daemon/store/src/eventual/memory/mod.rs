@@ -34,7 +34,7 @@ use foldhash::quality::SeedableRandomState;
 use isochrone_ident::lock;
 use isochrone_replica::Record;
 
-use super::cached_read::touch;
+use super::cached_read::{PrefetchList, touch};
 use super::write_set::Changed;
 pub(crate) use copy::{CopyDictionary, MemoryCopy, PACKED_BYTES_MAX};
 use hot_copies::{HotCopies, HotLookup, HotPosition};
@@ -114,10 +114,11 @@ impl MemoryTier {
 
     /// See [`Store::prefetch`](crate::Store::prefetch).
     pub(crate) fn prefetch<'a>(&self, names: impl Iterator<Item = BorrowedName<'a>>) {
-        let wanted: Vec<_> = names.map(|name| self.hasher.hash_one(name)).map(|hash| (&self.stripes[stripe_of(hash)], hash)).collect();
+        let wanted: PrefetchList<_> =
+            names.map(|name| self.hasher.hash_one(name)).map(|hash| (&self.stripes[stripe_of(hash)], hash)).collect();
         touch(wanted.iter().map(|(stripe, _)| stripe.is_poisoned()));
-        let locked: Vec<_> = wanted.iter().filter_map(|(stripe, hash)| Some((stripe.try_lock().ok()?, *hash))).collect();
-        MemoryCopy::prefetch(&locked.iter().filter_map(|(stripe, hash)| stripe.copies.likely_copy(*hash)).collect::<Vec<_>>());
+        let locked: PrefetchList<_> = wanted.iter().filter_map(|(stripe, hash)| Some((stripe.try_lock().ok()?, *hash))).collect();
+        MemoryCopy::prefetch(&locked.iter().filter_map(|(stripe, hash)| stripe.copies.likely_copy(*hash)).collect::<PrefetchList<_>>());
     }
 
     /// Promotes a record that was found elsewhere in memory after the miss `missed`. The caller must keep it from changing during the call.

@@ -151,11 +151,12 @@ impl StripeCopies {
     }
 
     /// The copy that a lookup would compare first.
-    pub(super) fn likely_copy(&self, hash: u64) -> Option<(&MemoryCopy, &CopyDictionary)> {
+    pub(super) fn likely_copy(&self, hash: u64) -> Option<&MemoryCopy> {
         let at = *self.index.find(hash, |_| true)?;
         let ring = &self.rings.by_kind[at.kind() as usize];
         std::hint::black_box(ring.credits[at.place()]);
-        Some((&ring.copies[at.place()], &self.rings.dictionary))
+        self.rings.dictionary.prefetch();
+        Some(&ring.copies[at.place()])
     }
 
     fn position_of(&self, name: BorrowedName<'_>, hash: u64) -> Option<CopyPosition> {

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, Version, lock};
 use isochrone_replica::{Entry, Live, Record, State, supersedes};
 
-use super::cached_read::{PREFETCH_KEYS, touch};
+use super::cached_read::{PREFETCH_KEYS, PrefetchList, touch};
 use super::memory::{BorrowedName, CacheMiss, MemoryCopy, MemoryTier, PACKED_BYTES_MAX};
 use super::stats::SlotTotals;
 use super::write_set::{Changed, Durability, Placed, Write, WriteSet};
@@ -211,18 +211,23 @@ impl WriteBack {
         Some(record)
     }
 
-    /// See [`Store::prefetch`](crate::Store::prefetch).
-    pub(crate) fn prefetch(&self, names: &[(Slot, BorrowedName<'_>)]) {
+    /// See [`Store::prefetch`](crate::Store::prefetch). Returns the names that seem to have no value here.
+    pub(crate) fn prefetch<'a>(&self, names: &[(Slot, BorrowedName<'a>)]) -> PrefetchList<BorrowedName<'a>> {
         if self.is_empty() {
-            return;
+            return names.iter().map(|(_, name)| *name).collect();
         }
         touch(names.iter().map(|(slot, _)| self.slots[slot.index()].is_poisoned()));
-        let mut locked = Vec::with_capacity(names.len());
-        locked.extend(names.iter().filter_map(|(slot, name)| Some((self.slots[slot.index()].try_lock().ok()?, *name))));
+        let (mut locked, mut copies, mut absent) = (PrefetchList::new(), Vec::with_capacity(names.len()), PrefetchList::new());
+        locked.extend(names.iter().filter_map(|(slot, name)| Some((self.slots[slot.index()].try_lock().ok()?, name))));
         locked.iter().for_each(|(values, _)| values.prefetch_tags());
-        let mut copies = Vec::with_capacity(names.len());
-        copies.extend(locked.iter().filter_map(|(values, name)| values.likely_copy(*name)));
+        for (values, name) in &locked {
+            match values.likely_copy(**name) {
+                Some(copy) => copies.push(copy),
+                None => absent.push(**name),
+            }
+        }
         MemoryCopy::prefetch(&copies);
+        absent
     }
 
     /// Returns a key's dirty value. The tables may have a newer record.
@@ -314,7 +319,7 @@ impl WriteBack {
         };
         let (mut all, mut pending) = (Vec::with_capacity(pending.len()), pending.into_iter());
         while !pending.as_slice().is_empty() {
-            self.prefetch(&pending.as_slice().iter().take(PREFETCH_KEYS).map(|next| (next.slot, next.name())).collect::<Vec<_>>());
+            self.prefetch(&pending.as_slice().iter().take(PREFETCH_KEYS).map(|next| (next.slot, next.name())).collect::<PrefetchList<_>>());
             all.extend(pending.by_ref().take(PREFETCH_KEYS).map(claimed));
         }
         (all, facts)

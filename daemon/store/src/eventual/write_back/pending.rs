@@ -94,11 +94,14 @@ impl PendingQueue {
     /// Takes the oldest `count_max` writes, and all facts.
     pub(super) fn take(&self, count_max: usize) -> (Vec<PendingWrite>, PendingFacts) {
         let mut waiting = self.lock();
-        let count = waiting.pending.len().min(count_max);
-        let pending = waiting.pending.drain(..count).collect();
-        if !waiting.pending.is_empty() {
+        let count = waiting.pending.len();
+        let pending = if count > count_max {
             self.wakeup.notify_one();
-        }
+            waiting.pending.drain(..count_max).collect()
+        } else {
+            // Writers do not wait for a copy, and the memory of a burst is released.
+            std::mem::replace(&mut waiting.pending, VecDeque::with_capacity(count + count / 2)).into()
+        };
         (pending, std::mem::take(&mut waiting.facts))
     }
 

@@ -76,14 +76,14 @@ impl SlotValues {
     }
 
     pub(super) fn prefetch_tags(&self) {
-        touch(self.tags.iter().step_by(TAGS_AT_ONCE).chain(self.tags.last()).copied());
+        self.dictionary.prefetch();
+        touch([self.tags.first().copied(), self.tags.get(self.tags.len() / 2).copied(), self.tags.last().copied()]);
+        touch(self.flags.last().copied());
     }
 
     /// The copy that a lookup would compare first.
-    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<(&MemoryCopy, &CopyDictionary)> {
-        let position = self.find_by_tag(name.tag(), |_| true)?;
-        touch([self.flags[position]]);
-        Some((&self.copies[position], &self.dictionary))
+    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<&MemoryCopy> {
+        self.copies.get(self.find_by_tag(name.tag(), |_| true)?)
     }
 
     /// Returns the first index whose name is not less than `name`.
