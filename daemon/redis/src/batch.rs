@@ -1,6 +1,7 @@
 //! Runs commands atomically against a keyspace.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::commands::Command;
 use crate::effect::{Effect, Undo};
@@ -35,7 +36,7 @@ pub struct Batch<'a> {
     draws: u64,
     outcome: Outcome,
     /// One for each effect.
-    undo: Vec<Undo>,
+    undo: SmallVec<[Undo; 1]>,
     recorded_bytes: usize,
     reply_bytes: usize,
 }
@@ -230,6 +231,8 @@ impl<'a> Batch<'a> {
 
 impl Drop for Batch<'_> {
     fn drop(&mut self) {
-        self.roll_back(Savepoint::default());
+        if !self.undo.is_empty() {
+            self.roll_back(Savepoint::default());
+        }
     }
 }

@@ -8,11 +8,15 @@ const FLOAT_BYTES_MAX: usize = 5 * 1024 - 1;
 
 /// Parses an integer as Redis does. Accepts only the canonical form: no `+`, no leading zeros, no `-0` and no spaces.
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
-    match text {
-        b"0" => Some(0),
-        [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if text.len() <= 20 => std::str::from_utf8(text).ok()?.parse().ok(),
-        _ => None,
-    }
+    let (is_negative, digits) = match text {
+        b"0" => return Some(0),
+        [b'1'..=b'9', ..] => (false, text),
+        [b'-', b'1'..=b'9', ..] => (true, &text[1..]),
+        _ => return None,
+    };
+    let append = |number: u64, digit: &u8| number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into());
+    let magnitude = digits.iter().try_fold(0, append)?;
+    if is_negative { 0_i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() }
 }
 
 /// A decimal number or an infinity. Overflow yields an infinity, and underflow zero.

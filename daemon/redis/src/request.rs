@@ -143,7 +143,16 @@ pub fn peek_keys(buffer: &[u8], count_max: usize) -> (Vec<&[u8]>, usize) {
 }
 
 /// The number after the marker, and the length of its line.
+#[inline]
 fn parse_header(buffer: &[u8], invalid: ProtocolError) -> Result<Option<(i64, usize)>, ProtocolError> {
+    match *buffer {
+        [_, ones @ b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(((ones - b'0').into(), 4))),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some((((tens - b'0') * 10 + (ones - b'0')).into(), 5))),
+        _ => parse_any_header(buffer, invalid),
+    }
+}
+
+fn parse_any_header(buffer: &[u8], invalid: ProtocolError) -> Result<Option<(i64, usize)>, ProtocolError> {
     let Some(end) = buffer.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n') else {
         return if buffer.len() < HEADER_BYTES_MAX { Ok(None) } else { Err(invalid) };
     };
@@ -178,5 +187,19 @@ fn unquote<'a>(mut line: &'a [u8], output: &mut Vec<u8>) -> Result<&'a [u8], Pro
         };
         output.push(byte);
         line = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fast_path_parses_every_short_header_like_the_general_one() {
+        for [first, second] in (0..=u16::MAX).map(u16::to_be_bytes) {
+            for header in [&[b'$', first, second, b'\n'][..], &[b'$', first, second, b'\r', b'\n']] {
+                assert_eq!(parse_header(header, ProtocolError::BulkLength), parse_any_header(header, ProtocolError::BulkLength));
+            }
+        }
     }
 }

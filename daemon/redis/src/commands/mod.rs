@@ -29,6 +29,7 @@ type Handler = fn(&mut Batch<'_>, Arguments<'_>) -> Result<Reply>;
 #[derive(Debug)]
 pub struct Command {
     name: &'static str,
+    sort_key: u128,
     /// The number of arguments, including the name. Negative for a minimum.
     arity: i8,
     access: Access,
@@ -141,8 +142,9 @@ impl Command {
 
     /// The command with this name, in any case.
     pub fn named(name: &[u8]) -> Option<&'static Self> {
-        let index = table::COMMANDS.binary_search_by(|command| command.name.bytes().cmp(name.iter().map(u8::to_ascii_lowercase)));
-        index.ok().map(|index| &table::COMMANDS[index])
+        let index = table::COMMANDS.binary_search_by_key(&table::sort_key(name)?, |command| command.sort_key).ok()?;
+        // The sort key ignores trailing zero bytes.
+        Some(&table::COMMANDS[index]).filter(|command| command.name.len() == name.len())
     }
 
     /// Whether it takes this many arguments, including its name.

@@ -5,7 +5,17 @@ use super::{Command, Handler, Keys, expiry, hashes, keys, server, sets, sorted_s
 use crate::script;
 
 const fn command(name: &'static str, arity: i8, access: Access, keys: Keys, handler: Handler) -> Command {
-    Command { name, arity, access, keys, handler }
+    Command { name, sort_key: sort_key(name.as_bytes()).expect("a name has 1 to 16 bytes"), arity, access, keys, handler }
+}
+
+/// A name in lower case as a number that sorts like it, and is much cheaper to compare.
+pub(super) const fn sort_key(mut name: &[u8]) -> Option<u128> {
+    let Some(padding) = size_of::<u128>().checked_sub(name.len()) else { return None };
+    let mut key = 0_u128;
+    while let [byte, rest @ ..] = name {
+        (key, name) = (key << 8 | byte.to_ascii_lowercase() as u128, rest);
+    }
+    key.checked_shl(8 * padding as u32)
 }
 
 /// Sorted by name, for binary search.

@@ -47,6 +47,14 @@ fn the_table_of_commands_is_sorted_and_has_no_duplicates() {
 }
 
 #[test]
+fn a_command_is_found_by_its_whole_name_in_any_case() {
+    for name in Command::all().iter().map(Command::name) {
+        assert_eq!(Command::named(name.to_uppercase().as_bytes()).map(Command::name), Some(name));
+        assert!([format!("{name}\0"), format!("\0{name}"), String::new()].iter().all(|other| Command::named(other.as_bytes()).is_none()));
+    }
+}
+
+#[test]
 fn a_key_exists_through_the_millisecond_of_its_expiry() {
     let mut database = Database::new();
     database.call("set key value px 1500");

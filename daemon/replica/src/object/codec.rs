@@ -233,7 +233,7 @@ impl RedisObject {
             self.string.is_some(),
             self.expiry.is_some(),
             self.settled != Hlc::ZERO,
-            self.writers != [(version.node, version.hlc)],
+            self.writers[..] != [(version.node, version.hlc)],
             !self.counter.is_empty(),
             self.elements.len() > 0,
         ];
@@ -295,7 +295,7 @@ impl RedisObject {
             string: decoder.part(has_string, |decoder| decoder.string().map(Some))?,
             expiry: decoder.part(has_expiry, |decoder| decoder.expiry().map(Some))?,
             settled: decoder.part(has_settled, Decoder::time)?,
-            writers: if has_writers { decoder.writers()? } else { vec![(version.node, version.hlc)] },
+            writers: if has_writers { decoder.writers()?.into() } else { [(version.node, version.hlc)].into() },
             counter: decoder.part(has_counter, Decoder::element)?,
             ..Self::default()
         };

@@ -134,15 +134,16 @@ impl Element {
     }
 
     pub(super) fn join(&self, other: &Self) -> Self {
-        let mut joined = self.clone();
-        joined.writes.extend_from_slice(&other.writes);
-        joined.runs.extend_from_slice(&other.runs);
+        let mut joined = Self { writes: [&self.writes[..], &other.writes].concat(), runs: [&self.runs[..], &other.runs].concat() };
         joined.normalize();
         joined
     }
 
     /// Sorts the parts, and merges those that correspond.
     pub(super) fn normalize(&mut self) {
+        if self.writes.len() <= 1 && self.runs.len() <= 1 {
+            return;
+        }
         self.writes.sort_unstable_by(|one, other| one.dot.node.cmp(&other.dot.node).then_with(|| other.cmp(one)));
         self.writes.dedup_by_key(|write| write.dot.node);
         self.runs.sort_unstable_by_key(|run| (run.start.node, std::cmp::Reverse(run.start.at)));
@@ -166,6 +167,9 @@ impl Element {
     pub(super) fn set(&mut self, dot: Dot, value: Bytes) {
         let position = self.position().unwrap_or(dot.at);
         self.remove(dot.at);
+        // Most elements only ever have one write, and a push alone would reserve four.
+        self.writes.retain(|write| write.dot.node != dot.node || write.dot >= dot);
+        self.writes.reserve_exact(1);
         self.writes.push(FieldWrite::new(dot, position, value));
         self.normalize();
     }
@@ -174,6 +178,7 @@ impl Element {
     pub(super) fn increment(&mut self, dot: Dot, by: Addend, result: &Bytes, base: Option<&Bytes>) {
         let index = self.runs.partition_point(|run| run.start.node < dot.node);
         if !self.runs.get(index).is_some_and(|run| run.start.node == dot.node && run.is_live()) {
+            self.runs.reserve_exact(1);
             self.runs.push(Run { start: dot, total: Total::default(), result: None, removed: Total::default(), removed_at: Hlc::ZERO });
             self.normalize();
         }

@@ -20,6 +20,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
+use smallvec::{SmallVec, smallvec};
 
 pub use collection::CollectionKind;
 pub use edit::{Edit, EditStamp};
@@ -74,7 +75,7 @@ pub struct RedisObject {
     counter: Element,
     elements: Elements,
     /// The time of each node's latest write, in the order of nodes.
-    writers: Vec<(NodeId, Hlc)>,
+    writers: SmallVec<[(NodeId, Hlc); 1]>,
     /// Elements that were removed by this time have been dropped (R2).
     settled: Hlc,
 }
@@ -83,7 +84,7 @@ impl RedisObject {
     /// The object that is equivalent to a plain record. Every replica computes the same one.
     fn of_plain(version: Version, live: Option<&Live>) -> Self {
         let dot = Dot::of(version);
-        let mut object = Self { base: version, writers: vec![(dot.node, dot.at)], ..Self::default() };
+        let mut object = Self { base: version, writers: smallvec![(dot.node, dot.at)], ..Self::default() };
         let Some(live) = live else { return object };
         object.expiry = live.expires_at.map(|deadline| Expiry { set: dot, deadline: Some(deadline) });
         match CollectionKind::decode(live) {
@@ -153,7 +154,7 @@ impl RedisObject {
         self.created = if self.created > cut.at { self.created } else { Hlc::ZERO };
         self.settled = if self.settled > cut.at { self.settled } else { Hlc::ZERO };
         self.counter = self.counter.since(cut);
-        self.writers.retain(|&(node, at)| Dot { at, node } >= cut);
+        self.writers.retain(|&mut (node, at)| Dot { at, node } >= cut);
         self.elements = self.elements.since(cut);
         self.elements.prune(self.settled);
     }
@@ -271,7 +272,7 @@ impl RedisObject {
             string: self.string.clone().filter(|_| self.base.hlc > since),
             counter: self.counter.clone(),
             elements: self.elements.changed_since(since),
-            writers: vec![(node, latest)],
+            writers: smallvec![(node, latest)],
             ..*self
         }
     }
