@@ -169,7 +169,7 @@ fn update(add: &[&str], remove: &[&str]) -> ScriptOp {
 /// Runs these requests and faults on three daemons. Returns the first violation with the bug, and asserts that there is none without it.
 fn first_violation(mutation: Mutation, faults: &[Planned], lines: &[ScriptedRequest], tune: fn(&mut NodeOptions)) -> Option<ViolationKind> {
     let violations = |mutation| {
-        let plan = Plan::new(1, TIME);
+        let plan = Plan::new(1, faults.iter().map(|fault| fault.at + fault.lasts).fold(TIME, Duration::max));
         let shape = Some(Shape::of(3, 1, false, 1));
         let plan = Plan { shape, faults: Some(faults.to_vec()), lines: Some(lines.to_vec()), tune: Some(tune), mutation, ..plan };
         run_alone(plan).violations
@@ -181,15 +181,16 @@ fn first_violation(mutation: Mutation, faults: &[Planned], lines: &[ScriptedRequ
 /// A read repair is delayed in the network until a later delete has reached all replicas and its tombstone is collected.
 ///
 /// Daemons 0 and 2 hold a value that 1 has not received yet. A quorum read at 0 notices that and sends the value to 1. That packet is
-/// larger than 600 bytes and is dropped repeatedly, while the smaller watermark messages get through.
+/// larger than 600 bytes and is dropped repeatedly, while the smaller watermark messages get through. The loss lasts until the
+/// delete is settled (R2).
 #[test]
 fn e7_a_read_repair_that_arrives_after_the_tombstone_was_collected_is_caught() {
     let faults =
-        [at(9_000, 600, Fault::CutOneWay { from: 2, to: 1 }), at(9_300, 3_100, Fault::LoseLarge { from: 0, to: 1, bytes_max: 600 })];
+        [at(9_000, 600, Fault::CutOneWay { from: 2, to: 1 }), at(9_300, 8_000, Fault::LoseLarge { from: 0, to: 1, bytes_max: 600 })];
     let lines = [ask(9_100, 2, false, ScriptOp::Put(700)), ask(9_350, 0, true, ScriptOp::Read), ask(10_300, 2, false, ScriptOp::Delete)];
     let tune = |options: &mut NodeOptions| {
         without_repair(options);
-        options.read_deadline = Duration::from_secs(5);
+        options.read_deadline = Duration::from_secs(20);
         options.sweep = (Duration::from_millis(100), 4_096);
     };
     assert_eq!(first_violation(Mutation::AcceptStaleRepair, &faults, &lines, tune), Some(ViolationKind::Divergence));
