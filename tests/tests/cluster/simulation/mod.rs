@@ -21,7 +21,9 @@ use tests::clients::script::{ScriptOp, ScriptedRequest};
 use tests::faults::{Fault, Planned};
 use tests::model::typed::CrdtOp;
 use tests::run::{EXACT, Outcome, Plan, again, run};
+use tests::scenario::{pause, play};
 use tests::shape::Shape;
+use tests::shared::lock;
 use tests::violation::{RunViolation, ViolationKind};
 
 /// How long faults are injected in each seed.
@@ -169,7 +171,7 @@ fn update(add: &[&str], remove: &[&str]) -> ScriptOp {
 /// Runs these requests and faults on three daemons. Returns the first violation with the bug, and asserts that there is none without it.
 fn first_violation(mutation: Mutation, faults: &[Planned], lines: &[ScriptedRequest], tune: fn(&mut NodeOptions)) -> Option<ViolationKind> {
     let violations = |mutation| {
-        let plan = Plan::new(1, faults.iter().map(|fault| fault.at + fault.lasts).fold(TIME, Duration::max));
+        let plan = Plan::new(1, TIME);
         let shape = Some(Shape::of(3, 1, false, 1));
         let plan = Plan { shape, faults: Some(faults.to_vec()), lines: Some(lines.to_vec()), tune: Some(tune), mutation, ..plan };
         run_alone(plan).violations
@@ -181,19 +183,41 @@ fn first_violation(mutation: Mutation, faults: &[Planned], lines: &[ScriptedRequ
 /// A read repair is delayed in the network until a later delete has reached all replicas and its tombstone is collected.
 ///
 /// Daemons 0 and 2 hold a value that 1 has not received yet. A quorum read at 0 notices that and sends the value to 1. That packet is
-/// larger than 600 bytes and is dropped repeatedly, while the smaller watermark messages get through. The loss lasts until the
-/// delete is settled (R2).
+/// larger than 600 bytes and is dropped repeatedly, while the smaller watermark messages get through.
 #[test]
 fn e7_a_read_repair_that_arrives_after_the_tombstone_was_collected_is_caught() {
-    let faults =
-        [at(9_000, 600, Fault::CutOneWay { from: 2, to: 1 }), at(9_300, 8_000, Fault::LoseLarge { from: 0, to: 1, bytes_max: 600 })];
-    let lines = [ask(9_100, 2, false, ScriptOp::Put(700)), ask(9_350, 0, true, ScriptOp::Read), ask(10_300, 2, false, ScriptOp::Delete)];
     let tune = |options: &mut NodeOptions| {
         without_repair(options);
-        options.read_deadline = Duration::from_secs(20);
+        options.read_deadline = Duration::from_secs(10);
         options.sweep = (Duration::from_millis(100), 4_096);
+        // With a small skew, the delete is settled (R2) before the receiver stops waiting for the repair.
+        options.clock.ahead_ms_max = 100;
     };
-    assert_eq!(first_violation(Mutation::AcceptStaleRepair, &faults, &lines, tune), Some(ViolationKind::Divergence));
+    let is_resurrected = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 1, false, 1)), tune: Some(tune), ..scripted(mutation) }, async |s| {
+            lock(&s.shared.clocks).fill(tests::clocks::Clock::default());
+            s.settle(3).await;
+            // Daemon 0 hears from 1 first.
+            s.set_delay([0, 1], Duration::from_millis(10));
+            pause(2_000).await;
+            lock(&s.shared.net).cut(2, 1, true);
+            assert!(s.put(2, "data/k", &"v".repeat(700)).await < 300);
+            pause(250).await;
+            lock(&s.shared.net).limit(0, 1, 600);
+            assert_eq!(s.ask(0, http::Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], "").await.status, 200);
+            lock(&s.shared.net).cut(2, 1, false);
+            assert!(s.ask(2, http::Method::DELETE, "/v1/kv/data/k", &[], "").await.status.is_success());
+            for records in [1, 0] {
+                while s.at(1, async |node, _| node.store().stats().keys).await != records {
+                    pause(20).await;
+                }
+            }
+            lock(&s.shared.net).heal();
+            pause(3_000).await;
+            s.value(1, "data/k").await != "404"
+        })
+    };
+    assert_eq!([None, Some(Mutation::AcceptStaleRepair)].map(is_resurrected), [false, true]);
 }
 
 /// One add is sent to two daemons that are partitioned from each other.
