@@ -20,6 +20,8 @@ use super::{Expiry, RedisObject};
 use crate::Live;
 
 const NO_FLAGS: [bool; 2] = [false; 2];
+/// Starts the short form of a packed counter. No mask of parts has this bit.
+const PACKED_COUNTER: u8 = 1 << 7;
 
 struct Encoder<'a> {
     output: &'a mut Vec<u8>,
@@ -68,9 +70,13 @@ impl Encoder<'_> {
         }
     }
 
+    fn signed(&mut self, number: i128) {
+        self.number(((number << 1) ^ (number >> 127)).cast_unsigned());
+    }
+
     fn total(&mut self, total: Total) {
         self.time(total.at);
-        self.number(((total.integer << 1) ^ (total.integer >> 127)).cast_unsigned());
+        self.signed(total.integer);
         self.number(total.float_bits.swap_bytes());
     }
 
@@ -167,10 +173,12 @@ impl<'a> Decoder<'a> {
         Some((Dot { at, node }, [number & 1 != 0, number & 2 != 0]))
     }
 
+    fn signed(&mut self) -> Option<i128> {
+        self.number::<u128>().map(|zigzag| (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+    }
+
     fn total(&mut self) -> Option<Total> {
-        let (at, zigzag) = (self.time()?, self.number::<u128>()?);
-        let integer = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-        Some(Total { at, integer, float_bits: self.number::<u64>()?.swap_bytes() })
+        Some(Total { at: self.time()?, integer: self.signed()?, float_bits: self.number::<u64>()?.swap_bytes() })
     }
 
     fn run(&mut self) -> Option<Run> {
@@ -216,7 +224,43 @@ impl<'a> Decoder<'a> {
     }
 }
 
+/// The only run of a counter that one node has created and incremented by integers.
+fn sole_run(latest: Dot, created: Hlc, integer: i128) -> Run {
+    let total = Total { at: latest.at, integer, float_bits: 0 };
+    Run { start: Dot { at: created, ..latest }, total, result: None, removed: Total::default(), removed_at: Hlc::ZERO }
+}
+
 impl RedisObject {
+    /// Like [`encode_body`](Self::encode_body), but shorter for a counter with one writer. It is for memory only, and may change between
+    /// releases.
+    pub fn pack(&self, version: Version, output: &mut Vec<u8>) {
+        let Self { base, string, expiry, created, counter: Element { writes, runs }, elements, writers, settled } = self;
+        let latest = Dot::of(version);
+        let has_only_runs =
+            (*base, *expiry, *settled) == Default::default() && string.is_none() && writes.is_empty() && elements.len() == 0;
+        match &runs[..] {
+            [run]
+                if has_only_runs && writers[..] == [(latest.node, latest.at)] && *run == sole_run(latest, *created, run.total.integer) =>
+            {
+                output.push(PACKED_COUNTER);
+                let mut encoder = Encoder { output, latest, nodes: Vec::new() };
+                encoder.time(*created);
+                encoder.signed(run.total.integer);
+            }
+            _ => self.encode_body(version, output),
+        }
+    }
+
+    /// Decodes what [`pack`](Self::pack) wrote with the same version.
+    #[must_use]
+    pub fn unpack(version: Version, input: &[u8]) -> Option<Self> {
+        let [PACKED_COUNTER, input @ ..] = input else { return Self::decode_body(version, input) };
+        let mut decoder = Decoder { input, latest: Dot::of(version), nodes: Vec::new() };
+        let created = decoder.time()?;
+        let counter = Element { writes: Vec::new(), runs: vec![sole_run(decoder.latest, created, decoder.signed()?)] };
+        Some(Self { created, counter, writers: [(version.node, version.hlc)].into(), ..Self::default() })
+    }
+
     /// Appends the object's encoding to `output`.
     pub fn encode(&self, output: &mut Vec<u8>) {
         let version = self.version();

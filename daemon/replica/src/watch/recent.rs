@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Coverage;
 
-/// The approximate size of an entry without its key, in bytes.
+/// The approximate size of an entry without its key, in bytes. It includes the queue's spare capacity.
 const ENTRY_BYTES: usize = 160;
 
 /// Each daemon notices expired values at a different time. So a watcher that resumes from another daemon may have missed expiries that were
@@ -66,11 +66,45 @@ pub struct ChangePage {
     pub through: ChangePosition,
 }
 
+/// A [`ChangeRecord`] whose namespace and writer are interned, which saves over a third of the log's memory.
 struct RecentEntry {
-    ns: Namespace,
-    change: ChangeRecord,
+    key: Key,
+    source: u32,
+    hlc: Hlc,
+    incarnation: Incarnation,
+    at: Hlc,
+    is_expiry: bool,
     /// The latest time in this entry and all before it.
     reached: Hlc,
+}
+
+/// Numbers each pair of a namespace and a writer that the log has seen.
+#[derive(Default)]
+struct EntrySources {
+    by_number: Vec<(Namespace, NodeId)>,
+    numbers: BTreeMap<(Namespace, NodeId), u32>,
+}
+
+impl EntrySources {
+    fn number(&mut self, ns: &Namespace, node: NodeId) -> u32 {
+        *self.numbers.entry((ns.clone(), node)).or_insert_with_key(|source| {
+            self.by_number.push(source.clone());
+            u32::try_from(self.by_number.len() - 1).expect("memory cannot hold more sources")
+        })
+    }
+
+    fn ns(&self, entry: &RecentEntry) -> &Namespace {
+        &self.by_number[entry.source as usize].0
+    }
+
+    fn node(&self, entry: &RecentEntry) -> NodeId {
+        self.by_number[entry.source as usize].1
+    }
+
+    fn change(&self, entry: &RecentEntry) -> ChangeRecord {
+        let version = Version { hlc: entry.hlc, node: self.node(entry), incarnation: entry.incarnation };
+        ChangeRecord { key: entry.key.clone(), version, at: entry.at, is_expiry: entry.is_expiry }
+    }
 }
 
 /// A summary of the changes dropped from one namespace.
@@ -84,6 +118,7 @@ struct DroppedChanges {
 pub struct Recent {
     life: (NodeId, Incarnation),
     entries: VecDeque<RecentEntry>,
+    sources: EntrySources,
     /// The positions of the entries that are expiries.
     expiries: VecDeque<ChangePosition>,
     head: ChangePosition,
@@ -107,6 +142,7 @@ impl Recent {
         Self {
             life,
             entries,
+            sources: EntrySources::default(),
             expiries,
             head: ChangePosition::default(),
             bytes: 0,
@@ -151,11 +187,14 @@ impl Recent {
             self.drop_oldest();
         }
         self.head = ChangePosition(self.head.0 + 1);
-        self.bytes += cost(&change);
+        self.bytes += cost(&change.key);
         if change.is_expiry {
             self.expiries.push_back(self.head);
         }
-        self.entries.push_back(RecentEntry { ns: ns.clone(), change, reached });
+        let ChangeRecord { key, version: Version { hlc, node, incarnation }, at, is_expiry } = change;
+        let previous = self.entries.back().filter(|last| self.sources.node(last) == node && self.sources.ns(last) == ns);
+        let source = previous.map_or_else(|| self.sources.number(ns, node), |previous| previous.source);
+        self.entries.push_back(RecentEntry { key, source, hlc, incarnation, at, is_expiry, reached });
         while self.entries.len() > self.entries_max || self.bytes > self.bytes_max {
             self.drop_oldest();
         }
@@ -164,13 +203,13 @@ impl Recent {
 
     fn drop_oldest(&mut self) {
         let last = self.first();
-        let Some(RecentEntry { ns, change, .. }) = self.entries.pop_front() else { return };
-        self.bytes -= cost(&change);
+        let Some(entry) = self.entries.pop_front() else { return };
+        self.bytes -= cost(&entry.key);
         self.expiries.pop_front_if(|place| *place == last);
-        let dropped = self.dropped.entry(ns).or_default();
+        let dropped = self.dropped.entry(self.sources.ns(&entry).clone()).or_default();
         dropped.last = last;
-        let latest = dropped.latest.entry(change.version.node).or_default();
-        *latest = change.at.max(*latest);
+        let latest = dropped.latest.entry(self.sources.node(&entry)).or_default();
+        *latest = entry.at.max(*latest);
     }
 
     /// The position of the oldest entry.
@@ -195,13 +234,13 @@ impl Recent {
         let first = self.first();
         let skipped = usize::try_from((place.0 + 1).saturating_sub(first.0)).unwrap_or(usize::MAX);
         let mut page = ChangePage { changes: Vec::new(), through: self.head.max(place) };
-        for (n, entry) in self.entries.iter().enumerate().skip(skipped).filter(|(_, entry)| entry.ns == *ns) {
+        for (n, entry) in self.entries.iter().enumerate().skip(skipped).filter(|(_, entry)| self.sources.ns(entry) == ns) {
             let at = ChangePosition(first.0 + n as u64);
             if page.changes.len() == most {
                 page.through = at.previous();
                 break;
             }
-            page.changes.push((at, entry.change.clone()));
+            page.changes.push((at, self.sources.change(entry)));
         }
         Ok(page)
     }
@@ -237,8 +276,8 @@ impl Recent {
         let covered = coverage.of_all();
         let late = self.entries.iter().rev().take_while(|entry| entry.reached > covered);
         let mut undelivered: Vec<ChangeRecord> = late
-            .filter(|entry| entry.ns == *ns && !has(entry.change.version.node, entry.change.at))
-            .map(|entry| entry.change.clone())
+            .filter(|entry| self.sources.ns(entry) == ns && !has(self.sources.node(entry), entry.at))
+            .map(|entry| self.sources.change(entry))
             .collect();
         undelivered.reverse();
         Ok(self.expired_since(ns, covered).chain(undelivered).collect())
@@ -248,21 +287,21 @@ impl Recent {
     fn expired_since(&self, ns: &Namespace, covered: Hlc) -> impl DoubleEndedIterator<Item = ChangeRecord> + use<> {
         let first = self.first().0;
         let index = |place: &ChangePosition| usize::try_from(place.0 - first).unwrap_or(usize::MAX);
-        let is_recent = |entry: &RecentEntry| entry.change.at.wall().0.saturating_add(EXPIRY_MICROS) > covered.wall().0;
+        let is_recent = |entry: &RecentEntry| entry.at.wall().0.saturating_add(EXPIRY_MICROS) > covered.wall().0;
         let recent = self.expiries.iter().rev().map(index).take_while(|&index| self.entries.get(index).is_some_and(is_recent));
-        let recent: Vec<usize> = recent.filter(|&index| self.entries[index].ns == *ns).collect();
-        let mut open: BTreeSet<&Key> = recent.iter().map(|&index| &self.entries[index].change.key).collect();
+        let recent: Vec<usize> = recent.filter(|&index| self.sources.ns(&self.entries[index]) == ns).collect();
+        let mut open: BTreeSet<&Key> = recent.iter().map(|&index| &self.entries[index].key).collect();
         let since = recent.last().copied().unwrap_or(self.entries.len());
-        let later = self.entries.range(since..).rev().filter(|entry| entry.ns == *ns);
-        let last = later.filter(|entry| open.remove(&entry.change.key)).filter(|entry| entry.change.is_expiry);
-        let mut expired: Vec<ChangeRecord> = last.map(|entry| entry.change.clone()).collect();
+        let later = self.entries.range(since..).rev().filter(|entry| self.sources.ns(entry) == ns);
+        let last = later.filter(|entry| open.remove(&entry.key)).filter(|entry| entry.is_expiry);
+        let mut expired: Vec<ChangeRecord> = last.map(|entry| self.sources.change(entry)).collect();
         expired.reverse();
         expired.into_iter()
     }
 }
 
-fn cost(change: &ChangeRecord) -> usize {
-    change.key.as_bytes().len() + ENTRY_BYTES
+fn cost(key: &Key) -> usize {
+    key.as_bytes().len() + ENTRY_BYTES
 }
 
 /// The last change of each key.

@@ -25,6 +25,12 @@ fn encoded(record: &Record) -> Vec<u8> {
     postcard::to_extend(record, Vec::new()).expect("encodes")
 }
 
+fn packed(object: &RedisObject) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    object.pack(object.version(), &mut bytes);
+    bytes
+}
+
 /// The replicas of one key. Every step takes a millisecond.
 struct Replicas {
     records: [Record; NODES],
@@ -251,6 +257,15 @@ proptest! {
     }
 
     #[test]
+    fn every_object_survives_packing(first in any::<i32>(), history in history()) {
+        let after_increment = [&[(0, Step::Increment(first.into()))], &history[..]].concat();
+        for state in [states_of(&history), states_of(&after_increment)].concat() {
+            let unpacked = state.as_object().and_then(|object| RedisObject::unpack(state.version, &packed(object)));
+            prop_assert_eq!(unpacked.as_ref(), state.as_object());
+        }
+    }
+
+    #[test]
     fn a_damaged_object_is_rejected_or_usable(history in history(), damage in prop::collection::vec(any::<(usize, u8)>(), 1..4)) {
         let states = states_of(&history);
         let Some(intact) = states.iter().rev().find(|state| state.as_object().is_some()) else { return Ok(()) };
@@ -262,6 +277,26 @@ proptest! {
             prop_assert_eq!(&postcard::from_bytes::<Record>(&encoded(&damaged)).expect("decodes"), &damaged);
             _ = merge(&damaged, intact).into_visible(WallMicros(0), 0);
         }
+    }
+}
+
+#[test]
+fn a_counter_packs_into_a_few_bytes_until_it_has_another_part() {
+    let edited = |held, node, ms, edit| {
+        Record::edited(held, edit, &EditStamp { version: version(ms, node), now: WallMicros(0), stable: Hlc::ZERO, settled: Hlc::ZERO })
+    };
+    let add = |by: i64, result: i64| Edit::Increment(Addend::Integer(by), text(result));
+    let new = edited(None, 1, 5, add(7, 7));
+    let changes = [
+        (1, add(-9, -2), true),
+        (2, add(1, 8), false),
+        (1, Edit::Increment(Addend::Float(0.5), text(7.5)), false),
+        (1, Edit::Expire(Some(WallMicros(1 << 40))), false),
+    ];
+    for (node, edit, is_short) in changes {
+        let record = edited(Some(new.clone()), node, 6, edit);
+        let bytes = packed(record.as_object().expect("an object"));
+        assert_eq!((RedisObject::unpack(record.version, &bytes).as_ref(), bytes.len() <= 6), (record.as_object(), is_short));
     }
 }
 
