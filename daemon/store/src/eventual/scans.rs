@@ -17,8 +17,10 @@ use crate::{ReadError, Store};
 /// The maximum number of keys examined for one page of a listing, whether or not they match. It bounds the duration of a call.
 pub const LIST_EXAMINED_MAX: usize = 10_000;
 
-/// The number of keys read under one acquisition of the layers' lock.
+/// The most keys read under one acquisition of the layers' lock.
 const NAMES_AT_ONCE: usize = 512;
+/// The fewest, because `want` may reject most of them.
+const NAMES_AT_ONCE_MIN: usize = 16;
 
 impl Store {
     /// Returns a page of the keys of one namespace and kind that start with `prefix` and come after `after`. The page has at most `limit`
@@ -38,8 +40,9 @@ impl Store {
         let mut after = after.filter(|after| *after >= prefix).map(<[u8]>::to_vec);
         let (mut listing, mut examined) = (Listing::default(), 0);
         loop {
-            let names = self.names(ns, kind, prefix, after.as_deref())?;
-            let is_last = names.len() < NAMES_AT_ONCE;
+            let count = limit.max(examined).clamp(NAMES_AT_ONCE_MIN, NAMES_AT_ONCE);
+            let names = self.names(ns, kind, prefix, after.as_deref(), count)?;
+            let is_last = names.len() < count;
             after = names.last().map(|(key, _)| key.as_bytes().to_vec());
             for (key, slot) in names {
                 examined += 1;
@@ -57,18 +60,18 @@ impl Store {
         }
     }
 
-    /// Returns the next keys that start with `prefix`. The limit of [`NAMES_AT_ONCE`] bounds how long this blocks the committer.
-    fn names(&self, ns: &Namespace, kind: Kind, prefix: &[u8], after: Option<&[u8]>) -> Result<Vec<(Key, Slot)>, ReadError> {
+    /// Returns the next `count` keys that start with `prefix`. It blocks the committer meanwhile.
+    fn names(&self, ns: &Namespace, kind: Kind, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<(Key, Slot)>, ReadError> {
         let (mut first, mut start) = (Vec::new(), Vec::new());
         name_row(ns, kind, prefix, &mut first);
         name_row(ns, kind, after.unwrap_or_default(), &mut start);
         let from = if after.is_some() { Bound::Excluded(start.as_slice()) } else { Bound::Included(first.as_slice()) };
         self.shared.read(|layers| {
-            let mut names = self.shared.write_back.keys(ns, kind, prefix, after, NAMES_AT_ONCE);
+            let mut names = self.shared.write_back.keys(ns, kind, prefix, after, count);
             let unwritten = names.len();
             for row in layers.range(RowTable::Names, (from, Bound::Unbounded)).map_err(|error| self.disk_error(&error))? {
                 let (name, slot) = row.map_err(|error| self.disk_error(&error))?;
-                if names.len() == unwritten + NAMES_AT_ONCE || !name.value().starts_with(&first) {
+                if names.len() == unwritten + count || !name.value().starts_with(&first) {
                     break;
                 }
                 if let (Ok((_, _, key)), Ok(slot)) = (parse_name_row(name.value()), slot_of_row(slot.value())) {
@@ -78,7 +81,7 @@ impl Store {
             if unwritten > 0 {
                 names.sort_unstable();
                 names.dedup();
-                names.truncate(NAMES_AT_ONCE);
+                names.truncate(count);
             }
             Ok(names)
         })

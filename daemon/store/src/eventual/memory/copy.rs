@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 use isochrone_replica::{Causes, Live, Record, RedisObject, State};
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use crate::eventual::cached_read::touch;
 
 /// Records up to this size are packed. Of typed states only small Redis objects are, because each read has to rebuild them.
 pub(crate) const PACKED_BYTES_MAX: usize = 2 << 10;
-/// A copy's overhead beyond its allocation: its ring entry, its index entry, and spare capacity in both.
+/// A copy's overhead beyond its bytes: its ring entry, its index entry, and its pointer or its share of the arena's holes.
 const PLACE_BYTES: usize = 32;
 /// An unpacked record's overhead: the struct, reference counts and allocator rounding.
 const WHOLE_OVERHEAD_BYTES: usize = 256;
@@ -22,7 +22,7 @@ const WHOLE_OVERHEAD_BYTES: usize = 256;
 /// Interns the namespaces and writers that many copies share. Stored in each copy, they would be most of its overhead. The usual number of
 /// them is inline, because each pointer to follow is a CPU cache miss.
 #[derive(Default)]
-pub(crate) struct CopyDictionary {
+pub(super) struct CopyDictionary {
     namespaces: SmallVec<[SmallVec<[u8; 16]>; 1]>,
     writers: SmallVec<[(NodeId, Incarnation); 2]>,
 }
@@ -38,7 +38,7 @@ fn number_in<T>(list: &mut SmallVec<impl Array<Item = T>>, is_it: impl Fn(&T) ->
 }
 
 impl CopyDictionary {
-    pub(crate) fn prefetch(&self) {
+    pub(super) fn prefetch(&self) {
         touch([(self.namespaces.len(), self.writers.len(), self.writers.last().copied())]);
     }
 
@@ -54,17 +54,25 @@ impl CopyDictionary {
 
 /// A cached record, or the cached absence of one.
 ///
-/// Small records are packed into one allocation, because pointers, reference counts and allocator rounding would otherwise dominate their
+/// Small records are packed into one run of bytes, because pointers, reference counts and allocator rounding would otherwise dominate their
 /// size. Unpacking one for each read costs less than a CPU cache miss.
-pub(crate) enum MemoryCopy {
+#[derive(Clone, Copy)]
+pub(crate) enum MemoryCopy<'a> {
     /// What [`pack`] wrote.
-    Packed(Box<[u8]>),
-    Whole(Box<WholeCopy>),
+    Packed(&'a [u8]),
+    Whole(&'a WholeCopy),
 }
 
 pub(crate) struct WholeCopy {
     name: Box<[u8]>,
     record: Record,
+}
+
+impl WholeCopy {
+    /// Returns `None` if the key is too long.
+    pub(super) fn of(name: BorrowedName<'_>, record: &Record) -> Option<Box<Self>> {
+        Some(Box::new(Self { name: name.write()?, record: record.clone() }))
+    }
 }
 
 /// Flags in a packed copy's first byte, above the kind. If neither of these two is set, there is no record.
@@ -76,6 +84,8 @@ const IS_OBJECT: u8 = IS_LIVE | IS_TOMBSTONE;
 const HAS_MORE: u8 = 1 << 5;
 /// Set if the incarnation is not that of the writer index.
 const HAS_INCARNATION: u8 = 1 << 6;
+/// Set if the key's length has a second byte.
+const HAS_LONG_KEY: u8 = 1 << 7;
 const KIND: u8 = IS_LIVE - 1;
 
 /// Fields that few records have.
@@ -90,14 +100,14 @@ struct RareFields<'a> {
 ///
 /// ```text
 ///   flags  namespace index  key length  key │ writer index  time  [rare fields]  value
-///     1           1             2           │      1         8                      (only if there is a record)
+///     1           1           1 or 2        │      1         8                      (only if there is a record)
 /// ```
 ///
 /// The incarnation of an object can change with every edit, and then follows the time. With one writer and no base it is a round number
 /// that stays the same, and belongs in the dictionary.
 ///
 /// Passes the parts to `join`. Returns `None` for a large record or another typed state, if the key is too long, or if the dictionary is full.
-fn pack<T>(
+pub(super) fn pack<T>(
     name: BorrowedName<'_>,
     record: Option<&Record>,
     dictionary: &mut CopyDictionary,
@@ -107,8 +117,9 @@ fn pack<T>(
         return None;
     }
     let (ns, [high, low]) = (dictionary.namespace(name.ns)?, u16::try_from(name.key.len()).ok()?.to_be_bytes());
-    let head = |flags| [name.kind | flags, ns, high, low];
-    let Some(record) = record else { return Some(join(&[&head(0), name.key])) };
+    let (long_key, head_bytes) = if high > 0 { (HAS_LONG_KEY, 4) } else { (0, 3) };
+    let head = |flags| [name.kind | long_key | flags, ns, low, high];
+    let Some(record) = record else { return Some(join(&[&head(0)[..head_bytes], name.key])) };
     let causes = record.causes.as_deref().map(Cow::Borrowed);
     let (mut object, mut version, incarnation) = (Vec::new(), record.version, record.version.incarnation.0.to_le_bytes());
     let (flags, value, more) = match &record.state {
@@ -119,7 +130,7 @@ fn pack<T>(
         State::Typed(_) => {
             let small = record.as_object().filter(|object| object.is_small())?;
             object.reserve(small.bytes());
-            small.encode_body(version, &mut object);
+            small.pack(version, &mut object);
             let is_round = version.incarnation.0.trailing_zeros() >= u32::BITS;
             version.incarnation = if is_round { version.incarnation } else { Incarnation(0) };
             (
@@ -133,7 +144,7 @@ fn pack<T>(
         if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
     let (writer, time) = (dictionary.writer(version)?, version.hlc.0.to_le_bytes());
     let incarnation = if flags & HAS_INCARNATION != 0 { &incarnation[..] } else { &[] };
-    Some(join(&[&head(flags), name.key, &[writer], &time, incarnation, &more, value]))
+    Some(join(&[&head(flags)[..head_bytes], name.key, &[writer], &time, incarnation, &more, value]))
 }
 
 /// The parts of a packed copy.
@@ -147,7 +158,8 @@ struct CopyParts<'a> {
 
 impl<'a> CopyParts<'a> {
     fn of(packed: &'a [u8]) -> Option<Self> {
-        let (&[flags, ns, high, low], rest) = packed.split_first_chunk()?;
+        let (&[flags, ns, low], rest) = packed.split_first_chunk()?;
+        let (&high, rest) = if flags & HAS_LONG_KEY == 0 { (&0, rest) } else { rest.split_first()? };
         let (key, payload) = rest.split_at_checked(usize::from(u16::from_be_bytes([high, low])))?;
         Some(Self { flags, ns, key, payload })
     }
@@ -173,7 +185,7 @@ impl<'a> CopyParts<'a> {
             let (value, content_type) = (Bytes::copy_from_slice(value), more.content_type.map(Arc::from));
             Record::live(version, Live { value, content_type, expires_at: more.expires_at })
         } else if self.flags & IS_LIVE != 0 {
-            Record::of_object(RedisObject::decode_body(version, value)?)
+            Record::of_object(RedisObject::unpack(version, value)?)
         } else {
             Record::tombstone(version)
         };
@@ -181,31 +193,8 @@ impl<'a> CopyParts<'a> {
     }
 }
 
-impl MemoryCopy {
-    /// Returns `None` if the key is too long.
-    pub(crate) fn of(name: BorrowedName<'_>, record: Option<&Record>, dictionary: &mut CopyDictionary) -> Option<Self> {
-        // `concat` allocates exactly the size needed.
-        let packed = pack(name, record, dictionary, |parts| Self::Packed(parts.concat().into()));
-        packed.or_else(|| Some(Self::Whole(Box::new(WholeCopy { name: name.write()?, record: record?.clone() }))))
-    }
-
-    /// Replaces the record. If the packed size stays the same, the allocation is reused: it is in the CPU's cache, and a new one is not.
-    pub(crate) fn replace(&mut self, name: BorrowedName<'_>, record: &Record, dictionary: &mut CopyDictionary) {
-        let overwrite = |parts: &[&[u8]]| match self {
-            Self::Packed(bytes) if bytes.len() == parts.iter().map(|part| part.len()).sum::<usize>() => {
-                let mut rest = &mut bytes[..];
-                parts.iter().for_each(|part| rest.put_slice(part));
-            }
-            _ => *self = Self::Packed(parts.concat().into()),
-        };
-        if pack(name, Some(record), dictionary, overwrite).is_none()
-            && let Some(whole) = Self::of(name, Some(record), dictionary)
-        {
-            *self = whole;
-        }
-    }
-
-    pub(crate) fn name<'a>(&'a self, dictionary: &'a CopyDictionary) -> BorrowedName<'a> {
+impl<'a> MemoryCopy<'a> {
+    pub(super) fn name(self, dictionary: &'a CopyDictionary) -> BorrowedName<'a> {
         let named = match self {
             Self::Packed(bytes) => CopyParts::of(bytes).and_then(|parts| {
                 Some(BorrowedName { ns: dictionary.namespaces.get(usize::from(parts.ns))?, kind: parts.flags & KIND, key: parts.key })
@@ -215,8 +204,7 @@ impl MemoryCopy {
         named.unwrap_or_default()
     }
 
-    /// Unpacks the copy. Returns `None` if it cannot be decoded, which counts as a miss.
-    pub(crate) fn record(&self, dictionary: &CopyDictionary) -> Option<Option<Record>> {
+    pub(super) fn record(self, dictionary: &CopyDictionary) -> Option<Option<Record>> {
         match self {
             Self::Whole(whole) => Some(Some(whole.record.clone())),
             Self::Packed(bytes) => match CopyParts::of(bytes)? {
@@ -226,8 +214,7 @@ impl MemoryCopy {
         }
     }
 
-    /// Returns the record's version without unpacking the rest.
-    pub(crate) fn version(&self, dictionary: &CopyDictionary) -> Option<Version> {
+    pub(super) fn version(self, dictionary: &CopyDictionary) -> Option<Version> {
         match self {
             Self::Whole(whole) => Some(whole.record.version),
             Self::Packed(bytes) => Some(CopyParts::of(bytes)?.version(dictionary)?.0),
@@ -235,19 +222,18 @@ impl MemoryCopy {
     }
 
     /// Loads the copies into the processor's cache.
-    pub(crate) fn prefetch(copies: &[&Self]) {
+    pub(crate) fn prefetch(copies: &[Self]) {
         const LINE_BYTES: usize = 64;
         // No branch depends on the length, because a misprediction would discard the loads that follow it.
         let lines = |bytes: &[u8]| [0, 1, 2, 3].map(|line| bytes.get((line * LINE_BYTES).min(bytes.len().saturating_sub(1))).copied());
-        touch(copies.iter().map(|copy| matches!(copy, Self::Packed(_))));
         touch(copies.iter().map(|copy| if let Self::Packed(bytes) = copy { lines(bytes) } else { Default::default() }));
     }
 
     /// The approximate memory usage in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(self) -> usize {
         PLACE_BYTES
             + match self {
-                // The allocator has four to eight sizes between one power of two and the next.
+                // The allocator has four to eight sizes between one power of two and the next. The ends of chunks waste about as much.
                 Self::Packed(bytes) => bytes.len() + bytes.len() / 12,
                 Self::Whole(whole) => {
                     let record = whole.record.as_object().map_or_else(|| whole.record.bytes(), RedisObject::memory_bytes);
@@ -264,6 +250,7 @@ mod tests {
     use isochrone_replica::{Live, Session};
 
     use super::*;
+    use crate::eventual::memory::CopyArena;
 
     fn record(bytes: usize, content_type: Option<&str>, expires_at: Option<u64>) -> Record {
         let version = Version { hlc: Hlc(1 << 60), node: NodeId(u128::MAX), incarnation: Incarnation(4) };
@@ -279,36 +266,46 @@ mod tests {
         let records = [0, 1, PACKED_BYTES_MAX, PACKED_BYTES_MAX + 1, 1 << 20].map(|bytes| Some(record(bytes, None, None)));
         let others = [None, Some(Record::tombstone(Version::default())), Some(record(1, Some("text/plain"), Some(5)).caused_by(causes))];
         let ns = Namespace::new("data").expect("a name");
-        let (name, mut dictionary) = (BorrowedName::new(&ns, Kind::Set, b"key"), CopyDictionary::default());
+        let (name, mut arena) = (BorrowedName::new(&ns, Kind::Set, b"key"), CopyArena::default());
         for record in records.iter().chain(&others) {
-            let copy = MemoryCopy::of(name, record.as_ref(), &mut dictionary).expect("a short name");
-            let decoded = copy.record(&dictionary).expect("it reads back");
-            assert_eq!((copy.name(&dictionary), &decoded), (name, record));
+            let copy = arena.insert(name, record.as_ref()).expect("a short name");
+            let decoded = arena.record(copy).expect("it reads back");
+            assert_eq!((arena.name(copy), &decoded), (name, record));
             let causes = |record: &Option<Record>| record.as_ref().and_then(|record| record.causes.clone());
             assert_eq!(causes(&decoded), causes(record));
         }
-        assert!(MemoryCopy::of(BorrowedName::new(&ns, Kind::Value, &[0; 1 << 16]), None, &mut dictionary).is_none(), "longer than any key");
+        assert!(arena.insert(BorrowedName::new(&ns, Kind::Value, &[0; 1 << 16]), None).is_none(), "longer than any key");
+    }
+
+    #[test]
+    fn a_key_of_any_length_round_trips() {
+        let (ns, mut arena, record) = (Namespace::new("data").expect("a name"), CopyArena::default(), record(1, None, None));
+        for (key, record) in (1..=1024).flat_map(|bytes| [(vec![9; bytes], None), (vec![9; bytes], Some(&record))]) {
+            let name = BorrowedName::new(&ns, Kind::Value, &key);
+            let copy = arena.insert(name, record).expect("a short name");
+            assert_eq!((arena.name(copy), arena.record(copy)), (name, Some(record.cloned())));
+        }
     }
 
     #[test]
     fn a_replaced_copy_equals_a_new_one_whatever_it_held() {
         let ns = Namespace::new("data").expect("a name");
-        let (name, mut dictionary) = (BorrowedName::new(&ns, Kind::Value, b"key"), CopyDictionary::default());
+        let (name, mut arena) = (BorrowedName::new(&ns, Kind::Value, b"key"), CopyArena::default());
         let later = |record: Record| Record { version: Version { hlc: Hlc(1 << 61), node: NodeId(2), ..record.version }, ..record };
         // Several of these have the same packed size.
         let records = [record(5, None, None), record(1, None, Some(5)), record(0, Some("a"), None), record(1 << 20, None, None)];
         for (old, new) in records.iter().flat_map(|old| records.iter().map(move |new| (old, later(new.clone())))) {
-            let mut copy = MemoryCopy::of(name, Some(old), &mut dictionary).expect("a short name");
-            copy.replace(name, &new, &mut dictionary);
-            let fresh = MemoryCopy::of(name, Some(&new), &mut dictionary).expect("a short name");
-            assert_eq!((copy.name(&dictionary), copy.record(&dictionary), copy.bytes()), (name, Some(Some(new)), fresh.bytes()));
+            let mut copy = arena.insert(name, Some(old)).expect("a short name");
+            arena.replace(&mut copy, name, &new);
+            let fresh = arena.insert(name, Some(&new)).expect("a short name");
+            assert_eq!((arena.name(copy), arena.record(copy), arena.get(copy).bytes()), (name, Some(Some(new)), arena.get(fresh).bytes()));
         }
     }
 
     #[test]
     fn each_copy_has_its_writer_however_many_there_are() {
         let ns = Namespace::new("data").expect("a name");
-        let (name, mut dictionary) = (BorrowedName::new(&ns, Kind::Value, b"key"), CopyDictionary::default());
+        let (name, mut arena) = (BorrowedName::new(&ns, Kind::Value, b"key"), CopyArena::default());
         let records: Vec<Record> = (0..300)
             .map(|node| Record {
                 version: Version { node: NodeId(node / 2), incarnation: Incarnation(7), hlc: Hlc(9) },
@@ -316,35 +313,31 @@ mod tests {
             })
             .chain([Record { version: Version { node: NodeId(0), incarnation: Incarnation(8), hlc: Hlc(9) }, ..record(1, None, None) }])
             .collect();
-        let copies: Vec<MemoryCopy> = records.iter().filter_map(|record| MemoryCopy::of(name, Some(record), &mut dictionary)).collect();
-        let decoded: Vec<Record> = copies.iter().filter_map(|copy| copy.record(&dictionary).flatten()).collect();
+        let copies: Vec<_> = records.iter().filter_map(|record| arena.insert(name, Some(record))).collect();
+        let decoded: Vec<Record> = copies.iter().filter_map(|copy| arena.record(*copy).flatten()).collect();
         assert!(decoded == records);
-        assert_eq!(copies.iter().filter(|copy| matches!(copy, MemoryCopy::Whole(_))).count(), 0);
+        assert_eq!(copies.iter().filter(|copy| matches!(arena.get(**copy), MemoryCopy::Whole(_))).count(), 0);
         let others =
             (1000..1300).map(|node| Record { version: Version { node: NodeId(node), ..Version::default() }, ..record(1, None, None) });
-        let whole = others
-            .filter_map(|record| MemoryCopy::of(name, Some(&record), &mut dictionary))
-            .filter(|copy| matches!(copy, MemoryCopy::Whole(_)));
+        let others: Vec<_> = others.filter_map(|record| arena.insert(name, Some(&record))).collect();
+        let whole = others.iter().filter(|copy| matches!(arena.get(**copy), MemoryCopy::Whole(_)));
         assert_eq!(whole.count(), 300 - (256 - 151), "a one-byte index covers only 256 writers");
     }
 
     #[test]
     fn each_copy_has_its_namespace_however_many_there_are() {
         let spaces: Vec<Namespace> = (0..300).map(|number| Namespace::new(&format!("ns-{number}")).expect("a name")).collect();
-        let (names, mut dictionary) = (spaces.iter().map(|ns| BorrowedName::new(ns, Kind::Value, b"key")), CopyDictionary::default());
-        let copies: Vec<MemoryCopy> =
-            names.clone().filter_map(|name| MemoryCopy::of(name, Some(&record(1, None, None)), &mut dictionary)).collect();
-        assert!(names.eq(copies.iter().map(|copy| copy.name(&dictionary))));
-        assert_eq!(copies.iter().filter(|copy| matches!(copy, MemoryCopy::Whole(_))).count(), 300 - 256);
+        let (names, mut arena) = (spaces.iter().map(|ns| BorrowedName::new(ns, Kind::Value, b"key")), CopyArena::default());
+        let copies: Vec<_> = names.clone().filter_map(|name| arena.insert(name, Some(&record(1, None, None)))).collect();
+        assert!(names.eq(copies.iter().map(|copy| arena.name(*copy))));
+        assert_eq!(copies.iter().filter(|copy| matches!(arena.get(**copy), MemoryCopy::Whole(_))).count(), 300 - 256);
     }
 
     #[test]
     fn a_small_value_costs_little_more_than_itself() {
-        let ns = Namespace::new("data").expect("a name");
-        let copy =
-            MemoryCopy::of(BorrowedName::new(&ns, Kind::Value, &[0; 16]), Some(&record(100, None, None)), &mut CopyDictionary::default())
-                .expect("a short name");
-        assert!(copy.bytes() - 116 < 60, "{} bytes; Redis takes 90 beside the key and the value", copy.bytes());
-        assert_eq!(size_of::<MemoryCopy>(), 16, "a ring entry takes two words");
+        let (ns, mut arena) = (Namespace::new("data").expect("a name"), CopyArena::default());
+        let copy = arena.insert(BorrowedName::new(&ns, Kind::Value, &[0; 16]), Some(&record(100, None, None))).expect("a short name");
+        let bytes = arena.get(copy).bytes();
+        assert!(bytes - 116 < 60, "{bytes} bytes; Redis takes 90 beside the key and the value");
     }
 }

@@ -20,6 +20,7 @@
 //!
 //! The hottest copies are also kept in [`hot_copies`].
 
+mod arena;
 mod copy;
 mod hot_copies;
 mod name;
@@ -36,7 +37,8 @@ use isochrone_replica::Record;
 
 use super::cached_read::{PrefetchList, touch};
 use super::write_set::Changed;
-pub(crate) use copy::{CopyDictionary, MemoryCopy, PACKED_BYTES_MAX};
+pub(crate) use arena::{CopyArena, CopyHandle, reserve_one};
+pub(crate) use copy::PACKED_BYTES_MAX;
 use hot_copies::{HotCopies, HotLookup, HotPosition};
 pub(crate) use name::BorrowedName;
 use s3_fifo::StripeCopies;
@@ -118,7 +120,9 @@ impl MemoryTier {
             names.map(|name| self.hasher.hash_one(name)).map(|hash| (&self.stripes[stripe_of(hash)], hash)).collect();
         touch(wanted.iter().map(|(stripe, _)| stripe.is_poisoned()));
         let locked: PrefetchList<_> = wanted.iter().filter_map(|(stripe, hash)| Some((stripe.try_lock().ok()?, *hash))).collect();
-        MemoryCopy::prefetch(&locked.iter().filter_map(|(stripe, hash)| stripe.copies.likely_copy(*hash)).collect::<PrefetchList<_>>());
+        CopyArena::prefetch_copies(
+            &locked.iter().filter_map(|(stripe, hash)| stripe.copies.likely_copy(*hash)).collect::<PrefetchList<_>>(),
+        );
     }
 
     /// Promotes a record that was found elsewhere in memory after the miss `missed`. The caller must keep it from changing during the call.

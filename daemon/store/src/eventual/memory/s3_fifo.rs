@@ -15,7 +15,7 @@ use foldhash::quality::SeedableRandomState;
 use hashbrown::HashTable;
 use isochrone_replica::Record;
 
-use super::copy::{CopyDictionary, MemoryCopy};
+use super::arena::{CopyArena, CopyHandle, reserve_one};
 use super::name::BorrowedName;
 
 /// The maximum number of passes of the hand that a copy survives without a hit.
@@ -26,27 +26,23 @@ const SMALL_SHARE: usize = 10;
 /// A ring of copies with a clock hand.
 #[derive(Default)]
 struct CopyRing {
-    copies: Vec<MemoryCopy>,
+    copies: Vec<CopyHandle>,
     /// Parallel to `copies`.
     credits: Vec<u8>,
     hand: usize,
 }
 
 impl CopyRing {
-    fn push(&mut self, copy: MemoryCopy) {
-        if self.copies.len() == self.copies.capacity() {
-            // Grow by an eighth instead of doubling.
-            let more = self.copies.len() / 8 + 4;
-            self.copies.reserve_exact(more);
-            self.credits.reserve_exact(more);
-        }
+    fn push(&mut self, copy: CopyHandle) {
+        reserve_one(&mut self.copies);
+        reserve_one(&mut self.credits);
         self.copies.push(copy);
         self.credits.push(0);
     }
 
     /// Removes a copy and moves the last one into its position. If [`CopyRing::advance_hand`] returned that position, the moved copy is
     /// behind the hand.
-    fn remove(&mut self, place: usize) -> MemoryCopy {
+    fn remove(&mut self, place: usize) -> CopyHandle {
         self.credits.swap_remove(place);
         let copy = self.copies.swap_remove(place);
         if self.copies.len() < self.copies.capacity() / 4 {
@@ -93,7 +89,7 @@ impl CopyPosition {
 #[derive(Default)]
 struct CopyRings {
     by_kind: [CopyRing; 2],
-    dictionary: CopyDictionary,
+    arena: CopyArena,
 }
 
 impl CopyRings {
@@ -102,7 +98,14 @@ impl CopyRings {
     }
 
     fn name_at(&self, at: CopyPosition) -> BorrowedName<'_> {
-        self.by_kind[at.kind() as usize].copies[at.place()].name(&self.dictionary)
+        self.arena.name(self.by_kind[at.kind() as usize].copies[at.place()])
+    }
+
+    /// Frees a copy that is in neither ring, and returns its size.
+    fn free(&mut self, copy: CopyHandle) -> usize {
+        let bytes = self.arena.remove(copy);
+        self.arena.compact(self.by_kind.iter_mut().flat_map(|ring| &mut ring.copies));
+        bytes
     }
 }
 
@@ -143,20 +146,20 @@ impl StripeCopies {
     /// Looks up a copy, and counts a hit.
     pub(super) fn find(&mut self, name: BorrowedName<'_>, hash: u64) -> Option<Option<Record>> {
         let at = self.position_of(name, hash)?;
-        let CopyRings { by_kind, dictionary } = &mut self.rings;
+        let CopyRings { by_kind, arena } = &mut self.rings;
         let ring = &mut by_kind[at.kind() as usize];
         let credits = &mut ring.credits[at.place()];
         *credits = CREDITS_MAX.min(*credits + 1);
-        ring.copies[at.place()].record(dictionary)
+        arena.record(ring.copies[at.place()])
     }
 
     /// The copy that a lookup would compare first.
-    pub(super) fn likely_copy(&self, hash: u64) -> Option<&MemoryCopy> {
+    pub(super) fn likely_copy(&self, hash: u64) -> Option<(&CopyArena, &CopyHandle)> {
         let at = *self.index.find(hash, |_| true)?;
         let ring = &self.rings.by_kind[at.kind() as usize];
         std::hint::black_box(ring.credits[at.place()]);
-        self.rings.dictionary.prefetch();
-        Some(&ring.copies[at.place()])
+        self.rings.arena.prefetch();
+        Some((&self.rings.arena, &ring.copies[at.place()]))
     }
 
     fn position_of(&self, name: BorrowedName<'_>, hash: u64) -> Option<CopyPosition> {
@@ -173,15 +176,18 @@ impl StripeCopies {
         hash: u64,
         hasher: &SeedableRandomState,
     ) -> usize {
-        let copy = MemoryCopy::of(name, record, &mut self.rings.dictionary).filter(|copy| copy.bytes() <= bytes_max);
-        copy.map_or(0, |copy| {
-            let (bytes, kind) = (copy.bytes(), if self.ghosts.take(hash) { RingKind::Main } else { RingKind::Small });
-            self.put_at(kind, copy, hash, hasher);
-            bytes
-        })
+        let Some(copy) = self.rings.arena.insert(name, record) else { return 0 };
+        let bytes = self.rings.arena.get(copy).bytes();
+        if bytes > bytes_max {
+            self.rings.free(copy);
+            return 0;
+        }
+        let kind = if self.ghosts.take(hash) { RingKind::Main } else { RingKind::Small };
+        self.put_at(kind, copy, hash, hasher);
+        bytes
     }
 
-    fn put_at(&mut self, kind: RingKind, copy: MemoryCopy, hash: u64, hasher: &SeedableRandomState) {
+    fn put_at(&mut self, kind: RingKind, copy: CopyHandle, hash: u64, hasher: &SeedableRandomState) {
         let ring = self.rings.of(kind);
         ring.push(copy);
         let at = CopyPosition::new(kind, ring.copies.len() - 1);
@@ -190,7 +196,7 @@ impl StripeCopies {
 
     /// Removes a copy, and returns the bytes freed.
     pub(super) fn remove(&mut self, name: BorrowedName<'_>, hash: u64, hasher: &SeedableRandomState) -> usize {
-        self.position_of(name, hash).map_or(0, |at| self.remove_at(at, hash, hasher).bytes())
+        self.position_of(name, hash).map(|at| self.remove_at(at, hash, hasher)).map_or(0, |copy| self.rings.free(copy))
     }
 
     /// Evicts one copy, and returns the bytes freed, or 0 if the stripe is empty.
@@ -212,14 +218,14 @@ impl StripeCopies {
                 if is_small {
                     self.ghosts.keep(hash, self.index.len());
                 }
-                return copy.bytes();
+                return self.rings.free(copy);
             }
             self.put_at(RingKind::Main, copy, hash, hasher);
         }
         0
     }
 
-    fn remove_at(&mut self, at: CopyPosition, hash: u64, hasher: &SeedableRandomState) -> MemoryCopy {
+    fn remove_at(&mut self, at: CopyPosition, hash: u64, hasher: &SeedableRandomState) -> CopyHandle {
         if let Ok(entry) = self.index.find_entry(hash, |&held| held == at) {
             entry.remove();
         }
@@ -352,7 +358,7 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            4 => (0..40_u64, 0..3_000_u16).prop_map(|(key, bytes)| Step::Put(key, bytes)),
+            4 => (0..40_u64, prop_oneof![0..150_u16, 0..3_000_u16]).prop_map(|(key, bytes)| Step::Put(key, bytes)),
             4 => (0..40_u64).prop_map(Step::Find),
             1 => (0..40_u64).prop_map(Step::Remove),
             1 => Just(Step::Evict),

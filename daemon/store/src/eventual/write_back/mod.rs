@@ -20,22 +20,24 @@
 //! its slot's lock. A writer invalidates the memory tier under the same lock before it inserts a value. So a reader that could have seen
 //! the new value never gets the previous one.
 
+mod key_order;
 mod pending;
 mod values;
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
-use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, Version, lock};
+use isochrone_ident::{Kind, SLOTS, Slot, Version, lock};
 use isochrone_replica::{Entry, Live, Record, State, supersedes};
 
 use super::cached_read::{PREFETCH_KEYS, PrefetchList, touch};
-use super::memory::{BorrowedName, CacheMiss, MemoryCopy, MemoryTier, PACKED_BYTES_MAX};
+use super::memory::{BorrowedName, CacheMiss, CopyArena, MemoryTier, PACKED_BYTES_MAX};
 use super::stats::SlotTotals;
 use super::write_set::{Changed, Durability, Placed, Write, WriteSet};
+use key_order::ListingCursors;
 use pending::PendingQueue;
 pub(crate) use pending::{ClaimedValue, ClaimedWrite, PendingFacts, PendingWrite};
 use values::{SlotValues, ValueFlags};
@@ -61,6 +63,7 @@ pub(crate) struct WriteBack {
     /// The size of the largest write set that is accepted.
     set_bytes_max: u64,
     queue: PendingQueue,
+    cursors: ListingCursors,
     /// Whether the disk accepts writes. If not, they bypass this cache so that the committer rejects them.
     is_open: AtomicBool,
     /// The clock hand: the next slot to flush.
@@ -78,6 +81,7 @@ impl WriteBack {
             namespaces: RwLock::default(),
             set_bytes_max: set_bytes_max.min(bytes_max / 8),
             queue: PendingQueue::default(),
+            cursors: ListingCursors::new(),
             is_open: AtomicBool::new(true),
             hand: AtomicUsize::new(0),
         }
@@ -155,6 +159,7 @@ impl WriteBack {
         // A new key is counted before the memory tier lets readers look here.
         if held.is_none() {
             self.keys.fetch_add(1, Ordering::AcqRel);
+            self.cursors.invalidate(slot);
         }
         memory.invalidate(name);
         let before = (values.len(), values.bytes());
@@ -205,6 +210,7 @@ impl WriteBack {
             return None;
         }
         let mut values = self.lock(slot);
+        values.prefetch_tags();
         let position = values.position_of(name)?;
         let record = if values.flags_at(position).has(ValueFlags::AUTHORITATIVE) { values.record_at(position)? } else { return None };
         memory.promote(missed, name, &record);
@@ -217,7 +223,8 @@ impl WriteBack {
             return names.iter().map(|(_, name)| *name).collect();
         }
         touch(names.iter().map(|(slot, _)| self.slots[slot.index()].is_poisoned()));
-        let (mut locked, mut copies, mut absent) = (PrefetchList::new(), Vec::with_capacity(names.len()), PrefetchList::new());
+        let mut locked = PrefetchList::new();
+        let (mut copies, mut absent) = (PrefetchList::new(), PrefetchList::new());
         locked.extend(names.iter().filter_map(|(slot, name)| Some((self.slots[slot.index()].try_lock().ok()?, name))));
         locked.iter().for_each(|(values, _)| values.prefetch_tags());
         for (values, name) in &locked {
@@ -226,7 +233,7 @@ impl WriteBack {
                 None => absent.push(**name),
             }
         }
-        MemoryCopy::prefetch(&copies);
+        CopyArena::prefetch_copies(&copies);
         absent
     }
 
@@ -266,34 +273,6 @@ impl WriteBack {
             entries.extend(entry);
         }
         (entries, true)
-    }
-
-    /// Returns the first `count_max` keys that start with `prefix` and come after `after`, in order, with their slots.
-    pub(crate) fn keys(&self, ns: &Namespace, kind: Kind, prefix: &[u8], after: Option<&[u8]>, count_max: usize) -> Vec<(Key, Slot)> {
-        let mut first: BinaryHeap<(Key, Slot)> = BinaryHeap::new();
-        if self.is_empty() || !self.has_held(ns.as_str().as_bytes()) {
-            return Vec::new();
-        }
-        let from = BorrowedName::new(ns, kind, after.unwrap_or(prefix));
-        for slot in Slot::all() {
-            let values = self.lock(slot);
-            for position in values.start(from)..values.len() {
-                let key = values.name_at(position).and_then(|name| name.key_in(ns, kind)).filter(|key| key.starts_with(prefix));
-                let Some(key) = key.filter(|key| first.len() < count_max || first.peek().is_some_and(|(last, _)| *key < last.as_bytes()))
-                else {
-                    break;
-                };
-                if Some(key) != after
-                    && let Ok(key) = Key::from_slice(key)
-                {
-                    first.push((key, slot));
-                }
-                if first.len() > count_max {
-                    first.pop();
-                }
-            }
-        }
-        first.into_sorted_vec()
     }
 
     /// Removes pending writes from the queue, for the next commit to register.
@@ -390,7 +369,7 @@ impl WriteBack {
     /// Drops the values that a commit has superseded. Call this after the commit has become visible.
     pub(crate) fn end(&self, changed: &[Changed]) {
         self.of_values(changed, |values, change| {
-            self.remove_from(values, BorrowedName::of(change), change.version);
+            self.remove_from(change.slot, values, BorrowedName::of(change), change.version);
             let lacks_it = |position: &usize| values.version_at(*position).is_some_and(|held| !supersedes(held, change.version));
             if let Some(position) = values.position_of(BorrowedName::of(change)).filter(|position| !change.removed && lacks_it(position)) {
                 values.flags_at(position).set(ValueFlags::OVERLAID, true);
@@ -408,17 +387,18 @@ impl WriteBack {
     /// authoritative.
     pub(crate) fn remove(&self, slot: Slot, name: BorrowedName<'_>, version: Version) {
         if !self.is_empty() {
-            self.remove_from(&mut self.lock(slot), name, version);
+            self.remove_from(slot, &mut self.lock(slot), name, version);
         }
     }
 
-    fn remove_from(&self, values: &mut SlotValues, name: BorrowedName<'_>, version: Version) {
+    fn remove_from(&self, slot: Slot, values: &mut SlotValues, name: BorrowedName<'_>, version: Version) {
         let before = values.bytes();
         let Some(position) = values.position_of(name) else { return };
         if values.version_at(position).is_some_and(|held| !supersedes(version, held)) {
             values.flags_at(position).set(ValueFlags::AUTHORITATIVE, false);
         } else {
             values.remove(position);
+            self.cursors.invalidate(slot);
             self.bytes.fetch_sub(before - values.bytes(), Ordering::Relaxed);
             self.keys.fetch_sub(1, Ordering::AcqRel);
         }
@@ -457,7 +437,7 @@ fn entry(name: BorrowedName<'_>, record: Record) -> Option<Entry> {
 
 #[cfg(test)]
 mod tests {
-    use isochrone_ident::Hlc;
+    use isochrone_ident::{Hlc, Key, Namespace};
 
     use super::*;
     use crate::eventual::job::CommitListener;

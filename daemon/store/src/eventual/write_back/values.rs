@@ -4,7 +4,7 @@ use isochrone_ident::Version;
 use isochrone_replica::Record;
 
 use crate::eventual::cached_read::touch;
-use crate::eventual::memory::{BorrowedName, CopyDictionary, MemoryCopy};
+use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
 
 /// The number of tags compared at a time.
 const TAGS_AT_ONCE: usize = 32;
@@ -40,11 +40,11 @@ impl ValueFlags {
 /// Values sorted by name, for listings. A lookup scans the contiguous array of tags, because each name comparison would follow a pointer.
 #[derive(Default)]
 pub(super) struct SlotValues {
-    copies: Vec<MemoryCopy>,
+    copies: Vec<CopyHandle>,
     /// Parallel to `copies`.
     tags: Vec<u16>,
     flags: Vec<ValueFlags>,
-    dictionary: CopyDictionary,
+    arena: CopyArena,
     bytes: u64,
 }
 
@@ -60,7 +60,7 @@ impl SlotValues {
 
     /// Returns the index of a key's value. Indices change whenever a value is inserted or removed.
     pub(super) fn position_of(&self, name: BorrowedName<'_>) -> Option<usize> {
-        self.find_by_tag(name.tag(), |position| self.copies[position].name(&self.dictionary) == name)
+        self.find_by_tag(name.tag(), |position| self.arena.name(self.copies[position]) == name)
     }
 
     fn find_by_tag(&self, tag: u16, is_it: impl Fn(usize) -> bool) -> Option<usize> {
@@ -75,33 +75,35 @@ impl SlotValues {
         None
     }
 
+    /// Starts the loads that a lookup would otherwise make one after another.
     pub(super) fn prefetch_tags(&self) {
-        self.dictionary.prefetch();
+        touch([self.copies.first().copied(), self.copies.last().copied()]);
+        self.arena.prefetch();
         touch([self.tags.first().copied(), self.tags.get(self.tags.len() / 2).copied(), self.tags.last().copied()]);
         touch(self.flags.last().copied());
     }
 
     /// The copy that a lookup would compare first.
-    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<&MemoryCopy> {
-        self.copies.get(self.find_by_tag(name.tag(), |_| true)?)
+    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<(&CopyArena, &CopyHandle)> {
+        Some((&self.arena, self.copies.get(self.find_by_tag(name.tag(), |_| true)?)?))
     }
 
     /// Returns the first index whose name is not less than `name`.
     pub(super) fn start(&self, name: BorrowedName<'_>) -> usize {
-        self.copies.partition_point(|copy| copy.name(&self.dictionary) < name)
+        self.copies.partition_point(|copy| self.arena.name(*copy) < name)
     }
 
     pub(super) fn name_at(&self, position: usize) -> Option<BorrowedName<'_>> {
-        self.copies.get(position).map(|copy| copy.name(&self.dictionary))
+        self.copies.get(position).map(|copy| self.arena.name(*copy))
     }
 
     /// Returns `None` if the index is out of range or memory is corrupt.
     pub(super) fn record_at(&self, position: usize) -> Option<Record> {
-        self.copies.get(position)?.record(&self.dictionary)?
+        self.arena.record(*self.copies.get(position)?)?
     }
 
     pub(super) fn version_at(&self, position: usize) -> Option<Version> {
-        self.copies.get(position)?.version(&self.dictionary)
+        self.arena.version(*self.copies.get(position)?)
     }
 
     /// Returns the flags at an index from [`SlotValues::position_of`].
@@ -118,15 +120,11 @@ impl SlotValues {
             flags.set(ValueFlags::PASSED, false);
             return self.replace(position, name, record);
         }
-        let Some(copy) = MemoryCopy::of(name, Some(record), &mut self.dictionary) else { return };
-        self.bytes += copy.bytes() as u64;
-        if self.copies.len() == self.copies.capacity() {
-            // Grow by an eighth instead of doubling.
-            let more = self.copies.len() / 8 + 4;
-            self.copies.reserve_exact(more);
-            self.tags.reserve_exact(more);
-            self.flags.reserve_exact(more);
-        }
+        let Some(copy) = self.arena.insert(name, Some(record)) else { return };
+        self.bytes += self.arena.get(copy).bytes() as u64;
+        reserve_one(&mut self.copies);
+        reserve_one(&mut self.tags);
+        reserve_one(&mut self.flags);
         let position = self.start(name);
         self.copies.insert(position, copy);
         self.tags.insert(position, name.tag());
@@ -138,14 +136,16 @@ impl SlotValues {
     /// Replaces the value at an index from [`SlotValues::position_of`], and keeps its flags.
     pub(super) fn replace(&mut self, position: usize, name: BorrowedName<'_>, record: &Record) {
         let copy = &mut self.copies[position];
-        self.bytes -= copy.bytes() as u64;
-        copy.replace(name, record, &mut self.dictionary);
-        self.bytes += copy.bytes() as u64;
+        self.bytes -= self.arena.get(*copy).bytes() as u64;
+        self.arena.replace(copy, name, record);
+        self.bytes += self.arena.get(*copy).bytes() as u64;
+        self.arena.compact(self.copies.iter_mut());
     }
 
     /// Removes the value at an index from [`SlotValues::position_of`].
     pub(super) fn remove(&mut self, position: usize) {
-        self.bytes -= self.copies.remove(position).bytes() as u64;
+        self.bytes -= self.arena.remove(self.copies.remove(position)) as u64;
+        self.arena.compact(self.copies.iter_mut());
         self.tags.remove(position);
         self.flags.remove(position);
         if self.copies.len() < self.copies.capacity() / 4 {
