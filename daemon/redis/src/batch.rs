@@ -81,6 +81,11 @@ impl<'a> Batch<'a> {
         self.reply_bytes
     }
 
+    /// The approximate size of its effects and messages. It is 0 only if there are none.
+    pub fn written_bytes(&self) -> usize {
+        self.recorded_bytes
+    }
+
     /// Keeps the changes, and returns them.
     pub fn commit(mut self) -> Outcome {
         self.undo.clear();

@@ -1,6 +1,7 @@
 """Keys that are written over RESP, as the HTTP API, watches, backups and exports see them."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -61,6 +62,10 @@ def test_a_collection_is_a_resp_array_over_http(daemon, database, key, kind, wri
     assert client.execute_command(write[0], f"{key}:copy", *write[1:]) == 0
 
 
+def events_of(watch):
+    return [json.loads(line) for line in watch.log.read_text().split("\n")[:-1]]
+
+
 def test_a_watch_reports_every_type(regions, database, key, tmp_path):
     client = regions[0].client(database)
     command = [BINARY, "watch", NAMESPACES[database], "--prefix", key, "--url", regions[1].http, "--output", "json"]
@@ -68,7 +73,7 @@ def test_a_watch_reports_every_type(regions, database, key, tmp_path):
 
         def latest(name):
             """The value in the key's last event, or that event's name."""
-            events = [json.loads(line) for line in watch.log.read_text().split("\n")[:-1]]
+            events = events_of(watch)
             return next((each.get("text", each["event"]) for each in reversed(events) if each.get("key") == f"{key}:{name}"), None)
 
         # The command prints nothing when it has connected.
@@ -85,6 +90,19 @@ def test_a_watch_reports_every_type(regions, database, key, tmp_path):
         client.srem(f"{key}:set", "ann")
         client.pexpire(f"{key}:hash", 100)
         eventually(lambda: [latest("set"), latest("hash")], ["delete", "expire"])
+
+
+def test_a_watch_reports_each_of_many_concurrent_writes_to_a_strong_key(daemon, key, tmp_path):
+    client = daemon.client(STRONG)
+    command = [BINARY, "watch", NAMESPACES[STRONG], "--prefix", key, "--url", daemon.http, "--output", "json"]
+    with running(command, tmp_path / "watch.log") as watch, ThreadPoolExecutor(12) as pool:
+
+        def values(name):
+            return [each["text"] for each in events_of(watch) if each.get("key") == name]
+
+        eventually(lambda: client.set(f"{key}:probe", "ready") and values(f"{key}:probe")[:1], ["ready"])
+        assert sorted(pool.map(client.incr, [key] * 12)) == list(range(1, 13))
+        eventually(lambda: values(key), [str(number) for number in range(1, 13)])
 
 
 SAMPLE = {

@@ -14,7 +14,7 @@ use isochrone_ident::{NodeId, lock};
 use isochrone_redis::{Protocol, Reply};
 use tokio::time::Instant;
 
-use super::execution::{BatchShape, Executed, Role, borrowed, partly_applied};
+use super::execution::{BatchShape, Executed, Role, partly_applied};
 use super::keyspace::{KeyPlace, KeyRouter};
 use super::messages::{ForwardedBatch, ForwardedOutcome, RedisRequest};
 use super::{BATCH_TIMEOUT, RedisPath};
@@ -138,7 +138,7 @@ impl RedisPath {
             self.route(&batch.database, &shape)
         });
         let routes = routes.collect::<Result<Vec<_>, _>>()?;
-        let is_barrier = |index: &usize| routes[*index] == Route::Several || spans_keys(&batch.commands[*index]);
+        let is_barrier = |index: &usize| routes[*index] == Route::Several || BatchShape::of([&batch.commands[*index]], &[]).spans_keys;
         let (indexes, mut replies): (Vec<_>, _) = ((0..routes.len()).collect(), vec![Reply::Nil; routes.len()]);
         let groups: Vec<&[usize]> = indexes.chunk_by(|one, next| !is_barrier(one) && !is_barrier(next)).collect();
         let mut budget = ReplyBudget::default();
@@ -293,10 +293,4 @@ impl RedisPath {
             Err(refusal) => ForwardedOutcome::Failed(encoded(&refusal.to_redis_reply(), protocol)),
         }
     }
-}
-
-/// Whether a command can depend on keys that it does not name, as a script or a listing does, or must follow all earlier writes.
-fn spans_keys(command: &[Bytes]) -> bool {
-    let arguments = borrowed(command);
-    isochrone_redis::Command::resolve(&arguments).is_ok_and(|command| command.is_script() || command.keys(&arguments).next().is_none())
 }

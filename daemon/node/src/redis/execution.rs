@@ -28,6 +28,7 @@ const CONFLICT_PAUSE_MAX_MS: u64 = 50;
 const COMMIT_RESERVE: Duration = Duration::from_secs(2);
 
 /// How an execution ended.
+#[derive(Clone)]
 pub(super) enum Executed {
     /// A reply for each command, or for the first few of a forwarded pipeline.
     Ran(Vec<Reply>),
@@ -48,7 +49,7 @@ pub(super) enum Role {
     Home,
 }
 
-pub(super) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
+fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
     arguments.iter().map(AsRef::as_ref).collect()
 }
 
@@ -58,21 +59,25 @@ pub(super) struct BatchShape {
     pub(super) keys: BTreeSet<Key>,
     pub(super) may_write: bool,
     has_script: bool,
+    /// Whether one of them can depend on keys that it does not name, as a script or a listing does, or must follow all earlier writes.
+    pub(super) spans_keys: bool,
     /// Whether their replies and effects are the same whatever the keys hold.
-    overwrites: bool,
+    pub(super) overwrites: bool,
     /// Whether their effects are.
     needs_no_state: bool,
 }
 
 impl BatchShape {
-    pub(super) fn of(commands: &[Vec<Bytes>], watched: &[(Key, KeyVersion)]) -> Self {
+    pub(super) fn of<'a>(commands: impl IntoIterator<Item = &'a Vec<Bytes>>, watched: &[(Key, KeyVersion)]) -> Self {
         let (keys, is_blind) = (watched.iter().map(|(key, _)| key.clone()).collect(), watched.is_empty());
-        let mut shape = Self { keys, may_write: false, has_script: false, overwrites: is_blind, needs_no_state: is_blind };
-        for arguments in commands.iter().map(|arguments| borrowed(arguments)) {
+        let mut shape =
+            Self { keys, may_write: false, has_script: false, spans_keys: false, overwrites: is_blind, needs_no_state: is_blind };
+        for arguments in commands.into_iter().map(|arguments| borrowed(arguments)) {
             let Ok(command) = Command::resolve(&arguments) else { continue };
             shape.keys.extend(command.keys(&arguments).filter_map(|key| Key::from_slice(key).ok()));
             shape.may_write |= command.may_write();
             shape.has_script |= command.is_script();
+            shape.spans_keys |= command.is_script() || command.keys(&arguments).next().is_none();
             shape.overwrites &= command.overwrites(&arguments);
             shape.needs_no_state &= command.overwrites(&arguments) || command.deletes();
         }
@@ -90,6 +95,8 @@ enum Attempt {
 struct Execution<'a> {
     path: &'a Arc<RedisPath>,
     batch: &'a RedisBatch,
+    /// Other clients' batches on the same key, which share the commit.
+    followers: &'a [&'a RedisBatch],
     role: Role,
     shape: BatchShape,
     keys: BatchKeys<'a>,
@@ -98,11 +105,20 @@ struct Execution<'a> {
 }
 
 impl RedisPath {
-    pub(super) async fn execute(self: &Arc<Self>, batch: &RedisBatch, role: Role, deadline: Instant) -> Result<Executed, Refusal> {
-        let view = self.local.view.load_full();
-        let router = KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: role == Role::Home };
-        let shape = BatchShape::of(&batch.commands, &batch.watched);
-        Execution { path: self, batch, role, shape, keys: BatchKeys::new(router), strong_guards: Vec::new(), deadline }.run().await
+    /// Runs one batch, or the first few of a [group](super::groups). `shape` is that of all of them. Returns the number of batches to which
+    /// the result applies.
+    pub(super) async fn execute_together(
+        self: &Arc<Self>,
+        batches: &[&RedisBatch],
+        shape: BatchShape,
+        role: Role,
+        deadline: Instant,
+    ) -> (usize, Result<Executed, Refusal>) {
+        let (view, batch, followers) = (self.local.view.load_full(), batches[0], &batches[1..]);
+        let keys = BatchKeys::new(KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: role == Role::Home });
+        let mut execution = Execution { path: self, batch, followers, role, shape, keys, strong_guards: Vec::new(), deadline };
+        let result = execution.run().await;
+        (1 + execution.followers.len(), result)
     }
 
     /// The version that `WATCH` remembers.
@@ -155,7 +171,7 @@ impl<'a> KeyRouter<'a> {
 }
 
 impl<'a> Execution<'a> {
-    async fn run(mut self) -> Result<Executed, Refusal> {
+    async fn run(&mut self) -> Result<Executed, Refusal> {
         let (seed, declared) = (self.path.state.seed(), self.shape.keys.len());
         loop {
             if !self.load().await? {
@@ -294,7 +310,35 @@ impl<'a> Execution<'a> {
                 break;
             }
         }
-        Ok(Attempt::Ran(replies, batch.commit()))
+        let (bytes, mut outcome) = (batch.reply_bytes() + batch.written_bytes(), batch.commit());
+        self.run_followers(&mut replies, &mut outcome, bytes)?;
+        Ok(Attempt::Ran(replies, outcome))
+    }
+
+    /// Runs followers until the group's replies and writes, of which `bytes` exist already, would fill a message. Drops the others.
+    /// None fits after a pipeline that was cut short.
+    fn run_followers(&mut self, replies: &mut Vec<Reply>, outcome: &mut Outcome, mut bytes: usize) -> Result<(), Refusal> {
+        let (path, now_ms) = (self.path, self.keys.now_ms);
+        for (index, follower) in self.followers.iter().enumerate() {
+            // Watchers of a strong key must see each client's write.
+            let may_write = outcome.effects.is_empty() || self.keys.keys.values().all(|key| key.place != KeyPlace::Strong);
+            let limits = path.limits(spec_of(self.keys.router.view, &follower.database.namespace)?);
+            let interpreter = interpreter_for(&path.state.scripts)?;
+            let mut batch = Batch::new(&mut self.keys, &interpreter, &limits, now_ms, path.state.seed());
+            let run = |arguments: &Vec<Bytes>| {
+                let reply = batch.run(&borrowed(arguments)).ok()?;
+                let fits = bytes + batch.reply_bytes() + batch.written_bytes() <= path.local.options.batch_bytes;
+                (fits && (may_write || batch.written_bytes() == 0) && Instant::now() < self.deadline).then_some(reply)
+            };
+            let Some(ran) = follower.commands.iter().map(run).collect::<Option<Vec<_>>>() else {
+                self.followers = &self.followers[..index];
+                break;
+            };
+            bytes += batch.reply_bytes() + batch.written_bytes();
+            replies.extend(ran);
+            outcome.effects.extend(batch.commit().effects);
+        }
+        Ok(())
     }
 
     /// Stores the effects, and publishes the messages. Returns `false`, with nothing applied, if a strong key has changed.

@@ -14,6 +14,7 @@
 mod dispatch;
 mod execution;
 mod flush;
+mod groups;
 mod homes;
 mod interpreters;
 mod keyspace;
@@ -44,6 +45,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub(crate) use self::flush::spread_flushes;
+use self::groups::KeyQueues;
 use self::homes::RecentWrites;
 use self::listing::ScanCursors;
 use self::local::SlotLocks;
@@ -90,6 +92,7 @@ pub(crate) struct RedisState {
     locks: SlotLocks,
     /// Keeps this daemon's writes of a strong key from failing each other's conditions.
     strong_locks: SlotLocks,
+    queues: KeyQueues,
     views: CollectionViews,
     recent_writes: RecentWrites,
     /// The writes that this daemon has forwarded, for listings and `WAIT`.
@@ -109,6 +112,7 @@ impl RedisState {
             scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
             locks: SlotLocks::default(),
             strong_locks: SlotLocks::default(),
+            queues: KeyQueues::default(),
             views: CollectionViews::new(usize::try_from(store.memory_bytes_max() / 2).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
             forwarded: Mutex::default(),

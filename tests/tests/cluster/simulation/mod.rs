@@ -8,6 +8,7 @@ mod lifecycle;
 mod membership;
 mod namespaces;
 mod proxies;
+mod redis_contention;
 mod redis_scenarios;
 mod redis_workload;
 mod sparse_mesh;

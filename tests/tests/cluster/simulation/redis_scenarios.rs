@@ -14,14 +14,14 @@ use tests::shared::lock;
 use crate::simulation::scripted;
 
 /// Three regions of two daemons. Each region has one replica of every key, so each daemon forwards about half of the commands.
-const DAEMONS: usize = 6;
+pub(super) const DAEMONS: usize = 6;
 /// The daemons of the region that gets partitioned.
-const FAR: [usize; 2] = [2, 5];
+pub(super) const FAR: [usize; 2] = [2, 5];
 /// Each command runs on this many keys, which have different homes.
 const KEYS: usize = 8;
 const DATABASES: [u32; 2] = [CACHE, DATA];
 
-fn plan(mutation: Option<Mutation>) -> Plan {
+pub(super) fn plan(mutation: Option<Mutation>) -> Plan {
     Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }
 }
 
@@ -59,7 +59,7 @@ async fn flush(s: &Scenario, daemon: usize) {
     }
 }
 
-fn set_partition(s: &Scenario, is_cut: bool) {
+pub(super) fn set_partition(s: &Scenario, is_cut: bool) {
     let mut net = lock(&s.shared.net);
     for (far, near) in FAR.into_iter().flat_map(|far| (0..DAEMONS).filter(|near| !FAR.contains(near)).map(move |near| (far, near))) {
         net.cut(far, near, is_cut);

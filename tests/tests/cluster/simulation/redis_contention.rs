@@ -1,0 +1,94 @@
+//! Many Redis clients on one durable or strong key.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isochrone_node::NodeOptions;
+use tests::redis::{Connection, DATA, Reply, STRONG};
+use tests::run::Plan;
+use tests::scenario::{Scenario, pause, play};
+use tokio::time::Instant;
+
+use super::redis_scenarios::{DAEMONS, FAR, plan, set_partition};
+
+/// Sends each command on its own connection, all at once, to the daemons in turn. Returns the replies and the time until the last one.
+async fn send_at_once(s: &Scenario, daemons: &[usize], database: u32, commands: Vec<String>) -> (Vec<Reply>, Duration) {
+    let started = Instant::now();
+    let send =
+        |(command, daemon): (String, &usize)| s.at(*daemon, async move |node, _| Connection::open(&node).send(database, &command).await);
+    (join_all(commands.into_iter().zip(daemons.iter().cycle()).map(send)).await, started.elapsed())
+}
+
+async fn send(s: &Scenario, daemon: usize, database: u32, command: &str) -> Reply {
+    send_at_once(s, &[daemon], database, vec![command.to_owned()]).await.0.remove(0)
+}
+
+#[track_caller]
+fn assert_counts_from_one(replies: &[Reply]) {
+    let mut numbers: Vec<_> = replies.iter().map(Reply::number).collect();
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq((1..=replies.len() as u64).map(Some)), "{replies:?}");
+}
+
+#[test]
+fn r7_writers_of_a_durable_key_share_syncs() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        let (_, few) = send_at_once(&s, &FAR, DATA, vec!["DEL counter".to_owned(); 2]).await;
+        let (replies, many) = send_at_once(&s, &FAR, DATA, vec!["INCR counter".to_owned(); 400]).await;
+        assert_counts_from_one(&replies);
+        assert!(many < 10 * few, "{many:?} for 400 clients, and {few:?} for two");
+    });
+}
+
+#[test]
+fn r7_hundreds_of_contenders_for_a_lock_get_one_winner_and_no_timeout() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        let commands = (0..450).map(|client| format!("SET lock {client} NX EX 100")).collect();
+        let (replies, time) = send_at_once(&s, &[0, 1, 2], STRONG, commands).await;
+        let others: Vec<_> = (0..).zip(replies).filter(|(_, reply)| *reply != Reply::Nil).collect();
+        let winner = send(&s, 3, STRONG, "GET lock").await.number().expect("the lock is held");
+        assert_eq!(others, [(winner, Reply::Text("OK".to_owned()))]);
+        assert!(time < Duration::from_secs(3), "{time:?}");
+    });
+}
+
+#[test]
+fn r7_writers_of_a_strong_key_in_all_regions_each_get_a_turn() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        assert_counts_from_one(&send_at_once(&s, &[0, 1, 2], STRONG, vec!["INCR counter".to_owned(); 18]).await.0);
+    });
+}
+
+#[test]
+fn r7_a_command_that_fails_does_not_affect_the_rest_of_its_group() {
+    let tune: fn(&mut NodeOptions) = |options| (options.value_bytes, options.typed.bytes) = (2 << 10, 2 << 10);
+    play(&Plan { tune: Some(tune), ..plan(None) }, async |s| {
+        s.settle(DAEMONS).await;
+        let mut commands = vec!["HINCRBY hash count 1".to_owned(); 20];
+        // The fields are within the limit on values, but their record is too large to commit.
+        commands[10] = (0..400).fold("HSET hash".to_owned(), |command, field| format!("{command} {field} v"));
+        commands[11] = "SADD hash member".to_owned();
+        let (mut replies, _) = send_at_once(&s, &FAR, DATA, commands).await;
+        let failed: Vec<_> = replies.drain(10..12).map(|reply| reply.to_string()).collect();
+        assert!(failed[0].contains("including removed elements") && failed[1].starts_with("WRONGTYPE"), "{failed:?}");
+        assert_counts_from_one(&replies);
+        assert_eq!(send(&s, FAR[0], DATA, "HGETALL hash").await.to_string(), "[count 18]");
+    });
+}
+
+#[test]
+fn r7_writers_that_queue_without_a_quorum_fail_in_time_and_apply_nothing() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        set_partition(&s, true);
+        let (replies, time) = send_at_once(&s, &FAR, STRONG, vec!["INCR counter".to_owned(); 600]).await;
+        let is_refused = |reply: &Reply| ["CLUSTERDOWN", "TRYAGAIN"].iter().any(|prefix| reply.to_string().starts_with(prefix));
+        assert!(replies.iter().all(is_refused) && time < Duration::from_secs(11), "{time:?}: {replies:?}");
+        set_partition(&s, false);
+        pause(10_000).await;
+        assert_eq!(send(&s, FAR[0], STRONG, "INCR counter").await.number(), Some(1));
+    });
+}
