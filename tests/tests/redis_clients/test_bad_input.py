@@ -66,6 +66,24 @@ def test_a_short_request_cannot_demand_a_reply_larger_than_memory(daemon, databa
         assert connection.call("DEL", key) == 1
 
 
+def test_the_reply_limit_covers_a_transaction_that_select_splits(tmp_path):
+    commands = [("MULTI",), *[("GET", "key"), ("SELECT", 0)] * 33, ("SET", "late", 1)]
+    with single_daemon(tmp_path) as daemon, connect(daemon.port) as connection:
+        assert connection.call("SET", "key", bytes(16 * MIB)) == "+OK"
+        assert {connection.call(*command) for command in commands} == {"+OK", "+QUEUED"}
+        replies = [len(reply) if isinstance(reply, bytes) else reply for reply in connection.call("EXEC")]
+        assert replies == [16 * MIB, "+OK"] * 32 + [f"-ERR not run, because the replies before it exceed {512 * MIB} bytes"] * 3
+        assert connection.call("GET", "late") is None
+
+
+def test_a_command_cannot_load_more_than_a_gibibyte(tmp_path):
+    keys = range(65)
+    with single_daemon(tmp_path, 'store.memory_bytes = "4GiB"') as daemon, connect(daemon.port) as connection:
+        assert {connection.call("SETRANGE", key, 16 * MIB - 1, "x") for key in keys} == {16 * MIB}
+        assert f"at most {1024 * MIB} bytes in its keys" in connection.call("EXISTS", *keys)
+        assert connection.call("EXISTS", *keys[:63]) == 63
+
+
 def test_a_transaction_of_runaway_scripts_ends_at_its_deadline(tmp_path):
     commands = [("MULTI",), ("SET", "key", 1), *[("EVAL", "while true do end", 0)] * 2000]
     with single_daemon(tmp_path) as daemon, connect(daemon.port) as connection:
