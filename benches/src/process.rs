@@ -203,7 +203,7 @@ impl Drop for Process {
     }
 }
 
-/// Runs a program to completion, and returns its stdout, which must not exceed 64 KiB.
+/// Runs a program to completion, and returns its stdout.
 ///
 /// # Errors
 /// Fails if it cannot be started, exits with an error, or runs longer than `timeout`. An error exit includes the tail of its log.
@@ -211,11 +211,12 @@ pub fn output(command: &mut Command, log: &Path, timeout: Duration) -> Result<St
     let name = command.get_program().display().to_string();
     let mut process = Process::start(command, log)?;
     let stdout = process.stdout();
+    // The program would block on a full pipe.
+    let reader = std::thread::spawn(|| stdout.map_or_else(|| Ok(String::new()), std::io::read_to_string));
     if !process.ended_within(timeout) {
         return Err(format!("{name} did not end within {timeout:?}").into());
     }
-    let mut text = String::new();
-    stdout.map_or(Ok(0), |mut stdout| stdout.read_to_string(&mut text))?;
+    let text = reader.join().map_err(|_| format!("cannot read the output of {name}"))??;
     let is_good = process.child.wait().is_ok_and(|status| status.success());
     if is_good { Ok(text) } else { Err(format!("{name} failed:\n{}", process.log_tail_text()).into()) }
 }

@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::flood::Request;
 use crate::memory::{NUMBER, load};
@@ -34,7 +34,7 @@ const RANDOM: &str = "__rand_int__";
 #[derive(Debug, Clone, clap::Args)]
 pub struct RedisArgs {
     /// The parts to run.
-    #[arg(long, value_delimiter = ',', default_value = "strings,collections,memory")]
+    #[arg(long, value_delimiter = ',', default_value = "strings,collections,memory,listing,durable")]
     pub only: Vec<Part>,
     /// Rounds of each test.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -42,7 +42,7 @@ pub struct RedisArgs {
     /// Requests per round without pipelining.
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1000..))]
     pub requests: u64,
-    /// Keys of each kind in the test of memory.
+    /// Keys of each kind in the tests of memory and listings.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub keys: u64,
 }
@@ -56,6 +56,10 @@ pub enum Part {
     Collections,
     /// Bytes per key.
     Memory,
+    /// The time to list and to count all keys.
+    Listing,
+    /// Concurrent writes to one key of the `data` namespace, beside Redis with `appendfsync always`.
+    Durable,
 }
 
 struct Server {
@@ -66,7 +70,7 @@ struct Server {
 impl Server {
     fn isochrone(setup: &Setup, dir: &Path) -> Result<Self, Failure> {
         let address = free_tcp()?;
-        let tables = format!("\n[redis]\nlisten = \"{address}\"\n\n[store]\nmemory_bytes = \"4GiB\"\n");
+        let tables = format!("\n[redis]\nlisten = \"{address}\"\nbuiltin_databases = true\n\n[store]\nmemory_bytes = \"4GiB\"\n");
         let process = DaemonSpec::with(setup, dir, &tables)?.start()?.daemon;
         let probe = || Connection::open(address)?.round_trip(&command(&[b"EXISTS", b"probe"]));
         (0..100).take_while(|_| probe().is_err()).for_each(|_| std::thread::sleep(Duration::from_millis(100)));
@@ -74,8 +78,8 @@ impl Server {
         Ok(Self { process, address })
     }
 
-    fn redis(dir: &Path) -> Result<Self, Failure> {
-        let Redis { process, address, .. } = Redis::start(dir, Sync::Never)?;
+    fn redis(dir: &Path, sync: Sync) -> Result<Self, Failure> {
+        let Redis { process, address, .. } = Redis::start(dir, sync)?;
         Ok(Self { process, address })
     }
 }
@@ -83,6 +87,7 @@ impl Server {
 /// One invocation of `redis-benchmark`.
 struct Load<'a> {
     server: &'a Server,
+    /// It may start with further options.
     command: String,
     /// The number of values that [`RANDOM`] takes.
     range: u64,
@@ -138,6 +143,8 @@ pub fn run(setup: &Setup, args: &RedisArgs) -> Result<(), Failure> {
             Part::Strings => strings(setup, args)?,
             Part::Collections => collections(setup, args)?,
             Part::Memory => memory(setup, args.keys)?,
+            Part::Listing => listing(setup, args.keys)?,
+            Part::Durable => durable(setup, args)?,
         };
         println!("{table}");
     }
@@ -146,7 +153,7 @@ pub fn run(setup: &Setup, args: &RedisArgs) -> Result<(), Failure> {
 
 fn strings(setup: &Setup, args: &RedisArgs) -> Result<Table, Failure> {
     let scratch = setup.scratch()?;
-    let servers = [Server::isochrone(setup, scratch.path())?, Server::redis(scratch.path())?];
+    let servers = [Server::isochrone(setup, scratch.path())?, Server::redis(scratch.path(), Sync::Never)?];
     let columns = ["command", "pipeline", "Isochrone", "Redis", "ratio", "target", "met", "CPU per command", "Redis' CPU"];
     let mut table = Table::new(format!("Commands per second, {STRING_KEYS} keys, values of {VALUE_BYTES} bytes"), &columns);
     let set = format!("key:{RANDOM} {}", "v".repeat(VALUE_BYTES));
@@ -213,9 +220,47 @@ fn memory(setup: &Setup, keys: u64) -> Result<Table, Failure> {
                 count => Err(format!("DBSIZE is {count} after {keys} writes").into()),
             }
         };
-        let (ours, theirs) = (bytes_per_key(Server::isochrone(setup, scratch.path())?)?, bytes_per_key(Server::redis(scratch.path())?)?);
+        let (ours, theirs) =
+            (bytes_per_key(Server::isochrone(setup, scratch.path())?)?, bytes_per_key(Server::redis(scratch.path(), Sync::Never)?)?);
         let ratio = format!("{:.2}", ours / theirs);
         table.row([name.to_owned(), format!("{ours:.0}"), format!("{theirs:.0}"), ratio, verdict(ours <= theirs).to_owned()]);
+    }
+    Ok(table)
+}
+
+fn listing(setup: &Setup, keys: u64) -> Result<Table, Failure> {
+    let scratch = setup.scratch()?;
+    let request = Request::resp(&[b"SET", format!("key:{NUMBER}").as_bytes(), b"value"]);
+    let seconds = |server: Server| -> Result<[f64; 2], Failure> {
+        load(server.address, &server.process, &request, keys)?;
+        let timed = |argument| {
+            let (mut client, started) = (Command::new("redis-cli"), Instant::now());
+            client.args(["-p", &server.address.port().to_string(), argument]);
+            process::output(&mut client, &scratch.path().join("client.log"), ROUND_TIMEOUT).map(|output| (output, started.elapsed()))
+        };
+        let ((listed, scan_time), (count, count_time)) = (timed("--scan")?, timed("DBSIZE")?);
+        if (listed.lines().count() as u64) < keys || count.trim() != keys.to_string() {
+            return Err(format!("SCAN returned {} of {keys} keys, and DBSIZE is {count}", listed.lines().count()).into());
+        }
+        Ok([scan_time, count_time].map(|time| time.as_secs_f64()))
+    };
+    let (ours, theirs) = (seconds(Server::isochrone(setup, scratch.path())?)?, seconds(Server::redis(scratch.path(), Sync::Never)?)?);
+    let mut table = Table::new(format!("Seconds for {keys} keys that have just been written"), &["redis-cli", "Isochrone", "Redis"]);
+    for (index, name) in ["--scan", "DBSIZE"].into_iter().enumerate() {
+        table.row([name.to_owned(), format!("{:.1}", ours[index]), format!("{:.1}", theirs[index])]);
+    }
+    Ok(table)
+}
+
+fn durable(setup: &Setup, args: &RedisArgs) -> Result<Table, Failure> {
+    let scratch = setup.scratch()?;
+    let servers = [Server::isochrone(setup, scratch.path())?, Server::redis(scratch.path(), Sync::Always)?];
+    let mut table = Table::new("Durable writes to one key per second".to_owned(), &["command", "Isochrone", "Redis", "ratio"]);
+    for (name, command) in [("INCR", "INCR counter".to_owned()), ("HSET, up to 10,000 fields", format!("HSET hash {RANDOM} {RANDOM}"))] {
+        let load =
+            |server| Load { server, command: format!("--dbnum 1 {command}"), range: 10_000, pipeline: 1, requests: args.requests / 5 };
+        let [ours, theirs] = compare(&servers.each_ref().map(load), args.rounds, scratch.path())?.map(|sample| sample.per_second);
+        table.row([name.to_owned(), format!("{ours:.0}"), format!("{theirs:.0}"), format!("{:.2}", ours / theirs)]);
     }
     Ok(table)
 }
