@@ -120,11 +120,16 @@ impl RedisPath {
         takes_turns.then(|| (key.clone(), spec.name.clone()))
     }
 
-    /// Queues a batch, and runs groups until one has included it. The wait is bounded by the deadlines of the batches before it.
+    /// Queues a batch, and runs groups until one has included it.
     async fn execute_in_group(self: &Arc<Self>, name: QueueName, batch: RedisBatch, role: Role, deadline: Instant) -> GroupResult {
         let (user, (result, mut receiver)) = (self.state.queues.join(name), oneshot::channel());
         let ticket = user.queue.next_ticket.fetch_add(1, Ordering::Relaxed);
         lock(&user.queue.waiting).insert(ticket, QueuedBatch { batch, role, deadline, result });
+        // A batch that has left the queue is in a group, which ends by the same deadline.
+        let withdraw_at_deadline = || async {
+            tokio::time::sleep_until(deadline).await;
+            lock(&user.queue.waiting).remove(&ticket)
+        };
         loop {
             tokio::select! {
                 biased;
@@ -133,6 +138,7 @@ impl RedisPath {
                     return result.unwrap_or_else(cancelled);
                 }
                 _turn = user.queue.turn.lock() => if receiver.is_empty() { self.run_group(&user.queue).await },
+                Some(_) = withdraw_at_deadline() => return Some(Err(Refusal::DeadlineBefore)),
             }
         }
     }
