@@ -29,7 +29,7 @@ use super::respond::{Found, Source, origin_failed};
 use super::slices::Slices;
 use super::storage::Storage;
 use super::store::{Fetch, FetchOutcome, Reply};
-use crate::body::ResponseBody;
+use crate::body::{BodyError, ResponseBody};
 use crate::cache::{Object, PurgeEpoch, Tag};
 use crate::planted::PlantedBug;
 use crate::upstream::UpstreamError;
@@ -64,12 +64,12 @@ impl MissHandler {
         }
         let is_uncacheable = self.storage.is_uncacheable(context);
         if is_uncacheable || !may_collapse || !miss.is_collapsible {
-            return Some(self.fetch_alone(context, &miss, is_uncacheable).await);
+            return self.fetch_alone(context, &miss, is_uncacheable).await;
         }
         Box::pin(self.collapse(context, miss)).await
     }
 
-    async fn fetch_alone(self: &Arc<Self>, context: &Arc<FetchContext>, miss: &Miss, is_uncacheable: bool) -> Found {
+    async fn fetch_alone(self: &Arc<Self>, context: &Arc<FetchContext>, miss: &Miss, is_uncacheable: bool) -> Option<Found> {
         let outcome = Fetch { handler: self, context, miss, is_background: false, lock: None }.run(is_uncacheable).await;
         self.found(context, miss, outcome).await
     }
@@ -80,7 +80,7 @@ impl MissHandler {
         let lock = match self.storage.locks.acquire(context, &miss.vary, self.storage.cache.epoch(), self.storage.now(), is_purged) {
             LockAttempt::Acquired(lock) => lock,
             LockAttempt::Held(waiter) => return self.wait(context, &miss, waiter).await,
-            LockAttempt::Full => return Some(Box::pin(self.fetch_alone(context, &miss, false)).await),
+            LockAttempt::Full => return Box::pin(self.fetch_alone(context, &miss, false)).await,
         };
         // The previous fill may have ended since the lookup.
         let miss = match self.storage.lookup_in_memory(context) {
@@ -104,7 +104,7 @@ impl MissHandler {
             own_headers: HeaderMap::new(),
             tries: Vec::new(),
         };
-        Some(self.found(context, &miss, task.await.unwrap_or_else(lost)).await)
+        self.found(context, &miss, task.await.unwrap_or_else(lost)).await
     }
 
     /// Whether a purge that may have come before this request matches a response that was requested at that epoch.
@@ -124,7 +124,7 @@ impl MissHandler {
         match waiter.result().await {
             LockResult::Filling(fill) if is_for_us(&fill.head) => {
                 let reader = fill.body.reader(0, fill.length);
-                Some(self.fill_or_stale(context, miss, fill, reader, collapsed(CacheResult::Miss)).await)
+                self.fill_or_stale(context, miss, fill, reader, collapsed(CacheResult::Miss)).await
             }
             LockResult::Stored(entry) if is_for_us(&entry) => {
                 let result = if miss.selected.is_some() { CacheResult::Revalidated } else { CacheResult::Miss };
@@ -137,17 +137,17 @@ impl MissHandler {
             // A response that was uncacheable for a client with cookies may be cacheable for this one.
             LockResult::Uncacheable { was_personal: true } if !context.is_personal() => None,
             LockResult::Uncacheable { .. } | LockResult::Pending => {
-                Some(Box::pin(self.fetch_alone(context, miss, self.storage.is_uncacheable(context))).await)
+                Box::pin(self.fetch_alone(context, miss, self.storage.is_uncacheable(context))).await
             }
         }
     }
 
     /// What the client that sent the upstream request gets.
-    pub(super) async fn found(&self, context: &FetchContext, miss: &Miss, outcome: FetchOutcome) -> Found {
+    async fn found(&self, context: &FetchContext, miss: &Miss, outcome: FetchOutcome) -> Option<Found> {
         let FetchOutcome { reply, own_headers, tries } = outcome;
         let status = CacheStatus { own_headers, tries, ..CacheStatus::forwarded(CacheResult::Miss, miss.reason) };
-        match reply {
-            Reply::Filling(fill, reader) => Box::pin(self.fill_or_stale(context, miss, fill, Some(reader), status)).await,
+        Some(match reply {
+            Reply::Filling(fill, reader) => Box::pin(self.fill_or_stale(context, miss, fill, Some(reader), status)).await?,
             Reply::Sliced(entry, feed) => (Source::Entry(entry, Some(feed)), CacheStatus { is_stored: true, ..status }),
             Reply::Revalidated(entry, not_stored) => {
                 let status = CacheStatus {
@@ -162,10 +162,10 @@ impl MissHandler {
             }
             Reply::Private(response, not_stored) => (Source::Uncached(response), CacheStatus { not_stored, ..status }),
             Reply::Failed(failure) => self.fail(context, miss, &failure, status),
-        }
+        })
     }
 
-    /// The fill, or the stale entry if the fill's body fails at its start.
+    /// The fill, or the stale entry if the fill's body fails at its start. `None` if the origin turns out to have a newer version.
     async fn fill_or_stale(
         &self,
         context: &FetchContext,
@@ -173,14 +173,18 @@ impl MissHandler {
         fill: Arc<Fill>,
         reader: Option<super::fill::FillReader>,
         status: CacheStatus,
-    ) -> Found {
+    ) -> Option<Found> {
         if self.stale_entry(context, miss, OriginErrorKind::ServerError).is_some()
             && let Ok(Err(error)) = timeout(BODY_WAIT, fill.body.started()).await
         {
+            if error == BodyError::Changed {
+                return None;
+            }
             let failure = OriginFailure::NoResponse(UpstreamError::Broken(error.to_string()));
-            return self.fail(context, miss, &failure, CacheStatus { own_headers: HeaderMap::new(), is_collapsed: false, ..status });
+            let status = CacheStatus { own_headers: HeaderMap::new(), is_collapsed: false, ..status };
+            return Some(self.fail(context, miss, &failure, status));
         }
-        (Source::Fill(fill, reader), status)
+        Some((Source::Fill(fill, reader), status))
     }
 
     /// Forwards a HEAD or a request with preconditions. A response to HEAD also updates the entry (RFC 9111 section 4.3.5).

@@ -88,6 +88,29 @@ async fn a_fill_survives_the_death_of_its_home_and_is_never_a_mixture() {
     }
 }
 
+/// The refresh cannot be completed, because the origin has a newer version by then. That is no reason to serve the stale entry.
+#[tokio::test(start_paused = true)]
+async fn i7_a_home_that_dies_during_a_refresh_does_not_count_as_a_failed_origin() {
+    for (control, dies_ms, expected) in [("max-age=60", 550, None), ("max-age=60, stale-if-error=600", 250, Some("4444"))] {
+        let world = World::new(3, SHIELD, move |request| {
+            let number = request.number.to_string();
+            in_halves("200 OK", control, number.repeat(4), 300).header("etag", &format!("\"{number}\""))
+        })
+        .await;
+        let home =
+            join_all((0..3).map(|daemon| world.get(daemon, "/"))).await.iter().position(|got| !got.has_cache_status("home")).unwrap();
+        sleep(ms(61_000)).await;
+        let daemon = (home + 1) % 3;
+        let (interrupted, ()) = tokio::join!(world.get(daemon, "/"), async {
+            sleep(ms(dies_ms)).await;
+            world.crash(home);
+        });
+        assert_eq!(interrupted.body, expected.map(Bytes::from), "{interrupted:?}");
+        let next = world.get(daemon, "/").await;
+        assert_eq!(next.text(), "4444", "{next:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn h3_each_slice_of_a_large_file_leaves_the_origin_once() {
     let file: Bytes = (0..9_u32 << 18).flat_map(u32::to_le_bytes).collect();

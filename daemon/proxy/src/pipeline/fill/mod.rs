@@ -140,7 +140,8 @@ impl Pump {
                 body.finish(Ok(trailers));
             }
             Err((error, reason)) => {
-                if self.is_refresh && reason == NotStored::Truncated {
+                // `Changed` means that the home daemon was lost, and that the origin has responded with a newer version (I7).
+                if self.is_refresh && reason == NotStored::Truncated && error != BodyError::Changed {
                     self.handler.pauses.failed(key, OriginFailure::NoResponse(UpstreamError::Broken(error.to_string())));
                 }
                 storage.record_not_stored(&self.context, reason, storage.now());
