@@ -218,8 +218,16 @@ impl Simulation {
 }
 
 /// Returns the violations of a run, and how many responses were checked against a purge.
-#[tokio::main(flavor = "current_thread", start_paused = true)]
-async fn run(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
+#[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
+fn run(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    // Without it, tokio wakes the receivers of a watch channel in an order that differs between runs.
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    builder.enable_all().start_paused(true).build().unwrap().block_on(simulate(seed, is_sparse))
+}
+
+async fn simulate(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let sizes = if is_sparse { [2, 7, 9, 12, 13, 15] } else { [2, 3, 3, 3, 5, 6] };
     let (daemons, refuses) = (*sizes.choose(&mut rng).unwrap(), rng.random());
