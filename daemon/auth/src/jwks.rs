@@ -97,8 +97,8 @@ impl PublicKey {
     }
 }
 
-/// The supported keys of a JWKS document. There is at least one.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The supported keys of a JWKS document. The default has none, and verifies no token.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeySet(Vec<PublicKey>);
 
 impl KeySet {

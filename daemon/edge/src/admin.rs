@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::api::{WallClock, check_host, check_origin, check_size, identify, json_line, whole, without_body};
-use crate::auth::{Auth, ClientIdentity};
+use crate::auth::{Auth, ClientIdentity, Right, StreamGuard};
 use crate::body::ResponseBody;
 use crate::budget::BodyBudget;
 use crate::connection::RequestHandler;
@@ -300,7 +300,7 @@ impl Admin {
             AdminTarget::Audit => self.audit_events(&query, &identity).await,
             AdminTarget::Upgrade if parts.method.is_safe() => json(&self.0.operator.upgrade().await?),
             target if parts.method.is_safe() => self.handle_read(target, tail, &query, access).await,
-            target => self.handle_write((target, tail), &query, &parts, body, &mut audit).await,
+            target => self.handle_write((target, tail), &query, &parts, body, &identity, &mut audit).await,
         };
         let response = result.unwrap_or_else(ApiProblem::into_response);
         audit.finish(response.status()).await;
@@ -374,6 +374,7 @@ impl Admin {
         query: &QueryParameters,
         parts: &request::Parts,
         body: B,
+        identity: &ClientIdentity,
         audit: &mut PendingAudit,
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let operator = &self.0.operator;
@@ -402,7 +403,8 @@ impl Admin {
                     serde_json::from_slice(&document.bytes).map_err(|e| ApiProblem::malformed(format!("the body is not JSON: {e}")))?;
                 json(&operator.set_emulation(wanted)?)
             }
-            AdminTarget::Repair => self.repair(parts, body).await,
+            AdminTarget::Repair => self.repair(parts, body, identity).await,
+            AdminTarget::Tail => self.tail(parts, body, identity).await,
             AdminTarget::JoinToken => self.join_token(parts, body).await,
             AdminTarget::Enroll => self.enroll(parts, body, audit).await,
             AdminTarget::Why => {
@@ -413,7 +415,6 @@ impl Admin {
                 let sites = self.sites()?;
                 json(&sites.warm(&self.document(parts, body).await?.bytes).await?)
             }
-            AdminTarget::Tail => self.tail(parts, body).await,
             AdminTarget::Backup => self.backup(parts, body, audit).await,
             AdminTarget::Purge => self.purge(parts, body, audit.actor()).await,
             _ => Err(ApiProblem::method_not_allowed("GET, HEAD")),
@@ -438,13 +439,25 @@ impl Admin {
     }
 
     /// Starts a repair, and streams its progress until it is done.
-    async fn repair<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
+    async fn repair<B: RequestBody>(
+        &self,
+        parts: &request::Parts,
+        body: B,
+        identity: &ClientIdentity,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let WholeUpload { bytes, held: _held } = self.document(parts, body).await?;
         let request = if bytes.trim_ascii().is_empty() { RepairRequest::default() } else { repair_request(&bytes)? };
         let progress = self.0.operator.repair(request).await?;
-        let mut response = Response::new(ResponseBody::stream(repair_lines(progress)));
+        Ok(self.json_lines(repair_lines(progress), identity))
+    }
+
+    /// An open-ended response, which ends when its token loses the `admin` right.
+    fn json_lines(&self, lines: impl Stream<Item = Bytes> + Send + 'static, identity: &ClientIdentity) -> Response<ResponseBody> {
+        let guard =
+            StreamGuard { auth: Arc::clone(&self.0.auth), identity: identity.clone(), right: Right::Admin, namespace: None, notice: None };
+        let mut response = Response::new(ResponseBody::stream(lines, guard));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-        Ok(response)
+        response
     }
 
     async fn apply<B: RequestBody>(

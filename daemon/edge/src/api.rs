@@ -416,7 +416,7 @@ pub(crate) fn check_origin(parts: &request::Parts, identity: &ClientIdentity, kn
     if cors::is_listed(known, origin) || parts.headers.get(SEC_FETCH_SITE).is_some_and(|site| site == "same-origin") {
         return Ok(());
     }
-    if parts.method.is_safe() || matches!(identity, ClientIdentity::Bearer(_)) {
+    if parts.method.is_safe() || matches!(identity, ClientIdentity::Bearer(..)) {
         return Ok(());
     }
     let host = parts.headers.get(HOST).map(HeaderValue::as_bytes).or_else(|| parts.uri.authority().map(|own| own.as_str().as_bytes()));

@@ -7,7 +7,9 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::{Stream, StreamExt};
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, ORIGIN, USER_AGENT};
 use isochrone_command::IdempotencyKey;
@@ -109,6 +111,12 @@ pub trait TokenVerifier: std::fmt::Debug + Send + Sync + 'static {
 
     /// The token with this hash, if it was verified earlier and is still valid.
     fn current(&self, sha256: &[u8; 32]) -> Option<Arc<Token>>;
+
+    /// Verifies the token of an open stream or connection again, without waiting. It is called when [`TokenVerifier::current`] does not
+    /// know the token, such as after the issuer has published another key.
+    fn verify_again(&self, _token: &[u8]) -> Option<Arc<Token>> {
+        None
+    }
 }
 
 /// The active tokens. They are replaced at run time when the cluster file changes.
@@ -124,8 +132,18 @@ pub struct Auth {
 pub(crate) enum ClientIdentity {
     /// Authentication is off, or the route needs no token.
     Anyone,
-    /// The bearer of that token.
-    Bearer(Arc<Token>),
+    /// The bearer of that token, with its text if a [`TokenVerifier`] accepted it.
+    Bearer(Arc<Token>, Option<TokenText>),
+}
+
+/// A token as the client sent it.
+#[derive(Clone)]
+pub(crate) struct TokenText(Arc<[u8]>);
+
+impl std::fmt::Debug for TokenText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TokenText")
+    }
 }
 
 /// Why authentication failed.
@@ -172,16 +190,23 @@ impl Auth {
 
     /// Refreshes the identity of a long-running request with its token's current rights. A removed token has none.
     pub(crate) fn refresh(&self, identity: &ClientIdentity) -> ClientIdentity {
-        let (Some(tokens), ClientIdentity::Bearer(presented)) = (&self.tokens, identity) else { return identity.clone() };
+        let (Some(tokens), ClientIdentity::Bearer(presented, text)) = (&self.tokens, identity) else { return identity.clone() };
         let current = tokens.load().iter().rfind(|token| token.sha256 == presented.sha256).cloned();
-        let current = current.or_else(|| self.verifier.get()?.current(&presented.sha256));
-        ClientIdentity::Bearer(current.unwrap_or_else(|| Arc::new(Token { grants: Vec::new(), ..Token::clone(presented) })))
+        let current = current.or_else(|| {
+            let verifier = self.verifier.get()?;
+            verifier.current(&presented.sha256).or_else(|| verifier.verify_again(&text.as_ref()?.0))
+        });
+        ClientIdentity::Bearer(current.unwrap_or_else(|| Arc::new(Token { grants: Vec::new(), ..Token::clone(presented) })), text.clone())
     }
 
     /// Authenticates a request whose token [`Auth::identify`] does not know.
     pub(crate) async fn verify(&self, headers: &HeaderMap) -> Result<ClientIdentity, TokenRejection> {
-        let (verifier, token) = self.verifier.get().zip(presented_token(headers).ok()).ok_or(TokenRejection::Unknown)?;
-        verifier.verify(&token).await.map(ClientIdentity::Bearer)
+        self.verify_unlisted(&presented_token(headers).map_err(|_| TokenRejection::Unknown)?).await
+    }
+
+    async fn verify_unlisted(&self, text: &[u8]) -> Result<ClientIdentity, TokenRejection> {
+        let token = self.verifier.get().ok_or(TokenRejection::Unknown)?.verify(text).await?;
+        Ok(ClientIdentity::Bearer(token, Some(TokenText(text.into()))))
     }
 
     /// Authenticates a request by a listed token.
@@ -204,7 +229,7 @@ impl Auth {
         let listed = self.tokens.as_ref().map_or(Some(ClientIdentity::Anyone), |tokens| find_listed(&tokens.load(), token));
         Ok(Credential(match listed {
             Some(identity) => identity,
-            None => ClientIdentity::Bearer(self.verifier.get().ok_or(TokenRejection::Unknown)?.verify(token).await?),
+            None => self.verify_unlisted(token).await?,
         }))
     }
 
@@ -223,7 +248,33 @@ fn find_listed(tokens: &[Arc<Token>], presented: &[u8]) -> Option<ClientIdentity
             found = Some(token);
         }
     }
-    found.cloned().map(ClientIdentity::Bearer)
+    found.map(|token| ClientIdentity::Bearer(Arc::clone(token), None))
+}
+
+/// The right that an open-ended response needs for as long as it lasts.
+pub(crate) struct StreamGuard {
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) identity: ClientIdentity,
+    pub(crate) right: Right,
+    /// `None` for the daemon itself.
+    pub(crate) namespace: Option<Namespace>,
+    /// What the client gets last, if it loses the right.
+    pub(crate) notice: Option<Bytes>,
+}
+
+impl StreamGuard {
+    /// Checks the token before each chunk, and ends the stream when it has lost the right.
+    pub(crate) fn apply(self, chunks: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
+        let guarded = futures_util::stream::unfold(Some((self, Box::pin(chunks))), |open| async {
+            let (guard, mut chunks) = open?;
+            let chunk = chunks.next().await;
+            if !guard.auth.refresh(&guard.identity).may(guard.right, guard.namespace.as_ref().map(Namespace::as_str)) {
+                return Some((guard.notice?, None));
+            }
+            Some((chunk?, Some((guard, chunks))))
+        });
+        guarded.fuse()
+    }
 }
 
 /// The rights of an authenticated connection.
@@ -243,25 +294,25 @@ impl ClientIdentity {
     pub(crate) fn may(&self, right: Right, namespace: Option<&str>) -> bool {
         match self {
             Self::Anyone => true,
-            Self::Bearer(token) => token.grants.iter().any(|grant| grant.allows(right, namespace)),
+            Self::Bearer(token, _) => token.grants.iter().any(|grant| grant.allows(right, namespace)),
         }
     }
 
     /// Whether it has a token with the `monitor` right.
     pub(crate) fn is_monitor(&self) -> bool {
         let is_monitor = |grant: &Grant| grant.scope != Scope::All && grant.allows(Right::Read, Some(MONITOR));
-        matches!(self, Self::Bearer(token) if token.grants.iter().any(is_monitor))
+        matches!(self, Self::Bearer(token, _) if token.grants.iter().any(is_monitor))
     }
 
     /// Scopes an `Idempotency-Key` to this client's token name, so that keys survive a rotation of the secret.
     pub(crate) fn scope_key(&self, key: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
-        let Self::Bearer(token) = self else { return key };
+        let Self::Bearer(token, _) = self else { return key };
         Some(key?.scoped_to(token.name.as_bytes()))
     }
 
     /// Scopes an `Idempotency-Key` to the token's hash, so that no other client can derive it. A lock's lease is derived from the result.
     pub(crate) fn scope_key_to_secret(&self, key: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
-        let Self::Bearer(token) = self else { return key };
+        let Self::Bearer(token, _) = self else { return key };
         Some(key?.scoped_to(&token.sha256))
     }
 
@@ -269,7 +320,7 @@ impl ClientIdentity {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Anyone => "anyone",
-            Self::Bearer(token) => &token.name,
+            Self::Bearer(token, _) => &token.name,
         }
     }
 }
@@ -353,15 +404,15 @@ mod tests {
 
     #[test]
     fn rights_hold_in_their_namespace_only() {
-        let reader = ClientIdentity::Bearer(shared("r", vec![data(Right::Read)]));
+        let reader = ClientIdentity::Bearer(shared("r", vec![data(Right::Read)]), None);
         assert!(reader.may(Right::Read, Some("data")));
         assert!(!reader.may(Right::Read, Some("cache")));
         assert!(!reader.may(Right::Write, Some("data")));
         assert!(!reader.may(Right::Read, None));
-        let local_admin = ClientIdentity::Bearer(shared("a", vec![data(Right::Admin)]));
+        let local_admin = ClientIdentity::Bearer(shared("a", vec![data(Right::Admin)]), None);
         assert!(local_admin.may(Right::Write, Some("data")));
         assert!(!local_admin.may(Right::Admin, None));
-        let admin = ClientIdentity::Bearer(shared("a", vec![Grant { scope: Scope::All, right: Right::Admin }]));
+        let admin = ClientIdentity::Bearer(shared("a", vec![Grant { scope: Scope::All, right: Right::Admin }]), None);
         assert!(admin.may(Right::Admin, None) && admin.may(Right::Read, Some("cache")));
     }
 

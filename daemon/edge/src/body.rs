@@ -10,6 +10,7 @@ use futures_util::Stream;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::activity::{CountGuard, Working};
+use crate::auth::StreamGuard;
 
 type BodyChunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
@@ -41,14 +42,14 @@ impl ResponseBody {
         Self { content: ResponseContent::Whole(bytes), working: None, is_finite: true, pending_response: None }
     }
 
-    /// An open-ended stream, which lasts as long as the client is connected.
-    pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self { content: ResponseContent::Stream(Box::pin(chunks)), working: None, is_finite: false, pending_response: None }
+    /// An open-ended stream, which lasts as long as the client is connected and has the right to it.
+    pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static, guard: StreamGuard) -> Self {
+        Self { is_finite: false, ..Self::stream_with_end(guard.apply(chunks)) }
     }
 
     /// A finite stream, whose end the client waits for.
     pub(crate) fn stream_with_end(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self { is_finite: true, ..Self::stream(chunks) }
+        Self { content: ResponseContent::Stream(Box::pin(chunks)), working: None, is_finite: true, pending_response: None }
     }
 
     /// The length in bytes, where it is known.

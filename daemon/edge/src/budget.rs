@@ -48,7 +48,7 @@ impl BodyBudget {
 
     /// Returns a handle that charges `sender`'s share of the budget.
     pub(crate) fn of(&self, sender: &ClientIdentity) -> Self {
-        let ClientIdentity::Bearer(token) = sender else { return self.clone() };
+        let ClientIdentity::Bearer(token, _) = sender else { return self.clone() };
         let mut tokens = lock(&self.all.tokens);
         if !tokens.contains_key(&token.name) {
             tokens.retain(|_, held| Arc::strong_count(held) > 1);
@@ -161,7 +161,7 @@ mod tests {
     fn a_token_leaves_memory_for_others_and_for_its_own_small_bodies() {
         let budget = BodyBudget::new(64 << 20);
         let of = |name: &str| {
-            budget.of(&ClientIdentity::Bearer(Arc::new(crate::Token { name: name.into(), sha256: [0; 32], grants: Vec::new() })))
+            budget.of(&ClientIdentity::Bearer(Arc::new(crate::Token { name: name.into(), sha256: [0; 32], grants: Vec::new() }), None))
         };
         let fill = |name| std::iter::from_fn(|| of(name).hold(1 << 20).ok()).collect::<Vec<HeldBytes>>();
         let (first, second) = (fill("first"), fill("second"));

@@ -3,24 +3,14 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::Stream;
 use isochrone_command::{ChangeKind, WatchEvent, WatchNotification, WatchReceiver};
 use serde::Serialize;
 use serde_json::json;
 
-/// Converts a watcher's notifications into an event stream, with or without values. `may_read` is checked before each notification, and
-/// ends the stream if it is false.
-pub(crate) fn frames(receiver: WatchReceiver, has_values: bool, may_read: impl Fn() -> bool) -> impl Stream<Item = Bytes> {
-    futures_util::stream::unfold(Some((receiver, may_read)), move |open| async move {
-        let (mut receiver, may_read) = open?;
-        let notification = receiver.next().await;
-        if !may_read() {
-            let end = WatchNotification::End("the token may no longer read this namespace".into());
-            return Some((frame(&end, has_values), None));
-        }
-        Some((frame(&notification?, has_values), Some((receiver, may_read))))
-    })
-    .fuse()
+/// Converts a watcher's notifications into an event stream, with or without values.
+pub(crate) fn frames(receiver: WatchReceiver, has_values: bool) -> impl Stream<Item = Bytes> {
+    futures_util::stream::unfold(receiver, move |mut receiver| async move { Some((frame(&receiver.next().await?, has_values), receiver)) })
 }
 
 /// A notification's lines in the stream.

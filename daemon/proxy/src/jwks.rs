@@ -7,7 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use http::Request;
-use isochrone_auth::{Claims, JwtError, JwtRules, KeySet, UnverifiedJwt};
+use isochrone_auth::{Claims, JwtError, JwtRules, KeySet, KeySetError, UnverifiedJwt};
 use isochrone_config::JwtIssuerSpec;
 use metrics::counter;
 use tokio::sync::Mutex;
@@ -148,7 +148,14 @@ impl JwksSource {
         if !response.status().is_success() {
             return Err(format!("it responded with {}", response.status()));
         }
-        KeySet::parse(response.body()).map_err(|error| error.to_string())
+        match KeySet::parse(response.body()) {
+            // The issuer is up, and has withdrawn its keys.
+            Err(error @ KeySetError::NoKey) => {
+                tracing::warn!(url = self.url, %error, "the JWKS has no usable key; all tokens of this issuer are rejected");
+                Ok(KeySet::default())
+            }
+            parsed => parsed.map_err(|error| error.to_string()),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use isochrone_auth::{JwtError, KeySet};
+use isochrone_auth::{Claims, JwtError, KeySet};
 use isochrone_config::JwtToken;
 use isochrone_edge::{Token, TokenRejection, TokenVerifier};
 use isochrone_ident::{WallClock, lock};
@@ -73,11 +73,33 @@ impl ActiveIssuers {
             .filter(|verified| now < verified.expires && verified.keys.iter().all(|(source, keys)| source.is_current(keys)))
     }
 
-    /// A token has the rights of all entries that accept it, and the first one's name with its own subject.
-    async fn verify(&self, text: &[u8], sha256: [u8; 32], now: u64) -> Result<VerifiedToken, TokenError> {
-        let (mut accepted, mut keys, mut error) = (None, Vec::new(), TokenError::Invalid(JwtError::Issuer));
+    /// Verifies a token with the keys at hand, and remembers it. It has the rights of all entries that accept it, and the first one's name
+    /// with its own subject.
+    fn verify(&self, text: &[u8], now: u64) -> Result<Arc<Token>, TokenError> {
+        self.accept(text, self.issuers.iter().map(|(spec, source)| source.verify_now(text, &spec.issuer, now)))
+    }
+
+    /// The same, but it fetches keys that are due or missing.
+    async fn fetch_and_verify(&self, text: &[u8], now: u64) -> Result<Arc<Token>, TokenError> {
+        let mut results = Vec::new();
         for (spec, source) in &self.issuers {
-            match source.verify(text, &spec.issuer, now).await {
+            results.push(source.verify(text, &spec.issuer, now).await);
+        }
+        self.accept(text, results.into_iter())
+    }
+
+    /// `results` has one item for each issuer.
+    fn accept(
+        &self,
+        text: &[u8],
+        results: impl Iterator<Item = Result<(Claims, Arc<KeySet>), TokenError>>,
+    ) -> Result<Arc<Token>, TokenError> {
+        let sha256 = Sha256::digest(text).into();
+        let mut accepted = None;
+        let mut keys = Vec::new();
+        let mut error = TokenError::Invalid(JwtError::Issuer);
+        for ((spec, source), result) in self.issuers.iter().zip(results) {
+            match result {
                 Ok((claims, set)) => {
                     let subject: String = claims.text("sub").unwrap_or_default().escape_debug().take(SUBJECT_CHARS_MAX).collect();
                     let first = || (Token { name: format!("{}:{subject}", spec.name).into(), sha256, grants: Vec::new() }, claims.expires);
@@ -88,7 +110,10 @@ impl ActiveIssuers {
                 Err(other) => error = other,
             }
         }
-        accepted.map(|(token, expires)| VerifiedToken { token: Arc::new(token), expires, keys }).ok_or(error)
+        let (token, expires) = accepted.ok_or(error)?;
+        let token = Arc::new(token);
+        self.verified.insert(sha256, Arc::new(VerifiedToken { token: Arc::clone(&token), expires, keys }));
+        Ok(token)
     }
 }
 
@@ -100,13 +125,11 @@ impl TokenVerifier for JwtTokens {
             if let Some(known) = active.cached(&sha256, now).filter(|known| !known.keys.iter().any(|(source, _)| source.is_due(now))) {
                 return Ok(Arc::clone(&known.token));
             }
-            let verified = Arc::new(active.verify(token, sha256, now).await.map_err(|error| match error {
+            active.fetch_and_verify(token, now).await.map_err(|error| match error {
                 TokenError::NoKeys => TokenRejection::Unavailable,
                 TokenError::Invalid(JwtError::Malformed) => TokenRejection::Unknown,
                 TokenError::Invalid(why) => TokenRejection::Invalid(why.to_string()),
-            })?);
-            active.verified.insert(sha256, Arc::clone(&verified));
-            Ok(Arc::clone(&verified.token))
+            })
         })
     }
 
@@ -115,6 +138,15 @@ impl TokenVerifier for JwtTokens {
         let verified = active.cached(sha256, now)?;
         verified.keys.iter().filter(|(source, _)| source.is_due(now)).for_each(|(source, _)| source.refresh_in_background(now));
         Some(Arc::clone(&verified.token))
+    }
+
+    fn verify_again(&self, token: &[u8]) -> Option<Arc<Token>> {
+        let active = lock(&self.active).clone()?;
+        let now = self.now();
+        for (_, source) in active.issuers.iter().filter(|(_, source)| source.is_due(now)) {
+            source.refresh_in_background(now);
+        }
+        active.verify(token, now).ok()
     }
 }
 

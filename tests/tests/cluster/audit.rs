@@ -1,6 +1,7 @@
 //! The audit log and the API's JWTs, with real daemons.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -17,6 +18,17 @@ fn events(daemon: &Daemon, flags: &[&str]) -> Option<Vec<String>> {
         format!("{} {} by {}: {}", event["region"], event["action"], event["actor"], event["details"]).replace('"', "")
     };
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).lines().map(text).collect())
+}
+
+/// The lines of a response that has begun.
+fn open_stream(to: SocketAddr, request: &str, token: &str, body: &str) -> impl Iterator<Item = String> + use<> {
+    let mut stream = TcpStream::connect(to).expect("connected");
+    stream.set_read_timeout(Some(SOON)).expect("a timeout");
+    let headers = format!("host: localhost\r\nconnection: close\r\nauthorization: Bearer {token}\r\ncontent-length: {}", body.len());
+    write!(stream, "{request} HTTP/1.1\r\n{headers}\r\n\r\n{body}").expect("sent");
+    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("a line in time"));
+    assert_eq!(lines.next().as_deref(), Some("HTTP/1.1 200 OK"));
+    lines
 }
 
 #[test]
@@ -90,7 +102,13 @@ fn jwts_get_their_rights_and_the_log_names_who_applied_purged_and_restored() {
         let output = daemon.cli(words).args(["--token", &alice]).output().expect("started");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
+    let mut tail = open_stream(daemon.admin, "POST /v1/admin/tail", &alice, "{}");
+    let mut watch = open_stream(daemon.http, "GET /v1/watch/data", &bob, "");
     expect(daemon.admin, &alice, "POST /v1/admin/apply", &format!("{staff}{site}"), "200");
+    expect(proxy, "", "GET /later", "", "502");
+    expect(daemon.http, "root", "PUT /v1/kv/data/later", "", "20");
+    assert!(!tail.any(|line| line.contains("later")), "a stream ends with its right");
+    assert!(watch.any(|line| line.contains("later")), "a token that is still valid is verified again");
     expect(daemon.admin, &alice, "GET /v1/admin/status", "", "403");
     let listed = events(&daemon, &["--token", "root", "--since", "1h"]).expect("listed");
     let expected = [

@@ -3,15 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Method, Response, StatusCode};
+use http::{Method, Response, StatusCode};
 
 use super::{Admin, AdminTarget};
 use crate::Refusal;
-use crate::auth::{ClientIdentity, Right};
+use crate::auth::ClientIdentity;
 use crate::body::ResponseBody;
 use crate::path::QueryParameters;
 use crate::problem::{ApiProblem, Kind};
@@ -99,7 +97,7 @@ impl Drop for PendingAudit {
 pub(super) fn actor_of(identity: &ClientIdentity) -> String {
     match identity {
         ClientIdentity::Anyone => "anyone".to_owned(),
-        ClientIdentity::Bearer(token) => format!("token {}", token.name),
+        ClientIdentity::Bearer(token, _) => format!("token {}", token.name),
     }
 }
 
@@ -137,12 +135,8 @@ impl Admin {
         identity: &ClientIdentity,
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let log = self.0.audit.get().ok_or_else(|| Kind::NoSuchThing.because("this daemon has no audit log"))?;
-        let (auth, identity) = (Arc::clone(&self.0.auth), identity.clone());
         let events = log.events(query.seconds("since")?, query.boolean("follow")?).await?;
-        let lines = events.take_while(move |_| std::future::ready(auth.refresh(&identity).may(Right::Admin, None)));
-        let mut response = Response::new(ResponseBody::stream(lines));
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-        Ok(response)
+        Ok(self.json_lines(events, identity))
     }
 }
 

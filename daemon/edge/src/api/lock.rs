@@ -183,7 +183,7 @@ fn lock_name(tail: &str) -> Result<LockName, ApiProblem> {
 /// The owner of a lock whose request names none.
 fn default_owner(identity: &ClientIdentity) -> &str {
     match identity {
-        ClientIdentity::Bearer(token) => &token.name,
+        ClientIdentity::Bearer(token, _) => &token.name,
         ClientIdentity::Anyone => "unnamed",
     }
 }

@@ -108,7 +108,7 @@ impl Api {
     fn saga_request(&self, request: &RoutedRequest) -> Result<SagaLookup, ApiProblem> {
         let id = SagaId::parse(&request.tail).ok_or_else(no_such_saga)?;
         let by = match &request.identity {
-            ClientIdentity::Bearer(token) => Arc::clone(&token.name),
+            ClientIdentity::Bearer(token, _) => Arc::clone(&token.name),
             ClientIdentity::Anyone => "its client".into(),
         };
         Ok(SagaLookup { id, by, deadline: self.deadline() })

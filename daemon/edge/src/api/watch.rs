@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use isochrone_command::{Refusal, WatchCommand};
 
 use super::{Api, RoutedRequest, cache_namespace};
-use crate::auth::Right;
+use crate::auth::{Right, StreamGuard};
 use crate::body::ResponseBody;
 use crate::headers;
 use crate::problem::ApiProblem;
@@ -44,11 +44,16 @@ impl Api {
         let from = cursor(&request)?.map(Into::into);
         let prefix = Bytes::copy_from_slice(request.query.bytes("prefix").unwrap_or_default());
         let deadline = self.deadline();
-        let (auth, identity, watched) = (Arc::clone(&self.0.auth), request.identity.clone(), ns.clone());
-        let may_read = move || auth.refresh(&identity).may(Right::Read, Some(watched.as_str()));
+        let guard = StreamGuard {
+            auth: Arc::clone(&self.0.auth),
+            identity: request.identity.clone(),
+            right: Right::Read,
+            namespace: Some(ns.clone()),
+            notice: Some(Bytes::from_static(b": the token may no longer read this namespace\n\n")),
+        };
         let command = WatchCommand { ns, prefix, from, session: request.session.clone(), deadline };
         let watching = self.run_limited(deadline, self.0.backend.watch(command), Refusal::DeadlineBefore).await?;
-        let mut response = stream(ResponseBody::stream(sse::frames(watching.news, has_values, may_read)));
+        let mut response = stream(ResponseBody::stream(sse::frames(watching.news, has_values), guard));
         headers::put_receipt(response.headers_mut(), &watching.receipt);
         Ok(response)
     }

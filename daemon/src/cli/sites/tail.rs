@@ -65,7 +65,11 @@ pub(crate) async fn tail(args: &TailArgs, format: OutputFormat) -> Result<(), Co
             }
         }
     }
-    let failure = CommandFailure::new(ExitReason::Unreachable, "the daemon ended the stream", "it is stopping");
+    let failure = CommandFailure::new(
+        ExitReason::Unreachable,
+        "the daemon ended the stream",
+        "it is stopping, or the token has lost the admin right",
+    );
     Err(failure.advise("Run the command again when it is back, or connect to another daemon with --admin-url."))
 }
 

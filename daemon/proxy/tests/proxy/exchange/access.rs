@@ -38,6 +38,10 @@ async fn i8_a_token_that_was_accepted_ends_with_its_expiry_and_with_its_key() {
     site.origin.change(with_keys(Some(3)));
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(get_with(&site, 2, json!({})).await.status, 401, "keys are fetched again without such a cause");
+    assert_eq!(get_with(&site, 3, json!({})).await.status, 200);
+    site.origin.change(|_| Reply::page(r#"{"keys":[]}"#));
+    sleep(Duration::from_secs(3600)).await;
+    assert_eq!(get_with(&site, 3, json!({})).await.status, 401, "the last key can be withdrawn too");
 }
 
 #[tokio::test(start_paused = true)]
