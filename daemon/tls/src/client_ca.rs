@@ -10,7 +10,7 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::TlsError;
+use crate::{TlsError, subject};
 
 /// The CAs that verify a site's clients. A handshake without a certificate succeeds, so that the client can get an HTTP response that
 /// says what it lacks. A handshake with an invalid one fails.
@@ -47,6 +47,6 @@ impl ClientCertificate {
     #[must_use]
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-        Some(Self { subject: parsed.subject().to_string(), not_after: parsed.validity().not_after.timestamp() })
+        Some(Self { subject: subject::to_text(parsed.subject()), not_after: parsed.validity().not_after.timestamp() })
     }
 }

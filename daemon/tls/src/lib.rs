@@ -11,6 +11,7 @@ mod client_ca;
 mod cluster;
 mod files;
 mod store;
+mod subject;
 mod tickets;
 
 pub use certificate::{Certificate, CertificateError};
