@@ -356,10 +356,10 @@ impl ClusterSpec {
     }
 
     /// The [`SiteSpec::origin`] of each site. It lacks the settings in [`crate::RouteExtensions`], so configure a proxy with
-    /// [`ClusterSpec::sites`].
+    /// [`ClusterSpec::sites`]. Whatever needs credentials or a client certificate has `respond = 403` here.
     #[must_use]
     pub fn origins(&self) -> &[OriginSpec] {
-        self.copies.origins.get_or_init(|| self.sites().iter().map(|site| site.origin.clone()).collect())
+        self.copies.origins.get_or_init(|| self.sites().iter().map(|site| site.closed_origin()).collect())
     }
 
     /// The origins as tables, with defaults and presets expanded. Their `Display` hides secrets.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::access::{AccessSpec, ClientCertificateSpec, CorsSpec};
 use crate::acme::SiteAcmeSpec;
-use crate::origin::OriginSpec;
+use crate::origin::{OriginSpec, RouteSpec, RuleSpec};
 
 /// One `[[origin]]` of the cluster file, with its preset expanded.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -28,6 +28,24 @@ pub struct SiteSpec {
 }
 
 impl SiteSpec {
+    /// `origin` on its own. It cannot express access control, so it refuses the requests that would need credentials.
+    pub(crate) fn closed_origin(&self) -> OriginSpec {
+        let needs_credentials = |route: &RouteExtensions| route.access.as_ref().map(|access| access.method.is_some());
+        let is_site_protected = needs_credentials(&self.route) == Some(true);
+        let mut origin = self.origin.clone();
+        for (rule, extensions) in origin.rules.iter_mut().zip(&self.rules) {
+            if needs_credentials(extensions).unwrap_or(is_site_protected) {
+                rule.route.respond.get_or_insert(403);
+            }
+        }
+        if self.client_certificates.is_some() {
+            origin.route.respond.get_or_insert(403);
+        } else if is_site_protected {
+            origin.rules.push(RuleSpec { route: RouteSpec { respond: Some(403), ..RouteSpec::default() }, ..RuleSpec::default() });
+        }
+        origin
+    }
+
     /// Sites that have no further settings.
     #[must_use]
     pub fn of_origins(origins: &[OriginSpec]) -> Vec<Arc<Self>> {

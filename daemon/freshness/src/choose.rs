@@ -10,7 +10,7 @@ use crate::deliver::{Delivery, deliver};
 use crate::directives::RequestDirectives;
 use crate::options::FreshnessOptions;
 use crate::reason::ForwardReason;
-use crate::sharing::may_share;
+use crate::sharing::{may_serve_stale, may_share};
 use crate::stored::{RequestView, Stored};
 use crate::storing::has_validator;
 use crate::vary::is_match;
@@ -57,7 +57,7 @@ pub fn choose(request: &RequestView<'_>, candidates: &[Candidate<'_>], now: Wall
     let directives = RequestDirectives::honoured(request.fields, options);
     let choice = match select_variant(request, candidates, options) {
         Err(reason) => Choice::Fetch(reason),
-        Ok(index) => match reuse(candidates[index].stored, &directives, now) {
+        Ok(index) => match reuse(&candidates[index], &directives, now, options) {
             Ok(refresh) => Choice::Reuse { index, age: candidates[index].stored.age(now), refresh },
             Err(reason) if has_validator(candidates[index].fields) => Choice::Validate { index, reason },
             Err(reason) => Choice::Fetch(reason),
@@ -114,7 +114,13 @@ fn contains_requested_range(request: &RequestView<'_>, candidate: &Candidate<'_>
 }
 
 /// `Ok` if a stored response can be served without revalidation, with whether it needs a background refresh. Otherwise the reason why not.
-fn reuse(stored: &Stored, directives: &RequestDirectives, now: WallMicros) -> Result<bool, ForwardReason> {
+fn reuse(
+    entry: &Candidate<'_>,
+    directives: &RequestDirectives,
+    now: WallMicros,
+    options: &FreshnessOptions,
+) -> Result<bool, ForwardReason> {
+    let stored = entry.stored;
     let age = stored.age(now);
     let is_fresh = stored.is_fresh(now);
     if stored.must_validate {
@@ -131,7 +137,9 @@ fn reuse(stored: &Stored, directives: &RequestDirectives, now: WallMicros) -> Re
     // A request with `max-age` accepts no stale response unless it also has `max-stale` (RFC 9111 section 5.2.1.1).
     let is_in_window = directives.max_age.is_none() && staleness < stored.stale_while_revalidate;
     match () {
-        () if is_fresh || is_stale_allowed => Ok(false),
+        () if is_fresh => Ok(false),
+        () if !may_serve_stale(entry, options) => Err(ForwardReason::Stale),
+        () if is_stale_allowed => Ok(false),
         () if is_in_window => Ok(true),
         () => Err(ForwardReason::Stale),
     }

@@ -20,6 +20,7 @@
 //!   `Cache-Control` and `Expires`.
 //! - The `safe` profile is stricter than the standards: see [`FreshnessOptions::cookies_bar_heuristics`].
 //! - `stale-while-revalidate` and `stale-if-error` apply together with `s-maxage`, as origins intend, but never with `must-revalidate`.
+//! - A response without a lifetime is served stale only if the origin itself allows that.
 //! - If the origin fails during a reload, the client gets the stored response if it is fresh.
 
 mod choose;
@@ -68,3 +69,9 @@ pub use storing::{allow_stale_despite_s_maxage, check_refresh, refresh, storing}
 pub use uri::resolve as resolve_reference;
 pub use validate::{Confirmed, confirmed, validation_fields};
 pub use vary::{is_same_vary_value, selecting_fields};
+
+/// Plumbing for the other crates of this workspace. It is not a supported API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::sharing::{Sharing, is_for_one_client};
+}

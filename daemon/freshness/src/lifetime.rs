@@ -53,17 +53,30 @@ pub(crate) fn lifetime(
     control: &OriginControl,
     options: &FreshnessOptions,
 ) -> Option<FreshnessLifetime> {
+    match anonymous_lifetime(response, control, options)? {
+        FreshnessLifetime::Heuristic(_) if options.is_safe() && request.fields.contains_key(header::COOKIE) => {
+            Some(FreshnessLifetime::NoHeuristic)
+        }
+        lifetime => Some(lifetime),
+    }
+}
+
+/// The same for a request without cookies.
+pub(crate) fn anonymous_lifetime(
+    response: &ResponseView<'_>,
+    control: &OriginControl,
+    options: &FreshnessOptions,
+) -> Option<FreshnessLifetime> {
     let initial_age = initial_age(response);
     let allows_heuristic = control.directives.is_public || is_heuristically_cacheable(response.status);
     let is_explicit = control.lifetime.is_some();
     if let Some(ttl) = configured_lifetime(response.status, allows_heuristic || is_explicit, options) {
-        return Some(FreshnessLifetime::Configured(initial_age.saturating_add(ttl)));
+        return Some(FreshnessLifetime::Configured(if ttl.is_zero() { ttl } else { initial_age.saturating_add(ttl) }));
     }
     match control.lifetime {
         Some(ExplicitLifetime::SinceGenerated(duration)) => Some(FreshnessLifetime::Explicit(duration)),
         Some(ExplicitLifetime::SinceReceived(duration)) => Some(FreshnessLifetime::Explicit(initial_age.saturating_add(duration))),
         None if !allows_heuristic => None,
-        None if options.cookies_bar_heuristics && request.fields.contains_key(header::COOKIE) => Some(FreshnessLifetime::NoHeuristic),
         None => Some(FreshnessLifetime::Heuristic(heuristic_lifetime(response, initial_age, options))),
     }
 }

@@ -7,6 +7,7 @@ use isochrone_ident::WallMicros;
 use crate::choose::{Candidate, select_variant};
 use crate::directives::RequestDirectives;
 use crate::options::FreshnessOptions;
+use crate::sharing::may_serve_stale;
 use crate::stored::RequestView;
 
 /// How the origin failed.
@@ -47,6 +48,6 @@ pub fn stand_in(
         OriginErrorKind::ServerError => after_error,
         OriginErrorKind::Unreachable => after_error.max(stored.stale_on_disconnect),
     };
-    let is_served = !stored.must_validate && (age < stored.lifetime || age - stored.lifetime < window);
+    let is_served = stored.is_fresh(now) || age.saturating_sub(stored.lifetime) < window && may_serve_stale(&candidates[index], options);
     is_served.then_some(StandIn { index, age })
 }

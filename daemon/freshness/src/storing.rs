@@ -12,7 +12,7 @@ use crate::lifetime::{FreshnessLifetime, initial_age, lifetime};
 use crate::options::{FreshnessOptions, SetCookie};
 use crate::part::ContentRange;
 use crate::reason::NotStored;
-use crate::sharing::is_personal;
+use crate::sharing::{Sharing, is_personal};
 use crate::stored::{RequestView, ResponseView, Stored};
 use crate::uri::resolve;
 use crate::vary::vary_names;
@@ -90,7 +90,8 @@ pub fn allow_stale_despite_s_maxage(stored: &mut Stored, fields: &HeaderMap, opt
     fields.extend(stored.surrogate_fields.clone());
     let response = ResponseView { status: stored.status, fields: &fields, requested: stored.received, received: stored.received };
     let directives = origin_control(&response, options).directives;
-    if directives.s_maxage.is_none() || stored.must_validate || directives.must_revalidate || directives.proxy_revalidate {
+    let is_shared = Sharing::of(&fields, stored, options).is_shared();
+    if directives.s_maxage.is_none() || !is_shared || directives.must_revalidate || directives.proxy_revalidate {
         return;
     }
     stored.never_stale = false;
@@ -180,7 +181,8 @@ fn assess(response: &ResponseView<'_>, directives: &ResponseDirectives, lifetime
     let window = |explicit: Option<Duration>, by_default: Duration| match explicit {
         _ if is_strict => Duration::ZERO,
         Some(explicit) => explicit,
-        None if never_stale => Duration::ZERO,
+        // I1: a configured window extends a lifetime, and does not replace one.
+        None if never_stale || lifetime.duration().is_zero() => Duration::ZERO,
         None => by_default,
     };
     Stored {

@@ -51,6 +51,16 @@ pub enum PlantedBug {
     VotersNotAwaited,
     /// U9: a cache does not fetch the purges of those that get their lease from it.
     NoReverseSync,
+    /// I1: only cookies and `Authorization` count as naming a user.
+    UnknownHeadersIgnored,
+    /// I1: a configured stale window counts as a lifetime.
+    StaleWindowIsLifetime,
+    /// I8: a rule whose redirect leads to the request's own URL is skipped with all its settings.
+    RedirectRuleSkipped,
+    /// I8: rules match a path only as it is spelled.
+    OtherSpellingsIgnored,
+    /// I8: a protected response keeps the `Cache-Control` of `response.set`.
+    PrivateOverridden,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

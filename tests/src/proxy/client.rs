@@ -71,6 +71,7 @@ impl Profile {
         match (self.user, login) {
             (None, _) => {}
             (Some(user), Login::Cookie(name)) => cookies.push(format!("{name}={SECRET}{user}")),
+            (Some(user), Login::Header(name)) => headers.add(name, format!("{SECRET}{user}")),
             (Some(user), Login::Basic) => headers.add("Authorization", format!("Basic {SECRET}{user}")),
             (Some(user), Login::Ntlm) => headers.add("Authorization", format!("NTLM {SECRET}{user}")),
         }

@@ -118,7 +118,7 @@ impl Origin {
             }
             let fetch = self.handle(RequestHead { method, target, headers }, upload, upstream, login.clone())?;
             login = fetch.request.headers.get("Authorization").filter(|value| value.starts_with("NTLM")).map(str::to_owned).or(login);
-            if !self.send(&fetch, &mut io).await? {
+            if fetch.state.condition == Condition::Restarting || !self.send(&fetch, &mut io).await? {
                 return io.shutdown().await;
             }
         }

@@ -50,6 +50,8 @@ pub(super) enum Caching {
     /// No `Cache-Control`.
     NoCacheControl,
     NoCache,
+    /// `public, max-age=0`, as Express sends it with every file.
+    Expired,
     /// Not to be shared, in these words.
     Private(&'static str),
     /// `private, no-store`, beside a lifetime in `Surrogate-Control`.
@@ -63,6 +65,8 @@ pub(super) enum Caching {
 pub(super) enum Login {
     Cookie(&'static str),
     Basic,
+    /// An API key, or the header of a sign-on gateway.
+    Header(&'static str),
     /// It authenticates the connection, not the request.
     Ntlm,
 }
@@ -116,6 +120,8 @@ pub(super) enum Condition {
     Unavailable,
     /// Closes the connection in the middle of each body.
     Dying,
+    /// Closes the connection without a response.
+    Restarting,
     /// Responds with this status from now on.
     Withdrawn(u16),
 }
@@ -279,6 +285,25 @@ impl Resource {
         }
     }
 
+    /// A page whose users are identified by a header that the proxy cannot know. Most have no lifetime.
+    pub(super) fn generate_api(id: usize, setup: &Setup, rng: &mut StdRng) -> Self {
+        let page = Self::generate_page(id, setup, rng);
+        Self {
+            kind: Kind::Page,
+            section: pick(rng, &[Section::Plain, Section::Stale]),
+            caching: pick(
+                rng,
+                &[Caching::NoCacheControl, Caching::NoCacheControl, Caching::NoCacheControl, Caching::Expired, Caching::Long],
+            ),
+            login: Login::Header(pick(rng, &["X-Api-Key", "Remote-User", "Sec-Username", "X-Goog-Authenticated-User-Email"])),
+            personal: Personalisation { user: true, ..page.personal },
+            sends_vary: rng.random_bool(0.2),
+            set_cookie: SetCookie::Never,
+            delay: page.delay.min(Duration::from_millis(150)),
+            ..page
+        }
+    }
+
     pub(super) fn path(&self) -> String {
         format!("{}/r{}/~ann/{}", self.section.prefix(), self.id, self.name)
     }
@@ -296,6 +321,7 @@ impl Resource {
     fn user<'a>(&self, request: &'a RequestHead) -> Option<&'a str> {
         let secret = match self.login {
             Login::Cookie(name) => request.headers.cookie(name),
+            Login::Header(name) => request.headers.get(name),
             Login::Basic | Login::Ntlm => request.headers.get("Authorization"),
         };
         secret?.split_once(SECRET).map(|(_, user)| user)
@@ -320,7 +346,7 @@ impl Resource {
             _ if !request.is_read() => {
                 Some(if request.headers.get("If-Match").is_some_and(|tag| !is_strong_match(tag, &etag)) { 412 } else { 204 })
             }
-            Condition::Unavailable => Some(503),
+            Condition::Unavailable | Condition::Restarting => Some(503),
             Condition::Withdrawn(status) => Some(status),
             Condition::Healthy | Condition::Dying => state.is_ticket_used.then_some(410),
         };
@@ -369,6 +395,7 @@ impl Resource {
             Caching::StaleWhileRevalidate => (format!("{short}, stale-while-revalidate=600"), false, true),
             Caching::StaleIfError => (format!("{short}, stale-if-error=600"), false, true),
             Caching::NoCacheControl => (String::new(), false, false),
+            Caching::Expired => ("public, max-age=0".to_owned(), false, false),
             Caching::NoCache => ("no-cache".to_owned(), false, false),
         };
         let mut headers = Headers::default();
@@ -378,8 +405,13 @@ impl Resource {
         if self.caching == Caching::PrivateWithSurrogate {
             headers.add("Surrogate-Control", "max-age=600");
         }
+        let login_header = match self.login {
+            Login::Cookie(_) => "Cookie",
+            Login::Header(name) => name,
+            Login::Basic | Login::Ntlm => "Authorization",
+        };
         let vary = [
-            (self.sends_vary && self.personal.user, if matches!(self.login, Login::Cookie(_)) { "Cookie" } else { "Authorization" }),
+            (self.sends_vary && self.personal.user, login_header),
             (self.sends_vary && self.personal.language, "Accept-Language"),
             (self.compresses, "Accept-Encoding"),
         ];

@@ -99,6 +99,8 @@ pub(super) enum Section {
     Live,
     /// A rule sets the lifetime.
     Fixed,
+    /// A rule sets stale windows.
+    Stale,
     /// Rules send some clients to a trial version, by cookie, header or address.
     Trial,
     /// Open to the staff network only.
@@ -115,6 +117,7 @@ impl Section {
             Self::Plain => "/pages",
             Self::Live => "/live",
             Self::Fixed => "/fixed",
+            Self::Stale => "/stale",
             Self::Trial => "/trial",
             Self::Staff => "/staff",
             Self::Special => "/wiki/Special:Users",
@@ -221,6 +224,9 @@ cache = "off"
 [[origin.rule]]
 match = {{ path = "/fixed/*" }}
 cache = {{ ttl = "10min" }}
+[[origin.rule]]
+match = {{ path = "/stale/*" }}
+stale = {{ while_revalidate = "1min", if_error = "1d" }}
 [[origin.rule]]
 match = {{ path = "/trial/*", cookie = "beta" }}
 rewrite = "/beta{{path}}"

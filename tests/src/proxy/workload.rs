@@ -129,6 +129,10 @@ impl Workload {
                 });
             }
         }
+        for id in resources.len()..resources.len() + pages / 4 {
+            resources.push(Resource::generate_api(id, &setup, rng));
+            scripts.push(Generator { setup: &setup, resource: &resources[id], rng }.api_script());
+        }
         if let Some(only) = plan.only {
             scripts.retain(|script| script.resource == only);
             if slow_downloads.iter().all(|script| script.resource != only) {
@@ -165,6 +169,18 @@ impl Generator<'_> {
             Kind::File => (0..4).flat_map(|_| self.file_steps()).collect(),
             Kind::Page | Kind::Redirect | Kind::NoContent => self.page_script(),
         };
+        Script { resource: self.resource.id, clients, steps }
+    }
+
+    /// Two users and two guests take turns, while the origin restarts.
+    fn api_script(&mut self) -> Script {
+        let profile = Profile { has_analytics_cookie: false, ..self.client().profile };
+        let clients = [Some("alice"), Some("bob"), None, None].map(|user| self.connect(Profile { user, ..profile.clone() })).to_vec();
+        let mut steps: Vec<Step> = (0..4).map(|_| Step::Send(vec![self.read()])).collect();
+        steps.extend([send(self.anyone(), Action::Get), send(self.anyone(), Action::Reload("max-stale")), Self::everyone_gets()]);
+        let failure = pick(self.rng, &[Condition::Restarting, Condition::Restarting, Condition::Unavailable]);
+        steps.extend([Step::Change(failure), send(self.anyone(), Action::Get), send(self.anyone(), Action::Get)]);
+        steps.extend([Step::Change(Condition::Healthy), Self::everyone_gets()]);
         Script { resource: self.resource.id, clients, steps }
     }
 

@@ -25,6 +25,7 @@ const BARRED: &[(&str, &str)] = &[
 
 /// String literals that keep a barred word, because changing them would change released or stored values.
 const EXEMPT: &[&str] = &[
+    "cf-visitor",
     "\"mend\"",                                   // a label in the pinned layouts
     "\"errand\"",                                 // a serde name in the pinned layouts
     "\"origin-broke-off\"",                       // a released `detail` value

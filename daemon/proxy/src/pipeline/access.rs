@@ -1,4 +1,7 @@
-//! The access phase: denied addresses, rate limits, and what a partitioned daemon may serve. It runs for every request, hits included.
+//! The access phase: denied addresses, credentials, rate limits, and what a partitioned daemon may serve.
+//!
+//! [`AccessControl::decide`] runs for every request, on the fast and the slow path. The fast path serves only what it admits outright.
+//! [`AccessControl::enforce`] carries out any other decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,19 +10,24 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use http::StatusCode;
 use http::header::RETRY_AFTER;
+use http::request::Parts;
+use http::{Response, StatusCode};
 use isochrone_config::Isolation;
+use isochrone_ident::WallMicros;
 use metrics::counter;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::ClusterCell;
+use super::auth::{AuthDenial, Authenticator, Clearance, Connection};
+use super::log::RequestLog;
 use super::outcome::CacheResult;
 use super::phases::{Requester, Served};
 use super::rate::RateTable;
 use super::respond::refusal;
+use crate::body::ResponseBody;
 use crate::cluster::CacheCluster;
-use crate::route::{AddressSet, Origin, Policy, Route, RoutedRequest, Table};
+use crate::route::{AddressSet, Origin, Policy, RequestHead, Route, RoutedRequest, Table};
 
 /// The members of each set by its name, and the addresses among them.
 type DenySets = BTreeMap<String, Arc<(Vec<Bytes>, AddressSet)>>;
@@ -31,16 +39,21 @@ pub(super) struct AccessControl {
     /// Created for the first request with a limit.
     rates: OnceLock<RateTable>,
     cluster: ClusterCell,
+    pub(super) auth: Authenticator,
 }
 
 /// Why a request is refused.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) enum Denial {
     Address,
+    Credentials(AuthDenial),
     /// The client may retry after this long.
     Rate(Duration),
     Isolated,
 }
+
+/// The result of [`AccessControl::decide`].
+pub(super) type Decision = Result<Clearance, Denial>;
 
 /// The result for a request that passed the access phase.
 #[derive(Debug, Clone, Copy)]
@@ -50,32 +63,63 @@ pub(super) struct Admission {
 }
 
 impl AccessControl {
-    pub(super) fn new(cluster: ClusterCell) -> Self {
-        Self { denied_sets: ArcSwap::default(), rates: OnceLock::new(), cluster }
+    pub(super) fn new(cluster: ClusterCell, auth: Authenticator) -> Self {
+        Self { denied_sets: ArcSwap::default(), rates: OnceLock::new(), cluster, auth }
     }
 
-    /// Checks a request, and counts it against its rate limit.
-    pub(super) async fn admit(&self, request: &RoutedRequest, is_cacheable: bool, requester: Requester) -> Result<Admission, Denial> {
-        let RoutedRequest { origin, rule, policy, client, .. } = request;
-        if self.denies(origin, *client) {
+    /// Decides on a request by its address, connection and credentials. It neither waits nor counts.
+    pub(super) fn decide(&self, route: &Route<'_>, head: &RequestHead<'_>, connection: Connection<'_>, now: WallMicros) -> Decision {
+        if self.denies(route.origin, route.client()) {
             return Err(Denial::Address);
         }
+        if !route.is_guarded() {
+            return Ok(Clearance::default());
+        }
+        self.auth.check(route, head, connection, now).map_err(Denial::Credentials)
+    }
+
+    /// Counts a request against its rate limit, completes a pending decision, and adds the client's identity to the request. A pending
+    /// decision needs `sent`, the request as the client sent it.
+    pub(super) async fn enforce(
+        &self,
+        decision: Decision,
+        request: &mut RoutedRequest,
+        sent: Option<&Parts>,
+        requester: Requester,
+        now: WallMicros,
+    ) -> Result<(), Denial> {
+        if matches!(decision, Err(Denial::Address)) {
+            return Err(Denial::Address);
+        }
+        // The rate limit comes before the credentials, so that it also limits guessing.
+        let RoutedRequest { origin, rule, policy, client, .. } = &*request;
         if let Err(wait) = self.charge(origin, *rule, policy, *client, requester) {
             counter!("isochrone_proxy_rate_limited_total", "origin" => origin.name.clone()).increment(1);
             if policy.rate_limit.is_some_and(|limit| !limit.dry_run) {
                 return Err(Denial::Rate(wait));
             }
         }
-        let is_isolated = match self.cluster.get().filter(|cluster| is_cacheable && cluster.is_isolated()) {
+        let clearance = decision?;
+        clearance.identities().for_each(|identity| request.add_identity(identity));
+        if clearance.is_pending {
+            let sent = sent.expect("the caller keeps the request for a pending decision");
+            Box::pin(self.auth.verify(request, sent, now)).await.map_err(Denial::Credentials)?;
+        }
+        Ok(())
+    }
+
+    /// Whether this daemon may have missed purges.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.cluster.get().is_some_and(|cluster| cluster.is_isolated())
+    }
+
+    /// Checks whether a site's cache may be used.
+    pub(super) async fn admit_to_cache(&self, origin: &Origin) -> Result<Admission, Denial> {
+        let is_isolated = match self.cluster.get().filter(|cluster| cluster.is_isolated()) {
             Some(cluster) => Box::pin(cluster.stays_isolated()).await,
             None => false,
         };
         if is_isolated && origin.spec.isolation == Isolation::Refuse { Err(Denial::Isolated) } else { Ok(Admission { is_isolated }) }
-    }
-
-    /// Whether [`AccessControl::admit`] would allow a request without waiting, its rate limit aside.
-    pub(super) fn allows_at_once(&self, route: &Route<'_>) -> bool {
-        !self.denies(route.origin, route.client()) && !self.cluster.get().is_some_and(|cluster| cluster.is_isolated())
     }
 
     /// Counts a request against its rate limit. If it is over the limit, nothing is counted and the result is false.
@@ -132,8 +176,9 @@ impl AccessControl {
 }
 
 impl Denial {
-    pub(super) fn respond(self, request: &RoutedRequest) -> Served {
-        match self {
+    pub(super) fn respond(self, request: &RoutedRequest, log: RequestLog) -> Response<ResponseBody> {
+        let (response, status) = match self {
+            Self::Credentials(denial) => return denial.respond(request, log),
             Self::Address => refusal(request, StatusCode::FORBIDDEN, "denied", "This site does not serve your address."),
             Self::Isolated => refusal(
                 request,
@@ -146,7 +191,8 @@ impl Denial {
                 served.0.headers_mut().insert(RETRY_AFTER, (wait.as_secs() + u64::from(wait.subsec_nanos() > 0)).into());
                 served
             }
-        }
+        };
+        log.finish(response, status)
     }
 }
 

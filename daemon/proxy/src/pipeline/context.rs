@@ -6,8 +6,13 @@ use std::sync::Arc;
 use http::header::{AUTHORIZATION, COOKIE, IF_MATCH, IF_UNMODIFIED_SINCE, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use isochrone_freshness::{ClientDirectives, FreshnessOptions, NotStored, RequestView, ResponseView, is_personal, storing};
+use isochrone_freshness::internal::Sharing;
+use isochrone_freshness::{
+    ClientDirectives, FreshnessOptions, NotStored, RequestView, ResponseView, Stored, is_personal, may_share, storing,
+};
 
+use super::lookup::candidate;
+use crate::cache::Object;
 use crate::client_info::{Interim, NoInterim};
 use crate::route::{CacheKey, Headers, RoutedRequest};
 use crate::upstream::Sending;
@@ -99,6 +104,16 @@ impl FetchContext {
     /// Whether the profile lets it share only responses with an explicit lifetime.
     pub(super) fn is_personal(&self) -> bool {
         is_personal(&self.request.head.headers, self.options())
+    }
+
+    /// Whether a response is known to be shared between clients (I1).
+    pub(super) fn is_shared(&self, headers: &HeaderMap, stored: &Stored) -> bool {
+        Sharing::of(headers, stored, self.options()).is_shared()
+    }
+
+    /// Whether this request may use a response that another one has fetched.
+    pub(super) fn may_use(&self, entry: &Object) -> bool {
+        may_share(self.whole_headers(), &candidate(entry), self.options()) && !self.request.is_kept_apart(&entry.fields, &entry.stored)
     }
 
     /// Whether it has cookies or credentials, in any profile.

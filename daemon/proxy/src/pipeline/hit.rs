@@ -156,6 +156,7 @@ impl Hit {
                 value.iter().for_each(|value| put_field(out, name.as_str(), value.as_bytes()));
             }
         }
+        self.client_headers.protect(&mut HeaderText { text: out, start });
         put_number(out, b"cache-status: isochrone; hit; ttl=", self.ttl_seconds());
     }
 

@@ -48,11 +48,6 @@ pub(super) fn candidate(object: &Object) -> Candidate<'_> {
     Candidate { asked_fields: &object.asked_fields, fields: &object.fields, stored: &object.stored }
 }
 
-/// Whether requests that waited for a response may share it.
-pub(super) fn is_collapsible(stored: &Stored) -> bool {
-    !stored.must_validate && !stored.lifetime.is_zero()
-}
-
 /// Whether an entry is too old to pass for a new one at a daemon that refreshes its own.
 fn is_near_expiry(stored: &Stored, now: WallMicros) -> bool {
     stored.age(now) >= stored.lifetime / 5 * 4
@@ -92,13 +87,16 @@ impl Storage {
             self.remove(context.key());
             variants.clear();
         }
-        let (now, view) = (self.now(), context.request_view());
+        let stored_count = variants.len();
+        variants.retain(|variant| !context.request.is_kept_apart(&variant.fields, &variant.stored));
+        let now = self.now();
+        let view = context.request_view();
         let candidates: Vec<_> = variants.iter().map(|variant| candidate(variant)).collect();
         let miss = |reason| Miss {
             reason,
             selected: select_variant(&view, &candidates, context.options()).ok().map(|index| variants[index].clone()),
             vary: variants.first().map(|variant| variant.stored.vary.clone()).unwrap_or_default(),
-            is_collapsible: variants.first().is_none_or(|variant| is_collapsible(&variant.stored)),
+            is_collapsible: variants.first().is_none_or(|variant| context.is_shared(&variant.fields, &variant.stored)),
             since,
         };
         match choose(&view, &candidates, now, context.options()) {
@@ -115,6 +113,7 @@ impl Storage {
                 let refresh = (is_stale || self.is_hot(context, &entry.stored, now)).then(|| miss(ForwardReason::Stale));
                 Lookup::Hit { entry, status, refresh }
             }
+            Choice::Fetch(ForwardReason::UriMiss) if stored_count > 0 => Lookup::Miss(miss(ForwardReason::Request)),
             Choice::Fetch(ForwardReason::UriMiss) if !self.is_uncacheable(context) => {
                 Lookup::Miss(miss(self.cache.miss_reason(context.key())))
             }
@@ -137,10 +136,8 @@ impl Storage {
             None
         })?;
         let options = &route.policy().freshness;
-        let is_shareable = entry.traits().has_origin_lifetime
-            || !options.is_safe()
-            || options.sets_lifetime(entry.status())
-            || !route.forwards_cookies(head);
+        let is_shareable =
+            entry.traits().has_origin_lifetime || !options.is_safe() || options.sets_lifetime(entry.status()) || route.is_anonymous(head);
         let is_usable = entry.origin() == route.origin.id && entry.is_whole() && entry.is_fresh(now) && is_shareable;
         (is_usable && !self.counts_hits(route.policy(), entry.lifetime(), entry.age(now))).then_some(entry)
     }

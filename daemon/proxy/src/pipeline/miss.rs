@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use http::{HeaderMap, Method, Response, StatusCode};
-use isochrone_freshness::{OriginErrorKind, may_share, selecting_fields, stand_in};
+use isochrone_freshness::{OriginErrorKind, selecting_fields, stand_in};
 use tokio::time::timeout;
 
 use super::cache_lock::{CacheLock, LockAttempt, LockResult, LockWaiter};
@@ -119,7 +119,7 @@ impl MissHandler {
         let is_for_us = |object: &Object| {
             !self.is_purged(context, miss, &object.tags, object.epoch)
                 && selecting_fields(context.whole_headers(), &object.stored.vary) == object.asked_fields
-                && may_share(context.whole_headers(), &candidate(object), context.options())
+                && context.may_use(object)
         };
         match waiter.result().await {
             LockResult::Filling(fill) if is_for_us(&fill.head) => {
@@ -233,6 +233,9 @@ impl MissHandler {
     /// The entry that may be served while the origin fails. Another daemon decides that by its own entries.
     pub(super) fn stale_entry<'a>(&self, context: &FetchContext, miss: &'a Miss, failure_kind: OriginErrorKind) -> Option<&'a Arc<Object>> {
         let entry = miss.selected.as_ref().filter(|_| !context.role.is_for_peer)?;
+        if PlantedBug::StaleWindowIsLifetime.is_planted() && !entry.stored.never_stale {
+            return Some(entry);
+        }
         stand_in(&context.request_view(), &[candidate(entry)], failure_kind, self.storage.now(), context.options()).map(|_| entry)
     }
 

@@ -125,7 +125,6 @@ struct Pipeline {
     table_settings: TableSettings,
     start_gate: StartGate,
     access: Arc<AccessControl>,
-    auth: Authenticator,
     purge_listener: std::sync::OnceLock<PurgeListener>,
     storage: Arc<Storage>,
     fetcher: Arc<Fetcher>,
@@ -155,9 +154,8 @@ impl Proxy {
             table: ArcSwap::from_pointee(Table::default()),
             table_settings: table,
             start_gate: StartGate::default(),
-            access: Arc::new(AccessControl::new(cluster.clone())),
+            access: Arc::new(AccessControl::new(cluster.clone(), Authenticator::new(crate::ServiceClient(upstreams)))),
             purge_listener: std::sync::OnceLock::new(),
-            auth: Authenticator::new(crate::ServiceClient(upstreams)),
             misses: Arc::new(MissHandler::new(storage.clone(), fetcher.clone(), slices.clone(), copies.clone())),
             responder: Responder { storage: storage.clone(), fetcher: fetcher.clone(), slices, copies },
             storage,
@@ -227,7 +225,7 @@ impl Proxy {
     /// Serves the cluster's HTTP-01 challenges. With the port of an HTTPS listener, it also redirects the sites with `acme` there. Only the
     /// first call has an effect.
     pub fn use_acme(&self, cluster: Arc<ClusterTls>, https_port: Option<u16>) {
-        let _ = self.0.auth.https.set(HttpsListener { port: https_port, cluster });
+        let _ = self.0.access.auth.https.set(HttpsListener { port: https_port, cluster });
     }
 
     /// The CA file for the client certificates of the site that an SNI name selects.

@@ -97,9 +97,8 @@ impl Pipeline {
             && request.check_storing(response.head.status, &response.head.headers).is_ok();
         // It may be in an encoding of this client's choice.
         let is_encoded = request.policy.is_compressed && response.head.headers.contains_key(http::header::CONTENT_ENCODING);
-        let Some(Ok(stored)) =
-            (may_be_stored && !is_encoded).then(|| storing(&context.request_view(), &response.response_view(), context.options()))
-        else {
+        let stored = (may_be_stored && !is_encoded).then(|| storing(&context.request_view(), &response.response_view(), context.options()));
+        let Some(stored) = stored.and_then(Result::ok).filter(|stored| context.is_shared(&response.head.headers, stored)) else {
             let status = CacheStatus { tries: response.tries, ..status };
             return self.responder.respond_uncached(context, Response::from_parts(response.head, response.body), status);
         };

@@ -7,6 +7,8 @@ use http::{Method, Request, Response, StatusCode};
 use hyper::body::Body;
 use isochrone_ident::WallMicros;
 
+use super::access::Decision;
+use super::auth::Connection;
 use super::cache_status::CacheStatus;
 use super::context::FetchContext;
 use super::esi::{EsiRequest, Template, is_template};
@@ -45,7 +47,7 @@ pub(super) enum Unassembled {
 enum Start {
     Hit(Response<ResponseBody>),
     /// With the request as the client sent it, if authentication or ESI needs that.
-    Routed(Box<RoutedRequest>, RequestLog, Option<Box<Parts>>),
+    Routed(Box<RoutedRequest>, Decision, RequestLog, Option<Box<Parts>>),
     Direct(Box<DirectResponse>, RequestLog),
 }
 
@@ -54,7 +56,7 @@ impl Proxy {
     pub async fn handle(&self, request: Request<RequestBody>, client_info: ClientInfo) -> Response<ResponseBody> {
         let pipeline = &self.0;
         let (head, body) = request.into_parts();
-        if let Some(response) = pipeline.auth.challenge_response(&head) {
+        if let Some(response) = pipeline.access.auth.challenge_response(&head) {
             return response;
         }
         if pipeline.start_gate.is_closed()
@@ -79,7 +81,9 @@ impl Proxy {
         let table = self.0.table.load();
         let request = RequestHead::of_simple(request);
         let mut route = table.route(&request, client_info).ok()?;
-        let hit = self.0.fresh_hit(&request, &mut route, client_info, Requester::Client)?;
+        let now = self.0.storage.now();
+        let decision = self.0.access.decide(&route, &request, Connection { client_info, verified: None }, now);
+        let hit = self.0.fresh_hit(&request, &mut route, &decision, client_info, Requester::Client, now)?;
         hit.write_head(route.policy(), head);
         Some(hit.fast_path_body())
     }
@@ -88,27 +92,29 @@ impl Proxy {
 impl Pipeline {
     /// All phases, except the assembly of an ESI page.
     pub(super) async fn serve(&self, head: Parts, body: RequestBody, client_info: ClientInfo, requester: Requester) -> Unassembled {
-        let (mut request, mut log, sent) = match self.start(head, body.is_end_stream(), &client_info, requester) {
+        let (mut request, decision, mut log, sent) = match self.start(head, body.is_end_stream(), &client_info, requester) {
             Start::Hit(response) => return Unassembled::Response(response),
             Start::Direct(direct, log) => return Unassembled::Response(log.finish_direct(*direct)),
-            Start::Routed(request, log, sent) => (request, log, sent),
+            Start::Routed(request, decision, log, sent) => (request, decision, log, sent),
         };
         let is_cacheable = request.uses_cache && matches!(request.head.method, Method::GET | Method::HEAD) && body.is_end_stream();
-        let admitted = self.access.admit(&request, is_cacheable, requester).await;
-        // The rate limit comes first, so that it also limits guessing.
-        if let Some(sent) = sent.as_ref().filter(|_| admitted.is_ok()) {
-            match Box::pin(self.auth.admit(&mut request, sent, &client_info, self.storage.now())).await {
-                Ok(()) => log.routed(&request),
-                Err(denial) => return Unassembled::Response(denial.respond(&request, log)),
-            }
+        if let Err(denial) = self.access.enforce(decision, &mut request, sent.as_deref(), requester, self.storage.now()).await {
+            return Unassembled::Response(denial.respond(&request, log));
+        }
+        if sent.is_some() {
+            // The key may have gained an identity.
+            log.routed(&request);
         }
         let esi = sent.zip(request.esi()).map(|(sent, settings)| {
             Box::new(EsiRequest { sent: *sent, routed: request.clone(), client_info: client_info.clone(), settings })
         });
-        let served = match admitted {
-            Err(denial) => denial.respond(&request),
-            Ok(_) if !is_cacheable => Box::pin(self.pass(request, body, &client_info)).await,
-            Ok(admission) => admission.mark(self.serve_cacheable(&FetchContext::for_client(request, client_info.interim)).await),
+        let served = if is_cacheable {
+            match self.access.admit_to_cache(&request.origin).await {
+                Ok(admission) => admission.mark(self.serve_cacheable(&FetchContext::for_client(request, client_info.interim)).await),
+                Err(denial) => return Unassembled::Response(denial.respond(&request, log)),
+            }
+        } else {
+            Box::pin(self.pass(request, body, &client_info)).await
         };
         match esi.filter(|_| is_template(served.0.extensions())) {
             Some(request) => Unassembled::Template(Box::new(Template { request, served, log })),
@@ -120,21 +126,23 @@ impl Pipeline {
     fn start(&self, parts: Parts, is_bodiless: bool, client_info: &ClientInfo, requester: Requester) -> Start {
         let table = self.table.load();
         let head = RequestHead::of(&parts);
-        let mut route = table.route(&head, client_info);
-        if let Ok(route) = &mut route
+        let now = self.storage.now();
+        let connection = Connection { client_info, verified: parts.extensions.get() };
+        let mut route = table.route(&head, client_info).map(|route| (self.access.decide(&route, &head, connection, now), route));
+        if let Ok((decision, route)) = &mut route
             && is_bodiless
-            && let Some(hit) = self.fresh_hit(&head, route, client_info, requester)
+            && let Some(hit) = self.fresh_hit(&head, route, decision, client_info, requester, now)
         {
             return Start::Hit(hit.response(route.policy(), head.method));
         }
-        let mut log = RequestLog::begin(self.observer.clone(), self.storage.now(), &parts, client_info);
+        let mut log = RequestLog::begin(self.observer.clone(), now, &parts, client_info);
         log.set_requester(requester);
         let host = parts.headers.get(http::header::HOST).cloned();
-        let sent = route.as_ref().is_ok_and(|route| route.is_guarded() || route.esi().is_some()).then(|| Box::new(parts.clone()));
-        match route.and_then(|route| table.upstream_request(route, parts)) {
-            Ok(request) => {
+        let sent = route.as_ref().is_ok_and(|(_, route)| route.is_guarded() || route.esi().is_some()).then(|| Box::new(parts.clone()));
+        match route.and_then(|(decision, route)| Ok((decision, table.upstream_request(route, parts)?))) {
+            Ok((decision, request)) => {
                 log.routed(&request);
-                Start::Routed(request, log, sent)
+                Start::Routed(request, decision, log, sent)
             }
             Err(direct) => {
                 log.set_host(host.as_ref());
@@ -143,22 +151,30 @@ impl Pipeline {
         }
     }
 
-    /// The access, lookup and log phases on the borrowed request. `None` if any of them has to wait or refuses, or if the response is more
+    /// The lookup and log phases on the borrowed request. `None` if it is not admitted yet or has to wait, or if the response is more
     /// than a fresh entry or its 304. [`Pipeline::serve_cacheable`] then gives the same result for a hit, only slower.
-    fn fresh_hit(&self, head: &RequestHead<'_>, route: &mut Route<'_>, client_info: &ClientInfo, requester: Requester) -> Option<Hit> {
+    fn fresh_hit(
+        &self,
+        head: &RequestHead<'_>,
+        route: &mut Route<'_>,
+        decision: &Decision,
+        client_info: &ClientInfo,
+        requester: Requester,
+        now: WallMicros,
+    ) -> Option<Hit> {
+        let clearance = decision.as_ref().ok().filter(|clearance| !clearance.is_pending)?;
         let is_plain = route.uses_cache && head.is_read() && !head.summary.is_complex && !route.forwards_authorization(head);
-        if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || !self.access.allows_at_once(route) {
+        if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || self.access.is_isolated() {
             return None;
         }
-        let now = self.storage.now();
-        if !route.is_guarded() {
+        if clearance.identities().next().is_none() {
             return self.admitted_hit(head, route, client_info, requester, now);
         }
-        let identity = self.auth.admit_at_once(route, head, now)?;
         // The slow path starts from the key without an identity.
-        let shared_key = identity.map(|identity| route.add_identity(&identity));
+        let shared_key = route.key.clone();
+        clearance.identities().for_each(|identity| identity.add_to(&mut route.key));
         let hit = self.admitted_hit(head, route, client_info, requester, now);
-        shared_key.into_iter().for_each(|key| route.key = key);
+        route.key = shared_key;
         hit
     }
 
@@ -172,7 +188,9 @@ impl Pipeline {
     ) -> Option<Hit> {
         let hit = Hit::select(self.storage.fresh_entry(head, route, now)?, head, route, now)?;
         // The rate limit comes last, so that a request is not counted here and again on the slow path.
-        self.access.charge_at_once(route, requester).then_some(())?;
+        if !self.access.charge_at_once(route, requester) {
+            return None;
+        }
         log_hit(&self.observer, head, route, client_info, &hit, now, requester);
         Some(hit)
     }

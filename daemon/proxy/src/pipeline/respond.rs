@@ -118,7 +118,7 @@ impl Responder {
             BodyPart::Whole => self.fill_body(context, fill, whole?, 0),
             BodyPart::Range(range) => self.fill_body(context, fill, fill.body.reader(range.start, Some(range.end))?, range.start),
         };
-        if fill.not_stored.is_some() {
+        if fill.not_stored.is_some() || !fill.is_shared {
             body = compress_stream(&context.request, &self.storage.cache, &mut head, body);
         } else if context.request.policy.is_compressed && will_be_compressible(&fill.head.fields, fill.length) {
             vary_by_encoding(&mut head.headers);
@@ -203,12 +203,18 @@ impl Responder {
 
 /// Adds what belongs to this client and to the route.
 fn finish(context: &FetchContext, mut head: response::Parts, body: ResponseBody, mut status: CacheStatus) -> Served {
-    if !status.own_headers.is_empty() {
+    let has_own_headers = !status.own_headers.is_empty();
+    if has_own_headers {
         head.headers.extend(std::mem::take(&mut status.own_headers));
     }
     if !context.role.is_for_peer {
         restore_client_etag(context, &mut head);
-        context.request.finish(&mut head);
+        let is_from_cache = status.is_stored || status.is_collapsed || status.ttl.is_some() && status.not_stored.is_none();
+        if is_from_cache && !has_own_headers {
+            context.request.finish(&mut head);
+        } else {
+            context.request.finish_unshared(&mut head);
+        }
     }
     (Response::from_parts(head, body), status)
 }

@@ -21,7 +21,7 @@ use super::failure::{OriginFailure, is_failure};
 use super::fetch::{FetchResult, UpstreamResponse};
 use super::fill::{Fill, FillReader};
 use super::home::HomeRoute;
-use super::lookup::{Miss, candidate, is_collapsible};
+use super::lookup::{Miss, candidate};
 use super::miss::MissHandler;
 use super::slices::{Feed, SLICED_FROM_BYTES, slice_set};
 use super::storage::Checkpoint;
@@ -114,7 +114,7 @@ impl Fetch<'_> {
         }
         if let Some(lock) = self.lock {
             lock.notify(match &reply {
-                Reply::Revalidated(entry, None) | Reply::Sliced(entry, _) if is_collapsible(&entry.stored) => {
+                Reply::Revalidated(entry, None) | Reply::Sliced(entry, _) if self.context.is_shared(&entry.fields, &entry.stored) => {
                     LockResult::Stored(entry.clone())
                 }
                 Reply::Failed(failure) => LockResult::Failed(failure.clone()),
@@ -370,11 +370,13 @@ impl Fetch<'_> {
         });
     }
 
-    /// The slices of a response, if it is large and has a strong ETag.
+    /// The slices of a response, if it is large and shared, and has a strong ETag.
     fn slice_set(&self, response: &UpstreamResponse, stored: &Stored, length: u64, since: Checkpoint) -> Option<SliceSet> {
-        let tag =
-            response.head.headers.get(ETAG).filter(|_| length >= SLICED_FROM_BYTES && self.handler.storage.may_slice(self.context))?;
-        slice_set(self.context, &stored.vary, tag, length, since.epoch)
+        let headers = &response.head.headers;
+        if length < SLICED_FROM_BYTES || !self.context.is_shared(headers, stored) || !self.handler.storage.may_slice(self.context) {
+            return None;
+        }
+        slice_set(self.context, &stored.vary, headers.get(ETAG)?, length, since.epoch)
     }
 
     /// Stores the headers of a large file. The response's body has these bytes of it.
@@ -433,6 +435,9 @@ pub(super) fn storable(context: &FetchContext, response: &ResponseView<'_>, leng
         storing(&context.whole_request_view(), response, context.options())?
     };
     context.request.check_storing(response.status, response.fields)?;
+    if context.request.is_kept_apart(response.fields, &stored) {
+        return Err(NotStored::NoFreshness);
+    }
     if length.is_some_and(|length| length > context.request.policy.object_bytes) || has_too_many_tags(response.fields) {
         return Err(NotStored::TooLarge);
     }

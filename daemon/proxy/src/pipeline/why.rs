@@ -87,15 +87,15 @@ impl Proxy {
         let Prepared::Errand(request) = table.prepare(head, &client_info) else { return Some(why) };
         let variants = storage.cache.entry(&request.key).map(|cached| cached.variants).unwrap_or_default();
         let view = RequestView { method: &request.head.method, target: &request.target, fields: &request.head.headers };
-        why.next =
-            match choose(&view, &variants.iter().map(|variant| candidate(variant)).collect::<Vec<_>>(), now, &request.policy.freshness) {
-                _ if !request.uses_cache => "forwarded to the origin: bypass".to_owned(),
-                Choice::Reuse { refresh: false, .. } => "hit".to_owned(),
-                Choice::Reuse { refresh: true, .. } => "stale, refreshed in the background".to_owned(),
-                Choice::Validate { reason, .. } => format!("revalidated with the origin: {}", reason.fwd()),
-                Choice::Fetch(reason) => format!("forwarded to the origin: {}", reason.fwd()),
-                Choice::OnlyIfCached => "refused: only-if-cached".to_owned(),
-            };
+        let usable = variants.iter().filter(|variant| !request.is_kept_apart(&variant.fields, &variant.stored));
+        why.next = match choose(&view, &usable.map(|variant| candidate(variant)).collect::<Vec<_>>(), now, &request.policy.freshness) {
+            _ if !request.uses_cache => "forwarded to the origin: bypass".to_owned(),
+            Choice::Reuse { refresh: false, .. } => "hit".to_owned(),
+            Choice::Reuse { refresh: true, .. } => "stale, refreshed in the background".to_owned(),
+            Choice::Validate { reason, .. } => format!("revalidated with the origin: {}", reason.fwd()),
+            Choice::Fetch(reason) => format!("forwarded to the origin: {}", reason.fwd()),
+            Choice::OnlyIfCached => "refused: only-if-cached".to_owned(),
+        };
         why.variants = variants.iter().map(|object| WhyVariant::of(object, now)).collect();
         why.uncacheable = storage
             .cache

@@ -7,7 +7,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use isochrone_freshness::{NotStored, Stored, lifetime_source};
+use isochrone_freshness::{NotStored, Stored, lifetime_source, storing};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
@@ -129,6 +129,16 @@ fn decide(
         Ok(stored) => return Ok(stored),
         Err(reason) => reason,
     };
+    if let Ok(stored) = storing(&context.whole_request_view(), &response.response_view(), context.options())
+        && let Some(name) = request.unknown_header(&stored.vary)
+        && reason == NotStored::NoFreshness
+    {
+        return Err(Obstacle {
+            reason: reason.as_str(),
+            why: format!("the response has no explicit lifetime, and the request header `{name}` may name a user"),
+            change: "have the origin send a lifetime, set `cache.default_ttl`, or list the header in `request.remove` or `key.headers`",
+        });
+    }
     let is_by_route = request.check_storing(head.status, &head.headers) == Err(reason);
     let by_route = request.storing_obstacle(head.status, &head.headers).filter(|_| is_by_route);
     let by_stream = (reason == NotStored::Rule).then_some(("the response is a stream of server-sent events", "nothing"));

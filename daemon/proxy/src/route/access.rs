@@ -77,6 +77,7 @@ impl AccessRule {
             }
             AccessMethod::SignedUrl(keys) => {
                 reads_authorization = false;
+                keys.iter().for_each(|key| id.add(Some(key.expose().as_bytes())));
                 (CompiledMethod::SignedUrl(keys.iter().map(|key| SigningKey::new(key.expose().as_bytes())).collect()), Vec::new())
             }
             AccessMethod::Basic(basic) => {
@@ -120,6 +121,16 @@ impl AccessRule {
         matches!(self.method, CompiledMethod::SignedUrl(_))
     }
 
+    /// Whether a forward service gets the request's URL.
+    pub(super) const fn forwards_url(&self) -> bool {
+        matches!(&self.method, CompiledMethod::Forward(spec) if spec.send_url)
+    }
+
+    /// The client's headers that a forward service gets.
+    pub(super) fn checked_headers(&self) -> &[String] {
+        if let CompiledMethod::Forward(spec) = &self.method { &spec.request_headers } else { &[] }
+    }
+
     pub(super) const fn removes_authorization(&self) -> bool {
         self.removes_authorization
     }
@@ -146,17 +157,6 @@ impl AccessRule {
     }
 }
 
-/// Removes a client's own copies of identity headers, also with underscores, which CGI reads as the same header.
-pub(super) fn remove_identity_headers(identity_headers: &[HeaderName], headers: &mut HeaderMap) {
-    let forged: Vec<_> = headers.keys().filter(|name| is_identity_header(identity_headers, name.as_str())).cloned().collect();
-    forged.into_iter().for_each(|name| drop(headers.remove(name)));
-}
-
-pub(super) fn is_identity_header(identity_headers: &[HeaderName], name: &str) -> bool {
-    let dashed = |byte| if byte == b'_' { b'-' } else { byte };
-    identity_headers.iter().any(|own| own.as_str().bytes().map(dashed).eq(name.bytes().map(dashed)))
-}
-
 /// What an origin may know about an admitted client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
@@ -181,7 +181,7 @@ impl Identity {
         Some(Self { headers, key_part: URL_SAFE_NO_PAD.encode(&digest.finish()[..18]) })
     }
 
-    pub(super) fn add_to(&self, key: &mut CacheKey) {
+    pub(crate) fn add_to(&self, key: &mut CacheKey) {
         if !crate::planted::PlantedBug::IdentityNotInKey.is_planted() {
             key.add_part("identity", &self.key_part);
         }

@@ -28,7 +28,7 @@ pub(super) struct KeyInput<'a> {
     /// Identifies the matching rule, if other requests for this URL may get other settings.
     pub(super) rule_part: Option<u64>,
     pub(super) uses_cache: bool,
-    pub(super) resolves_dots: bool,
+    pub(super) needs_normal_form: bool,
 }
 
 impl KeyInput<'_> {
@@ -60,7 +60,7 @@ impl KeyInput<'_> {
         let sent_path = head.path_and_query().0;
         let rewritten = settings.paths.to_upstream(OwnUrl { query: sent_query, ..self.url }.values());
         let spelled = match () {
-            () if rewritten.is_some() || self.resolves_dots || sent_path.is_empty() => Some(with_query(path, sent_query)),
+            () if rewritten.is_some() || self.needs_normal_form || sent_path.is_empty() => Some(with_query(path, sent_query)),
             () if sent_query != query => Some(with_query(sent_path, sent_query)),
             () => None,
         };

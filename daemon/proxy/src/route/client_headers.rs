@@ -13,6 +13,7 @@ use isochrone_config::{CorsSpec, RouteExtensions};
 
 use super::head::{Headers, RequestHead};
 use super::policy::header_changes;
+use crate::planted::PlantedBug;
 
 /// Response headers in either form. Names are in lower case.
 pub(crate) trait HeaderSink {
@@ -100,9 +101,6 @@ impl ClientHeaders {
     }
 
     pub(crate) fn apply(&self, response: &mut impl HeaderSink) {
-        if self.is_protected {
-            make_private(response);
-        }
         let Some(rules) = &self.rules else { return };
         if let Some(cors) = &rules.cors {
             self.apply_cors(cors, response);
@@ -111,6 +109,13 @@ impl ClientHeaders {
             if let Some(value) = value.as_ref().filter(|_| response.joined(name.as_str()).is_none()) {
                 response.add(name, value.as_bytes());
             }
+        }
+    }
+
+    /// Marks a protected response as private. It comes after every other change, so that no setting can undo it.
+    pub(crate) fn protect(&self, response: &mut impl HeaderSink) {
+        if self.is_protected && !PlantedBug::PrivateOverridden.is_planted() {
+            make_private(response);
         }
     }
 
@@ -130,7 +135,7 @@ impl ClientHeaders {
 }
 
 /// Keeps caches between this proxy and the client from serving the response to others (I8).
-fn make_private(response: &mut impl HeaderSink) {
+pub(super) fn make_private(response: &mut impl HeaderSink) {
     let (sent, mut value) = (response.joined("cache-control").unwrap_or_default(), Vec::with_capacity(64));
     value.extend_from_slice(b"private");
     for directive in sent.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
@@ -142,7 +147,18 @@ fn make_private(response: &mut impl HeaderSink) {
             value.extend_from_slice(directive);
         }
     }
-    // Targeted headers have names such as `CDN-Cache-Control` (RFC 9213).
-    response.remove_where(&|name| name.last_chunk::<13>().is_some_and(|end| end.eq_ignore_ascii_case(b"cache-control")));
+    response.remove_where(&|name| name.eq_ignore_ascii_case(b"cache-control") || is_targeted(name));
     response.add(&CACHE_CONTROL, &value);
+}
+
+/// Whether some caches obey this header in place of `Cache-Control`. Those of RFC 9213 have names such as `CDN-Cache-Control`.
+pub(super) fn is_targeted(name: &[u8]) -> bool {
+    const OTHERS: [&str; 4] = ["surrogate-control", "edge-control", "x-accel-expires", "x-reverse-proxy-ttl"];
+    name.last_chunk::<14>().is_some_and(|end| end.eq_ignore_ascii_case(b"-cache-control"))
+        || OTHERS.iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
+}
+
+/// Removes the headers that could make a response shareable despite its `Cache-Control`.
+pub(crate) fn remove_targeted_headers(response: &mut HeaderMap) {
+    response.remove_where(&is_targeted);
 }

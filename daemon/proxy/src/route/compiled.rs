@@ -12,6 +12,7 @@ use super::Policy;
 use super::access::AccessRule;
 use super::client::ClientPath;
 use super::client_headers::HeaderRules;
+use super::headers::is_same_variable;
 use super::host::RequestHost;
 use super::pattern::AnyOf;
 use super::policy::header_changes;
@@ -20,7 +21,7 @@ use super::recipe::KeyRecipe;
 use super::store_guards::StoreGuards;
 use super::target::normalise_query;
 use super::template::{TemplateValues, UrlTemplate};
-use super::visible_headers::cookie_name;
+use super::visible_headers::{VisibleHeaders, cookie_name};
 
 /// The path at which a CA fetches the response to its ACME challenge, over plain HTTP.
 pub(crate) const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
@@ -93,10 +94,36 @@ impl OwnUrl<'_> {
     }
 }
 
+/// What a client needs to reach the origin through a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protection<'a> {
+    Open,
+    /// The credentials of the [`AccessRule`] with this id.
+    Credentials(&'a [u8; 32]),
+    /// `respond` refuses every client.
+    Closed,
+}
+
 impl CompiledRoute {
-    /// Equal for routes that need the same credentials.
-    pub(super) fn access_id(&self) -> Option<&[u8; 32]> {
-        self.access.as_ref().map(|access| &access.id)
+    pub(super) fn protection(&self) -> Protection<'_> {
+        match (self.respond, &self.access) {
+            (Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND), _) => Protection::Closed,
+            (_, Some(access)) => Protection::Credentials(&access.id),
+            (_, None) => Protection::Open,
+        }
+    }
+
+    pub(super) fn signs_urls(&self) -> bool {
+        self.access.as_deref().is_some_and(AccessRule::signs_urls)
+    }
+
+    /// Whether an origin may read this header in place of one that the route sets, removes, checks or has in its cache key.
+    pub(super) fn is_alias(&self, name: &str) -> bool {
+        let named = || {
+            let own = self.request_headers.iter().map(|(name, _)| name).chain(&self.recipe.headers).map(HeaderName::as_str);
+            own.chain(self.access.iter().flat_map(|access| access.checked_headers()).map(String::as_str))
+        };
+        named().any(|own| is_same_variable(own, name)) && named().all(|own| own != name)
     }
 
     /// Invalid settings are reported to `report` and left out.
@@ -142,8 +169,13 @@ impl CompiledRoute {
         self.access.as_ref().is_some_and(|access| access.removes_cookie(cookie))
     }
 
+    /// Whether `cache = "off"` or `bypass` applies to a request.
+    pub(super) fn is_bypassed(&self, headers: &VisibleHeaders<'_>) -> bool {
+        !self.policy.is_cached || !self.bypass.is_empty() && headers.cookies().any(|cookie| self.is_bypassed_by(cookie))
+    }
+
     /// Whether a request with this `name=value` bypasses the cache.
-    pub(super) fn is_bypassed_by(&self, cookie: &[u8]) -> bool {
+    fn is_bypassed_by(&self, cookie: &[u8]) -> bool {
         let cookies = &self.recipe.cookies;
         let is_unkeyed =
             || cookies.forwards(cookie) && !self.removes_cookie(cookie) && cookies.key_part(std::iter::once(cookie)).is_empty();

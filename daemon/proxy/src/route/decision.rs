@@ -7,7 +7,7 @@ use std::sync::Arc;
 use http::header::{ALLOW, LOCATION};
 use http::{HeaderValue, Method, StatusCode, Uri, Version};
 
-use super::access::{AccessInput, AccessRule, Identity, is_identity_header};
+use super::access::{AccessInput, AccessRule};
 use super::cache_key::{KeyInput, UpstreamTarget};
 use super::client::ClientPath;
 use super::client_headers::ClientHeaders;
@@ -16,8 +16,8 @@ use super::head::{Headers, RequestHead};
 use super::headers::{HeaderKind, wanted_protocol};
 use super::host::RequestHost;
 use super::refusal::{ALLOWED, ErrorFormat, RouteRefusal, is_handled_locally, refuse};
-use super::rules::{RuleFound, RuleInput};
-use super::target::{TargetPath, decode_path};
+use super::spellings::MatchedRule;
+use super::target::TargetPath;
 use super::visible_headers::VisibleHeaders;
 use super::{CacheKey, DirectResponse, Origin, Policy, Table};
 use crate::client_info::ClientInfo;
@@ -48,17 +48,6 @@ impl<'t> Route<'t> {
     pub(crate) fn access_input<'a>(&'a self, head: &'a RequestHead<'a>) -> AccessInput<'a> {
         let target = self.target.normalised.as_deref().unwrap_or(head.target);
         AccessInput { head, host: &self.key.host, port: self.port, target, is_https: self.client.is_https, client: self.client.address }
-    }
-
-    /// Adds an admitted client's identity to the key, and returns the key without it.
-    pub(crate) fn add_identity(&mut self, identity: &Identity) -> CacheKey {
-        let shared = self.key.clone();
-        identity.add_to(&mut self.key);
-        shared
-    }
-
-    pub(crate) const fn is_https(&self) -> bool {
-        self.client.is_https
     }
 
     /// Whether the origin would get `Authorization`.
@@ -92,15 +81,20 @@ impl<'t> Route<'t> {
     pub(crate) fn public_url(&self, head: &RequestHead<'_>) -> Uri {
         let authority = RequestHost { name: self.key.host.clone(), port: self.port }.authority(self.client.is_https);
         let url = |target: &str| Uri::builder().scheme(self.client.scheme()).authority(authority.as_str()).path_and_query(target).build();
-        let sent = if self.access().is_some_and(AccessRule::signs_urls) { head.without_signature().target } else { head.target };
+        let sent = if self.settings.signs_urls() { head.without_signature().target } else { head.target };
         url(self.target.normalised.as_deref().unwrap_or(sent)).or_else(|_| url(&self.key.path)).unwrap_or_default()
     }
 
     /// Whether the origin would get cookies, so that the response may be personalised.
-    pub(crate) fn forwards_cookies(&self, head: &RequestHead<'_>) -> bool {
+    fn forwards_cookies(&self, head: &RequestHead<'_>) -> bool {
         let mut cookies = head.headers.values("cookie").flat_map(|line| line.split(|byte| *byte == b';')).map(<[u8]>::trim_ascii);
         head.summary.has_cookie
             && cookies.any(|cookie| self.settings.recipe.cookies.forwards(cookie) && !self.settings.removes_cookie(cookie))
+    }
+
+    /// Whether the origin would get nothing but the cache key by which it could tell users apart.
+    pub(crate) fn is_anonymous(&self, head: &RequestHead<'_>) -> bool {
+        !self.forwards_cookies(head) && !head.headers.has_name(|name| self.origin.is_unknown_header(self.settings, name))
     }
 
     pub(crate) fn esi(&self) -> Option<EsiSettings> {
@@ -122,7 +116,7 @@ impl<'t> Route<'t> {
         let name = str::from_utf8(name).ok()?;
         let is_set_by_route = self.settings.request_headers.iter().any(|(set, _)| set == name);
         let sent = match name {
-            _ if is_set_by_route || is_identity_header(&self.origin.identity_headers, name) => return None,
+            _ if is_set_by_route || self.origin.is_reserved_header(self.settings, name) => return None,
             "authorization" if self.settings.removes_authorization() => None,
             "cookie" if self.access().is_some_and(AccessRule::removes_a_cookie) => (!self.forwards_cookies(head)).then_some(None)?,
             // The key has the value, so all variants under it agree.
@@ -152,15 +146,6 @@ pub(super) struct Location<'t, 'a> {
     pub(super) query: &'a str,
 }
 
-/// The rule for a path that servers may read in several ways.
-pub(super) struct MatchedRule {
-    pub(super) found: RuleFound,
-    /// Servers disagree on which resource the path names, so nothing is cached.
-    is_ambiguous: bool,
-    /// The origin must get the path without its dot segments, or it could serve something that another rule protects.
-    resolves_dots: bool,
-}
-
 impl Table {
     /// Routes a request.
     ///
@@ -175,8 +160,10 @@ impl Table {
 
         let headers = VisibleHeaders { head, client: &client, host: &location.host };
         let url = OwnUrl { client: &client, host: &location.host, path: &location.path.text, query: location.query };
-        let matched = location.match_rule(&headers, &url).map_err(|refusal| refuse(refusal, Some(origin)))?;
-        let (rule, settings) = (matched.found.rule, origin.route(matched.found.rule));
+        let MatchedRule { chosen, needs_normal_form } =
+            location.match_rule(&headers, &url).map_err(|refusal| refuse(refusal, Some(origin)))?;
+        let rule = chosen.found.rule;
+        let settings = origin.rules.route(rule);
         if let Some(response) = respond_by_rule(origin, rule, &url, head) {
             return Err(response);
         }
@@ -184,22 +171,22 @@ impl Table {
             return Err(refuse(RouteRefusal::OutsidePrefix, Some(origin)));
         }
 
-        let unsigned = settings.access.as_ref().filter(|access| access.signs_urls()).map(|_| head.without_signature());
+        let unsigned = settings.signs_urls().then(|| head.without_signature());
         let (headers, url) = match &unsigned {
             Some(head) => (VisibleHeaders { head, ..headers }, OwnUrl { query: head.path_and_query().1, ..url }),
             None => (headers, url),
         };
         let upgrade = if head.summary.has_connection_options { wanted_protocol(head.headers) } else { None };
-        let uses_cache = upgrade.is_none() && !matched.is_ambiguous && !origin.spec.maintenance && may_use_cache(settings, &headers);
+        let uses_cache = upgrade.is_none() && !chosen.is_ambiguous && !origin.spec.maintenance && may_use_cache(settings, &headers);
         let is_by_target = uses_cache
             && head.is_read()
-            && matched.found.is_by_target
+            && chosen.found.is_by_target
             && !client.is_proxied
             && settings.recipe.is_by_target()
             && settings.bypass.is_empty()
             && settings.access.is_none()
             && origin.client_certificates().is_none();
-        let input = KeyInput { headers, url, rule_part: origin.rule_key_part(rule), uses_cache, resolves_dots: matched.resolves_dots };
+        let input = KeyInput { headers, url, rule_part: origin.rule_key_part(rule), uses_cache, needs_normal_form };
         let (path, rest, target) = input.build(settings);
         let RequestHost { name, port } = location.host;
         let key = CacheKey::of_parts(name, path, rest);
@@ -294,48 +281,9 @@ pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, clien
     Box::new(DirectResponse { response, reason: token, client, origin: origin.cloned(), rule: None })
 }
 
-impl Location<'_, '_> {
-    /// Finds the rule, under every reading of the path that an origin may take.
-    fn match_rule(&self, headers: &VisibleHeaders<'_>, url: &OwnUrl<'_>) -> Result<MatchedRule, RouteRefusal> {
-        let find = |path: &str| self.origin.find_rule(&RuleInput { path, decoded: &decode_path(path), query: self.query, headers }, url);
-        let found = find(&self.path.text);
-        // `..` would lead out of a path in the upstream's URL. Beside doubled or encoded slashes, servers resolve it differently.
-        let is_unsafe = |path: &String| self.origin.inner.has_bases() || ["//", "%2F", "%5C"].iter().any(|slash| path.contains(slash));
-        let resolves_dots = self.path.with_dots.as_ref().is_some_and(|path| is_unsafe(path) || find(path).rule != found.rule);
-        let matched = match self.path.lenient.as_ref().map(|lenient| (lenient, find(&lenient.path))) {
-            Some((lenient, other)) if other.rule != found.rule && lenient.has_hidden_slash => return Err(RouteRefusal::HiddenSlash),
-            // Links with a doubled slash are common and have to work. The lenient reading keeps what a rule protects protected.
-            Some((_, other)) if other.rule != found.rule => MatchedRule { found: other, is_ambiguous: true, resolves_dots },
-            _ => MatchedRule { found, is_ambiguous: false, resolves_dots },
-        };
-        let is_bypass = self.origin.has_access_rules && self.bypasses_access(matched.found.rule, |path| find(path).rule);
-        if is_bypass { Err(RouteRefusal::OtherAccess) } else { Ok(matched) }
-    }
-
-    /// Whether some origins read the path as one that is protected differently (I8). Servlet containers drop what follows a semicolon in
-    /// each segment. Express and IIS ignore case and a final slash.
-    fn bypasses_access(&self, rule: Option<usize>, find: impl Fn(&str) -> Option<usize>) -> bool {
-        let mut path = Cow::Borrowed(self.path.lenient.as_ref().map_or(&*self.path.text, |lenient| &lenient.path));
-        let access_of = |rule| self.origin.route(rule).access_id();
-        let other_access = |path: &str| access_of(find(path)).filter(|other| Some(*other) != access_of(rule));
-        if path.contains(';') {
-            let names = path.split('/').map(|segment| segment.split_once(';').map_or(segment, |(name, _)| name));
-            path = names.collect::<Vec<_>>().join("/").replace("//", "/").into();
-            if other_access(&path).is_some() {
-                return true;
-            }
-        }
-        // A rule that opens `/Public/*` does not match the folded path, so the site's own `access` does not count here.
-        let is_protected = |path: &str| other_access(path).is_some_and(|other| Some(other) != access_of(None));
-        let folded = path.bytes().any(|byte| byte.is_ascii_uppercase()).then(|| path.to_ascii_lowercase());
-        let trimmed = [Some(&*path), folded.as_deref()].into_iter().flatten().filter_map(|path| path.strip_suffix('/'));
-        trimmed.chain(folded.as_deref()).any(|path| !path.is_empty() && is_protected(path))
-    }
-}
-
 /// A rule's redirect or fixed status, or the response to a CORS preflight, which has no credentials.
 fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, head: &RequestHead<'_>) -> Option<Box<DirectResponse>> {
-    let (settings, headers, mut allowed) = (origin.route(rule), head.headers, None);
+    let (settings, headers, mut allowed) = (origin.rules.route(rule), head.headers, None);
     let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
         let mut response = refuse(status, "redirect", &location, ErrorFormat::of(headers), None);
         response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
@@ -357,7 +305,6 @@ fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, 
 /// Whether the route's settings let this request use the cache.
 fn may_use_cache(settings: &CompiledRoute, headers: &VisibleHeaders<'_>) -> bool {
     let head = headers.head;
-    let has_bypass_cookie = || !settings.bypass.is_empty() && headers.cookies().any(|cookie| settings.is_bypassed_by(cookie));
     let overrides_method = || {
         let mut found = false;
         head.headers.for_each(|name, _| found |= HeaderKind::of_dashed(name) == HeaderKind::Method);
@@ -368,5 +315,5 @@ fn may_use_cache(settings: &CompiledRoute, headers: &VisibleHeaders<'_>) -> bool
     // I1: credentials bypass the cache unless the route opts in.
     let passes_credentials = head.summary.has_authorization && !settings.caches_authorized && !settings.removes_authorization()
         || head.summary.has_connection_auth;
-    settings.policy.is_cached && is_keyed && !passes_credentials && !has_bypass_cookie()
+    is_keyed && !passes_credentials && !settings.is_bypassed(headers)
 }

@@ -38,7 +38,7 @@ impl Table {
     pub(crate) fn take_over(&self, request: WireRequest) -> Option<RoutedRequest> {
         let key = CacheKey::from_wire(request.key);
         let origin = self.origin_of(&key.host).filter(|origin| origin.settings == request.settings)?;
-        let route = request.rule.map_or(Some(&origin.base), |place| origin.routes.get(place))?;
+        let route = request.rule.map_or(Some(&origin.rules.base), |index| origin.rules.rules.get(index).map(|rule| &rule.route))?;
         let (mut head, ()) = Request::get(request.origin_target).body(()).ok()?.into_parts();
         head.headers = request.headers.read()?;
         Some(RoutedRequest {

@@ -6,6 +6,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Uri, Version};
 use httparse::Header;
+use smallvec::SmallVec;
 
 use super::headers::HeaderKind;
 use crate::front::SimpleRequest;
@@ -47,6 +48,18 @@ impl<'a> Headers<'a> {
     pub(crate) fn members(self, name: &str) -> impl DoubleEndedIterator<Item = &'a str> {
         let members = self.values(name).flat_map(|line| line.split(|byte| *byte == b','));
         members.map(|member| str::from_utf8(member.trim_ascii()).unwrap_or_default())
+    }
+
+    /// Whether any header has such a name, which is given in lower case.
+    pub(super) fn has_name(self, is_wanted: impl Fn(&str) -> bool) -> bool {
+        match self {
+            Self::Map(map) => map.keys().any(|name| is_wanted(name.as_str())),
+            Self::Lines(lines) => lines.iter().any(|line| {
+                let mut name = SmallVec::<[u8; NAME_BYTES_MAX]>::from_slice(line.name.as_bytes());
+                name.make_ascii_lowercase();
+                is_wanted(str::from_utf8(&name).unwrap_or_default())
+            }),
+        }
     }
 
     /// Calls `visit` with every header whose name may matter to the proxy, the name in lower case.

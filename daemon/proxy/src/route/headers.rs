@@ -24,17 +24,17 @@ pub(super) enum HeaderKind {
 }
 
 impl HeaderKind {
-    /// Classifies a lower-case name. CGI servers read `x_host` as `x-host`, so a name with underscores that would matter with dashes ends here.
+    /// Classifies a lower-case name. An [alias](is_same_variable) of a header that matters is not forwarded.
     pub(super) fn of(name: &str) -> Self {
-        if !name.contains('_') {
+        if is_dashed(name) {
             return Self::of_dashed(name);
         }
-        let dashed = name.replace('_', "-");
+        let dashed: String = name.bytes().map(dashed).map(char::from).collect();
         let matters = Self::of_dashed(&dashed) != Self::EndToEnd || SET_HERE.contains(&dashed.as_str());
         if matters { Self::HopByHop } else { Self::EndToEnd }
     }
 
-    /// The same without the check for underscores.
+    /// The same without the check for aliases.
     pub(super) fn of_dashed(name: &str) -> Self {
         match name.as_bytes().first() {
             Some(b'x') => Self::of_extension(name),
@@ -69,6 +69,36 @@ impl HeaderKind {
             "x-http-method-override" | "x-http-method" | "x-method-override" => Self::Method,
             _ => Self::EndToEnd,
         }
+    }
+}
+
+const fn dashed(byte: u8) -> u8 {
+    if byte.is_ascii_alphanumeric() { byte } else { b'-' }
+}
+
+fn is_dashed(name: &str) -> bool {
+    name.bytes().all(|byte| dashed(byte) == byte)
+}
+
+/// Whether an origin may read two lower-case header names as one. CGI turns `x-user` and `x_user` into `HTTP_X_USER`. PHP does the same with
+/// `x.user`, so every other punctuation character counts too.
+pub(super) fn is_same_variable(one: &str, other: &str) -> bool {
+    one.len() == other.len() && one.bytes().map(dashed).eq(other.bytes().map(dashed))
+}
+
+/// Whether a lower-case request header is known not to name a user. Any other one may be an API key, or come from a sign-on gateway (I1).
+pub(super) fn is_impersonal(name: &str) -> bool {
+    match name {
+        "host" | "user-agent" | "referer" | "origin" | "accept" | "accept-charset" | "accept-encoding" | "accept-language" => true,
+        "cache-control" | "pragma" | "range" | "content-length" | "content-type" => true,
+        "if-match" | "if-none-match" | "if-modified-since" | "if-unmodified-since" | "if-range" => true,
+        // From browsers and players.
+        "dnt" | "priority" | "purpose" | "save-data" | "sec-gpc" | "sec-purpose" | "upgrade-insecure-requests" | "alt-used" => true,
+        "x-requested-with" | "x-playback-session-id" => true,
+        // From proxies and load balancers.
+        "via" | "cdn-loop" | "surrogate-capability" | "traceparent" | "tracestate" | "x-request-id" => true,
+        "x-amzn-trace-id" | "x-amz-cf-id" | "x-cloud-trace-context" | "cf-ray" | "cf-visitor" | "cf-ipcountry" => true,
+        _ => name.starts_with("sec-fetch-") || name.starts_with("sec-ch-") || HeaderKind::of(name) != HeaderKind::EndToEnd,
     }
 }
 

@@ -10,16 +10,19 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use isochrone_config::{OriginSpec, RouteExtensions, SiteAcmeSpec, SiteSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::compiled::{CompiledRoute, OwnUrl};
+use super::compiled::CompiledRoute;
+use super::headers::{is_impersonal, is_same_variable};
 use super::host::RequestHost;
-use super::policy::overlay;
 use super::public_path::InnerAddresses;
 use super::ranges::AddressSet;
 use super::refusal::{ErrorFormat, refuse, token_of};
-use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
+use super::rule_warnings::{RuleWarning, rule_warnings};
+use super::rules::CompiledConditions;
+use super::site_rules::SiteRules;
 use super::table::TableError;
 use crate::body::ResponseBody;
 use crate::cache::OriginId;
+use crate::planted::PlantedBug;
 
 /// A compiled, active origin.
 #[derive(Debug, Clone)]
@@ -38,26 +41,19 @@ pub struct Origin {
     pub(super) settings: u64,
     /// Clients that get 403, in addition to those in its sets.
     pub(crate) denied: AddressSet,
-    /// The route for requests that match no rule.
-    pub(super) base: Arc<CompiledRoute>,
-    /// The route of each rule.
-    pub(super) routes: Vec<Arc<CompiledRoute>>,
-    pub(super) rules: Arc<RuleList>,
+    pub(super) rules: Arc<SiteRules>,
     /// Whether its cacheable routes differ in [`CompiledRoute::fingerprint`].
     has_differing_routes: bool,
     /// Whether its settings give a URL more cache keys than one per scheme.
     pub(crate) has_key_parts: bool,
     /// Whether one of its rules is part of cache keys.
     pub(crate) has_keyed_rule: bool,
-    /// Rules that never match, each with the earlier rule that takes all its requests, if that is why.
-    unreachable: Vec<(usize, Option<usize>)>,
+    rule_warnings: Vec<(usize, RuleWarning)>,
     /// The headers that tell the origin who a client is, on any of its routes. No client may send them.
-    pub(super) identity_headers: Vec<HeaderName>,
+    identity_headers: Vec<HeaderName>,
     /// The CA file for client certificates, and the header for their subject.
     client_certificates: Option<(Arc<str>, Option<HeaderName>)>,
     pub(crate) redirects_to_https: bool,
-    /// Whether a rule's `access` differs from the site's.
-    pub(super) has_access_rules: bool,
     pub(super) inner: InnerAddresses,
     /// The `Host` that upstreams get instead of the client's.
     pub(super) upstream_host: Option<HeaderValue>,
@@ -81,9 +77,8 @@ impl Origin {
     pub(super) fn new(site: &Arc<SiteSpec>, twin: Option<&Self>, purge_clients: &AddressSet, errors: &mut Vec<TableError>) -> Self {
         let spec = &site.origin;
         let mut general = Vec::new();
+        let rules = twin.map_or_else(|| Arc::new(SiteRules::new(site, &mut general, errors)), |twin| twin.rules.clone());
         let mut report = |reason: String| general.push(reason);
-        let base = twin
-            .map_or_else(|| Arc::new(CompiledRoute::new(spec.profile, &spec.route, &site.route, &mut report)), |twin| twin.base.clone());
         let upstream_host = upstream_host(spec, &mut report);
         let pages = pages(&spec.errors, &mut report);
         let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut report);
@@ -91,34 +86,30 @@ impl Origin {
         let denied = AddressSet::parse(&spec.deny, &mut report);
         let client_certificates = (site.client_certificates.as_ref())
             .map(|spec| (spec.ca.as_str().into(), super::pattern::header_names(spec.subject_header.iter(), &mut report).pop()));
-        let (rules, routes) = twin.map_or_else(|| compile_rules(site, &general, errors), |twin| (twin.rules.clone(), twin.routes.clone()));
         errors.extend(general.into_iter().map(|reason| TableError::error(&spec.name, None, reason)));
-        let cached = || std::iter::once(&base).chain(&routes).filter(|route| route.policy.is_cached);
+        let cached = || rules.routes().filter(|route| route.policy.is_cached);
         let has_differing_routes = cached().zip(cached().skip(1)).any(|(one, next)| one.fingerprint != next.fingerprint);
-        let has_keyed_rule = has_differing_routes && rules.as_slice().iter().any(CompiledConditions::is_conditional);
-        let access = || std::iter::once(&base).chain(&routes).filter_map(|route| route.access.as_ref());
+        let has_keyed_rule = has_differing_routes && rules.conditions.as_slice().iter().any(CompiledConditions::is_conditional);
+        let access = || rules.routes().filter_map(|route| route.access.as_ref());
         let subject_header = client_certificates.as_ref().and_then(|(_, header)| header.clone());
         let has_identities = subject_header.is_some() || access().any(|access| access.has_identities());
         let mut identity_headers: Vec<_> = access().flat_map(|access| &access.headers).cloned().chain(subject_header).collect();
         identity_headers.dedup();
         Self {
             identity_headers,
-            has_access_rules: routes.iter().any(|route| route.access_id() != base.access_id()),
             client_certificates,
             redirects_to_https: site.acme.as_ref().is_some_and(|acme| acme.redirect),
             has_differing_routes,
             has_keyed_rule,
             has_key_parts: has_keyed_rule || has_identities || cached().any(|route| route.recipe.adds_parts()),
-            unreachable: twin.map_or_else(|| unreachable_rules(&rules, &routes), |twin| twin.unreachable.clone()),
+            rule_warnings: twin.map_or_else(|| rule_warnings(site, &rules), |twin| twin.rule_warnings.clone()),
             name: spec.name.as_str().into(),
             spec: spec.clone(),
             site: site.clone(),
             line_shift: Arc::default(),
             id: OriginId::of(&spec.name),
-            settings: digest(site, std::iter::once(&base).chain(&routes)),
+            settings: digest(site, rules.routes()),
             denied,
-            base,
-            routes,
             rules,
             inner: InnerAddresses::of(spec),
             upstream_host,
@@ -152,23 +143,20 @@ impl Origin {
         Some(self.spec.rules[rule].line?.saturating_add_signed(self.line_shift.load(Ordering::Relaxed)))
     }
 
-    /// A warning for each rule that never matches, for a file in which the site has moved by `line_shift`.
+    /// The warnings about its rules, for a file in which the site has moved by `line_shift`.
     pub(super) fn warnings(&self, line_shift: isize) -> impl Iterator<Item = TableError> {
-        self.unreachable.iter().filter_map(move |&(index, shadowing)| {
+        self.rule_warnings.iter().map(move |(index, warning)| {
             let line = |rule: usize| Some(self.spec.rules[rule].line?.saturating_add_signed(line_shift));
             let name =
                 |earlier: usize| line(earlier).map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"));
-            let shadowed =
-                shadowing.map(|earlier| format!("the rule never matches: {} comes first and matches all of its requests", name(earlier)));
-            let reason = self.rules.as_slice()[index].impossible().or(shadowed)?;
-            Some(TableError { is_warning: true, ..TableError::error(&self.name, line(index), reason) })
+            TableError { is_warning: true, ..TableError::error(&self.name, line(*index), warning.describe(name)) }
         })
     }
 
     /// What a rule adds to the cache key. A rule that matches only some requests for a URL must not share entries with the others (I2).
     pub(super) fn rule_key_part(&self, rule: Option<usize>) -> Option<u64> {
-        let rule = rule.filter(|rule| self.has_differing_routes && self.rules.as_slice()[*rule].is_conditional())?;
-        Some(self.routes[rule].fingerprint)
+        let rule = rule.filter(|rule| self.has_differing_routes && self.rules.conditions.as_slice()[*rule].is_conditional())?;
+        Some(self.rules.route(Some(rule)).fingerprint)
     }
 
     /// The file with the CAs whose client certificates it requires, and the upstream header for their subject.
@@ -206,38 +194,20 @@ impl Origin {
         refuse(status, token, detail, form, page(StatusRange::One(code)).or_else(|| page(StatusRange::Class(code / 100))))
     }
 
-    /// The matching rule. A rule whose redirect would lead to the request's own URL is skipped.
-    pub(super) fn find_rule(&self, input: &RuleInput<'_>, own: &OwnUrl<'_>) -> RuleFound {
-        self.rules.find(input, |index| self.is_skipped_redirect(index, own))
+    /// Whether a client's header is removed, because the origin could take it for one that the proxy vouches for (I8).
+    pub(super) fn is_reserved_header(&self, route: &CompiledRoute, name: &str) -> bool {
+        self.identity_headers.iter().any(|own| is_same_variable(own.as_str(), name)) || route.is_alias(name)
     }
 
-    /// Whether a rule has a redirect that does not apply to this request.
-    pub(super) fn is_skipped_redirect(&self, index: usize, own: &OwnUrl<'_>) -> bool {
-        let has_own_redirect = self.spec.rules[index].route.redirect.as_ref().is_some_and(|redirect| !redirect.is_empty());
-        has_own_redirect && self.routes[index].redirect(own).is_none()
+    /// Whether a request header could name a user without being part of the cache key. Cookies and `Authorization` have rules of their own.
+    pub(super) fn is_unknown_header(&self, route: &CompiledRoute, name: &str) -> bool {
+        let is_known = is_impersonal(name)
+            || matches!(name, "cookie" | "authorization")
+            || route.recipe.replaces(name)
+            || route.recipe.headers.iter().chain(&self.identity_headers).any(|keyed| keyed == name)
+            || route.request_headers.iter().any(|(set, _)| set == name);
+        !is_known && !PlantedBug::UnknownHeadersIgnored.is_planted()
     }
-
-    /// The route of `rule`, or the base route for `None`.
-    pub(super) fn route(&self, rule: Option<usize>) -> &Arc<CompiledRoute> {
-        rule.map_or(&self.base, |index| &self.routes[index])
-    }
-}
-
-/// Compiles each rule's conditions and route. `general` are the errors of the origin itself.
-fn compile_rules(site: &SiteSpec, general: &[String], errors: &mut Vec<TableError>) -> (Arc<RuleList>, Vec<Arc<CompiledRoute>>) {
-    let (spec, no_extensions) = (&site.origin, RouteExtensions::default());
-    let (mut conditions, mut routes) = (Vec::new(), Vec::new());
-    for (index, rule) in spec.rules.iter().enumerate() {
-        let mut reasons = Vec::new();
-        conditions.push(CompiledConditions::new(&rule.when, &mut |reason| reasons.push(reason)));
-        let route = overlay(&spec.route, &rule.route);
-        let extensions = site.route.overlay(site.rules.get(index).unwrap_or(&no_extensions));
-        routes.push(Arc::new(CompiledRoute::new(spec.profile, &route, &extensions, &mut |reason| reasons.push(reason))));
-        // Otherwise each rule would report the origin's invalid settings again.
-        reasons.retain(|reason| !general.contains(reason));
-        errors.extend(reasons.into_iter().map(|reason| TableError::error(&spec.name, rule.line, reason)));
-    }
-    (Arc::new(RuleList::new(conditions)), routes)
 }
 
 fn without_lines(spec: &OriginSpec) -> OriginSpec {
@@ -277,12 +247,4 @@ fn pages(errors: &BTreeMap<String, String>, report: &mut impl FnMut(String)) -> 
         }
     }
     pages
-}
-
-fn unreachable_rules(rules: &RuleList, routes: &[Arc<CompiledRoute>]) -> Vec<(usize, Option<usize>)> {
-    let check = |(index, rule): (usize, &CompiledConditions)| {
-        let shadowing = rules.shadowing(index, |earlier| !routes[earlier].may_redirect_to_itself());
-        (shadowing.is_some() || rule.impossible().is_some()).then_some((index, shadowing))
-    };
-    rules.as_slice().iter().enumerate().filter_map(check).collect()
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use globset::GlobBuilder;
 use http::HeaderName;
 use regex::bytes::{Regex, RegexSet};
+use smallvec::SmallVec;
 
 use super::target::decode_path;
 use interner::Interner;
@@ -87,10 +88,25 @@ impl RulePattern {
         match (self, other) {
             (Self::Any, _) => true,
             (_, Self::Exact(text)) => self.matches(text),
-            (Self::Prefix(start), Self::Prefix(longer)) => longer.starts_with(start),
+            (Self::Prefix(start), Self::Prefix(longer) | Self::Regex { start: longer, .. }) => longer.starts_with(start),
             (Self::Suffix(end), Self::Suffix(longer)) => longer.ends_with(end),
             (Self::Regex { regex: one, .. }, Self::Regex { regex: same, .. }) => one.as_str() == same.as_str(),
             _ => false,
+        }
+    }
+
+    /// The same pattern for texts that [`fold_case`] has returned.
+    fn folded(&self) -> Self {
+        let fold = |text: &[u8]| fold_case(text).to_vec().into_boxed_slice();
+        match self {
+            Self::Any => Self::Any,
+            Self::Exact(text) => Self::Exact(fold(text)),
+            Self::Prefix(text) => Self::Prefix(fold(text)),
+            Self::Suffix(text) => Self::Suffix(fold(text)),
+            // It can only fail by exceeding the size limit.
+            Self::Regex { regex, start } => {
+                shared_regex(&format!("(?i){regex}")).map_or_else(|_| self.clone(), |regex| Self::Regex { regex, start: fold(start) })
+            }
         }
     }
 
@@ -101,6 +117,18 @@ impl RulePattern {
             Self::Any | Self::Regex { .. } => None,
         }
     }
+}
+
+/// A text in lower case.
+pub(super) fn fold_case(text: &[u8]) -> SmallVec<[u8; 128]> {
+    if !text.is_ascii()
+        && let Ok(text) = str::from_utf8(text)
+    {
+        return text.to_lowercase().into_bytes().into();
+    }
+    let mut folded = SmallVec::from_slice(text);
+    folded.make_ascii_lowercase();
+    folded
 }
 
 fn shared_regex(expression: &str) -> Result<Arc<Regex>, regex::Error> {
@@ -169,6 +197,11 @@ impl AnyOf {
     /// Compiles path patterns in the same way.
     pub(super) fn for_paths(texts: &[String], report: &mut impl FnMut(String)) -> Self {
         Self(texts.iter().filter_map(|text| RulePattern::for_path(text).map_err(&mut *report).ok()).collect())
+    }
+
+    /// The same patterns for texts that [`fold_case`] has returned.
+    pub(super) fn folded(&self) -> Self {
+        Self(self.0.iter().map(RulePattern::folded).collect())
     }
 
     pub(super) fn is_empty(&self) -> bool {

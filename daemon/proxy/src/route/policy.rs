@@ -7,6 +7,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use isochrone_config::{CacheKeySpec, CacheProfile, RateLimitSpec, RouteSpec, SetCookieSpec};
 use isochrone_freshness::{ClientDirectives, FreshnessOptions, SetCookie};
 
+use super::client_headers::is_targeted;
+
 /// The settings that apply to a request, computed when the table is compiled.
 #[derive(Debug, Clone)]
 pub struct Policy {
@@ -110,6 +112,12 @@ impl Policy {
             "cache-groups" => !self.is_pure_rfc,
             _ => false,
         }
+    }
+
+    /// Whether the settings change what outer caches are told.
+    pub(super) fn changes_caching_headers(&self) -> bool {
+        let is_caching = |name: &str| matches!(name, "cache-control" | "expires" | "set-cookie") || is_targeted(name.as_bytes());
+        self.browser_ttl.is_some() || self.response_fields.iter().any(|(name, _)| is_caching(name.as_str()))
     }
 
     /// Sets and removes the route's response headers.

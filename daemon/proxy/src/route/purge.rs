@@ -90,7 +90,7 @@ impl Origin {
     }
 
     fn query_recipes(&self) -> impl Iterator<Item = &QueryRecipe> {
-        std::iter::once(&self.base).chain(&self.routes).map(|route| &route.recipe.query)
+        self.rules.routes().map(|route| &route.recipe.query)
     }
 }
 
@@ -124,7 +124,14 @@ impl Table {
                 PurgeWhat::Tag(tag) => targets.push(checked_tag(tag)?),
                 PurgeWhat::Host(host) => targets.push(PurgeWhat::Host(self.parse_purge_url(&host, rights)?.host.into())),
                 PurgeWhat::Prefix(prefix) => targets.extend(self.parse_purge_url(literal_prefix(&prefix), rights)?.prefixes(spellings_max)),
-                PurgeWhat::Url(url) => targets.extend(self.parse_purge_url(&url, rights)?.pages().into_iter().map(PurgeWhat::Url)),
+                PurgeWhat::Url(url) => {
+                    let url = self.parse_purge_url(&url, rights)?;
+                    targets.extend(url.pages().into_iter().map(PurgeWhat::Url));
+                    // On another route of the site, the same parameters may be the origin's own, and part of the key.
+                    if url.is_signed && !url.origin.rules.routes().all(|route| route.signs_urls()) {
+                        targets.push(PurgeWhat::Prefix(format!("{}{}?", url.host, url.path)));
+                    }
+                }
             }
         }
         let origins = rights.origins.iter().filter(|_| !rights.is_for_all).map(|origin| origin.id).collect();
@@ -143,9 +150,13 @@ impl Table {
             return Err(PurgeError::Forbidden(host.into()));
         }
         let target = utf8_percent_encode(target, BROWSER_ESCAPED).to_string();
-        let (path, query) = target.split_once('?').map_or((target.as_str(), None), |(path, query)| (path, Some(query.to_owned())));
+        // A signature is no part of a key, and must not get into the log.
+        let unsigned = isochrone_auth::signed_url::unsigned(&target);
+        let is_signed = unsigned != target && origin.rules.routes().any(|route| route.signs_urls());
+        let target = if is_signed { unsigned } else { &target };
+        let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query.to_owned())));
         let path = TargetPath::parse(path).map_err(|error| PurgeError::Malformed(error.to_string()))?.text.into_owned();
-        Ok(PurgeUrl { origin, host, path, query })
+        Ok(PurgeUrl { origin, host, path, query, is_signed })
     }
 }
 
@@ -192,6 +203,8 @@ struct PurgeUrl<'a> {
     host: Box<str>,
     path: String,
     query: Option<String>,
+    /// Whether a signature was removed from the query.
+    is_signed: bool,
 }
 
 impl PurgeUrl<'_> {

@@ -22,7 +22,7 @@ pub(super) struct KeyRecipe {
     pub(super) scheme: Option<bool>,
     pub(super) query: QueryRecipe,
     pub(super) cookies: CookieRecipe,
-    headers: Vec<HeaderName>,
+    pub(super) headers: Vec<HeaderName>,
     has_device: bool,
     languages: Vec<HeaderValue>,
 }

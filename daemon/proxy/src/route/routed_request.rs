@@ -5,14 +5,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{
-    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_LOCATION, EXPIRES, HeaderMap, HeaderName, HeaderValue, LOCATION, SET_COOKIE, UPGRADE,
+    ACCEPT_ENCODING, AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_LOCATION, COOKIE, EXPIRES, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    SET_COOKIE, UPGRADE,
 };
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri, response};
+use isochrone_freshness::internal::{Sharing, is_for_one_client};
 use isochrone_freshness::{NotStored, Stored, allow_stale_despite_s_maxage, remove_hop_by_hop};
 
 use super::cache_key::with_query;
 use super::client::OwnMark;
+use super::client_headers::{make_private, remove_targeted_headers};
 use super::compiled::{CompiledRoute, EsiSettings};
 use super::head::Headers;
 use super::headers::set_upgrade;
@@ -22,14 +25,6 @@ use super::target::TargetPath;
 use super::{AccessInput, AccessRule, CacheKey, ClientHeaders, ErrorFormat, Identity, Origin, Policy, RequestHead};
 use crate::body::ResponseBody;
 use crate::cache::AcceptedEncodings;
-
-/// Headers that could make a response shareable despite `Cache-Control: private`.
-const TARGETED: [HeaderName; 4] = [
-    HeaderName::from_static("cdn-cache-control"),
-    HeaderName::from_static("surrogate-control"),
-    HeaderName::from_static("x-accel-expires"),
-    HeaderName::from_static("x-reverse-proxy-ttl"),
-];
 
 /// The `Cache-Control` of `cache.browsers = "no-store"`.
 pub(crate) const BROWSER_NO_STORE: &str = "no-store, no-cache, must-revalidate, max-age=0";
@@ -103,7 +98,9 @@ impl RoutedRequest {
     /// Adds an admitted client's identity to the key and to the upstream request.
     pub(crate) fn add_identity(&mut self, identity: &Identity) {
         identity.add_to(&mut self.key);
-        self.head.headers.extend(identity.headers.iter().cloned());
+        for (name, value) in &identity.headers {
+            self.head.headers.insert(name, value.clone());
+        }
     }
 
     /// Whether large files are fetched and stored in slices.
@@ -125,6 +122,17 @@ impl RoutedRequest {
             return Err(NotStored::SetCookie);
         }
         self.settings.guards.check(&self.head.headers, status, response)
+    }
+
+    /// A header of the upstream request that may name a user, and that neither the cache key nor `vary` covers.
+    pub(crate) fn unknown_header(&self, vary: &[HeaderName]) -> Option<&HeaderName> {
+        self.head.headers.keys().find(|name| self.origin.is_unknown_header(&self.settings, name.as_str()) && !vary.contains(name))
+    }
+
+    /// Whether this request must neither store nor use a response, because it may be personalised by an unknown header (I1).
+    pub(crate) fn is_kept_apart(&self, headers: &HeaderMap, stored: &Stored) -> bool {
+        let options = &self.policy.freshness;
+        options.is_safe() && self.unknown_header(&stored.vary).is_some() && !Sharing::of(headers, stored, options).is_declared()
     }
 
     /// Applies `stale.despite_s_maxage` to a response with these headers.
@@ -184,7 +192,7 @@ impl RoutedRequest {
         }
         self.receive_cookies(headers, &own);
         if response.status.is_redirection() && self.redirects_to_itself(headers) {
-            TARGETED.iter().for_each(|name| drop(headers.remove(name)));
+            remove_targeted_headers(headers);
             headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
         }
     }
@@ -233,6 +241,21 @@ impl RoutedRequest {
             response.headers.append(SET_COOKIE, cookie.clone());
         }
         self.policy.apply_response_headers(&mut response.headers);
+        self.client_headers.protect(&mut response.headers);
+    }
+
+    /// [`RoutedRequest::finish`] for a response that this cache does not share. If it may be personal, no setting opens it to outer caches.
+    pub(crate) fn finish_unshared(&self, response: &mut response::Parts) {
+        let is_private = || {
+            let is_identified =
+                [COOKIE, AUTHORIZATION].iter().any(|name| self.head.headers.contains_key(name)) || self.unknown_header(&[]).is_some();
+            is_for_one_client(&response.headers, is_identified)
+        };
+        let must_stay_private = self.policy.changes_caching_headers() && is_private();
+        self.finish(response);
+        if must_stay_private {
+            make_private(&mut response.headers);
+        }
     }
 
     fn apply_browser_no_store(&self, headers: &mut HeaderMap) {
@@ -297,6 +320,7 @@ impl RoutedRequest {
         self.client_headers.apply(response.headers_mut());
         self.policy.apply_response_headers(response.headers_mut());
         // An error is never cacheable, whatever headers the route sets.
+        remove_targeted_headers(response.headers_mut());
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
     }

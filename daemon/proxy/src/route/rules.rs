@@ -25,9 +25,9 @@ pub(super) struct RuleInput<'a> {
 pub(super) type ConditionName = &'static str;
 
 /// A rule's conditions. The rule matches if all of them do.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct CompiledConditions {
-    paths: Option<AnyOf>,
+    pub(super) paths: Option<AnyOf>,
     methods: Vec<Method>,
     parameters: Option<AnyOf>,
     headers: Vec<(HeaderName, RulePattern)>,
@@ -64,7 +64,9 @@ impl CompiledConditions {
             paths.matches(input.decoded) || input.path.len() != input.decoded.len() && paths.matches(input.path.as_bytes())
         });
         let method = input.headers.head.method;
-        let has_method = self.methods.is_empty() || self.methods.contains(method) || self.matches_head(method);
+        // Django and others take `post` for `POST`.
+        let is_named = |own: &Method| own.as_str().eq_ignore_ascii_case(method.as_str());
+        let has_method = self.methods.is_empty() || self.methods.iter().any(is_named) || self.matches_head(method);
         let has_parameter = |names: &AnyOf| input.query.split('&').any(|text| !text.is_empty() && names.matches(&decoded_name(text)));
         match () {
             () if !has_path => Some("path"),
@@ -76,7 +78,7 @@ impl CompiledConditions {
 
     /// A rule for GET also matches HEAD, which asks for the headers of a GET.
     fn matches_head(&self, method: &Method) -> bool {
-        method == Method::HEAD && self.methods.contains(&Method::GET)
+        method.as_str().eq_ignore_ascii_case("HEAD") && self.methods.contains(&Method::GET)
     }
 
     fn mismatch_outside_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
@@ -129,6 +131,19 @@ impl CompiledConditions {
             }
     }
 
+    /// Whether it has no condition but `path`.
+    pub(super) fn is_by_path(&self) -> bool {
+        self.methods.is_empty() && !self.is_conditional()
+    }
+
+    /// Whether a request can have a method that both rules match.
+    pub(super) fn shares_method(&self, other: &Self) -> bool {
+        let takes_any = |one: &Self, other: &Self| {
+            one.methods.is_empty() || other.methods.iter().any(|method| one.methods.contains(method) || one.matches_head(method))
+        };
+        takes_any(self, other) || takes_any(other, self)
+    }
+
     /// Why no request can match, if that is the case.
     pub(super) fn impossible(&self) -> Option<String> {
         for pattern in self.paths.iter().flat_map(AnyOf::iter) {
@@ -166,6 +181,13 @@ pub(super) struct RuleList {
 impl RuleList {
     pub(super) fn new(rules: Vec<CompiledConditions>) -> Self {
         Self { index: RuleIndex::new(rules.iter().map(|rule| rule.paths.as_ref())), rules }
+    }
+
+    /// The same rules for paths in lower case.
+    pub(super) fn folded(&self) -> Self {
+        Self::new(
+            self.rules.iter().map(|rule| CompiledConditions { paths: rule.paths.as_ref().map(AnyOf::folded), ..rule.clone() }).collect(),
+        )
     }
 
     pub(super) fn as_slice(&self) -> &[CompiledConditions] {

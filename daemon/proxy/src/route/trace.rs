@@ -66,7 +66,7 @@ impl Table {
         let headers = VisibleHeaders { head: &head, client: &client, host: &located.host };
         let path = &located.path.text;
         let input = RuleInput { path, decoded: &decode_path(path), query: located.query, headers: &headers };
-        let rules = located.origin.rules.as_slice();
+        let rules = located.origin.rules.conditions.as_slice();
         let before = rules.iter().enumerate().take(rule.unwrap_or(rules.len()));
         let skipped = before.map(|(index, conditions)| {
             let reason = conditions

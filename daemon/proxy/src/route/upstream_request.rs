@@ -8,7 +8,6 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::access::{AccessRule, remove_identity_headers};
 use super::decision::{Route, max_forwards, refused};
 use super::head::Headers;
 use super::headers::{OverrideAction, join_in_place, join_lines, remove_unforwarded, set_upgrade};
@@ -46,15 +45,15 @@ impl Table {
                 headers.remove(name);
             }
         }
+        while let Some(name) = headers.keys().find(|name| route.origin.is_reserved_header(route.settings, name.as_str())).cloned() {
+            headers.remove(name);
+        }
         // Growing the map later would copy all of it.
         headers.reserve(ADDED_HEADERS);
         route.client.write_headers(headers, &host);
         headers.entry(X_FORWARDED_HOST).or_insert_with(|| authority.clone());
         // HTTP/2 sends cookies in several lines, and HTTP/1.1 servers read one.
         join_in_place(headers, &COOKIE, b"; ");
-        if !route.origin.identity_headers.is_empty() {
-            remove_identity_headers(&route.origin.identity_headers, headers);
-        }
         route.access().inspect(|access| access.remove_credentials(headers));
         if is_reduced {
             route.settings.recipe.reduce(headers);
@@ -91,7 +90,7 @@ impl Table {
 /// Sets the upstream target, and returns the public one as an absolute URI. `None` if either is too long.
 fn set_target(route: &Route<'_>, head: &mut Parts, authority: &HeaderValue) -> Option<Uri> {
     let mut sent = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-    let is_signed = route.access().is_some_and(AccessRule::signs_urls);
+    let is_signed = route.settings.signs_urls();
     if is_signed {
         sent = isochrone_auth::signed_url::unsigned(sent.as_str()).try_into().ok()?;
     }

@@ -77,9 +77,18 @@ impl Site {
     /// A site with these lines in its `[[origin]]`.
     pub(crate) fn configured(settings: &str, handler: impl Fn(&OriginRequest) -> Reply + Send + Sync + 'static) -> Self {
         let site = Self::new(handler);
-        let file = format!("[[origin]]\nname = 'site'\nhosts = 'site.example'\nupstreams = 'http://origin.internal'\n{settings}\n");
-        site.proxy.apply_sites(ClusterSpec::parse(&file, "cluster.toml").expect("a valid file").sites()).expect("valid sites");
+        site.configure(settings);
         site
+    }
+
+    /// Replaces its settings by these lines.
+    pub(crate) fn configure(&self, settings: &str) {
+        self.proxy.apply_sites(cluster_file(settings).sites()).expect("valid sites");
+    }
+
+    /// Like `fetch` for a GET over HTTPS.
+    pub(crate) async fn get_https(&self, path: &str, headers: &str) -> ClientResponse {
+        read(self.proxy.handle(request("GET", path, headers), ClientInfo { is_tls: true, ..client_info() }).await).await
     }
 
     /// A site with changed settings.
@@ -141,6 +150,12 @@ impl Site {
     pub(crate) fn reports(&self) -> Vec<Outcome> {
         self.reports.0.lock().unwrap().clone()
     }
+}
+
+/// A cluster file with these lines in its `[[origin]]`.
+pub(crate) fn cluster_file(settings: &str) -> ClusterSpec {
+    let file = format!("[[origin]]\nname = 'site'\nhosts = 'site.example'\nupstreams = 'http://origin.internal'\n{settings}\n");
+    ClusterSpec::parse(&file, "cluster.toml").expect("a valid file")
 }
 
 /// The client in these tests.

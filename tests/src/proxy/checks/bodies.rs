@@ -83,7 +83,7 @@ impl Case<'_> {
             return Ok(());
         }
         let is_known = match states[0].condition {
-            Condition::Unavailable => true,
+            Condition::Unavailable | Condition::Restarting => true,
             Condition::Dying => {
                 self.setup.form == Form::Simulated && self.earlier().any(|other| self.is_same_request_as(other) && other.states == *states)
             }

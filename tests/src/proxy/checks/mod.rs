@@ -88,6 +88,7 @@ impl Case<'_> {
         self.check_status()?;
         self.check_body()?;
         self.check_body_sharing()?;
+        self.check_confirmation()?;
         self.check_version()?;
         self.check_withdrawal()?;
         self.check_stale_if_error()?;

@@ -74,6 +74,20 @@ impl Case<'_> {
         verdict
     }
 
+    /// A response without a lifetime is served only if the origin has sent or confirmed it for this request.
+    pub(super) fn check_confirmation(&self) -> Checked {
+        let lacks_lifetime = match self.resource.caching {
+            _ if self.resource.section == Section::Fixed => false,
+            Caching::NoCacheControl => !self.resource.sends_last_modified && !self.setup.has_default_ttl(),
+            caching => matches!(caching, Caching::NoCache | Caching::Expired),
+        };
+        let is_served = matches!(self.exchange.response.status, 200 | 206 | 304);
+        let is_confirmed = self.own_fetches().any(|fetch| fetch.reply.status < 400 && fetch.arrived < self.exchange.ended);
+        require(!lacks_lifetime || !is_served || is_confirmed, Isolation, || {
+            "it got an unconfirmed response that has no lifetime".to_owned()
+        })
+    }
+
     fn audience(&self) -> Audience {
         self.resource.audience(&self.exchange.direct)
     }

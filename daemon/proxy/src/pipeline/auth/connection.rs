@@ -11,7 +11,7 @@ use isochrone_tls::{ClientCertificate, ClusterTls};
 use super::{AuthDenial, Authenticator, seconds};
 use crate::body::{self, ResponseBody};
 use crate::client_info::ClientInfo;
-use crate::route::{ACME_CHALLENGE, Identity, Origin, RequestHead, RoutedRequest};
+use crate::route::{ACME_CHALLENGE, AccessInput, Identity, Origin};
 
 /// The daemon's HTTPS set-up.
 pub(crate) struct HttpsListener {
@@ -28,6 +28,13 @@ pub(crate) struct VerifiedConnection {
     pub(crate) certificate: Option<Arc<ClientCertificate>>,
 }
 
+/// The connection on which a request has arrived.
+#[derive(Clone, Copy)]
+pub(in crate::pipeline) struct Connection<'a> {
+    pub(in crate::pipeline) client_info: &'a ClientInfo,
+    pub(in crate::pipeline) verified: Option<&'a VerifiedConnection>,
+}
+
 impl Authenticator {
     /// The response to a CA's request for a challenge that is being validated. It comes before routing, so no rule or site can block it.
     pub(in crate::pipeline) fn challenge_response(&self, head: &Parts) -> Option<Response<ResponseBody>> {
@@ -39,20 +46,20 @@ impl Authenticator {
     }
 
     /// The HTTPS port, if a request has to go there.
-    pub(super) fn https_redirect(&self, origin: &Origin, is_https: bool) -> Option<u16> {
+    fn https_redirect(&self, origin: &Origin, is_https: bool) -> Option<u16> {
         (origin.redirects_to_https && !is_https).then(|| self.https.get()?.port).flatten()
     }
 
+    /// Returns the identity of the client's certificate, if the origin gets it.
     pub(super) fn check_connection(
         &self,
-        request: &mut RoutedRequest,
-        sent: &Parts,
-        client_info: &ClientInfo,
+        origin: &Origin,
+        input: &AccessInput<'_>,
+        Connection { client_info, verified }: Connection<'_>,
         now: WallMicros,
-    ) -> Result<(), AuthDenial> {
-        let head = RequestHead::of(sent);
-        let input = request.access_input(&head);
-        if let Some(port) = self.https_redirect(&request.origin, input.is_https) {
+    ) -> Result<Option<Arc<Identity>>, AuthDenial> {
+        let head = input.head;
+        if let Some(port) = self.https_redirect(origin, input.is_https) {
             // A client that uses port 80 expects 443, whichever ports a container or a load balancer maps them to.
             let port = if port == 443 || input.port.is_none_or(|own| own == 80) { String::new() } else { format!(":{port}") };
             let location = format!("https://{}{port}{}", input.host, if head.target.starts_with('/') { head.target } else { "/" });
@@ -61,8 +68,8 @@ impl Authenticator {
                 .into_iter()
                 .fold(redirect, |redirect, location| redirect.with_header(LOCATION, location)));
         }
-        let Some((ca, subject_header)) = request.origin.client_certificates() else { return Ok(()) };
-        let connection = sent.extensions.get::<VerifiedConnection>().filter(|connection| connection.ca == *ca);
+        let Some((ca, subject_header)) = origin.client_certificates() else { return Ok(None) };
+        let connection = verified.filter(|connection| connection.ca == *ca);
         let is_own_name = client_info.server_name.as_deref().is_some_and(|name| name.eq_ignore_ascii_case(input.host));
         // On a 421, a browser opens a new connection over TCP for this host (RFC 9110 section 15.5.20).
         if connection.is_none() && client_info.is_tls && (client_info.version == Version::HTTP_3 || !is_own_name) {
@@ -75,10 +82,11 @@ impl Authenticator {
         if seconds(now).cast_signed() > certificate.not_after {
             return Err(refused("the client certificate has expired"));
         }
-        if let Some(name) = subject_header {
-            let identity = Identity::new(std::slice::from_ref(name), [Some(certificate.subject.clone().into_bytes())]);
-            request.add_identity(&identity.ok_or_else(AuthDenial::unusable_identity)?);
+        let Some(name) = subject_header else { return Ok(None) };
+        if certificate.subject.is_empty() {
+            return Err(refused("the client certificate has no subject"));
         }
-        Ok(())
+        let identity = Identity::new(std::slice::from_ref(name), [Some(certificate.subject.clone().into_bytes())]);
+        Ok(Some(Arc::new(identity.ok_or_else(AuthDenial::unusable_identity)?)))
     }
 }

@@ -1,9 +1,4 @@
 //! Authentication in the access phase. It comes before the lookup, so a hit serves no client that a miss would refuse (I8).
-//!
-//! ```text
-//!   slow path ──> verify: JWT, password, forward service ──> verdict cache
-//!   fast path ──> verdict cache, or a URL's signature ──> anything but a yes takes the slow path
-//! ```
 
 mod basic;
 mod connection;
@@ -13,18 +8,17 @@ mod jwt;
 
 use std::sync::{Arc, OnceLock};
 
-use http::HeaderValue;
 use http::request::Parts;
 use isochrone_auth::{KeySet, signed_url};
 use isochrone_ident::WallMicros;
 use moka::sync::Cache;
 
-use crate::client_info::ClientInfo;
 use crate::jwks::JwksSource;
 use crate::planted::PlantedBug;
 use crate::route::{AccessInput, AccessRule, CompiledMethod, Identity, PartsDigest, RequestHead, Route, RoutedRequest};
 use crate::service_client::ServiceClient;
 use basic::PasswordChecks;
+pub(super) use connection::Connection;
 pub(crate) use connection::{HttpsListener, VerifiedConnection};
 pub(super) use denial::AuthDenial;
 
@@ -42,6 +36,22 @@ struct Verdict {
     expires: WallMicros,
     /// The keys that verified it.
     keys: Option<Arc<KeySet>>,
+}
+
+/// What is known about a client that has not been refused.
+#[derive(Debug, Default)]
+pub(super) struct Clearance {
+    certificate: Option<Arc<Identity>>,
+    user: Option<Arc<Identity>>,
+    /// The request is admitted only if [`Authenticator::verify`] accepts its credential.
+    pub(super) is_pending: bool,
+}
+
+impl Clearance {
+    /// What the origin gets about the client, which is part of the cache key.
+    pub(super) fn identities(&self) -> impl Iterator<Item = &Identity> {
+        self.certificate.as_deref().into_iter().chain(self.user.as_deref())
+    }
 }
 
 /// Checks credentials.
@@ -84,63 +94,47 @@ impl Authenticator {
         }
     }
 
-    /// Admits a request if that needs neither waiting nor much computation, and returns its identity, if it has one. `None` leaves the
-    /// decision to [`Authenticator::admit`].
-    pub(super) fn admit_at_once(&self, route: &Route<'_>, head: &RequestHead<'_>, now: WallMicros) -> Option<Option<Arc<Identity>>> {
-        if route.origin.client_certificates().is_some() || self.https_redirect(route.origin, route.is_https()).is_some() {
-            return None;
-        }
-        let Some(rule) = route.access() else { return Some(None) };
+    /// Checks the connection and the credentials, as far as that needs neither waiting nor much computation.
+    pub(super) fn check(
+        &self,
+        route: &Route<'_>,
+        head: &RequestHead<'_>,
+        connection: Connection<'_>,
+        now: WallMicros,
+    ) -> Result<Clearance, AuthDenial> {
         let input = route.access_input(head);
-        match &rule.method {
-            CompiledMethod::SignedUrl(keys) => signed_url::verify(keys, input.host, head.target, seconds(now)).ok().map(|()| None),
-            _ => Some(self.cached_verdict(rule, &input, now)?.identity.clone()),
+        let mut clearance =
+            Clearance { certificate: self.check_connection(route.origin, &input, connection, now)?, ..Clearance::default() };
+        let Some(rule) = route.access() else { return Ok(clearance) };
+        if let CompiledMethod::SignedUrl(keys) = &rule.method {
+            check_signature(keys, &input, now)?;
+        } else if let Some(verdict) = self.cached_verdict(rule, &input, now) {
+            clearance.user.clone_from(&verdict.identity);
+        } else {
+            clearance.is_pending = true;
         }
+        Ok(clearance)
     }
 
-    /// Checks a request, which the client sent as `sent`, and adds its identity to the key and the upstream request.
-    pub(super) async fn admit(
-        &self,
-        request: &mut RoutedRequest,
-        sent: &Parts,
-        client_info: &ClientInfo,
-        now: WallMicros,
-    ) -> Result<(), AuthDenial> {
-        self.check_connection(request, sent, client_info, now)?;
+    /// Verifies the credential that [`Authenticator::check`] has left pending, and adds its identity to the request. `sent` is the request
+    /// as the client sent it.
+    pub(super) async fn verify(&self, request: &mut RoutedRequest, sent: &Parts, now: WallMicros) -> Result<(), AuthDenial> {
         let Some(rule) = request.access() else { return Ok(()) };
         let head = RequestHead::of(sent);
-        let input = request.access_input(&head);
-        let (identity, cookies) = match self.cached_verdict(rule, &input, now) {
-            Some(verdict) => (verdict.identity.clone(), Vec::new()),
-            None => self.verify(rule, &input, now).await?,
-        };
-        identity.iter().for_each(|identity| request.add_identity(identity));
-        request.client_cookies = cookies;
-        Ok(())
-    }
-
-    /// Returns the client's identity, and the `Set-Cookie` lines for this client alone.
-    async fn verify(
-        &self,
-        rule: &AccessRule,
-        input: &AccessInput<'_>,
-        now: WallMicros,
-    ) -> Result<(Option<Arc<Identity>>, Vec<HeaderValue>), AuthDenial> {
+        let input = &request.access_input(&head);
         let (verdict, cookies) = match &rule.method {
-            CompiledMethod::SignedUrl(_) if !input.head.is_read() => {
-                return Err(AuthDenial::forbidden("a signed URL allows only GET and HEAD"));
-            }
-            CompiledMethod::SignedUrl(keys) => {
-                signed_url::verify(keys, input.host, input.head.target, seconds(now)).map_err(AuthDenial::forbidden)?;
-                return Ok((None, Vec::new()));
-            }
+            CompiledMethod::SignedUrl(keys) => return check_signature(keys, input, now),
             CompiledMethod::Jwt(spec, source) => (self.verify_jwt(rule, spec, source, input.head, now).await?, Vec::new()),
             CompiledMethod::Basic(users) => (self.verify_password(rule, users, input, now).await?, Vec::new()),
             CompiledMethod::Forward(spec) => self.verify_by_service(rule, spec, input, now).await?,
         };
         let identity = verdict.identity.clone();
         self.remember(rule, input, verdict, now);
-        Ok((identity, cookies))
+        if let Some(identity) = identity {
+            request.add_identity(&identity);
+        }
+        request.client_cookies = cookies;
+        Ok(())
     }
 
     fn remember(&self, rule: &AccessRule, input: &AccessInput<'_>, verdict: Verdict, now: WallMicros) {
@@ -159,6 +153,13 @@ impl Authenticator {
         let source = source.get()?;
         (!source.is_due(seconds(now)) && source.is_current(verdict.keys.as_ref()?)).then_some(verdict)
     }
+}
+
+fn check_signature(keys: &[signed_url::SigningKey], input: &AccessInput<'_>, now: WallMicros) -> Result<(), AuthDenial> {
+    if !input.head.is_read() {
+        return Err(AuthDenial::forbidden("a signed URL allows only GET and HEAD"));
+    }
+    signed_url::verify(keys, input.host, input.head.target, seconds(now)).map_err(AuthDenial::forbidden)
 }
 
 /// The key of a request's verdict. `None` if it has no credential, or its verdicts are not cached.

@@ -34,7 +34,7 @@ use super::phases::Served;
 use super::respond::refusal;
 use crate::body::{self, BodyError, ResponseBody};
 use crate::client_info::{ClientInfo, NoInterim};
-use crate::route::{EsiSettings, Headers, RoutedRequest};
+use crate::route::{EsiSettings, Headers, RoutedRequest, remove_targeted_headers};
 use assembly::Assembly;
 use error::EsiError;
 use include::Includer;
@@ -144,7 +144,8 @@ fn describe_page(head: &mut response::Parts) {
     head.extensions.remove::<TemplateMark>();
     let headers = &mut head.headers;
     [CONTENT_LENGTH, ACCEPT_RANGES, ETAG, LAST_MODIFIED, EXPIRES].iter().for_each(|name| drop(headers.remove(name)));
-    ["cdn-cache-control", "content-md5", "content-digest", "repr-digest"].iter().for_each(|name| drop(headers.remove(*name)));
+    remove_targeted_headers(headers);
+    ["content-md5", "content-digest", "repr-digest"].iter().for_each(|name| drop(headers.remove(*name)));
     let has = |wanted: &str| Headers::Map(headers).members("cache-control").any(|directive| directive.eq_ignore_ascii_case(wanted));
     if !has("no-store") {
         let value = if has("no-transform") { "private, no-cache, no-transform" } else { "private, no-cache" };

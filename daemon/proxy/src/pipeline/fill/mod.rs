@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use isochrone_freshness::{Fragment, NotStored, Piece, Stored, joined, may_share, selecting_fields};
+use isochrone_freshness::{Fragment, NotStored, Piece, Stored, joined, selecting_fields};
 use isochrone_ident::WallMicros;
 
 use super::cache_lock::{CacheLock, LockResult};
@@ -16,7 +16,6 @@ use super::context::FetchContext;
 use super::delivery::too_short;
 use super::failure::OriginFailure;
 use super::fetch::UpstreamResponse;
-use super::lookup::{candidate, is_collapsible};
 use super::miss::MissHandler;
 use super::storage::Checkpoint;
 use super::store::new_entry;
@@ -28,10 +27,12 @@ use crate::upstream::UpstreamError;
 
 pub(super) use body::{FillBody, FillReader, count_bytes};
 
-/// A shareable response whose body is still arriving.
+/// A storable response whose body is still arriving.
 pub(super) struct Fill {
     /// The entry that it will become, without a body.
     pub(super) head: Object,
+    /// False if the origin has to confirm the entry for each client.
+    pub(super) is_shared: bool,
     /// The announced length of the body.
     pub(super) length: Option<u64>,
     /// Why it is only passed on, if that is known from the start.
@@ -46,7 +47,7 @@ impl Fill {
         let (headers, stored) = (context.whole_headers(), &self.head.stored);
         selecting_fields(headers, &stored.vary) == self.head.asked_fields
             && stored.age(now) < stored.lifetime.saturating_add(stored.stale_while_revalidate)
-            && may_share(headers, &candidate(&self.head), context.options())
+            && context.may_use(&self.head)
             && self.body.has_start()
     }
 }
@@ -89,13 +90,14 @@ impl MissHandler {
             body.stop_keeping();
         }
         let upstream = response.upstream().filter(|_| length.is_none_or(|length| length > PIECE_BYTES_MAX as u64));
-        let fill = Arc::new(Fill { head: new_entry(context, stored, &response, since), length, not_stored, upstream, body });
+        let head = new_entry(context, stored, &response, since);
+        let is_shared = context.is_shared(&head.fields, &head.stored);
+        let fill = Arc::new(Fill { head, is_shared, length, not_stored, upstream, body });
         let lock = lock.map(Arc::new);
         // The pump runs before the waiters. If the body came with the headers, each of them sends both in one write.
         let pump = Pump { handler: self.clone(), context: context.clone(), fill: fill.clone(), since, is_refresh, _lock: lock.clone() };
         tokio::spawn(pump.run(response.body));
         if let Some(lock) = lock {
-            let is_shared = is_collapsible(&fill.head.stored);
             lock.notify(if is_shared { LockResult::Filling(fill.clone()) } else { LockResult::Uncacheable { was_personal: false } });
         }
         (fill, reader)
@@ -165,7 +167,8 @@ impl Pump {
             entry = cached.variants.iter().find_map(|other| self.join_parts(&entry, other)).unwrap_or(entry);
         }
         match storage.store(context, entry, self.since) {
-            Ok(entry) => self.handler.copies.make_first_copy(context, &entry),
+            Ok(entry) if self.fill.is_shared => self.handler.copies.make_first_copy(context, &entry),
+            Ok(_) => {}
             Err(reason) => storage.record_not_stored(context, reason, storage.now()),
         }
     }
@@ -173,7 +176,7 @@ impl Pump {
     /// Joins a new 206 to a cached one (RFC 9111 section 3.4).
     fn join_parts(&self, new: &Object, cached: &Object) -> Option<Object> {
         let (new_range, cached_range) = (new.stored.part.as_ref()?, cached.stored.part.as_ref()?);
-        if new.asked_fields != cached.asked_fields || !may_share(self.context.whole_headers(), &candidate(cached), self.context.options()) {
+        if new.asked_fields != cached.asked_fields || !self.context.may_use(cached) {
             return None;
         }
         let joined =

@@ -22,7 +22,7 @@ fn sites_share_routes_only_if_their_settings_are_equal_and_expressions_always() 
     let (first, others) = table.origins().split_first().expect("sites");
     let shared: Vec<bool> = others.iter().map(|origin| Arc::ptr_eq(&origin.rules, &first.rules)).collect();
     assert_eq!(shared, [true, false, false, false, false, false]);
-    let expression = |origin: &Origin| match origin.base.bypass.iter().next() {
+    let expression = |origin: &Origin| match origin.rules.base.bypass.iter().next() {
         Some(RulePattern::Regex { regex, .. }) => Arc::as_ptr(regex),
         other => panic!("{other:?}"),
     };

@@ -116,3 +116,14 @@ proptest! {
         prop_assert!(covers(&batch, &url), "{expression} on {url}: {batch:?}");
     }
 }
+
+#[test]
+fn a_signed_link_purges_its_file_and_its_signature_is_not_logged() {
+    let key = "k".repeat(32);
+    let file = format!("[[origin]]\nhosts = 'shop.example'\nupstreams = 'http://app.internal'\naccess.signed_url.key = '{key}'");
+    let table =
+        Table::compile_sites(ClusterSpec::parse(&file, "cluster.toml").expect("valid").sites(), TableSettings::default()).expect("valid");
+    let link = PurgeWhat::Url(format!("https://shop.example/a.pdf?v=2&expires=9&signature={}", "5".repeat(64)));
+    let batch = table.resolve_purge(vec![link], false, &table.all_rights()).expect("a valid purge");
+    assert_eq!(table.describe_purge(&batch), "url shop.example/a.pdf?v=2");
+}

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::scripted_origin::respond;
 use crate::scripted_site::{Site, client_info};
 
-const PLAIN: SimpleRequest<'_> = SimpleRequest {
+pub(super) const PLAIN: SimpleRequest<'_> = SimpleRequest {
     is_head: false,
     target: "/",
     host: b"site.example",

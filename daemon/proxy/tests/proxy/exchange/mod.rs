@@ -1,15 +1,18 @@
 //! Tests of the whole pipeline between clients and a scripted origin, in memory with paused time.
 
 mod access;
+mod access_rules;
 mod cached;
 mod collapse;
 mod encodings;
 mod esi;
 mod fast_path;
+mod generated_access;
 mod hit_paths;
 mod origin_failures;
 mod ranges;
 mod route_settings;
+mod sharing;
 mod streaming;
 mod tail;
 mod why;

@@ -1,0 +1,175 @@
+//! Finds rules that do not do what they say: those that never match, and protected paths that stay open.
+
+use isochrone_config::SiteSpec;
+use regex_syntax::hir::{Class, Hir, HirKind};
+
+use super::compiled::Protection;
+use super::pattern::{AnyOf, RulePattern};
+use super::site_rules::{OwnRedirect, SiteRules};
+
+/// The most pairs of a protected and an earlier rule that are searched for a common path, in one site.
+const PAIRS_MAX: usize = 100_000;
+/// The most example texts for one regular expression.
+const EXAMPLES_MAX: usize = 8;
+
+/// What is wrong with a rule.
+#[derive(Debug, Clone)]
+pub(super) enum RuleWarning {
+    Text(String),
+    /// That earlier rule matches all of its requests.
+    Shadowed(usize),
+    /// That earlier rule takes this path away from its protection.
+    Opened(usize, String),
+}
+
+impl RuleWarning {
+    pub(super) fn describe(&self, name_of: impl Fn(usize) -> String) -> String {
+        match self {
+            Self::Text(text) => text.clone(),
+            Self::Shadowed(earlier) => format!("the rule never matches: {} comes first and matches all of its requests", name_of(*earlier)),
+            Self::Opened(earlier, path) => format!(
+                "the rule does not protect paths such as {path:?}: {} comes first and matches them. Move this rule before it, or set `access` there",
+                name_of(*earlier)
+            ),
+        }
+    }
+}
+
+/// The warnings of a site's rules, each with its rule's index.
+pub(super) fn rule_warnings(site: &SiteSpec, rules: &SiteRules) -> Vec<(usize, RuleWarning)> {
+    let mut warnings = Vec::new();
+    let mut pairs_left = PAIRS_MAX;
+    let is_final =
+        |earlier: usize| rules.rules[earlier].redirect == OwnRedirect::None || !rules.rules[earlier].route.may_redirect_to_itself();
+    for (index, conditions) in rules.conditions.as_slice().iter().enumerate() {
+        let is_protected = rules.rules[index].restricts && rules.protection(Some(index)) != Protection::Open;
+        for path in &site.origin.rules[index].when.path {
+            if let Some(slip) = slip_in(path) {
+                let effect = if is_protected { "protect" } else { "match" };
+                warnings.push((index, RuleWarning::Text(format!("the path {path:?} does not {effect} what it seems to: {slip}"))));
+            }
+        }
+        let mut warning = conditions
+            .impossible()
+            .map(RuleWarning::Text)
+            .or_else(|| rules.conditions.shadowing(index, is_final).map(RuleWarning::Shadowed));
+        if warning.is_none() && is_protected {
+            let searched = index.min(pairs_left);
+            pairs_left -= searched;
+            warning = (0..searched).find_map(|earlier| Some(RuleWarning::Opened(earlier, opened_path(rules, earlier, index)?)));
+        }
+        warnings.extend(warning.map(|warning| (index, warning)));
+    }
+    warnings
+}
+
+/// A typing mistake that leaves a path pattern valid.
+fn slip_in(path: &str) -> Option<&'static str> {
+    let is_invisible = |c: char| c.is_whitespace() || matches!(c, '\u{200b}' | '\u{feff}');
+    let expression = path.strip_prefix("re:");
+    let text = expression.unwrap_or(path);
+    if text.starts_with(is_invisible) || text.trim_end_matches(['*', '/', '$']).ends_with(is_invisible) {
+        return Some("it has a space at its start or end. Remove it, or write it as %20");
+    }
+    if let Some(expression) = expression {
+        let lacks_slash = expression.strip_prefix('^').is_some_and(|rest| rest.starts_with(char::is_alphanumeric));
+        return lacks_slash.then_some("every path starts with a slash");
+    }
+    let has = |parts: &[&str]| parts.iter().any(|part| text.contains(part));
+    if has(&[" /", "|/"]) || has(&[",/"]) && !has(&["{"]) {
+        Some("write several paths as a list, such as [\"/a/*\", \"/b/*\"]")
+    } else if text.split_once('?').is_some_and(|(_, query)| query.contains('=')) || has(&["#"]) {
+        Some("paths are matched without the query and the fragment. Use `match.query` for parameters")
+    } else if text.starts_with('/') && has(&["//", "/./", "/../"]) {
+        Some("paths are matched without doubled slashes and dot segments")
+    } else if text.ends_with('$') || has(&["(.*)", "/.+"]) || has(&["("]) && has(&["|"]) {
+        Some("it is read as a glob. Put `re:` before a regular expression")
+    } else {
+        None
+    }
+}
+
+/// A path of the rule `protected` that the rule `earlier` takes, and serves with less protection, although nothing says that it should.
+fn opened_path(rules: &SiteRules, earlier: usize, protected: usize) -> Option<String> {
+    let rule = &rules.rules[earlier];
+    let first = &rules.conditions.as_slice()[earlier];
+    let second = &rules.conditions.as_slice()[protected];
+    let protection = rules.protection(Some(protected));
+    let is_harmless =
+        rule.route.protection() == protection || rule.route.respond.is_some() || rule.redirect != OwnRedirect::None && !rule.restricts;
+    // Rules that allow some requests, followed by one that refuses the rest.
+    let is_allow_list = protection == Protection::Closed && (second.covers(first) || !first.is_by_path() && first.paths.is_some());
+    if is_harmless || is_allow_list || !first.shares_method(second) {
+        return None;
+    }
+    let everything = RulePattern::Prefix((*b"/").into());
+    let patterns = |paths: &Option<AnyOf>| paths.as_ref().map_or_else(|| vec![everything.clone()], |paths| paths.iter().cloned().collect());
+    for own in patterns(&second.paths) {
+        for other in patterns(&first.paths) {
+            // With `access`, the earlier rule is a deliberate exception, unless it leaves nothing of this pattern.
+            let is_exception = rule.sets_access && !(first.is_by_path() && other.covers(&own));
+            if !is_exception && let Some(path) = common_path(&own, &other) {
+                return Some(String::from_utf8_lossy(&path).into_owned());
+            }
+        }
+    }
+    None
+}
+
+/// A path that both patterns match. It may miss one.
+fn common_path(one: &RulePattern, other: &RulePattern) -> Option<Vec<u8>> {
+    fn start(pattern: &RulePattern) -> &[u8] {
+        match pattern {
+            RulePattern::Exact(start) | RulePattern::Prefix(start) | RulePattern::Regex { start, .. } => start,
+            RulePattern::Any | RulePattern::Suffix(_) => b"",
+        }
+    }
+    if !start(one).starts_with(start(other)) && !start(other).starts_with(start(one)) {
+        return None;
+    }
+    let seconds = examples(other);
+    for first in examples(one) {
+        for second in &seconds {
+            for mut path in [first.clone(), second.clone(), [&first[..], second].join(&b'x'), [second, &first[..]].join(&b'x')] {
+                if !path.starts_with(b"/") {
+                    path.insert(0, b'/');
+                }
+                if one.matches(&path) && other.matches(&path) {
+                    return Some(path);
+                }
+            }
+        }
+    }
+    None
+}
+
+/// Some short texts that a pattern matches.
+fn examples(pattern: &RulePattern) -> Vec<Vec<u8>> {
+    let RulePattern::Regex { regex, .. } = pattern else { return vec![pattern.literal().unwrap_or_default().to_vec()] };
+    regex_syntax::ParserBuilder::new()
+        .utf8(false)
+        .build()
+        .parse(regex.as_str())
+        .map(|expression| examples_of(&expression))
+        .unwrap_or_default()
+}
+
+fn examples_of(expression: &Hir) -> Vec<Vec<u8>> {
+    match expression.kind() {
+        HirKind::Empty | HirKind::Look(_) => vec![Vec::new()],
+        HirKind::Literal(literal) => vec![literal.0.to_vec()],
+        HirKind::Class(class) => {
+            let is_member = |byte: &u8| match class {
+                Class::Bytes(class) => class.iter().any(|range| (range.start()..=range.end()).contains(byte)),
+                Class::Unicode(class) => class.iter().any(|range| (range.start()..=range.end()).contains(&char::from(*byte))),
+            };
+            vec![(b'a'..=b'z').chain(b'!'..=b'~').find(is_member).into_iter().collect()]
+        }
+        HirKind::Repetition(repetition) => examples_of(&repetition.sub).iter().map(|text| text.repeat(repetition.min as usize)).collect(),
+        HirKind::Capture(capture) => examples_of(&capture.sub),
+        HirKind::Alternation(choices) => choices.iter().flat_map(examples_of).take(EXAMPLES_MAX).collect(),
+        HirKind::Concat(parts) => parts.iter().map(examples_of).fold(vec![Vec::new()], |starts, ends| {
+            starts.iter().flat_map(|start| ends.iter().map(move |end| [&start[..], end].concat())).take(EXAMPLES_MAX).collect()
+        }),
+    }
+}

@@ -1,0 +1,151 @@
+//! A site's rules with their routes, and the choice of one for a request.
+//!
+//! The first rule that matches applies. The exception is a rule whose redirect would lead to the request's own URL, such as one that sends
+//! `/admin/*` to HTTPS. Only its redirect is skipped. It keeps its other settings, and hides no restriction of the rules after it (I8).
+
+use std::sync::Arc;
+
+use isochrone_config::{RouteExtensions, RouteSpec, SiteSpec};
+
+use super::compiled::{CompiledRoute, OwnUrl, Protection};
+use super::policy::overlay;
+use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
+use super::table::TableError;
+use crate::planted::PlantedBug;
+
+/// The compiled routes and rules of a site. Sites with the same settings share them.
+#[derive(Debug)]
+pub(super) struct SiteRules {
+    /// The route for requests that match no rule.
+    pub(super) base: Arc<CompiledRoute>,
+    pub(super) rules: Vec<CompiledRule>,
+    pub(super) conditions: RuleList,
+    /// The conditions for paths in lower case. Only a site whose routes differ in their [`Protection`] has them.
+    pub(super) folded: Option<RuleList>,
+}
+
+#[derive(Debug)]
+pub(super) struct CompiledRule {
+    pub(super) route: Arc<CompiledRoute>,
+    /// Whether the rule itself has `access`, which may be `"off"`.
+    pub(super) sets_access: bool,
+    /// Whether the rule itself requires credentials, or has `respond`.
+    pub(super) restricts: bool,
+    pub(super) redirect: OwnRedirect,
+    /// The nearest earlier rule with [`OwnRedirect::WithSettings`] that matches all of this rule's requests. This one inherits from it.
+    parent: Option<usize>,
+}
+
+/// Whether a rule itself has `redirect`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnRedirect {
+    None,
+    Alone,
+    WithSettings,
+}
+
+/// The rule that applies to a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ChosenRule {
+    pub(super) found: RuleFound,
+    /// Another rule has a claim on the request too, so it bypasses the cache.
+    pub(super) is_ambiguous: bool,
+}
+
+impl SiteRules {
+    /// Adds the errors of the site's own settings to `general`, and those of its rules to `errors`.
+    pub(super) fn new(site: &SiteSpec, general: &mut Vec<String>, errors: &mut Vec<TableError>) -> Self {
+        let spec = &site.origin;
+        let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &site.route, &mut |reason| general.push(reason)));
+        let mut conditions: Vec<CompiledConditions> = Vec::new();
+        let mut rules = Vec::new();
+        let mut parents: Vec<(usize, RouteSpec, RouteExtensions)> = Vec::new();
+        for (index, rule) in spec.rules.iter().enumerate() {
+            let mut reasons = Vec::new();
+            conditions.push(CompiledConditions::new(&rule.when, &mut |reason| reasons.push(reason)));
+            let mut own = rule.route.clone();
+            let mut extensions = site.rules.get(index).cloned().unwrap_or_default();
+            let without_redirect = |route: &RouteSpec| RouteSpec { redirect: None, redirect_status: None, ..route.clone() };
+            let redirect = match own.redirect.as_deref() {
+                None | Some("") => OwnRedirect::None,
+                _ if without_redirect(&own) == RouteSpec::default() && extensions == RouteExtensions::default() => OwnRedirect::Alone,
+                _ => OwnRedirect::WithSettings,
+            };
+            let needs_credentials = |set: &RouteExtensions| set.access.as_ref().is_some_and(|access| access.method.is_some());
+            let parent = parents.iter().rev().find(|(parent, ..)| conditions[*parent].covers(&conditions[index]));
+            if let Some((_, outer, outer_extensions)) = parent {
+                if outer.cache == Some(false) {
+                    own.cache = None;
+                }
+                if needs_credentials(outer_extensions) && !needs_credentials(&extensions) {
+                    extensions.access = None;
+                }
+                own = overlay(outer, &own);
+                extensions = outer_extensions.overlay(&extensions);
+            }
+            let route = CompiledRoute::new(spec.profile, &overlay(&spec.route, &own), &site.route.overlay(&extensions), &mut |reason| {
+                reasons.push(reason)
+            });
+            let is_parent = redirect == OwnRedirect::WithSettings && route.may_redirect_to_itself();
+            rules.push(CompiledRule {
+                route: Arc::new(route),
+                sets_access: extensions.access.is_some(),
+                restricts: needs_credentials(&extensions) || own.respond.is_some(),
+                redirect,
+                parent: parent.map(|(parent, ..)| *parent),
+            });
+            if is_parent {
+                parents.push((index, without_redirect(&own), extensions));
+            }
+            // Otherwise each rule would report the origin's invalid settings again.
+            reasons.retain(|reason| !general.contains(reason));
+            errors.extend(reasons.into_iter().map(|reason| TableError::error(&spec.name, rule.line, reason)));
+        }
+        let conditions = RuleList::new(conditions);
+        let folded = rules.iter().any(|rule| rule.route.protection() != base.protection()).then(|| conditions.folded());
+        Self { base, rules, conditions, folded }
+    }
+
+    /// The route of `rule`, or the base route for `None`.
+    pub(super) fn route(&self, rule: Option<usize>) -> &Arc<CompiledRoute> {
+        rule.map_or(&self.base, |index| &self.rules[index].route)
+    }
+
+    /// The base route, and then that of each rule.
+    pub(super) fn routes(&self) -> impl Iterator<Item = &Arc<CompiledRoute>> {
+        std::iter::once(&self.base).chain(self.rules.iter().map(|rule| &rule.route))
+    }
+
+    pub(super) fn protection(&self, rule: Option<usize>) -> Protection<'_> {
+        self.route(rule).protection()
+    }
+
+    /// Chooses a rule by `conditions`, which are the site's own or the folded ones.
+    pub(super) fn choose(&self, conditions: &RuleList, input: &RuleInput<'_>, url: &OwnUrl<'_>) -> ChosenRule {
+        let skips_redirect =
+            |index: usize| self.rules[index].redirect != OwnRedirect::None && self.rules[index].route.redirect(url).is_none();
+        let is_void = |index: usize| {
+            (self.rules[index].redirect == OwnRedirect::Alone || PlantedBug::RedirectRuleSkipped.is_planted()) && skips_redirect(index)
+        };
+        let mut chosen = ChosenRule { found: conditions.find(input, is_void), is_ambiguous: false };
+        let Some(mut applied) = chosen.found.rule else { return chosen };
+        let mut last = applied;
+        while skips_redirect(last) {
+            let next = conditions.find(input, |index| index <= last || is_void(index));
+            chosen.found.is_by_target &= next.is_by_target;
+            let Some(next) = next.rule else { break };
+            let rule = &self.rules[next];
+            let restricts = rule.restricts || rule.redirect != OwnRedirect::None && !skips_redirect(next);
+            if rule.parent == Some(applied) {
+                applied = next;
+            } else {
+                let unused = if restricts && !self.rules[applied].restricts { std::mem::replace(&mut applied, next) } else { next };
+                let unused = &self.rules[unused].route;
+                chosen.is_ambiguous |= unused.recipe.adds_parts() || unused.is_bypassed(input.headers);
+            }
+            last = next;
+        }
+        chosen.found.rule = Some(applied);
+        chosen
+    }
+}

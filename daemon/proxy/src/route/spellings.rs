@@ -1,0 +1,177 @@
+//! Finds a request's rule under every reading of its path that an origin may take (I1, I8).
+//!
+//! | spelling | who takes it for another path |
+//! |---|---|
+//! | `/a/../b`, `/%61` | most servers, but Express routes by the path as it was sent |
+//! | `/a//b`, `/a%2Fb` | nginx, and servers that decode before they route |
+//! | `//host/a` | applications that resolve the target against a base URL |
+//! | `/a;x/b` | servlet containers |
+//! | `/A`, `/a/` | Express and IIS |
+
+use super::access::AccessRule;
+use super::compiled::{OwnUrl, Protection};
+use super::decision::Location;
+use super::pattern::{AnyOf, RulePattern, fold_case};
+use super::refusal::RouteRefusal;
+use super::rules::{RuleInput, RuleList};
+use super::site_rules::{ChosenRule, SiteRules};
+use super::target::decode_path;
+use super::visible_headers::VisibleHeaders;
+use crate::planted::PlantedBug;
+
+/// The rule for a path that servers may read in several ways.
+pub(super) struct MatchedRule {
+    pub(super) chosen: ChosenRule,
+    /// The origin must get the path in normal form, or it could serve another resource than the one that was checked.
+    pub(super) needs_normal_form: bool,
+}
+
+/// A request whose path is tried in several spellings.
+struct Spellings<'a> {
+    rules: &'a SiteRules,
+    headers: &'a VisibleHeaders<'a>,
+    url: &'a OwnUrl<'a>,
+}
+
+impl Location<'_, '_> {
+    pub(super) fn match_rule(&self, headers: &VisibleHeaders<'_>, url: &OwnUrl<'_>) -> Result<MatchedRule, RouteRefusal> {
+        let rules = &*self.origin.rules;
+        let spellings = Spellings { rules, headers, url };
+        let strict = spellings.choose(url.path);
+        let mut chosen = strict;
+        let mut path = url.path;
+        if let Some(lenient) = &self.path.lenient {
+            path = &lenient.path;
+            let other = spellings.choose(path);
+            if other.found.rule != strict.found.rule {
+                if lenient.has_hidden_slash {
+                    return Err(RouteRefusal::HiddenSlash);
+                }
+                // Links with a doubled slash are common and have to work.
+                chosen = spellings.stricter(other, strict)?;
+            }
+        }
+        let route = rules.route(chosen.found.rule);
+        if let Some(folded) = &rules.folded
+            && route.respond.is_none()
+            && !PlantedBug::OtherSpellingsIgnored.is_planted()
+        {
+            let checked = spellings.check(folded, path, chosen);
+            let is_unchanged = checked.as_ref().is_ok_and(|checked| checked.found.rule == chosen.found.rule);
+            // A request that is redirected does not reach the origin.
+            if is_unchanged || route.redirect(url).is_none() {
+                chosen = checked?;
+            }
+        }
+        let sent = headers.head.path_and_query().0;
+        Ok(MatchedRule { chosen, needs_normal_form: sent != url.path && self.needs_normal_form(&spellings, sent, chosen.found.rule) })
+    }
+
+    fn needs_normal_form(&self, spellings: &Spellings<'_>, sent: &str, rule: Option<usize>) -> bool {
+        let rules = spellings.rules;
+        // The service has rules of its own, and gets the normal form.
+        if rules.route(rule).access.as_deref().is_some_and(AccessRule::forwards_url) {
+            return true;
+        }
+        if let Some(path) = &self.path.with_dots {
+            // `..` would lead out of a path in the upstream's URL. Beside doubled or encoded slashes, servers resolve it differently.
+            let is_unsafe = self.origin.inner.has_bases() || ["//", "%2F", "%5C"].iter().any(|slash| path.contains(slash));
+            return is_unsafe || rules.folded.is_some() || spellings.choose(path).found.rule != rule;
+        }
+        let undecoded = || rules.choose(&rules.conditions, &spellings.input(sent, sent.as_bytes()), spellings.url);
+        rules.folded.is_some() && spellings.needs_more(undecoded().found.rule, rule)
+    }
+}
+
+impl Spellings<'_> {
+    fn input<'a>(&'a self, path: &'a str, decoded: &'a [u8]) -> RuleInput<'a> {
+        RuleInput { path, decoded, query: self.url.query, headers: self.headers }
+    }
+
+    fn choose(&self, path: &str) -> ChosenRule {
+        self.rules.choose(&self.rules.conditions, &self.input(path, &decode_path(path)), self.url)
+    }
+
+    /// Whether `other` may refuse a client that `rule` admits.
+    fn needs_more(&self, other: Option<usize>, rule: Option<usize>) -> bool {
+        match (self.rules.protection(other), self.rules.protection(rule)) {
+            (Protection::Open, _) | (_, Protection::Closed) => false,
+            (other, own) => other != own,
+        }
+    }
+
+    /// The rule that is as strict as both, preferably the first.
+    fn stricter(&self, first: ChosenRule, second: ChosenRule) -> Result<ChosenRule, RouteRefusal> {
+        match (self.needs_more(second.found.rule, first.found.rule), self.needs_more(first.found.rule, second.found.rule)) {
+            (false, _) => Ok(ChosenRule { is_ambiguous: true, ..first }),
+            (true, false) => Ok(ChosenRule { is_ambiguous: true, ..second }),
+            (true, true) => Err(RouteRefusal::OtherAccess),
+        }
+    }
+
+    /// Refuses a path that some origins read as one that is protected differently.
+    fn check(&self, folded: &RuleList, path: &str, chosen: ChosenRule) -> Result<ChosenRule, RouteRefusal> {
+        let mut chosen = self.check_case_and_slash(folded, path, chosen)?;
+        let without_parameters = path.contains(';').then(|| {
+            let names = path.split('/').map(|segment| segment.split_once(';').map_or(segment, |(name, _)| name));
+            let mut bare = String::new();
+            for name in names {
+                if !bare.ends_with('/') {
+                    bare.push('/');
+                }
+                bare.push_str(name);
+            }
+            bare
+        });
+        let starts_with_host = self.url.path.starts_with("//") || self.url.path.starts_with("/%5C");
+        let without_host = starts_with_host.then(|| path[1..].find('/').map_or("/", |end| &path[1 + end..]));
+        for other in without_parameters.as_deref().into_iter().chain(without_host) {
+            let other = self.check_case_and_slash(folded, other, self.choose(other))?;
+            if self.needs_more(other.found.rule, chosen.found.rule) {
+                return Err(RouteRefusal::OtherAccess);
+            }
+            chosen.found.is_by_target &= other.found.is_by_target;
+        }
+        Ok(chosen)
+    }
+
+    fn check_case_and_slash(&self, folded: &RuleList, path: &str, mut chosen: ChosenRule) -> Result<ChosenRule, RouteRefusal> {
+        let decoded = decode_path(path);
+        let sent = self.input(path, &decoded);
+        let mut texts = [fold_case(path.as_bytes()), fold_case(&decoded)];
+        let choose = |path: &[u8], decoded: &[u8]| {
+            self.rules.choose(folded, &self.input(str::from_utf8(path).unwrap_or_default(), decoded), self.url)
+        };
+        let other_case = choose(&texts[0], &texts[1]);
+        if self.overrides(other_case.found.rule, chosen.found.rule, &sent) {
+            return Err(RouteRefusal::OtherAccess);
+        }
+        chosen.found.is_by_target &= other_case.found.is_by_target;
+        if path.len() <= 1 {
+            return Ok(chosen);
+        }
+        let has_slash = path.ends_with('/');
+        for text in &mut texts {
+            if has_slash { text.truncate(text.len() - 1) } else { text.push(b'/') }
+        }
+        let other_slash = choose(&texts[0], &texts[1]);
+        chosen.found.is_by_target &= other_slash.found.is_by_target;
+        match self.overrides(other_slash.found.rule, chosen.found.rule, &sent) {
+            false => Ok(chosen),
+            true if has_slash => Err(RouteRefusal::OtherAccess),
+            // People type `/admin` for `/admin/`, and should be asked for the password.
+            true => self.stricter(chosen, other_slash),
+        }
+    }
+
+    /// Whether `other`, which matches another spelling, protects a path for which `rule` was chosen. It does not if `rule` is a deliberate
+    /// exception: from a rule that matches the path as it was sent too, from the site's own `access`, or for exactly this path.
+    fn overrides(&self, other: Option<usize>, rule: Option<usize>, sent: &RuleInput<'_>) -> bool {
+        let Some(index) = other.filter(|other| self.needs_more(Some(*other), rule)) else { return false };
+        let Some(rule) = rule else { return true };
+        let conditions = self.rules.conditions.as_slice();
+        let is_exact = |pattern: &RulePattern| matches!(pattern, RulePattern::Exact(path) if **path == *sent.decoded);
+        let is_named = self.rules.rules[rule].sets_access && conditions[rule].paths.iter().flat_map(AnyOf::iter).any(is_exact);
+        !is_named && (index < rule || self.rules.rules[index].restricts && conditions[index].first_mismatch(sent).is_some())
+    }
+}
