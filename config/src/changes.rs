@@ -9,7 +9,7 @@ use foldhash::fast::FixedState;
 use isochrone_ident::Namespace;
 
 use crate::cluster::{ClusterSpec, Mode, NamespaceSpec};
-use crate::origin::OriginSpec;
+use crate::site::Site;
 use crate::value::{Field, Row};
 
 /// One difference between the active cluster file and a new one.
@@ -187,9 +187,9 @@ fn token_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec
 const SHOWN_MAX: usize = 60;
 
 fn origin_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec) {
-    let (old_range, new_range) = differing(old.shared_sites(), new.shared_sites(), |one, other| Arc::ptr_eq(&one.spec, &other.spec));
-    let old_origin = |index: usize| &old.shared_sites()[index].spec.origin;
-    let new_origins = || new.shared_sites()[new_range.clone()].iter().map(|site| &site.spec.origin);
+    let (old_range, new_range) = differing(&old.sites.0, &new.sites.0, |one, other| Arc::ptr_eq(&one.site, &other.site));
+    let old_origin = |index: usize| &old.sites.0[index].site;
+    let new_origins = || new.sites.0[new_range.clone()].iter().map(|listed| &listed.site);
     let mut gone: HashMap<&str, usize, FixedState> = old_range.map(|index| (old_origin(index).name.as_str(), index)).collect();
     let same_names: Vec<Option<usize>> = new_origins().map(|origin| gone.remove(origin.name.as_str())).collect();
     let mut gone: BTreeSet<usize> = gone.into_values().collect();
@@ -225,8 +225,8 @@ pub(crate) fn differing<A, B>(old: &[A], new: &[B], is_same: impl Fn(&A, &B) -> 
     (prefix..old.len() - suffix, prefix..new.len() - suffix)
 }
 
-fn origins(spec: &ClusterSpec) -> impl Iterator<Item = &OriginSpec> {
-    spec.shared_sites().iter().map(|site| &site.spec.origin)
+fn origins(spec: &ClusterSpec) -> impl Iterator<Item = &Site> {
+    spec.sites.iter()
 }
 
 fn describe_with_removals(changes: &[Change], old: &ClusterSpec, new: &ClusterSpec) -> Vec<String> {

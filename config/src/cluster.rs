@@ -7,7 +7,6 @@ mod site_source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use isochrone_ident::{ClusterName, Namespace};
@@ -15,14 +14,14 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_keys::CLUSTER;
+use crate::deprecated::SiteCopies;
 use crate::hidden_origins::{fit, hide_origins, plain_text, without_origins};
 use crate::layers::merge;
 use crate::node::deserialization_failed;
-use crate::origin::OriginSpec;
 use crate::origin_rules::origin_problems;
 use crate::presets::with_preset;
 use crate::problem::{Fault, Origin, Problem, Problems};
-use crate::site::{SharedSite, SiteSpec};
+use crate::site::{ListedSite, SiteList};
 use crate::strict::{CLUSTER_FILE_BYTES_MAX, ParsedSource, SecretFiles, read_file, read_text_within};
 use crate::token::Token;
 use crate::units::{ByteSize, Span};
@@ -192,28 +191,12 @@ pub struct ClusterSpec {
     /// Bearer tokens that every daemon accepts.
     pub tokens: Vec<Token>,
     /// The sites behind the caching proxy.
-    sites: Vec<SharedSite>,
+    pub(crate) sites: SiteList,
     /// How each of them was written.
     pub(crate) written_origins: WrittenOrigins,
-    copies: SiteCopies,
+    pub(crate) copies: SiteCopies,
     services: ServiceSettings,
 }
-
-/// The results of [`ClusterSpec::sites`] and [`ClusterSpec::origins`], built on first use. They follow from the shared sites, so equality
-/// ignores them.
-#[derive(Debug, Clone, Default)]
-struct SiteCopies {
-    sites: OnceLock<Vec<Arc<SiteSpec>>>,
-    origins: OnceLock<Vec<OriginSpec>>,
-}
-
-impl PartialEq for SiteCopies {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for SiteCopies {}
 
 /// [`ClusterSpec::read_large`] leaves out files with up to this many origins. They are quick to validate, and may go to a daemon of 0.3.0,
 /// which needs their durations respelled.
@@ -243,7 +226,7 @@ impl Default for ClusterSpec {
             namespaces: built_in.collect(),
             removed_namespaces: None,
             tokens: Vec::new(),
-            sites: Vec::new(),
+            sites: SiteList::default(),
             written_origins: WrittenOrigins::default(),
             copies: SiteCopies::default(),
             services: ServiceSettings::default(),
@@ -345,21 +328,8 @@ impl ClusterSpec {
 
     /// The sites behind the caching proxy, in file order.
     #[must_use]
-    pub fn sites(&self) -> &[Arc<SiteSpec>] {
-        self.copies.sites.get_or_init(|| self.sites.iter().map(SharedSite::with_current_lines).collect())
-    }
-
-    /// The same sites. Unlike [`ClusterSpec::sites`], this copies none of them after [`ClusterSpec::parse_next`].
-    #[must_use]
-    pub fn shared_sites(&self) -> &[SharedSite] {
+    pub const fn site_list(&self) -> &SiteList {
         &self.sites
-    }
-
-    /// The [`SiteSpec::origin`] of each site. It lacks the settings in [`crate::RouteExtensions`], so configure a proxy with
-    /// [`ClusterSpec::sites`]. Whatever needs credentials or a client certificate has `respond = 403` here.
-    #[must_use]
-    pub fn origins(&self) -> &[OriginSpec] {
-        self.copies.origins.get_or_init(|| self.sites().iter().map(|site| site.closed_origin()).collect())
     }
 
     /// The origins as tables, with defaults and presets expanded. Their `Display` hides secrets.
@@ -372,8 +342,8 @@ impl ClusterSpec {
         &self.written_origins.sources
     }
 
-    fn with_sites(self, sites: Vec<SharedSite>, sources: Vec<SiteSource>) -> Self {
-        Self { sites, written_origins: WrittenOrigins::new(sources), ..self }
+    fn with_sites(self, sites: Vec<ListedSite>, sources: Vec<SiteSource>) -> Self {
+        Self { sites: SiteList(sites), written_origins: WrittenOrigins::new(sources), ..self }
     }
 
     /// The number of replicas that the placement must rank: the maximum over all namespaces, from 1 to [`REPLICAS_MAX`]. A namespace with
@@ -437,7 +407,7 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     Problems::none_of(problems)?;
     let spec = written.map(build_spec).ok_or_else(|| Problems::one(deserialization_failed()))?;
     Problems::none_of(services.redis_problems(path, &spec))?;
-    let sites = origins.iter().map(|row| Arc::new(site_of(&with_preset(row))).into()).collect();
+    let sites = origins.iter().map(|row| site_of(&with_preset(row)).into()).collect();
     Ok(ClusterSpec { services, ..spec }.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
 }
 

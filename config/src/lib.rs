@@ -10,7 +10,7 @@
 //!        |                                                                  |
 //!   NodeSettings + where each value came from                          ClusterSpec
 //!        |                |             |                      |           |          |
-//!   rules between keys  Effective  reload_diff         namespace(..)  origins()  diff(old, new)
+//!   rules between keys  Effective  reload_diff         namespace(..)  site_list() diff(old, new)
 //! ```
 //!
 //! The schemas [`NODE`] and [`CLUSTER`] define each key: its name, type, range, default and description, and whether it can be reloaded.
@@ -63,6 +63,7 @@ mod proxy_keys;
 mod ranges;
 mod redis_keys;
 mod replication_keys;
+mod route;
 mod route_keys;
 mod rules;
 mod schema;
@@ -88,20 +89,20 @@ pub use acme_keys::CertificateSettings;
 pub use changes::{Change, diff};
 pub use cluster::{ClusterSpec, JwtToken, Mode, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use cluster_keys::CLUSTER;
-#[allow(deprecated)]
-pub use deprecated::Keeping;
+pub use deprecated::{Keeping, OriginSpec, RouteExtensions, RouteSpec, RuleMatch, RuleSpec, SharedSite, SiteSpec};
 pub use hidden_origins::{hide_origins, reveal_origins, stored_text};
 pub use kind::Kind;
 pub use lifecycle_keys::LifecycleSettings;
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};
 pub use node_keys::NODE;
 pub use origin::{
-    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, OriginSpec, PurgeSpec, QueryKeySpec, RateLimitSpec, RouteSpec,
-    RuleMatch, RuleSpec, SetCookieSpec, TransferSpec, UpstreamSpec,
+    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,
+    UpstreamSpec,
 };
 pub use problem::{Fault, Origin, Problem, Problems};
 pub use ranges::{AddressRanges, PRIVATE_RANGES};
 pub use redis_keys::{RedisDatabaseSpec, RedisSettings};
+pub use route::{EsiMode, RouteSettings, SecretHeaders};
 pub use schema::{KeySpec, Reload, Schema, Section};
 pub use settings::{
     AccessLog, AccessLogFormat, Admin, Auth, AuthMode, Council, Emulation, FRAME_EXTRA, Http, IdentityFiles, Limits, Link, Log, LogFormat,
@@ -109,7 +110,7 @@ pub use settings::{
 };
 pub use shape::Shape;
 pub use show::{Effective, Setting};
-pub use site::{EsiMode, RouteExtensions, SharedSite, SiteSpec};
+pub use site::{Conditions, Rule, Site, SiteList};
 pub use strict::FILE_BYTES_MAX;
 pub use survey_keys::SurveySettings;
 pub use token::{Grant, InvalidHash, Right, Scope, Token, TokenHash};
@@ -117,3 +118,9 @@ pub use trace_keys::TraceSettings;
 pub use units::{AutoSpan, ByteSize, InvalidUnit, Span};
 pub use unix_upstream::UnixUpstream;
 pub use value::{Field, Row, Secret, Value};
+
+/// Plumbing for the other crates of this workspace. It is not a supported API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::site::ListedSite;
+}

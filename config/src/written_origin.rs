@@ -6,60 +6,24 @@ use std::sync::Arc;
 use crate::access::{AccessSpec, ClientCertificateSpec, CorsSpec, security_headers_of};
 use crate::acme::SiteAcmeSpec;
 use crate::origin::{
-    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, OriginSpec, PurgeSpec, QueryKeySpec, RateLimitSpec, RouteSpec,
-    RuleMatch, RuleSpec, SetCookieSpec, TransferSpec, UpstreamSpec,
+    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,
+    UpstreamSpec,
 };
+use crate::route::{EsiMode, RouteSettings};
 use crate::shape::SET_SCHEME;
-use crate::site::{EsiMode, RouteExtensions, SiteSpec};
+use crate::site::{Conditions, Rule, Site};
 use crate::value::{Row, Value};
-
-/// Builds a site's complete settings.
-pub(crate) fn site_of(row: &Row) -> SiteSpec {
-    SiteSpec {
-        origin: origin_of(row),
-        route: extensions_of(row),
-        rules: row.tables("rule").map(extensions_of).collect(),
-        acme: row.table("acme").and_then(SiteAcmeSpec::of),
-        client_certificates: row.table("client_certificates").map(ClientCertificateSpec::of),
-    }
-}
-
-fn extensions_of(row: &Row) -> RouteExtensions {
-    let nothing = Row::default();
-    let [cache, key, stale, esi] = ["cache", "key", "stale", "esi"].map(|name| row.table(name).unwrap_or(&nothing));
-    let patterns = |name: &str| cache.table(name).map(|_| cache.texts_by_name(name));
-    RouteExtensions {
-        forward_cookies: key.text("other_cookies").map(|word| word == "forward"),
-        drop_cookies: key.list("drop_cookies"),
-        variant_query: key.list("variant_query"),
-        statuses: cache.fields.get("statuses").map(|field| statuses_of(&field.value)),
-        store_if: patterns("store_if"),
-        store_unless: patterns("store_unless"),
-        echoed_headers: cache.list("echoed_headers"),
-        browser_no_store: cache.text("browsers").map(|word| word == "no-store"),
-        stale_despite_s_maxage: stale.boolean("despite_s_maxage"),
-        esi: esi.text("mode").map(|word| match word {
-            "on" => EsiMode::On,
-            "always" => EsiMode::Always,
-            _ => EsiMode::Off,
-        }),
-        esi_timeout: esi.time("timeout"),
-        access: row.table("access").map(AccessSpec::of).map(Arc::new),
-        cors: row.table("cors").map(CorsSpec::of).map(Arc::new),
-        security_headers: row.table("security_headers").map(security_headers_of).map(Arc::new),
-    }
-}
 
 fn statuses_of(list: &Value) -> Vec<u16> {
     let Value::List(items) = list else { return Vec::new() };
     items.iter().filter_map(|item| item.value.to_string().parse().ok()).collect()
 }
 
-/// Builds an origin's settings. The name defaults to the first host.
-pub(crate) fn origin_of(row: &Row) -> OriginSpec {
+/// Builds a site's settings. The name defaults to the first host.
+pub(crate) fn site_of(row: &Row) -> Site {
     let hosts = row.texts("hosts");
     let own = |table: &str, list: &str| row.table(table).map_or_else(Vec::new, |table| table.texts(list));
-    OriginSpec {
+    Site {
         name: row.text("name").map(str::to_owned).or_else(|| hosts.first().cloned()).unwrap_or_default(),
         hosts,
         profile: if row.text("profile") == Some("rfc9111") { CacheProfile::Rfc9111 } else { CacheProfile::Safe },
@@ -76,6 +40,8 @@ pub(crate) fn origin_of(row: &Row) -> OriginSpec {
         isolation: if row.text("isolation") == Some("refuse") { Isolation::Refuse } else { Isolation::Serve },
         deny: row.texts("deny").into_iter().filter(|text| !text.starts_with(SET_SCHEME)).collect(),
         deny_sets: row.texts("deny").iter().filter_map(|text| text.strip_prefix(SET_SCHEME)).map(str::to_owned).collect(),
+        acme: row.table("acme").and_then(SiteAcmeSpec::of),
+        client_certificates: row.table("client_certificates").map(ClientCertificateSpec::of),
     }
 }
 
@@ -151,12 +117,12 @@ fn balance_of(text: &str) -> BalanceSpec {
     }
 }
 
-fn rule_of(row: &Row) -> RuleSpec {
-    RuleSpec { line: row.line, when: row.table("match").map(match_of).unwrap_or_default(), route: route_of(row) }
+fn rule_of(row: &Row) -> Rule {
+    Rule { line: row.line, when: row.table("match").map(match_of).unwrap_or_default(), route: route_of(row) }
 }
 
-fn match_of(row: &Row) -> RuleMatch {
-    RuleMatch {
+fn match_of(row: &Row) -> Conditions {
+    Conditions {
         path: row.texts("path"),
         method: row.texts("method"),
         fields: row.texts_by_name("header"),
@@ -167,11 +133,12 @@ fn match_of(row: &Row) -> RuleMatch {
 }
 
 /// Builds the request handling settings of an origin or a rule.
-fn route_of(row: &Row) -> RouteSpec {
+fn route_of(row: &Row) -> RouteSettings {
     let nothing = Row::default();
     let table = |name: &str| row.table(name).unwrap_or(&nothing);
-    let (cache, stale) = (table("cache"), table("stale"));
-    RouteSpec {
+    let [cache, key, stale, esi] = ["cache", "key", "stale", "esi"].map(table);
+    let patterns = |name: &str| cache.table(name).map(|_| cache.texts_by_name(name));
+    RouteSettings {
         cache: cache.text("mode").map(|mode| mode == "on"),
         ttl: cache.time("ttl"),
         ttl_status: cache.table("ttl_status").into_iter().flat_map(Row::times_by_status).collect(),
@@ -194,15 +161,33 @@ fn route_of(row: &Row) -> RouteSpec {
         compress: row.boolean("compress"),
         shield: row.boolean("shield"),
         rate_limit: row.table("rate_limit").map(rate_limit_of),
-        key: key_of(table("key")),
+        key: key_of(key),
         bypass_cookies: table("bypass").list("cookies"),
         strip_prefix: row.text("strip_prefix").map(str::to_owned),
         rewrite: row.text("rewrite").map(str::to_owned),
         redirect: row.text("redirect").map(str::to_owned),
         redirect_status: row.count("redirect_status"),
         respond: row.count("respond"),
-        request_fields: changed_fields(table("request")),
-        response_fields: changed_fields(table("response")),
+        request_headers: changed_fields(table("request")).into(),
+        response_headers: changed_fields(table("response")),
+        forward_cookies: key.text("other_cookies").map(|word| word == "forward"),
+        drop_cookies: key.list("drop_cookies"),
+        variant_query: key.list("variant_query"),
+        statuses: cache.fields.get("statuses").map(|field| statuses_of(&field.value)),
+        store_if: patterns("store_if"),
+        store_unless: patterns("store_unless"),
+        echoed_headers: cache.list("echoed_headers"),
+        browser_no_store: cache.text("browsers").map(|word| word == "no-store"),
+        stale_despite_s_maxage: stale.boolean("despite_s_maxage"),
+        esi: esi.text("mode").map(|word| match word {
+            "on" => EsiMode::On,
+            "always" => EsiMode::Always,
+            _ => EsiMode::Off,
+        }),
+        esi_timeout: esi.time("timeout"),
+        access: row.table("access").map(AccessSpec::of).map(Arc::new),
+        cors: row.table("cors").map(CorsSpec::of).map(Arc::new),
+        security_headers: row.table("security_headers").map(security_headers_of).map(Arc::new),
     }
 }
 

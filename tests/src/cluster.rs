@@ -179,7 +179,7 @@ impl OriginHook for ProxyOrigins {
     }
 
     fn activate_sites(&self, spec: &ClusterSpec) -> Result<(), String> {
-        self.0.apply_sites(spec.sites()).expect("the simulated sites are valid");
+        self.0.activate(spec.site_list()).expect("the simulated sites are valid");
         Ok(())
     }
 }

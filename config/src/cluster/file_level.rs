@@ -83,12 +83,12 @@ impl ClusterSpec {
     #[must_use]
     pub fn required_level(&self, stored_text: &str) -> Option<(u32, String)> {
         let sites = self.sites.iter().zip(self.sources());
-        let of_sites = sites.filter_map(|(site, source)| Some((&site.spec.origin.name, source.requirement()?)));
+        let of_sites = sites.filter_map(|(site, source)| Some((&site.name, source.requirement()?)));
         let of_sites = of_sites.min_by_key(|(_, needed)| std::cmp::Reverse(needed.level));
         highest([
             of_sites.and_then(|(name, needed)| needs(needed.level, || format!("{} (origin {name})", needed.feature))),
             needs(if is_packed(stored_text) { 2 } else { 0 }, || "a cluster file above 1 MiB".to_owned()),
-            needs((self.sites.len() > LEVEL_0_TABLES_MAX).into(), || format!("more than {LEVEL_0_TABLES_MAX} origins")),
+            needs((self.sites.0.len() > LEVEL_0_TABLES_MAX).into(), || format!("more than {LEVEL_0_TABLES_MAX} origins")),
             highest(self.services.0.fields.keys().map(|key| needs(service_level(key), || format!("the setting `{key}`")))),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])

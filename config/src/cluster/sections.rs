@@ -22,7 +22,7 @@ use crate::kind::Kind;
 use crate::origin_keys::ORIGIN;
 use crate::origin_rules::origin_problems;
 use crate::presets::with_preset;
-use crate::site::SharedSite;
+use crate::site::ListedSite;
 use crate::strict::{SecretFiles, read_file};
 use crate::written_origin::site_of;
 
@@ -169,26 +169,26 @@ impl<'a> KnownSites<'a> {
     }
 
     /// The site for the origin at `position` in the new file.
-    fn reuse(&self, position: usize, section: &Section<'_>) -> Option<(SharedSite, Arc<SiteText>)> {
+    fn reuse(&self, position: usize, section: &Section<'_>) -> Option<(ListedSite, Arc<SiteText>)> {
         let index = match position {
             _ if position < self.new.start => position,
             _ if position >= self.new.end => position - self.new.end + self.old.end,
             _ => *self.indexes.get(section.text)?,
         };
         let SiteSource::Section { text, lines_before } = &self.spec.sources()[index] else { return None };
-        let mut site = self.spec.shared_sites()[index].clone();
+        let mut site = self.spec.sites.0[index].clone();
         site.line_shift += section.lines_before.cast_signed() - lines_before.cast_signed();
         Some((site, Arc::clone(text)))
     }
 
     /// Whether each of `sites` has the name and hosts of the earlier site at its position. There are no duplicates then.
-    fn has_same_names(&self, sites: &[SharedSite]) -> bool {
-        let names = |site: &'_ SharedSite| (site.spec.origin.name.clone(), site.spec.origin.hosts.clone());
-        self.spec.shared_sites()[self.old.clone()].iter().map(names).eq(sites[self.new.clone()].iter().map(names))
+    fn has_same_names(&self, sites: &[ListedSite]) -> bool {
+        let names = |listed: &'_ ListedSite| (listed.site.name.clone(), listed.site.hosts.clone());
+        self.spec.sites.0[self.old.clone()].iter().map(names).eq(sites[self.new.clone()].iter().map(names))
     }
 }
 
-fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<(SharedSite, Arc<SiteText>)> {
+fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<(ListedSite, Arc<SiteText>)> {
     let mut source = read_file(&CLUSTER, section.text, path, files);
     let rows = take_origins(&mut source);
     if !source.problems.is_empty() || !source.values.is_empty() || !origin_problems(path, &rows).is_empty() {
@@ -203,7 +203,7 @@ fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<
     shift_lines(&mut row, section.lines_before);
     let written = (is_changed && files == SecretFiles::Refuse).then(|| section.text.into());
     let text = SiteText { filled: filled.into(), written, requirement: origin_requirement(&row) };
-    Some((Arc::new(site_of(&with_preset(&row))).into(), Arc::new(text)))
+    Some((site_of(&with_preset(&row)).into(), Arc::new(text)))
 }
 
 fn fill_other(text: &str, path: &Path, files: SecretFiles) -> Option<String> {
@@ -212,10 +212,10 @@ fn fill_other(text: &str, path: &Path, files: SecretFiles) -> Option<String> {
 }
 
 /// Whether two sites have the same name or a common host.
-fn has_duplicates(sites: &[SharedSite]) -> bool {
+fn has_duplicates(sites: &[ListedSite]) -> bool {
     let mut names = HashSet::with_capacity_and_hasher(sites.len(), FixedState::default());
     let mut hosts = HashSet::with_capacity_and_hasher(2 * sites.len(), FixedState::default());
-    let mut origins = sites.iter().map(|site| &site.spec.origin);
+    let mut origins = sites.iter().map(|listed| &listed.site);
     !origins.all(|origin| names.insert(origin.name.as_str()) && origin.hosts.iter().all(|host| hosts.insert(host.as_str())))
 }
 
@@ -285,6 +285,7 @@ mod tests {
             let (slow, filled) = whole(&text).map_err(|problems| TestCaseError::fail(problems.to_string()))?;
             prop_assert_eq!(&fast.spec, &slow);
             // Unlike equality, `Debug` includes line numbers.
+            #[allow(deprecated)] // it has the current line numbers
             let shown = |spec: &ClusterSpec| format!("{:?}", (spec.sites(), spec.origin_tables(), spec.required_level("")));
             prop_assert_eq!(shown(&fast.spec), shown(&slow));
             prop_assert_eq!((fast.hidden(), fast.filled()), (hide_origins(&filled), filled));
@@ -300,7 +301,7 @@ mod tests {
         let first = by_sections(&text, &ClusterSpec::default()).expect("a usual file").spec;
         let shared = |text: &str| -> Vec<bool> {
             let second = by_sections(text, &first).expect("a usual file").spec;
-            first.shared_sites().iter().zip(second.shared_sites()).map(|(before, after)| Arc::ptr_eq(&before.spec, &after.spec)).collect()
+            first.sites.0.iter().zip(second.sites.0).map(|(before, after)| Arc::ptr_eq(&before.site, &after.site)).collect()
         };
         assert_eq!(shared(&text.replace("s1.test", "s2.test")), [false, true, true, true]);
         assert_eq!(shared(&format!("\n{text}")), [true; 4]);

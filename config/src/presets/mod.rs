@@ -70,11 +70,11 @@ fn preset_rule(rule: &Row) -> Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{OriginSpec, QueryKeySpec};
+    use crate::{QueryKeySpec, Site};
 
-    fn origin(more: &str) -> OriginSpec {
+    fn origin(more: &str) -> Site {
         let text = format!("[[origin]]\nhosts = \"shop.example\"\nupstreams = \"http://app\"\n{more}");
-        ClusterSpec::parse(&text, "cluster.toml").expect("it is well-formed").origins()[0].clone()
+        ClusterSpec::parse(&text, "cluster.toml").expect("it is well-formed").sites.0[0].site.as_ref().clone()
     }
 
     #[test]

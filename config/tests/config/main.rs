@@ -1,4 +1,5 @@
 //! Integration tests of the settings files.
+#![allow(deprecated)] // reading sites through the released types tests their conversion too
 
 mod cluster_file;
 mod example_files;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use isochrone_config::{
     BalanceSpec, ByteSize, CLUSTER, CacheProfile, Change, ClusterSpec, HealthSpec, KeySpec, Kind, OriginSpec, QueryKeySpec, RuleSpec,
-    SetCookieSpec, UpstreamSpec, diff,
+    SetCookieSpec, SiteList, UpstreamSpec, diff,
 };
 
 fn parse(text: &str) -> ClusterSpec {
@@ -163,8 +163,9 @@ fn every_key_of_an_origin_has_an_effect() {
         let spec = file(&with).unwrap();
         // A query table and `access` need at least one field.
         assert!(file(without).is_ok() || with.contains("query") || with.contains("access = "), "{without}");
-        let has_effect = file(without).map_or(true, |plain| plain.sites() != spec.sites());
-        assert!(has_effect && seen.iter().all(|other| other.sites() != spec.sites()), "{with} changes nothing of its own");
+        let has_effect = file(without).map_or(true, |plain| plain.site_list() != spec.site_list());
+        assert!(has_effect && seen.iter().all(|other| other.site_list() != spec.site_list()), "{with} changes nothing of its own");
+        assert_eq!(&spec.shared_sites().iter().collect::<SiteList>(), spec.site_list(), "{with} is lost in the released types");
         // Several settings can be turned off, which gives the same site each time.
         seen.extend((*name != "on").then_some(spec));
     }

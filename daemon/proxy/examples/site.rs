@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use isochrone_config::{CacheProfile, OriginSpec, UpstreamSpec};
+use isochrone_config::{CacheProfile, Site, SiteList, UpstreamSpec};
 use isochrone_ident::WallMicros;
 use isochrone_proxy::account::Ledger;
 use isochrone_proxy::cache::CacheOptions;
@@ -28,13 +28,11 @@ async fn main() {
     let listen: SocketAddr = value("--listen").expect(USAGE).parse().expect(USAGE);
     let memory_mib: u64 = value("--memory-mib").map_or(512, |number| number.parse().expect(USAGE));
     let profile = if arguments.iter().any(|argument| argument == "--rfc9111") { CacheProfile::Rfc9111 } else { CacheProfile::Safe };
-    let origin = OriginSpec {
-        name: "site".to_owned(),
-        hosts: vec!["*".to_owned()],
-        profile,
-        upstreams: vec![UpstreamSpec { url: to.clone(), weight: 1, backup: false }],
-        ..OriginSpec::default()
-    };
+    let mut site = Site::default();
+    site.name = "site".to_owned();
+    site.hosts = vec!["*".to_owned()];
+    site.profile = profile;
+    site.upstreams = vec![UpstreamSpec { url: to.clone(), weight: 1, backup: false }];
     let proxy = Proxy::new(ProxyParts {
         wall: Arc::new(wall),
         net: Arc::new(SystemNet::from_system()),
@@ -44,7 +42,7 @@ async fn main() {
         table: TableSettings { own_name: format!("isochrone-{listen}"), ..TableSettings::default() },
         observer: Arc::new(Ledger::new(None)),
     });
-    if let Err(faults) = proxy.apply(&[origin]) {
+    if let Err(faults) = proxy.activate(&SiteList::from_iter([site])) {
         faults.iter().for_each(|fault| eprintln!("{fault}"));
         std::process::exit(2);
     }

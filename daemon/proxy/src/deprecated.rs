@@ -1,4 +1,4 @@
-//! Former names of public items. Each is re-exported at its old path.
+//! Released items that have been renamed or replaced. Each keeps its old path.
 //!
 //! `front::Answerer` is a plain re-export, because a trait cannot have a deprecated alias. The former names of two provided methods,
 //! `RequestHandler::glance` and `Observer::glanced`, have to stay in their traits.
@@ -9,16 +9,19 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
 use hyper::body::Body;
+use isochrone_config::{OriginSpec, RouteExtensions, RouteSettings, SharedSite, Site, SiteList, SiteSpec};
 use isochrone_edge::TlsError;
 use isochrone_freshness::ForwardReason;
 use isochrone_ident::NodeId;
 use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::account::{AccessLog, Ledger, OriginStats, ResultStats};
 use crate::cache::{Cache, CacheEntry, PackedEntry, PackedObject, SliceSet, StoredBody, UrlPattern};
 use crate::cluster::{PeerChannel, PurgeReceipt};
 use crate::front::{Certificates, FastPathBody, FrontLimits, Gate, RequestHandler, SimpleRequest};
-use crate::route::{CacheKey, DirectResponse, ErrorFormat, PurgeError, RoutedRequest, TableError};
+use crate::route::{CacheKey, DirectResponse, ErrorFormat, PurgeError, RoutedRequest, Table, TableError, TableSettings};
+use crate::upstream::{Pool, PoolSpec, Upstreams};
 use crate::{CacheResult, ClientInfo, Outcome, Proxy, RequestBody, ResponseBody};
 
 /// The former name of [`RoutedRequest`].
@@ -247,4 +250,97 @@ impl FrontLimits {
     /// The former name of [`FrontLimits::HEADERS_MAX`].
     #[deprecated(note = "renamed to `HEADERS_MAX`")]
     pub const FIELDS_MAX: usize = Self::HEADERS_MAX;
+}
+
+fn list_of(sites: &[Arc<SiteSpec>]) -> SiteList {
+    sites.iter().map(|site| &**site).collect()
+}
+
+impl Proxy {
+    /// [`Proxy::activate`] for [`OriginSpec`]s.
+    #[deprecated(note = "use `activate`")]
+    pub fn apply(&self, origins: &[OriginSpec]) -> Result<(), Vec<TableError>> {
+        self.activate(&origins.iter().collect())
+    }
+
+    /// [`Proxy::activate`] for [`SiteSpec`]s.
+    #[deprecated(note = "use `activate`")]
+    pub fn apply_sites(&self, sites: &[Arc<SiteSpec>]) -> Result<(), Vec<TableError>> {
+        self.activate(&list_of(sites))
+    }
+
+    /// [`Proxy::activate`] for [`SharedSite`]s.
+    #[deprecated(note = "use `activate`")]
+    pub fn apply_shared(&self, sites: &[SharedSite]) -> Result<(), Vec<TableError>> {
+        self.activate(&sites.iter().collect())
+    }
+
+    /// [`Proxy::validate`] for [`OriginSpec`]s.
+    #[deprecated(note = "use `validate`")]
+    pub fn compile(&self, origins: &[OriginSpec]) -> Result<Table, Vec<TableError>> {
+        self.validate(&origins.iter().collect())
+    }
+
+    /// [`Proxy::validate`] for [`SiteSpec`]s.
+    #[deprecated(note = "use `validate`")]
+    pub fn compile_sites(&self, sites: &[Arc<SiteSpec>]) -> Result<Table, Vec<TableError>> {
+        self.validate(&list_of(sites))
+    }
+
+    /// [`Proxy::validate`] for [`SharedSite`]s.
+    #[deprecated(note = "use `validate`")]
+    pub fn compile_shared(&self, sites: &[SharedSite]) -> Result<Table, Vec<TableError>> {
+        self.validate(&sites.iter().collect())
+    }
+}
+
+impl Table {
+    /// [`Table::new`] for [`OriginSpec`]s.
+    #[deprecated(note = "use `new`")]
+    pub fn compile(origins: &[OriginSpec], settings: TableSettings) -> Result<Self, Vec<TableError>> {
+        Self::new(&origins.iter().collect(), settings)
+    }
+
+    /// [`Table::new`] for [`SiteSpec`]s.
+    #[deprecated(note = "use `new`")]
+    pub fn compile_sites(sites: &[Arc<SiteSpec>], settings: TableSettings) -> Result<Self, Vec<TableError>> {
+        Self::new(&list_of(sites), settings)
+    }
+
+    /// [`Table::successor`] for [`SiteSpec`]s.
+    #[deprecated(note = "use `successor`")]
+    pub fn compile_next(&self, sites: &[Arc<SiteSpec>], settings: TableSettings) -> Result<Self, Vec<TableError>> {
+        self.successor(&list_of(sites), settings)
+    }
+
+    /// [`Table::successor`] for [`SharedSite`]s.
+    #[deprecated(note = "use `successor`")]
+    pub fn compile_shared(&self, sites: &[SharedSite], settings: TableSettings) -> Result<Self, Vec<TableError>> {
+        self.successor(&sites.iter().collect(), settings)
+    }
+}
+
+impl Upstreams {
+    /// The pool for this origin. An unused pool is dropped after some minutes.
+    #[must_use]
+    pub fn pool(&self, spec: &OriginSpec) -> Arc<Pool> {
+        self.pool_for(&PoolSpec::of(&spec.into()))
+    }
+}
+
+/// Whether a route has a setting that release 0.4.0 added.
+pub(crate) fn has_extensions(route: &RouteSettings) -> bool {
+    let (_, extensions) = route.clone().into();
+    extensions != RouteExtensions::default()
+}
+
+/// [`crate::route::Origin::spec`], and the hash of a site's settings that daemons compare. Older releases compute it from the released
+/// types. The routes' `fingerprints` cover the secret values that `Debug` leaves out.
+pub(crate) fn released_form(site: &Site, fingerprints: &[u64]) -> (OriginSpec, u64) {
+    let spec = SiteSpec::from(site);
+    let mut without_lines = spec.origin.clone();
+    without_lines.rules.iter_mut().for_each(|rule| rule.line = None);
+    let extensions = std::iter::once(&spec.route).chain(&spec.rules).enumerate().filter(|(_, set)| **set != RouteExtensions::default());
+    let extensions: String = extensions.map(|set| format!("{set:?}")).collect();
+    (spec.origin, xxh3_64(format!("{without_lines:?}{fingerprints:?}{extensions}").as_bytes()))
 }

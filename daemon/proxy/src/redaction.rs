@@ -45,8 +45,10 @@ pub(crate) struct Redactor<'a> {
 
 impl<'a> Redactor<'a> {
     pub(crate) fn new(origin: &'a Origin, rule: Option<usize>) -> Self {
-        let of_rule = rule.and_then(|rule| origin.spec.rules.get(rule)).into_iter().flat_map(|rule| &rule.route.request_fields);
-        Self { set_headers: origin.spec.route.request_fields.iter().chain(of_rule).filter(|(_, value)| !value.is_empty()).collect() }
+        let of_rule = rule.and_then(|rule| origin.site.rules.get(rule)).into_iter().flat_map(|rule| rule.route.request_headers.expose());
+        Self {
+            set_headers: origin.site.route.request_headers.expose().iter().chain(of_rule).filter(|(_, value)| !value.is_empty()).collect(),
+        }
     }
 
     /// A URL, a path, or a message that may quote them.

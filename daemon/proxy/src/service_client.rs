@@ -9,9 +9,9 @@ use http::header::{HOST, USER_AGENT};
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Limited};
-use isochrone_config::{OriginSpec, TransferSpec, UpstreamSpec};
+use isochrone_config::{TransferSpec, UpstreamSpec};
 
-use crate::upstream::{Sending, Upstreams};
+use crate::upstream::{PoolSpec, Sending, Upstreams};
 use crate::{NoInterim, body};
 
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -32,17 +32,18 @@ impl ServiceClient {
         head.headers.insert(HOST, HeaderValue::from_str(authority.as_str()).map_err(|error| error.to_string())?);
         head.headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("isochrone/", env!("CARGO_PKG_VERSION"))));
         head.uri = head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")).into();
-        let spec = OriginSpec {
+        let spec = PoolSpec {
             // No site's name has a line break.
             name: format!("service\n{url}"),
             upstreams: vec![UpstreamSpec { url, weight: 1, backup: false }],
             transfer: TransferSpec { ca, connect_timeout: Duration::from_secs(10), tries: 1, max_fails: 0, ..TransferSpec::default() },
-            ..OriginSpec::default()
+            health: None,
+            host: None,
         };
         let exchange = async {
             let sending = Sending { client: Ipv4Addr::LOCALHOST.into(), interim: Arc::new(NoInterim) };
             let request = Request::from_parts(head, if content.is_empty() { body::empty() } else { body::whole(content) });
-            let fetched = Box::pin(self.0.pool(&spec).send(request, sending)).await.map_err(|failure| failure.to_string())?;
+            let fetched = Box::pin(self.0.pool_for(&spec).send(request, sending)).await.map_err(|failure| failure.to_string())?;
             let (head, content) = fetched.response.into_parts();
             let content = Limited::new(content, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
             Ok(Response::from_parts(head, content.to_bytes()))

@@ -49,8 +49,8 @@ impl CertificatePlan {
     pub(crate) fn of(file: &ClusterSpec, serves_https: bool) -> Self {
         let spec = file.acme();
         let mut plan = Self { names: spec.names.iter().cloned().collect(), spec, on_demand: BTreeSet::new() };
-        let sites = file.shared_sites().iter().filter(|_| serves_https);
-        for (hosts, acme) in sites.filter_map(|site| Some((&site.spec.origin.hosts, site.spec.acme.as_ref()?))) {
+        let sites = file.site_list().iter().filter(|_| serves_https);
+        for (hosts, acme) in sites.filter_map(|site| Some((&site.hosts, site.acme.as_ref()?))) {
             plan.names.extend(acme.names(hosts).cloned());
             plan.on_demand.extend(hosts.iter().filter(|_| acme.is_on_demand()).cloned());
         }

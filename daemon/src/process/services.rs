@@ -94,7 +94,7 @@ impl OriginHook for ClusterFileHook {
 
     fn check_sites(&self, spec: &ClusterSpec) -> Result<Vec<String>, String> {
         let mut notes = self.origins.check_sites(spec)?;
-        if !self.serves_https && spec.shared_sites().iter().any(|site| site.spec.acme.is_some()) {
+        if !self.serves_https && spec.site_list().iter().any(|site| site.acme.is_some()) {
             notes
                 .push("note: a site has `acme`, but this daemon serves no HTTPS: set certificates.acme = true in its node file".to_owned());
         }

@@ -17,9 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use isochrone_config::{
-    AccessLogFormat, CacheProfile, NodeSettings, OriginSpec, Proxy as ProxySettings, SharedSite, SiteSpec, TransferSpec, UpstreamSpec,
-};
+use isochrone_config::{AccessLogFormat, CacheProfile, NodeSettings, Proxy as ProxySettings, Site, SiteList, UpstreamSpec};
 use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, NO_ORIGIN, POINT_EVERY, Samples};
 use isochrone_proxy::cache::{CacheOptions, DiskOptions};
 use isochrone_proxy::cluster::ClusterOptions;
@@ -57,7 +55,7 @@ pub(crate) struct ProxiedSites {
     header_count_max: usize,
     header_bytes_max: usize,
     /// The node file's site. It serves every host that no other site claims.
-    own: Option<OriginSpec>,
+    own: Option<Site>,
     /// The HTTPS listener's certificates, once it is open.
     pub(crate) certificates: OnceLock<Arc<CertificateStore>>,
 }
@@ -94,7 +92,7 @@ impl ProxiedSites {
             own: proxy.to.as_ref().map(|url| own_site(url, proxy.profile)),
             certificates: OnceLock::new(),
         };
-        sites.activate(&[]).map_err(|faults| anyhow::anyhow!("proxy.to: {faults}"))?;
+        sites.activate(&SiteList::default()).map_err(|faults| anyhow::anyhow!("proxy.to: {faults}"))?;
         let sites = Arc::new(sites);
         tokio::spawn(record_history(Arc::clone(&sites)));
         tokio::spawn(sweep(sites.proxy.clone()));
@@ -136,11 +134,14 @@ impl ProxiedSites {
     }
 
     /// Activates the cluster file's origins. Blocks while they are compiled, and holds no lock meanwhile: the node calls it one at a time.
-    fn activate(&self, sites: &[SharedSite]) -> Result<(), String> {
-        let mut all = sites.to_vec();
-        let is_taken = self.own.is_some() && all.iter().any(|site| site.spec.origin.hosts.iter().any(|host| host == "*"));
-        all.extend(self.own.clone().filter(|_| !is_taken).map(|own| Arc::new(SiteSpec::from(own)).into()));
-        self.proxy.apply_shared(&all).map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
+    fn activate(&self, sites: &SiteList) -> Result<(), String> {
+        let mut all = sites.clone();
+        if let Some(own) = &self.own
+            && !sites.iter().any(|site| site.hosts.iter().any(|host| host == "*"))
+        {
+            all.push(own.clone());
+        }
+        self.proxy.activate(&all).map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         self.ledger.set_origins(&self.proxy.table().origins().iter().map(|origin| Arc::clone(&origin.name)).collect::<Vec<_>>());
         Ok(())
     }
@@ -185,10 +186,14 @@ pub(crate) fn host_for_upstream(url: &str) -> Option<String> {
 }
 
 /// The site for `proxy.to`.
-fn own_site(url: &str, profile: CacheProfile) -> OriginSpec {
-    let upstreams = vec![UpstreamSpec { url: url.to_owned(), weight: 1, backup: false }];
-    let transfer = TransferSpec { host: host_for_upstream(url), ..TransferSpec::default() };
-    OriginSpec { name: OWN_SITE.to_owned(), hosts: vec!["*".to_owned()], profile, upstreams, transfer, ..OriginSpec::default() }
+fn own_site(url: &str, profile: CacheProfile) -> Site {
+    let mut site = Site::default();
+    site.name = OWN_SITE.to_owned();
+    site.hosts = vec!["*".to_owned()];
+    site.profile = profile;
+    site.upstreams = vec![UpstreamSpec { url: url.to_owned(), weight: 1, backup: false }];
+    site.transfer.host = host_for_upstream(url);
+    site
 }
 
 /// The routing table's settings. The daemon's name in `Via` must be unique, so it includes the seed, which is new at each start.

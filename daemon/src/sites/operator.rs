@@ -59,7 +59,7 @@ impl ProxiedSites {
         let origins = table.origins().iter().map(|origin| {
             let upstreams: Value = health.get(&origin.name).into_iter().flatten().map(|one| json!({ "is_up": one.is_up })).collect();
             let errors = self.ledger.errors(&origin.name);
-            json!({ "name": &*origin.name, "maintenance": origin.spec.maintenance, "upstreams": upstreams, "errors": errors })
+            json!({ "name": &*origin.name, "maintenance": origin.site().maintenance, "upstreams": upstreams, "errors": errors })
         });
         json!({ "origins": origins.collect::<Value>() })
     }
@@ -84,7 +84,7 @@ impl ProxiedSites {
 impl SiteOperator for ProxiedSites {
     fn sites(&self) -> Value {
         let (health, cache) = (self.proxy.upstream_health(), self.proxy.report());
-        let origin = |spec: &isochrone_config::OriginSpec| {
+        let origin = |spec: &isochrone_config::Site| {
             let upstreams = health.get(spec.name.as_str()).into_iter().flatten().map(|one| {
                 json!({
                     "upstream": one.upstream.as_ref(), "is_up": one.is_up, "reason": one.reason,
@@ -106,7 +106,7 @@ impl SiteOperator for ProxiedSites {
                 "memory_bytes": cache.memory_bytes, "memory_bytes_max": self.memory_bytes, "objects": cache.objects,
                 "evictions": cache.evictions, "disk": cache.disk,
             },
-            "origins": self.proxy.table().origins().iter().map(|one| origin(&one.spec)).collect::<Vec<_>>(),
+            "origins": self.proxy.table().origins().iter().map(|one| origin(one.site())).collect::<Vec<_>>(),
         })
     }
 

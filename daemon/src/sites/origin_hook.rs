@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use isochrone_config::{ClusterSpec, OriginSpec, SharedSite, SiteSpec};
+use isochrone_config::{ClusterSpec, OriginSpec, SiteList};
 use isochrone_node::OriginHook;
 use isochrone_proxy::route::{Table, TableError, TableSettings};
 
@@ -15,41 +15,33 @@ pub(crate) struct ProxyOrigins(pub(crate) Option<Arc<ProxiedSites>>);
 static EMPTY_TABLE: LazyLock<Table> = LazyLock::new(Table::default);
 
 impl ProxyOrigins {
-    fn validate(&self, specs: &[SharedSite]) -> Result<Vec<String>, String> {
+    fn validate(&self, specs: &SiteList) -> Result<Vec<String>, String> {
         let line = |fault: &TableError| match fault.line {
             Some(line) => format!("line {line}: {fault}"),
             None => fault.to_string(),
         };
-        match self
-            .0
-            .as_ref()
-            .map_or_else(|| EMPTY_TABLE.compile_shared(specs, TableSettings::default()), |sites| sites.proxy.compile_shared(specs))
-        {
+        match self.0.as_ref().map_or_else(|| EMPTY_TABLE.successor(specs, TableSettings::default()), |sites| sites.proxy.validate(specs)) {
             Ok(table) => Ok(table.warnings().iter().map(|fault| format!("note: {}", line(fault))).collect()),
             Err(faults) => Err(faults.iter().map(line).collect::<Vec<_>>().join("\n")),
         }
     }
 }
 
-fn sites_of(origins: &[OriginSpec]) -> Vec<SharedSite> {
-    SiteSpec::of_origins(origins).into_iter().map(SharedSite::from).collect()
-}
-
 impl OriginHook for ProxyOrigins {
     fn check(&self, origins: &[OriginSpec]) -> Result<Vec<String>, String> {
-        self.validate(&sites_of(origins))
+        self.validate(&origins.iter().collect())
     }
 
     fn activate(&self, origins: &[OriginSpec]) -> Result<(), String> {
-        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(&sites_of(origins)))
+        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(&origins.iter().collect()))
     }
 
     fn check_sites(&self, spec: &ClusterSpec) -> Result<Vec<String>, String> {
-        self.validate(spec.shared_sites())
+        self.validate(spec.site_list())
     }
 
     fn activate_sites(&self, spec: &ClusterSpec) -> Result<(), String> {
-        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(spec.shared_sites()))
+        self.0.as_ref().map_or(Ok(()), |sites| sites.activate(spec.site_list()))
     }
 
     fn needs_origins_callback(&self) -> bool {

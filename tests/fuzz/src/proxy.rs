@@ -47,7 +47,7 @@ fn start(response: &[u8], size: usize) -> Proxy {
         table: TableSettings::default(),
         observer: Arc::new(NoObserver),
     });
-    proxy.apply(SPEC.origins()).expect("a valid site");
+    proxy.activate(SPEC.site_list()).expect("a valid site");
     proxy
 }
 

@@ -64,7 +64,7 @@ static TABLES: LazyLock<[Table; 2]> = LazyLock::new(|| {
     [false, true].map(|uses_forwarded| {
         let settings =
             TableSettings { trusted: only(LOAD_BALANCER), purge_clients: only(CMS), own_name: "edge-1".to_owned(), uses_forwarded };
-        Table::compile(spec.origins(), settings).expect("valid sites")
+        Table::new(spec.site_list(), settings).expect("valid sites")
     })
 });
 

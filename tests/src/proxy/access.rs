@@ -149,7 +149,7 @@ impl Daemons {
         let proxy =
             Proxy::new(ProxyParts { wall, net, seed: 1, background, cache: Default::default(), table: Default::default(), observer });
         let file = ClusterSpec::parse(&cluster_file(origin, "/unused"), "cluster.toml").expect("a valid file");
-        proxy.apply_sites(&file.sites()[..1]).expect("valid sites");
+        proxy.activate(&file.site_list().iter().take(1).cloned().collect()).expect("valid sites");
         Self::InProcess(proxy)
     }
 

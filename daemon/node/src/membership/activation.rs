@@ -71,6 +71,7 @@ impl FileActivation {
                 let (spec, hooks, origins) = (Arc::clone(&view.spec), Arc::clone(&hooks), self.origins.clone());
                 let activate = move || {
                     if origins.as_ref().is_none_or(|hook| hook.needs_origins_callback()) {
+                        #[allow(deprecated)]
                         (hooks.origins)(spec.origins());
                     }
                     origins?.activate_sites(&spec).err()

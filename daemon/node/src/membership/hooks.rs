@@ -29,10 +29,11 @@ pub trait OriginHook: Send + Sync + 'static {
     /// Why this daemon keeps its previous origins. `apply` reports it.
     fn activate(&self, origins: &[OriginSpec]) -> Result<(), String>;
 
-    /// What the node calls in place of [`OriginHook::check`]. Override it to see all settings, in [`ClusterSpec::sites`].
+    /// What the node calls in place of [`OriginHook::check`]. Override it to see all settings, in [`ClusterSpec::site_list`].
     ///
     /// # Errors
     /// As [`OriginHook::check`].
+    #[allow(deprecated)]
     fn check_sites(&self, spec: &ClusterSpec) -> Result<Vec<String>, String> {
         self.check(spec.origins())
     }
@@ -41,6 +42,7 @@ pub trait OriginHook: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`OriginHook::activate`].
+    #[allow(deprecated)]
     fn activate_sites(&self, spec: &ClusterSpec) -> Result<(), String> {
         self.activate(spec.origins())
     }

@@ -10,15 +10,14 @@ use crate::membership::hooks::OriginHook;
 /// # Errors
 /// Why the origins cannot be used.
 pub fn check_origins_with(spec: &ClusterSpec, hook: Option<&dyn OriginHook>) -> Result<Vec<String>, String> {
-    let origins = spec.shared_sites().iter().map(|site| &site.spec.origin);
-    for (origin, set) in origins.flat_map(|origin| origin.deny_sets.iter().map(move |set| (origin, set))) {
+    for (origin, set) in spec.site_list().iter().flat_map(|origin| origin.deny_sets.iter().map(move |set| (origin, set))) {
         let name = set.split('/').next().unwrap_or_default();
         if !spec.namespaces().any(|ns| ns.name.as_str() == name && ns.mode == Mode::Eventual) {
             return Err(format!("origin {}: `deny` refers to the set {set}, but there is no eventual namespace `{name}`", origin.name));
         }
     }
     let has_dns = spec.acme().dns.is_some();
-    for (origin, acme) in spec.shared_sites().iter().filter_map(|site| Some((&site.spec.origin, site.spec.acme.as_ref()?))) {
+    for (origin, acme) in spec.site_list().iter().filter_map(|site| Some((site, site.acme.as_ref()?))) {
         if let Some(host) = acme.names(&origin.hosts).find(|host| host.starts_with('*') && !has_dns) {
             let advice = "set `acme.dns`, or order certificates on demand with `acme.ask` or `acme.allow`";
             return Err(format!("origin {}: a certificate for {host} needs the dns-01 challenge: {advice}", origin.name));

@@ -208,7 +208,7 @@ pub(super) mod tests {
     pub(in crate::account) fn origin(name: &str) -> Arc<Origin> {
         let upstreams = vec![UpstreamSpec { url: "http://10.0.0.1".to_owned(), weight: 1, backup: false }];
         let spec = OriginSpec { name: name.to_owned(), hosts: vec![format!("{name}.example")], upstreams, ..OriginSpec::default() };
-        let table = Table::compile(&[spec], TableSettings::default()).expect("an origin");
+        let table = Table::new(&[spec].iter().collect(), TableSettings::default()).expect("an origin");
         Arc::clone(&table.origins()[0])
     }
 

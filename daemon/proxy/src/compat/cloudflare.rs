@@ -61,7 +61,7 @@ fn zone(id: &str, name: &str) -> Value {
 }
 
 fn zone_name(origin: &Origin) -> &str {
-    origin.spec.hosts.first().map_or(&*origin.name, |host| host.strip_prefix("*.").unwrap_or(host))
+    origin.site.hosts.first().map_or(&*origin.name, |host| host.strip_prefix("*.").unwrap_or(host))
 }
 
 /// One page of zones. The SDKs request further pages until one is empty.

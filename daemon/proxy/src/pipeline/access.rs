@@ -119,7 +119,7 @@ impl AccessControl {
             Some(cluster) => Box::pin(cluster.stays_isolated()).await,
             None => false,
         };
-        if is_isolated && origin.spec.isolation == Isolation::Refuse { Err(Denial::Isolated) } else { Ok(Admission { is_isolated }) }
+        if is_isolated && origin.site.isolation == Isolation::Refuse { Err(Denial::Isolated) } else { Ok(Admission { is_isolated }) }
     }
 
     /// Counts a request against its rate limit. If it is over the limit, nothing is counted and the result is false.
@@ -129,12 +129,12 @@ impl AccessControl {
 
     fn denies(&self, origin: &Origin, client: IpAddr) -> bool {
         let is_in = |name| self.denied_sets.load().get(name).is_some_and(|set| set.1.contains(client));
-        origin.denied.contains(client) || origin.spec.deny_sets.iter().any(is_in)
+        origin.denied.contains(client) || origin.site.deny_sets.iter().any(is_in)
     }
 
     fn charge(&self, origin: &Origin, rule: Option<usize>, policy: &Policy, client: IpAddr, requester: Requester) -> Result<(), Duration> {
         // The page has been counted against the site's limit.
-        if requester == Requester::Include && rule.is_none_or(|index| origin.spec.rules[index].route.rate_limit.is_none()) {
+        if requester == Requester::Include && rule.is_none_or(|index| origin.site.rules[index].route.rate_limit.is_none()) {
             return Ok(());
         }
         policy.rate_limit.as_ref().map_or(Ok(()), |limit| self.rates().admit(rate_key(origin, rule, client), limit))
@@ -151,7 +151,7 @@ impl AccessControl {
 
     /// Reads the denied sets again. One that cannot be read stays as it was.
     pub(super) async fn reload_denied_sets(&self, table: &Table, cluster: &CacheCluster) {
-        let names: BTreeSet<_> = table.origins().iter().flat_map(|origin| origin.spec.deny_sets.clone()).collect();
+        let names: BTreeSet<_> = table.origins().iter().flat_map(|origin| origin.site.deny_sets.clone()).collect();
         let mut sets = BTreeMap::new();
         for name in names {
             let before = self.denied_sets.load().get(&name).cloned();
@@ -208,7 +208,7 @@ impl Admission {
 
 /// Identifies a client under one limit: the site's, or that of a rule which has its own. An IPv6 client is a /64.
 fn rate_key(origin: &Origin, rule: Option<usize>, client: IpAddr) -> u64 {
-    let rule = rule.filter(|index| origin.spec.rules[*index].route.rate_limit.is_some());
+    let rule = rule.filter(|index| origin.site.rules[*index].route.rate_limit.is_some());
     let address = match client {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits() >> 64 << 64,

@@ -56,13 +56,13 @@ impl Fetcher {
     }
 
     pub(super) fn pool(&self, origin: &Origin) -> Arc<Pool> {
-        self.upstreams.pool(&origin.spec)
+        self.upstreams.pool_for(&origin.pool)
     }
 
     /// The number of an origin's healthy upstreams. An idle origin without health checks gets no pool for this, and all of them count.
     pub(super) fn upstreams_up(&self, origin: &Origin) -> usize {
-        if origin.spec.health.is_none() && !self.upstreams.has_pool(&origin.name) {
-            return origin.spec.upstreams.len();
+        if origin.site.health.is_none() && !self.upstreams.has_pool(&origin.name) {
+            return origin.site.upstreams.len();
         }
         self.pool(origin).health().iter().filter(|upstream| upstream.is_up).count()
     }

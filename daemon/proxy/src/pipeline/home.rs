@@ -95,7 +95,7 @@ impl Fetcher {
         let request = HomeRequest { applied: cluster.applied(), routed, is_refresh: route.is_refresh, is_shielded };
         let frame = encode(&(request, WireHeaders::of(&details::to_headers(&head.extensions))));
         // The home may try several upstreams, each for as long as this daemon would.
-        let transfer = &context.request.origin.spec.transfer;
+        let transfer = &context.request.origin.site.transfer;
         let limit = (transfer.connect_timeout + transfer.first_byte_timeout) * transfer.tries.max(1) + cluster.options.home_wait * 2;
         let reply = timeout(limit, exchange(cluster, &home, frame, sending)).await.ok().flatten();
         counter!("isochrone_proxy_home_requests_total", "outcome" => if reply.is_some() { "answered" } else { "unanswered" }).increment(1);

@@ -63,7 +63,7 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use http::uri::Scheme;
 use http::{HeaderMap, Uri, Version};
-use isochrone_config::{OriginSpec, SharedSite, SiteSpec};
+use isochrone_config::SiteList;
 use isochrone_edge::WallClock;
 use isochrone_tls::ClusterTls;
 use tokio::runtime::Handle;
@@ -170,51 +170,19 @@ impl Proxy {
     ///
     /// # Errors
     /// Everything that is wrong with them. The active sites stay.
-    pub fn apply_sites(&self, sites: &[Arc<SiteSpec>]) -> Result<(), Vec<TableError>> {
-        self.apply_shared(&crate::route::unmoved(sites))
-    }
-
-    /// [`Proxy::apply_sites`] for the result of [`isochrone_config::ClusterSpec::shared_sites`].
-    ///
-    /// # Errors
-    /// Everything that is wrong with them. The active sites stay.
-    pub fn apply_shared(&self, sites: &[SharedSite]) -> Result<(), Vec<TableError>> {
-        let table = self.compile_shared(sites)?;
+    pub fn activate(&self, sites: &SiteList) -> Result<(), Vec<TableError>> {
+        let table = self.validate(sites)?;
         table.publish_line_numbers();
         self.0.table.store(Arc::new(table));
         Ok(())
     }
 
-    /// The table that [`Proxy::apply_shared`] would activate.
+    /// The table that [`Proxy::activate`] would activate.
     ///
     /// # Errors
-    /// Everything that is wrong with them.
-    pub fn compile_shared(&self, sites: &[SharedSite]) -> Result<Table, Vec<TableError>> {
-        self.table().compile_shared(sites, self.0.table_settings.clone())
-    }
-
-    /// [`Proxy::apply_sites`] for sites without [`isochrone_config::RouteExtensions`].
-    ///
-    /// # Errors
-    /// Everything that is wrong with them. The active sites stay.
-    pub fn apply(&self, origins: &[OriginSpec]) -> Result<(), Vec<TableError>> {
-        self.apply_sites(&SiteSpec::of_origins(origins))
-    }
-
-    /// The table that [`Proxy::apply_sites`] would activate. Only the sites that differ from the active ones are compiled.
-    ///
-    /// # Errors
-    /// Everything that is wrong with them.
-    pub fn compile_sites(&self, sites: &[Arc<SiteSpec>]) -> Result<Table, Vec<TableError>> {
-        self.compile_shared(&crate::route::unmoved(sites))
-    }
-
-    /// The table that [`Proxy::apply`] would activate.
-    ///
-    /// # Errors
-    /// Everything that is wrong with them.
-    pub fn compile(&self, origins: &[OriginSpec]) -> Result<Table, Vec<TableError>> {
-        self.compile_sites(&SiteSpec::of_origins(origins))
+    /// Everything that is wrong with the sites.
+    pub fn validate(&self, sites: &SiteList) -> Result<Table, Vec<TableError>> {
+        self.table().successor(sites, self.0.table_settings.clone())
     }
 
     /// Declares that every client uses this scheme. Disk entries of release 0.3.0, whose keys have no scheme, can then be reused.

@@ -9,7 +9,7 @@ use http::header::{
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, CACHE_CONTROL, STRICT_TRANSPORT_SECURITY, VARY,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use isochrone_config::{CorsSpec, RouteExtensions};
+use isochrone_config::{CorsSpec, RouteSettings};
 
 use super::head::{Headers, RequestHead};
 use super::policy::header_changes;
@@ -52,7 +52,7 @@ pub(super) struct HeaderRules {
 
 impl HeaderRules {
     /// `None` if the route has neither.
-    pub(super) fn new(spec: &RouteExtensions, report: &mut impl FnMut(String)) -> Option<Arc<Self>> {
+    pub(super) fn new(spec: &RouteSettings, report: &mut impl FnMut(String)) -> Option<Arc<Self>> {
         let security = header_changes(spec.security_headers.as_deref().unwrap_or(&BTreeMap::new()), report);
         (spec.cors.is_some() || !security.is_empty()).then(|| Arc::new(Self { cors: spec.cors.clone(), security }))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue, StatusCode};
-use isochrone_config::{CacheProfile, EsiMode, RouteExtensions, RouteSpec};
+use isochrone_config::{CacheProfile, EsiMode, RouteSettings};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Policy;
@@ -44,7 +44,7 @@ pub(crate) struct EsiSettings {
 }
 
 impl EsiSettings {
-    fn of(spec: &RouteExtensions) -> Option<Self> {
+    fn of(spec: &RouteSettings) -> Option<Self> {
         let mode = spec.esi.filter(|mode| *mode != EsiMode::Off)?;
         Some(Self { is_for_all_html: mode == EsiMode::Always, timeout: spec.esi_timeout.unwrap_or(Duration::from_secs(30)) })
     }
@@ -127,21 +127,19 @@ impl CompiledRoute {
     }
 
     /// Invalid settings are reported to `report` and left out.
-    pub(super) fn new(profile: CacheProfile, spec: &RouteSpec, extensions: &RouteExtensions, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(profile: CacheProfile, spec: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-        let recipe = KeyRecipe::new(&spec.key, extensions, report);
-        let shaping = (&spec.strip_prefix, &spec.rewrite, &spec.request_fields);
-        let sharing = (spec.ttl, &spec.ttl_status, spec.default_ttl, spec.set_cookie, spec.cache_authorized);
+        let recipe = KeyRecipe::new(spec, report);
         Self {
             caches_authorized: spec.cache_authorized.unwrap_or(profile == CacheProfile::Rfc9111 || recipe.counts(&AUTHORIZATION)),
             uses_slices: spec.slices.unwrap_or(true),
-            guards: StoreGuards::new(extensions, report),
-            is_browser_no_store: extensions.browser_no_store == Some(true) && spec.browser_ttl.is_none(),
-            is_stale_despite_s_maxage: extensions.stale_despite_s_maxage == Some(true),
-            esi: EsiSettings::of(extensions),
-            access: extensions.access.as_ref().and_then(|access| AccessRule::new(access, report)).map(Box::new),
-            header_rules: HeaderRules::new(extensions, report),
-            fingerprint: xxh3_64(format!("{shaping:?}{sharing:?}{}", fingerprint_of(&spec.key, extensions)).as_bytes()),
+            guards: StoreGuards::new(spec, report),
+            is_browser_no_store: spec.browser_no_store == Some(true) && spec.browser_ttl.is_none(),
+            is_stale_despite_s_maxage: spec.stale_despite_s_maxage == Some(true),
+            esi: EsiSettings::of(spec),
+            access: spec.access.as_ref().and_then(|access| AccessRule::new(access, report)).map(Box::new),
+            header_rules: HeaderRules::new(spec, report),
+            fingerprint: fingerprint_of(spec),
             policy: Arc::new(Policy::of(profile, spec, report)),
             recipe,
             bypass: AnyOf::new(spec.bypass_cookies.as_deref().unwrap_or_default(), report),
@@ -155,7 +153,7 @@ impl CompiledRoute {
                     None
                 })
             }),
-            request_headers: header_changes(&spec.request_fields, report),
+            request_headers: header_changes(spec.request_headers.expose(), report),
         }
     }
 
@@ -207,14 +205,17 @@ impl CompiledRoute {
     }
 }
 
-/// The part of [`CompiledRoute::fingerprint`] for the extensions. It is empty without them, so that stored entries keep their keys.
-fn fingerprint_of(key: &isochrone_config::CacheKeySpec, spec: &RouteExtensions) -> String {
-    if *spec == RouteExtensions::default() {
-        return String::new();
+/// [`CompiledRoute::fingerprint`]. It is part of stored keys, so a setting adds to it only where it is set.
+fn fingerprint_of(spec: &RouteSettings) -> u64 {
+    let shaping = (&spec.strip_prefix, &spec.rewrite, spec.request_headers.expose());
+    let sharing = (spec.ttl, &spec.ttl_status, spec.default_ttl, spec.set_cookie, spec.cache_authorized);
+    let mut text = format!("{shaping:?}{sharing:?}");
+    if crate::deprecated::has_extensions(spec) {
+        let cookies = (&spec.key.cookies, spec.forward_cookies, &spec.drop_cookies);
+        text += &format!("{:?}", (cookies, spec.esi, &spec.statuses, &spec.store_if, &spec.store_unless, &spec.echoed_headers));
+        text.extend(spec.access.iter().map(|access| format!("{access:?}")));
     }
-    let cookies = (&key.cookies, spec.forward_cookies, &spec.drop_cookies);
-    let access = spec.access.as_ref().map(|access| format!("{access:?}")).unwrap_or_default();
-    format!("{:?}{access}", (cookies, spec.esi, &spec.statuses, &spec.store_if, &spec.store_unless, &spec.echoed_headers))
+    xxh3_64(text.as_bytes())
 }
 
 /// Whether a URL is the request's own, ignoring the scheme. A URL without a port matches the client's port, which a container or load
@@ -229,7 +230,7 @@ fn is_same_page(location: &str, own: &OwnUrl<'_>) -> bool {
         && query == own.query
 }
 
-fn redirect(spec: &RouteSpec, report: &mut impl FnMut(String)) -> Option<RedirectTarget> {
+fn redirect(spec: &RouteSettings, report: &mut impl FnMut(String)) -> Option<RedirectTarget> {
     let text = spec.redirect.as_deref().filter(|redirect| !redirect.is_empty())?;
     let to = UrlTemplate::new(text).map_err(&mut *report).ok()?;
     if !["http://", "https://", "/"].iter().any(|start| to.literal_start().starts_with(start)) {

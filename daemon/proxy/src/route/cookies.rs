@@ -2,7 +2,7 @@
 
 use http::header::{COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
-use isochrone_config::{CacheKeySpec, RouteExtensions};
+use isochrone_config::RouteSettings;
 
 use super::pattern::{AnyOf, expand_group};
 use super::visible_headers::cookie_name;
@@ -52,11 +52,12 @@ pub(super) struct CookieRecipe {
 
 impl CookieRecipe {
     /// Invalid patterns are reported to `report` and left out.
-    pub(super) fn new(spec: &CacheKeySpec, extensions: &RouteExtensions, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(route: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
+        let spec = &route.key;
         Self {
             keyed: spec.cookies.as_ref().map(|names| AnyOf::new(names, report)),
-            forwards_others: spec.cookies.is_none() || extensions.forward_cookies == Some(true),
-            dropped: AnyOf::new(&expand_group(extensions.drop_cookies.as_deref().unwrap_or_default(), "@analytics", ANALYTICS), report),
+            forwards_others: spec.cookies.is_none() || route.forward_cookies == Some(true),
+            dropped: AnyOf::new(&expand_group(route.drop_cookies.as_deref().unwrap_or_default(), "@analytics", ANALYTICS), report),
         }
     }
 

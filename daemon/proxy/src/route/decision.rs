@@ -177,7 +177,7 @@ impl Table {
             None => (headers, url),
         };
         let upgrade = if head.summary.has_connection_options { wanted_protocol(head.headers) } else { None };
-        let uses_cache = upgrade.is_none() && !chosen.is_ambiguous && !origin.spec.maintenance && may_use_cache(settings, &headers);
+        let uses_cache = upgrade.is_none() && !chosen.is_ambiguous && !origin.site.maintenance && may_use_cache(settings, &headers);
         let is_by_target = uses_cache
             && head.is_read()
             && chosen.found.is_by_target

@@ -1,7 +1,7 @@
 //! The route and cache key phases: one immutable table of sites and rules, which `apply` replaces as a whole.
 //!
 //! ```text
-//!   [OriginSpec] ──> Table::compile ──> Table, or what is wrong with the settings
+//!   SiteList ──> Table::new ──> Table, or what is wrong with the settings
 //!
 //!   RequestHead ──> Table::route ──> Route: client, site, rule, policy, cache key
 //!    (borrowed)          │             └──> Table::upstream_request ──> RoutedRequest: what the origin gets
@@ -70,7 +70,6 @@ pub use refusal::ErrorFormat;
 pub(crate) use refusal::unavailable;
 pub(crate) use routed_request::{BROWSER_NO_STORE, forbids_browser_ttl};
 pub use routed_request::{RoutedRequest, Upgrade};
-pub(crate) use table::unmoved;
 pub use table::{DirectResponse, Prepared, Table, TableError, TableSettings};
 pub use trace::RouteTrace;
 pub(crate) use trace::shown_value;

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, StatusCode};
-use isochrone_config::{OriginSpec, RouteExtensions, SiteAcmeSpec, SiteSpec};
-use xxhash_rust::xxh3::xxh3_64;
+use isochrone_config::{OriginSpec, Site, SiteAcmeSpec};
 
 use super::compiled::CompiledRoute;
 use super::headers::{is_impersonal, is_same_variable};
@@ -22,18 +21,21 @@ use super::site_rules::SiteRules;
 use super::table::TableError;
 use crate::body::ResponseBody;
 use crate::cache::OriginId;
+use crate::deprecated::released_form;
 use crate::planted::PlantedBug;
+use crate::upstream::PoolSpec;
 
 /// A compiled, active origin.
 #[derive(Debug, Clone)]
 pub struct Origin {
     /// Its name in logs and metrics.
     pub name: Arc<str>,
-    /// Its settings.
+    /// A part of its settings. [`Origin::site`] has all of them.
     pub spec: OriginSpec,
     /// What it was compiled from.
-    pub(super) site: Arc<SiteSpec>,
-    /// The [`isochrone_config::SharedSite::line_shift`] in the active file.
+    pub(crate) site: Arc<Site>,
+    pub(crate) pool: PoolSpec,
+    /// How many lines it has moved down in the active file.
     pub(super) line_shift: Arc<AtomicIsize>,
     /// The id stored with its cached responses.
     pub id: OriginId,
@@ -74,19 +76,18 @@ enum StatusRange {
 impl Origin {
     /// Compiles an origin, and adds its errors to `errors`. It shares the routes and rules of `twin`, which must have compiled without
     /// errors, and for which [`Origin::routes_like`] must hold.
-    pub(super) fn new(site: &Arc<SiteSpec>, twin: Option<&Self>, purge_clients: &AddressSet, errors: &mut Vec<TableError>) -> Self {
-        let spec = &site.origin;
+    pub(super) fn new(site: &Arc<Site>, twin: Option<&Self>, purge_clients: &AddressSet, errors: &mut Vec<TableError>) -> Self {
         let mut general = Vec::new();
         let rules = twin.map_or_else(|| Arc::new(SiteRules::new(site, &mut general, errors)), |twin| twin.rules.clone());
         let mut report = |reason: String| general.push(reason);
-        let upstream_host = upstream_host(spec, &mut report);
-        let pages = pages(&spec.errors, &mut report);
-        let maintenance_allow = AddressSet::parse(&spec.maintenance_allow, &mut report);
-        let purge_clients = purge_clients.joined(&AddressSet::parse(&spec.purge_clients, &mut report));
-        let denied = AddressSet::parse(&spec.deny, &mut report);
+        let upstream_host = upstream_host(site, &mut report);
+        let pages = pages(&site.errors, &mut report);
+        let maintenance_allow = AddressSet::parse(&site.maintenance_allow, &mut report);
+        let purge_clients = purge_clients.joined(&AddressSet::parse(&site.purge_clients, &mut report));
+        let denied = AddressSet::parse(&site.deny, &mut report);
         let client_certificates = (site.client_certificates.as_ref())
             .map(|spec| (spec.ca.as_str().into(), super::pattern::header_names(spec.subject_header.iter(), &mut report).pop()));
-        errors.extend(general.into_iter().map(|reason| TableError::error(&spec.name, None, reason)));
+        errors.extend(general.into_iter().map(|reason| TableError::error(&site.name, None, reason)));
         let cached = || rules.routes().filter(|route| route.policy.is_cached);
         let has_differing_routes = cached().zip(cached().skip(1)).any(|(one, next)| one.fingerprint != next.fingerprint);
         let has_keyed_rule = has_differing_routes && rules.conditions.as_slice().iter().any(CompiledConditions::is_conditional);
@@ -95,6 +96,7 @@ impl Origin {
         let has_identities = subject_header.is_some() || access().any(|access| access.has_identities());
         let mut identity_headers: Vec<_> = access().flat_map(|access| &access.headers).cloned().chain(subject_header).collect();
         identity_headers.dedup();
+        let (spec, settings) = released_form(site, &rules.routes().map(|route| route.fingerprint).collect::<Vec<_>>());
         Self {
             identity_headers,
             client_certificates,
@@ -103,15 +105,16 @@ impl Origin {
             has_keyed_rule,
             has_key_parts: has_keyed_rule || has_identities || cached().any(|route| route.recipe.adds_parts()),
             rule_warnings: twin.map_or_else(|| rule_warnings(site, &rules), |twin| twin.rule_warnings.clone()),
-            name: spec.name.as_str().into(),
-            spec: spec.clone(),
+            name: site.name.as_str().into(),
+            spec,
+            pool: PoolSpec::of(site),
             site: site.clone(),
             line_shift: Arc::default(),
-            id: OriginId::of(&spec.name),
-            settings: digest(site, rules.routes()),
+            id: OriginId::of(&site.name),
+            settings,
             denied,
             rules,
-            inner: InnerAddresses::of(spec),
+            inner: InnerAddresses::of(site),
             upstream_host,
             pages,
             maintenance_allow,
@@ -121,32 +124,30 @@ impl Origin {
     }
 
     /// Whether `site` compiles to the same routes and rules.
-    pub(super) fn routes_like(&self, site: &SiteSpec) -> bool {
-        let (own, other) = (&self.site.origin, &site.origin);
-        (own.profile, &own.route, &own.rules) == (other.profile, &other.route, &other.rules)
-            && (&self.site.route, &self.site.rules) == (&site.route, &site.rules)
+    pub(super) fn routes_like(&self, site: &Site) -> bool {
+        self.site.profile == site.profile && self.site.route == site.route && self.site.rules == site.rules
     }
 
     /// This site with the line numbers of `site`, if it has the same settings. Nothing is compiled again.
-    pub(super) fn reuse(self: &Arc<Self>, site: &Arc<SiteSpec>) -> Option<Arc<Self>> {
+    pub(super) fn reuse(self: &Arc<Self>, site: &Arc<Site>) -> Option<Arc<Self>> {
         // Equality ignores line numbers.
-        (self.site == *site).then(|| {
-            match self.spec.rules.iter().map(|rule| rule.line).eq(site.origin.rules.iter().map(|rule| rule.line)) {
-                true => self.clone(),
-                false => Arc::new(Self { spec: site.origin.clone(), site: site.clone(), line_shift: Arc::default(), ..Self::clone(self) }),
+        (self.site == *site).then(|| match self.site.rules.iter().map(|rule| rule.line).eq(site.rules.iter().map(|rule| rule.line)) {
+            true => self.clone(),
+            false => {
+                Arc::new(Self { spec: released_form(site, &[]).0, site: site.clone(), line_shift: Arc::default(), ..Self::clone(self) })
             }
         })
     }
 
     /// The line of a rule in the active file.
     pub(super) fn rule_line(&self, rule: usize) -> Option<usize> {
-        Some(self.spec.rules[rule].line?.saturating_add_signed(self.line_shift.load(Ordering::Relaxed)))
+        Some(self.site.rules[rule].line?.saturating_add_signed(self.line_shift.load(Ordering::Relaxed)))
     }
 
     /// The warnings about its rules, for a file in which the site has moved by `line_shift`.
     pub(super) fn warnings(&self, line_shift: isize) -> impl Iterator<Item = TableError> {
         self.rule_warnings.iter().map(move |(index, warning)| {
-            let line = |rule: usize| Some(self.spec.rules[rule].line?.saturating_add_signed(line_shift));
+            let line = |rule: usize| Some(self.site.rules[rule].line?.saturating_add_signed(line_shift));
             let name =
                 |earlier: usize| line(earlier).map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"));
             TableError { is_warning: true, ..TableError::error(&self.name, line(*index), warning.describe(name)) }
@@ -164,6 +165,12 @@ impl Origin {
         self.client_certificates.as_ref().map(|(ca, header)| (ca, header.as_ref()))
     }
 
+    /// Its settings.
+    #[must_use]
+    pub fn site(&self) -> &Site {
+        &self.site
+    }
+
     /// Its `acme` settings.
     #[must_use]
     pub fn acme(&self) -> Option<&SiteAcmeSpec> {
@@ -178,7 +185,7 @@ impl Origin {
 
     /// Whether maintenance mode blocks `client`.
     pub(super) fn is_in_maintenance_for(&self, client: IpAddr) -> bool {
-        self.spec.maintenance && !self.maintenance_allow.contains(client)
+        self.site.maintenance && !self.maintenance_allow.contains(client)
     }
 
     /// Builds an error response: the site's own page for `status`, or a JSON problem. Clients see `detail`, so it must name nothing
@@ -210,23 +217,8 @@ impl Origin {
     }
 }
 
-fn without_lines(spec: &OriginSpec) -> OriginSpec {
-    let mut spec = spec.clone();
-    spec.rules.iter_mut().for_each(|rule| rule.line = None);
-    spec
-}
-
-/// A hash of a site's settings. The fingerprints cover the secret values that `Debug` leaves out.
-fn digest<'a>(site: &SiteSpec, routes: impl Iterator<Item = &'a Arc<CompiledRoute>>) -> u64 {
-    let fingerprints: Vec<_> = routes.map(|route| route.fingerprint).collect();
-    // Without extensions, the hash is the one that older releases compute.
-    let extensions = std::iter::once(&site.route).chain(&site.rules).enumerate().filter(|(_, set)| **set != RouteExtensions::default());
-    let extensions: String = extensions.map(|set| format!("{set:?}")).collect();
-    xxh3_64(format!("{:?}{fingerprints:?}{extensions}", without_lines(&site.origin)).as_bytes())
-}
-
-fn upstream_host(spec: &OriginSpec, report: &mut impl FnMut(String)) -> Option<HeaderValue> {
-    let text = spec.transfer.host.as_deref()?;
+fn upstream_host(site: &Site, report: &mut impl FnMut(String)) -> Option<HeaderValue> {
+    let text = site.transfer.host.as_deref()?;
     let value = HeaderValue::from_str(text).ok().filter(|value| RequestHost::parse(value.as_bytes()).is_some());
     if value.is_none() {
         report(format!("`{text}` is not a valid Host header for an upstream"));

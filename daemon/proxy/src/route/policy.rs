@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use isochrone_config::{CacheKeySpec, CacheProfile, RateLimitSpec, RouteSpec, SetCookieSpec};
+use isochrone_config::{CacheProfile, RateLimitSpec, RouteSettings, SetCookieSpec};
 use isochrone_freshness::{ClientDirectives, FreshnessOptions, SetCookie};
 
 use super::client_headers::is_targeted;
@@ -57,7 +57,7 @@ impl Default for Policy {
 
 impl Policy {
     /// Resolves a route's settings, with its profile's defaults. Invalid headers are reported to `report` and left out.
-    pub(super) fn of(profile: CacheProfile, spec: &RouteSpec, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn of(profile: CacheProfile, spec: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
         let default = Self::of_profile(profile);
         let freshness = FreshnessOptions {
             set_cookie: spec.set_cookie.map_or(default.freshness.set_cookie, set_cookie),
@@ -84,7 +84,7 @@ impl Policy {
             is_compressed: spec.compress.unwrap_or(default.is_compressed),
             shield: spec.shield,
             rate_limit: spec.rate_limit.filter(|limit| limit.requests > 0),
-            response_fields: header_changes(&spec.response_fields, report),
+            response_fields: header_changes(&spec.response_headers, report),
             ..default
         }
     }
@@ -181,54 +181,4 @@ pub(super) fn header_changes(texts: &BTreeMap<String, String>, report: &mut impl
         Some((name, Some(value)))
     };
     texts.iter().filter_map(change).collect()
-}
-
-/// Overrides an origin's settings with those of a rule.
-pub(super) fn overlay(base: &RouteSpec, rule: &RouteSpec) -> RouteSpec {
-    let merge = |base: &BTreeMap<String, String>, rule: &BTreeMap<String, String>| {
-        let is_replaced = |name: &String| rule.keys().any(|other| other.eq_ignore_ascii_case(name));
-        let kept = base.iter().filter(|(name, _)| !is_replaced(name));
-        kept.chain(rule).map(|(name, value)| (name.clone(), value.clone())).collect()
-    };
-    RouteSpec {
-        cache: rule.cache.or(base.cache),
-        ttl: rule.ttl.or(base.ttl),
-        ttl_status: base.ttl_status.iter().chain(&rule.ttl_status).map(|(status, ttl)| (*status, *ttl)).collect(),
-        browser_ttl: rule.browser_ttl.or(base.browser_ttl),
-        default_ttl: rule.default_ttl.or(base.default_ttl),
-        set_cookie: rule.set_cookie.or(base.set_cookie),
-        client_directives: rule.client_directives.or(base.client_directives),
-        stale_while_revalidate: rule.stale_while_revalidate.or(base.stale_while_revalidate),
-        stale_if_error: rule.stale_if_error.or(base.stale_if_error),
-        stale_on_disconnect: rule.stale_on_disconnect.or(base.stale_on_disconnect),
-        uncacheable_ttl: rule.uncacheable_ttl.or(base.uncacheable_ttl),
-        object_bytes: rule.object_bytes.or(base.object_bytes),
-        min_uses: rule.min_uses.or(base.min_uses),
-        cache_authorized: rule.cache_authorized.or(base.cache_authorized),
-        slices: rule.slices.or(base.slices),
-        compress: rule.compress.or(base.compress),
-        shield: rule.shield.or(base.shield),
-        rate_limit: rule.rate_limit.or(base.rate_limit),
-        key: overlay_key(&base.key, &rule.key),
-        bypass_cookies: rule.bypass_cookies.as_ref().or(base.bypass_cookies.as_ref()).cloned(),
-        strip_prefix: rule.strip_prefix.as_ref().or(base.strip_prefix.as_ref()).cloned(),
-        rewrite: rule.rewrite.as_ref().or(base.rewrite.as_ref()).cloned(),
-        redirect: rule.redirect.as_ref().or(base.redirect.as_ref()).cloned(),
-        redirect_status: rule.redirect_status.or(base.redirect_status),
-        respond: rule.respond.or(base.respond),
-        request_fields: merge(&base.request_fields, &rule.request_fields),
-        response_fields: merge(&base.response_fields, &rule.response_fields),
-    }
-}
-
-fn overlay_key(base: &CacheKeySpec, rule: &CacheKeySpec) -> CacheKeySpec {
-    CacheKeySpec {
-        scheme: rule.scheme.or(base.scheme),
-        query: rule.query.as_ref().or(base.query.as_ref()).cloned(),
-        sort: rule.sort.or(base.sort),
-        cookies: rule.cookies.as_ref().or(base.cookies.as_ref()).cloned(),
-        fields: rule.fields.as_ref().or(base.fields.as_ref()).cloned(),
-        device: rule.device.or(base.device),
-        languages: rule.languages.as_ref().or(base.languages.as_ref()).cloned(),
-    }
 }

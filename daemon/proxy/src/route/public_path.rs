@@ -1,6 +1,6 @@
 //! Rewrites request paths for the origin, and the origin's paths in responses back to public ones.
 
-use isochrone_config::{OriginSpec, UnixUpstream};
+use isochrone_config::{Site, UnixUpstream};
 
 use super::host::RequestHost;
 use super::target::TargetPath;
@@ -19,7 +19,7 @@ struct InnerAddress {
 pub(super) struct InnerAddresses(Box<[InnerAddress]>);
 
 impl InnerAddresses {
-    pub(super) fn of(spec: &OriginSpec) -> Self {
+    pub(super) fn of(spec: &Site) -> Self {
         let upstreams = spec.upstreams.iter().filter_map(|upstream| {
             if let Some(socket) = UnixUpstream::parse(&upstream.url) {
                 return Some(InnerAddress { host: RequestHost::parse(b"localhost")?, base: socket.prefix.into() });
@@ -199,7 +199,10 @@ mod tests {
     fn inner(urls: &[&str], host: Option<&str>) -> InnerAddresses {
         let upstreams = urls.iter().map(|url| UpstreamSpec { url: (*url).to_owned(), weight: 1, backup: false }).collect();
         let transfer = TransferSpec { host: host.map(str::to_owned), ..TransferSpec::default() };
-        InnerAddresses::of(&OriginSpec { upstreams, transfer, ..OriginSpec::default() })
+        let mut site = Site::default();
+        site.upstreams = upstreams;
+        site.transfer = transfer;
+        InnerAddresses::of(&site)
     }
 
     fn own() -> RequestHost {

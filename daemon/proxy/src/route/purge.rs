@@ -79,7 +79,7 @@ impl PurgeRights {
 impl Origin {
     /// Whether a request carries the origin's purge key. Hashes are compared, so timing reveals nothing about the key.
     fn has_key_in(&self, headers: Headers<'_>) -> bool {
-        let Some(sum) = &self.spec.purge.key else { return false };
+        let Some(sum) = &self.site.purge.key else { return false };
         let keys = KEY_HEADERS.iter().filter_map(|name| str::from_utf8(headers.get(name)?).ok());
         keys.map(|key| key.strip_prefix("Bearer ").unwrap_or(key).trim())
             .any(|key| !key.is_empty() && Sha256::digest(key)[..] == sum.as_bytes()[..])

@@ -43,7 +43,7 @@ pub(super) enum PurgeTarget {
 impl Origin {
     /// Whether a GET or POST for this site is a purge.
     pub(crate) fn purge_form(&self, head: &RequestHead<'_>, client: impl FnOnce() -> IpAddr) -> Option<PurgeForm> {
-        let (headers, purge) = (head.headers, &self.spec.purge);
+        let (headers, purge) = (head.headers, &self.site.purge);
         let is_refresh = || headers.get("x-refresh").is_some() || headers.members("cache-control").any(|word| word == "no-cache");
         match *head.method {
             Method::POST => (purge.key.is_some() && headers.get("fastly-key").is_some()).then_some(PurgeForm::Purge),
@@ -58,7 +58,7 @@ impl Origin {
     /// Whether a GET below the purge path, from a client that may not purge, goes to the origin: a post may be named "purge". The others
     /// get 405, so that a plugin with the wrong address notices.
     fn may_be_page(&self, rest: &str, headers: Headers<'_>) -> bool {
-        let has_purgers = !self.spec.purge_clients.is_empty() || self.spec.purge.key.is_some();
+        let has_purgers = !self.site.purge_clients.is_empty() || self.site.purge.key.is_some();
         !has_purgers || rest == "/" || headers.members("accept").any(|kind| kind.starts_with("text/html"))
     }
 }
@@ -116,7 +116,7 @@ impl Table {
             }
             _ => PurgeHeaders::read(method, &head.headers)?,
         };
-        let is_hostless = |origin: &&Arc<Origin>| origin.spec.purge.hostless || method == "URIBAN" && self.named_origin_of(host).is_none();
+        let is_hostless = |origin: &&Arc<Origin>| origin.site.purge.hostless || method == "URIBAN" && self.named_origin_of(host).is_none();
         let hostless = PurgeRights::of(rights.origins.iter().filter(is_hostless));
         if targets.is_empty() {
             check_target_suffices(head, target, hostless.is_some())?;
@@ -158,7 +158,7 @@ impl Table {
 
 /// The rest of the target after the origin's purge path.
 fn below_purge_path<'a>(origin: &Origin, target: &'a str) -> Option<&'a str> {
-    target.strip_prefix(origin.spec.purge.path.as_deref()?).filter(|rest| rest.starts_with('/'))
+    target.strip_prefix(origin.site.purge.path.as_deref()?).filter(|rest| rest.starts_with('/'))
 }
 
 /// Refuses a request without known headers whose target is only a placeholder. Shopware's `BAN /` does mean everything.
@@ -219,7 +219,7 @@ fn either(one: Option<UrlPattern>, other: UrlPattern) -> UrlPattern {
 
 /// All hosts of these origins, or `None` if one is a wildcard.
 fn hosts_of(rights: &PurgeRights) -> Option<Vec<&String>> {
-    rights.origins.iter().flat_map(|origin| &origin.spec.hosts).map(|host| (!host.starts_with('*')).then_some(host)).collect()
+    rights.origins.iter().flat_map(|origin| &origin.site.hosts).map(|host| (!host.starts_with('*')).then_some(host)).collect()
 }
 
 /// Puts the URLs of a request without a usable `Host` on all hosts.

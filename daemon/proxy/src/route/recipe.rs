@@ -2,7 +2,7 @@
 //! depend on it. The exception is `key.other_cookies = "forward"`, which relies on the origin.
 
 use http::header::{ACCEPT_LANGUAGE, COOKIE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
-use isochrone_config::{CacheKeySpec, RouteExtensions};
+use isochrone_config::RouteSettings;
 
 use super::cookies::CookieRecipe;
 use super::key::KeyParts;
@@ -29,7 +29,8 @@ pub(super) struct KeyRecipe {
 
 impl KeyRecipe {
     /// Invalid settings are reported to `report` and left out.
-    pub(super) fn new(spec: &CacheKeySpec, extensions: &RouteExtensions, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(route: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
+        let spec = &route.key;
         let headers = header_names(spec.fields.iter().flatten(), report);
         let mut languages = Vec::new();
         for tag in spec.languages.iter().flatten() {
@@ -41,8 +42,8 @@ impl KeyRecipe {
         }
         Self {
             scheme: spec.scheme,
-            query: QueryRecipe::new(spec.query.as_ref(), spec.sort, extensions.variant_query.as_deref().unwrap_or_default(), report),
-            cookies: CookieRecipe::new(spec, extensions, report),
+            query: QueryRecipe::new(spec.query.as_ref(), spec.sort, route.variant_query.as_deref().unwrap_or_default(), report),
+            cookies: CookieRecipe::new(route, report),
             headers,
             has_device: spec.device.unwrap_or(false),
             languages,
@@ -125,7 +126,7 @@ impl KeyRecipe {
 
 #[cfg(test)]
 mod tests {
-    use isochrone_config::RouteSpec;
+    use isochrone_config::{CacheKeySpec, RouteSpec};
 
     use super::super::tests::{get, shop, table};
     use super::*;

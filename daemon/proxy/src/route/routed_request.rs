@@ -295,7 +295,7 @@ impl RoutedRequest {
             Some(domain) => !domain.is_empty() && name.ends_with(domain),
             None => **pattern == *name,
         };
-        name == self.key.host || self.origin.spec.hosts.iter().any(lists)
+        name == self.key.host || self.origin.site.hosts.iter().any(lists)
     }
 
     /// Applies the route's browser lifetime, unless the response must not be cached. `Age` is added to it, because browsers subtract it.

@@ -1,6 +1,6 @@
 //! Finds rules that do not do what they say: those that never match, and protected paths that stay open.
 
-use isochrone_config::SiteSpec;
+use isochrone_config::Site;
 use regex_syntax::hir::{Class, Hir, HirKind};
 
 use super::compiled::Protection;
@@ -20,6 +20,8 @@ pub(super) enum RuleWarning {
     Shadowed(usize),
     /// That earlier rule takes this path away from its protection.
     Opened(usize, String),
+    /// That earlier rule keeps it from turning `access` off.
+    StaysProtected(usize),
 }
 
 impl RuleWarning {
@@ -27,6 +29,9 @@ impl RuleWarning {
         match self {
             Self::Text(text) => text.clone(),
             Self::Shadowed(earlier) => format!("the rule never matches: {} comes first and matches all of its requests", name_of(*earlier)),
+            Self::StaysProtected(earlier) => {
+                format!("`access = \"off\"` has no effect: {} comes first and needs credentials", name_of(*earlier))
+            }
             Self::Opened(earlier, path) => format!(
                 "the rule does not protect paths such as {path:?}: {} comes first and matches them. Move this rule before it, or set `access` there",
                 name_of(*earlier)
@@ -36,18 +41,22 @@ impl RuleWarning {
 }
 
 /// The warnings of a site's rules, each with its rule's index.
-pub(super) fn rule_warnings(site: &SiteSpec, rules: &SiteRules) -> Vec<(usize, RuleWarning)> {
+pub(super) fn rule_warnings(site: &Site, rules: &SiteRules) -> Vec<(usize, RuleWarning)> {
     let mut warnings = Vec::new();
     let mut pairs_left = PAIRS_MAX;
     let is_final =
         |earlier: usize| rules.rules[earlier].redirect == OwnRedirect::None || !rules.rules[earlier].route.may_redirect_to_itself();
     for (index, conditions) in rules.conditions.as_slice().iter().enumerate() {
         let is_protected = rules.rules[index].restricts && rules.protection(Some(index)) != Protection::Open;
-        for path in &site.origin.rules[index].when.path {
+        for path in &site.rules[index].when.path {
             if let Some(slip) = slip_in(path) {
                 let effect = if is_protected { "protect" } else { "match" };
                 warnings.push((index, RuleWarning::Text(format!("the path {path:?} does not {effect} what it seems to: {slip}"))));
             }
+        }
+        let own = &site.rules[index].route;
+        if own.access.is_some() && !own.needs_credentials() && rules.rules[index].route.access.is_some() {
+            warnings.extend(rules.rules[index].parent.map(|parent| (index, RuleWarning::StaysProtected(parent))));
         }
         let mut warning = conditions
             .impossible()

@@ -1,7 +1,7 @@
 //! The conditions of rules, and the search for the first rule that matches.
 
 use http::{HeaderName, Method};
-use isochrone_config::RuleMatch;
+use isochrone_config::Conditions;
 
 use super::pattern::{AnyOf, RulePattern, header_patterns};
 use super::query::decoded_name;
@@ -37,7 +37,7 @@ pub(super) struct CompiledConditions {
 
 impl CompiledConditions {
     /// Invalid conditions are reported to `report`.
-    pub(super) fn new(spec: &RuleMatch, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(spec: &Conditions, report: &mut impl FnMut(String)) -> Self {
         let mut some = |texts: &[String]| (!texts.is_empty()).then(|| AnyOf::new(texts, report));
         let (parameters, cookies) = (some(&spec.query), some(&spec.cookie));
         let paths = (!spec.path.is_empty()).then(|| AnyOf::for_paths(&spec.path, report));

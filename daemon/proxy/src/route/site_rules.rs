@@ -5,10 +5,9 @@
 
 use std::sync::Arc;
 
-use isochrone_config::{RouteExtensions, RouteSpec, SiteSpec};
+use isochrone_config::{RouteSettings, Site};
 
 use super::compiled::{CompiledRoute, OwnUrl, Protection};
-use super::policy::overlay;
 use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
 use super::table::TableError;
 use crate::planted::PlantedBug;
@@ -33,7 +32,7 @@ pub(super) struct CompiledRule {
     pub(super) restricts: bool,
     pub(super) redirect: OwnRedirect,
     /// The nearest earlier rule with [`OwnRedirect::WithSettings`] that matches all of this rule's requests. This one inherits from it.
-    parent: Option<usize>,
+    pub(super) parent: Option<usize>,
 }
 
 /// Whether a rule itself has `redirect`.
@@ -54,56 +53,47 @@ pub(super) struct ChosenRule {
 
 impl SiteRules {
     /// Adds the errors of the site's own settings to `general`, and those of its rules to `errors`.
-    pub(super) fn new(site: &SiteSpec, general: &mut Vec<String>, errors: &mut Vec<TableError>) -> Self {
-        let spec = &site.origin;
-        let base = Arc::new(CompiledRoute::new(spec.profile, &spec.route, &site.route, &mut |reason| general.push(reason)));
+    pub(super) fn new(site: &Site, general: &mut Vec<String>, errors: &mut Vec<TableError>) -> Self {
+        let base = Arc::new(CompiledRoute::new(site.profile, &site.route, &mut |reason| general.push(reason)));
         let mut conditions: Vec<CompiledConditions> = Vec::new();
         let mut rules = Vec::new();
-        let mut parents: Vec<(usize, RouteSpec, RouteExtensions)> = Vec::new();
-        for (index, rule) in spec.rules.iter().enumerate() {
+        let mut parents: Vec<(usize, RouteSettings)> = Vec::new();
+        for (index, rule) in site.rules.iter().enumerate() {
             let mut reasons = Vec::new();
             conditions.push(CompiledConditions::new(&rule.when, &mut |reason| reasons.push(reason)));
-            let mut own = rule.route.clone();
-            let mut extensions = site.rules.get(index).cloned().unwrap_or_default();
-            let without_redirect = |route: &RouteSpec| RouteSpec { redirect: None, redirect_status: None, ..route.clone() };
-            let redirect = match own.redirect.as_deref() {
+            let redirect = match rule.route.redirect.as_deref() {
                 None | Some("") => OwnRedirect::None,
-                _ if without_redirect(&own) == RouteSpec::default() && extensions == RouteExtensions::default() => OwnRedirect::Alone,
+                _ if without_redirect(&rule.route) == RouteSettings::default() => OwnRedirect::Alone,
                 _ => OwnRedirect::WithSettings,
             };
-            let needs_credentials = |set: &RouteExtensions| set.access.as_ref().is_some_and(|access| access.method.is_some());
-            let parent = parents.iter().rev().find(|(parent, ..)| conditions[*parent].covers(&conditions[index]));
-            if let Some((_, outer, outer_extensions)) = parent {
-                if outer.cache == Some(false) {
-                    own.cache = None;
-                }
-                if needs_credentials(outer_extensions) && !needs_credentials(&extensions) {
-                    extensions.access = None;
-                }
-                own = overlay(outer, &own);
-                extensions = outer_extensions.overlay(&extensions);
-            }
-            let route = CompiledRoute::new(spec.profile, &overlay(&spec.route, &own), &site.route.overlay(&extensions), &mut |reason| {
-                reasons.push(reason)
-            });
+            let parent = parents.iter().rev().find(|(parent, _)| conditions[*parent].covers(&conditions[index]));
+            let own = parent.map_or_else(|| rule.route.clone(), |(_, outer)| inherit(site, outer, &rule.route));
+            let route = CompiledRoute::new(site.profile, &site.route.overlay(&own), &mut |reason| reasons.push(reason));
             let is_parent = redirect == OwnRedirect::WithSettings && route.may_redirect_to_itself();
             rules.push(CompiledRule {
                 route: Arc::new(route),
-                sets_access: extensions.access.is_some(),
-                restricts: needs_credentials(&extensions) || own.respond.is_some(),
+                sets_access: own.access.is_some(),
+                restricts: own.needs_credentials() || own.respond.is_some(),
                 redirect,
-                parent: parent.map(|(parent, ..)| *parent),
+                parent: parent.map(|(parent, _)| *parent),
             });
             if is_parent {
-                parents.push((index, without_redirect(&own), extensions));
+                parents.push((index, own));
             }
             // Otherwise each rule would report the origin's invalid settings again.
             reasons.retain(|reason| !general.contains(reason));
-            errors.extend(reasons.into_iter().map(|reason| TableError::error(&spec.name, rule.line, reason)));
+            errors.extend(reasons.into_iter().map(|reason| TableError::error(&site.name, rule.line, reason)));
         }
         let conditions = RuleList::new(conditions);
         let folded = rules.iter().any(|rule| rule.route.protection() != base.protection()).then(|| conditions.folded());
         Self { base, rules, conditions, folded }
+    }
+
+    /// The settings that the route of `rule` was compiled from.
+    pub(super) fn settings(&self, site: &Site, rule: Option<usize>) -> RouteSettings {
+        let chain: Vec<usize> = std::iter::successors(rule, |rule| self.rules[*rule].parent).collect();
+        let own = chain.iter().rev().map(|rule| site.rules[*rule].route.clone()).reduce(|outer, rule| inherit(site, &outer, &rule));
+        site.route.overlay(&own.unwrap_or_default())
     }
 
     /// The route of `rule`, or the base route for `None`.
@@ -148,4 +138,23 @@ impl SiteRules {
         chosen.found.rule = Some(applied);
         chosen
     }
+}
+
+fn without_redirect(route: &RouteSettings) -> RouteSettings {
+    let mut route = route.clone();
+    route.redirect = None;
+    route.redirect_status = None;
+    route
+}
+
+/// A rule's settings on top of its parent's. It cannot lift the parent's `access` or `cache = "off"`.
+fn inherit(site: &Site, parent: &RouteSettings, rule: &RouteSettings) -> RouteSettings {
+    let mut settings = without_redirect(parent).overlay(rule);
+    if parent.cache == Some(false) {
+        settings.cache = parent.cache;
+    }
+    if site.route.overlay(parent).needs_credentials() && !settings.needs_credentials() {
+        settings.access.clone_from(&parent.access);
+    }
+    settings
 }

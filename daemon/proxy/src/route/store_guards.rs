@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use http::{HeaderMap, HeaderName, StatusCode};
-use isochrone_config::RouteExtensions;
+use isochrone_config::RouteSettings;
 use isochrone_freshness::NotStored;
 
 use super::pattern::RulePattern;
@@ -19,7 +19,7 @@ pub(super) struct StoreGuards {
 
 impl StoreGuards {
     /// Invalid settings are reported to `report` and left out.
-    pub(super) fn new(spec: &RouteExtensions, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(spec: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
         let none = BTreeMap::new();
         Self {
             statuses: spec.statuses.clone().unwrap_or_default(),

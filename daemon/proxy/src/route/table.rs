@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex};
 use http::Response;
 use http::request::Parts;
 use ipnet::IpNet;
-use isochrone_config::{OriginSpec, SharedSite, SiteSpec};
+use isochrone_config::SiteList;
+use isochrone_config::internal::ListedSite;
 use isochrone_ident::lock;
 
 use super::Origin;
@@ -89,18 +90,13 @@ pub struct Table {
     /// Whether any origin accepts purges as GET or POST.
     pub(super) has_plain_purges: bool,
     pub(super) own_mark: Arc<OwnMark>,
-    /// The sites of the last result of [`Table::compile_shared`].
+    /// The sites of the last result of [`Table::successor`].
     next_sites: Mutex<Arc<CompiledSites>>,
-}
-
-/// Sites whose line numbers are current.
-pub(crate) fn unmoved(sites: &[Arc<SiteSpec>]) -> Vec<SharedSite> {
-    sites.iter().cloned().map(SharedSite::from).collect()
 }
 
 impl Default for Table {
     fn default() -> Self {
-        Self::compile(&[], TableSettings::default()).expect("an empty table is valid")
+        Self::new(&SiteList::default(), TableSettings::default()).expect("an empty table is valid")
     }
 }
 
@@ -109,16 +105,8 @@ impl Table {
     ///
     /// # Errors
     /// All their errors and warnings.
-    pub fn compile(origins: &[OriginSpec], settings: TableSettings) -> Result<Self, Vec<TableError>> {
-        Self::compile_sites(&SiteSpec::of_origins(origins), settings)
-    }
-
-    /// The same for complete sites, as [`isochrone_config::ClusterSpec::sites`] returns them.
-    ///
-    /// # Errors
-    /// All their errors and warnings.
-    pub fn compile_sites(sites: &[Arc<SiteSpec>], settings: TableSettings) -> Result<Self, Vec<TableError>> {
-        Self::recompile(&unmoved(sites), settings, [&Arc::default(); 2])
+    pub fn new(sites: &SiteList, settings: TableSettings) -> Result<Self, Vec<TableError>> {
+        Self::recompile(sites, settings, [&Arc::default(); 2])
     }
 
     /// The same, but sites that are unchanged from this table, or from the last result of this method, are not compiled again. Those must
@@ -126,25 +114,17 @@ impl Table {
     ///
     /// # Errors
     /// All their errors and warnings.
-    pub fn compile_next(&self, sites: &[Arc<SiteSpec>], settings: TableSettings) -> Result<Self, Vec<TableError>> {
-        self.compile_shared(&unmoved(sites), settings)
-    }
-
-    /// [`Table::compile_next`] for the result of [`isochrone_config::ClusterSpec::shared_sites`].
-    ///
-    /// # Errors
-    /// All their errors and warnings.
-    pub fn compile_shared(&self, sites: &[SharedSite], settings: TableSettings) -> Result<Self, Vec<TableError>> {
+    pub fn successor(&self, sites: &SiteList, settings: TableSettings) -> Result<Self, Vec<TableError>> {
         let last = Arc::clone(&lock(&self.next_sites));
         let table = Self::recompile(sites, settings, [&self.sites, &last])?;
         *lock(&self.next_sites) = Arc::clone(&table.sites);
         Ok(table)
     }
 
-    fn recompile(sites: &[SharedSite], settings: TableSettings, previous: [&Arc<CompiledSites>; 2]) -> Result<Self, Vec<TableError>> {
+    fn recompile(sites: &SiteList, settings: TableSettings, previous: [&Arc<CompiledSites>; 2]) -> Result<Self, Vec<TableError>> {
         let TableSettings { trusted, purge_clients, own_name, uses_forwarded } = settings;
         let (trusted, purge_clients): (AddressSet, AddressSet) = (trusted.into_iter().collect(), purge_clients.into_iter().collect());
-        let sites = CompiledSites::new(sites, previous, &purge_clients, !trusted.is_empty())?;
+        let sites = CompiledSites::new(ListedSite::all_of(sites), previous, &purge_clients, !trusted.is_empty())?;
         Ok(Self {
             has_plain_purges: sites.has_plain_purges,
             sites,

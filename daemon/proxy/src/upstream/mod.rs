@@ -53,6 +53,7 @@ pub use net::{Io, Net, Resolved, ServiceRecord};
 pub(crate) use pinned::PinnedConnections;
 pub use pool::Pool;
 pub use system::SystemNet;
+pub(crate) use upstreams::PoolSpec;
 pub use upstreams::Upstreams;
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use http::HeaderValue;
-use isochrone_config::{HealthSpec, OriginSpec, TransferSpec, UpstreamSpec};
+use isochrone_config::{HealthSpec, Site, TransferSpec, UpstreamSpec};
 use isochrone_ident::lock;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -38,25 +38,26 @@ const EXPIRY_SWEEPS: u32 = 60;
 
 /// The settings that a pool is built from.
 #[derive(Debug, Clone, PartialEq)]
-struct PoolBasis {
-    upstreams: Vec<UpstreamSpec>,
-    transfer: TransferSpec,
-    health: Option<HealthSpec>,
+pub(crate) struct PoolSpec {
+    /// The origin's name.
+    pub(crate) name: String,
+    pub(crate) upstreams: Vec<UpstreamSpec>,
+    pub(crate) transfer: TransferSpec,
+    pub(crate) health: Option<HealthSpec>,
     /// The `Host` of health checks.
-    host: Option<String>,
+    pub(crate) host: Option<String>,
 }
 
-impl PoolBasis {
-    fn of(spec: &OriginSpec) -> Self {
-        let host = probe_host(spec).map(str::to_owned);
-        Self { upstreams: spec.upstreams.clone(), transfer: spec.transfer.clone(), health: spec.health.clone(), host }
-    }
-
-    fn matches(&self, spec: &OriginSpec) -> bool {
-        self.upstreams == spec.upstreams
-            && self.transfer == spec.transfer
-            && self.health == spec.health
-            && self.host.as_deref() == probe_host(spec)
+impl PoolSpec {
+    pub(crate) fn of(site: &Site) -> Self {
+        let host = site.transfer.host.as_ref().or_else(|| site.hosts.iter().find(|host| !host.contains('*'))).cloned();
+        Self {
+            name: site.name.clone(),
+            upstreams: site.upstreams.clone(),
+            transfer: site.transfer.clone(),
+            health: site.health.clone(),
+            host,
+        }
     }
 
     /// Whether an upstream can keep its connections.
@@ -65,14 +66,9 @@ impl PoolBasis {
     }
 }
 
-fn probe_host(spec: &OriginSpec) -> Option<&str> {
-    let first = spec.hosts.iter().find(|host| !host.contains('*'));
-    spec.transfer.host.as_deref().or(first.map(String::as_str))
-}
-
 /// A pool, and whether it is still used.
 struct KeptPool {
-    basis: PoolBasis,
+    basis: PoolSpec,
     pool: Arc<Pool>,
     is_wanted: AtomicBool,
     sweeps: AtomicU32,
@@ -115,8 +111,7 @@ impl Upstreams {
     }
 
     /// The pool for this origin. It is cheap enough to call for every request. An unused pool is dropped after some minutes.
-    #[must_use]
-    pub fn pool(&self, spec: &OriginSpec) -> Arc<Pool> {
+    pub(crate) fn pool_for(&self, spec: &PoolSpec) -> Arc<Pool> {
         let shard = &self.pools[xxh3_64(spec.name.as_bytes()) as usize % SHARDS];
         find(&shard.load(), spec).unwrap_or_else(|| self.add(shard, spec))
     }
@@ -126,33 +121,32 @@ impl Upstreams {
         self.pools[xxh3_64(name.as_bytes()) as usize % SHARDS].load().contains_key(name)
     }
 
-    fn add(&self, shard: &ArcSwap<OriginPools>, spec: &OriginSpec) -> Arc<Pool> {
+    fn add(&self, shard: &ArcSwap<OriginPools>, spec: &PoolSpec) -> Arc<Pool> {
         let _changing = lock(&self.changing);
         let old = shard.load_full();
         if let Some(pool) = find(&old, spec) {
             return pool;
         }
-        let basis = PoolBasis::of(spec);
         let earlier = old.get(&spec.name).map(Vec::as_slice).unwrap_or_default();
-        let pool = Arc::new(self.build(spec, &basis, earlier));
-        let kept = KeptPool { basis, pool: Arc::clone(&pool), is_wanted: AtomicBool::new(true), sweeps: AtomicU32::new(0) };
+        let pool = Arc::new(self.build(spec, earlier));
+        let kept = KeptPool { basis: spec.clone(), pool: Arc::clone(&pool), is_wanted: AtomicBool::new(true), sweeps: AtomicU32::new(0) };
         let mut pools = OriginPools::clone(&old);
         pools.entry(spec.name.clone()).or_default().insert(0, Arc::new(kept));
         shard.store(Arc::new(pools));
         pool
     }
 
-    fn build(&self, spec: &OriginSpec, basis: &PoolBasis, earlier: &[Arc<KeptPool>]) -> Pool {
+    fn build(&self, spec: &PoolSpec, earlier: &[Arc<KeptPool>]) -> Pool {
         let meter = Arc::new(UpstreamMeter::new(&spec.name));
         let reusable: Vec<&PoolMember> =
-            earlier.iter().filter(|kept| kept.basis.has_same_connection_settings(basis)).flat_map(|kept| &kept.pool.members).collect();
+            earlier.iter().filter(|kept| kept.basis.has_same_connection_settings(spec)).flat_map(|kept| &kept.pool.members).collect();
         let tls = OnceLock::new();
         let (mut members, mut errors) = (Vec::new(), Vec::new());
         for upstream in &spec.upstreams {
             let known = reusable.iter().find(|member| *member.server.url == *upstream.url).map(|member| Arc::clone(&member.server));
             let previous = earlier.iter().flat_map(|kept| &kept.pool.members).find(|member| *member.server.url == *upstream.url);
             let previous_health = previous.map(|member| &member.server.health);
-            let server = known.map_or_else(|| self.serve(&upstream.url, basis, &tls, &meter, previous_health), Ok);
+            let server = known.map_or_else(|| self.serve(&upstream.url, spec, &tls, &meter, previous_health), Ok);
             match server {
                 Ok(server) => members.push(PoolMember { server, weight: upstream.weight, is_backup: upstream.backup }),
                 Err(error) => errors.push(error),
@@ -172,7 +166,7 @@ impl Upstreams {
     fn serve(
         &self,
         url: &str,
-        basis: &PoolBasis,
+        basis: &PoolSpec,
         tls: &OnceLock<Arc<UpstreamTlsFiles>>,
         meter: &Arc<UpstreamMeter>,
         previous_health: Option<&ServerHealth>,
@@ -222,15 +216,15 @@ impl Upstreams {
     }
 }
 
-fn find(pools: &OriginPools, spec: &OriginSpec) -> Option<Arc<Pool>> {
-    let kept = pools.get(&spec.name)?.iter().find(|kept| kept.basis.matches(spec))?;
+fn find(pools: &OriginPools, spec: &PoolSpec) -> Option<Arc<Pool>> {
+    let kept = pools.get(&spec.name)?.iter().find(|kept| kept.basis == *spec)?;
     if !kept.is_wanted.load(Ordering::Relaxed) {
         kept.is_wanted.store(true, Ordering::Relaxed);
     }
     Some(Arc::clone(&kept.pool))
 }
 
-fn limits(basis: &PoolBasis) -> HealthLimits {
+fn limits(basis: &PoolSpec) -> HealthLimits {
     let transfer = &basis.transfer;
     HealthLimits {
         max_fails: transfer.max_fails,

@@ -83,7 +83,7 @@ impl Site {
 
     /// Replaces its settings by these lines.
     pub(crate) fn configure(&self, settings: &str) {
-        self.proxy.apply_sites(cluster_file(settings).sites()).expect("valid sites");
+        self.proxy.activate(cluster_file(settings).site_list()).expect("valid sites");
     }
 
     /// Like `fetch` for a GET over HTTPS.
@@ -112,7 +112,7 @@ impl Site {
             ..OriginSpec::default()
         };
         change(&mut spec);
-        proxy.apply(&[spec]).expect("a valid origin");
+        proxy.activate(&[spec].iter().collect()).expect("a valid origin");
         Self { proxy, origin, reports }
     }
 

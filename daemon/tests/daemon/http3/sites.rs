@@ -42,7 +42,9 @@ async fn proxy() -> Proxy {
         observer: Arc::new(NoObserver),
     });
     let upstreams = vec![UpstreamSpec { url: origin().await, weight: 1, backup: false }];
-    proxy.apply(&[OriginSpec { name: "site".into(), hosts: vec!["*".into()], upstreams, ..OriginSpec::default() }]).unwrap();
+    proxy
+        .activate(&[OriginSpec { name: "site".into(), hosts: vec!["*".into()], upstreams, ..OriginSpec::default() }].iter().collect())
+        .unwrap();
     proxy
 }
 

@@ -135,7 +135,11 @@ async fn status_after_upgrade(only_scheme: Option<Scheme>, path: &str) -> u16 {
         observer: Arc::new(Ledger::new(None)),
     });
     let upstreams = vec![UpstreamSpec { url: "http://127.0.0.1:1".to_owned(), weight: 1, backup: false }];
-    proxy.apply(&[OriginSpec { name: "shop".to_owned(), hosts: vec!["*".to_owned()], upstreams, ..OriginSpec::default() }]).expect("valid");
+    proxy
+        .activate(
+            &[OriginSpec { name: "shop".to_owned(), hosts: vec!["*".to_owned()], upstreams, ..OriginSpec::default() }].iter().collect(),
+        )
+        .expect("valid");
     if let Some(scheme) = only_scheme {
         proxy.serve_only(scheme);
     }

@@ -167,7 +167,7 @@ impl World {
             observer: Arc::new(NoObserver),
         };
         let proxy = Proxy::with_cache(Cache::simulated(parts.cache.clone(), machine.files.clone()), parts);
-        proxy.apply_sites(self.spec.sites()).unwrap();
+        proxy.activate(self.spec.site_list()).unwrap();
         (machine.proxy, machine.starts) = (Some(proxy.clone()), machine.starts + 1);
         let (start, kept, options) = (machine.starts, machine.kept.clone(), self.options);
         drop(state);

@@ -7,7 +7,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use foldhash::fast::FixedState;
-use isochrone_config::{PurgeSpec, SharedSite, SiteSpec};
+use isochrone_config::internal::ListedSite;
+use isochrone_config::{PurgeSpec, Site};
 
 use super::TableError;
 use crate::route::host::{HostError, HostIndex};
@@ -22,7 +23,7 @@ const PURGED_BY_ALL: &str = "private addresses may purge. Behind a load balancer
 #[derive(Debug, Default)]
 pub(super) struct CompiledSites {
     /// What each origin was compiled from.
-    pub(super) sources: Vec<SharedSite>,
+    pub(super) sources: Vec<ListedSite>,
     pub(super) origins: Vec<Arc<Origin>>,
     pub(super) hosts: Arc<HostIndex>,
     has_host_warnings: bool,
@@ -33,12 +34,12 @@ pub(super) struct CompiledSites {
 impl CompiledSites {
     /// Compiles the sites that are in neither `active` nor `last`.
     pub(super) fn new(
-        sites: &[SharedSite],
+        sites: &[ListedSite],
         [active, last]: [&Arc<Self>; 2],
         purge_clients: &AddressSet,
         has_trusted_proxies: bool,
     ) -> Result<Arc<Self>, Vec<TableError>> {
-        let is_same = |(one, other): (&SharedSite, &SharedSite)| Arc::ptr_eq(&one.spec, &other.spec) && one.line_shift == other.line_shift;
+        let is_same = |(one, other): (&ListedSite, &ListedSite)| Arc::ptr_eq(&one.site, &other.site) && one.line_shift == other.line_shift;
         if last.sources.len() == sites.len() && last.sources.iter().zip(sites).all(is_same) {
             return Ok(Arc::clone(last));
         }
@@ -46,13 +47,13 @@ impl CompiledSites {
         let hosts = if active.has_same_hosts(sites) { Arc::clone(&active.hosts) } else { Arc::new(index_hosts(sites, &mut errors)) };
         let has_host_warnings = !errors.is_empty();
         let mut compiler = SiteCompiler::new([active, last], purge_clients);
-        let compile = |(index, site): (usize, &SharedSite)| {
+        let compile = |(index, listed): (usize, &ListedSite)| {
             let errors_before = errors.len();
-            let origin = compiler.compile(index, &site.spec, &mut errors);
+            let origin = compiler.compile(index, &listed.site, &mut errors);
             for error in &mut errors[errors_before..] {
-                error.line = error.line.map(|line| line.saturating_add_signed(site.line_shift));
+                error.line = error.line.map(|line| line.saturating_add_signed(listed.line_shift));
             }
-            errors.extend(origin.warnings(site.line_shift));
+            errors.extend(origin.warnings(listed.line_shift));
             if origin.allows_private_purges && !has_trusted_proxies {
                 errors.push(TableError { is_warning: true, ..TableError::error(&origin.name, None, PURGED_BY_ALL.to_owned()) });
             }
@@ -62,22 +63,20 @@ impl CompiledSites {
         if errors.iter().any(|fault| !fault.is_warning) {
             return Err(errors);
         }
-        let has_plain_purges = origins.iter().any(|origin| origin.spec.purge != PurgeSpec::default());
+        let has_plain_purges = origins.iter().any(|origin| origin.site.purge != PurgeSpec::default());
         Ok(Arc::new(Self { sources: sites.to_vec(), origins, hosts, has_host_warnings, warnings: errors, has_plain_purges }))
     }
 
     /// Whether [`index_hosts`] would return the same index for `sites`, and no warning.
-    fn has_same_hosts(&self, sites: &[SharedSite]) -> bool {
-        let is_same = |(one, other): (&SharedSite, &SharedSite)| {
-            Arc::ptr_eq(&one.spec, &other.spec) || one.spec.origin.hosts == other.spec.origin.hosts
-        };
+    fn has_same_hosts(&self, sites: &[ListedSite]) -> bool {
+        let is_same = |(one, other): (&ListedSite, &ListedSite)| Arc::ptr_eq(&one.site, &other.site) || one.site.hosts == other.site.hosts;
         !self.has_host_warnings && self.sources.len() == sites.len() && self.sources.iter().zip(sites).all(is_same)
     }
 }
 
-fn index_hosts(sites: &[SharedSite], errors: &mut Vec<TableError>) -> HostIndex {
+fn index_hosts(sites: &[ListedSite], errors: &mut Vec<TableError>) -> HostIndex {
     let mut hosts = HostIndex::with_capacity(2 * sites.len());
-    for (index, spec) in sites.iter().map(|site| &site.spec.origin).enumerate() {
+    for (index, spec) in sites.iter().map(|listed| &listed.site).enumerate() {
         let mut report = |reason, is_warning| errors.push(TableError { is_warning, ..TableError::error(&spec.name, None, reason) });
         if spec.hosts.is_empty() {
             report("it has no hosts, so it receives no requests".to_owned(), true);
@@ -90,7 +89,7 @@ fn index_hosts(sites: &[SharedSite], errors: &mut Vec<TableError>) -> HostIndex 
                 }
                 Err(HostError::Taken(before)) if before == index => report(format!("the host `{host}` is listed twice"), true),
                 Err(HostError::Taken(before)) => {
-                    report(format!("the host `{host}` already belongs to the origin {}", sites[before].spec.origin.name), false)
+                    report(format!("the host `{host}` already belongs to the origin {}", sites[before].site.name), false)
                 }
             }
         }
@@ -114,17 +113,17 @@ impl<'a> SiteCompiler<'a> {
         Self { purge_clients, previous, by_address: OnceCell::new(), by_name: OnceCell::new(), templates: VecDeque::new() }
     }
 
-    fn compile(&mut self, index: usize, site: &Arc<SiteSpec>, errors: &mut Vec<TableError>) -> Arc<Origin> {
-        let reused = self.identical(index, site).cloned().or_else(|| self.namesake(index, &site.origin.name)?.reuse(site));
+    fn compile(&mut self, index: usize, site: &Arc<Site>, errors: &mut Vec<TableError>) -> Arc<Origin> {
+        let reused = self.identical(index, site).cloned().or_else(|| self.namesake(index, &site.name)?.reuse(site));
         reused.unwrap_or_else(|| self.compile_new(site, errors))
     }
 
-    fn identical(&self, index: usize, site: &Arc<SiteSpec>) -> Option<&'a Arc<Origin>> {
+    fn identical(&self, index: usize, site: &Arc<Site>) -> Option<&'a Arc<Origin>> {
         let [first, second] = self.previous;
-        if first.sources.get(index).is_some_and(|source| Arc::ptr_eq(&source.spec, site)) {
+        if first.sources.get(index).is_some_and(|source| Arc::ptr_eq(&source.site, site)) {
             return first.origins.get(index);
         }
-        let by_address = |sites: &'a CompiledSites| sites.sources.iter().map(|source| Arc::as_ptr(&source.spec).addr()).zip(&sites.origins);
+        let by_address = |sites: &'a CompiledSites| sites.sources.iter().map(|source| Arc::as_ptr(&source.site).addr()).zip(&sites.origins);
         self.by_address.get_or_init(|| by_address(second).chain(by_address(first)).collect()).get(&Arc::as_ptr(site).addr()).copied()
     }
 
@@ -134,7 +133,7 @@ impl<'a> SiteCompiler<'a> {
         origins.get(index).filter(|origin| &*origin.name == name).or_else(|| by_name().get(name).copied())
     }
 
-    fn compile_new(&mut self, site: &Arc<SiteSpec>, errors: &mut Vec<TableError>) -> Arc<Origin> {
+    fn compile_new(&mut self, site: &Arc<Site>, errors: &mut Vec<TableError>) -> Arc<Origin> {
         let twin = self.templates.iter().position(|origin| origin.routes_like(site)).and_then(|index| self.templates.remove(index));
         let errors_before = errors.len();
         let origin = Arc::new(Origin::new(site, twin.as_deref(), self.purge_clients, errors));

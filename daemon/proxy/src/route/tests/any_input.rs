@@ -120,7 +120,7 @@ proptest! {
         origin.hosts.push(text.clone());
         origin.transfer.host = Some(text.clone());
         origin.upstreams[0].url = text;
-        if let Ok(table) = Table::compile(&[origin], TableSettings::default()) {
+        if let Ok(table) = Table::new(&[origin].iter().collect(), TableSettings::default()) {
             drop(table.trace(&head("GET", "/a/a?a", &[]), &client_info(CLIENT)));
         }
     }

@@ -7,7 +7,7 @@ use crate::route::TableError;
 
 /// One line per fault: `3!` is an error in line 3, and `3?` a warning.
 fn faults(origins: &[OriginSpec]) -> Vec<String> {
-    let compiled = Table::compile(origins, TableSettings::default());
+    let compiled = Table::new(&origins.iter().collect(), TableSettings::default());
     let faults = compiled.as_ref().map_or_else(Clone::clone, |table| table.warnings().to_vec());
     let line = |fault: &TableError| format!("{}{} {}", fault.line.unwrap_or(0), if fault.is_warning { '?' } else { '!' }, fault.reason);
     assert_eq!(compiled.is_err(), faults.iter().any(|fault| !fault.is_warning));

@@ -128,7 +128,7 @@ fn during_maintenance_only_the_allowed_pass_and_nothing_is_stored() {
 fn a_loop_between_two_daemons_is_detected() {
     let one = table(&[shop(RouteSpec::default(), Vec::new())]);
     let settings = TableSettings { own_name: "edge-2".to_owned(), ..TableSettings::default() };
-    let two = Table::compile(&[shop(RouteSpec::default(), Vec::new())], settings).expect("a table");
+    let two = Table::new(&[shop(RouteSpec::default(), Vec::new())].iter().collect(), settings).expect("a table");
     let first = get(&one, "/", &[]);
     let second = routed(two.prepare(first.head, &client_info("198.51.100.1")));
     let third = direct(one.prepare(second.head, &client_info("198.51.100.2")));

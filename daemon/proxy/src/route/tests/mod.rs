@@ -49,7 +49,8 @@ fn on_path(path: &str) -> RuleMatch {
 
 pub(super) fn table(origins: &[OriginSpec]) -> Table {
     let trusted = vec!["10.0.0.0/8".parse().expect("a range")];
-    Table::compile(origins, TableSettings { trusted, own_name: "edge-1".to_owned(), ..TableSettings::default() }).expect("a valid table")
+    Table::new(&origins.iter().collect(), TableSettings { trusted, own_name: "edge-1".to_owned(), ..TableSettings::default() })
+        .expect("a valid table")
 }
 
 fn client_info(client: &str) -> ClientInfo {

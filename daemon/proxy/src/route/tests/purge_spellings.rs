@@ -16,7 +16,7 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
          key = {{ query = {{ drop = '@marketing' }}, variant_query = '_rsc' }}"
     );
     let spec = ClusterSpec::parse(&file, "cluster.toml").expect("a valid file");
-    Table::compile_sites(spec.sites(), TableSettings::default()).expect("a valid table")
+    Table::new(spec.site_list(), TableSettings::default()).expect("a valid table")
 });
 
 fn covers(batch: &PurgeBatch, target: &str) -> bool {
@@ -121,8 +121,7 @@ proptest! {
 fn a_signed_link_purges_its_file_and_its_signature_is_not_logged() {
     let key = "k".repeat(32);
     let file = format!("[[origin]]\nhosts = 'shop.example'\nupstreams = 'http://app.internal'\naccess.signed_url.key = '{key}'");
-    let table =
-        Table::compile_sites(ClusterSpec::parse(&file, "cluster.toml").expect("valid").sites(), TableSettings::default()).expect("valid");
+    let table = Table::new(ClusterSpec::parse(&file, "cluster.toml").expect("valid").site_list(), TableSettings::default()).expect("valid");
     let link = PurgeWhat::Url(format!("https://shop.example/a.pdf?v=2&expires=9&signature={}", "5".repeat(64)));
     let batch = table.resolve_purge(vec![link], false, &table.all_rights()).expect("a valid purge");
     assert_eq!(table.describe_purge(&batch), "url shop.example/a.pdf?v=2");

@@ -216,7 +216,7 @@ proptest! {
         method in prop::sample::select(vec![Method::GET, Method::HEAD, Method::POST]),
         cookie in prop::sample::select(vec!["", "s=1", "x=1; tt=2"]),
     ) {
-        let conditions = || rules.iter().map(|rule| CompiledConditions::new(rule, &mut |fault| panic!("{fault}"))).collect::<Vec<_>>();
+        let conditions = || rules.iter().map(|rule| CompiledConditions::new(&rule.clone().into(), &mut |fault| panic!("{fault}"))).collect::<Vec<_>>();
         let list = RuleList::new(conditions());
         let search = |cookie: &str| {
             let parts = head(method.as_str(), path, &[("cookie", cookie)]);

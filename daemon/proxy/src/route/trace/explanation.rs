@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderMap, StatusCode};
-use isochrone_config::{EsiMode, RouteExtensions};
+use isochrone_config::{EsiMode, RouteSettings};
 
 use crate::redaction::shown;
 use crate::route::store_guards::StoreGuards;
@@ -19,28 +19,25 @@ impl Origin {
 }
 
 impl RoutedRequest {
-    fn extensions(&self) -> RouteExtensions {
-        let site = &self.origin.site;
-        self.rule.and_then(|rule| site.rules.get(rule)).map_or_else(|| site.route.clone(), |rule| site.route.overlay(rule))
+    /// The settings of its route.
+    fn route_settings(&self) -> RouteSettings {
+        self.origin.rules.settings(&self.origin.site, self.rule)
     }
 
     /// The settings that [`crate::route::Policy`] does not hold, one per line, as the cluster file spells them.
     pub(super) fn describe_extensions(&self) -> Vec<String> {
-        let spec = self.extensions();
+        let spec = self.route_settings();
         let list = |names: &Option<Vec<String>>| names.as_ref().filter(|names| !names.is_empty()).map(|names| names.join(", "));
         let table = |patterns: &Option<BTreeMap<String, String>>| {
             list(&patterns.as_ref().map(|patterns| patterns.iter().map(|(name, pattern)| format!("{name} = {pattern:?}")).collect()))
         };
         let word = |is_set: bool, word: &str| is_set.then(|| word.to_owned());
-        let of_rule = self.rule.and_then(|rule| self.origin.spec.rules.get(rule)).map(|rule| &rule.route);
-        let routes = || of_rule.into_iter().chain([&self.origin.spec.route]);
-        let key_cookies = routes().find_map(|route| route.key.cookies.clone());
         let settings = [
             ("access", self.access().map(|access| format!("{}, which this explanation does not check", access.name()))),
             ("client_certificates", word(self.origin.client_certificates().is_some(), "required")),
             ("cors.origins", list(&spec.cors.as_ref().map(|cors| cors.origins.clone()))),
-            ("bypass.cookies", list(&routes().find_map(|route| route.bypass_cookies.clone()))),
-            ("key.cookies", list(&key_cookies).or_else(|| word(key_cookies.is_some(), "none"))),
+            ("bypass.cookies", list(&spec.bypass_cookies)),
+            ("key.cookies", list(&spec.key.cookies).or_else(|| word(spec.key.cookies.is_some(), "none"))),
             ("key.other_cookies", word(spec.forward_cookies == Some(true), "forward")),
             ("key.drop_cookies", list(&spec.drop_cookies)),
             ("key.variant_query", list(&spec.variant_query)),
@@ -69,7 +66,7 @@ impl RoutedRequest {
             () if self.uses_cache => return None,
             () if !self.policy.is_cached => "the route has `cache = \"off\"`",
             () if self.upgrade != Upgrade::None => "the request asks for a protocol upgrade",
-            () if self.origin.spec.maintenance => "the site is in maintenance mode",
+            () if self.origin.site.maintenance => "the site is in maintenance mode",
             () if sent.contains_key(AUTHORIZATION) && !self.settings.caches_authorized => "the request has `Authorization`",
             () => match names.find(|name| self.settings.bypass.matches(name)) {
                 Some(name) => return Some(format!("the cookie `{}` is in `bypass.cookies`", shown(&String::from_utf8_lossy(name)))),
@@ -87,9 +84,9 @@ impl RoutedRequest {
                 "nothing; the client's next request has the new cookie, and its response can be stored",
             ));
         }
-        let spec = self.extensions();
-        let fails = |copy: &dyn Fn(&mut RouteExtensions)| {
-            let mut one = RouteExtensions::default();
+        let spec = self.route_settings();
+        let fails = |copy: &dyn Fn(&mut RouteSettings)| {
+            let mut one = RouteSettings::default();
             copy(&mut one);
             StoreGuards::new(&one, &mut drop).check(&self.head.headers, status, response).is_err()
         };

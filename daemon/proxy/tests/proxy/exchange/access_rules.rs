@@ -101,6 +101,7 @@ async fn a_protected_path_that_stays_open_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
+#[allow(deprecated)]
 async fn i8_origins_without_their_access_settings_refuse_what_those_protect() {
     let site = site("");
     for settings in [rule("/admin/*", &[LOGIN]), LOGIN.to_owned() + &rule("/public", &["access = 'off'"])] {

@@ -80,7 +80,7 @@ async fn the_fast_path_serves_nothing_that_has_changed() {
     site.fetch("POST", "/", "").await;
     assert_eq!(fast_path(&site, &PLAIN), None, "changed by an unsafe request");
     ready().await;
-    site.proxy.apply(&[]).unwrap();
+    site.proxy.activate(&isochrone_config::SiteList::default()).unwrap();
     assert_eq!(fast_path(&site, &PLAIN), None, "the route is gone");
 }
 

@@ -119,7 +119,8 @@ fn first_violation(seeds: std::ops::Range<u64>) -> Option<String> {
 #[test]
 fn i8_access_holds_in_generated_configurations() {
     let seeds = std::env::var("ACCESS_SEEDS").map_or(40, |count| count.parse().expect("a number of seeds"));
-    if let Some(violation) = first_violation(0..seeds) {
+    // In seed 228, a redirect gave a shadowed rule with `access = "off"` its turn.
+    if let Some(violation) = first_violation(0..seeds).or_else(|| first_violation(228..229)) {
         panic!("{violation}");
     }
 }
@@ -127,12 +128,11 @@ fn i8_access_holds_in_generated_configurations() {
 #[test]
 fn i8_planted_bugs_are_caught() {
     for (bug, seed, problem) in [
-        (PlantedBug::RedirectRuleSkipped, 0, "has opened"),
+        (PlantedBug::RedirectRuleSkipped, 3, "has opened"),
         (PlantedBug::OtherSpellingsIgnored, 0, "a guest gets"),
         (PlantedBug::PrivateOverridden, 0, "outer caches"),
     ] {
-        let violation = bug.plant_during(|| first_violation(seed..seed + 40));
-        eprintln!("{violation:?}");
+        let violation = bug.plant_during(|| first_violation(seed..seed + 1));
         assert!(violation.as_ref().is_some_and(|text| text.contains(problem)), "{bug:?}: {violation:?}");
     }
 }

@@ -86,7 +86,7 @@ async fn a_proxy_that_is_its_own_origin_finds_the_loop() {
     let site = Site::in_front_of(&origin).await;
     let mut spec = site.spec.clone();
     spec.upstreams[0].url = format!("http://{}", site.address);
-    site.proxy.apply(&[spec]).expect("a loop is found when it is run through");
+    site.proxy.activate(&[spec].iter().collect()).expect("a loop is found when it is run through");
     assert_eq!(site.get("/").await.status, StatusCode::LOOP_DETECTED);
     assert!(origin.requests().is_empty());
 }

@@ -65,7 +65,7 @@ impl Site {
             table: TableSettings { own_name: "isochrone-test".to_owned(), ..TableSettings::default() },
             observer: Arc::new(NoObserver),
         });
-        proxy.apply(std::slice::from_ref(&spec)).expect("the test's origin is valid");
+        proxy.activate(&[&spec].into_iter().collect()).expect("the test's origin is valid");
         let listener = ProxyListener::start(listening(None), proxy.clone()).expect("loopback has a free port");
         Self { address: listener.address(), proxy, spec, _listener: listener }
     }

@@ -124,7 +124,7 @@ async fn web_sockets_stay_open_while_routes_are_added() {
         added.name = format!("added-{number}");
         added.hosts = vec![format!("{number}.example")];
         origins.push(added);
-        site.proxy.apply(&origins).expect("the origins are valid");
+        site.proxy.activate(&origins.iter().collect()).expect("the origins are valid");
     }
     for socket in &mut sockets {
         assert_echo(socket, "still there").await;

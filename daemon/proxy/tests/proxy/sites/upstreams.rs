@@ -95,7 +95,7 @@ async fn reloads_mark_no_upstream_unhealthy() {
     for number in 0..50 {
         let mut spec = site.spec.clone();
         spec.transfer.max_fails += number % 2;
-        site.proxy.apply(&[spec]).expect("the origin is valid");
+        site.proxy.activate(&[spec].iter().collect()).expect("the origin is valid");
         assert_eq!(site.get("/").await.status, StatusCode::OK, "after reload {number}");
     }
 }

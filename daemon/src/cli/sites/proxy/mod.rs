@@ -108,12 +108,11 @@ fn cluster_file(file: Option<&Path>, args: &ProxyArgs) -> Result<Option<(String,
     };
     let name = file.map_or("--to".into(), Path::to_string_lossy);
     let spec = ClusterSpec::parse(&text, &name).map_err(|problems| invalid(&problems))?;
-    if spec.sites().is_empty() && args.flags.to.is_none() {
+    if spec.site_list().iter().len() == 0 && args.flags.to.is_none() {
         return Err(CommandFailure::new(ExitReason::Usage, "there is no site to serve", format!("{name} has no [[origin]]")));
     }
     check_origins(&spec).map_err(|errors| CommandFailure::failed(format!("{name} is invalid"), errors))?;
-    let acme_host =
-        spec.shared_sites().iter().find(|site| site.spec.acme.is_some()).and_then(|site| site.spec.origin.hosts.first().cloned());
+    let acme_host = spec.site_list().iter().find(|site| site.acme.is_some()).and_then(|site| site.hosts.first().cloned());
     Ok(Some((text, acme_host)))
 }
 

@@ -197,7 +197,7 @@ impl Site {
     /// Stops the faults, then checks that the current version of each shareable page is served from the cache and that nothing has leaked.
     async fn heal(&self) {
         self.origin.set_down(false);
-        self.proxy.apply(&[self.spec()]).expect("valid settings");
+        self.proxy.activate(&[self.spec()].iter().collect()).expect("valid settings");
         self.records().behaviour = Behaviour { faults: 0.0, is_slow: false };
         sleep(HEALED_AFTER).await;
         let pages = self.records().pages.clone();

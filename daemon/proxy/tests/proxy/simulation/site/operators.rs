@@ -85,6 +85,6 @@ impl Site {
         if rng.random() {
             spec.hosts.push(format!("new.{}", HOSTS[0]));
         }
-        self.proxy.apply(&[spec]).expect("valid settings");
+        self.proxy.activate(&[spec].iter().collect()).expect("valid settings");
     }
 }
