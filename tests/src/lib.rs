@@ -17,6 +17,7 @@
 pub mod clients;
 pub mod clocks;
 pub mod cluster;
+mod daemon_binary;
 pub mod faults;
 pub mod history;
 pub mod model;
@@ -27,6 +28,7 @@ pub mod proxy;
 pub mod redis;
 pub mod run;
 pub mod scenario;
+pub mod seeds;
 pub mod shape;
 pub mod shared;
 pub mod tls_client;

@@ -7,7 +7,6 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -21,25 +20,10 @@ use isochrone_ident::{ClusterName, NodeId, Region, WallMicros};
 use crate::clients::calls::ApiResponse;
 use crate::clients::request_queue::Attempt;
 
+pub use crate::daemon_binary::binary;
+
 /// The timeout for all waits. It is generous even for a busy machine.
 pub const SOON: Duration = Duration::from_secs(40);
-
-/// The path of the daemon binary next to the running test or simulator. Builds it if it is missing.
-#[must_use]
-pub fn binary() -> PathBuf {
-    static BUILT: Once = Once::new();
-    let test = std::env::current_exe().expect("a test has a path");
-    let dir = test.ancestors().find(|dir| dir.ends_with("deps")).unwrap_or(&test).parent().expect("an executable is in a directory");
-    let binary = dir.join("isochrone");
-    BUILT.call_once(|| {
-        if !binary.exists() {
-            let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-            let built = Command::new(cargo).args(["build", "--locked", "-p", "isochrone", "--bin", "isochrone"]).status();
-            assert!(built.is_ok_and(|status| status.success()), "the daemon's binary could not be built");
-        }
-    });
-    binary
-}
 
 /// Polls until `holds` returns true.
 ///

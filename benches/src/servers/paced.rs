@@ -29,13 +29,18 @@ pub(crate) struct Paced {
 
 impl Paced {
     pub(crate) fn run(&self, took: Duration) -> Result<LoadResult, Failure> {
+        self.send_schedule(took, took)
+    }
+
+    /// Sends the requests that are due within `took`. Those that are still unsent after `cutoff` are dropped.
+    fn send_schedule(&self, took: Duration, cutoff: Duration) -> Result<LoadResult, Failure> {
         let mut free: Vec<HttpConnection> =
             (0..self.connections).map(|_| HttpConnection::connect(self.address, TIMEOUT)).collect::<Result<_, _>>()?;
         let (start, mut busy, mut result) = (Instant::now(), Vec::new(), FloodResult { took, ..FloodResult::default() });
         let mut schedule = Schedule::of_lane(start, self.rate, 0, 1).until(start + took).peekable();
         loop {
             let now = Instant::now();
-            let next = schedule.peek().copied().filter(|_| now < start + took);
+            let next = if now < start + cutoff { schedule.peek().copied() } else { None };
             match (next, free.pop()) {
                 (None, _) if busy.is_empty() => return Ok(result.into()),
                 (Some(due), Some(mut conn)) if due <= now => {
@@ -100,7 +105,7 @@ mod tests {
             }
         });
         let paced = Paced { address, path: "/".to_owned(), connections: 1, rate: 100 };
-        let result = paced.run(Duration::from_millis(400)).expect("responses");
+        let result = paced.send_schedule(Duration::from_millis(400), TIMEOUT).expect("responses");
         assert_eq!((result.succeeded, result.failed), (40, 0));
         assert!(result.times[1] >= Duration::from_millis(99), "{result:?}");
     }

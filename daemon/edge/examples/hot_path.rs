@@ -1,7 +1,7 @@
 //! Measures the cost of a read on the fast path: `cargo run --release -p isochrone-edge --example hot_path`.
 //!
 //! Prints the time of one API call, and the server thread's CPU time per request over real sockets. With a number as its argument, it only
-//! sends that many hits over sockets, whose instructions `.ci/run` counts.
+//! sends that many hits over sockets, whose instructions `.ci/long` counts.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;

@@ -1,6 +1,7 @@
-//! The cost of a hit in the listener, excluding the cache lookup: `cargo run --release -p isochrone-proxy --example hits`.
+//! The cost of a request in the proxy: `cargo run --release -p isochrone-proxy --example hits`.
 //!
-//! Prints the CPU time of the listener's thread per request over real sockets. Given a number, it sends only that many requests for 1 KiB, for counting instructions.
+//! Prints the CPU time of the listener's thread per request over real sockets. Given `/small` or `/private` and a number, it sends only that
+//! many requests for 1 KiB, whose instructions `.ci/long` counts.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{Read, Write};
@@ -8,45 +9,65 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::{BufMut, Bytes};
-use futures_util::future::BoxFuture;
-use http::{Request, Response};
+use isochrone_config::ClusterSpec;
 use isochrone_ident::WallMicros;
-use isochrone_proxy::front::{FastPathBody, FrontLimits, ProxyListener, ProxyListenerOptions, RequestHandler, SimpleRequest};
-use isochrone_proxy::{ClientInfo, RequestBody, ResponseBody, body};
+use isochrone_proxy::account::Ledger;
+use isochrone_proxy::front::{FrontLimits, ProxyListener, ProxyListenerOptions};
+use isochrone_proxy::upstream::SystemNet;
+use isochrone_proxy::{Proxy, ProxyParts};
+
+/// The daemon's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const CONNECTIONS: usize = 16;
+const BROWSER_HEADERS: &str = "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0\r\nAccept: */*\r\n\
+    Accept-Language: en-US,en;q=0.5\r\nAccept-Encoding: gzip, deflate, br, zstd\r\nCookie: _ga=GA1.1.1.1\r\nSec-Fetch-Mode: no-cors\r\n";
 
-/// A cache that holds two pages.
-#[derive(Clone)]
-struct Fixed {
-    head: Bytes,
-    small: Bytes,
-    large: Arc<[Bytes]>,
-}
-
-impl RequestHandler for Fixed {
-    fn answer(&self, _: Request<RequestBody>, _: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>> {
-        Box::pin(std::future::ready(Response::new(body::whole(self.small.clone()))))
-    }
-
-    fn try_fast_path(&self, request: &SimpleRequest<'_>, _: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
-        let body = match request.target {
-            "/small" => FastPathBody::Whole(self.small.clone()),
-            "/large" => FastPathBody::Pieces(Arc::clone(&self.large)),
-            _ => return None,
-        };
-        head.put_slice(&self.head);
-        let length: &[u8] = if request.target == "/small" { b"content-length: 1024\r\n" } else { b"content-length: 1048576\r\n" };
-        head.put_slice(length);
-        Some(body)
-    }
+/// An origin that does as little as it can, because its instructions are counted too.
+fn start_origin() -> SocketAddr {
+    let response = |control: &str, bytes: usize| {
+        format!(
+            "HTTP/1.1 200 OK\r\nContent-Type: image/png\r\nCache-Control: {control}\r\nContent-Length: {bytes}\r\n\r\n{}",
+            "x".repeat(bytes)
+        )
+    };
+    let responses = Arc::new([
+        ("GET /private", response("private", 1024)),
+        ("GET /small", response("max-age=600", 1024)),
+        ("GET /large", response("max-age=600", 1 << 20)),
+    ]);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            let responses = Arc::clone(&responses);
+            std::thread::spawn(move || {
+                let mut request = [0; 4096];
+                while let Ok(1..) = stream.read(&mut request) {
+                    let (_, response) = responses.iter().find(|(start, _)| request.starts_with(start.as_bytes())).unwrap();
+                    stream.write_all(response.as_bytes()).unwrap();
+                }
+            });
+        }
+    });
+    address
 }
 
 fn main() {
-    let head = "HTTP/1.1 200 OK\r\ndate: Sun, 06 Nov 1994 08:49:37 GMT\r\ncontent-type: text/html\r\netag: \"0123456789\"\r\nage: 7\r\ncache-status: isochrone; hit\r\n";
-    let large = vec![Bytes::from(vec![b'x'; 64 << 10]); 16].into();
-    let site = Fixed { head: head.into(), small: vec![b'x'; 1024].into(), large };
+    let background = tokio::runtime::Runtime::new().unwrap();
+    let wall = Arc::new(|| WallMicros(1_800_000_000_000_000));
+    let proxy = Proxy::new(ProxyParts {
+        wall: wall.clone(),
+        net: Arc::new(SystemNet::from_system()),
+        seed: 1,
+        background: background.handle().clone(),
+        cache: Default::default(),
+        table: Default::default(),
+        observer: Arc::new(Ledger::new(None)),
+    });
+    let file = format!("[[origin]]\nhosts = 'localhost'\nupstreams = 'http://{}'", start_origin());
+    proxy.activate(ClusterSpec::parse(&file, "cluster.toml").unwrap().site_list()).unwrap();
     let options = ProxyListenerOptions {
         address: "127.0.0.1:0".parse().unwrap(),
         threads: 1,
@@ -54,14 +75,14 @@ fn main() {
         tls: None,
         proxy_protocol: Vec::new(),
         limits: FrontLimits::default(),
-        wall: Arc::new(|| WallMicros(1_800_000_000_000_000)),
+        wall,
     };
-    let listener = ProxyListener::start(options, site).unwrap();
-    match std::env::args().nth(1) {
-        Some(count) => fetch(listener.address(), "/small", 1024, count.parse().unwrap()),
+    let listener = ProxyListener::start(options, proxy).unwrap();
+    match std::env::args().nth(1).zip(std::env::args().nth(2)) {
+        Some((target, count)) => fetch(listener.address(), &target, 1024, count.parse().unwrap()),
         None => {
             fetch(listener.address(), "/small", 1024, 200_000);
-            fetch(listener.address(), "/other", 1024, 200_000);
+            fetch(listener.address(), "/private", 1024, 200_000);
             fetch(listener.address(), "/large", 1 << 20, 10_000);
         }
     }
@@ -70,7 +91,7 @@ fn main() {
 fn fetch(address: SocketAddr, target: &str, bytes: usize, requests: usize) {
     let mut streams: Vec<TcpStream> = (0..CONNECTIONS).map(|_| TcpStream::connect(address).unwrap()).collect();
     let mut buffer = vec![0; 1 << 20];
-    let request = format!("GET {target} HTTP/1.1\r\nhost: localhost:8080\r\naccept: */*\r\n\r\n");
+    let request = format!("GET {target} HTTP/1.1\r\nhost: localhost:8080\r\n{BROWSER_HEADERS}\r\n");
     let before = listener_cpu_ms();
     let started = Instant::now();
     for _ in 0..requests / CONNECTIONS {
@@ -79,6 +100,7 @@ fn fetch(address: SocketAddr, target: &str, bytes: usize, requests: usize) {
         }
         for stream in &mut streams {
             let mut got = stream.read(&mut buffer).unwrap();
+            assert!(buffer.starts_with(b"HTTP/1.1 200"));
             let head = buffer.windows(4).position(|end| end == b"\r\n\r\n").unwrap() + 4;
             while got < head + bytes {
                 got += stream.read(&mut buffer).unwrap();

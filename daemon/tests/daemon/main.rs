@@ -6,3 +6,9 @@ mod http3;
 mod lock;
 mod operators;
 mod setup;
+
+/// Sends a signal such as `-TERM` with the shell's own `kill`, because a minimal system has no program of that name.
+fn send_signal(signal: &str, pid: impl std::fmt::Display) {
+    let sent = std::process::Command::new("sh").args(["-c", &format!("kill {signal} {pid}")]).status();
+    assert!(sent.is_ok_and(|status| status.success()), "{signal} could not be sent to {pid}");
+}

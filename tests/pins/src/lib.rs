@@ -1,4 +1,4 @@
-//! Pins the bytes of messages between daemons, for the tests of the crates that define them.
+//! Pins the bytes of messages between daemons, for the tests of the crates that define them, and [the seeds of planted bugs](assert_caught).
 //!
 //! ```text
 //!   a message's type --> probe --> its layout: every field and variant, in order --> equal to layouts/NAME.txt
@@ -11,6 +11,7 @@
 mod layout;
 mod probe;
 mod recording;
+mod seeds;
 
 use std::path::Path;
 
@@ -19,6 +20,7 @@ use serde::de::DeserializeOwned;
 
 use layout::LayoutText;
 pub use recording::{RecordedStream, StreamKind, read_packed, recorded, releases, releases_dir, write_packed};
+pub use seeds::assert_caught;
 
 /// With this variable set, layouts are written instead of compared.
 const REWRITE: &str = "REWRITE_LAYOUTS";

@@ -23,6 +23,9 @@ pub fn unserved(folder: &Path, kinds: &[StreamKind]) -> QuicResult<BTreeSet<Stre
     keys.install(1, &daemon)?;
     let mut streams = RecordedStream::all_of(folder);
     streams.retain(|stream| (stream.from, stream.to) == (2, 1) && stream.kind != StreamKind::Datagram);
+    // Everything is replayed on one connection, which has one handshake.
+    let mut has_greeting = false;
+    streams.retain(|stream| stream.kind != StreamKind::Greeting || !std::mem::replace(&mut has_greeting, true));
     let own = UdpSocket::bind("127.0.0.1:0")?;
     readdress(&mut streams, &own.local_addr()?.to_string());
     fleet::run(&mut daemon, &binary());

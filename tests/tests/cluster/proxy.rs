@@ -50,6 +50,19 @@ fn i1_a_page_stored_for_a_cookie_without_a_lifetime_is_caught() {
     catches(PlantedBug::CookiesIgnoredWhenStoring, Invariant::Isolation, 3, 23);
 }
 
+/// Requires that whole seeds find the bug, without being told where to look.
+fn finds(bug: PlantedBug, invariant: Invariant, seed: u64) {
+    isochrone_pins::assert_caught(&[(bug, seed)], 0..24, |bug, seed| {
+        bug.plant_during(|| run(Plan::new(seed, Form::Simulated))).violations.iter().any(|violation| violation.invariant == invariant)
+    });
+}
+
+#[test]
+fn i1_a_page_shared_between_api_keys_or_during_a_restart_is_caught() {
+    finds(PlantedBug::UnknownHeadersIgnored, Invariant::Isolation, 6);
+    finds(PlantedBug::StaleWindowIsLifetime, Invariant::Isolation, 6);
+}
+
 #[test]
 fn i2_a_key_without_the_scheme_is_caught() {
     catches(PlantedBug::SchemeNotInKey, Invariant::CompleteKey, 0, 6);

@@ -41,8 +41,10 @@ fn the_data_directory_of_a_crashed_release_opens_without_loss() {
 fn m3_a_recorded_node_joins_and_is_served() {
     let (replication, quorum, read, list, fetch) = (Channel(2), Channel(11), Call(3), Call(4), Call(5));
     for release in releases() {
-        // In the recording of 0.3.0, only the first node listed keys at a peer.
-        let kinds: Vec<_> = [replication, quorum, read, fetch].into_iter().chain((!release.ends_with("fa3cf9b")).then_some(list)).collect();
+        // Which node lists keys at a peer depends on the placement.
+        let has_list =
+            isochrone_pins::RecordedStream::all_of(&release).iter().any(|stream| (stream.from, stream.to, stream.kind) == (2, 1, list));
+        let kinds: Vec<_> = [replication, quorum, read, fetch].into_iter().chain(has_list.then_some(list)).collect();
         assert_eq!(replay::unserved(&release, &kinds).expect("it joins"), [].into());
     }
 }

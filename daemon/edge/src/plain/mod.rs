@@ -116,8 +116,7 @@ impl<T: Transport> PlainConnection<'_, T> {
         Ok(self.wire.leave())
     }
 
-    /// Serves hits until a request needs something else. It is never inlined, because `.ci/run` counts its instructions.
-    #[inline(never)]
+    /// Serves hits until a request needs something else.
     fn step(&mut self) -> PlainStep {
         let alt_svc = self.alt_svc.load();
         while self.wire.has_header() {

@@ -57,7 +57,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        _ = Command::new("kill").arg(self.process.id().to_string()).status();
+        _ = Command::new("sh").args(["-c", &format!("kill {}", self.process.id())]).status();
         _ = self.process.wait();
     }
 }

@@ -73,7 +73,7 @@ impl Dev {
     }
 
     fn end(mut self, signal: &str) -> bool {
-        send(signal, u64::from(self.process.id()));
+        crate::send_signal(signal, u64::from(self.process.id()));
         self.process.wait().expect("waited for").success()
     }
 }
@@ -85,10 +85,6 @@ impl Drop for Dev {
         let pids = self.pids();
         until("the daemons are gone", || pids.iter().all(|&pid| !is_alive(pid)));
     }
-}
-
-fn send(signal: &str, pid: u64) {
-    assert!(Command::new("kill").args([signal, &pid.to_string()]).status().expect("kill is there").success());
 }
 
 /// A zombie process counts as gone.
@@ -190,7 +186,7 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     assert!(gained["region"] == "us-west" && gained["gains"] == plan["moved"] && plan["moved"]["slots"].as_u64() > Some(1000), "{plan}");
 
     // One daemon dies: it is reported, the others keep serving, and the printed command restarts it.
-    send("-KILL", dev.pids()[1]);
+    crate::send_signal("-KILL", dev.pids()[1]);
     until("the exit is reported", || Dev::stderr_of(&dir).contains("the daemon of eu-west exited"));
     succeed(&["put", "data/after", "1", "--url", &dev.region(0, "http")], &state);
     let printed = Dev::stderr_of(&dir);
@@ -198,7 +194,7 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     let mut restarted = Command::new("sh").args(["-c", &format!("exec {manual_command}")]).stderr(Stdio::null()).spawn().expect("started");
     let back = dev.region(1, "http");
     until("the daemon is back with what it missed", || run(&["get", "data/after", "--url", &back], &state).stdout == b"1");
-    send("-TERM", u64::from(restarted.id()));
+    crate::send_signal("-TERM", u64::from(restarted.id()));
     assert!(restarted.wait().expect("waited for").success(), "SIGTERM is a clean exit");
 
     assert!(dev.end("-INT"), "Ctrl-C is a clean exit");

@@ -8,7 +8,7 @@ use std::process::Output;
 
 use sha2::{Digest, Sha256};
 
-use crate::dev::{Dev, is_alive, isochrone, send, until};
+use crate::dev::{Dev, is_alive, isochrone, until};
 
 const MONITOR: &str = "text-of-the-monitor-token";
 
@@ -72,7 +72,7 @@ fn doctor_warns_of_missing_seeds_and_a_monitor_token_needs_every_member_to_confi
             .contains("WARNING  seeds         us-east: `peer.join` is empty")
     });
 
-    send("-KILL", dev.pids()[2]);
+    crate::send_signal("-KILL", dev.pids()[2]);
     until("it has ended", || !is_alive(dev.pids()[2]));
     let refused = apply_monitor_token(&dev, "unused", scratch.path());
     let message = String::from_utf8_lossy(&refused.stderr);

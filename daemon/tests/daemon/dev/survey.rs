@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, is_alive, run, send, succeed, until};
+use crate::dev::{Dev, is_alive, run, succeed, until};
 
 impl Dev {
     pub(super) fn send_request(&self, region: usize, listener: &str, request: &str, body: &str) -> (u16, String) {
@@ -72,12 +72,12 @@ fn daemons_report_cluster_state_and_fail_the_dns_health_check_when_partitioned_o
     });
     until("the doctor finds it", || dev.doctor(state).contains("eu-west, us-east: receives nothing from ap-northeast"));
 
-    send("-TERM", dev.pids()[1]);
+    crate::send_signal("-TERM", dev.pids()[1]);
     until("it drains", || dev.check_statuses(1) == [503; 3] && dev.listed_states(0) == ["serving", "draining", "unreachable"]);
     assert_eq!(dev.send_request(1, "http", "PUT /v1/kv/data/late", "still served").0, 204);
-    send("-TERM", dev.pids()[1]);
+    crate::send_signal("-TERM", dev.pids()[1]);
     until("a second signal ends it", || !is_alive(dev.pids()[1]));
     for region in [0, 2] {
-        send("-KILL", dev.pids()[region]);
+        crate::send_signal("-KILL", dev.pids()[region]);
     }
 }

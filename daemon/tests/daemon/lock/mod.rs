@@ -45,7 +45,7 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 fn send(signal: &str, child: &Child) {
-    assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().expect("kill is there").success());
+    crate::send_signal(signal, child.id());
 }
 
 fn is_alive(pid: &str) -> bool {
@@ -180,7 +180,7 @@ fn background_processes_survive_a_normal_exit_of_the_command() {
     let left_behind = started(&file);
     sleep(Duration::from_millis(500));
     assert!(is_alive(&left_behind));
-    assert!(Command::new("kill").arg(left_behind.trim()).status().expect("kill is there").success());
+    crate::send_signal("-TERM", left_behind.trim());
 }
 
 #[test]

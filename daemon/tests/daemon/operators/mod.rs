@@ -138,7 +138,7 @@ fn a_reload_while_joining_does_not_say_that_the_daemon_is_ready() {
     serve.args(["serve", "--config"]).arg(dir.path().join("node.toml")).env("NOTIFY_SOCKET", dir.path().join("notify"));
     let mut daemon = serve.stdout(Stdio::null()).stderr(std::fs::File::create(&log).expect("made")).spawn().expect("started");
     let logged = || std::fs::read_to_string(&log).unwrap_or_default();
-    let signal = |name: &str| assert!(Command::new("kill").args([name, &daemon.id().to_string()]).status().expect("kill").success());
+    let signal = |name: &str| crate::send_signal(name, daemon.id());
 
     until("it serves", || logged().contains(" serving "));
     signal("-HUP");

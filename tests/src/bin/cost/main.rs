@@ -17,7 +17,7 @@ Prints what one write costs three simulated daemons together. Needs valgrind.
 
 Usage: cargo cost [--check | --record]
 
-  --check   fail if a figure exceeds the recorded one for this compiler by more than 5 %
+  --check   fail if a figure is more than 5 % above the recorded one or below half of it, or if the compiler is another one
   --record  record the figures";
 
 const KINDS: [&str; NAMESPACES.len()] = ["strong", "durable", "evictable"];
@@ -56,14 +56,19 @@ fn toolchain() -> Result<String, Failure> {
     Ok(format!("{}{}", compiler.trim(), if has_avx2 { "" } else { " without avx2" }))
 }
 
-/// Describes each figure that exceeds the one in `recorded`, which is a [`table`].
+/// Describes each figure that exceeds the one in `recorded`, which is a [`table`], or is so low that the measurement may have failed.
 fn regressions(costs: &[Cost], recorded: &str) -> Result<Vec<String>, Failure> {
     let mut found = Vec::new();
     for (kind, cost) in KINDS.iter().zip(costs) {
         let row = recorded.lines().find_map(|line| line.strip_prefix(kind)).ok_or(format!("{RECORDED} has no row {kind}"))?;
         let known: Cost = row.split_whitespace().map(str::parse).collect::<Result<Vec<f64>, _>>()?[..].try_into()?;
-        let rises = COLUMNS.iter().zip(cost).zip(known).filter(|((_, now), known)| **now > known * (1.0 + TOLERANCE.0) + TOLERANCE.1);
-        found.extend(rises.map(|((column, now), known)| format!("{column} of a {kind} write rose from {known} to {now:.3}")));
+        for ((column, now), known) in COLUMNS.iter().zip(cost).zip(known) {
+            if *now > known * (1.0 + TOLERANCE.0) + TOLERANCE.1 {
+                found.push(format!("{column} of a {kind} write rose from {known} to {now:.3}"));
+            } else if *now < known / 2.0 {
+                found.push(format!("{column} of a {kind} write fell from {known} to {now:.3}"));
+            }
+        }
     }
     Ok(found)
 }
@@ -71,8 +76,7 @@ fn regressions(costs: &[Cost], recorded: &str) -> Result<Vec<String>, Failure> {
 fn check(costs: &[Cost]) -> Result<(), Failure> {
     let (recorded, toolchain) = (std::fs::read_to_string(RECORDED)?, toolchain()?);
     if recorded.lines().next() != Some(&toolchain) {
-        println!("not checked: nothing is recorded for {toolchain}");
-        return Ok(());
+        return Err(format!("nothing is recorded for {toolchain}. Run `cargo cost --record` on the commit before your change").into());
     }
     match regressions(costs, &recorded)?.join("; ") {
         found if found.is_empty() => Ok(()),
@@ -111,11 +115,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_rise_beyond_the_tolerance_is_a_regression() {
+    fn a_rise_beyond_the_tolerance_fails_and_so_does_a_count_of_zero() {
         let mut costs = [[1000.0, 20.0, 500.0, 2.0, 0.5, 0.0]; 3];
         let recorded = table(&costs);
-        (costs[0][0], costs[1][1], costs[2][2], costs[2][5]) = (1049.0, 21.5, 100.0, 0.001);
+        (costs[0][0], costs[1][1], costs[2][2], costs[2][5]) = (1049.0, 21.5, 400.0, 0.001);
         assert_eq!(regressions(&costs, &recorded).expect("parses"), ["allocations of a durable write rose from 20 to 21.500"]);
+        assert_eq!(regressions(&[[0.0; 6]; 3], &recorded).expect("parses").len(), 15);
         assert!(regressions(&costs, "strong 1 2").is_err());
     }
 }

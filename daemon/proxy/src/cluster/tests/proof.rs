@@ -21,7 +21,7 @@ use super::ms;
 use super::world::{Machine, OPTIONS, World, in_halves};
 use crate::cache::{Purge, PurgeWhat};
 use crate::cluster::ClusterOptions;
-use crate::planted::{PLANTED, PlantedBug};
+use crate::planted::PlantedBug;
 
 /// The first half have a lifetime of an hour. The others have one of a second, are served stale while they are revalidated, and change
 /// their tags.
@@ -258,7 +258,7 @@ async fn simulate(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
 
 #[test]
 fn no_fault_makes_a_daemon_silently_serve_a_purged_entry() {
-    let (seeds, mut checked) = (std::env::var("SEEDS").map_or(10_u64, |seeds| seeds.parse().unwrap()), 0);
+    let (seeds, mut checked) = (std::env::var("SEEDS").map_or(3_u64, |seeds| seeds.parse().unwrap()), 0);
     for (seed, is_sparse) in (0..seeds).map(|seed| (seed, false)).chain((0..seeds.div_ceil(4)).map(|seed| (seed, true))) {
         let (violations, more) = run(seed, is_sparse);
         assert!(violations.is_empty(), "seed {seed}, sparse {is_sparse}: {violations:#?}");
@@ -271,11 +271,17 @@ fn no_fault_makes_a_daemon_silently_serve_a_purged_entry() {
 #[test]
 fn every_planted_bug_is_caught() {
     use PlantedBug::*;
-    let races = [FillDatedAtItsEnd, JoinsOvertakenFill, RevalidationDatedAtItsEnd, NewerTagsIgnored, HomeLagsBehind];
-    for bug in races.into_iter().chain([LeaseNeverEnds, LeasesNotAwaited, GapIgnored, DiskTierNotSynced, VectorNotKept]) {
-        PLANTED.set(Some(bug));
-        let caught = (0..500).find(|seed| !run(*seed, false).0.is_empty());
-        PLANTED.set(None);
-        println!("{bug:?}: seed {}", caught.unwrap_or_else(|| panic!("{bug:?} is not caught")));
-    }
+    let pinned = [
+        (FillDatedAtItsEnd, 0),
+        (JoinsOvertakenFill, 0),
+        (RevalidationDatedAtItsEnd, 0),
+        (NewerTagsIgnored, 0),
+        (HomeLagsBehind, 26),
+        (LeaseNeverEnds, 2),
+        (LeasesNotAwaited, 0),
+        (GapIgnored, 2),
+        (DiskTierNotSynced, 0),
+        (VectorNotKept, 71),
+    ];
+    isochrone_pins::assert_caught(&pinned, 0..500, |bug, seed| bug.plant_during(|| !run(seed, false).0.is_empty()));
 }

@@ -208,3 +208,15 @@ async fn a_no_cache_response_is_not_shared_with_waiting_clients() {
         assert_eq!(own, got);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
+    let site = Site::new(|_| respond(200, "cache-control: max-age=1", "now").after(Duration::from_millis(100)));
+    for _ in 0..25 {
+        let began = Instant::now();
+        assert!(get_concurrently(&site, 30, "/").await.iter().all(|got| got.text() == "now"));
+        assert!(began.elapsed() < Duration::from_millis(150), "a client waited for {:?}, more than one fetch", began.elapsed());
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(site.origin_requests(), 3);
+}

@@ -1,6 +1,6 @@
 //! What is served while an origin is slow, failing or unreachable.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::StatusCode;
 use isochrone_test_origin::{Origin, OriginRequest, Reply};
@@ -68,18 +68,4 @@ async fn concurrent_misses_are_collapsed_into_one_request() {
     let responses = site.get_concurrently(200, "/new").await;
     assert!(responses.iter().all(|got| got.text() == "new"));
     assert_eq!(origin.count("/new"), 1);
-}
-
-#[tokio::test]
-async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
-    let origin = Origin::start(|_| Reply::page("now").header("Cache-Control", "max-age=1").after(Duration::from_millis(100))).await;
-    let site = Site::in_front_of(&origin).await;
-    let began = Instant::now();
-    let mut longest = Duration::ZERO;
-    while began.elapsed() < Duration::from_millis(2500) {
-        let turn = Instant::now();
-        assert!(site.get_concurrently(30, "/now").await.iter().all(|got| got.text() == "now"));
-        longest = longest.max(turn.elapsed());
-    }
-    assert!(longest < Duration::from_secs(4), "a client waited for {longest:?}");
 }

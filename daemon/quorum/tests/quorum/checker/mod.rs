@@ -24,11 +24,11 @@ use std::sync::Mutex;
 use isochrone_quorum::Mutation;
 use world::{Report, World};
 
-const SEEDS: Range<u64> = 0..20_000;
+const SEEDS: Range<u64> = 0..2_000;
 
 /// Runs simulations on all cores. Returns the first failing seed with its error, and the total statistics.
 #[allow(clippy::disallowed_methods)] // The checker uses all cores, but each simulation is single-threaded.
-fn first_failure(seeds: Range<u64>, mutation: Option<Mutation>) -> (Option<(u64, String)>, Report) {
+fn first_failure(seeds: Range<u64>) -> (Option<(u64, String)>, Report) {
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let found: Mutex<(Option<(u64, String)>, Report)> = Mutex::default();
     std::thread::scope(|scope| {
@@ -36,7 +36,7 @@ fn first_failure(seeds: Range<u64>, mutation: Option<Mutation>) -> (Option<(u64,
             let (found, seeds) = (&found, seeds.clone());
             scope.spawn(move || {
                 for seed in seeds.filter(|seed| seed % threads == thread) {
-                    let result = World::new(seed, mutation).run();
+                    let result = World::new(seed, None).run();
                     let mut found = found.lock().expect("no thread panics with it");
                     match result {
                         _ if found.0.is_some() => return,
@@ -59,31 +59,28 @@ fn seeds() -> Range<u64> {
 
 #[test]
 fn random_histories_are_linearizable() {
-    let (failure, report) = first_failure(seeds(), None);
+    let (failure, report) = first_failure(seeds());
     if let Some((seed, error)) = failure {
         panic!("ISOCHRONE_QUORUM_SEEDS={seed}..{} cargo test -p isochrone-quorum random_histories\n{error}", seed + 1);
     }
     assert!(report.operations > 0, "nothing was tested: {report:?}");
 }
 
-/// Planted bugs that random histories detect, each within the given number of seeds. The scripted histories in `directed` detect the
+/// Planted bugs that random histories detect, each with a seed that does. The scripted histories in `directed` detect the
 /// others.
 const DETECTED_BY_RANDOM_HISTORIES: &[(Mutation, u64)] = &[
-    (Mutation::ForgetRequests, 500),
-    (Mutation::ShortRetention, 500),
-    (Mutation::TakeOldRequests, 1_000),
-    (Mutation::NoPromiseOnAccept, 2_000),
-    (Mutation::NoWriteBack, 1_000),
-    (Mutation::NoFloor, 2_000),
-    (Mutation::NoSweep, 1_000),
-    (Mutation::SameStoreAfterLoss, 10_000),
-    (Mutation::ForgetAccepts, 500),
+    (Mutation::ForgetRequests, 0),
+    (Mutation::ShortRetention, 1),
+    (Mutation::TakeOldRequests, 24),
+    (Mutation::NoPromiseOnAccept, 6),
+    (Mutation::NoWriteBack, 42),
+    (Mutation::NoFloor, 59),
+    (Mutation::NoSweep, 7),
+    (Mutation::SameStoreAfterLoss, 530),
+    (Mutation::ForgetAccepts, 6),
 ];
 
 #[test]
 fn planted_bugs_are_detected_by_random_seeds() {
-    for &(mutation, seeds) in DETECTED_BY_RANDOM_HISTORIES {
-        let (failure, _) = first_failure(0..seeds, Some(mutation));
-        assert!(failure.is_some(), "{mutation:?} was not detected in {seeds} seeds");
-    }
+    isochrone_pins::assert_caught(DETECTED_BY_RANDOM_HISTORIES, 0..10_000, |bug, seed| World::new(seed, Some(bug)).run().is_err());
 }

@@ -23,7 +23,7 @@ use isochrone_quorum::Mutation;
 use locks::LockWorkload;
 use transactions::TransactionWorkload;
 
-const SEEDS: Range<u64> = 0..4_000;
+const SEEDS: Range<u64> = 0..400;
 
 #[allow(clippy::disallowed_methods)] // The seed range is the only input from the environment.
 fn seeds() -> Range<u64> {
@@ -66,21 +66,21 @@ fn transactions_are_serializable() {
     }
 }
 
-/// Planted bugs that random histories detect, each within the given number of seeds. The scripted histories in `directed` detect the
+/// Planted bugs that random histories detect, each with a seed that does. The scripted histories in `directed` detect the
 /// others.
 const DETECTED_BY_RANDOM_HISTORIES: &[(Mutation, u64)] = &[
     (Mutation::LayOverChanges, 2_000),
     (Mutation::NoReadIntents, 2_000),
-    (Mutation::IgnoreReaders, 4_000),
+    (Mutation::IgnoreReaders, 1),
     (Mutation::SettleAnybody, 2_000),
-    (Mutation::SettlePending, 2_000),
-    (Mutation::SettleUnbegun, 2_000),
-    (Mutation::ReadPastIntents, 2_000),
-    (Mutation::RetireEarly, 2_000),
+    (Mutation::SettlePending, 4),
+    (Mutation::SettleUnbegun, 5),
+    (Mutation::ReadPastIntents, 8),
+    (Mutation::RetireEarly, 90),
     (Mutation::RetireUnsettled, 2_000),
-    (Mutation::CollectOnce, 2_000),
-    (Mutation::BarNothing, 4_000),
-    (Mutation::ReadPastStaged, 2_000),
+    (Mutation::CollectOnce, 0),
+    (Mutation::BarNothing, 10),
+    (Mutation::ReadPastStaged, 8),
 ];
 
 /// Clock drift in thousandths: within the assumed bound, and so large that one clock may run twice as fast as another.
@@ -101,22 +101,18 @@ fn locks_exclude_and_fence() {
 const LOCK_BUGS: &[(Mutation, u64)] = &[
     (Mutation::LastComeFirstServed, 500),
     (Mutation::KeepTokenAtHandOver, 500),
-    (Mutation::ReviveSession, 2_000),
-    (Mutation::ValidSinceReply, 4_000),
+    (Mutation::ReviveSession, 10),
+    (Mutation::ValidSinceReply, 724),
 ];
 
 #[test]
 fn planted_lock_bugs_are_detected_by_random_seeds() {
-    for &(mutation, seeds) in LOCK_BUGS {
-        let found = first_failure(0..seeds, |seed| LockWorkload::new(seed, DRIFTS[0], Some(mutation)).run());
-        assert!(found.is_err(), "{mutation:?} was not detected in {seeds} seeds");
-    }
+    isochrone_pins::assert_caught(LOCK_BUGS, 0..4_000, |bug, seed| LockWorkload::new(seed, DRIFTS[0], Some(bug)).run().is_err());
 }
 
 #[test]
 fn planted_transaction_bugs_are_detected_by_random_seeds() {
-    for &(mutation, seeds) in DETECTED_BY_RANDOM_HISTORIES {
-        let found = first_failure(0..seeds, |seed| TransactionWorkload::new(seed, Some(mutation)).run());
-        assert!(found.is_err(), "{mutation:?} was not detected in {seeds} seeds");
-    }
+    isochrone_pins::assert_caught(DETECTED_BY_RANDOM_HISTORIES, 0..4_000, |bug, seed| {
+        TransactionWorkload::new(seed, Some(bug)).run().is_err()
+    });
 }

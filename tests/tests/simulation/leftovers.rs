@@ -8,7 +8,7 @@ use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shape::Shape;
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 const KEYS: usize = 60;
 const LATE: usize = 3;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tests::scenario::{Scenario, pause, play};
 use tests::shared::elapsed;
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 const ACCOUNTS: usize = 6;
 /// The round trip from each region to its nearest majority with a sync, in milliseconds.

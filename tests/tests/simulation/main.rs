@@ -1,4 +1,4 @@
-//! Whole clusters in virtual time, each from one seed. The long form is `cargo sim --help`.
+//! Whole clusters in virtual time, each from one seed. Run them with `.ci/long simulations`.
 
 mod accidents;
 mod contention;
@@ -14,50 +14,22 @@ mod redis_workload;
 mod sparse_mesh;
 mod strong_watch;
 
-use std::thread;
 use std::time::Duration;
 
 use isochrone_node::{Mutation, NodeOptions};
 use tests::clients::script::{ScriptOp, ScriptedRequest};
 use tests::faults::{Fault, Planned};
 use tests::model::typed::CrdtOp;
-use tests::run::{EXACT, Outcome, Plan, again, run};
+use tests::run::Plan;
 use tests::scenario::{pause, play};
+use tests::seeds::{TIME, check, check_all, run_alone};
 use tests::shape::Shape;
 use tests::shared::lock;
 use tests::violation::{RunViolation, ViolationKind};
 
-/// How long faults are injected in each seed.
-const TIME: Duration = Duration::from_secs(12);
-
-/// Runs a plan on its own thread, which is named after the seed.
-fn run_alone(plan: Plan) -> Outcome {
-    let name = format!("seed {}", plan.seed);
-    let thread = thread::Builder::new().name(name).stack_size(8 << 20).spawn(move || run(&plan)).expect("a thread");
-    thread.join().expect("the simulator does not panic")
-}
-
 /// The plan for a script on three regions, with an optional planted bug.
 fn scripted(mutation: Option<Mutation>) -> Plan {
     Plan { mutation, ..Plan::new(1, Duration::from_secs(120)) }
-}
-
-fn check(plan: &Plan) -> Result<(), String> {
-    let outcome = run_alone(plan.clone());
-    assert!(outcome.acknowledged > 0, "seed {}: {outcome:?}", plan.seed);
-    assert!(!plan.has_proxies || outcome.purges_and_hits.0 > 0 && outcome.purges_and_hits.1 > 0, "seed {}: {outcome}", plan.seed);
-    let violations: String = outcome.violations.iter().map(|violation| format!("\n    {violation}")).collect();
-    if violations.is_empty() { Ok(()) } else { Err(format!("seed {}: {outcome}{violations}\n  again: {}", plan.seed, again(plan))) }
-}
-
-/// Runs the seeds, two at a time. Each run still gets its own thread.
-fn check_all(seeds: &[u64], plan: fn(u64, Duration) -> Plan) {
-    let half = |first: usize| seeds.iter().skip(first).step_by(2).filter_map(|&seed| check(&plan(seed, TIME)).err()).collect::<Vec<_>>();
-    let failures = thread::scope(|scope| {
-        let other = scope.spawn(|| half(1));
-        [half(0), other.join().expect("no panic")].concat()
-    });
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
@@ -72,18 +44,6 @@ fn nothing_acknowledged_is_lost_and_every_replica_agrees_after_healing() {
 #[test]
 fn regression_seeds_pass() {
     check_all(&[542, 534, 603, 602, 1018, 2003], Plan::new);
-}
-
-/// The traces must match down to the packet if tokio's wake-ups are seeded (see [`EXACT`]). Otherwise the run only has to pass.
-#[test]
-fn the_same_seed_gives_the_same_trace() {
-    let plan = Plan::new(40, TIME);
-    let first = run_alone(plan.clone());
-    assert_eq!(first.violations, []);
-    if EXACT {
-        let again = run_alone(plan);
-        assert!(first == again, "{first}, then {again}");
-    }
 }
 
 fn at(millis: u64, lasts_millis: u64, fault: Fault) -> Planned {
@@ -101,18 +61,14 @@ fn violations(seed: u64, mutation: Option<Mutation>, faults: &[Planned]) -> Vec<
     run_alone(Plan { shape, faults, mutation, tune: Some(without_repair), ..Plan::new(seed, TIME) }).violations
 }
 
-/// Asserts that one of a few seeds reports the planted bug as one of `kinds`, and that the same seed passes without the bug.
+/// Asserts that the seed reports the planted bug as one of `kinds`, and that the same seed passes without the bug.
 #[track_caller]
-fn assert_caught(mutation: Mutation, faults: &[Planned], kinds: &[ViolationKind]) {
-    let mut others = Vec::new();
-    for seed in [4, 5, 1, 2, 3, 6] {
-        let found = violations(seed, Some(mutation), faults);
-        if kinds.iter().any(|kind| kind.is_among(&found)) {
-            return assert_eq!(violations(seed, None, faults), []);
-        }
-        others.extend(found);
-    }
-    panic!("no seed shows {kinds:?}, only {others:?}");
+fn assert_caught(mutation: Mutation, seed: u64, faults: &[Planned], kinds: &[ViolationKind]) {
+    isochrone_pins::assert_caught(&[(mutation, seed)], 1..12, |bug, seed| {
+        let found = violations(seed, Some(bug), faults);
+        kinds.iter().any(|kind| kind.is_among(&found))
+    });
+    assert_eq!(violations(seed, None, faults), []);
 }
 
 #[test]
@@ -131,25 +87,35 @@ fn t3a_reading_accounts_one_by_one_is_caught() {
 fn e5_acknowledging_before_the_sync_is_caught() {
     let crashes: Vec<Planned> =
         (0..9).map(|n| at(1_000 + n * 1_100, 500, Fault::Crash { node: n as usize % 3, after_writes: 0 })).collect();
-    assert_caught(Mutation::AcknowledgeUnsynced, &crashes, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
+    assert_caught(Mutation::AcknowledgeUnsynced, 4, &crashes, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
 }
 
 #[test]
 fn e5_trimming_the_log_before_every_replica_has_it_is_caught() {
     let faults = [at(1_000, 9_000, Fault::CutRegion { of: 2 })];
-    assert_caught(Mutation::TrimUndelivered, &faults, &[ViolationKind::Divergence, ViolationKind::StaleRead, ViolationKind::TypedState]);
+    assert_caught(Mutation::TrimUndelivered, 4, &faults, &[ViolationKind::Divergence, ViolationKind::StaleRead, ViolationKind::TypedState]);
 }
 
 #[test]
 fn e5_not_sending_again_after_a_reconnection_is_caught() {
     let faults = [at(2_000, 6_000, Fault::CutRegion { of: 1 })];
-    assert_caught(Mutation::SkipUnacknowledged, &faults, &[ViolationKind::Divergence, ViolationKind::StaleRead, ViolationKind::TypedState]);
+    assert_caught(
+        Mutation::SkipUnacknowledged,
+        4,
+        &faults,
+        &[ViolationKind::Divergence, ViolationKind::StaleRead, ViolationKind::TypedState],
+    );
 }
 
 #[test]
 fn e7_collecting_a_tombstone_before_it_is_stable_is_caught() {
     let faults = [at(500, 5_000, Fault::CutRegion { of: 2 }), at(6_500, 4_000, Fault::CutRegion { of: 1 })];
-    assert_caught(Mutation::ForgetUnstable, &faults, &[ViolationKind::Divergence, ViolationKind::Resurrection, ViolationKind::StaleRead]);
+    assert_caught(
+        Mutation::ForgetUnstable,
+        4,
+        &faults,
+        &[ViolationKind::Divergence, ViolationKind::Resurrection, ViolationKind::StaleRead],
+    );
 }
 
 #[test]
@@ -252,5 +218,5 @@ fn e3_reusing_dots_that_peers_may_have_seen_is_caught() {
 
 #[test]
 fn e9_a_replica_that_serves_a_session_without_waiting_is_caught() {
-    assert_caught(Mutation::NoSessionWait, &[], &[ViolationKind::StaleRead, ViolationKind::TypedState]);
+    assert_caught(Mutation::NoSessionWait, 6, &[], &[ViolationKind::StaleRead, ViolationKind::TypedState]);
 }

@@ -8,7 +8,7 @@ use isochrone_node::Mutation;
 use tests::run::Plan;
 use tests::scenario::{pause, play};
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 const HOUR_MS: i64 = 3_600_000;
 

@@ -6,7 +6,7 @@ use isochrone_node::Mutation;
 use tests::scenario::{Scenario, pause, play};
 use tests::shared::{Disks, HostCommand, lock};
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 /// Reads `data/k` in a session. Returns the value or the status, and the new token.
 async fn read(s: &Scenario, daemon: usize, token: &str) -> (String, String) {

@@ -8,7 +8,7 @@ use tests::run::Plan;
 use tests::shape::Shape;
 use tests::violation::ViolationKind;
 
-use crate::simulation::{at, check, check_all, run_alone};
+use crate::{at, check, check_all, run_alone};
 
 /// How long the clients of a directed run send commands.
 const SHORT: Duration = Duration::from_secs(4);

@@ -7,7 +7,7 @@ use tests::run::{Plan, run};
 use tests::shape::Shape;
 use tests::violation::ViolationKind;
 
-use crate::simulation::{TIME, at};
+use crate::{TIME, at};
 
 /// Four daemons with proxies, under these faults.
 fn plan(faults: &[Planned]) -> Plan {
@@ -35,10 +35,9 @@ fn u8_a_restart_that_empties_another_cache_is_caught() {
 
 #[test]
 fn e7_a_leftover_that_is_served_after_the_replicas_have_dropped_the_tombstone_is_caught() {
-    let is_caught = |seed| {
-        let planted = Plan { seed, shape: Some(Shape::of(5, 1, false, seed)), mutation: Some(Mutation::ServeLeftovers), ..plan(&[]) };
+    let is_caught = |bug, seed| {
+        let planted = Plan { seed, shape: Some(Shape::of(5, 1, false, seed)), mutation: Some(bug), ..plan(&[]) };
         ViolationKind::Resurrection.is_among(&super::run_alone(planted).violations)
     };
-    // Not every seed leaves such a record behind.
-    assert!((3..12).any(is_caught));
+    isochrone_pins::assert_caught(&[(Mutation::ServeLeftovers, 3)], 3..12, is_caught);
 }

@@ -13,7 +13,7 @@ use tests::shape::Shape;
 use tests::shared::{HostCommand, lock};
 use tests::violation::ViolationKind;
 
-use crate::simulation::{TIME, check, run_alone, scripted};
+use crate::{TIME, check, run_alone, scripted};
 
 fn turnover(seed: u64, restarts: usize, replacements: usize) -> Plan {
     Plan { turnover: Some(TurnoverPlan { restarts, replacements }), ..Plan::new(seed, TIME) }
@@ -26,8 +26,10 @@ fn m11_restarts_and_replacements_under_load_and_faults_lose_nothing() {
 
 #[test]
 fn m11_leaving_without_delivering_the_last_writes_is_caught() {
-    let planted = |seed| Plan { mutation: Some(Mutation::RemoveAtOnce), shape: Some(Shape::of(3, 1, false, seed)), ..turnover(seed, 0, 1) };
-    assert!((1..9).any(|seed| ViolationKind::LostWrite.is_among(&run_alone(planted(seed)).violations)));
+    let planted = |bug, seed| Plan { mutation: Some(bug), shape: Some(Shape::of(3, 1, false, seed)), ..turnover(seed, 0, 1) };
+    isochrone_pins::assert_caught(&[(Mutation::RemoveAtOnce, 1)], 1..9, |bug, seed| {
+        ViolationKind::LostWrite.is_among(&run_alone(planted(bug, seed)).violations)
+    });
 }
 
 async fn order(s: &Scenario, daemon: usize, order: DepartureOrder) -> Result<DepartureProgress, OperatorRefusal> {

@@ -13,7 +13,7 @@ use serde_json::json;
 use tests::scenario::{Scenario, pause, play};
 use tokio::time::{Instant, timeout_at};
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 /// Watches for `seconds`, and returns the events and the last cursor.
 async fn watch(s: &Scenario, daemon: usize, ns: &str, mut from: Option<Arc<str>>, seconds: u64) -> (Vec<String>, Option<Arc<str>>) {

@@ -7,7 +7,7 @@ use tests::scenario::{pause, play};
 use tests::shape::Shape;
 use tests::shared::lock;
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 #[test]
 fn m9_a_daemon_that_bootstrapped_by_mistake_and_a_wiped_bootstrap_node_exit() {

@@ -11,7 +11,7 @@ use tests::scenario::{Scenario, pause, play};
 use tests::shape::Shape;
 use tests::shared::lock;
 
-use crate::simulation::scripted;
+use crate::scripted;
 
 /// Three regions of two daemons. Each region has one replica of every key, so each daemon forwards about half of the commands.
 pub(super) const DAEMONS: usize = 6;
