@@ -31,11 +31,20 @@ pub(crate) struct HyperIo<T> {
     /// Whether all responses so far are fully written, so that the next bytes start a new one.
     is_between_responses: bool,
     requests: RequestScan,
+    has_seen_end: bool,
 }
 
 impl<T> HyperIo<T> {
     pub(crate) fn new(io: T, activity: Arc<Activity>) -> Self {
-        Self { io, has_suppressed: false, has_fragment: false, activity, is_between_responses: true, requests: RequestScan::default() }
+        Self {
+            io,
+            has_suppressed: false,
+            has_fragment: false,
+            activity,
+            is_between_responses: true,
+            requests: RequestScan::default(),
+            has_seen_end: false,
+        }
     }
 
     fn suppresses(&mut self, bytes: &[u8]) -> bool {
@@ -51,6 +60,11 @@ impl<T: AsyncRead + Unpin> AsyncRead for HyperIo<T> {
         let is_replaced = self.requests.replace_fragment(&mut buffer.filled_mut()[before..]);
         self.has_fragment |= is_replaced;
         let is_end = buffer.filled().len() == before && buffer.remaining() > 0;
+        // hyper reads on before it polls the handler, which has then yet to learn that the request's body is complete.
+        if is_end && !std::mem::replace(&mut self.has_seen_end, true) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         // No waker is needed: hyper produces the response in the same task, and polls again when it is ready.
         if is_end && self.activity.survives_half_close() { Poll::Pending } else { Poll::Ready(Ok(())) }
     }

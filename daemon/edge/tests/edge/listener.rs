@@ -128,6 +128,9 @@ async fn a_client_that_half_closes_gets_its_response() {
         let batch = format!("POST /v1/batch HTTP/1.1\r\nhost: x\r\n{end}content-length: {}\r\n\r\n{line}", line.len());
         for request in [put("a", "one"), get("a", last), "GET /v1/kv/data?prefix=a HTTP/1.1\r\nhost: x\r\n\r\n".to_owned(), batch] {
             let mut stream = TcpStream::connect(listener.address()).await.unwrap();
+            // The request and the EOF then arrive in one packet.
+            #[cfg(target_os = "linux")]
+            socket2::SockRef::from(&stream).set_tcp_cork(true).unwrap();
             stream.write_all(request.as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
             let response = read_to_end(&mut stream).await;
