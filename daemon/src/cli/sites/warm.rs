@@ -70,9 +70,13 @@ async fn pages(args: &WarmArgs) -> Result<Vec<String>, CommandFailure> {
         };
         sitemaps.await.map_err(|error| CommandFailure::failed(format!("cannot read {}", source.escape_debug()), format!("{error:#}")))
     };
-    // A sitemap index lists only sitemaps, never another index.
     for sitemap in read(&args.from, args.from.contains("://")).await? {
-        read(&sitemap, true).await?;
+        // The protocol allows no index in an index (sitemaps.org), but some generators write one.
+        for nested in read(&sitemap, true).await? {
+            if !read(&nested, true).await?.is_empty() {
+                tell(&format!("warning: the sitemaps in {} are left out, because indexes are nested too deeply", nested.escape_debug()));
+            }
+        }
     }
     if list.is_truncated {
         tell("only the first million URLs are used");
